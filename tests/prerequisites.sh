@@ -96,7 +96,7 @@ if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
     # Update the package lists only after a failure. Old lists are its usual reason, but new ones take longer
     # than most installations.
     # shellcheck disable=SC2086 # a list of words
-    install() { DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends $missing >&2; }
+    install() { DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends -o DPkg::Lock::Timeout=300 $missing >&2; }
     install || { apt-get update -qq >&2 && install; }
     # The package starts a registry for everybody in the network. Tests start their own.
     case $missing in *docker-registry*) systemctl disable --now docker-registry >/dev/null 2>&1 || : ;; esac
