@@ -27,6 +27,8 @@ const IO: &str = "io";
 const IO_WEIGHTS: [(&str, u64); 2] = [("io.weight", 10_000), ("io.bfq.weight", 1000)];
 /// Prefix of a leaf's name.
 const PREFIX: &str = "vm-";
+/// The same for the guest of a template.
+const TEMPLATE_PREFIX: &str = "template-";
 /// Period of `cpu.max` in microseconds (the kernel's default).
 const PERIOD_US: u64 = 100_000;
 /// Longest wait for a leaf to become empty after its processes were killed.
@@ -134,6 +136,7 @@ impl Limits {
 #[derive(Debug, Clone)]
 pub struct CgroupTree {
     root: PathBuf,
+    prefix: &'static str,
     /// The memory of guests may be in the host's swap space.
     swap: bool,
 }
@@ -222,12 +225,18 @@ impl CgroupTree {
 
     /// The tree below a root that another process prepares.
     pub fn of_others(root: &Path) -> Self {
-        Self { root: root.into(), swap: false }
+        Self { root: root.into(), prefix: PREFIX, swap: false }
+    }
+
+    /// The same tree with leaves for the guests of templates, which are not listed as VMs.
+    #[must_use]
+    pub fn for_templates(&self) -> Self {
+        Self { prefix: TEMPLATE_PREFIX, ..self.clone() }
     }
 
     /// The folder of a VM's leaf.
     pub fn leaf(&self, vm: VmId) -> PathBuf {
-        self.root.join(format!("{PREFIX}{vm}"))
+        self.root.join(format!("{}{vm}", self.prefix))
     }
 
     /// VMs that have a leaf.
@@ -240,7 +249,7 @@ impl CgroupTree {
         for entry in fs::read_dir(&self.root).map_err(&wrong)? {
             let name = entry.map_err(&wrong)?.file_name();
             let vm: Option<VmId> =
-                name.to_str().and_then(|n| n.strip_prefix(PREFIX)).and_then(|n| n.parse().ok());
+                name.to_str().and_then(|n| n.strip_prefix(self.prefix)).and_then(|n| n.parse().ok());
             found.extend(vm);
         }
         Ok(found)

@@ -65,6 +65,13 @@ pub struct Settings {
     /// the swap space is encrypted
     #[arg(long)]
     pub swap: bool,
+    /// Most templates, from which VMs start without booting; with 0 every VM boots its own kernel
+    /// [default: 8]
+    #[arg(long, value_name = "N")]
+    pub templates: Option<u16>,
+    /// Most disk space of all templates together [default: 4096]
+    #[arg(long, value_name = "MIB")]
+    pub templates_mib: Option<u32>,
 }
 
 /// A checked configuration.
@@ -96,6 +103,10 @@ pub struct Config {
     pub no_vhost_net: bool,
     /// The memory of VMs may be in the host's swap space.
     pub swap: bool,
+    /// Most templates.
+    pub templates: u16,
+    /// Most disk space of all templates together, in MiB.
+    pub templates_mib: u32,
 }
 
 /// Why a configuration is refused.
@@ -191,6 +202,8 @@ impl Config {
             no_cgroup: settings.no_cgroup || from_file.no_cgroup,
             no_vhost_net: settings.no_vhost_net || from_file.no_vhost_net,
             swap: settings.swap || from_file.swap,
+            templates: settings.templates.or(from_file.templates).unwrap_or(8),
+            templates_mib: settings.templates_mib.or(from_file.templates_mib).unwrap_or(4096),
             run,
         };
         config.check()?;

@@ -16,7 +16,7 @@ use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::Host;
 use crate::jail::JailedProcess;
-use crate::launch::{self, Resources};
+use crate::launch::{self, Jail, Resources};
 use crate::named::attach;
 use crate::record::{ProcessId, Record, Slot, StartOutcome, UNSEEN_PROCESS};
 use crate::snapshot::SnapshotError;
@@ -25,7 +25,10 @@ use crate::system::{monotonic_us, unix_ms};
 use crate::vm::{StopRequest, Vm, VmmState, stop_grace};
 use crate::vmm_watch::VmmProcess;
 use crate::volume::VolumeError;
-use crate::{disks, durable, exit, kept, process, shutdown, snapshot, vmm_link};
+use crate::{disks, durable, exit, kept, process, shutdown, snapshot, template, vmm_link};
+
+/// In the report of a warm start: the part of the launch that opens the template.
+const TEMPLATE_STEP: &str = "template";
 
 /// The name of a step in the report; `None` if it is not reported.
 fn name(step: &Step) -> Option<&'static str> {
@@ -135,9 +138,7 @@ fn admit(host: &Host, vm: VmId) -> Result<(), Failure> {
     let epoch = plan(host, vm)?.epoch;
     let mut core = host.core();
     let (desired, observed) = core.view(vm, host);
-    let taken: std::collections::BTreeSet<Slot> =
-        core.vms.values().filter_map(|v| v.recorded.as_ref().map(|k| k.slot)).collect();
-    let free = (0..host.config.uid_count).find(|slot| !taken.contains(slot));
+    let free = core.free_slots(host.config.uid_count).next();
     let slot =
         free.ok_or_else(|| Failure::refused_by_host("all user ids for VMs are taken (see --uid-count)"))?;
     // Append under the same lock, so that no other worker finds the same slot free.
@@ -161,6 +162,7 @@ fn begin(host: &Host, vm: VmId, start: Start) -> Result<(), Failure> {
     host.change(vm, |entry| {
         entry.times.clear();
         entry.waits_since_us = None;
+        entry.must_boot = false;
         entry.vmm = VmmState::Absent;
     });
     host.record(Record::Begin { vm, start, at_ms: unix_ms() })?;
@@ -174,7 +176,8 @@ fn begin(host: &Host, vm: VmId, start: Start) -> Result<(), Failure> {
         tree.create(vm, &limits).map_err(|e| Failure::temporary(&e))?;
     }
     let mtu = mtu(host, &plan);
-    launch::config(&plan, slot(host, vm)?, mtu, false).map_err(|e| Failure::permanent(sentence(&e)))?;
+    launch::config(&plan, slot(host, vm)?, mtu, false, false)
+        .map_err(|e| Failure::permanent(sentence(&e)))?;
     if u64::from(plan.memory_mib) > host.memory_mib {
         let (wanted, there) = (plan.memory_mib, host.memory_mib);
         return Err(Failure::refused_by_host(format!(
@@ -322,6 +325,27 @@ fn open_content(host: &Host, blob: &BlobRef) -> Result<OwnedFd, Failure> {
     host.store.open_blob(blob).map_err(|e| Failure::temporary(&e))
 }
 
+/// Opens what the guest comes from: the snapshot of a fork, a template, or kernel and initramfs. Also returns
+/// whether it is a template.
+fn open_source(host: &Host, plan: &VmPlan) -> Result<([OwnedFd; 2], bool), Failure> {
+    let begin_us = monotonic_us();
+    let must_boot = host.core().vms.get(&plan.vm).is_some_and(|entry| entry.must_boot);
+    let (shape, template) = (!must_boot).then(|| template::open(host, plan)).flatten().unzip();
+    host.change(plan.vm, |entry| {
+        entry.times.retain(|time| time.step != TEMPLATE_STEP);
+        if shape.is_some() {
+            entry.times.push(StepTime { step: TEMPLATE_STEP.into(), begin_us, end_us: monotonic_us() });
+        }
+        entry.must_boot = shape.is_none();
+        entry.template = shape;
+    });
+    Ok(match (template, &plan.fork) {
+        (Some(files), _) => (files, true),
+        (None, Some(fork)) => (snapshot::open(host, fork).map_err(|e| Failure::temporary(&e))?, false),
+        (None, None) => ([open_content(host, &plan.kernel)?, open_content(host, &plan.initramfs)?], false),
+    })
+}
+
 fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let mut plan = plan(host, vm)?;
     // A fork has the disks of its parent, and older agents started VMs without the disk of modules.
@@ -337,10 +361,7 @@ fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         Ok(Some(tree)) => Some(tree.open_leaf(vm).map_err(|e| Failure::temporary(&e))?),
         _ => None,
     };
-    let [first, second] = match &plan.fork {
-        Some(fork) => snapshot::open(host, fork).map_err(|e| Failure::temporary(&e))?,
-        None => [open_content(host, &plan.kernel)?, open_content(host, &plan.initramfs)?],
-    };
+    let ([first, second], is_warm) = open_source(host, &plan)?;
     let content = [first, second, open_content(host, &plan.image)?];
     let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
     let volumes = attach::open_disks(host, &plan)?;
@@ -354,18 +375,21 @@ fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     // Opening files and flushing take time, so the lease may have ended since this step was chosen. The step
     // is chosen again when the lease is renewed.
     if !host.freezer.allows(&plan) {
-        never_launched(host, vm)?;
+        exit::never_launched(host, vm)?;
         return Err(Failure::new("the lease of this host has ended", false));
     }
     let resources = Resources {
-        program,
+        jail: Jail {
+            program,
+            root: &host.config.run.join("jail"),
+            identity: host.config.uid_base.saturating_add(slot),
+            cgroup,
+        },
         sockets: &host.config.sockets_of(vm),
         files: &host.config.files_of(vm),
-        root: &host.config.run.join("jail"),
         slot,
-        identity: host.config.uid_base.saturating_add(slot),
-        cgroup,
         content,
+        is_warm,
         volumes,
         module_image,
         // The TAP is used up: after a failed attempt the nic is opened again.
@@ -375,7 +399,7 @@ fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         name_options: name_options(host),
     };
     let JailedProcess { pid, pidfd, stderr } = launch::launch(&plan, resources).map_err(|error| {
-        if let Err(failure) = never_launched(host, vm) {
+        if let Err(failure) = exit::never_launched(host, vm) {
             tracing::warn!(%vm, reason = failure.reason, "cannot record that no VMM was launched");
         }
         Failure::from(error)
@@ -397,16 +421,6 @@ fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         && let Err(error) = snapshot::release(host, vm, false)
     {
         tracing::warn!(%vm, %error, "cannot note that the VM no longer needs its snapshot");
-    }
-    Ok(())
-}
-
-/// Returns the newest start to its state before the launch. No VMM has run, so nothing has written to the
-/// volume.
-fn never_launched(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let begun = host.core().vms.get(&vm).and_then(|entry| entry.recorded.as_ref()?.begun);
-    if let Some((start, at_ms)) = begun {
-        host.record(Record::Begin { vm, start, at_ms })?;
     }
     Ok(())
 }

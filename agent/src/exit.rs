@@ -7,15 +7,12 @@ use blixard_vmm_api::{ExitReason, VmId};
 use crate::failure::Failure;
 use crate::guest_text::{printable, printable_reason};
 use crate::host::Host;
-use crate::launch::EXIT_RECORD;
+use crate::host::templates::Task;
 use crate::record::{Record, Recorded, StartOutcome, UNSEEN_PROCESS};
 use crate::steps::Desired;
 use crate::system::unix_ms;
 use crate::vm::VmmState;
-use crate::{durable, shutdown};
-
-/// Largest exit record that is read, in bytes.
-const EXIT_RECORD_BYTES_MAX: usize = 64 << 10;
+use crate::{launch, shutdown, template};
 
 /// The newest events of a VMM's flight recorder, oldest first, each with the milliseconds between it and the
 /// last one.
@@ -39,6 +36,11 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
     if let Some(exit_record) = exit_record.as_ref().filter(|exit_record| !exit_record.events.is_empty()) {
         tracing::warn!(%vm, events = last_events(&exit_record.events), "the last events of a VMM that failed");
     }
+    if let Some(exit_record) = &exit_record
+        && boot_instead(host, vm, exit_record)?
+    {
+        return Ok(());
+    }
     let out_of_memory = matches!(&host.cgroups, Ok(Some(tree)) if tree.ended_by_memory(vm));
     let mut end = {
         let core = host.core();
@@ -56,6 +58,13 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
         end
     };
     end.interrupted |= shutdown::was_interrupted(host, vm, end.start);
+    let shape = host.change(vm, |entry| entry.template.take());
+    // A guest resets when its kernel has crashed.
+    let is_odd = end.fault.is_some() || !end.guest_ready || end.exit == Some(ExitReason::Reset);
+    if let Some(shape) = shape.filter(|_| is_odd) {
+        // Usually the cause is the VM's own. But a damaged template would let every start fail.
+        host.templates.add_task(Task::Verify(shape));
+    }
     let unseen = host.core().vms.get(&vm).and_then(|entry| entry.recorded.as_ref()?.launch.clone());
     if let Some(launch) = unseen.filter(|launch| launch.process.is_none()) {
         // The ledger has no process of this VMM, but it ran, or may have run until the host rebooted.
@@ -70,11 +79,64 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns the newest start to its state before the launch. No guest of it has run, so nothing has written
+/// to the volume.
+///
+/// # Errors
+/// The ledger cannot be written.
+pub fn never_launched(host: &Host, vm: VmId) -> Result<(), Failure> {
+    let begun = host.core().vms.get(&vm).and_then(|entry| entry.recorded.as_ref()?.begun);
+    if let Some((start, at_ms)) = begun {
+        host.record(Record::Begin { vm, start, at_ms })?;
+    }
+    Ok(())
+}
+
+/// Carries out a start again by booting, if it was warm and its guest never learnt which VM it is. Returns
+/// whether it does.
+fn boot_instead(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool, Failure> {
+    if !exit_record.unassigned || exit_record.reason == ExitReason::Killed {
+        return Ok(false);
+    }
+    let shape = {
+        let mut core = host.core();
+        let (desired, _) = core.view(vm, host);
+        let Some(entry) = core.vms.get(&vm) else { return Ok(false) };
+        // After a power failure the exit record may be that of an earlier launch.
+        let launch = entry.recorded.as_ref().and_then(|recorded| recorded.launch.as_ref());
+        let start = launch.filter(|launch| launch.boot == host.boot_id).map(|launch| launch.start);
+        // A compromised VMM can write any exit record.
+        let has_run =
+            entry.vmm.status().is_some_and(|status| status.guest_ready || status.workload.is_some());
+        if entry.must_boot
+            || has_run
+            || !desired.is_some_and(|desired| desired.run && Some(desired.start) == start)
+        {
+            return Ok(false);
+        }
+        entry.template.clone()
+    };
+    let reason = printable(exit_record.guest_problem.as_ref().unwrap_or(&exit_record.reason.to_string()));
+    tracing::warn!(%vm, reason, "the VM does not start from its template, and boots");
+    match (shape, &exit_record.reason) {
+        // The VMM has not run the guest. That may be due to a disk or the nic of this VM alone.
+        (Some(shape), ExitReason::BadConfig { .. } | ExitReason::HostProblem { .. }) => {
+            host.templates.add_task(Task::Verify(shape));
+        }
+        (Some(shape), _) => template::give_up(host, &shape, &reason),
+        (None, _) => {}
+    }
+    never_launched(host, vm)?;
+    host.change(vm, |entry| {
+        entry.vmm = VmmState::Absent;
+        entry.must_boot = true;
+    });
+    Ok(true)
+}
+
 /// The exit record of a VM, if its VMM has written one.
 pub fn read(host: &Host, vm: VmId) -> Option<ExitRecord> {
-    let path = host.config.files_of(vm).join(EXIT_RECORD);
-    let bytes = durable::read_bounded(&path, EXIT_RECORD_BYTES_MAX).ok()??;
-    serde_json::from_slice(&bytes).ok().filter(|record: &ExitRecord| record.vm == vm)
+    launch::read_exit_record(&host.config.files_of(vm)).filter(|record| record.vm == vm)
 }
 
 fn start_outcome(
@@ -135,7 +197,14 @@ mod tests {
     fn a_guest_that_rebooted_while_no_agent_was_there_counts_as_ready() {
         let vm: VmId = "01ARZ3NDEKTSV4RRFFQ69G5FAV".parse().unwrap();
         let was_ready = |reason, vmm: &VmmState| {
-            let record = ExitRecord { vm, reason, workload: None, guest_problem: None, events: vec![] };
+            let record = ExitRecord {
+                vm,
+                reason,
+                workload: None,
+                guest_problem: None,
+                events: vec![],
+                unassigned: false,
+            };
             start_outcome(&Recorded::default(), None, vmm, Some(record), false).guest_ready
         };
         assert!(was_ready(ExitReason::Reset, &VmmState::Absent));

@@ -1,7 +1,6 @@
 //! Starts the VMM of a planned VM: builds its configuration, opens its descriptors in order, and puts it into
 //! a jail.
 
-use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs::{File, OpenOptions, Permissions};
 use std::io;
@@ -11,15 +10,17 @@ use std::path::Path;
 
 use blixard_agent_api::plan::NicPlan;
 use blixard_agent_api::{MountPlan, VmPlan};
-use blixard_vmm_api::VmConfig;
 use blixard_vmm_api::config::{
-    BalloonConfig, ConfigError, ConsoleConfig, DiskConfig, NicConfig, VsockConfig,
+    BalloonConfig, ConfigError, ConsoleConfig, DiskConfig, MacAddr, NicConfig, VsockConfig,
 };
+use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::{GuestConfig, MountConfig, NicAddresses, RootConfig};
 use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::rate::{Bucket, RateLimit};
 use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles};
 use blixard_vmm_api::streams::StreamMode;
+use blixard_vmm_api::template::TEMPLATE_WORD;
+use blixard_vmm_api::{VmConfig, VmId};
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, UnixAddr, bind, listen, socket};
 
@@ -27,6 +28,7 @@ use crate::disks::{self, VOLUME_DISK};
 use crate::durable;
 use crate::jail::{self, FIRST_DESCRIPTOR, JailCommand, JailError, JailedProcess, Program};
 use crate::record::Slot;
+use crate::shape::Shape;
 
 /// Words of every guest kernel's command line.
 ///
@@ -58,6 +60,8 @@ pub const CONSOLE_LOG_BYTES_MAX: u64 = 8 << 20;
 /// How much larger than the volume and the memory a VMM's file may be, in bytes. A VM that has little of both
 /// needs this for its console log.
 const FILE_ROOM_BYTES: u64 = 16 << 20;
+/// Largest exit record that is read, in bytes.
+const EXIT_RECORD_BYTES_MAX: usize = 64 << 10;
 /// How long a guest waits for its workload when the VM is stopped, in milliseconds (one day, the longest
 /// grace time). The guest does not know the grace time of a stop request. The agent does, and ends the VM
 /// when it is over.
@@ -68,6 +72,12 @@ const FIRST_CID: u32 = 3;
 const IMAGE_DISK: &str = "root";
 /// Disk id and serial number of the kernel's modules.
 pub const MODULES_DISK: &str = "modules";
+
+/// Names of the descriptors from which a guest boots, and of those from which it continues.
+const KERNEL: [&str; 2] = ["kernel", "initramfs"];
+const SNAPSHOT: [&str; 2] = ["state", "memory"];
+/// Name of the descriptor for the output of the workload.
+const OUTPUT: &str = "output-log";
 
 /// Names of the sockets in a VM's folder.
 pub const CONTROL_SOCKET: &str = "control.sock";
@@ -112,8 +122,47 @@ fn failed<E: Into<io::Error>>(operation: &'static str) -> impl Fn(E) -> LaunchEr
     move |source| LaunchError::Open { operation, source: source.into() }
 }
 
-/// The configuration for a plan, and the names of its descriptors in the order of their numbers, which start
-/// at [`FIRST_DESCRIPTOR`]. With `vhost` the kernel passes the frames of the nic.
+/// The names of the descriptors that every VMM has, in the order of [`first_descriptors`]. `source` names
+/// those of kernel and initramfs, or of the state and memory of a snapshot.
+fn first_names(source: [&str; 2]) -> Vec<&str> {
+    let [first, second] = source;
+    vec!["kvm", first, second, "control", "exit-record", "console-log", "console", "vsock"]
+}
+
+/// A machine with the parts that all VMs and templates have. `words` are added to the kernel's command line,
+/// and `names` are those of all descriptors.
+fn machine((vm, slot): (VmId, Slot), vcpus: u8, memory_mib: u32, words: &str, names: &[&str]) -> VmConfig {
+    let small = if memory_mib < SMALL_MIB { SMALL_CMDLINE } else { "" };
+    let separator = if words.is_empty() { "" } else { " " };
+    VmConfig {
+        cmdline: format!("{CMDLINE}{small}{separator}{words}"),
+        vsock: Some(VsockConfig {
+            cid: FIRST_CID.saturating_add(slot),
+            listener: "vsock".into(),
+            hook: None,
+            output: names.contains(&OUTPUT).then(|| OUTPUT.into()),
+        }),
+        rng: true,
+        // Memory that the guest has freed goes back to the host.
+        balloon: Some(BalloonConfig { free_page_reporting: true, ..BalloonConfig::default() }),
+        console: ConsoleConfig {
+            log: Some("console-log".into()),
+            log_bytes_max: CONSOLE_LOG_BYTES_MAX,
+            listener: Some("console".into()),
+            stdio: false,
+        },
+        control: Some("control".into()),
+        exit_record: Some("exit-record".into()),
+        // Ask for huge pages, since some hosts give them only on request. With them a guest kernel causes far
+        // fewer page faults while it boots.
+        memory: MemoryConfig { transparent_huge_pages: true, ..MemoryConfig::default() },
+        descriptors: (FIRST_DESCRIPTOR..).zip(names).map(|(number, name)| ((*name).into(), number)).collect(),
+        ..VmConfig::new(vm, vcpus, memory_mib, "kvm")
+    }
+}
+
+/// The configuration for a plan. With `vhost` the kernel passes the frames of the nic. With `is_warm` the VM
+/// starts from a template.
 ///
 /// # Errors
 /// The first field with an invalid value.
@@ -122,10 +171,12 @@ pub fn config(
     slot: Slot,
     mtu: u16,
     vhost: bool,
-) -> Result<(VmConfig, Vec<String>), ConfigError> {
+    is_warm: bool,
+) -> Result<VmConfig, ConfigError> {
     let volumes = disks::planned(plan);
-    let [first, second] = if plan.fork.is_some() { ["state", "memory"] } else { ["kernel", "initramfs"] };
-    let mut names = vec!["kvm", first, second, "control", "exit-record", "console-log", "console", "vsock"];
+    let restores = is_warm || plan.fork.is_some();
+    let [first, second] = if restores { SNAPSHOT } else { KERNEL };
+    let mut names = first_names([first, second]);
     names.push("disk-root");
     // Serial numbers of named volumes have no lower-case letters, so they differ from all other names.
     names.extend(volumes.iter().map(|disk| disk.id.as_str()));
@@ -137,10 +188,7 @@ pub fn config(
         RateLimit { bytes: bucket(plan.limits.disk_bps), operations: bucket(plan.limits.disk_iops) };
     let nic_limit = plan.limits.nic_bps.map(|rate| RateLimit { bytes: bucket(Some(rate)), operations: None });
     let streams = StreamMode::in_cmdline(&plan.cmdline);
-    let output = streams.map(|_| "output-log");
-    names.extend(output);
-    let numbers: BTreeMap<String, i32> =
-        (FIRST_DESCRIPTOR..).zip(&names).map(|(number, name)| ((*name).to_owned(), number)).collect();
+    names.extend(streams.map(|_| OUTPUT));
     let disk = |id: &str, backing: &str, read_only| DiskConfig {
         id: id.into(),
         serial: None,
@@ -162,9 +210,7 @@ pub fn config(
         path: mount.path.clone(),
         read_only: mount.read_only,
     };
-    let small = if plan.memory_mib < SMALL_MIB { SMALL_CMDLINE } else { "" };
-    let separator = if plan.cmdline.is_empty() { "" } else { " " };
-    let restore = plan.fork.map(|_| RestoreConfig {
+    let restore = restores.then(|| RestoreConfig {
         snapshot: SnapshotFiles { state: first.into(), memory: second.into() },
         bases: vec![],
         paging: Paging::Map,
@@ -174,11 +220,11 @@ pub fn config(
         // the current time.
         clock_went_on: false,
         paused: false,
+        template: is_warm,
     });
     let config = VmConfig {
         kernel: if restore.is_some() { String::new() } else { first.into() },
         initramfs: restore.is_none().then(|| second.into()),
-        cmdline: format!("{CMDLINE}{small}{separator}{}", plan.cmdline),
         guest: Some(GuestConfig {
             hostname: if plan.hostname.is_empty() { plan.name.clone() } else { plan.hostname.clone() },
             vm: Some(plan.vm),
@@ -213,32 +259,44 @@ pub fn config(
                 send_limit: nic_limit,
             })
             .collect(),
-        vsock: Some(VsockConfig {
-            cid: FIRST_CID.saturating_add(slot),
-            listener: "vsock".into(),
-            hook: None,
-            output: output.map(Into::into),
-        }),
-        rng: true,
-        // Memory that the guest has freed goes back to the host.
-        balloon: Some(BalloonConfig { free_page_reporting: true, ..BalloonConfig::default() }),
-        console: ConsoleConfig {
-            log: Some("console-log".into()),
-            log_bytes_max: CONSOLE_LOG_BYTES_MAX,
-            listener: Some("console".into()),
-            stdio: false,
-        },
-        control: Some("control".into()),
-        exit_record: Some("exit-record".into()),
-        // Ask for huge pages, since some hosts give them only on request. With them a guest kernel causes far
-        // fewer page faults while it boots.
-        memory: MemoryConfig { transparent_huge_pages: true, ..MemoryConfig::default() },
         restore,
-        descriptors: numbers,
-        ..VmConfig::new(plan.vm, plan.vcpus, plan.memory_mib, "kvm")
+        ..machine((plan.vm, slot), plan.vcpus, plan.memory_mib, &plan.cmdline, &names)
     };
     config.validate()?;
-    Ok((config, names.into_iter().map(Into::into).collect()))
+    Ok(config)
+}
+
+/// The configuration of the guest that becomes the template for a shape. Its devices are in the same order as
+/// those of a VM.
+fn template_config(guest: (VmId, Slot), shape: &Shape) -> VmConfig {
+    let ids: Vec<String> = (0..shape.disks.len()).map(|number| format!("disk-{number}")).collect();
+    let mut names = first_names(KERNEL);
+    names.extend(ids.iter().map(String::as_str));
+    let disk = |(id, read_only): (&String, &bool)| DiskConfig {
+        id: id.clone(),
+        serial: None,
+        backing: id.clone(),
+        read_only: *read_only,
+        limit: RateLimit::default(),
+    };
+    let nic = NicConfig {
+        id: "nic0".into(),
+        tap: String::new(),
+        more_taps: vec![],
+        vhost: vec![],
+        mac: MacAddr([2, 0, 0, 0, 0, 0]),
+        mtu: 1500,
+        receive_limit: None,
+        send_limit: None,
+    };
+    let [kernel, initramfs] = KERNEL;
+    VmConfig {
+        kernel: kernel.into(),
+        initramfs: Some(initramfs.into()),
+        disks: ids.iter().zip(&shape.disks).map(disk).collect(),
+        nics: shape.nic.then_some(nic).into_iter().collect(),
+        ..machine(guest, shape.vcpus, shape.memory_mib, TEMPLATE_WORD, &names)
+    }
 }
 
 /// A bucket that lets this many pass per second. It is full after a second without traffic.
@@ -246,25 +304,34 @@ fn bucket(rate: Option<u64>) -> Option<Bucket> {
     rate.map(|size| Bucket { size, burst: 0, refill_ms: 1000 })
 }
 
+/// Where and as whom a VMM runs.
+#[derive(Debug)]
+pub struct Jail<'a> {
+    /// The VMM's program.
+    pub program: &'a Program,
+    /// Folder on which the empty root is mounted.
+    pub root: &'a Path,
+    /// Its uid.
+    pub identity: u32,
+    /// Its cgroup, if any.
+    pub cgroup: Option<OwnedFd>,
+}
+
 /// What a launch needs besides the plan.
 #[derive(Debug)]
 pub struct Resources<'a> {
-    /// The VMM's program.
-    pub program: &'a Program,
+    /// The jail of the VMM.
+    pub jail: Jail<'a>,
     /// Folder of the VM's sockets.
     pub sockets: &'a Path,
     /// Folder of the VM's files.
     pub files: &'a Path,
-    /// Folder on which the empty root is mounted.
-    pub root: &'a Path,
     /// The VM's slot.
     pub slot: Slot,
-    /// The VM's uid.
-    pub identity: u32,
-    /// Its cgroup, if any.
-    pub cgroup: Option<OwnedFd>,
-    /// Kernel and initial RAM file system, or state and memory of a fork; image: open for reading.
+    /// Kernel and initial RAM file system, or state and memory of a snapshot; image: open for reading.
     pub content: [OwnedFd; 3],
+    /// The snapshot is a template.
+    pub is_warm: bool,
     /// The volumes in the order of `disks::planned`, open for writing where the VM may write.
     pub volumes: Vec<OwnedFd>,
     /// All modules of the kernel, open for reading, when the plan has them.
@@ -297,12 +364,12 @@ pub fn vhost_net() -> Option<OwnedFd> {
 /// # Errors
 /// See [`LaunchError`]; no process is left then.
 pub fn launch(plan: &VmPlan, resources: Resources) -> Result<JailedProcess, LaunchError> {
-    let (mut config, names) = config(plan, resources.slot, resources.mtu, resources.vhost.is_some())
-        .map_err(LaunchError::Config)?;
+    let mut config =
+        config(plan, resources.slot, resources.mtu, resources.vhost.is_some(), resources.is_warm)
+            .map_err(LaunchError::Config)?;
     if let Some(guest) = &mut config.guest {
         guest.name_options = resources.name_options;
     }
-    let config = serde_json::to_vec(&config).map_err(LaunchError::Encode)?;
     // A VMM writes to its volumes, and to a file for the memory when that is copied. A disk has length 0
     // here, and this limit does not apply to it.
     let volumes: Vec<File> = resources.volumes.into_iter().map(File::from).collect();
@@ -312,18 +379,8 @@ pub fn launch(plan: &VmPlan, resources: Resources) -> Result<JailedProcess, Laun
     }
     let file_bytes_max = file_bytes_max(plan, largest);
     let [first, second, image] = resources.content;
-    let kvm = OpenOptions::new().read(true).write(true).open("/dev/kvm").map_err(LaunchError::Kvm)?;
-    let mut descriptors: Vec<OwnedFd> = vec![
-        kvm.into(),
-        first,
-        second,
-        listener(&resources.sockets.join(CONTROL_SOCKET), SockType::SeqPacket)?,
-        exit_record(&resources.files.join(EXIT_RECORD))?.into(),
-        console_log(&resources.files.join(CONSOLE_LOG))?.into(),
-        listener(&resources.sockets.join(CONSOLE_SOCKET), SockType::Stream)?,
-        listener(&resources.sockets.join(VSOCK_SOCKET), SockType::Stream)?,
-        image,
-    ];
+    let mut descriptors = first_descriptors(resources.sockets, resources.files, [first, second])?;
+    descriptors.push(image);
     descriptors.extend(volumes.into_iter().map(OwnedFd::from));
     descriptors.extend(resources.module_image);
     descriptors.extend(resources.tap);
@@ -331,19 +388,70 @@ pub fn launch(plan: &VmPlan, resources: Resources) -> Result<JailedProcess, Laun
     if StreamMode::in_cmdline(&plan.cmdline).is_some() {
         descriptors.push(output_log(&resources.files.join(OUTPUT_LOG))?.into());
     }
-    if descriptors.len() != names.len() {
+    if descriptors.len() != config.descriptors.len() {
         return Err(failed("pass the TAP to the VMM")(io::Error::from(io::ErrorKind::NotFound)));
     }
-    descriptors.push(jail::sealed("config", &config).map_err(LaunchError::Jail)?);
-    let number = FIRST_DESCRIPTOR.saturating_add(i32::try_from(names.len()).unwrap_or(i32::MAX));
+    start(&config, descriptors, &resources.jail, file_bytes_max)
+}
+
+/// Starts the guest that becomes the template for a shape, with its sockets and files in `folder`. It ends
+/// with the calling thread.
+///
+/// # Errors
+/// See [`LaunchError`]; no process is left then.
+pub(crate) fn launch_template(
+    guest: (VmId, Slot),
+    shape: &Shape,
+    folder: &Path,
+    kernel: [OwnedFd; 2],
+    disks: Vec<OwnedFd>,
+    jail: Jail<'_>,
+) -> Result<JailedProcess, LaunchError> {
+    let mut descriptors = first_descriptors(folder, folder, kernel)?;
+    descriptors.extend(disks);
+    let file_bytes_max = (u64::from(shape.memory_mib) << 20).saturating_add(FILE_ROOM_BYTES);
+    start(&template_config(guest, shape), descriptors, &jail, file_bytes_max)
+}
+
+/// Opens the descriptors that every VMM has, in the order of [`first_names`].
+fn first_descriptors(
+    sockets: &Path,
+    files: &Path,
+    source: [OwnedFd; 2],
+) -> Result<Vec<OwnedFd>, LaunchError> {
+    let [first, second] = source;
+    let kvm = OpenOptions::new().read(true).write(true).open("/dev/kvm").map_err(LaunchError::Kvm)?;
+    Ok(vec![
+        kvm.into(),
+        first,
+        second,
+        listener(&sockets.join(CONTROL_SOCKET), SockType::SeqPacket)?,
+        exit_record(&files.join(EXIT_RECORD))?.into(),
+        console_log(&files.join(CONSOLE_LOG))?.into(),
+        listener(&sockets.join(CONSOLE_SOCKET), SockType::Stream)?,
+        listener(&sockets.join(VSOCK_SOCKET), SockType::Stream)?,
+    ])
+}
+
+fn start(
+    config: &VmConfig,
+    mut descriptors: Vec<OwnedFd>,
+    jail: &Jail<'_>,
+    file_bytes_max: u64,
+) -> Result<JailedProcess, LaunchError> {
+    let number = FIRST_DESCRIPTOR.saturating_add(i32::try_from(descriptors.len()).unwrap_or(i32::MAX));
+    let encoded = serde_json::to_vec(config).map_err(LaunchError::Encode)?;
+    descriptors.push(jail::sealed("config", &encoded).map_err(LaunchError::Jail)?);
     let words = ["blixard-vmm".into(), "--config-fd".into(), number.to_string()];
     let command = JailCommand {
-        program: resources.program,
+        program: jail.program,
         arguments: words.into_iter().filter_map(|word| CString::new(word).ok()).collect(),
-        cgroup: resources.cgroup.as_ref().map(AsFd::as_fd),
-        root: resources.root,
-        identity: resources.identity,
+        cgroup: jail.cgroup.as_ref().map(AsFd::as_fd),
+        root: jail.root,
+        identity: jail.identity,
         file_bytes_max,
+        // Only VMs outlive the agent.
+        ends_with_caller: config.guest.is_none(),
         descriptors: descriptors.iter().map(AsFd::as_fd).collect(),
     };
     jail::start(&command).map_err(LaunchError::Jail)
@@ -386,6 +494,12 @@ pub fn clear_exit_record(files: &Path) -> Result<(), LaunchError> {
     exit_record(&files.join(EXIT_RECORD)).map(drop)
 }
 
+/// The exit record in a folder, if a VMM has written one.
+pub fn read_exit_record(files: &Path) -> Option<ExitRecord> {
+    let bytes = durable::read_bounded(&files.join(EXIT_RECORD), EXIT_RECORD_BYTES_MAX).ok()??;
+    serde_json::from_slice(&bytes).ok()
+}
+
 fn exit_record(path: &Path) -> Result<File, LaunchError> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(true).mode(0o600);
@@ -417,7 +531,7 @@ mod tests {
         let limits = LimitsPlan { disk_bps: Some(5_000_000), disk_iops: Some(300), nic_bps: Some(400_000) };
         let plan = plan(limits);
         assert!(!can_use_vhost(&plan), "the kernel does not count the frames that it passes");
-        let (config, _) = config(&plan, 0, 1500, false).unwrap();
+        let config = config(&plan, 0, 1500, false, false).unwrap();
         let rate = |size| Some(Bucket { size, burst: 0, refill_ms: 1000 });
         let disk = RateLimit { bytes: rate(5_000_000), operations: rate(300) };
         assert!(config.disks.len() == 2 && config.disks.iter().all(|other| other.limit == disk));
@@ -429,7 +543,7 @@ mod tests {
     fn without_limits_the_kernel_may_pass_the_frames() {
         let plan = plan(LimitsPlan::default());
         assert!(can_use_vhost(&plan));
-        let (config, _) = config(&plan, 0, 1500, true).unwrap();
+        let config = config(&plan, 0, 1500, true, false).unwrap();
         assert!(config.disks.iter().all(|disk| disk.limit == RateLimit::default()));
         assert_eq!((config.nics[0].vhost.len(), config.nics[0].send_limit), (1, None));
     }

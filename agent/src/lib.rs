@@ -33,6 +33,7 @@
 //! * `guest_text`: makes texts of guests safe for logs and reports
 //! * `vmm_stats`: the metrics of a VMM
 //! * `snapshot`: snapshots of running VMs, from which forks continue
+//! * [`template`]: warm starts; `shape`: which VMs share a template; `template_files`: its files
 //! * [`launch`], [`jail`], [`cgroup`], [`process`]: how a VMM is started, confined and ended
 //! * `store`, [`volume`], `copy`: images and other content; volumes
 //! * `named`: named volumes, which outlive their VMs; `disks`: which volumes are the disks of a VM
@@ -66,6 +67,7 @@ pub mod record;
 pub mod server;
 pub mod steps;
 pub mod system;
+pub mod template;
 pub mod vm;
 pub mod vmm_link;
 pub mod vmm_watch;
@@ -81,9 +83,11 @@ mod kept;
 mod ledger;
 mod named;
 mod permits;
+mod shape;
 mod shutdown;
 mod snapshot;
 mod store;
+mod template_files;
 mod uid_range;
 mod usage;
 mod vmm_call;

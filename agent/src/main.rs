@@ -184,6 +184,8 @@ fn run(config: Config) -> Result<(), String> {
     spawn("reserve", move || keep_reserve(&keeping))?;
     let checking = Arc::clone(&host);
     spawn("content", move || content_check::run(&checking))?;
+    let warming = Arc::clone(&host);
+    spawn("templates", move || blixard_agent::template::run(&warming))?;
     let working = Arc::clone(&host);
     spawn("reconcile", move || reconcile::run(&working).map_err(|e| format!("cannot start workers: {e}")))?;
     let repairing = Arc::clone(&host);

@@ -94,6 +94,19 @@ pub fn outcome(process: &impl AsFd) -> Option<String> {
     }
 }
 
+/// Waits without limit until a child process has ended, and reaps it.
+///
+/// # Errors
+/// It is not a child of this agent.
+pub fn reap(process: &impl AsFd) -> io::Result<()> {
+    loop {
+        match waitid(Id::PIDFd(process.as_fd()), WaitPidFlag::WEXITED) {
+            Err(Errno::EINTR) => {}
+            other => return Ok(other.map(drop)?),
+        }
+    }
+}
+
 /// Waits until the process has ended. Returns false if it has not by `deadline`.
 pub fn wait_until(process: &impl AsFd, deadline: Instant) -> bool {
     loop {

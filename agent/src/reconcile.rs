@@ -18,7 +18,7 @@ use crate::execute;
 use crate::failure::Failure;
 use crate::host::{Core, Host, NextAction};
 use crate::steps::Step;
-use crate::{kept, named, snapshot, vmm_link};
+use crate::{kept, named, snapshot, template, vmm_link};
 
 /// Time between two checks of networks, nics and unnamed content when nothing happens.
 const CHECK_PAUSE: Duration = Duration::from_secs(60);
@@ -41,6 +41,10 @@ impl Queue {
     fn push(&self, job: Job) {
         ignore_poison(self.jobs.lock()).push_back(job);
         self.job_added.notify_one();
+    }
+
+    fn is_empty(&self) -> bool {
+        ignore_poison(self.jobs.lock()).is_empty()
     }
 
     fn pop(&self) -> Job {
@@ -66,7 +70,12 @@ pub fn run(host: &Arc<Host>) -> std::io::Result<Infallible> {
         thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
             loop {
                 match queue.pop() {
-                    Job::Vm(vm) => work(&host, vm),
+                    Job::Vm(vm) => {
+                        // While other VMs wait for a worker, they come first.
+                        if work(&host, vm) && queue.is_empty() {
+                            host.volumes.prepare();
+                        }
+                    }
                     Job::HostCheck => check_host(&host),
                 }
             }
@@ -126,8 +135,10 @@ fn in_order(core: &mut Core) -> Vec<VmId> {
     vms
 }
 
-/// Carries out the steps for one VM until there are none, or until a failed one has to wait.
-fn work(host: &Host, vm: VmId) {
+/// Carries out the steps for one VM until there are none, or until a failed one has to wait. Returns whether
+/// it has launched a VMM.
+fn work(host: &Host, vm: VmId) -> bool {
+    let mut has_launched = false;
     let lost_link = host.core().vms.get(&vm).is_some_and(|entry| entry.must_connect(Instant::now()));
     if lost_link {
         vmm_link::reconnect(host, vm);
@@ -143,12 +154,15 @@ fn work(host: &Host, vm: VmId) {
                 }
                 host.refresh(&mut core, vm);
                 host.forget(&mut core, vm);
-                return;
+                return has_launched;
             }
             next
         };
         let result = match next {
-            NextAction::Step(step) => execute::step(host, vm, &step).map_err(|failure| (step, failure)),
+            NextAction::Step(step) => match execute::step(host, vm, &step) {
+                Ok(()) => Ok(step),
+                Err(failure) => Err((step, failure)),
+            },
             NextAction::NoNetwork => {
                 let problem = host.core().problems.get("netd").cloned();
                 let reason = problem.unwrap_or_else(|| "the network of its nic does not exist yet".into());
@@ -157,8 +171,9 @@ fn work(host: &Host, vm: VmId) {
             }
             NextAction::Nothing => continue,
         };
-        if let Err((step, failure)) = result {
-            handle_failure(host, vm, &step, failure);
+        match result {
+            Ok(step) => has_launched |= step == Step::Launch,
+            Err((step, failure)) => handle_failure(host, vm, &step, failure),
         }
     }
 }
@@ -205,7 +220,8 @@ fn check_host(host: &Host) {
     host.problem("netd", result.err());
     snapshot::clean(host);
     host.problem("pool", host.volumes.problem());
-    let soon = if kept::clean(host) { CHECK_SOON_PAUSE } else { soon };
+    // Templates go first, because a kept volume may be the only copy of a user's data.
+    let soon = if template::clean(host) || kept::clean(host) { CHECK_SOON_PAUSE } else { soon };
     let named = {
         let mut core = host.core();
         let due = core.host_check_due.unwrap_or_else(|| Instant::now() + soon);

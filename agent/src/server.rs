@@ -462,5 +462,5 @@ fn check_vm(vm: &VmPlan, networks: &BTreeSet<&str>) -> Result<(), String> {
             return Err("nic.spec.id: not the id of this VM's nic".into());
         }
     }
-    launch::config(vm, 0, 1500, false).map(|_| ()).map_err(|error| error.to_string())
+    launch::config(vm, 0, 1500, false, false).map(|_| ()).map_err(|error| error.to_string())
 }

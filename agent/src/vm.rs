@@ -12,6 +12,7 @@ use blixard_vmm_api::health::Health;
 use blixard_vmm_api::{ExitReason, VmId};
 
 use crate::record::{Launch, Recorded};
+use crate::shape::Shape;
 use crate::steps::{Observed, SnapshotState, StopProgress};
 use crate::store::Store;
 use crate::system::monotonic_us;
@@ -53,6 +54,10 @@ pub struct Vm {
     pub ends_by: Option<Instant>,
     /// Durations of the steps of this start.
     pub times: Vec<StepTime>,
+    /// The shape of the template from which its newest VMM was started, if this agent did that.
+    pub(crate) template: Option<Shape>,
+    /// The newest start is cold: there was no template for it, or that did not work.
+    pub must_boot: bool,
     /// Why it waits for one of its volumes.
     pub volume_wait: Option<String>,
     /// When it began to wait for content, in microseconds of CLOCK_MONOTONIC.

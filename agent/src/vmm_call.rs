@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Instant;
 
-use blixard_vmm_api::control::{FromVmm, MESSAGE_BYTES_MAX, Reply, Request};
+use blixard_vmm_api::control::{Event, FromVmm, MESSAGE_BYTES_MAX, Reply, Request};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
@@ -64,6 +64,24 @@ impl VmmCall {
         Ok(Self { fd })
     }
 
+    /// Waits until the guest is ready. Afterwards the connection carries events, and no more replies.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub fn wait_until_ready(&self, deadline: Instant) -> Result<(), CallError> {
+        let mut message = FromVmm::Reply(self.ask(&Request::Subscribe, &[], deadline)?);
+        while let FromVmm::Reply(Reply::Status(status)) | FromVmm::Event(Event::Changed(status)) = message {
+            if status.guest_ready {
+                return Ok(());
+            }
+            if Instant::now() > deadline {
+                break;
+            }
+            message = self.receive(deadline)?;
+        }
+        Err(CallError::NoAnswer)
+    }
+
     /// Sends one request with the descriptors in `passed`, and returns the reply.
     ///
     /// # Errors
@@ -81,6 +99,14 @@ impl VmmCall {
         let slices = [IoSlice::new(&bytes)];
         sendmsg::<()>(self.fd.as_raw_fd(), &slices, control, MsgFlags::MSG_NOSIGNAL, None)
             .map_err(failed("send a request to the VMM"))?;
+        match self.receive(deadline)? {
+            FromVmm::Reply(Reply::Refused { reason }) => Err(CallError::Refused(printable(&reason))),
+            FromVmm::Reply(reply) => Ok(reply),
+            FromVmm::Event(_) => Err(CallError::Confused),
+        }
+    }
+
+    fn receive(&self, deadline: Instant) -> Result<FromVmm, CallError> {
         let mut buffer = vec![0; MESSAGE_BYTES_MAX];
         let length = loop {
             match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::MSG_TRUNC) {
@@ -92,11 +118,7 @@ impl VmmCall {
             }
         };
         let bytes = buffer.get(..length).ok_or(CallError::Confused)?;
-        match serde_json::from_slice(bytes) {
-            Ok(FromVmm::Reply(Reply::Refused { reason })) => Err(CallError::Refused(printable(&reason))),
-            Ok(FromVmm::Reply(reply)) => Ok(reply),
-            _ => Err(CallError::Confused),
-        }
+        serde_json::from_slice(bytes).map_err(|_| CallError::Confused)
     }
 
     fn wait(&self, deadline: Instant) -> Result<(), CallError> {

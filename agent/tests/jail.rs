@@ -52,6 +52,7 @@ fn a_program_that_writes_without_end_cannot_fill_the_disk() {
         root: &root,
         identity: 700_000,
         file_bytes_max: LIMIT,
+        ends_with_caller: false,
         descriptors: vec![file.as_fd()],
     };
     let jailed = start(&command).unwrap();

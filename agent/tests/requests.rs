@@ -262,7 +262,8 @@ fn a_start_that_ran_and_ended_while_there_was_no_agent_is_not_repeated() {
         next.core().next_action(vm, &next)
     };
     let reason = ExitReason::PowerOff;
-    let ended = ExitRecord { vm, reason, workload: None, guest_problem: None, events: vec![] };
+    let ended =
+        ExitRecord { vm, reason, workload: None, guest_problem: None, events: vec![], unassigned: false };
     let ended = serde_json::to_vec(&ended).unwrap();
     assert_eq!(next_action(&ended), NextAction::Step(Step::RecordExit));
     assert_ne!(next_action(&[]), NextAction::Step(Step::RecordExit), "no VMM has run");

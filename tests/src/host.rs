@@ -234,6 +234,10 @@ pub fn traces(folder: &Path) -> Vec<String> {
         if comm.starts_with("blixard-vmm") {
             found.push(format!("process: {} {}", entry.file_name().display(), comm.trim()));
         }
+        if comm.trim() == "blixard-warmup" {
+            // The guest of a template belongs to no VM.
+            continue;
+        }
         let status = fs::read_to_string(entry.path().join("status")).unwrap_or_default();
         let uid =
             status.lines().find_map(|l| l.strip_prefix("Uid:")).and_then(|l| l.split_whitespace().next());

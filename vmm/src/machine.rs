@@ -9,12 +9,14 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
 use blixard_vmm_api::config::{ConfigError, NicConfig, VCPUS_MAX};
 use blixard_vmm_api::control::Phase;
 use blixard_vmm_api::guest::Identity;
 use blixard_vmm_api::stats::FlightEvent;
+use blixard_vmm_api::template::Assignment;
 use blixard_vmm_api::{ExitReason, VmConfig};
 use kvm_ioctls::VcpuFd;
 
@@ -312,7 +314,12 @@ impl<'a> Assembled<'a> {
                 machine.template = Arc::new(restore.template(&machine.template)?);
                 restore.vcpus(&machine.kvm, &self.vcpus, &machine.template)?;
                 restore.devices(&machine.bus, &mut machine.slots)?;
-                machine.guest.restore(restore.finish()?);
+                let was_ready = restore.finish()?;
+                if self.config.is_warm() {
+                    machine.guest.expect_waiting();
+                } else {
+                    machine.guest.restore(was_ready);
+                }
                 Begin::Restored
             }
         };
@@ -431,7 +438,8 @@ fn devices(
         devices.push((format!("net.{}", nic.id), Box::new(net)));
     }
     let mut notifier = None;
-    if config.guest.as_ref().is_some_and(|guest| !guest.mounts.is_empty()) && config.restore.is_none() {
+    let is_new = config.restore.is_none() || config.is_warm();
+    if is_new && config.guest.as_ref().is_some_and(|guest| !guest.mounts.is_empty()) {
         guest.expect_mounts();
     }
     if let Some(vsock) = &config.vsock {
@@ -446,6 +454,10 @@ fn devices(
             device.set_output(File::from(given.take(name)?)).map_err(StartError::Vsock)?;
         }
         devices.push(("vsock".into(), Box::new(device)));
+        if let Some(guest) = config.guest.clone().filter(|_| config.is_warm()) {
+            let assignment = serde_json::to_vec(&Assignment { cmdline: config.cmdline.clone(), guest });
+            sender.assign(assignment.map_err(io::Error::from).map_err(set("the guest's assignment"))?);
+        }
         let identity = config.guest.as_ref().map(|guest| guest.identity([0; 32]));
         let unnamed = Identity { unix_ns: 0, seed: [0; 32], hostname: String::new(), nics: vec![] };
         notifier = Some(GuestNotifier::new(sender, identity.unwrap_or(unnamed)));
@@ -465,7 +477,13 @@ fn net_parts(nic: &NicConfig, given: &mut Descriptors) -> Result<net::Parts, Sta
     let refused = |source: NetError| StartError::Net { id: nic.id.clone(), source };
     let mut taps = vec![];
     for name in std::iter::once(&nic.tap).chain(&nic.more_taps) {
-        taps.push(Tap::new(given.take(name)?).map_err(|error| refused(error.into()))?);
+        let tap = if name.is_empty() {
+            let (ours, _closed) = UnixDatagram::pair().map_err(set("a nic without a tap"))?;
+            Tap::from_datagrams(ours.into())
+        } else {
+            Tap::new(given.take(name)?)
+        };
+        taps.push(tap.map_err(|error| refused(error.into()))?);
     }
     let mut vhost = vec![];
     for name in &nic.vhost {

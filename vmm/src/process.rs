@@ -12,6 +12,7 @@ use blixard_vmm_api::config::CONFIG_BYTES_MAX;
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::stats::FlightEvent;
+use blixard_vmm_api::template::{TEMPLATE_WORD, has_word};
 use blixard_vmm_api::{ExitReason, VmConfig, VmId};
 
 use crate::descriptors::Descriptors;
@@ -55,9 +56,12 @@ pub fn exit(code: u8) -> ! {
 
 /// Sets the name of the process, which is otherwise that of the file or descriptor that was executed.
 pub fn set_name() {
-    // SAFETY: PR_SET_NAME reads a NUL-terminated string, which a C string literal is, and changes nothing but
-    // the name.
-    unsafe { libc::prctl(libc::PR_SET_NAME, c"blixard-vmm".as_ptr()) };
+    rename(c"blixard-vmm");
+}
+
+fn rename(name: &CStr) {
+    // SAFETY: PR_SET_NAME reads a NUL-terminated string, and changes nothing but the name.
+    unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr()) };
 }
 
 /// Writes text for people. Errors are ignored: a closed terminal must not make the program fail.
@@ -97,12 +101,13 @@ pub struct End {
     workload: Option<WorkloadExit>,
     guest_problem: Option<String>,
     events: Vec<FlightEvent>,
+    unassigned: bool,
 }
 
 impl End {
     /// The end of a VM that did not start.
     pub fn refused(reason: ExitReason) -> Self {
-        Self { record: None, reason, workload: None, guest_problem: None, events: vec![] }
+        Self { record: None, reason, workload: None, guest_problem: None, events: vec![], unassigned: false }
     }
 }
 
@@ -152,6 +157,10 @@ pub fn run(
     extras: Option<&Extras>,
     log_only: bool,
 ) -> End {
+    if config.guest.is_none() && has_word(&config.cmdline, TEMPLATE_WORD) {
+        // It is no VM, and must not be counted as one in lists of processes.
+        rename(c"blixard-warmup");
+    }
     let record = config.exit_record.as_ref().and_then(|name| given.take(name).ok()).map(File::from);
     if let Some(file) = &record {
         sandbox::forbidden::record_in(file.as_fd(), config.vm);
@@ -160,19 +169,19 @@ pub fn run(
     let started = Assembled::new(&config, given, times, extras)
         .and_then(|a| a.load(log_only))
         .and_then(|l| l.start(log_only));
-    let (reason, (workload, guest_problem), events) = match started {
+    let (reason, (workload, guest_problem), events, unassigned) = match started {
         Ok(mut running) => {
             give_back_stack();
             let reason = running.run();
             let events = if reason.is_abnormal() { running.flight_events() } else { vec![] };
-            let outcome = running.guest().outcome();
+            let (outcome, unassigned) = (running.guest().outcome(), running.guest().is_unassigned());
             // The process ends now, and the kernel releases everything at once instead of piece by piece.
             std::mem::forget(running);
-            (reason, outcome, events)
+            (reason, outcome, events, unassigned)
         }
-        Err(error) => (error.exit_reason(), (None, None), vec![]),
+        Err(error) => (error.exit_reason(), (None, None), vec![], config.is_warm()),
     };
-    End { record: record.map(|file| (file, config)), reason, workload, guest_problem, events }
+    End { record: record.map(|file| (file, config)), reason, workload, guest_problem, events, unassigned }
 }
 
 /// Releases the stack pages that only reading the configuration and building the VM needed. Each VM would
@@ -203,7 +212,8 @@ fn record_panics(record: RawFd, vm: VmId) {
     std::panic::set_hook(Box::new(move |panic| {
         let reason = ExitReason::Internal { detail: format!("panic: {panic}") };
         let events = flight::events_now();
-        let record_of_end = ExitRecord { vm, reason, workload: None, guest_problem: None, events };
+        let record_of_end =
+            ExitRecord { vm, reason, workload: None, guest_problem: None, events, unassigned: false };
         if let Ok(text) = serde_json::to_vec(&record_of_end) {
             // SAFETY: pointer and length are those of a slice; the descriptor is open until the process ends.
             let _too_late_to_care = unsafe { libc::write(record, text.as_ptr().cast(), text.len()) };
@@ -215,9 +225,10 @@ fn record_panics(record: RawFd, vm: VmId) {
 
 /// Writes the exit record, prints the reason of an abnormal end, and returns the exit code.
 pub fn finish(end: End) -> u8 {
-    let End { record, reason, workload, guest_problem, events } = end;
+    let End { record, reason, workload, guest_problem, events, unassigned } = end;
     if let Some((mut file, config)) = record {
-        let record = ExitRecord { vm: config.vm, reason: reason.clone(), workload, guest_problem, events };
+        let record =
+            ExitRecord { vm: config.vm, reason: reason.clone(), workload, guest_problem, events, unassigned };
         let written =
             serde_json::to_vec(&record).map_err(io::Error::other).and_then(|text| file.write_all(&text));
         if let Err(error) = written {

@@ -16,7 +16,7 @@ use crate::error::sentence;
 use crate::freezer::Freezer;
 use crate::jail::Program;
 use crate::ledger::{Ledger, LedgerError, Position};
-use crate::record::{Record, Recorded};
+use crate::record::{Record, Recorded, Slot};
 use crate::steps::{Desired, Observed, Step, steps};
 use crate::store::Store;
 use crate::system;
@@ -27,13 +27,17 @@ use crate::volume::{self, Space, VolumeDriver};
 pub(crate) mod kept;
 pub(crate) mod named;
 pub(crate) mod snapshots;
+pub(crate) mod templates;
 
 use kept::Kept;
 use named::Named;
 use snapshots::Snapshots;
+use templates::{TemplateLimits, Templates};
 
 /// Time between two checks in [`Host::wait_for`].
 const POLL_PAUSE: Duration = Duration::from_millis(100);
+/// Time after which the processors are counted again. A host can get more while it runs.
+const CPUS_PAUSE: Duration = Duration::from_secs(30);
 
 /// Everything that the agent's threads share.
 #[derive(Debug)]
@@ -48,6 +52,8 @@ pub struct Host {
     pub volumes: Box<dyn VolumeDriver>,
     /// Kept volumes, whose VMs have left this host.
     pub kept: Kept,
+    /// Templates, from which VMs start warm.
+    pub(crate) templates: Templates,
     /// The cgroups, or why there are none; `Ok(None)` with `--no-cgroup`.
     pub cgroups: Result<Option<CgroupTree>, String>,
     /// The VMM's program, or why it cannot be started.
@@ -62,6 +68,8 @@ pub struct Host {
     pub memory_mib: u64,
     /// Holds the lease, and freezes VMs when it ends.
     pub freezer: Arc<Freezer>,
+    /// When the processors were last counted, and their number.
+    cpus: Mutex<Option<(Instant, u32)>>,
     core: Mutex<Core>,
     /// Wakes the reconcile loop.
     pub wake: Condvar,
@@ -93,6 +101,8 @@ pub struct Core {
     freezer: Arc<Freezer>,
     /// Snapshots, from which forks continue.
     pub snapshots: Snapshots,
+    /// The slot of the guest of a template, while it runs.
+    pub template_slot: Option<Slot>,
     /// Named volumes, which belong to no VM.
     pub named: Named,
     /// Networks that exist as specified.
@@ -131,6 +141,10 @@ impl Host {
             store: Store::open(&config.state.join("blobs")).map_err(|e| sentence(&e))?,
             volumes: volume::open(&config)?,
             kept: Kept::default(),
+            templates: Templates::new(TemplateLimits {
+                count: config.templates.into(),
+                bytes: u64::from(config.templates_mib) << 20,
+            }),
             cgroups,
             netd: NetdClient::new(config.netd.clone()),
             watch: Watch::new().map_err(|e| format!("cannot watch VMMs: {e}"))?,
@@ -143,6 +157,7 @@ impl Host {
                 ..Core::default()
             }),
             freezer,
+            cpus: Mutex::default(),
             wake: Condvar::new(),
             report_changed: Condvar::new(),
             lease_changed: Condvar::new(),
@@ -354,11 +369,24 @@ impl Host {
         }
     }
 
+    /// The number of processors. Finding it takes twenty system calls, and each start has several reports.
+    fn cpus(&self) -> u32 {
+        let mut counted = ignore_poison(self.cpus.lock());
+        if counted.is_none_or(|(at, _)| at.elapsed() > CPUS_PAUSE) {
+            let cpus = std::thread::available_parallelism();
+            *counted = Some((Instant::now(), cpus.map_or(1, |n| u32::try_from(n.get()).unwrap_or(u32::MAX))));
+        }
+        counted.map_or(1, |(_, cpus)| cpus)
+    }
+
     fn capacity(&self) -> Capacity {
-        let cpus =
-            std::thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(u32::MAX));
         let Space { bytes, free_bytes } = self.volumes.space();
-        Capacity { cpus, memory_mib: self.memory_mib, disk_bytes: bytes, disk_free_bytes: free_bytes }
+        Capacity {
+            cpus: self.cpus(),
+            memory_mib: self.memory_mib,
+            disk_bytes: bytes,
+            disk_free_bytes: free_bytes,
+        }
     }
 
     /// The digests of all content that the stored plan names.
@@ -399,6 +427,13 @@ impl Core {
     /// Random number of this run of the agent.
     pub fn instance(&self) -> u64 {
         self.instance
+    }
+
+    /// The slots below `count` that are not in use, in ascending order.
+    pub fn free_slots(&self, count: Slot) -> impl Iterator<Item = Slot> + use<> {
+        let of_vms = self.vms.values().filter_map(|vm| Some(vm.recorded.as_ref()?.slot));
+        let taken: BTreeSet<Slot> = of_vms.chain(self.template_slot).collect();
+        (0..count).filter(move |slot| !taken.contains(slot))
     }
 
     /// The desired and the observed state of a VM.

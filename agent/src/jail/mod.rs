@@ -169,6 +169,8 @@ pub struct JailCommand<'a> {
     pub identity: u32,
     /// Maximum size in bytes to which it can make a file grow.
     pub file_bytes_max: u64,
+    /// It is killed when the calling thread ends, instead of outliving the agent.
+    pub ends_with_caller: bool,
     /// Descriptors that it gets, numbered from [`FIRST_DESCRIPTOR`].
     pub descriptors: Vec<BorrowedFd<'a>>,
 }
@@ -202,7 +204,7 @@ pub fn start(command: &JailCommand) -> Result<JailedProcess, JailError> {
     })?;
     let streams = [null.as_fd(), null.as_fd(), stderr.0.as_fd()];
     let all = streams.iter().chain(&command.descriptors).map(AsRawFd::as_raw_fd);
-    let child = spawn::Child::new(
+    let mut child = spawn::Child::new(
         all.collect(),
         command.program.image.as_raw_fd(),
         writer.as_raw_fd(),
@@ -211,6 +213,7 @@ pub fn start(command: &JailCommand) -> Result<JailedProcess, JailError> {
         command.file_bytes_max,
         &command.arguments,
     );
+    child.ends_with_caller = command.ends_with_caller;
     let cgroup = command.cgroup.map(|fd| fd.as_raw_fd());
     let (pid, pidfd) = spawn::clone_into(cgroup, &child).map_err(prepare("start a process"))?;
     drop(writer);
@@ -230,9 +233,6 @@ pub fn start(command: &JailCommand) -> Result<JailedProcess, JailError> {
     };
     // After a failed step the process ends by itself. After an error of the agent it may still run.
     let _ = crate::process::kill(&pidfd);
-    let _ = nix::sys::wait::waitid(
-        nix::sys::wait::Id::PIDFd(pidfd.as_fd()),
-        nix::sys::wait::WaitPidFlag::WEXITED,
-    );
+    let _ = crate::process::reap(&pidfd);
     Err(failure)
 }

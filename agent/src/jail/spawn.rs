@@ -30,6 +30,8 @@ pub struct Child<'a> {
     identity: u32,
     arguments: Vec<*const c_char>,
     limits: [(c_long, libc::rlimit64); 4],
+    /// It is killed when the thread that has started it ends.
+    pub ends_with_caller: bool,
 }
 
 /// A limit of `most`, or the one of this process if that is lower: raising it would need CAP_SYS_RESOURCE.
@@ -59,7 +61,17 @@ impl<'a> Child<'a> {
             limit(Resource::RLIMIT_MEMLOCK, c_long::from(libc::RLIMIT_MEMLOCK), LOCKED_BYTES_MAX),
             limit(Resource::RLIMIT_FSIZE, c_long::from(libc::RLIMIT_FSIZE), file_bytes_max),
         ];
-        Self { targets, program, report, free, root, identity, arguments: words, limits }
+        Self {
+            targets,
+            program,
+            report,
+            free,
+            root,
+            identity,
+            arguments: words,
+            limits,
+            ends_with_caller: false,
+        }
     }
 }
 
@@ -227,6 +239,11 @@ fn set_up_jail(child: &Child) -> Result<Infallible, (u8, i32)> {
     let id = Number(c_long::from(child.identity));
     call(libc::SYS_setresgid, [id, id, id, Null, Null]).map_err(at(11))?;
     call(libc::SYS_setresuid, [id, id, id, Null, Null]).map_err(at(11))?;
+    if child.ends_with_caller {
+        // After the switch to the user, which would clear it.
+        let signal = [fd(libc::PR_SET_PDEATHSIG), fd(libc::SIGKILL), Null, Null, Null];
+        call(libc::SYS_prctl, signal).map_err(at(8))?;
+    }
     let no_new = [fd(libc::PR_SET_NO_NEW_PRIVS), Number(1), Null, Null, Null];
     call(libc::SYS_prctl, no_new).map_err(at(12))?;
 

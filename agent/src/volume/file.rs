@@ -17,6 +17,7 @@ use std::sync::Mutex;
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::locks::ignore_poison;
 
+use super::spares::Spares;
 use super::{Saved, Space, VolumeDriver, VolumeError};
 use crate::{copy, durable};
 
@@ -25,9 +26,6 @@ pub const MKFS: [&str; 4] =
     ["/usr/sbin/mkfs.ext4", "/sbin/mkfs.ext4", "/usr/bin/mkfs.ext4", "/run/current-system/sw/bin/mkfs.ext4"];
 /// Name of a copy in the folder of its snapshot.
 const SAVED: &str = "volume";
-/// When less than this many bytes of the file system are free, or less than a tenth of a smaller one, kept
-/// volumes must make room.
-const RESERVE: u64 = 5 << 30;
 /// Maximum number of templates. They are cheap to create again.
 pub(super) const TEMPLATES_MAX: usize = 64;
 
@@ -38,10 +36,16 @@ pub struct FileVolumes {
     templates: PathBuf,
     /// Locked while templates are looked up, created or removed.
     making: Mutex<()>,
+    spares: Spares,
 }
 
 pub(super) fn failed(operation: &'static str) -> impl Fn(io::Error) -> VolumeError {
     move |source| VolumeError::Io { operation, source }
+}
+
+/// Creates an empty file for root only, or empties the one that is there.
+pub(super) fn new_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
 impl FileVolumes {
@@ -53,7 +57,8 @@ impl FileVolumes {
         let (volumes, templates) = (state.join("volumes"), state.join("templates"));
         durable::folder(&volumes).map_err(failed("create the folder for"))?;
         durable::folder(&templates).map_err(failed("create the folder for"))?;
-        Ok(Self { volumes, templates, making: Mutex::new(()) })
+        let spares = Spares::open(state.join("spares")).map_err(failed("create the folder for"))?;
+        Ok(Self { volumes, templates, making: Mutex::new(()), spares })
     }
 
     /// Whether a VM has a volume that is a file.
@@ -135,14 +140,15 @@ impl FileVolumes {
     /// Copies a volume. Returns its size in bytes, and whether both files share their extents.
     fn copy_to(&self, vm: VmId, to: &Saved) -> Result<(u64, bool), VolumeError> {
         let (volume, size_bytes) = self.open_whole(vm)?;
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(true).mode(0o600);
-        let to = options.open(to.folder.join(SAVED)).map_err(failed("create the copy of"))?;
+        let to = new_file(&to.folder.join(SAVED)).map_err(failed("create the copy of"))?;
         let copied = copy::sparse(&volume, &to, size_bytes).map_err(failed("copy"));
         copied.map(|shared| (size_bytes, shared)).map_err(|error| self.no_space(size_bytes, error))
     }
 
     fn copy_template(&self, vm: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+        if self.spares.take(size_bytes, &self.path(vm)) {
+            return durable::sync_folder_of(&self.path(vm)).map_err(failed("rename"));
+        }
         self.fill(vm, &self.template(size_bytes)?, size_bytes)
     }
 
@@ -153,9 +159,7 @@ impl FileVolumes {
     /// Creates a volume whose first `length` bytes come from a file.
     fn fill_part(&self, vm: VmId, from: &File, length: u64, size_bytes: u64) -> Result<(), VolumeError> {
         let unfinished = self.unfinished(vm);
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(true).mode(0o600);
-        let file = options.open(&unfinished).map_err(failed("create"))?;
+        let file = new_file(&unfinished).map_err(failed("create"))?;
         copy::sparse(from, &file, length).map_err(failed("fill"))?;
         if length != size_bytes {
             file.set_len(size_bytes).map_err(failed("fill"))?;
@@ -208,6 +212,12 @@ impl VolumeDriver for FileVolumes {
             return Ok(());
         }
         self.copy_template(vm, size_bytes).map_err(|error| self.not_made(vm, size_bytes, error))
+    }
+
+    fn prepare(&self) {
+        if !self.space().is_crowded() {
+            self.spares.refill(|size_bytes| self.template(size_bytes).ok());
+        }
     }
 
     fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, VolumeError> {
@@ -336,14 +346,11 @@ impl VolumeDriver for FileVolumes {
     }
 
     fn space(&self) -> Space {
-        let Ok(disk) = nix::sys::statvfs::statvfs(&self.volumes) else { return Space::default() };
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-        Space { bytes: bytes(disk.blocks()), free_bytes: bytes(disk.blocks_available()) }
+        Space::of(&self.volumes)
     }
 
     fn is_crowded(&self, _volume: VmId) -> bool {
-        let Space { bytes, free_bytes } = self.space();
-        free_bytes < RESERVE.min(bytes / 10)
+        self.space().is_crowded()
     }
 
     fn problem(&self) -> Option<String> {

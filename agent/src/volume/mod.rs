@@ -22,6 +22,7 @@ pub mod file;
 pub mod index;
 pub mod layout;
 pub mod pool_status;
+mod spares;
 pub mod thin;
 
 use file::FileVolumes;
@@ -97,6 +98,30 @@ pub struct Space {
     pub free_bytes: u64,
 }
 
+impl Space {
+    /// When less than this many bytes of a file system are free, or less than a tenth of a smaller one,
+    /// templates and kept volumes must make room.
+    const RESERVE: u64 = 5 << 30;
+
+    /// The space of the file system with this folder; none if it is unknown.
+    pub fn of(folder: &std::path::Path) -> Self {
+        let Ok(disk) = nix::sys::statvfs::statvfs(folder) else { return Self::default() };
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        Self { bytes: bytes(disk.blocks()), free_bytes: bytes(disk.blocks_available()) }
+    }
+
+    /// The space after this many more bytes are used.
+    #[must_use]
+    pub fn less(self, bytes: u64) -> Self {
+        Self { free_bytes: self.free_bytes.saturating_sub(bytes), ..self }
+    }
+
+    /// Whether a file system with this space is short of it.
+    pub fn is_crowded(self) -> bool {
+        self.free_bytes < Self::RESERVE.min(self.bytes / 10)
+    }
+}
+
 /// A kind of storage for volumes. Each operation can be repeated, and is durable when it returns.
 pub trait VolumeDriver: Send + Sync + std::fmt::Debug {
     /// Creates a volume with an empty ext4 file system, unless the VM has a volume. `list` never returns
@@ -105,6 +130,9 @@ pub trait VolumeDriver: Send + Sync + std::fmt::Debug {
     /// # Errors
     /// See [`VolumeError`].
     fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), VolumeError>;
+
+    /// Does work ahead, so that the next calls of [`Self::create`] are quicker.
+    fn prepare(&self) {}
 
     /// Copies a volume while its VM runs. What the VM writes meanwhile may or may not be in the copy. Returns
     /// the size in bytes, or `None` if this is not needed because [`Self::save`] takes no time, whatever the

@@ -65,6 +65,10 @@ impl Agent {
         let mut command = Command::new(env!("CARGO_BIN_EXE_blixard-agent"));
         command.arg("--state").arg(self.path("state")).arg("--run").arg(self.path("run"));
         command.arg("--vmm").arg(std::env::current_exe().unwrap()).arg("--no-cgroup").args(&self.options);
+        if !self.options.iter().any(|option| option == "--templates") {
+            // Otherwise it would depend on timing whether a VM starts warm.
+            command.args(["--templates", "0"]);
+        }
         let log = File::options().append(true).create(true).open(self.path("agent.log")).unwrap();
         command
             .env("RUST_LOG", "debug")

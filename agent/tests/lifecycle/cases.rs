@@ -15,7 +15,7 @@ use nix::fcntl::{OFlag, open as open_with};
 use nix::sys::stat::Mode;
 
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
-use super::{forks, kept, lost, network, shutdown, volumes};
+use super::{forks, kept, lost, network, shutdown, templates, volumes};
 
 pub const ALL: &[(&str, fn())] = &[
     ("a_planned_vm_waits_for_its_content_then_runs_and_leaves_nothing", runs_and_leaves_nothing),
@@ -31,6 +31,11 @@ pub const ALL: &[(&str, fn())] = &[
     ("old_plans_and_impossible_ones_are_refused_with_the_field", plans),
     ("a_vm_removed_while_the_agent_was_dead_leaves_nothing", removed_while_dead),
     ("at_the_end_of_the_lease_what_may_run_elsewhere_is_frozen_until_it_is_renewed", lease),
+    ("vms_start_from_the_template_of_their_shape_unless_they_must_boot", templates::used),
+    ("a_start_whose_template_does_not_work_boots_and_runs_once", templates::spoiled),
+    ("all_of_a_hundred_vms_run_although_their_template_is_damaged_meanwhile", templates::damaged),
+    ("templates_make_room_on_a_full_disk_and_vms_boot", templates::full_disk),
+    ("the_guest_of_a_template_delays_no_start_and_ends_with_its_agent", templates::hangs),
     ("forks_continue_from_one_moment_of_a_running_vm", forks::same_moment),
     ("a_suspended_vm_needs_neither_the_one_it_comes_from_nor_a_living_agent", forks::suspended),
     ("a_stopped_vm_continues_from_a_suspended_fork_of_itself", forks::back),

@@ -22,6 +22,7 @@ mod lost;
 mod network;
 mod release;
 mod shutdown;
+mod templates;
 mod vmm;
 mod volumes;
 

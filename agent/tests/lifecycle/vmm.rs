@@ -6,7 +6,11 @@
 //! * `silent` ends without a record
 //! * `slow` is still taking a snapshot when the agent dies
 //! * `deaf` closes the connection when it is asked to resume for the first time
+//! * `spoiled` does not continue from a template, and the VMM of `unfit` refuses one
+//! * `liar` ends at once, and says that it has not run
 //! * `limited` writes to its console log how its devices are limited
+//!
+//! The guest of a template is called `template`. With [`HANGS_MIB`] of memory it never becomes ready.
 //!
 //! The memory of a guest is the name of its VM, and stays the same in its forks. Just before it is paused, a
 //! guest writes [`LAST`] to its volumes.
@@ -39,6 +43,8 @@ static TOLD: AtomicBool = AtomicBool::new(false);
 /// The disks that were written since the last request for their written pieces.
 static WROTE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
+/// Memory in MiB of a template whose guest hangs.
+pub const HANGS_MIB: u32 = 99;
 /// What a guest writes just before it is paused.
 pub const LAST: &[u8] = b"last";
 /// The piece of the volume with this text.
@@ -49,6 +55,10 @@ fn own(number: RawFd) -> OwnedFd {
     unsafe { OwnedFd::from_raw_fd(number) }
 }
 
+fn name(config: &VmConfig) -> &str {
+    config.guest.as_ref().map_or("template", |guest| &guest.hostname)
+}
+
 fn end(config: &VmConfig, reason: ExitReason) -> ! {
     let record = ExitRecord {
         vm: config.vm,
@@ -56,6 +66,7 @@ fn end(config: &VmConfig, reason: ExitReason) -> ! {
         workload: None,
         guest_problem: None,
         events: vec![],
+        unassigned: ["spoiled", "unfit", "liar"].contains(&name(config)),
     };
     let number = config.descriptors[config.exit_record.as_ref().unwrap()];
     let mut file = File::from(own(number));
@@ -104,7 +115,12 @@ pub fn run(number: RawFd) -> ! {
     File::from(own(number)).read_to_string(&mut text).unwrap();
     let config: VmConfig = serde_json::from_str(&text).unwrap();
     config.validate().unwrap();
-    let name = config.guest.as_ref().unwrap().hostname.clone();
+    let name = name(&config).to_owned();
+    match name.as_str() {
+        "spoiled" if config.is_warm() => end(&config, ExitReason::Reset),
+        "unfit" if config.is_warm() => end(&config, ExitReason::BadConfig { detail: "its disk".into() }),
+        _ => {}
+    }
     let fd = |name: &str| config.descriptors[name];
     let mut log = File::from(own(fd(config.console.log.as_ref().unwrap())));
     let memory = config.restore.as_ref().map(|restore| {
@@ -123,7 +139,7 @@ pub fn run(number: RawFd) -> ! {
             let limits: SeenLimits = (disks, nic.receive_limit, nic.send_limit);
             writeln!(log, "{}", serde_json::to_string(&limits).unwrap()).unwrap();
         }
-        "short" => end(&config, ExitReason::PowerOff),
+        "short" | "liar" => end(&config, ExitReason::PowerOff),
         "silent" => {
             eprintln!("I have my reasons");
             exit(9)
@@ -164,7 +180,7 @@ fn receive(connection: &OwnedFd, buffer: &mut [u8]) -> (usize, Vec<OwnedFd>) {
 }
 
 fn converse(connection: &OwnedFd, config: &VmConfig) {
-    let name = config.guest.as_ref().unwrap().hostname.as_str();
+    let name = name(config);
     let (mut buffer, mut subscribed) = (vec![0; 65_536], false);
     loop {
         let (length, files) = receive(connection, &mut buffer);
@@ -195,7 +211,10 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
                 Reply::Done
             }
             Request::Snapshot(_) => {
-                assert!(PAUSED.load(Ordering::SeqCst), "the volume would be of another instant");
+                assert!(
+                    name == "template" || PAUSED.load(Ordering::SeqCst),
+                    "the volume would be of another instant"
+                );
                 let [_, memory] = files.try_into().unwrap();
                 let mut memory = File::from(memory);
                 memory.write_all(MEMORY.get().unwrap().as_bytes()).unwrap();
@@ -232,7 +251,7 @@ fn status(config: &VmConfig) -> Status {
     Status {
         vm: config.vm,
         phase: if PAUSED.load(Ordering::SeqCst) { Phase::Paused } else { Phase::Running },
-        guest_ready: true,
+        guest_ready: config.guest.is_some() || config.memory_mib != HANGS_MIB,
         workload: None,
         guest_problem: None,
         storage_problem: None,

@@ -10,6 +10,7 @@ mod control_plane;
 mod disks;
 mod files;
 mod guest;
+mod warm;
 mod workload;
 
 use std::path::Path;
@@ -31,6 +32,8 @@ fn main() -> std::process::ExitCode {
     }
     let tests: Vec<(&str, fn())> = vec![
         ("a_vm_boots_runs_exec_fetches_a_page_and_is_removed_completely", control_plane::first_five_minutes),
+        ("warm_vms_of_different_projects_share_no_identity_and_no_random_numbers", warm::identity),
+        ("a_vm_boots_if_its_template_is_damaged", warm::damaged),
         ("doctor_reports_no_errors_on_a_working_host", control_plane::healthy),
         ("a_guest_has_the_configured_vcpus_and_memory", guest::sizes),
         ("a_guest_can_reboot_and_a_kernel_panic_ends_the_vm_with_the_reason", guest::resets),

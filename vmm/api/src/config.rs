@@ -145,6 +145,11 @@ impl VmConfig {
             descriptors: BTreeMap::new(),
         }
     }
+
+    /// Whether the VM starts from a [template](crate::template).
+    pub fn is_warm(&self) -> bool {
+        self.restore.as_ref().is_some_and(|restore| restore.template)
+    }
 }
 
 /// One virtio-blk device over a raw file or block device.
@@ -208,7 +213,7 @@ pub struct BalloonConfig {
 pub struct NicConfig {
     /// Name of the device for messages and counters.
     pub id: String,
-    /// The TAP queue.
+    /// The TAP queue. Empty: the nic is connected to nothing, like that of a template.
     pub tap: DescriptorName,
     /// Further queues of the same TAP (IFF_MULTI_QUEUE). The device has a pair of virtio queues for each
     /// queue of the TAP, at most [`QUEUE_PAIRS_MAX`] in all.

@@ -97,4 +97,8 @@ pub struct ExitRecord {
     /// [`EVENTS_MAX`](crate::stats::EVENTS_MAX), and one per device that had failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub events: Vec<FlightEvent>,
+    /// The VM was to start from a [template](crate::template), and its guest never got the assignment. So
+    /// nothing of the VM has run, and it may be booted instead.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unassigned: bool,
 }

@@ -32,7 +32,7 @@ impl VmId {
     }
 
     /// The id with this number.
-    pub fn from_u128(value: u128) -> Self {
+    pub const fn from_u128(value: u128) -> Self {
         Self(Ulid(value))
     }
 }

@@ -56,11 +56,19 @@ pub struct RestoreConfig {
     /// Leave the VM paused.
     #[serde(default)]
     pub paused: bool,
+    /// The snapshot is a [template](crate::template). Its guest gets the command line and the guest
+    /// configuration of this VM. Devices are matched by their order instead of their ids.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub template: bool,
 }
 
 impl RestoreConfig {
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         check(self.bases.len() <= BASES_MAX, "restore.bases", || format!("more than {BASES_MAX}"))?;
+        let is_plain = self.bases.is_empty() && self.paging == Paging::Map && !self.paused;
+        check(!self.template || is_plain, "restore.template", || {
+            "excludes bases, paging by userfault and a pause".into()
+        })?;
         let uffd = self.userfaultfd.is_none() || self.paging == Paging::Userfault;
         check(uffd, "restore.userfaultfd", || "needs paging by userfault".into())
     }

@@ -91,6 +91,11 @@ pub fn size(sys: &Path, disk: &Path) -> Option<u64> {
     sectors.parse::<u64>().ok()?.checked_mul(512)
 }
 
+/// Whether a disk has this size in bytes.
+pub fn any_has_size(sys: &Path, bytes: u64) -> bool {
+    entries(&sys.join("block"), "size").iter().any(|(_, sectors)| sectors.parse() == Ok(bytes / 512))
+}
+
 /// Serial numbers of all disks that have one, for an error message.
 pub fn serials(sys: &Path) -> Vec<String> {
     entries(&sys.join("block"), "serial").into_iter().map(|(_, serial)| serial).collect()

@@ -10,6 +10,7 @@ use std::time::Duration;
 use blixard_vmm_api::guest::FILES_WORD;
 use nix::mount::{MsFlags, mount};
 
+use crate::cmdline;
 use crate::exec::Executor;
 use crate::root::Volume;
 use crate::workload::Event;
@@ -32,9 +33,7 @@ pub enum FilesError {
 
 /// Whether the workload has to wait, which the kernel's command line says.
 pub fn are_awaited(disk: Option<&Volume>) -> bool {
-    let words = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
-    let is_asked = words.split_ascii_whitespace().any(|word| word == FILES_WORD);
-    is_asked && !disk.is_some_and(|disk| disk.path().join(RECORD).exists())
+    cmdline::has(FILES_WORD) && !disk.is_some_and(|disk| disk.path().join(RECORD).exists())
 }
 
 /// Waits for the files, as long as a client works on them. Returns false if the guest has to stop.

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use blixard_vmm_api::guest::{GuestConfig, Identity};
@@ -14,12 +15,20 @@ use crate::{console, names, sys};
 
 /// The identity of this guest, from boot or from the last restore.
 #[derive(Default)]
-pub struct CurrentIdentity(Mutex<Option<(GuestConfig, Nics)>>);
+pub struct CurrentIdentity {
+    current: Mutex<Option<(GuestConfig, Nics)>>,
+    reseeded: AtomicBool,
+}
 
 impl CurrentIdentity {
     /// Stores the identity that the guest has after boot.
     pub fn set(&self, config: GuestConfig, nics: Nics) {
-        *ignore_poison(self.0.lock()) = Some((config, nics));
+        *ignore_poison(self.current.lock()) = Some((config, nics));
+    }
+
+    /// Whether the kernel has got new random bytes with the last identity.
+    pub fn is_reseeded(&self) -> bool {
+        self.reseeded.load(Ordering::SeqCst)
     }
 
     /// Takes on a new identity. A step that fails is reported on the console, and the others are still done.
@@ -29,6 +38,7 @@ impl CurrentIdentity {
         }
         let reseeded =
             File::open("/dev/urandom").and_then(|random| sys::reseed(random.as_fd(), &identity.seed));
+        self.reseeded.store(reseeded.is_ok(), Ordering::SeqCst);
         if let Err(error) = reseeded {
             console::line(&format!("cannot reseed the kernel's random numbers: {error}"));
         }
@@ -37,7 +47,7 @@ impl CurrentIdentity {
         {
             console::line(&format!("cannot set the host name: {error}"));
         }
-        let mut current = ignore_poison(self.0.lock());
+        let mut current = ignore_poison(self.current.lock());
         let Some((config, nics)) = current.as_mut() else { return };
         let before = (config.hostname.clone(), config.nics.clone());
         if !identity.hostname.is_empty() {

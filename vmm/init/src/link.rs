@@ -11,6 +11,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use blixard_vmm_api::config::CONFIG_BYTES_MAX;
 use blixard_vmm_api::guest::{HostTime, Identity, LinkRecord};
 use blixard_vmm_api::locks::ignore_poison;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -51,20 +52,27 @@ struct State {
     taken: usize,
     /// How many of them have been written to the current connection.
     written: usize,
+    /// The host's reply to [`LinkRecord::Waiting`], from its last piece until it is taken.
+    assignment: Option<Vec<u8>>,
 }
 
 impl State {
     fn push(&mut self, record: LinkRecord) {
         let is_health = |record: &LinkRecord| matches!(record, LinkRecord::Health(_));
         // Keep only the newest health, so that the list stays short.
-        if is_health(&record)
-            && let Some(at) = self.reports.iter().position(is_health)
-        {
-            self.reports.remove(at);
-            self.taken -= usize::from(at < self.taken);
-            self.written -= usize::from(at < self.written);
+        if is_health(&record) {
+            self.remove(is_health);
         }
         self.reports.push(record);
+    }
+
+    /// Removes the first report of a kind. Returns whether there was one.
+    fn remove(&mut self, is_it: impl Fn(&LinkRecord) -> bool) -> bool {
+        let Some(at) = self.reports.iter().position(is_it) else { return false };
+        self.reports.remove(at);
+        self.taken -= usize::from(at < self.taken);
+        self.written -= usize::from(at < self.written);
+        true
     }
 }
 
@@ -111,6 +119,26 @@ impl Link {
         let _woken = (&self.wake).write(&[1]);
     }
 
+    /// Tells the host that this guest can become a template. Returns in each copy of it, when that has taken
+    /// on its identity.
+    pub fn await_restore(&self) {
+        self.report(LinkRecord::Booted);
+        let is_template = |state: &mut State| state.reports.contains(&LinkRecord::Booted);
+        drop(ignore_poison(self.shared.changed.wait_while(self.shared.lock(), is_template)));
+    }
+
+    /// Asks for the assignment of a copy of a template, and waits for it.
+    pub fn await_assignment(&self) -> Vec<u8> {
+        self.report(LinkRecord::Waiting);
+        let mut state = self.shared.lock();
+        loop {
+            if let Some(assignment) = state.assignment.take() {
+                return assignment;
+            }
+            state = ignore_poison(self.shared.changed.wait(state));
+        }
+    }
+
     /// Waits until everything has been written to the connection; false if that takes longer than `limit`.
     pub fn flush(&self, limit: Duration) -> bool {
         let end = Instant::now() + limit;
@@ -152,6 +180,10 @@ fn keep(shared: &Shared, woken: &PipeReader, connect: &dyn Fn() -> io::Result<Ow
             let _ended = converse(shared, woken, File::from(connection), handlers);
             let mut state = shared.lock();
             (state.taken, state.written) = (0, 0);
+            if state.reports.contains(&LinkRecord::Booted) {
+                // The template was just restored, and the start of a VM waits for this connection.
+                continue;
+            }
         }
         std::thread::sleep(pause);
         pause = (pause * 2).min(PAUSE_MAX);
@@ -161,7 +193,7 @@ fn keep(shared: &Shared, woken: &PipeReader, connect: &dyn Fn() -> io::Result<Ow
 /// Runs one connection until it breaks.
 fn converse(shared: &Shared, woken: &PipeReader, link: File, handlers: &Handlers) -> Result<(), LinkError> {
     set_nonblocking(&link)?;
-    let (mut inbox, mut outbox) = (vec![], vec![]);
+    let (mut inbox, mut outbox, mut assignment) = (vec![], vec![], vec![]);
     loop {
         {
             let mut state = shared.lock();
@@ -180,7 +212,7 @@ fn converse(shared: &Shared, woken: &PipeReader, link: File, handlers: &Handlers
             if outbox.is_empty() { PollFlags::POLLIN } else { PollFlags::POLLIN | PollFlags::POLLOUT };
         let mut ready = [PollFd::new(link.as_fd(), wanted), PollFd::new(woken.as_fd(), PollFlags::POLLIN)];
         let _interrupted = poll(&mut ready, PollTimeout::NONE);
-        let mut bytes = [0; 64];
+        let mut bytes = [0; 4096];
         while let Ok(1..) = (&mut &*woken).read(&mut bytes) {}
         match (&link).read(&mut bytes) {
             Ok(0) => return Err(io::Error::from(ErrorKind::UnexpectedEof).into()),
@@ -193,6 +225,8 @@ fn converse(shared: &Shared, woken: &PipeReader, link: File, handlers: &Handlers
                 LinkRecord::Stop => (handlers.stop)(),
                 LinkRecord::Restored(identity) => {
                     (handlers.restored)(&identity);
+                    shared.lock().remove(|report| *report == LinkRecord::Booted);
+                    shared.changed.notify_all();
                     // Queue it for this connection only. A later copy of this guest must confirm its own
                     // identity.
                     outbox.extend(LinkRecord::Refreshed.encode());
@@ -201,6 +235,16 @@ fn converse(shared: &Shared, woken: &PipeReader, link: File, handlers: &Handlers
                     if (handlers.time)(&time) {
                         outbox.extend(LinkRecord::AskTime.encode());
                     }
+                }
+                LinkRecord::Assignment(piece) if piece.is_empty() => {
+                    let mut state = shared.lock();
+                    if state.remove(|report| *report == LinkRecord::Waiting) {
+                        state.assignment = Some(std::mem::take(&mut assignment));
+                        shared.changed.notify_all();
+                    }
+                }
+                LinkRecord::Assignment(piece) if assignment.len() < CONFIG_BYTES_MAX => {
+                    assignment.extend(piece)
                 }
                 _ => return Err(LinkError::Protocol),
             }
@@ -294,6 +338,42 @@ mod tests {
         assert_eq!(next(&mut host, &mut buffer), LinkRecord::Started);
         host.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         assert!(host.read(&mut [0]).is_err(), "nothing else is sent");
+    }
+
+    #[test]
+    fn a_template_takes_only_a_whole_assignment_and_then_no_longer_says_that_it_waits() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("link");
+        let listener = UnixListener::bind(&path).unwrap();
+        let (stop, _stopped) = mpsc::channel::<()>();
+        let connect = move || Ok(UnixStream::connect(&path)?.into());
+        let link = Link::start(connect, stop, || (), |_| (), |_| false).unwrap();
+        let answer = |pieces: &[&[u8]]| {
+            let (mut host, mut buffer) = (listener.accept().unwrap().0, vec![]);
+            assert_eq!(next(&mut host, &mut buffer), LinkRecord::Started);
+            assert_eq!(next(&mut host, &mut buffer), LinkRecord::Waiting);
+            for piece in pieces {
+                host.write_all(&LinkRecord::Assignment(piece.to_vec()).encode()).unwrap();
+            }
+            host
+        };
+        std::thread::scope(|scope| {
+            let waiting = scope.spawn(|| (link.await_restore(), link.await_assignment()).1);
+            let (mut host, mut buffer) = (listener.accept().unwrap().0, vec![]);
+            assert_eq!(next(&mut host, &mut buffer), LinkRecord::Started);
+            assert_eq!(next(&mut host, &mut buffer), LinkRecord::Booted);
+            let identity = Identity { unix_ns: 0, seed: [0; 32], hostname: "warm".into(), nics: vec![] };
+            host.write_all(&LinkRecord::Restored(identity).encode()).unwrap();
+            while next(&mut host, &mut buffer) != LinkRecord::Waiting {}
+            drop(host);
+            drop(answer(&[b"cut off"]));
+            let _host = answer(&[b"who", b"le", b""]);
+            assert_eq!(waiting.join().unwrap(), b"whole");
+        });
+        link.report(LinkRecord::Ready);
+        let (mut host, mut buffer) = (listener.accept().unwrap().0, vec![]);
+        assert_eq!(next(&mut host, &mut buffer), LinkRecord::Started);
+        assert_eq!(next(&mut host, &mut buffer), LinkRecord::Ready);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! `blixard-init`: PID 1 of a guest. This file runs all steps from boot to power-off in order; each step has
 //! a file of its own.
 //!
+//! * [`template`]: waits in a template until it becomes a VM; [`cmdline`]: words of the command line for init
 //! * [`modules`], [`root`], [`volumes`] with [`copy`], [`devices`]: kernel modules, disks, mounts
 //! * [`mounts`], [`grow`]: further disks; file systems that grow with their disks
 //! * [`modprobe`]: modules that programs need later
@@ -17,6 +18,7 @@
 mod children;
 mod clock;
 mod cloud_init;
+mod cmdline;
 mod command;
 mod console;
 mod copy;
@@ -39,6 +41,7 @@ mod root;
 mod settings;
 mod streams;
 mod sys;
+mod template;
 mod users;
 mod volumes;
 mod vsock;
@@ -57,6 +60,7 @@ use blixard_vmm_api::guest::{
     CONFIG_PATH, Command, GuestConfig, LINK_PORT, LinkRecord, OUTPUT_PORT, WorkloadExit,
 };
 use blixard_vmm_api::streams::StreamMode;
+use blixard_vmm_api::template::TEMPLATE_WORD;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
 
@@ -94,6 +98,8 @@ enum Problem {
     Modules(#[from] modules::OrderError),
     #[error("cannot listen for the kernel's device announcements")]
     Announcements(#[source] nix::Error),
+    #[error("template")]
+    Template(#[from] template::TemplateError),
     #[error("root file system")]
     Root(#[from] root::RootError),
     #[error(transparent)]
@@ -184,10 +190,14 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     let (send, events) = mpsc::channel();
     signals.pass_on(send.clone()).map_err(Problem::Thread)?;
     load_modules(guest, &send)?;
-    let mut config = read_config()?;
+    let announcements = Announcements::listen().map_err(Problem::Announcements)?;
+    let is_template = !Path::new(CONFIG_PATH).exists() && cmdline::has(TEMPLATE_WORD);
+    let mut config = match guest.link.as_ref().filter(|_| is_template) {
+        Some(link) => template::wait(link, &guest.identity, &announcements)?,
+        None => read_config()?,
+    };
     let wishes = cloud_init::Wishes::take(&mut config);
 
-    let announcements = Announcements::listen().map_err(Problem::Announcements)?;
     if let Some(root) = &config.root {
         let folders = config.workload.as_ref().map_or(&[][..], |workload| &workload.volumes);
         guest.volume = root::enter(root, folders, &announcements)?;
@@ -300,7 +310,7 @@ fn start(
 
 /// Loads the kernel modules, and starts the guest link as soon as they allow it.
 fn load_modules(guest: &mut Guest, send: &Sender<Event>) -> Result<(), Problem> {
-    let directory = Path::new("/modules");
+    let directory = Path::new(modules::FOLDER);
     let order = std::fs::read_to_string(directory.join("order")).unwrap_or_default();
     let names = modules::parse_order(&order);
     let (identity, streams) = (Arc::clone(&guest.identity), Arc::clone(&guest.streams));

@@ -8,6 +8,8 @@ use std::path::Path;
 use nix::errno::Errno;
 use nix::kmod::{ModuleInitFlags, finit_module};
 
+/// Where the modules are in the initramfs.
+pub const FOLDER: &str = "/modules";
 /// Maximum number of modules.
 const MODULES_MAX: usize = 512;
 /// The kernel decompresses the module (include/uapi/linux/module.h). This needs Linux 5.17, built with

@@ -19,7 +19,7 @@ const VOLUME: &str = "/mnt/volume";
 const ROOT: &str = "/mnt/root";
 /// How long a disk may take to appear. Usually it is there when its module has been loaded. The limit is for
 /// slow hosts.
-const DISK_LIMIT: Duration = Duration::from_secs(30);
+pub const DISK_LIMIT: Duration = Duration::from_secs(30);
 
 /// Why the root cannot be mounted.
 #[derive(Debug, thiserror::Error)]

@@ -58,9 +58,8 @@ pub fn shell() -> Result<Command, NotStarted> {
 /// Stands for the workload while a VM without a shell is repaired from outside: init itself, which then does
 /// nothing until it is stopped. `None` if the VM was not started for that.
 pub fn placeholder() -> Option<Command> {
-    let words = std::fs::read_to_string("/proc/cmdline").ok()?;
-    let is_rescue = words.split_ascii_whitespace().any(|word| word == RESCUE_WORD);
-    is_rescue.then(|| Command { args: PLACEHOLDER.map(str::to_owned).into(), ..Command::default() })
+    crate::cmdline::has(RESCUE_WORD)
+        .then(|| Command { args: PLACEHOLDER.map(str::to_owned).into(), ..Command::default() })
 }
 
 /// Whether this program was started as a [`placeholder`].

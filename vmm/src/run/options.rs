@@ -252,6 +252,7 @@ impl Options {
             Paging::Map => None,
         };
         config.restore = Some(RestoreConfig {
+            template: false,
             snapshot,
             bases: files,
             paging: self.paging,

@@ -24,6 +24,7 @@ use crate::arch::x86_64::cpuid::Template;
 use crate::arch::x86_64::vcpu_state::{HostState, VcpuState, VcpuStateError};
 use crate::bus::Bus;
 use crate::descriptors::{DescriptorError, Descriptors};
+use crate::image::Images;
 use crate::kvm::{KvmError, Vm};
 use crate::layout::MIB;
 use crate::memory::dirty::PAGE;
@@ -101,6 +102,7 @@ pub struct Restore {
     layers: Vec<Layer>,
     working_set: Vec<Extent>,
     clock_went_on: bool,
+    is_template: bool,
     options: MemoryConfig,
     paging: Paging,
     userfaultfd: Option<OwnedFd>,
@@ -150,9 +152,19 @@ impl Restore {
             None => vec![],
         };
         let userfaultfd = config.userfaultfd.as_ref().map(|name| given.take(name)).transpose()?;
-        let (clock_went_on, paging) = (config.clock_went_on, config.paging);
-        let restore =
-            Self { state, machine, memory, layers, working_set, clock_went_on, options, paging, userfaultfd };
+        let (clock_went_on, paging, is_template) = (config.clock_went_on, config.paging, config.template);
+        let restore = Self {
+            state,
+            machine,
+            memory,
+            layers,
+            working_set,
+            clock_went_on,
+            is_template,
+            options,
+            paging,
+            userfaultfd,
+        };
         restore.check(vcpus, u64::from(memory_mib) * MIB)?;
         Ok(restore)
     }
@@ -197,6 +209,9 @@ impl Restore {
         let (Some(full), diffs) = (self.layers.first(), self.layers.get(1..).unwrap_or_default()) else {
             return Err(RestoreError::MemoryFile("none".into()));
         };
+        if self.is_template {
+            return Ok((self.template_memory(&full.file)?, None));
+        }
         let size = self.machine.memory;
         let memory = match self.paging {
             Paging::Map => memory::map_private(&full.file, size, self.options)?,
@@ -229,12 +244,30 @@ impl Restore {
         Ok((Ram::restored(&memory, base, own, self.memory.id, self.options), userfault))
     }
 
+    /// Memory like that of a VM that boots, with the parts that the template has used mapped over it. So the
+    /// rest can have huge pages, and writes are not tracked.
+    fn template_memory(&self, file: &File) -> Result<Ram, RestoreError> {
+        let mib = u32::try_from(self.machine.memory / MIB).unwrap_or(u32::MAX);
+        let options = MemoryConfig { huge_pages: false, fork_ready: false, ..self.options };
+        let (memory, _) = memory::create_as(mib, options)?;
+        let mapped = Images::of_template(&memory, file).map_err(RestoreError::ReadMemory)?;
+        sparse::prefetch(&memory, &mapped.extents().collect::<Vec<_>>());
+        let mut ram = Ram::new(&memory, None, options);
+        ram.keep(mapped);
+        Ok(ram)
+    }
+
     /// The configured devices, in the order in which the guest knows them. A balloon that it does not know is
     /// left out, because the guest can do without: agents of older versions configured none.
     ///
     /// # Errors
     /// One is not in the snapshot, or one of the snapshot is not configured.
     pub fn in_order<T>(&self, mut devices: Vec<(String, T)>) -> Result<Vec<(String, T)>, RestoreError> {
+        if self.is_template {
+            let (saved, configured) = (self.machine.devices.len(), devices.len());
+            let differs = || RestoreError::Machine(format!("{saved} devices, {configured} are configured"));
+            return if saved == configured { Ok(devices) } else { Err(differs()) };
+        }
         let mut ordered = Vec::with_capacity(devices.len());
         for name in &self.machine.devices {
             let Some(at) = devices.iter().position(|(configured, _)| configured == name) else {
@@ -298,14 +331,17 @@ impl Restore {
         self.state.take("ioapic", |from| bus.ioapic.restore(from))?;
         bus.serial.raise();
         self.state.take("pci", |from| bus.pci.restore(from))?;
-        for slot in slots {
-            let Slot { name, device, transport, .. } = slot;
+        for (slot, name) in slots.iter_mut().zip(&self.machine.devices) {
+            let Slot { device, transport, .. } = slot;
             let restore = |from: &mut Reader<'_>| {
                 transport.restore(from)?;
                 device.restore(from)
             };
             self.state.take(&device_section(name), restore)?;
             self.state.take_optional(&optional_section(name), |from| device.restore_optional(from))?;
+            if self.is_template && transport.has_other_blocks() {
+                return Err(RestoreError::Machine(format!("device {} has another block size", slot.name)));
+            }
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! What the guest's init has reported, and the messages that it gets.
 
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use blixard_vmm_api::guest::{Identity, LinkRecord, WorkloadExit};
 use blixard_vmm_api::health::Health;
@@ -9,6 +10,10 @@ use blixard_vmm_api::locks::ignore_poison;
 use crate::times::{Moment, Times};
 use crate::virtio::rng;
 use crate::virtio::vsock::link::LinkSender;
+
+/// How long a guest that was restored from a template may take to ask for its assignment. It needs a few
+/// milliseconds of processor time; the limit is for overloaded hosts.
+const ASSIGNMENT_TIME: Duration = Duration::from_secs(60);
 
 /// What the guest's init reported over the guest link.
 #[derive(Debug, Default)]
@@ -23,6 +28,10 @@ pub struct GuestReports {
     must_mount: bool,
     /// The guest is ready and has not mounted its volumes.
     pub(super) ignores_mounts: bool,
+    /// The guest was restored from a template.
+    is_warm: bool,
+    /// Until it has asked for its assignment: when it must have done so.
+    pub(super) asks_by: Option<Instant>,
     /// Something was reported since [`Guest::take_changed`] was called.
     changed: bool,
 }
@@ -58,8 +67,13 @@ impl Guest {
                     reports.must_mount = false;
                     false
                 }
+                LinkRecord::Booted if reports.is_warm => false,
+                LinkRecord::Waiting => {
+                    reports.asks_by = None;
+                    false
+                }
                 LinkRecord::Refreshed if !std::mem::take(&mut reports.must_refresh) => false,
-                LinkRecord::Ready | LinkRecord::Refreshed => {
+                LinkRecord::Ready | LinkRecord::Refreshed | LinkRecord::Booted => {
                     times.note(Moment::GuestReady);
                     !std::mem::replace(&mut reports.ready, true)
                 }
@@ -70,9 +84,11 @@ impl Guest {
                     reports.health = Some(health);
                     is_new
                 }
-                LinkRecord::AskTime | LinkRecord::Stop | LinkRecord::Restored(_) | LinkRecord::Time(_) => {
-                    false
-                }
+                LinkRecord::AskTime
+                | LinkRecord::Stop
+                | LinkRecord::Restored(_)
+                | LinkRecord::Assignment(_)
+                | LinkRecord::Time(_) => false,
             };
             reports.changed |= is_new;
         });
@@ -88,6 +104,18 @@ impl Guest {
     /// its new identity.
     pub fn restore(&self, ready: bool) {
         self.with(|reports| reports.must_refresh = ready);
+    }
+
+    /// Expects a guest that was restored from a template to ask for its assignment.
+    pub fn expect_waiting(&self) {
+        self.with(|reports| {
+            (reports.is_warm, reports.asks_by) = (true, Some(Instant::now() + ASSIGNMENT_TIME))
+        });
+    }
+
+    /// Whether the guest is from a template and has not asked for its assignment, so that none was sent.
+    pub fn is_unassigned(&self) -> bool {
+        self.with(|reports| reports.asks_by.is_some())
     }
 
     /// How the workload ended, and the problem that init reported.
@@ -166,6 +194,21 @@ mod tests {
             guest.on_record(LinkRecord::Ready, &times);
             assert_eq!(guest.with(|reports| (reports.ready, reports.ignores_mounts)), (mounts, !mounts));
         }
+    }
+
+    #[test]
+    fn a_booted_guest_is_ready_as_a_template_and_not_as_a_vm() {
+        let (template, vm, times) = (Guest::default(), Guest::default(), Times::default());
+        vm.expect_waiting();
+        assert!(vm.is_unassigned());
+        for guest in [&template, &vm] {
+            guest.on_record(LinkRecord::Booted, &times);
+            guest.on_record(LinkRecord::Refreshed, &times);
+        }
+        assert_eq!([&template, &vm].map(|guest| guest.with(|reports| reports.ready)), [true, false]);
+        assert!(vm.is_unassigned());
+        vm.on_record(LinkRecord::Waiting, &times);
+        assert!(!vm.is_unassigned());
     }
 
     #[test]

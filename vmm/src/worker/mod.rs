@@ -7,6 +7,7 @@ mod storage;
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::Instant;
 
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::control::{Event, FromVmm};
@@ -66,7 +67,12 @@ impl Worker {
             if let Some(reason) = self.machine.exit.take() {
                 break reason;
             }
-            if let Err(error) = self.poll.wait(self.machine.storage.wait_ms(), &mut ready) {
+            let asks_by = self.machine.guest.with(|reports| reports.asks_by);
+            if asks_by.is_some_and(|at| at <= Instant::now()) {
+                break ExitReason::GuestFault { detail: "it does not continue from its template".into() };
+            }
+            let deadline = self.machine.storage.next_try().into_iter().chain(asks_by).min();
+            if let Err(error) = self.poll.wait(wait_ms(deadline), &mut ready) {
                 break ExitReason::Internal { detail: format!("epoll_wait: {error}") };
             }
             for (fd, events) in &ready {
@@ -139,6 +145,14 @@ impl Worker {
             control.send_status(&self.machine.status(), &mut self.poll);
         }
     }
+}
+
+/// The timeout in milliseconds of a wait for events that ends after `deadline`; -1 without one.
+fn wait_ms(deadline: Option<Instant>) -> i32 {
+    deadline.map_or(-1, |at| {
+        let left = at.saturating_duration_since(Instant::now()).as_millis();
+        i32::try_from(left).unwrap_or(i32::MAX).saturating_add(1)
+    })
 }
 
 fn read_signal(signals: &OwnedFd) -> io::Result<usize> {

@@ -29,12 +29,9 @@ impl Storage {
         matches!(self.problem, Some((StorageProblem::Full, _)))
     }
 
-    /// Timeout of the next wait for events in milliseconds (-1: none).
-    pub fn wait_ms(&self) -> i32 {
-        self.next_try.map_or(-1, |at| {
-            let left = at.saturating_duration_since(Instant::now()).as_millis();
-            i32::try_from(left).unwrap_or(i32::MAX).saturating_add(1)
-        })
+    /// When to try again, while a backing is full.
+    pub fn next_try(&self) -> Option<Instant> {
+        self.next_try
     }
 }
 

@@ -13,7 +13,7 @@ use crate::small_files::SmallFiles;
 use crate::vm::possible;
 
 /// Types of requests (virtio 1.3 section 5.2.6).
-const READ: u32 = 0;
+pub const READ: u32 = 0;
 const WRITE: u32 = 1;
 const FLUSH: u32 = 4;
 const WRITE_ZEROES: u32 = 13;
@@ -21,7 +21,7 @@ const SECTOR: usize = 512;
 
 /// Sends all of these requests at once, each with a type, a sector and its data. Waits for all replies and
 /// returns their status bytes.
-fn ask(guest: &Puppet, queue: &mut Queue, requests: &[(u32, u32, Option<Buffer>)]) -> Vec<u8> {
+pub fn ask(guest: &Puppet, queue: &mut Queue, requests: &[(u32, u32, Option<Buffer>)]) -> Vec<u8> {
     offer(guest, queue, requests);
     answers(guest, queue, requests.len())
 }

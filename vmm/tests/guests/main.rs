@@ -28,6 +28,7 @@ mod registers;
 mod small_files;
 mod snapshot;
 mod streams;
+mod template;
 mod vm;
 
 use std::io::{Read, Seek, Write};

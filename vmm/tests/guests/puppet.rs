@@ -201,6 +201,7 @@ impl Parts {
             working_set: None,
             clock_went_on: false,
             paused: false,
+            template: false,
         });
         parts
     }

@@ -83,6 +83,11 @@ impl VmConfig {
         }
         if let Some(restore) = &self.restore {
             restore.validate()?;
+            check(
+                !restore.template || (self.guest.is_some() && self.vsock.is_some()),
+                "restore.template",
+                || "needs guest and vsock".into(),
+            )?;
             let booted = self.initramfs.is_some() || !self.kernel.is_empty();
             check(!booted, "restore", || {
                 "kernel and initramfs are not read for a VM that is restored".into()
@@ -144,7 +149,9 @@ impl VmConfig {
             uses.push((format!("pmem[{i}].backing"), &pmem.backing));
         }
         for (i, nic) in self.nics.iter().enumerate() {
-            uses.push((format!("nics[{i}].tap"), &nic.tap));
+            if !nic.tap.is_empty() {
+                uses.push((format!("nics[{i}].tap"), &nic.tap));
+            }
             for (field, names) in [("more_taps", &nic.more_taps), ("vhost", &nic.vhost)] {
                 let each = names.iter().enumerate();
                 uses.extend(each.map(|(n, name)| (format!("nics[{i}].{field}[{n}]"), name.as_str())));
@@ -163,6 +170,9 @@ impl NicConfig {
             format!("{pairs} TAP queues including the first one, 1 to {QUEUE_PAIRS_MAX} are possible")
         })?;
         let vhost = self.vhost.len();
+        check(!self.tap.is_empty() || (pairs == 1 && vhost == 0), &format!("{field}.tap"), || {
+            "more_taps and vhost need it".into()
+        })?;
         check(vhost == 0 || vhost == pairs, &format!("{field}.vhost"), || {
             format!(
                 "{vhost} descriptors of vhost-net for {pairs} queues of the TAP: none or as many are possible"

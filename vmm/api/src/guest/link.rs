@@ -26,6 +26,13 @@ pub enum LinkRecord {
     Mounted,
     /// Guest → host: send the time again. The guest's clock seems to be fast, or the last message was late.
     AskTime,
+    /// Guest → host: the guest is ready to become a [template](crate::template).
+    Booted,
+    /// Guest → host: a copy of a template has taken over its devices, and waits for its assignment.
+    Waiting,
+    /// Host → guest: the next piece of an [`Assignment`](crate::template::Assignment), after
+    /// [`Self::Restored`] and in reply to [`Self::Waiting`]. An empty piece ends it.
+    Assignment(Vec<u8>),
     /// Host → guest: end the workload (SIGTERM, after a grace time SIGKILL), sync and power off.
     Stop,
     /// Host → guest: this VM was restored from a snapshot or is a fork. It must take on this identity.
@@ -79,9 +86,12 @@ impl LinkRecord {
             Self::Refreshed => (6, vec![]),
             Self::AskTime => (7, vec![]),
             Self::Mounted => (8, vec![]),
+            Self::Waiting => (9, vec![]),
+            Self::Booted => (10, vec![]),
             Self::Stop => (16, vec![]),
             Self::Restored(identity) => (17, identity.encode()),
             Self::Time(time) => (18, [time.unix_ns.to_le_bytes().as_slice(), &[time.slept.into()]].concat()),
+            Self::Assignment(piece) => (19, piece.clone()),
         };
         let length = u16::try_from(payload.len()).unwrap_or(0).to_le_bytes();
         [&[kind, Self::VERSION], length.as_slice(), &payload].concat()
@@ -115,12 +125,15 @@ impl LinkRecord {
             (6, []) => Self::Refreshed,
             (7, []) => Self::AskTime,
             (8, []) => Self::Mounted,
+            (9, []) => Self::Waiting,
+            (10, []) => Self::Booted,
             (16, []) => Self::Stop,
             (17, bytes) => Self::Restored(Identity::decode(bytes).ok_or(wrong)?),
             (18, [time @ .., slept @ (0 | 1)]) => {
                 let unix_ns = u64::from_le_bytes(time.try_into().map_err(|_| wrong)?);
                 Self::Time(HostTime { unix_ns, slept: *slept == 1 })
             }
+            (19, piece) => Self::Assignment(piece.to_vec()),
             _ => return Err(wrong),
         };
         buffer.drain(..end);
@@ -157,6 +170,7 @@ mod tests {
                 LinkRecord::WorkloadExited(WorkloadExit::Code(3)), LinkRecord::Stop, LinkRecord::Refreshed,
                 LinkRecord::Health(Health { state: HealthState::Unhealthy, output: "no answer".into() }),
                 LinkRecord::Restored(Identity { unix_ns: 7, seed: [3; 32], hostname: "web-1".into(), nics: vec![] }),
+                LinkRecord::Booted, LinkRecord::Waiting, LinkRecord::Assignment(vec![1, 2]), LinkRecord::Assignment(vec![]),
                 LinkRecord::AskTime, LinkRecord::Mounted, LinkRecord::Time(HostTime { unix_ns: u64::MAX, slept: true }),
             ];
             let bytes: Vec<u8> = records.iter().flat_map(LinkRecord::encode).collect();

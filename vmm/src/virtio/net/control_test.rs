@@ -204,6 +204,22 @@ fn a_restored_card_keeps_its_queue_pairs_and_offloads_and_announces_itself() {
 }
 
 #[test]
+fn a_driver_that_begins_after_a_restore_has_its_offloads() {
+    let saved = |device: &Net| {
+        let mut state = Writer::new();
+        device.save(&mut state);
+        state.into_bytes()
+    };
+    let mut card = Card::new(ALL | GUEST_TSO4);
+    let booted = saved(&card.machine.device);
+    card.machine.reset();
+    let without_driver = saved(&card.machine.device);
+    card.machine.device.restore(&mut Reader::new(&without_driver)).unwrap();
+    card.machine.activate();
+    assert_eq!(saved(&card.machine.device), booted);
+}
+
+#[test]
 fn an_invalid_card_state_is_refused() {
     let state = |pairs: u16, offloads: u64| {
         let mut state = Writer::new();

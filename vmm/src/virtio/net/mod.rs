@@ -374,7 +374,8 @@ impl Device for Net {
     fn save(&self, to: &mut Writer) {
         let active = self.active.as_ref();
         to.u16(active.map_or(1, |active| u16::try_from(active.in_use).unwrap_or(1)));
-        to.u64(active.map_or(0, |active| active.offloads));
+        // A driver that begins after the restore must get all offloads that it negotiates.
+        to.u64(active.map_or(feature::GUEST_OFFLOADS, |active| active.offloads));
     }
 
     fn restore(&mut self, from: &mut Reader<'_>) -> Result<(), Invalid> {

@@ -111,7 +111,6 @@ impl Tap {
     ///
     /// # Errors
     /// It cannot be made non-blocking.
-    #[cfg(any(test, feature = "guest-driver"))]
     pub fn from_datagrams(fd: OwnedFd) -> Result<Self, TapError> {
         socket::set_nonblocking(&fd).map_err(TapError::NonBlocking)?;
         Ok(Self { fd, is_tap: false, uso: true, is_multi_queue: true, attached: true })

@@ -126,6 +126,8 @@ struct State {
     failures: u64,
     /// The device configuration differs from the snapshot.
     config_differs: bool,
+    /// It is a disk whose block size differs from the snapshot.
+    has_other_blocks: bool,
 }
 
 /// One device on the bus.
@@ -190,6 +192,7 @@ impl Transport {
             kicks_at: None,
             failures: 0,
             config_differs: false,
+            has_other_blocks: false,
         };
         Self {
             index,

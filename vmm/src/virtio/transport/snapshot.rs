@@ -3,6 +3,7 @@
 //! The queues themselves are in guest memory. The snapshot has the addresses, the size and the used index of
 //! each. A device at rest has given back all chains before that index, so the queue continues there.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use vm_memory::{Bytes, GuestAddress};
@@ -13,10 +14,13 @@ use super::common::{
 use super::{F_EVENT_IDX, F_VERSION_1, ISR_QUEUE, NO_VECTOR, Phase, State, Transport};
 use crate::mailbox::Message;
 use crate::snapshot::codec::{Invalid, Reader, Writer};
+use crate::virtio::device::DeviceKind;
 use crate::virtio::queue::Queue;
 
 /// Bytes of device configuration that are compared.
 const CONFIG: usize = 256;
+/// Where a disk's configuration has the block size (virtio 1.3 section 5.2.4).
+const BLOCK_SIZE: Range<usize> = 20..24;
 
 impl Transport {
     /// Writes all registers for a snapshot. The device must be at rest, and none of its messages may be
@@ -78,7 +82,10 @@ impl Transport {
         let queues = self.restore_queues(&mut state, from)?;
         let mut config = [0; CONFIG];
         self.config.read(0, &mut config);
-        state.config_differs = from.raw("configuration", CONFIG)? != config;
+        let saved = from.raw("configuration", CONFIG)?;
+        state.config_differs = saved != config;
+        state.has_other_blocks =
+            self.kind == DeviceKind::Block && saved.get(BLOCK_SIZE) != config.get(BLOCK_SIZE);
         if active {
             state.phase = Phase::Active;
             state.ready = Some(queues);
@@ -87,6 +94,12 @@ impl Transport {
         }
         self.follow_bar(&mut state);
         Ok(())
+    }
+
+    /// Whether this is a disk whose block size differs from that in the snapshot. Drivers do not read it
+    /// again.
+    pub fn has_other_blocks(&self) -> bool {
+        self.state().has_other_blocks
     }
 
     fn restore_registers(

@@ -21,6 +21,8 @@ const RECORDS_MAX: u32 = 64;
 pub(super) struct Outbox {
     records: Vec<(u64, LinkRecord)>,
     next: u64,
+    /// What a guest gets that is restored from a template, each time that it asks for it.
+    assignment: Option<Vec<u8>>,
 }
 
 fn lock(outbox: &Mutex<Outbox>) -> MutexGuard<'_, Outbox> {
@@ -49,6 +51,11 @@ impl LinkSender {
         drop(outbox);
         self.turn.ask();
     }
+
+    /// Sends these bytes in pieces when the guest says that it waits for them, after all other records.
+    pub fn assign(&self, assignment: Vec<u8>) {
+        lock(&self.outbox).assignment = Some(assignment);
+    }
 }
 
 /// Our end of one connection.
@@ -62,12 +69,22 @@ pub(super) struct LinkEnd {
     hears_time: bool,
     /// The guest must be sent the time. The value says whether the host has slept.
     time_due: Option<bool>,
+    /// While the assignment is being sent: how many of its bytes were sent.
+    assigned: Option<usize>,
 }
 
 impl LinkEnd {
     pub(super) fn new(outbox: &Arc<Mutex<Outbox>>) -> Self {
         let outbox = Arc::clone(outbox);
-        Self { inbound: Vec::new(), records: 0, outbox, next: 0, hears_time: false, time_due: None }
+        Self {
+            inbound: Vec::new(),
+            records: 0,
+            outbox,
+            next: 0,
+            hears_time: false,
+            time_due: None,
+            assigned: None,
+        }
     }
 
     /// Takes bytes from the guest and calls `each` with the records in them.
@@ -88,6 +105,9 @@ impl LinkEnd {
                 self.hears_time = hears_time;
                 self.tell_time(false);
             }
+            if record == LinkRecord::Waiting && lock(&self.outbox).assignment.is_some() {
+                self.assigned.get_or_insert(0);
+            }
             each(record);
             version = LinkRecord::version(&self.inbound);
         }
@@ -105,13 +125,19 @@ impl LinkEnd {
     }
 
     pub(super) fn has_records(&self) -> bool {
-        self.time_due.is_some() || lock(&self.outbox).next > self.next
+        self.time_due.is_some() || self.assigned.is_some() || lock(&self.outbox).next > self.next
     }
 
     /// The next record as bytes.
     pub(super) fn next_record(&mut self) -> Option<Vec<u8>> {
         let outbox = lock(&self.outbox);
         let Some((number, record)) = outbox.records.iter().find(|(number, _)| *number >= self.next) else {
+            if let Some((sent, assignment)) = self.assigned.zip(outbox.assignment.as_ref()) {
+                let piece: Vec<u8> =
+                    assignment.iter().skip(sent).take(LinkRecord::PAYLOAD_MAX).copied().collect();
+                self.assigned = (!piece.is_empty()).then_some(sent + piece.len());
+                return Some(LinkRecord::Assignment(piece).encode());
+            }
             let slept = self.time_due.take()?;
             return Some(LinkRecord::Time(HostTime { unix_ns: unix_ns(), slept }).encode());
         };

@@ -46,6 +46,32 @@ fn the_guest_link_carries_records_both_ways_and_a_newer_link_replaces_it() {
 }
 
 #[test]
+fn a_guest_gets_its_assignment_after_its_identity_and_only_on_connections_on_which_it_asks() {
+    let mut guest = Guest::new();
+    let assignment: Vec<u8> = (0..=255).cycle().take(1300).collect();
+    guest.sender.assign(assignment.clone());
+    guest.sender.send(LinkRecord::Restored(Identity {
+        unix_ns: 0,
+        seed: [1; 32],
+        hostname: "a".into(),
+        nics: vec![],
+    }));
+    let record = |guest: &mut Guest| LinkRecord::decode(&mut guest.packet().1).unwrap().unwrap();
+    let link = Header { source_port: 1000, ..from_guest(1024, Operation::Request) };
+    guest.send(link, &[]);
+    assert_eq!(guest.packet().0.operation, Operation::Response);
+    assert!(matches!(record(&mut guest), LinkRecord::Restored(_)));
+    assert_eq!(guest.settle(), []);
+    let waiting = LinkRecord::Waiting.encode();
+    guest.send(data(&link, &waiting), &waiting);
+    for piece in assignment.chunks(LinkRecord::PAYLOAD_MAX).chain([&[][..]]) {
+        assert_eq!(record(&mut guest), LinkRecord::Assignment(piece.into()));
+    }
+    assert!(matches!(record(&mut guest), LinkRecord::Time(_)));
+    assert_eq!(guest.settle(), []);
+}
+
+#[test]
 fn only_init_can_open_the_guest_link_and_a_current_init_replaces_an_older_one() {
     let mut guest = Guest::new();
     let connects = |guest: &mut Guest, source_port| {

@@ -1,0 +1,204 @@
+//! The templates of this host, and which ones are wanted. No function here waits for a template or does I/O.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use blixard_vmm_api::locks::ignore_poison;
+
+use crate::shape::Shape;
+use crate::template_files::Template;
+
+/// How long a template must be unused before another one may take its place. A host whose VMs have more
+/// shapes than it may have templates would otherwise make them again and again.
+const IDLE_MIN: Duration = Duration::from_secs(600);
+/// First and longest pause before a template that did not work is made again.
+const RETRY: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(24 * 3600));
+/// A failure no longer lengthens the pause if this much time passes after its pause without another one.
+const FORGOTTEN: Duration = Duration::from_secs(3600);
+/// Most shapes that wait for their template, and most whose failures are remembered.
+const SHAPES_MAX: usize = 64;
+
+/// How many templates a host may have, and how much disk space they may take together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TemplateLimits {
+    /// Number of templates; 0 turns warm starts off.
+    pub count: usize,
+    /// Disk space in bytes.
+    pub bytes: u64,
+}
+
+/// Work for the thread that makes templates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Task {
+    /// Make the template for this shape.
+    Make(Shape),
+    /// Compare its files with their checksum.
+    Verify(Shape),
+}
+
+/// The templates.
+#[derive(Debug)]
+pub struct Templates {
+    limits: TemplateLimits,
+    shelf: Mutex<Shelf>,
+    task_added: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Shelf {
+    /// Each template with the time of its last use.
+    ready: BTreeMap<Shape, (Arc<Template>, Instant)>,
+    tasks: VecDeque<Task>,
+    /// When a template last failed, and how long to wait after that.
+    failed: BTreeMap<Shape, (Instant, Duration)>,
+}
+
+impl Templates {
+    /// No templates yet.
+    pub fn new(limits: TemplateLimits) -> Self {
+        Self { limits, shelf: Mutex::default(), task_added: Condvar::new() }
+    }
+
+    fn shelf(&self) -> MutexGuard<'_, Shelf> {
+        ignore_poison(self.shelf.lock())
+    }
+
+    /// The template for a shape, to start a VM from it. If there is none, it is asked for.
+    pub fn take(&self, shape: &Shape, now: Instant) -> Option<Arc<Template>> {
+        if let Some((template, used)) = self.shelf().ready.get_mut(shape) {
+            *used = now;
+            return Some(Arc::clone(template));
+        }
+        self.add_task(Task::Make(shape.clone()));
+        None
+    }
+
+    /// The template for a shape, if there is one.
+    pub fn get(&self, shape: &Shape) -> Option<Arc<Template>> {
+        self.shelf().ready.get(shape).map(|(template, _)| Arc::clone(template))
+    }
+
+    /// Adds a task, unless it is already there.
+    pub fn add_task(&self, task: Task) {
+        let mut shelf = self.shelf();
+        if self.limits.count > 0 && shelf.tasks.len() < SHAPES_MAX && !shelf.tasks.contains(&task) {
+            shelf.tasks.push_back(task);
+            self.task_added.notify_one();
+        }
+    }
+
+    /// Waits for the next task.
+    pub fn next_task(&self) -> Task {
+        let mut shelf = self.shelf();
+        loop {
+            match shelf.tasks.pop_front() {
+                Some(task) => return task,
+                None => shelf = ignore_poison(self.task_added.wait(shelf)),
+            }
+        }
+    }
+
+    /// Whether a template of at most this many bytes should be made for a shape now.
+    pub fn wants(&self, shape: &Shape, bytes: u64, now: Instant) -> bool {
+        let shelf = self.shelf();
+        let rests = shelf.failed.get(shape).is_some_and(|(at, pause)| now < *at + *pause);
+        !rests && !shelf.ready.contains_key(shape) && shelf.displaced(self.limits, bytes, now).is_some()
+    }
+
+    /// Adds a template. Those that were unused for longest make room for it; if they cannot, it is dropped.
+    pub fn add(&self, shape: Shape, template: Template, now: Instant) {
+        let mut shelf = self.shelf();
+        let Some(displaced) = shelf.displaced(self.limits, template.bytes(), now) else { return };
+        let removed: Vec<_> = displaced.iter().map(|shape| shelf.ready.remove(shape)).collect();
+        shelf.ready.insert(shape, (Arc::new(template), now));
+        // Closing their files frees blocks of the disk. No start must wait for that.
+        drop(shelf);
+        drop(removed);
+    }
+
+    /// Removes the template of a shape because it does not work, or notes that it cannot be made. The pause
+    /// before the next attempt doubles each time.
+    pub fn fail(&self, shape: &Shape, now: Instant) {
+        let mut shelf = self.shelf();
+        let removed = shelf.ready.remove(shape);
+        let pause = match shelf.failed.get(shape) {
+            // All VMs that were starting from it report the same failure.
+            Some((at, pause)) if removed.is_none() && now < *at + *pause => return,
+            Some((at, pause)) if now < *at + *pause + FORGOTTEN => RETRY.1.min(*pause * 2),
+            _ => RETRY.0,
+        };
+        if shelf.failed.len() >= SHAPES_MAX {
+            shelf.failed.pop_first();
+        }
+        shelf.failed.insert(shape.clone(), (now, pause));
+        drop(shelf);
+    }
+
+    /// Removes the templates of some shapes. Returns whether there were any. Running VMs keep what they have
+    /// mapped.
+    pub fn remove(&self, goes: impl Fn(&Shape) -> bool) -> bool {
+        let removed: Vec<_> = self.shelf().ready.extract_if(.., |shape, _| goes(shape)).collect();
+        !removed.is_empty()
+    }
+}
+
+impl Shelf {
+    /// The templates that must go so that one of this many bytes fits; `None` if that is not possible.
+    fn displaced(&self, limits: TemplateLimits, bytes: u64, now: Instant) -> Option<Vec<Shape>> {
+        let mut oldest: Vec<_> = self.ready.iter().collect();
+        oldest.sort_by_key(|(_, (_, used))| *used);
+        let mut total = oldest.iter().map(|(_, (template, _))| template.bytes()).sum::<u64>() + bytes;
+        let (mut oldest, mut displaced) = (oldest.into_iter(), vec![]);
+        while total > limits.bytes || oldest.len() >= limits.count {
+            let (shape, (template, _)) = oldest.next().filter(|(_, (_, used))| now >= *used + IDLE_MIN)?;
+            total -= template.bytes();
+            displaced.push(shape.clone());
+        }
+        Some(displaced)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shape::tests::shape;
+    use crate::template_files::tests::template;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn only_templates_that_were_unused_for_a_while_make_room_for_others() {
+        let bytes = template().bytes();
+        for limits in
+            [TemplateLimits { count: 2, bytes: 9 * bytes }, TemplateLimits { count: 9, bytes: 2 * bytes }]
+        {
+            let (templates, begin) = (Templates::new(limits), Instant::now());
+            templates.add(shape(64), template(), begin);
+            templates.add(shape(128), template(), begin + MINUTE);
+            assert!(!templates.wants(&shape(256), bytes, begin + 9 * MINUTE));
+            assert!(templates.take(&shape(64), begin + 9 * MINUTE).is_some());
+            let later = begin + 12 * MINUTE;
+            assert!(templates.wants(&shape(256), bytes, later));
+            templates.add(shape(256), template(), later);
+            assert_eq!([64, 128, 256].map(|mib| templates.get(&shape(mib)).is_some()), [true, false, true]);
+            assert!(!templates.wants(&shape(512), 10 * bytes, later + 99 * MINUTE), "it is too large");
+        }
+    }
+
+    #[test]
+    fn many_starts_ask_for_a_template_once_and_failures_are_repeated_less_and_less_often() {
+        let (templates, begin) = (Templates::new(TemplateLimits { count: 1, bytes: 1 }), Instant::now());
+        assert!((0..100).all(|_| templates.take(&shape(64), begin).is_none()));
+        assert_eq!(templates.next_task(), Task::Make(shape(64)));
+        assert!(templates.shelf().tasks.is_empty());
+        let wants = |at| templates.wants(&shape(64), 1, at);
+        (0..100).for_each(|_| templates.fail(&shape(64), begin));
+        assert!(!wants(begin + RETRY.0 / 2) && wants(begin + RETRY.0));
+        templates.fail(&shape(64), begin + RETRY.0);
+        assert!(!wants(begin + 2 * RETRY.0) && wants(begin + 3 * RETRY.0));
+        let much_later = begin + 2 * FORGOTTEN;
+        templates.fail(&shape(64), much_later);
+        assert!(wants(much_later + RETRY.0));
+    }
+}

@@ -1,0 +1,152 @@
+//! Makes a template: boots a guest in a jail like that of a VM, takes a snapshot when its init waits, and
+//! ends it.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use blixard_vmm_api::VmId;
+use blixard_vmm_api::control::{Reply, Request};
+use blixard_vmm_api::exit::ExitRecord;
+use blixard_vmm_api::snapshot::SnapshotKind;
+use blixard_vmm_api::template::PLACEHOLDER_BYTES;
+
+use crate::cgroup::{CgroupError, CgroupTree, Limits};
+use crate::guest_text::printable;
+use crate::host::Host;
+use crate::launch::{self, Jail, LaunchError};
+use crate::record::Slot;
+use crate::shape::Shape;
+use crate::store::StoreError;
+use crate::template_files::{Template, unnamed};
+use crate::vmm_call::{CallError, VmmCall};
+use crate::volume::Space;
+use crate::{durable, process, system};
+
+/// The id of the guest. Its cgroup and its folder have other names than those of a VM with this id.
+const ID: VmId = VmId::from_u128(0);
+/// How long the guest may take to boot and to be copied.
+const TIME_MAX: Duration = Duration::from_secs(600);
+/// The guest takes a user id only while at least this many are free.
+const FREE_SLOTS_MIN: usize = 16;
+
+/// Why no template was made.
+#[derive(Debug, thiserror::Error)]
+pub enum MakeError {
+    /// The host cannot afford another guest now.
+    #[error("the host lacks {0}")]
+    Lacks(&'static str),
+    /// A file or folder cannot be created or read.
+    #[error("cannot {0}")]
+    Io(&'static str, #[source] io::Error),
+    /// The kernel is missing.
+    #[error(transparent)]
+    Content(#[from] StoreError),
+    /// The cgroup cannot be created.
+    #[error(transparent)]
+    Cgroup(#[from] CgroupError),
+    /// The VMM cannot be started.
+    #[error(transparent)]
+    Launch(#[from] LaunchError),
+    /// The VMM does not take the snapshot.
+    #[error("cannot take the snapshot")]
+    Vmm(#[from] CallError),
+    /// The guest has ended by itself.
+    #[error("the guest ended ({0}); if an older version imported its kernel, import it again")]
+    Ended(String),
+}
+
+fn failed(operation: &'static str) -> impl Fn(io::Error) -> MakeError {
+    move |source| MakeError::Io(operation, source)
+}
+
+fn folder(host: &Host) -> PathBuf {
+    host.config.run.join("template")
+}
+
+fn cgroups(host: &Host) -> Option<CgroupTree> {
+    Some(host.cgroups.as_ref().ok()?.as_ref()?.for_templates())
+}
+
+/// Makes the template for a shape.
+///
+/// # Errors
+/// See [`MakeError`].
+pub fn make(host: &Host, shape: &Shape) -> Result<Template, MakeError> {
+    let (Ok(program), Ok(_)) = (&host.program, &host.cgroups) else { return Err(MakeError::Lacks("a VMM")) };
+    // The scheduler does not count this memory: once for the guest, and once for its file.
+    if !system::available_mib().is_ok_and(|mib| mib >= 2 * u64::from(shape.boot_mib())) {
+        return Err(MakeError::Lacks("free memory"));
+    }
+    if Space::of(&host.config.state).less(u64::from(shape.boot_mib()) << 20).is_crowded() {
+        return Err(MakeError::Lacks("free disk space"));
+    }
+    let slot = take_slot(host).ok_or(MakeError::Lacks("a spare user id"))?;
+    let (identity, root) = (host.config.uid_base.saturating_add(slot), host.config.run.join("jail"));
+    let made = boot_and_copy(host, shape, slot, Jail { program, root: &root, identity, cgroup: None });
+    remove_remains(host);
+    host.core().template_slot = None;
+    Template::new(made?).map_err(failed("store the template"))
+}
+
+/// Takes a user id that no VM has, unless the host shuts down or VMs may soon need it.
+fn take_slot(host: &Host) -> Option<Slot> {
+    let mut core = host.core();
+    let slot = core.free_slots(host.config.uid_count).nth(FREE_SLOTS_MIN)?;
+    core.template_slot = core.closes_at.is_none().then_some(slot);
+    core.template_slot
+}
+
+/// Removes the cgroup and the folder of the guest, also those that an earlier agent has left.
+pub fn remove_remains(host: &Host) {
+    if let Some(Err(error)) = cgroups(host).map(|tree| tree.remove(ID)) {
+        tracing::warn!(%error, "cannot remove the cgroup of a template");
+    }
+    if let Err(error) = durable::remove_folder(&folder(host)) {
+        tracing::warn!(%error, "cannot remove the folder of a template");
+    }
+}
+
+/// Returns state and memory. The VMM has ended by then, so it cannot change them any more.
+fn boot_and_copy(host: &Host, shape: &Shape, slot: Slot, mut jail: Jail<'_>) -> Result<[File; 2], MakeError> {
+    let folder = folder(host);
+    durable::folder(&folder).map_err(failed("create the folder of the template"))?;
+    if let Some(tree) = cgroups(host) {
+        let file_bytes = u64::from(shape.boot_mib()) << 20;
+        tree.create(ID, &Limits::of(shape.vcpus, shape.boot_mib()).with_room(file_bytes))?;
+        jail.cgroup = Some(tree.open_leaf(ID)?);
+    }
+    let new_file = || unnamed(&host.config.state).map_err(failed("create a file of the template"));
+    let files = [new_file()?, new_file()?];
+    let placeholder = new_file()?;
+    placeholder.set_len(PLACEHOLDER_BYTES).map_err(failed("create a disk of the template"))?;
+    let disks = shape.disks.iter().map(|_| placeholder.try_clone().map(OwnedFd::from));
+    let disks = disks.collect::<io::Result<_>>().map_err(failed("create a disk of the template"))?;
+    let kernel = [host.store.open_blob(&shape.kernel)?, host.store.open_blob(&shape.initramfs)?];
+    let vmm = launch::launch_template((ID, slot), shape, &folder, kernel, disks, jail)?;
+
+    let deadline = Instant::now() + TIME_MAX;
+    let copied = VmmCall::connect(&folder).and_then(|call| {
+        call.wait_until_ready(deadline)?;
+        // The first connection carries events, which could be taken for the reply.
+        let passed = files.each_ref().map(AsFd::as_fd);
+        match VmmCall::connect(&folder)?.ask(&Request::Snapshot(SnapshotKind::Full), &passed, deadline)? {
+            Reply::Snapshot(_) => Ok(()),
+            _ => Err(CallError::Confused),
+        }
+    });
+    if copied.is_err() {
+        // A VMM closes its connections before it writes its exit record.
+        process::wait_until(&vmm.pidfd, Instant::now() + Duration::from_secs(1));
+    }
+    process::kill(&vmm.pidfd).and_then(|()| process::reap(&vmm.pidfd)).map_err(failed("end the VMM"))?;
+    match (copied, launch::read_exit_record(&folder)) {
+        (Ok(()), _) => Ok(files),
+        (Err(_), Some(ExitRecord { reason, guest_problem, .. })) => {
+            Err(MakeError::Ended(printable(&guest_problem.unwrap_or_else(|| reason.to_string()))))
+        }
+        (Err(error), None) => Err(error.into()),
+    }
+}

@@ -1,0 +1,69 @@
+//! Warm starts: a VM continues from a template instead of booting its kernel.
+//!
+//! The first VM of a shape boots, and asks for a template. A thread makes it meanwhile
+//! (`make.rs`). No start waits for it, and whatever goes wrong with a template, VMs boot instead.
+
+mod make;
+
+use std::os::fd::OwnedFd;
+use std::time::Instant;
+
+use blixard_agent_api::VmPlan;
+
+use crate::error::sentence;
+use crate::host::Host;
+use crate::host::templates::Task;
+use crate::shape::Shape;
+use crate::volume::Space;
+
+/// Makes and verifies templates until the agent ends.
+pub fn run(host: &Host) -> ! {
+    make::remove_remains(host);
+    loop {
+        match host.templates.next_task() {
+            Task::Make(shape) => provide(host, shape),
+            Task::Verify(shape) => {
+                if host.templates.get(&shape).is_some_and(|template| !template.is_intact()) {
+                    give_up(host, &shape, "the disk has damaged it");
+                }
+            }
+        }
+    }
+}
+
+fn provide(host: &Host, shape: Shape) {
+    let begin = Instant::now();
+    if !host.templates.wants(&shape, u64::from(shape.boot_mib()) << 20, begin) {
+        return;
+    }
+    match make::make(host, &shape) {
+        Ok(template) => {
+            let (vcpus, memory_mib, mib) = (shape.vcpus, shape.memory_mib, template.bytes() >> 20);
+            host.templates.add(shape, template, Instant::now());
+            tracing::info!(vcpus, memory_mib, mib, ms = begin.elapsed().as_millis(), "template made");
+        }
+        Err(error) => give_up(host, &shape, &sentence(&error)),
+    }
+}
+
+/// Stops using the template of a shape. It is made again after a pause.
+pub(crate) fn give_up(host: &Host, shape: &Shape, reason: &str) {
+    let (kernel, vcpus, memory_mib) = (shape.kernel.digest.short(), shape.vcpus, shape.memory_mib);
+    tracing::warn!(kernel, vcpus, memory_mib, reason, "no template: VMs of this shape boot");
+    host.templates.fail(shape, Instant::now());
+}
+
+/// Opens state and memory of the template for a VM. Returns `None` if the VM has to boot.
+pub(crate) fn open(host: &Host, plan: &VmPlan) -> Option<(Shape, [OwnedFd; 2])> {
+    let shape = Shape::of(plan)?;
+    let opened = host.templates.take(&shape, Instant::now())?.open();
+    let files = opened.inspect_err(|error| give_up(host, &shape, &error.to_string())).ok()?;
+    Some((shape, files))
+}
+
+/// Removes templates whose kernel is gone, and all of them if disk space is short. Returns true if that may
+/// have freed space.
+pub(crate) fn clean(host: &Host) -> bool {
+    let is_crowded = Space::of(&host.config.state).is_crowded();
+    host.templates.remove(|shape| is_crowded || !host.store.has(&shape.initramfs))
+}

@@ -1,0 +1,189 @@
+//! Warm starts, and what happens when a template does not work.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use blixard_agent::volume::Space;
+use blixard_agent_api::{Phase, Run, Start, VmPlan};
+use blixard_tests::patience::Patience;
+use nix::fcntl::{FallocateFlags, fallocate};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+
+use super::agent::{Agent, of, plan, removed, vm, with_content};
+use super::vmm::HANGS_MIB;
+
+fn with_templates(mut agent: Agent) -> Agent {
+    agent.options = vec!["--templates".into(), "2".into()];
+    agent.restart();
+    with_content(&agent);
+    agent
+}
+
+/// Runs a first VM and waits for the template that it has asked for.
+fn warm_up(agent: &Agent) {
+    let first = vm(1000, "first");
+    agent.client.apply(plan(1, std::slice::from_ref(&first))).unwrap();
+    agent.until_phase(first.vm, Phase::Running);
+    assert_eq!(console(agent, &first), "first runs\n");
+    until("a template", || whole_log(agent).contains("template made"));
+}
+
+fn whole_log(agent: &Agent) -> String {
+    std::fs::read_to_string(agent.path("agent.log")).unwrap()
+}
+
+fn until(what: &str, holds: impl Fn() -> bool) {
+    let mut patience = Patience::new(Duration::from_secs(20));
+    while !holds() {
+        assert!(!patience.is_over(), "waited in vain for {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Has a line for each VMM of the VM that has run.
+fn console(agent: &Agent, vm: &VmPlan) -> String {
+    std::fs::read_to_string(agent.path(&format!("state/vm/{}/console.log", vm.vm))).unwrap()
+}
+
+/// The descriptors of files without a name in the agent's state folder, by process.
+fn unnamed_files(agent: &Agent) -> Vec<(String, PathBuf)> {
+    let ours = agent.path("state/template.new (deleted)");
+    let mut found = vec![];
+    for process in std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path()) {
+        let command = std::fs::read_to_string(process.join("cmdline")).unwrap_or_default();
+        let files = std::fs::read_dir(process.join("fd")).into_iter().flatten().flatten().map(|fd| fd.path());
+        let files = files.filter(|fd| std::fs::read_link(fd).is_ok_and(|target| target == ours));
+        found.extend(files.map(|fd| (command.clone(), fd)));
+    }
+    found
+}
+
+fn files_of_templates(agent: &Agent) -> Vec<PathBuf> {
+    let of_agent = unnamed_files(agent).into_iter().filter(|(command, _)| command.contains("--state"));
+    of_agent.map(|(_, fd)| fd).collect()
+}
+
+pub fn used() {
+    let mut agent = with_templates(Agent::new());
+    warm_up(&agent);
+    let with_words = |number, name, words: &str| VmPlan { cmdline: words.into(), ..vm(number, name) };
+    let warm = with_words(1, "warm", "blixard.files=awaited");
+    let cold = [
+        with_words(2, "cold", "blixard.cold"),
+        with_words(3, "tuned", "mitigations=off"),
+        VmPlan { memory_mib: 256, ..vm(4, "larger") },
+    ];
+    agent.client.apply(plan(2, &[std::slice::from_ref(&warm), &cold].concat())).unwrap();
+    let report = agent.until_phase(warm.vm, Phase::Running);
+    assert_eq!(console(&agent, &warm), "warm runs as template\n");
+    assert!(report.steps.iter().any(|time| time.step == "template"), "{report:?}");
+    for vm in &cold {
+        let report = agent.until_phase(vm.vm, Phase::Running);
+        assert_eq!(console(&agent, vm), format!("{} runs\n", vm.name));
+        assert!(report.steps.iter().all(|time| time.step != "template"), "{report:?}");
+    }
+
+    let again = VmPlan { start: Start(2), ..warm.clone() };
+    agent.client.apply(plan(3, std::slice::from_ref(&again))).unwrap();
+    agent.until("the next start", |report| of(report, warm.vm).is_some_and(|vm| vm.start == Start(2)));
+    let running = agent.until_phase(warm.vm, Phase::Running);
+    assert_eq!(console(&agent, &warm), "warm runs as template\n".repeat(2));
+    // The next agent may have another VMM, so it has no templates.
+    agent.restart();
+    let later = vm(5, "later");
+    agent.client.apply(plan(4, &[again, later.clone()])).unwrap();
+    agent.until_phase(later.vm, Phase::Running);
+    assert_eq!(console(&agent, &later), "later runs\n");
+    assert_eq!(agent.until_phase(warm.vm, Phase::Running).vmm_pid, running.vmm_pid);
+}
+
+pub fn spoiled() {
+    let agent = with_templates(Agent::new());
+    warm_up(&agent);
+    let (unfit, liar) = (vm(3, "unfit"), VmPlan { cmdline: "blixard.cold".into(), ..vm(4, "liar") });
+    agent.client.apply(plan(2, &[unfit.clone(), liar.clone()])).unwrap();
+    agent.until_phase(unfit.vm, Phase::Running);
+    agent.until_phase(liar.vm, Phase::Stopped);
+    assert_eq!([&unfit, &liar].map(|vm| console(&agent, vm)), ["unfit runs\n", "liar runs\n"]);
+    assert!(!whole_log(&agent).contains("no template"), "others keep the template");
+
+    let spoiled = vm(1, "spoiled");
+    agent.client.apply(plan(3, std::slice::from_ref(&spoiled))).unwrap();
+    assert_eq!(agent.until_phase(spoiled.vm, Phase::Running).start, Start(1));
+    assert_eq!(console(&agent, &spoiled), "spoiled runs\n");
+    let next = vm(2, "next");
+    agent.client.apply(plan(4, &[spoiled, next.clone()])).unwrap();
+    agent.until_phase(next.vm, Phase::Running);
+    assert_eq!(console(&agent, &next), "next runs\n", "the template is no longer used");
+}
+
+pub fn damaged() {
+    let agent = with_templates(Agent::new());
+    warm_up(&agent);
+    let open = |path| File::options().write(true).open(path).unwrap();
+    let files: Vec<File> = files_of_templates(&agent).into_iter().map(open).collect();
+    assert_eq!(files.len(), 2, "state and memory");
+    let vms: Vec<VmPlan> = (1..=100).map(|number| vm(number, &format!("vm{number}"))).collect();
+    agent.client.apply(plan(2, &vms[..50])).unwrap();
+    agent.until_phase(vms[0].vm, Phase::Running);
+    files.iter().for_each(|file| file.set_len(8192).unwrap());
+    agent.client.apply(plan(3, &vms)).unwrap();
+    let runs = |vm: &VmPlan| {
+        agent.until_phase(vm.vm, Phase::Running);
+        console(&agent, vm)
+    };
+    let consoles: Vec<String> = vms.iter().map(runs).collect();
+    assert!(consoles.iter().all(|console| console.lines().count() == 1), "{consoles:?}");
+    assert_eq!(consoles[0], "vm1 runs as template\n");
+    assert!(consoles.iter().any(|console| console.ends_with(" runs\n")), "{consoles:?}");
+}
+
+/// A small file system, until this is dropped.
+struct SmallDisk(PathBuf);
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        umount2(&self.0, MntFlags::MNT_DETACH).unwrap();
+    }
+}
+
+pub fn full_disk() {
+    let mut agent = Agent::new();
+    agent.kill();
+    let state = agent.path("state");
+    mount(Some("tmpfs"), &state, Some("tmpfs"), MsFlags::empty(), Some("size=600m")).unwrap();
+    let agent = with_templates(agent);
+    let _disk = SmallDisk(state.clone());
+    warm_up(&agent);
+    let stop = VmPlan { run: Run::Stopped { grace_ms: 0 }, ..vm(1000, "first") };
+    agent.client.apply(plan(2, std::slice::from_ref(&stop))).unwrap();
+    agent.until_phase(stop.vm, Phase::Stopped);
+    // Leave room for a VM, but not the tenth of the disk that must stay free.
+    let filler = File::create(state.join("filler")).unwrap();
+    let free = Space::of(&state).free_bytes;
+    fallocate(&filler, FallocateFlags::empty(), 0, (free - (30 << 20)).cast_signed()).unwrap();
+    // A removal makes the agent check the host.
+    agent.client.apply(removed(3, &[&stop])).unwrap();
+    until("the removal of the template", || files_of_templates(&agent).is_empty());
+    let second = vm(2, "short");
+    agent.client.apply(plan(4, std::slice::from_ref(&second))).unwrap();
+    agent.until_phase(second.vm, Phase::Stopped);
+    assert_eq!(console(&agent, &second), "short runs\n");
+    assert_eq!(whole_log(&agent).matches("template made").count(), 1);
+}
+
+pub fn hangs() {
+    let mut agent = with_templates(Agent::new());
+    let vms = [1, 2].map(|number| VmPlan { memory_mib: HANGS_MIB, ..vm(number, "a") });
+    let has_guest =
+        |agent: &Agent| unnamed_files(agent).iter().any(|(command, _)| command.contains("--config-fd"));
+    agent.client.apply(plan(1, &vms[..1])).unwrap();
+    until("the guest of the template", || has_guest(&agent));
+    agent.client.apply(plan(2, &vms)).unwrap();
+    vms.iter().for_each(|vm| drop(agent.until_phase(vm.vm, Phase::Running)));
+    agent.kill();
+    until("the end of that guest", || !has_guest(&agent));
+    assert_eq!(agent.vmms().len(), 2);
+    agent.start();
+}

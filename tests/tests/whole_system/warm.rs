@@ -1,0 +1,89 @@
+//! VMs that start from a template.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use crate::{assert_no_traces, host, pid_of, remove};
+
+/// Prints what must differ between two VMs. It is the workload, so it shows the guest at its first moment.
+const IDENTITY: &str = r#"
+    echo "random=$(head -c 16 /dev/urandom | md5sum)"
+    echo "uuid=$(cat /proc/sys/kernel/random/uuid)"
+    echo "boot id=$(cat /proc/sys/kernel/random/boot_id)"
+    echo "stack=$(grep stack /proc/self/maps)"
+    echo "host name=$(hostname)"
+    echo "hardware address=$(cat /sys/class/net/eth0/address)"
+    echo "IPv4 address=$(ip -o -4 addr show eth0)"
+    echo "IPv6 addresses=$(ip -o -6 addr show eth0)"
+    echo "clock=$(date +%s)"
+    echo done
+    sleep 100000"#;
+
+fn is_warm(vm: &serde_json::Value) -> bool {
+    vm["timing"]["steps"].as_array().unwrap().iter().any(|step| step[0] == "template")
+}
+
+/// Starts VMs until the host has a template for those of the default size.
+fn warm_up() {
+    let host = host();
+    for _ in 0..20 {
+        let warm = is_warm(&host.inspect(&host.run("first", &[], "busybox", &["sleep", "100000"])));
+        remove("first");
+        if warm {
+            return;
+        }
+    }
+    panic!("no VM starts warm:\n{}", host.log());
+}
+
+pub fn identity() {
+    let host = host();
+    warm_up();
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let [one, two] = ["one", "two"].map(|name| {
+        let in_project = |args: &[&str]| host.blixard(&[&["--project", name], args].concat());
+        let before = now();
+        in_project(&["run", "-d", "--wait", "ready", "--name", name, "busybox", "sh", "-c", IDENTITY]).good();
+        assert!(is_warm(&in_project(&["inspect", name]).json()[0]));
+        let mut output = (0..100).map(|_| in_project(&["logs", name]).good());
+        let output = output.find(|output| output.ends_with("done\n")).unwrap();
+        in_project(&["rm", "-f", name]).good();
+        let pairs = output.lines().filter_map(|line| line.split_once('='));
+        let mut seen: BTreeMap<String, String> =
+            pairs.map(|(name, value)| (name.into(), value.into())).collect();
+        let clock: u64 = seen.remove("clock").unwrap().parse().unwrap();
+        assert!((before..=now()).contains(&clock), "{clock} is not the time after {before}");
+        seen
+    });
+    assert_eq!(one.len(), 8, "{one:?}");
+    for (name, value) in &one {
+        assert!(!value.is_empty() && *value != two[name], "both have the {name} {value:?}");
+    }
+    assert!(!is_warm(&host.inspect(&host.run("cold", &["--cold"], "busybox", &["sleep", "100000"]))));
+    remove("cold");
+    assert_no_traces();
+}
+
+pub fn damaged() {
+    let host = host();
+    warm_up();
+    // Overwrite the memory of all templates and keep their times, as a bad disk would.
+    for agent in pid_of("blixard-agent") {
+        for fd in std::fs::read_dir(format!("/proc/{agent}/fd")).unwrap().flatten().map(|fd| fd.path()) {
+            if std::fs::read_link(&fd).is_ok_and(|target| target.ends_with("template.new (deleted)")) {
+                let file = std::fs::File::options().write(true).open(fd).unwrap();
+                let before = file.metadata().unwrap();
+                if before.len() == 256 << 20 {
+                    file.write_all_at(&vec![0xFF; 64 << 20], 0).unwrap();
+                    file.set_modified(before.modified().unwrap()).unwrap();
+                }
+            }
+        }
+    }
+    let vm = host.inspect(&host.run("boots", &[], "busybox", &["sleep", "100000"]));
+    assert!(!is_warm(&vm), "{vm}");
+    assert!(host.log().contains("no template"), "the start did not try the template");
+    remove("boots");
+    assert_no_traces();
+}

@@ -1,0 +1,90 @@
+//! VMs that start from a template.
+
+use std::fs::File;
+use std::io::{Read, Seek, Write};
+
+use blixard_vmm::DeviceKind;
+use blixard_vmm_api::exit::ExitRecord;
+use blixard_vmm_api::snapshot::SnapshotKind;
+
+use crate::disk::{READ, ask};
+use crate::driver::{Buffer, Device};
+use crate::puppet::{Parts, Puppet};
+use crate::snapshot::Snapshot;
+use crate::vm::possible;
+
+/// Addresses in a huge page that the template has used, and in one that it has not.
+const USED: u32 = 24 << 20;
+const UNUSED: u32 = 28 << 20;
+
+fn disk(byte: u8) -> File {
+    let mut file = tempfile::tempfile().unwrap();
+    file.write_all(&[byte; 512]).unwrap();
+    file
+}
+
+fn template() -> Snapshot {
+    let mut parts = Parts::new();
+    parts.add_disk(&disk(0));
+    let _door = parts.add_streams();
+    let guest = parts.start();
+    let [_queue] = Device::find(&guest, DeviceKind::Block).start(&guest);
+    guest.write32(USED, 7);
+    assert_eq!(guest.read32(USED), 7);
+    Snapshot::take(&guest.0.control(), SnapshotKind::Full).0
+}
+
+/// A VM of the template whose disk has another id, and is filled with `byte`.
+fn warm(template: &Snapshot, byte: u8) -> Parts {
+    let mut parts = Parts::going_on(&template.open());
+    parts.add_disk(&disk(byte));
+    parts.config.disks[0].id = "own".into();
+    parts.add_streams();
+    parts.config.guest = Some(serde_json::from_str(r#"{"hostname":"warm"}"#).unwrap());
+    parts.config.restore.as_mut().unwrap().template = true;
+    parts
+}
+
+fn first_byte_of_disk(guest: &Puppet) -> u8 {
+    let device = Device::of(guest, DeviceKind::Block);
+    let [mut queue] = device.queues(guest);
+    assert_eq!(ask(guest, &mut queue, &[(READ, 0, Some(Buffer::Writable(device.page(3), 512)))]), [0]);
+    guest.read(device.page(3), 4)[0]
+}
+
+#[test]
+fn vms_of_one_template_have_disks_and_memory_of_their_own_and_can_be_copied() {
+    if possible() {
+        let template = template();
+        let [one, two] = [1, 2].map(|byte| warm(&template, byte).start());
+        assert_eq!([&one, &two].map(first_byte_of_disk), [1, 2]);
+        one.write32(USED + 4096, 8);
+        one.write32(UNUSED, 9);
+        let memory = |guest: &Puppet| [USED, USED + 4096, UNUSED].map(|address| guest.read32(address));
+        assert_eq!([&one, &two].map(memory), [[7, 8, 9], [7, 0, 0]]);
+
+        let mut parts = Parts::going_on(&Snapshot::take(&one.0.control(), SnapshotKind::Full).0.open());
+        parts.add_disk(&disk(1));
+        parts.config.disks[0].id = "own".into();
+        parts.add_streams();
+        assert_eq!(memory(&parts.start()), [7, 8, 9]);
+    }
+}
+
+#[test]
+fn the_exit_record_says_that_a_guest_never_got_its_assignment() {
+    if possible() {
+        let template = template();
+        for fits in [true, false] {
+            let (mut parts, mut file) = (warm(&template, 1), tempfile::tempfile().unwrap());
+            parts.config.exit_record = Some(parts.give("record", file.try_clone().unwrap()));
+            parts.config.rng = !fits;
+            let guest = parts.start();
+            let end = if fits { guest.fault() } else { guest.0.end() };
+            assert_eq!(end.problems.contains("2 devices, 3 are configured"), !fits, "{end:?}");
+            let mut text = String::new();
+            file.rewind().and_then(|()| file.read_to_string(&mut text)).unwrap();
+            assert!(serde_json::from_str::<ExitRecord>(&text).unwrap().unassigned, "{text}");
+        }
+    }
+}
