@@ -414,6 +414,8 @@ mod tests {
         let cmdline = |words: &str| spec(&parsed(words)).unwrap().cmdline;
         assert_eq!(cmdline("img"), "blixard.streams=followed");
         assert_eq!(cmdline("-i --cmdline quiet img"), "quiet blixard.streams=connected");
+        assert_eq!(cmdline("--cold img"), "blixard.cold blixard.streams=followed");
+        assert_eq!(cmdline("--cold=false img"), "blixard.streams=followed");
         assert_eq!(cmdline("-d img"), "blixard.streams=recorded");
         assert_eq!(cmdline("--retries 2 img"), "blixard.streams=recorded");
         for terminal in ["-t", "-it", "-dit", "-di"] {

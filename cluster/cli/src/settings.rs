@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{Placement, Restart};
 use blixard_api::vm::VmSpec;
+use blixard_vmm_api::template::{COLD_WORD, has_word};
 use clap::Args;
 
 use crate::error::CliError;
@@ -43,6 +44,10 @@ pub struct Settings {
     /// Parameters to add to the kernel's command line
     #[arg(long, value_name = "WORDS", help_heading = "Machine")]
     pub cmdline: Option<String>,
+    /// Boot a kernel for each start, instead of continuing from a template; --cold=false undoes it
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL",
+        hide_possible_values = true, help_heading = "Machine")]
+    pub cold: Option<bool>,
     #[command(flatten)]
     pub limits: LimitOptions,
     // The headings of these begin here, and would also apply to what follows them.
@@ -90,8 +95,12 @@ impl Settings {
                 known.clone_from(given);
             }
         }
+        let was_cold = has_word(&spec.cmdline, COLD_WORD);
         if let Some(words) = &self.cmdline {
             spec.cmdline.clone_from(words);
+        }
+        if let Some(cold) = self.cold.or(was_cold.then_some(true)) {
+            set_cold(&mut spec.cmdline, cold);
         }
         self.placement.change(&mut spec.placement);
         if let Some(restart) = &self.placement.restart {
@@ -111,6 +120,15 @@ impl Settings {
         self.names.add_to(&mut attachments)?;
         self.mounts.add_to(&mut attachments);
         Ok(attachments)
+    }
+}
+
+/// Adds or removes the word of the kernel's command line that makes a VM boot. All versions of node and agent
+/// pass it on.
+pub fn set_cold(cmdline: &mut String, cold: bool) {
+    if has_word(cmdline, COLD_WORD) != cold {
+        let others = cmdline.split(' ').filter(|word| *word != COLD_WORD);
+        *cmdline = others.chain(cold.then_some(COLD_WORD)).collect::<Vec<_>>().join(" ").trim().to_owned();
     }
 }
 

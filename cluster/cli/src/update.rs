@@ -163,10 +163,9 @@ async fn change(options: &UpdateOptions, image: Option<&str>, vm: VmRef<'_>) -> 
 fn patch(options: &UpdateOptions, image: Option<&str>, view: &VmView) -> Result<Value, CliError> {
     let mut spec = view.spec.clone();
     options.settings.change(&options.command, &mut spec)?;
-    if let (Some(words), Some(mode)) = (&options.settings.cmdline, StreamMode::in_cmdline(&view.spec.cmdline))
-    {
+    if let (Some(_), Some(mode)) = (&options.settings.cmdline, StreamMode::in_cmdline(&view.spec.cmdline)) {
         // This word says where the streams of the workload lead.
-        spec.cmdline = format!("{words} {}", mode.word()).trim_start().to_owned();
+        spec.cmdline = format!("{} {}", spec.cmdline, mode.word()).trim_start().to_owned();
     }
     let read = env_file::read_all(&options.env_file)?.into_iter().map(|(name, value)| (name, Some(value)));
     let unset = options.unset_env.iter().map(|name| (name.clone(), None));
@@ -283,6 +282,7 @@ mod tests {
         assert_eq!(spec("web -l app- -l tier=1"), json!({ "labels": { "app": null, "tier": "1" } }));
         assert_eq!(spec("web -- nginx -t"), json!({ "command": ["nginx", "-t"] }));
         assert_eq!(spec("web --health-retries 2"), json!({ "health": { "retries": 2 } }));
+        assert_eq!(spec("web --cold"), json!({ "cmdline": "quiet blixard.streams=recorded blixard.cold" }));
         assert_eq!(spec("web --cmdline debug"), json!({ "cmdline": "debug blixard.streams=recorded" }));
         assert_eq!(spec("web --restart always")["restart"]["when"], "always");
         let limits = &patch_of("web --disk-bps 50MB --net-bps none", &view())["attachments"];

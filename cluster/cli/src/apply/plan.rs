@@ -7,6 +7,8 @@ use blixard_api::project::Quota;
 use blixard_api::reference::Reference;
 use blixard_api::update;
 use blixard_api::vm::{Desired, Phase, VmView};
+use blixard_vmm_api::guest::FILES_WORD;
+use blixard_vmm_api::template::{COLD_WORD, has_word};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -195,8 +197,7 @@ fn patch(service: &Service, app: &str, view: &VmView, present: &Present) -> Valu
         moved = newest.is_some_and(|digest| *digest != view.image_digest);
     }
     if spec.cmdline != view.spec.cmdline {
-        // The words for files of this computer are added when the VM is created.
-        spec.cmdline = with_files(&spec.cmdline, &view.spec.cmdline);
+        spec.cmdline = with_kept_words(&spec.cmdline, &view.spec.cmdline);
     }
     if spec.placement.constraints.is_empty() {
         // Those that keep an application on one node.
@@ -213,13 +214,15 @@ fn patch(service: &Service, app: &str, view: &VmView, present: &Present) -> Valu
     Value::Object(parts.map(|(name, part)| (name.to_owned(), part)).collect())
 }
 
-fn with_files(wanted: &str, has: &str) -> String {
-    let word = blixard_vmm_api::guest::FILES_WORD;
-    if has.split(' ').any(|known| known == word) {
-        format!("{wanted} {word}").trim_start().to_owned()
-    } else {
-        wanted.to_owned()
+/// The wanted command line, with the words that a VM keeps: that for files of this computer, which is added
+/// when it is created, and that of `update --cold`.
+fn with_kept_words(wanted: &str, has: &str) -> String {
+    let is_kept = |word: &&str| [FILES_WORD, COLD_WORD].contains(word) && !has_word(wanted, word);
+    let (kept, others): (Vec<&str>, Vec<&str>) = has.split(' ').partition(is_kept);
+    if others.join(" ") == wanted {
+        return has.to_owned();
     }
+    [vec![wanted], kept].concat().join(" ").trim_start().to_owned()
 }
 
 /// The name under which a cluster lists an image.

@@ -117,3 +117,11 @@ fn changed_files_recreate_a_vm_only_if_the_user_asks_for_it() {
     let renewed = plan(&changed, &present, Wishes { recreate: true, ..Wishes::default() });
     assert_eq!(renewed.lines(), ["~ VM db: is created again, with a new disk"]);
 }
+
+#[test]
+fn a_vm_that_was_made_cold_stays_cold() {
+    let has = "blixard.cold blixard.streams=recorded blixard.files=awaited";
+    assert_eq!(super::with_kept_words("blixard.streams=recorded", has), has);
+    assert_eq!(super::with_kept_words("quiet", has), "quiet blixard.cold blixard.files=awaited");
+    assert_eq!(super::with_kept_words("quiet blixard.cold", "blixard.cold"), "quiet blixard.cold");
+}

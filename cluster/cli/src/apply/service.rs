@@ -30,7 +30,7 @@ pub enum Format {
 }
 
 /// Fields of a VM in our own files.
-const OWN: [&str; 36] = [
+const OWN: [&str; 37] = [
     "image",
     "replicas",
     "command",
@@ -59,6 +59,7 @@ const OWN: [&str; 36] = [
     "labels",
     "depends_on",
     "kernel",
+    "cold",
     "platform",
     "constraints",
     "schedule",
@@ -190,6 +191,7 @@ impl Reader<'_> {
             "disk" => spec.disk_mib = mib(node, key)?,
             "user" => spec.user = Some(text(node, key)?.to_owned()),
             "workdir" | "working_dir" => spec.cwd = Some(text(node, key)?.to_owned()),
+            "cold" => settings::set_cold(&mut spec.cmdline, truth(node, key)?),
             "kernel" => spec.kernel = Some(text(node, key)?.to_owned()),
             "replicas" | "scale" => draft.replicas = Some(parsed(node, key, replicas)?),
             "ports" => {
