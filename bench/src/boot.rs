@@ -1,23 +1,39 @@
-//! Measures the time from a request until the guest is ready, split by step.
+//! Measures the time from a request until the guest is ready, split by step, for cold and warm starts.
 //!
 //! Each run executes `blixard run -d --wait ready` and reads the times that node, agent and VMM have
 //! recorded, all of them in the host's CLOCK_MONOTONIC. A step without recorded times has no row.
 
+mod crowd;
+
+use std::io::Read;
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
+use std::time::Instant;
 
 use clap::Args;
 use nix::time::{ClockId, clock_gettime};
 use serde_json::Value;
 
-use crate::table::{Table, TableError};
+use crate::table::{Table, TableError, say};
+
+/// The options of `blixard run` for both kinds of start.
+const COLD: &str = "--cold";
+const WARM: &str = "--cold=false";
+/// Begins the names of the rows of warm starts.
+const WARM_ROW: &str = "warm: ";
+const FIRST_OUTPUT: &str = "run → first output";
+/// Most VMs that are started before one has to start warm.
+const WARM_UP_MAX: u32 = 10;
 
 /// Options of `boot`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Number of VMs to start, one after the other, after a first one that warms caches and is not counted.
+    /// Number of VMs to start, of each kind, one after the other, after a few that warm caches.
     #[arg(long, default_value_t = 10)]
     runs: u32,
+    /// Number of warm VMs to start at once afterwards. The host must have room for all of them.
+    #[arg(long, default_value_t = 0)]
+    at_once: u32,
     /// Image of the cluster.
     #[arg(long, default_value = "busybox")]
     image: String,
@@ -52,6 +68,12 @@ pub enum BootError {
     /// The output of a command is not as expected.
     #[error("cannot read the output of blixard inspect")]
     Decode(#[source] serde_json::Error),
+    /// The host makes no template.
+    #[error("no VM starts warm: see the agent's log")]
+    NeverWarm,
+    /// The memory of a VMM cannot be read.
+    #[error("cannot read the memory of the VMMs; this needs root on their host")]
+    Memory,
     /// The clock cannot be read.
     #[error("cannot read CLOCK_MONOTONIC")]
     Clock(#[source] nix::Error),
@@ -60,35 +82,81 @@ pub enum BootError {
     Results(#[from] TableError),
 }
 
-/// Boots VMs and measures each step.
+/// Starts VMs, cold and warm in turns, and measures each step.
 ///
 /// # Errors
 /// A command failed, or the results cannot be read.
 pub fn run(options: &Options) -> Result<Table, BootError> {
     let mut table = Table::new(&format!("boot: image {}, {}, 1 vCPU", options.image, options.memory));
-    for i in 0..=options.runs {
-        let name = format!("bench-boot-{i}");
-        let begin = now_us()?;
-        let arguments = ["run", "-d", "--wait", "ready", "--name", &name, "--memory", &options.memory];
-        blixard(options, &[&arguments[..], &[&options.image, "sleep", "100000"]].concat())?;
-        let end = now_us()?;
-        let inspected = blixard(options, &["inspect", &name])?;
-        blixard(options, &["rm", "-f", "--wait", &name])?;
-        if i == 0 {
-            continue;
+    warm_up(options)?;
+    for _ in 0..options.runs {
+        for (prefix, how) in [("", COLD), (WARM_ROW, WARM)] {
+            let (begin, end, timing) = until_ready(options, how)?;
+            add(&mut table, prefix, begin, end, &timing);
+            table.add(&format!("{prefix}{FIRST_OUTPUT}"), first_output_ms(options, how)?);
         }
-        let views: Value = serde_json::from_slice(&inspected.stdout).map_err(BootError::Decode)?;
-        add(&mut table, begin, end, views.pointer("/0/timing").unwrap_or(&Value::Null));
+    }
+    for row in ["whole", FIRST_OUTPUT] {
+        if let (Some(cold), Some(warm)) = (table.median(row), table.median(&format!("{WARM_ROW}{row}"))) {
+            say(&format!("{row}, warm to cold: {:.2}", warm / cold));
+        }
+    }
+    if let (Some(cold_ms), 1..) = (table.median("whole"), options.at_once) {
+        crowd::run(options, cold_ms, &mut table)?;
     }
     Ok(table)
 }
 
-fn add(table: &mut Table, begin: u64, end: u64, timing: &Value) {
+/// The arguments of `blixard` that start a VM in the background, and wait until it is ready.
+fn detached<'a>(options: &'a Options, how: &'a str, name: &'a str) -> [&'a str; 12] {
+    let (memory, image) = (&options.memory, &options.image);
+    ["run", "-d", "--wait", "ready", how, "--name", name, "--memory", memory, image, "sleep", "100000"]
+}
+
+/// Starts a VM and removes it. Returns when the command began and ended, and the times that were recorded.
+fn until_ready(options: &Options, how: &str) -> Result<(u64, u64, Value), BootError> {
+    let name = "bench-boot";
+    let begin = now_us()?;
+    blixard(options, &detached(options, how, name))?;
+    let end = now_us()?;
+    let inspected = blixard(options, &["inspect", name])?;
+    blixard(options, &["rm", "-f", "--wait", name])?;
+    let views: Value = serde_json::from_slice(&inspected.stdout).map_err(BootError::Decode)?;
+    Ok((begin, end, views.pointer("/0/timing").cloned().unwrap_or_default()))
+}
+
+/// Starts VMs until one starts warm. That also fills the caches.
+fn warm_up(options: &Options) -> Result<(), BootError> {
+    for _ in 0..WARM_UP_MAX {
+        let (_, _, timing) = until_ready(options, WARM)?;
+        let mut steps = timing.pointer("/steps").and_then(Value::as_array).into_iter().flatten();
+        if steps.any(|step| step.get(0).is_some_and(|name| name == "template")) {
+            return Ok(());
+        }
+    }
+    Err(BootError::NeverWarm)
+}
+
+/// Milliseconds from the start of `blixard run` until it prints the first byte of a workload.
+fn first_output_ms(options: &Options, how: &str) -> Result<f64, BootError> {
+    let failed = |source| BootError::Start { program: options.blixard.clone(), source };
+    let mut command = Command::new(&options.blixard);
+    command.args(["run", "--rm", how, "--memory", &options.memory, &options.image, "echo"]);
+    let begin = Instant::now();
+    let mut child =
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(failed)?;
+    let read = child.stdout.as_mut().map_or(Ok(()), |output| output.read_exact(&mut [0]));
+    let ms = begin.elapsed().as_secs_f64() * 1000.0;
+    succeeded("run", child.wait_with_output().map_err(failed)?)?;
+    read.map(|()| ms).map_err(failed)
+}
+
+fn add(table: &mut Table, prefix: &str, begin: u64, end: u64, timing: &Value) {
     let at = |path: &str| timing.pointer(path).and_then(Value::as_u64);
     let mut row = |name: &str, from: Option<u64>, to: Option<u64>| {
         if let (Some(from), Some(to)) = (from, to) {
             let us = u32::try_from(to.saturating_sub(from)).unwrap_or(u32::MAX);
-            table.add(name, f64::from(us) / 1000.0);
+            table.add(&format!("{prefix}{name}"), f64::from(us) / 1000.0);
         }
     };
     row("API (CLI start, connect, read)", Some(begin), at("/request_us"));
@@ -111,16 +179,21 @@ fn add(table: &mut Table, begin: u64, end: u64, timing: &Value) {
     row("whole", Some(begin), Some(end));
 }
 
+/// Runs the command line program, which must succeed.
 fn blixard(options: &Options, arguments: &[&str]) -> Result<Output, BootError> {
     let output = Command::new(&options.blixard)
         .args(arguments)
         .output()
         .map_err(|source| BootError::Start { program: options.blixard.clone(), source })?;
+    succeeded(arguments.first().copied().unwrap_or_default(), output)
+}
+
+fn succeeded(command: &str, output: Output) -> Result<Output, BootError> {
     if output.status.success() {
         return Ok(output);
     }
     let output = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    Err(BootError::Command { command: arguments.first().copied().unwrap_or_default().into(), output })
+    Err(BootError::Command { command: command.into(), output })
 }
 
 fn now_us() -> Result<u64, BootError> {

@@ -54,6 +54,13 @@ impl Table {
         }
     }
 
+    /// The median of a row.
+    pub fn median(&self, row: &str) -> Option<f64> {
+        let mut samples = self.rows.iter().find(|(name, _)| name == row)?.1.clone();
+        samples.sort_by(f64::total_cmp);
+        samples.get(samples.len() / 2).copied()
+    }
+
     /// Prints the table and writes `NAME.json` in `folder`.
     ///
     /// # Errors
