@@ -52,11 +52,14 @@ pub fn identity() {
         let pairs = output.lines().filter_map(|line| line.split_once('='));
         let mut seen: BTreeMap<String, String> =
             pairs.map(|(name, value)| (name.into(), value.into())).collect();
+        // Hardware addresses are unique only within a network.
+        let mac = seen.remove("hardware address").unwrap();
+        assert!(mac.starts_with("02:62:"), "{mac} is not from the cluster");
         let clock: u64 = seen.remove("clock").unwrap().parse().unwrap();
         assert!((before..=now()).contains(&clock), "{clock} is not the time after {before}");
         seen
     });
-    assert_eq!(one.len(), 8, "{one:?}");
+    assert_eq!(one.len(), 7, "{one:?}");
     for (name, value) in &one {
         assert!(!value.is_empty() && *value != two[name], "both have the {name} {value:?}");
     }
