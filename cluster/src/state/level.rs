@@ -29,9 +29,12 @@ pub const DOCTOR_LEVEL: u32 = 11;
 /// be changed in place.
 pub const ATTACHMENT_LEVEL: u32 = 12;
 
+/// First feature level at which the state has policies, secrets and an audit chain.
+pub const CONTROL_LEVEL: u32 = 13;
+
 /// Returns the highest feature level that this program supports.
 pub fn feature_level() -> u32 {
-    ATTACHMENT_LEVEL + u32::from(knows_next_level())
+    CONTROL_LEVEL + u32::from(knows_next_level())
 }
 
 /// Returns true in a development build whose program file contains `+1` here, for tests of upgrades
