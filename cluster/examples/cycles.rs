@@ -60,6 +60,7 @@ fn setup() -> Result<Vec<Command>> {
         created_at_ms: 1,
         module_image: None,
         lacks_erofs: false,
+        takes_secrets: false,
         image: None,
     };
     let capacity =

@@ -283,6 +283,7 @@ async fn start(
         local,
         agent,
         importer: Importer::new(blobs.clone(), config.init.clone()).pulling(Pulls::new(registries)),
+        secrets: Default::default(),
         default_kernel: tokio::sync::Mutex::default(),
         join_look: tokio::sync::Mutex::default(),
         metrics: Metrics::new(&config.name)?,
@@ -324,6 +325,8 @@ async fn start(
     tasks.spawn(sweep(Arc::clone(&api), parts.clone()));
     tasks.spawn(api::job_images::run(Arc::clone(&api), parts.clone()));
     tasks.spawn(api::job_results::run(Arc::clone(&api), parts.clone()));
+    tasks.spawn(api::secret_keys::run(Arc::clone(&api), parts.clone()));
+    tasks.spawn(api::secret_delivery::run(Arc::clone(&api), parts.clone()));
     tasks.spawn(keep::run(consensus.clone(), Arc::clone(&api.local), blobs, parts.clone()));
     if let Some(listener) = tcp {
         tracing::warn!(address = ?config.listen, "the API is open to every user of this host");

@@ -1,6 +1,6 @@
 //! Harness of the whole-system tests.
 //!
-//! * [`sim_agent`]: an agent without a host, for control planes on any machine
+//! * [`sim_agent`]: an agent without a host, for control planes on any machine; [`sim_guest`]: its guests
 //! * [`hosts`]: several hosts of the rig with everything installed
 //! * [`patience`]: how long to wait
 //! * [`host`]: one node in the foreground (`blixard dev`) and the commands a user would type
@@ -10,3 +10,4 @@ pub mod host;
 pub mod hosts;
 pub mod patience;
 pub mod sim_agent;
+pub mod sim_guest;

@@ -6,7 +6,6 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -22,6 +21,8 @@ use blixard_agent_api::{
 use blixard_ipc::{Connection, IpcError, Listener, MESSAGE_BYTES_MAX};
 use blixard_vmm_api::locks::ignore_poison;
 use blixard_vmm_api::{ExitReason, VmId};
+
+use crate::sim_guest::{self, Received};
 
 /// Longest wait of a test for something to happen.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -50,9 +51,6 @@ struct Shared {
     ended: AtomicBool,
     received: Received,
 }
-
-/// All bytes that were sent to guests over streams.
-type Received = Arc<Mutex<BTreeMap<VmId, Vec<u8>>>>;
 
 struct World {
     manner: Manner,
@@ -485,7 +483,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
         Request::OpenExec { vm } | Request::OpenConsole { vm } => match shared.world().vms.get(&vm) {
             None => refused(ProblemKind::NotFound, "there is no such VM here"),
             Some(vm) if !vm.guest_ready => refused(ProblemKind::NotNow, "the guest is not ready"),
-            Some(_) => echo(Arc::clone(&shared.received), vm).map_or_else(
+            Some(_) => sim_guest::stream(Arc::clone(&shared.received), vm).map_or_else(
                 |error| refused(ProblemKind::Host, &error.to_string()),
                 |stream| (Reply::Stream, vec![stream]),
             ),
@@ -558,23 +556,4 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             fix: None,
         }])),
     }
-}
-
-/// Returns one end of a stream. The other end sends back all bytes that it receives, and `end` after the last
-/// one.
-fn echo(received: Received, vm: VmId) -> io::Result<OwnedFd> {
-    let (mut ours, theirs) = UnixStream::pair()?;
-    std::thread::spawn(move || -> io::Result<()> {
-        let mut buffer = vec![0; 64 << 10];
-        loop {
-            let count = ours.read(&mut buffer)?;
-            if count == 0 {
-                return ours.write_all(b"end");
-            }
-            let bytes = buffer.get(..count).unwrap_or_default();
-            ignore_poison(received.lock()).entry(vm).or_default().extend(bytes);
-            ours.write_all(bytes)?;
-        }
-    });
-    Ok(theirs.into())
 }

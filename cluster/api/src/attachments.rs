@@ -10,6 +10,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::Limits;
+use crate::secret::SecretUse;
 
 /// Ports, names, volumes and limits of a VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,12 +43,27 @@ pub struct Attachments {
     /// Limits for its disk and network traffic.
     #[serde(skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
+    /// Secrets of the project that the workload gets. Responses have them beside the attachments.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<SecretUse>,
 }
 
 impl Attachments {
     /// Whether nothing is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// The attachments for a response. Clients of earlier versions would refuse it with `secrets`.
+    #[must_use]
+    pub fn without_secrets(&self) -> Self {
+        Self { secrets: Vec::new(), ..self.clone() }
+    }
+
+    /// The attachments of a response together with its secrets, as a request has them.
+    #[must_use]
+    pub fn with_secrets(&self, secrets: &[SecretUse]) -> Self {
+        Self { secrets: secrets.to_vec(), ..self.clone() }
     }
 }
 

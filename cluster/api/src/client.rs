@@ -13,6 +13,7 @@ mod host;
 mod image;
 mod job;
 mod network;
+mod secret;
 mod stream;
 mod tls;
 mod transport;

@@ -6,6 +6,7 @@ use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
 use crate::attachments::Attachments;
+use crate::secret::SecretUse;
 use crate::vm::VmSpec;
 
 /// Label of a VM with the name of its job.
@@ -97,6 +98,9 @@ pub struct JobView {
     /// Ports, names and volumes of its VMs.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
     pub attachments: Attachments,
+    /// The secrets that the workload gets: `attachments.secrets` of the request.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<SecretUse>,
     /// When it runs.
     pub settings: JobSettings,
     /// When it was created, in milliseconds of Unix time.

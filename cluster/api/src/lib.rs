@@ -69,6 +69,20 @@
 //! * `:logs` takes `?run=N`. Without it, the response is about the newest run with output. Until a run has
 //!   ended, its VM has the output.
 //!
+//! # Secrets
+//!
+//! | request | body → response |
+//! |---|---|
+//! | `PUT /v1/projects/{p}/secrets/{name}` | the bytes of the value → [`secret::SecretView`] |
+//! | `GET /v1/projects/{p}/secrets` | → [`Page`] of [`secret::SecretView`] |
+//! | `GET /v1/projects/{p}/secrets/{name}` | → [`secret::SecretView`] |
+//! | `DELETE /v1/projects/{p}/secrets/{name}` | → `{}`; 409 if a VM or a job uses it |
+//! | `POST /v1/cluster:rotate-secret-key` | → [`secret::RotatedKey`] |
+//!
+//! * No response contains a value. `PUT` and `DELETE` take `If-Match`; a secret that does not exist has the
+//!   generation 0.
+//! * Requests give a VM or a job secrets in `attachments.secrets`. Responses show them in `secrets`.
+//!
 //! # Images and kernels
 //!
 //! | request | body → response |
@@ -226,6 +240,7 @@ pub mod port;
 pub mod project;
 pub mod reference;
 pub mod rights;
+pub mod secret;
 pub mod server;
 pub mod stats;
 pub mod token;

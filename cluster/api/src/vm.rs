@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::attachments::Attachments;
 use crate::health::{Health, HealthSpec};
 use crate::placement::{Placement, Restart};
+use crate::secret::SecretUse;
 use crate::update::RunningConfig;
 
 /// Body of a create request. Repeating it with the same id and spec has no further effect.
@@ -166,6 +167,9 @@ pub struct VmView {
     /// Ports, names and volumes. Ports that the cluster chose are filled in.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
     pub attachments: Attachments,
+    /// The secrets that the workload gets: `attachments.secrets` of the request.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<SecretUse>,
     /// Fields of `spec` and `attachments` that take effect at the next start, such as `spec.memory_mib`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub next_start: Vec<String>,

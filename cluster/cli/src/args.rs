@@ -30,6 +30,7 @@ use crate::ps::PsOptions;
 use crate::pull::PullOptions;
 use crate::quota::QuotaCommand;
 use crate::run::RunOptions;
+use crate::secret::SecretCommand;
 use crate::snapshot::{RestoreOptions, SnapshotOptions};
 use crate::stats::StatsOptions;
 use crate::token::TokenCommand;
@@ -192,6 +193,9 @@ pub enum Command {
     /// Jobs, which `run --schedule` creates: list, show results and output, run now, pause, remove
     #[command(subcommand)]
     Job(JobCommand),
+    /// Secrets, which only the workloads of VMs can read: set, list, remove
+    #[command(subcommand)]
+    Secret(SecretCommand),
     /// Volumes, which outlive their VMs: create, list, grow, copy, export, import, delete
     #[command(subcommand)]
     Volume(VolumeCommand),

@@ -53,6 +53,7 @@ mod results;
 mod run;
 mod save;
 mod screen;
+mod secret;
 mod settings;
 mod snapshot;
 mod standstill;
@@ -175,6 +176,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Volume(command) => volume::volume(&context, command).await,
         Command::Network(command) => network::network(&context, command).await,
         Command::Job(command) => job::job(&context, command).await,
+        Command::Secret(command) => secret::secret(&context, command).await,
         Command::Port(options) => port::port(&context, &options).await,
         Command::Snapshot(options) => snapshot::snapshot(&context, options).await,
         Command::Restore(options) => snapshot::restore(&context, &options).await,

@@ -113,6 +113,7 @@ async fn receive(
             | Frame::ResolvConf(_)
             | Frame::Begin(_)
             | Frame::Flush
+            | Frame::Secret(_)
             | Frame::Stdin(_)
             | Frame::Resize(..)
             | Frame::Signal(_) => {

@@ -14,6 +14,7 @@ use crate::limit_options::LimitOptions;
 use crate::mounts::MountOptions;
 use crate::network_options::NetworkOptions;
 use crate::placement::PlacementOptions;
+use crate::secret::SecretOptions;
 use crate::units;
 
 /// The options of `run` and `update` with the same meaning in both.
@@ -43,6 +44,8 @@ pub struct Settings {
     /// Parameters to add to the kernel's command line
     #[arg(long, value_name = "WORDS", help_heading = "Machine")]
     pub cmdline: Option<String>,
+    #[command(flatten)]
+    pub secrets: SecretOptions,
     #[command(flatten)]
     pub limits: LimitOptions,
     // The headings of these begin here, and would also apply to what follows them.
@@ -110,6 +113,7 @@ impl Settings {
         self.network.add_to(&mut attachments);
         self.names.add_to(&mut attachments)?;
         self.mounts.add_to(&mut attachments);
+        attachments.secrets = self.secrets.uses();
         Ok(attachments)
     }
 }

@@ -199,6 +199,9 @@ fn patch(options: &UpdateOptions, image: Option<&str>, view: &VmView) -> Result<
     if let (Some(limits), Some(members)) = (options.settings.limits.patch(), attached.as_object_mut()) {
         members.insert("limits".into(), limits);
     }
+    if let Some(members) = attached.as_object_mut().filter(|_| options.settings.secrets.is_none()) {
+        members.insert("secrets".into(), Value::Null);
+    }
     Ok(json!({ "spec": changed, "attachments": attached }))
 }
 

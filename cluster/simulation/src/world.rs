@@ -362,6 +362,7 @@ impl World {
             created_at_ms: 1,
             module_image: None,
             lacks_erofs: false,
+            takes_secrets: false,
             image: None,
         };
         let init = Command::InitCluster {

@@ -57,10 +57,12 @@ pub async fn act(
         "join" => admit(&api, request).await,
         "transfer-leader" => transfer(&api, request).await,
         "rotate-authority" => rotate(&api, request).await,
+        "rotate-secret-key" => super::secret_keys::rotate(&api, request).await,
         "raise-level" => raise(&api, request).await,
         "limit-down" => limit_down(&api, request).await,
-        other => Err(Failure::not_found(format!("there is no action {other:?} for the cluster"))
-            .suggest(":init :join :transfer-leader :rotate-authority :raise-level :limit-down")),
+        other => Err(Failure::not_found(format!("there is no action {other:?} for the cluster")).suggest(
+            ":init :join :transfer-leader :rotate-authority :rotate-secret-key :raise-level :limit-down",
+        )),
     }
 }
 

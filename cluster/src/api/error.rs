@@ -289,6 +289,7 @@ impl From<Refusal> for Failure {
                     "let the snapshot continue as a VM of its own: blixard fork {snapshot} NEW-NAME"
                 )),
             },
+            Refusal::Secret(refusal) => refusal.into(),
             Refusal::Job(refusal) => refusal.into(),
             Refusal::KeyReused => Self::conflict(text).suggest("use a new key for a new request"),
         }

@@ -65,6 +65,7 @@ pub fn router(api: Shared) -> Router {
         .merge(super::volumes::of_this_host())
         .merge(super::volume_content::of_this_host())
         .merge(super::doctor::of_this_host())
+        .merge(super::secrets::of_this_host())
         .merge(super::stats::of_this_host())
         .merge(super::networks::of_this_host())
         .layer(from_fn_with_state(Arc::clone(&api), super::finish))

@@ -5,6 +5,7 @@
 //! * [`vms`], [`update`], [`validate`], `guest_names`, `vm_network`, [`view`], [`wait`]: VMs
 //! * [`quotas`], [`networks`], `applications`: what belongs to projects; `items`: how it is listed and read
 //! * `jobs`, [`job_images`], [`job_results`]: jobs, their images, and how the VMs of their runs have ended
+//! * `secrets`, [`secret_keys`], [`secret_delivery`]: secrets, and how they reach nodes and guests
 //! * [`placement`]: placement of VMs, and operators' settings for nodes
 //! * [`streams`], [`logs`], [`watch`]: long-running answers
 //! * [`named_volumes`], `volume_content`: named volumes and snapshots
@@ -55,6 +56,9 @@ mod pull;
 pub mod query;
 pub mod quotas;
 mod save;
+pub mod secret_delivery;
+pub mod secret_keys;
+mod secrets;
 pub mod serve;
 pub mod server;
 pub mod stats;
@@ -113,6 +117,8 @@ pub struct Api {
     pub agent: Arc<dyn Agent>,
     /// Images and kernels.
     pub importer: Importer,
+    /// Which secrets the guests of this host have.
+    pub secrets: secret_delivery::Deliveries,
     /// Held while the host's own kernel is imported.
     pub default_kernel: tokio::sync::Mutex<()>,
     /// When the leader was last asked about a join token unknown to this node. Held while it is asked.
@@ -187,6 +193,7 @@ fn routes(api: Shared) -> Router {
         .merge(named_volumes::routes())
         .merge(networks::routes())
         .merge(jobs::routes())
+        .merge(secrets::routes())
         .merge(applications::routes())
         .method_not_allowed_fallback(wrong_method)
         .fallback(wrong_path)

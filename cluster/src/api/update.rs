@@ -186,7 +186,7 @@ pub fn running(vm: &VmRecord) -> Option<Box<RunningConfig>> {
         let config = vm.config();
         Box::new(RunningConfig {
             spec: config.spec.clone(),
-            attachments: config.attachments.clone(),
+            attachments: config.attachments.without_secrets(),
             image_digest: config.pins.image.digest.to_string(),
         })
     })

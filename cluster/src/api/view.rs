@@ -19,7 +19,8 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         name: vm.name.clone(),
         project: vm.project.clone(),
         spec: vm.spec.clone(),
-        attachments: vm.attachments.clone(),
+        attachments: vm.attachments.without_secrets(),
+        secrets: vm.attachments.secrets.clone(),
         next_start: update::next_start(vm),
         running: update::running(vm),
         rescue: vm.is_rescue(),
@@ -27,7 +28,7 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         created_at_ms: vm.created_at_ms,
         desired: vm.desired,
         phase: observed.phase,
-        reason: reason(host, here, vm, current),
+        reason: reason(host, here, vm, current).or_else(|| api.secrets.problem(vm)),
         node: state
             .node(vm.node)
             .filter(|_| vm.upkeep.leaving.is_none_or(|leaving| !leaving.released))

@@ -467,6 +467,7 @@ impl Api {
             wanted.spec.image.clone_from(&image.name);
         }
         validate::spec(&state, &wanted.spec, &known, &mut details);
+        super::secrets::check(&state, project, &wanted.spec, &wanted.attachments.secrets, &mut details);
         vm_network::check(&state, project, &wanted.spec, &mut wanted.attachments, &mut details);
         drop(state);
         if !details.is_empty() {

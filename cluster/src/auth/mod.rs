@@ -8,6 +8,7 @@
 //! * [`vouch`]: checks which keys belong to a member
 //! * [`access`]: who may use the API over TLS
 //! * [`local`]: what users of this host may do
+//! * [`secret_keys`]: the keys with which secrets are encrypted
 //!
 //! The authority's key is part of the replicated state, so that any node can let another one join, and can
 //! renew its own certificate while others are away. The key is only in the state folders of nodes and on the
@@ -18,6 +19,7 @@ pub mod authority;
 pub mod identity;
 pub mod local;
 pub mod renewal;
+pub mod secret_keys;
 pub mod tls;
 pub mod vouch;
 

@@ -13,6 +13,7 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::{Desired, grace_default};
 use blixard_netd_api::{NetworkSpec, NicId, NicSpec, PortSpec, Protocol};
 use blixard_vmm_api::guest::RESCUE_WORD;
+use blixard_vmm_api::guest::secret::SECRETS_WORD;
 use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::process_1::needs_process_1;
 
@@ -168,6 +169,8 @@ fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         module_image: config.pins.module_image,
         cmdline: if is_rescue {
             format!("{} {RESCUE_WORD}", config.spec.cmdline).trim_start().to_owned()
+        } else if !vm.secrets().is_empty() {
+            format!("{} {SECRETS_WORD}", config.spec.cmdline).trim_start().to_owned()
         } else {
             config.spec.cmdline.clone()
         },

@@ -59,6 +59,7 @@ impl Import {
             created_at_ms: clock::now_ms(),
             module_image,
             lacks_erofs: bundle.lacks_erofs,
+            takes_secrets: true,
             image: None,
         })
     }

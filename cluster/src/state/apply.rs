@@ -137,6 +137,7 @@ impl State {
             Command::Node { node, change } => self.change_node(*node, change, now_ms),
             Command::Vm { id, epoch, change } => self.change_vm(*id, *epoch, change, now_ms),
             Command::Volume(command) => self.run_volume(command, now_ms),
+            Command::Secret(command) => self.run_secret_command(command, now_ms),
             Command::Network(command) => self.run_network(command),
             Command::Job(command) => self.run_job_command(command, now_ms),
         }
@@ -200,6 +201,7 @@ impl State {
         };
         let mut vm = content.vm(id, project, name, node, now_ms);
         vm.attachments = attachments.clone();
+        self.check_secrets(None, &vm)?;
         self.give_ports(&mut vm, &image.config.exposed_ports)?;
         let volumes = self.check_mounts(&vm, node, waits)?;
         if waits {

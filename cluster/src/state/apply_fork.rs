@@ -21,6 +21,7 @@ use super::apply::{Content, repeated};
 use super::apply_update::UpdateRefusal;
 use super::command::{Outcome, Refusal};
 use super::records::{Fork, VmRecord};
+use super::secret::SecretRefusal;
 use super::volume::VolumeRefusal;
 
 /// A request to fork a VM.
@@ -57,6 +58,9 @@ impl State {
         };
         if !of.attachments.mounts.is_empty() {
             return Err(VolumeRefusal::Fork(of.name.clone()).into());
+        }
+        if !of.config().attachments.secrets.is_empty() {
+            return Err(SecretRefusal::Fork(of.name.clone()).into());
         }
         // The fork has the configuration with which its parent runs, even if the parent was changed since, or
         // the names of image and kernel refer to other content by now.
@@ -111,6 +115,7 @@ impl State {
         }
         for (has_changed, what) in [
             (!before.attachments.mounts.is_empty(), "volumes"),
+            (!before.attachments.secrets.is_empty(), "secrets"),
             (before.nic.is_some() != from.nic.is_some(), "networks"),
         ] {
             if has_changed {

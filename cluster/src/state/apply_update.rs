@@ -164,6 +164,7 @@ impl State {
             return Err(UpdateRefusal::Shrinks { name: before.name, has: before.spec.disk_mib }.into());
         }
         self.renew_content(&before, &mut vm, update)?;
+        self.check_secrets(Some(&before), &vm)?;
         let image = self.image(&vm.pins.image.digest.to_string()).cloned();
         self.give_ports(&mut vm, image.as_ref().map_or(&[], |image| &image.config.exposed_ports))?;
         vm.keep_running(&before);

@@ -17,11 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use super::apply_update::{UpdateRefusal, VmUpdate};
 use super::job::{JobCommand, JobRecord, JobRefusal};
-use super::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, REBOOT_LEVEL};
+use super::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, REBOOT_LEVEL};
 use super::member::MemberCommand;
 use super::network::{NetworkCommand, NetworkRefusal};
 use super::placement::{NodeChange, VmChange};
 use super::records::{ImageRecord, KernelRecord, NetworkRecord, NodeId, NodeRecord, Observed, VmRecord};
+use super::secret::{SecretCommand, SecretRefusal};
 use super::volume::{VolumeCommand, VolumeRecord, VolumeRefusal};
 
 /// A command in the log, together with the inputs that every replica must see alike.
@@ -268,6 +269,8 @@ pub enum Command {
     },
     /// Changes named volumes.
     Volume(VolumeCommand),
+    /// Changes a secret.
+    Secret(Box<SecretCommand>),
     /// Changes networks.
     Network(NetworkCommand),
     /// Changes jobs.
@@ -303,6 +306,7 @@ impl Command {
             Self::Vm { .. } => "vm",
             Self::Member(command) => command.kind(),
             Self::Volume(command) => command.kind(),
+            Self::Secret(command) => command.kind(),
             Self::Network(command) => command.kind(),
             Self::Job(command) => command.kind(),
         }
@@ -336,6 +340,7 @@ impl Command {
             Self::Member(command) => command.level(),
             Self::Node { change: NodeChange::Agent(_), .. } => AGENT_LEVEL,
             Self::Node { change: NodeChange::Reboot { .. }, .. } => REBOOT_LEVEL,
+            _ if self.has_secrets() => CONTROL_LEVEL,
             Self::CreateVm { attachments, .. } if !attachments.is_empty() => ATTACHMENT_LEVEL,
             Self::UpdateVm { .. }
             | Self::RestartVm { .. }
@@ -560,6 +565,9 @@ pub enum Refusal {
     /// A network, an address or a port is not possible.
     #[error("{0}")]
     Network(NetworkRefusal),
+    /// A secret does not allow it.
+    #[error("{0}")]
+    Secret(SecretRefusal),
     /// The VM cannot be changed like this.
     #[error("{0}")]
     Update(UpdateRefusal),

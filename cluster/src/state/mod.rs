@@ -40,6 +40,7 @@ pub mod ports;
 pub mod records;
 pub mod running;
 pub mod scheduling;
+pub mod secret;
 mod stored;
 #[cfg(test)]
 pub mod testing;
@@ -105,6 +106,7 @@ pub struct State {
     volumes: BTreeMap<VmId, Arc<VolumeRecord>>,
     volume_index: volume::VolumeIndex,
     jobs: job::Jobs,
+    secrets: secret::Secrets,
     /// VMs by project and name.
     names: BTreeMap<String, BTreeMap<String, VmId>>,
     /// VMs by network and host number.
@@ -147,6 +149,7 @@ impl PartialEq for State {
             && self.volumes == other.volumes
             && self.volume_index == other.volume_index
             && self.jobs == other.jobs
+            && self.secrets == other.secrets
             && self.usage == other.usage
             && self.names == other.names
             && self.hosts == other.hosts

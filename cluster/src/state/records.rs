@@ -17,7 +17,7 @@ use blixard_vmm_api::guest::{Command as Workload, WorkloadExit};
 use blixard_vmm_api::health::{Health, HealthCheck};
 use serde::{Deserialize, Serialize};
 
-use super::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL};
+use super::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL};
 use super::member::NodeFacts;
 pub use super::member::{Authority, TrustRecord};
 use super::placement::{NodeOffer, Upkeep};
@@ -301,6 +301,9 @@ pub struct KernelRecord {
     /// It has no EROFS, so its guests get images as ext4.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_erofs: bool,
+    /// Its init waits for secrets. Kernels that were imported below feature level 13 do not have it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_secrets: bool,
     /// The image that it was found in. VMs of that image start with it unless they name another kernel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Digest>,
@@ -310,12 +313,14 @@ impl KernelRecord {
     /// Removes what members do not store below this feature level.
     #[must_use]
     pub fn at_level(self, level: u32) -> Self {
-        Self { module_image: self.module_image.filter(|_| level >= CONTENT_LEVEL), ..self }
+        let takes_secrets = self.takes_secrets && level >= CONTROL_LEVEL;
+        Self { module_image: self.module_image.filter(|_| level >= CONTENT_LEVEL), takes_secrets, ..self }
     }
 
     /// The lowest feature level at which all members store the whole record.
     pub fn level(&self) -> u32 {
         match self.module_image {
+            _ if self.takes_secrets => CONTROL_LEVEL,
             _ if self.lacks_erofs || self.image.is_some() => ATTACHMENT_LEVEL,
             None => FIRST_LEVEL,
             Some(_) => CONTENT_LEVEL,

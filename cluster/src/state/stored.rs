@@ -39,6 +39,8 @@ pub enum RecordKey {
     Project(String),
     /// A named volume.
     Volume(VmId),
+    /// A secret by project and name.
+    Secret(String, String),
     /// A job.
     Job(VmId),
     /// The output of a run by job and number.
@@ -60,6 +62,7 @@ impl fmt::Display for RecordKey {
             Self::ApiToken(name) => write!(f, "api-token/{name}"),
             Self::Project(name) => write!(f, "project/{name}"),
             Self::Volume(id) => write!(f, "volume/{id}"),
+            Self::Secret(project, name) => write!(f, "secret/{project}/{name}"),
             Self::Job(id) => write!(f, "job/{id}"),
             Self::JobOutput(job, run) => write!(f, "job-output/{job}/{run}"),
         }
@@ -111,6 +114,7 @@ impl State {
             RecordKey::ApiToken(name) => encode(key, self.api_tokens.get(name)),
             RecordKey::Project(name) => encode(key, self.projects.get(name)),
             RecordKey::Volume(id) => encode(key, self.volumes.get(id)),
+            RecordKey::Secret(project, name) => encode(key, self.secret(project, name)),
             RecordKey::Job(id) => encode(key, self.jobs.records.get(id)),
             RecordKey::JobOutput(job, run) => encode(key, self.jobs.outputs.get(&(*job, *run))),
         }
@@ -131,6 +135,7 @@ impl State {
         keys.extend(self.api_tokens.keys().cloned().map(RecordKey::ApiToken));
         keys.extend(self.projects.keys().cloned().map(RecordKey::Project));
         keys.extend(self.volumes.keys().copied().map(RecordKey::Volume));
+        keys.extend(self.secrets.keys().cloned().map(|(project, name)| RecordKey::Secret(project, name)));
         keys.extend(self.job_keys());
         keys
     }
@@ -208,6 +213,7 @@ impl State {
                 self.index_volume(&volume);
                 self.volumes.insert(volume.id, volume);
             }
+            "secret" => self.add_secret(decode(key, value)?),
             "job" => self.jobs.add(decode(key, value)?),
             "job-output" => self.jobs.add_output(decode(key, value)?),
             _ => return Err(RecordError::Key(key.to_owned())),

@@ -38,6 +38,7 @@ pub fn kernel(name: &str) -> KernelRecord {
         created_at_ms: 1,
         module_image: None,
         lacks_erofs: false,
+        takes_secrets: false,
         image: None,
     }
 }

@@ -6,7 +6,7 @@ use blixard_api::vm::VmSpec;
 use blixard_vmm_api::guest::{Command as Workload, VOLUMES_MAX};
 use blixard_vmm_api::health::HealthCheck;
 
-mod signal;
+pub mod signal;
 
 /// The program with its environment, directory, user, stop signal and volumes; `None` if neither image nor
 /// spec names a program (the guest then runs a shell on its console).

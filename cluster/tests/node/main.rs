@@ -27,6 +27,7 @@ mod networks;
 mod pulls;
 mod refusals;
 mod release;
+mod secrets;
 mod streams;
 mod updates;
 mod vms;

@@ -10,6 +10,7 @@ mod control_plane;
 mod disks;
 mod files;
 mod guest;
+mod secrets;
 mod workload;
 
 use std::path::Path;
@@ -36,6 +37,7 @@ fn main() -> std::process::ExitCode {
         ("a_guest_can_reboot_and_a_kernel_panic_ends_the_vm_with_the_reason", guest::resets),
         ("a_debian_image_runs_and_keeps_its_disk_across_a_restart", disks::debian_root),
         ("forks_continue_from_a_running_vm_with_their_own_name_address_and_disk", disks::fork),
+        ("secrets_reach_the_guest_and_are_nowhere_on_the_host", secrets::secrets),
         ("a_lost_volume_is_reported_by_name_and_not_replaced", disks::lost_volume),
         ("after_adding_a_thin_pool_old_disks_stay_and_new_ones_are_created_in_it", disks::pool),
         ("one_mebibyte_through_exec_arrives_intact", workload::exec_pipe),

@@ -11,7 +11,7 @@
 //!   or forked guest; [`clock`]: the host's time
 //! * [`command`] with [`users`], [`children`], [`namespace`]: programs; [`workload`], [`exec`], [`health`]:
 //!   the workload, further commands, and health checks; [`streams`]: the workload's streams
-//! * [`files`]: files of the user's computer that the workload waits for
+//! * [`files`]: files of the user's computer that the workload waits for; [`secrets`]: its secrets
 //! * [`power`] for the shutdown
 
 mod children;
@@ -36,6 +36,7 @@ mod netlink;
 mod network;
 mod power;
 mod root;
+mod secrets;
 mod settings;
 mod streams;
 mod sys;
@@ -98,6 +99,8 @@ enum Problem {
     Root(#[from] root::RootError),
     #[error(transparent)]
     Files(#[from] files::FilesError),
+    #[error(transparent)]
+    Secrets(#[from] secrets::SecretsError),
     #[error(transparent)]
     Mounts(#[from] mounts::MountError),
     #[error("network")]
@@ -228,23 +231,31 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
         }
     };
     let awaits_files = config.workload.is_some() && files::are_awaited(guest.volume.as_ref());
-    if awaits_files {
+    let awaits_secrets = secrets::are_awaited();
+    if awaits_secrets {
+        executor.secrets.expect();
+    }
+    if awaits_files || awaits_secrets {
         serve();
         if let Some(link) = &guest.link {
             // The host lets no client in before this.
             link.report(LinkRecord::Ready);
         }
-        if !files::wait(&executor, guest.volume.as_ref(), &events)? {
+        if awaits_files && !files::wait(&executor, guest.volume.as_ref(), &events)? {
             return Ok(());
         }
     }
     for failed in files::protect(guest.volume.as_ref()) {
         console::line(&failed);
     }
+    if awaits_secrets && !executor.secrets.wait(&mut config, &events, &send)? {
+        return Ok(());
+    }
     let workload = match &config.workload {
         Some(command) => start(guest, &children, command, config.streams, send)?,
         None => {
             let shell = workload::shell().or_else(|refusal| workload::placeholder().ok_or(refusal))?;
+            let shell = Command { env: executor.secrets.variables(), ..shell };
             let mut shell = Workload::start(&children, &shell, None, send)?;
             shell.hang_up_too();
             shell
@@ -253,7 +264,8 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     if let Some(streams) = guest.streams.get() {
         executor.connect(Arc::clone(streams));
     }
-    if !awaits_files {
+    executor.secrets.admit_clients();
+    if !awaits_files && !awaits_secrets {
         // After the start of the workload, because commands run in its namespaces.
         serve();
     }

@@ -68,12 +68,17 @@ pub fn is_placeholder(args: impl Iterator<Item = String>) -> bool {
     args.eq(PLACEHOLDER)
 }
 
+/// Whether a workload is the init of a distribution, and not that of s6-overlay.
+pub fn is_init_of_a_system(args: &[String]) -> bool {
+    needs_process_1(args) && args.first().is_some_and(|program| program != "/init")
+}
+
 /// Whether a workload has the console as its terminal although it could have pipes.
 pub fn keeps_console(args: &[String], mode: StreamMode) -> bool {
     let program = args.first().map_or("", String::as_str);
     // Inits of distributions write to the console themselves and offer a login there. That of s6-overlay
     // writes to its standard output.
-    let is_init = needs_process_1(args) && program != "/init";
+    let is_init = is_init_of_a_system(args);
     // A shell without input would end at once. On the console it can be used later.
     let name = Path::new(program).file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let is_shell = args.len() == 1 && ["sh", "bash", "ash", "dash", "zsh"].contains(&name);

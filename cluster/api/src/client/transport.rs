@@ -29,6 +29,8 @@ pub(super) struct Call {
     pub method: Method,
     pub path: String,
     pub json: Option<Bytes>,
+    /// The bytes in `json` are not JSON.
+    pub is_binary: bool,
     pub upload: Option<Box<Upload>>,
     pub idempotency: Option<String>,
     /// Value of `If-Match`.
@@ -49,6 +51,7 @@ impl Call {
             method,
             path,
             json: None,
+            is_binary: false,
             upload: None,
             idempotency: None,
             if_generation: None,
@@ -66,6 +69,11 @@ impl Call {
         }
         self.json = Some(bytes.into());
         Ok(self)
+    }
+
+    /// Adds a short body that is not JSON.
+    pub fn bytes(self, body: Vec<u8>) -> Self {
+        Self { json: Some(body.into()), is_binary: true, ..self }
     }
 
     /// Adds an idempotency key, with which the cluster executes the call only once.
@@ -107,7 +115,8 @@ impl Call {
             }
             None => {
                 if self.json.is_some() {
-                    builder = builder.header(header::CONTENT_TYPE, "application/json");
+                    let kind = if self.is_binary { "application/octet-stream" } else { "application/json" };
+                    builder = builder.header(header::CONTENT_TYPE, kind);
                 }
                 RequestBody::Full(self.json.clone())
             }

@@ -12,7 +12,7 @@ use super::fields::{map, mib, text, truth};
 use super::jobs;
 use super::merge::merge_services;
 use super::notes::Notes;
-use super::service::{Draft, Format, Reader};
+use super::service::{Draft, Format, Reader, Source};
 use super::tree::{Entry, Node, Problem, Value, problem};
 use super::variables;
 use super::wanted::{Network, Service, Volume, Wanted, sort};
@@ -257,8 +257,8 @@ fn shared(
     Ok(all)
 }
 
-/// The files behind secrets and configs.
-fn sources(document: &Node) -> Result<BTreeMap<String, String>, Problem> {
+/// Where secrets and configs come from.
+fn sources(document: &Node) -> Result<BTreeMap<String, Source>, Problem> {
     let mut all = BTreeMap::new();
     for kind in ["secrets", "configs"] {
         let Some(node) = document.get(kind) else { continue };
@@ -266,7 +266,15 @@ fn sources(document: &Node) -> Result<BTreeMap<String, String>, Problem> {
             if let Some(file) = entry.node.get("file") {
                 let file = text(file, "file")?;
                 let is_path = crate::folders::is_path(file);
-                all.insert(entry.key.clone(), if is_path { file.to_owned() } else { format!("./{file}") });
+                let file = if is_path { file.to_owned() } else { format!("./{file}") };
+                all.insert(entry.key.clone(), Source::File(file));
+            } else if let Some(external) = entry.node.get("external").filter(|_| kind == "secrets") {
+                // Older files have the name below `external`.
+                let name = entry.node.get("name").or_else(|| external.get("name"));
+                let name = name.map_or(Ok(entry.key.as_str()), |name| text(name, "name"))?;
+                if external.get("name").is_some() || truth(external, "external")? {
+                    all.insert(entry.key.clone(), Source::Secret(name.to_owned()));
+                }
             }
         }
     }

@@ -1,7 +1,9 @@
 //! The settings of a service that only compose files have.
 
+use blixard_api::secret::{SecretUse, check_secret_name};
+
 use super::fields::{items, map, pairs, parsed, text, texts, truth, vcpus};
-use super::service::{Draft, Reader};
+use super::service::{Draft, Reader, Source};
 use super::tree::{Entry, Node, Problem, Value, problem};
 use super::values::{memory, replicas, restart};
 use super::wanted::{Files, Service};
@@ -228,12 +230,27 @@ impl Reader<'_> {
                 return Err(problem(
                     item.line,
                     format!(
-                        "{name:?} needs a `file`; variables, inline contents and external ones are not possible"
+                        "{name:?} needs a `file`, or as a secret `external: true`; variables and inline contents are not possible"
                     ),
                 ));
             };
             let to = if target.starts_with('/') { target.to_owned() } else { format!("{folder}{target}") };
-            service.files.push(Files { from: from.clone(), to, read_only: true });
+            match from {
+                Source::File(from) => service.files.push(Files { from: from.clone(), to, read_only: true }),
+                Source::Secret(secret) => {
+                    let file =
+                        to.strip_prefix("/run/secrets/").filter(|file| check_secret_name(file).is_ok());
+                    let wrong = || {
+                        problem(item.line, format!("the target of {name:?} must be a file in /run/secrets"))
+                    };
+                    let file = Some(file.ok_or_else(wrong)?.to_owned()).filter(|file| file != secret);
+                    service.attachments.secrets.push(SecretUse {
+                        name: secret.clone(),
+                        file,
+                        ..SecretUse::default()
+                    });
+                }
+            }
         }
         Ok(())
     }

@@ -124,6 +124,20 @@ fn unknown_fields_are_listed_once_with_their_position() {
 }
 
 #[test]
+fn external_secrets_are_those_of_the_project() {
+    let file = |target: &str| {
+        let service = format!("{{image: a, secrets: [key, {{source: db, target: {target}}}]}}");
+        format!(
+            "services: {{web: {service}}}\nsecrets: {{key: {{external: true}}, db: {{external: true, name: db-2}}}}"
+        )
+    };
+    let wanted = read_with(&file("db_password"), &[]).unwrap();
+    let uses = serde_json::to_string(&find(&wanted, "web").attachments.secrets).unwrap();
+    assert_eq!(uses, r#"[{"name":"key"},{"name":"db-2","file":"db_password"}]"#);
+    assert!(read_with(&file("/etc/password"), &[]).is_err());
+}
+
+#[test]
 fn profiles_and_extended_services_are_followed() {
     assert!(read_with(WEB, &["debug"]).unwrap().services.iter().any(|service| service.name == "debug"));
     let text = "services:\n  base: {image: a, environment: {A: 1, B: 1}, ports: ['80']}\n  web:\n    extends: base\n    \

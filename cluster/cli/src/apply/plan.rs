@@ -207,7 +207,8 @@ fn patch(service: &Service, app: &str, view: &VmView, present: &Present) -> Valu
         // The name is looked up again.
         members.insert("image".into(), json!(spec.image));
     }
-    let attachments = difference(&view.attachments, &settled(&service.attachments, &view.attachments));
+    let has = view.attachments.with_secrets(&view.secrets);
+    let attachments = difference(&has, &settled(&service.attachments, &has));
     let parts = [("spec", changed), ("attachments", attachments)];
     let parts = parts.into_iter().filter(|(_, part)| *part != json!({}));
     Value::Object(parts.map(|(name, part)| (name.to_owned(), part)).collect())
@@ -290,7 +291,7 @@ impl Plan<'_> {
 
 /// What a patch changes. Values of variables may be secret.
 fn changes(view: &VmView, patch: &Value) -> String {
-    let has = json!({ "spec": view.spec, "attachments": view.attachments });
+    let has = json!({ "spec": view.spec, "attachments": view.attachments.with_secrets(&view.secrets) });
     let mut found = vec![];
     for (part, fields) in patch.as_object().into_iter().flatten() {
         for (field, value) in fields.as_object().into_iter().flatten() {

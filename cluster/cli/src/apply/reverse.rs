@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 /// change, and `image` what refers to its earlier image. Fields that differ from `changed` by now stay as
 /// they are.
 pub fn reverse(old: &VmView, changed: &VmView, now: &VmView, image: &str) -> Value {
-    let value = |view: &VmView| json!({ "spec": view.spec, "attachments": view.attachments });
+    let value = |view: &VmView| json!({ "spec": view.spec, "attachments": view.attachments.with_secrets(&view.secrets) });
     let mut patch = taken_back(&value(old), &value(changed), &value(now));
     let images = |view: &VmView| (view.spec.image.clone(), view.image_digest.clone());
     if let Some(spec) = patch.pointer_mut("/spec").and_then(Value::as_object_mut) {

@@ -30,7 +30,7 @@ pub enum Format {
 }
 
 /// Fields of a VM in our own files.
-const OWN: [&str; 36] = [
+const OWN: [&str; 37] = [
     "image",
     "replicas",
     "command",
@@ -49,6 +49,7 @@ const OWN: [&str; 36] = [
     "workdir",
     "ports",
     "volumes",
+    "secrets",
     "network",
     "aliases",
     "hostname",
@@ -88,14 +89,22 @@ pub struct Draft {
     pub links: Vec<(String, String)>,
 }
 
+/// Where a secret or a config of a compose file comes from.
+pub enum Source {
+    /// A file of this computer, which is copied.
+    File(String),
+    /// The secret of the project with this name.
+    Secret(String),
+}
+
 /// Reads services.
 pub struct Reader<'a> {
     /// Format of the file.
     pub format: Format,
     /// The environment of this process.
     pub variables: &'a dyn Fn(&str) -> Option<String>,
-    /// What each secret and config of the file is copied from.
-    pub secrets: BTreeMap<String, String>,
+    /// Where each secret and config of the file comes from.
+    pub secrets: BTreeMap<String, Source>,
     /// Where to note what is left out.
     pub notes: Notes,
 }
@@ -200,6 +209,11 @@ impl Reader<'_> {
             "volumes" => {
                 for item in items(node) {
                     self.volume(service, item)?;
+                }
+            }
+            "secrets" if self.format == Format::Own => {
+                for item in items(node) {
+                    attachments.secrets.push(parsed(item, key, crate::secret::parse_use)?);
                 }
             }
             "network" => draft.networks = Some(texts(node, key)?),

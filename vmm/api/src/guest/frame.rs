@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::secret::Secret;
 use super::{Command, WorkloadExit};
 
 /// Longest payload in bytes.
@@ -51,6 +52,8 @@ pub enum Frame {
     /// Host → guest, first: write everything to the disks. The reply comes when that is done. Sent before
     /// a disk is copied, so that the copy has what programs have written.
     Flush,
+    /// Host → guest, first and up to the last one: a secret of the workload (see [`super::secret`]).
+    Secret(Secret),
     /// Guest → host: bytes from standard output (or the terminal).
     Stdout(Vec<u8>),
     /// Guest → host: bytes from standard error.
@@ -106,6 +109,7 @@ impl Frame {
             Self::ResolvConf(text) => (6, text.clone().into_bytes()),
             Self::Begin(paths) => (7, paths.join("\0").into_bytes()),
             Self::Flush => (8, vec![]),
+            Self::Secret(secret) => (9, secret.to_bytes()?),
             Self::Stdout(bytes) => (16, bytes.clone()),
             Self::Stderr(bytes) => (17, bytes.clone()),
             Self::Exit(exit) => (18, exit.to_bytes().into()),
@@ -142,6 +146,7 @@ impl Frame {
                 Ok(Self::Begin(text.split('\0').filter(|path| !path.is_empty()).map(str::to_owned).collect()))
             }
             (8, []) => Ok(Self::Flush),
+            (9, bytes) => Secret::from_bytes(bytes).map(Self::Secret).ok_or_else(wrong),
             (16, _) => Ok(Self::Stdout(payload)),
             (17, _) => Ok(Self::Stderr(payload)),
             (18, bytes) => WorkloadExit::from_bytes(bytes).map(Self::Exit).ok_or_else(wrong),

@@ -26,6 +26,7 @@ use crate::streams::StreamMode;
 
 pub mod frame;
 mod link;
+pub mod secret;
 
 pub use link::{HostTime, LinkRecord, NotALinkRecord};
 

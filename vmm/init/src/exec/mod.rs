@@ -1,7 +1,7 @@
 //! Exec streams: one connection, one command and one thread each. This file accepts streams and limits their
 //! number; [`wire`] moves frames, [`stream`] runs a command, [`input`] is its standard input. Instead of a
-//! command, a stream can follow the workload ([`crate::streams`]), let it begin ([`crate::files`]) or replace
-//! `/etc/resolv.conf`.
+//! command, a stream can follow the workload ([`crate::streams`]), let it begin ([`crate::files`]), bring
+//! its secrets ([`crate::secrets`]) or replace `/etc/resolv.conf`.
 
 pub mod input;
 mod stream;
@@ -18,6 +18,7 @@ use blixard_vmm_api::guest::frame::Frame;
 use blixard_vmm_api::locks::ignore_poison;
 
 use crate::children::Children;
+use crate::secrets::Secrets;
 use crate::streams::Streams;
 use wire::Wire;
 
@@ -32,6 +33,8 @@ const POLL_PAUSE: Duration = Duration::from_millis(200);
 pub struct Executor {
     children: Arc<Children>,
     workload: Command,
+    /// The secrets of the workload.
+    pub secrets: Secrets,
     /// The streams of the workload, if it has no terminal.
     streams: OnceLock<Arc<Streams>>,
     state: Mutex<State>,
@@ -60,8 +63,15 @@ impl Executor {
     /// Creates an executor that starts its commands through `children`. They have the environment, working
     /// directory and user of `workload`, unless they name others.
     pub fn new(children: Arc<Children>, workload: Command) -> Arc<Self> {
-        let streams = OnceLock::new();
-        Arc::new(Self { children, workload, streams, state: Mutex::default(), changed: Condvar::new() })
+        let (streams, secrets) = (OnceLock::new(), Secrets::default());
+        Arc::new(Self {
+            children,
+            workload,
+            secrets,
+            streams,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        })
     }
 
     /// Lets clients follow the workload over its streams.
@@ -138,8 +148,8 @@ impl Executor {
 
     /// Refuses new commands, and waits up to `limit` until the running ones have ended and reported it.
     pub fn close(&self, limit: Duration) {
-        let mut state = self.lock();
-        state.closed = true;
-        let _ended = self.changed.wait_timeout_while(state, limit, |state| state.running > 0);
+        self.lock().closed = true;
+        self.secrets.admit_clients();
+        let _ended = self.changed.wait_timeout_while(self.lock(), limit, |state| state.running > 0);
     }
 }

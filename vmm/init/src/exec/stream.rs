@@ -14,6 +14,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
+use blixard_vmm_api::guest::secret::{SECRETS_MAX, Secret};
 use blixard_vmm_api::guest::{Command, WorkloadExit};
 use libc::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP};
 use nix::fcntl::OFlag;
@@ -25,10 +26,12 @@ use super::wire::{CHUNK, DRAIN_LIMIT, Wire, WireError};
 use crate::children::{Children, OnExit};
 use crate::command::{self, NotStarted, SpawnOptions};
 use crate::link::{is_transient, set_nonblocking};
-use crate::{names, sys};
+use crate::{console, names, sys};
 
 /// How long the host may take to send its request.
 const START_LIMIT: Duration = Duration::from_secs(10);
+/// How long a command, and a client that follows the workload, wait while the workload waits for its secrets.
+const ADMISSION_LIMITS: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
 /// How long a command may take to end after its connection broke and it received SIGHUP.
 const HANG_UP_LIMIT: Duration = Duration::from_secs(5);
 /// How long the host may take to close a connection after the last frame.
@@ -48,8 +51,21 @@ pub fn run(executor: &Executor, mut wire: Wire) {
 }
 
 fn serve(executor: &Executor, wire: &mut Wire) -> Result<(), WireError> {
-    let (children, workload) = (&executor.children, &executor.workload);
-    let last = match first_frame(wire)? {
+    let first = first_frame(wire)?.and_then(|first| admit(executor, first));
+    let (children, mut workload) = (&executor.children, executor.workload.clone());
+    workload.env.extend(executor.secrets.variables());
+    let last = match first {
+        Ok(First::Secrets(secrets)) => match executor.secrets.receive(secrets) {
+            Ok(outdated) => {
+                wire.send(&Frame::Stdout(outdated));
+                Frame::Exit(WorkloadExit::Code(0))
+            }
+            Err(error) => {
+                let reason = console::chain(&error);
+                console::line(&reason);
+                Frame::Refused(reason)
+            }
+        },
         Ok(First::Follow { from, stdin }) => match executor.streams.get() {
             Some(streams) => return streams.follow(wire, from, stdin),
             None => Frame::Refused("the workload uses the serial console".into()),
@@ -66,7 +82,7 @@ fn serve(executor: &Executor, wire: &mut Wire) -> Result<(), WireError> {
             nix::unistd::sync();
             Frame::Exit(WorkloadExit::Code(0))
         }
-        Ok(First::Run(request)) => match start(children, workload, &request) {
+        Ok(First::Run(request)) => match start(children, &workload, &request) {
             Ok(mut running) => match running.pump(children, wire) {
                 Ok(exit) => Frame::Exit(exit),
                 Err(error) => {
@@ -85,6 +101,21 @@ fn serve(executor: &Executor, wire: &mut Wire) -> Result<(), WireError> {
     wire.drain()
 }
 
+/// Lets a request wait while the workload waits for its secrets. The host takes the guest for ready by then,
+/// but commands need the variables and the namespaces of the workload.
+fn admit(executor: &Executor, first: First) -> Result<First, String> {
+    let is_copy =
+        |command: &Command| command.args.first().is_some_and(|name| name == blixard_copy::program::NAME);
+    let limit = match &first {
+        // The workload may wait for these files too.
+        First::Run(request) if !is_copy(&request.command) => ADMISSION_LIMITS.0,
+        First::Follow { .. } => ADMISSION_LIMITS.1,
+        _ => return Ok(first),
+    };
+    let is_admitted = executor.secrets.wait_for_admission(limit);
+    if is_admitted { Ok(first) } else { Err("the workload still waits for its secrets".into()) }
+}
+
 /// What the first frame asks for.
 enum First {
     /// Run a command.
@@ -93,6 +124,8 @@ enum First {
     ResolvConf(String),
     /// Start the workload, because its files are there. It cannot write to these paths.
     Begin(Vec<String>),
+    /// Take these values of all secrets.
+    Secrets(Vec<Secret>),
     /// Write everything to the disks.
     Flush,
     /// Follow the workload, of whose output the host has `from` bytes.
@@ -102,8 +135,17 @@ enum First {
 /// Waits for the request in the first frame. The inner error is the reason why it is refused.
 fn first_frame(wire: &mut Wire) -> Result<Result<First, String>, WireError> {
     let end = Instant::now() + START_LIMIT;
+    let mut secrets = Vec::new();
     loop {
         match wire.next() {
+            Ok(Some(Frame::Secret(secret))) if secrets.len() < SECRETS_MAX => {
+                let is_last = secret.is_last;
+                secrets.push(secret);
+                if is_last {
+                    return Ok(Ok(First::Secrets(secrets)));
+                }
+                continue;
+            }
             Ok(Some(Frame::Start(request))) => {
                 let checked = request.command.validate("command");
                 return Ok(checked.map(|()| First::Run(request)).map_err(|error| error.to_string()));

@@ -1,0 +1,229 @@
+//! How the keys of secrets reach all nodes: over the connections between members, never through the log.
+//!
+//! A new key is on the disks of a majority of the voters before a secret is encrypted with it. So it survives
+//! the same failures as the log. Every other node fetches the keys that its state names.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Path, Request, State};
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use axum::routing::get;
+use blixard_api::secret::RotatedKey;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use super::error::Failure;
+use super::query::Parameters;
+use super::{Api, Shared, answer, body};
+use crate::auth::secret_keys::{FOLDER, SecretKey};
+use crate::errors::chain;
+use crate::state::secret::{Sealed, SecretChange, SecretCommand, SecretRecord};
+use crate::state::{Command, NodeId};
+
+/// Longest wait until another node has stored a key.
+const STORE_TIME_MAX: Duration = Duration::from_secs(10);
+/// Nodes that are asked for a key at once.
+const NODES_AT_ONCE: usize = 8;
+/// Secrets whose new encryption is proposed at once.
+const PROPOSALS_AT_ONCE: usize = 32;
+/// Least time between two looks for missing keys.
+const LOOK_PAUSE: Duration = Duration::from_millis(200);
+/// Longest pause after a key was not found on any node.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// The routes for other members.
+pub fn of_this_host() -> Router<Shared> {
+    Router::new().route("/v1/secret-keys/{name}", get(give).put(take))
+}
+
+async fn give(State(api): State<Shared>, Path(name): Path<String>) -> Result<Response, Failure> {
+    let key = api.stored_key(&name).await.ok_or_else(|| Failure::not_found("this node lacks the key too"))?;
+    Ok(super::json(StatusCode::OK, &key.reveal()))
+}
+
+async fn take(
+    State(api): State<Shared>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let (parts, content) = request.into_parts();
+    let bytes = body::read(&parts.headers, content).await?;
+    let key = str::from_utf8(&bytes).ok().and_then(|text| SecretKey::from_text(&name, text));
+    api.store_key(key.ok_or_else(|| Failure::malformed("the body is not the key of this name"))?).await?;
+    Ok(super::json(StatusCode::OK, &json!({})))
+}
+
+/// `POST /v1/cluster:rotate-secret-key`
+///
+/// # Errors
+/// 409 if there are no secrets or the key of one is missing, 503.
+pub async fn rotate(api: &Api, request: Request) -> Result<Response, Failure> {
+    Parameters::of(request.uri(), &[])?;
+    api.catch_up().await?;
+    let secrets: Vec<SecretRecord> =
+        api.consensus.replica().state().secrets().map(|secret| secret.as_ref().clone()).collect();
+    if secrets.is_empty() {
+        return Err(Failure::conflict("there are no secrets").suggest("the next one gets a new key anyway"));
+    }
+    let key = &api.new_key().await?;
+    let reseal = |secret: SecretRecord| async move {
+        let value = api.open_secret(&secret).await.map_err(Failure::conflict)?;
+        let SecretRecord { project, name, revision, .. } = secret;
+        let change = SecretChange::Reseal { revision, sealed: seal(key, &project, &name, &value)? };
+        let command = SecretCommand { project, name, if_generation: None, change };
+        api.propose(None, Command::Secret(Box::new(command))).await.map(drop)
+    };
+    stream::iter(secrets).map(reseal).buffer_unordered(PROPOSALS_AT_ONCE).try_collect::<()>().await?;
+    let state = api.consensus.replica().state();
+    let secrets = state.secrets().map(|secret| u64::from(secret.sealed.key == key.name())).sum();
+    Ok(answer(StatusCode::OK, state.revision(), &RotatedKey { key: key.name().to_owned(), secrets }))
+}
+
+/// Encrypts the value of a secret.
+///
+/// # Errors
+/// 500.
+pub fn seal(key: &SecretKey, project: &str, name: &str, value: &[u8]) -> Result<Sealed, Failure> {
+    key.seal(project, name, value).ok_or_else(|| Failure::internal("cannot encrypt the secret"))
+}
+
+/// Says that this node cannot decrypt a secret, and what helps.
+pub fn missing(api: &Api, secret: &SecretRecord) -> String {
+    format!(
+        "node {} lacks the key {} of the secret {:?}: start a node that has it, restore it into the folder {FOLDER}, or set the secret again",
+        api.node_name, secret.sealed.key, secret.name
+    )
+}
+
+/// Fetches the keys that this node lacks until `stop`, so that it has them when the others are away.
+pub async fn run(api: Shared, stop: CancellationToken) {
+    let mut revisions = api.consensus.replica().revisions();
+    let work = async {
+        let (mut held, mut pause) = (BTreeSet::<String>::new(), LOOK_PAUSE);
+        loop {
+            revisions.mark_unchanged();
+            let wanted: Vec<String> = {
+                let state = api.consensus.replica().state();
+                state
+                    .secret_keys()
+                    .into_iter()
+                    .filter(|name| !held.contains(*name))
+                    .map(str::to_owned)
+                    .collect()
+            };
+            let mut lacks = false;
+            for name in wanted {
+                if api.find_key(&name).await.is_some() {
+                    held.insert(name);
+                    continue;
+                }
+                lacks = true;
+                if pause == LOOK_PAUSE || pause == PAUSE_MAX {
+                    tracing::warn!(key = name, "no node that answers has this key; VMs wait for its secrets");
+                }
+            }
+            pause = if lacks { (pause * 2).min(PAUSE_MAX) } else { LOOK_PAUSE };
+            tokio::time::sleep(pause).await;
+            if !lacks && revisions.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+impl Api {
+    /// A key from this node's folder.
+    pub(super) async fn stored_key(&self, name: &str) -> Option<SecretKey> {
+        let (folder, name) = (self.folder.clone(), name.to_owned());
+        tokio::task::spawn_blocking(move || SecretKey::load(&folder, &name)).await.ok()?
+    }
+
+    async fn store_key(&self, key: SecretKey) -> Result<(), Failure> {
+        let folder = self.folder.clone();
+        let stored =
+            tokio::task::spawn_blocking(move || key.store(&folder).map_err(|error| chain(&error))).await;
+        let stored = stored.unwrap_or_else(|error| Err(error.to_string()));
+        stored.map_err(|reason| Failure::internal(format!("cannot store the key of secrets: {reason}")))
+    }
+
+    /// A key from this node's folder, or else from another node. Voters are asked first.
+    async fn find_key(&self, name: &str) -> Option<SecretKey> {
+        if let Some(key) = self.stored_key(name).await {
+            return Some(key);
+        }
+        let voters = self.consensus.standing().0;
+        let mut nodes: Vec<NodeId> = self.consensus.replica().state().nodes().map(|node| node.id).collect();
+        nodes.sort_by_key(|node| !voters.contains(node));
+        let path = &format!("/v1/secret-keys/{name}");
+        let ask = |node| async move { self.ask_others::<String>(Some(node), path).await.0 };
+        let mut answers = stream::iter(nodes).map(ask).buffer_unordered(NODES_AT_ONCE);
+        while let Some(answer) = answers.next().await {
+            if let Some(key) = answer.first().and_then(|text| SecretKey::from_text(name, text)) {
+                // The failure is in the log. The key is fetched again when it is needed.
+                self.store_key(key.clone()).await.ok();
+                return Some(key);
+            }
+        }
+        None
+    }
+
+    fn newest_key(&self) -> Option<String> {
+        self.consensus.replica().state().secret_keys().last().map(|name| (*name).to_owned())
+    }
+
+    /// The key for new values: the newest one in use. A new one replaces a key that is lost, so that secrets
+    /// can always be set again.
+    pub(super) async fn key_for_sealing(&self) -> Result<SecretKey, Failure> {
+        if let Some(name) = self.newest_key()
+            && let Some(key) = self.find_key(&name).await
+        {
+            return Ok(key);
+        }
+        self.new_key().await
+    }
+
+    async fn new_key(&self) -> Result<SecretKey, Failure> {
+        let key = SecretKey::after(self.newest_key().as_deref());
+        let key = key.map_err(|error| Failure::internal(chain(&error)))?;
+        self.store_key(key.clone()).await?;
+        let voters = self.consensus.standing().0;
+        let needed = voters.len() / 2 + 1;
+        let mut sent: stream::FuturesUnordered<_> =
+            voters.into_iter().map(|node| self.send_key(node, &key)).collect();
+        let mut copies = 0;
+        while copies < needed {
+            let Some(is_stored) = sent.next().await else {
+                let text =
+                    format!("a new key for secrets must be on {needed} voters, and {copies} have stored it");
+                return Err(Failure::unavailable(text).suggest("try again; blixard node ls shows the nodes"));
+            };
+            copies += usize::from(is_stored);
+        }
+        drop(sent);
+        tracing::info!(key = key.name(), "secrets have a new key; keep a copy of the folder {FOLDER}");
+        Ok(key)
+    }
+
+    /// Returns whether the node has stored the key.
+    async fn send_key(&self, node: NodeId, key: &SecretKey) -> bool {
+        if node == self.consensus.node() {
+            return true;
+        }
+        let request = Request::builder().method(Method::PUT).uri(format!("/v1/secret-keys/{}", key.name()));
+        let Ok(request) = request.body(Body::from(key.reveal())) else { return false };
+        let answer = self.pass_on_for("the key is for", node, request, STORE_TIME_MAX).await;
+        answer.is_ok_and(|answer| answer.status() == StatusCode::OK)
+    }
+
+    /// Decrypts a secret. The error is the reason, for users.
+    pub(super) async fn open_secret(&self, secret: &SecretRecord) -> Result<Vec<u8>, String> {
+        let key = self.find_key(&secret.sealed.key).await.ok_or_else(|| missing(self, secret))?;
+        key.open(secret).ok_or_else(|| format!("the secret {:?} is damaged: set it again", secret.name))
+    }
+}

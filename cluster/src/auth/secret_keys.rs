@@ -1,0 +1,182 @@
+//! The keys with which secrets are encrypted, and their folder.
+//!
+//! A key is in no log entry and no snapshot. Each one is a file, which nodes get from each other. Its name is
+//! a number, by which newer keys sort after older ones, and a fingerprint, by which a node verifies a copy.
+
+use std::fmt;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use blixard_vmm_api::locks::ignore_poison;
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hmac;
+use ring::rand::{SecureRandom, SystemRandom};
+
+use super::{AuthError, hex, identity};
+use crate::state::secret::{Sealed, SecretRecord};
+
+/// Name of the folder in the node's state folder.
+pub const FOLDER: &str = "secret-keys";
+/// Digits of the number and of the fingerprint in the name of a key.
+const DIGITS: (usize, usize) = (8, 16);
+
+/// Held while a key is stored, because two writers of the same key would use the same temporary file.
+static STORING: Mutex<()> = Mutex::new(());
+
+/// A key.
+#[derive(Clone)]
+pub struct SecretKey {
+    name: String,
+    bytes: [u8; 32],
+}
+
+impl fmt::Debug for SecretKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SecretKey({})", self.name)
+    }
+}
+
+fn random<const N: usize>() -> Result<[u8; N], AuthError> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| AuthError::Random)?;
+    Ok(bytes)
+}
+
+/// The number in the name of a key; `None` if the name has another form.
+fn number(name: &str) -> Option<u32> {
+    let (number, fingerprint) = name.split_once('-')?;
+    let is_hex = name.bytes().filter(|byte| !byte.is_ascii_hexdigit()).count() == 1;
+    number.parse().ok().filter(|_| is_hex && (number.len(), fingerprint.len()) == DIGITS)
+}
+
+/// Binds an encrypted value to its secret, so that it cannot be decrypted as that of another project.
+fn context(project: &str, name: &str) -> Aad<String> {
+    Aad::from(format!("{project}/{name}"))
+}
+
+impl SecretKey {
+    /// Creates a key that is newer than the one of this name.
+    ///
+    /// # Errors
+    /// [`AuthError::Random`].
+    pub fn after(newest: Option<&str>) -> Result<Self, AuthError> {
+        Ok(Self::numbered(newest.and_then(number).unwrap_or(0).saturating_add(1), random()?))
+    }
+
+    fn numbered(number: u32, bytes: [u8; 32]) -> Self {
+        let unnamed = Self { name: String::new(), bytes };
+        let fingerprint: String = hex(unnamed.derive("name", b"").as_ref()).chars().take(DIGITS.1).collect();
+        Self { name: format!("{number:0width$}-{fingerprint}", width = DIGITS.0), bytes }
+    }
+
+    /// Reads the text of a key. `None` if it is not the key of this name.
+    pub fn from_text(name: &str, text: &str) -> Option<Self> {
+        let bytes = BASE64.decode(text.trim()).ok()?.try_into().ok()?;
+        Some(Self::numbered(number(name)?, bytes)).filter(|key| key.name == name)
+    }
+
+    /// The key as text, for its file and for other members.
+    pub fn reveal(&self) -> String {
+        format!("{}\n", BASE64.encode(self.bytes))
+    }
+
+    /// Its name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Derives a value for one purpose, so that no two algorithms use the same key.
+    fn derive(&self, purpose: &str, data: &[u8]) -> hmac::Tag {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.bytes);
+        hmac::sign(&key, &[purpose.as_bytes(), b"\0", data].concat())
+    }
+
+    fn cipher(&self) -> Option<LessSafeKey> {
+        UnboundKey::new(&AES_256_GCM, self.derive("cipher", b"").as_ref()).ok().map(LessSafeKey::new)
+    }
+
+    /// A digest of a value. Without the key it does not help to guess the value.
+    pub fn digest(&self, value: &[u8]) -> Vec<u8> {
+        self.derive("digest", value).as_ref().to_vec()
+    }
+
+    /// Encrypts the value of a secret. `None` if the operating system returns no random numbers.
+    pub fn seal(&self, project: &str, name: &str, value: &[u8]) -> Option<Sealed> {
+        let (nonce, mut data) = (random::<NONCE_LEN>().ok()?, value.to_vec());
+        let unique = Nonce::assume_unique_for_key(nonce);
+        self.cipher()?.seal_in_place_append_tag(unique, context(project, name), &mut data).ok()?;
+        Some(Sealed { key: self.name.clone(), data: BASE64.encode([nonce.as_slice(), &data].concat()) })
+    }
+
+    /// Decrypts the value of a secret. `None` if it was changed, or encrypted with another key.
+    pub fn open(&self, secret: &SecretRecord) -> Option<Vec<u8>> {
+        let mut bytes = BASE64.decode(&secret.sealed.data).ok()?;
+        let (nonce, data) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
+        let (nonce, context) = (Nonce::assume_unique_for_key(*nonce), context(&secret.project, &secret.name));
+        Some(self.cipher()?.open_in_place(nonce, context, data).ok()?.to_vec())
+    }
+
+    /// Loads a key from the state folder. `None` if its file is missing or damaged.
+    pub fn load(state: &Path, name: &str) -> Option<Self> {
+        // Only a name of this form is safe in a path.
+        number(name)?;
+        Self::from_text(name, &identity::read(&folder(state).join(name)).ok()?)
+    }
+
+    /// Stores the key durably. Only the node's user can read it.
+    ///
+    /// # Errors
+    /// [`AuthError::File`].
+    pub fn store(&self, state: &Path) -> Result<(), AuthError> {
+        let _alone = ignore_poison(STORING.lock());
+        let path = folder(state);
+        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        created
+            .and_then(|()| std::fs::File::open(state)?.sync_all())
+            .map_err(|source| AuthError::File { path: path.clone(), source })?;
+        identity::replace(&path.join(&self.name), &self.reveal())
+    }
+}
+
+fn folder(state: &Path) -> PathBuf {
+    state.join(FOLDER)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    fn record(project: &str, sealed: Sealed) -> SecretRecord {
+        let (project, name) = (project.into(), "db".into());
+        SecretRecord { project, name, generation: 1, revision: 1, created_at_ms: 0, updated_at_ms: 0, sealed }
+    }
+
+    #[test]
+    fn a_value_can_be_decrypted_only_with_its_key_and_as_its_own_secret() {
+        let key = SecretKey::after(None).unwrap();
+        let sealed = key.seal("shop", "db", b"value").unwrap();
+        assert_ne!(key.seal("shop", "db", b"value").unwrap(), sealed, "each has a nonce of its own");
+        assert_eq!(key.open(&record("shop", sealed.clone())).unwrap(), b"value");
+        assert_eq!(key.open(&record("other", sealed.clone())), None);
+        assert_eq!(SecretKey::after(None).unwrap().open(&record("shop", sealed)), None);
+    }
+
+    #[test]
+    fn a_stored_key_is_private_and_a_damaged_one_counts_as_missing() {
+        let state = tempfile::tempdir().unwrap();
+        let old = SecretKey::after(None).unwrap();
+        let key = SecretKey::after(Some(old.name())).unwrap();
+        assert!(key.name() > old.name());
+        key.store(state.path()).unwrap();
+        assert_eq!(SecretKey::load(state.path(), key.name()).unwrap().bytes, key.bytes);
+        let file = state.path().join(FOLDER).join(key.name());
+        assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        std::fs::write(file, old.reveal()).unwrap();
+        assert!(SecretKey::load(state.path(), key.name()).is_none());
+    }
+}

@@ -1,0 +1,118 @@
+//! Secrets in the replicated state.
+
+use blixard_vmm_api::guest::secret::SECRETS_WORD;
+
+use super::*;
+use crate::host::plan::plan_for;
+use crate::state::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL};
+use crate::state::testing::{Cluster, blob, create, id, kernel};
+use crate::state::{KernelRecord, VmUpdate};
+
+fn sealed(key: &str, data: &str) -> Sealed {
+    Sealed { key: key.into(), data: data.into() }
+}
+
+fn change(name: &str, change: SecretChange) -> Command {
+    let (project, name) = ("default".into(), name.into());
+    Command::Secret(Box::new(SecretCommand { project, name, if_generation: None, change }))
+}
+
+fn uses(name: &str) -> Vec<SecretUse> {
+    vec![SecretUse { name: name.into(), ..SecretUse::default() }]
+}
+
+fn create_with(name: &str) -> Command {
+    let mut command = create(1, "web");
+    if let Command::CreateVm { attachments, .. } = &mut command {
+        attachments.secrets = uses(name);
+    }
+    command
+}
+
+fn update(vm: &VmRecord, secrets: Vec<SecretUse>, renew_kernel: bool) -> Command {
+    let update = VmUpdate {
+        name: vm.name.clone(),
+        spec: vm.spec.clone(),
+        attachments: Attachments { secrets, ..Attachments::default() },
+        renew_image: false,
+        renew_kernel,
+        restart_grace_ms: None,
+    };
+    Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: None }
+}
+
+fn new_kernel() -> KernelRecord {
+    KernelRecord { initramfs: blob(9), takes_secrets: true, ..kernel("default") }
+}
+
+/// A cluster with the secret `a` and a kernel of the release.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::new(16);
+    cluster.run(change("a", SecretChange::Set(sealed("1", "x")))).unwrap();
+    cluster
+}
+
+#[test]
+fn a_vm_with_an_older_init_gets_secrets_only_together_with_a_new_kernel() {
+    let mut cluster = cluster();
+    assert_eq!(cluster.run(create_with("a")), Err(SecretRefusal::OldKernel.into()));
+    let vm = cluster.vm(create(1, "web"));
+    cluster.run(Command::PutKernel(Box::new(new_kernel()))).unwrap();
+    assert_eq!(cluster.run(update(&vm, uses("a"), false)), Err(SecretRefusal::OldKernel.into()));
+    assert_eq!(cluster.run(update(&vm, uses("b"), true)), Err(SecretRefusal::Unknown("b".into()).into()));
+    cluster.run(update(&vm, uses("a"), true)).unwrap();
+    let waits =
+        |cluster: &Cluster| plan_for(&cluster.state, 1).unwrap().vms[0].cmdline.contains(SECRETS_WORD);
+    assert!(!waits(&cluster), "the start that runs keeps its configuration");
+    cluster.run(Command::RestartVm { id: vm.id, grace_ms: 0, if_generation: None }).unwrap();
+    assert!(waits(&cluster));
+}
+
+#[test]
+fn a_secret_stays_while_the_running_start_of_a_vm_needs_it() {
+    let mut cluster = cluster();
+    cluster.run(Command::PutKernel(Box::new(new_kernel()))).unwrap();
+    let vm = cluster.vm(create_with("a"));
+    cluster.run(update(&vm, vec![], false)).unwrap();
+    let in_use = Refusal::InUse { vms: vec!["web".into()], more: 0 };
+    assert_eq!(cluster.run(change("a", SecretChange::Delete)), Err(in_use));
+    cluster.run(Command::DeleteVm { id: id(1), force: true, if_generation: None }).unwrap();
+    cluster.run(change("a", SecretChange::Delete)).unwrap();
+    assert_eq!(cluster.state.secrets().count(), 0);
+}
+
+#[test]
+fn a_new_key_does_not_bring_back_a_value_that_was_replaced_meanwhile() {
+    let mut cluster = cluster();
+    let revision = cluster.state.secret("default", "a").unwrap().revision;
+    cluster.run(change("a", SecretChange::Set(sealed("1", "y")))).unwrap();
+    cluster.run(change("a", SecretChange::Reseal { revision, sealed: sealed("2", "x") })).unwrap();
+    let secret = cluster.state.secret("default", "a").unwrap();
+    assert_eq!((secret.generation, &secret.sealed), (2, &sealed("1", "y")));
+}
+
+#[test]
+fn secrets_are_stored_and_limited_for_each_project() {
+    let mut cluster = cluster();
+    let long = || SecretChange::Set(sealed("1", &"x".repeat(PROJECT_BYTES_MAX / 2)));
+    cluster.run(change("b", long())).unwrap();
+    cluster.run(change("b", long())).unwrap();
+    assert!(matches!(cluster.run(change("c", long())), Err(Refusal::Secret(SecretRefusal::Full(_)))));
+    let state = &cluster.state;
+    let records = state.keys().into_iter().map(|key| (key.to_string(), state.record(&key).unwrap().unwrap()));
+    assert_eq!(&State::from_records(state.revision(), records).unwrap(), state);
+    assert_eq!(state.secrets_of("default", Some("a")).count(), 1);
+    assert_eq!(state.secrets_of("defaul", None).count(), 0);
+}
+
+#[test]
+fn nothing_about_secrets_reaches_members_of_the_release() {
+    let vm = crate::state::testing::vm();
+    let kernel = Command::PutKernel(Box::new(new_kernel()));
+    for command in
+        [change("a", SecretChange::Delete), create_with("a"), update(&vm, uses("a"), false), kernel]
+    {
+        assert_eq!(command.level(), CONTROL_LEVEL, "{}", command.kind());
+    }
+    assert!(!new_kernel().at_level(ATTACHMENT_LEVEL).takes_secrets);
+}

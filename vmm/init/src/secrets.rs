@@ -1,0 +1,343 @@
+//! Secrets of the workload, as files in memory or as environment variables. The node sends them over an exec
+//! stream before the workload starts, and again when one has changed. They are never written to a disk.
+
+use std::collections::BTreeMap;
+use std::fs::{File, Permissions};
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, Sender};
+use std::sync::{Condvar, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use blixard_vmm_api::guest::GuestConfig;
+use blixard_vmm_api::guest::secret::{FOLDER, SECRETS_WORD, Secret};
+use blixard_vmm_api::locks::ignore_poison;
+use nix::mount::{MsFlags, mount};
+
+use crate::workload::{self, Event};
+use crate::{console, copy};
+
+/// Time between two checks whether the guest has to stop while it waits.
+const POLL_PAUSE: Duration = Duration::from_millis(200);
+/// After this time the console says what the guest waits for.
+const QUIET_TIME: Duration = Duration::from_secs(5);
+/// Mode of the files, as in Docker: programs of images often change their user before they read them.
+const FILE_MODE: u32 = 0o444;
+/// Name of a file until it is complete. No secret has a name that begins with a dot.
+const UNFINISHED: &str = ".new";
+
+/// Why the workload does not get its secrets.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretsError {
+    /// The folder cannot be mounted.
+    #[error("cannot mount {FOLDER} for the secrets")]
+    Mount(#[source] io::Error),
+    /// A file cannot be written.
+    #[error("cannot write the secret {FOLDER}/{0}")]
+    Write(String, #[source] io::Error),
+    /// The value is binary.
+    #[error("the secret for the variable {0} is not UTF-8 text without NUL characters; pass it as a file")]
+    NotText(String),
+    /// The guest was started without secrets.
+    #[error("the workload was started without secrets")]
+    Unexpected,
+}
+
+/// The secrets of this guest.
+#[derive(Default)]
+pub struct Secrets {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// Clients wait, because the workload has not started yet.
+    holds_clients: bool,
+    stage: Stage,
+}
+
+#[derive(Default)]
+enum Stage {
+    #[default]
+    Unexpected,
+    Awaited,
+    Arrived(Vec<Secret>),
+    Installed(Installed),
+}
+
+struct Installed {
+    /// The folder, if there are files. Init keeps it open, because the workload may mount others over it.
+    folder: Option<File>,
+    /// What the workload was started with.
+    variables: BTreeMap<String, String>,
+    events: Sender<Event>,
+}
+
+/// Whether the workload has to wait, which the kernel's command line says.
+pub fn are_awaited() -> bool {
+    let words = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
+    words.split_ascii_whitespace().any(|word| word == SECRETS_WORD)
+}
+
+impl Secrets {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        ignore_poison(self.state.lock())
+    }
+
+    /// Accepts secrets from now on. Clients wait until [`Self::admit_clients`].
+    pub fn expect(&self) {
+        *self.lock() = State { holds_clients: true, stage: Stage::Awaited };
+    }
+
+    /// Lets clients continue that wait for the start of the workload.
+    pub fn admit_clients(&self) {
+        self.lock().holds_clients = false;
+        self.changed.notify_all();
+    }
+
+    /// Waits up to `limit` until clients are admitted. Returns whether they are.
+    pub fn wait_for_admission(&self, limit: Duration) -> bool {
+        let waited = self.changed.wait_timeout_while(self.lock(), limit, |state| state.holds_clients);
+        !ignore_poison(waited).0.holds_clients
+    }
+
+    /// The variables that the workload was started with.
+    pub fn variables(&self) -> BTreeMap<String, String> {
+        match &self.lock().stage {
+            Stage::Installed(installed) => installed.variables.clone(),
+            _ => BTreeMap::new(),
+        }
+    }
+
+    /// Takes the present values of all secrets. Returns the indexes of the variables of which the workload
+    /// has other values.
+    ///
+    /// # Errors
+    /// See [`SecretsError`].
+    pub fn receive(&self, secrets: Vec<Secret>) -> Result<Vec<u8>, SecretsError> {
+        let mut state = self.lock();
+        match &state.stage {
+            Stage::Unexpected => Err(SecretsError::Unexpected),
+            Stage::Installed(installed) => installed.update(&secrets),
+            Stage::Awaited | Stage::Arrived(_) => {
+                state.stage = Stage::Arrived(secrets);
+                self.changed.notify_all();
+                Ok(Vec::new())
+            }
+        }
+    }
+
+    /// Waits for the secrets, writes their files, and adds their variables to the workload and its health
+    /// check. Returns false if the guest has to stop. The wait has no limit: the node may be away for long.
+    ///
+    /// # Errors
+    /// See [`SecretsError`].
+    pub fn wait(
+        &self,
+        config: &mut GuestConfig,
+        events: &Receiver<Event>,
+        send: &Sender<Event>,
+    ) -> Result<bool, SecretsError> {
+        let args = config.workload.as_ref().map_or(&[][..], |workload| &workload.args);
+        let is_system = workload::is_init_of_a_system(args);
+        let stops = || matches!(events.try_recv(), Ok(Event::Stop | Event::Down { .. }));
+        if !self.install(stops, || mount_folder(is_system), send.clone())? {
+            return Ok(false);
+        }
+        let checks = config.health.iter_mut().map(|check| &mut check.command);
+        for command in config.workload.iter_mut().chain(checks) {
+            command.env.extend(self.variables());
+        }
+        Ok(true)
+    }
+
+    fn install(
+        &self,
+        mut stops: impl FnMut() -> bool,
+        open_folder: impl FnOnce() -> io::Result<File>,
+        events: Sender<Event>,
+    ) -> Result<bool, SecretsError> {
+        let mut quiet_until = Some(Instant::now() + QUIET_TIME);
+        let mut state = self.lock();
+        let secrets = loop {
+            if let Stage::Arrived(secrets) = &mut state.stage {
+                break std::mem::take(secrets);
+            }
+            if stops() {
+                return Ok(false);
+            }
+            if quiet_until.take_if(|end| Instant::now() >= *end).is_some() {
+                console::line("the workload waits for its secrets, which the node of this host sends");
+            }
+            state = ignore_poison(self.changed.wait_timeout(state, POLL_PAUSE)).0;
+        };
+        let (variables, files): (Vec<_>, Vec<_>) = secrets.iter().partition(|secret| secret.is_variable);
+        let variables = variables.into_iter().map(variable).collect::<Result<_, _>>()?;
+        let folder = (!files.is_empty()).then(open_folder).transpose().map_err(SecretsError::Mount)?;
+        let installed = Installed { folder, variables, events };
+        for secret in files {
+            installed.write(secret)?;
+        }
+        state.stage = Stage::Installed(installed);
+        Ok(true)
+    }
+}
+
+fn variable(secret: &Secret) -> Result<(String, String), SecretsError> {
+    let text = str::from_utf8(&secret.value).ok().filter(|text| !text.contains('\0'));
+    Ok((secret.name.clone(), text.ok_or_else(|| SecretsError::NotText(secret.name.clone()))?.to_owned()))
+}
+
+impl Installed {
+    /// Replaces the files that have changed. The workload gets their signals after all of them are written.
+    fn update(&self, secrets: &[Secret]) -> Result<Vec<u8>, SecretsError> {
+        let (mut outdated, mut signals, mut failure) = (Vec::new(), Vec::new(), None);
+        for (index, secret) in (0..=u8::MAX).zip(secrets) {
+            if secret.is_variable {
+                let has = self.variables.get(&secret.name);
+                outdated.extend(has.is_none_or(|has| has.as_bytes() != secret.value).then_some(index));
+                continue;
+            }
+            match self.write(secret) {
+                Ok(changed) => signals.extend(secret.signal.filter(|_| changed)),
+                Err(error) => failure = Some(error),
+            }
+        }
+        signals.sort_unstable();
+        signals.dedup();
+        for signal in signals {
+            // This fails only when init is already ending.
+            let _gone = self.events.send(Event::Signal(signal.into()));
+        }
+        failure.map_or(Ok(outdated), Err)
+    }
+
+    /// Replaces a file atomically. Returns false if it has this value already.
+    fn write(&self, secret: &Secret) -> Result<bool, SecretsError> {
+        let write = || {
+            let folder = path_of(self.folder.as_ref().ok_or(io::ErrorKind::NotFound)?);
+            let (path, unfinished) = (folder.join(&secret.name), folder.join(UNFINISHED));
+            let is_file = std::fs::symlink_metadata(&path).is_ok_and(|found| found.is_file());
+            if is_file && std::fs::read(&path).is_ok_and(|has| has == secret.value) {
+                return Ok(false);
+            }
+            let _usually_missing = std::fs::remove_file(&unfinished);
+            let mut file = File::create_new(&unfinished)?;
+            file.write_all(&secret.value)?;
+            file.set_permissions(Permissions::from_mode(FILE_MODE))?;
+            std::fs::rename(unfinished, path)?;
+            Ok(true)
+        };
+        write().map_err(|error: io::Error| SecretsError::Write(secret.name.clone(), error))
+    }
+}
+
+fn path_of(folder: &File) -> PathBuf {
+    PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()))
+}
+
+/// Mounts the folder, with a copy of what it contained, and opens it. ramfs is never written to swap space.
+fn mount_folder(is_system: bool) -> io::Result<File> {
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    // The init of a system mounts `/run` unless it is mounted, which would hide the secrets.
+    if is_system && std::fs::metadata("/run")?.dev() == std::fs::metadata("/")?.dev() {
+        mount(Some("run"), "/run", Some("tmpfs"), flags, Some("mode=0755"))?;
+    }
+    std::fs::create_dir_all(FOLDER)?;
+    let below = File::open(FOLDER)?;
+    mount(Some("secrets"), FOLDER, Some("ramfs"), flags | MsFlags::MS_NOEXEC, Some("mode=0755"))?;
+    copy::copy_content(&path_of(&below), Path::new(FOLDER))?;
+    File::open(FOLDER)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, mpsc};
+
+    use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
+    use blixard_vmm_api::guest::{Command, WorkloadExit};
+
+    use super::*;
+    use crate::children::tests::children;
+    use crate::exec::Executor;
+    use crate::exec::tests::{Host, Outcome};
+
+    const DONE: Frame = Frame::Exit(WorkloadExit::Code(0));
+
+    fn awaiting() -> Arc<Executor> {
+        let executor = Executor::new(children(), Command::default());
+        executor.secrets.expect();
+        executor
+    }
+
+    /// Sends the file `key`, whose change is signalled, and the variable `PASSWORD`.
+    fn send(executor: &Arc<Executor>, file: &[u8], variable: &[u8]) -> Outcome {
+        let mut host = Host::of(executor);
+        for (name, is_variable, value) in [("key", false, file), ("PASSWORD", true, variable)] {
+            let (name, value) = (name.to_owned(), value.to_vec());
+            let secret = Secret { name, is_variable, signal: Some(1), is_last: is_variable, value };
+            host.send(&Frame::Secret(secret));
+        }
+        host.finish()
+    }
+
+    fn install(executor: &Executor, folder: &Path) -> (Result<bool, SecretsError>, Receiver<Event>) {
+        let (send, events) = mpsc::channel();
+        (executor.secrets.install(|| false, || File::open(folder), send), events)
+    }
+
+    #[test]
+    fn a_command_that_comes_early_waits_for_the_workload_and_has_its_secrets() {
+        let (executor, folder) = (awaiting(), tempfile::tempdir().unwrap());
+        let script = format!("cat {}/key; echo \" $PASSWORD\"", folder.path().display());
+        let command = Command { args: vec!["sh".into(), "-c".into(), script], ..Command::default() };
+        let mut early = Host::of(&executor);
+        early.send(&Frame::Start(ExecRequest { command, terminal: None, stdin: false }));
+        assert_eq!(send(&executor, b"one", b"two").last, DONE);
+        assert!(install(&executor, folder.path()).0.unwrap());
+        executor.secrets.admit_clients();
+        assert_eq!(early.finish().stdout, b"one two\n");
+        let mode = std::fs::metadata(folder.path().join("key")).unwrap().mode();
+        assert_eq!(mode & 0o777, FILE_MODE);
+    }
+
+    #[test]
+    fn a_changed_file_is_replaced_and_signalled_once_and_a_changed_variable_is_reported() {
+        let (executor, folder) = (awaiting(), tempfile::tempdir().unwrap());
+        send(&executor, b"one", b"two");
+        let (_, events) = install(&executor, folder.path());
+        // A node that has restarted sends the same values again.
+        assert_eq!(send(&executor, b"one", b"two"), Outcome { stdout: vec![], stderr: vec![], last: DONE });
+        assert!(events.try_recv().is_err());
+        assert_eq!(
+            send(&executor, b"three", b"four"),
+            Outcome { stdout: vec![1], stderr: vec![], last: DONE }
+        );
+        assert_eq!(std::fs::read(folder.path().join("key")).unwrap(), b"three");
+        assert!(matches!(events.try_iter().collect::<Vec<_>>()[..], [Event::Signal(1)]));
+        assert_eq!(executor.secrets.variables()["PASSWORD"], "two");
+    }
+
+    #[test]
+    fn a_binary_value_of_a_variable_prevents_the_start_and_is_not_shown() {
+        let (executor, folder) = (awaiting(), tempfile::tempdir().unwrap());
+        send(&executor, b"one", b"hidden\0");
+        let text = install(&executor, folder.path()).0.unwrap_err().to_string();
+        assert!(text.contains("PASSWORD") && !text.contains("hidden"), "{text}");
+    }
+
+    #[test]
+    fn a_guest_that_waits_for_secrets_can_be_stopped() {
+        let never = || Err(io::ErrorKind::Other.into());
+        assert!(!awaiting().secrets.install(|| true, never, mpsc::channel().0).unwrap());
+    }
+
+    #[test]
+    fn a_guest_that_was_started_without_secrets_refuses_them() {
+        let executor = Executor::new(children(), Command::default());
+        assert!(matches!(send(&executor, b"one", b"two").last, Frame::Refused(_)));
+    }
+}
