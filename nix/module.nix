@@ -63,7 +63,13 @@ in
         inherit (variables) type;
         default = { };
         example.BLIXARD_NETD_FORBID = "10.0.0.0/8,fd00::/8";
-        description = "Environment of `blixard-netd`.";
+        description = "Environment of `blixard-netd`. Each of its settings has a variable.";
+      };
+      names = lib.mkOption {
+        inherit (toml) type;
+        default = { };
+        example.log.format = "json";
+        description = "Settings of `blixard-names`, the name server of VMs.";
       };
     };
   };
@@ -86,6 +92,7 @@ in
         blixard-agent.restartTriggers = [ (settingsOf "agent.toml") ];
         blixard-guard.restartTriggers = [ (settingsOf "agent.toml") ];
         blixard-netd.restartTriggers = [ (settingsOf "netd.env") ];
+        blixard-names.restartTriggers = [ (settingsOf "names.toml") ];
         blixard-netd.path = [ pkgs.nftables ];
         systemd-sysctl.restartTriggers = [ ./systemd/blixard.sysctl ];
       }
@@ -110,6 +117,8 @@ in
     environment.etc = {
       "blixard/node.toml".source = toml.generate "node.toml" cfg.settings.node;
       "blixard/agent.toml".source = toml.generate "agent.toml" cfg.settings.agent;
+      "blixard/names.toml".source = toml.generate "names.toml" cfg.settings.names;
+      "blixard/netd.toml".source = ./systemd/netd.toml;
       "blixard/netd.env".source = variables.generate "netd.env" cfg.settings.netd;
       # `boot.kernel.sysctl` is read later and wins.
       "sysctl.d/60-blixard.conf".source = ./systemd/blixard.sysctl;

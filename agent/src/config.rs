@@ -1,9 +1,10 @@
-//! The settings: from the command line, then from a TOML file, then the defaults.
+//! The settings: from the command line, then from variables, then from a TOML file, then the defaults.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use blixard_agent_api::held;
+use blixard_service::log::LogSettings;
+use blixard_service::{Loaded, Problems, Program, Reading};
 use clap::Args;
 use nix::unistd::User;
 use serde::Deserialize;
@@ -13,13 +14,24 @@ use crate::uid_range;
 /// Longest path of the run folder in bytes. The address of a unix socket has 107 bytes (`unix(7)`), of which
 /// the VM's folder and the socket's name need 46.
 const RUN_BYTES_MAX: usize = 60;
-/// Largest configuration file in bytes.
-const FILE_BYTES_MAX: usize = 1 << 20;
+
+/// How the agent reads its settings.
+pub static PROGRAM: Program = Program {
+    name: "blixard-agent",
+    prefix: "BLIXARD_AGENT_",
+    log_variable: "RUST_LOG",
+    quiet: "",
+    live: &[],
+    tables: &[],
+};
 
 /// The settings that a user can choose. Each has the same name in the configuration file.
 #[derive(Debug, Clone, Default, Args, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
+    /// The log.
+    #[command(flatten)]
+    pub log: LogSettings,
     /// Folder for persistent state: ledger, plan, volumes, content [default: /var/lib/blixard/agent]
     #[arg(long, value_name = "DIR")]
     pub state: Option<PathBuf>,
@@ -70,6 +82,8 @@ pub struct Settings {
 /// A checked configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// What was read from the file and the variables.
+    pub loaded: Loaded,
     /// Folder for persistent state.
     pub state: PathBuf,
     /// Disk for volumes; `None`: volumes are files.
@@ -98,67 +112,23 @@ pub struct Config {
     pub swap: bool,
 }
 
-/// Why a configuration is refused.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("cannot read {path}")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The I/O error.
-        #[source]
-        source: io::Error,
-    },
-    /// The file is not valid TOML, or has settings that do not exist.
-    #[error("cannot parse {path}")]
-    Parse {
-        /// The file.
-        path: PathBuf,
-        /// Position and cause of the error.
-        #[source]
-        source: Box<toml::de::Error>,
-    },
-    /// A value is invalid.
-    #[error("{field}: {problem}")]
-    Value {
-        /// The field.
-        field: &'static str,
-        /// What is wrong, and which values are valid.
-        problem: String,
-    },
-}
-
-fn wrong(field: &'static str, problem: impl Into<String>) -> ConfigError {
-    ConfigError::Value { field, problem: problem.into() }
-}
-
-fn uid_of(name: &str) -> Result<u32, ConfigError> {
-    match User::from_name(name) {
-        Ok(Some(user)) => Ok(user.uid.as_raw()),
-        Ok(None) => {
-            let problem = format!("there is no user `{name}` on this host; systemd-sysusers creates it");
-            Err(wrong("node_user", problem))
-        }
-        Err(error) => Err(wrong("node_user", format!("cannot look up `{name}`: {error}"))),
-    }
-}
-
-fn read(path: &Path) -> Result<Settings, ConfigError> {
-    let failed = |source| ConfigError::Read { path: path.into(), source };
-    let bytes = crate::durable::read_bounded(path, FILE_BYTES_MAX).map_err(failed)?;
-    let bytes = bytes.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
-    let text = String::from_utf8(bytes).map_err(|_| failed(io::ErrorKind::InvalidData.into()))?;
-    toml::from_str(&text).map_err(|source| ConfigError::Parse { path: path.into(), source: Box::new(source) })
+fn uid_of(name: &str, reading: &mut Reading) -> u32 {
+    let reason = match User::from_name(name) {
+        Ok(Some(user)) => return user.uid.as_raw(),
+        Ok(None) => "there is no such user; systemd-sysusers creates it".to_owned(),
+        Err(error) => format!("cannot look up this user: {error}"),
+    };
+    reading.wrong("node_user", name, &reason, "a user of this host");
+    0
 }
 
 impl Config {
-    /// Builds the configuration from `settings`, then `file`, then the defaults.
+    /// Builds the configuration from `settings`, then variables, then `file`, then the defaults.
     ///
     /// # Errors
-    /// See [`ConfigError`].
-    pub fn new(settings: Settings, file: Option<&Path>) -> Result<Self, ConfigError> {
-        let from_file = file.map(read).transpose()?.unwrap_or_default();
+    /// Everything that is wrong.
+    pub fn new(settings: Settings, file: Option<&Path>) -> Result<Self, Problems> {
+        let (from_file, mut reading) = PROGRAM.read::<Settings>(file);
         let run = settings.run.or(from_file.run).unwrap_or_else(|| "/run/blixard".into());
         let beside = || {
             let own = std::env::current_exe().unwrap_or_default();
@@ -167,7 +137,7 @@ impl Config {
         let node_uid =
             match (settings.node_uid.or(from_file.node_uid), settings.node_user.or(from_file.node_user)) {
                 (Some(uid), _) => uid,
-                (None, Some(name)) => uid_of(&name)?,
+                (None, Some(name)) => uid_of(&name, &mut reading),
                 (None, None) => 0,
             };
         let (uid_base, uid_count) =
@@ -176,6 +146,7 @@ impl Config {
         let reserved = if uid_base.is_none() { uid_range::reserved() } else { None };
         let (reserved_base, reserved_count) = reserved.unwrap_or((700_000, 10_000));
         let config = Self {
+            loaded: reading.load(settings.log, from_file.log),
             state: settings.state.or(from_file.state).unwrap_or_else(|| "/var/lib/blixard/agent".into()),
             pool: settings.pool.or(from_file.pool),
             node_uid,
@@ -193,11 +164,12 @@ impl Config {
             swap: settings.swap || from_file.swap,
             run,
         };
-        config.check()?;
+        config.check(&mut reading);
+        reading.accept()?;
         Ok(config)
     }
 
-    fn check(&self) -> Result<(), ConfigError> {
+    fn check(&self, reading: &mut Reading) {
         let paths = [
             ("state", Some(&self.state)),
             ("pool", self.pool.as_ref()),
@@ -205,25 +177,22 @@ impl Config {
             ("cgroup", self.cgroup.as_ref()),
         ];
         for (field, path) in paths {
-            if path.is_some_and(|path| !path.is_absolute()) {
-                return Err(wrong(field, "must be an absolute path"));
+            if let Some(path) = path.filter(|path| !path.is_absolute()) {
+                reading.wrong(field, path.display(), "is relative", "an absolute path");
             }
         }
         if self.run.as_os_str().len() > RUN_BYTES_MAX {
-            return Err(wrong("run", format!("must have at most {RUN_BYTES_MAX} bytes")));
+            let allowed = format!("at most {RUN_BYTES_MAX} bytes");
+            reading.wrong("run", self.run.display(), "is too long for the addresses of sockets", &allowed);
         }
         // User ids below 65,536 belong to the host's own users.
-        let last = self.uid_base.checked_add(self.uid_count);
-        if self.uid_base < 65_536 || self.uid_count == 0 || last.is_none_or(|last| last > u32::MAX - 16) {
-            return Err(wrong(
-                "uid_base",
-                "the user ids for VMs must be from 65536 to 4294967278, and at least one",
-            ));
+        let end = u32::MAX - 16;
+        reading.within("uid_base", self.uid_base, &(65_536..=end - 1));
+        reading.within("uid_count", self.uid_count, &(1..=end.saturating_sub(self.uid_base).max(1)));
+        if self.node_uid.checked_sub(self.uid_base).is_some_and(|offset| offset < self.uid_count) {
+            let reason = "is one of the user ids for VMs";
+            reading.wrong("node_uid", self.node_uid, reason, "an id outside of uid_base and uid_count");
         }
-        if self.node_uid >= self.uid_base && Some(self.node_uid) < last {
-            return Err(wrong("node_uid", "must not be one of the user ids for VMs"));
-        }
-        Ok(())
     }
 
     /// The folder with the sockets of one VM.
@@ -276,6 +245,7 @@ mod tests {
         assert!(refused(&format!("run = \"/{}\"", "x".repeat(80))).to_string().starts_with("run"));
         assert!(refused("node_uid = 700001").to_string().starts_with("node_uid"));
         let unknown = refused("uid_bas = 5");
-        assert!(std::error::Error::source(&unknown).unwrap().to_string().contains("uid_bas"));
+        assert!(unknown.to_string().starts_with("uid_bas "), "{unknown}");
+        assert_eq!(refused("swap = 1\nstate = \"x\"\nuid_count = 0\nlog.level = \"loud\"").0.len(), 4);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::fs::File;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use blixard_agent::cgroup::{self, CgroupTree};
-use blixard_agent::config::{Config, Settings};
+use blixard_agent::config::{Config, PROGRAM, Settings};
 use blixard_agent::error::sentence;
 use blixard_agent::freezer::Terms;
 use blixard_agent::guard::Guard;
@@ -24,11 +24,11 @@ use blixard_agent::{
 use blixard_agent_api::request::FindingState;
 use blixard_agent_api::{AgentClient, AgentError, Finding, Generation, reserve};
 use blixard_ipc::{Listener, passed_listener};
+use blixard_service::{Loaded, Problems, log};
 use clap::{Parser, Subcommand};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use tracing_subscriber::EnvFilter;
 
 /// Name of the agent's socket in the run folder.
 const SOCKET: &str = "agent.sock";
@@ -42,9 +42,12 @@ const AGENT_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Options {
-    /// TOML file with the same settings; options on the command line take precedence
+    /// TOML file with the same settings; variables such as BLIXARD_AGENT_LOG_LEVEL and options override it
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Check the settings, list all problems, and exit
+    #[arg(long)]
+    check_config: bool,
     #[command(flatten)]
     settings: Settings,
     #[command(subcommand)]
@@ -80,31 +83,25 @@ enum Task {
 }
 
 fn main() -> ExitCode {
-    let options = Options::parse();
-    let level = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    let colours = io::stderr().is_terminal();
-    tracing_subscriber::fmt().with_env_filter(level).with_ansi(colours).with_writer(io::stderr).init();
-    let config = match Config::new(options.settings, options.config.as_deref()) {
+    let Options { config: file, check_config, settings, command } = Options::parse();
+    let read = move || Config::new(settings.clone(), file.as_deref());
+    let config = match read() {
+        Ok(config) if check_config => return config.loaded.confirm(),
         Ok(config) => config,
-        Err(error) => {
-            tracing::error!("{}", sentence(&error));
+        Err(problems) => {
+            problems.print(&PROGRAM);
             return ExitCode::from(2);
         }
     };
-    let result = match options.command {
+    config.loaded.start_log();
+    let result = match command {
         Some(Task::Doctor { json }) => return examine(&config, json),
         Some(Task::Guard) => guard(&config),
         Some(Task::Shutdown { within }) => shut_down(&config, Duration::from_secs(within)),
         Some(Task::Release) => release(&config),
-        None => run(config),
+        None => run(config, move || read().map(|config| config.loaded)),
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(message) => {
-            tracing::error!("{message}");
-            ExitCode::FAILURE
-        }
-    }
+    log::conclude(result)
 }
 
 fn examine(config: &Config, json: bool) -> ExitCode {
@@ -130,7 +127,7 @@ fn table(findings: &[Finding]) -> String {
     findings.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn run(config: Config) -> Result<(), String> {
+fn run(config: Config, read: impl Fn() -> Result<Loaded, Problems> + Send + 'static) -> Result<(), String> {
     if !nix::unistd::geteuid().is_root() {
         return Err("the agent must run as root: it starts VMMs in namespaces and as other users".into());
     }
@@ -151,6 +148,7 @@ fn run(config: Config) -> Result<(), String> {
         None => own_listener(&config)?,
     };
     privileges::reduce().map_err(|e| format!("cannot give up capabilities: {e}"))?;
+    config.loaded.follow_hangups(read);
 
     // Publish the terms before the rest is opened, which may fail: the guard needs them, and no earlier agent
     // may have published them.
@@ -202,6 +200,7 @@ fn spawn(
     let run = move || {
         let Err(reason) = task();
         tracing::error!("{reason}");
+        log::flush();
         std::process::exit(1);
     };
     let spawned = thread::Builder::new().name(name.into()).spawn(run);
@@ -224,6 +223,7 @@ fn guard(config: &Config) -> Result<(), String> {
         .map_err(|e| format!("cannot create {}: {e}", config.run.display()))?;
     let guard =
         Guard::new(config, CgroupTree::of_others(root), system::boot_id()?).map_err(|e| sentence(&e))?;
+    log::detach();
     let ended = guard.run(|| {
         notify_ready();
         tracing::info!(cgroup = %root.display(), "watching the lease");
@@ -354,6 +354,12 @@ mod tests {
     use nix::sys::stat::Mode;
 
     use super::*;
+
+    #[test]
+    fn the_reference_lists_the_settings() {
+        let options = <Options as clap::CommandFactory>::command();
+        assert_eq!(blixard_service::reference::compare::<Settings>(&PROGRAM, &options).unwrap(), None);
+    }
 
     #[test]
     fn only_a_lock_that_another_process_holds_means_another_agent() {

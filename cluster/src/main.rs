@@ -1,16 +1,17 @@
-//! `blixard-node`: reads its settings, runs the node, and shuts it down on SIGTERM or SIGINT.
+//! `blixard-node`: reads its settings, runs the node, reloads on SIGHUP, and ends on SIGTERM or SIGINT.
 #![forbid(unsafe_code)]
 
+use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
 use blixard_node::node;
-use blixard_node::node::config::Options;
+use blixard_node::node::config::{Config, Options, PROGRAM};
+use blixard_service::log;
 use clap::Parser;
 use mimalloc::MiMalloc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::EnvFilter;
 
 /// musl's allocator has one lock for all threads, in which a busy node spent a tenth of its time.
 #[global_allocator]
@@ -20,16 +21,23 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 /// no longer needed.
 const END_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// Log filter unless `BLIXARD_LOG` sets another one. openraft warns many times a second about a member
-/// that does not respond. We log such a member ourselves, once when it is suspected, when it is down and
-/// when it is back.
-const LOG: &str = "info,openraft=warn,openraft::raft::responder=error,openraft::core::heartbeat=error,\
-    openraft::replication=error,openraft::engine::handler::replication_handler=error";
+fn main() -> ExitCode {
+    let options = Options::parse();
+    let only_check = options.check_config;
+    let config = match options.complete() {
+        Ok(config) if only_check => return config.loaded.confirm(),
+        Ok(config) => config,
+        Err(problems) => {
+            problems.print(&PROGRAM);
+            return ExitCode::FAILURE;
+        }
+    };
+    config.loaded.start_log();
+    log::detach();
+    log::conclude(run(config))
+}
 
-fn main() -> anyhow::Result<()> {
-    let config = Options::parse().complete()?;
-    let filter = EnvFilter::try_from_env("BLIXARD_LOG").unwrap_or_else(|_| EnvFilter::new(LOG));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+fn run(config: Config) -> anyhow::Result<()> {
     // The allocator asks for huge pages. Many small records leave parts of them unused, which took a quarter
     // of the node's memory.
     if let Err(error) = nix::sys::prctl::set_thp_disable(true) {
@@ -50,6 +58,15 @@ fn main() -> anyhow::Result<()> {
             tracing::info!("stopping");
             asked.cancel();
         });
+        let mut hangup = signal(SignalKind::hangup()).context("cannot handle SIGHUP")?;
+        let running = config.clone();
+        tokio::spawn(async move {
+            while hangup.recv().await.is_some() {
+                let running = running.clone();
+                // The result is in the log.
+                drop(tokio::task::spawn_blocking(move || running.reload()).await);
+            }
+        });
         let ready = || {
             // Not an error: there may be no service manager.
             if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
@@ -60,4 +77,19 @@ fn main() -> anyhow::Result<()> {
     });
     runtime.shutdown_timeout(END_TIME_MAX);
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn the_reference_lists_the_settings() {
+        assert_eq!(
+            blixard_service::reference::compare::<Options>(&PROGRAM, &Options::command()).unwrap(),
+            None
+        );
+    }
 }

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::config::Config;
 use crate::admission::{AuthorityError, admitted, create_authority, join};
+use crate::api::controls::{Controls, Reload};
 use crate::api::error::Failure;
 use crate::api::members::{self, Members};
 use crate::api::metrics::Metrics;
@@ -259,8 +260,11 @@ async fn start(
     let blobs = blobs.beside(Arc::new(of_agent));
     let renewer =
         Renewer { agent: Arc::clone(&agent), consensus: consensus.clone(), local: Arc::clone(&local) };
-    let mut looks =
-        Looks::new(PathBuf::from("/"), config.resolvers.clone(), api::names::folder(&config.socket));
+    let mut looks = Looks::new(
+        PathBuf::from("/"),
+        config.tuning.get().resolvers.clone(),
+        api::names::folder(&config.socket),
+    );
     let names = watch::Sender::new(looks.look().0);
     let sync = HostSync {
         agent: Arc::clone(&agent),
@@ -278,12 +282,18 @@ async fn start(
     // These parts end with the process, or earlier when the node restarts them.
     let parts = stop.child_token();
     let restart = Arc::new(Notify::new());
+    let running = config.clone();
+    let reload = config.has_file().then(|| Arc::new(move || running.reload()) as Reload);
+    let controls = Controls { tuning: config.tuning.clone(), reload, ..Controls::default() };
+    let pulls = Pulls::new(registries, config.tuning.clone(), controls.breakers.clone());
+    let started = controls.probes.starter();
     let api = Arc::new(Api {
+        controls,
         consensus: consensus.clone(),
         local,
         agent,
-        importer: Importer::new(blobs.clone(), config.init.clone()).pulling(Pulls::new(registries)),
         secrets: Default::default(),
+        importer: Importer::new(blobs.clone(), config.init.clone()).pulling(pulls),
         default_kernel: tokio::sync::Mutex::default(),
         join_look: tokio::sync::Mutex::default(),
         metrics: Metrics::new(&config.name)?,
@@ -296,6 +306,7 @@ async fn start(
     });
     let mut tasks = JoinSet::new();
     let replica = Arc::clone(consensus.replica());
+    tasks.spawn(events::retain(Arc::clone(&replica), &config.tuning, parts.clone()));
     tasks.spawn(events::run(raft.clone(), replica, clock::now_ms(), parts.clone()));
     warn_of_unknown(&config.socket_access);
     let router = api::router(Arc::clone(&api), Arc::clone(&config.socket_access));
@@ -314,7 +325,12 @@ async fn start(
         let of_members = members::router(Arc::clone(&api));
         tasks.spawn(serve::serve(Members::new(members), of_members, parts.clone()));
         let users = port::open(listener, tls.clone(), peers, consensus.clone(), parts.clone());
-        tasks.spawn(serve::serve(users, port::router(Arc::clone(&api)), parts.clone()));
+        tasks.spawn(serve::tuned(
+            users,
+            port::router(Arc::clone(&api)),
+            config.tuning.clone(),
+            parts.clone(),
+        ));
         tracing::info!(address = %identity.address, node = identity.node, "other nodes and users are served");
     }
     if !alone && tokio::time::timeout(RECOVERY_MAX, consensus.recovered()).await.is_err() {
@@ -330,7 +346,12 @@ async fn start(
     tasks.spawn(keep::run(consensus.clone(), Arc::clone(&api.local), blobs, parts.clone()));
     if let Some(listener) = tcp {
         tracing::warn!(address = ?config.listen, "the API is open to every user of this host");
-        tasks.spawn(serve::serve(listener, serve::for_tcp(router.clone()), parts.clone()));
+        tasks.spawn(serve::tuned(
+            listener,
+            serve::for_tcp(router.clone()),
+            config.tuning.clone(),
+            parts.clone(),
+        ));
     }
     let keeper = Keeper {
         consensus: consensus.clone(),
@@ -340,9 +361,9 @@ async fn start(
         labels: config.labels.clone(),
     };
     tasks.spawn(serve::serve(for_names, api::names::router(api), parts.clone()));
-    tasks.spawn(serve::serve(unix, router, parts.clone()));
+    tasks.spawn(serve::tuned(unix, router, config.tuning.clone(), parts.clone()));
     tasks.spawn(sync.run(parts.clone()));
-    tasks.spawn(resolvers::follow(looks, names, parts.clone()));
+    tasks.spawn(resolvers::follow(looks, names, config.tuning.clone(), parts.clone()));
     tasks.spawn(keeper.run(parts.clone()));
     tasks.spawn(membership::run(consensus.clone(), parts.clone()));
     tasks.spawn(upkeep::run(consensus.clone(), parts.clone()));
@@ -352,6 +373,7 @@ async fn start(
     tasks.spawn(renewer.run(parts.clone()));
     tasks.spawn(lease_file.run(parts.clone()));
     tasks.spawn(keep_reserve(config.state.clone(), parts.clone()));
+    started();
     tracing::info!(node = config.name, socket = %config.socket.display(), "ready");
     ready();
 

@@ -8,50 +8,105 @@ use std::process::ExitCode;
 use anyhow::Context;
 use blixard_ipc::{Listener, passed_listener};
 use blixard_netd::{Node, check, example, privileges, server};
+use blixard_netd_api::Subnet;
+use blixard_service::log::{self, LogSettings};
+use blixard_service::{Loaded, Problems, Program};
 use clap::Parser;
-use tracing_subscriber::EnvFilter;
+use serde::Deserialize;
+
+static PROGRAM: Program = Program {
+    name: "blixard-netd",
+    prefix: "BLIXARD_NETD_",
+    log_variable: "RUST_LOG",
+    quiet: "",
+    live: &[],
+    tables: &[],
+};
 
 /// The networks of one Blixard node: bridges, TAPs, addresses and packet filter.
 ///
 /// Needs CAP_NET_ADMIN, /dev/net/tun and the program nft. Listens on the socket that systemd passes, or on
 /// --socket.
-#[derive(Debug, Parser)]
+#[derive(Debug, Clone, Default, Parser, Deserialize)]
 #[command(version)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 struct Options {
     /// Unix socket to listen on; without it, a socket passed by systemd is expected.
-    #[arg(long, env = "BLIXARD_NETD_SOCKET")]
+    #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// User that may connect: the agent's.
-    #[arg(long, default_value_t = 0)]
-    agent_uid: u32,
+    /// User that may connect: the agent's [default: 0]
+    #[arg(long, value_name = "UID")]
+    agent_uid: Option<u32>,
     /// Address ranges that no guest may reach, for example 10.0.0.0/8,fd00::/8, in addition to those where
     /// clouds keep credentials.
-    #[arg(long, env = "BLIXARD_NETD_FORBID", value_name = "RANGE", value_delimiter = ',')]
+    #[arg(long, value_name = "RANGE", value_delimiter = ',')]
     forbid: Vec<String>,
+    #[command(flatten)]
+    log: LogSettings,
+    /// TOML file with the same settings; variables such as BLIXARD_NETD_FORBID and options override it
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
+    config: Option<PathBuf>,
+    /// Check the settings, list all problems, and exit
+    #[arg(long)]
+    #[serde(skip)]
+    check_config: bool,
     /// Remove all networks and nics with their rules, and end: for the removal of Blixard from this host. VMs
     /// and the service must have been stopped.
     #[arg(long)]
+    #[serde(skip)]
     clear: bool,
     /// Print the packet filter of an example network, and end. `nft -c -f -` tries it without loading it
     #[arg(long)]
+    #[serde(skip)]
     print_rules: bool,
+}
+
+/// The complete settings.
+struct Config {
+    socket: Option<PathBuf>,
+    agent_uid: u32,
+    forbidden: Vec<Subnet>,
+    loaded: Loaded,
+}
+
+impl Options {
+    fn complete(&self) -> Result<Config, Problems> {
+        let (file, mut reading) = PROGRAM.read::<Self>(self.config.as_deref());
+        let mut forbidden = Vec::new();
+        for text in if self.forbid.is_empty() { &file.forbid } else { &self.forbid } {
+            match check::ranges(std::slice::from_ref(text)) {
+                Ok(ranges) => forbidden.extend(ranges),
+                Err(_) => {
+                    let allowed = "addresses, and ranges such as 10.0.0.0/8 or fd00::/8";
+                    reading.wrong("forbid", text, "is not a range of addresses", allowed);
+                }
+            }
+        }
+        Ok(Config {
+            socket: self.socket.clone().or(file.socket),
+            agent_uid: self.agent_uid.or(file.agent_uid).unwrap_or(0),
+            forbidden,
+            loaded: reading.finish(self.log.clone(), file.log)?,
+        })
+    }
 }
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    // Reads RUST_LOG, the usual name for such a filter.
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
-    match run(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            tracing::error!("{error:#}");
-            ExitCode::FAILURE
+    let config = match options.complete() {
+        Ok(config) if options.check_config => return config.loaded.confirm(),
+        Ok(config) => config,
+        Err(problems) => {
+            problems.print(&PROGRAM);
+            return ExitCode::FAILURE;
         }
-    }
+    };
+    config.loaded.start_log();
+    log::conclude(run(options, config))
 }
 
-fn run(options: &Options) -> anyhow::Result<()> {
+fn run(options: Options, config: Config) -> anyhow::Result<()> {
     if options.print_rules {
         let rules = example::example().ruleset(&[]);
         return std::io::stdout()
@@ -65,22 +120,21 @@ fn run(options: &Options) -> anyhow::Result<()> {
     }
     // This must come first: a passed descriptor has a fixed number, and creating the socket may need more
     // than CAP_NET_ADMIN.
-    let listener = match &options.socket {
+    let listener = match &config.socket {
         Some(path) => Listener::bind(path, 0o660)?,
         None => passed_listener()?.context(
             "no socket: give --socket PATH, or start netd by a systemd socket unit with ListenSequentialPacket=",
         )?,
     };
-    let forbidden =
-        check::ranges(&options.forbid).map_err(|problem| anyhow::anyhow!("--forbid: {problem}"))?;
     privileges::reduce()?;
-    let node = Node::open()?.forbidding(forbidden);
+    config.loaded.follow_hangups(move || options.complete().map(|config| config.loaded));
+    let node = Node::open()?.forbidding(config.forbidden);
     // A failure does not matter: netd also runs without systemd.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::debug!(%error, "cannot notify systemd that netd is ready");
     }
-    tracing::info!(agent_uid = options.agent_uid, "serving");
-    server::serve(&listener, options.agent_uid, node)?;
+    tracing::info!(agent_uid = config.agent_uid, "serving");
+    server::serve(&listener, config.agent_uid, node)?;
     Ok(())
 }
 
@@ -93,4 +147,19 @@ fn clear(node: &Node) -> anyhow::Result<()> {
         node.remove_network(network)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn the_reference_lists_the_settings() {
+        assert_eq!(
+            blixard_service::reference::compare::<Options>(&PROGRAM, &Options::command()).unwrap(),
+            None
+        );
+    }
 }

@@ -16,7 +16,7 @@ make_tree() {
     cp "$units/blixard.sysusers" "$2/usr/lib/sysusers.d/blixard.conf"
     cp "$units/blixard.tmpfiles" "$2/usr/lib/tmpfiles.d/blixard.conf"
     cp "$units/blixard.sysctl" "$2/usr/lib/sysctl.d/60-blixard.conf"
-    cp "$units/agent.toml" "$units/node.toml" "$units/netd.env" "$2/usr/share/blixard/settings/"
+    cp "$units"/*.toml "$units/netd.env" "$2/usr/share/blixard/settings/"
     # Tests install from this folder alone, without the one beside it.
     if [ -d "$units/../network" ]; then
         mkdir -p "$2/usr/lib/NetworkManager/conf.d" "$2/usr/lib/systemd/network" "$2/usr/lib/firewalld/zones"

@@ -39,3 +39,105 @@ pub struct Finding {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
 }
+
+/// The answer to a health probe.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probe {
+    /// The result.
+    pub status: ProbeStatus,
+    /// Absent for callers without a token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checks: Option<Checks>,
+}
+
+/// The result of a health probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProbeStatus {
+    /// The process answers.
+    Alive,
+    /// The node has not started all its parts yet.
+    Starting,
+    /// It has started them.
+    Started,
+    /// It serves reads and changes.
+    Ready,
+    /// A check is down, or the node is stopping.
+    NotReady,
+    /// The node is cordoned or drained.
+    Maintenance,
+}
+
+/// What a node needs to be ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checks {
+    /// Its disk.
+    pub storage: StorageCheck,
+    /// Its connections to other nodes.
+    pub p2p: PeersCheck,
+    /// Its leader.
+    pub consensus: ConsensusCheck,
+}
+
+/// The result of one check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UpOrDown {
+    /// It works.
+    Up,
+    /// It does not.
+    Down,
+}
+
+impl From<bool> for UpOrDown {
+    fn from(is_up: bool) -> Self {
+        if is_up { Self::Up } else { Self::Down }
+    }
+}
+
+/// Whether the node can write to its state folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorageCheck {
+    /// The result.
+    pub status: UpOrDown,
+    /// How long a write with a flush took, or has taken so far.
+    pub latency_ms: u64,
+}
+
+/// Whether a majority of the voters replies to the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeersCheck {
+    /// The result.
+    pub status: UpOrDown,
+    /// Other nodes that are up; 0 without a majority.
+    pub peers: usize,
+}
+
+/// Whether the node knows a leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsensusCheck {
+    /// The result.
+    pub status: UpOrDown,
+    /// This node is the leader.
+    pub leader: bool,
+}
+
+/// What a reload of a node's settings has done.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reloaded {
+    /// Name of the node.
+    pub node: String,
+    /// Keys of the changed settings that are in effect now.
+    pub applied: Vec<String>,
+    /// Changed settings that keep their old values.
+    pub refused: Vec<RefusedSetting>,
+}
+
+/// A change that a reload has not applied.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefusedSetting {
+    /// Key of the setting.
+    pub setting: String,
+    /// Why.
+    pub reason: String,
+}

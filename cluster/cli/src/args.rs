@@ -11,6 +11,7 @@ use crate::apply::docker::ComposeOptions;
 use crate::apply::scale::ScaleOptions;
 use crate::apply::{ApplyOptions, DeleteOptions, DiffOptions};
 use crate::cluster::ClusterCommand;
+use crate::config::ConfigCommand;
 use crate::cp::CopyOptions;
 use crate::dev::DevOptions;
 use crate::doctor::DoctorOptions;
@@ -206,6 +207,9 @@ pub enum Command {
     /// Tokens for the API over TLS: create, list, revoke
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Settings of the node: reload
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Check whether this host can run VMs, and suggest fixes
     Doctor(DoctorOptions),
     /// Run a whole one-node cluster in the foreground (needs root)

@@ -7,6 +7,7 @@ mod args;
 mod attached;
 mod cloud_init;
 mod cluster;
+mod config;
 mod console;
 mod cp;
 mod credentials;
@@ -181,6 +182,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Snapshot(options) => snapshot::snapshot(&context, options).await,
         Command::Restore(options) => snapshot::restore(&context, &options).await,
         Command::Token(command) => token::token(&context, command).await,
+        Command::Config(command) => config::config(&context, &command).await,
         Command::Doctor(options) => doctor::doctor(&context, &options).await,
         Command::Dev(options) => dev::dev(output, options).await,
         Command::Version => version(&context).await,

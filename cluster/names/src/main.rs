@@ -1,9 +1,10 @@
-//! `blixard-names`: reads its options and answers queries until SIGTERM or SIGINT.
+//! `blixard-names`: reads its settings and answers queries until SIGTERM or SIGINT.
 #![forbid(unsafe_code)]
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -12,59 +13,127 @@ use blixard_api::{Client, NAMES_PORT};
 use blixard_names::known::Known;
 use blixard_names::serve::Server;
 use blixard_names::{follow, forward, stored};
+use blixard_service::log::{self, LogSettings};
+use blixard_service::{Loaded, Problems, Program};
 use clap::Parser;
+use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
-use tracing_subscriber::EnvFilter;
+
+static PROGRAM: Program = Program {
+    name: "blixard-names",
+    prefix: "BLIXARD_NAMES_",
+    log_variable: "BLIXARD_LOG",
+    quiet: "",
+    live: &[],
+    tables: &[],
+};
 
 /// The name server for the VMs of this host. It knows the names of all VMs of the cluster, and asks the name
 /// servers of the host about everything else. It needs no privileges.
-#[derive(Debug, Parser)]
+#[derive(Debug, Clone, Default, Parser, Deserialize)]
 #[command(name = "blixard-names", version)]
+#[serde(default, deny_unknown_fields)]
 struct Options {
     /// Folder in which the node offers names: its socket `node.sock`, and `resolv.conf`
-    #[arg(long, value_name = "DIR", default_value = "/run/blixard-node/names")]
-    node: PathBuf,
+    /// [default: /run/blixard-node/names]
+    #[arg(long, value_name = "DIR")]
+    node: Option<PathBuf>,
     /// File with what was known last, for a restart while the node is away
-    #[arg(long, value_name = "FILE", default_value = "/var/lib/blixard/names/names.json")]
-    state: PathBuf,
-    /// IPv4 address and port to listen on. Only VMs get answers
-    #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from((Ipv4Addr::UNSPECIFIED, NAMES_PORT)))]
-    listen: SocketAddr,
+    /// [default: /var/lib/blixard/names/names.json]
+    #[arg(long, value_name = "FILE")]
+    state: Option<PathBuf>,
+    /// IPv4 address and port to listen on. Only VMs get answers [default: 0.0.0.0:18053]
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    listen: Option<SocketAddr>,
     /// Name server to ask about other names; can be repeated [default: those that the node names]
-    #[arg(long = "resolver", value_name = "ADDRESS[:PORT]", value_parser = server)]
-    resolvers: Vec<SocketAddr>,
+    #[arg(long = "resolver", value_name = "ADDRESS[:PORT]")]
+    resolvers: Vec<String>,
+    #[command(flatten)]
+    log: LogSettings,
+    /// TOML file with the same settings; variables such as BLIXARD_NAMES_LOG_LEVEL and options override it
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
+    config: Option<PathBuf>,
+    /// Check the settings, list all problems, and exit
+    #[arg(long)]
+    #[serde(skip)]
+    check_config: bool,
 }
 
-fn server(text: &str) -> Result<SocketAddr, String> {
-    let alone = text.parse::<IpAddr>().map(|address| SocketAddr::new(address, forward::PORT));
-    alone.or_else(|_| text.parse()).map_err(|_| "an IP address is needed, with or without a port".to_owned())
+/// The complete settings.
+struct Config {
+    node: PathBuf,
+    state: PathBuf,
+    listen: SocketAddr,
+    resolvers: Vec<SocketAddr>,
+    loaded: Loaded,
+}
+
+impl Options {
+    fn complete(self) -> Result<Config, Problems> {
+        let (file, mut reading) = PROGRAM.read::<Self>(self.config.as_deref());
+        let mut resolvers = Vec::new();
+        for text in if self.resolvers.is_empty() { file.resolvers } else { self.resolvers } {
+            let alone = text.parse::<IpAddr>().map(|address| SocketAddr::new(address, forward::PORT));
+            match alone.or_else(|_| text.parse()) {
+                Ok(server) => resolvers.push(server),
+                Err(_) => {
+                    reading.wrong(
+                        "resolvers",
+                        text,
+                        "is not an address",
+                        "an IP address, with or without a port",
+                    );
+                }
+            }
+        }
+        Ok(Config {
+            node: self.node.or(file.node).unwrap_or_else(|| "/run/blixard-node/names".into()),
+            state: self.state.or(file.state).unwrap_or_else(|| "/var/lib/blixard/names/names.json".into()),
+            listen: self.listen.or(file.listen).unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, NAMES_PORT).into()),
+            resolvers,
+            loaded: reading.finish(self.log, file.log)?,
+        })
+    }
+}
+
+fn main() -> ExitCode {
+    let options = Options::parse();
+    let config = match options.clone().complete() {
+        Ok(config) if options.check_config => return config.loaded.confirm(),
+        Ok(config) => config,
+        Err(problems) => {
+            problems.print(&PROGRAM);
+            return ExitCode::FAILURE;
+        }
+    };
+    config.loaded.start_log();
+    config.loaded.follow_hangups(move || options.clone().complete().map(|config| config.loaded));
+    log::conclude(run(config))
 }
 
 #[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let options = Options::parse();
-    let filter = EnvFilter::try_from_env("BLIXARD_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
-    let known = stored::load(&options.state).unwrap_or_else(|error| {
+async fn run(config: Config) -> anyhow::Result<()> {
+    let known = stored::load(&config.state).unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
-            tracing::warn!(file = %options.state.display(), "cannot read the names of the last run: {error}");
+            tracing::warn!(file = %config.state.display(), "cannot read the names of the last run: {error}");
         }
         Known::default()
     });
     let known = Arc::new(known);
-    let has_own = !options.resolvers.is_empty();
+    let has_own = !config.resolvers.is_empty();
     if has_own {
-        known.set_servers(options.resolvers);
+        known.set_servers(config.resolvers);
     }
-    let server = Server::listen(options.listen, Arc::clone(&known)).await;
-    let server = server.with_context(|| format!("cannot listen at {}", options.listen))?;
+    let server = Server::listen(config.listen, Arc::clone(&known)).await;
+    let server = server.with_context(|| format!("cannot listen at {}", config.listen))?;
     tracing::info!(address = %server.address()?, "answering queries of VMs");
     // Not an error: there may be no service manager.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::debug!("cannot notify the service manager: {error}");
     }
-    let client = Client::new(Host::Unix(options.node.join("node.sock")));
-    let file = options.node.join("resolv.conf");
+    let client = Client::new(Host::Unix(config.node.join("node.sock")));
+    let file = config.node.join("resolv.conf");
     let servers = async {
         if has_own {
             std::future::pending::<()>().await;
@@ -77,9 +146,24 @@ async fn main() -> anyhow::Result<()> {
         () = server.run() => {}
         () = follow::vms(&client, &known) => {}
         () = servers => {}
-        () = stored::keep(&options.state, &known) => {}
+        () = stored::keep(&config.state, &known) => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn the_reference_lists_the_settings() {
+        assert_eq!(
+            blixard_service::reference::compare::<Options>(&PROGRAM, &Options::command()).unwrap(),
+            None
+        );
+    }
 }

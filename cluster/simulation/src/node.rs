@@ -141,6 +141,7 @@ impl Node {
         let metrics = Metrics::new("simulated");
         let metrics = metrics.map_err(|error| unusable("count", &error))?;
         let api = Api {
+            controls: api::controls::Controls::default(),
             consensus: consensus.clone(),
             local: Arc::clone(&local),
             agent: Arc::clone(&agent),

@@ -1,15 +1,16 @@
 //! Reads JSON bodies: limits their size, and reports all wrong fields at once.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
-use blixard_api::{BODY_BYTES_MAX, Detail};
+use blixard_api::Detail;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::error::{Failure, detail};
+use crate::tuning::{Tuning, count, ms};
 
 /// Maximum number of wrong fields that are reported.
 const DETAILS_MAX: usize = 32;
@@ -24,26 +25,29 @@ const RANGES: &[(&str, &str)] = &[
     ("with", "26 characters of Crockford base 32 (a ULID) are needed"),
 ];
 
-/// Longest time for a JSON body to arrive.
-const BODY_TIME_MAX: Duration = Duration::from_secs(30);
+tokio::task_local! {
+    /// The settings of the listener that has received the present request. Without them the defaults apply.
+    pub(super) static TUNING: Arc<Tuning>;
+}
 
-/// Reads a JSON body of at most [`BODY_BYTES_MAX`] bytes. A longer one is refused by its `Content-Length`, or
-/// as soon as it passes the limit; the rest is not read.
+/// Reads a JSON body of at most `limits.body-bytes`. A longer one is refused by its `Content-Length`, or as
+/// soon as it passes the limit; the rest is not read.
 ///
 /// # Errors
 /// 408, 413 or 400.
 pub async fn read(headers: &HeaderMap, body: Body) -> Result<Vec<u8>, Failure> {
+    let tuning = TUNING.try_with(Arc::clone).unwrap_or_default();
+    let most = tuning.limits.body_bytes;
     let too_large = || {
-        Failure::too_large(format!("the JSON body is too long: at most {BODY_BYTES_MAX} bytes are accepted"))
+        Failure::too_large(format!("the JSON body is too long: at most {most} bytes are accepted"))
             .suggest("upload images and kernels with POST /v1/images and POST /v1/kernels")
     };
     let announced = headers.get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse::<u64>().ok());
-    if announced
-        .is_some_and(|n| usize::try_from(n).is_ok_and(|n| n > BODY_BYTES_MAX) || n > u64::from(u32::MAX))
-    {
+    if announced.is_some_and(|n| n > u64::from(most)) {
         return Err(too_large());
     }
-    let collected = tokio::time::timeout(BODY_TIME_MAX, Limited::new(body, BODY_BYTES_MAX).collect());
+    let collected =
+        tokio::time::timeout(ms(tuning.timeouts.read_body_ms), Limited::new(body, count(most)).collect());
     match collected.await {
         Ok(Ok(collected)) => Ok(collected.to_bytes().into()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large()),

@@ -25,11 +25,8 @@ use super::streams::{self, Kind};
 use super::{Api, Shared, logs, pull};
 use crate::raft::peer::Stream;
 use crate::state::{NodeId, NodeStatus, VmRecord};
+use crate::tuning::ms;
 
-/// Longest wait for the connection to another node.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// Longest wait for the head of its answer.
-const HEAD_MAX: Duration = Duration::from_secs(30);
 /// Longest wait of the other node until it has reached the revision of the sending node.
 const KNOW_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of connections from other members that wait to be accepted.
@@ -117,7 +114,7 @@ impl Api {
     /// # Errors
     /// 503 if the node cannot be reached or does not reply.
     pub async fn pass_on(&self, node: NodeId, request: Request) -> Result<Response, Failure> {
-        self.forward("the VM is on", node, request, Body::empty(), HEAD_MAX).await
+        self.forward("the VM is on", node, request, Body::empty(), self.answer_max()).await
     }
 
     /// Like [`Self::pass_on`], with the body of the request. The beginning of error messages says what the
@@ -131,7 +128,7 @@ impl Api {
         node: NodeId,
         request: Request,
     ) -> Result<Response, Failure> {
-        self.pass_on_for(relation, node, request, HEAD_MAX).await
+        self.pass_on_for(relation, node, request, self.answer_max()).await
     }
 
     /// Like [`Self::pass_on_about`], for requests whose answer may take up to `longest` to begin.
@@ -147,6 +144,28 @@ impl Api {
     ) -> Result<Response, Failure> {
         let (parts, body) = request.into_parts();
         self.forward(relation, node, Request::from_parts(parts, Body::empty()), body, longest).await
+    }
+
+    /// Longest wait for the head of another node's answer.
+    fn answer_max(&self) -> Duration {
+        ms(self.controls.tuning.get().timeouts.request_ms)
+    }
+
+    /// Connects to a node through its circuit breaker. Nothing has been sent yet, so trying again is safe.
+    async fn connect(&self, node: NodeId, name: &str) -> io::Result<Box<dyn Stream>> {
+        let tuning = self.controls.tuning.get();
+        let attempt = self.controls.breakers.admit("peer", name, tuning.breaker).map_err(io::Error::other)?;
+        let seed = self.consensus.clock().boottime_ms() ^ self.consensus.node().rotate_left(32);
+        // A node that restarts refuses connections for a moment. After a timeout the user has waited enough.
+        let is_transient = |error: &io::Error| error.kind() != io::ErrorKind::TimedOut;
+        let tries = tuning.retry.run_seeded(seed, || self.consensus.requests_to(node), is_transient);
+        let stream = tokio::time::timeout(ms(tuning.timeouts.connect_ms), tries).await;
+        let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        match &stream {
+            Ok(_) => attempt.succeeded(),
+            Err(error) => attempt.failed(error),
+        }
+        stream
     }
 
     async fn forward(
@@ -170,9 +189,7 @@ impl Api {
         if down {
             return Err(failed("is down"));
         }
-        let late = |_| io::Error::from(io::ErrorKind::TimedOut);
-        let stream = tokio::time::timeout(CONNECT_MAX, self.consensus.requests_to(node)).await;
-        let stream = stream.map_err(late).and_then(|stream| stream);
+        let stream = self.connect(node, &name).await;
         let stream = stream.map_err(|error| failed(&format!("cannot be reached: {error}")))?;
         let broken = |error: hyper::Error| failed(&format!("does not answer: {error}"));
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;

@@ -19,6 +19,9 @@
 //! * [`permit`]: access rights
 //! * [`port`], `places`: the TLS port for other nodes and users, and its limits on connections
 //! * [`server`]: version, health, metrics
+//! * [`probes`]: health for load balancers
+//! * [`controls`], [`rates`], `request_log`, `stall`: reload of settings, rate limits, the log of requests,
+//!   the timeout of writes
 //! * [`doctor`]: checks of hosts
 //! * [`metrics`], `vm_metrics`: metrics of the node and of its VMs for Prometheus
 
@@ -26,6 +29,7 @@ mod applications;
 pub mod body;
 pub mod cluster;
 pub mod content;
+pub mod controls;
 mod convert;
 pub mod doctor;
 pub mod error;
@@ -52,15 +56,19 @@ pub mod permit;
 pub mod placement;
 mod places;
 pub mod port;
+pub mod probes;
 mod pull;
 pub mod query;
 pub mod quotas;
+pub mod rates;
+mod request_log;
 mod save;
 pub mod secret_delivery;
 pub mod secret_keys;
 mod secrets;
 pub mod serve;
 pub mod server;
+mod stall;
 pub mod stats;
 pub mod streams;
 pub mod update;
@@ -109,6 +117,8 @@ const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("blixard-request-i
 
 /// What the handlers of requests use.
 pub struct Api {
+    /// Settings that can change, rate limits and circuit breakers.
+    pub controls: controls::Controls,
     /// The replicated state.
     pub consensus: Consensus,
     /// What this node knows about its own host.
@@ -155,6 +165,7 @@ fn routes(api: Shared) -> Router {
     Router::new()
         .route("/v1/version", get(server::version))
         .route("/v1/health", get(server::health))
+        .route("/v1/config:reload", post(controls::reload))
         .route("/v1/doctor", get(doctor::here))
         .route("/v1/watch", get(watch::watch))
         .route("/v1/events", get(events::events))
@@ -197,7 +208,9 @@ fn routes(api: Shared) -> Router {
         .merge(applications::routes())
         .method_not_allowed_fallback(wrong_method)
         .fallback(wrong_path)
+        .layer(from_fn_with_state(Arc::clone(&api), rates::limit))
         .layer(from_fn_with_state(Arc::clone(&api), permit::permit))
+        .merge(probes::routes())
         .layer(from_fn_with_state(Arc::clone(&api), finish))
         .with_state(api)
 }
@@ -222,11 +235,11 @@ async fn finish(
     let id = request_id();
     let route = matched.map_or_else(|| "none".to_owned(), |path| path.as_str().to_owned());
     let method = request.method().clone();
-    let path = request.uri().path().to_owned();
-    let mut response = next.run(request).await;
+    let (line, mut error) = (request_log::RequestLine::of(&request, &route), None);
+    let mut response = serve::in_time(api.controls.tuning.get().timeouts.total_ms, request, next).await;
     if let Some(failure) = response.extensions_mut().remove::<Failure>() {
         let Failure { status, body, retry_after_s } = failure;
-        tracing::debug!(request_id = %id, %method, path, %status, "{}", body.message);
+        error = Some(body.error.clone());
         let headers = std::mem::take(response.headers_mut());
         response = json(status, &ApiError { request_id: id.clone(), ..*body });
         // Keep the list of allowed methods of a 405.
@@ -247,6 +260,8 @@ async fn finish(
     if let Ok(value) = HeaderValue::from_str(&id) {
         response.headers_mut().entry(REQUEST_ID_HEADER).or_insert(value);
     }
+    let answered = response.headers().get(REQUEST_ID_HEADER).and_then(|value| value.to_str().ok());
+    line.write(answered.unwrap_or(&id), &route, response.status(), error.as_deref(), begin.elapsed());
     api.metrics.request(method.as_str(), &route, response.status().as_u16(), begin.elapsed());
     response
 }

@@ -160,6 +160,9 @@ async fn authenticate(State(api): State<Shared>, mut request: Request, next: Nex
         secret.and_then(|secret| access::token_of(&state, secret, clock::now_ms())).map(Caller::Holder)
     };
     let Some(caller) = caller else {
+        if let Some(response) = super::probes::anonymous(&api, request.method(), path).await {
+            return response;
+        }
         let text =
             if secret.is_some() { "this token is unknown or has expired" } else { "a token is needed" };
         // All unauthenticated clients share one limit here.

@@ -11,7 +11,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::header;
 use axum::middleware::{Next, from_fn};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -22,20 +22,17 @@ use tokio::net::{TcpListener, UnixListener, UnixSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
+use super::body::TUNING;
 use super::error::Failure;
 use super::places::ByAddress;
+use super::stall::Impatient;
 use crate::auth::local::LocalUser;
+use crate::tuning::{Live, Tuning, count, ms};
 
-/// Time in which the head of a request must arrive.
-const HEAD_TIME_MAX: Duration = Duration::from_secs(10);
 /// Most bytes of the head of a request.
 const HEAD_BYTES_MAX: usize = 32 << 10;
 /// Most headers of a request.
 const HEADERS_MAX: usize = 64;
-/// Maximum number of connections at once, not counting long-lived ones; further ones wait.
-const CONNECTIONS_MAX: usize = 1024;
-/// Maximum number of connections from one address, where any client can connect; further ones are closed.
-const CONNECTIONS_OF_ONE: usize = CONNECTIONS_MAX / 2;
 /// How many connections of each kind there may be.
 #[derive(Debug, Clone, Copy)]
 struct Places {
@@ -49,12 +46,38 @@ struct Places {
     new_for: Duration,
 }
 
-const PLACES: Places = Places {
-    new: CONNECTIONS_MAX,
-    lasting: 8 * CONNECTIONS_MAX,
-    reserved: 64,
-    new_for: Duration::from_secs(2),
-};
+/// Age from which on a connection counts as long-lived.
+const NEW_FOR: Duration = Duration::from_secs(2);
+
+impl Places {
+    fn of(tuning: &Tuning) -> Self {
+        let (new, lasting) = (count(tuning.limits.connections), count(tuning.limits.long_connections));
+        Self { new, lasting, reserved: new.div_ceil(16), new_for: NEW_FOR }
+    }
+}
+
+/// Places for connections, whose number a reload changes.
+struct Room {
+    free: Arc<Semaphore>,
+    size: usize,
+}
+
+impl Room {
+    fn empty() -> Self {
+        Self { free: Arc::new(Semaphore::new(0)), size: 0 }
+    }
+
+    /// Places that are taken are given up by a later call, so no connection is closed.
+    fn resize(&mut self, size: usize) {
+        self.free.add_permits(size.saturating_sub(self.size));
+        self.size = self.size.max(size) - self.free.forget_permits(self.size.saturating_sub(size));
+    }
+
+    async fn until_unused(&self) {
+        drop(self.free.acquire_many(u32::try_from(self.size).unwrap_or(u32::MAX)).await);
+    }
+}
+
 /// Time that running requests have to end when the node stops.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(5);
 /// Pause after a connection could not be accepted, for example because no descriptor was left.
@@ -189,15 +212,51 @@ impl Accept for TcpListener {
     }
 }
 
-/// Serves requests until `stop`, then lets the running ones end.
-pub async fn serve<L: Accept>(listener: L, router: Router, stop: CancellationToken) {
-    serve_with(listener, router, stop, PLACES).await;
+/// Runs a request, and gives it up when its answer has not begun after `total_ms`, unless that is 0.
+pub(super) async fn in_time(total_ms: u32, request: Request, next: Next) -> Response {
+    if total_ms == 0 {
+        return next.run(request).await;
+    }
+    let reads = request.method().is_safe();
+    tokio::time::timeout(ms(total_ms), next.run(request)).await.unwrap_or_else(|_| {
+        let text = format!("the request took longer than {total_ms} ms, the node's timeouts.total-ms");
+        let failure = if reads { Failure::timeout(text) } else { Failure::unknown(text) };
+        failure.into_response()
+    })
 }
 
-async fn serve_with<L: Accept>(listener: L, router: Router, stop: CancellationToken, places: Places) {
-    let (room, by_address) = (Arc::new(Semaphore::new(places.new)), ByAddress::default());
-    let lasting = Arc::new(Semaphore::new(places.lasting));
-    while let Some(Ok(permit)) = stop.run_until_cancelled(Arc::clone(&room).acquire_owned()).await {
+/// Serves requests with the default limits until `stop`, then lets the running ones end.
+pub async fn serve<L: Accept>(listener: L, router: Router, stop: CancellationToken) {
+    tuned(listener, router, Live::default(), stop).await;
+}
+
+/// Like [`serve`], with the limits and timeouts of the node's settings.
+pub async fn tuned<L: Accept>(listener: L, router: Router, live: Live, stop: CancellationToken) {
+    serve_with(listener, router, live, stop, Places::of).await;
+}
+
+async fn serve_with<L: Accept>(
+    listener: L,
+    router: Router,
+    live: Live,
+    stop: CancellationToken,
+    places_of: fn(&Tuning) -> Places,
+) {
+    let (mut room, mut lasting, by_address) = (Room::empty(), Room::empty(), ByAddress::default());
+    let mut reloads = live.changes();
+    loop {
+        let places = places_of(&live.get());
+        room.resize(places.new);
+        lasting.resize(places.lasting);
+        let permit = tokio::select! {
+            Ok(permit) = Arc::clone(&room.free).acquire_owned() => permit,
+            _ = reloads.changed() => continue,
+            () = stop.cancelled() => break,
+        };
+        if room.size > places.new {
+            // The place is free now, so the next round gives it up.
+            continue;
+        }
         let stream = match stop.run_until_cancelled(listener.next()).await {
             None => break,
             Some(Ok(stream)) => stream,
@@ -207,28 +266,30 @@ async fn serve_with<L: Accept>(listener: L, router: Router, stop: CancellationTo
                 continue;
             }
         };
-        let address = L::address(&stream);
-        let counted = address.map(|address| by_address.take(address, CONNECTIONS_OF_ONE));
+        let (address, tuning) = (L::address(&stream), live.get());
+        let of_one = places_of(&tuning).new / 2;
+        let counted = address.map(|address| by_address.take(address, of_one));
         if matches!(counted, Some(None)) {
-            tracing::debug!(?address, "a connection is closed: its address has {CONNECTIONS_OF_ONE} already");
+            tracing::debug!(?address, "a connection is closed: its address has {of_one} already");
             continue;
         }
         let (service, user) = (TowerToHyperService::new(router.clone()), L::user(&stream));
+        let current = live.clone();
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
             if let Some(user) = &user {
                 request.extensions_mut().insert(user.clone());
             }
-            service.call(request)
+            TUNING.scope(current.get(), service.call(request))
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(HEAD_TIME_MAX)
+            .header_read_timeout(ms(tuning.timeouts.read_head_ms))
             .max_buf_size(HEAD_BYTES_MAX)
             .max_headers(HEADERS_MAX)
-            .serve_connection(TokioIo::new(stream), service)
+            .serve_connection(TokioIo::new(Impatient::new(stream, ms(tuning.timeouts.write_ms))), service)
             .with_upgrades();
         let leave = stop.clone();
-        let (room, lasting) = (Arc::clone(&room), Arc::clone(&lasting));
+        let (room, lasting) = (Arc::clone(&room.free), Arc::clone(&lasting.free));
         tokio::spawn(async move {
             let mut connection = std::pin::pin!(connection);
             // Holds the place until the end of this task.
@@ -251,10 +312,9 @@ async fn serve_with<L: Accept>(listener: L, router: Router, stop: CancellationTo
         });
     }
     drop(listener);
-    let all = |places: usize| u32::try_from(places).unwrap_or(u32::MAX);
     let ended = async {
-        let _new = room.acquire_many(all(places.new)).await;
-        let _lasting = lasting.acquire_many(all(places.lasting)).await;
+        room.until_unused().await;
+        lasting.until_unused().await;
     };
     if tokio::time::timeout(LEAVE_TIME_MAX, ended).await.is_err() {
         tracing::warn!("some requests did not end in time");
@@ -290,9 +350,10 @@ mod tests {
         let listener = unix(&path, 0o600, None).unwrap();
         let hang = || async { std::future::pending::<()>().await };
         let router = Router::new().route("/hang", get(hang)).route("/ask", get(|| async { "answer" }));
-        let places = Places { new: 4, lasting: 8, reserved: 2, new_for: Duration::from_millis(20) };
+        let places =
+            |_: &Tuning| Places { new: 4, lasting: 8, reserved: 2, new_for: Duration::from_millis(20) };
         let stop = CancellationToken::new();
-        let served = tokio::spawn(serve_with(listener, router, stop.clone(), places));
+        let served = tokio::spawn(serve_with(listener, router, Live::default(), stop.clone(), places));
         let ask = async |target: &str| {
             let mut stream = tokio::net::UnixStream::connect(&path).await.unwrap();
             let request = format!("GET {target} HTTP/1.1\r\nHost: n\r\nConnection: close\r\n\r\n");

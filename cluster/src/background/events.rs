@@ -14,8 +14,9 @@ use blixard_api::event::Event;
 use tokio_util::sync::CancellationToken;
 
 use super::wake;
-use crate::raft::history::{EVENTS_MAX, Events};
+use crate::raft::history::Events;
 use crate::raft::replica::Replica;
+use crate::tuning::{Live, count};
 
 /// Name of the file in the folder of log and state.
 pub const FILE: &str = "events.jsonl";
@@ -63,7 +64,7 @@ impl EventFile {
     fn update(&mut self, events: &Events) -> io::Result<()> {
         let mut new = events.after(self.written);
         let Some(last) = new.last().map(|event| event.revision) else { return Ok(()) };
-        if self.lines.saturating_add(new.len()) > 2 * EVENTS_MAX {
+        if self.lines.saturating_add(new.len()) > 2 * events.most() {
             new = events.after(0);
             let next = self.path.with_extension("new");
             let mut file = File::create(&next)?;
@@ -94,6 +95,22 @@ fn text(events: &[Arc<Event>]) -> io::Result<Vec<u8>> {
         text.push(b'\n');
     }
     Ok(text)
+}
+
+/// Applies the setting `retention.events` now, and returns a task that applies it after each reload.
+pub fn retain(
+    replica: Arc<Replica>,
+    tuning: &Live,
+    stop: CancellationToken,
+) -> impl Future<Output = ()> + use<> {
+    let (mut changes, tuning) = (tuning.changes(), tuning.clone());
+    let apply = move || replica.events().keep(count(tuning.get().retention.events));
+    apply();
+    async move {
+        while stop.run_until_cancelled(changes.changed()).await == Some(Ok(())) {
+            apply();
+        }
+    }
 }
 
 /// Restores the events of earlier processes from the folder of log and state, and keeps the file up to date
@@ -146,6 +163,7 @@ mod tests {
     use blixard_api::event::Subject;
 
     use super::*;
+    use crate::raft::history::EVENTS_MAX;
     use crate::state::State;
 
     fn event(revision: u64) -> Event {

@@ -17,6 +17,7 @@ use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_DOMAIN, NameOptions, SERVERS_M
 use tokio_util::sync::CancellationToken;
 
 use crate::host::names::Names;
+use crate::tuning::Live;
 use crate::watch;
 
 /// The host's own configuration, and the files of local servers.
@@ -182,10 +183,11 @@ impl Looks {
 }
 
 /// Looks for changes until `stop`.
-pub async fn follow(mut looks: Looks, names: watch::Sender<Names>, stop: CancellationToken) {
+pub async fn follow(mut looks: Looks, names: watch::Sender<Names>, tuning: Live, stop: CancellationToken) {
     let work = async {
         let (mut before, mut same) = (None, 0);
         loop {
+            looks.chosen.clone_from(&tuning.get().resolvers);
             let looked = tokio::task::spawn_blocking(move || {
                 let found = looks.look();
                 (looks, found)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_api::image::{Credentials, PullProgress};
 use blixard_api::reference::Reference;
-use blixard_registry::{Progress, Registries, RegistryError, Resolved, Wanted};
+use blixard_registry::{Kind, Progress, Registries, RegistryError, Resolved, Wanted};
 use blixard_vmm_api::locks::ignore_poison;
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
@@ -16,7 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::import::{Import, ImportFailure, Importer};
 use super::tasks::{Tasks, Waiter};
+use crate::resilience::{Breakers, Open};
 use crate::state::ImageRecord;
+use crate::tuning::Live;
 use crate::watch;
 
 /// How long layers stay after the last client has gone, so that a repeated pull continues with them.
@@ -30,6 +32,9 @@ pub enum PullFailure {
     /// The registry does not give the image.
     #[error(transparent)]
     Registry(#[from] RegistryError),
+    /// The registry was not asked, because it has failed too often.
+    #[error(transparent)]
+    Open(#[from] Open),
     /// The image cannot be imported.
     #[error(transparent)]
     Import(#[from] ImportFailure),
@@ -55,6 +60,8 @@ pub type Step<V> = Waiter<Arc<V>, Arc<PullFailure>>;
 /// The pulls of this node.
 pub struct Pulls {
     registries: Registries,
+    tuning: Live,
+    breakers: Breakers,
     resolved: Shared<Question, Resolved>,
     /// By digest of the manifest.
     contents: Shared<String, Pulled>,
@@ -77,9 +84,11 @@ struct Question {
 
 impl Pulls {
     /// Pulls from these registries.
-    pub fn new(registries: Registries) -> Self {
+    pub fn new(registries: Registries, tuning: Live, breakers: Breakers) -> Self {
         Self {
             registries,
+            tuning,
+            breakers,
             resolved: Tasks::default(),
             contents: Tasks::default(),
             layers: Mutex::default(),
@@ -97,10 +106,26 @@ impl Pulls {
             local: wanted.local,
         };
         let (pulls, wanted) = (Arc::clone(self), wanted.clone());
-        self.resolved.join(question, |_| async move {
-            let resolved = pulls.registries.resolve(&wanted).await;
-            resolved.map(Arc::new).map_err(|error| Arc::new(error.into()))
-        })
+        self.resolved
+            .join(question, |_| async move { pulls.ask(&wanted).await.map(Arc::new).map_err(Arc::new) })
+    }
+
+    /// Asks through the registry's circuit breaker. The client repeats requests itself, as registries ask it
+    /// to.
+    async fn ask(&self, wanted: &Wanted) -> Result<Resolved, PullFailure> {
+        let attempt =
+            self.breakers.admit("registry", &wanted.reference.registry, self.tuning.get().breaker)?;
+        let resolved = self.registries.resolve(wanted).await;
+        match &resolved {
+            // Others get this reason, so it must not name this user's image.
+            Err(error) if error.kind() == Kind::Unavailable => {
+                attempt.failed(&format!("the registry {} is not available", wanted.reference.registry));
+            }
+            // The registry was not asked.
+            Err(error) if matches!(error.kind(), Kind::Invalid | Kind::NotAllowed) => drop(attempt),
+            _ => attempt.succeeded(),
+        }
+        Ok(resolved?)
     }
 
     /// Downloads and imports an image.

@@ -1,4 +1,4 @@
-//! Settings of a node: from the command line, then from a file, then defaults.
+//! Settings of a node: from the command line, then from variables, then from a file, then defaults.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,14 +7,38 @@ use std::sync::Arc;
 
 use blixard_api::token::JoinToken;
 use blixard_netd_api::Subnet;
-use blixard_registry::Settings;
+use blixard_registry::{Registries, Settings};
+use blixard_service::log::LogSettings;
+use blixard_service::{Changes, Loaded, Problems, Program, Reading};
 use blixard_vmm_api::names::SERVERS_MAX;
 use clap::Parser;
 use serde::Deserialize;
 
 use crate::auth::local::Entry;
 use crate::raft::ELECTION_TIMEOUT_MS;
+use crate::resilience::{BreakerSettings, Retry};
 use crate::state::records::{LEASE_MS, LEASES_MS};
+use crate::tuning::{Limits, Live, RateLimits, Retention, Timeouts, Tuning};
+
+/// How the node reads its settings.
+pub static PROGRAM: Program = Program {
+    name: "blixard-node",
+    prefix: "BLIXARD_NODE_",
+    log_variable: "BLIXARD_LOG",
+    // openraft warns many times a second about a member that does not respond. We log such a member
+    // ourselves, once when it is suspected, when it is down and when it is back.
+    quiet: "openraft=warn,openraft::raft::responder=error,openraft::core::heartbeat=error,\
+        openraft::replication=error,openraft::engine::handler::replication_handler=error",
+    live: &["resolvers", "limits", "timeouts", "rate-limits", "retention", "retry", "breaker"],
+    tables: &[
+        ("limits", Limits::NUMBERS),
+        ("timeouts", Timeouts::NUMBERS),
+        ("rate-limits", RateLimits::NUMBERS),
+        ("retention", Retention::NUMBERS),
+        ("retry", Retry::NUMBERS),
+        ("breaker", BreakerSettings::NUMBERS),
+    ],
+};
 
 /// The cluster process of a Blixard node. It needs no privileges: the agent on the same host does
 /// all privileged work.
@@ -90,6 +114,34 @@ pub struct Options {
     /// its VMs move, so use more where nodes restart slowly [default: 5000]
     #[arg(long, value_name = "MS")]
     pub lease: Option<u64>,
+    /// The log.
+    #[command(flatten)]
+    #[serde(default)]
+    pub log: LogSettings,
+    /// The table `[limits]`.
+    #[arg(skip)]
+    #[serde(default)]
+    pub limits: Limits,
+    /// The table `[timeouts]`.
+    #[arg(skip)]
+    #[serde(default)]
+    pub timeouts: Timeouts,
+    /// The table `[rate-limits]`.
+    #[arg(skip)]
+    #[serde(default)]
+    pub rate_limits: RateLimits,
+    /// The table `[retention]`.
+    #[arg(skip)]
+    #[serde(default)]
+    pub retention: Retention,
+    /// The table `[retry]`.
+    #[arg(skip)]
+    #[serde(default)]
+    pub retry: Retry,
+    /// The table `[breaker]`.
+    #[arg(skip)]
+    #[serde(default)]
+    pub breaker: BreakerSettings,
     /// Rights of users and groups of this host at the API's socket. Only the file can set them.
     #[arg(skip)]
     #[serde(default)]
@@ -98,43 +150,14 @@ pub struct Options {
     #[arg(skip)]
     #[serde(default)]
     pub registries: Settings,
-    /// File with the same settings, in TOML
+    /// File with the same settings and more, in TOML. Variables such as BLIXARD_NODE_LOG_LEVEL override it
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     pub config: Option<PathBuf>,
-}
-
-/// What is wrong with the settings.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("cannot read {path}")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The error of the operating system.
-        #[source]
-        source: std::io::Error,
-    },
-    /// The file is not valid.
-    #[error("cannot parse {path}")]
-    Parse {
-        /// Which.
-        path: PathBuf,
-        /// What is wrong.
-        #[source]
-        source: Box<toml::de::Error>,
-    },
-    /// A setting has an impossible value.
-    #[error("{setting} {value:?}: {possible}")]
-    Value {
-        /// Name of the setting.
-        setting: &'static str,
-        /// The value.
-        value: String,
-        /// Which values are possible.
-        possible: String,
-    },
+    /// Check the settings, list all problems, and exit
+    #[arg(long)]
+    #[serde(skip)]
+    pub check_config: bool,
 }
 
 /// The complete settings of a node.
@@ -166,8 +189,12 @@ pub struct Config {
     pub name: String,
     /// Program that becomes PID 1 of guests.
     pub init: PathBuf,
-    /// Name servers for guests. Empty: those of the host.
-    pub resolvers: Vec<IpAddr>,
+    /// The settings that a reload changes.
+    pub tuning: Live,
+    /// What was read from the file and the variables.
+    pub loaded: Loaded,
+    /// The command line, for a reload.
+    options: Arc<Options>,
     /// IPv4 of the default network. Absent: a free one when the cluster is created.
     pub network_v4: Option<Subnet>,
     /// IPv6 of the default network. Absent: a random prefix when the cluster is created.
@@ -185,56 +212,59 @@ pub struct Config {
 /// Possible election timeouts in milliseconds. Leases (5 s) have to outlast an election.
 const ELECTION_TIMEOUTS_MS: std::ops::RangeInclusive<u64> = 100..=2_000;
 
-impl Options {
-    /// Adds what the command line does not set: from the file, then from defaults.
+impl Config {
+    /// Whether there is a file that a reload can read.
+    pub fn has_file(&self) -> bool {
+        self.options.config.is_some()
+    }
+
+    /// Reads the file again, and applies what needs no restart. This blocks.
     ///
     /// # Errors
-    /// See [`ConfigError`].
-    pub fn complete(mut self) -> Result<Config, ConfigError> {
-        if let Some(path) = self.config.take() {
-            let read = |source| ConfigError::Read { path: path.clone(), source };
-            let text = std::fs::read_to_string(&path).map_err(read)?;
-            let parse = |source| ConfigError::Parse { path: path.clone(), source: Box::new(source) };
-            self = self.or(toml::from_str(&text).map_err(parse)?);
+    /// The settings are wrong. Then nothing changes.
+    pub fn reload(&self) -> Result<Changes, Problems> {
+        let read = || Options::clone(&self.options).complete().map(|new| (new.loaded, new.tuning.get()));
+        self.loaded.reload(read, |tuning| self.tuning.set(tuning))
+    }
+}
+
+impl Options {
+    /// Adds what the command line does not set: from variables, then from the file, then from defaults.
+    ///
+    /// # Errors
+    /// Everything that is wrong.
+    pub fn complete(mut self) -> Result<Config, Problems> {
+        let options = Arc::new(self.clone());
+        let (mut file, mut reading) = PROGRAM.read::<Self>(self.config.as_deref());
+        if !self.resolvers.is_empty() {
+            reading.overridden("resolvers");
         }
+        let log = std::mem::take(&mut file.log);
+        self = self.or(file);
+        self.check(&mut reading);
         let mode = self.socket_mode.as_deref().unwrap_or("0660");
-        let socket_mode = u32::from_str_radix(mode, 8)
-            .ok()
-            .filter(|m| *m <= 0o777)
-            .ok_or_else(|| wrong("socket-mode", mode, "must be an octal number up to 0777"))?;
-        if let Some(listen) = self.listen.filter(|_| !self.socket_access.is_empty()) {
-            let text =
-                "would give every user of this host all rights, so it cannot be used with socket-access";
-            return Err(wrong("listen", &listen.to_string(), text));
-        }
+        let socket_mode = u32::from_str_radix(mode, 8).ok().filter(|m| *m <= 0o777).unwrap_or_else(|| {
+            reading.wrong("socket-mode", mode, "is not a mode", "an octal number up to 0777");
+            0
+        });
         let name = self.name.unwrap_or_else(host_name);
-        blixard_api::check_name(&name, false).map_err(|form| wrong("name", &name, &form))?;
-        if self.resolvers.len() > SERVERS_MAX {
-            let count = self.resolvers.len().to_string();
-            return Err(wrong("resolver", &count, "at most 3 are possible"));
+        if let Err(form) = blixard_api::check_name(&name, false) {
+            reading.wrong("name", &name, "is not a name", &form);
         }
-        let join = self.join.map(|text| text.parse::<JoinToken>());
-        let join = join.transpose().map_err(|error| wrong("join", "(a token)", &error.to_string()))?;
-        if join.is_some() && self.address.is_none() {
-            return Err(wrong(
-                "join",
-                "(a token)",
-                "needs --address, so that other nodes can reach this one",
-            ));
-        }
-        let network_v4 = self.network_v4.map(|text| subnet("network-v4", &text, true)).transpose()?;
-        let network_v6 = self.network_v6.map(|text| subnet("network-v6", &text, false)).transpose()?;
+        let join = self.join.and_then(|text| {
+            let allowed = "what `blixard cluster token create` prints";
+            let token = text.parse::<JoinToken>();
+            token.map_err(|error| reading.wrong("join", &text, &error.to_string(), allowed)).ok()
+        });
+        let network_v4 = self.network_v4.and_then(|text| subnet(&mut reading, "network-v4", &text, true));
+        let network_v6 = self.network_v6.and_then(|text| subnet(&mut reading, "network-v6", &text, false));
         let election = self.election_timeout.unwrap_or(ELECTION_TIMEOUT_MS);
-        if !ELECTION_TIMEOUTS_MS.contains(&election) {
-            let form =
-                format!("{} to {} ms are possible", ELECTION_TIMEOUTS_MS.start(), ELECTION_TIMEOUTS_MS.end());
-            return Err(wrong("election-timeout", &election.to_string(), &form));
-        }
+        reading.within("election-timeout", election, &ELECTION_TIMEOUTS_MS);
         let lease_ms = self.lease.unwrap_or(LEASE_MS);
-        if !LEASES_MS.contains(&lease_ms) {
-            let form = format!("{} to {} ms are possible", LEASES_MS.start(), LEASES_MS.end());
-            return Err(wrong("lease", &lease_ms.to_string(), &form));
-        }
+        reading.within("lease", lease_ms, &LEASES_MS);
+        let labels = labels(&mut reading, &self.labels);
+        let Self { resolvers, limits, timeouts, rate_limits, retention, retry, breaker, .. } = self;
+        let tuning = Tuning { resolvers, limits, timeouts, rate_limits, retention, retry, breaker };
         Ok(Config {
             state: self.state.unwrap_or_else(|| "/var/lib/blixard/node".into()),
             agent: self.agent.unwrap_or_else(|| "/run/blixard/agent.sock".into()),
@@ -245,11 +275,13 @@ impl Options {
             listen: self.listen,
             address: self.address.map(|address| (address, self.bind.unwrap_or(address))),
             join,
-            labels: labels(&self.labels)?,
+            labels,
             force_new_cluster: self.force_new_cluster,
             name,
             init: self.init.unwrap_or_else(beside_us),
-            resolvers: self.resolvers,
+            tuning: Live::new(tuning),
+            loaded: reading.finish(self.log, log)?,
+            options,
             network_v4,
             network_v6,
             snapshot_after: self.snapshot_after.unwrap_or(1000).max(10),
@@ -257,6 +289,39 @@ impl Options {
             lease_ms,
             registries: self.registries,
         })
+    }
+
+    /// Checks the settings that are used as they are.
+    fn check(&self, reading: &mut Reading) {
+        if let Some(listen) = self.listen {
+            if !self.socket_access.is_empty() {
+                let reason = "would give every user of this host all rights";
+                reading.wrong("listen", listen, reason, "either listen or socket-access");
+            }
+            if !listen.ip().is_loopback() {
+                let reason = "is not a loopback address, and this socket has no transport security";
+                reading.wrong("listen", listen, reason, "127.0.0.1:PORT or [::1]:PORT");
+            }
+        }
+        if let Some(group) = &self.socket_group
+            && matches!(nix::unistd::Group::from_name(group), Ok(None))
+        {
+            reading.wrong("socket-group", group, "there is no such group", "a group of this host");
+        }
+        if self.resolvers.len() > SERVERS_MAX {
+            let all: Vec<_> = self.resolvers.iter().map(IpAddr::to_string).collect();
+            reading.wrong("resolvers", all.join(", "), "are too many", &format!("at most {SERVERS_MAX}"));
+        }
+        if self.join.is_some() && self.address.is_none() {
+            let reason = "needs --address, so that other nodes can reach this one";
+            reading.wrong("join", "", reason, "join together with address");
+        }
+        if reading.has_table("registries")
+            && let Err(error) = Registries::new(&self.registries)
+        {
+            let allowed = "URLs of mirrors and proxies, and files with certificates in PEM";
+            reading.wrong_table("registries", &error.to_string(), allowed);
+        }
     }
 
     fn or(self, file: Self) -> Self {
@@ -280,6 +345,14 @@ impl Options {
             snapshot_after: self.snapshot_after.or(file.snapshot_after),
             election_timeout: self.election_timeout.or(file.election_timeout),
             lease: self.lease.or(file.lease),
+            log: self.log,
+            limits: file.limits,
+            timeouts: file.timeouts,
+            rate_limits: file.rate_limits,
+            retention: file.retention,
+            retry: file.retry,
+            breaker: file.breaker,
+            check_config: self.check_config,
             socket_access: file.socket_access,
             registries: file.registries,
             config: None,
@@ -287,34 +360,36 @@ impl Options {
     }
 }
 
-fn labels(texts: &[String]) -> Result<BTreeMap<String, String>, ConfigError> {
-    let form = "must be KEY=VALUE, each with at most 63 letters, digits, hyphens, dots and underscores";
+fn labels(reading: &mut Reading, texts: &[String]) -> BTreeMap<String, String> {
+    let form = "KEY=VALUE, each with at most 63 letters, digits, hyphens, dots and underscores";
     let plain = |text: &str| {
         (1..=63).contains(&text.len())
             && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
     };
     let pair = |text: &String| {
         let pair = text.split_once('=').filter(|(key, value)| plain(key) && plain(value));
-        pair.map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or_else(|| wrong("label", text, form))
+        if pair.is_none() {
+            reading.wrong("labels", text, "is not a label", form);
+        }
+        pair.map(|(key, value)| (key.to_owned(), value.to_owned()))
     };
-    texts.iter().map(pair).collect()
+    texts.iter().filter_map(pair).collect()
 }
 
-fn wrong(setting: &'static str, value: &str, possible: &str) -> ConfigError {
-    ConfigError::Value { setting, value: value.to_owned(), possible: possible.to_owned() }
-}
-
-fn subnet(setting: &'static str, text: &str, v4: bool) -> Result<Subnet, ConfigError> {
+fn subnet(reading: &mut Reading, setting: &str, text: &str, v4: bool) -> Option<Subnet> {
     let (bits, form) = if v4 {
-        (8..=30, "must be a gateway and 8 to 30 bits, for example 10.77.0.1/16")
+        (8..=30, "a gateway and 8 to 30 bits, for example 10.77.0.1/16")
     } else {
-        (48..=104, "must be a gateway and 48 to 104 bits, for example fd62:1::1/64")
+        (48..=104, "a gateway and 48 to 104 bits, for example fd62:1::1/64")
     };
     let parsed = text.split_once('/').and_then(|(gateway, prefix)| {
         let subnet = Subnet { gateway: gateway.parse().ok()?, prefix: prefix.parse().ok()? };
         (subnet.gateway.is_ipv4() == v4 && bits.contains(&subnet.prefix)).then_some(subnet)
     });
-    parsed.ok_or_else(|| wrong(setting, text, form))
+    if parsed.is_none() {
+        reading.wrong(setting, text, "is not a possible network", form);
+    }
+    parsed
 }
 
 /// Returns the host's name in the form of a node's name: its first part, in lower case.
@@ -347,7 +422,7 @@ mod tests {
         let config = options.complete().unwrap();
         assert_eq!(config.name, "from-line");
         assert_eq!(config.socket_mode, 0o600);
-        assert_eq!(config.resolvers, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
+        assert_eq!(config.tuning.get().resolvers, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
         assert_eq!(config.network_v4, None);
     }
 

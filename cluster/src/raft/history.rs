@@ -12,7 +12,7 @@ use blixard_vmm_api::locks::ignore_poison;
 use crate::state::events::Chronicle;
 use crate::state::{Proposal, RecordKey, State};
 
-/// Most events that a node keeps.
+/// Most events that a node keeps, until [`Events::keep`] is called.
 pub const EVENTS_MAX: usize = 16_384;
 
 /// The newest events.
@@ -28,17 +28,30 @@ struct Kept {
     chronicle: Chronicle,
     /// Oldest first.
     events: VecDeque<Arc<Event>>,
+    most: usize,
 }
 
 impl Events {
     /// Continues from this state.
     pub fn new(state: &State) -> Self {
-        let kept = Kept { chronicle: Chronicle::of(state), events: VecDeque::new() };
+        let kept = Kept { chronicle: Chronicle::of(state), events: VecDeque::new(), most: EVENTS_MAX };
         Self { begin: state.revision(), kept: Mutex::new(kept) }
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
         ignore_poison(self.kept.lock())
+    }
+
+    /// Keeps so many events from now on.
+    pub fn keep(&self, most: usize) {
+        let mut kept = self.kept();
+        kept.most = most;
+        kept.cut();
+    }
+
+    /// How many events are kept at most.
+    pub fn most(&self) -> usize {
+        self.kept().most
     }
 
     /// Adds the events of a command that has just been applied and has changed these records.
@@ -84,7 +97,7 @@ impl Events {
 
 impl Kept {
     fn cut(&mut self) {
-        let excess = self.events.len().saturating_sub(EVENTS_MAX);
+        let excess = self.events.len().saturating_sub(self.most);
         self.events.drain(..excess);
     }
 }

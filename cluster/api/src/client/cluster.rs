@@ -11,6 +11,7 @@ use crate::cluster::{
 };
 use crate::placement::{DrainNode, NodePolicy, RebootNode};
 use crate::project::{Quota, QuotaView};
+use crate::server::Reloaded;
 
 impl Client {
     /// Returns the status of the cluster, as the node sees it.
@@ -19,6 +20,14 @@ impl Client {
     /// See [`ClientError`].
     pub async fn cluster(&self) -> Result<ClusterStatus, ClientError> {
         self.get("/v1/cluster".into()).await
+    }
+
+    /// Lets the node read its settings again.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 422 if the settings are wrong.
+    pub async fn reload_config(&self) -> Result<Reloaded, ClientError> {
+        self.once(Call::new(Method::POST, "/v1/config:reload".into())).await
     }
 
     /// Lets other nodes join this node. The node restarts its parts, so the next call may have to

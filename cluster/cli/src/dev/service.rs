@@ -102,6 +102,10 @@ impl Service {
             // Only `dev` gets Ctrl-C. It ends its processes in order.
             .process_group(0)
             .kill_on_drop(true);
+        if ["BLIXARD_LOG", "BLIXARD_NODE_LOG_LEVEL"].iter().all(|name| std::env::var_os(name).is_none()) {
+            // A line for each request would hide the output of the user's commands.
+            command.env("BLIXARD_NODE_LOG_LEVEL", "info,request=off");
+        }
         let (end, ends) = watch::channel(false);
         let (failed, failures) = watch::channel(None);
         let task = tokio::spawn(keep(output, name, command, ends, failed));

@@ -1,0 +1,60 @@
+//! What node, agent, netd and the name server share: how they read their settings, and how they log.
+//!
+//! A program has one struct with its settings, which derives `Deserialize` and `clap::Args`.
+//!
+//! 1. [`Program::read`] fills it from the file and from variables. A wrong value is noted and left out.
+//! 2. The program adds its options, and notes its own objections with [`Reading::wrong`].
+//! 3. [`Reading::finish`] returns all problems at once, or the [`Loaded`] settings.
+//!
+//! A new table is a field of that struct. Its variables and its rows in [`mod@reference`] follow from its
+//! type. [`table!`] defines a table of numbers with their defaults and ranges.
+#![forbid(unsafe_code)]
+
+mod loaded;
+pub mod log;
+mod problem;
+mod read;
+pub mod reference;
+mod shape;
+mod table;
+
+pub use loaded::{Changes, Loaded, NEEDS_RESTART};
+pub use problem::{Problem, Problems};
+pub use read::Reading;
+pub use table::Number;
+
+/// What the settings and the log of a program have in particular.
+#[derive(Debug)]
+pub struct Program {
+    /// Its name.
+    pub name: &'static str,
+    /// The beginning of its variables, such as `BLIXARD_NODE_`.
+    pub prefix: &'static str,
+    /// A further variable for `log.level`, which other programs read too.
+    pub log_variable: &'static str,
+    /// Levels for a library that logs too much. They apply unless `log.level` names that library.
+    pub quiet: &'static str,
+    /// Settings and tables that change without a restart, besides those of the log.
+    pub live: &'static [&'static str],
+    /// Its tables that [`table!`] defines, by their keys.
+    pub tables: &'static [(&'static str, &'static [Number])],
+}
+
+impl Program {
+    /// The variable for a setting.
+    fn variable(&self, key: &str) -> String {
+        format!("{}{}", self.prefix, key.replace(['.', '-'], "_").to_ascii_uppercase())
+    }
+
+    fn is_live(&self, key: &str) -> bool {
+        let table = key.split('.').next().unwrap_or(key);
+        log::LIVE.contains(&key) || self.live.contains(&table)
+    }
+
+    /// The numbers in its tables, by their whole keys.
+    fn numbers(&self) -> impl Iterator<Item = (String, &'static Number)> {
+        self.tables.iter().flat_map(|&(table, numbers)| {
+            numbers.iter().map(move |number| (format!("{table}.{}", number.name.replace('_', "-")), number))
+        })
+    }
+}

@@ -1,0 +1,180 @@
+//! The log of a process: text or JSON on standard error, one line for each event.
+//!
+//! * `queue`: a thread of its own writes the lines, so that a slow or full target delays nothing else
+//! * `sample`: leaves out lines of a kind of which there are very many
+
+mod queue;
+mod sample;
+
+use std::io::{self, IsTerminal};
+use std::ops::RangeInclusive;
+use std::process::ExitCode;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use serde::Deserialize;
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
+
+use self::queue::Queue;
+use self::sample::Sampler;
+use crate::Reading;
+
+/// The settings of the log that change without a restart.
+pub(crate) const LIVE: [&str; 3] = ["log.level", "log.burst", "log.buffer"];
+const BURSTS: RangeInclusive<u32> = 0..=1_000_000;
+const BUFFERS_KIB: RangeInclusive<u32> = 16..=65_536;
+/// Longest wait for the target when the process ends.
+const FLUSH_MAX: Duration = Duration::from_secs(1);
+
+static QUEUE: Queue = Queue::new();
+static SAMPLER: Sampler = Sampler::new();
+static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
+
+/// The table `[log]`.
+#[derive(Debug, Clone, Default, Args, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct LogSettings {
+    /// What is logged: off, error, warn, info, debug or trace, and other levels for parts, as in
+    /// info,request=warn [default: info]
+    #[arg(id = "log.level", long = "log-level", value_name = "LEVEL")]
+    level: Option<String>,
+    /// Form of the lines of the log [default: text]
+    #[arg(id = "log.format", long = "log-format", value_name = "FORM")]
+    format: Option<Format>,
+    /// Lines of one kind in a second, after which only each hundredth is written; 0 writes all. Errors are
+    /// always written [default: 100]
+    #[arg(id = "log.burst", long = "log-burst", value_name = "LINES")]
+    burst: Option<u32>,
+    /// KiB of lines that may wait for a slow target, 16 to 65536; further lines are lost [default: 1024]
+    #[arg(id = "log.buffer", long = "log-buffer", value_name = "KIB")]
+    buffer: Option<u32>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Format {
+    Text,
+    Json,
+}
+
+/// The complete settings of the log.
+#[derive(Debug, Clone)]
+pub(crate) struct Log {
+    level: String,
+    format: Format,
+    burst: u32,
+    buffer_kib: u32,
+}
+
+impl LogSettings {
+    /// Completes these options with what was read, and checks the result.
+    pub(crate) fn over(self, read: Self, reading: &mut Reading) -> Log {
+        let given = [
+            ("log.level", self.level.is_some()),
+            ("log.format", self.format.is_some()),
+            ("log.burst", self.burst.is_some()),
+            ("log.buffer", self.buffer.is_some()),
+        ];
+        given.into_iter().filter(|(_, given)| *given).for_each(|(key, _)| reading.overridden(key));
+        let log = Log {
+            level: self.level.or(read.level).unwrap_or_else(|| "info".into()),
+            format: self.format.or(read.format).unwrap_or(Format::Text),
+            burst: self.burst.or(read.burst).unwrap_or(100),
+            buffer_kib: self.buffer.or(read.buffer).unwrap_or(1024),
+        };
+        if !is_level(&log.level) {
+            let allowed = "off, error, warn, info, debug or trace, and PART=LEVEL, with commas between them";
+            reading.wrong("log.level", &log.level, "is not a level", allowed);
+        }
+        reading.within("log.burst", log.burst, &BURSTS);
+        reading.within("log.buffer", log.buffer_kib, &BUFFERS_KIB);
+        log
+    }
+}
+
+/// `EnvFilter` takes any other word for the name of a part, so a misspelled level would switch off the log.
+pub(crate) fn is_level(text: &str) -> bool {
+    let is_known = |one: &str| {
+        one.contains('=')
+            || one.parse::<LevelFilter>().is_ok()
+            || ["blixard", "openraft"].iter().any(|part| one.starts_with(part))
+    };
+    !text.is_empty() && text.split(',').all(is_known) && EnvFilter::try_new(text).is_ok()
+}
+
+fn filter(level: &str, quiet: &str) -> EnvFilter {
+    let library = quiet.split('=').next().unwrap_or_default();
+    let warns = |one: &str| one.parse::<LevelFilter>().is_ok_and(|level| level >= LevelFilter::WARN);
+    if level.contains(library) || !level.split(',').any(warns) {
+        return EnvFilter::new(level);
+    }
+    EnvFilter::new(format!("{level},{quiet}"))
+}
+
+pub(crate) fn start(log: &Log, quiet: &str) {
+    let (filter, handle) = reload::Layer::new(filter(&log.level, quiet));
+    let lines = fmt::layer().with_writer(|| &QUEUE);
+    let lines = match log.format {
+        Format::Json => lines.json().flatten_event(true).with_span_list(false).boxed(),
+        Format::Text => {
+            let colours = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+            lines.with_ansi(colours).boxed()
+        }
+    };
+    // This fails only if the process has a log already.
+    if Registry::default().with(filter).with(sample::Sampling(&SAMPLER)).with(lines).try_init().is_ok() {
+        FILTER.get_or_init(|| handle);
+        limit(log);
+    }
+}
+
+pub(crate) fn change(log: &Log, quiet: &str) {
+    if let Some(Err(error)) = FILTER.get().map(|handle| handle.reload(filter(&log.level, quiet))) {
+        tracing::warn!("cannot change the level of the log: {error}");
+    }
+    limit(log);
+}
+
+fn limit(log: &Log) {
+    SAMPLER.set_burst(log.burst);
+    QUEUE.set_room(usize::try_from(log.buffer_kib).unwrap_or(0) << 10);
+}
+
+/// Starts the thread that writes the log from now on. A privileged process calls this after it has dropped
+/// capabilities, because each thread has its own. Call [`flush`] before the process ends.
+pub fn detach() {
+    if let Err(error) = QUEUE.detach(io::stderr()) {
+        return tracing::warn!("cannot start the thread that writes the log: {error}");
+    }
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        flush();
+        report(panic);
+    }));
+}
+
+/// Logs why the process ends if that is an error, with its causes, and waits for the log.
+pub fn conclude(result: Result<(), impl std::fmt::Display>) -> ExitCode {
+    let result = result.map_err(|error| tracing::error!("{error:#}"));
+    flush();
+    result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+/// Waits up to a second until all lines are written.
+pub fn flush() {
+    QUEUE.flush_within(FLUSH_MAX);
+}
+
+/// How many lines were lost, because the target was too slow or refused them.
+pub fn dropped_lines() -> u64 {
+    QUEUE.dropped()
+}
+
+/// How many lines were left out, because there were many of their kind.
+pub fn sampled_lines() -> u64 {
+    SAMPLER.left_out()
+}

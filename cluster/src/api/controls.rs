@@ -1,0 +1,58 @@
+//! What operators control while the node runs: settings, their reload, rate limits and circuit breakers.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use blixard_api::server::{RefusedSetting, Reloaded};
+use blixard_service::{Changes, NEEDS_RESTART, Problem, Problems};
+
+use super::error::{Failure, detail};
+use super::probes::Probes;
+use super::query::Parameters;
+use super::rates::Rates;
+use super::{Shared, json};
+use crate::resilience::Breakers;
+use crate::tuning::Live;
+
+/// Reads the settings again and applies them. It blocks.
+pub type Reload = Arc<dyn Fn() -> Result<Changes, Problems> + Send + Sync>;
+
+/// The part of the [`Api`](super::Api) that operators control.
+#[derive(Default)]
+pub struct Controls {
+    /// The settings that a reload changes.
+    pub tuning: Live,
+    /// Absent where the settings come from no file.
+    pub reload: Option<Reload>,
+    /// The circuit breakers of other nodes and external services.
+    pub breakers: Breakers,
+    /// What callers and projects have used of their rate limits.
+    pub rates: Rates,
+    /// What health probes remember.
+    pub probes: Probes,
+}
+
+/// `POST /v1/config:reload`
+pub async fn reload(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
+    Parameters::of(request.uri(), &[])?;
+    let reload = api.controls.reload.clone().ok_or_else(|| {
+        Failure::conflict("this node was started without a file of settings")
+            .suggest("start it with --config FILE")
+    })?;
+    let result = tokio::task::spawn_blocking(move || reload()).await;
+    let result = result.map_err(|error| Failure::internal(format!("cannot reload the settings: {error}")))?;
+    let Changes { applied, refused } = result.map_err(|problems| {
+        let explain = |problem: &Problem| {
+            let value = problem.value.as_ref().map(|value| format!("{value:?} ")).unwrap_or_default();
+            let message = format!("{value}{}; allowed: {}", problem.reason, problem.allowed);
+            detail(problem.field.as_str(), "bad_format", message)
+        };
+        Failure::invalid(problems.0.iter().map(explain).collect())
+            .suggest("nothing has changed: correct the file of settings, and reload again")
+    })?;
+    let refused =
+        refused.into_iter().map(|setting| RefusedSetting { setting, reason: NEEDS_RESTART.into() }).collect();
+    Ok(json(StatusCode::OK, &Reloaded { node: api.node_name.clone(), applied, refused }))
+}

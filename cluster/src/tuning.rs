@@ -1,0 +1,125 @@
+//! The settings of a node that change without a restart.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_service::table;
+
+use crate::resilience::{BreakerSettings, Retry};
+use crate::watch;
+
+table! {
+    /// The table `[limits]`.
+    pub struct Limits {
+        /// Connections at once to each socket of the API, without long-lived ones; further ones wait. One
+        /// address may have half of them at the TLS port.
+        connections = 1024, 4..=65_536;
+        /// Connections to each socket that last longer than 2 s, such as those of `logs -f`.
+        long_connections = 8192, 1..=1_000_000;
+        /// Largest JSON body of a request. Uploads are not limited by this.
+        body_bytes = 1_048_576, 1024..=1_048_576;
+    }
+}
+
+table! {
+    /// The table `[timeouts]`.
+    pub struct Timeouts {
+        /// Time in which the head of a request must arrive. Idle connections are closed after it.
+        read_head_ms = 10_000, 100..=3_600_000;
+        /// Time in which a JSON body must arrive.
+        read_body_ms = 30_000, 100..=3_600_000;
+        /// Time for which a client may take no byte of an answer, before its connection is closed; 0 is
+        /// without limit, as `logs` with a pager needs it.
+        write_ms = 0, 0..=86_400_000;
+        /// Time until the answer to any request begins, also to waits, pulls and uploads; 0 leaves each
+        /// kind of request its own limit.
+        total_ms = 0, 0..=86_400_000;
+        /// Time for all tries to connect to another node, to forward a request.
+        connect_ms = 5000, 100..=600_000;
+        /// Time until another node begins its answer to a forwarded request.
+        request_ms = 30_000, 100..=3_600_000;
+    }
+}
+
+table! {
+    /// The table `[rate-limits]`.
+    pub struct RateLimits {
+        /// Requests per second with one token, or of one user whom `socket-access` limits; 0 is without
+        /// limit.
+        per_token = 0, 0..=1_000_000;
+        /// Requests per second of all of these to one project; 0 is without limit.
+        per_project = 0, 0..=1_000_000;
+        /// The requests of so many seconds may come at once.
+        burst_seconds = 5, 1..=3600;
+    }
+}
+
+table! {
+    /// The table `[retention]`.
+    pub struct Retention {
+        /// Newest events that the node keeps for `blixard events`.
+        events = 16_384, 16..=262_144;
+    }
+}
+
+/// The settings that a reload changes.
+#[derive(Debug, Clone, Default)]
+pub struct Tuning {
+    /// Name servers for guests. Empty: those of the host.
+    pub resolvers: Vec<IpAddr>,
+    /// Limits of the API.
+    pub limits: Limits,
+    /// Timeouts of the API.
+    pub timeouts: Timeouts,
+    /// Limits of callers and projects.
+    pub rate_limits: RateLimits,
+    /// What is kept.
+    pub retention: Retention,
+    /// How calls are repeated.
+    pub retry: Retry,
+    /// When calls are refused at once.
+    pub breaker: BreakerSettings,
+}
+
+/// The [`Tuning`] in effect. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Live(watch::Sender<Arc<Tuning>>);
+
+impl Default for Live {
+    fn default() -> Self {
+        Self::new(Tuning::default())
+    }
+}
+
+impl Live {
+    /// Begins with these settings.
+    pub fn new(tuning: Tuning) -> Self {
+        Self(watch::Sender::new(Arc::new(tuning)))
+    }
+
+    /// The settings now.
+    pub fn get(&self) -> Arc<Tuning> {
+        Arc::clone(&self.0.borrow())
+    }
+
+    /// Replaces the settings.
+    pub fn set(&self, tuning: Arc<Tuning>) {
+        self.0.send_replace(tuning);
+    }
+
+    /// A receiver that is notified of each reload.
+    pub fn changes(&self) -> watch::Receiver<Arc<Tuning>> {
+        self.0.subscribe()
+    }
+}
+
+/// A setting in milliseconds.
+pub fn ms(milliseconds: u32) -> Duration {
+    Duration::from_millis(milliseconds.into())
+}
+
+/// A setting that counts something in memory.
+pub fn count(number: u32) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
+}

@@ -1,0 +1,77 @@
+//! Health probes of nodes.
+
+use serde_json::json;
+
+use crate::common::Node;
+use crate::common::port::{Port, token};
+use crate::common::three::{founder, leader_of, without_agents};
+
+/// The status that a probe without a token gets, and the status in its body.
+fn anonymous(node: &Node, path: &str) -> (u16, String) {
+    let answer = Port::of(node).ask("", "GET", path, "");
+    assert_eq!(answer.json().as_object().unwrap().len(), 1, "{}", answer.text());
+    (answer.status, answer.json()["status"].as_str().unwrap().to_owned())
+}
+
+#[test]
+fn probes_show_the_status_to_everybody_and_the_checks_to_known_callers() {
+    let node = founder("one");
+    for (path, status) in [
+        ("/health", "ready"),
+        ("/health/ready", "ready"),
+        ("/health/live", "alive"),
+        ("/health/startup", "started"),
+    ] {
+        node.until(path, || anonymous(&node, path) == (200, status.into()));
+    }
+    let (port, secret) =
+        (Port::of(&node), token(&node, "a", &json!({"role": "viewer", "projects": ["web"]})));
+    node.until("a token gets the checks", || {
+        let body = port.ask(&secret, "GET", "/health", "").json();
+        let checks = json!({
+            "storage": {"status": "up", "latency_ms": body["checks"]["storage"]["latency_ms"].as_u64().unwrap()},
+            "p2p": {"status": "up", "peers": 0},
+            "consensus": {"status": "up", "leader": true},
+        });
+        body == json!({"status": "ready", "checks": checks})
+    });
+    assert_eq!(port.ask("wrong", "GET", "/health/live", "").json(), json!({"status": "alive"}));
+    for (method, path) in [("POST", "/health"), ("GET", "/health/other"), ("GET", "/v1/health")] {
+        assert_eq!(port.ask("", method, path, "").status, 401, "{method} {path}");
+    }
+    assert_eq!(node.ask("POST", "/health", &[], b"").json()["error"], "method_not_allowed");
+}
+
+#[test]
+fn a_node_in_maintenance_or_without_its_disk_is_alive_and_not_ready() {
+    let node = founder("one");
+    assert_eq!(node.ask("POST", "/v1/nodes/one:cordon", &[], b"").status, 200);
+    assert_eq!(anonymous(&node, "/health/ready"), (503, "maintenance".into()));
+    assert_eq!(anonymous(&node, "/health/startup").0, 200);
+    assert_eq!(node.ask("POST", "/v1/nodes/one:uncordon", &[], b"").status, 200);
+    node.until("it is ready again", || anonymous(&node, "/health/ready").0 == 200);
+
+    let file = node.folder.path().join("state/health");
+    std::fs::remove_file(&file).unwrap();
+    std::os::unix::fs::symlink("/dev/full", &file).unwrap();
+    node.until("the storage is down", || node.get("/health").json()["checks"]["storage"]["status"] == "down");
+    assert_eq!(anonymous(&node, "/health/ready"), (503, "not_ready".into()));
+    assert_eq!(anonymous(&node, "/health/live").0, 200);
+}
+
+#[test]
+fn a_leader_that_is_cut_off_from_the_majority_is_not_ready() {
+    let mut nodes = without_agents();
+    for node in &nodes {
+        node.until("it is ready", || {
+            let answer = node.get("/health");
+            answer.status == 200 && answer.json()["checks"]["p2p"]["peers"] == 2
+        });
+    }
+    let leader = nodes.remove(leader_of(&nodes));
+    nodes.iter_mut().for_each(Node::kill);
+    leader.until("it notices", || leader.get("/health").json()["checks"]["p2p"]["status"] == "down");
+    let answer = leader.get("/health/ready");
+    assert_eq!(answer.status, 503);
+    assert_eq!(answer.json()["checks"]["consensus"], json!({"status": "down", "leader": false}));
+}

@@ -1,0 +1,253 @@
+//! Settings, their reload, the log, rate limits and circuit breakers.
+
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::process::{Command, Output};
+
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+
+use crate::common::port::{Port, token};
+use crate::common::three::{free_address, without_agents};
+use crate::common::{Answer, Node, VMS, create};
+
+/// A node with a TLS port and this file of settings.
+fn configured(text: &str) -> (Node, NamedTempFile) {
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let address = free_address().to_string();
+    (Node::with_arguments(&["--config", file.path().to_str().unwrap(), "--address", &address]), file)
+}
+
+fn reload(node: &Node, file: &NamedTempFile, text: &str) -> Answer {
+    std::fs::write(file, text).unwrap();
+    node.ask("POST", "/v1/config:reload", &[], b"")
+}
+
+fn check(text: &str, variables: &[(&str, &str)], options: &[&str]) -> Output {
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let mut node = Command::new(env!("CARGO_BIN_EXE_blixard-node"));
+    node.args(["--check-config", "--config"]).arg(file.path()).args(options);
+    node.envs(variables.iter().copied()).output().unwrap()
+}
+
+/// The keys of the settings that a check has refused.
+fn refused(output: &Output) -> Vec<String> {
+    let text = String::from_utf8_lossy(&output.stderr);
+    let mut keys: Vec<_> = text.lines().skip(1).map(|line| line.split_whitespace().next().unwrap()).collect();
+    keys.sort_unstable();
+    assert_eq!(output.status.success(), keys.is_empty(), "{text}");
+    keys.into_iter().map(|key| key.trim_end_matches(':').to_owned()).collect()
+}
+
+#[test]
+fn the_first_the_last_and_all_wrong_settings_are_listed() {
+    let settings = [
+        ("address", "'127.0.0.1:7440'", "'localhost'"),
+        ("breaker.failures", "0", "-1"),
+        ("lease", "5000", "4999"),
+        ("limits.connections", "4", "'many'"),
+        ("listen", "'127.0.0.1:7441'", "'192.0.2.1:7441'"),
+        ("log.format", "'json'", "'xml'"),
+        ("name", "'a'", "'A b'"),
+        ("socket-mode", "'0600'", "'999'"),
+        ("timeouts.write-ms", "86400000", "86400001"),
+    ];
+    let wrong = |is_wrong: &dyn Fn(&str) -> bool| {
+        let line = |&(key, right, bad): &(&str, &str, &str)| {
+            format!("{key} = {}\n", if is_wrong(key) { bad } else { right })
+        };
+        refused(&check(&settings.iter().map(line).collect::<String>(), &[], &[]))
+    };
+    assert!(wrong(&|_| false).is_empty());
+    for (key, ..) in settings {
+        assert_eq!(wrong(&|other| other == key), [key]);
+    }
+    assert_eq!(wrong(&|_| true), settings.map(|(key, ..)| key));
+}
+
+#[test]
+fn options_override_variables_and_variables_the_file() {
+    let (right, wrong) = ([("BLIXARD_NODE_LEASE", "6000")], [("BLIXARD_NODE_LEASE", "2")]);
+    assert!(check("lease = 1", &right, &[]).status.success());
+    assert!(check("lease = 1", &wrong, &["--lease", "6000"]).status.success());
+    let text = String::from_utf8(check("lease = 6000", &wrong, &[]).stderr).unwrap();
+    assert!(text.contains("lease = \"2\" (in BLIXARD_NODE_LEASE): is too small; allowed: 5000 to"), "{text}");
+    let of_others = [("BLIXARD_STATE", "x"), ("BLIXARD_LOG", "[x"), ("BLIXARD_NODE_PORT", "tcp://x")];
+    assert!(check("", &of_others, &[]).status.success());
+}
+
+#[test]
+fn a_reload_applies_limits_refuses_what_needs_a_restart_and_ignores_a_wrong_file() {
+    let (node, file) = configured("");
+    let post = || node.post(VMS, &json!({"name": "x".repeat(2000)})).status;
+    assert_eq!(post(), 422);
+    let reloaded = reload(&node, &file, "lease = 9000\nlimits.body-bytes = 1024").json();
+    assert_eq!(reloaded["applied"], json!(["limits.body-bytes"]));
+    assert_eq!(reloaded["refused"][0]["setting"], "lease");
+    assert_eq!(post(), 413);
+
+    let wrong = reload(&node, &file, "limits.body-bytes = 9999\nretry.tries = 0\nlog.level = 'loud'");
+    assert_eq!((wrong.status, wrong.details().len(), post()), (422, 2, 413));
+
+    std::fs::write(&file, "log.level = 'debug'").unwrap();
+    node.signal(Signal::SIGHUP);
+    node.until("the default applies again", || post() == 422);
+    node.until("probes are logged", || {
+        node.get("/health/live");
+        !node.logged("route=\"/health/live\"").is_empty()
+    });
+
+    let user = token(&node, "user", &json!({"role": "user", "projects": ["default"]}));
+    assert_eq!(Port::of(&node).ask(&user, "POST", "/v1/config:reload", "").status, 403);
+}
+
+#[test]
+fn timeouts_and_the_number_of_events_are_settings() {
+    let (node, file) = configured("");
+    for number in 0..20 {
+        let path = format!("/v1/images?name=image-{number}");
+        assert_eq!(node.ask("POST", &path, &[], &crate::common::image()).status, 201);
+    }
+    let events = || node.get("/v1/events?since_ms=0").text().matches("\"action\"").count();
+    assert!(events() >= 20);
+    assert_eq!(reload(&node, &file, "timeouts.read-body-ms = 100\nretention.events = 16").status, 200);
+    node.until("fewer events are kept", || events() == 16);
+    let without_body = || Answer::read(node.open("POST", VMS, &[], 10));
+    assert_eq!(without_body().status, 408);
+
+    std::fs::write(&file, "timeouts.total-ms = 100\ntimeouts.read-body-ms = 600000").unwrap();
+    node.signal(Signal::SIGHUP);
+    node.until("the total time applies", || without_body().json()["error"] == "outcome_unknown");
+}
+
+#[test]
+fn a_reload_changes_how_many_connections_an_address_may_have() {
+    let (node, file) = configured("limits.connections = 4\ntimeouts.read-head-ms = 600000");
+    let (port, secret) = (Port::of(&node), token(&node, "all", &json!({"role": "viewer"})));
+    let held: Vec<_> = (0..2).map(|_| port.stream(&secret, "GET", "/v1/watch")).collect();
+    let is_served = || {
+        let stream = std::net::TcpStream::connect(port.address).unwrap();
+        port.open_over(stream, "GET", "/health/live", &[], "").read(&mut [0]).is_ok_and(|count| count == 1)
+    };
+    assert!(!is_served());
+    assert_eq!(reload(&node, &file, "limits.connections = 64").status, 200);
+    assert!(is_served());
+    drop(held);
+}
+
+#[test]
+fn each_request_has_one_line_in_json_without_secrets() {
+    let (node, _file) = configured("[log]\nformat = 'json'\nlevel = 'info,request=trace,blixard_node=trace'");
+    let (port, secret) = (Port::of(&node), token(&node, "ci", &json!({"role": "operator"})));
+    let (said, trace) = (format!("Bearer {secret}"), "4bf92f3577b34da6a3ce929d0e0e4736");
+    let parent = format!("00-{trace}-00f067aa0ba902b7-01");
+    let mut body = create(1, "web");
+    body["spec"]["env"] = json!("PASSWORD=hidden");
+    let stream = std::net::TcpStream::connect(port.address).unwrap();
+    let headers = [("Authorization", said.as_str()), ("traceparent", parent.as_str())];
+    let answer = Answer::read(port.open_over(stream, "POST", VMS, &headers, &body.to_string()));
+    let id = answer.header("blixard-request-id").unwrap();
+    node.until("the request is logged", || !node.logged(&id).is_empty());
+
+    let lines = node.logged(&id);
+    let line: Value = serde_json::from_str(&lines[0]).unwrap();
+    let found = ["trace_id", "user", "project", "method", "route", "status"].map(|key| line[key].clone());
+    assert_eq!(
+        json!(found),
+        json!([trace, "token:ci", "default", "POST", "/v1/projects/{project}/vms", 422])
+    );
+    assert!(lines.len() == 1 && line["duration_ms"].is_number());
+    assert!(node.logged("").iter().all(|line| serde_json::from_str::<Value>(line).is_ok()));
+    assert!(node.logged(&secret).is_empty() && node.logged("hidden").is_empty());
+}
+
+#[test]
+fn a_full_log_disk_and_a_log_that_nobody_reads_cost_no_request() {
+    let (_unread, pipe) = std::io::pipe().unwrap();
+    let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
+    for target in [std::process::Stdio::from(full), pipe.into()] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut node = Command::new(env!("CARGO_BIN_EXE_blixard-node"));
+        node.args(["--state", "state", "--socket", "api.sock", "--agent", "agent.sock"]).current_dir(&folder);
+        let node = node.args(["--log-burst", "0", "--log-buffer", "16"]).stderr(target).spawn().unwrap();
+        let mut node = Killed(node);
+        let ask = |path: &str| {
+            let mut stream = UnixStream::connect(folder.path().join("api.sock")).ok()?;
+            stream.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
+            write!(stream, "GET {path} HTTP/1.1\r\nHost: node\r\n\r\n").unwrap();
+            Some(Answer::read(stream))
+        };
+        while ask("/v1/version").is_none() {
+            assert!(node.0.try_wait().unwrap().is_none());
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+        // These lines are more than a pipe and the buffer hold.
+        assert!((0..1000).all(|_| ask(VMS).unwrap().status == 200));
+        nix::sys::signal::kill(nix::unistd::Pid::from_raw(node.0.id().cast_signed()), Signal::SIGTERM)
+            .unwrap();
+        assert!(node.0.wait().unwrap().success());
+    }
+}
+
+struct Killed(std::process::Child);
+
+impl Drop for Killed {
+    fn drop(&mut self) {
+        self.0.kill().ok();
+        self.0.wait().ok();
+    }
+}
+
+#[test]
+fn tokens_and_projects_beyond_their_rates_get_429_and_others_do_not() {
+    let (node, file) = configured("[rate-limits]\nper-token = 1\nburst-seconds = 2");
+    let port = Port::of(&node);
+    let [busy, other] = ["busy", "other"].map(|name| token(&node, name, &json!({"role": "viewer"})));
+    let exhaust =
+        |path| (0..1000).map(|_| port.ask(&busy, "GET", path, "")).find(|answer| answer.status != 200);
+    let refused = exhaust(VMS).unwrap();
+    assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1".into())));
+    assert!(refused.json()["retryable"] == true && refused.text().contains("token:busy"));
+    assert_eq!(port.ask(&other, "GET", VMS, "").status, 200);
+    assert_eq!(port.ask(&busy, "GET", "/health", "").status, 200);
+    node.until("the limit allows the next one", || port.ask(&busy, "GET", VMS, "").status == 200);
+
+    assert_eq!(reload(&node, &file, "[rate-limits]\nper-project = 1").status, 200);
+    assert!(exhaust(VMS).unwrap().text().contains("project default"));
+    assert_eq!(port.ask(&busy, "GET", "/v1/projects/web/vms", "").status, 200);
+    assert!((0..20).all(|_| node.get(VMS).status == 200), "an operator on the host has no limit");
+}
+
+#[test]
+fn the_breaker_of_a_node_opens_while_it_is_away_and_closes_when_it_is_back() {
+    let mut nodes = without_agents();
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(&file, "breaker.failures = 1").unwrap();
+    nodes[0].kill();
+    nodes[0].configure(&["--config", file.path().to_str().unwrap()]);
+    nodes[0].start();
+    // Without a majority the node is not declared down, which would refuse requests before the breaker.
+    nodes[1].kill();
+    nodes[2].kill();
+    let logs = |node: &Node, text: &str| {
+        node.get("/v1/nodes/two/doctor");
+        node.logged(text).iter().any(|line| line.contains("name=\"two\""))
+    };
+    nodes[0].until("it opens", || logs(&nodes[0], "a circuit breaker opens"));
+    nodes[1].start();
+    nodes[0].until("it closes", || logs(&nodes[0], "a circuit breaker closes"));
+}
+
+#[test]
+fn a_registry_that_fails_again_and_again_is_not_asked_for_a_while() {
+    let away = free_address();
+    let (node, _file) = configured("[breaker]\nfailures = 2\nopen-ms = 600000");
+    let pull = || node.post("/v1/images:pull", &json!({"reference": format!("{away}/app")}));
+    for is_open in [false, false, true] {
+        let answer = pull();
+        assert_eq!((answer.status, answer.text().contains("2 failures in a row")), (503, is_open));
+    }
+}
