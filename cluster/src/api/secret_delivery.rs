@@ -1,7 +1,7 @@
 //! Gives the guests of this host their secrets, over exec streams: agent and VMM pass the bytes on and store
 //! nothing. What a guest has is known only in memory, so a node that restarts sends everything again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -34,6 +34,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(20);
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(15));
 /// Least time between two rounds, each of which looks at all VMs of this host.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
+/// Time between two rounds while guests of the last one still wait for their turn.
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Longest frame of a guest's reply, in bytes.
 const REPLY_BYTES_MAX: usize = 1024;
 
@@ -114,6 +116,10 @@ impl Deliveries {
         attempts.insert(wanted.vm, Attempt { version: wanted.version, result, ended: Instant::now(), pause });
     }
 
+    fn has_failed(&self, vm: VmId) -> bool {
+        self.lock().get(&vm).is_some_and(|attempt| attempt.result.is_err())
+    }
+
     fn has_failures(&self) -> bool {
         self.lock().values().any(|attempt| attempt.result.is_err())
     }
@@ -149,17 +155,23 @@ pub async fn run(api: Shared, stop: CancellationToken) {
     let (mut revisions, mut reports) = (api.consensus.replica().revisions(), api.local.changes());
     let work = async {
         let (mut under_way, mut busy) = (FuturesUnordered::new(), Vec::new());
+        let (mut due, mut looked) = (VecDeque::new(), Instant::now());
         loop {
-            revisions.mark_unchanged();
-            reports.mark_unchanged();
-            let all = api.local.host().seen.map_or_else(Vec::new, |seen| {
-                wanted(&api.consensus.replica().state(), api.consensus.node(), &seen)
-            });
-            for wanted in api.secrets.due(all) {
-                if busy.len() < AT_ONCE && !busy.contains(&wanted.vm) {
-                    busy.push(wanted.vm);
-                    under_way.push(async move { (deliver(api, &wanted).await, wanted) });
-                }
+            if due.is_empty() || looked.elapsed() >= LOOK_AGAIN {
+                revisions.mark_unchanged();
+                reports.mark_unchanged();
+                let all = api.local.host().seen.map_or_else(Vec::new, |seen| {
+                    wanted(&api.consensus.replica().state(), api.consensus.node(), &seen)
+                });
+                due = api.secrets.due(all).into_iter().filter(|wanted| !busy.contains(&wanted.vm)).collect();
+                looked = Instant::now();
+            }
+            // Guests that do not reply must leave places for those that start.
+            let most =
+                |wanted: &Wanted| if api.secrets.has_failed(wanted.vm) { AT_ONCE / 2 } else { AT_ONCE };
+            while let Some(wanted) = due.pop_front_if(|wanted| busy.len() < most(wanted)) {
+                busy.push(wanted.vm);
+                under_way.push(async move { (deliver(api, &wanted).await, wanted) });
             }
             let retries = api.secrets.has_failures();
             let change = async {
@@ -175,7 +187,7 @@ pub async fn run(api: Shared, stop: CancellationToken) {
                     busy.retain(|vm| *vm != wanted.vm);
                     api.secrets.note(wanted, result);
                 }
-                continues = change => if !continues { return },
+                continues = change => if continues { due.clear() } else { return },
             }
         }
     };

@@ -330,6 +330,25 @@ mod tests {
     }
 
     #[test]
+    fn the_folder_is_in_memory_and_keeps_the_files_that_were_there() {
+        // In a mount namespace of its own, with an empty `/run`.
+        let mounted = crate::namespace::begin(|| {
+            mount(Some("run"), "/run", Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+            std::fs::create_dir(FOLDER).unwrap();
+            std::fs::write(format!("{FOLDER}/copied"), "a").unwrap();
+            let folder = mount_folder(true).unwrap();
+            assert_ne!(folder.metadata().unwrap().dev(), std::fs::metadata("/run").unwrap().dev());
+            std::fs::read(format!("{FOLDER}/copied")).unwrap()
+        });
+        match mounted {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                println!("skipped: the folder of secrets: needs root");
+            }
+            mounted => assert_eq!(mounted.unwrap(), b"a"),
+        }
+    }
+
+    #[test]
     fn a_guest_that_waits_for_secrets_can_be_stopped() {
         let never = || Err(io::ErrorKind::Other.into());
         assert!(!awaiting().secrets.install(|| true, never, mpsc::channel().0).unwrap());

@@ -112,8 +112,11 @@ fn admit(executor: &Executor, first: First) -> Result<First, String> {
         First::Follow { .. } => ADMISSION_LIMITS.1,
         _ => return Ok(first),
     };
-    let is_admitted = executor.secrets.wait_for_admission(limit);
-    if is_admitted { Ok(first) } else { Err("the workload still waits for its secrets".into()) }
+    if executor.secrets.wait_for_admission(Duration::ZERO) {
+        return Ok(first);
+    }
+    let is_admitted = executor.secrets.wait_for_admission(limit) && !executor.lock().closed;
+    if is_admitted { Ok(first) } else { Err("the workload has not started: it waits for its secrets".into()) }
 }
 
 /// What the first frame asks for.
