@@ -11,6 +11,7 @@
 //! | [`host`] | sends this node's plan to its agent, receives reports | each applied entry, each report |
 //! | [`background`] | looks after VMs, members, leases and certificates | each applied entry, the clock |
 //! | [`admission`] | creates a cluster's authority, asks to join a cluster | requests, the start |
+//! | [`hooks`] | calls programs and endpoints of operators | requests, changes of this node's VMs |
 //! | [`images`] | imports images and kernels, stores content by digest | uploads |
 //! | [`node`] | starts and stops all of these | the start, signals |
 //!
@@ -24,6 +25,7 @@ pub mod auth;
 pub mod background;
 pub mod clock;
 pub mod errors;
+pub mod hooks;
 pub mod host;
 pub mod images;
 pub mod liveness;

@@ -37,6 +37,7 @@ use crate::background::resolvers::Looks;
 use crate::background::{events, heartbeats, jobs, keep, membership, resolvers, upkeep};
 use crate::clock::{self, Clock};
 use crate::errors::chain;
+use crate::hooks::{self, Hooks};
 use crate::host::Agent;
 use crate::host::content::AgentStore;
 use crate::host::local::Local;
@@ -103,6 +104,9 @@ pub enum NodeError {
     /// The settings of registries are wrong.
     #[error("cannot use the settings in [registries]")]
     Registries(#[from] RegistryError),
+    /// A hook cannot be prepared.
+    #[error("cannot use the hook {0}")]
+    Hook(String),
     /// Two metrics have the same name.
     #[error("cannot register the metrics")]
     Metrics(#[from] prometheus::Error),
@@ -287,11 +291,14 @@ async fn start(
     let controls = Controls { tuning: config.tuning.clone(), reload, ..Controls::default() };
     let pulls = Pulls::new(registries, config.tuning.clone(), controls.breakers.clone());
     let started = controls.probes.starter();
+    let hooks = Hooks::new(&config.hooks, &config.name, config.tuning.clone(), controls.breakers.clone());
+    let hooks = Arc::new(hooks.map_err(NodeError::Hook)?);
     let api = Arc::new(Api {
         controls,
         consensus: consensus.clone(),
         local,
         agent,
+        hooks: Arc::clone(&hooks),
         secrets: Default::default(),
         importer: Importer::new(blobs.clone(), config.init.clone()).pulling(pulls),
         default_kernel: tokio::sync::Mutex::default(),
@@ -362,6 +369,7 @@ async fn start(
     };
     tasks.spawn(serve::serve(for_names, api::names::router(api), parts.clone()));
     tasks.spawn(serve::tuned(unix, router, config.tuning.clone(), parts.clone()));
+    tasks.spawn(hooks::follow::run(hooks, consensus.clone(), &config.state, parts.clone()));
     tasks.spawn(sync.run(parts.clone()));
     tasks.spawn(resolvers::follow(looks, names, config.tuning.clone(), parts.clone()));
     tasks.spawn(keeper.run(parts.clone()));

@@ -146,6 +146,7 @@ impl Node {
             local: Arc::clone(&local),
             agent: Arc::clone(&agent),
             importer: Importer::new(blobs.clone(), folder.join("init")),
+            hooks: Arc::default(),
             secrets: Default::default(),
             default_kernel: tokio::sync::Mutex::default(),
             join_look: tokio::sync::Mutex::default(),

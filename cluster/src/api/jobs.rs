@@ -18,6 +18,8 @@ use super::permit::Caller;
 use super::query::Parameters;
 use super::vms::Listing;
 use super::{Api, Shared, answer, items, mutate, vm_network, vms};
+use crate::hooks::notice::Subject;
+use crate::hooks::settings::Event;
 use crate::schedule::{Schedule, ScheduleError};
 use crate::state::{Answer, Command, JobCommand, JobRecord, JobRefusal, NewJob, State as ClusterState};
 
@@ -135,6 +137,8 @@ async fn put(
         checked => checked?,
     };
     vm_network::refuse_administration(caller, &api.consensus.replica().state(), &new.attachments.ports, &[])?;
+    let subject = || Subject::job(project, &new.name, new.id, &new.spec, &new.attachments);
+    api.hooks.before(Event::BeforeCreate, subject, project).await?;
     api.ensure_kernel(&new.spec).await?;
     api.ensure_readable(&new.spec.image, new.spec.kernel.as_deref()).await?;
     api.ensure_network(project, &new.spec).await?;
@@ -186,8 +190,10 @@ async fn delete(
     let (parts, _) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let (revision, done) = mutate::once(&api, &parts, async |key, _| {
-        let id = api.find_job(&project, &name).await?.id;
-        api.propose(key, Command::Job(JobCommand::Delete { id })).await
+        let job = api.find_job(&project, &name).await?;
+        let subject = || Subject::job(&project, &job.name, job.id, &job.spec, &job.attachments);
+        api.hooks.before(Event::BeforeDelete, subject, &project).await?;
+        api.propose(key, Command::Job(JobCommand::Delete { id: job.id })).await
     })
     .await?;
     job_answer(StatusCode::OK, revision, done)

@@ -6,6 +6,7 @@
 //! * [`quotas`], [`networks`], `applications`: what belongs to projects; `items`: how it is listed and read
 //! * `jobs`, [`job_images`], [`job_results`]: jobs, their images, and how the VMs of their runs have ended
 //! * `secrets`, [`secret_keys`], [`secret_delivery`]: secrets, and how they reach nodes and guests
+//! * `hooks`: the hooks that have to agree to a request
 //! * [`placement`]: placement of VMs, and operators' settings for nodes
 //! * [`streams`], [`logs`], [`watch`]: long-running answers
 //! * [`named_volumes`], `volume_content`: named volumes and snapshots
@@ -36,6 +37,7 @@ pub mod error;
 pub mod events;
 mod everywhere;
 mod guest_names;
+mod hooks;
 pub mod images;
 mod items;
 pub mod job_images;
@@ -127,6 +129,8 @@ pub struct Api {
     pub agent: Arc<dyn Agent>,
     /// Images and kernels.
     pub importer: Importer,
+    /// The hooks of this node.
+    pub hooks: Arc<crate::hooks::Hooks>,
     /// Which secrets the guests of this host have.
     pub secrets: secret_delivery::Deliveries,
     /// Held while the host's own kernel is imported.

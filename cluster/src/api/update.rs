@@ -16,6 +16,8 @@ use super::permit::Caller;
 use super::query::Parameters;
 use super::vms::GRACE_MS_MAX;
 use super::{Api, Shared, answer, body, mutate, vm_network};
+use crate::hooks::notice::Subject;
+use crate::hooks::settings::Event;
 use crate::state::{Answer, Command, Refusal, VmRecord, VmUpdate};
 
 /// How often a patch is applied again to a VM that others change at the same time.
@@ -67,6 +69,13 @@ pub async fn patch(
             let changed = changed.map_err(|refusal| vm_network::shown_to(&caller, refusal))?;
             return Ok(answer(StatusCode::OK, state.revision(), &plan(&vm, &changed)));
         }
+        if restart_grace_ms.is_some() && api.hooks.any(Event::BeforeStop, &project) {
+            // If the state refuses the update here, it may accept it once image and kernel are prepared.
+            let changed = api.consensus.replica().state().updated(vm.id, &update, generation);
+            if !vm.has_ended() && changed.ok().is_none_or(|changed| changed.needs_start()) {
+                api.hooks.before(Event::BeforeStop, || Subject::vm(&vm), &project).await?;
+            }
+        }
         if update.renew_kernel {
             api.ensure_kernel(&update.spec).await?;
         }
@@ -97,6 +106,7 @@ pub async fn restart(api: &Api, project: &str, name: &str, request: Request) -> 
         return api.vm_answer(revision, kept);
     }
     let if_generation = mutate::if_match(&parts.headers)?;
+    let name = &api.before_change(Event::BeforeStop, key.as_ref(), project, name).await?;
     let command = |vm: &VmRecord| Command::RestartVm { id: vm.id, grace_ms, if_generation };
     let (revision, done) = api.change_vm(key, project, name, command).await?;
     if let Answer::Vm { vm, .. } = &done {

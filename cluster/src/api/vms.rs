@@ -21,6 +21,8 @@ use super::view::view;
 use super::{
     Api, Shared, answer, body, guest_names, logs, mutate, streams, update, validate, vm_network, wait,
 };
+use crate::hooks::notice::Subject;
+use crate::hooks::settings::Event;
 use crate::state::apply::NO_NETWORK;
 use crate::state::records::labels_match;
 use crate::state::{Answer, Command, Key, Refusal, VmRecord};
@@ -70,10 +72,12 @@ pub async fn create(
         };
         return Ok(answer(StatusCode::OK, revision, &api.explain(&caller, &project, &wanted)?));
     }
+    let name = wanted.name.unwrap_or_else(|| default_name("vm", wanted.id));
+    let subject = || Subject::new_vm(&project, &name, wanted.id, &wanted.spec, &wanted.attachments);
+    api.before_create(&project, wanted.id, subject).await?;
     api.ensure_kernel(&wanted.spec).await?;
     api.ensure_readable(&wanted.spec.image, wanted.spec.kernel.as_deref()).await?;
     api.ensure_network(&project, &wanted.spec).await?;
-    let name = wanted.name.unwrap_or_else(|| default_name("vm", wanted.id));
     let (revision, done) =
         api.create_placed(&caller, key, wanted.id, project, name, (wanted.spec, wanted.attachments)).await?;
     if let Answer::Vm { vm, created: true } = &done {
@@ -248,6 +252,7 @@ async fn stop(api: &Api, project: &str, name: &str, request: Request) -> Result<
         return api.vm_answer(revision, kept);
     }
     let if_generation = mutate::if_match(&parts.headers)?;
+    let name = &api.before_change(Event::BeforeStop, key.as_ref(), project, name).await?;
     let command = |vm: &VmRecord| Command::StopVm { id: vm.id, grace_ms: wanted.grace_ms, if_generation };
     let (revision, done) = api.change_vm(key, project, name, command).await?;
     api.vm_answer(revision, done)
@@ -267,6 +272,7 @@ async fn fork(api: &Api, project: &str, name: &str, request: Request) -> Result<
         return api.vm_answer(revision, kept);
     }
     let own = own.unwrap_or_else(|| default_name("vm", id));
+    let name = &api.before_fork(project, name, id, &own).await?;
     let command = |vm: &VmRecord| Command::ForkVm {
         id,
         project: project.to_owned(),
@@ -314,6 +320,7 @@ pub async fn delete(
     let (parts, _) = request.into_parts();
     let force = Parameters::of(&parts.uri, &["force"])?.flag("force")?;
     let (revision, done) = mutate::once(&api, &parts, async |key, if_generation| {
+        let name = api.before_change(Event::BeforeDelete, key.as_ref(), &project, &name).await?;
         let command = |vm: &VmRecord| Command::DeleteVm { id: vm.id, force, if_generation };
         api.change_vm(key, &project, &name, command).await
     })

@@ -15,6 +15,7 @@ use clap::Parser;
 use serde::Deserialize;
 
 use crate::auth::local::Entry;
+use crate::hooks::settings::{self as hooks, HookSettings};
 use crate::raft::ELECTION_TIMEOUT_MS;
 use crate::resilience::{BreakerSettings, Retry};
 use crate::state::records::{LEASE_MS, LEASES_MS};
@@ -146,6 +147,10 @@ pub struct Options {
     #[arg(skip)]
     #[serde(default)]
     pub socket_access: Vec<Entry>,
+    /// The tables `[[hooks]]`.
+    #[arg(skip)]
+    #[serde(default)]
+    pub hooks: Vec<HookSettings>,
     /// How images are pulled. Only the file can set it.
     #[arg(skip)]
     #[serde(default)]
@@ -205,6 +210,8 @@ pub struct Config {
     pub election_timeout_ms: u64,
     /// Length of leases in milliseconds, in a cluster that this node creates.
     pub lease_ms: u64,
+    /// Programs and endpoints that are called when something happens to a VM.
+    pub hooks: Vec<HookSettings>,
     /// How images are pulled.
     pub registries: Settings,
 }
@@ -287,12 +294,14 @@ impl Options {
             snapshot_after: self.snapshot_after.unwrap_or(1000).max(10),
             election_timeout_ms: election,
             lease_ms,
+            hooks: self.hooks,
             registries: self.registries,
         })
     }
 
     /// Checks the settings that are used as they are.
     fn check(&self, reading: &mut Reading) {
+        hooks::check(&self.hooks, reading);
         if let Some(listen) = self.listen {
             if !self.socket_access.is_empty() {
                 let reason = "would give every user of this host all rights";
@@ -354,6 +363,7 @@ impl Options {
             breaker: file.breaker,
             check_config: self.check_config,
             socket_access: file.socket_access,
+            hooks: file.hooks,
             registries: file.registries,
             config: None,
         }

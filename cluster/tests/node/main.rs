@@ -18,6 +18,7 @@ mod doctor;
 mod endurance;
 mod failures;
 mod health;
+mod hooks;
 mod images;
 mod jobs;
 mod named_volumes;

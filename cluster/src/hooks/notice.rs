@@ -1,0 +1,85 @@
+//! What a hook is told. Only the fields that are listed here leave the node: commands, environment variables
+//! and the kernel's command line may contain passwords.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use blixard_api::VmId;
+use blixard_api::attachments::{Attachments, Port};
+use blixard_api::vm::VmSpec;
+use serde::Serialize;
+
+use super::settings::Event;
+use crate::state::{NicRecord, VmRecord};
+
+/// The JSON document that a hook gets.
+#[derive(Debug, Serialize)]
+pub(super) struct Notice<'a> {
+    /// The same for all hooks and tries of one event.
+    pub id: String,
+    pub event: Event,
+    pub at_ms: u64,
+    /// The node that runs the hook.
+    pub node: &'a str,
+    #[serde(flatten)]
+    pub subject: &'a Subject,
+}
+
+/// The VM or job that an event is about.
+#[derive(Debug, Clone, Serialize)]
+pub struct Subject {
+    kind: &'static str,
+    pub(super) project: String,
+    pub(super) name: String,
+    /// Id of the VM or job.
+    pub(super) vm_id: VmId,
+    image: String,
+    vcpus: u8,
+    memory_mib: u32,
+    disk_mib: u64,
+    labels: BTreeMap<String, String>,
+    ports: Vec<Port>,
+    addresses: Vec<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) start: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) exit_code: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) failure: Option<&'static str>,
+}
+
+impl Subject {
+    /// A VM that a user asks for.
+    pub fn new_vm(project: &str, name: &str, id: VmId, spec: &VmSpec, attachments: &Attachments) -> Self {
+        Self {
+            kind: "vm",
+            project: project.to_owned(),
+            name: name.to_owned(),
+            vm_id: id,
+            image: spec.image.clone(),
+            vcpus: spec.vcpus,
+            memory_mib: spec.memory_mib,
+            disk_mib: spec.disk_mib,
+            labels: spec.labels.clone(),
+            ports: attachments.ports.clone(),
+            addresses: Vec::new(),
+            start: None,
+            exit_code: None,
+            failure: None,
+        }
+    }
+
+    /// A job.
+    pub fn job(project: &str, name: &str, id: VmId, spec: &VmSpec, attachments: &Attachments) -> Self {
+        Self { kind: "job", ..Self::new_vm(project, name, id, spec, attachments) }
+    }
+
+    /// A VM that exists.
+    pub fn vm(vm: &VmRecord) -> Self {
+        Self {
+            addresses: vm.nic.as_ref().map(NicRecord::addresses).unwrap_or_default(),
+            start: Some(vm.start),
+            ..Self::new_vm(&vm.project, &vm.name, vm.id, &vm.spec, &vm.attachments)
+        }
+    }
+}

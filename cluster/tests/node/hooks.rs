@@ -1,0 +1,229 @@
+//! Hooks, with real programs and a small HTTP server.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use blixard_agent_api::Phase;
+use blixard_tests::sim_agent::{Manner, SimAgent};
+use blixard_vmm_api::guest::WorkloadExit;
+use rustls::pki_types::PrivateKeyDer;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::common::{Answer, Node, VMS, create, id};
+
+/// A folder with the settings of a node, and with what its hooks write. `DIR` in settings is this folder.
+struct Folder(TempDir);
+
+impl Folder {
+    fn new() -> Self {
+        Self(TempDir::new().unwrap())
+    }
+
+    fn write(&self, name: &str, text: &str) -> String {
+        let path = self.0.path().join(name);
+        std::fs::write(&path, text.replace("DIR", self.0.path().to_str().unwrap())).unwrap();
+        path.to_str().unwrap().to_owned()
+    }
+
+    fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.0.path().join(name)).unwrap_or_default()
+    }
+
+    fn node(&self, settings: &str) -> (Node, SimAgent) {
+        let node = Node::with_arguments(&["--config", &self.write("node.toml", settings)]);
+        let agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
+        node.add_content();
+        node.until("its room is known", || node.get("/v1/nodes/one").json()["room"].is_object());
+        (node, agent)
+    }
+}
+
+fn hook(name: &str, on: &str, script: &str, more: &str) -> String {
+    format!("[[hooks]]\nname = '{name}'\non = [{on}]\ncommand = ['/bin/sh', '-c', '{script}']\n{more}\n")
+}
+
+#[track_caller]
+fn assert_refused(answer: &Answer, status: u16, part: &str) {
+    assert!(answer.status == status && answer.text().contains(part), "{}: {}", answer.status, answer.text());
+}
+
+#[test]
+fn each_event_of_a_vm_runs_its_hooks_once_and_without_environment_values() {
+    let folder = Folder::new();
+    let all = "'before-create', 'after-start', 'before-stop', 'after-stop', 'before-delete', 'on-failure'";
+    let (mut node, agent) = folder.node(&hook("all", all, "env >DIR/env; cat >>DIR/notices", ""));
+    let notices = || -> Vec<Value> {
+        folder.read("notices").lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+    };
+    let wait_for = |node: &Node, count: usize| node.until("the hooks have run", || notices().len() >= count);
+    let mut request = create(1, "web");
+    request["spec"]["env"] = json!({"PASSWORD": "hidden-value"});
+    request["spec"]["command"] = json!(["--password", "hidden-value"]);
+    assert_eq!(node.post(&format!("{VMS}?dry_run=true"), &request).status, 200);
+    assert_eq!(node.post(VMS, &request).status, 201);
+    wait_for(&node, 2);
+    assert_eq!(node.post(VMS, &request).status, 200, "a repetition asks no hook");
+
+    // The workload ends while the node is away.
+    node.kill();
+    agent.happen(id(1).parse().unwrap(), |vm| {
+        (vm.phase, vm.workload) = (Phase::Stopped, Some(WorkloadExit::Code(3)));
+    });
+    node.start();
+    wait_for(&node, 4);
+    assert_eq!(node.post(&format!("{VMS}/web:start"), &json!({})).status, 200);
+    wait_for(&node, 5);
+    assert_eq!(node.post(&format!("{VMS}/web:stop"), &json!({})).status, 200);
+    wait_for(&node, 7);
+    assert_eq!(node.delete(&format!("{VMS}/web")).status, 202);
+
+    let notices = notices();
+    let events: Vec<&str> = notices.iter().map(|notice| notice["event"].as_str().unwrap()).collect();
+    let expected =
+        "before-create after-start on-failure after-stop after-start before-stop after-stop before-delete";
+    assert_eq!(events.join(" "), expected);
+    let failure = &notices[2];
+    assert_eq!((&failure["name"], &failure["exit_code"]), (&json!("web"), &json!(3)), "{failure}");
+    assert_eq!(failure["addresses"][0], "10.88.0.2");
+    assert!(!folder.read("notices").contains("hidden-value"));
+    let variables = folder.read("env");
+    assert!(variables.contains("HOOK_EVENT=before-delete") && !variables.contains("CARGO"), "{variables}");
+}
+
+#[test]
+fn hooks_run_in_their_order_up_to_the_first_veto() {
+    let folder = Folder::new();
+    let before = "'before-create', 'before-stop', 'before-delete'";
+    let veto = "echo guard >>DIR/order; ! test -e DIR/frozen || { echo not on Fridays; yes | head -c 1000000; exit 1; }";
+    let settings = [
+        hook("last", before, "echo last >>DIR/order", "order = 2"),
+        hook("guard", before, veto, "order = 1"),
+        hook("other", before, "exit 1", "projects = ['shop']"),
+    ];
+    let (node, _agent) = folder.node(&settings.concat());
+    node.create(1, "web");
+    assert_eq!(node.get(&format!("{VMS}/web?wait=ready")).status, 200);
+    folder.write("frozen", "");
+    for answer in [
+        node.post(VMS, &create(2, "other")),
+        node.post(&format!("{VMS}/web:fork"), &json!({"id": id(3)})),
+        node.post("/v1/projects/default/jobs", &create(4, "job")),
+        node.post(&format!("{VMS}/web:stop"), &json!({})),
+        node.post(&format!("{VMS}/web:restart"), &json!({})),
+        node.ask("PATCH", &format!("{VMS}/web?restart=true"), &[], br#"{"spec":{"vcpus":2}}"#),
+        node.delete(&format!("{VMS}/web?force=true")),
+    ] {
+        assert_refused(&answer, 403, "the hook guard refuses this: not on Fridays");
+        assert!(answer.body.len() < 2000);
+    }
+    assert_eq!(folder.read("order"), format!("guard\nlast\n{}", "guard\n".repeat(7)));
+    let vms = node.get(VMS).json()["items"].clone();
+    assert_eq!((vms.as_array().unwrap().len(), &vms[0]["generation"]), (1, &json!(1)));
+    assert_refused(
+        &node.post("/v1/projects/shop/vms", &create(5, "a")),
+        403,
+        "other refuses this: exit code 1",
+    );
+}
+
+#[test]
+fn a_hook_that_hangs_is_killed_with_its_children_and_refuses_unless_it_is_optional() {
+    let folder = Folder::new();
+    let hang = "sleep 1000 & echo $! >DIR/child; wait";
+    let settings = [
+        hook("optional", "'before-create'", "exec sleep 1000", "timeout-ms = 50\non-error = 'allow'"),
+        hook("needed", "'before-delete'", hang, "timeout-ms = 2000"),
+    ];
+    let (node, _agent) = folder.node(&settings.concat());
+    node.create(1, "web");
+    assert_refused(&node.delete(&format!("{VMS}/web?force=true")), 503, "within 2000 ms");
+    let child: u32 = folder.read("child").trim().parse().unwrap();
+    node.until("its child has ended", || {
+        std::fs::read(format!("/proc/{child}/cmdline")).unwrap_or_default().is_empty()
+    });
+}
+
+/// Serves HTTPS on loopback and gives these replies in turn. Returns port, certificate and the requests.
+fn server(replies: &'static [&'static str]) -> (u16, String, Arc<Mutex<Vec<String>>>) {
+    let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
+    let config =
+        rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![certified.cert.der().clone()], key)
+            .unwrap();
+    let (config, listener) = (Arc::new(config), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (port, requests) = (listener.local_addr().unwrap().port(), Arc::<Mutex<Vec<String>>>::default());
+    let seen = Arc::clone(&requests);
+    std::thread::spawn(move || {
+        for (reply, tcp) in replies.iter().zip(listener.incoming()) {
+            let tls = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
+            let mut stream = BufReader::new(rustls::StreamOwned::new(tls, tcp.unwrap()));
+            let mut request = String::new();
+            while !request.ends_with("}\n") {
+                assert_ne!(stream.read_line(&mut request).unwrap(), 0);
+            }
+            seen.lock().unwrap().push(request);
+            write!(stream.get_mut(), "HTTP/1.1 {reply}\r\nContent-Length: 8\r\n\r\nno owner").unwrap();
+            stream.get_mut().flush().unwrap();
+            stream.read_to_end(&mut Vec::new()).ok();
+        }
+    });
+    (port, certified.cert.pem(), requests)
+}
+
+#[test]
+fn an_endpoint_is_tried_again_with_the_same_id_and_can_refuse() {
+    let (port, certificate, requests) = server(&["503 Busy", "200 OK", "403 Forbidden"]);
+    let folder = Folder::new();
+    folder.write("ca.pem", &certificate);
+    folder.write("token", "a-token\n");
+    let (node, _agent) = folder.node(&format!(
+        "[[hooks]]\nname = 'inventory'\non = ['before-create']\nurl = 'https://127.0.0.1:{port}/hidden-path'\n\
+         ca-file = 'DIR/ca.pem'\ntoken-file = 'DIR/token'\ntimeout-ms = 20000"
+    ));
+    node.create(1, "web");
+    assert_refused(&node.post(VMS, &create(2, "other")), 403, "no owner");
+    let requests = requests.lock().unwrap().clone();
+    assert!(requests[0] == requests[1] && requests[1] != requests[2], "{requests:#?}");
+    for part in
+        ["POST /hidden-path ", "authorization: Bearer a-token\r\n", "idempotency-key: ", "\"name\":\"web\""]
+    {
+        assert!(requests[0].contains(part), "{part}: {}", requests[0]);
+    }
+    // Without its token the hook cannot be asked.
+    std::fs::remove_file(folder.0.path().join("token")).unwrap();
+    assert_refused(&node.post(VMS, &create(3, "third")), 503, "token-file");
+    assert!(node.logged("hidden-path").is_empty());
+}
+
+#[test]
+fn all_problems_of_hooks_are_listed_at_the_start() {
+    let folder = Folder::new();
+    let settings = [
+        hook("a", "'before-create'", "true", "timeout-ms = 40000"),
+        hook("a", "", "true", "url = 'http://127.0.0.1/'"),
+        "[[hooks]]\nname = 'b'\non = ['after-stop']\nurl = 'ftp://127.0.0.1/hidden-path'\n".into(),
+        "[[hooks]]\nname = 'c'\non = ['after-stop']\ncommand = ['notify']\n".into(),
+    ];
+    let file = folder.write("node.toml", &settings.concat());
+    let mut check = Command::new(env!("CARGO_BIN_EXE_blixard-node"));
+    let output = check.args(["--check-config", "--config", &file]).output().unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    for part in [
+        "40000 ms together",
+        "hooks[1].name",
+        "hooks[1].on",
+        "either command",
+        "hooks[2].url",
+        "hooks[3].command",
+    ] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+    assert!(!output.status.success() && !text.contains("hidden-path"), "{text}");
+}
