@@ -69,6 +69,20 @@
 //! * `:logs` takes `?run=N`. Without it, the response is about the newest run with output. Until a run has
 //!   ended, its VM has the output.
 //!
+//! # Secrets
+//!
+//! | request | body → response |
+//! |---|---|
+//! | `PUT /v1/projects/{p}/secrets/{name}` | the bytes of the value → [`secret::SecretView`] |
+//! | `GET /v1/projects/{p}/secrets` | → [`Page`] of [`secret::SecretView`] |
+//! | `GET /v1/projects/{p}/secrets/{name}` | → [`secret::SecretView`] |
+//! | `DELETE /v1/projects/{p}/secrets/{name}` | → `{}`; 409 if a VM or a job uses it |
+//! | `POST /v1/cluster:rotate-secret-key` | → [`secret::RotatedKey`] |
+//!
+//! * No response contains a value. `PUT` and `DELETE` take `If-Match`; a secret that does not exist has the
+//!   generation 0.
+//! * Requests give a VM or a job secrets in `attachments.secrets`. Responses show them in `secrets`.
+//!
 //! # Images and kernels
 //!
 //! | request | body → response |
@@ -192,6 +206,8 @@
 //! | `GET /v1/health` | [`server::Health`], with status 503 if the node does not serve |
 //! | `GET /v1/doctor` | list of [`server::Finding`] |
 //! | `GET /v1/watch?after=R` | lines of JSON, one [`watch::Event`] each; 410 if R is too old |
+//! | `GET /health`, `/health/live`, `/health/ready`, `/health/startup` | [`server::Probe`], 200 or 503 |
+//! | `POST /v1/config:reload` | [`server::Reloaded`]: the node has read its settings again |
 //! | `GET /metrics` | metrics in the text format of Prometheus |
 //!
 //! # What requests share
@@ -226,6 +242,7 @@ pub mod port;
 pub mod project;
 pub mod reference;
 pub mod rights;
+pub mod secret;
 pub mod server;
 pub mod stats;
 pub mod token;

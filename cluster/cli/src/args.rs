@@ -11,6 +11,7 @@ use crate::apply::docker::ComposeOptions;
 use crate::apply::scale::ScaleOptions;
 use crate::apply::{ApplyOptions, DeleteOptions, DiffOptions};
 use crate::cluster::ClusterCommand;
+use crate::config::ConfigCommand;
 use crate::cp::CopyOptions;
 use crate::dev::DevOptions;
 use crate::doctor::DoctorOptions;
@@ -30,6 +31,7 @@ use crate::ps::PsOptions;
 use crate::pull::PullOptions;
 use crate::quota::QuotaCommand;
 use crate::run::RunOptions;
+use crate::secret::SecretCommand;
 use crate::snapshot::{RestoreOptions, SnapshotOptions};
 use crate::stats::StatsOptions;
 use crate::token::TokenCommand;
@@ -192,6 +194,9 @@ pub enum Command {
     /// Jobs, which `run --schedule` creates: list, show results and output, run now, pause, remove
     #[command(subcommand)]
     Job(JobCommand),
+    /// Secrets, which only the workloads of VMs can read: set, list, remove
+    #[command(subcommand)]
+    Secret(SecretCommand),
     /// Volumes, which outlive their VMs: create, list, grow, copy, export, import, delete
     #[command(subcommand)]
     Volume(VolumeCommand),
@@ -202,6 +207,9 @@ pub enum Command {
     /// Tokens for the API over TLS: create, list, revoke
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Settings of the node: reload
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Check whether this host can run VMs, and suggest fixes
     Doctor(DoctorOptions),
     /// Run a whole one-node cluster in the foreground (needs root)

@@ -7,6 +7,7 @@ mod args;
 mod attached;
 mod cloud_init;
 mod cluster;
+mod config;
 mod console;
 mod cp;
 mod credentials;
@@ -53,6 +54,7 @@ mod results;
 mod run;
 mod save;
 mod screen;
+mod secret;
 mod settings;
 mod snapshot;
 mod standstill;
@@ -175,10 +177,12 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Volume(command) => volume::volume(&context, command).await,
         Command::Network(command) => network::network(&context, command).await,
         Command::Job(command) => job::job(&context, command).await,
+        Command::Secret(command) => secret::secret(&context, command).await,
         Command::Port(options) => port::port(&context, &options).await,
         Command::Snapshot(options) => snapshot::snapshot(&context, options).await,
         Command::Restore(options) => snapshot::restore(&context, &options).await,
         Command::Token(command) => token::token(&context, command).await,
+        Command::Config(command) => config::config(&context, &command).await,
         Command::Doctor(options) => doctor::doctor(&context, &options).await,
         Command::Dev(options) => dev::dev(output, options).await,
         Command::Version => version(&context).await,

@@ -15,6 +15,7 @@ use crate::limit_options::LimitOptions;
 use crate::mounts::MountOptions;
 use crate::network_options::NetworkOptions;
 use crate::placement::PlacementOptions;
+use crate::secret::SecretOptions;
 use crate::units;
 
 /// The options of `run` and `update` with the same meaning in both.
@@ -48,6 +49,8 @@ pub struct Settings {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL",
         hide_possible_values = true, help_heading = "Machine")]
     pub cold: Option<bool>,
+    #[command(flatten)]
+    pub secrets: SecretOptions,
     #[command(flatten)]
     pub limits: LimitOptions,
     // The headings of these begin here, and would also apply to what follows them.
@@ -119,6 +122,7 @@ impl Settings {
         self.network.add_to(&mut attachments);
         self.names.add_to(&mut attachments)?;
         self.mounts.add_to(&mut attachments);
+        attachments.secrets = self.secrets.uses();
         Ok(attachments)
     }
 }

@@ -141,10 +141,13 @@ impl Node {
         let metrics = Metrics::new("simulated");
         let metrics = metrics.map_err(|error| unusable("count", &error))?;
         let api = Api {
+            controls: api::controls::Controls::default(),
             consensus: consensus.clone(),
             local: Arc::clone(&local),
             agent: Arc::clone(&agent),
             importer: Importer::new(blobs.clone(), folder.join("init")),
+            hooks: Arc::default(),
+            secrets: Default::default(),
             default_kernel: tokio::sync::Mutex::default(),
             join_look: tokio::sync::Mutex::default(),
             metrics,
