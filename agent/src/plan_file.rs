@@ -263,7 +263,7 @@ mod tests {
         let text: serde_json::Value =
             serde_json::from_slice(&std::fs::read(state.path().join(FILE)).unwrap()).unwrap();
         let fields = |value: &serde_json::Value| -> Vec<String> {
-            value.as_object().unwrap().keys().cloned().collect()
+            value.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>().into_iter().collect()
         };
         assert_eq!(fields(&text), ["blobs", "generation", "networks", "vms"]);
         let vm = fields(&text["vms"][0]);

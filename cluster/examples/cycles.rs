@@ -81,7 +81,7 @@ fn setup() -> Result<Vec<Command>> {
 
 async fn timed(consensus: &Consensus, command: Command, times: &mut Vec<u64>) -> Result<()> {
     let begin = Instant::now();
-    let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, command };
+    let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, by: None, command };
     consensus.propose(proposal).await?.1?;
     times.push(u64::try_from(begin.elapsed().as_micros())?);
     Ok(())

@@ -47,7 +47,7 @@ pub async fn create_authority(
             let cluster = authority::cluster_id(clock::now_ms(), &random_hex()?);
             let trust = authority::begin(&cluster, clock::now_ms())?;
             let command = Command::Member(Box::new(MemberCommand::SetTrust(Box::new(trust.clone()))));
-            let proposal = Proposal { now_ms: clock::now_ms(), key: None, command };
+            let proposal = Proposal { now_ms: clock::now_ms(), key: None, by: None, command };
             consensus.propose(proposal).await?.1?;
             Arc::new(trust)
         }

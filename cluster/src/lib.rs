@@ -5,6 +5,7 @@
 //! | [`api`] | serves users: checks requests, proposes commands, waits, streams | requests |
 //! | [`raft`] | replicates commands, makes them durable, and applies them | proposals |
 //! | [`state`] | the replicated records, and how commands change them: pure | applied entries |
+//! | [`audit`] | keeps the lines of the audit log in files | applied entries |
 //! | [`auth`] | keys and certificates of nodes, tokens of users | changes of trust, time |
 //! | [`scheduler`] | chooses nodes for VMs: pure | requests, lost nodes, drains |
 //! | [`liveness`] | finds dead nodes, manages leases: pure except for its loops | heartbeats, the clock |
@@ -21,6 +22,7 @@
 
 pub mod admission;
 pub mod api;
+pub mod audit;
 pub mod auth;
 pub mod background;
 pub mod clock;

@@ -30,6 +30,7 @@ use crate::auth::AuthError;
 use crate::auth::identity::{Identity, Keys, new_key, public_key};
 use crate::auth::local::warn_of_unknown;
 use crate::auth::tls::Tls;
+use crate::background::api_certificate::Issuer;
 use crate::background::identity::Keeper;
 use crate::background::lease::Renewer;
 use crate::background::lease_file::LeaseFile;
@@ -107,6 +108,9 @@ pub enum NodeError {
     /// A hook cannot be prepared.
     #[error("cannot use the hook {0}")]
     Hook(String),
+    /// The settings of the certificate for clients are wrong.
+    #[error("cannot use the settings in [tls]: {0}")]
+    Tls(String),
     /// Two metrics have the same name.
     #[error("cannot register the metrics")]
     Metrics(#[from] prometheus::Error),
@@ -304,6 +308,7 @@ async fn start(
         default_kernel: tokio::sync::Mutex::default(),
         join_look: tokio::sync::Mutex::default(),
         metrics: Metrics::new(&config.name)?,
+        guard: api::permit::Guard::default(),
         node_name: config.name.clone(),
         tls: tls.clone(),
         folder: config.state.clone(),
@@ -315,10 +320,14 @@ async fn start(
     let replica = Arc::clone(consensus.replica());
     tasks.spawn(events::retain(Arc::clone(&replica), &config.tuning, parts.clone()));
     tasks.spawn(events::run(raft.clone(), replica, clock::now_ms(), parts.clone()));
+    tasks.spawn(api::audit::upkeep::run(Arc::clone(&api), parts.clone()));
+    tasks.spawn(api::audit::notes::run(Arc::clone(&api), parts.clone()));
     warn_of_unknown(&config.socket_access);
     let router = api::router(Arc::clone(&api), Arc::clone(&config.socket_access));
     if let Some(tls) = &tls {
         let identity = tls.identity();
+        let issuer = Issuer::begin(consensus.clone(), tls.clone(), config.tls.clone(), &config.name).await;
+        tasks.spawn(issuer.map_err(NodeError::Tls)?.run(parts.clone()));
         let listener = port::listen(identity.bind).await?;
         let (requests, members) = mpsc::channel(members::WAITING_MAX);
         let peers = PeerServer::new(
@@ -585,6 +594,7 @@ async fn begin(consensus: &Consensus, config: &Config) -> Result<(), NodeError> 
     if made && known {
         return Ok(());
     }
-    let (_, outcome) = consensus.propose(Proposal { now_ms: clock::now_ms(), key: None, command }).await?;
+    let (_, outcome) =
+        consensus.propose(Proposal { now_ms: clock::now_ms(), key: None, by: None, command }).await?;
     outcome.map(|_| ()).map_err(NodeError::Refused)
 }

@@ -60,6 +60,10 @@ table! {
     pub struct Retention {
         /// Newest events that the node keeps for `blixard events`.
         events = 16_384, 16..=262_144;
+        /// Days for which the node keeps the lines of the audit log.
+        audit_days = 365, 1..=36_500;
+        /// Size of the files of the audit log; the oldest are removed first.
+        audit_mib = 1024, 16..=1_048_576;
     }
 }
 

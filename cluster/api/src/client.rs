@@ -6,6 +6,7 @@
 //! the call, the client repeats it only if that is safe. Most mutations carry an `Idempotency-Key`, so the
 //! cluster executes them once.
 
+mod access;
 mod application;
 mod cluster;
 mod error;
@@ -27,6 +28,7 @@ use std::time::Duration;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 
+pub use access::{AuditLines, AuditQuery};
 pub use error::{ClientError, Refusal};
 pub use host::{DEFAULT_HOST, Host, NotAHost};
 pub use stream::{ByteStream, Watch};

@@ -97,6 +97,17 @@ pub struct TokenView {
     /// Rights of an API token. Absent: all rights, or it is a join token.
     #[serde(default, skip_serializing_if = "Rights::is_all")]
     pub rights: Rights,
+    /// When an API token was last used, in milliseconds of Unix time, exact to a minute. Absent: never, or
+    /// before the cluster recorded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_used_ms: Option<u64>,
+}
+
+/// The certificate authorities of the cluster. There are two while one replaces the other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Authorities {
+    /// Their certificates, PEM.
+    pub certificates_pem: String,
 }
 
 /// Status of the cluster, as one node sees it.

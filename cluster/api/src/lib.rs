@@ -169,6 +169,7 @@
 //! | request | body → response |
 //! |---|---|
 //! | `GET /v1/cluster` | → [`cluster::ClusterStatus`] |
+//! | `GET /v1/cluster/ca` | → [`cluster::Authorities`] |
 //! | `POST /v1/cluster:init` | [`cluster::InitCluster`] → [`cluster::ClusterStatus`] |
 //! | `POST /v1/cluster:join` | [`cluster::Applicant`] → [`cluster::Admission`] |
 //! | `POST /v1/cluster:transfer-leader` | [`cluster::TransferLeader`] → [`cluster::ClusterStatus`] |
@@ -183,6 +184,23 @@
 //! * A new node sends `cluster:join` to a member, with the secret of a join token instead of an API token.
 //! * `cluster:init` and `node:join` are possible on the node's Unix socket only.
 //! * `cluster:rotate-authority` begins to replace the cluster's certificate authority.
+//!
+//! # Policies and the audit log
+//!
+//! | request | body → response |
+//! |---|---|
+//! | `GET /v1/policies` | → [`Page`] of [`policy::PolicyView`] |
+//! | `GET /v1/policies/{name}` | → [`policy::PolicyView`] |
+//! | `PUT /v1/policies/{name}` | [`policy::PutPolicy`] → [`policy::PolicyView`] |
+//! | `DELETE /v1/policies/{name}` | → `{}` |
+//! | `POST /v1/policies:test` | [`policy::TestPolicies`] → [`policy::Verdict`] |
+//! | `GET /v1/audit` | → lines of JSON, one [`audit::Entry`] each, oldest first |
+//! | `GET /v1/audit/chains` | → [`audit::Chains`] |
+//!
+//! * Except for the last one, these paths also exist below `/v1/projects/{p}/`, for one project.
+//! * `/v1/audit` takes `?after=SEQ`, `?since_ms=N&until_ms=N`, and `?by=`, `?action=`, `?name=` and
+//!   `?outcome=`. With `?follow=true` it continues with new lines. After 10 s without a line it sends an
+//!   empty one.
 //!
 //! # Use and history
 //!
@@ -220,13 +238,14 @@
 //!   not executed again, and the first response is returned. The cluster keeps the newest 10,000 responses.
 //!   Other requests ignore the header: repeating one that creates a token creates another token.
 //! * A change of a VM or volume with `If-Match: GENERATION` fails with 412 if its generation is another one.
-//! * The [`rights::Rights`] of a token limit what its holder may do. Requests beyond them fail with 403, and
-//!   lists and watches leave out what the holder may not see. Streams end when the token expires or is
-//!   revoked. Clients on the host's own sockets have all rights.
+//! * The [`rights::Rights`] of a token and the policies limit what its holder may do. Requests beyond them
+//!   fail with 403, and lists and watches leave out what the holder may not see. Streams end when they are no
+//!   longer permitted. Clients on the host's own sockets have all rights.
 #![forbid(unsafe_code)]
 
 pub mod application;
 pub mod attachments;
+pub mod audit;
 pub mod client;
 pub mod cluster;
 pub mod error;
@@ -238,6 +257,7 @@ pub mod limits;
 pub mod moment;
 pub mod network;
 pub mod placement;
+pub mod policy;
 pub mod port;
 pub mod project;
 pub mod reference;

@@ -15,9 +15,11 @@ pub enum Role {
     Viewer,
     /// Create, change, use and remove VMs.
     User,
-    /// Everything, including changes to the cluster itself.
+    /// In projects the same as [`Self::User`]. In the whole cluster everything, like [`Self::Admin`].
     #[default]
     Operator,
+    /// In projects also change their policies and read their audit log. In the whole cluster everything.
+    Admin,
 }
 
 impl fmt::Display for Role {
@@ -26,6 +28,7 @@ impl fmt::Display for Role {
             Self::Viewer => "viewer",
             Self::User => "user",
             Self::Operator => "operator",
+            Self::Admin => "admin",
         })
     }
 }
@@ -44,7 +47,7 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// Returns true for unlimited rights.
+    /// Returns true for the rights that a token has by default, which are unlimited.
     pub fn is_all(&self) -> bool {
         *self == Self::default()
     }

@@ -64,7 +64,10 @@ pub fn difference(from: &Value, to: &Value) -> Value {
         let before = old.get(name).unwrap_or(&Value::Null);
         (name.clone(), difference(before, value))
     });
-    Value::Object(removed.chain(changed).collect())
+    let mut patch: Map<String, Value> = removed.chain(changed).collect();
+    // Users see the fields in this order, and serde_json may be built to keep that of insertion.
+    patch.sort_keys();
+    Value::Object(patch)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use crate::apply::docker::ComposeOptions;
 use crate::apply::scale::ScaleOptions;
 use crate::apply::{ApplyOptions, DeleteOptions, DiffOptions};
+use crate::audit::AuditOptions;
 use crate::cluster::ClusterCommand;
 use crate::config::ConfigCommand;
 use crate::cp::CopyOptions;
@@ -26,6 +27,7 @@ use crate::lifecycle::{RemoveOptions, RestartOptions, StartOptions, StopOptions,
 use crate::logs::LogsOptions;
 use crate::network::NetworkCommand;
 use crate::node::NodeCommand;
+use crate::policy::PolicyCommand;
 use crate::port::PortOptions;
 use crate::ps::PsOptions;
 use crate::pull::PullOptions;
@@ -210,6 +212,11 @@ pub enum Command {
     /// Settings of the node: reload
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// Policies, which permit or forbid more than roles: store, list, show, test, remove
+    #[command(subcommand)]
+    Policy(PolicyCommand),
+    /// Show who did what, in the cluster or with -p in a project
+    Audit(AuditOptions),
     /// Check whether this host can run VMs, and suggest fixes
     Doctor(DoctorOptions),
     /// Run a whole one-node cluster in the foreground (needs root)

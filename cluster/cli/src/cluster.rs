@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use blixard_api::cluster::{ClusterStatus, DownLimit, InitCluster, RaiseLevel, TransferLeader};
+use blixard_api::cluster::{Authorities, ClusterStatus, DownLimit, InitCluster, RaiseLevel, TransferLeader};
 use clap::Subcommand;
 
 use crate::Context;
@@ -18,6 +18,8 @@ pub enum ClusterCommand {
     Init(HostAddresses),
     /// Show leader, voters, feature level
     Status,
+    /// Print the certificate of the cluster's authority, with which curl and other clients verify nodes
+    Ca,
     /// Transfer leadership to another node
     TransferLeader {
         /// Name of the new leader [default: any other voter]
@@ -67,6 +69,10 @@ pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, C
             client.cluster().await?
         }
         ClusterCommand::Status => client.cluster().await?,
+        ClusterCommand::Ca => {
+            let authorities = client.authorities().await?;
+            return show_authorities(context, &authorities).map(|()| 0);
+        }
         ClusterCommand::TransferLeader { to } => client.transfer_leader(&TransferLeader { to }).await?,
         ClusterCommand::RotateAuthority { no_wait, timeout } => {
             let begun = client.rotate_authority().await?;
@@ -87,6 +93,13 @@ pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, C
     };
     show_status(context, &status)?;
     Ok(0)
+}
+
+fn show_authorities(context: &Context, authorities: &Authorities) -> Result<(), CliError> {
+    if context.output.structured() {
+        return context.output.value(authorities);
+    }
+    authorities.certificates_pem.lines().try_for_each(|line| context.output.line(line))
 }
 
 /// Prints the status as a list of names and values.

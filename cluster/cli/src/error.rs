@@ -185,6 +185,7 @@ impl CliError {
         if let Some(map) = value.as_object_mut() {
             map.insert("exit_code".into(), self.code().into());
         }
+        value.sort_all_objects();
         value.to_string()
     }
 }

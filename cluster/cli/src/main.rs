@@ -5,6 +5,7 @@
 mod apply;
 mod args;
 mod attached;
+mod audit;
 mod cloud_init;
 mod cluster;
 mod config;
@@ -42,6 +43,7 @@ mod network_options;
 mod node;
 mod output;
 mod placement;
+mod policy;
 mod port;
 mod programs;
 mod progress;
@@ -140,6 +142,8 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         hints::check_project(project)?;
     }
     let project = cli.global.project.or_else(|| std::env::var("BLIXARD_PROJECT").ok());
+    // Without a project, policies and the audit log are those of the whole cluster.
+    let named = project.clone().filter(|name| !name.is_empty());
     let project = project.unwrap_or_else(|| blixard_api::DEFAULT_PROJECT.into());
     let context = Context { client: Client::new(host), project, output };
     match cli.command {
@@ -183,6 +187,8 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Restore(options) => snapshot::restore(&context, &options).await,
         Command::Token(command) => token::token(&context, command).await,
         Command::Config(command) => config::config(&context, &command).await,
+        Command::Policy(command) => policy::policy(&context, named.as_deref(), command).await,
+        Command::Audit(options) => audit::audit(&context, named.as_deref(), &options).await,
         Command::Doctor(options) => doctor::doctor(&context, &options).await,
         Command::Dev(options) => dev::dev(output, options).await,
         Command::Version => version(&context).await,

@@ -74,6 +74,14 @@ fn escaped(json: &str) -> String {
     text
 }
 
+/// A value with its keys in alphabetical order. In a build together with the node, Cedar makes serde_json
+/// keep the order of insertion.
+fn sorted(value: &impl Serialize) -> Result<Value, CliError> {
+    let mut value = serde_json::to_value(value).map_err(|e| CliError::Output(e.into()))?;
+    value.sort_all_objects();
+    Ok(value)
+}
+
 impl Output {
     /// Whether the output is JSON or YAML.
     pub fn structured(self) -> bool {
@@ -108,7 +116,7 @@ impl Output {
 
     /// Prints a value as YAML if that is the format, otherwise as JSON.
     pub fn value(self, value: &impl Serialize) -> Result<(), CliError> {
-        let value = serde_json::to_value(value).map_err(|e| CliError::Output(e.into()))?;
+        let value = sorted(value)?;
         if self.format == Format::Yaml {
             return self.text(&escaped(&yaml(&value)));
         }
@@ -118,7 +126,7 @@ impl Output {
 
     /// Prints a value on one line (YAML: as one document).
     pub fn event(self, value: &impl Serialize) -> Result<(), CliError> {
-        let value = serde_json::to_value(value).map_err(|e| CliError::Output(e.into()))?;
+        let value = sorted(value)?;
         match self.format {
             Format::Yaml => self.text(&escaped(&format!("---\n{}", yaml(&value)))),
             _ => self.text(&escaped(&format!("{value}\n"))),
@@ -232,7 +240,7 @@ mod tests {
             "spec": { "env": { "A": "no", "B": "x: y" } }
         }]);
         assert_eq!(
-            yaml(&value),
+            yaml(&sorted(&value).unwrap()),
             "- empty: {}\n  id: \"01ARZ3\"\n  list:\n    - \"a b\"\n    - 1\n    - []\n  name: web\n  none: null\n  \
              \"on\": true\n  spec:\n    env:\n      A: \"no\"\n      B: \"x: y\"\n"
         );

@@ -52,8 +52,10 @@ pub enum TokenRole {
     Viewer,
     /// Also create, change, use and remove VMs
     User,
-    /// Everything, including changes to the cluster
+    /// With --project the same as user; without it everything, including changes to the cluster
     Operator,
+    /// With --project also change its policies and read its audit log; without it everything
+    Admin,
 }
 
 impl From<TokenRole> for Role {
@@ -62,6 +64,7 @@ impl From<TokenRole> for Role {
             TokenRole::Viewer => Self::Viewer,
             TokenRole::User => Self::User,
             TokenRole::Operator => Self::Operator,
+            TokenRole::Admin => Self::Admin,
         }
     }
 }
@@ -125,7 +128,7 @@ async fn list_tokens(context: &Context, kind: &str) -> Result<u8, CliError> {
 /// Only tokens for users have rights.
 fn table(tokens: &[TokenView], with_rights: bool, now_ms: u64) -> String {
     let mut head = vec!["NAME", "AGE", "ENDS IN"];
-    head.extend(with_rights.then_some("RIGHTS"));
+    head.extend(["RIGHTS", "LAST USED"].into_iter().filter(|_| with_rights));
     let mut table = Table::new(&head);
     for token in tokens {
         let left = |end: u64| end.checked_sub(now_ms).filter(|left| *left > 0);
@@ -133,6 +136,8 @@ fn table(tokens: &[TokenView], with_rights: bool, now_ms: u64) -> String {
         let age = show_age(now_ms.saturating_sub(token.created_at_ms));
         let mut row = vec![token.name.clone(), age, ends.unwrap_or_else(|| "never".into())];
         row.extend(with_rights.then(|| token.rights.to_string()));
+        let used = token.last_used_ms.map(|at_ms| format!("{} ago", show_age(now_ms.saturating_sub(at_ms))));
+        row.extend(with_rights.then(|| used.unwrap_or_else(|| "-".into())));
         table.row(row);
     }
     table.render()

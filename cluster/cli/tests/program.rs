@@ -1,6 +1,8 @@
 //! Runs the program as a user does, against a fake node with prepared replies.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
+#[path = "program/access.rs"]
+mod access;
 #[path = "program/apply.rs"]
 mod apply;
 #[path = "program/doctor.rs"]

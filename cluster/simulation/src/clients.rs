@@ -171,7 +171,7 @@ impl Client {
     /// Proposes a command without the API.
     pub async fn propose(&self, member: &Member, command: Command) -> Proposed {
         let node = &member.consensus;
-        let proposal = Proposal { now_ms: node.clock().now_ms(), key: None, command };
+        let proposal = Proposal { now_ms: node.clock().now_ms(), key: None, by: None, command };
         // A node that dies during a request does not reply.
         match member.alive.run_until_cancelled(node.propose(proposal)).await {
             Some(Ok((_, outcome))) if !member.alive.is_cancelled() => Proposed::Applied(outcome),

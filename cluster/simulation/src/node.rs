@@ -151,6 +151,7 @@ impl Node {
             default_kernel: tokio::sync::Mutex::default(),
             join_look: tokio::sync::Mutex::default(),
             metrics,
+            guard: api::permit::Guard::default(),
             node_name: format!("n{node}"),
             tls: None,
             folder: folder.to_owned(),

@@ -318,7 +318,7 @@ impl World {
     /// Why the command was not applied.
     pub async fn propose(&self, command: Command) -> Result<Answer, String> {
         let consensus = self.some().ok_or("no node runs")?.consensus;
-        let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, command };
+        let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, by: None, command };
         let (_, outcome) = consensus.propose(proposal).await.map_err(|error| error.to_string())?;
         outcome.map_err(|refusal| refusal.to_string())
     }

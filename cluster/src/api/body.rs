@@ -90,6 +90,8 @@ pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<Parsed<T>, Failure> {
     if !json.is_object() {
         return Err(Failure::malformed("the body is not a JSON object"));
     }
+    // Problems are reported in the order of their fields. Cedar makes serde_json keep that of the text.
+    json.sort_all_objects();
     let mut details: Vec<Detail> = Vec::new();
     while details.len() < DETAILS_MAX {
         let error = match serde_path_to_error::deserialize(&json) {

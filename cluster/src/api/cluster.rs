@@ -7,7 +7,8 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use blixard_api::check_name;
 use blixard_api::cluster::{
-    Admission, Applicant, ClusterStatus, DownLimit, InitCluster, JoinCluster, RaiseLevel, TransferLeader,
+    Admission, Applicant, Authorities, ClusterStatus, DownLimit, InitCluster, JoinCluster, RaiseLevel,
+    TransferLeader,
 };
 use blixard_api::token::JoinToken;
 use tokio::time::Instant;
@@ -44,6 +45,17 @@ pub async fn status(State(api): State<Shared>, request: Request) -> Result<Respo
     api.at_least(&parameters).await?;
     let revision = api.consensus.replica().state().revision();
     Ok(answer(StatusCode::OK, revision, &api.status()))
+}
+
+/// `GET /v1/cluster/ca`
+pub async fn authorities(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
+    Parameters::of(request.uri(), &[])?;
+    let state = api.consensus.replica().state();
+    let trust = state.trust().ok_or_else(|| {
+        Failure::conflict("this cluster has no authority yet")
+            .suggest("blixard cluster init --address ADDRESS")
+    })?;
+    Ok(answer(StatusCode::OK, state.revision(), &Authorities { certificates_pem: trust.authorities_pem() }))
 }
 
 /// `POST /v1/cluster:{verb}`

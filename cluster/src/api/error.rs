@@ -210,6 +210,7 @@ impl From<Refusal> for Failure {
             Refusal::NodeNameTaken(_) => Self::conflict(text).suggest(
                 "give the host another name (hostnamectl hostname NAME), restart blixard-node, and join again",
             ),
+            Refusal::Access(refusal) => refusal.into(),
             Refusal::LastNode => Self::conflict(text),
             Refusal::Level { .. } => Self::conflict(text).suggest("install a newer version on the node"),
             Refusal::NodeBehind { .. } => {

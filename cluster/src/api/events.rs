@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::Shared;
 use super::error::Failure;
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use crate::watch::Receiver;
 
@@ -30,7 +30,7 @@ const BATCH: usize = 256;
 /// 422.
 pub async fn events(
     State(api): State<Shared>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
     let parameters = Parameters::of(request.uri(), &["follow", "after", "since_ms", "until_ms", "project"])?;
@@ -54,7 +54,7 @@ pub async fn events(
 
 struct Reader {
     api: Shared,
-    caller: Caller,
+    caller: Grant,
     revisions: Receiver<u64>,
     follow: bool,
     after: u64,
@@ -70,6 +70,7 @@ impl Reader {
         let beat = Instant::now() + BEAT;
         loop {
             while !self.ready.is_empty() {
+                self.caller.renew();
                 let count = self.ready.len().min(BATCH);
                 let batch: Vec<Arc<Event>> = self.ready.drain(..count).collect();
                 let mut text = Vec::new();
@@ -107,8 +108,8 @@ impl Reader {
     fn is_wanted(&self, event: &Event) -> bool {
         let is_visible = match event.subject {
             Subject::Vm => {
-                self.caller.sees(&event.project)
-                    && self.project.as_ref().is_none_or(|wanted| *wanted == event.project)
+                self.project.as_ref().is_none_or(|wanted| *wanted == event.project)
+                    && self.caller.reads_vm(event.id, &event.project, &event.name)
             }
             Subject::Node => self.caller.sees_nodes(),
             // Everyone with a token may see images.

@@ -14,7 +14,7 @@ use blixard_api::{Page, check_name};
 
 use super::content::{Content, content_answer, sweep_after};
 use super::error::Failure;
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::{Api, Shared, answer, body, kernels, mutate, pull};
 use crate::images::{Import, ImportFailure};
@@ -84,7 +84,7 @@ impl Content for ImageRecord {
 pub async fn act(
     State(api): State<Shared>,
     Path(verb): Path<String>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
     match verb.as_str() {

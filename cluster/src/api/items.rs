@@ -5,10 +5,16 @@ use std::time::Duration;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use blixard_api::job::JobView;
+use blixard_api::network::NetworkView;
+use blixard_api::vm::VmView;
+use blixard_api::volume::NamedVolume;
 use blixard_api::{Page, WAIT_MS_MAX};
+use blixard_policy::Action;
 use serde::Serialize;
 
 use super::error::Failure;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::vms::Listing;
 use super::{Api, Shared, answer};
@@ -18,7 +24,7 @@ use crate::state::State as ClusterState;
 const WAIT_MS: u64 = 60_000;
 
 /// Replies with a page of the items of a project.
-pub async fn list<T: Serialize>(
+pub async fn list<T: Serialize + Item + Send>(
     State(api): State<Shared>,
     Path(project): Path<String>,
     request: Request,
@@ -26,8 +32,62 @@ pub async fn list<T: Serialize>(
     page: fn(&ClusterState, &str, &Listing) -> Page<T>,
 ) -> Result<Response, Failure> {
     let listing = api.listing(request.uri(), has_labels).await?;
-    let page = page(&api.consensus.replica().state(), &project, &listing);
+    let grant = request.extensions().get::<Grant>().cloned();
+    let grant = grant.ok_or_else(|| Failure::internal("the rights of the caller were not checked"))?;
+    let page =
+        readable(&grant, listing, |listing| page(&api.consensus.replica().state(), &project, listing)).await;
     Ok(answer(StatusCode::OK, page.revision, &page))
+}
+
+/// An item of a list.
+pub trait Item {
+    /// Whether the caller may read it.
+    fn is_readable(&self, grant: &Grant) -> bool;
+}
+
+impl Item for VmView {
+    fn is_readable(&self, grant: &Grant) -> bool {
+        grant.reads(Action::VmRead, &self.project, &self.name, &self.spec.labels)
+    }
+}
+
+impl Item for NamedVolume {
+    fn is_readable(&self, grant: &Grant) -> bool {
+        grant.reads(Action::VolumeRead, &self.project, &self.name, &self.labels)
+    }
+}
+
+impl Item for JobView {
+    fn is_readable(&self, grant: &Grant) -> bool {
+        grant.reads(Action::JobRead, &self.project, &self.name, &self.spec.labels)
+    }
+}
+
+impl Item for NetworkView {
+    fn is_readable(&self, grant: &Grant) -> bool {
+        grant.reads(Action::NetworkRead, &self.project, &self.name, &Default::default())
+    }
+}
+
+/// The next page with items that the caller may read. Clients take an empty page for the last one. Policies
+/// are evaluated between the calls of `page`, so that the state is not locked meanwhile.
+pub async fn readable<T: Item>(
+    grant: &Grant,
+    mut listing: Listing,
+    page: impl Fn(&Listing) -> Page<T>,
+) -> Page<T> {
+    let mut revision = None;
+    loop {
+        let mut next = page(&listing);
+        // A watch from the revision of the first page misses nothing.
+        next.revision = *revision.get_or_insert(next.revision);
+        next.items.retain(|item| item.is_readable(grant));
+        match next.cursor.as_deref().and_then(|cursor| cursor.strip_prefix("after:")) {
+            Some(after) if next.items.is_empty() => listing.after = Some(after.to_owned()),
+            _ => return next,
+        }
+        tokio::task::yield_now().await;
+    }
 }
 
 /// Replies with the item of this name. If there is `missing`, a request can wait until it returns `None`.

@@ -14,7 +14,7 @@ use blixard_api::vm::CreateVm;
 
 use super::body::{self, Parsed};
 use super::error::{Failure, detail};
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::vms::Listing;
 use super::{Api, Shared, answer, items, mutate, vm_network, vms};
@@ -94,7 +94,7 @@ fn no_output(job: &JobRecord, run: Option<u64>) -> Failure {
 async fn create(
     State(api): State<Shared>,
     Path(project): Path<String>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
     put(&api, &caller, &project, None, request).await
@@ -103,7 +103,7 @@ async fn create(
 async fn replace(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
     put(&api, &caller, &project, Some(name), request).await
@@ -112,7 +112,7 @@ async fn replace(
 /// Creates a job. With a `name`, the job of this name is replaced.
 async fn put(
     api: &Api,
-    caller: &Caller,
+    caller: &Grant,
     project: &str,
     name: Option<String>,
     request: Request,

@@ -59,6 +59,7 @@ pub fn router(api: Shared) -> Router {
     Router::new()
         .route("/v1/projects/{project}/vms/{name}", get(asked).post(asked))
         .route("/v1/images:{verb}", post(pull::asked))
+        .merge(super::audit::of_this_host())
         .merge(super::volumes::of_this_host())
         .merge(super::volume_content::of_this_host())
         .merge(super::doctor::of_this_host())

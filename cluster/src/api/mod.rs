@@ -17,7 +17,7 @@
 //! * [`content`], [`images`], [`kernels`]: images and kernels
 //! * `uploads`, `pull`, `save`: where their content comes from, and archives of it
 //! * [`cluster`], [`nodes`]: the cluster itself
-//! * [`permit`]: access rights
+//! * [`permit`], `policies`, [`audit`]: access rights, and who did what
 //! * [`port`], `places`: the TLS port for other nodes and users, and its limits on connections
 //! * [`server`]: version, health, metrics
 //! * [`probes`]: health for load balancers
@@ -27,6 +27,7 @@
 //! * [`metrics`], `vm_metrics`: metrics of the node and of its VMs for Prometheus
 
 mod applications;
+pub mod audit;
 pub mod body;
 pub mod cluster;
 pub mod content;
@@ -57,6 +58,7 @@ pub mod nodes;
 pub mod permit;
 pub mod placement;
 mod places;
+mod policies;
 pub mod port;
 pub mod probes;
 mod pull;
@@ -117,6 +119,10 @@ use crate::state::{ImageRecord, KernelRecord};
 /// Header of each answer: the id of the request, also in the node's log.
 const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("blixard-request-id");
 
+/// The id of a request, for the layers below [`finish`].
+#[derive(Debug, Clone)]
+struct RequestId(String);
+
 /// What the handlers of requests use.
 pub struct Api {
     /// Settings that can change, rate limits and circuit breakers.
@@ -139,6 +145,8 @@ pub struct Api {
     pub join_look: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// Numbers for Prometheus.
     pub metrics: Metrics,
+    /// What the checks of access rights share.
+    pub guard: permit::Guard,
     /// Name of this node.
     pub node_name: String,
     /// The keys in use, when other nodes can reach this one.
@@ -193,6 +201,7 @@ fn routes(api: Shared) -> Router {
             get(content::get::<KernelRecord>).delete(content::delete::<KernelRecord>),
         )
         .route("/v1/cluster", get(cluster::status))
+        .route("/v1/cluster/ca", get(cluster::authorities))
         .route("/v1/cluster:{verb}", post(cluster::act))
         .route("/v1/node:{verb}", post(cluster::act_on_this))
         .route("/v1/nodes", get(nodes::list))
@@ -204,6 +213,8 @@ fn routes(api: Shared) -> Router {
         .route("/v1/nodes/{name}/doctor", get(doctor::of_node))
         .route("/v1/nodes/{name}/policy", get(placement::policy).put(placement::set_policy))
         .route("/metrics", get(server::metrics))
+        .merge(policies::routes())
+        .merge(audit::routes())
         .merge(volumes::routes())
         .merge(named_volumes::routes())
         .merge(networks::routes())
@@ -232,11 +243,12 @@ async fn wrong_method(request: Request) -> Failure {
 async fn finish(
     State(api): State<Shared>,
     matched: Option<MatchedPath>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let begin = Instant::now();
     let id = request_id();
+    request.extensions_mut().insert(RequestId(id.clone()));
     let route = matched.map_or_else(|| "none".to_owned(), |path| path.as_str().to_owned());
     let method = request.method().clone();
     let (line, mut error) = (request_log::RequestLine::of(&request, &route), None);

@@ -113,7 +113,8 @@ impl Api {
     /// 503.
     pub async fn propose_raw(&self, key: Option<Key>, command: Command) -> Result<(u64, Outcome), Failure> {
         let kind = command.kind();
-        let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key, command };
+        let by = super::audit::witness::describe(self, &command);
+        let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key, by, command };
         let (revision, outcome) = self.consensus.propose(proposal).await?;
         self.metrics.command(kind, outcome.is_ok());
         Ok((revision, outcome))

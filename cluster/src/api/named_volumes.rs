@@ -146,7 +146,7 @@ async fn delete(
 }
 
 /// The volume with this name or id.
-fn find(state: &ClusterState, project: &str, name: &str) -> Result<Arc<VolumeRecord>, Failure> {
+pub(super) fn find(state: &ClusterState, project: &str, name: &str) -> Result<Arc<VolumeRecord>, Failure> {
     let by_id = || {
         let volume = state.volume(name.to_ascii_uppercase().parse().ok()?)?;
         Some(volume).filter(|volume| volume.project == project && volume.removed_since == 0)

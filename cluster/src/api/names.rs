@@ -15,7 +15,7 @@ use blixard_api::attachments::Attachments;
 use blixard_api::vm::{VmSpec, VmView};
 
 use super::error::Failure;
-use super::permit::Caller;
+use super::permit::{Caller, Grant};
 use super::query::Parameters;
 use super::view::view;
 use super::{Shared, answer, finish, quotas, vms, watch};
@@ -37,6 +37,7 @@ pub fn router(api: Shared) -> Router {
         .fallback(|| async { Failure::denied("only names of VMs can be read on this socket") })
         .layer(from_fn_with_state(Arc::clone(&api), finish))
         .layer(Extension(Caller::Names))
+        .layer(Extension(Grant::NAMES))
         .with_state(api)
 }
 

@@ -11,9 +11,10 @@ use blixard_api::network::{CreateNetwork, NetworkAccess, NetworkView, full_name,
 use blixard_api::vm::VmSpec;
 use blixard_api::{DEFAULT_PROJECT, Page, check_name};
 use blixard_netd_api::Subnet;
+use blixard_policy::Action;
 
 use super::error::{Failure, detail};
-use super::permit::{self, Caller};
+use super::permit::Grant;
 use super::query::Parameters;
 use super::vms::Listing;
 use super::{Api, Shared, answer, body, items, json, mutate, validate, vms};
@@ -64,7 +65,7 @@ fn find(state: &ClusterState, project: &str, name: &str) -> Result<NetworkView, 
 async fn create(
     State(api): State<Shared>,
     Path(project): Path<String>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
@@ -90,7 +91,7 @@ async fn create(
     }
     // Hosts route these addresses to VMs, and all projects share the free ones.
     if !matches!(wanted, Wanted::Size(PREFIX..)) {
-        permit::operates(&caller)?;
+        caller.need(Action::NetworkChooseAddresses)?;
     }
     let (revision, done) = api.new_network(key, &full_name(&project, &name), wanted).await?;
     api.network_answer(StatusCode::CREATED, revision, done)
@@ -111,7 +112,7 @@ async fn delete(
 async fn act(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();

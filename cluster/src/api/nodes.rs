@@ -225,6 +225,7 @@ pub async fn create_join_token(State(api): State<Shared>, request: Request) -> R
         created_at_ms: now,
         expires_at_ms: Some(record.expires_at_ms),
         rights: Default::default(),
+        last_used_ms: None,
     };
     let command = Command::Member(Box::new(MemberCommand::PutJoinToken(record)));
     let (revision, _) = api.propose(None, command).await?;
@@ -249,6 +250,7 @@ pub async fn create_api_token(State(api): State<Shared>, request: Request) -> Re
         created_at_ms: now,
         expires_at_ms: wanted.ttl_ms.map(|ttl| now.saturating_add(ttl)),
         rights: wanted.rights,
+        last_used_ms: None,
     };
     let view = TokenView {
         name,
@@ -256,6 +258,7 @@ pub async fn create_api_token(State(api): State<Shared>, request: Request) -> Re
         created_at_ms: now,
         expires_at_ms: record.expires_at_ms,
         rights: record.rights.clone(),
+        last_used_ms: None,
     };
     let command = Command::Member(Box::new(MemberCommand::PutApiToken(record)));
     let (revision, _) = api.propose(None, command).await?;
@@ -276,6 +279,7 @@ pub async fn list_join_tokens(State(api): State<Shared>, uri: Uri) -> Result<Res
         created_at_ms: token.created_at_ms,
         expires_at_ms: Some(token.expires_at_ms),
         rights: Default::default(),
+        last_used_ms: None,
     };
     Ok(tokens(state.revision(), state.join_tokens().map(view).collect()))
 }
@@ -290,6 +294,7 @@ pub async fn list_api_tokens(State(api): State<Shared>, uri: Uri) -> Result<Resp
         created_at_ms: token.created_at_ms,
         expires_at_ms: token.expires_at_ms,
         rights: token.rights.clone(),
+        last_used_ms: token.last_used_ms,
     };
     Ok(tokens(state.revision(), state.api_tokens().map(view).collect()))
 }

@@ -1,34 +1,51 @@
 //! Access rights. Each listener adds the [`Caller`] to its requests. Each request is checked here, once its
-//! route is known and before its handler runs. The function `need` defines what a route needs. Routes that it
-//! does not name need rights to the whole cluster.
+//! route is known and before its handler runs. Handlers get a [`Grant`], with which they filter answers.
+//!
+//! * `routes`: the action of each route
+//! * [`rules`]: the policies of the state
+//! * `grant`: decisions about a caller with limited rights
+//! * [`refusal`]: what the caller is told
 
+mod grant;
+pub mod refusal;
+mod routes;
+pub mod rules;
+
+use std::collections::HashMap;
 use std::io;
-use std::slice;
-use std::sync::Arc;
-use std::time::Duration;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
 
 use axum::RequestExt;
 use axum::body::{Body, Bytes};
 use axum::extract::{MatchedPath, RawPathParams, Request, State};
-use axum::http::Method;
+use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
+use blixard_api::audit::Deed;
 use blixard_api::check_name;
-use blixard_api::rights::{PROJECTS_MAX, Rights, Role};
+use blixard_api::rights::{PROJECTS_MAX, Rights};
+use blixard_policy::{Action, Principal};
+use blixard_vmm_api::locks::ignore_poison;
 use futures::{StreamExt, TryStreamExt, stream};
 use hyper::body::Body as _;
 
-use super::Shared;
+pub use self::grant::{Grant, Target};
+use self::routes::Asked;
+use self::rules::RulesCache;
+use super::audit::notes::Notes;
+use super::audit::witness::{self, Witness};
 use super::error::Failure;
-use crate::auth::access;
-use crate::auth::local::{Entry, LocalRights, LocalUser, rights_of};
+use super::{Api, RequestId, Shared};
+use crate::auth::local::{Entry, LocalRights, LocalUser, name_of, rights_of};
 use crate::clock;
 use crate::errors::chain;
-use crate::raft::Consensus;
 use crate::state::ApiTokenRecord;
 
-/// How often a stream checks whether its token is still valid.
-const LOOK: Duration = Duration::from_millis(250);
+/// How long the name of a user of this host is remembered, in milliseconds.
+const NAME_KEPT_MS: u64 = 5000;
+/// Maximum number of users whose names are remembered.
+const NAMES_MAX: usize = 1024;
 
 /// Who sends a request.
 #[derive(Debug, Clone)]
@@ -45,147 +62,40 @@ pub enum Caller {
     Holder(Arc<ApiTokenRecord>),
 }
 
-impl Caller {
-    /// Whether the caller may read what belongs to this project.
-    pub fn sees(&self, project: &str) -> bool {
-        match self {
-            Self::Host | Self::Names => true,
-            _ => self.limits().iter().any(|rights| rights.allow_in(project, Role::Viewer)),
-        }
-    }
+/// The remote address of the connection of a request. The TLS port has one.
+#[derive(Debug, Clone, Copy)]
+pub struct Remote(pub Option<IpAddr>);
 
-    /// Whether the caller may see nodes and what they do.
-    pub fn sees_nodes(&self) -> bool {
-        match self {
-            Self::Host => true,
-            _ => self.limits().iter().any(|rights| rights.allow_everywhere(Role::Viewer)),
-        }
-    }
-
-    /// The rights of a caller with limited ones.
-    fn limits(&self) -> &[Rights] {
-        match self {
-            Self::User(rights) => rights,
-            Self::Holder(token) => slice::from_ref(&token.rights),
-            Self::Host | Self::Applicant | Self::Names => &[],
-        }
-    }
-
-    /// Completes when the caller's token is revoked, replaced or expired. For callers without a token it
-    /// never completes.
-    pub async fn over(self, consensus: Consensus) {
-        let Self::Holder(token) = self else { return std::future::pending().await };
-        while access::holds(&consensus.replica().state(), &token, clock::now_ms()) {
-            tokio::time::sleep(LOOK).await;
-        }
-    }
+/// What the checks of all requests share.
+#[derive(Default)]
+pub struct Guard {
+    /// The policies.
+    pub rules: Arc<RulesCache>,
+    /// Requests that wait for their lines in the audit log.
+    pub notes: Notes,
+    /// Names of users of this host, and when they were looked up.
+    names: Mutex<HashMap<u32, (u64, String)>>,
 }
 
-/// What a request needs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Need<'a> {
-    /// Any token or user: there is nothing to protect, or the answer contains only what the caller may see.
-    Token,
-    /// This role in a project.
-    In(&'a str, Role),
-    /// This role, in all projects.
-    Everywhere(Role),
-    /// A join token.
-    JoinToken,
-    /// A socket of this host.
-    Host,
-}
-
-/// What is needed for this method of a route, whose first parameter is `first`.
-fn need<'a>(method: &Method, route: &str, first: &'a str) -> Need<'a> {
-    let reads = method.is_safe();
-    match (route, first) {
-        ("/v1/cluster:{verb}", "join") => Need::JoinToken,
-        ("/v1/cluster:{verb}", "init") | ("/v1/node:{verb}", _) => Need::Host,
-        ("/v1/projects/{project}/quota", _) if !reads => Need::Everywhere(Role::Operator),
-        (route, project) if route.starts_with("/v1/projects/{project}/") => {
-            Need::In(project, if reads { Role::Viewer } else { Role::User })
+impl Guard {
+    /// The name of a user of this host, or their number if they have none.
+    async fn name(&self, uid: u32) -> Result<String, Failure> {
+        let now_ms = clock::now_ms();
+        let known = ignore_poison(self.names.lock()).get(&uid).cloned();
+        if let Some((_, name)) = known.filter(|(at_ms, _)| at_ms.abs_diff(now_ms) < NAME_KEPT_MS) {
+            return Ok(name);
         }
-        ("/v1/version" | "/v1/health" | "/v1/watch" | "/v1/quotas", _) if reads => Need::Token,
-        ("/v1/events" | "/v1/stats", _) if reads => Need::Token,
-        // Every project creates VMs from images and kernels.
-        ("/v1/images" | "/v1/images/{*name}" | "/v1/kernels" | "/v1/kernels/{name}", _) if reads => {
-            Need::Token
+        let name = tokio::task::spawn_blocking(move || name_of(uid)).await;
+        let name = name.map_err(|error| chain(&error)).and_then(|name| name.map_err(|error| chain(&error)));
+        let name =
+            name.map_err(|reason| Failure::internal(format!("cannot look up the user {uid}: {reason}")))?;
+        let mut names = ignore_poison(self.names.lock());
+        if names.len() >= NAMES_MAX {
+            names.clear();
         }
-        ("/v1/tokens" | "/v1/tokens/{name}" | "/v1/join-tokens" | "/v1/join-tokens/{name}", _) => {
-            Need::Everywhere(Role::Operator)
-        }
-        _ => Need::Everywhere(if reads { Role::Viewer } else { Role::Operator }),
+        names.insert(uid, (now_ms, name.clone()));
+        Ok(name)
     }
-}
-
-/// Refuses what the caller may not do.
-fn decide(caller: &Caller, need: Need<'_>) -> Result<(), Failure> {
-    let need = match (caller, need) {
-        (Caller::Host, _) | (_, Need::JoinToken) => return Ok(()),
-        (Caller::User(_), Need::Host) => Need::Everywhere(Role::Operator),
-        (_, Need::Host) => {
-            return Err(Failure::denied("this is possible on the node's own socket only")
-                .suggest("run the command on the node itself"));
-        }
-        (Caller::Applicant, _) => return Err(Failure::denied("a join token can only be used for joining")),
-        (Caller::Names, _) => return Err(Failure::denied("the name server can only read names")),
-        (Caller::User(_) | Caller::Holder(_), need) => need,
-    };
-    let limits = caller.limits();
-    let (allowed, needed) = match need {
-        Need::In(project, role) => (
-            limits.iter().any(|rights| rights.allow_in(project, role)),
-            format!("{role} in project {project:?}"),
-        ),
-        Need::Everywhere(role) => (
-            limits.iter().any(|rights| rights.allow_everywhere(role)),
-            format!("{role} of the whole cluster"),
-        ),
-        Need::Token | Need::JoinToken | Need::Host => return Ok(()),
-    };
-    if allowed {
-        return Ok(());
-    }
-    let is_token = matches!(caller, Caller::Holder(_));
-    // Projects in which the role of the caller would be enough.
-    let possible: Vec<&str> = match need {
-        Need::In(_, role) => {
-            let enough = limits.iter().filter(|rights| rights.role >= role);
-            enough.flat_map(|rights| &rights.projects).map(String::as_str).collect()
-        }
-        _ => Vec::new(),
-    };
-    let advice = match need {
-        Need::In(..) if !possible.is_empty() => {
-            let owner = if is_token { "of the token" } else { "that you may use" };
-            format!("name a project {owner}: -p {}, or BLIXARD_PROJECT", possible.join(" or -p "))
-        }
-        _ if !is_token => {
-            "ask an operator to do it, or to change socket-access in the settings of this node".into()
-        }
-        Need::In(project, role) => {
-            format!(
-                "ask an operator for another token: blixard token create NAME --role {role} --project {project}"
-            )
-        }
-        _ => {
-            "ask an operator to do it, or for a token without --project: blixard token create NAME --role ROLE"
-                .into()
-        }
-    };
-    let has = limits.iter().map(Rights::to_string).collect::<Vec<_>>().join(", and of ");
-    let owner = if is_token { "the token has" } else { "you have" };
-    let text = format!("this needs the rights of {needed}, {owner} those of {has}");
-    Err(Failure::denied(text).suggest(advice))
-}
-
-/// Refuses callers without the rights of an operator of the whole cluster.
-///
-/// # Errors
-/// 403.
-pub fn operates(caller: &Caller) -> Result<(), Failure> {
-    decide(caller, Need::Everywhere(Role::Operator))
 }
 
 /// The layer that looks up the rights of a user of this host, where the node's settings limit some of them.
@@ -226,26 +136,133 @@ async fn local_caller(entries: Arc<[Entry]>, user: Option<LocalUser>) -> Result<
     }
 }
 
-/// The layer around all handlers that checks access rights.
+/// What is known about the sender of a request.
+struct Sender {
+    caller: Caller,
+    uid: Option<u32>,
+    remote: Option<Remote>,
+    request_id: Option<RequestId>,
+}
+
+impl Sender {
+    fn of(request: &Request) -> Self {
+        let extensions = request.extensions();
+        Self {
+            // If a listener does not add the caller, that is a bug, and the request gets no rights.
+            caller: extensions.get::<Caller>().cloned().unwrap_or(Caller::Applicant),
+            uid: extensions.get::<LocalUser>().map(|user| user.uid),
+            remote: extensions.get::<Remote>().copied(),
+            request_id: extensions.get::<RequestId>().cloned(),
+        }
+    }
+
+    fn address(&self) -> Option<IpAddr> {
+        self.remote?.0.map(|address| address.to_canonical())
+    }
+
+    /// The caller for policies, if they apply to it.
+    async fn principal(&self, api: &Api) -> Result<Option<Principal>, Failure> {
+        let (is_token, name, rights) = match (&self.caller, self.uid) {
+            (Caller::Holder(token), _) => (true, token.name.clone(), vec![token.rights.clone()]),
+            (Caller::User(rights), Some(uid)) => (false, api.guard.name(uid).await?, rights.to_vec()),
+            _ => return Ok(None),
+        };
+        Ok(Some(Principal { is_token, name, rights, address: self.address() }))
+    }
+
+    /// The request for the audit log.
+    async fn deed(&self, api: &Api, asked: &Asked) -> Deed {
+        let by = match (&self.caller, self.uid) {
+            (Caller::Holder(token), _) => format!("token:{}", token.name),
+            (Caller::Applicant, _) => "applicant".to_owned(),
+            (_, Some(uid)) => {
+                format!("user:{}", api.guard.name(uid).await.unwrap_or_else(|_| uid.to_string()))
+            }
+            (_, None) => "local".to_owned(),
+        };
+        let found = Target::find(&api.consensus.replica().state(), asked.action, &asked.project, &asked.name);
+        let real = found.filter(|target| target.id.is_some()).map(|target| target.resource.name);
+        Deed {
+            by,
+            uid: self.uid,
+            address: self.address(),
+            node: api.node_name.clone(),
+            // The ids are random, and simulated requests, which have no connection, must be repeatable.
+            request_id: self.remote.and(self.request_id.clone()).map(|id| id.0).unwrap_or_default(),
+            action: asked.action.name().to_owned(),
+            project: witness::shown(Action::Other, &asked.project),
+            name: witness::shown(asked.action, real.as_deref().unwrap_or(&asked.name)),
+            ..Deed::default()
+        }
+    }
+}
+
+/// Refuses what the caller may not do. Refusals of callers that are known go into the audit log.
+async fn decide(api: &Api, sender: &Sender, route: &str, asked: &mut Asked) -> Result<Grant, Failure> {
+    let token = match &sender.caller {
+        Caller::Host => return Ok(Grant::ALL),
+        Caller::Holder(token) => Some(Arc::clone(token)),
+        _ => None,
+    };
+    if let Some(token) = &token {
+        api.guard.notes.used(api, token);
+    }
+    // The handler checks the join token.
+    if (route, asked.action) == ("/v1/cluster:{verb}", Action::NodeJoin) {
+        return Ok(Grant::NONE);
+    }
+    let Some(principal) = sender.principal(api).await? else {
+        return Err(Failure::denied(format!("{} needs an API token", asked.action)));
+    };
+    let (policy, failure) =
+        if token.is_some() && matches!(asked.action, Action::ClusterInit | Action::NodeJoin) {
+            let text = format!("{} is possible on the node's own socket only", asked.action);
+            (None, Failure::denied(text).suggest("run the command on the node itself"))
+        } else {
+            match Grant::decide(api, principal, token, asked).await? {
+                Ok(grant) => return Ok(grant),
+                Err((decision, failure)) => {
+                    (refusal::policy(&decision).map(|name| format!("policy {name}")), failure)
+                }
+            }
+        };
+    api.guard.notes.denied(api, Deed { detail: policy.unwrap_or_default(), ..sender.deed(api, asked).await });
+    Err(failure)
+}
+
+/// The layer around all handlers that checks access rights, and tells the audit log who asks.
 pub async fn permit(
     State(api): State<Shared>,
     matched: Option<MatchedPath>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, Failure> {
-    // If a listener does not add the caller, that is a bug, and the request gets no rights.
-    let caller = request.extensions().get::<Caller>().cloned().unwrap_or(Caller::Applicant);
-    let parameters = request.extract_parts::<RawPathParams>().await.ok();
-    let first = parameters.as_ref().and_then(|all| all.iter().next()).map_or("", |(_, value)| value);
     // Other paths have no handler.
-    if let Some(route) = matched {
-        decide(&caller, need(request.method(), route.as_str(), first))?;
-    }
-    let response = next.run(request).await;
-    if !matches!(caller, Caller::Holder(_)) || response.body().size_hint().exact().is_some() {
+    let Some(route) = matched else { return Ok(next.run(request).await) };
+    let sender = Sender::of(&request);
+    // Parameters that cannot be decoded count as empty, and no project has that name.
+    let parameters = request.extract_parts::<RawPathParams>().await.ok();
+    let mut asked = routes::asked(request.method(), route.as_str(), |wanted| {
+        parameters.iter().flatten().find(|(name, _)| *name == wanted).map_or("", |(_, value)| value)
+    });
+    let grant = decide(&api, &sender, route.as_str(), &mut asked).await?;
+    request.extensions_mut().insert(grant.clone());
+    let is_limited = grant.principal().is_some();
+    let response = if request.method().is_safe() && asked.action != Action::ImageSave {
+        next.run(request).await
+    } else {
+        let witness = Witness::new(&api, asked.action, sender.deed(&api, &asked).await);
+        let response = witness.watch(next.run(request)).await;
+        if is_limited && response.status() == StatusCode::FORBIDDEN {
+            api.guard.notes.denied(&api, witness.deed());
+        }
+        witness.end(response.status());
+        response
+    };
+    if !is_limited || response.body().size_hint().exact().is_some() {
         return Ok(response);
     }
-    Ok(response.map(|body| while_it_holds(body, caller.over(api.consensus.clone()))))
+    Ok(response.map(|body| while_it_holds(body, grant.over())))
 }
 
 /// A long answer that breaks off when `over` completes.
@@ -257,7 +274,7 @@ fn while_it_holds(body: Body, over: impl Future<Output = ()> + Send + 'static) -
         tokio::select! {
             biased;
             () = &mut over => {
-                let revoked = io::Error::new(io::ErrorKind::PermissionDenied, "the token is no longer valid");
+                let revoked = io::Error::new(io::ErrorKind::PermissionDenied, "the request is no longer permitted");
                 Some((Err::<Bytes, _>(revoked), None))
             }
             part = parts.next() => part.map(|part| (part, Some((parts, over)))),
@@ -278,75 +295,4 @@ pub fn check(rights: &Rights) -> Result<(), Failure> {
     names.try_for_each(|project| {
         check_name(project, false).map_err(|form| Failure::field("rights.projects", "bad_format", form))
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn holder(role: Role, projects: &[&str]) -> Caller {
-        let projects = projects.iter().map(|project| (*project).to_owned()).collect();
-        Caller::Holder(Arc::new(ApiTokenRecord {
-            name: "t".into(),
-            sha256: String::new(),
-            created_at_ms: 0,
-            expires_at_ms: None,
-            rights: Rights { role, projects },
-        }))
-    }
-
-    #[test]
-    fn roles_and_projects_limit_what_a_token_permits() {
-        const VM: &str = "/v1/projects/{project}/vms/{name}";
-        // Columns: method, route, first parameter, who may. Capitals are tokens limited to project `a`.
-        for (method, route, first, allowed) in [
-            (Method::GET, VM, "a", "vuoVUO"),
-            (Method::POST, VM, "a", "uoUO"),
-            (Method::DELETE, VM, "a", "uoUO"),
-            (Method::GET, VM, "b", "vuo"),
-            (Method::POST, VM, "b", "uo"),
-            (Method::GET, "/v1/projects/{project}/anything/new", "b", "vuo"),
-            (Method::GET, "/v1/projects/{project}/quota", "a", "vuoVUO"),
-            (Method::PUT, "/v1/projects/{project}/quota", "a", "o"),
-            (Method::POST, "/v1/projects/{project}/networks", "a", "uoUO"),
-            (Method::DELETE, "/v1/projects/{project}/networks/{name}", "b", "uo"),
-            (Method::GET, "/v1/images", "", "vuoVUO"),
-            (Method::POST, "/v1/images", "", "o"),
-            (Method::POST, "/v1/images:{verb}", "pull", "o"),
-            (Method::DELETE, "/v1/images/{*name}", "x", "o"),
-            (Method::POST, "/v1/kernels", "", "o"),
-            (Method::GET, "/v1/watch", "", "vuoVUO"),
-            (Method::GET, "/v1/events", "", "vuoVUO"),
-            (Method::GET, "/v1/stats", "", "vuoVUO"),
-            (Method::GET, "/v1/tokens", "", "o"),
-            (Method::POST, "/v1/join-tokens", "", "o"),
-            (Method::GET, "/v1/nodes", "", "vuo"),
-            (Method::POST, "/v1/nodes/{name}", "one:drain", "o"),
-            (Method::GET, "/v1/nodes/{name}/doctor", "one", "vuo"),
-            (Method::POST, "/v1/cluster:{verb}", "rotate-authority", "o"),
-            (Method::POST, "/v1/cluster:{verb}", "init", ""),
-            (Method::POST, "/v1/node:{verb}", "join", ""),
-            (Method::GET, "/metrics", "", "vuo"),
-            (Method::POST, "/v1/something/new", "", "o"),
-        ] {
-            let need = need(&method, route, first);
-            let callers = [(Role::Viewer, 'v'), (Role::User, 'u'), (Role::Operator, 'o')].into_iter();
-            let callers = callers.flat_map(|(role, letter)| {
-                [(holder(role, &[]), letter), (holder(role, &["a"]), letter.to_ascii_uppercase())]
-            });
-            for (caller, letter) in callers {
-                let may = decide(&caller, need).is_ok();
-                assert_eq!(may, allowed.contains(letter), "{method} {route} {first}: {caller:?}");
-            }
-            assert!(decide(&Caller::Host, need).is_ok());
-            // A user of this host with the rights of two of these tokens may do what either of them permits.
-            let rights = |role, project: &str| Rights { role, projects: vec![project.to_owned()] };
-            let user = Caller::User([rights(Role::User, "a"), rights(Role::Viewer, "b")].into());
-            let either = [holder(Role::User, &["a"]), holder(Role::Viewer, &["b"])];
-            let may = either.iter().any(|token| decide(token, need).is_ok());
-            assert_eq!(decide(&user, need).is_ok(), may, "{method} {route} {first}");
-            assert!(decide(&Caller::Applicant, need).is_err(), "{method} {route} {first}");
-        }
-        assert!(decide(&Caller::Applicant, need(&Method::POST, "/v1/cluster:{verb}", "join")).is_ok());
-    }
 }

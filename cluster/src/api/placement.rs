@@ -11,10 +11,11 @@ use blixard_api::placement::{
     REBOOT_MS_MAX, RebootNode, RefusedBy, Restart,
 };
 use blixard_api::vm::{CreateVm, VmSpec};
+use blixard_policy::Action;
 
 use super::error::Failure;
 use super::nodes::no_node;
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::{Api, Shared, answer, body, mutate, vm_network};
 use crate::scheduler::{self, Decision, Explanation, Reason, View};
@@ -58,7 +59,7 @@ impl Api {
     /// 507 with the number of nodes that each constraint refused, or what the state refuses.
     pub async fn create_placed(
         &self,
-        caller: &Caller,
+        caller: &Grant,
         key: Option<Key>,
         id: blixard_api::VmId,
         project: String,
@@ -167,7 +168,7 @@ impl Api {
     /// 409 if the VM cannot have its volumes.
     pub fn explain(
         &self,
-        caller: &Caller,
+        caller: &Grant,
         project: &str,
         CreateVm { id, spec, attachments, .. }: &CreateVm,
     ) -> Result<PlacementView, Failure> {
@@ -180,7 +181,9 @@ impl Api {
             Decision::Refused(_) => (None, Vec::new()),
         };
         let name = |id| match state.vm(id) {
-            Some(vm) if caller.sees(&vm.project) => format!("{}/{}", vm.project, vm.name),
+            Some(vm) if caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels) => {
+                format!("{}/{}", vm.project, vm.name)
+            }
             Some(_) => "a VM of another project".to_owned(),
             None => id.to_string(),
         };

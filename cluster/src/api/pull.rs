@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::content::sweep_after;
 use super::error::Failure;
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::{Api, Shared, body, images, uploads};
 use crate::errors::chain;
@@ -34,11 +34,14 @@ const PAUSE: Duration = Duration::from_millis(200);
 const BEAT: Duration = Duration::from_secs(10);
 
 /// `POST /v1/images:pull`
-pub(super) async fn pull(api: Shared, caller: &Caller, request: Request) -> Result<Response, Failure> {
+pub(super) async fn pull(api: Shared, caller: &Grant, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let bytes = body::read(&parts.headers, content).await?;
     let wanted = parse(&bytes)?;
+    if let Ok(reference) = reference(&wanted) {
+        super::audit::witness::about(&reference.name());
+    }
     if !wanted.always
         && let Some(name) = api.name_of::<ImageRecord>(&wanted.reference).await?
         && let Some(image) = api.consensus.replica().state().image(&name)
@@ -59,7 +62,7 @@ pub(super) async fn pull(api: Shared, caller: &Caller, request: Request) -> Resu
             // Names that resolve to a loopback address do not: usually another node pulls the image.
             let is_here =
                 is_loopback(&reference.registry) || api.consensus.replica().state().nodes().count() == 1;
-            pull_here(api, wanted, reference, is_here && matches!(caller, Caller::Host)).await
+            pull_here(api, wanted, reference, is_here && caller.is_host()).await
         }
     }
 }

@@ -1,14 +1,17 @@
 //! Quotas: how much the VMs of a project may use together.
 
+use std::collections::BTreeMap;
+
 use axum::Extension;
 use axum::extract::{Path, Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use blixard_api::project::{Quota, QuotaView};
 use blixard_api::{Page, check_name};
+use blixard_policy::Action;
 
 use super::error::Failure;
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::{Shared, answer, body, mutate};
 use crate::state::{Command, State as ClusterState};
@@ -24,12 +27,15 @@ fn view(state: &ClusterState, project: &str) -> QuotaView {
 /// `GET /v1/quotas`: all projects with VMs or limits that the caller may see.
 pub async fn list(
     State(api): State<Shared>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     uri: Uri,
 ) -> Result<Response, Failure> {
     api.at_least(&Parameters::of(&uri, READ)?).await?;
     let state = api.consensus.replica().state();
-    let seen = state.projects().into_iter().filter(|project| caller.sees(project));
+    let seen = state
+        .projects()
+        .into_iter()
+        .filter(|project| caller.reads(Action::QuotaRead, project, "", &BTreeMap::new()));
     let items = seen.map(|project| view(&state, project)).collect();
     let page = Page { items, cursor: None, revision: state.revision() };
     Ok(answer(StatusCode::OK, page.revision, &page))

@@ -276,6 +276,7 @@ async fn serve_with<L: Accept>(
         let (service, user) = (TowerToHyperService::new(router.clone()), L::user(&stream));
         let current = live.clone();
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+            request.extensions_mut().insert(super::permit::Remote(address));
             if let Some(user) = &user {
                 request.extensions_mut().insert(user.clone());
             }

@@ -14,7 +14,7 @@ use blixard_api::stats::{NodeStats, StatsList, VmStats};
 use blixard_api::vm::Phase;
 
 use super::error::Failure;
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::{Api, Shared, json};
 use crate::host::usage::Reading;
@@ -31,7 +31,7 @@ pub fn of_this_host() -> Router<Shared> {
 /// 404 if there is no such node, 422.
 pub async fn list(
     State(api): State<Shared>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     uri: Uri,
 ) -> Result<Response, Failure> {
     let parameters = Parameters::of(&uri, &["project", "node"])?;
@@ -52,7 +52,7 @@ pub async fn list(
         list.vms.extend(vms);
     }
     let is_wanted = |vm: &VmStats| project.is_none_or(|wanted| vm.project == wanted);
-    list.vms.retain(|vm| is_wanted(vm) && caller.sees(&vm.project));
+    list.vms.retain(|vm| is_wanted(vm) && caller.reads_vm(Some(vm.id), &vm.project, &vm.name));
     if !caller.sees_nodes() {
         list.nodes.clear();
         list.unanswered.clear();

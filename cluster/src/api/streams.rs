@@ -17,7 +17,7 @@ use tokio::net::UnixStream;
 use tokio::sync::Semaphore;
 
 use super::error::Failure;
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::{Api, Shared};
 
@@ -87,7 +87,7 @@ pub(super) async fn here(
 }
 
 /// Upgrades the connection of a request, and copies bytes between it and `other` until both sides have ended,
-/// the request's token is no longer valid, or the node stops.
+/// the request is no longer permitted, or the node stops.
 pub(super) fn upgraded<S: AsyncRead + AsyncWrite + Unpin + Send>(
     api: &Api,
     request: &mut Request,
@@ -95,8 +95,8 @@ pub(super) fn upgraded<S: AsyncRead + AsyncWrite + Unpin + Send>(
 ) -> Response {
     let path = request.uri().path().to_owned();
     // A request without a caller comes from another member, which checks the caller and ends the stream.
-    let caller = request.extensions().get::<Caller>().cloned().unwrap_or(Caller::Host);
-    let (over, stop) = (caller.over(api.consensus.clone()), api.stop.clone());
+    let caller = request.extensions().get::<Grant>().cloned().unwrap_or(Grant::ALL);
+    let (over, stop) = (caller.over(), api.stop.clone());
     let upgrade = hyper::upgrade::on(request);
     tokio::spawn(async move {
         let copy = async {
@@ -106,7 +106,7 @@ pub(super) fn upgraded<S: AsyncRead + AsyncWrite + Unpin + Send>(
         };
         let ended = tokio::select! {
             ended = stop.run_until_cancelled(copy) => ended,
-            () = over => Some(Err(io::Error::new(io::ErrorKind::PermissionDenied, "its token is no longer valid"))),
+            () = over => Some(Err(io::Error::new(io::ErrorKind::PermissionDenied, "it is no longer permitted"))),
         };
         if let Some(Err(error)) = ended {
             tracing::debug!(path, "stream ended: {error}");

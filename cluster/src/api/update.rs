@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error::{Failure, detail};
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::vms::GRACE_MS_MAX;
 use super::{Api, Shared, answer, body, mutate, vm_network};
@@ -27,7 +27,7 @@ const TRIES_MAX: usize = 8;
 pub async fn patch(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();

@@ -6,10 +6,11 @@ use blixard_api::Detail;
 use blixard_api::attachments::{Attachments, Port, Protocol};
 use blixard_api::vm::VmSpec;
 use blixard_netd_api::{PortSpec, listening};
+use blixard_policy::Action;
 use nix::unistd::User;
 
 use super::error::{Failure, detail};
-use super::permit::{self, Caller};
+use super::permit::Grant;
 use crate::host::plan::port_spec;
 use crate::state::apply::{DEFAULT_NETWORK, NO_NETWORK};
 use crate::state::{NetworkRecord, Refusal, State as ClusterState};
@@ -76,7 +77,7 @@ pub fn check(
 }
 
 /// Why a command was refused, without names that the caller may not see.
-pub fn shown_to(caller: &Caller, mut refusal: Refusal) -> Refusal {
+pub fn shown_to(caller: &Grant, mut refusal: Refusal) -> Refusal {
     if let Refusal::Network(network) = &mut refusal
         && let Some(owner) = network.owner_mut()
         && owner.project.as_ref().is_some_and(|project| !caller.sees(project))
@@ -90,9 +91,9 @@ pub fn shown_to(caller: &Caller, mut refusal: Refusal) -> Refusal {
 /// such a port while the process that listens on it restarts.
 ///
 /// # Errors
-/// 409 for the ports of nodes, 403 for that of SSH unless the caller is an operator.
+/// 409 for the ports of nodes, 403 for that of SSH unless the caller may publish it.
 pub fn refuse_administration(
-    caller: &Caller,
+    caller: &Grant,
     state: &ClusterState,
     ports: &[Port],
     before: &[Port],
@@ -107,9 +108,10 @@ pub fn refuse_administration(
         let text = format!("the port {port}/tcp belongs to the node {}", node.name);
         return Err(Failure::conflict(text).suggest("publish another port"));
     }
-    if has(SSH) && permit::operates(caller).is_err() {
-        let text =
-            format!("only operators can publish the port {SSH}/tcp, because it is that of SSH on hosts");
+    if has(SSH)
+        && let Err(refused) = caller.need(Action::VmPublishSsh)
+    {
+        let text = format!("the port {SSH}/tcp is that of SSH on hosts, and {}", refused.body.message);
         return Err(Failure::denied(text).suggest(format!("publish another port: -p 2222:{SSH}")));
     }
     Ok(())

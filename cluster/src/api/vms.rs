@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use super::error::Failure;
 use super::mutate::begin;
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::view::view;
 use super::{
@@ -36,7 +36,7 @@ pub const GRACE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 pub async fn create(
     State(api): State<Shared>,
     Path(project): Path<String>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
@@ -97,15 +97,19 @@ pub fn default_name(kind: &str, id: VmId) -> String {
 pub async fn list(
     State(api): State<Shared>,
     Path(project): Path<String>,
+    Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
-    let Listing { limit, after, labels } = api.listing(request.uri(), true).await?;
-    let host = api.local.host();
-    let state = api.consensus.replica().state();
-    let matching =
-        state.vms_of(&project, after.as_deref()).filter(|vm| labels_match(&vm.spec.labels, &labels));
-    let views = matching.map(|vm| view(&api, &state, &host, vm));
-    let page = page(views, limit, state.revision(), |vm: &VmView| &vm.name);
+    let listing = api.listing(request.uri(), true).await?;
+    let next = |Listing { limit, after, labels }: &Listing| {
+        let host = api.local.host();
+        let state = api.consensus.replica().state();
+        let matching =
+            state.vms_of(&project, after.as_deref()).filter(|vm| labels_match(&vm.spec.labels, labels));
+        let views = matching.map(|vm| view(&api, &state, &host, vm));
+        page(views, *limit, state.revision(), |vm: &VmView| &vm.name)
+    };
+    let page = super::items::readable(&caller, listing, next).await;
     Ok(answer(StatusCode::OK, page.revision, &page))
 }
 
@@ -330,6 +334,28 @@ pub async fn delete(
     Ok(response)
 }
 
+/// See [`Api::find`].
+pub(super) fn find(state: &crate::state::State, project: &str, name: &str) -> Result<Arc<VmRecord>, Failure> {
+    if let Some(vm) = state.vm_named(project, name) {
+        return Ok(Arc::clone(vm));
+    }
+    if name.len() < PREFIX_MIN {
+        return Err(no_vm(name));
+    }
+    let mut matching = state.vms_by_id(name).filter(|vm| vm.project == project);
+    match (matching.next(), matching.next()) {
+        (Some(vm), None) => Ok(Arc::clone(vm)),
+        (Some(a), Some(b)) => {
+            let text = format!(
+                "{name:?} is the beginning of several ids, among them those of {:?} and {:?}",
+                a.name, b.name
+            );
+            Err(Failure::conflict(text).suggest("give more characters, or the name"))
+        }
+        (None, _) => Err(no_vm(name)),
+    }
+}
+
 fn no_vm(name: &str) -> Failure {
     Failure::not_found(format!("there is no VM {name:?}")).suggest("blixard ps --all lists the VMs")
 }
@@ -370,25 +396,7 @@ impl Api {
     /// # Errors
     /// 404, or 409 if the prefix fits several VMs.
     pub fn find(&self, project: &str, name: &str) -> Result<Arc<VmRecord>, Failure> {
-        let state = self.consensus.replica().state();
-        if let Some(vm) = state.vm_named(project, name) {
-            return Ok(Arc::clone(vm));
-        }
-        if name.len() < PREFIX_MIN {
-            return Err(no_vm(name));
-        }
-        let mut matching = state.vms_by_id(name).filter(|vm| vm.project == project);
-        match (matching.next(), matching.next()) {
-            (Some(vm), None) => Ok(Arc::clone(vm)),
-            (Some(a), Some(b)) => {
-                let text = format!(
-                    "{name:?} is the beginning of several ids, among them those of {:?} and {:?}",
-                    a.name, b.name
-                );
-                Err(Failure::conflict(text).suggest("give more characters, or the name"))
-            }
-            (None, _) => Err(no_vm(name)),
-        }
+        find(&self.consensus.replica().state(), project, name)
     }
 
     /// Like [`Self::find`], but if this node does not know the VM, it first catches up with the leader. So a

@@ -11,13 +11,14 @@ use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse, Response};
 use blixard_api::REVISION_HEADER;
 use blixard_api::watch::{self, Event};
+use blixard_policy::Action;
 use futures::stream;
 use tokio::time::Instant;
 
 use super::Shared;
 use super::error::Failure;
 use super::names::without_secrets;
-use super::permit::Caller;
+use super::permit::Grant;
 use super::query::Parameters;
 use super::view::view;
 use crate::raft::replica::{Change, Changed, Compacted};
@@ -31,7 +32,7 @@ const BATCH: usize = 256;
 /// `GET /v1/watch`
 pub async fn watch(
     State(api): State<Shared>,
-    Extension(caller): Extension<Caller>,
+    Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
     let parameters = Parameters::of(request.uri(), &["after"])?;
@@ -66,8 +67,8 @@ pub async fn watch(
 
 struct Watcher {
     api: Shared,
-    /// It gets only changes in projects that it may see.
-    caller: Caller,
+    /// It gets only changes of VMs that it may read.
+    caller: Grant,
     revisions: Receiver<u64>,
     after: u64,
     ready: VecDeque<Change>,
@@ -82,7 +83,7 @@ impl Watcher {
             if let Some(change) = self.ready.pop_front() {
                 self.after = change.revision;
                 let is_last = self.ready.front().is_none_or(|next| next.revision != self.after);
-                if self.caller.sees(project(&change)) {
+                if is_visible(&self.caller, &change) {
                     self.beat = Instant::now() + BEAT;
                     let mut event = self.event(change);
                     // A client that is interrupted here continues after this revision, and must get the rest.
@@ -100,6 +101,7 @@ impl Watcher {
             let known = *self.revisions.borrow_and_update();
             let changes = self.api.consensus.replica().changes_after(self.after, BATCH).ok()?;
             if !changes.is_empty() {
+                self.caller.renew();
                 self.ready.extend(changes);
                 continue;
             }
@@ -126,7 +128,7 @@ impl Watcher {
                 let host = self.api.local.host();
                 let state = self.api.consensus.replica().state();
                 let view = view(&self.api, &state, &host, &vm);
-                let is_names = matches!(self.caller, Caller::Names);
+                let is_names = self.caller.is_names();
                 watch::Change::Vm(Box::new(if is_names { without_secrets(view) } else { view }))
             }
             Changed::VmGone(vm) => {
@@ -137,10 +139,9 @@ impl Watcher {
     }
 }
 
-fn project(change: &Change) -> &str {
-    match &change.what {
-        Changed::Vm(vm) | Changed::VmGone(vm) => &vm.project,
-    }
+fn is_visible(caller: &Grant, change: &Change) -> bool {
+    let (Changed::Vm(vm) | Changed::VmGone(vm)) = &change.what;
+    caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels)
 }
 
 fn line(event: &Event) -> Option<Bytes> {

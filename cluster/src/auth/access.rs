@@ -5,8 +5,9 @@ use std::sync::Arc;
 use super::sha256_hex;
 use crate::state::{ApiTokenRecord, State};
 
-/// Returns the token with this secret, if it has not expired.
+/// Returns the token with this secret, if it has not expired. The whole text of a token is accepted too.
 pub fn token_of(state: &State, secret: &str, now_ms: u64) -> Option<Arc<ApiTokenRecord>> {
+    let secret = secret.rsplit('.').next().unwrap_or(secret);
     // Comparing digests keeps the time of the comparison independent of the secret.
     let sha256 = sha256_hex(secret.as_bytes());
     let token = state.api_tokens().find(|token| token.sha256 == sha256)?;
@@ -17,9 +18,9 @@ fn in_time(token: &ApiTokenRecord, now_ms: u64) -> bool {
     token.expires_at_ms.is_none_or(|end| end > now_ms)
 }
 
-/// Returns true if this token still exists unchanged and has not expired.
+/// Returns true if this token still exists with the same secret and has not expired.
 pub fn holds(state: &State, token: &ApiTokenRecord, now_ms: u64) -> bool {
-    in_time(token, now_ms) && state.api_tokens().any(|known| **known == *token)
+    in_time(token, now_ms) && state.api_tokens().any(|known| known.sha256 == token.sha256)
 }
 
 /// Returns the secret of an `Authorization` header (RFC 6750 section 2.1).
@@ -45,6 +46,7 @@ mod tests {
             created_at_ms: 1,
             expires_at_ms: Some(10),
             rights: Rights::default(),
+            last_used_ms: None,
         };
         cluster.run(Command::Member(Box::new(MemberCommand::PutApiToken(token)))).unwrap();
         let found = token_of(&cluster.state, "secret", 9).unwrap();

@@ -141,6 +141,32 @@ pub fn certify_vouched(
     Ok(params.signed_by(&key, &issuer)?.pem())
 }
 
+/// Creates a certificate for these host names and addresses, and its key, both PEM. It is valid for servers
+/// only. Its key is P-256, which more clients accept than Ed25519.
+///
+/// # Errors
+/// See [`AuthError`].
+pub fn certify_api(
+    trust: &TrustRecord,
+    names: &[String],
+    now_ms: u64,
+) -> Result<(String, String), AuthError> {
+    let signer = trust.signer().ok_or_else(|| AuthError::Foreign("no authority signs".into()))?;
+    let issuer_key = KeyPair::from_pem(signer.key_pem.reveal())?;
+    let issuer = Issuer::new(authority_params(&trust.cluster, signer.created_at_ms), issuer_key);
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let mut params = CertificateParams::new(names)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, format!("blixard API {}", trust.cluster));
+    params.use_authority_key_identifier_extension = true;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let (begin, now) = (rcgen::date_time_ymd(1970, 1, 1), Duration::from_millis(now_ms));
+    params.not_before = begin + now.saturating_sub(CLOCK_SLACK);
+    params.not_after = begin + now.saturating_add(NODE_VALID);
+    Ok((params.signed_by(&key, &issuer)?.pem(), key.serialize_pem()))
+}
+
 /// Parses a public key in hexadecimal.
 pub fn public_key_bytes(text: &str) -> Option<[u8; 32]> {
     let digits = text.as_bytes();

@@ -153,6 +153,14 @@ fn is_listed(uid: u32) -> Result<bool, nix::Error> {
     Ok(users.split(|byte| *byte == b'\n').any(has_uid))
 }
 
+/// The name of a user, or their number if they have none. This may block.
+///
+/// # Errors
+/// The users of this host cannot be read.
+pub fn name_of(uid: u32) -> Result<String, nix::Error> {
+    Ok(User::from_uid(uid.into())?.map_or_else(|| uid.to_string(), |user| user.name))
+}
+
 /// The rights of a user of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LocalRights {
@@ -199,7 +207,7 @@ fn decide(entries: &[Entry], numbers: &[Option<u32>], user: &LocalUser, is_liste
     };
     let applying = entries.iter().zip(numbers).filter(applies);
     let rights: Vec<Rights> = applying.map(|(entry, _)| entry.rights.clone()).collect();
-    if rights.iter().any(Rights::is_all) {
+    if rights.iter().any(|rights| rights.allow_everywhere(Role::Operator)) {
         return LocalRights::All;
     }
     // Members of a group can give it to other users by a set-group-ID program.
@@ -300,7 +308,7 @@ mod tests {
     fn wrong_entries_are_refused_with_their_line_and_what_is_possible() {
         for (entry, line, possible) in [
             ("user = true\nrole = \"user\"", 2, "a name or a number"),
-            ("user = \"1\"\nrole = \"admin\"", 3, "`viewer`, `user`, `operator`"),
+            ("user = \"1\"\nrole = \"boss\"", 3, "`viewer`, `user`, `operator`"),
             ("user = \"1\"\nrole = \"user\"\nproject = \"web\"", 4, "`projects`"),
             ("user = \"1\"\nrole = \"user\"\nprojects = []", 4, "1 to 64 projects"),
             ("user = \"1\"\nrole = \"user\"\nprojects = [\"A b\"]", 4, "letters"),

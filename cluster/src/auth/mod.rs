@@ -2,6 +2,7 @@
 //! TLS, and tokens.
 //!
 //! * [`authority`]: creates the authority, signs certificates of nodes
+//! * [`api_certificate`]: the certificate for clients such as curl
 //! * [`identity`]: the folder with this node's key and certificate
 //! * [`tls`]: connections between nodes and from users
 //! * [`renewal`]: decides when a certificate is renewed and a change of the authority continues
@@ -15,6 +16,7 @@
 //! connections between them.
 
 pub mod access;
+pub mod api_certificate;
 pub mod authority;
 pub mod identity;
 pub mod local;

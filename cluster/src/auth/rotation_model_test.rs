@@ -117,7 +117,7 @@ impl Explorer {
         let trust = begin("c", now_ms - 1_000).unwrap();
         let mut state = State::default();
         let mut run = |command: Command| {
-            let proposal = Proposal { now_ms, key: None, command };
+            let proposal = Proposal { now_ms, key: None, by: None, command };
             state.apply(state.revision() + 1, &proposal).unwrap()
         };
         run(init(16));
@@ -258,7 +258,7 @@ impl Explorer {
             Some(known) => *known,
             None => {
                 let mut state = self.states[newest].clone();
-                let proposal = Proposal { now_ms: self.now_ms, key: None, command: command(self) };
+                let proposal = Proposal { now_ms: self.now_ms, key: None, by: None, command: command(self) };
                 let applied = state.apply(state.revision() + 1, &proposal).is_ok();
                 let number = self.intern(state);
                 let after = applied.then_some(number);

@@ -12,11 +12,13 @@ use blixard_vmm_api::locks::ignore_poison;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
+use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::api_certificate::{ApiCertificate, Choice};
 use super::authority::{node_name, roots};
 use super::identity::{Identity, Keys};
 use super::{AuthError, hex};
@@ -41,6 +43,7 @@ pub type Outbound = tokio_rustls::client::TlsStream<TcpStream>;
 #[derive(Clone)]
 pub struct Tls {
     present: Arc<RwLock<Arc<Present>>>,
+    api: ApiCertificate,
 }
 
 struct Present {
@@ -55,7 +58,13 @@ impl Tls {
     /// # Errors
     /// See [`AuthError`].
     pub fn new(keys: Keys) -> Result<Self, AuthError> {
-        Ok(Self { present: Arc::new(RwLock::new(Arc::new(Present::new(keys)?))) })
+        let api = ApiCertificate::default();
+        Ok(Self { present: Arc::new(RwLock::new(Arc::new(Present::new(keys, &api)?))), api })
+    }
+
+    /// The certificate for clients such as curl.
+    pub fn for_api(&self) -> &ApiCertificate {
+        &self.api
     }
 
     /// Uses these keys from now on.
@@ -63,7 +72,7 @@ impl Tls {
     /// # Errors
     /// See [`AuthError`].
     pub fn replace(&self, keys: Keys) -> Result<(), AuthError> {
-        let next = Arc::new(Present::new(keys)?);
+        let next = Arc::new(Present::new(keys, &self.api)?);
         *ignore_poison(self.present.write()) = next;
         Ok(())
     }
@@ -118,7 +127,7 @@ impl Tls {
 }
 
 impl Present {
-    fn new(keys: Keys) -> Result<Self, AuthError> {
+    fn new(keys: Keys, api: &ApiCertificate) -> Result<Self, AuthError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let authorities = roots(&keys.authorities_pem)?;
         let mut store = RootCertStore::empty();
@@ -140,10 +149,12 @@ impl Present {
         let verifier = WebPkiClientVerifier::builder_with_provider(store, Arc::clone(&provider))
             .allow_unauthenticated()
             .build()?;
+        let member = Arc::new(CertifiedKey::from_der(chain, key()?, &provider)?);
+        let choice = Choice { cluster: keys.identity.cluster.clone(), member, api: api.clone() };
         let server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier);
-        let mut server = server.with_single_cert(chain, key()?)?;
+        let mut server = server.with_cert_resolver(Arc::new(choice));
         server.alpn_protocols = vec![GREETED_PEER.to_vec(), PEER.to_vec(), HTTP.to_vec()];
         Ok(Self {
             keys,

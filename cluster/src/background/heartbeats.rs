@@ -217,7 +217,7 @@ impl Watch {
     async fn propose(&self, node: NodeId, change: NodeChange) {
         let name = self.consensus.name_of(node);
         let command = Command::Node { node, change: change.clone() };
-        let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key: None, command };
+        let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key: None, by: None, command };
         match tokio::time::timeout(PROPOSE_MAX, self.consensus.propose(proposal)).await {
             // Log this only now: a leader that is cut off would otherwise log it about every node,
             // again and again.

@@ -142,8 +142,12 @@ impl Keeper {
 
     async fn propose(&self, command: MemberCommand) -> bool {
         let kind = command.kind();
-        let proposal =
-            Proposal { now_ms: clock::now_ms(), key: None, command: Command::Member(Box::new(command)) };
+        let proposal = Proposal {
+            now_ms: clock::now_ms(),
+            key: None,
+            by: None,
+            command: Command::Member(Box::new(command)),
+        };
         match self.consensus.propose(proposal).await {
             Ok((_, Ok(_))) => true,
             Ok((_, Err(refusal))) => {

@@ -171,7 +171,7 @@ impl Renewer {
 
     async fn record(&self, leased: bool) {
         let command = Command::Node { node: self.consensus.node(), change: NodeChange::Leased(leased) };
-        let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key: None, command };
+        let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key: None, by: None, command };
         match self.consensus.propose(proposal).await {
             Ok(_) => tracing::info!(leased, "recorded whether the agent enforces leases"),
             Err(error) => tracing::debug!("cannot record whether the agent enforces leases: {error}"),

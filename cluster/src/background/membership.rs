@@ -193,7 +193,7 @@ mod tests {
     fn no_change_of_voters_begins_without_a_reachable_majority_of_the_new_ones() {
         let mut state = state(&["a", "b", "c", "d"]);
         let command = Command::Member(Box::new(MemberCommand::Remove { node: 2 }));
-        let removed = Proposal { now_ms: 0, key: None, command };
+        let removed = Proposal { now_ms: 0, key: None, by: None, command };
         state.apply(state.revision() + 1, &removed).unwrap();
         let mut present = members(&[1, 2, 3], &[1, 2, 3, 4], &[1, 3]);
         present.leader = 3;
@@ -209,7 +209,7 @@ mod tests {
     fn of_two_nodes_the_one_that_responds_becomes_the_only_voter() {
         let mut state = state(&["a", "a", "a"]);
         let command = Command::Member(Box::new(MemberCommand::Remove { node: 3 }));
-        let removed = Proposal { now_ms: 0, key: None, command };
+        let removed = Proposal { now_ms: 0, key: None, by: None, command };
         state.apply(state.revision() + 1, &removed).unwrap();
         let mut present = members(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]);
         present.silent = [1].into();
@@ -224,7 +224,7 @@ mod tests {
     fn a_leader_hands_over_before_it_stops_voting_or_if_it_is_not_a_voter() {
         let mut state = state(&["a", "b", "c", "d"]);
         let command = Command::Member(Box::new(MemberCommand::Remove { node: 1 }));
-        let removed = Proposal { now_ms: 0, key: None, command };
+        let removed = Proposal { now_ms: 0, key: None, by: None, command };
         state.apply(state.revision() + 1, &removed).unwrap();
         let all = [1, 2, 3, 4];
         let mut present = members(&[1, 2, 3], &all, &[1, 3, 4]);
@@ -255,7 +255,7 @@ mod tests {
         let labels = [("datacenter".to_owned(), "other".to_owned())].into();
         let policy = Box::new(NodePolicy { labels, ..NodePolicy::default() });
         let command = Command::Node { node: 4, change: NodeChange::Policy(policy) };
-        state.apply(state.revision() + 1, &Proposal { now_ms: 0, key: None, command }).unwrap();
+        state.apply(state.revision() + 1, &Proposal { now_ms: 0, key: None, by: None, command }).unwrap();
         let all = [1, 2, 3, 4];
         let step = next_step(&state, &members(&[1, 2, 3], &all, &all));
         assert_eq!(step, Some(Step::Vote([1, 2, 4].into())));
@@ -268,7 +268,7 @@ mod tests {
         facts.address = Some("10.0.0.1:7000".parse().unwrap());
         let command = MemberCommand::Announce { node: 1, facts: Box::new(facts) };
         let command = Command::Member(Box::new(command));
-        state.apply(99, &crate::state::Proposal { now_ms: 1, key: None, command }).unwrap();
+        state.apply(99, &crate::state::Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
         let mut present = members(&[1], &[1], &[1]);
         present.addresses.insert(1, "localhost".into());
         assert_eq!(next_step(&state, &present), Some(Step::Address(1, "10.0.0.1:7000".parse().unwrap())));

@@ -15,6 +15,7 @@
 //! `api/job_images.rs` and `api/job_results.rs` are such tasks too. They convert images and read logs as
 //! requests do, and the API is above this folder.
 
+pub mod api_certificate;
 pub mod events;
 pub mod heartbeats;
 pub mod identity;
@@ -64,7 +65,7 @@ async fn lead(consensus: &Consensus, mut work: impl FnMut() -> Vec<Command>, sto
 async fn propose(consensus: &Consensus, commands: Vec<Command>) {
     let proposals = futures::stream::iter(commands).map(async |command| {
         let kind = command.kind();
-        let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, command };
+        let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, by: None, command };
         match consensus.propose(proposal).await {
             Ok((_, Ok(_))) => {}
             // The state has changed since.

@@ -154,7 +154,7 @@ pub(super) async fn report(consensus: &Consensus, local: &Local, agent: &dyn Age
 
 async fn propose(consensus: &Consensus, trouble: Option<AgentTrouble>) {
     let command = Command::Node { node: consensus.node(), change: NodeChange::Agent(trouble.clone()) };
-    let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, command };
+    let proposal = Proposal { now_ms: consensus.clock().now_ms(), key: None, by: None, command };
     match (consensus.propose(proposal).await, trouble) {
         (Ok((_, Ok(_))), Some(trouble)) => {
             tracing::error!(lost = trouble.lost, "reported to the cluster: {}", trouble.reason);

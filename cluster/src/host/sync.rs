@@ -230,7 +230,7 @@ impl HostSync {
 
     async fn propose(&self, command: Command) -> bool {
         let kind = command.kind();
-        let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key: None, command };
+        let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key: None, by: None, command };
         match self.consensus.propose(proposal).await {
             Ok(_) => true,
             Err(error) => {

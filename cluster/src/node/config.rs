@@ -155,6 +155,10 @@ pub struct Options {
     #[arg(skip)]
     #[serde(default)]
     pub registries: Settings,
+    /// The certificate for clients such as curl. Only the file can set it.
+    #[arg(skip)]
+    #[serde(default)]
+    pub tls: crate::auth::api_certificate::Settings,
     /// File with the same settings and more, in TOML. Variables such as BLIXARD_NODE_LOG_LEVEL override it
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
@@ -214,6 +218,8 @@ pub struct Config {
     pub hooks: Vec<HookSettings>,
     /// How images are pulled.
     pub registries: Settings,
+    /// The certificate for clients such as curl.
+    pub tls: crate::auth::api_certificate::Settings,
 }
 
 /// Possible election timeouts in milliseconds. Leases (5 s) have to outlast an election.
@@ -296,6 +302,7 @@ impl Options {
             lease_ms,
             hooks: self.hooks,
             registries: self.registries,
+            tls: self.tls,
         })
     }
 
@@ -325,6 +332,7 @@ impl Options {
             let reason = "needs --address, so that other nodes can reach this one";
             reading.wrong("join", "", reason, "join together with address");
         }
+        self.tls.check(reading);
         if reading.has_table("registries")
             && let Err(error) = Registries::new(&self.registries)
         {
@@ -365,6 +373,7 @@ impl Options {
             socket_access: file.socket_access,
             hooks: file.hooks,
             registries: file.registries,
+            tls: file.tls,
             config: None,
         }
     }

@@ -228,7 +228,7 @@ mod tests {
 
     fn entries() -> Vec<Entry> {
         let command = crate::state::Command::DeleteImage { name: "x".into() };
-        let proposal = Proposal { now_ms: 1, key: None, command };
+        let proposal = Proposal { now_ms: 1, key: None, by: None, command };
         let id = |index| RaftLogId::new(LeaderId { term: 3, node_id: 2 }.to_committed(), index);
         vec![
             Entry { log_id: id(4), payload: EntryPayload::Blank },

@@ -135,7 +135,7 @@ mod tests {
         let events = Events::new(&cluster.state);
         assert_eq!(events.begin(), cluster.state.revision());
         let mut run = |command: Command| {
-            let proposal = Proposal { now_ms: 1, key: None, command };
+            let proposal = Proposal { now_ms: 1, key: None, by: None, command };
             let revision = cluster.state.revision() + 1;
             cluster.state.apply(revision, &proposal).unwrap();
             let changed = cluster.state.take_changed();

@@ -100,7 +100,7 @@ async fn a_change_is_flushed_to_disk_even_if_no_other_follows() {
 }
 
 pub(super) fn proposal(command: Command) -> Proposal {
-    Proposal { now_ms: 1_795_000_000_000, key: None, command }
+    Proposal { now_ms: 1_795_000_000_000, key: None, by: None, command }
 }
 
 fn opening(storage: &Folder) -> Opening<'_> {

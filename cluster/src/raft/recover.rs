@@ -78,7 +78,7 @@ async fn rewrite(log: &mut LogStore, state: &mut StateStore, node: NodeId) -> io
         let others: Vec<_> = state.nodes().filter(|other| other.id != node).cloned().collect();
         for other in others {
             let command = state::Command::Member(Box::new(MemberCommand::Remove { node: other.id }));
-            if state.apply(at.index, &Proposal { now_ms, key: None, command }).is_ok() {
+            if state.apply(at.index, &Proposal { now_ms, key: None, by: None, command }).is_ok() {
                 removed.push(other.name.clone());
             }
         }

@@ -9,6 +9,7 @@ use blixard_api::VmId;
 use blixard_vmm_api::locks::ignore_poison;
 
 use super::history::Events;
+use crate::audit::AuditLog;
 use crate::clock::Clock;
 use crate::state::{State, VmRecord};
 use crate::watch;
@@ -59,6 +60,7 @@ pub struct Replica {
     stored: AtomicU64,
     history: Mutex<History>,
     events: Events,
+    audit: AuditLog,
     /// When the newest start of each VM was applied here: number of the start, microseconds of
     /// CLOCK_MONOTONIC.
     applied: Mutex<HashMap<VmId, (u64, u64)>>,
@@ -70,6 +72,7 @@ impl Replica {
         let forgotten = state.revision();
         Self {
             events: Events::new(&state),
+            audit: AuditLog::default(),
             revision: watch::Sender::new(forgotten),
             stored: AtomicU64::new(forgotten),
             state: RwLock::new(state),
@@ -77,6 +80,17 @@ impl Replica {
             history: Mutex::new(History { changes: VecDeque::new(), forgotten }),
             applied: Mutex::new(HashMap::new()),
         }
+    }
+
+    /// The same with an audit log in this folder.
+    pub(super) fn with_audit(self, folder: Option<std::path::PathBuf>) -> std::io::Result<Self> {
+        let head = self.state().audit_head().seq;
+        Ok(Self { audit: AuditLog::open(folder, head)?, ..self })
+    }
+
+    /// Who did what.
+    pub fn audit(&self) -> &AuditLog {
+        &self.audit
     }
 
     /// The state, locked for reading. Hold it only for a short time, because entries cannot be

@@ -57,6 +57,9 @@ pub enum StateError {
     /// The content of the file cannot be read.
     #[error("cannot read the state")]
     Read(#[source] io::Error),
+    /// The files of the audit log cannot be read.
+    #[error("cannot open the audit log")]
+    Audit(#[source] io::Error),
     /// A newer version wrote the file.
     #[error(
         "the state has schema version {found}, this program knows up to {SCHEMA_VERSION}: install a newer one"
@@ -91,7 +94,7 @@ impl StateError {
         match self {
             Self::Open(error) => db::is_damage(error),
             Self::Read(error) => db::is_caused_by_damage(error),
-            Self::Newer { .. } | Self::Older { .. } | Self::Level { .. } => false,
+            Self::Audit(_) | Self::Newer { .. } | Self::Older { .. } | Self::Level { .. } => false,
         }
     }
 }
@@ -286,7 +289,8 @@ impl StateStore {
             let text = format!("these invariants do not hold for the stored state: {}", broken.join("; "));
             return Err(StateError::Read(io::Error::new(io::ErrorKind::InvalidData, text)));
         }
-        let replica = Arc::new(Replica::new(state, clock));
+        let replica =
+            Arc::new(Replica::new(state, clock).with_audit(storage.audit()).map_err(StateError::Audit)?);
         let (db, closed) = Db::new(db);
         let pending = Mutex::new(Pending::nothing(applied, membership));
         let shared = Shared { db, replica, pending, writing: Mutex::new(()), writes: Arc::default() };
@@ -369,6 +373,7 @@ impl Shared {
                         let outcome = state.apply(index, &proposal);
                         let changed = state.take_changed();
                         self.replica.events().note(&state, &proposal, &changed);
+                        self.replica.audit().add(state.take_audit_lines());
                         let present = changed.iter().filter_map(|key| match key {
                             RecordKey::Vm(id) => state.vm(*id).cloned().map(Changed::Vm),
                             _ => None,
@@ -445,6 +450,8 @@ impl Shared {
         let (applied, membership) = (json(&pending.applied)?, json(&pending.membership)?);
         drop(pending);
         let commit = || -> Result<(), redb::Error> {
+            // First, because these entries are not applied again once the state is written.
+            self.replica.audit().flush();
             let mut transaction = self.db.begin_write()?;
             transaction.set_durability(Durability::Immediate)?;
             transaction.set_quick_repair(true);
@@ -478,6 +485,7 @@ impl Shared {
         check_level(&state).map_err(io::Error::other)?;
         let (applied, membership) = (json(&snapshot.last_log_id)?, json(&snapshot.last_membership)?);
         let _writing = self.writing();
+        self.replica.audit().flush();
         // A large snapshot takes long even if the disk works, so each record counts as a write of its own.
         let writes = &self.writes;
         let mut transaction = self.db.begin_write().map_err(io_error)?;

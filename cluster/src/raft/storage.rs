@@ -55,6 +55,11 @@ pub trait Storage: Send + Sync {
         LOG_BYTES_MAX
     }
 
+    /// The folder for the lines of the audit log, if they are kept.
+    fn audit(&self) -> Option<PathBuf> {
+        None
+    }
+
     /// Starts the log's writer and does not wait for its end.
     ///
     /// # Errors
@@ -84,6 +89,10 @@ impl Folder {
 }
 
 impl Storage for Folder {
+    fn audit(&self) -> Option<PathBuf> {
+        Some(self.0.join(crate::audit::FOLDER))
+    }
+
     fn open(&self, name: &str, cache_bytes: usize) -> Result<Database, redb::DatabaseError> {
         Database::builder().set_cache_size(cache_bytes).create_with_backend(Reserved::open(&self.0, name)?)
     }

@@ -35,6 +35,7 @@ impl State {
             }
         }
         let outcome = self.run(&proposal.command, proposal.now_ms);
+        self.audit(proposal, &outcome);
         // Refusals are not kept: repeating a refused request is a new attempt, which may succeed.
         if let (Some(key), Ok(answer)) = (&proposal.key, &outcome) {
             let kept = KeptAnswer {
@@ -134,6 +135,7 @@ impl State {
                 self.keep_revision(project, application, revision.as_ref(), now_ms)
             }
             Command::Member(command) => self.run_member(command, now_ms),
+            Command::Access(command) => self.run_access(command, now_ms),
             Command::Node { node, change } => self.change_node(*node, change, now_ms),
             Command::Vm { id, epoch, change } => self.change_vm(*id, *epoch, change, now_ms),
             Command::Volume(command) => self.run_volume(command, now_ms),

@@ -155,6 +155,7 @@ fn the_cluster_record_survives_storage() {
     cluster.run(token("u", u64::MAX)).unwrap();
     let rights = Rights { role: Role::User, projects: vec!["a".into()] };
     let api = ApiTokenRecord {
+        last_used_ms: None,
         name: "ci".into(),
         sha256: "s".into(),
         created_at_ms: 1,

@@ -44,7 +44,7 @@ fn a_cluster_keeps_its_original_lease_duration_and_older_clusters_have_the_defau
     let lease_of = |command: &str| {
         let mut state = State::default();
         let command = serde_json::from_str(command).unwrap();
-        state.apply(1, &Proposal { now_ms: 1, key: None, command }).unwrap();
+        state.apply(1, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
         let record = serde_json::to_string(state.cluster().unwrap()).unwrap();
         let read: ClusterRecord = serde_json::from_str(&record).unwrap();
         assert_eq!(read, **state.cluster().unwrap());

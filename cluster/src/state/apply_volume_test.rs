@@ -208,7 +208,7 @@ fn snapshots_stay_when_their_volume_is_deleted_unless_they_are_asked_for_too() {
         cluster.state.volumes_of("default", None).map(|v| v.name.as_str()).collect::<Vec<_>>(),
         ["data@a"]
     );
-    let proposal = super::super::Proposal { now_ms: 1, key: None, command: remove(11, true) };
+    let proposal = super::super::Proposal { now_ms: 1, key: None, by: None, command: remove(11, true) };
     both.apply(1000, &proposal).unwrap();
     assert_eq!(both.volumes_of("default", None).count(), 0);
 }
@@ -339,7 +339,7 @@ fn a_vm_is_not_deleted_while_its_disk_is_copied() {
     let problem = VolumeCommand::Report { id: id(11), node: 1, exists: false, problem: Some("full".into()) };
     let mut failed = cluster.state.clone();
     let run = |state: &mut State, revision, command| {
-        state.apply(revision, &super::super::Proposal { now_ms: 1, key: None, command })
+        state.apply(revision, &super::super::Proposal { now_ms: 1, key: None, by: None, command })
     };
     run(&mut failed, 1000, Command::Volume(problem)).unwrap();
     run(&mut failed, 1001, delete.clone()).unwrap();

@@ -15,6 +15,7 @@ use blixard_api::project::Quota;
 use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
 
+use super::access::{AccessCommand, AccessRefusal};
 use super::apply_update::{UpdateRefusal, VmUpdate};
 use super::job::{JobCommand, JobRecord, JobRefusal};
 use super::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, REBOOT_LEVEL};
@@ -33,6 +34,9 @@ pub struct Proposal {
     /// Idempotency key of the client, if any.
     #[serde(default)]
     pub key: Option<Key>,
+    /// Who has asked for it, for the audit log: a [`blixard_api::audit::Deed`] as JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
     /// The command.
     pub command: Command,
 }
@@ -251,6 +255,8 @@ pub enum Command {
     },
     /// Changes the cluster itself.
     Member(Box<MemberCommand>),
+    /// Changes policies, or records requests.
+    Access(AccessCommand),
     /// Changes what a node offers, or its status. Legal for a known node; see [`NodeChange`].
     Node {
         /// The node.
@@ -305,6 +311,7 @@ impl Command {
             Self::Node { .. } => "node",
             Self::Vm { .. } => "vm",
             Self::Member(command) => command.kind(),
+            Self::Access(command) => command.kind(),
             Self::Volume(command) => command.kind(),
             Self::Secret(command) => command.kind(),
             Self::Network(command) => command.kind(),
@@ -338,6 +345,7 @@ impl Command {
     pub fn level(&self) -> u32 {
         match self {
             Self::Member(command) => command.level(),
+            Self::Access(_) => super::level::CONTROL_LEVEL,
             Self::Node { change: NodeChange::Agent(_), .. } => AGENT_LEVEL,
             Self::Node { change: NodeChange::Reboot { .. }, .. } => REBOOT_LEVEL,
             _ if self.has_secrets() => CONTROL_LEVEL,
@@ -559,6 +567,9 @@ pub enum Refusal {
     /// The idempotency key was used for another request before.
     #[error("this idempotency key was used for another request")]
     KeyReused,
+    /// A policy cannot be changed like this.
+    #[error("{0}")]
+    Access(AccessRefusal),
     /// A volume does not allow it.
     #[error("{0}")]
     Volume(VolumeRefusal),

@@ -26,7 +26,7 @@ impl Story {
     /// Applies a command and returns its events as text.
     fn run(&mut self, command: Command) -> Vec<String> {
         let revision = self.cluster.state.revision() + 1;
-        let proposal = Proposal { now_ms: 5, key: None, command };
+        let proposal = Proposal { now_ms: 5, key: None, by: None, command };
         self.cluster.state.apply(revision, &proposal).unwrap();
         let changed = self.cluster.state.take_changed();
         let events = self.chronicle.note(&self.cluster.state, &proposal, &changed);

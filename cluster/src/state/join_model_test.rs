@@ -78,7 +78,7 @@ impl Explorer {
         let mut explorer = Self { manner, states: Vec::new(), known: HashMap::new() };
         let mut state = State::default();
         for command in [init(16), token(FIRST)] {
-            let proposal = Proposal { now_ms: NOW_MS, key: None, command };
+            let proposal = Proposal { now_ms: NOW_MS, key: None, by: None, command };
             state.apply(state.revision() + 1, &proposal).unwrap();
         }
         let world = World {
@@ -114,7 +114,7 @@ impl Explorer {
     fn apply(&mut self, world: &mut World, command: Command) -> Option<Answer> {
         let mut state = self.states[world.state].clone();
         let now_ms = if world.late { EXPIRES_MS } else { NOW_MS };
-        let outcome = state.apply(state.revision() + 1, &Proposal { now_ms, key: None, command });
+        let outcome = state.apply(state.revision() + 1, &Proposal { now_ms, key: None, by: None, command });
         world.state = self.intern(state);
         outcome.ok()
     }

@@ -5,10 +5,10 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use blixard_api::cluster::DownLimit;
-use blixard_api::rights::Rights;
+use blixard_api::rights::{Rights, Role};
 use serde::{Deserialize, Serialize};
 
-use super::level::{ACCESS_LEVEL, FIRST_LEVEL};
+use super::level::{ACCESS_LEVEL, CONTROL_LEVEL, FIRST_LEVEL};
 use super::records::NodeId;
 
 /// Maximum number of join tokens, and of API tokens.
@@ -121,6 +121,9 @@ pub struct ApiTokenRecord {
     /// What its holder may do.
     #[serde(default, skip_serializing_if = "Rights::is_all")]
     pub rights: Rights,
+    /// When it was last used, in milliseconds of Unix time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_used_ms: Option<u64>,
 }
 
 /// What a node reports about itself.
@@ -228,6 +231,7 @@ impl MemberCommand {
     /// The lowest feature level at which the command may be proposed.
     pub fn level(&self) -> u32 {
         match self {
+            Self::PutApiToken(token) if token.rights.role == Role::Admin => CONTROL_LEVEL,
             // Older versions would take it for a token with all rights.
             Self::PutApiToken(token) if !token.rights.is_all() => ACCESS_LEVEL,
             _ => FIRST_LEVEL,

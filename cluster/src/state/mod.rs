@@ -7,6 +7,7 @@
 //! Each change marks the key of its record. The store takes the marked keys ([`State::take_changed`]) and
 //! writes those records. [`State::from_records`] rebuilds the state from them.
 
+pub mod access;
 pub mod address;
 pub mod apply;
 mod apply_agent;
@@ -107,6 +108,7 @@ pub struct State {
     volume_index: volume::VolumeIndex,
     jobs: job::Jobs,
     secrets: secret::Secrets,
+    access: access::Access,
     /// VMs by project and name.
     names: BTreeMap<String, BTreeMap<String, VmId>>,
     /// VMs by network and host number.
@@ -150,6 +152,7 @@ impl PartialEq for State {
             && self.volume_index == other.volume_index
             && self.jobs == other.jobs
             && self.secrets == other.secrets
+            && self.access == other.access
             && self.usage == other.usage
             && self.names == other.names
             && self.hosts == other.hosts

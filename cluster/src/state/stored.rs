@@ -35,6 +35,10 @@ pub enum RecordKey {
     JoinToken(String),
     /// An API token by name.
     ApiToken(String),
+    /// The policies of a project, or of the cluster.
+    Policies(String),
+    /// The newest line of the audit log.
+    Audit,
     /// A project by name.
     Project(String),
     /// A named volume.
@@ -60,6 +64,8 @@ impl fmt::Display for RecordKey {
             Self::Trust => f.write_str("trust"),
             Self::JoinToken(sha256) => write!(f, "join-token/{sha256}"),
             Self::ApiToken(name) => write!(f, "api-token/{name}"),
+            Self::Policies(project) => write!(f, "policies/{project}"),
+            Self::Audit => f.write_str("audit"),
             Self::Project(name) => write!(f, "project/{name}"),
             Self::Volume(id) => write!(f, "volume/{id}"),
             Self::Secret(project, name) => write!(f, "secret/{project}/{name}"),
@@ -112,6 +118,8 @@ impl State {
             RecordKey::Trust => encode(key, self.trust.as_ref()),
             RecordKey::JoinToken(sha256) => encode(key, self.join_tokens.get(sha256)),
             RecordKey::ApiToken(name) => encode(key, self.api_tokens.get(name)),
+            RecordKey::Policies(project) => encode(key, self.access.policies.get(project)),
+            RecordKey::Audit => encode(key, self.access.head.as_ref()),
             RecordKey::Project(name) => encode(key, self.projects.get(name)),
             RecordKey::Volume(id) => encode(key, self.volumes.get(id)),
             RecordKey::Secret(project, name) => encode(key, self.secret(project, name)),
@@ -133,6 +141,7 @@ impl State {
         keys.extend(self.trust.iter().map(|_| RecordKey::Trust));
         keys.extend(self.join_tokens.keys().cloned().map(RecordKey::JoinToken));
         keys.extend(self.api_tokens.keys().cloned().map(RecordKey::ApiToken));
+        keys.extend(self.access.keys());
         keys.extend(self.projects.keys().cloned().map(RecordKey::Project));
         keys.extend(self.volumes.keys().copied().map(RecordKey::Volume));
         keys.extend(self.secrets.keys().cloned().map(|(project, name)| RecordKey::Secret(project, name)));
@@ -204,6 +213,8 @@ impl State {
                 let token: Arc<ApiTokenRecord> = decode(key, value)?;
                 self.api_tokens.insert(token.name.clone(), token);
             }
+            "policies" => self.access.load(decode(key, value)?),
+            "audit" => self.access.head = Some(decode(key, value)?),
             "project" => {
                 let project: Arc<ProjectRecord> = decode(key, value)?;
                 self.projects.insert(project.name.clone(), project);

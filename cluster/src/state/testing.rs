@@ -173,7 +173,7 @@ impl Cluster {
     /// Applies a command with an idempotency key.
     pub fn propose(&mut self, command: Command, key: Option<super::Key>) -> Outcome {
         self.revision += 1;
-        self.state.apply(self.revision, &Proposal { now_ms: self.now_ms, key, command })
+        self.state.apply(self.revision, &Proposal { now_ms: self.now_ms, key, by: None, command })
     }
 
     /// Applies a command that returns a VM.

@@ -12,6 +12,8 @@
 
 mod access;
 mod applications;
+mod audit;
+mod certificates;
 mod cluster;
 mod common;
 mod doctor;
@@ -29,6 +31,7 @@ mod probes;
 mod pulls;
 mod refusals;
 mod release;
+mod rights;
 mod secrets;
 mod settings;
 mod streams;

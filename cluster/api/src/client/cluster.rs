@@ -220,7 +220,10 @@ impl Client {
     }
 
     /// Sends a change for which the cluster keeps no reply, so an idempotency key has no effect.
-    async fn once<T: serde::de::DeserializeOwned>(&self, mut call: Call) -> Result<T, ClientError> {
+    pub(super) async fn once<T: serde::de::DeserializeOwned>(
+        &self,
+        mut call: Call,
+    ) -> Result<T, ClientError> {
         let response = self.send(&mut call).await?;
         transport::json(self.host(), response).await
     }

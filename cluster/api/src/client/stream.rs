@@ -14,7 +14,7 @@ use super::transport::{self, Call};
 use crate::watch::{Change, Event};
 
 /// Longest line in bytes.
-const LINE_BYTES_MAX: usize = 4 << 20;
+pub(super) const LINE_BYTES_MAX: usize = 4 << 20;
 /// A watch that receives nothing for this long is broken, because a beat is due every 15 s.
 pub(super) const SILENCE: Duration = Duration::from_secs(45);
 /// Pauses before a broken watch is opened again, in milliseconds. After the last one, the watch fails.

@@ -93,7 +93,7 @@ impl Client {
 }
 
 /// Adds a query parameter, if it has a value.
-fn add(path: &mut String, name: &str, value: Option<impl ToString>) {
+pub(super) fn add(path: &mut String, name: &str, value: Option<impl ToString>) {
     if let Some(value) = value {
         let mark = if path.contains('?') { '&' } else { '?' };
         path.push_str(&format!("{mark}{name}={}", escape(&value.to_string())));

@@ -49,6 +49,8 @@ impl Documents {
             let layers = json!({ "type": "layers", "diff_ids": [format!("sha256:{}", hex(layer))] });
             config.insert("rootfs".into(), layers);
         }
+        // The digest must not depend on whether serde_json is built to keep the order of keys.
+        config.sort_all_objects();
         config.to_string().into_bytes()
     }
 }
@@ -58,8 +60,8 @@ pub fn manifest<'a>(images: impl Iterator<Item = (&'a Documents, &'a [u8; 32])>)
     let images = images.map(|(image, config)| {
         json!({
             "Config": format!("{}.json", hex(config)),
-            "RepoTags": image.names,
             "Layers": [image.layer],
+            "RepoTags": image.names,
         })
     });
     Value::Array(images.collect()).to_string().into_bytes()

@@ -1,0 +1,166 @@
+//! Calls about policies, the audit log and the cluster's certificate authority. Without a project, they are
+//! about the whole cluster.
+
+use std::collections::VecDeque;
+
+use hyper::Method;
+
+use super::host::Host;
+use super::stream::{ByteStream, LINE_BYTES_MAX, SILENCE};
+use super::transport::Call;
+use super::watching::add;
+use super::{Client, ClientError, escape};
+use crate::Page;
+use crate::audit::Chains;
+use crate::cluster::Authorities;
+use crate::policy::{PolicyView, PutPolicy, TestPolicies, Verdict};
+
+/// Which lines of the audit log to read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct AuditQuery<'a> {
+    /// Only those of this project.
+    pub project: Option<&'a str>,
+    /// Continue with new lines.
+    pub follow: bool,
+    /// Only those after this number.
+    pub after: Option<u64>,
+    /// Only those from this moment on, in milliseconds of Unix time.
+    pub since_ms: Option<u64>,
+    /// Only those before this moment.
+    pub until_ms: Option<u64>,
+    /// Only those of this token or user.
+    pub by: Option<&'a str>,
+    /// Only those with this action, or with one about this kind of object.
+    pub action: Option<&'a str>,
+    /// Only those about the object with this name.
+    pub name: Option<&'a str>,
+    /// Only those with this outcome.
+    pub outcome: Option<&'a str>,
+}
+
+fn path(project: Option<&str>, rest: &str) -> String {
+    match project {
+        Some(project) => format!("/v1/projects/{}/{rest}", escape(project)),
+        None => format!("/v1/{rest}"),
+    }
+}
+
+fn policy(project: Option<&str>, name: &str) -> String {
+    path(project, &format!("policies/{}", escape(name)))
+}
+
+impl Client {
+    /// Lists policies in order of name.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn list_policies(&self, project: Option<&str>) -> Result<Page<PolicyView>, ClientError> {
+        self.get(path(project, "policies")).await
+    }
+
+    /// Returns a policy.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404.
+    pub async fn policy(&self, project: Option<&str>, name: &str) -> Result<PolicyView, ClientError> {
+        self.get(policy(project, name)).await
+    }
+
+    /// Stores a policy, in place of one with the same name.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 422 with the problems of the text.
+    pub async fn put_policy(
+        &self,
+        project: Option<&str>,
+        name: &str,
+        wanted: &PutPolicy,
+    ) -> Result<PolicyView, ClientError> {
+        self.mutate(Call::new(Method::PUT, policy(project, name)).json(wanted)?).await
+    }
+
+    /// Removes a policy.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404.
+    pub async fn delete_policy(&self, project: Option<&str>, name: &str) -> Result<(), ClientError> {
+        self.delete(policy(project, name)).await
+    }
+
+    /// Asks how a request would be decided.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 422 for an unknown token or action.
+    pub async fn test_policies(
+        &self,
+        project: Option<&str>,
+        test: &TestPolicies,
+    ) -> Result<Verdict, ClientError> {
+        self.once(Call::new(Method::POST, path(project, "policies:test")).json(test)?.repeatable()).await
+    }
+
+    /// Returns the certificates of the cluster's authorities.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 409 if there is none yet.
+    pub async fn authorities(&self) -> Result<Authorities, ClientError> {
+        self.get("/v1/cluster/ca".into()).await
+    }
+
+    /// Returns the newest line of the audit log of each node.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn audit_chains(&self) -> Result<Chains, ClientError> {
+        self.get("/v1/audit/chains".into()).await
+    }
+
+    /// Returns lines of the audit log, oldest first.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn audit(&self, query: &AuditQuery<'_>) -> Result<AuditLines, ClientError> {
+        let AuditQuery { project, follow, after, since_ms, until_ms, by, action, name, outcome } = *query;
+        let mut path = path(project, &format!("audit?follow={follow}"));
+        for (key, value) in [("after", after), ("since_ms", since_ms), ("until_ms", until_ms)] {
+            add(&mut path, key, value);
+        }
+        for (key, value) in [("by", by), ("action", action), ("name", name), ("outcome", outcome)] {
+            add(&mut path, key, value);
+        }
+        let response = self.send(&mut Call::new(Method::GET, path)).await?;
+        let stream = ByteStream::new(self.host.clone(), response.into_body());
+        Ok(AuditLines { host: self.host.clone(), stream, partial: Vec::new(), whole: VecDeque::new() })
+    }
+}
+
+/// Lines of the audit log. They are not parsed, because their hashes cover their bytes.
+pub struct AuditLines {
+    host: Host,
+    stream: ByteStream,
+    partial: Vec<u8>,
+    whole: VecDeque<String>,
+}
+
+impl AuditLines {
+    /// Returns the next line without its end, or `None` after the last one.
+    ///
+    /// # Errors
+    /// The connection broke.
+    pub async fn next(&mut self) -> Result<Option<String>, ClientError> {
+        while self.whole.is_empty() {
+            let data = tokio::time::timeout(SILENCE, self.stream.next()).await;
+            let data = data.map_err(|_| ClientError::NoAnswer { host: self.host.clone(), time: SILENCE })?;
+            let Some(data) = data? else { return Ok(None) };
+            self.partial.extend_from_slice(&data);
+            let end = self.partial.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+            let lines: Vec<u8> = self.partial.drain(..end).collect();
+            let lines = lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+            self.whole.extend(lines.map(|line| String::from_utf8_lossy(line).into_owned()));
+            if self.partial.len() > LINE_BYTES_MAX {
+                return Err(ClientError::TooLong { host: self.host.clone(), limit: LINE_BYTES_MAX });
+            }
+        }
+        Ok(self.whole.pop_front())
+    }
+}

@@ -1,0 +1,241 @@
+//! The actions of the API, and the Cedar schema that follows from them.
+
+use std::fmt;
+
+/// Which role permits an action.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Group {
+    /// Every role. There is nothing to protect, or the answer contains only what the caller may read.
+    Public,
+    /// Viewers.
+    Read,
+    /// Operators.
+    Write,
+    /// Admins, also those of a project.
+    Manage,
+    /// Admins of the whole cluster.
+    Administer,
+}
+
+impl Group {
+    const ALL: [Self; 5] = [Self::Public, Self::Read, Self::Write, Self::Manage, Self::Administer];
+
+    /// Its name in policies.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Public => "public",
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Manage => "manage",
+            Self::Administer => "administer",
+        }
+    }
+}
+
+/// The kind of resource that an action is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// The cluster, with all that belongs to no project.
+    Cluster,
+    /// A project.
+    Project,
+    /// A project, or the cluster if the request names none.
+    Scope,
+    /// A VM.
+    Vm,
+    /// A named volume.
+    Volume,
+    /// A network.
+    Network,
+    /// A job.
+    Job,
+    /// An application.
+    Application,
+    /// A secret.
+    Secret,
+}
+
+impl Kind {
+    /// Its entity types in the schema.
+    pub(crate) fn types(self) -> &'static str {
+        match self {
+            Self::Cluster => "Cluster",
+            Self::Project => "Project",
+            Self::Scope => "Project, Cluster",
+            Self::Vm => "Vm",
+            Self::Volume => "Volume",
+            Self::Network => "Network",
+            Self::Job => "Job",
+            Self::Application => "Application",
+            Self::Secret => "Secret",
+        }
+    }
+}
+
+macro_rules! actions {
+    ($($variant:ident = $name:literal, $group:ident, $kind:ident;)*) => {
+        /// What a request does. Stored policies and audit logs contain the names, so these never change.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Action {
+            $(#[doc = concat!("`", $name, "`")] $variant,)*
+        }
+
+        impl Action {
+            /// All actions, in the order of their numbers.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// Its name in policies, refusals and the audit log.
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name),* }
+            }
+
+            /// Which role permits it.
+            pub fn group(self) -> Group {
+                match self { $(Self::$variant => Group::$group),* }
+            }
+
+            /// What it is about.
+            pub fn kind(self) -> Kind {
+                match self { $(Self::$variant => Kind::$kind),* }
+            }
+        }
+    };
+}
+
+actions! {
+    VersionRead = "version:read", Public, Cluster;
+    ImageRead = "image:read", Public, Cluster;
+    KernelRead = "kernel:read", Public, Cluster;
+    CaRead = "ca:read", Public, Cluster;
+    EventList = "event:list", Public, Cluster;
+    StatsList = "stats:list", Public, Cluster;
+    QuotaList = "quota:list", Public, Cluster;
+    VmWatch = "vm:watch", Public, Cluster;
+    VmList = "vm:list", Read, Project;
+    VolumeList = "volume:list", Read, Project;
+    NetworkList = "network:list", Read, Project;
+    JobList = "job:list", Read, Project;
+    SecretList = "secret:list", Read, Project;
+    QuotaRead = "quota:read", Read, Project;
+    VmRead = "vm:read", Read, Vm;
+    VmLogs = "vm:logs", Read, Vm;
+    VolumeRead = "volume:read", Read, Volume;
+    NetworkRead = "network:read", Read, Network;
+    JobRead = "job:read", Read, Job;
+    JobLogs = "job:logs", Read, Job;
+    ApplicationRead = "application:read", Read, Application;
+    SecretRead = "secret:read", Read, Secret;
+    ClusterRead = "cluster:read", Read, Cluster;
+    NodeRead = "node:read", Read, Cluster;
+    MetricsRead = "metrics:read", Read, Cluster;
+    ImageSave = "image:save", Read, Cluster;
+    KeptVolumeList = "kept-volume:list", Read, Cluster;
+    VmCreate = "vm:create", Write, Project;
+    VolumeCreate = "volume:create", Write, Project;
+    NetworkCreate = "network:create", Write, Project;
+    JobCreate = "job:create", Write, Project;
+    VmUpdate = "vm:update", Write, Vm;
+    VmDelete = "vm:delete", Write, Vm;
+    VmStart = "vm:start", Write, Vm;
+    VmStop = "vm:stop", Write, Vm;
+    VmRestart = "vm:restart", Write, Vm;
+    VmFork = "vm:fork", Write, Vm;
+    VmRestore = "vm:restore", Write, Vm;
+    VmExec = "vm:exec", Write, Vm;
+    VmConsole = "vm:console", Write, Vm;
+    VolumeGrow = "volume:grow", Write, Volume;
+    VolumeExport = "volume:export", Write, Volume;
+    VolumeImport = "volume:import", Write, Volume;
+    VolumeRestore = "volume:restore", Write, Volume;
+    VolumeDelete = "volume:delete", Write, Volume;
+    NetworkAllow = "network:allow", Write, Network;
+    NetworkDeny = "network:deny", Write, Network;
+    NetworkDelete = "network:delete", Write, Network;
+    JobUpdate = "job:update", Write, Job;
+    JobRun = "job:run", Write, Job;
+    JobPause = "job:pause", Write, Job;
+    JobResume = "job:resume", Write, Job;
+    JobDelete = "job:delete", Write, Job;
+    ApplicationUpdate = "application:update", Write, Application;
+    ApplicationDelete = "application:delete", Write, Application;
+    SecretSet = "secret:set", Write, Secret;
+    SecretDelete = "secret:delete", Write, Secret;
+    PolicyRead = "policy:read", Manage, Scope;
+    PolicyTest = "policy:test", Manage, Scope;
+    PolicyPut = "policy:put", Manage, Scope;
+    PolicyDelete = "policy:delete", Manage, Scope;
+    AuditRead = "audit:read", Manage, Scope;
+    QuotaSet = "quota:set", Administer, Project;
+    NetworkChooseAddresses = "network:choose-addresses", Administer, Project;
+    VmPublishSsh = "vm:publish-ssh", Administer, Project;
+    ImageImport = "image:import", Administer, Cluster;
+    ImagePull = "image:pull", Administer, Cluster;
+    ImageTag = "image:tag", Administer, Cluster;
+    ImagePrune = "image:prune", Administer, Cluster;
+    ImageDelete = "image:delete", Administer, Cluster;
+    KernelImport = "kernel:import", Administer, Cluster;
+    KernelDelete = "kernel:delete", Administer, Cluster;
+    KeptVolumeAttach = "kept-volume:attach", Administer, Cluster;
+    KeptVolumeAdopt = "kept-volume:adopt", Administer, Cluster;
+    KeptVolumeDelete = "kept-volume:delete", Administer, Cluster;
+    NodeCordon = "node:cordon", Administer, Cluster;
+    NodeUncordon = "node:uncordon", Administer, Cluster;
+    NodeDrain = "node:drain", Administer, Cluster;
+    NodeReboot = "node:reboot", Administer, Cluster;
+    NodeDown = "node:down", Administer, Cluster;
+    NodeConfigure = "node:configure", Administer, Cluster;
+    NodeDelete = "node:delete", Administer, Cluster;
+    NodeJoin = "node:join", Administer, Cluster;
+    ClusterInit = "cluster:init", Administer, Cluster;
+    ClusterTransferLeader = "cluster:transfer-leader", Administer, Cluster;
+    ClusterRotateAuthority = "cluster:rotate-authority", Administer, Cluster;
+    ClusterRotateSecretKey = "cluster:rotate-secret-key", Administer, Cluster;
+    ClusterRaiseLevel = "cluster:raise-level", Administer, Cluster;
+    ClusterLimitDown = "cluster:limit-down", Administer, Cluster;
+    TokenList = "token:list", Administer, Cluster;
+    TokenCreate = "token:create", Administer, Cluster;
+    TokenDelete = "token:delete", Administer, Cluster;
+    JoinTokenList = "join-token:list", Administer, Cluster;
+    JoinTokenCreate = "join-token:create", Administer, Cluster;
+    JoinTokenDelete = "join-token:delete", Administer, Cluster;
+    ConfigReload = "config:reload", Administer, Cluster;
+    Other = "other", Administer, Cluster;
+}
+
+impl Action {
+    /// The action with this name.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|action| action.name() == name)
+    }
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+const ENTITIES: &str = "
+entity Role;
+entity Token, User in [Role] {
+    name: String, viewerOf: Set<String>, operatorOf: Set<String>, adminOf: Set<String>
+};
+entity Cluster, Project { project: String, name: String } tags String;
+entity Vm, Volume, Network, Job, Application, Secret in [Project] {
+    project: String, name: String
+} tags String;
+";
+
+/// The schema against which policies are validated.
+pub(crate) fn schema() -> String {
+    let groups = Group::ALL.map(|group| format!("action \"{}\";\n", group.name()));
+    let actions = Action::ALL.iter().map(|action| {
+        format!(
+            "action \"{action}\" in [\"{}\"] appliesTo {{ principal: [Token, User], resource: [{}], \
+             context: {{ address?: ipaddr }} }};\n",
+            action.group().name(),
+            action.kind().types(),
+        )
+    });
+    [ENTITIES.to_owned()].into_iter().chain(groups).chain(actions).collect()
+}

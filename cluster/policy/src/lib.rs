@@ -1,0 +1,22 @@
+//! Decides with Cedar policies who may do what. `docs/access.md` describes this for users.
+//!
+//! * [`Action`]: what can be done, and the schema that follows from it
+//! * [`Principal`], [`Resource`]: who does it, and to what
+//! * [`Policies`]: the built-in roles and the policies of users; [`decide`] answers a request with them
+//! * [`check`]: validates the text of a user before it is stored
+//!
+//! Nothing here reads the state of a cluster, a clock or a file.
+#![forbid(unsafe_code)]
+
+mod action;
+mod decision;
+mod entities;
+mod text;
+
+#[cfg(test)]
+mod tests;
+
+pub use action::{Action, Group, Kind};
+pub use decision::{Decision, Policies, decide};
+pub use entities::{Principal, Resource};
+pub use text::{ROLES, ROLES_NAME, TextError, check};

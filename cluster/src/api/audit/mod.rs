@@ -1,0 +1,199 @@
+//! The audit log in the API.
+//!
+//! * [`witness`]: describes requests and their commands
+//! * [`notes`]: requests that change nothing
+//! * [`upkeep`]: retention, and lines from other nodes
+
+pub mod notes;
+pub mod upkeep;
+pub mod witness;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::{Path, State};
+use axum::http::{StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use blixard_api::audit::{Chains, Entry, NodeChain};
+use futures::stream;
+use tokio::time::Instant;
+
+use super::error::Failure;
+use super::query::Parameters;
+use super::{Api, Shared, json};
+use crate::audit::AuditLog;
+use crate::raft::ProposeError;
+use crate::state::level::CONTROL_LEVEL;
+
+/// Time after which a client that gets no line gets an empty one.
+const BEAT: Duration = Duration::from_secs(10);
+/// How often a client that follows looks for new lines.
+const LOOK: Duration = Duration::from_millis(250);
+const OUTCOMES: [&str; 4] = ["done", "failed", "allowed", "denied"];
+
+/// The routes for users.
+pub fn routes() -> Router<Shared> {
+    Router::new()
+        .route("/v1/audit", get(|api, uri| read(api, None, uri)))
+        .route(
+            "/v1/projects/{project}/audit",
+            get(|api, Path(project): Path<String>, uri| read(api, Some(project), uri)),
+        )
+        .route("/v1/audit/chains", get(chains))
+}
+
+/// The routes for other members.
+pub fn of_this_host() -> Router<Shared> {
+    let chain = async |State(api): State<Shared>| json(StatusCode::OK, &own_chain(&api));
+    Router::new().route("/v1/audit/chain", get(chain)).route("/v1/audit/part", get(part))
+}
+
+/// Uses the files on a thread that may block.
+async fn with_log<T: Send + 'static>(
+    api: &Api,
+    work: impl FnOnce(&AuditLog) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let replica = Arc::clone(api.consensus.replica());
+    tokio::task::spawn_blocking(move || work(replica.audit())).await.map_err(io::Error::other)?
+}
+
+fn check_level(api: &Api) -> Result<(), Failure> {
+    let has = api.feature_level();
+    if has < CONTROL_LEVEL { Err(ProposeError::Level { needs: CONTROL_LEVEL, has }.into()) } else { Ok(()) }
+}
+
+fn own_chain(api: &Api) -> NodeChain {
+    NodeChain { node: api.node_name.clone(), head: api.consensus.replica().state().audit_head() }
+}
+
+async fn chains(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
+    Parameters::of(&uri, &[])?;
+    check_level(&api)?;
+    let (mut nodes, unanswered) = api.ask_others(None, "/v1/audit/chain").await;
+    // So that this node has the lines that the others name. Without a majority it says how far it is.
+    api.catch_up().await.ok();
+    nodes.insert(0, own_chain(&api));
+    Ok(json(StatusCode::OK, &Chains { nodes, unanswered }))
+}
+
+async fn part(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
+    let parameters = Parameters::of(&uri, &["first", "last"])?;
+    let number = |name| parameters.number(name, 0, u64::MAX).map(Option::unwrap_or_default);
+    let (first, last) = (number("first")?, number("last")?);
+    let lines = with_log(&api, move |log| log.part(first, last)).await;
+    let lines = lines.map_err(|error| Failure::internal(format!("cannot read the audit log: {error}")))?;
+    Ok(json(StatusCode::OK, &lines))
+}
+
+/// Which lines a client wants.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Filter {
+    project: Option<String>,
+    since_ms: Option<u64>,
+    until_ms: Option<u64>,
+    by: Option<String>,
+    action: Option<String>,
+    name: Option<String>,
+    outcome: Option<String>,
+}
+
+impl Filter {
+    fn passes(&self, line: &str) -> bool {
+        // This includes damaged lines, so that a verification finds them.
+        if *self == Self::default() {
+            return true;
+        }
+        let Ok(Entry { at_ms, outcome, deed, .. }) = serde_json::from_str(line) else { return false };
+        let is = |wanted: &Option<String>, values: &[&str]| {
+            wanted.as_deref().is_none_or(|one| values.contains(&one))
+        };
+        let (_, who) = deed.by.split_once(':').unwrap_or(("", &deed.by));
+        let (kind, _) = deed.action.split_once(':').unwrap_or((&deed.action, ""));
+        (self.since_ms.unwrap_or(0)..self.until_ms.unwrap_or(u64::MAX)).contains(&at_ms)
+            && is(&self.project, &[&deed.project])
+            && is(&self.by, &[&deed.by, who])
+            && is(&self.action, &[&deed.action, kind])
+            && is(&self.name, &[&deed.name])
+            && is(&self.outcome, &[&outcome])
+    }
+}
+
+async fn read(State(api): State<Shared>, project: Option<String>, uri: Uri) -> Result<Response, Failure> {
+    let possible = ["follow", "after", "since_ms", "until_ms", "by", "action", "name", "outcome"];
+    let parameters = Parameters::of(&uri, &possible)?;
+    let text = |name| parameters.text(name).map(|text| text.map(str::to_owned));
+    let number = |name| parameters.number(name, 0, u64::MAX);
+    let filter = Filter {
+        project,
+        since_ms: number("since_ms")?,
+        until_ms: number("until_ms")?,
+        by: text("by")?,
+        action: text("action")?,
+        name: text("name")?,
+        outcome: text("outcome")?,
+    };
+    if filter.outcome.as_deref().is_some_and(|outcome| !OUTCOMES.contains(&outcome)) {
+        return Err(Failure::field("outcome", "bad_format", format!("possible are {}", OUTCOMES.join(", "))));
+    }
+    check_level(&api)?;
+    let end = (!parameters.flag("follow")?).then(|| api.consensus.replica().state().audit_head().seq);
+    let reader = Reader { api, filter: Arc::new(filter), after: number("after")?.unwrap_or(0), end };
+    let parts = stream::try_unfold(reader, |mut reader| async move {
+        reader.next().await.map(|part| part.map(|part| (part, reader)))
+    });
+    Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(parts)).into_response())
+}
+
+struct Reader {
+    api: Shared,
+    filter: Arc<Filter>,
+    after: u64,
+    /// The newest line when the request came, unless the client follows.
+    end: Option<u64>,
+}
+
+impl Reader {
+    /// The next lines; `None` at the end.
+    async fn next(&mut self) -> io::Result<Option<Bytes>> {
+        let beat = Instant::now() + BEAT;
+        while self.end.is_none_or(|end| self.after < end) {
+            if Instant::now() >= beat {
+                return Ok(Some(Bytes::from_static(b"\n")));
+            }
+            let (after, filter) = (self.after, Arc::clone(&self.filter));
+            let read = with_log(&self.api, move |log| {
+                Ok(log.read(after, filter.since_ms.unwrap_or(0))?.map(|(lines, last)| {
+                    let wanted = lines.iter().filter(|line| filter.passes(line));
+                    (wanted.flat_map(|line| [line.as_str(), "\n"]).collect::<String>(), last)
+                }))
+            });
+            match read.await.inspect_err(|error| tracing::error!(%error, "cannot read the audit log"))? {
+                Some((text, last)) => {
+                    self.after = last;
+                    if !text.is_empty() {
+                        return Ok(Some(text.into()));
+                    }
+                }
+                None if self.end.is_some()
+                    || self.filter.until_ms.is_some_and(|until| self.now_ms() >= until) =>
+                {
+                    break;
+                }
+                None => {
+                    let waited = self.api.stop.run_until_cancelled(tokio::time::sleep(LOOK)).await;
+                    // An error, so that a client that ships the lines does not take this for the end.
+                    waited.ok_or_else(|| io::Error::other("the node stops"))?;
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.api.consensus.clock().now_ms()
+    }
+}

@@ -1,0 +1,205 @@
+//! Brings requests that change nothing into the audit log, and the use of tokens into the state.
+//!
+//! No request waits for this, so `exec` also works on a node that has lost the majority. Many requests share
+//! one entry of the Raft log.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use blixard_api::audit::Deed;
+use blixard_vmm_api::locks::ignore_poison;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::witness;
+use crate::api::{Api, Shared};
+use crate::state::access::{AccessCommand, Note};
+use crate::state::{ApiTokenRecord, Command};
+
+/// Maximum number of permitted requests that wait. Further ones are only counted.
+const ALLOWED_MAX: usize = 8192;
+/// Maximum number of callers whose refusals wait.
+const CALLERS_MAX: usize = 1024;
+/// Most kinds of refusals of one caller in a round. The rest share one line, so that nobody can push the
+/// past out of the log with requests that they may not send.
+const KINDS_MAX: usize = 8;
+/// Most lines in one entry of the Raft log.
+const BATCH_MAX: usize = 512;
+/// How exact the last use of a token is, in milliseconds.
+const USE_EXACT_MS: u64 = 60_000;
+/// How long requests are collected.
+const GATHER: Duration = Duration::from_millis(100);
+/// Least time between two rounds with refusals.
+const REFUSALS_PAUSE: Duration = Duration::from_secs(5);
+/// Pause after a failure.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Longest wait for the last round when the node stops.
+const LEAVE_MAX: Duration = Duration::from_secs(1);
+
+/// What waits for the log.
+#[derive(Default)]
+pub struct Notes {
+    waiting: Mutex<Waiting>,
+    added: Notify,
+}
+
+#[derive(Default)]
+struct Waiting {
+    ready: Vec<Note>,
+    /// By caller, each with the time of its first request.
+    denied: BTreeMap<String, Vec<(u64, Deed)>>,
+    used: BTreeMap<String, u64>,
+    /// How many requests found no room.
+    lost: u64,
+}
+
+impl Waiting {
+    fn deny(&mut self, at_ms: u64, deed: Deed) {
+        if self.denied.len() >= CALLERS_MAX && !self.denied.contains_key(&deed.by) {
+            self.lost += 1;
+            return;
+        }
+        let known = self.denied.entry(deed.by.clone()).or_default();
+        let kind = |deed: &Deed| (deed.action.clone(), deed.project.clone(), deed.name.clone(), deed.address);
+        let place = known.iter().position(|(_, other)| kind(other) == kind(&deed)).unwrap_or(KINDS_MAX);
+        if let Some((_, first)) = known.get_mut(place) {
+            first.count = Some(first.count.unwrap_or(1).saturating_add(1));
+        } else if known.len() < KINDS_MAX {
+            known.push((at_ms, deed));
+        } else {
+            let Deed { by, uid, node, .. } = deed;
+            known.push((at_ms, Deed { by, uid, node, action: "various".into(), ..Deed::default() }));
+        }
+    }
+
+    fn push(&mut self, at_ms: u64, allowed: bool, deed: Deed) {
+        if self.ready.len() >= ALLOWED_MAX {
+            self.lost += deed.count.unwrap_or(1);
+        } else {
+            self.ready.extend(witness::text(deed).map(|deed| Note { at_ms, allowed, deed }));
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.ready.is_empty() && self.denied.is_empty() && self.used.is_empty() && self.lost == 0
+    }
+}
+
+impl Notes {
+    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+        ignore_poison(self.waiting.lock())
+    }
+
+    fn add(&self, api: &Api, add: impl FnOnce(&mut Waiting, u64)) {
+        if api.consensus.replica().state().audits() {
+            add(&mut self.waiting(), api.consensus.clock().now_ms());
+            self.added.notify_one();
+        }
+    }
+
+    /// A request was permitted.
+    pub fn allowed(&self, api: &Api, deed: Deed) {
+        self.add(api, |waiting, now_ms| waiting.push(now_ms, true, deed));
+    }
+
+    /// A request was refused.
+    pub fn denied(&self, api: &Api, deed: Deed) {
+        self.add(api, |waiting, now_ms| waiting.deny(now_ms, deed));
+    }
+
+    /// A request came with this token.
+    pub fn used(&self, api: &Api, token: &ApiTokenRecord) {
+        // The clock of the node that created it may be ahead.
+        let at_ms = api.consensus.clock().now_ms().max(token.created_at_ms);
+        if token.last_used_ms.is_none_or(|last| at_ms.saturating_sub(last) >= USE_EXACT_MS) {
+            self.add(api, |waiting, _| {
+                waiting.used.insert(token.name.clone(), at_ms);
+            });
+        }
+    }
+
+    /// The next command. Its content stays here until it is in the log.
+    fn next(&self, api: &Api, with_refusals: bool) -> (Vec<Note>, BTreeMap<String, u64>) {
+        let mut waiting = self.waiting();
+        if with_refusals {
+            for (at_ms, deed) in std::mem::take(&mut waiting.denied).into_values().flatten() {
+                waiting.push(at_ms, false, deed);
+            }
+        }
+        if waiting.lost > 0 && waiting.ready.len() < ALLOWED_MAX {
+            let count = Some(std::mem::take(&mut waiting.lost));
+            tracing::warn!(count, "requests are missing in the audit log: too many have waited for it");
+            let (by, node, action) = ("node".into(), api.node_name.clone(), "lost".into());
+            waiting.push(
+                api.consensus.clock().now_ms(),
+                true,
+                Deed { by, node, action, count, ..Deed::default() },
+            );
+        }
+        (waiting.ready.iter().take(BATCH_MAX).cloned().collect(), waiting.used.clone())
+    }
+
+    /// Proposes what waits. Returns whether that has worked. If it is unknown whether a command was applied,
+    /// it is proposed again: a line that is there twice is better than one that is missing.
+    async fn round(&self, api: &Api, with_refusals: bool) -> bool {
+        let (notes, used) = self.next(api, with_refusals);
+        let count = notes.len();
+        if count == 0 && used.is_empty() {
+            return true;
+        }
+        let command = Command::Access(AccessCommand::Note { notes, used: used.clone() });
+        if let Err(failure) = api.propose(None, command).await {
+            tracing::debug!("cannot add requests to the audit log now: {}", failure.body.message);
+            return false;
+        }
+        let mut waiting = self.waiting();
+        waiting.ready.drain(..count);
+        waiting.used.retain(|name, _| !used.contains_key(name));
+        true
+    }
+}
+
+/// Proposes the notes of this node until `stop`.
+pub async fn run(api: Shared, stop: CancellationToken) {
+    let notes = &api.guard.notes;
+    let mut refusals_due = Instant::now();
+    let rounds = async {
+        loop {
+            if notes.waiting().is_empty() {
+                notes.added.notified().await;
+            }
+            tokio::time::sleep(GATHER).await;
+            let with_refusals = Instant::now() >= refusals_due && !notes.waiting().denied.is_empty();
+            if with_refusals {
+                refusals_due = Instant::now() + REFUSALS_PAUSE;
+            }
+            if !notes.round(&api, with_refusals).await {
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    };
+    stop.run_until_cancelled(rounds).await;
+    // The request that has caused a restart is noted only when its handler has returned.
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    tokio::time::timeout(LEAVE_MAX, notes.round(&api, true)).await.ok();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_of_one_caller_take_few_lines_and_all_are_counted() {
+        let mut waiting = Waiting::default();
+        for number in 0..1000 {
+            waiting
+                .deny(1, Deed { by: "token:a".into(), name: (number % 100).to_string(), ..Deed::default() });
+        }
+        waiting.deny(1, Deed { by: "token:b".into(), ..Deed::default() });
+        let counts = |by: &str| waiting.denied[by].iter().map(|(_, deed)| deed.count).collect::<Vec<_>>();
+        assert_eq!(counts("token:a"), [[Some(10); KINDS_MAX].as_slice(), &[Some(920)]].concat());
+        assert_eq!(counts("token:b"), [None]);
+    }
+}

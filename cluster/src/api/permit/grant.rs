@@ -1,0 +1,247 @@
+//! What a handler knows about the rights of its caller, once the request itself is permitted.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::VmId;
+use blixard_api::rights::Role;
+use blixard_policy::{Action, Decision, Kind, Principal, Resource};
+
+use super::refusal::refusal;
+use super::routes::Asked;
+use super::rules::{Rules, RulesCache};
+use crate::api::error::Failure;
+use crate::api::{Api, named_volumes, vms};
+use crate::auth::access;
+use crate::clock;
+use crate::raft::replica::Replica;
+use crate::state::{ApiTokenRecord, State};
+
+/// How often a stream checks whether it is still permitted.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// The object of a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Target {
+    /// The object with its real name and its labels, whatever the request calls it.
+    pub resource: Resource,
+    /// Its id, if it has one.
+    pub id: Option<VmId>,
+}
+
+impl Target {
+    /// Looks up the object like the handlers do. Returns `None` if it is of a kind with labels, and unknown.
+    pub fn find(state: &State, action: Action, project: &str, name: &str) -> Option<Self> {
+        let of = |id, name: &str, labels: &BTreeMap<String, String>| {
+            let mut resource = Resource::of(action, project, name);
+            resource.labels.clone_from(labels);
+            Self { resource, id: Some(id) }
+        };
+        match action.kind() {
+            Kind::Vm => vms::find(state, project, name).ok().map(|vm| of(vm.id, &vm.name, &vm.spec.labels)),
+            Kind::Volume => {
+                named_volumes::find(state, project, name).ok().map(|one| of(one.id, &one.name, &one.labels))
+            }
+            Kind::Job => state.job_named(project, name).map(|job| of(job.id, &job.name, &job.spec.labels)),
+            _ => Some(Self::named(action, project, name)),
+        }
+    }
+
+    /// An object of which only the name is known.
+    pub fn named(action: Action, project: &str, name: &str) -> Self {
+        Self { resource: Resource::of(action, project, name), id: None }
+    }
+}
+
+/// The rights of the caller of a request. Its methods do not lock the state, unless they say so.
+#[derive(Clone)]
+pub struct Grant(Rights);
+
+#[derive(Clone)]
+enum Rights {
+    All,
+    /// Those of the name server.
+    Names,
+    /// Those of a node that wants to join.
+    None,
+    Limited(Arc<Limits>, Arc<Rules>),
+}
+
+struct Limits {
+    principal: Principal,
+    token: Option<Arc<ApiTokenRecord>>,
+    action: Action,
+    target: Target,
+    replica: Arc<Replica>,
+    cache: Arc<RulesCache>,
+}
+
+impl Limits {
+    fn rules(&self) -> Arc<Rules> {
+        self.cache.of(self.replica.state().policies())
+    }
+}
+
+impl Grant {
+    /// For unrestricted users of this host, and for other members.
+    pub const ALL: Self = Self(Rights::All);
+    /// For the name server, which reads names in all projects.
+    pub const NAMES: Self = Self(Rights::Names);
+    /// For a node that wants to join.
+    pub(super) const NONE: Self = Self(Rights::None);
+
+    /// Decides the request of a caller with limited rights. Corrects `asked` by what the state knows.
+    pub(super) async fn decide(
+        api: &Api,
+        principal: Principal,
+        token: Option<Arc<ApiTokenRecord>>,
+        asked: &mut Asked,
+    ) -> Result<Result<Self, (Decision, Failure)>, Failure> {
+        let (replica, cache) = (Arc::clone(api.consensus.replica()), Arc::clone(&api.guard.rules));
+        let look = || {
+            let state = replica.state();
+            (cache.of(state.policies()), Target::find(&state, asked.action, &asked.project, &asked.name))
+        };
+        let (mut rules, mut found) = look();
+        if found.is_none() && !rules.are_roles_in(&asked.project) {
+            // The handler would ask the leader too, and might find an object whose labels a policy names.
+            api.catch_up().await?;
+            (rules, found) = look();
+        }
+        if found.is_none() && asked.action == Action::JobUpdate {
+            asked.action = Action::JobCreate;
+        }
+        let action = asked.action;
+        let said = Target::named(action, &asked.project, &asked.name);
+        let target = found.unwrap_or_else(|| said.clone());
+        let decision = rules.decide(&principal, action, &target.resource);
+        if !decision.permits() {
+            // The refusal has the name as the caller gave it. The real one may be none of their business.
+            let failure = refusal(&principal, action, &said.resource, &decision);
+            return Ok(Err((decision, failure)));
+        }
+        let limits = Limits { principal, token, action, target, replica, cache };
+        Ok(Ok(Self(Rights::Limited(Arc::new(limits), rules))))
+    }
+
+    /// Whether the caller is an unrestricted user of this host.
+    pub fn is_host(&self) -> bool {
+        matches!(self.0, Rights::All)
+    }
+
+    /// Whether the caller is the name server.
+    pub fn is_names(&self) -> bool {
+        matches!(self.0, Rights::Names)
+    }
+
+    /// The caller, if policies apply to it.
+    pub fn principal(&self) -> Option<&Principal> {
+        match &self.0 {
+            Rights::Limited(limits, _) => Some(&limits.principal),
+            Rights::All | Rights::Names | Rights::None => None,
+        }
+    }
+
+    /// Continues with the present policies. This locks the state.
+    pub fn renew(&mut self) {
+        if let Rights::Limited(limits, rules) = &mut self.0 {
+            *rules = limits.rules();
+        }
+    }
+
+    /// Whether the caller may take an action of the group `read`.
+    pub fn reads(
+        &self,
+        action: Action,
+        project: &str,
+        name: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> bool {
+        match &self.0 {
+            Rights::All | Rights::Names => true,
+            Rights::None => false,
+            // This is asked for each of up to 200,000 VMs, and the role viewer needs no Cedar.
+            Rights::Limited(limits, rules) if rules.are_roles_in(project) => {
+                limits.principal.rights.iter().any(|rights| rights.allow_in(project, Role::Viewer))
+            }
+            Rights::Limited(limits, rules) => {
+                let mut resource = Resource::of(action, project, name);
+                resource.labels.clone_from(labels);
+                rules.decide(&limits.principal, action, &resource).permits()
+            }
+        }
+    }
+
+    /// Whether the caller may read a VM, with the labels that it has now. This locks the state.
+    pub fn reads_vm(&self, id: Option<VmId>, project: &str, name: &str) -> bool {
+        let vm = match (&self.0, id) {
+            (Rights::Limited(limits, rules), Some(id)) if !rules.are_roles_in(project) => {
+                limits.replica.state().vm(id).cloned()
+            }
+            _ => None,
+        };
+        match vm {
+            Some(vm) => self.reads(Action::VmRead, project, &vm.name, &vm.spec.labels),
+            None => self.reads(Action::VmRead, project, name, &BTreeMap::new()),
+        }
+    }
+
+    /// Whether the caller may know which VMs a project has.
+    pub fn sees(&self, project: &str) -> bool {
+        self.reads(Action::VmList, project, "", &BTreeMap::new())
+    }
+
+    /// Whether the caller may see nodes and what they do.
+    pub fn sees_nodes(&self) -> bool {
+        !self.is_names() && self.reads(Action::NodeRead, "", "", &BTreeMap::new())
+    }
+
+    /// Checks a further action in the project of the request, which only its body shows.
+    ///
+    /// # Errors
+    /// 403.
+    pub fn need(&self, action: Action) -> Result<(), Failure> {
+        let (limits, rules) = match &self.0 {
+            Rights::All => return Ok(()),
+            Rights::Names | Rights::None => return Err(Failure::denied(format!("{action} needs a token"))),
+            Rights::Limited(limits, rules) => (limits, rules),
+        };
+        let resource = Resource::of(action, &limits.target.resource.project, "");
+        let decision = rules.decide(&limits.principal, action, &resource);
+        if decision.permits() {
+            Ok(())
+        } else {
+            Err(refusal(&limits.principal, action, &resource, &decision))
+        }
+    }
+
+    /// Completes when the request is no longer permitted: its token is revoked, replaced or expired, or
+    /// policies or labels have changed.
+    pub async fn over(self) {
+        let Rights::Limited(limits, mut rules) = self.0 else { return std::future::pending().await };
+        let mut target = limits.target.clone();
+        loop {
+            let now = {
+                let state = limits.replica.state();
+                if limits.token.as_ref().is_some_and(|token| !access::holds(&state, token, clock::now_ms())) {
+                    return;
+                }
+                // By id, because the object may have another name by now.
+                let by_id =
+                    |id: VmId| Target::find(&state, limits.action, &target.resource.project, &id.to_string());
+                (
+                    limits.cache.of(state.policies()),
+                    target.id.and_then(by_id).unwrap_or_else(|| target.clone()),
+                )
+            };
+            if !Arc::ptr_eq(&now.0, &rules) || now.1 != target {
+                (rules, target) = now;
+                if !rules.decide(&limits.principal, limits.action, &target.resource).permits() {
+                    return;
+                }
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The action of each route. What this table does not name is the action `other`, which only admins of the
+//! cluster may take.
+
+use axum::http::Method;
+use blixard_policy::Action;
+
+/// What a request asks for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Asked {
+    /// What it does.
+    pub action: Action,
+    /// The project in its path, or empty.
+    pub project: String,
+    /// The name in its path without a verb, or empty.
+    pub name: String,
+}
+
+/// What a request asks for with this method of a route. `parameter` returns parameters of the path, decoded.
+/// Names and verbs must be split exactly as the handlers do it.
+pub fn asked<'a>(method: &Method, route: &str, parameter: impl Fn(&str) -> &'a str) -> Asked {
+    let method = if method == Method::HEAD { "GET" } else { method.as_str() };
+    let word = parameter("name");
+    let word = if word.is_empty() { parameter("id") } else { word };
+    let split = match (route, method) {
+        ("/v1/images/{*name}", "POST") => word.rsplit_once(':'),
+        (_, "GET" | "POST") if route != "/v1/images/{*name}" => word.split_once(':'),
+        _ => None,
+    };
+    let (name, verb) = split.unwrap_or((word, parameter("verb")));
+    let action = match route.strip_prefix("/v1/projects/{project}/") {
+        Some(rest) => of_project(rest, method, verb).or_else(|| of_scope(rest, method, verb)),
+        None => {
+            of_cluster(route, method, verb).or_else(|| of_scope(route.strip_prefix("/v1/")?, method, verb))
+        }
+    };
+    Asked { action: action.unwrap_or(Action::Other), project: parameter("project").into(), name: name.into() }
+}
+
+fn of_project(route: &str, method: &str, verb: &str) -> Option<Action> {
+    Some(match (route, method, verb) {
+        ("vms", "GET", _) => Action::VmList,
+        ("vms", "POST", _) => Action::VmCreate,
+        ("vms/{name}", "GET", "") => Action::VmRead,
+        ("vms/{name}", "GET", "logs") => Action::VmLogs,
+        ("vms/{name}", "PATCH", _) => Action::VmUpdate,
+        ("vms/{name}", "DELETE", _) => Action::VmDelete,
+        ("vms/{name}", "POST", "start") => Action::VmStart,
+        ("vms/{name}", "POST", "stop") => Action::VmStop,
+        ("vms/{name}", "POST", "restart") => Action::VmRestart,
+        ("vms/{name}", "POST", "fork") => Action::VmFork,
+        ("vms/{name}", "POST", "restore") => Action::VmRestore,
+        ("vms/{name}", "POST", "exec") => Action::VmExec,
+        ("vms/{name}", "POST", "console") => Action::VmConsole,
+        ("volumes", "GET", _) => Action::VolumeList,
+        ("volumes", "POST", _) => Action::VolumeCreate,
+        ("volumes/{name}", "GET", "") => Action::VolumeRead,
+        ("volumes/{name}", "DELETE", _) => Action::VolumeDelete,
+        ("volumes/{name}", "POST", "grow") => Action::VolumeGrow,
+        ("volumes/{name}", "POST", "export") => Action::VolumeExport,
+        ("volumes/{name}", "POST", "import") => Action::VolumeImport,
+        ("volumes/{name}", "POST", "restore") => Action::VolumeRestore,
+        ("networks", "GET", _) => Action::NetworkList,
+        ("networks", "POST", _) => Action::NetworkCreate,
+        ("networks/{name}", "GET", "") => Action::NetworkRead,
+        ("networks/{name}", "DELETE", _) => Action::NetworkDelete,
+        ("networks/{name}", "POST", "allow") => Action::NetworkAllow,
+        ("networks/{name}", "POST", "deny") => Action::NetworkDeny,
+        ("jobs", "GET", _) => Action::JobList,
+        ("jobs", "POST", _) => Action::JobCreate,
+        ("jobs/{name}", "GET", "") => Action::JobRead,
+        ("jobs/{name}", "GET", "logs") => Action::JobLogs,
+        ("jobs/{name}", "PUT", _) => Action::JobUpdate,
+        ("jobs/{name}", "DELETE", _) => Action::JobDelete,
+        ("jobs/{name}", "POST", "run") => Action::JobRun,
+        ("jobs/{name}", "POST", "pause") => Action::JobPause,
+        ("jobs/{name}", "POST", "resume") => Action::JobResume,
+        ("applications/{name}", "GET", "") => Action::ApplicationRead,
+        ("applications/{name}", "PUT", _) => Action::ApplicationUpdate,
+        ("applications/{name}", "DELETE", _) => Action::ApplicationDelete,
+        ("secrets", "GET", _) => Action::SecretList,
+        ("secrets/{name}", "GET", "") => Action::SecretRead,
+        ("secrets/{name}", "PUT", _) => Action::SecretSet,
+        ("secrets/{name}", "DELETE", _) => Action::SecretDelete,
+        ("quota", "GET", _) => Action::QuotaRead,
+        ("quota", "PUT", _) => Action::QuotaSet,
+        _ => return None,
+    })
+}
+
+/// Routes that the cluster and each project have.
+fn of_scope(route: &str, method: &str, verb: &str) -> Option<Action> {
+    Some(match (route, method, verb) {
+        ("policies" | "policies/{name}", "GET", _) => Action::PolicyRead,
+        ("policies/{name}", "PUT", _) => Action::PolicyPut,
+        ("policies/{name}", "DELETE", _) => Action::PolicyDelete,
+        ("policies:{verb}", "POST", "test") => Action::PolicyTest,
+        ("audit" | "audit/chains", "GET", _) => Action::AuditRead,
+        _ => return None,
+    })
+}
+
+fn of_cluster(route: &str, method: &str, verb: &str) -> Option<Action> {
+    Some(match (route, method, verb) {
+        ("/v1/version" | "/v1/health", "GET", _) => Action::VersionRead,
+        ("/v1/watch", "GET", _) => Action::VmWatch,
+        ("/v1/events", "GET", _) => Action::EventList,
+        ("/v1/stats", "GET", _) => Action::StatsList,
+        ("/v1/quotas", "GET", _) => Action::QuotaList,
+        ("/metrics", "GET", _) => Action::MetricsRead,
+        ("/v1/images" | "/v1/images/{*name}", "GET", _) => Action::ImageRead,
+        ("/v1/images", "POST", _) => Action::ImageImport,
+        ("/v1/images:{verb}", "GET", "save") => Action::ImageSave,
+        ("/v1/images:{verb}", "POST", "pull") => Action::ImagePull,
+        ("/v1/images:{verb}", "POST", "prune") => Action::ImagePrune,
+        ("/v1/images/{*name}", "POST", "tag") => Action::ImageTag,
+        ("/v1/images/{*name}", "DELETE", _) => Action::ImageDelete,
+        ("/v1/images/{*name}", "POST", "kernel") | ("/v1/kernels", "POST", _) => Action::KernelImport,
+        ("/v1/kernels" | "/v1/kernels/{name}", "GET", _) => Action::KernelRead,
+        ("/v1/kernels/{name}", "DELETE", _) => Action::KernelDelete,
+        ("/v1/volumes", "GET", _) => Action::KeptVolumeList,
+        ("/v1/volumes/{id}", "POST", "attach") => Action::KeptVolumeAttach,
+        ("/v1/volumes/{id}", "POST", "adopt") => Action::KeptVolumeAdopt,
+        ("/v1/volumes/{id}", "DELETE", _) => Action::KeptVolumeDelete,
+        ("/v1/doctor" | "/v1/nodes" | "/v1/nodes/{name}", "GET", _) => Action::NodeRead,
+        ("/v1/nodes/{name}/doctor" | "/v1/nodes/{name}/policy", "GET", _) => Action::NodeRead,
+        ("/v1/nodes/{name}/policy", "PUT", _) => Action::NodeConfigure,
+        ("/v1/nodes/{name}", "POST", "cordon") => Action::NodeCordon,
+        ("/v1/nodes/{name}", "POST", "uncordon") => Action::NodeUncordon,
+        ("/v1/nodes/{name}", "POST", "drain") => Action::NodeDrain,
+        ("/v1/nodes/{name}", "POST", "reboot") => Action::NodeReboot,
+        ("/v1/nodes/{name}", "POST", "down") => Action::NodeDown,
+        ("/v1/nodes/{name}", "DELETE", _) => Action::NodeDelete,
+        ("/v1/cluster", "GET", _) => Action::ClusterRead,
+        ("/v1/cluster/ca", "GET", _) => Action::CaRead,
+        ("/v1/cluster:{verb}", "POST", "init") => Action::ClusterInit,
+        ("/v1/cluster:{verb}" | "/v1/node:{verb}", "POST", "join") => Action::NodeJoin,
+        ("/v1/cluster:{verb}", "POST", "transfer-leader") => Action::ClusterTransferLeader,
+        ("/v1/cluster:{verb}", "POST", "rotate-authority") => Action::ClusterRotateAuthority,
+        ("/v1/cluster:{verb}", "POST", "rotate-secret-key") => Action::ClusterRotateSecretKey,
+        ("/v1/cluster:{verb}", "POST", "raise-level") => Action::ClusterRaiseLevel,
+        ("/v1/cluster:{verb}", "POST", "limit-down") => Action::ClusterLimitDown,
+        ("/v1/tokens", "GET", _) => Action::TokenList,
+        ("/v1/tokens", "POST", _) => Action::TokenCreate,
+        ("/v1/tokens/{name}", "DELETE", _) => Action::TokenDelete,
+        ("/v1/join-tokens", "GET", _) => Action::JoinTokenList,
+        ("/v1/join-tokens", "POST", _) => Action::JoinTokenCreate,
+        ("/v1/join-tokens/{name}", "DELETE", _) => Action::JoinTokenDelete,
+        ("/v1/config:reload", "POST", _) => Action::ConfigReload,
+        _ => return None,
+    })
+}

@@ -1,0 +1,230 @@
+//! Requests about the policies of the cluster and of projects.
+
+use axum::Router;
+use axum::extract::{Extension, Path, Request, State};
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+use axum::routing::{get, post};
+use blixard_api::policy::{PolicyView, PutPolicy, TestPolicies, Verdict};
+use blixard_api::{Page, check_name};
+use blixard_policy::{Action, Kind, Principal, ROLES, ROLES_NAME, Resource};
+use serde::Deserialize;
+use tokio::sync::Semaphore;
+
+use super::error::{Failure, detail};
+use super::permit::{Grant, Target, refusal};
+use super::query::Parameters;
+use super::{Api, Shared, answer, body, json, mutate};
+use crate::state::access::{AccessCommand, AccessRefusal, PolicyRecord};
+use crate::state::{Command, State as ClusterState};
+
+/// Places for texts that are being checked. Each takes a thread with a large stack.
+static CHECKING: Semaphore = Semaphore::const_new(2);
+const READ: &[&str] = &["linearizable", "min_revision", "timeout_ms"];
+
+/// The routes.
+pub fn routes() -> Router<Shared> {
+    Router::new()
+        .route("/v1/policies", get(list))
+        .route("/v1/policies:{verb}", post(test))
+        .route("/v1/policies/{name}", get(read).put(put).delete(delete))
+        .route("/v1/projects/{project}/policies", get(list))
+        .route("/v1/projects/{project}/policies:{verb}", post(test))
+        .route("/v1/projects/{project}/policies/{name}", get(read).put(put).delete(delete))
+}
+
+/// The parameters of a path. Those that it does not have are empty.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Place {
+    project: String,
+    name: String,
+    verb: String,
+}
+
+impl From<AccessRefusal> for Failure {
+    fn from(refusal: AccessRefusal) -> Self {
+        let text = refusal.to_string();
+        match refusal {
+            AccessRefusal::NoPolicy(_) => {
+                Self::not_found(text).suggest("blixard policy ls lists the policies")
+            }
+            AccessRefusal::TooMany(_) | AccessRefusal::TooLarge(_) => {
+                Self::no_capacity(text).suggest("remove policies, or put their statements into one")
+            }
+        }
+    }
+}
+
+fn view(project: &str, name: &str, text: &str, changed_at_ms: Option<u64>) -> PolicyView {
+    let project = Some(project.to_owned()).filter(|project| !project.is_empty());
+    PolicyView { name: name.to_owned(), project, text: text.to_owned(), changed_at_ms }
+}
+
+/// The built-in roles, and the policies of a project or of the cluster.
+fn views(state: &ClusterState, project: &str) -> Vec<PolicyView> {
+    let own = state.policies().get(project).into_iter().flat_map(|record| &record.policies);
+    let own = own
+        .map(|(name, PolicyRecord { text, changed_at_ms })| view(project, name, text, Some(*changed_at_ms)));
+    [view("", ROLES_NAME, ROLES, None)].into_iter().chain(own).collect()
+}
+
+async fn list(State(api): State<Shared>, Path(place): Path<Place>, uri: Uri) -> Result<Response, Failure> {
+    api.at_least(&Parameters::of(&uri, READ)?).await?;
+    let state = api.consensus.replica().state();
+    let page = Page { items: views(&state, &place.project), cursor: None, revision: state.revision() };
+    Ok(answer(StatusCode::OK, page.revision, &page))
+}
+
+async fn read(State(api): State<Shared>, Path(place): Path<Place>, uri: Uri) -> Result<Response, Failure> {
+    api.at_least(&Parameters::of(&uri, READ)?).await?;
+    let find = |state: &ClusterState| {
+        let found = views(state, &place.project).into_iter().find(|policy| policy.name == place.name);
+        Ok((state.revision(), found.ok_or_else(|| AccessRefusal::NoPolicy(place.name.clone()))?))
+    };
+    let (revision, policy) = api.find_newest_in(find).await?;
+    Ok(answer(StatusCode::OK, revision, &policy))
+}
+
+fn check_place(project: &str, name: &str) -> Result<(), Failure> {
+    if !project.is_empty() {
+        check_name(project, false).map_err(|form| Failure::field("project", "bad_format", form))?;
+    }
+    check_name(name, false).map_err(|form| Failure::field("name", "bad_format", form))?;
+    if name == ROLES_NAME {
+        return Err(Failure::conflict(format!("the policy {name:?} is built in and cannot be changed"))
+            .suggest("write one with another name: its forbid statements win over the roles"));
+    }
+    Ok(())
+}
+
+async fn check_text(field: &'static str, name: &str, text: &str) -> Result<(), Failure> {
+    let place = CHECKING.acquire().await;
+    let (name, text) = (name.to_owned(), text.to_owned());
+    let checked = tokio::task::spawn_blocking(move || {
+        let _place = place;
+        blixard_policy::check(&name, &text)
+    });
+    let checked =
+        checked.await.map_err(|error| Failure::internal(format!("cannot check the policy: {error}")))?;
+    checked.map_err(|problems| {
+        let mut failure = Failure::unprocessable(format!("the policy is not valid: {problems}"));
+        failure.body.details = problems.0.into_iter().map(|text| detail(field, "bad_format", text)).collect();
+        failure
+    })
+}
+
+async fn put(
+    State(api): State<Shared>,
+    Path(Place { project, name, .. }): Path<Place>,
+    Extension(grant): Extension<Grant>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let (parts, content) = request.into_parts();
+    let read = |bytes: &[u8]| body::parse::<PutPolicy>(bytes)?.complete();
+    // The state recognises a repetition by its key.
+    let (PutPolicy { text }, key, _) = mutate::begin(&api, &parts, content, read).await?;
+    check_place(&project, &name)?;
+    check_text("text", &name, &text).await?;
+    if let Some(principal) = grant.principal() {
+        refuse_lockout(&api, principal, &project, &name, &text)?;
+    }
+    let policy = view(&project, &name, &text, Some(api.consensus.clock().now_ms()));
+    let (revision, _) =
+        api.propose(key, Command::Access(AccessCommand::PutPolicy { project, name, text })).await?;
+    Ok(answer(StatusCode::OK, revision, &policy))
+}
+
+/// Refuses a policy that its author could not take back.
+fn refuse_lockout(
+    api: &Api,
+    author: &Principal,
+    project: &str,
+    name: &str,
+    text: &str,
+) -> Result<(), Failure> {
+    let rules = api.guard.rules.of(api.consensus.replica().state().policies()).with(project, name, text);
+    let (action, resource) = (Action::PolicyPut, Resource::of(Action::PolicyPut, project, ""));
+    let decision = rules.decide(author, action, &resource);
+    if decision.permits() {
+        return Ok(());
+    }
+    let reason = refusal::explain(author, action, &resource, &decision);
+    Err(Failure::conflict(format!("with this policy you could no longer change policies: {reason}"))
+        .suggest("add an exception for yourself with `unless`, or store it as root on a node"))
+}
+
+async fn delete(
+    State(api): State<Shared>,
+    Path(Place { project, name, .. }): Path<Place>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let (parts, _) = request.into_parts();
+    Parameters::of(&parts.uri, &[])?;
+    check_place(&project, &name)?;
+    let command = Command::Access(AccessCommand::DeletePolicy { project, name });
+    let (revision, _) = api.propose(mutate::key(&parts, &[])?, command).await?;
+    Ok(answer(StatusCode::OK, revision, &serde_json::json!({})))
+}
+
+async fn test(
+    State(api): State<Shared>,
+    Path(place): Path<Place>,
+    request: Request,
+) -> Result<Response, Failure> {
+    if place.verb != "test" {
+        let text = format!("there is no action {:?} for policies", place.verb);
+        return Err(Failure::not_found(text).suggest("POST :test"));
+    }
+    let (parts, content) = request.into_parts();
+    Parameters::of(&parts.uri, &[])?;
+    let wanted: TestPolicies = body::parse(&body::read(&parts.headers, content).await?)?.complete()?;
+    let action = Action::named(&wanted.action).ok_or_else(|| {
+        let all: Vec<&str> = Action::ALL.iter().map(|action| action.name()).collect();
+        Failure::field("action", "bad_format", format!("possible are {}", all.join(", ")))
+    })?;
+    let (project, name) = resource(action, &place.project, &wanted.resource)?;
+    if let Some(draft) = &wanted.draft {
+        check_place(&place.project, &draft.name)?;
+        check_text("draft.text", &draft.name, &draft.text).await?;
+    }
+    let (token, target, mut rules) = {
+        let state = api.consensus.replica().state();
+        let token = state.api_tokens().find(|token| token.name == wanted.token).cloned();
+        (token, Target::find(&state, action, project, name), api.guard.rules.of(state.policies()))
+    };
+    let unknown =
+        || Failure::field("token", "not_found", "the name of a token is needed, as in blixard token ls");
+    let token = token.ok_or_else(unknown)?;
+    if let Some(draft) = &wanted.draft {
+        rules = rules.with(&place.project, &draft.name, &draft.text).into();
+    }
+    let (rights, address) = (vec![token.rights.clone()], wanted.address);
+    let principal = Principal { is_token: true, name: token.name.clone(), rights, address };
+    let resource = target.unwrap_or_else(|| Target::named(action, project, name)).resource;
+    let decision = rules.decide(&principal, action, &resource);
+    let verdict = Verdict {
+        permitted: decision.permits(),
+        policy: refusal::policy(&decision).map(str::to_owned),
+        message: refusal::explain(&principal, action, &resource, &decision),
+    };
+    Ok(json(StatusCode::OK, &verdict))
+}
+
+/// Project and name of the resource of a test. `scope` is the project whose policies are tested, or empty.
+fn resource<'a>(action: Action, scope: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {
+    let (project, name) = text.split_once('/').unwrap_or((text, ""));
+    let (fits, form) = match action.kind() {
+        Kind::Cluster => (text.is_empty(), "is about the cluster and takes no resource"),
+        Kind::Scope => (name.is_empty(), "needs PROJECT, or no resource"),
+        Kind::Project => (!project.is_empty() && name.is_empty(), "needs PROJECT"),
+        _ => (!project.is_empty() && !name.is_empty(), "needs PROJECT/NAME"),
+    };
+    if !fits {
+        return Err(Failure::field("resource", "bad_format", format!("{action} {form}")));
+    }
+    if !scope.is_empty() && project != scope {
+        return Err(Failure::field("resource", "bad_format", format!("must be in the project {scope:?}")));
+    }
+    Ok((project, name))
+}

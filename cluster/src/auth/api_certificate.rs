@@ -1,0 +1,127 @@
+//! The certificate for clients such as curl, which check the address or host name that they connect to.
+//!
+//! It is separate from the node's certificate as a member. So its names can change without a new key that
+//! others must learn, it can come from another authority, and it gives no access to other nodes.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, RwLock};
+
+use blixard_service::Reading;
+use blixard_vmm_api::locks::ignore_poison;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use serde::Deserialize;
+
+use super::AuthError;
+use super::authority::any_node_name;
+use super::tls::PEER;
+use crate::errors::chain;
+
+/// Most further names.
+const NAMES_MAX: usize = 64;
+
+/// The table `[tls]` of a node's settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Settings {
+    /// Host names and addresses by which clients reach the node, besides its name and address.
+    pub names: Vec<String>,
+    /// A file with a certificate of another authority and its chain, PEM.
+    pub certificate: Option<PathBuf>,
+    /// A file with the key of that certificate, PEM.
+    pub key: Option<PathBuf>,
+}
+
+impl Settings {
+    /// Notes what is wrong. The files count too, so that a node is not restarted with some that it refuses.
+    pub fn check(&self, reading: &mut Reading) {
+        let is_name = |name: &str| ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok();
+        for name in self.names.iter().filter(|name| !is_name(name)) {
+            reading.wrong("tls.names", name, "is not a name", "host names and addresses, without a port");
+        }
+        if self.names.len() > NAMES_MAX {
+            reading.wrong("tls.names", self.names.len(), "are too many", &format!("at most {NAMES_MAX}"));
+        }
+        let problem = match (&self.certificate, &self.key) {
+            (None, None) => None,
+            (Some(certificate), Some(key)) => {
+                let texts = read(certificate, key).map_err(|error| chain(&error));
+                texts.and_then(|(chain, key)| ApiCertificate::default().replace(&chain, &key)).err()
+            }
+            _ => Some("certificate and key are only possible together".to_owned()),
+        };
+        if let Some(problem) = problem {
+            reading.wrong_table("tls", &problem, "files with a certificate and its key, in PEM");
+        }
+    }
+
+    /// The names in the certificate of a node with this name and address.
+    pub fn names_of(&self, node: &str, address: IpAddr) -> Vec<String> {
+        let own = [address.to_canonical().to_string(), node.to_owned()];
+        own.into_iter()
+            .filter(|name| ServerName::try_from(name.as_str()).is_ok())
+            .chain(self.names.clone())
+            .collect()
+    }
+}
+
+/// Reads the files of a certificate and its key.
+///
+/// # Errors
+/// [`AuthError::File`].
+pub fn read(certificate: &Path, key: &Path) -> Result<(String, String), AuthError> {
+    let read = |path: &Path| {
+        std::fs::read_to_string(path).map_err(|source| AuthError::File { path: path.to_owned(), source })
+    };
+    Ok((read(certificate)?, read(key)?))
+}
+
+/// The present certificate, once there is one. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct ApiCertificate(Arc<RwLock<Option<Arc<CertifiedKey>>>>);
+
+impl ApiCertificate {
+    /// Uses this chain and key (PEM) for later connections.
+    ///
+    /// # Errors
+    /// Why they cannot be used.
+    pub fn replace(&self, chain_pem: &str, key_pem: &str) -> Result<(), String> {
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain_pem.as_bytes()).collect();
+        let chain =
+            chain.ok().filter(|chain| !chain.is_empty()).ok_or("the certificate is not in PEM format")?;
+        let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes());
+        let key = key.map_err(|_| "the key is not in PEM format, or is encrypted")?;
+        let both = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
+        let both = both.map_err(|error| format!("the key cannot be used with the certificate: {error}"))?;
+        *ignore_poison(self.0.write()) = Some(Arc::new(both));
+        Ok(())
+    }
+}
+
+/// Chooses the certificate for a connection.
+#[derive(Debug)]
+pub(super) struct Choice {
+    pub cluster: String,
+    pub member: Arc<CertifiedKey>,
+    pub api: ApiCertificate,
+}
+
+impl ResolvesServerCert for Choice {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        // Nodes and the command line ask for `node.CLUSTER` or `node-N.CLUSTER`.
+        let is_ours = |name: &str| {
+            name == any_node_name(&self.cluster)
+                || name
+                    .split_once('.')
+                    .is_some_and(|(node, of)| node.starts_with("node-") && of == self.cluster)
+        };
+        let is_peer =
+            hello.alpn().is_some_and(|mut offered| offered.any(|protocol| protocol.starts_with(PEER)));
+        let api = ignore_poison(self.api.0.read()).clone();
+        let api = api.filter(|_| !is_peer && !hello.server_name().is_some_and(is_ours));
+        Some(api.unwrap_or_else(|| Arc::clone(&self.member)))
+    }
+}

@@ -1,0 +1,285 @@
+//! Policies, the last use of tokens, and the chain of the audit log.
+//!
+//! The state stores policies as text and never evaluates them, because versions of Cedar may differ. For the
+//! same reason it does not describe commands: the proposer does, and all replicas copy its text into the
+//! chain.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use blixard_api::audit::Head;
+use blixard_api::policy::POLICIES_MAX;
+use serde::{Deserialize, Serialize};
+
+use super::level::CONTROL_LEVEL;
+use super::{Answer, Outcome, Proposal, RecordKey, Refusal, State};
+use crate::audit::Line;
+
+/// Maximum size of the policies of all projects together, in bytes. Those of the cluster do not count, so
+/// that projects cannot take their room.
+const PROJECT_POLICIES_BYTES_MAX: usize = 4 << 20;
+
+/// A policy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyRecord {
+    /// Its statements.
+    pub text: String,
+    /// When it was stored, in milliseconds of Unix time.
+    pub changed_at_ms: u64,
+}
+
+/// The policies of a project, or of the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoliciesRecord {
+    /// The project. Empty for the cluster.
+    pub project: String,
+    /// The policies by name.
+    pub policies: BTreeMap<String, PolicyRecord>,
+}
+
+/// All policies by project. A change gives a new allocation while somebody holds the old one.
+pub type AllPolicies = Arc<BTreeMap<String, Arc<PoliciesRecord>>>;
+
+/// A request for the audit log that has not changed the state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Note {
+    /// When it came, in milliseconds of Unix time.
+    pub at_ms: u64,
+    /// Whether it was permitted.
+    pub allowed: bool,
+    /// Its [`blixard_api::audit::Deed`] as JSON.
+    pub deed: String,
+}
+
+/// A change of policies, or a record of requests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AccessCommand {
+    /// Stores a policy, in place of one with the same name.
+    PutPolicy {
+        /// The project. Empty for the cluster.
+        project: String,
+        /// Its name.
+        name: String,
+        /// Its statements, checked by the proposer.
+        text: String,
+    },
+    /// Removes a policy.
+    DeletePolicy {
+        /// The project. Empty for the cluster.
+        project: String,
+        /// Its name.
+        name: String,
+    },
+    /// Records what a node has seen since its last such command.
+    Note {
+        /// Lines for the audit log.
+        notes: Vec<Note>,
+        /// When tokens were used, by name, in milliseconds of Unix time.
+        used: BTreeMap<String, u64>,
+    },
+}
+
+impl AccessCommand {
+    /// Name of the variant, for logs and metrics.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::PutPolicy { .. } => "put_policy",
+            Self::DeletePolicy { .. } => "delete_policy",
+            Self::Note { .. } => "note",
+        }
+    }
+}
+
+/// Why a change of policies was refused.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum AccessRefusal {
+    /// There is no such policy.
+    #[error("there is no policy {0:?}")]
+    NoPolicy(String),
+    /// The cluster or the project has the maximum number of policies.
+    #[error("the limit of {0} policies is reached")]
+    TooMany(usize),
+    /// The policies of all projects together have the maximum size.
+    #[error("the policies of all projects have reached the limit of {0} bytes")]
+    TooLarge(usize),
+}
+
+/// This part of the state.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Access {
+    pub(super) policies: AllPolicies,
+    pub(super) head: Option<Arc<Head>>,
+    /// The lines that were added since [`State::take_audit_lines`] was called.
+    lines: Vec<Line>,
+}
+
+impl PartialEq for Access {
+    fn eq(&self, other: &Self) -> bool {
+        self.policies == other.policies && self.head == other.head
+    }
+}
+
+impl Access {
+    pub(super) fn load(&mut self, record: Arc<PoliciesRecord>) {
+        Arc::make_mut(&mut self.policies).insert(record.project.clone(), record);
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = RecordKey> {
+        let policies = self.policies.keys().cloned().map(RecordKey::Policies);
+        policies.chain(self.head.iter().map(|_| RecordKey::Audit))
+    }
+}
+
+impl State {
+    /// The policies of the cluster and of all projects.
+    pub fn policies(&self) -> &AllPolicies {
+        &self.access.policies
+    }
+
+    /// Whether the cluster has an audit log.
+    pub fn audits(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= CONTROL_LEVEL)
+    }
+
+    /// The newest line of the audit log.
+    pub fn audit_head(&self) -> Head {
+        self.access.head.as_deref().cloned().unwrap_or_default()
+    }
+
+    /// The lines of the audit log that were added since the last call.
+    pub fn take_audit_lines(&mut self) -> Vec<Line> {
+        std::mem::take(&mut self.access.lines)
+    }
+
+    /// Adds a command that a user has asked for to the audit log.
+    pub(super) fn audit(&mut self, proposal: &Proposal, outcome: &Outcome) {
+        if let Some(deed) = &proposal.by {
+            self.add_line(proposal.now_ms, if outcome.is_ok() { "done" } else { "failed" }, deed);
+        }
+    }
+
+    fn add_line(&mut self, at_ms: u64, outcome: &str, deed: &str) {
+        if !self.audits() {
+            return;
+        }
+        let head = Arc::make_mut(self.access.head.get_or_insert_default());
+        let text = head.append(self.revision, at_ms, outcome, deed);
+        self.access.lines.push(Line { seq: head.seq, at_ms, text });
+        self.changed.insert(RecordKey::Audit);
+    }
+
+    pub(super) fn run_access(&mut self, command: &AccessCommand, now_ms: u64) -> Outcome {
+        match command {
+            AccessCommand::PutPolicy { project, name, text } => {
+                let mut record = self.policies_of(project);
+                record
+                    .policies
+                    .insert(name.clone(), PolicyRecord { text: text.clone(), changed_at_ms: now_ms });
+                self.check_room_for(&record).map_err(Refusal::Access)?;
+                self.set_policies(record);
+            }
+            AccessCommand::DeletePolicy { project, name } => {
+                let mut record = self.policies_of(project);
+                let unknown = || Refusal::Access(AccessRefusal::NoPolicy(name.clone()));
+                record.policies.remove(name).ok_or_else(unknown)?;
+                self.set_policies(record);
+            }
+            AccessCommand::Note { notes, used } => {
+                for note in notes {
+                    self.add_line(note.at_ms, if note.allowed { "allowed" } else { "denied" }, &note.deed);
+                }
+                for (name, at_ms) in used {
+                    // A token that was created later has replaced the one that was used.
+                    let token = self.api_tokens.get_mut(name).filter(|token| token.created_at_ms <= *at_ms);
+                    if let Some(token) = token.filter(|token| token.last_used_ms < Some(*at_ms)) {
+                        Arc::make_mut(token).last_used_ms = Some(*at_ms);
+                        self.changed.insert(RecordKey::ApiToken(name.clone()));
+                    }
+                }
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    fn policies_of(&self, project: &str) -> PoliciesRecord {
+        let known = self.access.policies.get(project).map(|record| record.as_ref().clone());
+        known.unwrap_or_else(|| PoliciesRecord { project: project.to_owned(), policies: BTreeMap::new() })
+    }
+
+    fn check_room_for(&self, record: &PoliciesRecord) -> Result<(), AccessRefusal> {
+        if record.policies.len() > POLICIES_MAX {
+            return Err(AccessRefusal::TooMany(POLICIES_MAX));
+        }
+        let others = self.access.policies.values().filter(|other| other.project != record.project);
+        let of_projects = others.map(Arc::as_ref).chain([record]).filter(|each| !each.project.is_empty());
+        let bytes: usize =
+            of_projects.flat_map(|each| each.policies.values()).map(|one| one.text.len()).sum();
+        if bytes > PROJECT_POLICIES_BYTES_MAX {
+            return Err(AccessRefusal::TooLarge(PROJECT_POLICIES_BYTES_MAX));
+        }
+        Ok(())
+    }
+
+    fn set_policies(&mut self, record: PoliciesRecord) {
+        self.changed.insert(RecordKey::Policies(record.project.clone()));
+        if record.policies.is_empty() {
+            Arc::make_mut(&mut self.access.policies).remove(&record.project);
+        } else {
+            self.access.load(Arc::new(record));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Command;
+    use crate::state::testing::{Cluster, create};
+
+    fn put(project: &str, name: &str, bytes: usize) -> Command {
+        let (project, name, text) = (project.into(), name.into(), "x".repeat(bytes));
+        Command::Access(AccessCommand::PutPolicy { project, name, text })
+    }
+
+    fn by_user(state: &mut State, command: Command) -> Vec<Line> {
+        let proposal = Proposal { now_ms: 5, key: None, by: Some(r#"{"by":"user:a"}"#.into()), command };
+        state.apply(state.revision() + 1, &proposal).ok();
+        state.take_audit_lines()
+    }
+
+    #[test]
+    fn a_replica_that_was_loaded_from_records_continues_the_same_chain() {
+        let mut state = Cluster::new(16).state;
+        assert!(by_user(&mut state, put("shop", "a", 1))[0].text.contains(r#""outcome":"done""#));
+        let record = |key: RecordKey| (key.to_string(), state.record(&key).unwrap().unwrap());
+        let mut loaded = State::from_records(state.revision(), state.keys().into_iter().map(record)).unwrap();
+        assert_eq!(loaded, state);
+        let refused = || Command::DeleteKernel { name: "none".into() };
+        let lines = by_user(&mut state, refused());
+        assert!(lines[0].seq == 2 && lines[0].text.contains(r#""outcome":"failed""#));
+        assert_eq!(by_user(&mut loaded, refused()), lines);
+    }
+
+    #[test]
+    fn below_its_feature_level_there_is_no_chain() {
+        let mut state = Cluster::at_level(16, CONTROL_LEVEL - 1).state;
+        assert_eq!(by_user(&mut state, create(1, "a")), []);
+        assert!(!state.keys().contains(&RecordKey::Audit));
+    }
+
+    #[test]
+    fn policies_are_limited_and_projects_cannot_take_the_room_of_the_cluster() {
+        let mut cluster = Cluster::new(16);
+        for number in 0..POLICIES_MAX {
+            cluster.run(put("shop", &number.to_string(), PROJECT_POLICIES_BYTES_MAX / POLICIES_MAX)).unwrap();
+        }
+        let refused = |refusal| Err(Refusal::Access(refusal));
+        assert_eq!(cluster.run(put("shop", "more", 0)), refused(AccessRefusal::TooMany(POLICIES_MAX)));
+        assert_eq!(
+            cluster.run(put("web", "a", 1)),
+            refused(AccessRefusal::TooLarge(PROJECT_POLICIES_BYTES_MAX))
+        );
+        cluster.run(put("", "a", 1)).unwrap();
+    }
+}

@@ -1,0 +1,108 @@
+//! The audit log: what it says, what it never says, and that all nodes have the same.
+
+use blixard_api::audit::{Entry, Head};
+use serde_json::json;
+
+use crate::common::port::token;
+use crate::common::three::{join_token, joined, without_agents};
+use crate::common::{Node, create};
+use crate::rights::with_vms;
+
+fn entries(node: &Node, path: &str) -> Vec<Entry> {
+    let answer = node.get(path);
+    assert_eq!(answer.status, 200, "{}", answer.text());
+    answer.text().lines().filter(|line| !line.is_empty()).map(|line| Entry::verified(line).unwrap()).collect()
+}
+
+#[test]
+fn changes_sessions_and_refusals_are_recorded_with_who_and_without_secrets() {
+    let (node, _agent, port) = with_vms();
+    let ci = token(&node, "ci", &json!({"role": "operator", "projects": ["a"]}));
+    let mut vm = create(3, "api");
+    vm["spec"]["env"] = json!({"PASSWORD": "hush-1"});
+    vm["spec"]["command"] = json!(["/bin/app", "hush-2"]);
+    let created = port.ask(&ci, "POST", "/v1/projects/a/vms", &vm.to_string());
+    assert_eq!(created.status, 201);
+    let patch = r#"{"spec": {"env": {"PASSWORD": "hush-3"}}}"#;
+    assert_eq!(port.ask(&ci, "PATCH", "/v1/projects/a/vms/api", patch).status, 200);
+    assert_eq!(port.ask(&ci, "DELETE", "/v1/projects/a/vms/web", "").status, 409);
+    assert_eq!(port.stream(&ci, "POST", "/v1/projects/a/vms/web:console").0, 101);
+    assert_eq!(port.ask(&ci, "GET", "/v1/projects/a/vms", "").status, 200);
+    for _ in 0..20 {
+        assert_eq!(port.ask(&ci, "GET", "/v1/projects/b/vms", "").status, 403);
+    }
+    assert!(node.ask("PUT", "/v1/projects/a/secrets/key", &[], b"hush-4").status < 300);
+    let join = join_token(&node);
+    assert_eq!(node.delete(&format!("/v1/tokens/blixard-api.x.y.{ci}")).status, 404);
+    assert_eq!(node.post("/v1/cluster:rotate-authority", &json!({})).status, 200);
+
+    let denied = || entries(&node, "/v1/projects/b/audit?outcome=denied&action=vm");
+    node.until("all refusals are counted", || {
+        denied().iter().map(|entry| entry.deed.count.unwrap_or(1)).sum::<u64>() == 20
+    });
+    assert!(denied().len() < 10);
+    let own = entries(&node, "/v1/projects/a/audit?by=ci");
+    let told: Vec<_> = own.iter().map(|one| [&*one.outcome, &one.deed.action, &one.deed.name]).collect();
+    let expected = [
+        ["done", "vm:create", "api"],
+        ["done", "vm:update", "api"],
+        ["failed", "vm:delete", "web"],
+        ["allowed", "vm:console", "web"],
+    ];
+    assert_eq!(told, expected);
+    assert_eq!(Some(own[0].deed.request_id.clone()), created.header("blixard-request-id"));
+    assert_eq!((own[0].revision, own[0].deed.address), (created.revision(), Some(port.address.ip())));
+    let made = entries(&node, "/v1/audit?action=token:create").remove(0).deed;
+    assert_eq!((made.uid, made.detail.as_str()), (Some(nix::unistd::geteuid().as_raw()), "operator in a"));
+
+    let all = node.get("/v1/audit").text();
+    assert!(all.contains("cluster:rotate-authority") && all.contains("secret:set"), "{all}");
+    for secret in ["hush", "PRIVATE", &ci, join.split('.').nth(3).unwrap()] {
+        assert!(!all.contains(secret), "{secret}: {all}");
+    }
+}
+
+#[test]
+fn all_nodes_have_the_same_lines_after_crashes_snapshots_and_joins() {
+    let mut nodes = without_agents();
+    let change = |node: &Node, count: usize| {
+        for number in 0..count {
+            let path = format!("/v1/projects/p{number}/quota");
+            node.until("it is changed", || node.ask("PUT", &path, &[], br#"{"vms": 9}"#).status == 200);
+        }
+    };
+    change(&nodes[1], 5);
+    // Its state is up to a second behind, so it applies entries again.
+    nodes[1].kill();
+    nodes[1].start();
+    nodes[2].kill();
+    // The others cut their logs meanwhile, so the third node and the new one get snapshots.
+    change(&nodes[0], 200);
+    nodes[2].start();
+    let four = joined("four", &join_token(&nodes[0]));
+    nodes.push(four);
+    change(&nodes[2], 5);
+
+    assert_eq!(nodes[0].get("/v1/cluster?linearizable=true").status, 200);
+    let whole = entries(&nodes[0], "/v1/audit");
+    let mut head = Head::default();
+    for entry in &whole {
+        assert_eq!((entry.seq, &entry.prev), (head.seq + 1, &head.hash));
+        head = Head { seq: entry.seq, hash: entry.hash.clone() };
+    }
+    assert!(head.seq > 210, "{head:?}");
+    assert!(whole.iter().any(|entry| entry.deed.by == "applicant" && entry.deed.name == "four"));
+    let text = nodes[0].get("/v1/audit").text();
+    for node in &nodes {
+        node.until("it has the same lines", || node.get("/v1/audit").text() == text);
+    }
+    let chains = nodes[3].get("/v1/audit/chains").json();
+    let hashes: Vec<_> =
+        chains["nodes"].as_array().unwrap().iter().map(|node| node["hash"].clone()).collect();
+    assert_eq!(hashes, [head.hash.as_str(); 4]);
+
+    nodes[1].kill();
+    std::fs::remove_dir_all(nodes[1].folder.path().join("state/raft/audit")).unwrap();
+    nodes[1].start();
+    nodes[1].until("it has fetched the lines again", || nodes[1].get("/v1/audit").text() == text);
+}
