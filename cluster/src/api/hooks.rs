@@ -22,8 +22,18 @@ impl Api {
         id: VmId,
         subject: impl FnOnce() -> Subject,
     ) -> Result<(), Failure> {
-        let exists = self.consensus.replica().state().vm(id).is_some();
-        if exists { Ok(()) } else { Ok(self.hooks.before(Event::BeforeCreate, subject, project).await?) }
+        if !self.hooks.any(Event::BeforeCreate, project) {
+            return Ok(());
+        }
+        let wanted = subject();
+        // The id alone is not enough: its VM may be gone when the command is applied, which then creates one.
+        let is_repeated = self.consensus.replica().state().vm(id).is_some_and(|vm| {
+            Subject::new_vm(&vm.project, &vm.name, vm.id, &vm.spec, &vm.attachments) == wanted
+        });
+        if !is_repeated {
+            self.hooks.before(Event::BeforeCreate, || wanted, project).await?;
+        }
+        Ok(())
     }
 
     /// The same for a fork. Returns what the request must call the parent, as [`Self::before_change`] does.

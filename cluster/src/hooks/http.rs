@@ -40,6 +40,10 @@ impl Endpoint {
         if authority.as_str().contains('@') {
             return Err("has a user name; credentials belong into token-file".into());
         }
+        // `Uri` accepts any text as a port, and the request would go to the default one.
+        if authority.as_str() != authority.host() && authority.port().is_none() {
+            return Err("has no valid port".into());
+        }
         let host = authority.host().trim_matches(['[', ']']).to_owned();
         let tls = match scheme {
             "https" => {

@@ -26,7 +26,7 @@ pub(super) struct Notice<'a> {
 }
 
 /// The VM or job that an event is about.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Subject {
     kind: &'static str,
     pub(super) project: String,

@@ -109,6 +109,7 @@ fn hooks_run_in_their_order_up_to_the_first_veto() {
     folder.write("frozen", "");
     for answer in [
         node.post(VMS, &create(2, "other")),
+        node.post(VMS, &create(1, "same-id")),
         node.post(&format!("{VMS}/web:fork"), &json!({"id": id(3)})),
         node.post("/v1/projects/default/jobs", &create(4, "job")),
         node.post(&format!("{VMS}/web:stop"), &json!({})),
@@ -119,7 +120,7 @@ fn hooks_run_in_their_order_up_to_the_first_veto() {
         assert_refused(&answer, 403, "the hook guard refuses this: not on Fridays");
         assert!(answer.body.len() < 2000);
     }
-    assert_eq!(folder.read("order"), format!("guard\nlast\n{}", "guard\n".repeat(7)));
+    assert_eq!(folder.read("order"), format!("guard\nlast\n{}", "guard\n".repeat(8)));
     let vms = node.get(VMS).json()["items"].clone();
     assert_eq!((vms.as_array().unwrap().len(), &vms[0]["generation"]), (1, &json!(1)));
     assert_refused(
@@ -210,6 +211,7 @@ fn all_problems_of_hooks_are_listed_at_the_start() {
         hook("a", "", "true", "url = 'http://127.0.0.1/'"),
         "[[hooks]]\nname = 'b'\non = ['after-stop']\nurl = 'ftp://127.0.0.1/hidden-path'\n".into(),
         "[[hooks]]\nname = 'c'\non = ['after-stop']\ncommand = ['notify']\n".into(),
+        "[[hooks]]\nname = 'd'\non = ['after-stop']\nurl = 'http://127.0.0.1:99999/'\n".into(),
     ];
     let file = folder.write("node.toml", &settings.concat());
     let mut check = Command::new(env!("CARGO_BIN_EXE_blixard-node"));
@@ -222,6 +224,7 @@ fn all_problems_of_hooks_are_listed_at_the_start() {
         "either command",
         "hooks[2].url",
         "hooks[3].command",
+        "hooks[4].url",
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
