@@ -245,7 +245,7 @@ async fn detached(context: &Context, options: &RunOptions, created: &VmView) -> 
     let mut view = created.clone();
     if options.wait == StartWait::Ready {
         let progress = Progress::start(output, &created.name);
-        view = vm.wait_ready(options.timeout, &progress).await?;
+        view = vm.wait_started(options.timeout, &progress).await?;
         progress.finish(&format!("{} is {}", view.name, if ended(&view) { "finished" } else { "ready" }));
     }
     if output.structured() {

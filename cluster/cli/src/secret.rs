@@ -41,7 +41,8 @@ pub enum SecretCommand {
 /// Options of `run` and `update` that give a VM secrets.
 #[derive(Debug, Args)]
 pub struct SecretOptions {
-    /// Secret of the project, as the file /run/secrets/NAME or as an environment variable; `none` for none
+    /// Secret of the project, as the file /run/secrets/NAME or in the variable named VARIABLE; `none` for
+    /// none
     #[arg(long, value_name = "NAME[=VARIABLE]", value_parser = parse_use)]
     pub secret: Vec<SecretUse>,
     /// Signal that the workload gets when one of these files has changed, for example HUP
@@ -65,6 +66,20 @@ impl SecretOptions {
         matches!(self.secret.as_slice(), [only] if only.name == "none" && only.env.is_none())
     }
 
+    /// Checks that the signal has a file to which it belongs.
+    ///
+    /// # Errors
+    /// No secret is passed as a file.
+    pub fn check(&self) -> Result<(), CliError> {
+        if self.secret_signal.is_none() || self.uses().iter().any(|used| used.env.is_none()) {
+            return Ok(());
+        }
+        Err(CliError::Usage {
+            message: "--secret-signal needs a secret that is a file: variables change only at a start".into(),
+            suggestion: "pass the secret as --secret NAME, or leave out --secret-signal".into(),
+        })
+    }
+
     /// The secrets that are given.
     pub fn uses(&self) -> Vec<SecretUse> {
         let with_signal = |used: &SecretUse| {
@@ -80,6 +95,7 @@ pub async fn secret(context: &Context, command: SecretCommand) -> Result<u8, Cli
     let (client, project) = (&context.client, context.project.as_str());
     match command {
         SecretCommand::Set { name, file } => {
+            check_new_name(&name)?;
             let view = client.set_secret(project, &name, read_value(&name, file.as_deref())?).await?;
             created(context, &view, &view.name)
         }
@@ -106,6 +122,23 @@ pub async fn secret(context: &Context, command: SecretCommand) -> Result<u8, Cli
             created(context, &rotated, &rotated.key)
         }
     }
+}
+
+/// Checks the name for `set`. A wrong one is neither repeated nor sent, because it may contain the value.
+fn check_new_name(name: &str) -> Result<(), CliError> {
+    let message = match check_secret_name(name) {
+        Ok(()) if name == "none" => {
+            "a secret cannot be named none: --secret none means no secrets".to_owned()
+        }
+        Ok(()) => return Ok(()),
+        Err(_) if name.contains('=') => {
+            "the value is read from a file or a pipe, not from NAME=VALUE".to_owned()
+        }
+        Err(form) => format!("the name of a secret {form}"),
+    };
+    let suggestion =
+        "printf %s \"$VALUE\" | blixard secret set NAME, or: blixard secret set NAME FILE".into();
+    Err(CliError::Usage { message, suggestion })
 }
 
 /// Reads a value. It is no argument, because other users and the shell's history would see that.
@@ -176,6 +209,23 @@ mod tests {
         );
         assert_eq!(uses(&["none"]), "[]");
         assert!(parse_use("../db").is_err());
+    }
+
+    #[test]
+    fn a_signal_without_a_file_is_refused() {
+        let check = |text: &str| {
+            SecretOptions { secret: vec![parse_use(text).unwrap()], secret_signal: Some("HUP".into()) }
+                .check()
+        };
+        assert!(check("db").is_ok());
+        assert!(check("db=PW").is_err() && check("none").is_err());
+    }
+
+    #[test]
+    fn a_name_with_a_value_is_refused_and_not_repeated() {
+        let text = check_new_name("db=hunter2").unwrap_err().to_text();
+        assert!(text.contains("pipe") && !text.contains("hunter2"), "{text}");
+        assert!(check_new_name("db").is_ok() && check_new_name("none").is_err());
     }
 
     #[test]

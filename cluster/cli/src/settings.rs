@@ -107,12 +107,13 @@ impl Settings {
     /// The ports, names, volumes and limits that are given.
     ///
     /// # Errors
-    /// A name has two addresses.
+    /// A name has two addresses, or the signal for secrets has no file.
     pub fn attachments(&self) -> Result<Attachments, CliError> {
         let mut attachments = Attachments { limits: self.limits.limits(), ..Attachments::default() };
         self.network.add_to(&mut attachments);
         self.names.add_to(&mut attachments)?;
         self.mounts.add_to(&mut attachments);
+        self.secrets.check()?;
         attachments.secrets = self.secrets.uses();
         Ok(attachments)
     }

@@ -5,9 +5,13 @@ use std::time::{Duration, Instant};
 use blixard_api::client::{Client, Wait};
 use blixard_api::vm::{Phase, VmView};
 use blixard_vmm_api::ExitReason;
+use blixard_vmm_api::guest::Command;
+use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
+use tokio::sync::mpsc;
 
 use crate::error::{CliError, code};
 use crate::progress::Progress;
+use crate::pump::converse;
 use crate::standstill::{Standstill, activity};
 use crate::units::show_short;
 
@@ -15,6 +19,10 @@ use crate::units::show_short;
 pub const ONE_WAIT: Duration = Duration::from_secs(300);
 /// Time between two checks of a VM's progress.
 const LOOK: Duration = Duration::from_secs(2);
+/// How long the workload of a ready guest may wait for its secrets, unless the user gives a time.
+const SECRETS_TIME: Duration = Duration::from_secs(60);
+/// Pause before a guest is asked again whether its workload has started.
+const ASK_PAUSE: Duration = Duration::from_millis(250);
 
 /// A VM of a project, as it is named in requests.
 #[derive(Clone, Copy)]
@@ -79,6 +87,54 @@ impl VmRef<'_> {
                 other => other?,
             };
         }
+    }
+
+    /// Like [`Self::wait_ready`], and then waits until the workload has started. A guest with secrets is
+    /// ready before that, because it gets them over an exec stream.
+    pub async fn wait_started(
+        &self,
+        time: Option<Duration>,
+        progress: &Progress,
+    ) -> Result<VmView, CliError> {
+        let mut view = self.wait_ready(time, progress).await?;
+        let (begin, limit) = (Instant::now(), time.unwrap_or(SECRETS_TIME));
+        while view.phase == Phase::Running && !view.secrets.is_empty() {
+            let left = limit.saturating_sub(begin.elapsed());
+            if left.is_zero() {
+                let reason = view.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+                return Err(CliError::Vm {
+                    message: format!(
+                        "the workload of VM {:?} has not started with its secrets within {}{reason}",
+                        view.name,
+                        show_short(limit)
+                    ),
+                    suggestion: format!("blixard secret ls; blixard logs {}", view.name),
+                    code: code::TIMEOUT,
+                });
+            }
+            if tokio::time::timeout(left, self.has_started()).await.unwrap_or(false) {
+                break;
+            }
+            // The guest also refuses while it powers off after a short workload.
+            tokio::time::sleep(ASK_PAUSE).await;
+            view = self.wait_ready(time, progress).await?;
+        }
+        Ok(view)
+    }
+
+    /// Whether the workload has started. Init holds commands until then, so any exit code says that it has.
+    async fn has_started(&self) -> bool {
+        let stream = match self.client.exec(self.project, self.name).await {
+            Ok(stream) => stream,
+            // A user who may not run commands cannot find out, and must still be able to start VMs.
+            Err(error) => return error.status() == Some(403),
+        };
+        // This file is no program, so nothing runs in the guest.
+        let command = Command { args: vec!["/dev/null".into()], ..Command::default() };
+        let first = Frame::Start(ExecRequest { command, terminal: None, stdin: false });
+        let (_, events) = mpsc::channel(1);
+        let nothing = async |_, _: &[u8]| Ok(());
+        converse(stream, &first, None::<tokio::io::Empty>, events, nothing).await.is_ok()
     }
 
     /// Waits until the VM is removed.

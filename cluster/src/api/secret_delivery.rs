@@ -77,7 +77,11 @@ impl Deliveries {
     pub fn problem(&self, vm: &VmRecord) -> Option<String> {
         let attempts = self.lock();
         let attempt = attempts.get(&vm.id).filter(|attempt| attempt.version.start == start(vm))?;
-        attempt.result.as_ref().err().map(|reason| format!("waits for its secrets: {reason}"))
+        attempt
+            .result
+            .as_ref()
+            .err()
+            .map(|reason| format!("has not confirmed the present values of its secrets: {reason}"))
     }
 
     /// Whether the workload of a VM has the present value of a secret, in all its files and variables.
@@ -230,7 +234,7 @@ async fn converse(mut stream: UnixStream, request: &[u8]) -> io::Result<Result<V
     match last {
         Frame::Exit(_) => Ok(Ok(outdated)),
         // The guest could put a secret into its reason, which would then be in the log. Its console has it.
-        Frame::Refused(_) => Ok(Err("the guest refuses them; its console shows why".into())),
+        Frame::Refused(_) => Ok(Err("the guest refuses them; its console may show why".into())),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }

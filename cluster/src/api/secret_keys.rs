@@ -31,6 +31,10 @@ const STORE_TIME_MAX: Duration = Duration::from_secs(10);
 const NODES_AT_ONCE: usize = 8;
 /// Secrets whose new encryption is proposed at once.
 const PROPOSALS_AT_ONCE: usize = 32;
+/// How often a rotation looks for secrets that were set with an older key meanwhile.
+const ROUNDS: usize = 3;
+/// How many secrets the error of a rotation names.
+const SECRETS_NAMED: usize = 10;
 /// Least time between two looks for missing keys.
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
 /// Longest pause after a key was not found on any node.
@@ -61,27 +65,60 @@ async fn take(
 /// `POST /v1/cluster:rotate-secret-key`
 ///
 /// # Errors
-/// 409 if there are no secrets or the key of one is missing, 503.
+/// 409 if there are no secrets or some keep another key, 503.
 pub async fn rotate(api: &Api, request: Request) -> Result<Response, Failure> {
     Parameters::of(request.uri(), &[])?;
     api.catch_up().await?;
-    let secrets: Vec<SecretRecord> =
-        api.consensus.replica().state().secrets().map(|secret| secret.as_ref().clone()).collect();
-    if secrets.is_empty() {
+    let mut left = secrets_without(api, None);
+    if left.is_empty() {
         return Err(Failure::conflict("there are no secrets").suggest("the next one gets a new key anyway"));
     }
     let key = &api.new_key().await?;
-    let reseal = |secret: SecretRecord| async move {
-        let value = api.open_secret(&secret).await.map_err(Failure::conflict)?;
-        let SecretRecord { project, name, revision, .. } = secret;
-        let change = SecretChange::Reseal { revision, sealed: seal(key, &project, &name, &value)? };
-        let command = SecretCommand { project, name, if_generation: None, change };
-        api.propose(None, Command::Secret(Box::new(command))).await.map(drop)
-    };
-    stream::iter(secrets).map(reseal).buffer_unordered(PROPOSALS_AT_ONCE).try_collect::<()>().await?;
+    for _ in 0..ROUNDS {
+        let resealed = stream::iter(left).map(|secret: SecretRecord| reseal(api, key, secret));
+        resealed.buffer_unordered(PROPOSALS_AT_ONCE).try_collect::<()>().await?;
+        api.catch_up().await?;
+        left = secrets_without(api, Some(key.name()));
+        if left.is_empty() {
+            break;
+        }
+    }
+    if !left.is_empty() {
+        return Err(not_rotated(key, &left));
+    }
     let state = api.consensus.replica().state();
     let secrets = state.secrets().map(|secret| u64::from(secret.sealed.key == key.name())).sum();
     Ok(answer(StatusCode::OK, state.revision(), &RotatedKey { key: key.name().to_owned(), secrets }))
+}
+
+/// The secrets of all projects, except those that are encrypted with this key.
+fn secrets_without(api: &Api, key: Option<&str>) -> Vec<SecretRecord> {
+    let state = api.consensus.replica().state();
+    let others = state.secrets().filter(|secret| Some(secret.sealed.key.as_str()) != key);
+    others.map(|secret| secret.as_ref().clone()).collect()
+}
+
+/// Encrypts a secret with another key. One that cannot be decrypted stays, so that it blocks no others.
+async fn reseal(api: &Api, key: &SecretKey, secret: SecretRecord) -> Result<(), Failure> {
+    let Ok(value) = api.open_secret(&secret).await else { return Ok(()) };
+    let SecretRecord { project, name, revision, .. } = secret;
+    let change = SecretChange::Reseal { revision, sealed: seal(key, &project, &name, &value)? };
+    let command = SecretCommand { project, name, if_generation: None, change };
+    api.propose(None, Command::Secret(Box::new(command))).await.map(drop)
+}
+
+fn not_rotated(key: &SecretKey, left: &[SecretRecord]) -> Failure {
+    let names: Vec<String> =
+        left.iter().take(SECRETS_NAMED).map(|secret| format!("{}/{}", secret.project, secret.name)).collect();
+    let text = format!(
+        "the new key {} is in use, but not for {} of the secrets, which cannot be decrypted or were set meanwhile (project/name): {}",
+        key.name(),
+        left.len(),
+        names.join(", ")
+    );
+    Failure::conflict(text).suggest(
+        "keep the old keys and copy the new one; blixard secret ls in these projects shows missing keys",
+    )
 }
 
 /// Encrypts the value of a secret.
@@ -95,8 +132,8 @@ pub fn seal(key: &SecretKey, project: &str, name: &str, value: &[u8]) -> Result<
 /// Says that this node cannot decrypt a secret, and what helps.
 pub fn missing(api: &Api, secret: &SecretRecord) -> String {
     format!(
-        "node {} lacks the key {} of the secret {:?}: start a node that has it, restore it into the folder {FOLDER}, or set the secret again",
-        api.node_name, secret.sealed.key, secret.name
+        "node {} lacks the key {} of the secret {:?} in the project {:?}: start a node that has it, restore it into the folder {FOLDER}, or set the secret again in that project",
+        api.node_name, secret.sealed.key, secret.name, secret.project
     )
 }
 
@@ -118,13 +155,17 @@ pub async fn run(api: Shared, stop: CancellationToken) {
             };
             let mut lacks = false;
             for name in wanted {
-                if api.find_key(&name).await.is_some() {
+                // A key that was fetched is not stored if the disk is full.
+                if api.find_key(&name).await.is_some() && api.stored_key(&name).await.is_some() {
                     held.insert(name);
                     continue;
                 }
                 lacks = true;
                 if pause == LOOK_PAUSE || pause == PAUSE_MAX {
-                    tracing::warn!(key = name, "no node that answers has this key; VMs wait for its secrets");
+                    tracing::warn!(
+                        key = name,
+                        "cannot fetch or store this key; VMs may wait for its secrets"
+                    );
                 }
             }
             pause = if lacks { (pause * 2).min(PAUSE_MAX) } else { LOOK_PAUSE };
@@ -224,6 +265,11 @@ impl Api {
     /// Decrypts a secret. The error is the reason, for users.
     pub(super) async fn open_secret(&self, secret: &SecretRecord) -> Result<Vec<u8>, String> {
         let key = self.find_key(&secret.sealed.key).await.ok_or_else(|| missing(self, secret))?;
-        key.open(secret).ok_or_else(|| format!("the secret {:?} is damaged: set it again", secret.name))
+        key.open(secret).ok_or_else(|| {
+            format!(
+                "the secret {:?} in the project {:?} is damaged: set it again",
+                secret.name, secret.project
+            )
+        })
     }
 }

@@ -88,7 +88,7 @@ impl State {
     }
 
     fn put_new_job(&mut self, new: &NewJob, now_ms: u64) -> Outcome {
-        self.check_secrets_exist(&new.project, &new.attachments.secrets)?;
+        self.check_secrets_of_job(new)?;
         if let Some(known) = self.job_named(&new.project, &new.name).cloned() {
             let same = known.spec == new.spec
                 && known.attachments == new.attachments

@@ -10,6 +10,7 @@ use blixard_api::vm::Desired;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Answer, Command, Outcome, Refusal};
+use super::job::NewJob;
 use super::{JobCommand, RecordKey, State, VmRecord};
 
 /// Maximum number of secrets of one project.
@@ -254,9 +255,22 @@ impl State {
     }
 
     /// Checks whether the secrets of a VM or a job exist.
-    pub(super) fn check_secrets_exist(&self, project: &str, uses: &[SecretUse]) -> Result<(), SecretRefusal> {
+    fn check_secrets_exist(&self, project: &str, uses: &[SecretUse]) -> Result<(), SecretRefusal> {
         let missing = uses.iter().find(|used| self.secret(project, &used.name).is_none());
         missing.map_or(Ok(()), |used| Err(SecretRefusal::Unknown(used.name.clone())))
+    }
+
+    /// Checks whether the VMs of a job can get its secrets, so that it does not fail only when it is due.
+    pub(super) fn check_secrets_of_job(&self, job: &NewJob) -> Result<(), SecretRefusal> {
+        if job.attachments.secrets.is_empty() {
+            return Ok(());
+        }
+        self.check_secrets_exist(&job.project, &job.attachments.secrets)?;
+        let name = self.kernel_for(&job.spec.image, job.spec.kernel.as_deref());
+        let Some(own) = self.kernel(name) else { return Ok(()) };
+        let takes_them =
+            self.kernels().any(|kernel| kernel.initramfs == own.initramfs && kernel.takes_secrets);
+        if takes_them { Ok(()) } else { Err(SecretRefusal::OldKernel) }
     }
 
     /// Checks whether a new or changed VM can get its secrets.

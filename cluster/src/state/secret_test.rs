@@ -1,5 +1,6 @@
 //! Secrets in the replicated state.
 
+use blixard_api::job::JobSettings;
 use blixard_vmm_api::guest::secret::SECRETS_WORD;
 
 use super::*;
@@ -66,6 +67,26 @@ fn a_vm_with_an_older_init_gets_secrets_only_together_with_a_new_kernel() {
     assert!(!waits(&cluster), "the start that runs keeps its configuration");
     cluster.run(Command::RestartVm { id: vm.id, grace_ms: 0, if_generation: None }).unwrap();
     assert!(waits(&cluster));
+}
+
+#[test]
+fn a_job_with_secrets_and_an_older_init_is_refused_at_once() {
+    let mut cluster = cluster();
+    let Command::CreateVm { spec, .. } = create(1, "x") else { panic!() };
+    let job = NewJob {
+        id: id(100),
+        project: "default".into(),
+        name: "backup".into(),
+        spec: *spec,
+        attachments: Attachments { secrets: uses("a"), ..Attachments::default() },
+        settings: JobSettings { schedule: Some("@hourly".into()), ..JobSettings::default() },
+        next_ms: Some(1000),
+        replace: false,
+    };
+    let put = || Command::Job(JobCommand::Put(Box::new(job.clone())));
+    assert_eq!(cluster.run(put()), Err(SecretRefusal::OldKernel.into()));
+    cluster.run(Command::PutKernel(Box::new(new_kernel()))).unwrap();
+    cluster.run(put()).unwrap();
 }
 
 #[test]

@@ -152,6 +152,11 @@ fn without_its_key_a_vm_waits_with_the_reason_until_the_secret_is_set_again() {
         node.get(&format!("{VMS}/web")).text().contains("lacks the key")
     });
     assert!(values(&agent).is_empty());
+    // A rotation names the secret that it cannot decrypt, and the others get the new key.
+    let second = set(&node, "other", VALUE);
+    let rotated = node.post("/v1/cluster:rotate-secret-key", &json!({}));
+    assert!(rotated.status == 409 && rotated.text().contains("default/db"), "{}", rotated.text());
+    assert!(node.get(&format!("{SECRETS}/other")).json()["key"].as_str().unwrap() > second.as_str());
     assert!(set(&node, "db", "again") > key);
     node.until("the guest has the value", || values(&agent) == ["again"]);
 }

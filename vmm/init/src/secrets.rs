@@ -142,7 +142,7 @@ impl Secrets {
         send: &Sender<Event>,
     ) -> Result<bool, SecretsError> {
         let args = config.workload.as_ref().map_or(&[][..], |workload| &workload.args);
-        let is_system = workload::is_init_of_a_system(args);
+        let is_system = mounts_run(Path::new("/"), args);
         let stops = || matches!(events.try_recv(), Ok(Event::Stop | Event::Down { .. }));
         if !self.install(stops, || mount_folder(is_system), send.clone())? {
             return Ok(false);
@@ -237,6 +237,22 @@ impl Installed {
 
 fn path_of(folder: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()))
+}
+
+/// Whether a workload would mount an empty `/run`: systemd does, and so do the scripts of OpenRC and
+/// sysvinit. Other programs named `init` need the files and volumes that are there.
+fn mounts_run(root: &Path, args: &[String]) -> bool {
+    let has_scripts =
+        ["sbin/openrc", "etc/init.d/mountkernfs.sh"].iter().any(|path| root.join(path).exists());
+    let mounts = |word: &str| {
+        let path =
+            word.strip_prefix('/').map_or_else(|| root.join("sbin").join(word), |rest| root.join(rest));
+        path.ends_with("systemd")
+            || std::fs::canonicalize(&path).is_ok_and(|file| file.ends_with("systemd"))
+            || (has_scripts && path.ends_with("sbin/init"))
+    };
+    let mut words = args.iter().flat_map(|argument| argument.split_ascii_whitespace());
+    workload::is_init_of_a_system(args) && words.any(mounts)
 }
 
 /// Mounts the folder, with a copy of what it contained, and opens it. ramfs is never written to swap space.
@@ -346,6 +362,22 @@ mod tests {
             }
             mounted => assert_eq!(mounted.unwrap(), b"a"),
         }
+    }
+
+    #[test]
+    fn run_is_covered_only_for_an_init_that_would_cover_it_itself() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        let covers = |script: &str| mounts_run(root, &["sh".into(), "-c".into(), script.into()]);
+        std::fs::create_dir(root.join("sbin")).unwrap();
+        assert!(!covers("exec /sbin/init"));
+        std::fs::write(root.join("systemd"), "").unwrap();
+        std::os::unix::fs::symlink("../systemd", root.join("sbin/init")).unwrap();
+        assert!(covers("exec /sbin/init"));
+        std::fs::remove_file(root.join("sbin/init")).unwrap();
+        std::fs::write(root.join("sbin/openrc"), "").unwrap();
+        assert!(covers("exec /sbin/init"));
+        assert!(!covers("/app/init && exec server"));
     }
 
     #[test]

@@ -40,7 +40,7 @@ impl Client {
     /// Encrypts the secrets of all projects with a new key.
     ///
     /// # Errors
-    /// See [`ClientError`]; 409 if there are no secrets, or the key of one is missing.
+    /// See [`ClientError`]; 409 if there are no secrets, or some keep another key.
     pub async fn rotate_secret_key(&self) -> Result<RotatedKey, ClientError> {
         self.mutate(Call::new(Method::POST, "/v1/cluster:rotate-secret-key".into())).await
     }

@@ -120,13 +120,13 @@ impl Worker<'_> {
         Ok(changed)
     }
 
-    /// Waits until a VM is ready.
+    /// Waits until a VM is ready and its workload has started.
     ///
     /// # Errors
     /// It has failed, or makes no progress.
     pub async fn ready(&self, vm: VmRef<'_>) -> Result<VmView, CliError> {
         let silent = Progress::start(crate::Output { quiet: true, ..self.context.output }, "");
-        vm.wait_ready(self.timeout, &silent).await
+        vm.wait_started(self.timeout, &silent).await
     }
 
     /// Waits until a VM is ready and its health check has succeeded. Without a check, a VM that was changed
