@@ -109,6 +109,15 @@ fn wrong_texts_are_refused_with_line_and_cause() {
 }
 
 #[test]
+fn nesting_that_doubles_the_time_of_a_decision_is_refused() {
+    let when = |test: &str| check("own", &format!("permit (principal, action, resource) when {{ {test} }};"));
+    let test = r#"is Token in Role::"admin""#;
+    assert_eq!(when(&format!("principal {test} && resource is Vm")), Ok(()));
+    let error = when(&format!("(if principal {test} then principal else principal) {test}")).unwrap_err();
+    assert!(error.to_string().contains("another `is`"), "{error}");
+}
+
+#[test]
 fn no_nesting_overflows_the_stack() {
     let nested = |open: &str, close: &str, depth: usize| {
         let (open, close) = (open.repeat(depth), close.repeat(depth));

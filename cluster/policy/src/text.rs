@@ -94,6 +94,27 @@ fn statements(name: &str, text: &str) -> Result<PolicySet, TextError> {
     Ok(named)
 }
 
+/// Whether the left side of an `is` contains another one. Cedar evaluates the left side of `is … in` twice,
+/// so each level doubles the time of validation and of each decision.
+fn nests_is(statement: &Policy) -> bool {
+    let Ok(json) = statement.to_json() else { return false };
+    let mut open = vec![(&json, false)];
+    while let Some((value, is_inside)) = open.pop() {
+        if let Some(left) = value.pointer("/is/left") {
+            if is_inside {
+                return true;
+            }
+            open.push((left, true));
+        }
+        if let Some(items) = value.as_array() {
+            open.extend(items.iter().map(|item| (item, is_inside)));
+        } else if let Some(fields) = value.as_object() {
+            open.extend(fields.values().map(|field| (field, is_inside)));
+        }
+    }
+    false
+}
+
 /// The statements of a stored policy. It is not validated again, because a later schema may differ.
 pub(crate) fn parse(name: &str, text: &str) -> Result<Vec<Policy>, TextError> {
     on_large_stack(|| Ok(statements(name, text)?.policies().cloned().collect()))
@@ -110,7 +131,11 @@ pub fn check(name: &str, text: &str) -> Result<(), TextError> {
     });
     on_large_stack(|| {
         let validator = VALIDATOR.as_ref().map_err(Clone::clone)?;
-        let result = validator.validate(&statements(name, text)?, ValidationMode::Strict);
+        let set = statements(name, text)?;
+        if set.policies().any(nests_is) {
+            return Err(TextError::one("the left side of `is` contains another `is`: combine them with &&"));
+        }
+        let result = validator.validate(&set, ValidationMode::Strict);
         if !result.validation_passed() {
             return Err(TextError::of(text, result.validation_errors()));
         }

@@ -41,29 +41,48 @@ pub async fn list<T: Serialize + Item + Send>(
 
 /// An item of a list.
 pub trait Item {
+    /// The name by which the list is ordered.
+    fn name(&self) -> &str;
+
     /// Whether the caller may read it.
     fn is_readable(&self, grant: &Grant) -> bool;
 }
 
 impl Item for VmView {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
     fn is_readable(&self, grant: &Grant) -> bool {
         grant.reads(Action::VmRead, &self.project, &self.name, &self.spec.labels)
     }
 }
 
 impl Item for NamedVolume {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
     fn is_readable(&self, grant: &Grant) -> bool {
         grant.reads(Action::VolumeRead, &self.project, &self.name, &self.labels)
     }
 }
 
 impl Item for JobView {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
     fn is_readable(&self, grant: &Grant) -> bool {
         grant.reads(Action::JobRead, &self.project, &self.name, &self.spec.labels)
     }
 }
 
 impl Item for NetworkView {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
     fn is_readable(&self, grant: &Grant) -> bool {
         grant.reads(Action::NetworkRead, &self.project, &self.name, &Default::default())
     }
@@ -82,6 +101,10 @@ pub async fn readable<T: Item>(
         // A watch from the revision of the first page misses nothing.
         next.revision = *revision.get_or_insert(next.revision);
         next.items.retain(|item| item.is_readable(grant));
+        // The cursor must not name an item that was left out.
+        if let (Some(cursor), Some(last)) = (next.cursor.as_mut(), next.items.last()) {
+            *cursor = format!("after:{}", last.name());
+        }
         match next.cursor.as_deref().and_then(|cursor| cursor.strip_prefix("after:")) {
             Some(after) if next.items.is_empty() => listing.after = Some(after.to_owned()),
             _ => return next,

@@ -31,13 +31,13 @@ pub async fn list(
     uri: Uri,
 ) -> Result<Response, Failure> {
     api.at_least(&Parameters::of(&uri, READ)?).await?;
-    let state = api.consensus.replica().state();
-    let seen = state
-        .projects()
-        .into_iter()
-        .filter(|project| caller.reads(Action::QuotaRead, project, "", &BTreeMap::new()));
-    let items = seen.map(|project| view(&state, project)).collect();
-    let page = Page { items, cursor: None, revision: state.revision() };
+    let mut page = {
+        let state = api.consensus.replica().state();
+        let items: Vec<QuotaView> = state.projects().into_iter().map(|name| view(&state, name)).collect();
+        Page { items, cursor: None, revision: state.revision() }
+    };
+    // This may parse the policies of all projects, and no entry could be applied while the state is locked.
+    page.items.retain(|item| caller.reads(Action::QuotaRead, &item.project, "", &BTreeMap::new()));
     Ok(answer(StatusCode::OK, page.revision, &page))
 }
 

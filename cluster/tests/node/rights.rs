@@ -156,6 +156,17 @@ fn a_policy_hides_a_vm_on_all_nodes_whatever_it_is_called_and_from_all_lists() {
 }
 
 #[test]
+fn a_cursor_does_not_name_a_hidden_vm() {
+    let (node, _agent, port) = with_vms();
+    assert_eq!(node.post(VMS, &create(3, "api")).status, 201);
+    let ci = token(&node, "ci", &json!({"role": "viewer", "projects": ["a"]}));
+    assert_eq!(put(&node, "/v1/policies/no-prod", NO_PROD).status, 200);
+    let page = |query: &str| port.ask(&ci, "GET", &format!("{VMS}?limit=2{query}"), "").json();
+    assert_eq!(page("")["cursor"], "after:api");
+    assert_eq!(page("&cursor=after:api")["items"][0]["name"], "web");
+}
+
+#[test]
 fn a_stream_ends_when_a_policy_or_a_label_takes_its_right() {
     let (node, _agent, port) = with_vms();
     let ci = token(&node, "ci", &json!({}));

@@ -22,8 +22,8 @@ use crate::state::{ApiTokenRecord, Command};
 const ALLOWED_MAX: usize = 8192;
 /// Maximum number of callers whose refusals wait.
 const CALLERS_MAX: usize = 1024;
-/// Most kinds of refusals of one caller in a round. The rest share one line, so that nobody can push the
-/// past out of the log with requests that they may not send.
+/// Most kinds of refusals of one caller in a round. The rest share one line, which limits how fast
+/// refused requests displace older lines.
 const KINDS_MAX: usize = 8;
 /// Most lines in one entry of the Raft log.
 const BATCH_MAX: usize = 512;
