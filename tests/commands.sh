@@ -16,7 +16,7 @@ report() {
     free -m
     df -h /
     dmesg | tail -n 15
-    journalctl -q --no-pager -n 100 -u 'blixard*'
+    journalctl -q --no-pager -n 5000 -u 'blixard*' | grep -v ' INFO request: ' | tail -n 100
     ip -br address
     nft list ruleset | head -n 400
     blixard ps -a -o wide

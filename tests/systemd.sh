@@ -5,7 +5,7 @@
 set -eu
 fail() {
     printf 'failed: %s\n' "$*" >&2
-    journalctl -q --no-pager -n 60 -u 'blixard*' >&2
+    journalctl -q --no-pager -n 5000 -u 'blixard*' | grep -v ' INFO request: ' | tail -n 60 >&2
     exit 1
 }
 # A command that hangs fails here with a name, long before the time limit of the host.
@@ -24,6 +24,12 @@ blixard kernel import --name default --kernel "/boot/vmlinuz-$release" --modules
 blixard image import "$2/busybox.tar" --name busybox
 timeout 450 blixard run -d --wait ready --timeout 400s --name steady busybox sleep 100000 || fail "the VM does not start"
 before=$(uptime) || fail "exec: $?"
+for service in netd names agent node; do
+    pid=$(systemctl show -p MainPID --value "blixard-$service.service")
+    $limit systemctl reload "blixard-$service.service" || fail "reload of $service: $?"
+    uptime >/dev/null || fail "exec after the reload of $service: $?"
+    [ "$(systemctl show -p MainPID --value "blixard-$service.service")" = "$pid" ] || fail "the reload ended $service"
+done
 for service in netd names agent guard node; do
     $limit systemctl restart "blixard-$service.service" || fail "restart of $service: $?"
     systemctl kill -s KILL "blixard-$service.service"

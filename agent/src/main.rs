@@ -29,6 +29,7 @@ use clap::{Parser, Subcommand};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{SigSet, Signal};
 
 /// Name of the agent's socket in the run folder.
 const SOCKET: &str = "agent.sock";
@@ -199,8 +200,7 @@ fn spawn(
 ) -> Result<(), String> {
     let run = move || {
         let Err(reason) = task();
-        tracing::error!("{reason}");
-        log::flush();
+        log::fatal(&reason);
         std::process::exit(1);
     };
     let spawned = thread::Builder::new().name(name.into()).spawn(run);
@@ -223,6 +223,10 @@ fn guard(config: &Config) -> Result<(), String> {
         .map_err(|e| format!("cannot create {}: {e}", config.run.display()))?;
     let guard =
         Guard::new(config, CgroupTree::of_others(root), system::boot_id()?).map_err(|e| sentence(&e))?;
+    // A SIGHUP for the agent may reach the guard too, because both are the same program.
+    if let Err(error) = SigSet::from(Signal::SIGHUP).thread_block() {
+        tracing::warn!("cannot block SIGHUP, so it would end the guard: {error}");
+    }
     log::detach();
     let ended = guard.run(|| {
         notify_ready();

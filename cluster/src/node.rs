@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use blixard_agent_api::{AgentClient, held, reserve};
 use blixard_api::client::ClientError;
 use blixard_api::cluster::Applicant;
@@ -479,7 +478,7 @@ async fn rebuild_state(
         async { api::refused(refusal.suggest("use another node, or try again later")) }
     };
     let serving = stop.child_token();
-    let refusing = tokio::spawn(serve::serve(unix, Router::new().fallback(refuse), serving.clone()));
+    let refusing = tokio::spawn(serve::serve(unix, api::probes::live().fallback(refuse), serving.clone()));
     let (raft, next) = (config.state.join("raft"), config.state.join("raft.new"));
     remove_folder(&next).map_err(NodeError::Aside)?;
     let fetched = stop.run_until_cancelled(async {

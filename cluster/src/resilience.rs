@@ -15,6 +15,8 @@ use tokio::time::Instant;
 
 /// Most breakers. Users choose the names of registries.
 const BREAKERS_MAX: usize = 8192;
+/// A breaker refuses nothing once it has been half open for so many times `open-ms`.
+const HALF_OPEN_PERIODS: u32 = 10;
 
 blixard_service::table! {
     /// The table `[retry]`: how calls are repeated.
@@ -124,8 +126,8 @@ struct Breaker {
     failures: u32,
     last: String,
     open_until: Option<Instant>,
-    /// The one call of a half-open breaker is under way.
-    is_trying: bool,
+    /// When the call of a half-open breaker began, while it is under way.
+    trial_began: Option<Instant>,
 }
 
 impl Breaker {
@@ -165,13 +167,18 @@ impl Breakers {
             all.clear();
         }
         let breaker = all.entry(target.clone()).or_default();
+        let period = Duration::from_millis(settings.open_ms.into());
+        let is_outdated = breaker.open_until.is_some_and(|end| end.elapsed() >= period * HALF_OPEN_PERIODS);
+        let is_trying = breaker.trial_began.is_some_and(|began| began.elapsed() < period);
         let is_trial = match breaker.state() {
             BreakerState::Closed => false,
-            BreakerState::HalfOpen if !breaker.is_trying => true,
-            _ if settings.failures == 0 => false,
+            BreakerState::HalfOpen if !is_trying => true,
+            _ if settings.failures == 0 || is_outdated => false,
             _ => return Err(Open { failures: breaker.failures, last: breaker.last.clone() }),
         };
-        breaker.is_trying |= is_trial;
+        if is_trial {
+            breaker.trial_began = Some(Instant::now());
+        }
         Ok(Attempt { breakers: self.clone(), target, settings, is_trial })
     }
 
@@ -217,7 +224,7 @@ impl Attempt {
 impl Drop for Attempt {
     fn drop(&mut self) {
         if self.is_trial {
-            self.change(|breaker| breaker.is_trying = false);
+            self.change(|breaker| breaker.trial_began = None);
         }
     }
 }
@@ -248,6 +255,21 @@ mod tests {
         assert_eq!(tries(&[Err(true); 5]).await, (Err(true), 3));
         assert_eq!(tries(&[Err(true), Ok(()), Ok(())]).await, (Ok(()), 2));
         assert_eq!(tries(&[Err(false), Ok(())]).await, (Err(false), 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn neither_a_slow_trial_nor_an_old_failure_keeps_calls_away() {
+        let (breakers, settings) = (Breakers::default(), BreakerSettings { failures: 1, open_ms: 100 });
+        let admit = || breakers.admit("peer", "a", settings);
+        admit().unwrap().failed(&"away");
+        tokio::time::advance(Duration::from_millis(100)).await;
+        let _slow = admit().unwrap();
+        tokio::time::advance(Duration::from_millis(100)).await;
+        let _next = admit().unwrap();
+        assert!(admit().is_err());
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let _late = admit().unwrap();
+        assert!(admit().is_ok());
     }
 
     #[tokio::test(start_paused = true)]

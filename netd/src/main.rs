@@ -47,6 +47,10 @@ struct Options {
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     config: Option<PathBuf>,
+    /// Start with a warning if that file is missing, or in a folder that is closed to this user
+    #[arg(long)]
+    #[serde(skip)]
+    config_optional: bool,
     /// Check the settings, list all problems, and exit
     #[arg(long)]
     #[serde(skip)]
@@ -72,7 +76,12 @@ struct Config {
 
 impl Options {
     fn complete(&self) -> Result<Config, Problems> {
-        let (file, mut reading) = PROGRAM.read::<Self>(self.config.as_deref());
+        let path = self.config.as_deref();
+        let (file, mut reading) = if self.config_optional {
+            PROGRAM.read_optional::<Self>(path)
+        } else {
+            PROGRAM.read::<Self>(path)
+        };
         let mut forbidden = Vec::new();
         for text in if self.forbid.is_empty() { &file.forbid } else { &self.forbid } {
             match check::ranges(std::slice::from_ref(text)) {

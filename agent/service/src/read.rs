@@ -40,6 +40,19 @@ impl Program {
         self.read_with(file, std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect())
     }
 
+    /// Like [`Self::read`], but a file that is missing, or in a folder that is closed to this user, gives
+    /// only a warning.
+    pub fn read_optional<T: DeserializeOwned + Default>(&'static self, file: Option<&Path>) -> (T, Reading) {
+        if let Some(path) = file
+            && let Err(error) = path.metadata()
+        {
+            let (settings, mut reading) = self.read::<T>(None);
+            reading.warnings.push(format!("the settings in {} are not used: {error}", path.display()));
+            return (settings, reading);
+        }
+        self.read(file)
+    }
+
     /// Like [`Self::read`], with these variables.
     pub fn read_with<T: DeserializeOwned + Default>(
         &'static self,
@@ -151,9 +164,15 @@ impl Reading {
         if let Some(level) = variables.get(self.program.log_variable).filter(|level| log::is_level(level)) {
             insert(table, "log.level", Value::String(level.clone()));
             self.variables.insert("log.level".into(), self.program.log_variable.into());
+        } else if variables.contains_key(self.program.log_variable) {
+            let name = self.program.log_variable;
+            self.warnings.push(format!("the variable {name} is not a level and is ignored"));
         }
         for (key, kind) in settings {
             if let Some((name, text)) = variables.remove_entry(&self.program.variable(key)) {
+                if matches!(kind, Kind::List) && table.contains_key(key.as_str()) {
+                    self.warnings.push(format!("the variable {name} replaces the list {key} of the file"));
+                }
                 insert(table, key, from_text(&text, *kind));
                 self.variables.insert(key.clone(), name);
             }

@@ -139,3 +139,13 @@ fn a_reload_applies_what_may_change_and_refuses_the_rest_each_time() {
     assert!(reload("limits.open-files = 6\nswap = 1").is_err());
     assert_eq!(files, 5);
 }
+
+#[test]
+fn an_optional_file_may_be_missing_but_not_wrong() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("example.toml");
+    assert!(PROGRAM.read::<Settings>(Some(file.as_path())).1.accept().is_err());
+    assert!(PROGRAM.read_optional::<Settings>(Some(file.as_path())).1.accept().is_ok());
+    std::fs::write(&file, "swap = 'yes'").unwrap();
+    assert!(PROGRAM.read_optional::<Settings>(Some(file.as_path())).1.accept().is_err());
+}

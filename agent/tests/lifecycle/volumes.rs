@@ -142,6 +142,7 @@ pub fn copied() {
         until_size(&agent, copy, 64);
         assert_eq!((read(&agent, copy.id), last(&agent, copy.id).as_slice()), (*text, LAST));
     }
+    agent.wait_for_log("paused a VM to copy it");
     assert_eq!(agent.log().matches("paused a VM to copy it").count(), 1, "both are from one moment");
     agent.until_phase(a.vm, Phase::Running);
 

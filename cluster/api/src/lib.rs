@@ -213,8 +213,8 @@
 //! * `/v1/events` takes `?since_ms=N&until_ms=N` (Unix time) and `?project=P`, which leaves out the VMs of
 //!   other projects. With `?follow=true` it continues with new events, and sends an empty line when nothing
 //!   has happened for 10 s. `?after=R` begins after revision R.
-//! * Each node keeps the newest 16,384 events. After it got a copy of the state instead of the log, an event
-//!   `gap` shows where some are missing.
+//! * Each node keeps the newest 16,384 events (`retention.events`). After it got a copy of the state instead
+//!   of the log, an event `gap` shows where some are missing.
 //!
 //! # The node that responds
 //!

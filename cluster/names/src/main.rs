@@ -54,6 +54,10 @@ struct Options {
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
     config: Option<PathBuf>,
+    /// Start with a warning if that file is missing, or in a folder that is closed to this user
+    #[arg(long)]
+    #[serde(skip)]
+    config_optional: bool,
     /// Check the settings, list all problems, and exit
     #[arg(long)]
     #[serde(skip)]
@@ -71,7 +75,12 @@ struct Config {
 
 impl Options {
     fn complete(self) -> Result<Config, Problems> {
-        let (file, mut reading) = PROGRAM.read::<Self>(self.config.as_deref());
+        let path = self.config.as_deref();
+        let (file, mut reading) = if self.config_optional {
+            PROGRAM.read_optional::<Self>(path)
+        } else {
+            PROGRAM.read::<Self>(path)
+        };
         let mut resolvers = Vec::new();
         for text in if self.resolvers.is_empty() { file.resolvers } else { self.resolvers } {
             let alone = text.parse::<IpAddr>().map(|address| SocketAddr::new(address, forward::PORT));

@@ -163,6 +163,11 @@ impl Registries {
         download::download(image, folder, wanted.free_bytes, progress).await
     }
 
+    /// Whether mirrors are asked before this registry.
+    pub fn has_mirrors(&self, registry: &str) -> bool {
+        self.mirrors.get(registry).is_some_and(|urls| !urls.is_empty())
+    }
+
     /// The servers to ask, in this order.
     fn sources(&self, wanted: &Wanted) -> Result<Vec<Arc<Source>>, RegistryError> {
         let Reference { registry, repository, .. } = &wanted.reference;

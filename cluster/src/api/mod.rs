@@ -256,6 +256,9 @@ async fn finish(
     if let Some(failure) = response.extensions_mut().remove::<Failure>() {
         let Failure { status, body, retry_after_s } = failure;
         error = Some(body.error.clone());
+        if status.is_server_error() {
+            tracing::debug!(request_id = %id, "{}", body.message);
+        }
         let headers = std::mem::take(response.headers_mut());
         response = json(status, &ApiError { request_id: id.clone(), ..*body });
         // Keep the list of allowed methods of a 405.

@@ -107,6 +107,11 @@ pub(super) fn routes() -> Router<Shared> {
     })
 }
 
+/// The only probe that succeeds while a node replaces damaged files. A watchdog must not end that.
+pub(crate) fn live() -> Router {
+    Router::new().route("/health/live", get(|| async { respond(ProbeStatus::Alive, None) }))
+}
+
 /// The answer to a request without a valid token, if it is a probe.
 pub(super) async fn anonymous(api: &Api, method: &Method, path: &str) -> Option<Response> {
     let reads = [Method::GET, Method::HEAD].contains(method);

@@ -8,7 +8,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use axum::extract::{Request, State};
+use axum::RequestExt;
+use axum::extract::{RawPathParams, Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use blixard_vmm_api::locks::ignore_poison;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 use super::Shared;
 use super::error::Failure;
 use super::permit::Caller;
-use super::request_log::{project_of, user_of};
+use super::request_log::user_of;
 use crate::tuning::RateLimits;
 
 /// Most callers and projects that are counted at once.
@@ -87,15 +88,22 @@ impl Rates {
     }
 }
 
+/// The project as the permission check has seen it: decoded, and none for a path without a route.
+async fn checked_project(request: &mut Request) -> Option<String> {
+    let parameters = request.extract_parts::<RawPathParams>().await.ok()?;
+    let (_, project) = parameters.iter().find(|(name, _)| *name == "project")?;
+    blixard_api::check_name(project, false).is_ok().then(|| project.to_owned())
+}
+
 /// The layer that refuses requests beyond a limit with 429.
-pub(super) async fn limit(State(api): State<Shared>, request: Request, next: Next) -> Response {
+pub(super) async fn limit(State(api): State<Shared>, mut request: Request, next: Next) -> Response {
     let limits = api.controls.tuning.get().rate_limits;
     let is_free = matches!(request.extensions().get::<Caller>(), Some(Caller::Host | Caller::Applicant));
     if is_free || (limits.per_token == 0 && limits.per_project == 0) {
         return next.run(request).await;
     }
-    let (user, project) =
-        (user_of(request.extensions()), project_of(request.uri().path()).map(str::to_owned));
+    let project = checked_project(&mut request).await;
+    let user = user_of(request.extensions());
     let Err((scope, wait)) = api.controls.rates.take(limits, &user, project.as_deref(), Instant::now())
     else {
         return next.run(request).await;

@@ -113,6 +113,10 @@ impl Pulls {
     /// Asks through the registry's circuit breaker. The client repeats requests itself, as registries ask it
     /// to.
     async fn ask(&self, wanted: &Wanted) -> Result<Resolved, PullFailure> {
+        // The mirrors may have an image while the registry cannot be reached.
+        if self.registries.has_mirrors(&wanted.reference.registry) {
+            return self.registries.resolve(wanted).await.map_err(PullFailure::from);
+        }
         let attempt =
             self.breakers.admit("registry", &wanted.reference.registry, self.tuning.get().breaker)?;
         let resolved = self.registries.resolve(wanted).await;

@@ -249,9 +249,7 @@ impl Options {
     pub fn complete(mut self) -> Result<Config, Problems> {
         let options = Arc::new(self.clone());
         let (mut file, mut reading) = PROGRAM.read::<Self>(self.config.as_deref());
-        if !self.resolvers.is_empty() {
-            reading.overridden("resolvers");
-        }
+        self.note_overrides(&mut reading);
         let log = std::mem::take(&mut file.log);
         self = self.or(file);
         self.check(&mut reading);
@@ -304,6 +302,31 @@ impl Options {
             registries: self.registries,
             tls: self.tls,
         })
+    }
+
+    /// Notes the options that are set. A change of their keys in the file needs no restart.
+    fn note_overrides(&self, reading: &mut Reading) {
+        let given = [
+            ("state", self.state.is_some()),
+            ("agent", self.agent.is_some()),
+            ("socket", self.socket.is_some()),
+            ("socket-mode", self.socket_mode.is_some()),
+            ("socket-group", self.socket_group.is_some()),
+            ("listen", self.listen.is_some()),
+            ("address", self.address.is_some()),
+            ("bind", self.bind.is_some()),
+            ("join", self.join.is_some()),
+            ("labels", !self.labels.is_empty()),
+            ("name", self.name.is_some()),
+            ("init", self.init.is_some()),
+            ("resolvers", !self.resolvers.is_empty()),
+            ("network-v4", self.network_v4.is_some()),
+            ("network-v6", self.network_v6.is_some()),
+            ("snapshot-after", self.snapshot_after.is_some()),
+            ("election-timeout", self.election_timeout.is_some()),
+            ("lease", self.lease.is_some()),
+        ];
+        given.into_iter().filter(|(_, given)| *given).for_each(|(key, _)| reading.overridden(key));
     }
 
     /// Checks the settings that are used as they are.

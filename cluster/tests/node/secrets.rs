@@ -87,6 +87,9 @@ fn a_guest_gets_each_value_and_no_file_log_plan_or_response_has_it() {
     for text in [vm.to_string(), plan, node.get(SECRETS).text(), node.get("/v1/events").text()] {
         assert!(text.len() > 100 && !text.contains(VALUE), "{text}");
     }
+    // The log is written in order, so earlier lines arrive before this one. Successes may be sampled.
+    let last = node.get("/v1/nothing").header("blixard-request-id").unwrap();
+    node.until("the last request is logged", || !node.logged(&last).is_empty());
     assert!(node.terminate());
     let folder = node.folder.path();
     assert!(!files_with(folder, "\"signal\":\"HUP\"").is_empty(), "the search finds what is stored");

@@ -212,11 +212,13 @@ fn tokens_and_projects_beyond_their_rates_get_429_and_others_do_not() {
     assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1".into())));
     assert!(refused.json()["retryable"] == true && refused.text().contains("token:busy"));
     assert_eq!(port.ask(&other, "GET", VMS, "").status, 200);
-    assert_eq!(port.ask(&busy, "GET", "/health", "").status, 200);
+    assert_eq!(port.ask(&busy, "GET", "/health/live", "").status, 200);
     node.until("the limit allows the next one", || port.ask(&busy, "GET", VMS, "").status == 200);
 
     assert_eq!(reload(&node, &file, "[rate-limits]\nper-project = 1").status, 200);
     assert!(exhaust(VMS).unwrap().text().contains("project default"));
+    assert!(exhaust("/v1/projects/%64efault/vms").unwrap().text().contains("project default"));
+    assert!((0..20).all(|_| port.ask(&busy, "GET", "/v1/projects/web/nothing", "").status == 404));
     assert_eq!(port.ask(&busy, "GET", "/v1/projects/web/vms", "").status, 200);
     assert!((0..20).all(|_| node.get(VMS).status == 200), "an operator on the host has no limit");
 }
@@ -249,5 +251,6 @@ fn a_registry_that_fails_again_and_again_is_not_asked_for_a_while() {
     for is_open in [false, false, true] {
         let answer = pull();
         assert_eq!((answer.status, answer.text().contains("2 failures in a row")), (503, is_open));
+        assert_ne!(answer.json()["retryable"], json!(true));
     }
 }

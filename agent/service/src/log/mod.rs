@@ -96,17 +96,21 @@ impl LogSettings {
     }
 }
 
-/// `EnvFilter` takes any other word for the name of a part, so a misspelled level would switch off the log.
+/// `EnvFilter` takes any other word for the name of a part, so a misspelled level would have no effect.
 pub(crate) fn is_level(text: &str) -> bool {
-    let is_known = |one: &str| {
-        one.contains('=')
-            || one.parse::<LevelFilter>().is_ok()
-            || ["blixard", "openraft"].iter().any(|part| one.starts_with(part))
-    };
-    !text.is_empty() && text.split(',').all(is_known) && EnvFilter::try_new(text).is_ok()
+    let is_known =
+        |one: &str| one.contains('=') || ["blixard", "openraft"].iter().any(|part| one.starts_with(part));
+    (has_general_level(text) || text.split(',').all(is_known)) && EnvFilter::try_new(text).is_ok()
+}
+
+/// Whether there is a level for the parts that are not named.
+fn has_general_level(text: &str) -> bool {
+    text.split(',').any(|one| !one.is_empty() && one.parse::<LevelFilter>().is_ok())
 }
 
 fn filter(level: &str, quiet: &str) -> EnvFilter {
+    // `EnvFilter` would leave out even the errors of all other parts.
+    let level = if has_general_level(level) { level.to_owned() } else { format!("info,{level}") };
     let library = quiet.split('=').next().unwrap_or_default();
     let warns = |one: &str| one.parse::<LevelFilter>().is_ok_and(|level| level >= LevelFilter::WARN);
     if level.contains(library) || !level.split(',').any(warns) {
@@ -159,9 +163,24 @@ pub fn detach() {
 
 /// Logs why the process ends if that is an error, with its causes, and waits for the log.
 pub fn conclude(result: Result<(), impl std::fmt::Display>) -> ExitCode {
-    let result = result.map_err(|error| tracing::error!("{error:#}"));
+    if let Err(error) = result {
+        fatal(&error);
+        return ExitCode::FAILURE;
+    }
     flush();
-    result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    ExitCode::SUCCESS
+}
+
+/// Writes why the process ends, at any level. Lines that a slow target has not taken in time make room.
+pub fn fatal(error: &impl std::fmt::Display) {
+    flush();
+    QUEUE.discard();
+    if tracing::enabled!(tracing::Level::ERROR) {
+        tracing::error!("{error:#}");
+    } else {
+        QUEUE.push(format!("Error: {error:#}").as_bytes());
+    }
+    flush();
 }
 
 /// Waits up to a second until all lines are written.
@@ -177,4 +196,21 @@ pub fn dropped_lines() -> u64 {
 /// How many lines were left out, because there were many of their kind.
 pub fn sampled_lines() -> u64 {
     SAMPLER.left_out()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_that_are_not_named_keep_the_default_level() {
+        assert_eq!(filter("request=warn", "").max_level_hint(), Some(LevelFilter::INFO));
+        assert_eq!(filter("error,request=warn", "").max_level_hint(), Some(LevelFilter::WARN));
+    }
+
+    #[test]
+    fn any_part_may_follow_a_level_and_a_misspelled_level_is_refused() {
+        assert!(is_level("info,rtnetlink") && is_level("request=warn"));
+        assert!(!is_level("verbose") && !is_level("verbose,request=warn") && !is_level(""));
+    }
 }

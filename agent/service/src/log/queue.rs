@@ -60,7 +60,14 @@ impl Queue {
         drop(self.emptied.wait_timeout_while(self.waiting(), time, busy));
     }
 
-    fn push(&self, event: &[u8]) {
+    /// Drops the lines that wait, and counts them.
+    pub fn discard(&self) {
+        let lines = std::mem::take(&mut self.waiting().bytes);
+        let lost: u64 = lines.iter().map(|byte| u64::from(*byte == b'\n')).sum();
+        self.dropped.fetch_add(lost, Ordering::Relaxed);
+    }
+
+    pub fn push(&self, event: &[u8]) {
         let line = one_line(event);
         let mut waiting = self.waiting();
         let is_kept = if !waiting.detached {
@@ -190,6 +197,19 @@ mod tests {
         let numbers: Vec<u32> =
             lines.map(|line| line.unwrap().strip_prefix("line ").unwrap().parse().unwrap()).collect();
         assert!(numbers.is_sorted());
+    }
+
+    #[test]
+    fn discarded_lines_are_counted_and_make_room() {
+        let queue = Queue::new();
+        queue.set_room(8);
+        queue.waiting().detached = true;
+        queue.push(b"one\n");
+        queue.push(b"two\n");
+        queue.discard();
+        queue.push(b"last\n");
+        assert_eq!(queue.dropped(), 2);
+        assert_eq!(queue.waiting().bytes, b"last\n");
     }
 
     #[test]

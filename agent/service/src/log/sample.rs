@@ -58,7 +58,9 @@ pub struct Sampling(pub &'static Sampler);
 impl<S: Subscriber> Layer<S> for Sampling {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let burst = self.0.burst.load(Ordering::Relaxed);
-        if burst == 0 || *event.metadata().level() == Level::ERROR {
+        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        // A warning may be the only record of what has happened to a VM.
+        if burst == 0 || level == Level::ERROR || (level == Level::WARN && target != "request") {
             return true;
         }
         let (now, mut places) =

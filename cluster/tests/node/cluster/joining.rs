@@ -32,7 +32,7 @@ fn a_join_token_is_valid_for_one_node_and_one_hour() {
         assert!(text.contains(reason), "{reason}: {text}");
     };
     refused(&token, "there is no such token");
-    assert!(!one.logged("a node may not join").is_empty());
+    one.until("the refusal is logged", || !one.logged("a node may not join").is_empty());
     let mut parts: Vec<String> = join_token(&one).split('.').map(str::to_owned).collect();
     parts[2] = "00".repeat(32);
     refused(&parts.join("."), "invalid peer certificate");
