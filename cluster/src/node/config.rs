@@ -155,6 +155,10 @@ pub struct Options {
     #[arg(skip)]
     #[serde(default)]
     pub registries: Settings,
+    /// The certificate for clients such as curl. Only the file can set it.
+    #[arg(skip)]
+    #[serde(default)]
+    pub tls: crate::auth::api_certificate::Settings,
     /// File with the same settings and more, in TOML. Variables such as BLIXARD_NODE_LOG_LEVEL override it
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
@@ -214,6 +218,8 @@ pub struct Config {
     pub hooks: Vec<HookSettings>,
     /// How images are pulled.
     pub registries: Settings,
+    /// The certificate for clients such as curl.
+    pub tls: crate::auth::api_certificate::Settings,
 }
 
 /// Possible election timeouts in milliseconds. Leases (5 s) have to outlast an election.
@@ -243,9 +249,7 @@ impl Options {
     pub fn complete(mut self) -> Result<Config, Problems> {
         let options = Arc::new(self.clone());
         let (mut file, mut reading) = PROGRAM.read::<Self>(self.config.as_deref());
-        if !self.resolvers.is_empty() {
-            reading.overridden("resolvers");
-        }
+        self.note_overrides(&mut reading);
         let log = std::mem::take(&mut file.log);
         self = self.or(file);
         self.check(&mut reading);
@@ -296,7 +300,33 @@ impl Options {
             lease_ms,
             hooks: self.hooks,
             registries: self.registries,
+            tls: self.tls,
         })
+    }
+
+    /// Notes the options that are set. A change of their keys in the file needs no restart.
+    fn note_overrides(&self, reading: &mut Reading) {
+        let given = [
+            ("state", self.state.is_some()),
+            ("agent", self.agent.is_some()),
+            ("socket", self.socket.is_some()),
+            ("socket-mode", self.socket_mode.is_some()),
+            ("socket-group", self.socket_group.is_some()),
+            ("listen", self.listen.is_some()),
+            ("address", self.address.is_some()),
+            ("bind", self.bind.is_some()),
+            ("join", self.join.is_some()),
+            ("labels", !self.labels.is_empty()),
+            ("name", self.name.is_some()),
+            ("init", self.init.is_some()),
+            ("resolvers", !self.resolvers.is_empty()),
+            ("network-v4", self.network_v4.is_some()),
+            ("network-v6", self.network_v6.is_some()),
+            ("snapshot-after", self.snapshot_after.is_some()),
+            ("election-timeout", self.election_timeout.is_some()),
+            ("lease", self.lease.is_some()),
+        ];
+        given.into_iter().filter(|(_, given)| *given).for_each(|(key, _)| reading.overridden(key));
     }
 
     /// Checks the settings that are used as they are.
@@ -325,6 +355,7 @@ impl Options {
             let reason = "needs --address, so that other nodes can reach this one";
             reading.wrong("join", "", reason, "join together with address");
         }
+        self.tls.check(reading);
         if reading.has_table("registries")
             && let Err(error) = Registries::new(&self.registries)
         {
@@ -365,6 +396,7 @@ impl Options {
             socket_access: file.socket_access,
             hooks: file.hooks,
             registries: file.registries,
+            tls: file.tls,
             config: None,
         }
     }

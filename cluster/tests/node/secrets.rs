@@ -87,6 +87,9 @@ fn a_guest_gets_each_value_and_no_file_log_plan_or_response_has_it() {
     for text in [vm.to_string(), plan, node.get(SECRETS).text(), node.get("/v1/events").text()] {
         assert!(text.len() > 100 && !text.contains(VALUE), "{text}");
     }
+    // The log is written in order, so earlier lines arrive before this one. Successes may be sampled.
+    let last = node.get("/v1/nothing").header("blixard-request-id").unwrap();
+    node.until("the last request is logged", || !node.logged(&last).is_empty());
     assert!(node.terminate());
     let folder = node.folder.path();
     assert!(!files_with(folder, "\"signal\":\"HUP\"").is_empty(), "the search finds what is stored");
@@ -152,6 +155,11 @@ fn without_its_key_a_vm_waits_with_the_reason_until_the_secret_is_set_again() {
         node.get(&format!("{VMS}/web")).text().contains("lacks the key")
     });
     assert!(values(&agent).is_empty());
+    // A rotation names the secret that it cannot decrypt, and the others get the new key.
+    let second = set(&node, "other", VALUE);
+    let rotated = node.post("/v1/cluster:rotate-secret-key", &json!({}));
+    assert!(rotated.status == 409 && rotated.text().contains("default/db"), "{}", rotated.text());
+    assert!(node.get(&format!("{SECRETS}/other")).json()["key"].as_str().unwrap() > second.as_str());
     assert!(set(&node, "db", "again") > key);
     node.until("the guest has the value", || values(&agent) == ["again"]);
 }
