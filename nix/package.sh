@@ -92,7 +92,7 @@ rpm() {
     printf 'enable blixard-*\n' >"$root/usr/lib/systemd/system-preset/80-blixard.preset"
     same_time "$root"
     find "$root" \( -type f -o -type l \) -printf '/%P\n' | sort >"$work/files"
-    printf '%%dir %s\n' $libexec /usr/share/blixard /usr/share/blixard/settings /usr/share/doc/blixard >>"$work/files"
+    printf '%%dir %s\n' $libexec /usr/share/blixard /usr/share/blixard/settings /usr/share/blixard/monitoring /usr/share/doc/blixard >>"$work/files"
     rpmbuild -bb --quiet --target x86_64 \
         -D "_topdir $work/rpmbuild" -D "_rpmdir $out" -D "_rpmfilename blixard-$version.x86_64.rpm" \
         -D "_buildhost localhost" -D "use_source_date_epoch_as_buildtime 1" -D "clamp_mtime_to_source_date_epoch 1" \

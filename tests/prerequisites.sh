@@ -59,6 +59,9 @@ for tier in "$@"; do
         program strace strace
         program curl curl
         program docker-registry docker-registry
+        program prometheus prometheus
+        # Newer distributions have a package for it.
+        if apt-cache show promtool >/dev/null 2>&1; then program promtool promtool; else program promtool prometheus; fi
         ;;
     package)
         program dpkg-deb dpkg
@@ -98,8 +101,9 @@ if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
     # shellcheck disable=SC2086 # a list of words
     install() { DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends $missing >&2; }
     install || { apt-get update -qq >&2 && install; }
-    # The package starts a registry for everybody in the network. Tests start their own.
+    # These packages start servers for everybody in the network. Tests start their own.
     case $missing in *docker-registry*) systemctl disable --now docker-registry >/dev/null 2>&1 || : ;; esac
+    case $missing in *prometheus*) systemctl disable --now prometheus >/dev/null 2>&1 || : ;; esac
     exit 0
 fi
 echo "missing packages (Debian and Ubuntu names):$missing" >&2

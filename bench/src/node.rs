@@ -1,7 +1,7 @@
 //! Measures what a node costs with as many VMs as it can have, and whether it slows down over time.
 //!
-//! * 10,000 running VMs, on an agent without a host: memory of the node process, and the time from its start
-//!   until it responds, after a clean end and after SIGKILL.
+//! * 10,000 running VMs, on an agent without a host: memory of the node process, the cost of a scrape of its
+//!   metrics, and the time from its start until it responds, after a clean end and after SIGKILL.
 //! * A million VMs created and deleted: time of a command and sizes of files, by tenth. The measuring program
 //!   is an example of `blixard-node`, because benchmarks link no code of the project.
 
@@ -24,6 +24,8 @@ const RUN_MAX: Duration = Duration::from_secs(300);
 /// How long the process is idle before its memory is read. In this time caches are flushed and reports
 /// arrive.
 const SETTLE: Duration = Duration::from_secs(5);
+/// Number of scrapes that are timed.
+const SCRAPES: usize = 9;
 
 /// Options of `node`.
 #[derive(Debug, clap::Args)]
@@ -115,6 +117,37 @@ impl Node {
         let text = String::from_utf8_lossy(&text).into_owned();
         let line = text.lines().find_map(|line| line.strip_prefix("blixard_vms{phase=\"running\"} "));
         Ok(line.and_then(|number| number.parse().ok()).unwrap_or(0))
+    }
+
+    /// Scrapes the metrics several times. Returns the milliseconds of each scrape, the bytes of the last one,
+    /// and the KiB by which resident memory rose at most.
+    fn scrape(&self, vms: u64) -> Result<(Vec<f64>, usize, u64), RaftError> {
+        // The node reads its VMs at an interval.
+        let begin = Instant::now();
+        loop {
+            let (_, text) = self.http()?.ask("GET", "/metrics", &[])?;
+            let lines = text.split(|byte| *byte == b'\n');
+            if lines.filter(|line| line.starts_with(b"blixard_vm_cpus{")).count() as u64 == vms {
+                break;
+            }
+            if begin.elapsed() > RUN_MAX {
+                return Err(RaftError::Late("metrics of all VMs".into()));
+            }
+            std::thread::sleep(Duration::from_secs(1));
+        }
+        std::thread::sleep(SETTLE);
+        // This sets the maximum of resident memory to its present value (proc_pid_clear_refs(5)).
+        let reset = std::fs::write(format!("/proc/{}/clear_refs", self.process.id()), "5");
+        reset.map_err(system("reset the maximum of memory"))?;
+        let (before, _) = self.memory();
+        let (mut times, mut bytes) = (Vec::new(), 0);
+        for _ in 0..SCRAPES {
+            let begin = Instant::now();
+            bytes = self.http()?.ask("GET", "/metrics", &[])?.1.len();
+            times.push(begin.elapsed().as_secs_f64() * 1000.0);
+            std::thread::sleep(Duration::from_millis(500));
+        }
+        Ok((times, bytes, self.memory().1.saturating_sub(before)))
     }
 
     /// Resident memory in KiB: now, and the maximum so far.
@@ -227,6 +260,15 @@ fn many(options: &Options, programs: &Path) -> Result<Value, RaftError> {
     say("                                 now        most");
     say(&format!("memory, no VM            {:>11}", mib(empty)));
     say(&format!("memory, all running      {:>11} {:>11}", mib(full), mib(full_most)));
+    let (mut scrapes, scrape_bytes, scrape_kib) = node.scrape(options.vms)?;
+    scrapes.sort_by(f64::total_cmp);
+    say(&format!(
+        "scrape of /metrics        median {:6.0} ms, max {:6.0}; {} of text, {} more memory",
+        scrapes.get(SCRAPES / 2).unwrap_or(&f64::NAN),
+        scrapes.last().unwrap_or(&f64::NAN),
+        mib(scrape_bytes as u64 / 1024),
+        mib(scrape_kib)
+    ));
     let (mut good, mut killed) = (Vec::new(), Vec::new());
     let mut after = (0, 0);
     for _ in 0..options.starts {
@@ -254,6 +296,7 @@ fn many(options: &Options, programs: &Path) -> Result<Value, RaftError> {
     Ok(json!({
         "vms": options.vms, "fill_seconds": filled_s, "empty_kib": empty, "full_kib": full, "full_most_kib": full_most,
         "after_start_kib": after.0, "after_start_most_kib": after.1, "start_ms": good, "start_after_kill_ms": killed,
+        "scrape_ms": scrapes, "scrape_bytes": scrape_bytes, "scrape_more_kib": scrape_kib,
     }))
 }
 

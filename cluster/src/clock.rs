@@ -75,6 +75,11 @@ pub fn now_ms() -> u64 {
     millis(Host.unix())
 }
 
+/// Nanoseconds of Unix time on this host, for spans of traces.
+pub fn now_ns() -> u64 {
+    u64::try_from(Host.unix().as_nanos()).unwrap_or(u64::MAX)
+}
+
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

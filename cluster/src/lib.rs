@@ -14,6 +14,7 @@
 //! | [`admission`] | creates a cluster's authority, asks to join a cluster | requests, the start |
 //! | [`hooks`] | calls programs and endpoints of operators | requests, changes of this node's VMs |
 //! | [`images`] | imports images and kernels, stores content by digest | uploads |
+//! | [`telemetry`] | keeps metrics, exports traces | events of all parts |
 //! | [`node`] | starts and stops all of these | the start, signals |
 //!
 //! This process touches no device, no process of another user and no network configuration. That is the
@@ -38,5 +39,6 @@ pub mod schedule;
 pub mod scheduler;
 pub mod state;
 pub mod subnet;
+pub mod telemetry;
 pub mod tuning;
 pub mod watch;

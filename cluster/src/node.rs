@@ -22,7 +22,7 @@ use crate::admission::{AuthorityError, admitted, create_authority, join};
 use crate::api::controls::{Controls, Reload};
 use crate::api::error::Failure;
 use crate::api::members::{self, Members};
-use crate::api::metrics::Metrics;
+use crate::api::metrics::{Metrics, TelemetryError};
 use crate::api::serve::{self, ServeError};
 use crate::api::{self, Api, port};
 use crate::auth::AuthError;
@@ -56,6 +56,7 @@ use crate::state::apply::DEFAULT_NETWORK;
 use crate::state::apply_network::{FIRST_HOST, MTU};
 use crate::state::{Command, NetworkRecord, NodeId, Proposal, Refusal, feature_level};
 use crate::subnet;
+use crate::telemetry::process;
 use crate::watch;
 
 /// Number of the node that creates a cluster.
@@ -113,6 +114,9 @@ pub enum NodeError {
     /// Two metrics have the same name.
     #[error("cannot register the metrics")]
     Metrics(#[from] prometheus::Error),
+    /// See [`TelemetryError`].
+    #[error(transparent)]
+    Telemetry(#[from] TelemetryError),
     /// The id of the present boot cannot be read.
     #[error("cannot read the boot id of this host")]
     Boot(#[source] std::io::Error),
@@ -167,7 +171,10 @@ pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) 
             }
         };
         incarnation = match start(&config, incarnation, &stop, tell).await? {
-            None => return Ok(()),
+            None => {
+                process::stopped();
+                return Ok(());
+            }
             Some(RestartReason::Replaced) => 0,
             Some(RestartReason::Outdated(incarnation)) => incarnation,
         };
@@ -316,6 +323,7 @@ async fn start(
         stop: parts.clone(),
     });
     let mut tasks = JoinSet::new();
+    api::metrics::start(&api, &config.metrics, &config.traces, &mut tasks).await?;
     let replica = Arc::clone(consensus.replica());
     tasks.spawn(events::retain(Arc::clone(&replica), &config.tuning, parts.clone()));
     tasks.spawn(events::run(raft.clone(), replica, clock::now_ms(), parts.clone()));

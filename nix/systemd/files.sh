@@ -25,6 +25,10 @@ make_tree() {
         cp "$units/../network/udev.link" "$2/usr/lib/systemd/network/10-blixard.link"
         cp "$units/../network/firewalld.xml" "$2/usr/lib/firewalld/zones/blixard.xml"
     fi
+    if [ -d "$units/../monitoring" ]; then
+        mkdir -p "$2/usr/share/blixard/monitoring"
+        cp "$units/../monitoring/alerts.yml" "$units/../monitoring/dashboard.json" "$2/usr/share/blixard/monitoring/"
+    fi
     # The program itself knows its commands and options.
     share=$2/usr/share
     mkdir -p "$share/bash-completion/completions" "$share/zsh/site-functions" "$share/fish/vendor_completions.d" "$share/man/man1"

@@ -11,3 +11,4 @@ pub mod hosts;
 pub mod patience;
 pub mod sim_agent;
 pub mod sim_guest;
+mod sim_samples;

@@ -68,6 +68,8 @@ struct World {
     plans: usize,
     /// How often the use of VMs was read.
     usages: u64,
+    /// VMs whose metrics are not answered.
+    hanging: BTreeSet<VmId>,
     lease: Option<u64>,
     kept: Vec<KeptVolume>,
     /// Kept volumes that were attached to VMs: volume and VM.
@@ -247,6 +249,7 @@ impl SimAgent {
             outputs: BTreeMap::new(),
             plans: 0,
             usages: 0,
+            hanging: BTreeSet::new(),
             lease: None,
             kept: Vec::new(),
             attached: Vec::new(),
@@ -333,6 +336,11 @@ impl SimAgent {
     /// Changes how VMs are treated.
     pub fn set_manner(&self, manner: Manner) {
         self.shared.change(|world| world.manner = manner);
+    }
+
+    /// Lets requests for the metrics of this VM wait forever.
+    pub fn hang(&self, vm: VmId) {
+        self.shared.world().hanging.insert(vm);
     }
 
     /// Changes the report of a VM. Returns whether there is such a VM.
@@ -498,10 +506,15 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             Some(Err(error)) => refused(ProblemKind::Host, &error.to_string()),
             Some(Ok(output)) => (Reply::Stream, vec![output.into()]),
         },
-        Request::Metrics { vm } => match shared.world().vms.contains_key(&vm) {
-            false => refused(ProblemKind::NotFound, "there is no such VM here"),
-            true => plain(Reply::Metrics(vec![])),
-        },
+        Request::Metrics { vm } => {
+            while shared.world().hanging.contains(&vm) && !shared.ended.load(Ordering::SeqCst) {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            match shared.world().vms.contains_key(&vm) {
+                false => refused(ProblemKind::NotFound, "there is no such VM here"),
+                true => plain(Reply::Metrics(crate::sim_samples::of_small_vm())),
+            }
+        }
         Request::DropVolume { id } => {
             let was_here = shared.change(|world| {
                 let before = world.kept.len();

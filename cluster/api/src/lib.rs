@@ -226,7 +226,7 @@
 //! | `GET /v1/watch?after=R` | lines of JSON, one [`watch::Event`] each; 410 if R is too old |
 //! | `GET /health`, `/health/live`, `/health/ready`, `/health/startup` | [`server::Probe`], 200 or 503 |
 //! | `POST /v1/config:reload` | [`server::Reloaded`]: the node has read its settings again |
-//! | `GET /metrics` | metrics in the text format of Prometheus |
+//! | `GET /metrics` | metrics in the text format of Prometheus, or in OpenMetrics |
 //!
 //! # What requests share
 //!

@@ -25,6 +25,7 @@ use super::streams::{self, Kind};
 use super::{Api, Shared, logs, pull};
 use crate::raft::peer::Stream;
 use crate::state::{NodeId, NodeStatus, VmRecord};
+use crate::telemetry::trace::{Span, SpanKind, TRACEPARENT, TraceContext};
 use crate::tuning::ms;
 
 /// Longest wait of the other node until it has reached the revision of the sending node.
@@ -66,6 +67,7 @@ pub fn router(api: Shared) -> Router {
         .merge(super::secrets::of_this_host())
         .merge(super::stats::of_this_host())
         .merge(super::networks::of_this_host())
+        .merge(super::starts::of_this_host())
         .layer(from_fn_with_state(Arc::clone(&api), super::finish))
         .with_state(api)
 }
@@ -190,6 +192,8 @@ impl Api {
         if down {
             return Err(failed("is down"));
         }
+        let mut span = Span::child(TraceContext::current(), SpanKind::Client, "forward");
+        span.text("blixard.peer", &name);
         let stream = self.connect(node, &name).await;
         let stream = stream.map_err(|error| failed(&format!("cannot be reached: {error}")))?;
         let broken = |error: hyper::Error| failed(&format!("does not answer: {error}"));
@@ -200,7 +204,10 @@ impl Api {
                 tracing::debug!(node, "the connection of a forwarded request failed: {error}");
             }
         });
-        let (mut outer, inner) = split(request, body, revision);
+        let (mut outer, mut inner) = split(request, body, revision);
+        if let Some(Ok(value)) = span.context().map(|context| HeaderValue::try_from(context.to_string())) {
+            inner.headers_mut().insert(TRACEPARENT, value);
+        }
         let answer = tokio::time::timeout(longest, sender.send_request(inner)).await;
         let mut answer = answer.map_err(|_| failed("does not answer"))?.map_err(broken)?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {

@@ -1,176 +1,165 @@
-//! Metrics of the node for Prometheus. Counters grow with each event, gauges are read for each scrape.
+//! Serves the metrics of the node, at `/metrics` of the API and at an address of their own. A scrape reads
+//! only this process and its files: it asks neither the agent nor another node.
 
-use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use prometheus::{
-    HistogramOpts, HistogramVec, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
-};
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{Request, State};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use tokio::net::TcpListener;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
 
-use super::Api;
-use crate::host::local::Link;
+use super::error::Failure;
+use super::query::Parameters;
+use super::serve::{self, ServeError};
+use super::starts::{self, TracedStarts};
+use super::vm_metrics::{self, Readings};
+use super::{Api, Shared, node_metrics, observed};
+use crate::telemetry::export::{ExportError, Exporter};
+use crate::telemetry::settings::{MetricsSettings, TraceSettings};
+use crate::telemetry::text::{Format, Text};
+use crate::telemetry::{meters, process};
 
-/// All metrics of the node.
-#[derive(Debug, Clone)]
+/// Most scrapes whose text is in memory. That of thousands of VMs has megabytes.
+const SCRAPES_MAX: usize = 8;
+/// How long a further scrape waits for one of them to end.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// What the node keeps for its metrics and traces. Counters belong to the process ([`meters`]).
+#[derive(Debug)]
 pub struct Metrics {
-    registry: Registry,
-    requests: IntCounterVec,
-    durations: HistogramVec,
-    commands: IntCounterVec,
-    vms: IntGaugeVec,
-    health: IntGaugeVec,
-    job_runs: IntGaugeVec,
-    raft: IntGaugeVec,
-    agent: IntGauge,
-    report_age: IntGauge,
-    blob_bytes: IntGauge,
+    node: String,
+    scrapes: Arc<Semaphore>,
+    /// Length of the last text. A text that grows step by step would need twice the memory.
+    last_bytes: AtomicUsize,
+    pub(super) readings: Readings,
+    pub(super) starts: TracedStarts,
 }
 
-/// Buckets of request durations in seconds: from a read in memory to a long wait.
-const SECONDS: &[f64] = &[0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0];
-
 impl Metrics {
-    /// Registers all metrics.
+    /// Prepares the metrics of the node with this name.
     ///
     /// # Errors
     /// A name is used twice: a bug in this program.
     pub fn new(node: &str) -> Result<Self, prometheus::Error> {
-        let registry = Registry::new();
-        let counter = |name: &str, help: &str, labels: &[&str]| {
-            let made = IntCounterVec::new(Opts::new(name, help), labels)?;
-            registry.register(Box::new(made.clone()))?;
-            Ok::<_, prometheus::Error>(made)
-        };
-        let gauges = |name: &str, help: &str, labels: &[&str]| {
-            let made = IntGaugeVec::new(Opts::new(name, help), labels)?;
-            registry.register(Box::new(made.clone()))?;
-            Ok::<_, prometheus::Error>(made)
-        };
-        let gauge = |name: &str, help: &str| {
-            let made = IntGauge::new(name, help)?;
-            registry.register(Box::new(made.clone()))?;
-            Ok::<_, prometheus::Error>(made)
-        };
-        let options =
-            HistogramOpts::new("blixard_request_seconds", "Time until the response began, by route")
-                .buckets(SECONDS.to_vec());
-        let durations = HistogramVec::new(options, &["method", "route"])?;
-        registry.register(Box::new(durations.clone()))?;
-        let build =
-            gauges("blixard_build_info", "Version and name of this node; always 1", &["version", "node"])?;
-        build.with_label_values(&[env!("CARGO_PKG_VERSION"), node]).set(1);
+        meters::prepare()?;
         Ok(Self {
-            requests: counter(
-                "blixard_requests_total",
-                "Requests with a response",
-                &["method", "route", "status"],
-            )?,
-            durations,
-            commands: counter(
-                "blixard_commands_total",
-                "Commands proposed by requests",
-                &["command", "done"],
-            )?,
-            vms: gauges("blixard_vms", "VMs of the cluster by phase", &["phase"])?,
-            health: gauges("blixard_vms_health", "VMs with a health check by its result", &["health"])?,
-            job_runs: gauges("blixard_job_runs", "Runs of all jobs that exist, by result", &["result"])?,
-            raft: gauges("blixard_raft", "Raft: term, indexes of log, leads, proposals", &["what"])?,
-            agent: gauge("blixard_agent_up", "1 if the agent responds")?,
-            report_age: gauge(
-                "blixard_agent_report_age_ms",
-                "Age of the agent's newest report, -1 if there is none",
-            )?,
-            blob_bytes: gauge("blixard_blob_bytes", "Bytes of images and kernels stored on this host")?,
-            registry,
+            node: node.to_owned(),
+            scrapes: Arc::new(Semaphore::new(SCRAPES_MAX)),
+            last_bytes: AtomicUsize::new(0),
+            readings: Readings::default(),
+            starts: TracedStarts::default(),
         })
     }
+}
 
-    /// Counts a request with its response. `route` is one of the router's patterns, never text from a client.
-    pub fn request(&self, method: &str, route: &str, status: u16, time: Duration) {
-        let method = known_method(method);
-        self.requests.with_label_values(&[method, route, &status.to_string()]).inc();
-        self.durations.with_label_values(&[method, route]).observe(time.as_secs_f64());
+/// Why metrics or traces cannot be offered as the settings say.
+#[derive(Debug, thiserror::Error)]
+pub enum TelemetryError {
+    /// The address for metrics cannot be used.
+    #[error("cannot serve metrics (metrics.listen)")]
+    Listen(#[source] ServeError),
+    /// See [`ExportError`].
+    #[error(transparent)]
+    Export(#[from] ExportError),
+}
+
+/// Starts the tasks for metrics and traces. They end with [`Api::stop`].
+///
+/// # Errors
+/// See [`TelemetryError`].
+pub async fn start(
+    api: &Shared,
+    metrics: &MetricsSettings,
+    traces: &TraceSettings,
+    tasks: &mut JoinSet<()>,
+) -> Result<(), TelemetryError> {
+    process::began(&api.folder);
+    if let Some(address) = metrics.listen {
+        let listener = listen(address).await.map_err(TelemetryError::Listen)?;
+        let only_metrics = async |State(api): State<Shared>, request: Request| {
+            scrape(State(api), request).await.unwrap_or_else(super::refused)
+        };
+        let other = async || super::refused(Failure::not_found("this address serves only /metrics"));
+        let router = Router::new().route("/metrics", get(only_metrics)).fallback(other);
+        tasks.spawn(serve::tuned(
+            listener,
+            router.with_state(Arc::clone(api)),
+            api.controls.tuning.clone(),
+            api.stop.clone(),
+        ));
     }
-
-    /// Counts a command that was applied or refused.
-    pub fn command(&self, kind: &str, done: bool) {
-        self.commands.with_label_values(&[kind, if done { "true" } else { "false" }]).inc();
+    if let Some(exporter) = Exporter::begin(traces, &api.node_name)? {
+        tasks.spawn(exporter.run(
+            api.controls.tuning.clone(),
+            api.controls.breakers.clone(),
+            api.stop.clone(),
+        ));
     }
+    tasks.spawn(vm_metrics::read(Arc::clone(api), metrics.clone()));
+    tasks.spawn(starts::follow(Arc::clone(api)));
+    Ok(())
+}
 
-    /// Returns all metrics as text.
-    ///
-    /// # Errors
-    /// They cannot be encoded: a bug in this program.
-    pub fn text(&self, api: &Api) -> Result<String, prometheus::Error> {
-        let signed = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
-        let numbers = api.consensus.numbers();
-        for (what, value) in [
-            ("term", numbers.term),
-            ("last_log", numbers.last_log),
-            ("committed", numbers.committed),
-            ("applied", numbers.applied),
-            ("purged", numbers.purged),
-            ("snapshot", numbers.snapshot),
-            ("leads", u64::from(numbers.leads)),
-            ("proposals", numbers.proposals),
-        ] {
-            self.raft.with_label_values(&[what]).set(signed(value));
-        }
-        let mut runs = [("succeeded", 0), ("failed", 0), ("skipped", 0)];
-        for job in api.consensus.replica().state().jobs() {
-            for ((_, sum), count) in runs.iter_mut().zip([job.succeeded, job.failed, job.skipped]) {
-                *sum = count.saturating_add(*sum);
-            }
-        }
-        for (result, count) in runs {
-            self.job_runs.with_label_values(&[result]).set(signed(count));
-        }
-        let mut phases: BTreeMap<String, i64> = BTreeMap::new();
-        let mut health: BTreeMap<String, i64> = BTreeMap::new();
-        for vm in api.consensus.replica().state().vms() {
-            *phases.entry(vm.observed.phase.to_string()).or_default() += 1;
-            if let Some(found) = &vm.observed.health {
-                *health.entry(found.state.to_string()).or_default() += 1;
-            }
-        }
-        self.health.reset();
-        for (state, count) in health {
-            self.health.with_label_values(&[state.as_str()]).set(count);
-        }
-        self.vms.reset();
-        for (phase, count) in phases {
-            self.vms.with_label_values(&[phase.as_str()]).set(count);
-        }
-        let host = api.local.host();
-        self.agent.set(i64::from(host.link == Link::Up));
-        self.report_age.set(host.seen.map_or(-1, |seen| signed(seen.age_ms())));
-        self.blob_bytes.set(signed(api.importer.blobs().bytes()));
-        TextEncoder::new().encode_to_string(&self.registry.gather())
+async fn listen(address: SocketAddr) -> Result<TcpListener, ServeError> {
+    let wrong = |source| ServeError::Listen { address: address.to_string(), source };
+    TcpListener::bind(address).await.map_err(wrong)
+}
+
+/// The text of a scrape. It keeps its place until it has been sent.
+struct Scrape {
+    text: String,
+    _place: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for Scrape {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
     }
 }
 
-/// Returns the method as a label. Unknown methods share one label: clients can invent any number of them, and
-/// each value of a label is kept until the process ends.
-fn known_method(method: &str) -> &'static str {
-    const KNOWN: [&str; 7] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS"];
-    KNOWN.into_iter().find(|known| *known == method).unwrap_or("other")
+/// `GET /metrics`
+///
+/// # Errors
+/// 503 while too many other clients read metrics.
+pub async fn scrape(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
+    Parameters::of(request.uri(), &[])?;
+    let accept = request.headers().get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    let format = Format::accepted(accept.unwrap_or_default());
+    let place = tokio::time::timeout(WAIT_MAX, Arc::clone(&api.metrics.scrapes).acquire_owned()).await;
+    let Ok(Ok(place)) = place else {
+        return Err(
+            Failure::unavailable(format!("{SCRAPES_MAX} other clients are reading metrics")).retryable()
+        );
+    };
+    let written =
+        tokio::task::spawn_blocking(move || Scrape { text: text(&api, format), _place: place }).await;
+    let scrape = written.map_err(|error| Failure::internal(format!("cannot write the metrics: {error}")))?;
+    Ok(([(header::CONTENT_TYPE, format.content_type())], Bytes::from_owner(scrape)).into_response())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unknown_http_methods_share_one_time_series() {
-        let metrics = Metrics::new("one").unwrap();
-        let series =
-            || metrics.registry.gather().iter().map(|family| family.get_metric().len()).sum::<usize>();
-        metrics.request("GET", "/v1/cluster:{verb}", 405, Duration::ZERO);
-        metrics.request("X", "/v1/cluster:{verb}", 405, Duration::ZERO);
-        let before = series();
-        for number in 0..1000 {
-            metrics.request(&format!("X{number}"), "/v1/cluster:{verb}", 405, Duration::ZERO);
-        }
-        assert_eq!(series(), before);
-    }
+fn text(api: &Api, format: Format) -> String {
+    let last = api.metrics.last_bytes.load(Ordering::Relaxed);
+    let mut text = Text::new(format, last.saturating_add(last / 8));
+    text.family("blixard_build_info", "Version and name of this node; always 1");
+    text.sample(
+        "blixard_build_info",
+        &[("node", &api.metrics.node), ("version", env!("CARGO_PKG_VERSION"))],
+        1,
+    );
+    process::write(&mut text);
+    observed::write(&mut text);
+    meters::write(&mut text);
+    node_metrics::write(api, &mut text);
+    vm_metrics::write(api, &mut text);
+    let text = text.finish();
+    api.metrics.last_bytes.store(text.len(), Ordering::Relaxed);
+    text
 }

@@ -19,12 +19,13 @@
 //! * [`cluster`], [`nodes`]: the cluster itself
 //! * [`permit`], `policies`, [`audit`]: access rights, and who did what
 //! * [`port`], `places`: the TLS port for other nodes and users, and its limits on connections
-//! * [`server`]: version, health, metrics
+//! * [`server`]: version, health
 //! * [`probes`]: health for load balancers
 //! * [`controls`], [`rates`], `request_log`, `stall`: reload of settings, rate limits, the log of requests,
 //!   the timeout of writes
 //! * [`doctor`]: checks of hosts
-//! * [`metrics`], `vm_metrics`: metrics of the node and of its VMs for Prometheus
+//! * [`metrics`], `node_metrics`, `vm_metrics`: metrics of the node and of its VMs for Prometheus
+//! * `observed`, `starts`: metrics and spans of requests, and of the starts of VMs
 
 mod applications;
 pub mod audit;
@@ -54,7 +55,9 @@ pub mod mutate;
 pub mod named_volumes;
 pub mod names;
 pub mod networks;
+mod node_metrics;
 pub mod nodes;
+mod observed;
 pub mod permit;
 pub mod placement;
 mod places;
@@ -73,6 +76,7 @@ mod secrets;
 pub mod serve;
 pub mod server;
 mod stall;
+mod starts;
 pub mod stats;
 pub mod streams;
 pub mod update;
@@ -91,7 +95,6 @@ pub mod watch;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
@@ -212,7 +215,7 @@ fn routes(api: Shared) -> Router {
         .route("/v1/tokens/{name}", delete(nodes::delete_api_token))
         .route("/v1/nodes/{name}/doctor", get(doctor::of_node))
         .route("/v1/nodes/{name}/policy", get(placement::policy).put(placement::set_policy))
-        .route("/metrics", get(server::metrics))
+        .route("/metrics", get(metrics::scrape))
         .merge(policies::routes())
         .merge(audit::routes())
         .merge(volumes::routes())
@@ -246,13 +249,13 @@ async fn finish(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let begin = Instant::now();
     let id = request_id();
     request.extensions_mut().insert(RequestId(id.clone()));
     let route = matched.map_or_else(|| "none".to_owned(), |path| path.as_str().to_owned());
-    let method = request.method().clone();
+    let observed = observed::Observed::begin(&mut request, &route);
     let (line, mut error) = (request_log::RequestLine::of(&request, &route), None);
-    let mut response = serve::in_time(api.controls.tuning.get().timeouts.total_ms, request, next).await;
+    let total_ms = api.controls.tuning.get().timeouts.total_ms;
+    let mut response = observed.span.around(serve::in_time(total_ms, request, next)).await;
     if let Some(failure) = response.extensions_mut().remove::<Failure>() {
         let Failure { status, body, retry_after_s } = failure;
         error = Some(body.error.clone());
@@ -280,8 +283,14 @@ async fn finish(
         response.headers_mut().entry(REQUEST_ID_HEADER).or_insert(value);
     }
     let answered = response.headers().get(REQUEST_ID_HEADER).and_then(|value| value.to_str().ok());
-    line.write(answered.unwrap_or(&id), &route, response.status(), error.as_deref(), begin.elapsed());
-    api.metrics.request(method.as_str(), &route, response.status().as_u16(), begin.elapsed());
+    line.write(
+        answered.unwrap_or(&id),
+        &route,
+        response.status(),
+        error.as_deref(),
+        observed.begin.elapsed(),
+    );
+    observed.end(&id, &response);
     response
 }
 

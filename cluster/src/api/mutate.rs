@@ -11,6 +11,7 @@ use super::error::Failure;
 use super::query::Parameters;
 use super::{Api, body};
 use crate::state::{Answer, Command, Key, Outcome, Proposal};
+use crate::telemetry::meters::COMMANDS;
 
 /// Longest idempotency key in characters.
 const KEY_MAX: usize = 128;
@@ -116,7 +117,10 @@ impl Api {
         let by = super::audit::witness::describe(self, &command);
         let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key, by, command };
         let (revision, outcome) = self.consensus.propose(proposal).await?;
-        self.metrics.command(kind, outcome.is_ok());
+        COMMANDS.add(&[kind, if outcome.is_ok() { "true" } else { "false" }], 1);
+        if let Ok(Answer::Vm { vm, .. }) = &outcome {
+            self.metrics.starts.after(kind, vm);
+        }
         Ok((revision, outcome))
     }
 }

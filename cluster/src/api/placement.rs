@@ -21,6 +21,7 @@ use super::{Api, Shared, answer, body, mutate, vm_network};
 use crate::scheduler::{self, Decision, Explanation, Reason, View};
 use crate::state::placement::{Departure, NodeChange, VmChange};
 use crate::state::{Answer, Command, Key, MountNeeds, NodeId, NodePolicy, Refusal, scheduling};
+use crate::telemetry::meters::{DECISION_TIME, DECISIONS};
 
 /// Longest wait for nodes that have not reported their capacity.
 const REPORT_MAX: Duration = Duration::from_secs(3);
@@ -125,8 +126,12 @@ impl Api {
                 }
                 plan => plan?,
             };
-            let why = match scheduler::place(&plan.view, &request(project, spec, &plan)) {
-                Decision::Place { node, victims } => return Ok((node, victims)),
+            let place = || scheduler::place(&plan.view, &request(project, spec, &plan));
+            let why = match DECISION_TIME.time(&[], place) {
+                Decision::Place { node, victims } => {
+                    DECISIONS.add(&[if victims.is_empty() { "placed" } else { "preempting" }], 1);
+                    return Ok((node, victims));
+                }
                 Decision::Refused(why) => why,
             };
             if !caught_up {
@@ -210,6 +215,7 @@ fn refused_by(why: &Explanation, placement: &Placement) -> Vec<RefusedBy> {
 }
 
 fn no_room(why: &Explanation, spec: &VmSpec) -> Failure {
+    DECISIONS.add(&["no_room"], 1);
     let counts: Vec<String> = refused_by(why, &spec.placement)
         .iter()
         .map(|by| format!("{} ({})", by.constraint, by.nodes))

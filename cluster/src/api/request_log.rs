@@ -10,6 +10,7 @@ use axum::http::{Extensions, StatusCode};
 
 use super::permit::Caller;
 use crate::auth::local::LocalUser;
+use crate::telemetry::trace::TraceContext;
 
 /// Most bytes of a project's name, and of a method.
 const NAME_BYTES_MAX: usize = 63;
@@ -27,10 +28,9 @@ pub(super) struct RequestLine {
 impl RequestLine {
     pub fn of(request: &Request, route: &str) -> Self {
         let method = request.method().as_str();
-        let parent = request.headers().get("traceparent").and_then(|value| value.to_str().ok());
         let is_names = matches!(request.extensions().get::<Caller>(), Some(Caller::Names));
         Self {
-            trace_id: parent.and_then(trace_id).map(str::to_owned),
+            trace_id: request.extensions().get::<TraceContext>().map(TraceContext::trace_id),
             user: user_of(request.extensions()),
             project: project_of(request.uri().path()).map(str::to_owned),
             method: method.get(..NAME_BYTES_MAX).unwrap_or(method).to_owned(),
@@ -85,9 +85,4 @@ pub(super) fn user_of(extensions: &Extensions) -> String {
 pub(super) fn project_of(path: &str) -> Option<&str> {
     let project = path.strip_prefix("/v1/projects/")?.split('/').next()?;
     blixard_api::check_name(project, false).is_ok().then_some(project)
-}
-
-/// The trace id in a `traceparent` header (W3C Trace Context, section 3.2).
-fn trace_id(parent: &str) -> Option<&str> {
-    parent.split('-').nth(1).filter(|id| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }

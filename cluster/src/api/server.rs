@@ -1,14 +1,14 @@
-//! Requests about the node that answers them: version, health, metrics.
+//! Requests about the node that answers them: version, health.
 
 use axum::extract::{Request, State};
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
-use blixard_agent_api::{Phase, reserve};
+use axum::http::StatusCode;
+use axum::response::Response;
+use blixard_agent_api::reserve;
 use blixard_api::server::{Health, Version};
 
 use super::error::Failure;
 use super::query::Parameters;
-use super::{Api, Shared, answer, vm_metrics};
+use super::{Api, Shared, answer};
 use crate::host::local::Link;
 
 /// `GET /v1/version`
@@ -52,16 +52,4 @@ impl Api {
         // A node without its agent is still ready. It then shows older data about VMs, and how old they are.
         Health { ready: leader.is_some(), leader, agent: host.link == Link::Up, problems }
     }
-}
-
-/// `GET /metrics`
-pub async fn metrics(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
-    Parameters::of(request.uri(), &[])?;
-    let wrong = |error: prometheus::Error| Failure::internal(error.to_string());
-    let mut text = api.metrics.text(&api).map_err(wrong)?;
-    let seen = api.local.host().seen;
-    let reported = seen.iter().flat_map(|seen| &seen.report.vms);
-    let vms: Vec<_> = reported.filter(|vm| vm.phase == Phase::Running).map(|vm| vm.vm).collect();
-    text += &api.ask_agent(move |agent| Ok(vm_metrics::text(agent, &vms))).await?.map_err(wrong)?;
-    Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response())
 }

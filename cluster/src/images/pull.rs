@@ -18,6 +18,7 @@ use super::import::{Import, ImportFailure, Importer};
 use super::tasks::{Tasks, Waiter};
 use crate::resilience::{Breakers, Open};
 use crate::state::ImageRecord;
+use crate::telemetry::meters;
 use crate::tuning::Live;
 use crate::watch;
 
@@ -141,7 +142,14 @@ impl Pulls {
     ) -> Step<Pulled> {
         let (pulls, importer) = (Arc::clone(self), importer.clone());
         self.contents.join(image.digest.clone(), |progress| async move {
-            pulls.import(importer, wanted, &image, &progress).await.map(Arc::new).map_err(Arc::new)
+            let begin = std::time::Instant::now();
+            let pulled = pulls.import(importer, wanted, &image, &progress).await;
+            meters::PULLS.add(&[meters::result(&pulled)], 1);
+            if pulled.is_ok() {
+                meters::PULL_TIME.took(&[], begin.elapsed());
+                meters::PULLED_BYTES.add(&[], image.bytes);
+            }
+            pulled.map(Arc::new).map_err(Arc::new)
         })
     }
 

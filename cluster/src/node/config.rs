@@ -19,6 +19,7 @@ use crate::hooks::settings::{self as hooks, HookSettings};
 use crate::raft::ELECTION_TIMEOUT_MS;
 use crate::resilience::{BreakerSettings, Retry};
 use crate::state::records::{LEASE_MS, LEASES_MS};
+use crate::telemetry::settings::{MetricsSettings, TraceSettings};
 use crate::tuning::{Limits, Live, RateLimits, Retention, Timeouts, Tuning};
 
 /// How the node reads its settings.
@@ -159,6 +160,14 @@ pub struct Options {
     #[arg(skip)]
     #[serde(default)]
     pub tls: crate::auth::api_certificate::Settings,
+    /// The table `[metrics]`.
+    #[arg(skip)]
+    #[serde(default)]
+    pub metrics: MetricsSettings,
+    /// The table `[traces]`.
+    #[arg(skip)]
+    #[serde(default)]
+    pub traces: TraceSettings,
     /// File with the same settings and more, in TOML. Variables such as BLIXARD_NODE_LOG_LEVEL override it
     #[arg(long, value_name = "FILE")]
     #[serde(skip)]
@@ -220,6 +229,10 @@ pub struct Config {
     pub registries: Settings,
     /// The certificate for clients such as curl.
     pub tls: crate::auth::api_certificate::Settings,
+    /// Where metrics are served.
+    pub metrics: MetricsSettings,
+    /// Where traces are sent.
+    pub traces: TraceSettings,
 }
 
 /// Possible election timeouts in milliseconds. Leases (5 s) have to outlast an election.
@@ -301,6 +314,8 @@ impl Options {
             hooks: self.hooks,
             registries: self.registries,
             tls: self.tls,
+            metrics: self.metrics,
+            traces: self.traces,
         })
     }
 
@@ -356,6 +371,8 @@ impl Options {
             reading.wrong("join", "", reason, "join together with address");
         }
         self.tls.check(reading);
+        self.metrics.check(reading);
+        self.traces.check(reading);
         if reading.has_table("registries")
             && let Err(error) = Registries::new(&self.registries)
         {
@@ -397,6 +414,8 @@ impl Options {
             hooks: file.hooks,
             registries: file.registries,
             tls: file.tls,
+            metrics: file.metrics,
+            traces: file.traces,
             config: None,
         }
     }

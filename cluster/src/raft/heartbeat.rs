@@ -139,6 +139,7 @@ impl Consensus {
         let known =
             self.raft.metrics().borrow_watched().membership_config.membership().get_node(&node).cloned();
         let caller = self.peers.caller(node, known.as_ref().map(|node| node.addr.as_str()));
-        caller.ask(question, time).await
+        let (mut span, traced) = self.calling(node, question);
+        caller.ask(traced.as_ref().unwrap_or(question), time).await.inspect_err(|error| span.fail(error))
     }
 }

@@ -353,7 +353,7 @@ impl Writer {
         let result = if self.failed {
             Err(io::Error::other("an earlier write to the log failed"))
         } else {
-            let written = Arc::clone(&self.shared.writes).count(|| self.make_durable(old));
+            let written = Arc::clone(&self.shared.writes).flush("log", || self.make_durable(old));
             written.inspect_err(|error| tracing::error!(%error, "cannot write the log"))
         };
         if result.is_err() {

@@ -15,6 +15,7 @@
 //! * [`heartbeat`]: heartbeats between members, outside of the log
 //! * [`propose`]: commands and linearizable reads, here or through the leader
 //! * [`membership`]: who is a member, which members vote, and which one leads
+//! * `observed`: metrics and spans of proposals and calls
 //! * `outdated`: keeps a member with an old backup from leading
 //! * [`rebuild`]: rebuilds a member whose files are damaged from what the others have
 //! * [`recover`]: creates a new cluster from what one member has, when the others are lost
@@ -29,6 +30,7 @@ pub mod journal;
 mod log_size;
 pub mod log_store;
 pub mod membership;
+mod observed;
 mod outdated;
 pub mod peer;
 pub mod propose;

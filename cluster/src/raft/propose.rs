@@ -9,6 +9,7 @@ use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::type_config::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
+use super::observed::Proposing;
 use super::peer::call::{Proposed, Question, ReadIndex};
 use super::types::{Applied, Command};
 use super::{Consensus, Ordering};
@@ -68,6 +69,13 @@ impl Consensus {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, proposal: Proposal) -> Result<(u64, Outcome), ProposeError> {
+        let proposing = Proposing::begin(proposal.command.kind());
+        let result = proposing.span.around(self.propose_to_leader(proposal)).await;
+        proposing.end(&result);
+        result
+    }
+
+    async fn propose_to_leader(&self, proposal: Proposal) -> Result<(u64, Outcome), ProposeError> {
         self.proposals.fetch_add(1, Ordering::Relaxed);
         let deadline = Instant::now() + LEADER_MAX;
         let repeats = proposal.key.is_some() || proposal.command.may_be_repeated();

@@ -473,7 +473,7 @@ impl Shared {
             transaction.commit()?;
             Ok(())
         };
-        self.writes.count(commit).map_err(io_error)?;
+        self.writes.flush("state", commit).map_err(io_error)?;
         self.replica.set_stored(revision);
         Ok(())
     }

@@ -5,6 +5,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::telemetry::meters::WRITE_TIME;
+
 /// A write that takes longer than this hangs.
 pub const WRITE_MAX: Duration = Duration::from_secs(30);
 
@@ -25,6 +27,11 @@ impl Writes {
         let written = write();
         self.ended.fetch_add(1, Ordering::SeqCst);
         written
+    }
+
+    /// Like [`Self::count`], for a write to `store` that ends with a flush. Its time is a metric.
+    pub fn flush<T>(&self, store: &str, write: impl FnOnce() -> T) -> T {
+        self.count(|| WRITE_TIME.time(&[store], write))
     }
 
     /// Returns once a write has taken a little longer than [`WRITE_MAX`], at the latest after

@@ -35,17 +35,18 @@ pub fn first_five_minutes() {
         .to_owned();
     let url = format!("http://[{gateway6}]:{}/", page.port);
     assert_eq!(host.exec("first", &["wget", "-q", "-O", "-", &url]).trim(), "hello from the host");
-    let metrics = host.metrics();
     let count = |what: &str| {
-        let labels = [r#"device="net.nic0""#, &format!("what=\"{what}\"")];
-        let line = metrics.lines().find(|line| labels.iter().all(|label| line.contains(label))).unwrap();
-        line.split(' ').next_back().unwrap().parse::<u64>().unwrap()
+        let (metrics, labels) = (host.metrics(), [r#"device="net.nic0""#, &format!("what=\"{what}\"")]);
+        let line = metrics.lines().find(|line| labels.iter().all(|label| line.contains(label)));
+        line.map_or(0, |line| line.split(' ').next_back().unwrap().parse::<u64>().unwrap())
     };
+    // The node reads the counters of VMs every 30 s.
+    let mut patience = Patience::new(Duration::from_secs(90));
+    while count("received_bytes") <= 100 || count("sent_bytes") <= 100 {
+        assert!(!patience.is_over(), "frames are also counted when the kernel passes them");
+        std::thread::sleep(Duration::from_millis(500));
+    }
     assert_eq!(count("kernel_served"), 1, "the host has vhost-net");
-    assert!(
-        count("received_bytes") > 100 && count("sent_bytes") > 100,
-        "frames are also counted when the kernel passes them"
-    );
     let list = host.blixard(&["ps"]).good();
     assert!(list.contains("first") && list.contains("running"), "{list}");
     let view = host.inspect("first");

@@ -21,6 +21,7 @@ use crate::auth::tls::CONNECT_MAX;
 use crate::liveness::EntryId;
 use crate::raft::types::Types;
 use crate::state::{NodeId, Outcome, Proposal};
+use crate::telemetry::meters::{PEER_CALL_TIME, PEER_FAILURES};
 
 /// Most questions in flight to one member.
 pub const CALLS_MAX: usize = 1024;
@@ -62,6 +63,34 @@ pub enum Question {
         /// Revision of the suspicion that the voter must have applied.
         suspicion: u64,
     },
+    /// Another question, which belongs to a trace. Needs
+    /// [`CONTROL_LEVEL`](crate::state::level::CONTROL_LEVEL).
+    Traced {
+        /// The context of the trace.
+        traceparent: String,
+        /// The question.
+        question: Box<Self>,
+    },
+}
+
+impl Question {
+    /// Its name in metrics and traces.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Vote(_) => "vote",
+            Self::PreVote(_) => "pre_vote",
+            Self::TransferLeader(_) => "transfer_leader",
+            Self::Append(_) => "append",
+            Self::Propose(_) => "propose",
+            Self::ReadIndex => "read_index",
+            Self::GiveUp(_) => "give_up",
+            Self::Beat { .. } => "beat",
+            Self::Connected => "connected",
+            Self::Reach(_) => "reach",
+            Self::Unanswered { .. } => "unanswered",
+            Self::Traced { question, .. } => question.name(),
+        }
+    }
 }
 
 /// The answer to [`Question::Beat`].
@@ -195,6 +224,10 @@ impl Caller {
             answered.await.map_err(|_| io::Error::from(io::ErrorKind::ConnectionReset))
         };
         let answer = tokio::time::timeout(time, ask).await;
+        match (&answer, &asked) {
+            (Ok(Ok(_)), Some((_, since))) => PEER_CALL_TIME.took(&[question.name()], since.elapsed()),
+            _ => PEER_FAILURES.add(&[question.name()], 1),
+        }
         if let (Err(_), Some((line, since))) = (&answer, asked) {
             self.leave_if_silent(&line, since);
         }

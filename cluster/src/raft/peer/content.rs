@@ -20,6 +20,7 @@ use crate::images::blobs::{BlobStore, hashed};
 use crate::images::import::FREE_BYTES_MIN;
 use crate::raft::Consensus;
 use crate::state::NodeId;
+use crate::telemetry::meters;
 
 /// Size of a part in bytes.
 const PART_BYTES: usize = 256 << 10;
@@ -222,7 +223,11 @@ impl Consensus {
     /// There is not enough room, or no member that answers has the content: then the last error of a member.
     pub async fn fetch_content(&self, blob: BlobRef, blobs: &BlobStore) -> io::Result<()> {
         let (consensus, store) = (self.clone(), blobs.clone());
-        let fetch = |_| async move { consensus.fetch(blob, &store).await.map_err(Arc::new) };
+        let fetch = |_| async move {
+            let fetched = consensus.fetch(blob, &store).await;
+            meters::FETCHES.add(&[meters::result(&fetched)], 1);
+            fetched.map_err(Arc::new)
+        };
         let mut fetched = blobs.fetches().join(blob.digest, fetch);
         match fetched.end(|_| ()).await {
             Some(Ok(())) => Ok(()),

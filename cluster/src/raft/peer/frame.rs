@@ -6,6 +6,8 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 
+use crate::telemetry::meters::{PEER_BYTES, PEER_MESSAGES};
+
 /// Largest frame in bytes: the largest batch of entries that openraft sends, or a part of a snapshot.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 /// Bytes of frames that are collected before they are written.
@@ -58,6 +60,21 @@ impl Kind {
         }
     }
 
+    /// Counts a frame of this kind with this length.
+    fn count(self, direction: &str, length: usize) {
+        let kind = match self {
+            Self::Append => "append",
+            Self::Call => "call",
+            Self::SnapshotBegin | Self::SnapshotPart | Self::SnapshotEnd => "snapshot",
+            Self::ContentBegin | Self::ContentPart | Self::ContentEnd => "content",
+            Self::Requests => "requests",
+            Self::Rebuild => "rebuild",
+            Self::Greeting => "greeting",
+        };
+        PEER_MESSAGES.add(&[direction, kind], 1);
+        PEER_BYTES.add(&[direction, kind], length as u64);
+    }
+
     fn of(byte: u8) -> Option<Self> {
         let of_raft = [Self::Append, Self::Call, Self::SnapshotBegin, Self::SnapshotPart, Self::SnapshotEnd];
         let others = [Self::ContentBegin, Self::ContentPart, Self::ContentEnd, Self::Requests, Self::Rebuild];
@@ -99,6 +116,7 @@ pub fn put(
     if length > FRAME_BYTES_MAX {
         return Err(wrong(format!("a frame of {length} bytes is too large: the limit is {FRAME_BYTES_MAX}")));
     }
+    kind.count("sent", length);
     let length = u32::try_from(length).map_err(io::Error::other)?.to_le_bytes();
     for (to, from) in out.iter_mut().skip(begin).zip(length) {
         *to = from;
@@ -129,6 +147,7 @@ pub async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Fr
     if bytes.len() != content {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
+    kind.count("received", length);
     Ok(Some(Frame { kind, number, content: bytes }))
 }
 

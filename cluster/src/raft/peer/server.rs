@@ -24,7 +24,7 @@ use crate::images::blobs::BlobStore;
 use crate::raft::codec::{self, Reader};
 use crate::raft::membership::HAND_OVER_TO_MAX;
 use crate::raft::rebuild::RebuildReply;
-use crate::raft::{Consensus, ProposeError};
+use crate::raft::{Consensus, ProposeError, observed};
 use crate::state::NodeId;
 use crate::state::level::ACCESS_LEVEL;
 
@@ -299,7 +299,9 @@ impl PeerServer {
                 let permit = Arc::clone(&room).acquire_owned().await.map_err(io::Error::other)?;
                 let (server, answers) = (self.clone(), answers.clone());
                 tokio::spawn(async move {
+                    let (span, question) = observed::answering(question);
                     let answer = server.question(question, node).await;
+                    drop(span);
                     let mut bytes = Vec::new();
                     let put = answer.and_then(|answer| {
                         frame::put(&mut bytes, Kind::Call, number, |out| {
@@ -380,6 +382,7 @@ impl PeerServer {
                 suspicion,
                 self.consensus.clock().boottime_ms(),
             )),
+            Question::Traced { .. } => return Err(failed("a question has two traces".into())),
         };
         Ok(answer?)
     }

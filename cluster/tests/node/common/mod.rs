@@ -3,6 +3,7 @@
 
 pub mod port;
 pub mod registry;
+pub mod telemetry;
 pub mod three;
 
 use std::io::{BufRead, BufReader, Read, Write};

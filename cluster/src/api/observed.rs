@@ -1,0 +1,86 @@
+//! The metrics and the span of one request.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use axum::body::HttpBody;
+use axum::extract::Request;
+use axum::http::Method;
+use axum::response::Response;
+
+use crate::telemetry::meters::{REQUEST_SIZE, REQUEST_TIME, REQUESTS, RESPONSE_SIZE};
+use crate::telemetry::text::Text;
+use crate::telemetry::trace::{Span, SpanKind, TRACEPARENT, TraceContext};
+
+static IN_FLIGHT: AtomicU64 = AtomicU64::new(0);
+
+/// A request whose response has not begun yet.
+pub(super) struct Observed<'a> {
+    /// Its span.
+    pub span: Span,
+    /// When it arrived.
+    pub begin: Instant,
+    method: &'static str,
+    route: &'a str,
+}
+
+impl<'a> Observed<'a> {
+    /// Begins the span of a request, and puts its [`TraceContext`] into the request's extensions. `route` is
+    /// one of the router's patterns, never text from a client.
+    pub fn begin(request: &mut Request, route: &'a str) -> Self {
+        let method = known_method(request.method());
+        let parent = request.headers().get(TRACEPARENT).and_then(|value| value.to_str().ok());
+        let parent = parent.and_then(TraceContext::parse);
+        // Monitoring asks all the time, and its traces would hide the others.
+        let is_probe = ["/metrics", "/health", "/v1/health"].iter().any(|probe| route.starts_with(probe));
+        let mut span = match parent {
+            None if !is_probe => Span::root(SpanKind::Server, format_args!("{method} {route}")),
+            parent => Span::child(parent, SpanKind::Server, format_args!("{method} {route}")),
+        };
+        span.text("http.request.method", method);
+        span.text("http.route", route);
+        span.text("url.path", request.uri().path());
+        if let Some(context) = span.context() {
+            request.extensions_mut().insert(context);
+        }
+        if let Some(bytes) = request.body().size_hint().exact().filter(|bytes| *bytes > 0) {
+            REQUEST_SIZE.observe(&[route], bytes as f64, None);
+        }
+        IN_FLIGHT.fetch_add(1, Ordering::Relaxed);
+        Self { span, begin: Instant::now(), method, route }
+    }
+
+    /// Counts the request with its response, and ends its span.
+    pub fn end(mut self, request_id: &str, response: &Response) {
+        let (method, route, status) = (self.method, self.route, response.status());
+        REQUESTS.add(&[method, route, status.as_str()], 1);
+        REQUEST_TIME.observe(&[method, route], self.begin.elapsed().as_secs_f64(), self.span.context());
+        if let Some(bytes) = response.body().size_hint().exact() {
+            RESPONSE_SIZE.observe(&[route], bytes as f64, None);
+        }
+        self.span.text("blixard.request_id", request_id);
+        self.span.number("http.response.status_code", status.as_u16().into());
+        if status.is_server_error() {
+            self.span.fail(status);
+        }
+    }
+}
+
+impl Drop for Observed<'_> {
+    fn drop(&mut self) {
+        IN_FLIGHT.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Writes the gauge of requests.
+pub(super) fn write(text: &mut Text) {
+    let help = "Requests whose response has not begun";
+    text.single("blixard_requests_in_flight", help, IN_FLIGHT.load(Ordering::Relaxed));
+}
+
+/// Returns the method as a label. Unknown methods share one label: clients can invent any number of them, and
+/// each value of a label is kept until the process ends.
+fn known_method(method: &Method) -> &'static str {
+    const KNOWN: [&str; 7] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS"];
+    KNOWN.into_iter().find(|known| *known == method.as_str()).unwrap_or("other")
+}

@@ -1,0 +1,15 @@
+//! Metrics and traces of this process. Every layer may record into them, and no decision depends on them.
+//!
+//! * [`meters`]: all counters and histograms; [`meter`]: their types
+//! * [`text`]: the text formats of Prometheus and OpenMetrics
+//! * [`process`]: what the process uses, and how its earlier runs ended
+//! * [`trace`]: trace contexts and spans; [`export`]: sends spans to a collector
+//! * [`settings`]: the tables `[metrics]` and `[traces]`
+
+pub mod export;
+pub mod meter;
+pub mod meters;
+pub mod process;
+pub mod settings;
+pub mod text;
+pub mod trace;

@@ -1,0 +1,275 @@
+//! Metrics, and the dashboard and the alert rules that use them, with a real Prometheus.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
+
+use blixard_agent_api::{Phase, Start};
+use blixard_tests::patience::Patience;
+use blixard_tests::sim_agent::{Manner, SimAgent};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::common::telemetry::{Collector, configured, metric, three_configured};
+use crate::common::three::free_address;
+use crate::common::{Node, VMS, id};
+
+fn in_tree(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(path)
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(in_tree(path)).unwrap()
+}
+
+fn curl(url: &str, more: &[&str]) -> String {
+    let output = Command::new("curl").args(["-s", "--noproxy", "*", url]).args(more).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn promtool(arguments: &[&str], input: impl Into<Stdio>) -> (bool, String) {
+    let mut command = Command::new("promtool");
+    let Output { status, stdout, stderr } =
+        command.args(arguments).current_dir(in_tree("nix/monitoring")).stdin(input).output().unwrap();
+    (status.success(), String::from_utf8([stdout, stderr].concat()).unwrap())
+}
+
+fn families(text: &str) -> BTreeSet<&str> {
+    text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect()
+}
+
+/// The names of metrics in a text, without the endings of the series of a histogram.
+fn named_metrics(text: &str) -> BTreeSet<&str> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let names = words.filter(|word| word.starts_with("blixard_") || word.starts_with("process_"));
+    let endings = ["_bucket", "_sum", "_count"];
+    names.map(|name| endings.iter().find_map(|ending| name.strip_suffix(ending)).unwrap_or(name)).collect()
+}
+
+struct Prometheus {
+    process: Child,
+    address: SocketAddr,
+    _folder: TempDir,
+}
+
+impl Prometheus {
+    /// Scrapes these addresses. It has our rules, which fire without their delays.
+    fn start(targets: &[SocketAddr]) -> Self {
+        let (folder, address) = (TempDir::new().unwrap(), free_address());
+        let rules = read("nix/monitoring/alerts.yml");
+        let rules: Vec<&str> = rules.lines().filter(|line| !line.trim().starts_with("for:")).collect();
+        std::fs::write(folder.path().join("alerts.yml"), rules.join("\n")).unwrap();
+        let settings = json!({
+            "global": {"scrape_interval": "1s", "evaluation_interval": "500ms"},
+            "rule_files": ["alerts.yml"],
+            "scrape_configs": [{"job_name": "blixard", "static_configs": [{"targets": targets}]}],
+        });
+        std::fs::write(folder.path().join("prometheus.yml"), settings.to_string()).unwrap();
+        let process = Command::new("prometheus")
+            .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data", "--log.level=warn"])
+            .args(["--enable-feature=exemplar-storage", &format!("--web.listen-address={address}")])
+            .current_dir(&folder)
+            .spawn()
+            .unwrap();
+        Self { process, address, _folder: folder }
+    }
+
+    fn ask(&self, path: &str, query: &str) -> Value {
+        let url = format!("http://{}/api/v1/{path}", self.address);
+        serde_json::from_str(&curl(&url, &["--data-urlencode", &format!("query={query}")]))
+            .unwrap_or_default()
+    }
+
+    fn has(&self, query: &str) -> bool {
+        self.ask("query", query)["data"]["result"][0].is_object()
+    }
+
+    fn wait_for(&self, query: &str) {
+        let mut patience = Patience::new(Duration::from_secs(60));
+        while !self.has(query) {
+            assert!(!patience.is_over(), "no result of {query}; targets: {}", self.ask("query", "up"));
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+}
+
+impl Drop for Prometheus {
+    fn drop(&mut self) {
+        self.process.kill().ok();
+        self.process.wait().ok();
+    }
+}
+
+fn firing(alert: &str) -> String {
+    format!("ALERTS{{alertname=\"Blixard{alert}\",alertstate=\"firing\"}}")
+}
+
+/// Runs the query of each panel. Returns the titles of those without a result.
+fn empty_panels(prometheus: &Prometheus) -> Vec<String> {
+    let dashboard: Value = serde_json::from_str(&read("nix/monitoring/dashboard.json")).unwrap();
+    let mut empty = Vec::new();
+    for panel in dashboard["panels"].as_array().unwrap() {
+        for target in panel["targets"].as_array().into_iter().flatten() {
+            let query = target["expr"].as_str().unwrap().replace("$__rate_interval", "1m");
+            let query = query.replace("$job", "blixard").replace("$instance", ".*").replace("$project", ".*");
+            let answer = prometheus.ask("query", &query);
+            assert_eq!(answer["status"], "success", "{query}: {answer}");
+            if answer["data"]["result"][0].is_null() {
+                empty.push(panel["title"].as_str().unwrap().to_owned());
+            }
+        }
+    }
+    empty
+}
+
+#[test]
+fn prometheus_fills_the_dashboard_and_fires_alerts_when_a_cluster_breaks() {
+    let (collector, addresses) = (Collector::start(None), [(); 3].map(|()| free_address()));
+    let prometheus = Prometheus::start(&addresses);
+    let mut all = three_configured(|at| {
+        let traces = format!("[traces]\nendpoint = 'http://{}'", collector.address);
+        format!("[metrics]\nlisten = '{}'\ninterval-ms = 500\ndevice-vms = 1\n{traces}", addresses[at])
+    });
+    let start = |at: usize| SimAgent::start(&all[at].node.agent_socket(), Manner::Prompt).unwrap();
+    let mut agents: Vec<SimAgent> = (0..3).map(start).collect();
+    let one = &all[0].node;
+    for number in 1..=3 {
+        one.create(number, &format!("vm-{number}"));
+        one.get(&format!("{VMS}/vm-{number}?wait=ready"));
+    }
+    prometheus.wait_for("count(rate(blixard_host_cpu_seconds_total[1m])) == 3");
+    prometheus.wait_for("count(rate(blixard_vm_cpu_seconds_total[1m]) > 0) == 3");
+    prometheus.wait_for("blixard_vm_device_histogram_count == 16");
+
+    // Prometheus has an exemplar of a trace that the collector has.
+    let exemplars = prometheus.ask("query_exemplars", r#"blixard_request_seconds_bucket{method="POST"}"#);
+    let trace = exemplars["data"][0]["exemplars"][0]["labels"]["trace_id"].as_str().unwrap();
+    let trace = u128::from_str_radix(trace, 16).unwrap().to_be_bytes();
+    one.until("the trace is there", || collector.spans().iter().any(|found| found.span.trace_id == trace));
+
+    // These need real VMs, devices of a real host, a registry or a failure.
+    let unfilled = [
+        "Time of starts",
+        "Steps of starts, 99th percentile",
+        "Most received by VMs",
+        "Most sent by VMs",
+        "Traffic of hosts",
+        "Traffic of disks",
+        "Time of pulls",
+        "Server errors",
+        "Circuit breakers that are not closed",
+        "Calls without an answer",
+    ];
+    let mut empty = empty_panels(&prometheus);
+    empty.retain(|title| !unfilled.contains(&title.as_str()));
+    assert_eq!(empty, [""; 0]);
+
+    let alerts = ["VmStartsFailing", "NodeCrashed", "AgentDown", "NodeUnreachable", "NoLeader", "LeaseLost"];
+    for alert in alerts {
+        prometheus.wait_for(&format!("absent({})", firing(alert)));
+    }
+    for start in 2..=5 {
+        let agent = agents.iter().find(|agent| !agent.plan().vms.is_empty()).unwrap();
+        let failed = r#"sum(blixard_vm_starts_total{result="failed"})"#;
+        agent.happen(agent.plan().vms[0].vm, |vm| {
+            (vm.start, vm.phase, vm.guest_ready) = (Start(start), Phase::Failed, false);
+        });
+        prometheus.wait_for(&format!("{failed} == {}", start - 1));
+    }
+    prometheus.wait_for(&firing("VmStartsFailing"));
+    all[1].node.kill();
+    all[1].node.start();
+    drop(agents.remove(0));
+    all[2].node.kill();
+    for alert in ["NodeCrashed", "AgentDown", "NodeUnreachable", "NodeDown"] {
+        prometheus.wait_for(&firing(alert));
+    }
+    // A node that starts alone cannot take the old leader for the present one.
+    all[1].node.kill();
+    all[0].node.kill();
+    all[0].node.start();
+    for alert in ["NoLeader", "LeaseLost"] {
+        prometheus.wait_for(&firing(alert));
+    }
+}
+
+#[test]
+fn the_alert_rules_pass_their_tests_and_each_has_a_runbook() {
+    for arguments in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts.test.yml"]] {
+        let (passed, output) = promtool(&arguments, Stdio::null());
+        assert!(passed, "{output}");
+    }
+    let after = |path: &str, beginning: &str| -> Vec<String> {
+        read(path).lines().filter_map(|line| Some(line.trim().strip_prefix(beginning)?.to_owned())).collect()
+    };
+    let alerts = after("nix/monitoring/alerts.yml", "- alert: ");
+    assert_eq!(alerts, after("docs/runbooks.md", "## "));
+    assert_eq!(alerts, after("nix/monitoring/alerts.test.yml", "- name: ")[1..]);
+    let links = after("nix/monitoring/alerts.yml", "runbook: /usr/share/doc/blixard/runbooks.md#");
+    assert_eq!(links, alerts.iter().map(|alert| alert.to_lowercase()).collect::<Vec<_>>());
+}
+
+#[test]
+fn the_served_metrics_are_valid_and_are_those_that_the_manual_the_dashboard_and_the_alerts_name() {
+    let address = free_address();
+    let one = configured("one", &format!("[metrics]\nlisten = '{address}'\ninterval-ms = 100"), &[]);
+    let (node, _agent) = (&one.node, SimAgent::start(&one.node.agent_socket(), Manner::Prompt).unwrap());
+    node.add_content();
+    node.create(1, "web");
+    let series = format!(r#"blixard_vm_memory_used_bytes{{name="web",project="default",vm="{}"}}"#, id(1));
+    node.until("the VM has metrics", || metric(node, &series) == Some(f64::from(32 << 20)));
+
+    let text = curl(&format!("http://{address}/metrics"), &[]);
+    let served = families(&text);
+    assert!(served.len() >= 60);
+    assert_eq!(served, named_metrics(&read("docs/metrics.md")));
+    for path in ["nix/monitoring/dashboard.json", "nix/monitoring/alerts.yml", "docs/runbooks.md"] {
+        assert_eq!(named_metrics(&read(path)).difference(&served).next(), None, "{path}");
+    }
+    let file = node.folder.path().join("metrics");
+    std::fs::write(&file, &text).unwrap();
+    let (_, findings) = promtool(&["check", "metrics"], std::fs::File::open(file).unwrap());
+    // Users have queries with these names.
+    let linted: Vec<_> = findings.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(linted, ["blixard_agent_report_age_ms", "blixard_vm_device_histogram"], "{findings}");
+    let other = curl(&format!("http://{address}/v1/nodes"), &[]);
+    assert!(other.contains("serves only /metrics"), "{other}");
+}
+
+#[test]
+fn a_vm_that_hangs_delays_neither_scrapes_nor_the_usage_of_vms() {
+    let one = configured("one", "[metrics]\ninterval-ms = 100", &[]);
+    let (node, agent) = (&one.node, SimAgent::start(&one.node.agent_socket(), Manner::Prompt).unwrap());
+    agent.hang(id(1).parse().unwrap());
+    node.add_content();
+    node.create(1, "web");
+    // The agent never answers about this VM, so these readings cannot have waited for it.
+    let series = format!(r#"blixard_vm_cpu_seconds_total{{name="web",project="default",vm="{}"}}"#, id(1));
+    node.until("there are ten readings", || metric(node, &series) >= Some(0.01));
+    assert!(!node.get("/metrics").text().contains("blixard_vm_device_total{"));
+}
+
+#[test]
+fn starts_and_crashes_of_the_node_are_counted_across_its_runs() {
+    let mut node = Node::alone();
+    let counts =
+        |node: &Node| ["starts", "crashes"].map(|what| metric(node, &format!("blixard_node_{what}_total")));
+    assert!(node.terminate());
+    node.start();
+    assert_eq!(counts(&node), [Some(2.0), Some(0.0)]);
+    node.kill();
+    node.start();
+    assert_eq!(counts(&node), [Some(3.0), Some(1.0)]);
+}
+
+#[test]
+fn unknown_http_methods_share_one_time_series() {
+    let node = Node::alone();
+    for number in 0..20 {
+        node.ask(&format!("X{number}"), "/v1/version", &[], b"");
+    }
+    let series = r#"blixard_request_seconds_count{method="other",route="/v1/version"}"#;
+    assert_eq!(metric(&node, series), Some(20.0));
+}

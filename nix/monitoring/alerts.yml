@@ -1,0 +1,150 @@
+# Alert rules for Prometheus. Each has a runbook in docs/runbooks.md. The name of the scrape job must begin
+# with `blixard`, and each cluster needs a job of its own.
+groups:
+  - name: blixard
+    rules:
+      - alert: BlixardNodeUnreachable
+        expr: up{job=~"blixard.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Prometheus cannot read the metrics of {{ $labels.instance }}'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardnodeunreachable
+      - alert: BlixardNoLeader
+        expr: blixard_raft_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.instance }} knows no leader'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardnoleader
+      - alert: BlixardLeaseLost
+        expr: blixard_lease_remaining_seconds == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.instance }} has no lease'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardleaselost
+      - alert: BlixardNodeDown
+        expr: max by (job) (blixard_nodes{status!="up"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Nodes are down or suspected'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardnodedown
+      - alert: BlixardAgentDown
+        expr: blixard_agent_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The agent of {{ $labels.instance }} does not respond'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardagentdown
+      - alert: BlixardHostProblems
+        expr: blixard_host_problems > 0 or blixard_agent_plan_refused == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The agent of {{ $labels.instance }} reports a problem'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardhostproblems
+      - alert: BlixardNodeCrashed
+        expr: increase(blixard_node_crashes_total[30m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The node {{ $labels.instance }} has crashed'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardnodecrashed
+      - alert: BlixardFrequentElections
+        expr: max by (job) (changes(blixard_raft_term[15m])) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: 'The leader changes often'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardfrequentelections
+      - alert: BlixardReplicationLag
+        expr: blixard_peer_replication_lag_entries > 5000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Node {{ $labels.peer }} is {{ $value }} log entries behind'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardreplicationlag
+      - alert: BlixardSlowDisk
+        expr: histogram_quantile(0.99, rate(blixard_storage_write_seconds_bucket{store="log"}[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Writes to the log of {{ $labels.instance }} are slow'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardslowdisk
+      - alert: BlixardNodeDiskFull
+        expr: blixard_storage_free_bytes / blixard_storage_capacity_bytes < 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The disk of the node {{ $labels.instance }} is almost full'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardnodediskfull
+      - alert: BlixardVolumesFull
+        expr: blixard_host_disk_used_bytes / blixard_host_disk_bytes > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The space for disks of VMs on {{ $labels.instance }} is almost used up'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardvolumesfull
+      - alert: BlixardHostMemoryLow
+        expr: blixard_host_memory_used_bytes / blixard_host_memory_bytes > 0.95
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The memory of {{ $labels.instance }} is almost used up'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardhostmemorylow
+      - alert: BlixardApiErrors
+        expr: |
+          sum by (job, instance) (rate(blixard_requests_total{status=~"50[0-4]",route!~".*/health.*"}[5m]))
+          / sum by (job, instance) (rate(blixard_requests_total{route!~".*/health.*|/metrics"}[5m])) > 0.05
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'More than 5 % of the requests to {{ $labels.instance }} fail'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardapierrors
+      - alert: BlixardVmsWaiting
+        expr: max by (job) (blixard_scheduler_waiting_vms) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} VMs wait for a node'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardvmswaiting
+      - alert: BlixardVmStartsFailing
+        expr: increase(blixard_vm_starts_total{result="failed"}[15m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: 'Starts of VMs fail on {{ $labels.instance }}'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardvmstartsfailing
+      - alert: BlixardVmsUnhealthy
+        expr: max by (job) (blixard_vms_health{health="unhealthy"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value }} VMs are unhealthy'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardvmsunhealthy
+      - alert: BlixardImagesMissing
+        expr: blixard_image_missing_blobs > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: 'VMs of {{ $labels.instance }} wait for images'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardimagesmissing
+      - alert: BlixardCertificateExpiring
+        expr: blixard_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The certificate of {{ $labels.instance }} expires within 14 days'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardcertificateexpiring
+      - alert: BlixardLogLinesLost
+        expr: increase(blixard_log_dropped_lines_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} loses lines of its log'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardloglineslost
+      - alert: BlixardTracesLost
+        expr: sum by (job, instance) (rate(blixard_trace_spans_total{result!="exported"}[5m])) > 0
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: '{{ $labels.instance }} loses spans'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardtraceslost
