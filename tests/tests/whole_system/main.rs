@@ -10,8 +10,8 @@ mod control_plane;
 mod disks;
 mod files;
 mod guest;
-mod warm;
 mod secrets;
+mod warm;
 mod workload;
 
 use std::path::Path;
