@@ -290,7 +290,7 @@ async fn finish(
         error.as_deref(),
         observed.begin.elapsed(),
     );
-    observed.end(&id, &response);
+    observed.end(answered.unwrap_or(&id), &response);
     response
 }
 

@@ -233,7 +233,8 @@ fn record_spans(api: &Api, vm: &VmReport, parent: TraceContext) {
     start.text("blixard.vm.id", vm.vm);
     start.number("blixard.vm.start", vm.start.0);
     if result(vm) == Some("failed") {
-        start.fail(vm.reason.as_deref().unwrap_or("the start has failed"));
+        // The reason may contain text of the guest, and spans may go to a vendor.
+        start.fail("the start has failed");
     }
     let end_us = vm.boot.guest_ready_us.unwrap_or(now_us);
     let mut begin_us = end_us;

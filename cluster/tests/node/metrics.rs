@@ -162,9 +162,16 @@ fn prometheus_fills_the_dashboard_and_fires_alerts_when_a_cluster_breaks() {
         "Circuit breakers that are not closed",
         "Calls without an answer",
     ];
-    let mut empty = empty_panels(&prometheus);
-    empty.retain(|title| !unfilled.contains(&title.as_str()));
-    assert_eq!(empty, [""; 0]);
+    // A rate needs two scrapes of its series.
+    let mut patience = Patience::new(Duration::from_secs(60));
+    loop {
+        let mut empty = empty_panels(&prometheus);
+        empty.retain(|title| !unfilled.contains(&title.as_str()));
+        if empty.is_empty() {
+            break;
+        }
+        assert!(!patience.is_over(), "panels without a result: {empty:?}");
+    }
 
     let alerts = ["VmStartsFailing", "NodeCrashed", "AgentDown", "NodeUnreachable", "NoLeader", "LeaseLost"];
     for alert in alerts {
