@@ -59,7 +59,8 @@ pub const INET: &str = r#"
   # The hardware address is in an option at the end. nft cannot write there and update the checksum. It can do
   # so in the second word of the message, which it calls `icmpv6 mtu`. So each word of the option is written
   # there, and then swapped with the one at the end, which does not change the checksum. The first word of the
-  # IPv6 header holds one of them meanwhile. It is not part of the checksum, and is restored at the end.
+  # target address holds one of them meanwhile, and is restored from the sender's address at the end. Recent
+  # kernels refuse a word of the IPv6 header for that.
   chain solicited {
     ip6 hoplimit != 255 drop
     @th,64,16 & 0xffc0 == 0xfe80 drop
@@ -70,16 +71,16 @@ pub const INET: &str = r#"
     ip6 length 24 icmpv6 mtu set 0x60000000 icmpv6 type set nd-neighbor-advert accept
     @th,192,16 != 0x0101 drop
     icmpv6 mtu set meta iifgroup map @router_high
-    @nh,0,32 set @th,192,32
+    @th,64,32 set @th,192,32
     @th,192,32 set @th,32,32
-    @th,32,32 set @nh,0,32
+    @th,32,32 set @th,64,32
     icmpv6 mtu set meta iifgroup map @router_low
-    @nh,0,32 set @th,224,32
+    @th,64,32 set @th,224,32
     @th,224,32 set @th,32,32
-    @th,32,32 set @nh,0,32
+    @th,32,32 set @th,64,32
     icmpv6 mtu set 0x60000000
     icmpv6 type set nd-neighbor-advert
-    @nh,0,32 set 0x60000000
+    @th,64,32 set @nh,64,32
     accept
   }
   # Queries bypass the table of connections. With it, the kernel drops one of two packets that begin a
