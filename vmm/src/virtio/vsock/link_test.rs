@@ -39,7 +39,7 @@ fn the_guest_link_carries_records_both_ways_and_a_newer_link_replaces_it() {
     );
     guest.sender.send(LinkRecord::Stop);
     assert_eq!(guest.packet().0.destination_port, 1001);
-    guest.send(data(&second, &[9, 0, 0, 0]), &[9, 0, 0, 0]);
+    guest.send(data(&second, &[99, 0, 0, 0]), &[99, 0, 0, 0]);
     assert_eq!(guest.packet().0.operation, Operation::Reset);
     guest.send(second, &[]);
     assert_eq!(guest.packet().0.operation, Operation::Response, "after garbage it may connect again");
