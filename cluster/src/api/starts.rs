@@ -29,7 +29,7 @@ use crate::telemetry::trace::{NODE, Span, SpanKind, TraceContext};
 /// The commands that begin a start.
 const COMMANDS: [&str; 6] = ["create_vm", "fork_vm", "start_vm", "restart_vm", "rescue_vm", "restore_vm"];
 /// The steps of the agent that have metrics.
-const STEPS: [&str; 7] = ["blobs", "snapshot", "volume", "folders", "nic", "cgroup", "launch"];
+const STEPS: [&str; 8] = ["blobs", "snapshot", "volume", "folders", "nic", "cgroup", "template", "launch"];
 /// Most traced starts that are under way. Further ones get no spans.
 const TRACED_MAX: usize = 1024;
 /// How long a trace waits for the end of its start.
