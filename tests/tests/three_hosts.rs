@@ -129,8 +129,8 @@ fn run() {
     hosts.succeeds(0, &["image", "import", "/opt/images/busybox.tar", "--name", "busybox"]);
     hosts.say("kernel and image are imported on one host");
     // Each agent fetches them by itself. Wait for that before the VMs start, because it keeps all processors
-    // busy.
-    let all = "[ $(ls /var/lib/blixard/agent/blobs | grep -vc incoming) = 3 ]";
+    // busy. They are four files: kernel, initramfs, modules and image.
+    let all = "[ $(ls /var/lib/blixard/agent/blobs | grep -vc incoming) = 4 ]";
     for host in 0..3 {
         hosts.until_there(host, all);
     }
