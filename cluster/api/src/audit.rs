@@ -11,7 +11,7 @@ const HASH_MARK: &str = ",\"hash\":\"";
 /// Who did what. It contains names, and never a value that a user stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Deed {
+pub struct Activity {
     /// `token:NAME`, `user:NAME`, `applicant` for a node that joins, `local` for a client of `listen`, or
     /// `node`.
     pub by: String,
@@ -58,7 +58,7 @@ pub struct Entry {
     pub outcome: String,
     /// Who did what.
     #[serde(flatten)]
-    pub deed: Deed,
+    pub activity: Activity,
     /// The hash of the line before it.
     pub prev: String,
     /// SHA-256 of the line's bytes before `,"hash":`, in hexadecimal.
@@ -87,10 +87,12 @@ fn hash(text: &str) -> String {
 }
 
 impl Head {
-    /// Appends a line and returns it, without a line end. `deed` is a [`Deed`] as JSON, which is copied and
-    /// not parsed. Nodes of all versions must produce the same bytes here, so this form never changes.
-    pub fn append(&mut self, revision: u64, at_ms: u64, outcome: &str, deed: &str) -> String {
-        let fields = deed.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or("\"by\":\"\"");
+    /// Appends a line and returns it, without a line end. `activity` is an [`Activity`] as JSON, which is
+    /// copied and not parsed. Nodes of all versions must produce the same bytes here, so this form never
+    /// changes.
+    pub fn append(&mut self, revision: u64, at_ms: u64, outcome: &str, activity: &str) -> String {
+        let fields =
+            activity.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or("\"by\":\"\"");
         self.seq = self.seq.saturating_add(1);
         let Self { seq, hash: prev } = &*self;
         let mut line = format!(
@@ -145,7 +147,7 @@ mod tests {
         // From sha256sum.
         let hash = "404ffd50a4df18894f8f8e97786361e8911d95a2dad0dde8c586ad846a796299";
         assert_eq!(line, format!(r#"{hashed},"hash":"{hash}"}}"#));
-        assert_eq!(Entry::verified(&line).unwrap().deed.by, "token:ci");
+        assert_eq!(Entry::verified(&line).unwrap().activity.by, "token:ci");
         assert_eq!(Entry::verified(&line.replace("token:ci", "token:cd")), None);
     }
 }

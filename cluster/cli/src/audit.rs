@@ -78,19 +78,21 @@ pub async fn audit(context: &Context, project: Option<&str>, options: &AuditOpti
     Ok(0)
 }
 
-fn show(Entry { seq, at_ms, outcome, deed, .. }: &Entry, wide: bool) -> String {
-    let object = [deed.project.as_str(), deed.name.as_str()].into_iter().filter(|part| !part.is_empty());
+fn show(Entry { seq, at_ms, outcome, activity, .. }: &Entry, wide: bool) -> String {
+    let object =
+        [activity.project.as_str(), activity.name.as_str()].into_iter().filter(|part| !part.is_empty());
     let object = object.collect::<Vec<_>>().join("/");
-    let is_own_command = deed.action.split_once(':').is_some_and(|(kind, _)| deed.command.contains(kind));
+    let is_own_command =
+        activity.action.split_once(':').is_some_and(|(kind, _)| activity.command.contains(kind));
     let notes = [
-        Some(deed.command.clone()).filter(|_| wide || !is_own_command),
-        Some(deed.detail.clone()),
-        deed.count.map(|count| format!("{count} times")),
-        deed.address.map(|address| format!("from {address}")),
-        wide.then(|| format!("line {seq}, node {}, request {}", deed.node, deed.request_id)),
+        Some(activity.command.clone()).filter(|_| wide || !is_own_command),
+        Some(activity.detail.clone()),
+        activity.count.map(|count| format!("{count} times")),
+        activity.address.map(|address| format!("from {address}")),
+        wide.then(|| format!("line {seq}, node {}, request {}", activity.node, activity.request_id)),
     ];
     let notes = notes.into_iter().flatten().filter(|note| !note.is_empty()).collect::<Vec<_>>().join("; ");
-    let (time, by, action) = (moment::show(*at_ms), &deed.by, &deed.action);
+    let (time, by, action) = (moment::show(*at_ms), &activity.by, &activity.action);
     format!("{time}  {by:<14}  {outcome:<7}  {action:<14}  {object:<16}  {notes}").trim_end().to_owned()
 }
 

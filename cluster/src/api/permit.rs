@@ -22,7 +22,7 @@ use axum::extract::{MatchedPath, RawPathParams, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
-use blixard_api::audit::Deed;
+use blixard_api::audit::Activity;
 use blixard_api::check_name;
 use blixard_api::rights::{PROJECTS_MAX, Rights};
 use blixard_policy::{Action, Principal};
@@ -171,7 +171,7 @@ impl Sender {
     }
 
     /// The request for the audit log.
-    async fn deed(&self, api: &Api, asked: &Asked) -> Deed {
+    async fn activity(&self, api: &Api, asked: &Asked) -> Activity {
         let by = match (&self.caller, self.uid) {
             (Caller::Holder(token), _) => format!("token:{}", token.name),
             (Caller::Applicant, _) => "applicant".to_owned(),
@@ -182,7 +182,7 @@ impl Sender {
         };
         let found = Target::find(&api.consensus.replica().state(), asked.action, &asked.project, &asked.name);
         let real = found.filter(|target| target.id.is_some()).map(|target| target.resource.name);
-        Deed {
+        Activity {
             by,
             uid: self.uid,
             address: self.address(),
@@ -192,7 +192,7 @@ impl Sender {
             action: asked.action.name().to_owned(),
             project: witness::shown(Action::Other, &asked.project),
             name: witness::shown(asked.action, real.as_deref().unwrap_or(&asked.name)),
-            ..Deed::default()
+            ..Activity::default()
         }
     }
 }
@@ -226,7 +226,9 @@ async fn decide(api: &Api, sender: &Sender, route: &str, asked: &mut Asked) -> R
                 }
             }
         };
-    api.guard.notes.denied(api, Deed { detail: policy.unwrap_or_default(), ..sender.deed(api, asked).await });
+    api.guard
+        .notes
+        .denied(api, Activity { detail: policy.unwrap_or_default(), ..sender.activity(api, asked).await });
     Err(failure)
 }
 
@@ -251,10 +253,10 @@ pub async fn permit(
     let response = if request.method().is_safe() && asked.action != Action::ImageSave {
         next.run(request).await
     } else {
-        let witness = Witness::new(&api, asked.action, sender.deed(&api, &asked).await);
+        let witness = Witness::new(&api, asked.action, sender.activity(&api, &asked).await);
         let response = witness.watch(next.run(request)).await;
         if is_limited && response.status() == StatusCode::FORBIDDEN {
-            api.guard.notes.denied(&api, witness.deed());
+            api.guard.notes.denied(&api, witness.activity());
         }
         witness.end(response.status());
         response

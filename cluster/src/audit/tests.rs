@@ -8,9 +8,9 @@ use super::*;
 
 /// A chain with a line for each of these times.
 fn chain(times: impl IntoIterator<Item = u64>, detail_bytes: usize) -> (Vec<Line>, Head) {
-    let (mut head, deed) = (Head::default(), format!(r#"{{"by":"{}"}}"#, "a".repeat(detail_bytes)));
+    let (mut head, activity) = (Head::default(), format!(r#"{{"by":"{}"}}"#, "a".repeat(detail_bytes)));
     let lines = times.into_iter().map(|at_ms| {
-        let text = head.append(1, at_ms, "done", &deed);
+        let text = head.append(1, at_ms, "done", &activity);
         Line { seq: head.seq, at_ms, text }
     });
     (lines.collect(), head)

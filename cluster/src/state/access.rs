@@ -47,8 +47,8 @@ pub struct Note {
     pub at_ms: u64,
     /// Whether it was permitted.
     pub allowed: bool,
-    /// Its [`blixard_api::audit::Deed`] as JSON.
-    pub deed: String,
+    /// Its [`blixard_api::audit::Activity`] as JSON.
+    pub activity: String,
 }
 
 /// A change of policies, or a record of requests.
@@ -154,17 +154,17 @@ impl State {
 
     /// Adds a command that a user has asked for to the audit log.
     pub(super) fn audit(&mut self, proposal: &Proposal, outcome: &Outcome) {
-        if let Some(deed) = &proposal.by {
-            self.add_line(proposal.now_ms, if outcome.is_ok() { "done" } else { "failed" }, deed);
+        if let Some(activity) = &proposal.by {
+            self.add_line(proposal.now_ms, if outcome.is_ok() { "done" } else { "failed" }, activity);
         }
     }
 
-    fn add_line(&mut self, at_ms: u64, outcome: &str, deed: &str) {
+    fn add_line(&mut self, at_ms: u64, outcome: &str, activity: &str) {
         if !self.audits() {
             return;
         }
         let head = Arc::make_mut(self.access.head.get_or_insert_default());
-        let text = head.append(self.revision, at_ms, outcome, deed);
+        let text = head.append(self.revision, at_ms, outcome, activity);
         self.access.lines.push(Line { seq: head.seq, at_ms, text });
         self.changed.insert(RecordKey::Audit);
     }
@@ -187,7 +187,11 @@ impl State {
             }
             AccessCommand::Note { notes, used } => {
                 for note in notes {
-                    self.add_line(note.at_ms, if note.allowed { "allowed" } else { "denied" }, &note.deed);
+                    self.add_line(
+                        note.at_ms,
+                        if note.allowed { "allowed" } else { "denied" },
+                        &note.activity,
+                    );
                 }
                 for (name, at_ms) in used {
                     // A token that was created later has replaced the one that was used.

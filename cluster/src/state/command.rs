@@ -34,7 +34,7 @@ pub struct Proposal {
     /// Idempotency key of the client, if any.
     #[serde(default)]
     pub key: Option<Key>,
-    /// Who has asked for it, for the audit log: a [`blixard_api::audit::Deed`] as JSON.
+    /// Who has asked for it, for the audit log: a [`blixard_api::audit::Activity`] as JSON.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
     /// The command.

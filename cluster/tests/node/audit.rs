@@ -38,11 +38,12 @@ fn changes_sessions_and_refusals_are_recorded_with_who_and_without_secrets() {
 
     let denied = || entries(&node, "/v1/projects/b/audit?outcome=denied&action=vm");
     node.until("all refusals are counted", || {
-        denied().iter().map(|entry| entry.deed.count.unwrap_or(1)).sum::<u64>() == 20
+        denied().iter().map(|entry| entry.activity.count.unwrap_or(1)).sum::<u64>() == 20
     });
     assert!(denied().len() < 10);
     let own = entries(&node, "/v1/projects/a/audit?by=ci");
-    let told: Vec<_> = own.iter().map(|one| [&*one.outcome, &one.deed.action, &one.deed.name]).collect();
+    let told: Vec<_> =
+        own.iter().map(|one| [&*one.outcome, &one.activity.action, &one.activity.name]).collect();
     let expected = [
         ["done", "vm:create", "api"],
         ["done", "vm:update", "api"],
@@ -50,9 +51,9 @@ fn changes_sessions_and_refusals_are_recorded_with_who_and_without_secrets() {
         ["allowed", "vm:console", "web"],
     ];
     assert_eq!(told, expected);
-    assert_eq!(Some(own[0].deed.request_id.clone()), created.header("blixard-request-id"));
-    assert_eq!((own[0].revision, own[0].deed.address), (created.revision(), Some(port.address.ip())));
-    let made = entries(&node, "/v1/audit?action=token:create").remove(0).deed;
+    assert_eq!(Some(own[0].activity.request_id.clone()), created.header("blixard-request-id"));
+    assert_eq!((own[0].revision, own[0].activity.address), (created.revision(), Some(port.address.ip())));
+    let made = entries(&node, "/v1/audit?action=token:create").remove(0).activity;
     assert_eq!((made.uid, made.detail.as_str()), (Some(nix::unistd::geteuid().as_raw()), "operator in a"));
 
     let all = node.get("/v1/audit").text();
@@ -91,7 +92,7 @@ fn all_nodes_have_the_same_lines_after_crashes_snapshots_and_joins() {
         head = Head { seq: entry.seq, hash: entry.hash.clone() };
     }
     assert!(head.seq > 210, "{head:?}");
-    assert!(whole.iter().any(|entry| entry.deed.by == "applicant" && entry.deed.name == "four"));
+    assert!(whole.iter().any(|entry| entry.activity.by == "applicant" && entry.activity.name == "four"));
     let text = nodes[0].get("/v1/audit").text();
     for node in &nodes {
         node.until("it has the same lines", || node.get("/v1/audit").text() == text);

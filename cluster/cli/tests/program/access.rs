@@ -7,9 +7,9 @@ use super::{answer, with};
 /// Three lines by this token, and the newest one.
 fn chain(by: &str) -> (Vec<String>, Head) {
     let mut head = Head::default();
-    let deed =
+    let activity =
         format!(r#"{{"by":"token:{by}","node":"one","action":"vm:stop","project":"shop","name":"web"}}"#);
-    ((1..=3).map(|revision| head.append(revision, 1000, "done", &deed) + "\n").collect(), head)
+    ((1..=3).map(|revision| head.append(revision, 1000, "done", &activity) + "\n").collect(), head)
 }
 
 #[test]

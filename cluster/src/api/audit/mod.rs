@@ -107,17 +107,17 @@ impl Filter {
         if *self == Self::default() {
             return true;
         }
-        let Ok(Entry { at_ms, outcome, deed, .. }) = serde_json::from_str(line) else { return false };
+        let Ok(Entry { at_ms, outcome, activity, .. }) = serde_json::from_str(line) else { return false };
         let is = |wanted: &Option<String>, values: &[&str]| {
             wanted.as_deref().is_none_or(|one| values.contains(&one))
         };
-        let (_, who) = deed.by.split_once(':').unwrap_or(("", &deed.by));
-        let (kind, _) = deed.action.split_once(':').unwrap_or((&deed.action, ""));
+        let (_, who) = activity.by.split_once(':').unwrap_or(("", &activity.by));
+        let (kind, _) = activity.action.split_once(':').unwrap_or((&activity.action, ""));
         (self.since_ms.unwrap_or(0)..self.until_ms.unwrap_or(u64::MAX)).contains(&at_ms)
-            && is(&self.project, &[&deed.project])
-            && is(&self.by, &[&deed.by, who])
-            && is(&self.action, &[&deed.action, kind])
-            && is(&self.name, &[&deed.name])
+            && is(&self.project, &[&activity.project])
+            && is(&self.by, &[&activity.by, who])
+            && is(&self.action, &[&activity.action, kind])
+            && is(&self.name, &[&activity.name])
             && is(&self.outcome, &[&outcome])
     }
 }

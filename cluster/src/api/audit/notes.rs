@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use blixard_api::audit::Deed;
+use blixard_api::audit::Activity;
 use blixard_vmm_api::locks::ignore_poison;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -49,36 +49,38 @@ pub struct Notes {
 struct Waiting {
     ready: Vec<Note>,
     /// By caller, each with the time of its first request.
-    denied: BTreeMap<String, Vec<(u64, Deed)>>,
+    denied: BTreeMap<String, Vec<(u64, Activity)>>,
     used: BTreeMap<String, u64>,
     /// How many requests found no room.
     lost: u64,
 }
 
 impl Waiting {
-    fn deny(&mut self, at_ms: u64, deed: Deed) {
-        if self.denied.len() >= CALLERS_MAX && !self.denied.contains_key(&deed.by) {
+    fn deny(&mut self, at_ms: u64, activity: Activity) {
+        if self.denied.len() >= CALLERS_MAX && !self.denied.contains_key(&activity.by) {
             self.lost += 1;
             return;
         }
-        let known = self.denied.entry(deed.by.clone()).or_default();
-        let kind = |deed: &Deed| (deed.action.clone(), deed.project.clone(), deed.name.clone(), deed.address);
-        let place = known.iter().position(|(_, other)| kind(other) == kind(&deed)).unwrap_or(KINDS_MAX);
+        let known = self.denied.entry(activity.by.clone()).or_default();
+        let kind = |activity: &Activity| {
+            (activity.action.clone(), activity.project.clone(), activity.name.clone(), activity.address)
+        };
+        let place = known.iter().position(|(_, other)| kind(other) == kind(&activity)).unwrap_or(KINDS_MAX);
         if let Some((_, first)) = known.get_mut(place) {
             first.count = Some(first.count.unwrap_or(1).saturating_add(1));
         } else if known.len() < KINDS_MAX {
-            known.push((at_ms, deed));
+            known.push((at_ms, activity));
         } else {
-            let Deed { by, uid, node, .. } = deed;
-            known.push((at_ms, Deed { by, uid, node, action: "various".into(), ..Deed::default() }));
+            let Activity { by, uid, node, .. } = activity;
+            known.push((at_ms, Activity { by, uid, node, action: "various".into(), ..Activity::default() }));
         }
     }
 
-    fn push(&mut self, at_ms: u64, allowed: bool, deed: Deed) {
+    fn push(&mut self, at_ms: u64, allowed: bool, activity: Activity) {
         if self.ready.len() >= ALLOWED_MAX {
-            self.lost += deed.count.unwrap_or(1);
+            self.lost += activity.count.unwrap_or(1);
         } else {
-            self.ready.extend(witness::text(deed).map(|deed| Note { at_ms, allowed, deed }));
+            self.ready.extend(witness::text(activity).map(|activity| Note { at_ms, allowed, activity }));
         }
     }
 
@@ -100,13 +102,13 @@ impl Notes {
     }
 
     /// A request was permitted.
-    pub fn allowed(&self, api: &Api, deed: Deed) {
-        self.add(api, |waiting, now_ms| waiting.push(now_ms, true, deed));
+    pub fn allowed(&self, api: &Api, activity: Activity) {
+        self.add(api, |waiting, now_ms| waiting.push(now_ms, true, activity));
     }
 
     /// A request was refused.
-    pub fn denied(&self, api: &Api, deed: Deed) {
-        self.add(api, |waiting, now_ms| waiting.deny(now_ms, deed));
+    pub fn denied(&self, api: &Api, activity: Activity) {
+        self.add(api, |waiting, now_ms| waiting.deny(now_ms, activity));
     }
 
     /// A request came with this token.
@@ -124,8 +126,8 @@ impl Notes {
     fn next(&self, api: &Api, with_refusals: bool) -> (Vec<Note>, BTreeMap<String, u64>) {
         let mut waiting = self.waiting();
         if with_refusals {
-            for (at_ms, deed) in std::mem::take(&mut waiting.denied).into_values().flatten() {
-                waiting.push(at_ms, false, deed);
+            for (at_ms, activity) in std::mem::take(&mut waiting.denied).into_values().flatten() {
+                waiting.push(at_ms, false, activity);
             }
         }
         if waiting.lost > 0 && waiting.ready.len() < ALLOWED_MAX {
@@ -135,7 +137,7 @@ impl Notes {
             waiting.push(
                 api.consensus.clock().now_ms(),
                 true,
-                Deed { by, node, action, count, ..Deed::default() },
+                Activity { by, node, action, count, ..Activity::default() },
             );
         }
         (waiting.ready.iter().take(BATCH_MAX).cloned().collect(), waiting.used.clone())
@@ -194,11 +196,14 @@ mod tests {
     fn refusals_of_one_caller_take_few_lines_and_all_are_counted() {
         let mut waiting = Waiting::default();
         for number in 0..1000 {
-            waiting
-                .deny(1, Deed { by: "token:a".into(), name: (number % 100).to_string(), ..Deed::default() });
+            waiting.deny(
+                1,
+                Activity { by: "token:a".into(), name: (number % 100).to_string(), ..Activity::default() },
+            );
         }
-        waiting.deny(1, Deed { by: "token:b".into(), ..Deed::default() });
-        let counts = |by: &str| waiting.denied[by].iter().map(|(_, deed)| deed.count).collect::<Vec<_>>();
+        waiting.deny(1, Activity { by: "token:b".into(), ..Activity::default() });
+        let counts =
+            |by: &str| waiting.denied[by].iter().map(|(_, activity)| activity.count).collect::<Vec<_>>();
         assert_eq!(counts("token:a"), [[Some(10); KINDS_MAX].as_slice(), &[Some(920)]].concat());
         assert_eq!(counts("token:b"), [None]);
     }

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex};
 
 use axum::http::StatusCode;
-use blixard_api::audit::Deed;
+use blixard_api::audit::Activity;
 use blixard_api::check_name;
 use blixard_api::network::split_name;
 use blixard_policy::Action;
@@ -24,7 +24,7 @@ const DIGEST_SHOWN: usize = 12;
 
 tokio::task_local! {
     /// The request that the present task serves.
-    static DEED: Arc<Mutex<Deed>>;
+    static ACTIVITY: Arc<Mutex<Activity>>;
 }
 
 /// A name from the path of a request. What is not a name may be a secret that was pasted by mistake.
@@ -44,34 +44,34 @@ fn plain(text: &str) -> String {
     text.chars().take(TEXT_MAX).map(|c| if c.is_ascii_graphic() || c == ' ' { c } else { '?' }).collect()
 }
 
-/// A deed as it stands in the log.
-pub fn text(deed: Deed) -> Option<String> {
-    let Deed { by, node, name, detail, .. } = &deed;
+/// An activity as it stands in the log.
+pub fn text(activity: Activity) -> Option<String> {
+    let Activity { by, node, name, detail, .. } = &activity;
     let [by, node, name, detail] = [by, node, name, detail].map(|text| plain(text));
-    serde_json::to_string(&Deed { by, node, name, detail, ..deed }).ok()
+    serde_json::to_string(&Activity { by, node, name, detail, ..activity }).ok()
 }
 
 /// Names the object of the present request, if only its body has it.
 pub fn about(name: &str) {
-    DEED.try_with(|deed| name.clone_into(&mut ignore_poison(deed.lock()).name)).ok();
+    ACTIVITY.try_with(|activity| name.clone_into(&mut ignore_poison(activity.lock()).name)).ok();
 }
 
 /// Describes a command that the present request proposes. Returns `None` for the node's own commands.
 pub fn describe(api: &Api, command: &Command) -> Option<String> {
-    let mut deed = DEED.try_with(|deed| ignore_poison(deed.lock()).clone()).ok()?;
+    let mut activity = ACTIVITY.try_with(|activity| ignore_poison(activity.lock()).clone()).ok()?;
     let state = api.consensus.replica().state();
     // The members of an older cluster would not all keep the description.
     if !state.audits() {
         return None;
     }
-    command.kind().clone_into(&mut deed.command);
-    add_particulars(&state, command, &mut deed);
+    command.kind().clone_into(&mut activity.command);
+    add_particulars(&state, command, &mut activity);
     drop(state);
-    text(deed)
+    text(activity)
 }
 
 /// Adds what the path of the request does not say. Other commands have only the object of the path.
-fn add_particulars(state: &State, command: &Command, deed: &mut Deed) {
+fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
     let short = |digest: &str| digest.chars().take(DIGEST_SHOWN).collect::<String>();
     let own = |name: &str| split_name("", name).1.to_owned();
     let (name, detail) = match command {
@@ -99,7 +99,7 @@ fn add_particulars(state: &State, command: &Command, deed: &mut Deed) {
         Command::PutKernel(kernel) => (Some(kernel.name.clone()), kernel.kernel.digest.to_string()),
         Command::DeleteImage { name } | Command::DeleteKernel { name } => (Some(name.clone()), String::new()),
         Command::Volume(VolumeCommand::Create(volume)) => {
-            deed.project.clone_from(&volume.project);
+            activity.project.clone_from(&volume.project);
             (Some(volume.name.clone()), volume.copy_of.map(|id| format!("copy of {id}")).unwrap_or_default())
         }
         Command::Volume(VolumeCommand::Grow { size_mib, .. }) => (None, format!("to {size_mib} MiB")),
@@ -110,7 +110,7 @@ fn add_particulars(state: &State, command: &Command, deed: &mut Deed) {
             (None, format!("sha256 {}", short(&sha256_hex(text.as_bytes()))))
         }
         Command::Secret(secret) => {
-            deed.project.clone_from(&secret.project);
+            activity.project.clone_from(&secret.project);
             (Some(secret.name.clone()), String::new())
         }
         Command::Member(command) => match command.as_ref() {
@@ -124,21 +124,21 @@ fn add_particulars(state: &State, command: &Command, deed: &mut Deed) {
         },
         _ => return,
     };
-    deed.name = name.unwrap_or_else(|| std::mem::take(&mut deed.name));
-    deed.detail = detail;
+    activity.name = name.unwrap_or_else(|| std::mem::take(&mut activity.name));
+    activity.detail = detail;
 }
 
 /// Follows one request that may change something.
 pub struct Witness<'a> {
     api: &'a Api,
-    deed: Arc<Mutex<Deed>>,
+    activity: Arc<Mutex<Activity>>,
     /// Whether the request gets a line of its own. That is also so if the client leaves before the answer.
     is_noted: bool,
 }
 
 impl<'a> Witness<'a> {
     /// Begins to follow a request.
-    pub fn new(api: &'a Api, action: Action, deed: Deed) -> Self {
+    pub fn new(api: &'a Api, action: Action, activity: Activity) -> Self {
         // These matter, although their handlers propose no command.
         let is_noted = matches!(
             action,
@@ -156,17 +156,17 @@ impl<'a> Witness<'a> {
                 | Action::ConfigReload
                 | Action::Other
         );
-        Self { api, deed: Arc::new(Mutex::new(deed)), is_noted }
+        Self { api, activity: Arc::new(Mutex::new(activity)), is_noted }
     }
 
     /// Runs the handler. The commands that it proposes name the request.
     pub fn watch<F: Future>(&self, handler: F) -> impl Future<Output = F::Output> + use<F> {
-        DEED.scope(Arc::clone(&self.deed), handler)
+        ACTIVITY.scope(Arc::clone(&self.activity), handler)
     }
 
     /// The request.
-    pub fn deed(&self) -> Deed {
-        ignore_poison(self.deed.lock()).clone()
+    pub fn activity(&self) -> Activity {
+        ignore_poison(self.activity.lock()).clone()
     }
 
     /// The request has an answer.
@@ -178,7 +178,7 @@ impl<'a> Witness<'a> {
 impl Drop for Witness<'_> {
     fn drop(&mut self) {
         if self.is_noted {
-            self.api.guard.notes.allowed(self.api, self.deed());
+            self.api.guard.notes.allowed(self.api, self.activity());
         }
     }
 }
