@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_vmm_api::locks::ignore_poison;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 
 use super::tasks::Tasks;
 
@@ -289,12 +289,13 @@ impl BlobStore {
 /// # Errors
 /// It cannot be read, or the error of `take`.
 pub fn hashed(mut from: impl Read, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<Digest> {
-    let (mut hash, mut buffer) = (Sha256::new(), vec![0; PART_BYTES]);
+    let (mut hash, mut buffer) = (Context::new(&SHA256), vec![0; PART_BYTES]);
     loop {
         let count = from.read(&mut buffer)?;
         let part = buffer.get(..count).unwrap_or_default();
         if part.is_empty() {
-            return Ok(Digest::from_bytes(hash.finalize().into()));
+            let bytes = <[u8; 32]>::try_from(hash.finish().as_ref()).map_err(io::Error::other)?;
+            return Ok(Digest::from_bytes(bytes));
         }
         hash.update(part);
         take(part)?;
@@ -312,6 +313,8 @@ fn forget(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::io::{Seek, Write};
+
+    use sha2::{Digest as _, Sha256};
 
     use super::*;
 
