@@ -168,7 +168,7 @@ async fn import(
         suggestion: "give one with --name".into(),
     })?;
     check_name(&name)?;
-    let view = import_upload(context, &name, upload::open(source)?).await?;
+    let view = import_upload(context, &name, upload::open(source).await?).await?;
     // Before the kernel: the image can be used even if it has none.
     let code = created(context, &view, &view.name)?;
     if with_kernel {

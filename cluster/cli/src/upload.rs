@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use blixard_api::client::Upload;
-use tokio::io::{AsyncRead, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader, ReadBuf};
 use tokio::sync::mpsc;
 
 use crate::error::CliError;
@@ -18,9 +18,9 @@ const PIECE: usize = 128 << 10;
 const PIECES: usize = 8;
 
 /// An upload of standard input, a tar file, or a folder with an OCI layout.
-pub fn open(source: &Path) -> Result<Upload, CliError> {
+pub async fn open(source: &Path) -> Result<Upload, CliError> {
     if source == Path::new("-") {
-        return Ok(Upload::new(tokio::io::stdin()));
+        return begun(tokio::io::stdin()).await.map_err(|e| CliError::local("cannot read standard input", e));
     }
     let shown = source.display();
     let cannot = |e| CliError::local(format!("cannot read {shown}"), e);
@@ -38,9 +38,19 @@ pub fn open(source: &Path) -> Result<Upload, CliError> {
         let folder = source.to_owned();
         return Ok(produced(move |out| tar_of(&folder, out)));
     }
-    let file = File::open(source).map_err(cannot)?;
-    let upload = Upload::new(tokio::fs::File::from_std(file));
-    Ok(if meta.is_file() { upload.with_length(meta.len()) } else { upload })
+    let file = tokio::fs::File::from_std(File::open(source).map_err(cannot)?);
+    if meta.is_file() {
+        return Ok(Upload::new(file).with_length(meta.len()));
+    }
+    begun(file).await.map_err(cannot)
+}
+
+/// Returns an upload of a pipe once its first bytes are there. `docker save` prepares a large image for
+/// minutes, and the node ends an upload that pauses for 30 s.
+async fn begun(pipe: impl AsyncRead + Unpin + Send + 'static) -> io::Result<Upload> {
+    let mut pipe = BufReader::new(pipe);
+    pipe.fill_buf().await?;
+    Ok(Upload::new(pipe))
 }
 
 /// An upload of what `work` writes in its own thread. If `work` fails, the upload fails with the same error.
@@ -173,12 +183,12 @@ mod tests {
         assert_eq!(reader.read_u8().await.unwrap_err().to_string(), "broken");
     }
 
-    #[test]
-    fn a_folder_without_an_oci_layout_is_refused_with_what_to_do() {
+    #[tokio::test]
+    async fn a_folder_without_an_oci_layout_is_refused_with_what_to_do() {
         let folder = tempfile::tempdir().unwrap();
-        let error = open(folder.path()).err().unwrap();
+        let error = open(folder.path()).await.err().unwrap();
         assert!(error.to_text().contains("tar -C"), "{}", error.to_text());
         assert_eq!(error.code(), 2);
-        assert_eq!(open(Path::new("/does/not/exist")).err().unwrap().code(), 3);
+        assert_eq!(open(Path::new("/does/not/exist")).await.err().unwrap().code(), 3);
     }
 }

@@ -1,10 +1,13 @@
 //! Images: pulled on demand, with the user's credentials, and removed.
 
+use std::io::Write;
+use std::os::unix::net::UnixListener;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{ID, answer, blixard, code_out_err, node, refusal, vm, with};
+use super::{ID, answer, blixard, code_out_err, node, read_request, refusal, vm, with};
 
 const PULL: &str = "POST /v1/images:pull HTTP/1.1";
 
@@ -133,6 +136,31 @@ fn an_import_with_the_kernel_prints_the_image_even_if_that_has_none() {
     let ((code, out, err), _) = with(vec![imported(), refusal("422 None", "unprocessable")], &import);
     assert_eq!((code, out.as_str()), (1, "debian\n"));
     assert!(err.ends_with("Try: try that\n"), "{err}");
+}
+
+#[test]
+fn an_import_from_a_pipe_asks_the_node_only_when_the_first_bytes_are_there() {
+    let folder = tempfile::tempdir().unwrap();
+    let socket = folder.path().join("node.sock");
+    let listener = UnixListener::bind(&socket).unwrap();
+    let mut import = Command::new(env!("CARGO_BIN_EXE_blixard"))
+        .env("BLIXARD_HOST", &socket)
+        .args(["image", "import", "-", "--name", "late"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    std::thread::sleep(Duration::from_millis(500));
+    listener.set_nonblocking(true).unwrap();
+    assert!(listener.accept().is_err(), "the node would end an upload that sends nothing");
+    listener.set_nonblocking(false).unwrap();
+    import.stdin.take().unwrap().write_all(b"an archive").unwrap();
+    let (mut stream, _) = listener.accept().unwrap();
+    let request = read_request(&mut stream);
+    assert!(request.contains("\r\nan archive\r\n"), "{request}");
+    stream.write_all(answer("201 Created", &view("late").to_string()).as_bytes()).unwrap();
+    let (code, out, _) = code_out_err(&import.wait_with_output().unwrap());
+    assert_eq!((code, out.as_str()), (0, "late\n"));
 }
 
 #[test]
