@@ -57,8 +57,8 @@ pub struct RunOptions {
     #[arg(long)]
     pub name: Option<String>,
     /// Environment variable; a bare NAME takes its value from the environment of this command
-    #[arg(short, long, value_name = "NAME=VALUE", value_parser = units::parse_env)]
-    pub env: Vec<(String, String)>,
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = units::parse_optional_env)]
+    pub env: Vec<units::Variable>,
     /// File with environment variables, one NAME=VALUE in each line; -e wins
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
@@ -148,7 +148,7 @@ fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
     Ok(VmSpec {
         env: variables
             .into_iter()
-            .chain(options.env.iter().cloned())
+            .chain(options.env.iter().flatten().cloned())
             .chain(options.cloud_init.variables()?)
             .collect(),
         cmdline: cmdline(options, &spec.cmdline),

@@ -17,6 +17,18 @@ fn a_detached_run_prints_the_id_it_chose_and_nothing_else() {
 }
 
 #[test]
+fn a_variable_that_is_not_set_here_is_left_out() {
+    let folder = tempfile::tempdir().unwrap();
+    let asked = node(folder.path(), vec![answer("201 Created", &vm("pending", ""))]);
+    let run = ["run", "-d", "-e", "BLIXARD_THIS_IS_NOT_SET", "-e", "HOME", "-e", "A=b", "img"];
+    let (code, _, err) = code_out_err(&blixard(folder.path(), &run));
+    assert_eq!(code, 0, "{err}");
+    let request = asked.recv().unwrap();
+    let body: serde_json::Value = serde_json::from_str(request.split_once("\r\n\r\n").unwrap().1).unwrap();
+    assert_eq!(body["spec"]["env"], serde_json::json!({ "A": "b", "HOME": folder.path().to_str().unwrap() }));
+}
+
+#[test]
 fn a_waiting_run_prints_the_id_and_then_the_reason_of_a_failure() {
     let failed = vm("failed", r#","reason":"no such volume""#);
     let answers = vec![
