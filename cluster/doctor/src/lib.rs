@@ -6,12 +6,14 @@
 //! * [`limits`]: limits of the kernel that a thousand VMs would reach
 //! * `network`: what keeps VMs from reaching other hosts or resolving names
 //! * `memory`: settings that cost VMs memory or speed
+//! * `services`: programs that configure interfaces, and the unit that stops VMs at a shutdown
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic))]
 
 pub mod limits;
 mod memory;
 mod network;
+mod services;
 
 use std::fs::File;
 use std::io::Read;
@@ -33,7 +35,7 @@ const FILE_BYTES_MAX: u64 = 8 << 20;
 /// Makes all checks.
 pub fn examine(root: &Path) -> Vec<Finding> {
     let limits = limits::LIMITS.iter().filter_map(|limit| limit.check(root));
-    limits.chain(network::examine(root)).chain(memory::examine(root)).collect()
+    limits.chain(network::examine(root)).chain(memory::examine(root)).chain(services::examine(root)).collect()
 }
 
 /// A finding. `fix` is a command or a sentence.

@@ -9,7 +9,7 @@ use blixard_api::server::Finding;
 use crate::{BAD, OK, WARNING, finding, number, read};
 
 /// The bridges of Blixard's networks have this at the beginning of their names.
-const BRIDGE: &str = "bx-";
+pub const BRIDGE: &str = "bx-";
 /// The interfaces of VMs have this at the beginning of their names.
 const NIC: &str = "bxv";
 /// Files with the host's name servers. Where the first one names only a server on the host itself, the others
