@@ -12,6 +12,7 @@ programs=$PWD/target/programs images=$PWD/target/guest-images
 simulation="" simulated=""
 
 runs() { [ "$only" = all ] || [ "$only" = "$1" ]; }
+wanted() { case " ${filter:-$1} " in *" $1 "*) ;; *) return 1 ;; esac; }
 
 # The simulation only needs processors. Emulated hosts leave some of them idle, so it runs beside them.
 begin_simulation() {
@@ -149,6 +150,39 @@ three_hosts() {
         "BLIXARD_THREE_HOSTS=1 /opt/blixard/three_hosts $filter"
 }
 
+# The tiers that `install` names, or those of them in the filter.
+installation() {
+    if wanted package || wanted neighbours; then always "two versions of the Debian package" 10 build_packages; fi
+    if wanted package; then always "their installation, upgrade and removal, in the rig" 120 debian_package; fi
+    if wanted reboot; then always "a reboot of a host with VMs, in the rig" 180 host_reboot; fi
+    if wanted neighbours; then
+        if command -v apt-get >/dev/null; then
+            always "Docker, ufw, firewalld and systemd-resolved beside Blixard, in the rig" 300 neighbours
+        else
+            skip "other programs beside Blixard: downloading their packages needs apt"
+        fi
+    fi
+    if wanted first-hour; then always "the first hour of users of other tools, in the rig" 400 first_hour; fi
+    wanted web-application || wanted images || return 0
+    reason=""
+    if [ "$(id -u)" = 0 ] && reason=$(sh tests/prerequisites.sh images 2>&1); then
+        always "images built with buildah, umoci and skopeo" 300 build_images
+        if wanted web-application; then always "a web application that another host uses, in the rig" 900 web_application; fi
+        if wanted images; then always "images of common servers, in the rig" 900 built_images; fi
+    else
+        skip "images built with buildah, umoci and skopeo, a web application: ${reason:-building them needs root}"
+    fi
+}
+
+if [ "$only" = install ]; then
+    for name in $filter; do
+        case $name in
+        package | reboot | neighbours | first-hour | web-application | images) ;;
+        *) echo "there is no test $name; there are: package reboot neighbours first-hour web-application images" >&2; exit 2 ;;
+        esac
+    done
+fi
+
 always "building" 420 sh tests/build.sh --tests
 kvm=$("$bin/blixard-vmm" probe || true)
 case $kvm in
@@ -172,22 +206,7 @@ if [ "$only" != unit ]; then
     if reason=$(sh tests/prerequisites.sh rig 2>&1) && reason=$("$bin/blixard-rig" doctor 2>&1); then
         always "images for the rig" 60 "$bin/blixard-rig" guest-images "$images"
         if [ "$only" = install ]; then
-            always "the first hour of users of other tools, in the rig" 400 first_hour
-            if [ "$(id -u)" = 0 ] && reason=$(sh tests/prerequisites.sh images 2>&1); then
-                always "images built with buildah, umoci and skopeo" 300 build_images
-                always "these images, in the rig" 900 built_images
-                always "a web application that another host uses, in the rig" 900 web_application
-            else
-                skip "images built with buildah, umoci and skopeo, a web application: ${reason:-building them needs root}"
-            fi
-            always "two versions of the Debian package" 10 build_packages
-            always "their installation, upgrade and removal, in the rig" 120 debian_package
-            if command -v apt-get >/dev/null; then
-                always "Docker, ufw, firewalld and systemd-resolved beside Blixard, in the rig" 300 neighbours
-            else
-                skip "other programs beside Blixard: downloading their packages needs apt"
-            fi
-            always "a reboot of a host with VMs, in the rig" 180 host_reboot
+            installation
             sum_up
             exit
         fi
