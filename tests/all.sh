@@ -117,11 +117,12 @@ web_application() {
          blixard dev --no-kernel --state /var/tmp/state --run /var/tmp/run -- sh /opt/tests/web-application.sh /opt/images'
 }
 
-# The same programs as two versions of the package.
+# The same programs as two versions of the package. OLD_PACKAGE=FILE replaces the first one.
 build_packages() {
     for version in 1.0 1.1; do
         DPKG_DEB_COMPRESSOR_TYPE=none sh nix/package.sh --version $version --only deb "$programs" target/package-tests || return
     done
+    [ -z "${OLD_PACKAGE:-}" ] || cp "$OLD_PACKAGE" target/package-tests/blixard_1.0_amd64.deb
 }
 
 debian_package() {

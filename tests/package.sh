@@ -62,11 +62,15 @@ boot=$(boot) || fail "exec: exit code $?"
 pid=$(systemctl show -p MainPID --value blixard-agent.service)
 
 echo '# kept' >>/etc/blixard/agent.toml
+# The last release has neither of these.
+rm -f /etc/blixard/names.toml /etc/blixard/netd.toml
 try dpkg -i "$2" </dev/null
 [ "$(systemctl show -p MainPID --value blixard-agent.service)" != "$pid" ] || fail "the upgrade left the old agent running"
 grep -q '^# kept$' /etc/blixard/agent.toml || fail "the upgrade replaced changed settings"
+for file in names.toml netd.toml; do [ -e "/etc/blixard/$file" ] || fail "the upgrade did not create $file"; done
 soon 300 boot
 is "$boot" boot
+is new blixard run --rm busybox echo new
 
 try dpkg -r blixard
 ! ps -eo comm | grep blixard || fail "a process runs after the removal"
