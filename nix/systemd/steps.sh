@@ -105,6 +105,8 @@ stop_everything() {
         $libexec/blixard-agent --config /etc/blixard/agent.toml shutdown --within 60 || :
     # shellcheck disable=SC2046 # a list of words
     $invoke stop $(enabled_units) blixard-netd.service || :
+    # systemd lists a unit that has failed even when its file is gone.
+    systemctl reset-failed 'blixard-*' 2>/dev/null || :
     # VMs outlive an agent that did not run.
     vms=/sys/fs/cgroup/blixard
     if [ -d $vms ]; then
