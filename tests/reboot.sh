@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs Blixard on the second host of a rig and reboots that host while VMs run. They must end in good
-# order and run again, except for one that was started with `--restart no`.
+# order, lose nothing that they wrote, and run again, except for one that was started with `--restart no`.
 #   reboot.sh FOLDER-OF-PROGRAMS FOLDER-OF-IMAGES FOLDER-OF-UNITS
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
@@ -20,14 +20,18 @@ release=$(ls /lib/modules | grep cloud | head -n 1)
 soon 300 on blixard ps
 try on blixard kernel import --name default --kernel "/boot/vmlinuz-$release" --modules "/lib/modules/$release"
 try on blixard image import "$2/busybox.tar" --name busybox
-# What the guest writes at its end is there afterwards only if it had the time to end.
-work='trap "echo orderly >/root/end; exit 0" TERM; while :; do sleep 1; done'
+# The guest writes numbered lines and never syncs. It writes the last number only if it has the time to end.
+work='[ ! -e /root/end ] || exec sleep 100000
+    go=yes n=0; trap "go=" TERM
+    while [ -n "$go" ]; do n=$((n + 1)); echo $n >>/root/lines; sleep 1; done
+    echo $n >/root/end'
 try on "blixard run -d --name web busybox sh -c '$work'"
 try on blixard run -d --restart no --name never busybox sleep 100000
 try on blixard wait --for ready --timeout 1000s web never
 # Only a shutdown of the host stops VMs, not the unit.
 try on systemctl restart blixard-guests.service
-try on blixard exec web true
+soon 120 on blixard exec web test -s /root/lines
+is 1 field web start
 
 # The first use of some features of the kernel may hang an emulated host. The rig avoids that only when it
 # boots a host itself, see `hold.sh`.
@@ -44,7 +48,9 @@ soon 600 on blixard ps
 # Until the agent reports that the VM has ended, the cluster shows its state before the reboot.
 soon 600 has_started_again
 try on blixard wait --for ready --timeout 1000s web
-is orderly on blixard exec web cat /root/end
+last=$(on blixard exec web cat /root/end) || fail "the VM had no time to end"
+[ -n "$last" ] || fail "what the VM wrote last is lost"
+is "$(seq "$last")" on blixard exec web cat /root/lines
 is 1 field never start
 case $(field never phase) in stopped | failed) ;; *) fail "a VM with --restart no runs" ;; esac
-step "reboot: a VM ended cleanly with its host and ran again"
+step "reboot: a VM ended cleanly with its host, lost no line and ran again"
