@@ -38,9 +38,9 @@ build() {
     skopeo copy -q "containers-storage:${store}localhost/docker" "docker-archive:$out/docker.tar"
 
     # Like Debian's cloud images: a partition with the system and its own kernel. tiny-initramfs only satisfies a
-    # dependency of the kernel.
+    # dependency of the kernel. systemd-networkd configures a nic only after udev has announced it.
     mmdebstrap -q --variant=minbase --dpkgopt=path-exclude=/usr/share/doc/* \
-        --include=systemd-sysv,dbus,sudo,iproute2,netplan.io,cloud-init,openssh-server,tiny-initramfs,linux-image-cloud-amd64 \
+        --include=systemd-sysv,udev,dbus,sudo,iproute2,netplan.io,cloud-init,openssh-server,tiny-initramfs,linux-image-cloud-amd64 \
         --customize-hook='systemctl --root "$1" enable systemd-networkd' \
         "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$folder/root"
     truncate -s 2G "$out/cloud.raw"
@@ -161,11 +161,15 @@ cloud() {
     ssh-keygen -q -t ed25519 -N "" -f "$folder/key"
     # Only the kernel of the disk is left.
     try blixard kernel rm default
-    try blixard run -d --wait ready --name cloud -m 512M --ssh-key "$folder/key.pub" --user-data "$folder/user-data" cloud
+    try blixard run -d --wait ready --name cloud -m 512M -p 2222:22 --ssh-key "$folder/key.pub" --user-data "$folder/user-data" cloud
     is cloud blixard kernel ls -o name
     soon 1500 blixard exec cloud test -e /done
     is cloud blixard exec cloud hostname
     try blixard exec cloud grep -qF "$(cut -d ' ' -f 2 "$folder/key.pub")" /home/debian/.ssh/authorized_keys
+    # Init leaves the addresses to cloud-init, so only a connection shows that the VM has them.
+    try blixard exec cloud ip address
+    soon 300 timeout 120 ssh -n -F /dev/null -i "$folder/key" -o BatchMode=yes -o StrictHostKeyChecking=no \
+        -o UserKnownHostsFile=/dev/null -o KexAlgorithms=curve25519-sha256 -p 2222 debian@127.0.0.1 true
     try blixard stop -t 300 cloud
     try blixard rm cloud
 }
