@@ -9,6 +9,7 @@ use blixard_api::network::CreateNetwork;
 use blixard_api::placement::Constraint;
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::{CreateVm, StopVm, VmView};
+use blixard_api::volume::CreateVolume;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::json;
 
@@ -22,6 +23,7 @@ use crate::lifecycle::REQUESTS_AT_ONCE;
 use crate::pull::PullWhen;
 use crate::run::create;
 use crate::units::now_ms;
+use crate::volume::new_id;
 use crate::wait::{ended, exit_code, failed};
 
 /// Longest time that a VM may take to stop or to vanish.
@@ -44,7 +46,7 @@ pub async fn present(context: &Context, wanted: &Wanted) -> Result<Present, CliE
         }
     };
     let volumes = async {
-        if wanted.volumes.iter().all(|volume| volume.size_mib.is_none()) {
+        if wanted.unmounted.is_empty() && wanted.volumes.iter().all(|volume| volume.size_mib.is_none()) {
             return Ok(vec![]);
         }
         client.list_named_volumes(project, &[]).await.map(|page| page.items)
@@ -91,6 +93,14 @@ impl Worker<'_> {
         if let Some(quota) = &plan.quota {
             client.set_quota(project, quota).await?;
             self.say("changed quota of", project)?;
+        }
+        // After the quota, which may have been too low for them.
+        for volume in &plan.new_volumes {
+            let mut request = CreateVolume::new(new_id()?, volume.name.as_str());
+            request.size_mib = volume.size_mib;
+            request.labels.insert(APP.into(), self.wanted.name.clone());
+            client.create_volume(project, &request).await?;
+            self.say("created volume", &volume.name)?;
         }
         // New VMs may need their ports and volumes. Those that others depend on are removed last.
         let mut removed = BTreeMap::<usize, Vec<&VmView>>::new();

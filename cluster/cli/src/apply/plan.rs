@@ -12,7 +12,7 @@ use blixard_vmm_api::template::{COLD_WORD, has_word};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::wanted::{APP, FILES, Network, SERVICE, Service, Wanted};
+use super::wanted::{APP, FILES, Network, SERVICE, Service, Volume, Wanted};
 use crate::units::show_bytes;
 use crate::wait::{ended, exit_code};
 
@@ -51,6 +51,8 @@ pub struct Wishes {
 pub struct Plan<'a> {
     /// Networks to create.
     pub networks: Vec<&'a Network>,
+    /// Volumes to create.
+    pub new_volumes: Vec<&'a Volume>,
     /// Volumes to grow, with present and new size in MiB.
     pub volumes: Vec<(&'a str, u64, u64)>,
     /// New quota.
@@ -117,6 +119,8 @@ pub fn plan<'a>(wanted: &'a Wanted, present: &'a Present, wishes: Wishes) -> Pla
     (plan.removed, plan.left) = others.partition(|vm| wishes.prune || is_surplus(vm, wanted));
     plan.networks =
         wanted.networks.iter().filter(|network| !present.networks.contains(&network.name)).collect();
+    plan.new_volumes =
+        wanted.unmounted.iter().filter(|volume| !present.volumes.contains_key(&volume.name)).collect();
     for volume in &wanted.volumes {
         if let (Some(size), Some(now)) = (volume.size_mib, present.volumes.get(&volume.name))
             && *now < size
@@ -260,6 +264,7 @@ impl Plan<'_> {
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
         self.networks.is_empty()
+            && self.new_volumes.is_empty()
             && self.volumes.is_empty()
             && self.quota.is_none()
             && self.services.is_empty()
@@ -270,6 +275,7 @@ impl Plan<'_> {
     pub fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> =
             self.networks.iter().map(|network| format!("+ network {}", network.name)).collect();
+        lines.extend(self.new_volumes.iter().map(|volume| format!("+ volume {}", volume.name)));
         for (volume, from, to) in &self.volumes {
             let size = |mib: &u64| show_bytes(mib.saturating_mul(1 << 20));
             lines.push(format!("~ volume {volume}: size: {} -> {}", size(from), size(to)));

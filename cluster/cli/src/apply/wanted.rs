@@ -39,6 +39,9 @@ pub struct Wanted {
     /// Volumes that belong to the application.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<Volume>,
+    /// Those of the volumes that no VM or job mounts. The cluster creates the others with their first VM.
+    #[serde(skip)]
+    pub unmounted: Vec<Volume>,
     /// Quota of the project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<Quota>,

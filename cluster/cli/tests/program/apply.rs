@@ -75,6 +75,13 @@ impl Node {
             return ("201 Created", view);
         }
         if let Some(name) = path.strip_prefix("/v1/projects/default/volumes") {
+            if method == "POST" {
+                let mut volume = body;
+                merge(&mut volume, json!({ "project": "default", "generation": 1 }));
+                merge(&mut volume, json!({ "created_at_ms": 1, "exists": false }));
+                self.volumes.push(volume.clone());
+                return ("201 Created", volume);
+            }
             let at = self.volumes.iter().position(|volume| volume["name"] == name.trim_start_matches('/'));
             if let ("DELETE", Some(at)) = (method, at) {
                 return ("200 OK", self.volumes.remove(at));
@@ -348,6 +355,20 @@ fn deleting_an_application_keeps_volumes_that_it_did_not_create_and_networks_tha
         assert!(err.contains(part), "{part}: {err}");
     }
     assert_eq!(node.lock().unwrap().volumes.len(), 2);
+}
+
+#[test]
+fn a_volume_that_no_vm_mounts_is_created_once_and_belongs_to_the_application() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::start(folder.path());
+    let file = "name: shop\nvolumes: {spare: 2G}\n";
+    assert_eq!(run(folder.path(), file, &["diff"]), (1, "+ volume spare\n".into(), String::new()));
+    let (code, out, err) = run(folder.path(), file, &["apply"]);
+    assert_eq!((code, out.as_str()), (0, "created volume spare\n"), "{err}");
+    assert_eq!(node.lock().unwrap().volumes[0]["size_mib"], 2048);
+    assert_eq!(run(folder.path(), file, &["diff"]), (0, String::new(), String::new()));
+    let (code, out, err) = run(folder.path(), file, &["delete", "--volumes"]);
+    assert_eq!((code, out.as_str()), (0, "removed volume spare\n"), "{err}");
 }
 
 #[test]
