@@ -8,7 +8,7 @@ use blixard_api::image::PullImage;
 use blixard_api::update::{self, UpdatePlan};
 use blixard_api::vm::{Desired, VmView};
 use blixard_vmm_api::streams::StreamMode;
-use clap::Args;
+use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
 use crate::args::VmArgs;
@@ -62,6 +62,9 @@ pub struct UpdateOptions {
     /// Label to add or replace; KEY- removes it
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label_change)]
     pub label: Vec<Change>,
+    /// Remove all published ports, volumes, aliases, name servers or extra hosts; can be repeated
+    #[arg(long, value_enum, value_name = "WHAT")]
+    pub clear: Vec<ListSetting>,
     #[command(flatten)]
     pub vms: VmArgs,
     /// Command and arguments, instead of the present ones
@@ -70,6 +73,21 @@ pub struct UpdateOptions {
     // Its headings would also apply to what follows it.
     #[command(flatten)]
     pub settings: Settings,
+}
+
+/// A setting with several values, which `--clear` removes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ListSetting {
+    /// Published ports
+    Ports,
+    /// Mounted volumes; their data is not deleted
+    Volumes,
+    /// Names from --network-alias
+    Aliases,
+    /// Name servers from --dns
+    Dns,
+    /// Names from --add-host
+    Hosts,
 }
 
 /// Options of `rename`.
@@ -194,7 +212,7 @@ fn patch(options: &UpdateOptions, image: Option<&str>, view: &VmView) -> Result<
             suggestion: format!("blixard cp {} {}:{}", folder.from.display(), view.name, folder.to),
         });
     }
-    let mut attached = difference(&Attachments::default(), &attachments)?;
+    let mut attached = difference(&cleared(&options.clear, &view.attachments), &attachments)?;
     if let (Some(limits), Some(members)) = (options.settings.limits.patch(), attached.as_object_mut()) {
         members.insert("limits".into(), limits);
     }
@@ -202,6 +220,24 @@ fn patch(options: &UpdateOptions, image: Option<&str>, view: &VmView) -> Result<
         members.insert("secrets".into(), Value::Null);
     }
     Ok(json!({ "spec": changed, "attachments": attached }))
+}
+
+/// The present values of the settings that are cleared. A patch that starts from them removes them.
+fn cleared(settings: &[ListSetting], present: &Attachments) -> Attachments {
+    let mut old = Attachments::default();
+    for setting in settings {
+        match setting {
+            ListSetting::Ports => {
+                old.ports.clone_from(&present.ports);
+                old.publish_exposed = present.publish_exposed;
+            }
+            ListSetting::Volumes => old.mounts.clone_from(&present.mounts),
+            ListSetting::Aliases => old.aliases.clone_from(&present.aliases),
+            ListSetting::Dns => old.dns.clone_from(&present.dns),
+            ListSetting::Hosts => old.hosts.clone_from(&present.hosts),
+        }
+    }
+    old
 }
 
 fn difference<T: serde::Serialize>(from: &T, to: &T) -> Result<Value, CliError> {
@@ -290,6 +326,21 @@ mod tests {
         assert_eq!(spec("web --restart always")["restart"]["when"], "always");
         let limits = &patch_of("web --disk-bps 50MB --net-bps none", &view())["attachments"];
         assert_eq!(*limits, json!({ "limits": { "disk_bps": 50 << 20, "net_bps": null } }));
+    }
+
+    #[test]
+    fn cleared_settings_keep_only_the_values_that_are_given_again() {
+        let has = json!({
+            "ports": [{ "host": 8080, "vm": 80 }], "publish_exposed": true, "aliases": ["www"],
+            "mounts": [{ "volume": "data", "path": "/data" }], "hosts": { "old": "192.0.2.1" },
+        });
+        let view = VmView { attachments: serde_json::from_value(has).unwrap(), ..view() };
+        let changed = |words: &str| patch_of(words, &view)["attachments"].clone();
+        assert_eq!(changed("web --clear ports"), json!({ "ports": null, "publish_exposed": null }));
+        assert_eq!(changed("web --clear volumes --clear dns"), json!({ "mounts": null }));
+        assert_eq!(changed("web --clear aliases --network-alias shop"), json!({ "aliases": ["shop"] }));
+        let hosts = changed("web --clear hosts --add-host new:192.0.2.2");
+        assert_eq!(hosts, json!({ "hosts": { "new": "192.0.2.2", "old": null } }));
     }
 
     #[test]
