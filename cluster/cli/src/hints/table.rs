@@ -1,4 +1,4 @@
-//! What users of docker or kubectl type, and what Blixard has instead.
+//! What users of docker, incus or kubectl type, and what Blixard has instead.
 
 /// What to do instead of commands or options that Blixard does not have.
 pub struct Hint {
@@ -101,7 +101,7 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard -p NAME run IMAGE; blixard quota ls",
     },
     Hint {
-        words: &["context", "use-context"],
+        words: &["context", "use-context", "config use-context", "config get-contexts", "remote"],
         reason: "an option or a variable chooses the cluster",
         instead: "blixard -H https://HOST:7440 --token TOKEN ps, or BLIXARD_HOST and BLIXARD_TOKEN",
     },
@@ -183,7 +183,7 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard stop -t 0 VM",
     },
     Hint {
-        words: &["edit", "patch", "set", "config", "label", "annotate"],
+        words: &["edit", "patch", "set", "config set", "config edit", "config device", "label", "annotate"],
         reason: "VMs are changed by `update`",
         instead: "blixard update VM -m 1G -e NAME=VALUE --label KEY=VALUE",
     },
@@ -202,7 +202,11 @@ pub const HINTS: &[Hint] = &[
         reason: "`ps` lists VMs, and other things have an `ls` of their own",
         instead: "blixard ps; blixard node ls; blixard inspect VM -o yaml",
     },
-    Hint { words: &["describe"], reason: "details are shown by `inspect`", instead: "blixard inspect VM" },
+    Hint {
+        words: &["describe", "config show"],
+        reason: "details are shown by `inspect`",
+        instead: "blixard inspect VM",
+    },
     Hint {
         words: &["ssh", "shell", "sh"],
         reason: "`exec` runs commands in a VM, and needs no SSH",
@@ -212,6 +216,18 @@ pub const HINTS: &[Hint] = &[
         words: &["pause", "unpause", "suspend"],
         reason: "VMs are stopped, or forked into one that is kept on disk with its memory",
         instead: "blixard stop VM; blixard fork --suspended VM NAME",
+    },
+    Hint {
+        words: &["file"],
+        reason: "files are copied by `cp`",
+        instead: "blixard cp FILE VM:/PATH; blixard cp VM:/PATH FILE",
+    },
+    Hint { words: &["copy"], reason: "running VMs are copied by `fork`", instead: "blixard fork VM NAME" },
+    Hint { words: &["move"], reason: "VMs are renamed by `rename`", instead: "blixard rename VM NAME" },
+    Hint {
+        words: &["storage"],
+        reason: "`volume` manages volumes, and `run -v` mounts them",
+        instead: "blixard volume create NAME; blixard run -v NAME:/PATH IMAGE",
     },
     Hint {
         words: &["commit"],
