@@ -202,9 +202,9 @@ pub enum Command {
     /// Volumes, which outlive their VMs: create, list, grow, copy, export, import, delete
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// Keep the present disk of a VM, or list and delete snapshots
+    /// Take a snapshot of a VM, or list and delete snapshots
     Snapshot(SnapshotOptions),
-    /// Give a VM the disk of a snapshot
+    /// Restore a VM from a snapshot
     Restore(RestoreOptions),
     /// Tokens for the API over TLS: create, list, revoke
     #[command(subcommand)]

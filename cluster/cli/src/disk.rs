@@ -65,7 +65,7 @@ pub async fn import(context: &Context, options: ImportOptions) -> Result<u8, Cli
     let mut head = vec![];
     source.by_ref().take(HEAD).read_to_end(&mut head).map_err(cannot)?;
     let bytes = ext4_bytes(&head).ok_or_else(|| CliError::Usage {
-        message: format!("{shown} is no disk with an ext4 file system at its beginning"),
+        message: format!("{shown} is not a raw disk that starts with an ext4 file system"),
         suggestion: "make one from a folder: mkfs.ext4 -d FOLDER disk.img 1G".into(),
     })?;
     let volume = options.volume.request()?;

@@ -7,7 +7,7 @@ use clap::Args;
 
 use crate::error::CliError;
 
-/// Names of a new VM and in it.
+/// The names of a VM, and how it resolves those of others.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Network")]
 pub struct NameOptions {

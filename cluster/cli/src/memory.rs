@@ -14,7 +14,7 @@ use crate::units::now_ms;
 use crate::volume::new_id;
 
 /// All VMs of the project, of which some are snapshots.
-pub struct Memories {
+pub struct MemorySnapshots {
     vms: Vec<VmView>,
 }
 
@@ -23,7 +23,7 @@ fn is_snapshot(vm: &VmView) -> bool {
     vm.start == 0 && vm.forked_from.is_some()
 }
 
-impl Memories {
+impl MemorySnapshots {
     /// Asks for the VMs of the project.
     pub async fn load(context: &Context) -> Result<Self, CliError> {
         Ok(Self { vms: context.client.list_vms(&context.project, &[]).await?.items })
@@ -66,7 +66,7 @@ impl Memories {
     }
 }
 
-/// The name of a snapshot, which is a VM and so has the name of one.
+/// A snapshot with memory is a VM, so its name cannot contain `@`.
 fn full_name(vm: &VmView, own: &str) -> String {
     format!("{}-{own}", vm.name)
 }
@@ -75,7 +75,7 @@ fn full_name(vm: &VmView, own: &str) -> String {
 pub async fn take(context: &Context, vm: &VmView, name: Option<String>) -> Result<u8, CliError> {
     let own = name.unwrap_or_else(|| moment::name(now_ms()));
     let fork = ForkVm { id: new_id()?, name: Some(full_name(vm, &own)), with: None, suspended: true };
-    let progress = Progress::start(context.output, &format!("keeping memory and disk of {}", vm.name));
+    let progress = Progress::start(context.output, &format!("saving memory and disk of {}", vm.name));
     let (client, project) = (&context.client, &context.project);
     let id = client.fork_vm(project, &vm.id.to_string(), &fork).await?.id.to_string();
     if !vm.spec.labels.is_empty() {
@@ -112,7 +112,7 @@ mod tests {
             vm(4, "web-c", 0, Some(9)),
             vm(5, "warm", 0, Some(1)),
         ];
-        let all = Memories { vms };
+        let all = MemorySnapshots { vms };
         let found = |name| all.of(&all.vms[0], name).map(|vm| vm.name.as_str());
         assert_eq!((found("a"), found("web-a"), found("warm")), (Some("web-a"), Some("web-a"), Some("warm")));
         assert_eq!((found("b"), found("c")), (None, None), "one has run, the other is of another VM");

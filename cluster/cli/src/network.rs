@@ -37,14 +37,14 @@ pub enum NetworkCommand {
     },
     /// Let the VMs of one network reach those of another
     Allow(AccessOptions),
-    /// End what `allow` began; existing connections may continue
+    /// Withdraw the permission that `allow` gave; existing connections may continue
     Deny(AccessOptions),
 }
 
 /// Two networks.
 #[derive(Debug, Args)]
 pub struct AccessOptions {
-    /// Network whose VMs begin connections; PROJECT/NAME for one of another project
+    /// Network whose VMs open connections; PROJECT/NAME for one of another project
     pub from: String,
     /// Network whose VMs are reached
     pub to: String,

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use crate::Context;
 use crate::error::{CliError, code};
-use crate::memory::{self, Memories};
+use crate::memory::{self, MemorySnapshots};
 use crate::progress::Progress;
 use crate::results::change_each;
 use crate::volume::{copy, named, snapshots};
@@ -22,10 +22,10 @@ pub struct SnapshotOptions {
     take: TakeOptions,
 }
 
-/// What to keep.
+/// Options of a new snapshot.
 #[derive(Debug, Args)]
 pub struct TakeOptions {
-    /// Keep memory and processes too: the VM later continues from there instead of booting
+    /// Save memory and processes too: the VM later continues from there instead of booting
     #[arg(long, alias = "stateful")]
     memory: bool,
     /// Name, id or unambiguous prefix of an id
@@ -86,7 +86,7 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
                 volume.snapshot && of.as_deref().is_none_or(|name| is_of(volume, name))
             };
             all.retain(is_wanted);
-            let with_memory = Memories::load(context).await?.list().filter(is_wanted).collect();
+            let with_memory = MemorySnapshots::load(context).await?.list().filter(is_wanted).collect();
             snapshots(context, all, with_memory)?;
             Ok(0)
         }
@@ -95,7 +95,7 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
                 let found = match context.client.named_volume(&context.project, &name).await {
                     Err(error) if error.status() == Some(404) => {
                         // One with memory is a VM.
-                        let all = Memories::load(context).await?;
+                        let all = MemorySnapshots::load(context).await?;
                         let id = all.named(&name).ok_or(error)?.id.to_string();
                         context.client.delete_vm(&context.project, &id, false).await?;
                         return Ok(name);
@@ -104,7 +104,7 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
                 };
                 if !found.snapshot {
                     return Err(CliError::Usage {
-                        message: format!("{name} is a volume and no snapshot"),
+                        message: format!("{name} is a volume, not a snapshot"),
                         suggestion: format!("blixard volume rm {name}"),
                     });
                 }
@@ -124,7 +124,7 @@ async fn take(context: &Context, TakeOptions { memory, vm, name }: TakeOptions) 
     let others: Vec<&str> = view.attachments.mounts.iter().map(|mount| mount.volume.as_str()).collect();
     if !others.is_empty() && view.attachments.mounts.iter().all(|mount| mount.path != "/") {
         context.output.note(&format!(
-            "a snapshot has the VM's own disk, not its volumes ({}): blixard volume snapshot VOLUME",
+            "a snapshot contains the VM's own disk, but not its volumes ({}): blixard volume snapshot VOLUME",
             others.join(", ")
         ));
     }
@@ -154,7 +154,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     let vm = context.vm(&options.vm);
     let view = vm.client.vm(vm.project, vm.name).await?;
     let (name, all) = (&view.name, named(context, &[]).await?);
-    let memories = Memories::load(context).await?;
+    let memories = MemorySnapshots::load(context).await?;
     let found = (find(&all, &view, &options.snapshot), memories.of(&view, &options.snapshot));
     if let (Some(disk), Some(memory)) = found {
         return Err(CliError::Usage {
@@ -202,7 +202,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     }
     drop(progress);
     context.output.note(&format!(
-        "the disk that {name} had is kept for 7 days: blixard volume ls shows it, blixard volume attach ID {name} goes back to it"
+        "the previous disk of {name} is kept for 7 days: blixard volume ls shows it, and blixard volume attach ID {name} brings it back"
     ));
     context.output.line(name)?;
     Ok(0)

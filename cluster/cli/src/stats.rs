@@ -25,7 +25,7 @@ const PREFIX_MIN: usize = 4;
 /// Options of `stats`.
 #[derive(Debug, Args)]
 pub struct StatsOptions {
-    /// Print the use once and return
+    /// Print the usage once and return
     #[arg(long)]
     pub no_stream: bool,
     /// Include the VMs of all projects
@@ -74,7 +74,7 @@ async fn check(context: &Context, list: &StatsList, names: &[String]) -> Result<
         names.iter().filter(|name| !list.vms.iter().any(|vm| is_named(&vm.name, &vm.id.to_string(), name)))
     {
         let view = context.client.vm(&context.project, name).await?;
-        context.output.note(&format!("{} does not run: it is {}", view.name, view.phase));
+        context.output.note(&format!("{} is not running: it is {}", view.name, view.phase));
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ pub fn warn(context: &Context, list: &StatsList) {
         let names = list.unanswered.join(", ");
         context
             .output
-            .note(&printable(&format!("VMs of these nodes are missing, which did not answer: {names}")));
+            .note(&printable(&format!("the list lacks the VMs of nodes that do not respond: {names}")));
     }
 }
 

@@ -24,7 +24,7 @@ const KEYS: &str = "c cpu  m memory  d disk  n network  a name  r reverse  h hos
 /// Options of `top`.
 #[derive(Debug, Args)]
 pub struct TopOptions {
-    /// What comes first
+    /// Column to sort by
     #[arg(long, value_enum, value_name = "COLUMN", default_value = "cpu")]
     pub sort: Column,
     /// Time between two updates

@@ -41,7 +41,7 @@ pub struct UpdateOptions {
     /// Only print what would change
     #[arg(long, conflicts_with = "now")]
     pub dry_run: bool,
-    /// Another image, or what its name refers to by now; the VM keeps its disk
+    /// Run another image, or a newer version of the same one; the VM keeps its disk
     #[arg(long, value_name = "IMAGE")]
     pub image: Option<String>,
     /// When to pull that image from its registry

@@ -57,7 +57,7 @@ pub enum VolumeCommand {
         /// New size, for example 20G, or how much to add: +5G
         size: String,
     },
-    /// Keep the present content of a volume
+    /// Take a snapshot of a volume
     Snapshot {
         /// Name or id
         volume: String,
@@ -71,7 +71,7 @@ pub enum VolumeCommand {
         /// Name of the new volume
         name: String,
     },
-    /// Put a copy of a snapshot in the place of a volume; the old one becomes a kept disk
+    /// Replace a volume with a copy of a snapshot; the old volume becomes a kept disk
     Restore {
         /// Name or id
         volume: String,
@@ -208,7 +208,7 @@ pub async fn copy(
     name: Option<String>,
     snapshot: bool,
 ) -> Result<u8, CliError> {
-    let what = if snapshot { "keeping the content of" } else { "copying" };
+    let what = if snapshot { "taking a snapshot of" } else { "copying" };
     let progress = Progress::start(context.output, &format!("{what} {}", of.name()));
     let wanted = CreateVolume { snapshot, ..CreateVolume::snapshot(new_id()?, of, name) };
     let copy = context.client.create_volume(&context.project, &wanted).await?;
@@ -226,7 +226,7 @@ async fn restore(context: &Context, name: &str, snapshot: String) -> Result<u8, 
     let new = context.client.create_volume(&context.project, &wanted).await?;
     let new = until_there(context, &new.id.to_string()).await;
     drop(progress);
-    // The old one has left its place, also if the copy cannot be made now.
+    // The old volume is a kept disk by now, even if the copy has failed.
     context.output.note("the old volume is kept for 7 days: blixard volume ls --kept");
     let new = new?;
     created(context, &new, &new.name)

@@ -248,8 +248,8 @@ impl Worker<'_> {
             request.attachments.address = address;
             create(self.context, PullWhen::Missing, None, request).await
         };
-        let wished = address.or(request.attachments.address);
-        let created = match with_address(request.clone(), wished).await {
+        let requested = address.or(request.attachments.address);
+        let created = match with_address(request.clone(), requested).await {
             // Another user may have the address by now.
             Err(CliError::Client(ClientError::Refused(_))) if address.is_some() => {
                 with_address(request, None).await?
@@ -268,8 +268,7 @@ impl Worker<'_> {
             let (client, project) = (&self.context.client, self.context.project.as_str());
             let patch = json!({ "spec": { "labels": { FILES: digest } } });
             match client.update_vm(project, &id, &patch, UpdateOptions::default()).await {
-                // A cluster with a low feature level changes no VMs. The next plan says that the files
-                // differ.
+                // Below feature level 12, VMs cannot be updated. The next plan then reports changed files.
                 Err(ClientError::Refused(_)) => {}
                 other => drop(other?),
             }

@@ -10,10 +10,10 @@ use clap::{Args, Subcommand};
 
 use super::carry_out::Worker;
 use super::load::{Choice, Loaded, find_compose, load};
-use super::plan::Wishes;
+use super::plan::PlanFlags;
 use super::scale::parse_scale;
 use super::wanted::{APP, SERVICE, Service, Wanted};
-use super::{bring_about, build, remove, warn};
+use super::{build, reconcile, remove, warn};
 use crate::args::{StartWait, VmArg, VmArgs};
 use crate::cp::interrupted;
 use crate::error::{CliError, code};
@@ -30,7 +30,7 @@ const PRUNE: &str = "--remove-orphans";
 /// Options of `compose`.
 #[derive(Debug, Args)]
 pub struct ComposeOptions {
-    /// Compose file; later ones change what the first one says [default: compose.yaml or docker-compose.yml,
+    /// Compose file; later ones override earlier ones [default: compose.yaml or docker-compose.yml,
     /// here or in a folder above, with compose.override.yaml]
     #[arg(short, long, value_name = "FILE")]
     pub file: Vec<PathBuf>,
@@ -92,7 +92,7 @@ pub struct UpOptions {
     /// Remove VMs of services that are no longer in the file
     #[arg(long)]
     pub remove_orphans: bool,
-    /// Create VMs again whose files of this computer have changed, with new disks
+    /// Create VMs again, with new disks, if local files that they have a copy of have changed
     #[arg(long)]
     pub recreate: bool,
     /// Create all VMs again, with new disks
@@ -302,14 +302,14 @@ async fn up(
         }
     }
     let wanted = loaded.complete()?;
-    let wishes = Wishes {
+    let flags = PlanFlags {
         prune: options.remove_orphans,
         recreate: options.recreate,
         renew: options.force_recreate,
         take_over: options.take_over,
         build: options.build,
     };
-    let done = bring_about(context, &wanted, wishes, options.timeout, PRUNE).await?;
+    let done = reconcile(context, &wanted, flags, options.timeout, PRUNE).await?;
     if options.wait {
         Worker { context, wanted: &wanted, timeout: options.timeout }.all_healthy().await?;
     }

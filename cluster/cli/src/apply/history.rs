@@ -81,7 +81,7 @@ pub async fn before(context: &Context, name: &str, base: &Path) -> Result<Wanted
     let known = context.client.application(&context.project, name).await?;
     match (known.revisions.get(1), known.revisions.first()) {
         (Some(revision), _) => restore(context, revision, base).await,
-        (None, Some(_)) => Err(unknown(&format!("nothing was applied before to {name:?}"))),
+        (None, Some(_)) => Err(unknown(&format!("the application {name:?} has no earlier revision"))),
         (None, None) => Err(unknown(&format!("the cluster has kept nothing of an application {name:?}"))),
     }
 }

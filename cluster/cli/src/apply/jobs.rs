@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 
 use super::carry_out::{END_TIME, Worker};
 use super::fields::{milliseconds, parsed, text};
-use super::plan::Wishes;
+use super::plan::PlanFlags;
 use super::tree::{Entry, Problem, problem};
 use super::wanted::{Service, Wanted};
 use crate::Context;
@@ -101,9 +101,9 @@ pub struct JobPlan<'a> {
 pub async fn plan<'a>(
     context: &Context,
     wanted: &'a Wanted,
-    wishes: Wishes,
+    flags: PlanFlags,
 ) -> Result<JobPlan<'a>, CliError> {
-    compare(wanted, &present(context, !wanted.jobs.is_empty()).await?, wishes)
+    compare(wanted, &present(context, !wanted.jobs.is_empty()).await?, flags)
 }
 
 /// The jobs of the project. An older node has none, which is an error if they are needed.
@@ -123,14 +123,14 @@ fn is_inactive(job: &JobView, wanted: &Wanted) -> bool {
     wanted.inactive.iter().any(|name| Some(name) == job.spec.labels.get(JOB_ENTRY))
 }
 
-fn compare<'a>(wanted: &'a Wanted, present: &[JobView], wishes: Wishes) -> Result<JobPlan<'a>, CliError> {
+fn compare<'a>(wanted: &'a Wanted, present: &[JobView], flags: PlanFlags) -> Result<JobPlan<'a>, CliError> {
     let mut known: BTreeMap<&str, &JobView> = present.iter().map(|job| (job.name.as_str(), job)).collect();
     let is_own = |job: &JobView| belongs_to(job, wanted);
     let mut plan = JobPlan::default();
     for job in &wanted.jobs {
         match known.remove(name(job)) {
             None => plan.put.push((job, false)),
-            Some(found) if !is_own(found) && !wishes.take_over => {
+            Some(found) if !is_own(found) && !flags.take_over => {
                 return Err(CliError::Vm {
                     message: format!(
                         "there is a job {:?} that does not belong to {:?}",
@@ -149,7 +149,7 @@ fn compare<'a>(wanted: &'a Wanted, present: &[JobView], wishes: Wishes) -> Resul
         }
     }
     let others = known.into_values().filter(|job| is_own(job) && !is_inactive(job, wanted));
-    *(if wishes.prune { &mut plan.removed } else { &mut plan.left }) =
+    *(if flags.prune { &mut plan.removed } else { &mut plan.left }) =
         others.map(|job| job.name.clone()).collect();
     Ok(plan)
 }
@@ -300,7 +300,7 @@ mod tests {
         let present: Vec<JobView> = before.jobs.iter().map(|job| view(job, "shop")).collect();
         let lines = |file: &str, present: &[JobView], prune| {
             let wanted = wanted(file).unwrap();
-            compare(&wanted, present, Wishes { prune, ..Wishes::default() }).map(|plan| plan.lines())
+            compare(&wanted, present, PlanFlags { prune, ..PlanFlags::default() }).map(|plan| plan.lines())
         };
         let file = "  b: {image: b, schedule: '@hourly'}\n  c: {image: c, schedule: '@daily'}";
         assert_eq!(lines(file, &present, false).unwrap(), ["~ job b (@hourly, b)", "+ job c (@daily, c)"]);
@@ -316,11 +316,11 @@ mod tests {
         let mut some = all.clone();
         some.select(&["web".into(), "b".into()]).unwrap();
         assert_eq!(some.jobs.iter().map(name).collect::<Vec<_>>(), ["b"]);
-        let wishes = Wishes { prune: true, ..Wishes::default() };
-        assert!(compare(&some, &present, wishes).unwrap().is_empty());
+        let flags = PlanFlags { prune: true, ..PlanFlags::default() };
+        assert!(compare(&some, &present, flags).unwrap().is_empty());
         assert_eq!(without(&some, &present, false).removed, ["a", "b"]);
         some.inactive.clear();
-        assert_eq!(compare(&some, &present, wishes).unwrap().removed, ["a"]);
+        assert_eq!(compare(&some, &present, flags).unwrap().removed, ["a"]);
         let gone = without(&some, &present, false);
         assert_eq!((gone.removed, gone.left), (vec!["b".to_owned()], vec!["a".to_owned()]));
         assert!(all.check_names(&["b".into()]).unwrap_err().contains("is a job"));

@@ -109,7 +109,7 @@ pub fn load(paths: &[PathBuf], choice: &Choice) -> Result<Loaded, CliError> {
     } else if let Some(other) = more.first() {
         return Err(CliError::Usage {
             message: format!(
-                "{} is no compose file, so {} cannot change it",
+                "{} is not a compose file, so {} cannot override it",
                 path.display(),
                 other.display()
             ),

@@ -40,7 +40,7 @@ use crate::units;
 use carry_out::{Worker, present};
 use jobs::JobPlan;
 use load::{Choice, Loaded, load};
-use plan::{Plan, Wishes, plan, removal};
+use plan::{Plan, PlanFlags, plan, removal};
 use wanted::{APP, Wanted};
 
 /// The option that removes VMs that are not in the file.
@@ -61,7 +61,7 @@ pub struct ApplyOptions {
     /// Remove VMs that are no longer in the file
     #[arg(long)]
     pub prune: bool,
-    /// Create VMs again whose files of this computer have changed, with new disks
+    /// Create VMs again, with new disks, if local files that they have a copy of have changed
     #[arg(long)]
     pub recreate: bool,
     /// Change VMs with names from the file that belong to another application, and make them part of this one
@@ -81,7 +81,7 @@ pub struct DiffOptions {
     /// Include VMs that are no longer in the file
     #[arg(long)]
     pub prune: bool,
-    /// Include VMs whose files of this computer have changed
+    /// Include VMs that have a copy of local files that have changed
     #[arg(long)]
     pub recreate: bool,
     /// Include VMs with names from the file that belong to another application
@@ -106,12 +106,12 @@ pub struct DeleteOptions {
 /// `apply`.
 pub async fn apply(context: &Context, options: &ApplyOptions) -> Result<u8, CliError> {
     let ApplyOptions { prune, recreate, take_over, .. } = *options;
-    let wishes = Wishes { prune, recreate, take_over, ..Wishes::default() };
+    let flags = PlanFlags { prune, recreate, take_over, ..PlanFlags::default() };
     let wanted = chosen(context, options).await;
     if options.dry_run {
-        return compare(context, wanted, wishes).await;
+        return compare(context, wanted, flags).await;
     }
-    bring_about(context, &wanted?, wishes, options.timeout, PRUNE).await
+    reconcile(context, &wanted?, flags, options.timeout, PRUNE).await
 }
 
 /// What the file asks for, or what was applied before.
@@ -136,22 +136,22 @@ pub async fn diff(context: &Context, options: &DiffOptions) -> Result<u8, CliErr
     let DiffOptions { prune, recreate, take_over, .. } = *options;
     let file = std::slice::from_ref(&options.file);
     let wanted = load(file, &Choice::default()).and_then(Loaded::complete);
-    compare(context, wanted, Wishes { prune, recreate, take_over, ..Wishes::default() }).await
+    compare(context, wanted, PlanFlags { prune, recreate, take_over, ..PlanFlags::default() }).await
 }
 
 /// Prints what would change.
 async fn compare(
     context: &Context,
     wanted: Result<Wanted, CliError>,
-    wishes: Wishes,
+    flags: PlanFlags,
 ) -> Result<u8, CliError> {
     let compared = async {
         let wanted = wanted?;
         warn(context, &wanted);
         let mut present = present(context, &wanted).await?;
-        owner::check(context, &wanted, &mut present, wishes.take_over).await?;
-        let jobs = jobs::plan(context, &wanted, wishes).await?;
-        let plan = plan(&wanted, &present, wishes);
+        owner::check(context, &wanted, &mut present, flags.take_over).await?;
+        let jobs = jobs::plan(context, &wanted, flags).await?;
+        let plan = plan(&wanted, &present, flags);
         note_kept(context, &plan, &jobs, PRUNE);
         crate::results::lines(context, &[plan.lines(), jobs.lines()].concat())?;
         Ok::<bool, CliError>(plan.is_empty() && jobs.is_empty())
@@ -173,19 +173,19 @@ pub async fn delete(context: &Context, options: &DeleteOptions) -> Result<u8, Cl
 }
 
 /// Gives an application its wanted state. `prune` is the option that removes VMs that are not in the file.
-async fn bring_about(
+async fn reconcile(
     context: &Context,
     wanted: &Wanted,
-    wishes: Wishes,
+    flags: PlanFlags,
     timeout: Option<Duration>,
     prune: &str,
 ) -> Result<u8, CliError> {
     warn(context, wanted);
     let mut present = present(context, wanted).await?;
-    owner::check(context, wanted, &mut present, wishes.take_over).await?;
-    build::missing(context, wanted, &mut present.images, wishes.build).await?;
-    let jobs = jobs::plan(context, wanted, wishes).await?;
-    let plan = plan(wanted, &present, wishes);
+    owner::check(context, wanted, &mut present, flags.take_over).await?;
+    build::missing(context, wanted, &mut present.images, flags.build).await?;
+    let jobs = jobs::plan(context, wanted, flags).await?;
+    let plan = plan(wanted, &present, flags);
     note_kept(context, &plan, &jobs, prune);
     let is_done = plan.is_empty() && jobs.is_empty();
     if is_done && plan.outdated.is_empty() && !context.output.quiet {
@@ -220,7 +220,7 @@ fn note_kept(context: &Context, plan: &Plan<'_>, jobs: &JobPlan<'_>, prune: &str
         (&plan.left, "Not in the file, and kept", format!("{prune} removes VMs")),
         (
             &plan.outdated,
-            "Files of this computer have changed or were not copied completely, and these VMs stay as they are",
+            "Not changed, although their copies of local files are outdated or incomplete",
             "--recreate creates them again, with new disks".to_owned(),
         ),
     ] {

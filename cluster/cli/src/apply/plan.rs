@@ -31,9 +31,9 @@ pub struct Present {
     pub quota: Quota,
 }
 
-/// What else the user wants.
+/// The options of the command line that change a plan.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Wishes {
+pub struct PlanFlags {
     /// Remove VMs of services that are no longer in the file.
     pub prune: bool,
     /// Create VMs again whose files of this computer have changed.
@@ -89,8 +89,8 @@ pub enum Action<'a> {
     Replace(&'a VmView),
 }
 
-/// Compares.
-pub fn plan<'a>(wanted: &'a Wanted, present: &'a Present, wishes: Wishes) -> Plan<'a> {
+/// Returns the steps that lead from the present state to the wanted one.
+pub fn plan<'a>(wanted: &'a Wanted, present: &'a Present, flags: PlanFlags) -> Plan<'a> {
     let known: HashMap<&str, &VmView> = present.vms.iter().map(|vm| (vm.name.as_str(), vm)).collect();
     let mut plan = Plan::default();
     let mut names = HashSet::new();
@@ -101,10 +101,10 @@ pub fn plan<'a>(wanted: &'a Wanted, present: &'a Present, wishes: Wishes) -> Pla
             let action = match known.get(vm.as_str()) {
                 None => Some(Action::Create),
                 Some(view) => {
-                    if has_other_files(service, view) && !wishes.recreate && !wishes.renew {
+                    if has_other_files(service, view) && !flags.recreate && !flags.renew {
                         plan.outdated.push(view);
                     }
-                    action(service, wanted, view, present, wishes)
+                    action(service, wanted, view, present, flags)
                 }
             };
             steps.extend(action.map(|action| Step { vm, action }));
@@ -116,7 +116,7 @@ pub fn plan<'a>(wanted: &'a Wanted, present: &'a Present, wishes: Wishes) -> Pla
     let takes_part =
         |vm: &&VmView| !wanted.inactive.iter().any(|name| Some(name) == vm.spec.labels.get(SERVICE));
     let others = present.vms.iter().filter(|vm| !names.contains(vm.name.as_str())).filter(takes_part);
-    (plan.removed, plan.left) = others.partition(|vm| wishes.prune || is_surplus(vm, wanted));
+    (plan.removed, plan.left) = others.partition(|vm| flags.prune || is_surplus(vm, wanted));
     plan.networks =
         wanted.networks.iter().filter(|network| !present.networks.contains(&network.name)).collect();
     plan.new_volumes =
@@ -164,9 +164,9 @@ fn action<'a>(
     wanted: &Wanted,
     view: &'a VmView,
     present: &Present,
-    wishes: Wishes,
+    flags: PlanFlags,
 ) -> Option<Action<'a>> {
-    if wishes.renew || (wishes.recreate && has_other_files(service, view)) {
+    if flags.renew || (flags.recreate && has_other_files(service, view)) {
         return Some(Action::Replace(view));
     }
     let patch = patch(service, &wanted.name, view, present);
@@ -204,7 +204,7 @@ fn patch(service: &Service, app: &str, view: &VmView, present: &Present) -> Valu
         spec.cmdline = with_kept_words(&spec.cmdline, &view.spec.cmdline);
     }
     if spec.placement.constraints.is_empty() {
-        // Those that keep an application on one node.
+        // Keep the constraint that `apply` added to place all VMs of the application on one node.
         spec.placement.constraints.clone_from(&view.spec.placement.constraints);
     }
     let mut changed = difference(&view.spec, &spec);

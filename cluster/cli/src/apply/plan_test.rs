@@ -33,7 +33,7 @@ fn created(wanted: &Wanted) -> Present {
 }
 
 fn lines(text: &str, present: &Present) -> Vec<String> {
-    plan(&wanted(text), present, Wishes::default()).lines()
+    plan(&wanted(text), present, PlanFlags::default()).lines()
 }
 
 #[test]
@@ -67,9 +67,9 @@ fn fewer_replicas_are_removed_and_other_services_only_if_asked() {
     assert_eq!(lines(&FILE.replace("replicas: 2", "replicas: 1"), &present), ["- VM app-2"]);
     let fewer =
         wanted("name: shop\nvms:\n  app: {image: 'shop:1', replicas: 2, ports: ['80'], env: {KEY: a}}");
-    let kept = plan(&fewer, &present, Wishes::default());
+    let kept = plan(&fewer, &present, PlanFlags::default());
     assert!(kept.is_empty() && kept.left.len() == 1);
-    let pruned = plan(&fewer, &present, Wishes { prune: true, ..Wishes::default() });
+    let pruned = plan(&fewer, &present, PlanFlags { prune: true, ..PlanFlags::default() });
     assert_eq!(pruned.lines(), ["- VM db"]);
 }
 
@@ -77,7 +77,7 @@ fn fewer_replicas_are_removed_and_other_services_only_if_asked() {
 fn a_vm_that_becomes_a_service_with_replicas_is_kept_with_its_disk() {
     let present = created(&wanted("name: shop\nvms: {db: {image: postgres}}"));
     let more = wanted("name: shop\nvms: {db: {image: postgres, replicas: 2}}");
-    let plan = plan(&more, &present, Wishes::default());
+    let plan = plan(&more, &present, PlanFlags::default());
     assert_eq!(plan.lines(), ["+ VM db-1 (postgres)", "+ VM db-2 (postgres)"]);
     assert_eq!(plan.left.len(), 1);
 }
@@ -94,7 +94,7 @@ fn vms_of_other_files_and_profiles_stay() {
     );
     assert_eq!(removal(&other, &present.vms, true).removed.len(), 3);
     other.inactive.push("app".into());
-    let pruned = plan(&other, &present, Wishes { prune: true, ..Wishes::default() });
+    let pruned = plan(&other, &present, PlanFlags { prune: true, ..PlanFlags::default() });
     assert!(pruned.removed.is_empty() && pruned.left.is_empty());
 }
 
@@ -112,9 +112,9 @@ fn changed_files_recreate_a_vm_only_if_the_user_asks_for_it() {
     let present = created(&wanted(FILE));
     let mut changed = wanted(FILE);
     changed.services[1].spec.labels.insert(FILES.into(), "1".into());
-    let kept = plan(&changed, &present, Wishes::default());
+    let kept = plan(&changed, &present, PlanFlags::default());
     assert!(kept.is_empty() && kept.outdated.len() == 1, "{:?}", kept.lines());
-    let renewed = plan(&changed, &present, Wishes { recreate: true, ..Wishes::default() });
+    let renewed = plan(&changed, &present, PlanFlags { recreate: true, ..PlanFlags::default() });
     assert_eq!(renewed.lines(), ["~ VM db: is created again, with a new disk"]);
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::carry_out::{Worker, present};
-use super::plan::{Action, Plan, Wishes, plan};
+use super::plan::{Action, Plan, PlanFlags, plan};
 use super::wanted::{APP, SERVICE};
 use super::{history, owner, values};
 use crate::Context;
@@ -51,7 +51,7 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
     }
     let mut present = present(context, &wanted).await?;
     owner::check(context, &wanted, &mut present, false).await?;
-    let all = plan(&wanted, &present, Wishes::default());
+    let all = plan(&wanted, &present, PlanFlags::default());
     let mut changes = Plan::default();
     for (service, mut steps) in all.services {
         steps.retain(|step| matches!(step.action, Action::Create));

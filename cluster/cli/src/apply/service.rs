@@ -353,7 +353,10 @@ impl Reader<'_> {
         for (key, value) in pairs(node, "labels")? {
             let value = value.unwrap_or_default();
             if key.starts_with("blixard.") {
-                return Err(problem(node.line, format!("labels: {key:?}: this beginning is reserved")));
+                return Err(problem(
+                    node.line,
+                    format!("labels: {key:?}: the prefix `blixard.` is reserved"),
+                ));
             }
             // Tools around Docker store their settings in labels.
             if self.format == Format::Compose && (key.len() > LONGEST || value.len() > LONGEST) {
