@@ -17,6 +17,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Context;
+use crate::args::parse_vm;
 use crate::error::{CliError, code};
 use crate::exec::open;
 use crate::progress::Progress;
@@ -64,7 +65,8 @@ impl Side {
         let path = path.strip_prefix(b":").unwrap_or(path);
         match str::from_utf8(vm) {
             Ok(vm) if !vm.is_empty() && !path.is_empty() => {
-                Ok(Self::Vm(vm.into(), OsStr::from_bytes(path).into()))
+                let Ok(name) = parse_vm(vm);
+                Ok(Self::Vm(name, OsStr::from_bytes(path).into()))
             }
             _ => Err(CliError::Usage {
                 message: format!("{:?} has no VM or no path", text.to_string_lossy()),
@@ -273,5 +275,10 @@ mod tests {
         }
         let odd = Side::parse(OsStr::from_bytes(b"web:/\xff")).unwrap();
         assert_eq!(odd, Side::Vm("web".into(), OsStr::from_bytes(b"/\xff").into()));
+    }
+
+    #[test]
+    fn a_vm_can_be_named_as_in_kubectl() {
+        assert_eq!(Side::parse(OsStr::new("pod/web:/etc")).unwrap(), Side::Vm("web".into(), "/etc".into()));
     }
 }
