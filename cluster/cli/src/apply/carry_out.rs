@@ -9,6 +9,7 @@ use blixard_api::network::CreateNetwork;
 use blixard_api::placement::Constraint;
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::{CreateVm, StopVm, VmView};
+use blixard_api::volume::CreateVolume;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::json;
 
@@ -22,6 +23,7 @@ use crate::lifecycle::REQUESTS_AT_ONCE;
 use crate::pull::PullWhen;
 use crate::run::create;
 use crate::units::now_ms;
+use crate::volume::new_id;
 use crate::wait::{ended, exit_code, failed};
 
 /// Longest time that a VM may take to stop or to vanish.
@@ -44,7 +46,7 @@ pub async fn present(context: &Context, wanted: &Wanted) -> Result<Present, CliE
         }
     };
     let volumes = async {
-        if wanted.volumes.iter().all(|volume| volume.size_mib.is_none()) {
+        if wanted.unmounted.is_empty() && wanted.volumes.iter().all(|volume| volume.size_mib.is_none()) {
             return Ok(vec![]);
         }
         client.list_named_volumes(project, &[]).await.map(|page| page.items)
@@ -91,6 +93,14 @@ impl Worker<'_> {
         if let Some(quota) = &plan.quota {
             client.set_quota(project, quota).await?;
             self.say("changed quota of", project)?;
+        }
+        // After the quota, which may have been too low for them.
+        for volume in &plan.new_volumes {
+            let mut request = CreateVolume::new(new_id()?, volume.name.as_str());
+            request.size_mib = volume.size_mib;
+            request.labels.insert(APP.into(), self.wanted.name.clone());
+            client.create_volume(project, &request).await?;
+            self.say("created volume", &volume.name)?;
         }
         // New VMs may need their ports and volumes. Those that others depend on are removed last.
         let mut removed = BTreeMap::<usize, Vec<&VmView>>::new();
@@ -238,8 +248,8 @@ impl Worker<'_> {
             request.attachments.address = address;
             create(self.context, PullWhen::Missing, None, request).await
         };
-        let wished = address.or(request.attachments.address);
-        let created = match with_address(request.clone(), wished).await {
+        let requested = address.or(request.attachments.address);
+        let created = match with_address(request.clone(), requested).await {
             // Another user may have the address by now.
             Err(CliError::Client(ClientError::Refused(_))) if address.is_some() => {
                 with_address(request, None).await?
@@ -258,8 +268,7 @@ impl Worker<'_> {
             let (client, project) = (&self.context.client, self.context.project.as_str());
             let patch = json!({ "spec": { "labels": { FILES: digest } } });
             match client.update_vm(project, &id, &patch, UpdateOptions::default()).await {
-                // A cluster with a low feature level changes no VMs. The next plan says that the files
-                // differ.
+                // Below feature level 12, VMs cannot be updated. The next plan then reports changed files.
                 Err(ClientError::Refused(_)) => {}
                 other => drop(other?),
             }

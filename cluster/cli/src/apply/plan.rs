@@ -12,7 +12,7 @@ use blixard_vmm_api::template::{COLD_WORD, has_word};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::wanted::{APP, FILES, Network, SERVICE, Service, Wanted};
+use super::wanted::{APP, FILES, Network, SERVICE, Service, Volume, Wanted};
 use crate::units::show_bytes;
 use crate::wait::{ended, exit_code};
 
@@ -31,9 +31,9 @@ pub struct Present {
     pub quota: Quota,
 }
 
-/// What else the user wants.
+/// The options of the command line that change a plan.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Wishes {
+pub struct PlanFlags {
     /// Remove VMs of services that are no longer in the file.
     pub prune: bool,
     /// Create VMs again whose files of this computer have changed.
@@ -51,6 +51,8 @@ pub struct Wishes {
 pub struct Plan<'a> {
     /// Networks to create.
     pub networks: Vec<&'a Network>,
+    /// Volumes to create.
+    pub new_volumes: Vec<&'a Volume>,
     /// Volumes to grow, with present and new size in MiB.
     pub volumes: Vec<(&'a str, u64, u64)>,
     /// New quota.
@@ -87,8 +89,8 @@ pub enum Action<'a> {
     Replace(&'a VmView),
 }
 
-/// Compares.
-pub fn plan<'a>(wanted: &'a Wanted, present: &'a Present, wishes: Wishes) -> Plan<'a> {
+/// Returns the steps that lead from the present state to the wanted one.
+pub fn plan<'a>(wanted: &'a Wanted, present: &'a Present, flags: PlanFlags) -> Plan<'a> {
     let known: HashMap<&str, &VmView> = present.vms.iter().map(|vm| (vm.name.as_str(), vm)).collect();
     let mut plan = Plan::default();
     let mut names = HashSet::new();
@@ -99,10 +101,10 @@ pub fn plan<'a>(wanted: &'a Wanted, present: &'a Present, wishes: Wishes) -> Pla
             let action = match known.get(vm.as_str()) {
                 None => Some(Action::Create),
                 Some(view) => {
-                    if has_other_files(service, view) && !wishes.recreate && !wishes.renew {
+                    if has_other_files(service, view) && !flags.recreate && !flags.renew {
                         plan.outdated.push(view);
                     }
-                    action(service, wanted, view, present, wishes)
+                    action(service, wanted, view, present, flags)
                 }
             };
             steps.extend(action.map(|action| Step { vm, action }));
@@ -114,9 +116,11 @@ pub fn plan<'a>(wanted: &'a Wanted, present: &'a Present, wishes: Wishes) -> Pla
     let takes_part =
         |vm: &&VmView| !wanted.inactive.iter().any(|name| Some(name) == vm.spec.labels.get(SERVICE));
     let others = present.vms.iter().filter(|vm| !names.contains(vm.name.as_str())).filter(takes_part);
-    (plan.removed, plan.left) = others.partition(|vm| wishes.prune || is_surplus(vm, wanted));
+    (plan.removed, plan.left) = others.partition(|vm| flags.prune || is_surplus(vm, wanted));
     plan.networks =
         wanted.networks.iter().filter(|network| !present.networks.contains(&network.name)).collect();
+    plan.new_volumes =
+        wanted.unmounted.iter().filter(|volume| !present.volumes.contains_key(&volume.name)).collect();
     for volume in &wanted.volumes {
         if let (Some(size), Some(now)) = (volume.size_mib, present.volumes.get(&volume.name))
             && *now < size
@@ -160,9 +164,9 @@ fn action<'a>(
     wanted: &Wanted,
     view: &'a VmView,
     present: &Present,
-    wishes: Wishes,
+    flags: PlanFlags,
 ) -> Option<Action<'a>> {
-    if wishes.renew || (wishes.recreate && has_other_files(service, view)) {
+    if flags.renew || (flags.recreate && has_other_files(service, view)) {
         return Some(Action::Replace(view));
     }
     let patch = patch(service, &wanted.name, view, present);
@@ -200,7 +204,7 @@ fn patch(service: &Service, app: &str, view: &VmView, present: &Present) -> Valu
         spec.cmdline = with_kept_words(&spec.cmdline, &view.spec.cmdline);
     }
     if spec.placement.constraints.is_empty() {
-        // Those that keep an application on one node.
+        // Keep the constraint that `apply` added to place all VMs of the application on one node.
         spec.placement.constraints.clone_from(&view.spec.placement.constraints);
     }
     let mut changed = difference(&view.spec, &spec);
@@ -260,6 +264,7 @@ impl Plan<'_> {
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
         self.networks.is_empty()
+            && self.new_volumes.is_empty()
             && self.volumes.is_empty()
             && self.quota.is_none()
             && self.services.is_empty()
@@ -270,6 +275,7 @@ impl Plan<'_> {
     pub fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> =
             self.networks.iter().map(|network| format!("+ network {}", network.name)).collect();
+        lines.extend(self.new_volumes.iter().map(|volume| format!("+ volume {}", volume.name)));
         for (volume, from, to) in &self.volumes {
             let size = |mib: &u64| show_bytes(mib.saturating_mul(1 << 20));
             lines.push(format!("~ volume {volume}: size: {} -> {}", size(from), size(to)));
