@@ -47,7 +47,7 @@ pub struct Vm {
     /// the VM, or the VMM did not reply to the request to resume. The cgroup keeps these limits when the VMM
     /// ends, so this is not part of [`VmmState`].
     pub interrupted: bool,
-    /// A worker is handling it.
+    /// A worker is handling it, or it is queued for one.
     pub busy: bool,
     /// Set when the host shuts down: the time by which the VM has to end, even if a stop that was requested
     /// earlier allows more. See `shutdown.rs`.
@@ -379,7 +379,11 @@ impl Vm {
         let Some(plan) = plan else {
             return (Phase::Stopping, Some(why.unwrap_or_else(|| "it is being removed".into())));
         };
-        let Some(recorded) = &self.recorded else { return (Phase::Pending, why) };
+        let Some(recorded) = &self.recorded else {
+            // Clients give up soon on a VM that is pending. One that waits behind other starts is not stuck.
+            let is_queued = self.busy && why.is_none() && plan.run == Run::Running;
+            return (if is_queued { Phase::Preparing } else { Phase::Pending }, why);
+        };
         if plan.epoch < recorded.epoch {
             return (
                 Phase::Pending,
