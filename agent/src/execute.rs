@@ -22,7 +22,7 @@ use crate::record::{ProcessId, Record, Slot, StartOutcome, UNSEEN_PROCESS};
 use crate::snapshot::SnapshotError;
 use crate::steps::{Step, has_history};
 use crate::system::{monotonic_us, unix_ms};
-use crate::vm::{StopRequest, Vm, VmmState, stop_grace};
+use crate::vm::{StartProgress, StopRequest, Vm, VmmState, stop_grace};
 use crate::vmm_watch::VmmProcess;
 use crate::volume::VolumeError;
 use crate::{disks, durable, exit, kept, process, shutdown, snapshot, template, vmm_link};
@@ -55,7 +55,7 @@ pub fn step(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
     host.change(vm, |entry| {
         entry.failing = None;
         if let Some(name) = name(step) {
-            entry.times.push(StepTime { step: name.into(), begin_us, end_us });
+            entry.start.times.push(StepTime { step: name.into(), begin_us, end_us });
         }
     });
     Ok(())
@@ -160,9 +160,7 @@ fn begin(host: &Host, vm: VmId, start: Start) -> Result<(), Failure> {
         host.record(Record::Launched { vm, start: launch.start, process: UNSEEN_PROCESS })?;
     }
     host.change(vm, |entry| {
-        entry.times.clear();
-        entry.waits_since_us = None;
-        entry.must_boot = false;
+        entry.start = StartProgress::default();
         entry.vmm = VmmState::Absent;
     });
     host.record(Record::Begin { vm, start, at_ms: unix_ms() })?;
@@ -329,15 +327,15 @@ fn open_content(host: &Host, blob: &BlobRef) -> Result<OwnedFd, Failure> {
 /// whether it is a template.
 fn open_source(host: &Host, plan: &VmPlan) -> Result<([OwnedFd; 2], bool), Failure> {
     let begin_us = monotonic_us();
-    let must_boot = host.core().vms.get(&plan.vm).is_some_and(|entry| entry.must_boot);
+    let must_boot = host.core().vms.get(&plan.vm).is_some_and(|entry| entry.start.must_boot);
     let (shape, template) = (!must_boot).then(|| template::open(host, plan)).flatten().unzip();
     host.change(plan.vm, |entry| {
-        entry.times.retain(|time| time.step != TEMPLATE_STEP);
+        entry.start.times.retain(|time| time.step != TEMPLATE_STEP);
         if shape.is_some() {
-            entry.times.push(StepTime { step: TEMPLATE_STEP.into(), begin_us, end_us: monotonic_us() });
+            entry.start.times.push(StepTime { step: TEMPLATE_STEP.into(), begin_us, end_us: monotonic_us() });
         }
-        entry.must_boot = shape.is_none();
-        entry.template = shape;
+        entry.start.must_boot = shape.is_none();
+        entry.start.template = shape;
     });
     Ok(match (template, &plan.fork) {
         (Some(files), _) => (files, true),

@@ -58,7 +58,7 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
         end
     };
     end.interrupted |= shutdown::was_interrupted(host, vm, end.start);
-    let shape = host.change(vm, |entry| entry.template.take());
+    let shape = host.change(vm, |entry| entry.start.template.take());
     // A guest resets when its kernel has crashed.
     let is_odd = end.fault.is_some() || !end.guest_ready || end.exit == Some(ExitReason::Reset);
     if let Some(shape) = shape.filter(|_| is_odd) {
@@ -108,13 +108,13 @@ fn boot_instead(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool,
         // A compromised VMM can write any exit record.
         let has_run =
             entry.vmm.status().is_some_and(|status| status.guest_ready || status.workload.is_some());
-        if entry.must_boot
+        if entry.start.must_boot
             || has_run
             || !desired.is_some_and(|desired| desired.run && Some(desired.start) == start)
         {
             return Ok(false);
         }
-        entry.template.clone()
+        entry.start.template.clone()
     };
     let reason = printable(exit_record.guest_problem.as_ref().unwrap_or(&exit_record.reason.to_string()));
     tracing::warn!(%vm, reason, "the VM does not start from its template, and boots");
@@ -129,7 +129,7 @@ fn boot_instead(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool,
     never_launched(host, vm)?;
     host.change(vm, |entry| {
         entry.vmm = VmmState::Absent;
-        entry.must_boot = true;
+        entry.start.must_boot = true;
     });
     Ok(true)
 }

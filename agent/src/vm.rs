@@ -52,20 +52,27 @@ pub struct Vm {
     /// Set when the host shuts down: the time by which the VM has to end, even if a stop that was requested
     /// earlier allows more. See `shutdown.rs`.
     pub ends_by: Option<Instant>,
-    /// Durations of the steps of this start.
-    pub times: Vec<StepTime>,
-    /// The shape of the template from which its newest VMM was started, if this agent did that.
-    pub(crate) template: Option<Shape>,
-    /// The newest start is cold: there was no template for it, or that did not work.
-    pub must_boot: bool,
-    /// Why it waits for one of its volumes.
-    pub volume_wait: Option<String>,
-    /// When it began to wait for content, in microseconds of CLOCK_MONOTONIC.
-    pub waits_since_us: Option<u64>,
+    /// Its newest start. The next one replaces this as a whole.
+    pub start: StartProgress,
     volatile: VolatileStatus,
     /// When `volatile` last changed.
     volatile_changed_at: Option<Instant>,
     report: Option<VmReport>,
+}
+
+/// What this agent has seen of one start of a VM.
+#[derive(Debug, Default)]
+pub struct StartProgress {
+    /// Durations of its steps.
+    pub times: Vec<StepTime>,
+    /// The shape of the template from which its VMM was started.
+    pub(crate) template: Option<Shape>,
+    /// It is cold: there was no template for it, or that did not work.
+    pub must_boot: bool,
+    /// Why it waits for one of its volumes.
+    pub volume_wait: Option<String>,
+    /// When it began to wait for content, in microseconds of CLOCK_MONOTONIC.
+    waits_since_us: Option<u64>,
 }
 
 /// The state of a VM's VMM, as far as this agent has seen it.
@@ -270,9 +277,9 @@ impl Vm {
     /// Measures how long the VM waits for content.
     pub fn note_waiting(&mut self, waits: bool) {
         if waits {
-            self.waits_since_us.get_or_insert_with(monotonic_us);
-        } else if let Some(begin_us) = self.waits_since_us.take() {
-            self.times.push(StepTime { step: "blobs".into(), begin_us, end_us: monotonic_us() });
+            self.start.waits_since_us.get_or_insert_with(monotonic_us);
+        } else if let Some(begin_us) = self.start.waits_since_us.take() {
+            self.start.times.push(StepTime { step: "blobs".into(), begin_us, end_us: monotonic_us() });
         }
     }
 
@@ -367,7 +374,7 @@ impl Vm {
             workload: end.map_or(status.and_then(|s| s.workload), |end| end.workload),
             health: self.volatile.health.clone(),
             boot: end.map(|end| end.boot).or(status.map(|s| s.times)).unwrap_or_default(),
-            steps: self.times.clone(),
+            steps: self.start.times.clone(),
             memory_bytes: None,
             refused: end.is_some_and(|end| end.refused),
             interrupted: end.is_some_and(|end| end.interrupted),
@@ -431,7 +438,7 @@ impl Vm {
             return (Phase::Stopped, why);
         }
         let waits = (!store.has_content_of(plan)).then(|| "it waits for its image or kernel".to_owned());
-        (Phase::Preparing, why.or(waits).or_else(|| self.volume_wait.clone()))
+        (Phase::Preparing, why.or(waits).or_else(|| self.start.volume_wait.clone()))
     }
 }
 

@@ -492,14 +492,14 @@ impl Core {
         // Without a lease, a VM that may run elsewhere begins no start. A renewal checks all VMs again.
         let leased = self.planned.get(&vm).is_none_or(|plan| self.freezer.allows(plan));
         let first = steps.into_iter().next();
-        entry.volume_wait = match (&first, self.planned.get(&vm)) {
+        entry.start.volume_wait = match (&first, self.planned.get(&vm)) {
             (Some(Step::Launch), Some(plan)) => self.named.wait_of(plan),
             (Some(step), _) if step.uses_volume() && self.named.is_locked(vm) => {
                 Some("its disk is being copied or changed".into())
             }
             _ => None,
         };
-        if entry.volume_wait.is_some() {
+        if entry.start.volume_wait.is_some() {
             // Not a failure: the volume's thread has the VM checked again.
             entry.failing = None;
             return NextAction::Nothing;
