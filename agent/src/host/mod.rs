@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::report::Capacity;
 use blixard_agent_api::{BlobRef, Digest, HostPlan, HostReport, VmPlan};
-use blixard_netd_api::{NetdClient, NetworkSpec};
+use blixard_netd_api::NetdClient;
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::locks::ignore_poison;
 
@@ -16,22 +16,21 @@ use crate::error::sentence;
 use crate::freezer::Freezer;
 use crate::jail::Program;
 use crate::ledger::{Ledger, LedgerError, Position};
-use crate::record::{Record, Recorded, Slot};
-use crate::steps::{Desired, Observed, Step, steps};
+use crate::record::{Record, Recorded};
 use crate::store::Store;
 use crate::system;
-use crate::vm::{Vm, VmmState};
+use crate::vm::Vm;
 use crate::vmm_watch::Watch;
 use crate::volume::{self, Space, VolumeDriver};
 
 pub(crate) mod kept;
 pub(crate) mod named;
 pub(crate) mod snapshots;
+mod state;
 pub(crate) mod templates;
 
 use kept::Kept;
-use named::Named;
-use snapshots::Snapshots;
+pub use state::{Core, NextAction};
 use templates::{TemplateLimits, Templates};
 
 /// Time between two checks in [`Host::wait_for`].
@@ -78,51 +77,6 @@ pub struct Host {
     pub lease_changed: Condvar,
 }
 
-/// The shared state that changes.
-#[derive(Debug, Default)]
-pub struct Core {
-    /// The stored plan; `None` before the first one.
-    pub plan: Option<Arc<HostPlan>>,
-    /// The VMs of the stored plan.
-    pub planned: BTreeMap<VmId, Arc<VmPlan>>,
-    /// VMs that users removed, according to the newest plan.
-    pub removed: BTreeSet<VmId>,
-    /// Names of VMs that are here and no longer planned.
-    pub names: BTreeMap<VmId, String>,
-    /// Volumes that had no record when the agent started, with their sizes in bytes.
-    pub strays: BTreeMap<VmId, u64>,
-    /// VMs that are planned, recorded or observed.
-    pub vms: BTreeMap<VmId, Vm>,
-    /// VMs that the reconcile loop must check.
-    pub dirty: BTreeSet<VmId>,
-    /// When to check a VM again.
-    pub timers: BTreeSet<(Instant, VmId)>,
-    /// See [`Host::freezer`].
-    freezer: Arc<Freezer>,
-    /// Snapshots, from which forks continue.
-    pub snapshots: Snapshots,
-    /// The slot of the guest of a template, while it runs.
-    pub template_slot: Option<Slot>,
-    /// Named volumes, which belong to no VM.
-    pub named: Named,
-    /// Networks that exist as specified.
-    pub networks: BTreeMap<String, NetworkSpec>,
-    /// VMs whose published ports have changed. If they run, netd must get their new ports.
-    pub republished: BTreeSet<VmId>,
-    /// Largest packet in bytes on the way to the outside, if netd knows it.
-    pub path_mtu: Option<u32>,
-    /// When to check next what belongs to no single VM: networks, content, snapshots, kept volumes.
-    pub host_check_due: Option<Instant>,
-    /// A worker is checking it.
-    pub host_check_runs: bool,
-    /// Set when the host shuts down: the time by which all VMs have to end.
-    pub closes_at: Option<Instant>,
-    /// Problems of the host as a whole, by subject.
-    pub problems: BTreeMap<&'static str, String>,
-    instance: u64,
-    revision: u64,
-}
-
 impl Host {
     /// Opens what the agent uses on this host, before anything is observed. Returns the recorded state of the
     /// VMs, too.
@@ -150,12 +104,7 @@ impl Host {
             watch: Watch::new().map_err(|e| format!("cannot watch VMMs: {e}"))?,
             boot_id: system::boot_id()?,
             memory_mib: system::memory_mib()?,
-            core: Mutex::new(Core {
-                freezer: Arc::clone(&freezer),
-                instance: system::random()?,
-                revision: 1,
-                ..Core::default()
-            }),
+            core: Mutex::new(Core::new(Arc::clone(&freezer), system::random()?)),
             freezer,
             cpus: Mutex::default(),
             wake: Condvar::new(),
@@ -398,189 +347,6 @@ impl Host {
 /// All content that a plan names.
 fn planned_content(plan: &HostPlan) -> impl Iterator<Item = BlobRef> + '_ {
     plan.blobs.iter().copied().chain(plan.vms.iter().flat_map(VmPlan::blobs))
-}
-
-/// What to do next for a VM.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NextAction {
-    /// This step.
-    Step(Step),
-    /// Nothing, until an event or a timer.
-    Nothing,
-    /// Wait: the network of its nic does not exist.
-    NoNetwork,
-}
-
-impl Core {
-    /// Marks the report as changed, and all VMs to be checked.
-    pub fn all_changed(&mut self) {
-        self.revision += 1;
-        let all: Vec<VmId> = self.vms.keys().copied().collect();
-        self.dirty.extend(all);
-    }
-
-    /// Marks the report as changed.
-    pub fn count_change(&mut self) {
-        self.revision += 1;
-    }
-
-    /// Random number of this run of the agent.
-    pub fn instance(&self) -> u64 {
-        self.instance
-    }
-
-    /// The slots below `count` that are not in use, in ascending order.
-    pub fn free_slots(&self, count: Slot) -> impl Iterator<Item = Slot> + use<> {
-        let of_vms = self.vms.values().filter_map(|vm| Some(vm.recorded.as_ref()?.slot));
-        let taken: BTreeSet<Slot> = of_vms.chain(self.template_slot).collect();
-        (0..count).filter(move |slot| !taken.contains(slot))
-    }
-
-    /// The desired and the observed state of a VM.
-    pub fn view(&mut self, vm: VmId, host: &Host) -> (Option<Desired>, Observed) {
-        let plan = self.planned.get(&vm);
-        let open = self.closes_at.is_none();
-        let desired = plan.map(|plan| Desired::of(plan)).map(|d| Desired { run: d.run && open, ..d });
-        let network =
-            plan.and_then(|p| p.nic.as_ref()).is_none_or(|n| self.networks.contains_key(&n.spec.network));
-        let Some(entry) = self.vms.get(&vm) else {
-            return (desired, Observed::default());
-        };
-        let rebooted =
-            entry.recorded.as_ref().is_some_and(|recorded| recorded.launched_before(&host.boot_id));
-        // Only needed before the first start, and it costs a search.
-        let unbegun = entry.recorded.as_ref().is_none_or(|recorded| recorded.begun.is_none());
-        let kept = plan
-            .filter(|_| unbegun && entry.observed.volume_bytes.is_none())
-            .is_some_and(|plan| host.kept.has_volume_of(vm, plan.epoch));
-        let observed = Observed {
-            vmm: entry.vmm.is_running(),
-            stop: entry.stop_progress(Instant::now()),
-            // A VMM that has ended did run, even if the ledger could not store its process.
-            launch_over: rebooted || matches!(entry.vmm, VmmState::Exited(_)),
-            tap: entry.tap.is_some(),
-            content: plan.is_some_and(|p| host.store.has_content_of(p)),
-            network,
-            snapshot: plan
-                .and_then(|p| p.fork)
-                .map(|fork| self.snapshots.state_of(&fork))
-                .unwrap_or_default(),
-            kept,
-            removed: plan.is_none() && self.removed.contains(&vm),
-            ..entry.observed.clone()
-        };
-        (desired, observed)
-    }
-
-    /// What to do next for a VM.
-    pub fn next_action(&mut self, vm: VmId, host: &Host) -> NextAction {
-        // Before the first plan arrives we cannot know which VMs to remove.
-        if self.plan.is_none() {
-            return NextAction::Nothing;
-        }
-        let (desired, observed) = self.view(vm, host);
-        let Some(entry) = self.vms.get_mut(&vm) else { return NextAction::Nothing };
-        let steps = steps(desired, entry.recorded.as_ref(), &observed);
-        let wants_start = desired.is_some_and(|w| {
-            let recorded = entry.recorded.as_ref();
-            w.run && !observed.vmm && recorded.is_some_and(|k| k.begun_start() == w.start && k.end.is_none())
-        });
-        entry.note_waiting(wants_start && !observed.content);
-        if entry.failing.as_ref().is_some_and(|failing| failing.retry_at > Instant::now()) {
-            return NextAction::Nothing;
-        }
-        // Without a lease, a VM that may run elsewhere begins no start. A renewal checks all VMs again.
-        let leased = self.planned.get(&vm).is_none_or(|plan| self.freezer.allows(plan));
-        let first = steps.into_iter().next();
-        entry.start.volume_wait = match (&first, self.planned.get(&vm)) {
-            (Some(Step::Launch), Some(plan)) => self.named.wait_of(plan),
-            (Some(step), _) if step.uses_volume() && self.named.is_locked(vm) => {
-                Some("its disk is being copied or changed".into())
-            }
-            _ => None,
-        };
-        if entry.start.volume_wait.is_some() {
-            // Not a failure: the volume's thread has the VM checked again.
-            entry.failing = None;
-            return NextAction::Nothing;
-        }
-        match first {
-            Some(Step::Begin(_) | Step::Launch) if !leased => {
-                // This is not a failure: the start continues with the next lease.
-                entry.failing = None;
-                NextAction::Nothing
-            }
-            Some(step) => NextAction::Step(step),
-            None if wants_start && observed.content && !observed.network => NextAction::NoNetwork,
-            None => {
-                entry.failing = None;
-                NextAction::Nothing
-            }
-        }
-    }
-
-    /// Whether this host has a VM that is recorded or runs, or a named volume.
-    pub fn has_vms(&self) -> bool {
-        self.named.has_any() || self.vms.values().any(|vm| vm.recorded.is_some() || vm.vmm.is_running())
-    }
-
-    /// Names of VMs that are here but not in this plan.
-    pub fn leaving(&self, plan: &HostPlan) -> BTreeMap<VmId, String> {
-        let planned: BTreeSet<VmId> = plan.vms.iter().map(|vm| vm.vm).collect();
-        let gone = self.vms.keys().filter(|vm| !planned.contains(vm));
-        gone.filter_map(|vm| Some((*vm, self.name_of(*vm)?.to_owned()))).collect()
-    }
-
-    /// The name of a VM or named volume that is here; `None` if its plan was lost.
-    pub fn name_of(&self, vm: VmId) -> Option<&str> {
-        let planned = self.planned.get(&vm).map(|plan| &plan.name);
-        planned.or_else(|| self.names.get(&vm)).or_else(|| self.named.name_of(vm)).map(String::as_str)
-    }
-
-    /// Replaces the stored plan.
-    pub fn set_plan(&mut self, plan: HostPlan) {
-        self.freezer.set_plan(&plan);
-        self.names = self.leaving(&plan);
-        self.removed = plan.removed.iter().copied().collect();
-        self.named.set_plan(&plan, &mut self.strays);
-        let before = std::mem::take(&mut self.planned);
-        self.planned = plan.vms.iter().map(|vm| (vm.vm, Arc::new(vm.clone()))).collect();
-        let ports =
-            |plan: &Arc<VmPlan>| plan.nic.as_ref().map(|nic| nic.spec.ports.clone()).unwrap_or_default();
-        let has_other_ports =
-            |(vm, plan): &(&VmId, &Arc<VmPlan>)| before.get(vm).map(ports).unwrap_or_default() != ports(plan);
-        let republished: Vec<VmId> = self.planned.iter().filter(has_other_ports).map(|(vm, _)| *vm).collect();
-        if !republished.is_empty() {
-            self.host_check_due = Some(Instant::now());
-        }
-        self.republished.extend(republished);
-        let changed =
-            self.planned.iter().filter(|(vm, plan)| before.get(vm) != Some(plan)).map(|(vm, _)| *vm);
-        let dropped = before.keys().filter(|vm| !self.planned.contains_key(vm)).copied();
-        let look: Vec<VmId> = changed.chain(dropped).chain(self.vms.keys().copied()).collect();
-        for vm in look {
-            let entry = self.vms.entry(vm).or_default();
-            let same = before.get(&vm) == self.planned.get(&vm);
-            if let Some(size_bytes) = self.strays.remove(&vm) {
-                entry.got_volume(size_bytes);
-            }
-            if let Some(failing) = entry.failing.as_mut().filter(|_| !same) {
-                failing.retry_at = Instant::now();
-            }
-            self.dirty.insert(vm);
-        }
-        let networks: BTreeMap<_, _> = plan.networks.iter().map(|n| (n.name.clone(), n.clone())).collect();
-        if networks != self.networks {
-            self.networks.retain(|name, spec| networks.get(name) == Some(spec));
-            self.host_check_due = Some(Instant::now());
-        }
-        if self.snapshots.has_others(&self.planned) {
-            // The same check removes snapshots that belong to no VM.
-            self.host_check_due = Some(Instant::now());
-        }
-        self.plan = Some(Arc::new(plan));
-        self.revision += 1;
-    }
 }
 
 #[cfg(test)]
