@@ -77,7 +77,7 @@ use std::process::ExitCode;
 use blixard_api::Client;
 use blixard_api::client::{ClientError, Host};
 use blixard_api::token::{ApiToken, NotAToken};
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 
 use args::{Cli, Command, Format};
 use error::{CliError, code};
@@ -105,7 +105,9 @@ fn main() -> ExitCode {
     let program = Cli::command();
     let words = apply::project_name::with_names(std::env::args_os(), &program);
     let words = publish::with_ports(words, &program);
-    let cli = match Cli::try_parse_from(words) {
+    // `Cli::try_parse_from` would build the tree of all commands a second time, which delays every command.
+    let parsed = program.try_get_matches_from(words);
+    let cli = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
