@@ -1,5 +1,5 @@
-# Installs Blixard on a NixOS host and checks that it is ready for VMs. It starts none, because the host of the
-# test may have no /dev/kvm.
+# Installs Blixard on a NixOS host and checks that it is ready for VMs. It starts none, because the host of
+# the test may have no /dev/kvm.
 {
   name = "blixard";
   nodes.host = {

@@ -106,7 +106,7 @@ fn resume_interrupted(host: &Host, vm: VmId, link: &Link) -> io::Result<()> {
 /// Receives events and notices the end of VMMs, until the agent ends.
 ///
 /// # Errors
-/// It cannot wait for them any more.
+/// Waiting for events has failed.
 pub fn run(host: &Host) -> io::Result<Infallible> {
     let mut events = [EpollEvent::empty(); 64];
     loop {

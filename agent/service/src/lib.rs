@@ -23,7 +23,7 @@ pub use problem::{Problem, Problems};
 pub use read::Reading;
 pub use table::Number;
 
-/// What the settings and the log of a program have in particular.
+/// Describes one program to the code for settings and logging.
 #[derive(Debug)]
 pub struct Program {
     /// Its name.

@@ -179,7 +179,8 @@ impl Reading {
         }
         // Kubernetes, for one, sets variables that begin with the name of a service.
         let unknown = variables.keys().filter(|name| name.starts_with(self.program.prefix));
-        self.warnings.extend(unknown.map(|name| format!("the variable {name} is no setting and is ignored")));
+        self.warnings
+            .extend(unknown.map(|name| format!("the variable {name} is not a setting and is ignored")));
     }
 
     fn check_numbers(&mut self, table: &mut Table) {

@@ -224,7 +224,7 @@ pub struct GrowVolume {
 }
 
 /// Body of a request that puts a copy of a snapshot in the place of a VM's disk. The VM must be stopped and
-/// on the same node. The disk that it had becomes a kept volume.
+/// on the same node. Its previous disk becomes a kept volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreSnapshot {

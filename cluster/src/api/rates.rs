@@ -78,7 +78,7 @@ impl Rates {
             taken.push((key, before + cost));
         }
         if rested.len() >= COUNTED_MAX {
-            // Those that have used least are forgotten: half of all, so that this happens seldom.
+            // Forget the half of the callers that have used least, so that this is seldom needed.
             let mut times: Vec<Instant> = rested.values().copied().collect();
             let middle = *times.select_nth_unstable(COUNTED_MAX / 2).1;
             rested.retain(|_, at| *at > middle);

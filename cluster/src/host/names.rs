@@ -103,9 +103,9 @@ impl NameService {
 #[derive(Debug)]
 pub(super) struct RunningGuests {
     service: NameService,
-    /// What they have, if this is known.
+    /// The `resolv.conf` that the guests have, if it is known.
     text: Option<String>,
-    /// Tells them.
+    /// The tasks that send it to the guests.
     round: JoinSet<()>,
 }
 

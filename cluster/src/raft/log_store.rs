@@ -63,7 +63,9 @@ pub enum LogError {
     #[error("cannot read the log")]
     Read(#[source] io::Error),
     /// A program from before the first release wrote the file.
-    #[error("the log has schema version {found}, this program needs {SCHEMA_VERSION}: create a new cluster")]
+    #[error(
+        "the log has schema version {found}, this program needs {SCHEMA_VERSION}: install the version that wrote it"
+    )]
     Older {
         /// Version in the file.
         found: u32,

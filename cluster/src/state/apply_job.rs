@@ -419,7 +419,7 @@ fn pause(first_ms: u64, failures: u32, most_ms: u64) -> u64 {
     first_ms.saturating_mul(1_u64.checked_shl(failures).unwrap_or(u64::MAX)).min(most_ms)
 }
 
-/// How a VM that is over has ended.
+/// The result of a VM that has ended.
 fn how(vm: &VmRecord) -> End {
     let observed = &vm.observed;
     // A guest with an older init reports no exit code.

@@ -150,7 +150,7 @@ impl VmRecord {
     }
 
     /// Keeps what the newest start of the VM `before` runs with, as far as that differs from this record.
-    /// What a running VM takes over is changed there too.
+    /// Changes that take effect at once are applied to the running configuration too.
     pub(super) fn keep_running(&mut self, before: &Self) {
         let config = before.config();
         let earlier = before.running.as_deref();

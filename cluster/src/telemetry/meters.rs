@@ -46,7 +46,7 @@ families! { HISTOGRAMS of Histogram:
     REQUEST_TIME = "blixard_request_seconds", "Time until the response began, by route",
         &["method", "route"], SECONDS;
     REQUEST_SIZE = "blixard_request_size_bytes", "Bodies of requests that name their length", &["route"], BYTES;
-    RESPONSE_SIZE = "blixard_response_size_bytes", "Bodies of responses that are no streams", &["route"], BYTES;
+    RESPONSE_SIZE = "blixard_response_size_bytes", "Bodies of responses other than streams", &["route"], BYTES;
     PROPOSAL_TIME = "blixard_raft_proposal_seconds", "Time until a proposed command was applied here", &[], SHORT;
     PEER_CALL_TIME = "blixard_peer_call_seconds", "Time until another node answered a call", &["call"], SHORT;
     WRITE_TIME = "blixard_storage_write_seconds", "Flushed writes to the log and the state", &["store"], SHORT;

@@ -31,12 +31,12 @@ const SEED: &str = "var/lib/cloud/seed/nocloud";
 
 /// The data that the user gives to cloud-init.
 #[derive(Debug, Default)]
-pub struct Wishes {
+pub struct UserData {
     user_data: Option<String>,
     ssh_keys: Option<String>,
 }
 
-impl Wishes {
+impl UserData {
     /// Removes these data from the variables of the workload, so that no program gets them.
     pub fn take(config: &mut GuestConfig) -> Self {
         let mut take = |name| {
@@ -80,9 +80,9 @@ fn sets_network(text: &str) -> bool {
 
 /// Writes the data below `root`, if cloud-init is used. Returns one line for each failure: the system runs
 /// without them, too.
-pub fn write(config: &GuestConfig, wishes: &Wishes, root: &Path) -> Vec<String> {
+pub fn write(config: &GuestConfig, given: &UserData, root: &Path) -> Vec<String> {
     if !is_used(config, root) {
-        let is_wanted = wishes.user_data.is_some() || wishes.ssh_keys.is_some();
+        let is_wanted = given.user_data.is_some() || given.ssh_keys.is_some();
         let text = "user data and SSH keys have no effect: the image has no cloud-init, has disabled it, or does \
                     not run its init";
         return is_wanted.then(|| text.into()).into_iter().collect();
@@ -90,8 +90,8 @@ pub fn write(config: &GuestConfig, wishes: &Wishes, root: &Path) -> Vec<String> 
     let no_data = "#cloud-config\n{}\n".to_owned();
     let files = [
         (CHOICE.0.to_owned(), CHOICE.1.to_owned()),
-        (format!("{SEED}/meta-data"), meta_data(config, wishes).to_string()),
-        (format!("{SEED}/user-data"), wishes.user_data.clone().unwrap_or(no_data)),
+        (format!("{SEED}/meta-data"), meta_data(config, given).to_string()),
+        (format!("{SEED}/user-data"), given.user_data.clone().unwrap_or(no_data)),
         (format!("{SEED}/network-config"), network(config).to_string()),
     ];
     let write = |(path, text): &(String, String)| {
@@ -113,8 +113,8 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// JSON is also YAML, which cloud-init reads.
-fn meta_data(config: &GuestConfig, wishes: &Wishes) -> Value {
-    let keys: Vec<&str> = wishes.ssh_keys.iter().flat_map(|keys| keys.lines()).collect();
+fn meta_data(config: &GuestConfig, given: &UserData) -> Value {
+    let keys: Vec<&str> = given.ssh_keys.iter().flat_map(|keys| keys.lines()).collect();
     // With another id, cloud-init sets the system up again, for example to give a fork its own host keys.
     let id = config.vm.map_or_else(|| config.hostname.clone(), |vm| vm.to_string());
     json!({ "instance-id": id, "local-hostname": config.hostname, "public-keys": keys })
@@ -192,10 +192,10 @@ mod tests {
     #[test]
     fn cloud_init_finds_identity_network_and_the_data_of_the_user() {
         let (mut config, root) = (config("/sbin/init"), image(true));
-        let wishes = Wishes::take(&mut config);
+        let given = UserData::take(&mut config);
         assert_eq!(config.workload.as_ref().unwrap().env, [("A".into(), "b".into())].into());
         for _ in 0..2 {
-            assert_eq!(write(&config, &wishes, root.path()), Vec::<String>::new());
+            assert_eq!(write(&config, &given, root.path()), Vec::<String>::new());
         }
         let read = |name: &str| std::fs::read_to_string(root.path().join(SEED).join(name)).unwrap();
         let json = |name: &str| serde_json::from_str::<Value>(&read(name)).unwrap();
@@ -213,14 +213,14 @@ mod tests {
         let v4 = subnet("static", "10.0.0.5/24", "10.0.0.1", &["10.0.0.1"]);
         assert_eq!(nic["subnets"], json!([v4, subnet("static6", "fd00::5/64", "fd00::1", &[])]));
         config.name_options.search = vec!["internal".into()];
-        write(&config, &wishes, root.path());
+        write(&config, &given, root.path());
         let subnets = &json("network-config")["config"][0]["subnets"];
         assert_eq!(
             (&subnets[0]["dns_search"], &subnets[1]["dns_search"]),
             (&json!(["internal"]), &Value::Null)
         );
         config.nics.clear();
-        write(&config, &wishes, root.path());
+        write(&config, &given, root.path());
         assert_eq!(json("network-config"), json!({"config": "disabled"}));
     }
 
@@ -228,9 +228,9 @@ mod tests {
     fn user_data_without_effect_are_reported_and_the_image_stays_as_it_is() {
         for (program, has_cloud_init) in [("/bin/sh", true), ("/sbin/init", false)] {
             let (mut config, root) = (config(program), image(has_cloud_init));
-            let wishes = Wishes::take(&mut config);
-            assert_eq!(write(&config, &wishes, root.path()).len(), 1, "{program}");
-            assert_eq!(write(&config, &Wishes::default(), root.path()), Vec::<String>::new());
+            let given = UserData::take(&mut config);
+            assert_eq!(write(&config, &given, root.path()).len(), 1, "{program}");
+            assert_eq!(write(&config, &UserData::default(), root.path()), Vec::<String>::new());
             assert!(!root.path().join("var").exists());
         }
     }
@@ -261,8 +261,8 @@ mod tests {
         ] {
             assert!(!configures_nics(&config, with(name, text).path()), "{name}: {text}");
         }
-        let (wishes, disabled) = (Wishes::take(&mut config), with("cloud-init.disabled", ""));
-        assert_eq!(write(&config, &wishes, disabled.path()).len(), 1, "the user is told");
+        let (given, disabled) = (UserData::take(&mut config), with("cloud-init.disabled", ""));
+        assert_eq!(write(&config, &given, disabled.path()).len(), 1, "the user is told");
         assert!(!disabled.path().join("var").exists());
     }
 }

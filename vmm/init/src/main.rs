@@ -199,7 +199,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
         Some(link) => template::wait(link, &guest.identity, &announcements)?,
         None => read_config()?,
     };
-    let wishes = cloud_init::Wishes::take(&mut config);
+    let user_data = cloud_init::UserData::take(&mut config);
 
     if let Some(root) = &config.root {
         let folders = config.workload.as_ref().map_or(&[][..], |workload| &workload.volumes);
@@ -221,7 +221,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     for failed in names::write_all(&config) {
         console::line(&failed);
     }
-    for failed in cloud_init::write(&config, &wishes, Path::new("/")) {
+    for failed in cloud_init::write(&config, &user_data, Path::new("/")) {
         console::line(&failed);
     }
     let configures = !cloud_init::configures_nics(&config, Path::new("/"));

@@ -129,7 +129,7 @@ fn prepare(root: &Path, disk: &Path, name: &str) -> io::Result<Option<(PathBuf, 
         std::fs::remove_dir_all(&unfinished)?;
     }
     if let Err(error) = copy(&folder, &unfinished) {
-        // Not needed. It is removed before the next copy too.
+        // A failure is harmless: the folder is also removed before the next copy.
         let _kept = std::fs::remove_dir_all(&unfinished);
         return Err(error);
     }

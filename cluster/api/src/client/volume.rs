@@ -159,7 +159,7 @@ impl Client {
         transport::json(&self.host, response).await
     }
 
-    /// Puts a copy of a snapshot in the place of the disk of a stopped VM. The disk that it had becomes a
+    /// Puts a copy of a snapshot in the place of the disk of a stopped VM. Its previous disk becomes a
     /// kept volume.
     ///
     /// # Errors
