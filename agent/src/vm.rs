@@ -458,6 +458,24 @@ mod tests {
     }
 
     #[test]
+    fn a_vm_that_waits_for_a_worker_is_preparing_unless_it_cannot_be_admitted() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
+        let plan = VmPlan { run: Run::Running, ..plan };
+        let reported = |vm: &mut Vm| {
+            vm.update_report(plan.vm, Some(&plan), None, &store);
+            vm.reported_phase().unwrap()
+        };
+        let mut vm = Vm::default();
+        assert_eq!(reported(&mut vm), Phase::Pending);
+        vm.busy = true;
+        assert_eq!(reported(&mut vm), Phase::Preparing);
+        vm.failed("all user ids for VMs are taken".into());
+        assert_eq!(reported(&mut vm), Phase::Pending);
+    }
+
+    #[test]
     fn a_guest_whose_health_flutters_changes_the_report_once_a_second() {
         let mut vm = Vm { vmm: VmmState::Running(vmm()), ..Vm::default() };
         let begin = Instant::now();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
+use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::{assert_no_traces, host, pid_of, remove};
@@ -16,9 +17,20 @@ const IDENTITY: &str = r#"
     echo "hardware address=$(cat /sys/class/net/eth0/address)"
     echo "IPv4 address=$(ip -o -4 addr show eth0)"
     echo "IPv6 addresses=$(ip -o -6 addr show eth0)"
+    echo "machine id=$(systemd-machine-id-setup --print 2>/dev/null)"
+    echo "host key=$(ssh-keygen -q -t ed25519 -N '' -C '' -f /tmp/key && cat /tmp/key.pub)"
     echo "clock=$(date +%s)"
     echo done
     sleep 100000"#;
+
+/// Imports the image `tools`: busybox with the programs that create machine ids and SSH host keys.
+fn import_tools() {
+    let script = "set -e; cp /opt/images/busybox.tar /var/tmp/tools.tar
+        set -- /usr/bin/systemd-machine-id-setup /usr/bin/ssh-keygen
+        ldd \"$@\" | grep -o '/[^ :]*' | sort -u | tar -rhf /var/tmp/tools.tar -T -";
+    assert!(Command::new("sh").args(["-c", script]).status().unwrap().success());
+    host().blixard(&["image", "import", "/var/tmp/tools.tar", "--name", "tools"]).good();
+}
 
 fn is_warm(vm: &serde_json::Value) -> bool {
     vm["timing"]["steps"].as_array().unwrap().iter().any(|step| step[0] == "template")
@@ -39,12 +51,13 @@ fn warm_up() {
 
 pub fn identity() {
     let host = host();
+    import_tools();
     warm_up();
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let [one, two] = ["one", "two"].map(|name| {
         let in_project = |args: &[&str]| host.blixard(&[&["--project", name], args].concat());
         let before = now();
-        in_project(&["run", "-d", "--wait", "ready", "--name", name, "busybox", "sh", "-c", IDENTITY]).good();
+        in_project(&["run", "-d", "--wait", "ready", "--name", name, "tools", "sh", "-c", IDENTITY]).good();
         assert!(is_warm(&in_project(&["inspect", name]).json()[0]));
         let mut output = (0..100).map(|_| in_project(&["logs", name]).good());
         let output = output.find(|output| output.ends_with("done\n")).unwrap();
@@ -59,12 +72,13 @@ pub fn identity() {
         assert!((before..=now()).contains(&clock), "{clock} is not the time after {before}");
         seen
     });
-    assert_eq!(one.len(), 7, "{one:?}");
+    assert_eq!(one.len(), 9, "{one:?}");
     for (name, value) in &one {
         assert!(!value.is_empty() && *value != two[name], "both have the {name} {value:?}");
     }
     assert!(!is_warm(&host.inspect(&host.run("cold", &["--cold"], "busybox", &["sleep", "100000"]))));
     remove("cold");
+    host.blixard(&["image", "rm", "tools"]).good();
     assert_no_traces();
 }
 
