@@ -1,6 +1,7 @@
 //! Asks the hooks that have to agree to a request.
 
 use blixard_api::VmId;
+use blixard_api::application::OWNER_LABELS;
 use blixard_api::attachments::Attachments;
 use blixard_api::vm::Desired;
 
@@ -9,7 +10,7 @@ use super::error::Failure;
 use crate::hooks::Stopped;
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
-use crate::state::Key;
+use crate::state::{Key, Refusal, VmRecord, VmUpdate};
 
 impl Api {
     /// Runs the hooks of a request that creates a VM, unless it is a repetition.
@@ -39,7 +40,7 @@ impl Api {
     /// The same for a fork. Returns what the request must call the parent, as [`Self::before_change`] does.
     ///
     /// # Errors
-    /// 403, 404 or 503.
+    /// 403, 404, 409 or 503.
     pub(super) async fn before_fork(
         &self,
         project: &str,
@@ -51,9 +52,83 @@ impl Api {
             return Ok(parent.to_owned());
         }
         let parent = self.find_newest(project, parent).await?;
-        let subject = || Subject::new_vm(project, name, id, parent.config().spec, &Attachments::default());
-        self.before_create(project, id, subject).await?;
-        Ok(parent.id.to_string())
+        let fork_of = |parent: &VmRecord| {
+            let mut spec = parent.config().spec.clone();
+            if self.consensus.replica().state().has_project_networks() {
+                spec.labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
+            }
+            Subject::new_vm(project, name, id, &spec, &Attachments::default())
+        };
+        let (shown, parent) = (fork_of(&parent), parent.id.to_string());
+        self.before_create(project, id, || shown.clone()).await?;
+        // The fork gets the configuration that its parent has when the command is applied.
+        self.catch_up().await?;
+        let now = self.find(project, &parent)?;
+        if fork_of(&now) != shown {
+            return Err(Refusal::Changed(format!("the VM {:?}", now.name)).into());
+        }
+        Ok(parent)
+    }
+
+    /// Runs the hooks of `before-create` for each configuration that an update gives a VM, and that it does
+    /// not have yet. The command must require `generation`.
+    ///
+    /// # Errors
+    /// 403, 412 or 503.
+    pub(super) async fn before_update(
+        &self,
+        vm: &VmRecord,
+        update: &VmUpdate,
+        generation: Option<u64>,
+    ) -> Result<(), Failure> {
+        if !self.hooks.any(Event::BeforeCreate, &vm.project) {
+            return Ok(());
+        }
+        // The client could name a later generation, to which this comparison does not apply.
+        if generation != Some(vm.generation) {
+            return Err(Refusal::Generation { now: vm.generation }.into());
+        }
+        let present = Subject::vm(vm);
+        let wanted = Subject::changed(vm, &update.name, &update.spec, &update.attachments);
+        if wanted != present || update.renew_image || update.renew_kernel {
+            self.hooks.before(Event::BeforeCreate, || wanted.clone(), &vm.project).await?;
+        }
+        // Name, labels and ports change at once, while the guest continues with its image and its size.
+        let continues = vm.never_forked() || !(vm.has_ended() || update.restart_grace_ms.is_some());
+        let booted = vm.config().spec;
+        let meanwhile = wanted.booted_with(booted);
+        if continues && meanwhile != wanted && meanwhile != present.booted_with(booted) {
+            self.hooks.before(Event::BeforeCreate, || meanwhile, &vm.project).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs the hooks of `before-create` if a VM gets another image or size back from a snapshot. Returns
+    /// what the request must call the VM, and the generation that the command must require.
+    ///
+    /// # Errors
+    /// 403, 404, 412 or 503.
+    pub(super) async fn before_restore(
+        &self,
+        name: &str,
+        snapshot: &VmRecord,
+        if_generation: Option<u64>,
+    ) -> Result<(String, Option<u64>), Failure> {
+        let project = &snapshot.project;
+        if !self.hooks.any(Event::BeforeCreate, project) {
+            return Ok((name.to_owned(), if_generation));
+        }
+        self.catch_up().await?;
+        let vm = self.find(project, name)?;
+        if if_generation.is_some_and(|generation| generation != vm.generation) {
+            return Err(Refusal::Generation { now: vm.generation }.into());
+        }
+        let present = Subject::vm(&vm);
+        let restored = present.booted_with(snapshot.config().spec);
+        if restored != present {
+            self.hooks.before(Event::BeforeCreate, || restored, project).await?;
+        }
+        Ok((vm.id.to_string(), Some(vm.generation)))
     }
 
     /// Runs the hooks of a request that stops or removes a VM. Returns what the request must call the VM: if

@@ -45,7 +45,11 @@ pub async fn patch(
         return api.vm_answer(revision, kept);
     }
     let if_generation = mutate::if_match(&parts.headers)?;
-    let mut caught_up = false;
+    // What the hooks are asked depends on the present configuration of the VM.
+    let mut caught_up = api.hooks.any(Event::BeforeCreate, &project);
+    if caught_up {
+        api.catch_up().await?;
+    }
     let mut tries = 0;
     loop {
         tries += 1;
@@ -69,6 +73,7 @@ pub async fn patch(
             let changed = changed.map_err(|refusal| vm_network::shown_to(&caller, refusal))?;
             return Ok(answer(StatusCode::OK, state.revision(), &plan(&vm, &changed)));
         }
+        api.before_update(&vm, &update, generation).await?;
         if restart_grace_ms.is_some() && api.hooks.any(Event::BeforeStop, &project) {
             // If the state refuses the update here, it may accept it once image and kernel are prepared.
             let changed = api.consensus.replica().state().updated(vm.id, &update, generation);

@@ -301,9 +301,10 @@ async fn restore(api: &Api, project: &str, name: &str, request: Request) -> Resu
         return api.vm_answer(revision, kept);
     }
     let if_generation = mutate::if_match(&parts.headers)?;
-    let snapshot = api.find_newest(project, &wanted.snapshot).await?.id;
-    let command = |vm: &VmRecord| Command::RestoreVm { id: vm.id, snapshot, if_generation };
-    let (revision, done) = api.change_vm(key, project, name, command).await?;
+    let snapshot = api.find_newest(project, &wanted.snapshot).await?;
+    let (name, if_generation) = api.before_restore(name, &snapshot, if_generation).await?;
+    let command = |vm: &VmRecord| Command::RestoreVm { id: vm.id, snapshot: snapshot.id, if_generation };
+    let (revision, done) = api.change_vm(key, project, &name, command).await?;
     if let Answer::Vm { vm, .. } = &done {
         api.local.requested(vm.id, vm.start, request_us);
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use blixard_api::VmId;
-use blixard_api::attachments::{Attachments, Port};
+use blixard_api::attachments::{Attachments, Mount, Port};
 use blixard_api::vm::VmSpec;
 use serde::Serialize;
 
@@ -34,11 +34,17 @@ pub struct Subject {
     /// Id of the VM or job.
     pub(super) vm_id: VmId,
     image: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kernel: Option<String>,
     vcpus: u8,
     memory_mib: u32,
     disk_mib: u64,
     labels: BTreeMap<String, String>,
+    mounts: Vec<Mount>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    network: Option<String>,
     ports: Vec<Port>,
+    publish_exposed: bool,
     addresses: Vec<IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) start: Option<u64>,
@@ -57,11 +63,15 @@ impl Subject {
             name: name.to_owned(),
             vm_id: id,
             image: spec.image.clone(),
+            kernel: spec.kernel.clone(),
             vcpus: spec.vcpus,
             memory_mib: spec.memory_mib,
             disk_mib: spec.disk_mib,
             labels: spec.labels.clone(),
+            mounts: attachments.mounts.clone(),
+            network: spec.network.clone(),
             ports: attachments.ports.clone(),
+            publish_exposed: attachments.publish_exposed,
             addresses: Vec::new(),
             start: None,
             exit_code: None,
@@ -76,10 +86,27 @@ impl Subject {
 
     /// A VM that exists.
     pub fn vm(vm: &VmRecord) -> Self {
+        Self::changed(vm, &vm.name, &vm.spec, &vm.attachments)
+    }
+
+    /// A VM that exists, with another configuration.
+    pub fn changed(vm: &VmRecord, name: &str, spec: &VmSpec, attachments: &Attachments) -> Self {
         Self {
             addresses: vm.nic.as_ref().map(NicRecord::addresses).unwrap_or_default(),
             start: Some(vm.start),
-            ..Self::new_vm(&vm.project, &vm.name, vm.id, &vm.spec, &vm.attachments)
+            ..Self::new_vm(&vm.project, name, vm.id, spec, attachments)
+        }
+    }
+
+    /// The same VM with a guest that has booted with `spec`. It keeps these fields until its next start.
+    #[must_use]
+    pub fn booted_with(&self, spec: &VmSpec) -> Self {
+        Self {
+            image: spec.image.clone(),
+            kernel: spec.kernel.clone(),
+            vcpus: spec.vcpus,
+            memory_mib: spec.memory_mib,
+            ..self.clone()
         }
     }
 }

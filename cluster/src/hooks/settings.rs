@@ -20,7 +20,7 @@ const BEFORE_MS_MAX: u64 = 30_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Event {
-    /// A user asks for a new VM, a fork or a job.
+    /// A user asks for a new VM, a fork or a job, or for another configuration of one.
     BeforeCreate,
     /// The guest of a VM is ready.
     AfterStart,

@@ -130,6 +130,68 @@ fn hooks_run_in_their_order_up_to_the_first_veto() {
     );
 }
 
+/// A hook that refuses the label `tier=free` for VMs with two vCPUs.
+fn free_vms_are_small() -> String {
+    let script = "tee -a DIR/notices | grep -E \"vcpus.:2,.*tier.:.free\" >/dev/null || exit 0; echo too large; exit 1";
+    hook("small", "'before-create'", script, "")
+}
+
+fn update(node: &Node, query: &str, spec: &Value) -> Answer {
+    node.ask("PATCH", &format!("{VMS}/web{query}"), &[], json!({ "spec": spec }).to_string().as_bytes())
+}
+
+#[test]
+fn an_update_cannot_give_a_vm_what_a_hook_refuses_for_a_new_one() {
+    let folder = Folder::new();
+    let (node, _agent) = folder.node(&free_vms_are_small());
+    let mut request = create(1, "web");
+    request["spec"]["vcpus"] = json!(2);
+    assert_eq!(node.post(VMS, &request).status, 201);
+    assert_eq!(node.get(&format!("{VMS}/web?wait=ready")).status, 200);
+
+    let free = json!({"labels": {"tier": "free"}});
+    assert_eq!(update(&node, "?dry_run=true", &free).status, 200);
+    assert_eq!(update(&node, "", &json!({"env": {"A": "b"}})).status, 200);
+    assert_eq!(folder.read("notices").lines().count(), 1, "the hook would see no difference");
+    assert_refused(&update(&node, "", &free), 403, "too large");
+    // The label would apply at once, and the size only at the next start.
+    let small_and_free = json!({"vcpus": 1, "labels": {"tier": "free"}});
+    assert_refused(&update(&node, "", &small_and_free), 403, "too large");
+    assert_eq!(update(&node, "?restart=true", &small_and_free).status, 200);
+    assert_refused(&update(&node, "", &json!({"vcpus": 2})), 403, "too large");
+    assert_eq!(node.get(&format!("{VMS}/web")).json()["spec"]["vcpus"], 1);
+}
+
+#[test]
+fn a_snapshot_cannot_bring_back_what_a_hook_refuses() {
+    let folder = Folder::new();
+    let (node, agent) = folder.node(&free_vms_are_small());
+    let mut request = create(1, "web");
+    request["spec"]["vcpus"] = json!(2);
+    request["spec"]["labels"] = json!({"blixard.application": "shop"});
+    assert_eq!(node.post(VMS, &request).status, 201);
+    assert_eq!(node.get(&format!("{VMS}/web?wait=ready")).status, 200);
+    agent.set_manner(Manner::Manual);
+    let fork = json!({"id": id(2), "name": "earlier", "suspended": true});
+    assert_eq!(node.post(&format!("{VMS}/web:fork"), &fork).status, 201);
+    let notice: Value = serde_json::from_str(folder.read("notices").lines().last().unwrap()).unwrap();
+    assert_eq!(notice["labels"], json!({}), "a fork does not get the labels of an application");
+    agent.wait_for_plan(|plan| plan.vms.len() == 2).unwrap();
+    assert_eq!(node.post(&format!("{VMS}/web:stop"), &json!({})).status, 200);
+    agent.happen(id(1).parse().unwrap(), |vm| (vm.phase, vm.guest_ready) = (Phase::Stopped, false));
+    agent.happen(id(2).parse().unwrap(), |vm| vm.phase = Phase::Suspended);
+    for path in ["web?wait=stopped", "earlier?wait=suspended"] {
+        assert_eq!(node.get(&format!("{VMS}/{path}")).status, 200, "{path}");
+    }
+
+    let restore = || node.post(&format!("{VMS}/web:restore"), &json!({"snapshot": "earlier"}));
+    assert_eq!(update(&node, "", &json!({"vcpus": 1, "labels": {"tier": "free"}})).status, 200);
+    assert_refused(&restore(), 403, "too large");
+    assert_eq!(update(&node, "", &json!({"labels": {"tier": "paid"}})).status, 200);
+    let restored = restore();
+    assert_eq!(restored.status, 200, "{}", restored.text());
+}
+
 #[test]
 fn a_hook_that_hangs_is_killed_with_its_children_and_refuses_unless_it_is_optional() {
     let folder = Folder::new();
