@@ -10,6 +10,9 @@ pub const TEXT_BYTES_MAX: usize = 16 << 10;
 pub const STATEMENTS_MAX: usize = 32;
 /// Most policies of the cluster, and of each project.
 pub const POLICIES_MAX: usize = 32;
+/// Most bytes of all policies of one project. Admins of projects are not trusted, and the time of a decision
+/// grows with the size of the policies.
+pub const PROJECT_BYTES_MAX: usize = 16 << 10;
 
 /// Body of a request that stores a policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -118,6 +118,20 @@ fn nesting_that_doubles_the_time_of_a_decision_is_refused() {
 }
 
 #[test]
+fn a_pattern_that_takes_long_to_match_is_refused() {
+    let like = |length: usize| {
+        let pattern = "a".repeat(length - 1);
+        check(
+            "own",
+            &format!(r#"permit (principal, action, resource) when {{ resource.name like "*{pattern}" }};"#),
+        )
+    };
+    assert_eq!(like(64), Ok(()));
+    let error = like(65).unwrap_err();
+    assert!(error.to_string().contains("more than 64 characters"), "{error}");
+}
+
+#[test]
 fn no_nesting_overflows_the_stack() {
     let nested = |open: &str, close: &str, depth: usize| {
         let (open, close) = (open.repeat(depth), close.repeat(depth));

@@ -16,6 +16,9 @@ pub const ROLES_NAME: &str = "roles";
 
 /// Deepest expression. Evaluation is recursive and runs on the small stacks of the node's threads.
 const DEPTH_MAX: usize = 32;
+/// Longest pattern of `like` in characters. A match takes time for each pair of characters of text and
+/// pattern.
+const PATTERN_CHARS_MAX: usize = 64;
 /// Stack of the thread that parses. Cedar measures the depth after it has built a tree, and dropping that
 /// tree is recursive. The size of the text bounds it. Only pages that are used take memory.
 const STACK_BYTES: usize = 64 << 20;
@@ -94,17 +97,26 @@ fn statements(name: &str, text: &str) -> Result<PolicySet, TextError> {
     Ok(named)
 }
 
-/// Whether the left side of an `is` contains another one. Cedar evaluates the left side of `is … in` twice,
-/// so each level doubles the time of validation and of each decision.
-fn nests_is(statement: &Policy) -> bool {
-    let Ok(json) = statement.to_json() else { return false };
+/// Refuses expressions whose time grows faster than their size.
+fn check_cost(statement: &Policy) -> Result<(), TextError> {
+    let json = statement.to_json().map_err(|error| TextError::one(format!("cannot be examined: {error}")))?;
     let mut open = vec![(&json, false)];
     while let Some((value, is_inside)) = open.pop() {
+        // Cedar evaluates the left side of `is … in` twice, so each level doubles the time of validation and
+        // of each decision.
         if let Some(left) = value.pointer("/is/left") {
             if is_inside {
-                return true;
+                return Err(TextError::one(
+                    "the left side of `is` contains another `is`: combine them with &&",
+                ));
             }
             open.push((left, true));
+        }
+        // The list has one item for each character.
+        let pattern = value.pointer("/like/pattern").and_then(|pattern| pattern.as_array());
+        if pattern.is_some_and(|pattern| pattern.len() > PATTERN_CHARS_MAX) {
+            let problem = format!("a pattern of `like` has more than {PATTERN_CHARS_MAX} characters");
+            return Err(TextError::one(problem));
         }
         if let Some(items) = value.as_array() {
             open.extend(items.iter().map(|item| (item, is_inside)));
@@ -112,7 +124,7 @@ fn nests_is(statement: &Policy) -> bool {
             open.extend(fields.values().map(|field| (field, is_inside)));
         }
     }
-    false
+    Ok(())
 }
 
 /// The statements of a stored policy. It is not validated again, because a later schema may differ.
@@ -132,9 +144,7 @@ pub fn check(name: &str, text: &str) -> Result<(), TextError> {
     on_large_stack(|| {
         let validator = VALIDATOR.as_ref().map_err(Clone::clone)?;
         let set = statements(name, text)?;
-        if set.policies().any(nests_is) {
-            return Err(TextError::one("the left side of `is` contains another `is`: combine them with &&"));
-        }
+        set.policies().try_for_each(check_cost)?;
         let result = validator.validate(&set, ValidationMode::Strict);
         if !result.validation_passed() {
             return Err(TextError::of(text, result.validation_errors()));

@@ -72,9 +72,10 @@ impl Reader {
             while !self.ready.is_empty() {
                 self.caller.renew();
                 let count = self.ready.len().min(BATCH);
-                let batch: Vec<Arc<Event>> = self.ready.drain(..count).collect();
+                let mut batch: Vec<Arc<Event>> = self.ready.drain(..count).collect();
+                self.caller.retain(&mut batch, |event| self.is_wanted(event)).await;
                 let mut text = Vec::new();
-                for event in batch.iter().filter(|event| self.is_wanted(event)) {
+                for event in &batch {
                     serde_json::to_writer(&mut text, event.as_ref()).ok()?;
                     text.push(b'\n');
                 }

@@ -100,7 +100,7 @@ pub async fn readable<T: Item>(
         let mut next = page(&listing);
         // A watch from the revision of the first page misses nothing.
         next.revision = *revision.get_or_insert(next.revision);
-        next.items.retain(|item| item.is_readable(grant));
+        grant.retain(&mut next.items, |item| item.is_readable(grant)).await;
         // The cursor must not name an item that was left out.
         if let (Some(cursor), Some(last)) = (next.cursor.as_mut(), next.items.last()) {
             *cursor = format!("after:{}", last.name());

@@ -49,6 +49,9 @@ impl From<AccessRefusal> for Failure {
             AccessRefusal::NoPolicy(_) => {
                 Self::not_found(text).suggest("blixard policy ls lists the policies")
             }
+            AccessRefusal::ProjectTooLarge(_) => {
+                Self::no_capacity(text).suggest("remove or shorten policies")
+            }
             AccessRefusal::TooMany(_) | AccessRefusal::TooLarge(_) => {
                 Self::no_capacity(text).suggest("remove policies, or put their statements into one")
             }

@@ -37,7 +37,8 @@ pub async fn list(
         Page { items, cursor: None, revision: state.revision() }
     };
     // This may parse the policies of all projects, and no entry could be applied while the state is locked.
-    page.items.retain(|item| caller.reads(Action::QuotaRead, &item.project, "", &BTreeMap::new()));
+    let reads = |item: &QuotaView| caller.reads(Action::QuotaRead, &item.project, "", &BTreeMap::new());
+    caller.retain(&mut page.items, reads).await;
     Ok(answer(StatusCode::OK, page.revision, &page))
 }
 

@@ -52,7 +52,9 @@ pub async fn list(
         list.vms.extend(vms);
     }
     let is_wanted = |vm: &VmStats| project.is_none_or(|wanted| vm.project == wanted);
-    list.vms.retain(|vm| is_wanted(vm) && caller.reads_vm(Some(vm.id), &vm.project, &vm.name));
+    caller
+        .retain(&mut list.vms, |vm| is_wanted(vm) && caller.reads_vm(Some(vm.id), &vm.project, &vm.name))
+        .await;
     if !caller.sees_nodes() {
         list.nodes.clear();
         list.unanswered.clear();

@@ -80,6 +80,7 @@ impl Watcher {
     /// The next line. `None` ends the answer: the node stops, or the client was too slow and must restart.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
+            self.caller.pace().await;
             if let Some(change) = self.ready.pop_front() {
                 self.after = change.revision;
                 let is_last = self.ready.front().is_none_or(|next| next.revision != self.after);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_api::audit::Head;
-use blixard_api::policy::POLICIES_MAX;
+use blixard_api::policy::{POLICIES_MAX, PROJECT_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::level::CONTROL_LEVEL;
@@ -35,6 +35,13 @@ pub struct PoliciesRecord {
     pub project: String,
     /// The policies by name.
     pub policies: BTreeMap<String, PolicyRecord>,
+}
+
+impl PoliciesRecord {
+    /// The size of all texts in bytes.
+    pub fn bytes(&self) -> usize {
+        self.policies.values().map(|one| one.text.len()).sum()
+    }
 }
 
 /// All policies by project. A change gives a new allocation while somebody holds the old one.
@@ -103,6 +110,9 @@ pub enum AccessRefusal {
     /// The policies of all projects together have the maximum size.
     #[error("the policies of all projects have reached the limit of {0} bytes")]
     TooLarge(usize),
+    /// The policies of one project would have this many bytes, which is more than the maximum.
+    #[error("the policies of the project would have {0} bytes, at most {PROJECT_BYTES_MAX} are possible")]
+    ProjectTooLarge(usize),
 }
 
 /// This part of the state.
@@ -215,10 +225,12 @@ impl State {
         if record.policies.len() > POLICIES_MAX {
             return Err(AccessRefusal::TooMany(POLICIES_MAX));
         }
+        if !record.project.is_empty() && record.bytes() > PROJECT_BYTES_MAX {
+            return Err(AccessRefusal::ProjectTooLarge(record.bytes()));
+        }
         let others = self.access.policies.values().filter(|other| other.project != record.project);
         let of_projects = others.map(Arc::as_ref).chain([record]).filter(|each| !each.project.is_empty());
-        let bytes: usize =
-            of_projects.flat_map(|each| each.policies.values()).map(|one| one.text.len()).sum();
+        let bytes: usize = of_projects.map(PoliciesRecord::bytes).sum();
         if bytes > PROJECT_POLICIES_BYTES_MAX {
             return Err(AccessRefusal::TooLarge(PROJECT_POLICIES_BYTES_MAX));
         }
@@ -276,14 +288,21 @@ mod tests {
     fn policies_are_limited_and_projects_cannot_take_the_room_of_the_cluster() {
         let mut cluster = Cluster::new(16);
         for number in 0..POLICIES_MAX {
-            cluster.run(put("shop", &number.to_string(), PROJECT_POLICIES_BYTES_MAX / POLICIES_MAX)).unwrap();
+            cluster.run(put("shop", &number.to_string(), PROJECT_BYTES_MAX / POLICIES_MAX)).unwrap();
         }
         let refused = |refusal| Err(Refusal::Access(refusal));
         assert_eq!(cluster.run(put("shop", "more", 0)), refused(AccessRefusal::TooMany(POLICIES_MAX)));
         assert_eq!(
+            cluster.run(put("shop", "0", PROJECT_BYTES_MAX / POLICIES_MAX + 1)),
+            refused(AccessRefusal::ProjectTooLarge(PROJECT_BYTES_MAX + 1))
+        );
+        for number in 1..PROJECT_POLICIES_BYTES_MAX / PROJECT_BYTES_MAX {
+            cluster.run(put(&format!("project-{number}"), "a", PROJECT_BYTES_MAX)).unwrap();
+        }
+        assert_eq!(
             cluster.run(put("web", "a", 1)),
             refused(AccessRefusal::TooLarge(PROJECT_POLICIES_BYTES_MAX))
         );
-        cluster.run(put("", "a", 1)).unwrap();
+        cluster.run(put("", "a", PROJECT_BYTES_MAX + 1)).unwrap();
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use blixard_api::VmId;
@@ -20,6 +21,8 @@ use crate::state::{ApiTokenRecord, State};
 
 /// How often a stream checks whether it is still permitted.
 const LOOK: Duration = Duration::from_millis(250);
+/// Bytes of policies that a request evaluates before it lets other tasks run.
+const STRETCH_BYTES: usize = 16 << 10;
 
 /// The object of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,6 +78,8 @@ struct Limits {
     target: Target,
     replica: Arc<Replica>,
     cache: Arc<RulesCache>,
+    /// Bytes of policies that were evaluated since the request last let other tasks run.
+    evaluated: AtomicUsize,
 }
 
 impl Limits {
@@ -121,7 +126,8 @@ impl Grant {
             let failure = refusal(&principal, action, &said.resource, &decision);
             return Ok(Err((decision, failure)));
         }
-        let limits = Limits { principal, token, action, target, replica, cache };
+        let limits =
+            Limits { principal, token, action, target, replica, cache, evaluated: AtomicUsize::new(0) };
         Ok(Ok(Self(Rights::Limited(Arc::new(limits), rules))))
     }
 
@@ -150,6 +156,27 @@ impl Grant {
         }
     }
 
+    /// Lets other tasks run if this request has evaluated many policies. Loops that ask about each of their
+    /// items call this, because they would occupy a thread of the runtime for seconds.
+    pub async fn pace(&self) {
+        if let Rights::Limited(limits, _) = &self.0
+            && limits.evaluated.load(Ordering::Relaxed) >= STRETCH_BYTES
+        {
+            limits.evaluated.store(0, Ordering::Relaxed);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Like [`Vec::retain`], for a `keep` that asks this grant. It calls [`Self::pace`] after each item.
+    pub async fn retain<T>(&self, items: &mut Vec<T>, keep: impl Fn(&T) -> bool) {
+        for item in std::mem::take(items) {
+            if keep(&item) {
+                items.push(item);
+            }
+            self.pace().await;
+        }
+    }
+
     /// Whether the caller may take an action of the group `read`.
     pub fn reads(
         &self,
@@ -168,6 +195,7 @@ impl Grant {
             Rights::Limited(limits, rules) => {
                 let mut resource = Resource::of(action, project, name);
                 resource.labels.clone_from(labels);
+                limits.evaluated.fetch_add(rules.bytes_in(project), Ordering::Relaxed);
                 rules.decide(&limits.principal, action, &resource).permits()
             }
         }
@@ -243,5 +271,47 @@ impl Grant {
             }
             tokio::time::sleep(LOOK).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::clock::Clock;
+    use crate::raft::state_store::StateStore;
+    use crate::raft::storage::Folder;
+
+    #[tokio::test]
+    async fn a_list_lets_other_tasks_run_the_more_often_the_larger_the_policies_are() {
+        let folder = tempfile::tempdir().unwrap();
+        let (store, _closed) =
+            StateStore::open(&Folder::make(folder.path()).unwrap(), Clock::default()).unwrap();
+        let pauses = |padding: usize| {
+            let text =
+                r#"forbid (principal, action, resource == Vm::"shop/3");"#.to_owned() + &" ".repeat(padding);
+            let rights = vec![blixard_api::rights::Rights { role: Role::Viewer, projects: Vec::new() }];
+            let limits = Limits {
+                principal: Principal { is_token: true, name: "ci".into(), rights, address: None },
+                token: None,
+                action: Action::VmList,
+                target: Target::named(Action::VmList, "shop", ""),
+                replica: store.replica(),
+                cache: Arc::default(),
+                evaluated: AtomicUsize::new(0),
+            };
+            let rules = Rules::default().with("shop", "own", &text);
+            let grant = Grant(Rights::Limited(Arc::new(limits), Arc::new(rules)));
+            let mut names: Vec<String> = (0..10).map(|number| number.to_string()).collect();
+            let reads = |name: &String| grant.reads(Action::VmRead, "shop", name, &BTreeMap::new());
+            let mut list = Box::pin(grant.retain(&mut names, reads));
+            let pauses =
+                std::iter::repeat_with(|| list.as_mut().now_or_never()).take_while(Option::is_none).count();
+            drop(list);
+            assert_eq!(names.concat(), "012456789");
+            pauses
+        };
+        assert_eq!((pauses(0), pauses(8_000), pauses(16_000)), (0, 5, 10));
     }
 }

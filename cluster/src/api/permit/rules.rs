@@ -45,6 +45,13 @@ impl Rules {
         !self.scopes.contains_key("") && !self.scopes.contains_key(project)
     }
 
+    /// The size in bytes of the policies that apply in this project, with the roles. The time of a decision
+    /// grows with it.
+    pub fn bytes_in(&self, project: &str) -> usize {
+        let of = |project: &str| self.scopes.get(project).map_or(0, |scope| scope.record.bytes());
+        blixard_policy::ROLES.len() + of("") + if project.is_empty() { 0 } else { of(project) }
+    }
+
     /// Decides a request.
     pub fn decide(&self, principal: &Principal, action: Action, resource: &Resource) -> Decision {
         let of = |project: &str| self.scopes.get(project).map(|scope| scope.policies());
