@@ -32,6 +32,7 @@
 //! * The list takes `?limit=N&cursor=C&label=key=value`.
 //! * `?wait=ready,stopped&timeout_ms=N` on the `GET` of a VM returns when the VM reaches one of these states,
 //!   or 408 after the timeout. Possible are `ready`, `healthy`, `unhealthy`, `gone` and each [`vm::Phase`].
+//!   A VM is `ready` when it is `running` and its guest has its secrets.
 //! * `DELETE` returns before the VM is gone, and with `?force=true` also removes a VM that runs. Once the VM
 //!   is gone, `GET` returns 404. `?wait=gone` waits for that.
 //! * `:logs` takes `?follow=true&tail=N&stream=S`, where `S` is `stdout`, `stderr`, `console` (the serial

@@ -155,7 +155,7 @@ async fn started(
 ) -> Result<(), CliError> {
     if wait == StartWait::Ready {
         let silent = Progress::start(crate::Output { quiet: true, ..context.output }, "");
-        vm.wait_ready(timeout, &silent).await?;
+        vm.wait_started(timeout, &silent).await?;
     }
     Ok(())
 }

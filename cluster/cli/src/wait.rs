@@ -5,13 +5,9 @@ use std::time::{Duration, Instant};
 use blixard_api::client::{Client, Wait};
 use blixard_api::vm::{Phase, VmView};
 use blixard_vmm_api::ExitReason;
-use blixard_vmm_api::guest::Command;
-use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
-use tokio::sync::mpsc;
 
 use crate::error::{CliError, code};
 use crate::progress::Progress;
-use crate::pump::converse;
 use crate::standstill::{Standstill, activity};
 use crate::units::show_short;
 
@@ -21,8 +17,6 @@ pub const ONE_WAIT: Duration = Duration::from_secs(300);
 const LOOK: Duration = Duration::from_secs(2);
 /// How long the workload of a ready guest may wait for its secrets, unless the user gives a time.
 const SECRETS_TIME: Duration = Duration::from_secs(60);
-/// Pause before a guest is asked again whether its workload has started.
-const ASK_PAUSE: Duration = Duration::from_millis(250);
 
 /// A VM of a project, as it is named in requests.
 #[derive(Clone, Copy)]
@@ -89,20 +83,25 @@ impl VmRef<'_> {
         }
     }
 
-    /// Like [`Self::wait_ready`], and then waits until the workload has started. A guest with secrets is
-    /// ready before that, because it gets them over an exec stream.
+    /// Like [`Self::wait_ready`], and then waits until the guest has its secrets. The VM runs before that,
+    /// because it gets them over an exec stream.
     pub async fn wait_started(
         &self,
         time: Option<Duration>,
         progress: &Progress,
     ) -> Result<VmView, CliError> {
-        let mut view = self.wait_ready(time, progress).await?;
-        let (begin, limit) = (Instant::now(), time.unwrap_or(SECRETS_TIME));
-        while view.phase == Phase::Running && !view.secrets.is_empty() {
-            let left = limit.saturating_sub(begin.elapsed());
-            if left.is_zero() {
+        let view = self.wait_ready(time, progress).await?;
+        if view.phase != Phase::Running || view.secrets.is_empty() {
+            return Ok(view);
+        }
+        let limit = time.unwrap_or(SECRETS_TIME);
+        match self.wait(&["ready", "stopped", "failed"], Some(limit)).await {
+            // This tells a short workload from a failure.
+            Ok(view) if ended(&view) => self.wait_ready(time, progress).await,
+            Err(CliError::Vm { code: code::TIMEOUT, .. }) => {
+                let view = self.client.vm(self.project, self.name).await?;
                 let reason = view.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
-                return Err(CliError::Vm {
+                Err(CliError::Vm {
                     message: format!(
                         "the workload of VM {:?} has not started with its secrets within {}{reason}",
                         view.name,
@@ -110,31 +109,10 @@ impl VmRef<'_> {
                     ),
                     suggestion: format!("blixard secret ls; blixard logs {}", view.name),
                     code: code::TIMEOUT,
-                });
+                })
             }
-            if tokio::time::timeout(left, self.has_started()).await.unwrap_or(false) {
-                break;
-            }
-            // The guest also refuses while it powers off after a short workload.
-            tokio::time::sleep(ASK_PAUSE).await;
-            view = self.wait_ready(time, progress).await?;
+            other => other,
         }
-        Ok(view)
-    }
-
-    /// Whether the workload has started. Init holds commands until then, so any exit code says that it has.
-    async fn has_started(&self) -> bool {
-        let stream = match self.client.exec(self.project, self.name).await {
-            Ok(stream) => stream,
-            // A user who may not run commands cannot find out, and must still be able to start VMs.
-            Err(error) => return error.status() == Some(403),
-        };
-        // This file is no program, so nothing runs in the guest.
-        let command = Command { args: vec!["/dev/null".into()], ..Command::default() };
-        let first = Frame::Start(ExecRequest { command, terminal: None, stdin: false });
-        let (_, events) = mpsc::channel(1);
-        let nothing = async |_, _: &[u8]| Ok(());
-        converse(stream, &first, None::<tokio::io::Empty>, events, nothing).await.is_ok()
     }
 
     /// Waits until the VM is removed.

@@ -65,6 +65,7 @@ pub fn router(api: Shared) -> Router {
         .merge(super::volume_content::of_this_host())
         .merge(super::doctor::of_this_host())
         .merge(super::secrets::of_this_host())
+        .merge(super::secret_delivery::of_this_host())
         .merge(super::stats::of_this_host())
         .merge(super::networks::of_this_host())
         .merge(super::starts::of_this_host())

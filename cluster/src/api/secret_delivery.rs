@@ -6,6 +6,11 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use axum::Router;
+use axum::extract::{self, Path};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use axum::routing::get;
 use blixard_agent_api::Phase;
 use blixard_api::VmId;
 use blixard_api::secret::{SECRETS_MAX, SecretUse};
@@ -16,9 +21,11 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::error::Failure;
 use super::streams::Kind;
 use super::{Api, Shared};
 use crate::host::local::Seen;
@@ -38,6 +45,8 @@ const LOOK_PAUSE: Duration = Duration::from_millis(10);
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// Longest frame of a guest's reply, in bytes.
 const REPLY_BYTES_MAX: usize = 1024;
+/// How long the question whether a guest has its secrets waits for that.
+pub(super) const QUESTION_TIME: Duration = Duration::from_millis(500);
 
 /// A start of a VM, and the revisions of the values of its secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,6 +68,8 @@ struct Attempt {
     version: Version,
     /// The indexes of the variables of which the workload has older values, or why the attempt failed.
     result: Result<Vec<u8>, String>,
+    /// Whether this or an earlier attempt has succeeded in this start, so that the workload no longer waits.
+    is_supplied: bool,
     ended: Instant,
     /// Pause after a failure.
     pause: Duration,
@@ -66,11 +77,20 @@ struct Attempt {
 
 /// What the guests of this host have got.
 #[derive(Debug, Default)]
-pub struct Deliveries(Mutex<BTreeMap<VmId, Attempt>>);
+pub struct Deliveries {
+    attempts: Mutex<BTreeMap<VmId, Attempt>>,
+    /// Notified after each attempt.
+    noted: Notify,
+}
 
 impl Deliveries {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<VmId, Attempt>> {
-        ignore_poison(self.0.lock())
+        ignore_poison(self.attempts.lock())
+    }
+
+    /// Whether the guest of a VM has got secrets in its newest start.
+    fn is_supplied(&self, vm: &VmRecord) -> bool {
+        self.lock().get(&vm.id).is_some_and(|last| last.is_supplied && last.version.start == start(vm))
     }
 
     /// Why the newest start of a VM did not get its secrets.
@@ -117,7 +137,11 @@ impl Deliveries {
             tracing::warn!(vm = %wanted.vm, "cannot give the guest its secrets: {reason}");
         }
         let pause = failed.map_or(PAUSE.0, |last| (last.pause * 2).min(PAUSE.1));
-        attempts.insert(wanted.vm, Attempt { version: wanted.version, result, ended: Instant::now(), pause });
+        let earlier = attempts.get(&wanted.vm).filter(|last| last.version.start == wanted.version.start);
+        let is_supplied = result.is_ok() || earlier.is_some_and(|last| last.is_supplied);
+        let attempt = Attempt { version: wanted.version, result, is_supplied, ended: Instant::now(), pause };
+        attempts.insert(wanted.vm, attempt);
+        self.noted.notify_waiters();
     }
 
     fn has_failed(&self, vm: VmId) -> bool {
@@ -131,6 +155,45 @@ impl Deliveries {
 
 fn start(vm: &VmRecord) -> (u64, u64) {
     (vm.epoch, vm.start)
+}
+
+/// The routes for other members.
+pub fn of_this_host() -> Router<Shared> {
+    Router::new().route("/v1/secret-deliveries/{vm}", get(asked))
+}
+
+async fn asked(
+    extract::State(api): extract::State<Shared>,
+    Path(vm): Path<VmId>,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    api.know(&headers).await?;
+    Ok(super::json(StatusCode::OK, &api.gets_secrets_here(vm).await))
+}
+
+impl Api {
+    /// Whether the guest of a VM has its secrets, or gets them within [`QUESTION_TIME`]. Only the node of the
+    /// VM knows that.
+    pub(super) async fn gets_secrets(&self, vm: &VmRecord) -> bool {
+        let Some(node) = self.elsewhere(vm) else { return self.gets_secrets_here(vm.id).await };
+        let path = format!("/v1/secret-deliveries/{}", vm.id);
+        self.ask_others::<bool>(Some(node), &path).await.0.contains(&true)
+    }
+
+    async fn gets_secrets_here(&self, id: VmId) -> bool {
+        let supplied = async {
+            loop {
+                // Created before the look, so that it sees an attempt that ends in between.
+                let noted = self.secrets.noted.notified();
+                let vm = self.consensus.replica().state().vm(id).cloned();
+                if vm.is_some_and(|vm| self.secrets.is_supplied(&vm)) {
+                    return;
+                }
+                noted.await;
+            }
+        };
+        tokio::time::timeout(QUESTION_TIME, supplied).await.is_ok()
+    }
 }
 
 /// What the guests of a node should have that are ready in their newest start, in order of id.

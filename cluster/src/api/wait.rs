@@ -1,5 +1,5 @@
 //! Waits for a revision, or for a VM to reach a condition. Each applied entry wakes the waiting requests, so
-//! there is no polling.
+//! there is no polling, except while a guest waits for its secrets.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::Api;
 use super::error::Failure;
 use super::query::Parameters;
+use super::secret_delivery::QUESTION_TIME;
 use crate::state::{State, VmRecord};
 
 /// Default time that a read waits for its `min_revision`, in milliseconds.
@@ -24,6 +25,8 @@ const WAIT_MS: u64 = 60_000;
 pub enum Condition {
     /// The VM is in this phase, in its newest start.
     In(Phase),
+    /// It runs, and its guest has its secrets.
+    Ready,
     /// Its workload has this health, in its newest start.
     Health(HealthState),
     /// The VM is gone.
@@ -36,7 +39,8 @@ impl FromStr for Condition {
     fn from_str(text: &str) -> Result<Self, ()> {
         Ok(match text {
             "gone" => Self::Gone,
-            "ready" | "running" => Self::In(Phase::Running),
+            "ready" => Self::Ready,
+            "running" => Self::In(Phase::Running),
             "healthy" => Self::Health(HealthState::Healthy),
             "unhealthy" => Self::Health(HealthState::Unhealthy),
             "pending" => Self::In(Phase::Pending),
@@ -68,14 +72,17 @@ pub fn wanted(parameters: &Parameters) -> Result<Option<(Vec<Condition>, Duratio
     Ok(Some((conditions, Duration::from_millis(timeout))))
 }
 
-fn met(conditions: &[Condition], vm: &VmRecord) -> bool {
-    conditions.iter().any(|condition| match condition {
-        Condition::In(phase) => vm.observed.phase == *phase,
+/// Whether a VM meets a condition as far as the state shows. It does not show whether a guest has its
+/// secrets.
+fn meets(vm: &VmRecord, condition: Condition) -> bool {
+    match condition {
+        Condition::In(phase) => vm.observed.phase == phase,
+        Condition::Ready => vm.observed.phase == Phase::Running,
         Condition::Health(state) => {
-            vm.observed.start == vm.start && vm.observed.health.as_ref().is_some_and(|h| h.state == *state)
+            vm.observed.start == vm.start && vm.observed.health.as_ref().is_some_and(|h| h.state == state)
         }
         Condition::Gone => false,
-    })
+    }
 }
 
 impl Api {
@@ -117,11 +124,32 @@ impl Api {
     /// # Errors
     /// 408 with the present phase of the VM, 503 if the node stops.
     pub async fn wait_for(&self, id: VmId, conditions: &[Condition], time: Duration) -> Result<(), Failure> {
-        self.wait_until(time, |state| {
-            let vm = state.vm(id).filter(|vm| !met(conditions, vm))?;
+        let missing = |state: &State| {
+            let vm = state.vm(id).filter(|vm| !conditions.iter().any(|one| meets(vm, *one)))?;
             Some(format!("the VM is still {}", vm.observed.phase))
-        })
-        .await
+        };
+        let (deadline, mut left) = (Instant::now() + time, time);
+        loop {
+            self.wait_until(left, &missing).await?;
+            let vm = self.consensus.replica().state().vm(id).cloned();
+            let Some(vm) = vm.filter(|vm| !vm.secrets().is_empty()) else { return Ok(()) };
+            if conditions.iter().any(|one| *one != Condition::Ready && meets(&vm, *one)) {
+                return Ok(());
+            }
+            let next = Instant::now() + QUESTION_TIME;
+            if self.gets_secrets(&vm).await {
+                return Ok(());
+            }
+            // The answer comes at once if the node of the VM cannot be reached.
+            if self.stop.run_until_cancelled(tokio::time::sleep_until(next)).await.is_none() {
+                return Err(Failure::unavailable("this node is stopping"));
+            }
+            left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                let ms = time.as_millis();
+                return Err(Failure::timeout(format!("after {ms} ms the VM still waits for its secrets")));
+            }
+        }
     }
 
     /// Waits until `missing` returns `None`. Until then it describes what the request still waits for.

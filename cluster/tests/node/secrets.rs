@@ -165,6 +165,31 @@ fn without_its_key_a_vm_waits_with_the_reason_until_the_secret_is_set_again() {
 }
 
 #[test]
+fn a_vm_is_ready_on_all_nodes_only_when_its_guest_has_its_secrets() {
+    let (mut one, agent) = founder_with_agent();
+    set(&one, "db", VALUE);
+    one.kill();
+    std::fs::remove_dir_all(one.folder.path().join("state/secret-keys")).unwrap();
+    one.start();
+    let two = joined("two", &join_token(&one));
+    create_web(&one);
+    let wait = |node: &Node, query: &str| node.get(&format!("{VMS}/web?wait={query}"));
+    for node in [&one, &two] {
+        node.until("the VM runs", || wait(node, "running").status == 200);
+        let early = wait(node, "ready,stopped&timeout_ms=100");
+        assert!(early.status == 408 && early.text().contains("its secrets"), "{}", early.text());
+    }
+    set(&one, "db", "again");
+    for node in [&two, &one] {
+        assert_eq!(wait(node, "ready").status, 200);
+        assert_eq!(values(&agent), ["again"]);
+    }
+    assert_eq!(one.post(&format!("{VMS}/web:restart"), &json!({})).status, 200);
+    assert_eq!(wait(&one, "ready").status, 200);
+    assert_eq!(values(&agent), ["again", "again"]);
+}
+
+#[test]
 fn wrong_requests_about_secrets_are_refused_with_the_reason() {
     let (node, _agent) = Node::with_agent(Manner::Prompt);
     let refused = |answer: Answer, status: u16, part: &str| {
