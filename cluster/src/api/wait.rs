@@ -130,7 +130,7 @@ impl Api {
         };
         let (deadline, mut left) = (Instant::now() + time, time);
         loop {
-            self.wait_until(left, &missing).await?;
+            self.wait_until(left, missing).await?;
             let vm = self.consensus.replica().state().vm(id).cloned();
             let Some(vm) = vm.filter(|vm| !vm.secrets().is_empty()) else { return Ok(()) };
             if conditions.iter().any(|one| *one != Condition::Ready && meets(&vm, *one)) {
