@@ -110,6 +110,7 @@ impl Api {
     /// 403, 404, 412 or 503.
     pub(super) async fn before_restore(
         &self,
+        key: Option<&Key>,
         name: &str,
         snapshot: &VmRecord,
         if_generation: Option<u64>,
@@ -119,6 +120,9 @@ impl Api {
             return Ok((name.to_owned(), if_generation));
         }
         self.catch_up().await?;
+        if self.recall(key)?.is_some() {
+            return Ok((name.to_owned(), if_generation));
+        }
         let vm = self.find(project, name)?;
         if if_generation.is_some_and(|generation| generation != vm.generation) {
             return Err(Refusal::Generation { now: vm.generation }.into());

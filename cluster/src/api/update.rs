@@ -40,16 +40,16 @@ pub async fn patch(
     if !patch.is_object() {
         return Err(Failure::malformed("the merge patch is not a JSON object"));
     }
-    let key = mutate::key(&parts, &bytes)?;
-    if let Some((revision, kept)) = api.recall(key.as_ref())? {
-        return api.vm_answer(revision, kept);
-    }
-    let if_generation = mutate::if_match(&parts.headers)?;
     // What the hooks are asked depends on the present configuration of the VM.
     let mut caught_up = api.hooks.any(Event::BeforeCreate, &project);
     if caught_up {
         api.catch_up().await?;
     }
+    let key = mutate::key(&parts, &bytes)?;
+    if let Some((revision, kept)) = api.recall(key.as_ref())? {
+        return api.vm_answer(revision, kept);
+    }
+    let if_generation = mutate::if_match(&parts.headers)?;
     let mut tries = 0;
     loop {
         tries += 1;

@@ -302,7 +302,7 @@ async fn restore(api: &Api, project: &str, name: &str, request: Request) -> Resu
     }
     let if_generation = mutate::if_match(&parts.headers)?;
     let snapshot = api.find_newest(project, &wanted.snapshot).await?;
-    let (name, if_generation) = api.before_restore(name, &snapshot, if_generation).await?;
+    let (name, if_generation) = api.before_restore(key.as_ref(), name, &snapshot, if_generation).await?;
     let command = |vm: &VmRecord| Command::RestoreVm { id: vm.id, snapshot: snapshot.id, if_generation };
     let (revision, done) = api.change_vm(key, project, &name, command).await?;
     if let Answer::Vm { vm, .. } = &done {
