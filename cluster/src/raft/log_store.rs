@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::codec::{self, Reader};
 use super::db::{self, Closed, Db};
 use super::journal::{Journal, Op};
+use super::log_queue::{Job, Queue, Then, gone};
 use super::log_size::Sizes;
 use super::storage::{self, Storage, blocking};
 use super::types::{Entry, LogId, Types, Vote};
@@ -99,17 +100,6 @@ impl LogError {
     }
 }
 
-struct Job {
-    ops: Vec<Op>,
-    then: Then,
-}
-
-/// What is notified when a job is durable.
-enum Then {
-    Flushed(IOFlushed<Types>),
-    Done(oneshot::Sender<io::Result<()>>),
-}
-
 /// What is available without reading the file.
 #[derive(Debug, Default)]
 struct Memory {
@@ -139,7 +129,7 @@ impl Shared {
 #[derive(Clone)]
 pub struct LogStore {
     shared: Arc<Shared>,
-    jobs: mpsc::UnboundedSender<Job>,
+    jobs: Queue,
 }
 
 /// A log, and a handle that waits for its database to be closed.
@@ -188,8 +178,7 @@ impl LogStore {
         let (db, closed) = Db::new(db);
         let last_written = memory.stored;
         let shared = Arc::new(Shared { db, memory: Mutex::new(memory), sizes, writes: Arc::default() });
-        // openraft bounds this queue: it waits for earlier entries before it accepts more.
-        let (jobs, queue) = mpsc::unbounded_channel();
+        let (jobs, queue) = Queue::open();
         let writer = Writer {
             shared: Arc::clone(&shared),
             queue,
@@ -222,7 +211,7 @@ impl LogStore {
     /// Does this operation after all earlier ones, and returns when it is durable.
     async fn run(&self, op: Op) -> io::Result<()> {
         let (done, answer) = oneshot::channel();
-        self.jobs.send(Job { ops: vec![op], then: Then::Done(done) }).map_err(|_| gone())?;
+        self.jobs.send(vec![op], Then::Done(done)).await?;
         answer.await.map_err(|_| gone())?
     }
 }
@@ -231,10 +220,6 @@ impl LogStore {
 /// member diverge.
 pub(super) fn missing_after(index: u64) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the entry after {index} is missing in the log"))
-}
-
-fn gone() -> io::Error {
-    io::Error::other("the log's writer has ended")
 }
 
 /// The schema version of the file, if it has tables.
@@ -560,7 +545,7 @@ impl RaftLogStorage<Types> for LogStore {
                 memory.recent.insert(id.index, entry);
             }
         }
-        self.jobs.send(Job { ops, then: Then::Flushed(callback) }).map_err(|_| gone())
+        self.jobs.send(ops, Then::Flushed(callback)).await
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {

@@ -4,6 +4,7 @@
 //! * [`codec`]: encoding of entries
 //! * [`journal`]: makes the log durable between two commits of its database
 //! * [`log_store`]: log and vote, with one flush for many proposals
+//! * `log_queue`: bounds what waits for that flush
 //! * `log_size`: takes snapshots and cuts the log by its size in bytes
 //! * [`state_store`]: applies entries to the state, and stores it in redb
 //! * [`storage`]: where log and state are stored, and how disk work is run
@@ -27,6 +28,7 @@ pub mod db;
 pub mod heartbeat;
 pub mod history;
 pub mod journal;
+mod log_queue;
 mod log_size;
 pub mod log_store;
 pub mod membership;

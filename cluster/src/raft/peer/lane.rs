@@ -10,7 +10,9 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::task::JoinHandle;
 
 use super::frame::{self, Frame, Kind};
@@ -20,7 +22,7 @@ use crate::raft::types::Types;
 use crate::state::NodeId;
 
 /// Most requests in flight.
-const WINDOW: u64 = 64;
+const WINDOW: u16 = 64;
 /// Pause before the next attempt to reach a member. It is short because the member may be back within an
 /// election timeout.
 pub(super) const RETRY: Duration = Duration::from_millis(100);
@@ -31,7 +33,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// The open connection.
 struct Line {
     frames: mpsc::Sender<Vec<u8>>,
-    answers: mpsc::UnboundedReceiver<Frame>,
+    answers: mpsc::Receiver<Frame>,
     /// Number of the next request.
     next: u64,
     /// Number of the request whose answer comes next.
@@ -51,6 +53,24 @@ pub struct Lane {
 
 fn gone() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionReset, "the other node closed the connection")
+}
+
+/// Passes answers on, until the connection or its [`Line`] ends. Each request in flight has one answer, so
+/// `answered` is full only if the other node sends answers without requests.
+async fn read_answers(mut reader: impl AsyncRead + Unpin, answered: mpsc::Sender<Frame>) -> io::Result<()> {
+    while let Some(frame) = frame::read(&mut reader).await? {
+        if frame.kind != Kind::Append {
+            break;
+        }
+        match answered.try_send(frame) {
+            Ok(()) => {}
+            Err(TrySendError::Closed(_)) => break,
+            Err(TrySendError::Full(_)) => {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "more answers than requests"));
+            }
+        }
+    }
+    Ok(())
 }
 
 impl Lane {
@@ -79,19 +99,11 @@ impl Lane {
                 return Err(error);
             }
         };
-        let (mut reader, writer) = tokio::io::split(stream);
+        let (reader, writer) = tokio::io::split(stream);
         let (frames, queue) = mpsc::channel::<Vec<u8>>(64);
-        // Bounded by the requests in flight: each has one answer.
-        let (answered, answers) = mpsc::unbounded_channel();
+        let (answered, answers) = mpsc::channel(WINDOW.into());
         let write = frame::write_queued(queue, writer);
-        let read = async move {
-            while let Some(frame) = frame::read(&mut reader).await? {
-                if frame.kind != Kind::Append || answered.send(frame).is_err() {
-                    break;
-                }
-            }
-            Ok::<(), io::Error>(())
-        };
+        let read = read_answers(reader, answered);
         let node = self.node;
         tokio::spawn(async move {
             let result = tokio::select! { biased; result = write => result, result = read => result };
@@ -171,7 +183,7 @@ where
                         return Reader(&frame.content).appended().map(Some);
                     }
                 }
-                request = request, if under_way < WINDOW => match request {
+                request = request, if under_way < u64::from(WINDOW) => match request {
                     None => self.input = None,
                     Some(request) => {
                         let mut bytes = Vec::with_capacity(512);
@@ -184,6 +196,24 @@ where
                     return Err(io::ErrorKind::TimedOut.into());
                 }
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_member_that_sends_more_answers_than_can_be_due_loses_its_connection() {
+        for (count, is_accepted) in [(WINDOW, true), (WINDOW + 1, false)] {
+            let mut bytes = Vec::new();
+            for number in 0..count {
+                frame::put(&mut bytes, Kind::Append, number.into(), |_| Ok(())).unwrap();
+            }
+            let (answered, answers) = mpsc::channel(WINDOW.into());
+            assert_eq!(read_answers(bytes.as_slice(), answered).await.is_ok(), is_accepted);
+            assert_eq!(answers.len(), usize::from(WINDOW));
         }
     }
 }
