@@ -7,6 +7,7 @@
 //! * `log_queue`: bounds what waits for that flush
 //! * `log_size`: takes snapshots and cuts the log by its size in bytes
 //! * [`state_store`]: applies entries to the state, and stores it in redb
+//! * [`snapshot_data`]: the records of a snapshot, as they are read and sent
 //! * [`storage`]: where log and state are stored, and how disk work is run
 //! * [`writes`]: notices a disk that hangs
 //! * [`runtime`]: the runtime for openraft, with the random numbers for elections
@@ -41,6 +42,7 @@ pub mod recover;
 pub mod replica;
 mod reserved;
 pub mod runtime;
+pub mod snapshot_data;
 pub mod state_store;
 pub mod storage;
 pub mod types;

@@ -12,7 +12,8 @@ use openraft::{EntryPayload, StorageError};
 use tempfile::TempDir;
 
 use super::log_store::LogStore;
-use super::state_store::{SnapshotBuilder, SnapshotData, StateStore};
+use super::snapshot_data::SnapshotData;
+use super::state_store::{SnapshotBuilder, StateStore};
 use super::storage::Folder;
 use super::types::Types;
 use super::*;

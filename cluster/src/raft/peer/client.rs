@@ -20,7 +20,7 @@ use super::Peers;
 use super::call::Question;
 use super::lane::{Lane, RETRY};
 use super::snapshot::{self, Begin, Installed};
-use crate::raft::state_store::SnapshotData;
+use crate::raft::snapshot_data::SnapshotData;
 use crate::raft::types::{Types, Vote};
 use crate::state::NodeId;
 

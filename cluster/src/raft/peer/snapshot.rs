@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::frame::{self, Kind};
-use crate::raft::state_store::SnapshotData;
+use crate::raft::snapshot_data::SnapshotData;
 use crate::raft::storage::blocking;
 use crate::raft::types::{SnapshotMeta, Types, Vote};
 
