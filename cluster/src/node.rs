@@ -1,32 +1,30 @@
 //! Starts the parts of a node, owns their tasks, and stops them in the right order.
 
 pub mod config;
+mod damaged;
+mod error;
+mod first_start;
 
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent_api::{AgentClient, held, reserve};
-use blixard_api::client::ClientError;
-use blixard_api::cluster::Applicant;
-use blixard_api::token::JoinToken;
-use blixard_registry::{Registries, RegistryError};
-use tokio::net::UnixListener;
+use blixard_registry::Registries;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::config::Config;
-use crate::admission::{AuthorityError, admitted, create_authority, join};
+use self::damaged::{member_addresses, rebuild_state, remove_folder};
+pub use self::error::NodeError;
+use self::first_start::{JOIN_KEY, begin, join_at_start};
+use crate::admission::create_authority;
 use crate::api::controls::{Controls, Reload};
-use crate::api::error::Failure;
 use crate::api::members::{self, Members};
-use crate::api::metrics::{Metrics, TelemetryError};
-use crate::api::serve::{self, ServeError};
-use crate::api::{self, Api, port};
-use crate::auth::AuthError;
-use crate::auth::identity::{Identity, Keys, new_key, public_key};
+use crate::api::metrics::Metrics;
+use crate::api::{self, Api, port, serve};
+use crate::auth::identity::Keys;
 use crate::auth::local::warn_of_unknown;
 use crate::auth::tls::Tls;
 use crate::background::api_certificate::Issuer;
@@ -36,7 +34,6 @@ use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{events, heartbeats, jobs, keep, membership, resolvers, upkeep};
 use crate::clock::{self, Clock};
-use crate::errors::chain;
 use crate::hooks::{self, Hooks};
 use crate::host::Agent;
 use crate::host::content::AgentStore;
@@ -44,102 +41,23 @@ use crate::host::local::Local;
 use crate::host::names::NameService;
 use crate::host::sync::HostSync;
 use crate::images::Importer;
-use crate::images::blobs::{BlobError, BlobStore};
+use crate::images::blobs::BlobStore;
 use crate::images::pull::Pulls;
 use crate::raft::peer::Connect;
 use crate::raft::peer::server::PeerServer;
-use crate::raft::rebuild::{self, MemberAddresses};
+use crate::raft::rebuild::MemberAddresses;
 use crate::raft::storage::Folder;
-use crate::raft::writes::WRITE_MAX;
-use crate::raft::{Consensus, ConsensusError, Opening, ProposeError, recover};
-use crate::state::apply::DEFAULT_NETWORK;
-use crate::state::apply_network::{FIRST_HOST, MTU};
-use crate::state::{Command, NetworkRecord, NodeId, Proposal, Refusal, feature_level};
-use crate::subnet;
+use crate::raft::{Consensus, ConsensusError, Opening, recover};
+use crate::state::NodeId;
 use crate::telemetry::process;
 use crate::watch;
 
 /// Number of the node that creates a cluster.
 const FIRST_NODE: NodeId = 1;
-/// File with the key of a node that asks to join, until it has joined.
-const JOIN_KEY: &str = "join.key";
-/// Pause before this node asks the other members again for their state.
-const FORGET_PAUSE: Duration = Duration::from_secs(1);
 /// Time between two sweeps of content that is no longer needed.
 const SWEEP_PAUSE: Duration = Duration::from_secs(10 * 60);
 /// How long a member waits at its start for a leader to confirm its state.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
-
-/// Why a node cannot run, or had to stop.
-#[derive(Debug, thiserror::Error)]
-pub enum NodeError {
-    /// See [`ConsensusError`].
-    #[error("cannot start consensus")]
-    Consensus(#[from] ConsensusError),
-    /// See [`BlobError`].
-    #[error("cannot open the content store")]
-    Blobs(#[from] BlobError),
-    /// See [`ServeError`].
-    #[error("cannot serve the API")]
-    Serve(#[from] ServeError),
-    /// The cluster cannot be created.
-    #[error("cannot create the cluster")]
-    Propose(#[from] ProposeError),
-    /// The replicated state refuses a command that the start needs.
-    #[error("cannot create the cluster")]
-    Refused(#[source] Refusal),
-    /// See [`AuthError`].
-    #[error("cannot use this node's identity")]
-    Identity(#[from] AuthError),
-    /// See [`AuthorityError`].
-    #[error("cannot let other nodes join")]
-    Authority(#[from] AuthorityError),
-    /// The cluster does not let this node join.
-    #[error("cannot join the cluster")]
-    Join(#[source] Box<ClientError>),
-    /// The node has VMs, which it would lose by joining another cluster.
-    #[error(
-        "this node has VMs, which it would lose by joining a cluster: remove them first, or remove `join` from its settings"
-    )]
-    HasVms,
-    /// The settings of registries are wrong.
-    #[error("cannot use the settings in [registries]")]
-    Registries(#[from] RegistryError),
-    /// A hook cannot be prepared.
-    #[error("cannot use the hook {0}")]
-    Hook(String),
-    /// The settings of the certificate for clients are wrong.
-    #[error("cannot use the settings in [tls]: {0}")]
-    Tls(String),
-    /// Two metrics have the same name.
-    #[error("cannot register the metrics")]
-    Metrics(#[from] prometheus::Error),
-    /// See [`TelemetryError`].
-    #[error(transparent)]
-    Telemetry(#[from] TelemetryError),
-    /// The id of the present boot cannot be read.
-    #[error("cannot read the boot id of this host")]
-    Boot(#[source] std::io::Error),
-    /// The default network has an invalid subnet.
-    #[error("the default network is not valid: {0}")]
-    Network(String),
-    /// The stored state is damaged, and no other member is known that has a copy.
-    #[error(
-        "what this node has stored is damaged, and no other member of its cluster is known: restore the folder `raft` from a backup, \
-         then start the node once with --force-new-cluster"
-    )]
-    Lost(#[source] ConsensusError),
-    /// The damaged files cannot be moved away.
-    #[error("cannot move the damaged files away")]
-    Aside(#[source] std::io::Error),
-    /// A write does not end. The node stops, so that another one can lead.
-    #[error("the disk of this node hangs: a write has taken more than {} s", WRITE_MAX.as_secs())]
-    Hangs,
-    /// Consensus stopped by itself, because a disk failed. If the node continued, it would respond
-    /// from old state.
-    #[error("consensus has stopped: {0}")]
-    Stopped(String),
-}
 
 /// Why a node restarts its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -448,160 +366,4 @@ async fn sweep(api: Arc<Api>, stop: CancellationToken) {
         }
     };
     stop.run_until_cancelled(sweeps).await;
-}
-
-/// Returns the last known addresses of the other members of this node's cluster.
-fn member_addresses(config: &Config, tls: Option<&Tls>) -> Option<MemberAddresses> {
-    let Identity { cluster, others, .. } = tls?.identity();
-    let known = MemberAddresses::load(&config.state).unwrap_or_else(|error| {
-        tracing::error!("cannot read the addresses of the other members: {}", chain(&error));
-        None
-    });
-    known
-        .filter(|known| known.cluster == cluster)
-        .or_else(|| others.map(|others| MemberAddresses { cluster, others }))
-}
-
-/// Replaces the damaged state of this node: asks the other members to remove this node and to send their
-/// state, and moves the damaged files away (`raft/rebuild.rs`). Meanwhile, users get the reason as an error.
-async fn rebuild_state(
-    config: &Config,
-    damage: ConsensusError,
-    tls: Option<Tls>,
-    unix: UnixListener,
-    stop: &CancellationToken,
-) -> Result<Option<RestartReason>, NodeError> {
-    let known = member_addresses(config, tls.as_ref()).filter(|known| !known.others.is_empty());
-    let Some((tls, members)) = tls.zip(known) else { return Err(NodeError::Lost(damage)) };
-    let incarnation = if let ConsensusError::Outdated { incarnation } = damage { incarnation } else { 0 };
-    let reason = chain(&damage);
-    tracing::error!(
-        "what this node has stored is damaged: {reason}; asking the other members for their state"
-    );
-    let message = format!(
-        "what this node has stored is damaged ({reason}); it is fetching a copy from the other nodes"
-    );
-    let refuse = move || {
-        let refusal = Failure::unavailable(message.clone()).retryable();
-        async { api::refused(refusal.suggest("use another node, or try again later")) }
-    };
-    let serving = stop.child_token();
-    let refusing = tokio::spawn(serve::serve(unix, api::probes::live().fallback(refuse), serving.clone()));
-    let (raft, next) = (config.state.join("raft"), config.state.join("raft.new"));
-    remove_folder(&next).map_err(NodeError::Aside)?;
-    let fetched = stop.run_until_cancelled(async {
-        let mut known = String::new();
-        let new = Folder::make(&next)?;
-        loop {
-            match rebuild::fetch(tls.identity().node, &members.others, incarnation, &tls, &next).await {
-                Ok(fetched) => return rebuild::install(&new, fetched).await,
-                Err(reason) => {
-                    if reason != known {
-                        tracing::warn!("cannot get the state from the other members yet: {reason}");
-                    }
-                    known = reason;
-                    tokio::time::sleep(FORGET_PAUSE).await;
-                }
-            }
-        }
-    });
-    let fetched = fetched.await;
-    serving.cancel();
-    refusing.await.ok();
-    std::fs::remove_file(&config.socket).ok();
-    let Some(fetched) = fetched else { return Ok(None) };
-    fetched?;
-    let aside = config.state.join("raft.damaged");
-    let set_aside = || {
-        remove_folder(&aside)?;
-        if raft.exists() {
-            std::fs::rename(&raft, &aside)?;
-        }
-        std::fs::rename(&next, &raft)?;
-        std::fs::File::open(&config.state)?.sync_all()
-    };
-    set_aside().map_err(NodeError::Aside)?;
-    tracing::warn!(damaged = %aside.display(), "this node restarts with the state of the other members");
-    Ok(Some(RestartReason::Replaced))
-}
-
-fn remove_folder(path: &Path) -> std::io::Result<()> {
-    match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
-async fn join_at_start(
-    config: &Config,
-    token: &JoinToken,
-    address: SocketAddr,
-    bind: SocketAddr,
-) -> Result<Keys, NodeError> {
-    // Stored before it is used, so that a repetition after a crash counts as the same node.
-    let kept = config.state.join(JOIN_KEY);
-    let key_pem = match std::fs::read_to_string(&kept) {
-        Ok(key) => key,
-        Err(_) => {
-            let (key, _) = new_key()?;
-            crate::auth::identity::replace(&kept, &key)?;
-            key
-        }
-    };
-    let applicant = Applicant {
-        name: config.name.clone(),
-        address,
-        public_key: public_key(&key_pem)?,
-        labels: config.labels.clone(),
-        version: env!("CARGO_PKG_VERSION").into(),
-        feature_level: feature_level(),
-    };
-    let admission = join(token, &applicant).await.map_err(|error| NodeError::Join(Box::new(error)))?;
-    Ok(admitted(&admission, key_pem, address, bind))
-}
-
-/// Creates the cluster at the first start. Later, updates the name of this node if it has changed.
-async fn begin(consensus: &Consensus, config: &Config) -> Result<(), NodeError> {
-    let made = consensus.replica().state().cluster().is_some();
-    let node = consensus.node();
-    let command = if made {
-        Command::RenameNode { node, name: config.name.clone() }
-    } else {
-        let taken = subnet::taken();
-        let v4 = config.network_v4.unwrap_or_else(|| subnet::choose(&taken));
-        if let Some(other) = subnet::overlap(v4, &taken) {
-            tracing::warn!(
-                "the network of VMs, {v4}, overlaps with {other}: VMs may not start, or may not reach these addresses. \
-                 To use another network, set `network-v4` in the node's settings before the cluster is created"
-            );
-        }
-        let network = NetworkRecord {
-            name: DEFAULT_NETWORK.into(),
-            v4,
-            v6: config.network_v6.unwrap_or_else(subnet::random_v6),
-            nat: true,
-            mtu: MTU,
-            next_host: FIRST_HOST,
-            short_name: String::new(),
-            allowed: Default::default(),
-        };
-        let spec = blixard_netd_api::NetworkSpec {
-            name: network.name.clone(),
-            subnets: vec![network.v4, network.v6],
-            nat: network.nat,
-            mtu: network.mtu,
-            allowed: Vec::new(),
-        };
-        spec.validate().map_err(NodeError::Network)?;
-        let node_name = config.name.clone();
-        let lease_ms = config.lease_ms;
-        Command::InitCluster { feature_level: feature_level(), network, node, node_name, lease_ms }
-    };
-    let known = consensus.replica().state().node(node).is_some_and(|record| record.name == config.name);
-    if made && known {
-        return Ok(());
-    }
-    let (_, outcome) =
-        consensus.propose(Proposal { now_ms: clock::now_ms(), key: None, by: None, command }).await?;
-    outcome.map(|_| ()).map_err(NodeError::Refused)
 }

@@ -1,0 +1,93 @@
+//! How a node gets its cluster: it joins one, or creates one.
+
+use std::net::SocketAddr;
+
+use blixard_api::cluster::Applicant;
+use blixard_api::token::JoinToken;
+
+use super::NodeError;
+use super::config::Config;
+use crate::admission::{admitted, join};
+use crate::auth::identity::{Keys, new_key, public_key};
+use crate::raft::Consensus;
+use crate::state::apply::DEFAULT_NETWORK;
+use crate::state::apply_network::{FIRST_HOST, MTU};
+use crate::state::{Command, NetworkRecord, Proposal, feature_level};
+use crate::{clock, subnet};
+
+/// File with the key of a node that asks to join, until it has joined.
+pub(super) const JOIN_KEY: &str = "join.key";
+
+pub(super) async fn join_at_start(
+    config: &Config,
+    token: &JoinToken,
+    address: SocketAddr,
+    bind: SocketAddr,
+) -> Result<Keys, NodeError> {
+    // Stored before it is used, so that a repetition after a crash counts as the same node.
+    let kept = config.state.join(JOIN_KEY);
+    let key_pem = match std::fs::read_to_string(&kept) {
+        Ok(key) => key,
+        Err(_) => {
+            let (key, _) = new_key()?;
+            crate::auth::identity::replace(&kept, &key)?;
+            key
+        }
+    };
+    let applicant = Applicant {
+        name: config.name.clone(),
+        address,
+        public_key: public_key(&key_pem)?,
+        labels: config.labels.clone(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        feature_level: feature_level(),
+    };
+    let admission = join(token, &applicant).await.map_err(|error| NodeError::Join(Box::new(error)))?;
+    Ok(admitted(&admission, key_pem, address, bind))
+}
+
+/// Creates the cluster at the first start. Later, updates the name of this node if it has changed.
+pub(super) async fn begin(consensus: &Consensus, config: &Config) -> Result<(), NodeError> {
+    let made = consensus.replica().state().cluster().is_some();
+    let node = consensus.node();
+    let command = if made {
+        Command::RenameNode { node, name: config.name.clone() }
+    } else {
+        let taken = subnet::taken();
+        let v4 = config.network_v4.unwrap_or_else(|| subnet::choose(&taken));
+        if let Some(other) = subnet::overlap(v4, &taken) {
+            tracing::warn!(
+                "the network of VMs, {v4}, overlaps with {other}: VMs may not start, or may not reach these addresses. \
+                 To use another network, set `network-v4` in the node's settings before the cluster is created"
+            );
+        }
+        let network = NetworkRecord {
+            name: DEFAULT_NETWORK.into(),
+            v4,
+            v6: config.network_v6.unwrap_or_else(subnet::random_v6),
+            nat: true,
+            mtu: MTU,
+            next_host: FIRST_HOST,
+            short_name: String::new(),
+            allowed: Default::default(),
+        };
+        let spec = blixard_netd_api::NetworkSpec {
+            name: network.name.clone(),
+            subnets: vec![network.v4, network.v6],
+            nat: network.nat,
+            mtu: network.mtu,
+            allowed: Vec::new(),
+        };
+        spec.validate().map_err(NodeError::Network)?;
+        let node_name = config.name.clone();
+        let lease_ms = config.lease_ms;
+        Command::InitCluster { feature_level: feature_level(), network, node, node_name, lease_ms }
+    };
+    let known = consensus.replica().state().node(node).is_some_and(|record| record.name == config.name);
+    if made && known {
+        return Ok(());
+    }
+    let (_, outcome) =
+        consensus.propose(Proposal { now_ms: clock::now_ms(), key: None, by: None, command }).await?;
+    outcome.map(|_| ()).map_err(NodeError::Refused)
+}
