@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_node::node;
 use blixard_node::node::config::{Config, Options, PROGRAM};
-use blixard_service::log;
+use blixard_service::{log, notify_ready};
 use clap::Parser;
 use mimalloc::MiMalloc;
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,20 +24,11 @@ const END_TIME_MAX: Duration = Duration::from_millis(200);
 fn main() -> ExitCode {
     let options = Options::parse();
     let only_check = options.check_config;
-    let config = match options.complete() {
-        Ok(config) if only_check => return config.loaded.confirm(),
-        Ok(config) => config,
-        Err(problems) => {
-            problems.print(&PROGRAM);
-            return ExitCode::FAILURE;
-        }
-    };
-    config.loaded.start_log();
-    log::detach();
-    log::conclude(run(config))
+    PROGRAM.main(options.complete(), only_check, |config| &config.loaded, run)
 }
 
 fn run(config: Config) -> anyhow::Result<()> {
+    log::detach();
     // The allocator asks for huge pages. Many small records leave parts of them unused, which took a quarter
     // of the node's memory.
     if let Err(error) = nix::sys::prctl::set_thp_disable(true) {
@@ -67,13 +58,7 @@ fn run(config: Config) -> anyhow::Result<()> {
                 drop(tokio::task::spawn_blocking(move || running.reload()).await);
             }
         });
-        let ready = || {
-            // Not an error: there may be no service manager.
-            if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-                tracing::debug!("cannot notify the service manager: {error}");
-            }
-        };
-        node::run(config, stop, ready).await.context("blixard-node cannot run")
+        node::run(config, stop, notify_ready).await.context("blixard-node cannot run")
     });
     runtime.shutdown_timeout(END_TIME_MAX);
     result

@@ -9,8 +9,8 @@ use anyhow::Context;
 use blixard_ipc::{Listener, passed_listener};
 use blixard_netd::{Node, check, example, privileges, server};
 use blixard_netd_api::Subnet;
-use blixard_service::log::{self, LogSettings};
-use blixard_service::{Loaded, Problems, Program};
+use blixard_service::log::LogSettings;
+use blixard_service::{Loaded, Problems, Program, notify_ready};
 use clap::Parser;
 use serde::Deserialize;
 
@@ -103,16 +103,8 @@ impl Options {
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let config = match options.complete() {
-        Ok(config) if options.check_config => return config.loaded.confirm(),
-        Ok(config) => config,
-        Err(problems) => {
-            problems.print(&PROGRAM);
-            return ExitCode::FAILURE;
-        }
-    };
-    config.loaded.start_log();
-    log::conclude(run(options, config))
+    let (settings, only_check) = (options.complete(), options.check_config);
+    PROGRAM.main(settings, only_check, |config| &config.loaded, |config| run(options, config))
 }
 
 fn run(options: Options, config: Config) -> anyhow::Result<()> {
@@ -138,10 +130,7 @@ fn run(options: Options, config: Config) -> anyhow::Result<()> {
     privileges::reduce()?;
     config.loaded.follow_hangups(move || options.complete().map(|config| config.loaded));
     let node = Node::open()?.forbidding(config.forbidden);
-    // A failure does not matter: netd also runs without systemd.
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::debug!(%error, "cannot notify systemd that netd is ready");
-    }
+    notify_ready();
     tracing::info!(agent_uid = config.agent_uid, "serving");
     server::serve(&listener, config.agent_uid, node)?;
     Ok(())

@@ -1,10 +1,11 @@
-//! What node, agent, netd and the name server share: how they read their settings, and how they log.
+//! What node, agent, netd and the name server share: how they read their settings, log, begin and end.
 //!
 //! A program has one struct with its settings, which derives `Deserialize` and `clap::Args`.
 //!
 //! 1. [`Program::read`] fills it from the file and from variables. A wrong value is noted and left out.
 //! 2. The program adds its options, and notes its own objections with [`Reading::wrong`].
 //! 3. [`Reading::finish`] returns all problems at once, or the [`Loaded`] settings.
+//! 4. [`Program::main`] reports the problems, or runs the program.
 //!
 //! A new table is a field of that struct. Its variables and its rows in [`mod@reference`] follow from its
 //! type. [`table!`] defines a table of numbers with their defaults and ranges.
@@ -13,6 +14,7 @@
 mod loaded;
 pub mod log;
 mod problem;
+mod process;
 mod read;
 pub mod reference;
 mod shape;
@@ -20,6 +22,7 @@ mod table;
 
 pub use loaded::{Changes, Loaded, NEEDS_RESTART};
 pub use problem::{Problem, Problems};
+pub use process::notify_ready;
 pub use read::Reading;
 pub use table::Number;
 

@@ -13,8 +13,8 @@ use blixard_api::{Client, NAMES_PORT};
 use blixard_names::known::Known;
 use blixard_names::serve::Server;
 use blixard_names::{follow, forward, stored};
-use blixard_service::log::{self, LogSettings};
-use blixard_service::{Loaded, Problems, Program};
+use blixard_service::log::LogSettings;
+use blixard_service::{Loaded, Problems, Program, notify_ready};
 use clap::Parser;
 use serde::Deserialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -108,17 +108,12 @@ impl Options {
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let config = match options.clone().complete() {
-        Ok(config) if options.check_config => return config.loaded.confirm(),
-        Ok(config) => config,
-        Err(problems) => {
-            problems.print(&PROGRAM);
-            return ExitCode::FAILURE;
-        }
+    let (settings, only_check) = (options.clone().complete(), options.check_config);
+    let serve = |config: Config| {
+        config.loaded.follow_hangups(move || options.clone().complete().map(|config| config.loaded));
+        run(config)
     };
-    config.loaded.start_log();
-    config.loaded.follow_hangups(move || options.clone().complete().map(|config| config.loaded));
-    log::conclude(run(config))
+    PROGRAM.main(settings, only_check, |config| &config.loaded, serve)
 }
 
 #[tokio::main]
@@ -137,10 +132,7 @@ async fn run(config: Config) -> anyhow::Result<()> {
     let server = Server::listen(config.listen, Arc::clone(&known)).await;
     let server = server.with_context(|| format!("cannot listen at {}", config.listen))?;
     tracing::info!(address = %server.address()?, "answering queries of VMs");
-    // Not an error: there may be no service manager.
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::debug!("cannot notify the service manager: {error}");
-    }
+    notify_ready();
     let client = Client::new(Host::Unix(config.node.join("node.sock")));
     let file = config.node.join("resolv.conf");
     let servers = async {

@@ -1,0 +1,38 @@
+//! The beginning and the end of a service's process.
+
+use std::fmt::Display;
+use std::process::ExitCode;
+
+use crate::{Loaded, Problems, Program, log};
+
+impl Program {
+    /// The `main` function of a service. It prints the problems of wrong settings, or with `only_check` that
+    /// there are none. Otherwise it starts the log, calls `run`, and logs its error.
+    pub fn main<C, E: Display>(
+        &self,
+        settings: Result<C, Problems>,
+        only_check: bool,
+        loaded: fn(&C) -> &Loaded,
+        run: impl FnOnce(C) -> Result<(), E>,
+    ) -> ExitCode {
+        match settings {
+            Ok(config) if only_check => loaded(&config).confirm(),
+            Ok(config) => {
+                loaded(&config).start_log();
+                log::conclude(run(config))
+            }
+            Err(problems) => {
+                problems.print(self);
+                ExitCode::FAILURE
+            }
+        }
+    }
+}
+
+/// Tells the service manager that this program serves requests.
+pub fn notify_ready() {
+    // Not an error: there may be no service manager.
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::debug!("cannot notify the service manager: {error}");
+    }
+}
