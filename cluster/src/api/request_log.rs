@@ -69,14 +69,14 @@ impl RequestLine {
     }
 }
 
-/// Who sends a request: `token:NAME`, `uid:NUMBER` for a user of this host, `host` for one at the loopback
-/// address, or `node` for another member.
+/// Who sends a request: `token:NAME`, `uid:NUMBER` for a user of this host, `local` for one at the loopback
+/// address, as in the audit log, or `node` for another member.
 pub(super) fn user_of(extensions: &Extensions) -> String {
     match (extensions.get::<Caller>(), extensions.get::<LocalUser>()) {
         (Some(Caller::Holder(token)), _) => format!("token:{}", token.name),
         (Some(Caller::Applicant), _) => "applicant".into(),
         (Some(_), Some(user)) => format!("uid:{}", user.uid),
-        (Some(_), None) => "host".into(),
+        (Some(_), None) => "local".into(),
         (None, _) => "node".into(),
     }
 }

@@ -139,6 +139,21 @@ fn a_reload_changes_how_many_connections_an_address_may_have() {
 }
 
 #[test]
+fn log_and_audit_log_have_one_name_for_clients_of_the_listen_address() {
+    let address = free_address();
+    let (node, _file) = configured(&format!("listen = '{address}'\n[log]\nformat = 'json'"));
+    let mut stream = std::net::TcpStream::connect(address).unwrap();
+    let head = "PUT /v1/projects/shop/quota HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+    write!(stream, "{head}\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{{}}").unwrap();
+    let answer = Answer::read(stream);
+    assert_eq!(answer.status, 200, "{}", answer.text());
+    let id = answer.header("blixard-request-id").unwrap();
+    node.until("the request is logged", || !node.logged(&id).is_empty());
+    assert!(node.logged(&id)[0].contains(r#""user":"local""#), "{:?}", node.logged(&id));
+    node.until("it is in the audit log", || node.get("/v1/audit").text().contains(r#""by":"local""#));
+}
+
+#[test]
 fn each_request_has_one_line_in_json_without_secrets() {
     let (node, _file) = configured("[log]\nformat = 'json'\nlevel = 'info,request=trace,blixard_node=trace'");
     let (port, secret) = (Port::of(&node), token(&node, "ci", &json!({"role": "operator"})));
