@@ -51,7 +51,7 @@ async fn create(
     }
     let new = api.new_volume(project, wanted).await?;
     let command = Command::Volume(VolumeCommand::Create(Box::new(new)));
-    let (revision, done) = api.propose(key, command).await?;
+    let (revision, done) = api.propose_volume(key, command).await?;
     api.volume_answer(StatusCode::CREATED, revision, done)
 }
 
@@ -125,7 +125,7 @@ async fn grow(api: &Api, project: &str, name: &str, request: Request) -> Result<
     let if_generation = mutate::if_match(&parts.headers)?;
     let id = api.find_volume(project, name).await?.id;
     let command = Command::Volume(VolumeCommand::Grow { id, size_mib, if_generation });
-    let (revision, done) = api.propose(key, command).await?;
+    let (revision, done) = api.propose_volume(key, command).await?;
     api.volume_answer(StatusCode::OK, revision, done)
 }
 

@@ -1,7 +1,26 @@
 //! What users can do when the state refuses a request about volumes.
 
+use super::Api;
 use super::error::Failure;
-use crate::state::VolumeRefusal;
+use crate::state::{Answer, Command, Key, Refusal, VolumeRefusal};
+
+impl Api {
+    /// Like [`Self::propose`], for a command that creates a volume or lets it grow. The state has one refusal
+    /// for a node without room, which members of all versions know. Its own text is about a VM.
+    pub(super) async fn propose_volume(
+        &self,
+        key: Option<Key>,
+        command: Command,
+    ) -> Result<(u64, Answer), Failure> {
+        match self.propose_raw(key, command).await? {
+            (_, Err(Refusal::NoRoom { node, why })) => {
+                Err(Failure::no_capacity(format!("node {node} has no room for the volume: {why}"))
+                    .suggest("ask for a smaller size, or remove volumes and VMs there: blixard volume ls"))
+            }
+            (revision, outcome) => Ok((revision, outcome?)),
+        }
+    }
+}
 
 impl From<VolumeRefusal> for Failure {
     fn from(refusal: VolumeRefusal) -> Self {

@@ -117,7 +117,7 @@ async fn adopt(api: &Api, id: &str, request: Request) -> Result<Response, Failur
         return Err(Failure::field("name", "required", "the node does not know the former name"));
     }
     let command = Command::Volume(VolumeCommand::Create(Box::new(new)));
-    let (revision, done) = api.propose(key, command).await?;
+    let (revision, done) = api.propose_volume(key, command).await?;
     api.volume_answer(StatusCode::CREATED, revision, done)
 }
 

@@ -35,6 +35,23 @@ fn suggestion(answer: &Answer) -> String {
 }
 
 #[test]
+fn the_refusal_of_a_volume_that_is_too_large_for_its_node_is_about_the_volume() {
+    let (node, _agent) = Node::with_agent(Manner::Prompt);
+    node.until("its room is known", || node.get("/v1/nodes/one").json()["room"].is_object());
+    // The host has 1 TiB, and volumes may have ten times that together.
+    let huge: u64 = 16 << 20;
+    let make = |number, name: &str, size_mib: u64| {
+        node.post(VOLUMES, &json!({"id": id(number), "name": name, "node": "one", "size_mib": size_mib}))
+    };
+    assert_eq!(make(1, "small", 16).status, 201);
+    let grown = node.post(&format!("{VOLUMES}/small:grow"), &json!({"size_mib": huge}));
+    for refused in [make(2, "large", huge), grown] {
+        assert_eq!(refused.status, 507, "{}", refused.text());
+        assert_eq!(refused.json()["message"], "node one has no room for the volume: not enough disk");
+    }
+}
+
+#[test]
 fn a_volume_is_created_by_the_vm_that_names_it_and_stays_until_a_user_deletes_it() {
     let (node, agent) = Node::with_agent(Manner::Prompt);
     let mounts = json!([{ "volume": "pg_data", "path": "/data" }]);
