@@ -62,7 +62,8 @@ impl Node {
         check::nic(spec, &subnets).map_err(ChangeError::Invalid)?;
         let ports = ports::of(spec).map_err(ChangeError::Invalid)?;
         let known = self.known_tap(&spec.id)?;
-        let tap = match tap::open(spec.id.interface()) {
+        let gateway = known.is_none().then(|| bridge_mac(&spec.network));
+        let tap = match tap::open_with(spec.id.interface(), gateway) {
             Ok(tap) => Some(tap),
             // A TAP that is in use has the right type, otherwise its user could not use it.
             Err(TapError::Busy(_)) if !open => None,

@@ -148,6 +148,7 @@ impl Node {
                 is_whole &= route == link.as_ref().map(|link| link.index);
             }
             if !is_whole {
+                tracing::info!(nic = %id, found = ?link, "a nic is not as netd has left it");
                 damaged.insert(id.to_string());
             }
             self.nics.borrow_mut().entry(id).and_modify(|nic| {

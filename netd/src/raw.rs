@@ -5,7 +5,7 @@ use std::ffi::c_int;
 use std::os::fd::{AsFd, AsRawFd};
 
 use nix::errno::Errno;
-use nix::libc::{IFF_NO_PI, IFF_TAP, IFF_VNET_HDR, IFNAMSIZ, c_char, c_short, ifreq};
+use nix::libc::{ARPHRD_ETHER, IFF_NO_PI, IFF_TAP, IFF_VNET_HDR, IFNAMSIZ, c_char, c_short, ifreq, sockaddr};
 
 /// Numbers from linux/if_tun.h. The kernel declares the arguments as int, but expects other types.
 mod calls {
@@ -14,6 +14,8 @@ mod calls {
     use nix::libc::ifreq;
 
     nix::ioctl_write_ptr_bad!(tunsetiff, nix::request_code_write!(b'T', 202, size_of::<c_int>()), ifreq);
+    // SIOCSIFHWADDR of linux/sockios.h.
+    nix::ioctl_write_ptr_bad!(siocsifhwaddr, 0x8924, ifreq);
     nix::ioctl_write_int_bad!(tunsetpersist, nix::request_code_write!(b'T', 203, size_of::<c_int>()));
     nix::ioctl_write_int_bad!(tunsetowner, nix::request_code_write!(b'T', 204, size_of::<c_int>()));
     nix::ioctl_write_ptr_bad!(
@@ -42,6 +44,22 @@ pub fn attach(device: &impl AsFd, name: &str) -> Result<(), Errno> {
     // SAFETY: the descriptor is open, and the kernel reads and writes one whole ifreq, which lives across the
     // call.
     unsafe { calls::tunsetiff(device.as_fd().as_raw_fd(), &raw const request) }.map(drop)
+}
+
+/// Sets the hardware address of the TAP (SIOCSIFHWADDR).
+///
+/// # Errors
+/// The system's error.
+pub fn set_address(tap: &impl AsFd, mac: [u8; 6]) -> Result<(), Errno> {
+    let mut address = sockaddr { sa_family: ARPHRD_ETHER, sa_data: [0; 14] };
+    for (to, from) in address.sa_data.iter_mut().zip(mac) {
+        *to = c_char::from_ne_bytes([from]);
+    }
+    // SAFETY: ifreq is plain old data for which all zeroes are valid.
+    let mut request: ifreq = unsafe { std::mem::zeroed() };
+    request.ifr_ifru.ifru_hwaddr = address;
+    // SAFETY: the descriptor is open, and the kernel reads one whole ifreq, which lives across the call.
+    unsafe { calls::siocsifhwaddr(tap.as_fd().as_raw_fd(), &raw const request) }.map(drop)
 }
 
 /// Keeps the TAP when it is closed (TUNSETPERSIST).

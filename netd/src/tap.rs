@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 
+use blixard_vmm_api::config::MacAddr;
 use nix::errno::Errno;
 use nix::libc::O_NONBLOCK;
 
@@ -45,6 +46,15 @@ pub enum TapError {
 /// # Errors
 /// See [`TapError`].
 pub fn open(name: &str) -> Result<OwnedFd, TapError> {
+    open_with(name, None)
+}
+
+/// Like [`open`], and sets the hardware address of a new TAP with the very next system call. udev replaces an
+/// address that is still random when it looks at the TAP, even if another one is set in the meantime.
+///
+/// # Errors
+/// See [`TapError`].
+pub fn open_with(name: &str, mac: Option<MacAddr>) -> Result<OwnedFd, TapError> {
     let device: File = OpenOptions::new()
         .read(true)
         .write(true)
@@ -59,6 +69,9 @@ pub fn open(name: &str) -> Result<OwnedFd, TapError> {
         Errno::EINVAL => TapError::Other(name.to_owned()),
         errno => refused("set the type")(errno),
     })?;
+    if let Some(mac) = mac {
+        raw::set_address(&device, mac.0).map_err(refused("set the hardware address"))?;
+    }
     raw::set_header_size(&device, HEADER_BYTES).map_err(refused("set the header size"))?;
     // A TAP without an owner can be opened by any user of the host.
     raw::set_owner(&device, nix::unistd::geteuid().as_raw()).map_err(refused("set the owner"))?;

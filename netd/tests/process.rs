@@ -12,7 +12,7 @@ use std::process::{Child, ChildStderr, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use blixard_ipc::Connection;
-use blixard_netd_api::{NetdClient, NetdError, Problem, ProblemKind, Reply, Request};
+use blixard_netd_api::{NetdClient, NetdError, PortSpec, Problem, ProblemKind, Protocol, Reply, Request};
 use support::{Guest, default_network, ip, network, nft, nic, run, when_free};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_blixard-netd");
@@ -382,4 +382,41 @@ fn several_agents_can_wait_for_damage() {
         let (agent, mark) = replies.recv_timeout(Duration::from_secs(60)).unwrap();
         assert_ne!(mark.unwrap(), seen, "{agent}");
     }
+}
+
+#[test]
+fn nics_that_come_and_go_are_no_damage_even_beside_udev() {
+    if !support::namespace() {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let [script, program, seen] =
+        ["script", "nft", "seen"].map(|name| folder.path().join(name).display().to_string());
+    // udev replaces the random address of a new TAP. This nft notes what udev would find while netd
+    // publishes the ports of a nic.
+    let text =
+        format!("#!/bin/sh\nPATH=/usr/sbin:/usr/bin:/sbin:/bin\nip -br link >>{seen}\nexec nft \"$@\"\n");
+    std::fs::write(&script, text).unwrap();
+    run("install", &format!("-m 755 {script} {program}"));
+    let mut command = Command::new(PROGRAM);
+    command.env("PATH", folder.path());
+    let mut netd = Netd::start_by(command, "");
+    let client = netd.client();
+    client.ensure_network(&default_network()).unwrap();
+    let mut spec = nic(1, "default", &["10.88.0.11", "fd88::11"]);
+    spec.ports.push(PortSpec { protocol: Protocol::Tcp, address: None, host: 8080, nic: 80, count: 1 });
+    let tap = client.open_nic(&spec).unwrap();
+    let (seen, gateway) = (std::fs::read_to_string(&seen).unwrap(), support::gateway("default").to_string());
+    let first = seen.lines().find(|line| line.starts_with("bxv")).unwrap();
+    assert!(first.contains(&gateway), "{first}");
+
+    // netd looks at the nic after each of these steps.
+    let pause = || std::thread::sleep(Duration::from_millis(150));
+    pause();
+    drop(tap);
+    pause();
+    client.remove_nic(&spec.id).unwrap();
+    ip("link set bx-default down");
+    let warning = netd.wait_for("another program has changed");
+    assert!(warning.contains("bx-default") && !warning.contains("bxv"), "{warning}");
 }
