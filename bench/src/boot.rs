@@ -102,7 +102,10 @@ pub fn run(options: &Options) -> Result<Table, BootError> {
         }
     }
     if let (Some(cold_ms), 1..) = (table.median("whole"), options.at_once) {
-        crowd::run(options, cold_ms, &mut table)?;
+        // The other rows are valid whatever happens here.
+        if let Err(error) = crowd::run(options, cold_ms, &mut table) {
+            table.add_failures("memory and removal of many VMs", 1, 1, error.to_string());
+        }
     }
     Ok(table)
 }

@@ -28,6 +28,16 @@ pub enum TableError {
 pub struct Table {
     title: String,
     rows: Vec<(String, Vec<f64>)>,
+    failures: Vec<Failures>,
+}
+
+/// The attempts of a measurement that gave no sample.
+#[derive(Debug, Serialize)]
+struct Failures {
+    what: String,
+    failed: usize,
+    of: usize,
+    first_message: String,
 }
 
 #[derive(Serialize)]
@@ -43,7 +53,7 @@ struct Row<'a> {
 impl Table {
     /// Creates an empty table.
     pub fn new(title: &str) -> Self {
-        Self { title: title.into(), rows: Vec::new() }
+        Self { title: title.into(), rows: Vec::new(), failures: Vec::new() }
     }
 
     /// Adds a sample in milliseconds.
@@ -52,6 +62,11 @@ impl Table {
             Some((_, samples)) => samples.push(ms),
             None => self.rows.push((row.into(), vec![ms])),
         }
+    }
+
+    /// Notes how many of the attempts of a measurement have failed, and why the first one did.
+    pub fn add_failures(&mut self, what: &str, failed: usize, of: usize, first_message: String) {
+        self.failures.push(Failures { what: what.into(), failed, of, first_message });
     }
 
     /// The median of a row.
@@ -92,7 +107,13 @@ impl Table {
                 r.row, r.n, r.median_ms, r.min_ms, r.max_ms
             ));
         }
+        for Failures { what, failed, of, first_message } in &self.failures {
+            say(&format!("{what}: {failed} of {of} failed, the first with: {first_message}"));
+        }
         let mut record: BTreeMap<&str, serde_json::Value> = BTreeMap::new();
+        if !self.failures.is_empty() {
+            record.insert("failures", serde_json::to_value(&self.failures).map_err(TableError::Encode)?);
+        }
         record.insert("title", self.title.as_str().into());
         record.insert("machine", machine().into());
         record.insert("rows", serde_json::to_value(&rows).map_err(TableError::Encode)?);
