@@ -4,8 +4,10 @@
 //! * [`codec`]: encoding of entries
 //! * [`journal`]: makes the log durable between two commits of its database
 //! * [`log_store`]: log and vote, with one flush for many proposals
+//! * `log_queue`: bounds what waits for that flush
 //! * `log_size`: takes snapshots and cuts the log by its size in bytes
 //! * [`state_store`]: applies entries to the state, and stores it in redb
+//! * [`snapshot_data`]: the records of a snapshot, as they are read and sent
 //! * [`storage`]: where log and state are stored, and how disk work is run
 //! * [`writes`]: notices a disk that hangs
 //! * [`runtime`]: the runtime for openraft, with the random numbers for elections
@@ -27,6 +29,7 @@ pub mod db;
 pub mod heartbeat;
 pub mod history;
 pub mod journal;
+mod log_queue;
 mod log_size;
 pub mod log_store;
 pub mod membership;
@@ -39,6 +42,7 @@ pub mod recover;
 pub mod replica;
 mod reserved;
 pub mod runtime;
+pub mod snapshot_data;
 pub mod state_store;
 pub mod storage;
 pub mod types;
