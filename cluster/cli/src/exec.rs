@@ -40,8 +40,8 @@ pub struct ExecOptions {
     #[arg(short, long)]
     pub tty: bool,
     /// Environment variable; a bare NAME takes its value from the environment of this command
-    #[arg(short, long, value_name = "NAME=VALUE", value_parser = units::parse_env)]
-    pub env: Vec<(String, String)>,
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = units::parse_optional_env)]
+    pub env: Vec<units::Variable>,
     /// File with environment variables, one NAME=VALUE in each line; -e wins
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
@@ -62,7 +62,10 @@ pub struct ExecOptions {
 pub async fn exec(context: &Context, options: ExecOptions) -> Result<u8, CliError> {
     let command = Command {
         args: options.command,
-        env: env_file::read_all(&options.env_file)?.into_iter().chain(options.env).collect(),
+        env: env_file::read_all(&options.env_file)?
+            .into_iter()
+            .chain(options.env.into_iter().flatten())
+            .collect(),
         cwd: options.workdir,
         user: options.user,
         ..Command::default()
@@ -178,5 +181,25 @@ async fn sizes(events: mpsc::Sender<Frame>) {
         if events.send(Frame::Resize(columns, rows)).await.is_err() {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        options: ExecOptions,
+    }
+
+    #[test]
+    fn a_variable_that_is_not_set_here_is_left_out() {
+        let words = ["exec", "-e", "BLIXARD_THIS_IS_NOT_SET", "-e", "A=b", "web", "env"];
+        let options = Line::try_parse_from(words).unwrap().options;
+        assert_eq!(options.env, [None, Some(("A".to_owned(), "b".to_owned()))]);
     }
 }

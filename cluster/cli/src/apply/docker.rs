@@ -182,8 +182,8 @@ pub struct ComposeExecOptions {
     #[arg(short, long, hide = true)]
     pub tty: bool,
     /// Environment variable
-    #[arg(short, long, value_name = "NAME=VALUE", value_parser = units::parse_env)]
-    pub env: Vec<(String, String)>,
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = units::parse_optional_env)]
+    pub env: Vec<units::Variable>,
     /// User and optionally group
     #[arg(short, long, default_value = "", hide_default_value = true)]
     pub user: String,
