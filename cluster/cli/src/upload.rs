@@ -47,7 +47,7 @@ pub async fn open(source: &Path) -> Result<Upload, CliError> {
 
 /// Returns an upload of a pipe once its first bytes are there. `docker save` prepares a large image for
 /// minutes, and the node ends an upload that pauses for 30 s.
-async fn begun(pipe: impl AsyncRead + Unpin + Send + 'static) -> io::Result<Upload> {
+pub async fn begun(pipe: impl AsyncRead + Unpin + Send + 'static) -> io::Result<Upload> {
     let mut pipe = BufReader::new(pipe);
     pipe.fill_buf().await?;
     Ok(Upload::new(pipe))

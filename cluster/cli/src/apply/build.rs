@@ -95,7 +95,10 @@ pub async fn build(
     let mut built = vec![];
     for service in services {
         let name = short(&service.spec.image);
-        let view = image::import_upload(context, &name, saved(program, service.spec.image.clone())).await?;
+        let archive = saved(program, service.spec.image.clone()).await;
+        let archive =
+            archive.map_err(|error| CliError::local(format!("cannot read the image {name}"), error))?;
+        let view = image::import_upload(context, &name, archive).await?;
         built.push((name, view.digest));
     }
     Ok(built)
@@ -115,9 +118,9 @@ fn program() -> Option<&'static str> {
     PROGRAMS.iter().find(has_compose).copied()
 }
 
-/// An archive of an image.
-fn saved(program: &'static str, image: String) -> blixard_api::client::Upload {
-    upload::produced(move |out| {
+/// An archive of an image, once the program has begun to write it.
+async fn saved(program: &'static str, image: String) -> io::Result<blixard_api::client::Upload> {
+    upload::begun(upload::piped(move |out| {
         let mut child = Command::new(program)
             .args(["save", "--", &image])
             .stdin(Stdio::null())
@@ -131,5 +134,6 @@ fn saved(program: &'static str, image: String) -> blixard_api::client::Upload {
         } else {
             Err(io::Error::other(format!("`{program} save {image}` has failed")))
         }
-    })
+    }))
+    .await
 }
