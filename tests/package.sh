@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs, upgrades and removes the Debian package on a disposable host (the rig), and runs a VM meanwhile.
 # At the end the host must be as it was before.
-#   package.sh PACKAGE NEWER-PACKAGE FOLDER-OF-IMAGES
+#   package.sh PACKAGE NEWER-PACKAGE FOLDER-OF-IMAGES [PACKAGE-OF-GUEST-KERNEL]
 set -eu
 . "$(dirname "$0")/commands.sh"
 folder=/tmp
@@ -71,6 +71,20 @@ for file in names.toml netd.toml; do [ -e "/etc/blixard/$file" ] || fail "the up
 soon 300 boot
 is "$boot" boot
 is new blixard run --rm busybox echo new
+
+if [ $# -ge 4 ]; then
+    # With an empty /boot that cannot be written, the host's kernel cannot be imported in its place.
+    mount -t tmpfs -o ro none /boot
+    created() { blixard kernel inspect default | sed -n 's/.*"created_at_ms": *\([0-9]*\).*/\1/p'; }
+    before=$(created)
+    try dpkg -i "$4" </dev/null
+    [ "$(created)" -gt "$before" ] || fail "the installation did not import the guest kernel"
+    is "$(cat /usr/lib/blixard-guest-kernel/release)" blixard run --rm busybox uname -r
+    try dpkg -P blixard-guest-kernel
+    umount /boot
+else
+    step "skipped: no package of a guest kernel was given"
+fi
 
 try dpkg -r blixard
 ! ps -eo comm | grep blixard || fail "a process runs after the removal"

@@ -22,7 +22,7 @@ use crate::upload::{self, check_name};
 /// Commands of `kernel`.
 #[derive(Debug, Subcommand)]
 pub enum KernelCommand {
-    /// Import a guest kernel with its modules, by default the kernel that this host runs
+    /// Import a guest kernel with its modules, by default that of blixard-guest-kernel or of this host
     Import {
         /// Kernel file (bzImage or ELF vmlinux)
         #[arg(long, value_name = "FILE", requires = "modules", conflicts_with = "release")]
@@ -94,6 +94,9 @@ pub async fn kernel(context: &Context, command: KernelCommand) -> Result<u8, Cli
 /// The kernel of VMs that do not name one.
 pub const DEFAULT: &str = "default";
 
+/// The root that `nix/guest-kernel.sh` gives its kernel. The file `release` in it names the kernel.
+const PACKAGE: &str = "usr/lib/blixard-guest-kernel";
+
 /// First feature level of a cluster whose nodes accept all modules of a kernel.
 const ALL_MODULES_LEVEL: u32 = 11;
 /// First feature level of a cluster that converts images for kernels without EROFS.
@@ -101,7 +104,7 @@ const CONVERTING_LEVEL: u32 = 12;
 
 /// Which kernel is imported.
 pub enum Source {
-    /// The one this host runs.
+    /// The one of the package `blixard-guest-kernel`, or else the one that this host runs.
     Host,
     /// One that is installed on this host.
     Release(String),
@@ -149,17 +152,25 @@ pub async fn import_from(context: &Context, image: &str) -> Result<KernelView, C
     Ok(view)
 }
 
+/// The file and the modules folder of [`Source::Host`]. `root` is `/`, except in tests.
+fn default_kernel(root: &Path) -> Result<(PathBuf, PathBuf), CliError> {
+    let package = root.join(PACKAGE);
+    let (root, file) = if package.join("release").exists() {
+        (package.as_path(), package.join("release"))
+    } else {
+        (root, root.join("proc/sys/kernel/osrelease"))
+    };
+    let release = std::fs::read_to_string(&file)
+        .map_err(|e| CliError::local(format!("cannot read {}", file.display()), e))?;
+    Ok(installed_kernel(root, release.trim()))
+}
+
 /// The upload of a kernel for a cluster of this feature level.
 async fn bundle(source: Source, feature_level: u32) -> Result<Upload, CliError> {
     let (kernel, modules) = match source {
         Source::Files(kernel, modules) => (kernel, modules),
         Source::Release(release) => installed_kernel(Path::new("/"), &release),
-        Source::Host => {
-            let file = "/proc/sys/kernel/osrelease";
-            let release = std::fs::read_to_string(file)
-                .map_err(|e| CliError::local(format!("cannot read {file}"), e))?;
-            installed_kernel(Path::new("/"), release.trim())
-        }
+        Source::Host => default_kernel(Path::new("/"))?,
     };
     let collect = move || {
         let mut files = collect_kernel(&kernel, &modules, feature_level >= CONVERTING_LEVEL)?;
@@ -190,6 +201,20 @@ mod tests {
             "NAME      RELEASE               DIGEST                SIZE     MODULES   AGE\n\
              default   6.1.0-1-cloud-amd64   sha256:0123456789ab   20 MiB   2         5s\n"
         );
+    }
+
+    #[test]
+    fn the_kernel_of_the_package_is_preferred_to_that_of_the_host() {
+        let host = tempfile::tempdir().unwrap();
+        let at = |path: &str| host.path().join(path);
+        std::fs::create_dir_all(at("proc/sys/kernel")).unwrap();
+        std::fs::write(at("proc/sys/kernel/osrelease"), "6.8.0\n").unwrap();
+        assert_eq!(default_kernel(host.path()).unwrap(), (at("boot/vmlinuz-6.8.0"), at("lib/modules/6.8.0")));
+        let package = at("usr/lib/blixard-guest-kernel");
+        std::fs::create_dir_all(&package).unwrap();
+        std::fs::write(package.join("release"), "6.1.0\n").unwrap();
+        let packaged = (package.join("boot/vmlinuz-6.1.0"), package.join("lib/modules/6.1.0"));
+        assert_eq!(default_kernel(host.path()).unwrap(), packaged);
     }
 
     #[tokio::test]
