@@ -141,6 +141,14 @@ systemd() {
     try blixard rm box
 }
 
+# loads MODULE COMMAND...: the command works in the VM builder, which has the module afterwards.
+loads() {
+    module=$1
+    shift
+    try blixard exec builder "$@"
+    try blixard exec builder grep "^$module " /proc/modules
+}
+
 docker() {
     # With one processor: containers make the VM's kernel patch its code, and in the rig two processors can hang
     # then ("Faults of QEMU under TCG" in tests/rig/README.md).
@@ -152,6 +160,16 @@ docker() {
     is hello blixard exec builder docker run --rm small busybox echo hello
     try blixard exec builder docker run -d --name inner -p 80:80 small busybox sh -c 'echo nested >/index.html; exec busybox httpd -f -h /'
     soon 120 has nested page http://127.0.0.1:8083/
+    # The image has no modprobe, so init loads these modules.
+    loads fuse sh -c ': </dev/fuse'
+    loads loop sh -c ': </dev/loop-control'
+    loads wireguard busybox ip link add wg0 type wireguard
+    loads xt_length iptables -A OUTPUT -m length --length 1 -j ACCEPT
+    # The source names no server, so the mount fails at once, but after the kernel has asked for the module.
+    refused blixard exec builder busybox mount -t nfs none /mnt
+    try blixard exec builder grep -w nfs /proc/filesystems
+    is "UTC +0000" blixard exec builder date '+%Z %z'
+    is "JST +0900" blixard exec -e TZ=JST-9 builder date '+%Z %z'
     try blixard stop -t 300 builder
     try blixard rm builder
 }
