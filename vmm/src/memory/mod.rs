@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use blixard_vmm_api::snapshot::MemoryConfig;
 use vm_memory::bitmap::Bitmap;
+use vm_memory::mmap::MmapRegionError;
 use vm_memory::{
     FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryMmap, GuestRegionMmap,
     MmapRegion,
@@ -40,6 +41,12 @@ pub enum MemoryError {
         /// All memory of the host, in MiB.
         host: u64,
     },
+    /// The size is not a whole number of huge pages.
+    #[error("memory_mib: huge pages need a multiple of 2 MiB, not {0} MiB")]
+    PartOfHugePage(u32),
+    /// The host's pool has too few huge pages.
+    #[error("the host's pool has fewer than {0} free huge pages of 2 MiB: raise vm.nr_hugepages")]
+    TooFewHugePages(u32),
     /// The memory file cannot be created.
     #[error("cannot create the memory file")]
     Create(#[source] io::Error),
@@ -50,7 +57,7 @@ pub enum MemoryError {
         mib: u64,
         /// The system's error.
         #[source]
-        source: vm_memory::mmap::MmapRegionError,
+        source: MmapRegionError,
     },
     /// The regions cannot be combined.
     #[error("cannot arrange the regions of guest memory")]
@@ -91,14 +98,26 @@ pub fn create_as(mib: u32, options: MemoryConfig) -> Result<(GuestMemory, Option
     if u64::from(mib) > host {
         return Err(MemoryError::MoreThanHost { asked: mib, host });
     }
+    if options.huge_pages && !mib.is_multiple_of(2) {
+        return Err(MemoryError::PartOfHugePage(mib));
+    }
     let size = u64::from(mib) * MIB;
     if !options.huge_pages && !options.fork_ready {
-        let memory = map(None, size, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS)?;
+        let memory = map(None, size, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE)?;
         advise(&memory, options);
         return Ok((memory, None));
     }
     let file = Arc::new(memory_file(size, options.huge_pages).map_err(MemoryError::Create)?);
-    let memory = map(Some(&file), size, libc::MAP_SHARED)?;
+    // Huge pages are reserved now. Otherwise the VMM would get SIGBUS when it finds the pool empty.
+    let flags = if options.huge_pages { libc::MAP_SHARED } else { libc::MAP_SHARED | libc::MAP_NORESERVE };
+    let memory = map(Some(&file), size, flags).map_err(|error| match error {
+        MemoryError::Map { source: MmapRegionError::Mmap(cause), .. }
+            if options.huge_pages && cause.kind() == io::ErrorKind::OutOfMemory =>
+        {
+            MemoryError::TooFewHugePages(mib / 2)
+        }
+        other => other,
+    })?;
     advise(&memory, options);
     Ok((memory, Some(file)))
 }
@@ -108,7 +127,7 @@ pub fn create_as(mib: u32, options: MemoryConfig) -> Result<(GuestMemory, Option
 /// # Errors
 /// The system refuses.
 pub fn map_private(file: &Arc<File>, size: u64, options: MemoryConfig) -> Result<GuestMemory, MemoryError> {
-    let memory = map(Some(file), size, libc::MAP_PRIVATE)?;
+    let memory = map(Some(file), size, libc::MAP_PRIVATE | libc::MAP_NORESERVE)?;
     advise(&memory, options);
     Ok(memory)
 }
@@ -118,7 +137,7 @@ pub fn map_private(file: &Arc<File>, size: u64, options: MemoryConfig) -> Result
 /// # Errors
 /// The system refuses.
 pub fn map_empty(size: u64) -> Result<GuestMemory, MemoryError> {
-    map(None, size, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS)
+    map(None, size, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE)
 }
 
 fn map(file: Option<&Arc<File>>, size: u64, flags: libc::c_int) -> Result<GuestMemory, MemoryError> {
@@ -128,7 +147,7 @@ fn map(file: Option<&Arc<File>>, size: u64, flags: libc::c_int) -> Result<GuestM
         let file = file.map(|file| FileOffset::from_arc(file.clone(), offset));
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let frame = Frame::around(bytes);
-        let mapping = MmapRegion::build(file, bytes, protection, flags | libc::MAP_NORESERVE)
+        let mapping = MmapRegion::build(file, bytes, protection, flags)
             .map_err(|source| MemoryError::Map { mib: size / MIB, source })?;
         drop(frame);
         GuestRegionMmap::new(mapping, GuestAddress(start))
@@ -323,6 +342,27 @@ mod tests {
     fn more_memory_than_the_host_has_is_refused_with_both_numbers() {
         let error = create(blixard_vmm_api::config::MEMORY_MIB_MAX).unwrap_err().to_string();
         assert!(error.contains("1048576 MiB") && error.contains("the host has"), "{error}");
+    }
+
+    #[test]
+    fn a_part_of_a_huge_page_is_refused_with_the_name_of_the_field() {
+        let options = MemoryConfig { huge_pages: true, ..Default::default() };
+        let error = create_as(129, options).unwrap_err().to_string();
+        assert!(error.starts_with("memory_mib") && error.contains("multiple of 2 MiB"), "{error}");
+    }
+
+    #[test]
+    fn more_huge_pages_than_the_pool_has_are_refused_at_once() {
+        let pool = |name: &str| {
+            let text = std::fs::read_to_string(format!("/sys/kernel/mm/hugepages/hugepages-2048kB/{name}"));
+            text.ok()?.trim().parse::<u32>().ok()
+        };
+        // The kernel may have no huge pages, or may enlarge the pool on demand.
+        let (Some(pages), Some(0)) = (pool("nr_hugepages"), pool("nr_overcommit_hugepages")) else { return };
+        let options = MemoryConfig { huge_pages: true, ..Default::default() };
+        // Another test enlarges the pool a little.
+        let error = create_as((pages + 128) * 2, options).unwrap_err().to_string();
+        assert!(error.contains("vm.nr_hugepages"), "{error}");
     }
 
     #[test]
