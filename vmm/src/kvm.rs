@@ -199,7 +199,9 @@ impl Vm {
     /// # Errors
     /// The kernel refuses.
     pub fn set_clock(&self, saved: &kvm_clock_data, realtime: bool) -> Result<(), KvmError> {
-        let flags = if realtime { saved.flags & KVM_CLOCK_REALTIME } else { 0 };
+        // Kernels before 5.16 refuse the flag. The capability lists the flags that a kernel knows.
+        let known = || u32::try_from(self.fd.check_extension_int(Cap::AdjustClock)).unwrap_or(0);
+        let flags = if realtime { saved.flags & known() & KVM_CLOCK_REALTIME } else { 0 };
         let clock = kvm_clock_data { flags, host_tsc: 0, pad0: 0, pad: [0; 4], ..*saved };
         self.fd.set_clock(&clock).map_err(failed("KVM_SET_CLOCK"))
     }

@@ -304,9 +304,6 @@ impl Vcpu {
                     return reason;
                 }
                 self.park();
-                // Keeps the guest's watchdogs from reporting the pause as a lock-up. The call fails for a
-                // guest without kvmclock, which needs no notice.
-                let _ = self.fd.kvmclock_ctrl();
                 continue;
             }
             if let Some(reason) = self.step() {
@@ -321,6 +318,10 @@ impl Vcpu {
             VcpuState::get(&self.fd, host).map_err(|source| VcpuError::Snapshot { index, source })
         };
         self.gate.park(index, &save);
+        // Keeps the guest's watchdogs from reporting the pause as a lock-up, also the pause before the
+        // snapshot from which it was restored. The call fails for a guest without kvmclock, which needs no
+        // notice.
+        let _ = self.fd.kvmclock_ctrl();
     }
 
     /// Completes the last exit without running the guest: KVM puts the result of a device read into the
