@@ -48,7 +48,7 @@ pub fn is_features(function: u32, index: u32, register: usize) -> bool {
         0x8000_0007 => register == 3,
         0x8000_0008 => register == 1,
         0x8000_000A => register == 3,
-        0x8000_0021 => register == 0,
+        0x8000_0021 => register == 0 || register == 2,
         _ => false,
     }
 }
@@ -329,6 +329,19 @@ mod tests {
         let mut limited = Template::new(&[entry(0b10_0001)], 1, true);
         limited.limit(&older(0b10_0001).baseline()).unwrap();
         assert_eq!(limited.find(7, 0).unwrap().ecx, 1);
+    }
+
+    #[test]
+    fn a_guest_is_not_promised_an_immunity_that_its_host_lacks() {
+        let host = |ecx| {
+            Template::new(&[kvm_cpuid_entry2 { function: 0x8000_0021, ecx, ..Default::default() }], 1, true)
+        };
+        // TSA_SQ_NO and TSA_L1_NO: the processor is immune to transient scheduler attacks.
+        let (mut immune, affected) = (host(0b110), host(0));
+        let refused = immune.check_on(&affected).unwrap_err().to_string();
+        assert!(refused.contains("leaf 0x80000021, subleaf 0, ECX bits 0x6"), "{refused}");
+        immune.limit(&affected.baseline()).unwrap();
+        immune.check_on(&affected).unwrap();
     }
 
     #[test]
