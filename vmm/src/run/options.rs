@@ -247,9 +247,12 @@ impl Options {
             Some(path) => Some(opened.keep("working-set", open(path, true)?)),
             None => None,
         };
-        let userfaultfd = match self.paging {
-            Paging::Userfault => Some(opened.keep("userfaultfd", open("/dev/userfaultfd", false)?)),
-            Paging::Map => None,
+        // Kernels before 6.1 have only the system call, which the VMM uses if it gets no device.
+        let device = "/dev/userfaultfd";
+        let userfaultfd = if self.paging == Paging::Userfault && std::path::Path::new(device).exists() {
+            Some(opened.keep("userfaultfd", open(device, false)?))
+        } else {
+            None
         };
         config.restore = Some(RestoreConfig {
             template: false,
