@@ -25,6 +25,12 @@ package: ## build a .deb, an .rpm and a tarball for installation, in target/pack
 	rm -rf target/package
 	sh nix/package.sh $(RELEASE) target/package
 
+.PHONY: package-kernel
+package-kernel: ## build the package blixard-guest-kernel from Debian's cloud kernel, in target/package-kernel
+	sh tests/prerequisites.sh package
+	rm -rf target/package-kernel
+	sh nix/guest-kernel.sh target/package-kernel
+
 .PHONY: demo
 demo: prerequisites-build ## show a first VM: it boots, runs a command, fetches a page and is removed without trace
 	sh tests/timed.sh $@ sh tests/demo.sh

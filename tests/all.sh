@@ -126,8 +126,11 @@ build_packages() {
 }
 
 debian_package() {
+    rm -f target/package-tests/blixard-guest-kernel*
+    DPKG_DEB_COMPRESSOR_TYPE=none sh nix/guest-kernel.sh --only deb target/package-tests || return
+    mv target/package-tests/blixard-guest-kernel_*.deb target/package-tests/blixard-guest-kernel.deb || return
     rig --share "$PWD/target/package-tests:/opt/packages" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
-        sh /opt/tests/package.sh /opt/packages/blixard_1.0_amd64.deb /opt/packages/blixard_1.1_amd64.deb /opt/images
+        sh /opt/tests/package.sh /opt/packages/blixard_1.0_amd64.deb /opt/packages/blixard_1.1_amd64.deb /opt/images /opt/packages/blixard-guest-kernel.deb
 }
 
 # Other programs that configure the network of a host.

@@ -7,7 +7,7 @@ use blixard_api::Client;
 use blixard_api::client::Upload;
 use blixard_api::image::KernelView;
 use blixard_images::kernel::{
-    CollectError, collect_kernel, collect_modules, installed_kernel, write_kernel_bundle,
+    CollectError, collect_kernel, collect_modules, installed_kernel, packaged_kernel, write_kernel_bundle,
 };
 use clap::Subcommand;
 
@@ -94,9 +94,6 @@ pub async fn kernel(context: &Context, command: KernelCommand) -> Result<u8, Cli
 /// The kernel of VMs that do not name one.
 pub const DEFAULT: &str = "default";
 
-/// The root that `nix/guest-kernel.sh` gives its kernel. The file `release` in it names the kernel.
-const PACKAGE: &str = "usr/lib/blixard-guest-kernel";
-
 /// First feature level of a cluster whose nodes accept all modules of a kernel.
 const ALL_MODULES_LEVEL: u32 = 11;
 /// First feature level of a cluster that converts images for kernels without EROFS.
@@ -154,12 +151,10 @@ pub async fn import_from(context: &Context, image: &str) -> Result<KernelView, C
 
 /// The file and the modules folder of [`Source::Host`]. `root` is `/`, except in tests.
 fn default_kernel(root: &Path) -> Result<(PathBuf, PathBuf), CliError> {
-    let package = root.join(PACKAGE);
-    let (root, file) = if package.join("release").exists() {
-        (package.as_path(), package.join("release"))
-    } else {
-        (root, root.join("proc/sys/kernel/osrelease"))
-    };
+    if let Some(packaged) = packaged_kernel(root) {
+        return Ok(packaged);
+    }
+    let file = root.join("proc/sys/kernel/osrelease");
     let release = std::fs::read_to_string(&file)
         .map_err(|e| CliError::local(format!("cannot read {}", file.display()), e))?;
     Ok(installed_kernel(root, release.trim()))

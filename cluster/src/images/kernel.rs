@@ -7,7 +7,7 @@ use std::path::Path;
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_images::kernel::{
     BundleFile, KernelLimits, collect_kernel, collect_modules, collect_stored_kernel, installed_kernel,
-    read_kernel_bundle, write_kernel_bundle,
+    packaged_kernel, read_kernel_bundle, write_kernel_bundle,
 };
 use blixard_images::{Reserve, build_initramfs};
 use sha2::{Digest as _, Sha256};
@@ -64,15 +64,17 @@ impl Import {
         })
     }
 
-    /// Imports the kernel that this host runs, with its modules. See [`collect_kernel`] for `converts`.
+    /// Imports the kernel of the package `blixard-guest-kernel`, or else the one that this host runs, with
+    /// its modules. See [`collect_kernel`] for `converts`.
     ///
     /// # Errors
     /// See [`ImportFailure`]. On many hosts only root can read the kernel.
     pub fn host_kernel(&mut self, name: String, converts: bool) -> Result<KernelRecord, ImportFailure> {
         let release =
             std::fs::read_to_string("/proc/sys/kernel/osrelease").map_err(ImportFailure::Temporary)?;
-        let release = release.trim();
-        let (kernel, modules) = installed_kernel(Path::new("/"), release);
+        let root = Path::new("/");
+        let (kernel, modules) =
+            packaged_kernel(root).unwrap_or_else(|| installed_kernel(root, release.trim()));
         let files = collect_kernel(&kernel, &modules, converts).and_then(|mut files| {
             files.extend(collect_modules(&modules)?);
             Ok(files)

@@ -6,11 +6,15 @@ use std::path::Path;
 
 use blixard_api::server::Finding;
 use blixard_doctor::{OK, WARNING, finding, read};
-use blixard_images::kernel::installed_kernel;
+use blixard_images::kernel::{installed_kernel, packaged_kernel};
 
 /// Checks the kernel that `blixard dev` and `blixard kernel import` take.
 pub fn examine(root: &Path) -> Finding {
     let check = "guest kernel";
+    if let Some((_, modules)) = packaged_kernel(root) {
+        let release = modules.file_name().unwrap_or_default().to_string_lossy();
+        return finding(check, OK, format!("the kernel of blixard-guest-kernel: {release}"), None);
+    }
     let release = read(root, "proc/sys/kernel/osrelease").unwrap_or_default();
     let release = release.trim();
     let (image, modules) = installed_kernel(root, release);
@@ -63,6 +67,13 @@ mod tests {
         let builtin = ("lib/modules/6.8.0-45-aws/modules.builtin", "kernel/fs/erofs/erofs.ko\n");
         let found = examine(host(&[release, kernel, without, builtin]).path());
         assert_eq!(found.found, "this host's kernel: 6.8.0-45-aws");
+    }
+
+    #[test]
+    fn a_host_with_the_package_needs_no_kernel_of_its_own() {
+        let found = examine(host(&[("usr/lib/blixard-guest-kernel/release", "6.1.0\n")]).path());
+        assert_eq!(found.state, OK);
+        assert_eq!(found.found, "the kernel of blixard-guest-kernel: 6.1.0");
     }
 
     #[test]

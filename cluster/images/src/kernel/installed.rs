@@ -6,6 +6,16 @@ use std::path::{Path, PathBuf};
 
 /// The folder of a booted NixOS that has the kernel and `lib/modules`.
 const NIXOS: &str = "run/booted-system";
+/// The root that `nix/guest-kernel.sh` gives its kernel. The file `release` in it names the kernel.
+const PACKAGE: &str = "usr/lib/blixard-guest-kernel";
+
+/// Finds the kernel and the modules folder of the package `blixard-guest-kernel`, if it is installed. `root`
+/// is `/`, except in tests.
+pub fn packaged_kernel(root: &Path) -> Option<(PathBuf, PathBuf)> {
+    let package = root.join(PACKAGE);
+    let release = std::fs::read_to_string(package.join("release")).ok()?;
+    Some(installed_kernel(&package, release.trim()))
+}
 
 /// Finds the kernel and the modules folder of a release that is installed on this host. `root` is `/`, except
 /// in tests. If they are not there, returns where Debian and Fedora have them.

@@ -34,6 +34,6 @@ pub use collect::{CollectError, collect_kernel};
 pub use elf::ModuleError;
 pub use folder::collect_modules;
 pub use image::{KernelImage, NotAKernel};
-pub use installed::installed_kernel;
+pub use installed::{installed_kernel, packaged_kernel};
 pub use module_image::ModuleImage;
 pub use stored::{StoredFile, collect_stored_kernel};
