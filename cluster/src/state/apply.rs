@@ -10,7 +10,8 @@ use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::health::{HealthCheck, HealthState};
 
 use super::apply_fork::{Forked, note_begin};
-use super::command::{Answer, Command, Outcome, Proposal, Refusal};
+use super::command::{Command, Proposal};
+use super::outcome::{Answer, Outcome, Refusal};
 use super::placement::{Departure, Leaving, Upkeep};
 use super::records::{ClusterRecord, LEASES_MS, NetworkRecord, NodeId, NodeRecord, Observed, Pins, VmRecord};
 use super::{ANSWERS_MAX, KeptAnswer, RecordKey, State, VMS_MAX, ports, scheduling, workload};

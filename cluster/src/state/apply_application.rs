@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::apply_project::ProjectRecord;
-use super::command::{Outcome, Refusal};
+use super::outcome::{Outcome, Refusal};
 
 /// Most revisions of one application.
 const REVISIONS_MAX: usize = 5;

@@ -6,8 +6,8 @@ use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::vm::VmSpec;
 
 use super::apply::DEFAULT_KERNEL;
-use super::command::{Answer, Outcome, Refusal};
 use super::level::{ATTACHMENT_LEVEL, IMAGE_LEVEL};
+use super::outcome::{Answer, Outcome, Refusal};
 use super::{ImageRecord, KernelRecord, RecordKey, State, VmRecord};
 
 /// Maximum number of names that a refusal lists.

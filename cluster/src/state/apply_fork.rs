@@ -19,7 +19,7 @@ use blixard_api::vm::{Desired, Phase, VmSpec};
 use super::State;
 use super::apply::{Content, repeated};
 use super::apply_update::UpdateRefusal;
-use super::command::{Outcome, Refusal};
+use super::outcome::{Outcome, Refusal};
 use super::records::{Fork, VmRecord};
 use super::secret::SecretRefusal;
 use super::volume::VolumeRefusal;

@@ -9,7 +9,7 @@ use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::health::HealthState;
 
 use super::State;
-use super::command::Outcome;
+use super::outcome::Outcome;
 use super::placement::{Departure, Leaving};
 use super::records::VmRecord;
 

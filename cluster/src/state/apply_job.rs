@@ -8,12 +8,12 @@ use blixard_api::vm::{Desired, Phase, VmSpec, grace_default};
 use blixard_vmm_api::ExitReason;
 
 use super::apply::Place;
-use super::command::{Answer, Outcome, Refusal};
 use super::events::how_it_ended;
 use super::job::{
     ACTIVE_RUNS_MAX, JOBS_MAX, JobCommand, JobRecord, JobRefusal, NewJob, OutputRecord, PROJECT_JOBS_MAX,
     RunRecord, WAIT_MS_MAX, waits,
 };
+use super::outcome::{Answer, Outcome, Refusal};
 use super::{RecordKey, State, VmRecord};
 
 /// Pause before the second attempt of a run, in milliseconds. It doubles with each further one.

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use blixard_api::vm::Desired;
 
-use super::command::{Answer, Outcome, Refusal};
 use super::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL};
 use super::member::{
     ApiTokenRecord, JoinTokenRecord, MemberCommand, NODES_MAX, NodeFacts, TOKENS_MAX, TrustRecord,
 };
+use super::outcome::{Answer, Outcome, Refusal};
 use super::records::{NodeId, NodeRecord};
 use super::{RecordKey, State, scheduling};
 

@@ -8,8 +8,8 @@ use blixard_netd_api::{NetworkSpec, Subnet};
 
 use super::address::{HostRange, nic};
 use super::apply::{DEFAULT_NETWORK, NO_NETWORK};
-use super::command::{Answer, Outcome, Refusal};
 use super::network::{NETWORKS_MAX, NetworkCommand, NetworkRefusal, Owner, PROJECT_NETWORKS_MAX, short_name};
+use super::outcome::{Answer, Outcome, Refusal};
 use super::records::{NetworkRecord, NicRecord, VmRecord};
 use super::{NodeId, RecordKey, State};
 

@@ -3,7 +3,7 @@
 use blixard_api::cluster::DownLimit;
 
 use super::State;
-use super::command::{Answer, Outcome, Refusal};
+use super::outcome::{Answer, Outcome, Refusal};
 use super::placement::{NodeChange, NodeOffer, NodeStatus};
 use super::records::NodeId;
 

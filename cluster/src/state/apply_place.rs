@@ -7,7 +7,7 @@ use blixard_api::VmId;
 use blixard_api::placement::{OnNodeLoss, RestartWhen};
 use blixard_api::vm::{Desired, Phase};
 
-use super::command::{Answer, Outcome, Refusal};
+use super::outcome::{Answer, Outcome, Refusal};
 use super::placement::{Departure, Leaving, NodeStatus, VmChange};
 use super::records::{NodeId, Observed, VmRecord};
 use super::{NODE_VMS_MAX, PLAN_BYTES_MAX, State, scheduling};

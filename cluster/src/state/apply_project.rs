@@ -7,7 +7,7 @@ use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
 
 use super::apply_application::Applied;
-use super::command::{Answer, Outcome, Refusal};
+use super::outcome::{Answer, Outcome, Refusal};
 use super::{RecordKey, State};
 
 /// Maximum number of projects with quotas or applications.

@@ -9,7 +9,7 @@ use blixard_api::vm::{Desired, VmSpec};
 use serde::{Deserialize, Serialize};
 
 use super::apply::with_attachments;
-use super::command::{Outcome, Refusal};
+use super::outcome::{Outcome, Refusal};
 use super::records::{Pins, VmRecord};
 use super::running::SpecialStart;
 use super::{PLAN_BYTES_MAX, State, apply_project, scheduling, vm_plan_bytes, workload};

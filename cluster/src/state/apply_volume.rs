@@ -10,7 +10,7 @@ use blixard_api::project::Usage;
 use blixard_api::vm::Desired;
 use blixard_api::volume::VOLUME_MIB;
 
-use super::command::{Answer, Outcome, Refusal};
+use super::outcome::{Answer, Outcome, Refusal};
 use super::records::{NodeId, VmRecord};
 use super::volume::{
     NODE_VOLUMES_MAX, NewVolume, Original, VOLUME_PLAN_BYTES, VOLUMES_MAX, VolumeCommand, VolumeRecord,

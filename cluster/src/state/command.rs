@@ -1,11 +1,10 @@
-//! All commands that can change the replicated state, and what applying them returns.
+//! All commands that can change the replicated state.
 //!
 //! A command is a request. Whether it is legal is decided when it is applied, by the same rules on every
 //! replica. Commands are stored as JSON in the log, so variants and fields may only be added. A new variant
 //! is proposed only once the cluster's feature level shows that every member supports it.
 
 use std::fmt;
-use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::VmId;
@@ -15,16 +14,16 @@ use blixard_api::project::Quota;
 use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
 
-use super::access::{AccessCommand, AccessRefusal};
-use super::apply_update::{UpdateRefusal, VmUpdate};
-use super::job::{JobCommand, JobRecord, JobRefusal};
+use super::access::AccessCommand;
+use super::apply_update::VmUpdate;
+use super::job::JobCommand;
 use super::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, REBOOT_LEVEL};
 use super::member::MemberCommand;
-use super::network::{NetworkCommand, NetworkRefusal};
+use super::network::NetworkCommand;
 use super::placement::{NodeChange, VmChange};
-use super::records::{ImageRecord, KernelRecord, NetworkRecord, NodeId, NodeRecord, Observed, VmRecord};
-use super::secret::{SecretCommand, SecretRefusal};
-use super::volume::{VolumeCommand, VolumeRecord, VolumeRefusal};
+use super::records::{ImageRecord, KernelRecord, NetworkRecord, NodeId, Observed};
+use super::secret::SecretCommand;
+use super::volume::VolumeCommand;
 
 /// A command in the log, together with the inputs that every replica must see alike.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -368,244 +367,4 @@ impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.command.kind())
     }
-}
-
-/// What applying a command returns.
-pub type Outcome = Result<Answer, Refusal>;
-
-/// What a command did.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Answer {
-    /// The command has been applied.
-    Done,
-    /// The VM as it is now.
-    Vm {
-        /// The VM.
-        vm: Arc<VmRecord>,
-        /// Whether this command created it.
-        created: bool,
-    },
-    /// The image as it is now, or as it was before its removal.
-    Image(Arc<ImageRecord>),
-    /// The kernel as it is now, or as it was before its removal.
-    Kernel(Arc<KernelRecord>),
-    /// The node as it is now, or as it was before its removal.
-    Node(Arc<NodeRecord>),
-    /// The volume as it is now, or as it was before its removal.
-    Volume(Arc<VolumeRecord>),
-    /// The network as it is now, or as it was before its removal.
-    Network(Arc<NetworkRecord>),
-    /// The job as it is now, or as it was before its removal.
-    Job(Arc<JobRecord>),
-}
-
-/// Why a command was refused.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refusal {
-    /// There is a cluster already.
-    #[error("the cluster exists already")]
-    Initialised,
-    /// There is no such node.
-    #[error("there is no node {0}")]
-    NoNode(NodeId),
-    /// There is no such VM.
-    #[error("there is no such VM")]
-    NoVm,
-    /// There is no such image.
-    #[error("there is no image {0:?}")]
-    NoImage(String),
-    /// There is no such kernel.
-    #[error("there is no kernel {0:?}")]
-    NoKernel(String),
-    /// There is no such network.
-    #[error("there is no network {0:?}")]
-    NoNetwork(String),
-    /// Another VM of the project has this name.
-    #[error("a VM named {name:?} exists already ({id})")]
-    NameTaken {
-        /// The name.
-        name: String,
-        /// The VM that has it.
-        id: VmId,
-    },
-    /// The id belongs to a VM with another name or spec.
-    #[error("the id {0} belongs to a VM with another name or spec")]
-    IdTaken(VmId),
-    /// All addresses of the network are in use.
-    #[error("network {0:?} has no free address")]
-    NetworkFull(String),
-    /// The cluster or the node has the maximum number of VMs.
-    #[error("the limit of {0} VMs is reached")]
-    TooMany(usize),
-    /// All VMs of a node together must fit one message to its agent.
-    #[error("the commands and environments of this node's VMs are too long together")]
-    PlanFull,
-    /// The VM has changed since the client read it.
-    #[error("the VM has changed: its generation is now {now}")]
-    Generation {
-        /// The current generation.
-        now: u64,
-    },
-    /// The VM runs.
-    #[error("the VM {0:?} is not stopped")]
-    Runs(String),
-    /// Only VMs that run or are suspended can be forked.
-    #[error("the VM {0:?} is not running, or its guest is not ready")]
-    NotRunning(String),
-    /// The VM is being deleted.
-    #[error("the VM {0:?} is being deleted")]
-    Leaving(String),
-    /// VMs still use it.
-    #[error("in use by {}", names(vms, *more))]
-    InUse {
-        /// Some of their names.
-        vms: Vec<String>,
-        /// How many more there are.
-        more: usize,
-    },
-    /// There is no such token, or it was used.
-    #[error("there is no such token: it was mistyped, used or revoked")]
-    NoToken,
-    /// The token has expired.
-    #[error("the token has expired")]
-    TokenExpired,
-    /// The maximum number of tokens is reached.
-    #[error("the limit of {0} tokens is reached")]
-    TooManyTokens(usize),
-    /// The maximum number of nodes is reached.
-    #[error("the limit of {0} nodes is reached")]
-    TooManyNodes(usize),
-    /// Another node has this name.
-    #[error("a node named {0:?} exists already")]
-    NodeNameTaken(String),
-    /// A cluster must keep at least one node.
-    #[error("the only node of a cluster cannot be removed")]
-    LastNode,
-    /// The version of the joining node is too old.
-    #[error("the cluster has feature level {needs}, the node supports only levels up to {has}")]
-    Level {
-        /// The feature level of the cluster.
-        needs: u32,
-        /// The highest level that the node supports.
-        has: u32,
-    },
-    /// The version of some node is too old.
-    #[error("node {name:?} supports only up to feature level {knows}, but {wanted} is requested")]
-    NodeBehind {
-        /// Its name.
-        name: String,
-        /// The highest level that it supports.
-        knows: u32,
-        /// The requested level.
-        wanted: u32,
-    },
-    /// The VM would exceed the project's quota.
-    #[error("project {project:?} may have {limit} {what}, with this one there would be {total}")]
-    OverQuota {
-        /// Its name.
-        project: String,
-        /// The limited resource.
-        what: String,
-        /// The limit.
-        limit: u64,
-        /// How much the project would use.
-        total: u64,
-    },
-    /// The project already uses more than the requested quota allows.
-    #[error("project {project:?} already has {total} {what}, more than the requested limit of {limit}")]
-    QuotaBelowUse {
-        /// Its name.
-        project: String,
-        /// The limited resource.
-        what: String,
-        /// The requested limit.
-        limit: u64,
-        /// How much the project uses.
-        total: u64,
-    },
-    /// The maximum number of projects with quotas is reached.
-    #[error("the limit of {0} projects with quotas is reached")]
-    TooManyProjects(usize),
-    /// The revisions of all applications together have the maximum size.
-    #[error("the stored revisions of all applications have reached the limit of {0} bytes")]
-    TooMuchApplied(usize),
-    /// The object changed before the command was applied.
-    #[error("{0} changed in the meantime")]
-    Changed(String),
-    /// The VM has been placed again since.
-    #[error("the VM has been placed again: its epoch is now {now}")]
-    Epoch {
-        /// The current epoch.
-        now: u64,
-    },
-    /// The VM may still be on its node.
-    #[error("the node of the VM {0:?} has not released it")]
-    NotReleased(String),
-    /// The node cannot take the VM, or not any more.
-    #[error("node {node} cannot take the VM: {why}")]
-    NoRoom {
-        /// Name of the node.
-        node: String,
-        /// The constraint that refuses it.
-        why: String,
-    },
-    /// Only a suspected node can be declared down.
-    #[error("node {0} is not suspected")]
-    NotSuspected(NodeId),
-    /// The host of a node reboots, as an operator has announced.
-    #[error("the host of node {0} reboots, and the time for that is not over")]
-    Reboots(NodeId),
-    /// Too many nodes were declared down recently, so the cause is more likely elsewhere.
-    #[error("{recent} nodes were declared down recently, at most {most} may be without an operator")]
-    TooManyDown {
-        /// How many nodes were declared down.
-        recent: usize,
-        /// How many may be declared down without an operator.
-        most: usize,
-    },
-    /// The idempotency key was used for another request before.
-    #[error("this idempotency key was used for another request")]
-    KeyReused,
-    /// A policy cannot be changed like this.
-    #[error("{0}")]
-    Access(AccessRefusal),
-    /// A volume does not allow it.
-    #[error("{0}")]
-    Volume(VolumeRefusal),
-    /// A network, an address or a port is not possible.
-    #[error("{0}")]
-    Network(NetworkRefusal),
-    /// A secret does not allow it.
-    #[error("{0}")]
-    Secret(SecretRefusal),
-    /// The VM cannot be changed like this.
-    #[error("{0}")]
-    Update(UpdateRefusal),
-    /// It is not possible for this job.
-    #[error("{0}")]
-    Job(JobRefusal),
-}
-
-impl From<JobRefusal> for Refusal {
-    fn from(refusal: JobRefusal) -> Self {
-        Self::Job(refusal)
-    }
-}
-
-impl From<NetworkRefusal> for Refusal {
-    fn from(refusal: NetworkRefusal) -> Self {
-        Self::Network(refusal)
-    }
-}
-
-impl From<VolumeRefusal> for Refusal {
-    fn from(refusal: VolumeRefusal) -> Self {
-        Self::Volume(refusal)
-    }
-}
-
-fn names(vms: &[String], more: usize) -> String {
-    let named = vms.join(", ");
-    if more == 0 { named } else { format!("{named} and {more} more") }
 }

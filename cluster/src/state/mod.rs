@@ -36,6 +36,7 @@ pub mod level;
 pub mod member;
 mod mounts;
 pub mod network;
+pub mod outcome;
 pub mod placement;
 pub mod ports;
 pub mod records;
@@ -60,12 +61,13 @@ use crate::scheduler::View;
 pub use apply_project::ProjectRecord;
 pub use apply_update::{UpdateRefusal, VmUpdate};
 pub use blixard_api::cluster::DownLimit;
-pub use command::{Answer, Command, Key, Outcome, Proposal, Refusal};
+pub use command::{Command, Key, Proposal};
 pub use job::{JobCommand, JobRecord, JobRefusal, NewJob};
 pub use level::feature_level;
 pub use member::{ApiTokenRecord, JoinTokenRecord, MemberCommand, NodeFacts, TrustRecord};
 pub use mounts::MountNeeds;
 pub use network::{NetworkCommand, NetworkRefusal};
+pub use outcome::{Answer, Outcome, Refusal};
 pub use placement::{
     AgentTrouble, Capacity, Departure, Leaving, NodeChange, NodeOffer, NodePolicy, NodeStatus, Upkeep,
 };

@@ -10,7 +10,7 @@ use blixard_api::project::Usage;
 use super::State;
 use super::apply_project::usage;
 use super::apply_volume::disk_usage;
-use super::command::Refusal;
+use super::outcome::Refusal;
 use super::records::{NodeId, VmRecord};
 use super::volume::{VolumeRecord, VolumeRefusal};
 use crate::scheduler::{Explanation, Reason};

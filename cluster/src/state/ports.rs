@@ -10,8 +10,8 @@ use blixard_api::VmId;
 use blixard_api::attachments::{Attachments, Port, Protocol};
 
 use super::State;
-use super::command::Refusal;
 use super::network::{NetworkRefusal, Owner, show_port};
+use super::outcome::Refusal;
 use super::records::VmRecord;
 
 /// First and last port from which the cluster chooses. Linux uses 32768 to 60999 for outgoing connections.

@@ -576,7 +576,7 @@ pub struct KeptAnswer {
     /// Revision at which it was answered.
     pub revision: u64,
     /// The answer.
-    pub answer: super::command::Answer,
+    pub answer: super::outcome::Answer,
 }
 
 /// Whether `labels` has every label of `wanted`, with the same value.

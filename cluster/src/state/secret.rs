@@ -9,8 +9,9 @@ use blixard_api::secret::SecretUse;
 use blixard_api::vm::Desired;
 use serde::{Deserialize, Serialize};
 
-use super::command::{Answer, Command, Outcome, Refusal};
+use super::command::Command;
 use super::job::NewJob;
+use super::outcome::{Answer, Outcome, Refusal};
 use super::{JobCommand, RecordKey, State, VmRecord};
 
 /// Maximum number of secrets of one project.
