@@ -79,8 +79,7 @@
 //! | `DELETE /v1/projects/{p}/secrets/{name}` | → `{}`; 409 if a VM or a job uses it |
 //! | `POST /v1/cluster:rotate-secret-key` | → [`secret::RotatedKey`] |
 //!
-//! * No response contains a value. `PUT` and `DELETE` take `If-Match`; a secret that does not exist has the
-//!   generation 0.
+//! * No response contains a value.
 //! * Requests give a VM or a job secrets in `attachments.secrets`. Responses show them in `secrets`.
 //!
 //! # Images and kernels
@@ -179,6 +178,7 @@
 //! | `POST /v1/node:join` | [`cluster::JoinCluster`] → [`cluster::Admission`] |
 //! | `POST /v1/tokens`, `POST /v1/join-tokens` | [`cluster::CreateToken`] → 201 [`cluster::TokenView`] |
 //! | `GET /v1/tokens`, `GET /v1/join-tokens` | → [`Page`] of [`cluster::TokenView`] |
+//! | `GET /v1/tokens/{name}` | → [`cluster::TokenView`] |
 //! | `DELETE /v1/tokens/{name}`, `DELETE /v1/join-tokens/{name}` | → `{}` |
 //!
 //! * A new node sends `cluster:join` to a member, with the secret of a join token instead of an API token.
@@ -233,14 +233,40 @@
 //! * Each response has a [`REVISION_HEADER`]. A read with `?min_revision=R` waits until the node has applied
 //!   that revision. A read with `?linearizable=true` waits until the node has applied everything that any
 //!   node acknowledged before the request.
-//! * A change of VMs, volumes, images, kernels or quotas may have an [`IDEMPOTENCY_HEADER`], and so may
-//!   `:drain`, `:reboot`, `:down` and a change of a node's policy. If it is repeated with the same key, it is
-//!   not executed again, and the first response is returned. The cluster keeps the newest 10,000 responses.
-//!   Other requests ignore the header: repeating one that creates a token creates another token.
-//! * A change of a VM or volume with `If-Match: GENERATION` fails with 412 if its generation is another one.
 //! * The [`rights::Rights`] of a token and the policies limit what its holder may do. Requests beyond them
 //!   fail with 403, and lists and watches leave out what the holder may not see. Streams end when they are no
 //!   longer permitted. Clients on the host's own sockets have all rights.
+//!
+//! # Idempotency keys
+//!
+//! * A change may have an [`IDEMPOTENCY_HEADER`]. If it has succeeded and is repeated with the same key, it
+//!   is not executed again, and the first response is returned. The same key with another request gets 409.
+//!   The cluster keeps the newest 10,000 responses.
+//! * A repetition of `POST /v1/tokens` or `POST /v1/join-tokens` gets 409 and creates nothing, because the
+//!   cluster does not store the secret.
+//! * These changes take several steps: `images:prune`, `cluster:transfer-leader`,
+//!   `cluster:rotate-secret-key`, `:import` and `:restore` of a volume, and `:attach` and `DELETE` of a kept
+//!   volume. Their response is kept when they have ended, so a repetition before that is executed too. Below
+//!   feature level 13 they ignore the key.
+//! * `images:pull`, `config:reload`, `cluster:init`, `cluster:join` and `node:join` ignore the key. Repeating
+//!   them does no harm.
+//!
+//! # Conditions
+//!
+//! * A response to a read or a change of one VM, volume, network, job, secret, application, quota, image,
+//!   kernel, node, policy or token, or of the cluster, has the header `ETag` with its version. That is the
+//!   `generation` where there is one. What nodes report, such as the phase of a VM, does not change it.
+//!   Responses with the body `{}` may lack it.
+//! * A change with `If-Match` fails with 412 if the resource in its path has another version. The value is
+//!   one version, with or without quotation marks, or `*` for any. The version 0 stands for a resource that
+//!   does not exist, and for a quota without limits.
+//! * An upload of an image or a kernel, and `POST /v1/tokens`, compare the version of what they replace.
+//! * Other `POST` requests to a list, changes of kept volumes, `images:pull`, `images:prune`,
+//!   `config:reload`, `node:join`, `cluster:init`, `cluster:join`, `cluster:transfer-leader` and
+//!   `cluster:rotate-secret-key` have no such resource. They refuse `If-Match` with 422.
+//! * The condition is checked in one step with the change. Only `:import` and `:restore` of a volume, and
+//!   `:fork` below feature level 13, check it before they begin.
+//! * Below feature level 13 only VMs and volumes have versions. Other changes with `If-Match` get 409.
 #![forbid(unsafe_code)]
 
 pub mod application;

@@ -2,7 +2,7 @@
 
 use axum::Router;
 use axum::extract::{Path, Request, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::routing::get;
 use blixard_api::application::{Application, CONTENT_BYTES_MAX, KeepRevision};
@@ -11,8 +11,8 @@ use serde_json::json;
 
 use super::error::Failure;
 use super::query::Parameters;
-use super::{Shared, answer, body, items, mutate};
-use crate::state::{Command, State as ClusterState};
+use super::{Api, Shared, body, conditions, items, mutate};
+use crate::state::{Command, Key, Resource, State as ClusterState};
 
 /// The routes for users.
 pub fn routes() -> Router<Shared> {
@@ -20,10 +20,11 @@ pub fn routes() -> Router<Shared> {
     Router::new().route("/v1/projects/{project}/applications/{name}", read.put(keep).delete(forget))
 }
 
-fn find(state: &ClusterState, project: &str, name: &str) -> Result<Application, Failure> {
+fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<Application> {
     check(project, name)?;
     let revisions = state.applied(project, name).cloned().collect();
-    Ok(Application { name: name.to_owned(), revisions })
+    let version = conditions::tag(state, &Resource::Application(project.to_owned(), name.to_owned()));
+    Ok((Application { name: name.to_owned(), revisions }, version))
 }
 
 async fn keep(
@@ -41,9 +42,7 @@ async fn keep(
         return Err(Failure::field("content", "out_of_range", text));
     }
     let key = mutate::key(&parts, &bytes)?;
-    let command = Command::KeepRevision { project, application, revision: Some(revision) };
-    let (revision, _) = api.propose(key, command).await?;
-    Ok(answer(StatusCode::OK, revision, &json!({})))
+    change(&api, &parts.headers, key, project, application, Some(revision)).await
 }
 
 async fn forget(
@@ -55,9 +54,23 @@ async fn forget(
     Parameters::of(&parts.uri, &[])?;
     check(&project, &application)?;
     let key = mutate::key(&parts, &[])?;
-    let (revision, _) =
-        api.propose(key, Command::KeepRevision { project, application, revision: None }).await?;
-    Ok(answer(StatusCode::OK, revision, &json!({})))
+    change(&api, &parts.headers, key, project, application, None).await
+}
+
+async fn change(
+    api: &Api,
+    headers: &HeaderMap,
+    key: Option<Key>,
+    project: String,
+    application: String,
+    revision: Option<KeepRevision>,
+) -> Result<Response, Failure> {
+    let resource = Resource::Application(project.clone(), application.clone());
+    let command = Command::KeepRevision { project, application, revision };
+    let command = conditions::guarded(headers, resource.clone(), command)?;
+    let (revision, _) = api.propose(key, command).await?;
+    let state = api.consensus.replica().state();
+    Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, &json!({})))
 }
 
 fn check(project: &str, application: &str) -> Result<(), Failure> {

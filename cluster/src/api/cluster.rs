@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::extract::{Path, Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::Response;
 use blixard_api::check_name;
 use blixard_api::cluster::{
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::error::Failure;
 use super::query::Parameters;
-use super::{Api, Shared, answer, body};
+use super::{Api, Shared, answer, body, conditions, mutate};
 use crate::admission::{admitted, create_authority, join};
 use crate::auth::access::bearer;
 use crate::auth::authority::{self, NODE_VALID};
@@ -23,7 +23,9 @@ use crate::auth::identity::{new_key, public_key};
 use crate::auth::{AuthError, sha256_hex, vouch};
 use crate::clock;
 use crate::errors::chain;
-use crate::state::{Answer, Command, MemberCommand, NodeFacts, NodeStatus, Refusal, feature_level};
+use crate::state::{
+    Answer, Command, Key, MemberCommand, NodeFacts, NodeStatus, Refusal, Resource, feature_level,
+};
 
 /// Longest wait until another node leads.
 const TRANSFER_MAX: Duration = Duration::from_secs(5);
@@ -43,8 +45,12 @@ fn auth_failure(error: &AuthError) -> Failure {
 pub async fn status(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
     let parameters = Parameters::of(request.uri(), &["linearizable", "min_revision", "timeout_ms"])?;
     api.at_least(&parameters).await?;
-    let revision = api.consensus.replica().state().revision();
-    Ok(answer(StatusCode::OK, revision, &api.status()))
+    // Read before the status, so that the version is never newer than what the client sees.
+    let (revision, version) = {
+        let state = api.consensus.replica().state();
+        (state.revision(), conditions::tag(&state, &Resource::Cluster))
+    };
+    Ok(conditions::tagged(answer(StatusCode::OK, revision, &api.status()), version))
 }
 
 /// `GET /v1/cluster/ca`
@@ -64,12 +70,19 @@ pub async fn act(
     Path(verb): Path<String>,
     request: Request,
 ) -> Result<Response, Failure> {
+    if matches!(verb.as_str(), "init" | "join" | "transfer-leader" | "rotate-secret-key") {
+        conditions::refuse(request.headers())?;
+    }
     match verb.as_str() {
         "init" => init(&api, request).await,
         "join" => admit(&api, request).await,
         "transfer-leader" => transfer(&api, request).await,
         "rotate-authority" => rotate(&api, request).await,
-        "rotate-secret-key" => super::secret_keys::rotate(&api, request).await,
+        "rotate-secret-key" => {
+            let (parts, content) = request.into_parts();
+            let key = mutate::key(&parts, &[])?;
+            api.remembered(key, super::secret_keys::rotate(&api, Request::from_parts(parts, content))).await
+        }
         "raise-level" => raise(&api, request).await,
         "limit-down" => limit_down(&api, request).await,
         other => Err(Failure::not_found(format!("there is no action {other:?} for the cluster")).suggest(
@@ -81,8 +94,29 @@ pub async fn act(
 async fn json<T: serde::de::DeserializeOwned>(request: Request) -> Result<T, Failure> {
     let (parts, content) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
-    let bytes = body::read(&parts.headers, content).await?;
-    body::parse(&bytes)?.complete()
+    parse(&body::read(&parts.headers, content).await?)
+}
+
+fn parse<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
+    body::parse(bytes)?.complete()
+}
+
+/// Proposes a change of the cluster's settings or authorities. The state recognises a repetition by its key.
+async fn change(
+    api: &Api,
+    headers: &HeaderMap,
+    key: Option<Key>,
+    command: MemberCommand,
+) -> Result<Response, Failure> {
+    let command = conditions::guarded(headers, Resource::Cluster, Command::Member(Box::new(command)))?;
+    let (revision, _) = api.propose(key, command).await?;
+    Ok(changed(api, revision))
+}
+
+fn changed(api: &Api, revision: u64) -> Response {
+    let status = api.status();
+    let state = api.consensus.replica().state();
+    conditions::change_answer(&state, &Resource::Cluster, StatusCode::OK, revision, &status)
 }
 
 async fn init(api: &Shared, request: Request) -> Result<Response, Failure> {
@@ -181,7 +215,12 @@ async fn admit(api: &Api, request: Request) -> Result<Response, Failure> {
 }
 
 async fn transfer(api: &Api, request: Request) -> Result<Response, Failure> {
-    let wanted: TransferLeader = json(request).await?;
+    let (parts, content) = request.into_parts();
+    let (wanted, key, _) = mutate::begin(api, &parts, content, parse::<TransferLeader>).await?;
+    api.remembered(key, hand_over(api, wanted)).await
+}
+
+async fn hand_over(api: &Api, wanted: TransferLeader) -> Result<Response, Failure> {
     let (voters, _) = api.consensus.standing();
     let to = match &wanted.to {
         Some(name) => {
@@ -203,8 +242,13 @@ async fn transfer(api: &Api, request: Request) -> Result<Response, Failure> {
 }
 
 async fn rotate(api: &Api, request: Request) -> Result<Response, Failure> {
-    Parameters::of(request.uri(), &[])?;
+    let (parts, _) = request.into_parts();
+    Parameters::of(&parts.uri, &[])?;
+    let key = mutate::key(&parts, &[])?;
     let trust = api.consensus.replica().state().trust().cloned();
+    if let Some((revision, _)) = api.recall(key.as_ref())? {
+        return Ok(changed(api, revision));
+    }
     let trust = trust.ok_or_else(|| Failure::conflict("this cluster has no authority yet"))?;
     if trust.authorities.len() > 1 {
         return Err(
@@ -212,16 +256,15 @@ async fn rotate(api: &Api, request: Request) -> Result<Response, Failure> {
         );
     }
     let next = authority::make(&trust.cluster, clock::now_ms()).map_err(|error| auth_failure(&error))?;
-    let mut changed = trust.as_ref().clone();
-    changed.version = changed.version.saturating_add(1);
-    changed.authorities.push(next);
-    let command = Command::Member(Box::new(MemberCommand::SetTrust(Box::new(changed))));
-    let (revision, _) = api.propose(None, command).await?;
-    Ok(answer(StatusCode::OK, revision, &api.status()))
+    let mut both = trust.as_ref().clone();
+    both.version = both.version.saturating_add(1);
+    both.authorities.push(next);
+    change(api, &parts.headers, key, MemberCommand::SetTrust(Box::new(both))).await
 }
 
 async fn limit_down(api: &Api, request: Request) -> Result<Response, Failure> {
-    let limit: DownLimit = json(request).await?;
+    let (parts, content) = request.into_parts();
+    let (limit, key, _) = mutate::begin(api, &parts, content, parse::<DownLimit>).await?;
     if limit.percent > 100 {
         return Err(Failure::field("percent", "out_of_range", "0 to 100 are possible"));
     }
@@ -229,21 +272,19 @@ async fn limit_down(api: &Api, request: Request) -> Result<Response, Failure> {
         let (least, most) = (DOWN_WITHIN_MS.start(), DOWN_WITHIN_MS.end());
         return Err(Failure::field("within_ms", "out_of_range", format!("{least} to {most} are possible")));
     }
-    let command = Command::Member(Box::new(MemberCommand::LimitDown(limit)));
-    let (revision, _) = api.propose(None, command).await?;
-    Ok(answer(StatusCode::OK, revision, &api.status()))
+    change(api, &parts.headers, key, MemberCommand::LimitDown(limit)).await
 }
 
 async fn raise(api: &Api, request: Request) -> Result<Response, Failure> {
-    let wanted: RaiseLevel = json(request).await?;
+    let (parts, content) = request.into_parts();
+    let (wanted, key, _) = mutate::begin(api, &parts, content, parse::<RaiseLevel>).await?;
     let level = wanted.level.unwrap_or(feature_level());
     if level > feature_level() {
         let text = format!("this node supports only levels up to {}", feature_level());
         return Err(Failure::field("level", "out_of_range", text));
     }
     let command = MemberCommand::RaiseLevel { level, node: api.consensus.node(), knows: feature_level() };
-    let (revision, _) = api.propose(None, Command::Member(Box::new(command))).await?;
-    Ok(answer(StatusCode::OK, revision, &api.status()))
+    change(api, &parts.headers, key, command).await
 }
 
 /// `POST /v1/node:{verb}`
@@ -255,6 +296,7 @@ pub async fn act_on_this(
     if verb != "join" {
         return Err(Failure::not_found(format!("there is no action {verb:?} for this node")).suggest(":join"));
     }
+    conditions::refuse(request.headers())?;
     let wanted: JoinCluster = json(request).await?;
     let token: JoinToken =
         wanted.token.parse().map_err(|error| Failure::field("token", "bad_format", format!("{error}")))?;

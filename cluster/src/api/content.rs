@@ -14,9 +14,9 @@ use serde::Serialize;
 use super::error::Failure;
 use super::query::Parameters;
 use super::vms::{cursor, limit, page};
-use super::{Api, Shared, answer, images, kernels, mutate, uploads};
+use super::{Api, Shared, answer, conditions, images, kernels, mutate, uploads};
 use crate::images::{Import, ImportFailure};
-use crate::state::{Answer, Command, Refusal, State as ClusterState};
+use crate::state::{Answer, Command, Refusal, Resource, State as ClusterState};
 
 /// Most images about which one sweep asks other nodes.
 const SPARE_MAX: usize = 100;
@@ -33,6 +33,8 @@ pub trait Content: Sized + Send + Sync + 'static {
     fn find<'a>(state: &'a ClusterState, name: &str) -> Option<&'a Arc<Self>>;
     /// The refusal when there is none of this name.
     fn missing(name: &str) -> Refusal;
+    /// The one whose record has this name, for conditions.
+    fn resource(name: &str) -> Resource;
     /// Its name.
     fn name(&self) -> &String;
     /// What users see of it in a list.
@@ -53,10 +55,22 @@ pub trait Content: Sized + Send + Sync + 'static {
 }
 
 /// The answer with an image or a kernel.
-pub(super) fn content_answer(status: StatusCode, revision: u64, done: Answer) -> Result<Response, Failure> {
+pub(super) fn content_answer(
+    api: &Api,
+    status: StatusCode,
+    revision: u64,
+    done: Answer,
+) -> Result<Response, Failure> {
+    let state = api.consensus.replica().state();
     match done {
-        Answer::Image(image) => Ok(answer(status, revision, &images::view(&image))),
-        Answer::Kernel(kernel) => Ok(answer(status, revision, &kernels::view(&kernel))),
+        Answer::Image(image) => {
+            let resource = Resource::Image(image.name.clone());
+            Ok(conditions::change_answer(&state, &resource, status, revision, &images::view(&image)))
+        }
+        Answer::Kernel(kernel) => {
+            let resource = Resource::Kernel(kernel.name.clone());
+            Ok(conditions::change_answer(&state, &resource, status, revision, &kernels::view(&kernel)))
+        }
         _ => Err(Failure::internal("the state answered with something else than content")),
     }
 }
@@ -83,7 +97,7 @@ pub async fn get<C: Content>(
     api.at_least(&Parameters::of(request.uri(), &["linearizable", "min_revision", "timeout_ms"])?).await?;
     let state = api.consensus.replica().state();
     let record = C::find(&state, &name).ok_or_else(|| C::missing(&name))?;
-    Ok(answer(StatusCode::OK, state.revision(), &record.details(&state)))
+    Ok(conditions::read_answer(&state, &C::resource(record.name()), &record.details(&state)))
 }
 
 /// `DELETE /v1/images/{name}`, `DELETE /v1/kernels/{name}`
@@ -96,36 +110,41 @@ pub async fn delete<C: Content>(
     Parameters::of(&parts.uri, &[])?;
     let key = mutate::key(&parts, &[])?;
     if let Some((revision, kept)) = api.recall(key.as_ref())? {
-        return content_answer(StatusCode::OK, revision, kept);
+        return content_answer(&api, StatusCode::OK, revision, kept);
     }
     let (revision, done) = match api.name_of::<C>(&name).await? {
-        Some(name) => api.propose(key, C::delete(name)).await?,
+        Some(name) => {
+            let command = conditions::guarded(&parts.headers, C::resource(&name), C::delete(name))?;
+            api.propose(key, command).await?
+        }
         // An earlier attempt of this request may have removed it.
         None => api.recall(key.as_ref())?.ok_or_else(|| C::missing(&name))?,
     };
     sweep_after(&api, &done);
-    content_answer(StatusCode::OK, revision, done)
+    content_answer(&api, StatusCode::OK, revision, done)
 }
 
 /// `POST /v1/images?name=N`, `POST /v1/kernels?name=N`
 pub async fn upload<C: Content>(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
     let (parts, body) = request.into_parts();
     let name = uploads::head(&api, &parts, C::IS_IMAGE)?;
-    let key = mutate::key(&parts, &[])?;
+    let (key, expected) = (mutate::key(&parts, &[])?, conditions::expected(&parts.headers)?);
     if let Some((revision, kept)) = api.recall(key.as_ref())?.filter(|(_, kept)| api.has_content(kept)) {
-        return content_answer(StatusCode::CREATED, revision, kept);
+        return content_answer(&api, StatusCode::CREATED, revision, kept);
     }
     let read = move |import: &mut Import, source: &mut dyn Read| C::import(import, name, source);
     let (record, _kept) = uploads::import(&api, body, read).await?;
     tracing::info!(name = record.name(), "upload imported");
-    let (revision, done) = api.propose(key, record.put(api.feature_level())).await?;
+    let resource = C::resource(record.name());
+    let command = conditions::only_if(expected, resource, record.put(api.feature_level()));
+    let (revision, done) = api.propose(key, command).await?;
     sweep_after(&api, &done);
     match &done {
         Answer::Image(image) => api.prepare_new(&image.name).await,
         Answer::Kernel(kernel) => api.convert_for_jobs(&kernel.name).await,
         _ => {}
     }
-    content_answer(StatusCode::CREATED, revision, done)
+    content_answer(&api, StatusCode::CREATED, revision, done)
 }
 
 /// The content of the image or kernel in an answer.

@@ -12,7 +12,7 @@ use super::error::{Failure, detail};
 use super::probes::Probes;
 use super::query::Parameters;
 use super::rates::Rates;
-use super::{Shared, json};
+use super::{Shared, conditions, json};
 use crate::resilience::Breakers;
 use crate::tuning::Live;
 
@@ -37,6 +37,7 @@ pub struct Controls {
 /// `POST /v1/config:reload`
 pub async fn reload(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
     Parameters::of(request.uri(), &[])?;
+    conditions::refuse(request.headers())?;
     let reload = api.controls.reload.clone().ok_or_else(|| {
         Failure::conflict("this node was started without a file of settings")
             .suggest("start it with --config FILE")

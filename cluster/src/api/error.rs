@@ -237,6 +237,9 @@ impl From<Refusal> for Failure {
             Refusal::Generation { .. } => {
                 Self::generation(text).suggest("read the VM again, then decide whether to repeat the request")
             }
+            Refusal::Version { .. } => {
+                Self::generation(text).suggest("read it again, then decide whether to repeat the request")
+            }
             Refusal::Runs(name) => {
                 Self::conflict(text).suggest(format!("`blixard stop {name}` first, or `blixard rm -f {name}`"))
             }

@@ -16,9 +16,9 @@ use super::content::{Content, content_answer, sweep_after};
 use super::error::Failure;
 use super::permit::Grant;
 use super::query::Parameters;
-use super::{Api, Shared, answer, body, kernels, mutate, pull};
+use super::{Api, Shared, answer, body, conditions, kernels, mutate, pull};
 use crate::images::{Import, ImportFailure};
-use crate::state::{Command, ImageRecord, Refusal, State as ClusterState};
+use crate::state::{Command, ImageRecord, Refusal, Resource, State as ClusterState};
 
 pub(super) fn view(image: &ImageRecord) -> ImageView {
     ImageView {
@@ -48,6 +48,10 @@ impl Content for ImageRecord {
 
     fn missing(name: &str) -> Refusal {
         Refusal::NoImage(name.to_owned())
+    }
+
+    fn resource(name: &str) -> Resource {
+        Resource::Image(name.to_owned())
     }
 
     fn name(&self) -> &String {
@@ -87,6 +91,7 @@ pub async fn act(
     Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
+    conditions::refuse(request.headers())?;
     match verb.as_str() {
         "pull" => pull::pull(api, &caller, request).await,
         "prune" => prune(&api, request).await,
@@ -122,11 +127,13 @@ async fn tag(api: &Shared, image: &str, request: Request) -> Result<Response, Fa
             let found = api.name_of::<ImageRecord>(image).await?;
             let image = found.ok_or_else(|| Refusal::NoImage(image.to_owned()))?;
             let name = api.name_for(&wanted.name);
-            api.propose(key, Command::TagImage { image, name }).await?
+            let resource = Resource::Image(image.clone());
+            let command = conditions::guarded(&parts.headers, resource, Command::TagImage { image, name })?;
+            api.propose(key, command).await?
         }
     };
     sweep_after(api, &done);
-    content_answer(StatusCode::OK, revision, done)
+    content_answer(api, StatusCode::OK, revision, done)
 }
 
 /// Removes the images that no VM uses.
@@ -135,6 +142,11 @@ async fn prune(api: &Shared, request: Request) -> Result<Response, Failure> {
     Parameters::of(&parts.uri, &[])?;
     let bytes = body::read(&parts.headers, content).await?;
     let wanted: PruneImages = body::parse(&bytes)?.complete()?;
+    let key = mutate::key(&parts, &bytes)?.filter(|_| !wanted.dry_run);
+    api.remembered(key, remove_unused(api, wanted)).await
+}
+
+async fn remove_unused(api: &Shared, wanted: PruneImages) -> Result<Response, Failure> {
     api.catch_up().await?;
     let unused = unused(&api.consensus.replica().state());
     let mut removed = Vec::new();

@@ -17,7 +17,7 @@ use super::error::Failure;
 use super::permit::Grant;
 use super::query::Parameters;
 use super::vms::Listing;
-use super::{Api, Shared, answer};
+use super::{Api, Shared, answer, conditions};
 use crate::state::State as ClusterState;
 
 /// Default time of a read that waits, in milliseconds.
@@ -113,12 +113,15 @@ pub async fn readable<T: Item>(
     }
 }
 
+/// An item, and the version for its `ETag`.
+pub type Found<T> = Result<(T, Option<u64>), Failure>;
+
 /// Replies with the item of this name. If there is `missing`, a request can wait until it returns `None`.
 pub async fn read<T: Serialize + Send>(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     request: Request,
-    find: fn(&ClusterState, &str, &str) -> Result<T, Failure>,
+    find: fn(&ClusterState, &str, &str) -> Found<T>,
     missing: Option<fn(&T) -> Option<String>>,
 ) -> Result<Response, Failure> {
     let possible: &[&str] = match missing {
@@ -130,14 +133,14 @@ pub async fn read<T: Serialize + Send>(
     api.at_least(&parameters).await?;
     let find = |state: &ClusterState| {
         let found = find(state, &project, &name);
-        found.map(|item| (state.revision(), item))
+        found.map(|(item, version)| (state.revision(), item, version))
     };
-    let (mut revision, mut item) = api.find_newest_in(find).await?;
+    let (mut revision, mut item, mut version) = api.find_newest_in(find).await?;
     if let (Some(missing), Some(time)) = (missing, time) {
         api.wait_until(time, |state| missing(&find(state).ok()?.1)).await?;
-        (revision, item) = find(&api.consensus.replica().state())?;
+        (revision, item, version) = find(&api.consensus.replica().state())?;
     }
-    Ok(answer(StatusCode::OK, revision, &item))
+    Ok(conditions::tagged(answer(StatusCode::OK, revision, &item), version))
 }
 
 /// How long a request waits until the item exists, if it asks for that.

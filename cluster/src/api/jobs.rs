@@ -17,11 +17,13 @@ use super::error::{Failure, detail};
 use super::permit::Grant;
 use super::query::Parameters;
 use super::vms::Listing;
-use super::{Api, Shared, answer, items, mutate, vm_network, vms};
+use super::{Api, Shared, answer, conditions, items, mutate, vm_network, vms};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::schedule::{Schedule, ScheduleError};
-use crate::state::{Answer, Command, JobCommand, JobRecord, JobRefusal, NewJob, State as ClusterState};
+use crate::state::{
+    Answer, Command, JobCommand, JobRecord, JobRefusal, NewJob, Resource, State as ClusterState,
+};
 
 /// Longest description of a job in bytes. Members keep all of them in memory.
 const JOB_BYTES_MAX: usize = 128 << 10;
@@ -45,8 +47,12 @@ fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<JobView>
     vms::page(views, listing.limit, state.revision(), |job| &job.name)
 }
 
-fn find_view(state: &ClusterState, project: &str, name: &str) -> Result<JobView, Failure> {
-    find(state, project, name).map(|job| view(&job))
+fn find_view(state: &ClusterState, project: &str, name: &str) -> items::Found<JobView> {
+    find(state, project, name).map(|job| (view(&job), conditions::tag(state, &resource(&job))))
+}
+
+fn resource(job: &JobRecord) -> Resource {
+    Resource::Job(job.project.clone(), job.name.clone())
 }
 
 async fn read(
@@ -97,6 +103,7 @@ async fn create(
     Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
+    conditions::refuse(request.headers())?;
     put(&api, &caller, &project, None, request).await
 }
 
@@ -124,9 +131,10 @@ async fn put(
         let text = format!("the job has {} bytes, at most {JOB_BYTES_MAX} are possible", bytes.len());
         return Err(Failure::too_large(text).suggest("put large files into a volume or an image"));
     }
-    let key = mutate::key(&parts, &bytes)?;
+    let (key, expected) = (mutate::key(&parts, &bytes)?, conditions::expected(&parts.headers)?);
+    let status = if name.is_some() { StatusCode::OK } else { StatusCode::CREATED };
     if let Some((revision, kept)) = api.recall(key.as_ref())? {
-        return job_answer(StatusCode::OK, revision, kept);
+        return job_answer(api, status, revision, kept);
     }
     let mut new = match api.check_job(project, name.as_deref(), &bytes) {
         // The image may just have been added through another node.
@@ -144,9 +152,10 @@ async fn put(
     api.ensure_network(project, &new.spec).await?;
     // Preparing the image may have taken minutes.
     new.next_ms = next(&new.settings, api.consensus.clock().now_ms())?;
-    let (revision, done) = api.propose(key, Command::Job(JobCommand::Put(Box::new(new)))).await?;
-    let status = if name.is_some() { StatusCode::OK } else { StatusCode::CREATED };
-    job_answer(status, revision, done)
+    let job = Resource::Job(new.project.clone(), new.name.clone());
+    let command = conditions::only_if(expected, job, Command::Job(JobCommand::Put(Box::new(new))));
+    let (revision, done) = api.propose(key, command).await?;
+    job_answer(api, status, revision, done)
 }
 
 async fn act(
@@ -163,13 +172,14 @@ async fn act(
         "resume" => |job, now_ms| pause(job, Some(now_ms)),
         other => return Err(no_verb("POST", other)),
     };
+    let expected = conditions::expected(&parts.headers)?;
     let (revision, done) = mutate::once(&api, &parts, async |key, _| {
         let job = api.find_job(&project, name).await?;
         let command = command(&job, api.consensus.clock().now_ms())?;
-        api.propose(key, Command::Job(command)).await
+        api.propose(key, conditions::only_if(expected, resource(&job), Command::Job(command))).await
     })
     .await?;
-    job_answer(StatusCode::OK, revision, done)
+    job_answer(&api, StatusCode::OK, revision, done)
 }
 
 /// Suspends the schedule of a job, or lets it continue from a moment on.
@@ -189,14 +199,16 @@ async fn delete(
 ) -> Result<Response, Failure> {
     let (parts, _) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
+    let expected = conditions::expected(&parts.headers)?;
     let (revision, done) = mutate::once(&api, &parts, async |key, _| {
         let job = api.find_job(&project, &name).await?;
         let subject = || Subject::job(&project, &job.name, job.id, &job.spec, &job.attachments);
         api.hooks.before(Event::BeforeDelete, subject, &project).await?;
-        api.propose(key, Command::Job(JobCommand::Delete { id: job.id })).await
+        let command = Command::Job(JobCommand::Delete { id: job.id });
+        api.propose(key, conditions::only_if(expected, resource(&job), command)).await
     })
     .await?;
-    job_answer(StatusCode::OK, revision, done)
+    job_answer(&api, StatusCode::OK, revision, done)
 }
 
 fn no_verb(method: &str, verb: &str) -> Failure {
@@ -210,11 +222,12 @@ fn find(state: &ClusterState, project: &str, name: &str) -> Result<Arc<JobRecord
     })
 }
 
-fn job_answer(status: StatusCode, revision: u64, done: Answer) -> Result<Response, Failure> {
-    match done {
-        Answer::Job(job) => Ok(answer(status, revision, &view(&job))),
-        _ => Err(Failure::internal("the state returned something other than a job")),
-    }
+fn job_answer(api: &Api, status: StatusCode, revision: u64, done: Answer) -> Result<Response, Failure> {
+    let Answer::Job(job) = done else {
+        return Err(Failure::internal("the state returned something other than a job"));
+    };
+    let state = api.consensus.replica().state();
+    Ok(conditions::change_answer(&state, &resource(&job), status, revision, &view(&job)))
 }
 
 fn view(job: &JobRecord) -> JobView {

@@ -12,13 +12,13 @@ use blixard_api::vm::VmSpec;
 use super::content::{Content, content_answer, sweep_after};
 use super::error::Failure;
 use super::query::Parameters;
-use super::{Api, Shared, mutate, save, uploads};
+use super::{Api, Shared, conditions, mutate, save, uploads};
 use crate::errors::chain;
 use crate::images::{Import, ImportFailure};
 use crate::raft::ProposeError;
 use crate::state::apply::DEFAULT_KERNEL;
 use crate::state::level::ATTACHMENT_LEVEL;
-use crate::state::{Answer, Command, ImageRecord, KernelRecord, Refusal, State};
+use crate::state::{Answer, Command, ImageRecord, KernelRecord, Refusal, Resource, State};
 
 pub(super) fn view(kernel: &KernelRecord) -> KernelView {
     KernelView {
@@ -48,6 +48,10 @@ impl Content for KernelRecord {
         Refusal::NoKernel(name.to_owned())
     }
 
+    fn resource(name: &str) -> Resource {
+        Resource::Kernel(name.to_owned())
+    }
+
     fn name(&self) -> &String {
         &self.name
     }
@@ -74,6 +78,7 @@ impl Content for KernelRecord {
 pub(super) async fn import_from(api: &Shared, image: &str, request: Request) -> Result<Response, Failure> {
     let (parts, _) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
+    let expected = conditions::expected(&parts.headers)?;
     let (revision, done) = mutate::once(api, &parts, async |key, _| {
         let found = api.name_of::<ImageRecord>(image).await?;
         let found = found.and_then(|name| api.consensus.replica().state().image(&name).cloned());
@@ -94,6 +99,7 @@ pub(super) async fn import_from(api: &Shared, image: &str, request: Request) -> 
         if has < ATTACHMENT_LEVEL {
             return Err(ProposeError::Level { needs: ATTACHMENT_LEVEL, has }.into());
         }
+        let resource = Resource::Image(image.name.clone());
         save::fetch(api, image.blob).await?;
         let place = api.importer.begin_upload().await;
         let mut import = place.ok_or_else(|| uploads::busy("try again when one of them has ended"))?;
@@ -110,14 +116,14 @@ pub(super) async fn import_from(api: &Shared, image: &str, request: Request) -> 
             ))
         })?;
         tracing::info!(name = kernel.name, release = kernel.release, "kernel of an image imported");
-        api.propose(key, kernel.put(has)).await
+        api.propose(key, conditions::only_if(expected, resource, kernel.put(has))).await
     })
     .await?;
     sweep_after(api, &done);
     if let Answer::Kernel(kernel) = &done {
         api.convert_for_jobs(&kernel.name).await;
     }
-    content_answer(StatusCode::CREATED, revision, done)
+    content_answer(api, StatusCode::CREATED, revision, done)
 }
 
 impl Api {

@@ -1,7 +1,7 @@
 //! The REST API: routes, limits, and the headers that every answer carries.
 //!
 //! * [`serve`]: sockets and connections
-//! * [`body`], [`query`], [`error`], [`mutate`]: what requests share
+//! * [`body`], [`query`], [`error`], [`mutate`], [`conditions`]: what requests share
 //! * [`vms`], [`update`], [`validate`], `guest_names`, `vm_network`, [`view`], [`wait`]: VMs
 //! * [`quotas`], [`networks`], `applications`: what belongs to projects; `items`: how it is listed and read
 //! * `jobs`, [`job_images`], [`job_results`]: jobs, their images, and how the VMs of their runs have ended
@@ -31,6 +31,7 @@ mod applications;
 pub mod audit;
 pub mod body;
 pub mod cluster;
+pub mod conditions;
 pub mod content;
 pub mod controls;
 mod convert;
@@ -212,7 +213,7 @@ fn routes(api: Shared) -> Router {
         .route("/v1/join-tokens", get(nodes::list_join_tokens).post(nodes::create_join_token))
         .route("/v1/join-tokens/{name}", delete(nodes::delete_join_token))
         .route("/v1/tokens", get(nodes::list_api_tokens).post(nodes::create_api_token))
-        .route("/v1/tokens/{name}", delete(nodes::delete_api_token))
+        .route("/v1/tokens/{name}", get(nodes::get_api_token).delete(nodes::delete_api_token))
         .route("/v1/nodes/{name}/doctor", get(doctor::of_node))
         .route("/v1/nodes/{name}/policy", get(placement::policy).put(placement::set_policy))
         .route("/metrics", get(metrics::scrape))

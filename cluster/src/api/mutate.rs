@@ -1,16 +1,20 @@
 //! What mutations share: idempotency keys, `If-Match`, and proposing commands.
 
-use axum::body::Body;
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use blixard_agent_api::Digest;
-use blixard_api::IDEMPOTENCY_HEADER;
+use blixard_api::{BODY_BYTES_MAX, IDEMPOTENCY_HEADER, REVISION_HEADER};
 use sha2::{Digest as _, Sha256};
 
 use super::error::Failure;
 use super::query::Parameters;
-use super::{Api, body};
-use crate::state::{Answer, Command, Key, Outcome, Proposal};
+use super::{Api, body, conditions};
+use crate::state::level::CONTROL_LEVEL;
+use crate::state::{Answer, Command, Expected, KeptResponse, Key, Outcome, Proposal};
 use crate::telemetry::meters::COMMANDS;
 
 /// Longest idempotency key in characters.
@@ -36,15 +40,16 @@ pub fn key(parts: &Parts, body: &[u8]) -> Result<Option<Key>, Failure> {
     Ok(Some(Key { text: text.to_owned(), fingerprint }))
 }
 
-/// The generation of `If-Match`, with or without quotation marks (RFC 9110 section 13.1.1).
+/// The generation of `If-Match`, for commands that check it themselves. They refuse an object that does not
+/// exist, so `*` adds nothing to them.
 ///
 /// # Errors
-/// 422 if it is not a generation.
+/// 422 if the header has the wrong form.
 pub fn if_match(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
-    let Some(value) = headers.get(header::IF_MATCH) else { return Ok(None) };
-    let number = value.to_str().ok().and_then(|t| t.trim_matches('"').parse().ok());
-    let form = "a generation, which is a number, is needed";
-    number.map(Some).ok_or_else(|| Failure::field("if-match", "bad_format", form))
+    Ok(match conditions::expected(headers)? {
+        Some(Expected::Version(generation)) => Some(generation),
+        Some(Expected::Exists) | None => None,
+    })
 }
 
 /// Begins a mutation without query parameters: returns its body, its idempotency key, and the kept answer if
@@ -77,10 +82,24 @@ pub async fn once(
     change: impl AsyncFnOnce(Option<Key>, Option<u64>) -> Result<(u64, Answer), Failure>,
 ) -> Result<(u64, Answer), Failure> {
     let key = key(parts, &[])?;
-    match api.recall(key.as_ref())? {
-        Some(kept) => Ok(kept),
-        None => change(key, if_match(&parts.headers)?).await,
+    if let Some(kept) = api.recall(key.as_ref())? {
+        return Ok(kept);
     }
+    match change(key.clone(), if_match(&parts.headers)?).await {
+        // An earlier attempt of this request may have removed the object, and this node knows that by now.
+        Err(failure) => api.recall(key.as_ref())?.ok_or(failure),
+        done => done,
+    }
+}
+
+/// A kept response as it was first sent.
+fn repeated(revision: u64, kept: &KeptResponse) -> Response {
+    let mut response = ([(header::CONTENT_TYPE, "application/json")], kept.body.clone()).into_response();
+    response.headers_mut().insert(REVISION_HEADER, HeaderValue::from(revision));
+    if let Some(Ok(etag)) = kept.etag.as_deref().map(HeaderValue::from_str) {
+        response.headers_mut().insert(header::ETAG, etag);
+    }
+    response
 }
 
 impl Api {
@@ -99,6 +118,47 @@ impl Api {
         Ok(Some((kept.revision, kept.answer.clone())))
     }
 
+    /// Carries out a change that is not one command, such as the work of an agent, and keeps its response
+    /// afterwards. Returns the kept response instead if the request is a repetition. Below feature level 13
+    /// the key has no effect.
+    ///
+    /// # Errors
+    /// 409 if the key was used for another request, and those of `work`.
+    pub async fn remembered(
+        &self,
+        key: Option<Key>,
+        work: impl Future<Output = Result<Response, Failure>>,
+    ) -> Result<Response, Failure> {
+        let key = key.filter(|_| self.feature_level() >= CONTROL_LEVEL);
+        if key.is_some() {
+            // Operators need some of these changes when there is no majority, for example to free a disk.
+            self.catch_up().await.ok();
+        }
+        if let Some((revision, Answer::Response(kept))) = self.recall(key.as_ref())? {
+            return Ok(repeated(revision, &kept));
+        }
+        let response = work.await?;
+        let length = response.body().size_hint().exact().and_then(|length| usize::try_from(length).ok());
+        let is_short = length.is_some_and(|length| length <= BODY_BYTES_MAX);
+        if key.is_none() || response.status() != StatusCode::OK || !is_short {
+            return Ok(response);
+        }
+        let (mut head, content) = response.into_parts();
+        let bytes = axum::body::to_bytes(content, BODY_BYTES_MAX).await;
+        let bytes = bytes.map_err(|error| Failure::unknown(format!("cannot read the response: {error}")))?;
+        let etag = head.headers.get(header::ETAG).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let kept = KeptResponse { body: String::from_utf8_lossy(&bytes).into_owned(), etag };
+        match self.propose(key, Command::KeepResponse(Arc::new(kept))).await {
+            Ok((revision, _)) => {
+                head.headers.insert(REVISION_HEADER, HeaderValue::from(revision));
+            }
+            Err(failure) => {
+                tracing::warn!("cannot keep a response for its idempotency key: {}", failure.body.message);
+            }
+        }
+        Ok(Response::from_parts(head, Body::from(bytes)))
+    }
+
     /// Proposes a command. Returns the revision, and the answer from applying it.
     ///
     /// # Errors
@@ -115,8 +175,12 @@ impl Api {
     pub async fn propose_raw(&self, key: Option<Key>, command: Command) -> Result<(u64, Outcome), Failure> {
         let kind = command.kind();
         let by = super::audit::witness::describe(self, &command);
-        let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key, by, command };
-        let (revision, outcome) = self.consensus.propose(proposal).await?;
+        let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key: key.clone(), by, command };
+        let (mut revision, outcome) = self.consensus.propose(proposal).await?;
+        // If the state has recognised a repetition, the change has the revision of the first attempt.
+        if let (Ok(_), Ok(Some((first, _)))) = (&outcome, self.recall(key.as_ref())) {
+            revision = revision.min(first);
+        }
         COMMANDS.add(&[kind, if outcome.is_ok() { "true" } else { "false" }], 1);
         if let Ok(Answer::Vm { vm, .. }) = &outcome {
             self.metrics.starts.after(kind, vm);

@@ -15,7 +15,7 @@ use blixard_api::{Page, VmId, moment};
 use super::error::{Failure, detail};
 use super::query::Parameters;
 use super::vms::Listing;
-use super::{Api, Shared, answer, body, items, mutate, validate, vms, volume_content};
+use super::{Api, Shared, answer, body, conditions, items, mutate, validate, vms, volume_content};
 use crate::scheduler::{self, Data, Decision, Size};
 use crate::state::records::labels_match;
 use crate::state::{
@@ -38,6 +38,7 @@ async fn create(
     request: Request,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
+    conditions::refuse(&parts.headers)?;
     let read = |bytes: &[u8]| {
         let mut parsed = body::parse::<CreateVolume>(bytes)?;
         if let Some(wanted) = &parsed.value {
@@ -83,8 +84,8 @@ fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NamedVol
     vms::page(views, listing.limit, state.revision(), |volume| &volume.name)
 }
 
-fn find_view(state: &ClusterState, project: &str, name: &str) -> Result<NamedVolume, Failure> {
-    find(state, project, name).map(|volume| view(state, &volume))
+fn find_view(state: &ClusterState, project: &str, name: &str) -> items::Found<NamedVolume> {
+    find(state, project, name).map(|volume| (view(state, &volume), Some(volume.generation)))
 }
 
 fn missing(volume: &NamedVolume) -> Option<String> {
@@ -209,7 +210,8 @@ impl Api {
         let Answer::Volume(volume) = done else {
             return Err(Failure::internal("the state returned something other than a volume"));
         };
-        Ok(answer(status, revision, &view(&self.consensus.replica().state(), &volume)))
+        let response = answer(status, revision, &view(&self.consensus.replica().state(), &volume));
+        Ok(conditions::tagged(response, Some(volume.generation)))
     }
 
     /// Finds what a request names: the node, and the original of a copy.

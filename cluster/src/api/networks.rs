@@ -17,11 +17,12 @@ use super::error::{Failure, detail};
 use super::permit::Grant;
 use super::query::Parameters;
 use super::vms::Listing;
-use super::{Api, Shared, answer, body, items, json, mutate, validate, vms};
+use super::{Api, Shared, body, conditions, items, json, mutate, validate, vms};
 use crate::state::apply::{DEFAULT_NETWORK, NO_NETWORK};
 use crate::state::apply_network::{overlap, show};
 use crate::state::{
-    Answer, Command, Key, NetworkCommand, NetworkRecord, NetworkRefusal, Refusal, State as ClusterState,
+    Answer, Command, Key, NetworkCommand, NetworkRecord, NetworkRefusal, Refusal, Resource,
+    State as ClusterState,
 };
 use crate::subnet;
 
@@ -57,9 +58,10 @@ fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NetworkV
     vms::page(views, listing.limit, state.revision(), |network| &network.name)
 }
 
-fn find(state: &ClusterState, project: &str, name: &str) -> Result<NetworkView, Failure> {
+fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<NetworkView> {
     let name = full_name(project, name);
-    state.network(&name).map(|network| view(state, network)).ok_or_else(|| no_network(&name))
+    let network = state.network(&name).ok_or_else(|| no_network(&name))?;
+    Ok((view(state, network), conditions::tag(state, &Resource::Network(name))))
 }
 
 async fn create(
@@ -69,6 +71,7 @@ async fn create(
     request: Request,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
+    conditions::refuse(&parts.headers)?;
     let read = |bytes: &[u8]| {
         let mut parsed = body::parse::<CreateNetwork>(bytes)?;
         let mut wanted = Wanted::Size(PREFIX);
@@ -105,8 +108,9 @@ async fn delete(
     let (parts, _) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let key = mutate::key(&parts, &[])?;
-    let command = Command::Network(NetworkCommand::Delete { name: full_name(&project, &name) });
-    api.change_network(key, command).await
+    let name = full_name(&project, &name);
+    let command = Command::Network(NetworkCommand::Delete { name: name.clone() });
+    api.change_network(key, conditions::guarded(&parts.headers, Resource::Network(name), command)?).await
 }
 
 async fn act(
@@ -137,8 +141,8 @@ async fn act(
     }
     let key = mutate::key(&parts, &bytes)?;
     let (name, from) = (full_name(&project, name), full_name(other, from));
-    let command = Command::Network(NetworkCommand::Allow { name, from, allowed });
-    api.change_network(key, command).await
+    let command = Command::Network(NetworkCommand::Allow { name: name.clone(), from, allowed });
+    api.change_network(key, conditions::guarded(&parts.headers, Resource::Network(name), command)?).await
 }
 
 fn no_network(name: &str) -> Failure {
@@ -197,7 +201,8 @@ impl Api {
         let Answer::Network(network) = done else {
             return Err(Failure::internal("the state returned something other than a network"));
         };
-        Ok(answer(status, revision, &view(&self.consensus.replica().state(), &network)))
+        let (state, resource) = (self.consensus.replica().state(), Resource::Network(network.name.clone()));
+        Ok(conditions::change_answer(&state, &resource, status, revision, &view(&state, &network)))
     }
 
     async fn change_network(&self, key: Option<Key>, command: Command) -> Result<Response, Failure> {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::{Path, Request, State};
+use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use blixard_api::cluster::{CreateToken, NodeRole, NodeRoom, NodeState, NodeView, TokenView};
@@ -13,13 +15,13 @@ use blixard_api::{Page, check_name};
 
 use super::error::Failure;
 use super::query::Parameters;
-use super::{Api, Shared, answer, body};
+use super::{Api, Shared, answer, body, conditions, mutate, vms};
 use crate::auth::{random_hex, sha256_hex};
 use crate::errors::chain;
 use crate::scheduler::Size;
 use crate::state::{
-    Answer, ApiTokenRecord, Command, JoinTokenRecord, MemberCommand, NodeId, NodeRecord, NodeStatus,
-    State as ClusterState, VmRecord,
+    Answer, ApiTokenRecord, Command, JoinTokenRecord, Key, MemberCommand, NodeId, NodeRecord, NodeStatus,
+    Resource, State as ClusterState, VmRecord,
 };
 
 /// Default and maximum lifetime of a join token, in milliseconds.
@@ -53,7 +55,7 @@ pub async fn get(State(api): State<Shared>, Path(name): Path<String>, uri: Uri) 
     api.at_least(&Parameters::of(&uri, &["linearizable", "min_revision", "timeout_ms"])?).await?;
     let state = api.consensus.replica().state();
     let node = state.node_named(&name).ok_or_else(|| no_node(&name))?;
-    Ok(answer(StatusCode::OK, state.revision(), &api.node_view(&state, node)))
+    Ok(conditions::read_answer(&state, &Resource::Node(node.id), &api.node_view(&state, node)))
 }
 
 /// `POST /v1/nodes/{name}:{verb}`
@@ -71,19 +73,34 @@ pub async fn act(
         "uncordon" => false,
         other => return super::placement::operate(&api, name, other, &parts, &bytes).await,
     };
+    let key = mutate::key(&parts, &bytes)?;
     let node = api.node_id(name).await?;
-    api.change_node(MemberCommand::Cordon { node, cordoned }).await
+    let command = Command::Member(Box::new(MemberCommand::Cordon { node, cordoned }));
+    let command = conditions::guarded(&parts.headers, Resource::Node(node), command)?;
+    let (revision, done) = api.propose(key, command).await?;
+    api.node_answer(revision, &done)
 }
 
 /// `DELETE /v1/nodes/{name}`
 pub async fn delete(
     State(api): State<Shared>,
     Path(name): Path<String>,
-    uri: Uri,
+    request: Request,
 ) -> Result<Response, Failure> {
-    Parameters::of(&uri, &[])?;
-    let node = api.node_id(&name).await?;
-    api.change_node(MemberCommand::Remove { node }).await
+    let (parts, _) = request.into_parts();
+    Parameters::of(&parts.uri, &[])?;
+    let expected = conditions::expected(&parts.headers)?;
+    let (revision, done) = mutate::once(&api, &parts, async |key, _| {
+        let node = api.node_id(&name).await?;
+        let command = Command::Member(Box::new(MemberCommand::Remove { node }));
+        api.propose(key, conditions::only_if(expected, Resource::Node(node), command)).await
+    })
+    .await?;
+    if let Answer::Node(node) = &done {
+        // Wait, because the answer shows the node's role: as long as it votes, its host is needed.
+        api.consensus.votes_no_more(node.id, VOTES_MAX).await;
+    }
+    api.node_answer(revision, &done)
 }
 
 /// Some of the VMs that a drain of their node leaves running.
@@ -110,18 +127,13 @@ impl Api {
         known().ok_or_else(|| no_node(name))
     }
 
-    async fn change_node(&self, command: MemberCommand) -> Result<Response, Failure> {
-        let removed = matches!(command, MemberCommand::Remove { .. });
-        let (revision, done) = self.propose(None, Command::Member(Box::new(command))).await?;
+    fn node_answer(&self, revision: u64, done: &Answer) -> Result<Response, Failure> {
         let Answer::Node(node) = done else {
             return Err(Failure::internal("the state returned something other than a node"));
         };
-        if removed {
-            // Wait, because the answer shows the node's role: as long as it votes, its host is needed.
-            self.consensus.votes_no_more(node.id, VOTES_MAX).await;
-        }
         let state = self.consensus.replica().state();
-        Ok(answer(StatusCode::OK, revision, &self.node_view(&state, &node)))
+        let view = self.node_view(&state, node);
+        Ok(conditions::change_answer(&state, &Resource::Node(node.id), StatusCode::OK, revision, &view))
     }
 
     pub(super) fn node_view(&self, state: &ClusterState, node: &NodeRecord) -> NodeView {
@@ -179,19 +191,51 @@ fn room(size: Size) -> NodeRoom {
     NodeRoom { cpu_milli: size.cpu_milli, memory_mib: size.memory_mib, disk_mib: size.disk_mib }
 }
 
-async fn wanted(request: Request) -> Result<CreateToken, Failure> {
-    let (parts, content) = request.into_parts();
-    Parameters::of(&parts.uri, &[])?;
-    let bytes = body::read(&parts.headers, content).await?;
-    if bytes.is_empty() {
-        return Ok(CreateToken::default());
+/// Begins a request that creates a token.
+async fn wanted(api: &Api, parts: &Parts, content: Body) -> Result<(CreateToken, Option<Key>), Failure> {
+    match mutate::begin(api, parts, content, vms::optional::<CreateToken>).await? {
+        (wanted, key, None) => Ok((wanted, key)),
+        (_, _, Some(_)) => Err(shown_once()),
     }
-    body::parse(&bytes)?.complete()
+}
+
+/// The answer to a repetition. The cluster does not store the secret, so it cannot return it again.
+fn shown_once() -> Failure {
+    Failure::conflict(
+        "an earlier request with this idempotency key has created the token, whose secret is shown only once",
+    )
+    .suggest("delete that token, and create another one with a new key")
+}
+
+/// What users see of a join token, without its secret.
+pub(super) fn join_token_view(token: &JoinTokenRecord) -> TokenView {
+    TokenView {
+        name: token.sha256.chars().take(DIGEST_NAME).collect(),
+        token: None,
+        created_at_ms: token.created_at_ms,
+        expires_at_ms: Some(token.expires_at_ms),
+        rights: Default::default(),
+        last_used_ms: None,
+    }
+}
+
+/// What users see of an API token, without its secret.
+pub(super) fn api_token_view(token: &ApiTokenRecord) -> TokenView {
+    TokenView {
+        name: token.name.clone(),
+        token: None,
+        created_at_ms: token.created_at_ms,
+        expires_at_ms: token.expires_at_ms,
+        rights: token.rights.clone(),
+        last_used_ms: token.last_used_ms,
+    }
 }
 
 /// `POST /v1/join-tokens`
 pub async fn create_join_token(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
-    let wanted = wanted(request).await?;
+    let (parts, content) = request.into_parts();
+    conditions::refuse(&parts.headers)?;
+    let (wanted, key) = wanted(&api, &parts, content).await?;
     let ttl = wanted.ttl_ms.unwrap_or(JOIN_TTL_MS);
     if !(1000..=JOIN_TTL_MS_MAX).contains(&ttl) {
         return Err(Failure::field(
@@ -219,22 +263,23 @@ pub async fn create_join_token(State(api): State<Shared>, request: Request) -> R
     if addresses.is_empty() {
         return Err(Failure::unavailable("no node has reported yet where it can be reached"));
     }
-    let view = TokenView {
-        name: record.sha256.chars().take(DIGEST_NAME).collect(),
-        token: Some(JoinToken { access, expires_at_ms: record.expires_at_ms, addresses }.to_string()),
-        created_at_ms: now,
-        expires_at_ms: Some(record.expires_at_ms),
-        rights: Default::default(),
-        last_used_ms: None,
-    };
+    let token = Some(JoinToken { access, expires_at_ms: record.expires_at_ms, addresses }.to_string());
+    let view = TokenView { token, ..join_token_view(&record) };
+    let (has_key, resource) = (key.is_some(), Resource::JoinToken(record.sha256.clone()));
     let command = Command::Member(Box::new(MemberCommand::PutJoinToken(record)));
-    let (revision, _) = api.propose(None, command).await?;
-    Ok(answer(StatusCode::CREATED, revision, &view))
+    let (revision, _) = api.propose(key, command).await?;
+    let state = api.consensus.replica().state();
+    // Only the state may have recognised the repetition. It has not stored this secret then.
+    if has_key && state.version(&resource) == 0 {
+        return Err(shown_once());
+    }
+    Ok(conditions::tagged(answer(StatusCode::CREATED, revision, &view), conditions::tag(&state, &resource)))
 }
 
 /// `POST /v1/tokens`
 pub async fn create_api_token(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
-    let wanted = wanted(request).await?;
+    let (parts, content) = request.into_parts();
+    let (wanted, key) = wanted(&api, &parts, content).await?;
     let name = wanted.name.ok_or_else(|| Failure::field("name", "required", "is required"))?;
     check_name(&name, false).map_err(|form| Failure::field("name", "bad_format", form))?;
     super::permit::check(&wanted.rights)?;
@@ -252,17 +297,17 @@ pub async fn create_api_token(State(api): State<Shared>, request: Request) -> Re
         rights: wanted.rights,
         last_used_ms: None,
     };
-    let view = TokenView {
-        name,
-        token: Some(ApiToken(access).to_string()),
-        created_at_ms: now,
-        expires_at_ms: record.expires_at_ms,
-        rights: record.rights.clone(),
-        last_used_ms: None,
-    };
+    let view = TokenView { token: Some(ApiToken(access).to_string()), ..api_token_view(&record) };
+    let (has_key, sha256, resource) = (key.is_some(), record.sha256.clone(), Resource::ApiToken(name));
     let command = Command::Member(Box::new(MemberCommand::PutApiToken(record)));
-    let (revision, _) = api.propose(None, command).await?;
-    Ok(answer(StatusCode::CREATED, revision, &view))
+    let command = conditions::guarded(&parts.headers, resource.clone(), command)?;
+    let (revision, _) = api.propose(key, command).await?;
+    let state = api.consensus.replica().state();
+    // Only the state may have recognised the repetition. It has not stored this secret then.
+    if has_key && !state.api_tokens().any(|token| token.sha256 == sha256) {
+        return Err(shown_once());
+    }
+    Ok(conditions::change_answer(&state, &resource, StatusCode::CREATED, revision, &view))
 }
 
 fn tokens(revision: u64, items: Vec<TokenView>) -> Response {
@@ -273,49 +318,49 @@ fn tokens(revision: u64, items: Vec<TokenView>) -> Response {
 pub async fn list_join_tokens(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
     Parameters::of(&uri, &[])?;
     let state = api.consensus.replica().state();
-    let view = |token: &Arc<JoinTokenRecord>| TokenView {
-        name: token.sha256.chars().take(DIGEST_NAME).collect(),
-        token: None,
-        created_at_ms: token.created_at_ms,
-        expires_at_ms: Some(token.expires_at_ms),
-        rights: Default::default(),
-        last_used_ms: None,
-    };
-    Ok(tokens(state.revision(), state.join_tokens().map(view).collect()))
+    Ok(tokens(state.revision(), state.join_tokens().map(|token| join_token_view(token)).collect()))
 }
 
 /// `GET /v1/tokens`
 pub async fn list_api_tokens(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
     Parameters::of(&uri, &[])?;
     let state = api.consensus.replica().state();
-    let view = |token: &Arc<ApiTokenRecord>| TokenView {
-        name: token.name.clone(),
-        token: None,
-        created_at_ms: token.created_at_ms,
-        expires_at_ms: token.expires_at_ms,
-        rights: token.rights.clone(),
-        last_used_ms: token.last_used_ms,
-    };
-    Ok(tokens(state.revision(), state.api_tokens().map(view).collect()))
+    Ok(tokens(state.revision(), state.api_tokens().map(|token| api_token_view(token)).collect()))
+}
+
+/// `GET /v1/tokens/{name}`
+pub async fn get_api_token(
+    State(api): State<Shared>,
+    Path(name): Path<String>,
+    uri: Uri,
+) -> Result<Response, Failure> {
+    api.at_least(&Parameters::of(&uri, &["linearizable", "min_revision", "timeout_ms"])?).await?;
+    let state = api.consensus.replica().state();
+    let token = state.api_tokens().find(|token| token.name == name).ok_or_else(|| no_token(&name))?;
+    Ok(conditions::read_answer(&state, &Resource::ApiToken(token.name.clone()), &api_token_view(token)))
 }
 
 /// `DELETE /v1/join-tokens/{name}`
 pub async fn delete_join_token(
     State(api): State<Shared>,
     Path(name): Path<String>,
+    request: Request,
 ) -> Result<Response, Failure> {
     if name.len() < DIGEST_NAME {
         return Err(no_token(&name));
     }
-    delete_token(&api, &name, MemberCommand::DeleteJoinToken { sha256: name.clone() }).await
+    let command = MemberCommand::DeleteJoinToken { sha256: name.clone() };
+    delete_token(&api, &name, request, Resource::JoinToken(name.clone()), command).await
 }
 
 /// `DELETE /v1/tokens/{name}`
 pub async fn delete_api_token(
     State(api): State<Shared>,
     Path(name): Path<String>,
+    request: Request,
 ) -> Result<Response, Failure> {
-    delete_token(&api, &name, MemberCommand::DeleteApiToken { name: name.clone() }).await
+    let command = MemberCommand::DeleteApiToken { name: name.clone() };
+    delete_token(&api, &name, request, Resource::ApiToken(name.clone()), command).await
 }
 
 fn no_token(name: &str) -> Failure {
@@ -323,8 +368,17 @@ fn no_token(name: &str) -> Failure {
         .suggest("blixard token ls, blixard cluster token ls")
 }
 
-async fn delete_token(api: &Api, name: &str, command: MemberCommand) -> Result<Response, Failure> {
-    match api.propose(None, Command::Member(Box::new(command))).await {
+async fn delete_token(
+    api: &Api,
+    name: &str,
+    request: Request,
+    token: Resource,
+    command: MemberCommand,
+) -> Result<Response, Failure> {
+    let (parts, _) = request.into_parts();
+    let key = mutate::key(&parts, &[])?;
+    let command = conditions::guarded(&parts.headers, token, Command::Member(Box::new(command)))?;
+    match api.propose(key, command).await {
         Ok((revision, _)) => Ok(answer(StatusCode::OK, revision, &serde_json::json!({}))),
         Err(failure) if failure.status == StatusCode::FORBIDDEN => Err(no_token(name)),
         Err(failure) => Err(failure),

@@ -17,10 +17,10 @@ use super::error::Failure;
 use super::nodes::no_node;
 use super::permit::Grant;
 use super::query::Parameters;
-use super::{Api, Shared, answer, body, mutate, vm_network};
+use super::{Api, Shared, body, conditions, mutate, vm_network};
 use crate::scheduler::{self, Decision, Explanation, Reason, View};
 use crate::state::placement::{Departure, NodeChange, VmChange};
-use crate::state::{Answer, Command, Key, MountNeeds, NodeId, NodePolicy, Refusal, scheduling};
+use crate::state::{Answer, Command, Key, MountNeeds, NodeId, NodePolicy, Refusal, Resource, scheduling};
 use crate::telemetry::meters::{DECISION_TIME, DECISIONS};
 
 /// Longest wait for nodes that have not reported their capacity.
@@ -254,7 +254,7 @@ pub async fn set_policy(
 pub async fn policy(State(api): State<Shared>, Path(name): Path<String>) -> Result<Response, Failure> {
     let state = api.consensus.replica().state();
     let node = state.node_named(&name).ok_or_else(|| no_node(&name))?;
-    Ok(answer(StatusCode::OK, state.revision(), &node.offer.policy))
+    Ok(conditions::read_answer(&state, &Resource::Node(node.id), &node.offer.policy))
 }
 
 /// `POST /v1/nodes/{name}:drain`, `:reboot` and `:down`; see [`super::nodes::act`].
@@ -301,10 +301,12 @@ async fn change(
 ) -> Result<Response, Failure> {
     let key = mutate::key(parts, bytes)?;
     let node = api.node_id(name).await?;
-    let (revision, _) = api.propose(key, Command::Node { node, change }).await?;
+    let resource = Resource::Node(node);
+    let command = conditions::guarded(&parts.headers, resource.clone(), Command::Node { node, change })?;
+    let (revision, _) = api.propose(key, command).await?;
     let state = api.consensus.replica().state();
     let node = state.node(node).ok_or_else(|| no_node(name))?;
-    Ok(answer(StatusCode::OK, revision, &api.node_view(&state, node)))
+    Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, &api.node_view(&state, node)))
 }
 
 /// Checks what a spec sets about placement and restarts.

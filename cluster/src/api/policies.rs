@@ -2,21 +2,21 @@
 
 use axum::Router;
 use axum::extract::{Extension, Path, Request, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use axum::routing::{get, post};
 use blixard_api::policy::{PolicyView, PutPolicy, TestPolicies, Verdict};
 use blixard_api::{Page, check_name};
 use blixard_policy::{Action, Kind, Principal, ROLES, ROLES_NAME, Resource};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use super::error::{Failure, detail};
 use super::permit::{Grant, Target, refusal};
 use super::query::Parameters;
-use super::{Api, Shared, answer, body, json, mutate};
+use super::{Api, Shared, answer, body, conditions, json, mutate};
 use crate::state::access::{AccessCommand, AccessRefusal, PolicyRecord};
-use crate::state::{Command, State as ClusterState};
+use crate::state::{Command, Key, Resource as Versioned, State as ClusterState};
 
 /// Places for texts that are being checked. Each takes a thread with a large stack.
 static CHECKING: Semaphore = Semaphore::const_new(2);
@@ -80,10 +80,13 @@ async fn read(State(api): State<Shared>, Path(place): Path<Place>, uri: Uri) -> 
     api.at_least(&Parameters::of(&uri, READ)?).await?;
     let find = |state: &ClusterState| {
         let found = views(state, &place.project).into_iter().find(|policy| policy.name == place.name);
-        Ok((state.revision(), found.ok_or_else(|| AccessRefusal::NoPolicy(place.name.clone()))?))
+        let policy = found.ok_or_else(|| AccessRefusal::NoPolicy(place.name.clone()))?;
+        let resource = Versioned::Policy(place.project.clone(), place.name.clone());
+        let version = conditions::tag(state, &resource).filter(|_| place.name != ROLES_NAME);
+        Ok((state.revision(), policy, version))
     };
-    let (revision, policy) = api.find_newest_in(find).await?;
-    Ok(answer(StatusCode::OK, revision, &policy))
+    let (revision, policy, version) = api.find_newest_in(find).await?;
+    Ok(conditions::tagged(answer(StatusCode::OK, revision, &policy), version))
 }
 
 fn check_place(project: &str, name: &str) -> Result<(), Failure> {
@@ -130,9 +133,23 @@ async fn put(
         refuse_lockout(&api, principal, &project, &name, &text)?;
     }
     let policy = view(&project, &name, &text, Some(api.consensus.clock().now_ms()));
-    let (revision, _) =
-        api.propose(key, Command::Access(AccessCommand::PutPolicy { project, name, text })).await?;
-    Ok(answer(StatusCode::OK, revision, &policy))
+    let resource = Versioned::Policy(project.clone(), name.clone());
+    let command = AccessCommand::PutPolicy { project, name, text };
+    change(&api, &parts.headers, key, resource, command, policy).await
+}
+
+async fn change(
+    api: &Api,
+    headers: &HeaderMap,
+    key: Option<Key>,
+    policy: Versioned,
+    command: AccessCommand,
+    view: impl Serialize,
+) -> Result<Response, Failure> {
+    let command = conditions::guarded(headers, policy.clone(), Command::Access(command))?;
+    let (revision, _) = api.propose(key, command).await?;
+    let state = api.consensus.replica().state();
+    Ok(conditions::change_answer(&state, &policy, StatusCode::OK, revision, &view))
 }
 
 /// Refuses a policy that its author could not take back.
@@ -162,9 +179,9 @@ async fn delete(
     let (parts, _) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     check_place(&project, &name)?;
-    let command = Command::Access(AccessCommand::DeletePolicy { project, name });
-    let (revision, _) = api.propose(mutate::key(&parts, &[])?, command).await?;
-    Ok(answer(StatusCode::OK, revision, &serde_json::json!({})))
+    let (key, resource) = (mutate::key(&parts, &[])?, Versioned::Policy(project.clone(), name.clone()));
+    let command = AccessCommand::DeletePolicy { project, name };
+    change(&api, &parts.headers, key, resource, command, serde_json::json!({})).await
 }
 
 async fn test(

@@ -13,8 +13,8 @@ use blixard_policy::Action;
 use super::error::Failure;
 use super::permit::Grant;
 use super::query::Parameters;
-use super::{Shared, answer, body, mutate};
-use crate::state::{Command, State as ClusterState};
+use super::{Shared, answer, body, conditions, mutate};
+use crate::state::{Command, Resource, State as ClusterState};
 
 /// Possible parameters of reads.
 const READ: &[&str] = &["linearizable", "min_revision", "timeout_ms"];
@@ -50,7 +50,7 @@ pub async fn get(
     api.at_least(&Parameters::of(&uri, READ)?).await?;
     check(&project)?;
     let state = api.consensus.replica().state();
-    Ok(answer(StatusCode::OK, state.revision(), &view(&state, &project)))
+    Ok(conditions::read_answer(&state, &Resource::Quota(project.clone()), &view(&state, &project)))
 }
 
 /// `PUT /v1/projects/{project}/quota`
@@ -65,9 +65,12 @@ pub async fn set(
     let bytes = body::read(&parts.headers, content).await?;
     let quota: Quota = body::parse(&bytes)?.complete()?;
     let key = mutate::key(&parts, &bytes)?;
-    let (revision, _) = api.propose(key, Command::SetQuota { project: project.clone(), quota }).await?;
+    let (resource, command) =
+        (Resource::Quota(project.clone()), Command::SetQuota { project: project.clone(), quota });
+    let command = conditions::guarded(&parts.headers, resource.clone(), command)?;
+    let (revision, _) = api.propose(key, command).await?;
     let state = api.consensus.replica().state();
-    Ok(answer(StatusCode::OK, revision, &view(&state, &project)))
+    Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, &view(&state, &project)))
 }
 
 fn check(project: &str) -> Result<(), Failure> {

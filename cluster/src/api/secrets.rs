@@ -19,11 +19,11 @@ use serde_json::json;
 
 use super::error::{Failure, detail};
 use super::query::Parameters;
-use super::{Api, Shared, answer, body, mutate, secret_keys, vms};
+use super::{Api, Shared, answer, body, conditions, mutate, secret_keys, vms};
 use crate::state::level::CONTROL_LEVEL;
 use crate::state::secret::{SecretChange, SecretCommand, SecretRecord, SecretRefusal};
 use crate::state::workload::signal;
-use crate::state::{Command, NodeId, State as ClusterState, VmRecord};
+use crate::state::{Command, Expected, NodeId, Resource, State as ClusterState, VmRecord};
 
 /// Nodes that are asked at once which of their VMs have the secrets.
 const NODES_AT_ONCE: usize = 64;
@@ -160,7 +160,9 @@ async fn read(
 ) -> Result<Response, Failure> {
     api.at_least(&Parameters::of(&uri, &["linearizable", "min_revision", "timeout_ms"])?).await?;
     let secret = api.find_newest_in(|state| find(state, &project, &name)).await?;
-    Ok(super::json(StatusCode::OK, &full_views(&api, &project, &[secret]).await.first()))
+    let version = Some(secret.generation);
+    let views = full_views(&api, &project, &[secret]).await;
+    Ok(conditions::tagged(super::json(StatusCode::OK, &views.first()), version))
 }
 
 async fn set(
@@ -173,6 +175,8 @@ async fn set(
     check_name(&project, false).map_err(|form| Failure::field("project", "bad_format", form))?;
     check_secret_name(&name).map_err(|form| Failure::field("name", "bad_format", form))?;
     let if_generation = mutate::if_match(&parts.headers)?;
+    // The command itself would create a secret that does not exist.
+    let exists = conditions::expected(&parts.headers)?.filter(|expected| *expected == Expected::Exists);
     let value = body::read(&parts.headers, content).await?;
     if !(1..=VALUE_BYTES_MAX).contains(&value.len()) {
         let text = format!("has {} bytes, 1 to {VALUE_BYTES_MAX} are possible", value.len());
@@ -189,10 +193,13 @@ async fn set(
     let key = mutate::key(&parts, &secret_key.digest(&value))?;
     let change = SecretChange::Set(secret_keys::seal(&secret_key, &project, &name, &value)?);
     let command = SecretCommand { project: project.clone(), name: name.clone(), if_generation, change };
-    let (revision, _) = api.propose(key, Command::Secret(Box::new(command))).await?;
+    let resource = Resource::Secret(project.clone(), name.clone());
+    let command = conditions::only_if(exists, resource, Command::Secret(Box::new(command)));
+    let (revision, _) = api.propose(key, command).await?;
     let state = api.consensus.replica().state();
     let (views, _) = views(&state, &project, &[find(&state, &project, &name)?]);
-    Ok(answer(StatusCode::OK, revision, &views.first()))
+    let version = views.first().map(|view| view.generation);
+    Ok(conditions::tagged(answer(StatusCode::OK, revision, &views.first()), version))
 }
 
 async fn delete(

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::extract::{Path, Request, State};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use blixard_agent_api::Digest;
 use blixard_api::vm::{CreateVm, ForkVm, RestoreVm, StartVm, StopVm, VmView};
 use blixard_api::{PAGE_ITEMS_MAX, Page, VmId};
@@ -19,13 +19,15 @@ use super::permit::Grant;
 use super::query::Parameters;
 use super::view::view;
 use super::{
-    Api, Shared, answer, body, guest_names, logs, mutate, streams, update, validate, vm_network, wait,
+    Api, Shared, answer, body, conditions, guest_names, logs, mutate, streams, update, validate, vm_network,
+    wait,
 };
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::state::apply::NO_NETWORK;
+use crate::state::level::CONTROL_LEVEL;
 use crate::state::records::labels_match;
-use crate::state::{Answer, Command, Key, Refusal, VmRecord};
+use crate::state::{Answer, Command, Key, Refusal, Resource, VmRecord};
 
 /// Shortest prefix of an id that names a VM.
 const PREFIX_MIN: usize = 4;
@@ -41,6 +43,7 @@ pub async fn create(
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let dry_run = Parameters::of(&parts.uri, &["dry_run"])?.flag("dry_run")?;
+    conditions::refuse(&parts.headers)?;
     let bytes = body::read(&parts.headers, content).await?;
     let request_us = api.consensus.clock().monotonic_us();
     let key = mutate::key(&parts, &bytes)?;
@@ -187,13 +190,14 @@ async fn read(api: &Api, project: &str, name: &str, uri: &Uri) -> Result<Respons
     let wanted = wait::wanted(&parameters)?;
     api.at_least(&parameters).await?;
     let id = api.find(project, name)?.id;
-    if let Some((conditions, time)) = wanted {
-        api.wait_for(id, &conditions, time).await?;
+    if let Some((states, time)) = wanted {
+        api.wait_for(id, &states, time).await?;
     }
     let host = api.local.host();
     let state = api.consensus.replica().state();
     let vm = state.vm(id).ok_or_else(|| no_vm(name))?;
-    Ok(answer(StatusCode::OK, state.revision(), &view(api, &state, &host, vm)))
+    let response = answer(StatusCode::OK, state.revision(), &view(api, &state, &host, vm));
+    Ok(conditions::tagged(response, Some(vm.generation)))
 }
 
 /// `POST /v1/projects/{project}/vms/{name}:{verb}`
@@ -276,14 +280,17 @@ async fn fork(api: &Api, project: &str, name: &str, request: Request) -> Result<
         return api.vm_answer(revision, kept);
     }
     let own = own.unwrap_or_else(|| default_name("vm", id));
+    let mut expected = conditions::expected(&parts.headers)?;
+    if expected.is_some() && api.feature_level() < CONTROL_LEVEL {
+        // The command cannot carry the condition here, and clients of older releases may send it.
+        let parent = api.find_newest(project, name).await?.id;
+        api.check_now(expected.take(), Resource::Vm(parent)).await?;
+    }
     let name = &api.before_fork(project, name, id, &own).await?;
-    let command = |vm: &VmRecord| Command::ForkVm {
-        id,
-        project: project.to_owned(),
-        name: own.clone(),
-        of: vm.id,
-        with: with.unwrap_or(id),
-        suspended,
+    let command = |vm: &VmRecord| {
+        let (project, name, with) = (project.to_owned(), own.clone(), with.unwrap_or(id));
+        let fork = Command::ForkVm { id, project, name, of: vm.id, with, suspended };
+        conditions::only_if(expected, Resource::Vm(vm.id), fork)
     };
     let (revision, done) = api.change_vm(key, project, name, command).await?;
     if let Answer::Vm { vm, created: true } = &done {
@@ -311,7 +318,7 @@ async fn restore(api: &Api, project: &str, name: &str, request: Request) -> Resu
 }
 
 /// Reads a body that may be empty.
-fn optional<T: Default + DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
+pub(super) fn optional<T: Default + DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     if bytes.is_empty() { Ok(T::default()) } else { body::parse(bytes)?.complete() }
 }
 
@@ -458,7 +465,7 @@ impl Api {
         let status = if created { StatusCode::CREATED } else { StatusCode::OK };
         let host = self.local.host();
         let seen = view(self, &self.consensus.replica().state(), &host, &vm);
-        Ok(answer(status, revision, &seen).into_response())
+        Ok(conditions::tagged(answer(status, revision, &seen), Some(vm.generation)))
     }
 
     /// Checks everything about a new or changed VM that can be checked before it is proposed.

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -20,11 +21,11 @@ use blixard_images::{Reserve, ext4_bytes};
 use super::error::Failure;
 use super::query::Parameters;
 use super::volumes::{check_stopped, next_step, question};
-use super::{Api, Shared, answer, body, json, uploads};
+use super::{Api, Shared, answer, body, conditions, json, mutate, uploads};
 use crate::errors::chain;
 use crate::images::upload::upload;
 use crate::images::{FREE_BYTES_MIN, save};
-use crate::state::{VmRecord, VolumeRecord};
+use crate::state::{Expected, NodeId, Resource, VmRecord, VolumeRecord, VolumeRefusal};
 
 /// Longest time until another node answers. It may have to copy a whole disk first.
 const ANSWER_MAX: Duration = Duration::from_secs(6 * 60 * 60);
@@ -73,33 +74,57 @@ pub(super) async fn act(
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
-    let volume = api.find_volume(project, name).await?;
-    let empty = || crate::state::VolumeRefusal::Empty(volume.name.clone());
-    let node = volume.node.ok_or_else(empty)?;
-    let is_here = node == api.consensus.node();
-    let path = format!("/v1/projects/{project}/volumes/{}:{verb}", volume.id);
     match verb {
         "import" => {
-            check_import(&volume, uploads::announced(&parts.headers))?;
-            if is_here {
-                return import_here(api, &volume, content).await;
-            }
-            forward(api, node, &path, content).await
+            let import = async {
+                let (volume, node) =
+                    located(api, project, name, conditions::expected(&parts.headers)?).await?;
+                check_import(&volume, uploads::announced(&parts.headers))?;
+                if node == api.consensus.node() {
+                    return import_here(api, &volume, content).await;
+                }
+                forward(api, node, &path(&volume, verb), content).await
+            };
+            api.remembered(mutate::key(&parts, &[])?, import).await
         }
         "restore" => {
             let bytes = body::read(&parts.headers, content).await?;
-            let RestoreSnapshot { vm } = body::parse(&bytes)?.complete()?;
-            let vm = api.find_newest(project, &vm).await?;
-            check_restore(api, &vm, &volume)?;
-            if is_here {
-                return restore_here(api, volume.id, vm.id).await;
-            }
-            forward(api, node, &format!("{path}?vm={}", vm.id), Body::empty()).await
+            let restore = async {
+                let (volume, node) =
+                    located(api, project, name, conditions::expected(&parts.headers)?).await?;
+                let RestoreSnapshot { vm } = body::parse(&bytes)?.complete()?;
+                let vm = api.find_newest(project, &vm).await?;
+                check_restore(api, &vm, &volume)?;
+                if node == api.consensus.node() {
+                    return restore_here(api, volume.id, vm.id).await;
+                }
+                forward(api, node, &format!("{}?vm={}", path(&volume, verb), vm.id), Body::empty()).await
+            };
+            api.remembered(mutate::key(&parts, &bytes)?, restore).await
         }
-        _ if !volume.exists => Err(empty().into()),
-        _ if is_here => export_here(api, &volume).await,
-        _ => forward(api, node, &path, Body::empty()).await,
+        _ => match located(api, project, name, None).await? {
+            (volume, _) if !volume.exists => Err(VolumeRefusal::Empty(volume.name.clone()).into()),
+            (volume, node) if node == api.consensus.node() => export_here(api, &volume).await,
+            (volume, node) => forward(api, node, &path(&volume, verb), Body::empty()).await,
+        },
     }
+}
+
+/// A volume and its node. The agent does the work without a command, so a condition is checked before.
+async fn located(
+    api: &Api,
+    project: &str,
+    name: &str,
+    expected: Option<Expected>,
+) -> Result<(Arc<VolumeRecord>, NodeId), Failure> {
+    let volume = api.find_volume(project, name).await?;
+    api.check_now(expected, Resource::Volume(volume.id)).await?;
+    let node = volume.node.ok_or_else(|| VolumeRefusal::Empty(volume.name.clone()))?;
+    Ok((volume, node))
+}
+
+fn path(volume: &VolumeRecord, verb: &str) -> String {
+    format!("/v1/projects/{}/volumes/{}:{verb}", volume.project, volume.id)
 }
 
 async fn forward(api: &Api, node: u64, path: &str, body: Body) -> Result<Response, Failure> {
@@ -129,7 +154,7 @@ fn too_large(volume: &VolumeRecord) -> Failure {
 fn check_restore(api: &Api, vm: &VmRecord, volume: &VolumeRecord) -> Result<(), Failure> {
     let (name, from) = (&vm.name, &volume.name);
     if !volume.exists {
-        return Err(crate::state::VolumeRefusal::Empty(from.clone()).into());
+        return Err(VolumeRefusal::Empty(from.clone()).into());
     }
     if let Some(root) = vm.attachments.mounts.iter().find(|mount| mount.path == "/") {
         let text = format!("the VM {name:?} has its files on the volume {:?}", root.volume);
@@ -211,7 +236,8 @@ async fn import_here(api: &Api, volume: &VolumeRecord, content: Body) -> Result<
     reported.await.ok();
     let state = api.consensus.replica().state();
     let volume = state.volume(id).map_or(volume, |volume| volume.as_ref());
-    Ok(answer(StatusCode::OK, state.revision(), &super::named_volumes::view(&state, volume)))
+    let response = answer(StatusCode::OK, state.revision(), &super::named_volumes::view(&state, volume));
+    Ok(conditions::tagged(response, Some(volume.generation)))
 }
 
 /// Stores a disk in a file without a name, which disappears with its last descriptor. The log of the cluster

@@ -17,7 +17,7 @@ use blixard_api::volume::{AdoptVolume, AttachVolume, VolumeList, VolumeView, che
 
 use super::error::{Failure, detail};
 use super::query::Parameters;
-use super::{Api, Shared, body, json, mutate, validate};
+use super::{Api, Shared, body, conditions, json, mutate, validate};
 use crate::state::{Command, NewVolume, NodeId, State as ClusterState, VmRecord, VolumeCommand};
 
 /// Shortest prefix of an id that names a volume.
@@ -47,9 +47,19 @@ async fn list_here(State(api): State<Shared>) -> Response {
     json(StatusCode::OK, &VolumeList { items: api.kept_here(), unanswered: Vec::new() })
 }
 
-async fn remove(State(api): State<Shared>, Path(id): Path<String>, uri: Uri) -> Result<Response, Failure> {
-    Parameters::of(&uri, &[])?;
-    let (node, volume) = api.find_kept(&id).await?;
+async fn remove(
+    State(api): State<Shared>,
+    Path(id): Path<String>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let (parts, _) = request.into_parts();
+    Parameters::of(&parts.uri, &[])?;
+    conditions::refuse(&parts.headers)?;
+    api.remembered(mutate::key(&parts, &[])?, remove_kept(&api, &id)).await
+}
+
+async fn remove_kept(api: &Api, id: &str) -> Result<Response, Failure> {
+    let (node, volume) = api.find_kept(id).await?;
     if node == api.consensus.node() {
         return api.drop_here(volume.id).await;
     }
@@ -66,6 +76,7 @@ async fn act(
     Path(word): Path<String>,
     request: Request,
 ) -> Result<Response, Failure> {
+    conditions::refuse(request.headers())?;
     match word.split_once(':') {
         Some((id, "attach")) => attach(&api, id, request).await,
         Some((id, "adopt")) => adopt(&api, id, request).await,
@@ -126,6 +137,10 @@ async fn attach(api: &Api, id: &str, request: Request) -> Result<Response, Failu
     Parameters::of(&parts.uri, &[])?;
     let bytes = body::read(&parts.headers, content).await?;
     let wanted: AttachVolume = body::parse(&bytes)?.complete()?;
+    api.remembered(mutate::key(&parts, &bytes)?, attach_kept(api, id, wanted)).await
+}
+
+async fn attach_kept(api: &Api, id: &str, wanted: AttachVolume) -> Result<Response, Failure> {
     let (node, volume) = api.find_kept(id).await?;
     let vm = api.find_newest(&wanted.project, &wanted.vm).await?;
     check_attach(&api.consensus.replica().state(), &vm, node, &volume)?;

@@ -171,7 +171,9 @@ impl Explorer {
     /// Returns the number of a state. States with equal records have the same number.
     fn intern(&mut self, state: State) -> usize {
         let mut records = Vec::new();
-        for key in state.keys() {
+        // Versions are revisions, which differ between the ways to a state.
+        for key in state.keys().into_iter().filter(|key| !matches!(key, crate::state::RecordKey::Version(_)))
+        {
             records.extend(key.to_string().bytes());
             records.extend(state.record(&key).unwrap().unwrap());
         }

@@ -35,7 +35,11 @@ impl State {
                 };
             }
         }
+        let configured = self.configured_by(&proposal.command);
         let outcome = self.run(&proposal.command, proposal.now_ms);
+        if let (Some(resource), Ok(_)) = (configured, &outcome) {
+            self.note_version(resource);
+        }
         self.audit(proposal, &outcome);
         // Refusals are not kept: repeating a refused request is a new attempt, which may succeed.
         if let (Some(key), Ok(answer)) = (&proposal.key, &outcome) {
@@ -143,6 +147,11 @@ impl State {
             Command::Secret(command) => self.run_secret_command(command, now_ms),
             Command::Network(command) => self.run_network(command),
             Command::Job(command) => self.run_job_command(command, now_ms),
+            Command::If { resource, expected, command } => {
+                self.check_version(resource, *expected)?;
+                self.run(command, now_ms)
+            }
+            Command::KeepResponse(response) => Ok(Answer::Response(Arc::clone(response))),
         }
     }
 

@@ -1,11 +1,13 @@
 //! What was applied of each application, so that its users can go back.
 
+use std::collections::BTreeSet;
+
 use blixard_api::application::{KeepRevision, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::State;
 use super::apply_project::ProjectRecord;
 use super::outcome::{Outcome, Refusal};
+use super::{Resource, State};
 
 /// Most revisions of one application.
 const REVISIONS_MAX: usize = 5;
@@ -52,6 +54,7 @@ impl State {
             |record| record.as_ref().clone(),
         );
         let applied = &mut record.applied;
+        let mut dropped: BTreeSet<String> = applied.iter().map(|known| known.application.clone()).collect();
         applied.retain(|known| {
             let stays = |new: &KeepRevision| known.revision.complete && known.revision.content != new.content;
             known.application != application || revision.is_some_and(stays)
@@ -71,7 +74,14 @@ impl State {
                 return Err(Refusal::TooMuchApplied(BYTES_MAX));
             }
         }
-        self.put_project(record)
+        for known in &record.applied {
+            dropped.remove(&known.application);
+        }
+        let done = self.put_project(record)?;
+        for name in dropped {
+            self.forget_version(Resource::Application(project.to_owned(), name));
+        }
+        Ok(done)
     }
 }
 

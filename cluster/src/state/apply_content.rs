@@ -8,7 +8,7 @@ use blixard_api::vm::VmSpec;
 use super::apply::DEFAULT_KERNEL;
 use super::level::{ATTACHMENT_LEVEL, IMAGE_LEVEL};
 use super::outcome::{Answer, Outcome, Refusal};
-use super::{ImageRecord, KernelRecord, RecordKey, State, VmRecord};
+use super::{ImageRecord, KernelRecord, RecordKey, Resource, State, VmRecord};
 
 /// Maximum number of names that a refusal lists.
 const NAMED_MAX: usize = 5;
@@ -124,6 +124,7 @@ impl State {
         self.check_unused(|vm| vm.all_pins().any(|pins| pins.initramfs.digest == kernel.initramfs.digest))?;
         self.check_no_job(|spec| self.kernel_for(&spec.image, spec.kernel.as_deref()) == name)?;
         self.kernels.remove(name);
+        self.forget_version(Resource::Kernel(name.to_owned()));
         self.changed.insert(RecordKey::Kernel(name.to_owned()));
         self.touch_all_plans();
         Ok(Answer::Kernel(kernel))

@@ -14,7 +14,7 @@ use super::job::{
     RunRecord, WAIT_MS_MAX, waits,
 };
 use super::outcome::{Answer, Outcome, Refusal};
-use super::{RecordKey, State, VmRecord};
+use super::{RecordKey, Resource, State, VmRecord};
 
 /// Pause before the second attempt of a run, in milliseconds. It doubles with each further one.
 const RETRY_MS: u64 = 10_000;
@@ -176,6 +176,7 @@ impl State {
             self.forget_output(job.id, run.run.number);
         }
         self.jobs.remove(job);
+        self.forget_version(Resource::Job(job.project.clone(), job.name.clone()));
         self.changed.insert(RecordKey::Job(job.id));
     }
 

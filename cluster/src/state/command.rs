@@ -5,6 +5,7 @@
 //! is proposed only once the cluster's feature level shows that every member supports it.
 
 use std::fmt;
+use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::VmId;
@@ -20,9 +21,11 @@ use super::job::JobCommand;
 use super::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, REBOOT_LEVEL};
 use super::member::MemberCommand;
 use super::network::NetworkCommand;
+use super::outcome::KeptResponse;
 use super::placement::{NodeChange, VmChange};
 use super::records::{ImageRecord, KernelRecord, NetworkRecord, NodeId, Observed};
 use super::secret::SecretCommand;
+use super::version::{Expected, Resource};
 use super::volume::VolumeCommand;
 
 /// A command in the log, together with the inputs that every replica must see alike.
@@ -280,9 +283,28 @@ pub enum Command {
     Network(NetworkCommand),
     /// Changes jobs.
     Job(JobCommand),
+    /// Applies another command if a resource is as the client expects it.
+    If {
+        /// The resource.
+        resource: Resource,
+        /// What the client expects.
+        expected: Expected,
+        /// The other command.
+        command: Box<Command>,
+    },
+    /// Changes nothing and returns this response, so that it is kept for the proposal's idempotency key.
+    KeepResponse(Arc<KeptResponse>),
 }
 
 impl Command {
+    /// The command without its condition.
+    pub fn unconditional(&self) -> &Self {
+        match self {
+            Self::If { command, .. } => command.unconditional(),
+            other => other,
+        }
+    }
+
     /// Name of the variant, for logs and metrics.
     pub fn kind(&self) -> &'static str {
         match self {
@@ -315,6 +337,8 @@ impl Command {
             Self::Secret(command) => command.kind(),
             Self::Network(command) => command.kind(),
             Self::Job(command) => command.kind(),
+            Self::If { command, .. } => command.kind(),
+            Self::KeepResponse(_) => "keep_response",
         }
     }
 
@@ -344,7 +368,8 @@ impl Command {
     pub fn level(&self) -> u32 {
         match self {
             Self::Member(command) => command.level(),
-            Self::Access(_) => super::level::CONTROL_LEVEL,
+            Self::If { command, .. } => command.level().max(CONTROL_LEVEL),
+            Self::Access(_) | Self::KeepResponse(_) => CONTROL_LEVEL,
             Self::Node { change: NodeChange::Agent(_), .. } => AGENT_LEVEL,
             Self::Node { change: NodeChange::Reboot { .. }, .. } => REBOOT_LEVEL,
             _ if self.has_secrets() => CONTROL_LEVEL,

@@ -60,7 +60,8 @@ impl Chronicle {
                 RecordKey::Vm(id) => match state.vm(*id) {
                     Some(vm) => {
                         let before = self.vms.insert(*id, Arc::clone(vm));
-                        let happenings = of_vm(state, before.as_deref(), vm, &proposal.command);
+                        let happenings =
+                            of_vm(state, before.as_deref(), vm, proposal.command.unconditional());
                         add(Subject::Vm, &vm.name, Some(vm), happenings);
                     }
                     None => {

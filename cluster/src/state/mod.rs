@@ -46,6 +46,7 @@ pub mod secret;
 mod stored;
 #[cfg(test)]
 pub mod testing;
+pub mod version;
 pub mod volume;
 pub mod workload;
 
@@ -67,7 +68,7 @@ pub use level::feature_level;
 pub use member::{ApiTokenRecord, JoinTokenRecord, MemberCommand, NodeFacts, TrustRecord};
 pub use mounts::MountNeeds;
 pub use network::{NetworkCommand, NetworkRefusal};
-pub use outcome::{Answer, Outcome, Refusal};
+pub use outcome::{Answer, KeptResponse, Outcome, Refusal};
 pub use placement::{
     AgentTrouble, Capacity, Departure, Leaving, NodeChange, NodeOffer, NodePolicy, NodeStatus, Upkeep,
 };
@@ -76,6 +77,7 @@ pub use records::{
     Observed, Pins, VmRecord,
 };
 pub use stored::{RecordError, RecordKey};
+pub use version::{Expected, Resource};
 pub use volume::{NewVolume, VolumeCommand, VolumeRecord, VolumeRefusal};
 
 use indexes::{nic_part, vm_plan_bytes};
@@ -111,6 +113,7 @@ pub struct State {
     jobs: job::Jobs,
     secrets: secret::Secrets,
     access: access::Access,
+    versions: version::Versions,
     /// VMs by project and name.
     names: BTreeMap<String, BTreeMap<String, VmId>>,
     /// VMs by network and host number.
@@ -155,6 +158,7 @@ impl PartialEq for State {
             && self.jobs == other.jobs
             && self.secrets == other.secrets
             && self.access == other.access
+            && self.versions == other.versions
             && self.usage == other.usage
             && self.names == other.names
             && self.hosts == other.hosts

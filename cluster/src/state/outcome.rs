@@ -44,6 +44,18 @@ pub enum Answer {
     Network(Arc<NetworkRecord>),
     /// The job as it is now, or as it was before its removal.
     Job(Arc<JobRecord>),
+    /// The response to a change that is not one command.
+    Response(Arc<KeptResponse>),
+}
+
+/// A response with the status 200.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptResponse {
+    /// Its body, which is JSON.
+    pub body: String,
+    /// Its `ETag`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etag: Option<String>,
 }
 
 /// Why a command was refused.
@@ -91,6 +103,12 @@ pub enum Refusal {
     #[error("the VM has changed: its generation is now {now}")]
     Generation {
         /// The current generation.
+        now: u64,
+    },
+    /// A resource is not as the client expects it.
+    #[error("{}", version(*now))]
+    Version {
+        /// Its version; 0 if it does not exist.
         now: u64,
     },
     /// The VM runs.
@@ -248,6 +266,14 @@ impl From<NetworkRefusal> for Refusal {
 impl From<VolumeRefusal> for Refusal {
     fn from(refusal: VolumeRefusal) -> Self {
         Self::Volume(refusal)
+    }
+}
+
+fn version(now: u64) -> String {
+    if now == 0 {
+        "the resource does not exist".to_owned()
+    } else {
+        format!("the resource has changed: its version is now {now}")
     }
 }
 

@@ -7,6 +7,7 @@ use blixard_api::VmId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::version::{Resource, VersionRecord};
 use super::{
     ApiTokenRecord, ImageRecord, JoinTokenRecord, KeptAnswer, KernelRecord, NetworkRecord, NodeId,
     NodeRecord, ProjectRecord, State, VmRecord, VolumeRecord,
@@ -49,6 +50,8 @@ pub enum RecordKey {
     Job(VmId),
     /// The output of a run by job and number.
     JobOutput(VmId, u64),
+    /// The version of a resource.
+    Version(Resource),
 }
 
 impl fmt::Display for RecordKey {
@@ -71,6 +74,7 @@ impl fmt::Display for RecordKey {
             Self::Secret(project, name) => write!(f, "secret/{project}/{name}"),
             Self::Job(id) => write!(f, "job/{id}"),
             Self::JobOutput(job, run) => write!(f, "job-output/{job}/{run}"),
+            Self::Version(resource) => write!(f, "version/{resource}"),
         }
     }
 }
@@ -125,6 +129,7 @@ impl State {
             RecordKey::Secret(project, name) => encode(key, self.secret(project, name)),
             RecordKey::Job(id) => encode(key, self.jobs.records.get(id)),
             RecordKey::JobOutput(job, run) => encode(key, self.jobs.outputs.get(&(*job, *run))),
+            RecordKey::Version(resource) => encode(key, self.versions.get(resource)),
         }
     }
 
@@ -146,6 +151,7 @@ impl State {
         keys.extend(self.volumes.keys().copied().map(RecordKey::Volume));
         keys.extend(self.secrets.keys().cloned().map(|(project, name)| RecordKey::Secret(project, name)));
         keys.extend(self.job_keys());
+        keys.extend(self.versions.keys().cloned().map(RecordKey::Version));
         keys
     }
 
@@ -227,6 +233,10 @@ impl State {
             "secret" => self.add_secret(decode(key, value)?),
             "job" => self.jobs.add(decode(key, value)?),
             "job-output" => self.jobs.add_output(decode(key, value)?),
+            "version" => {
+                let version: Arc<VersionRecord> = decode(key, value)?;
+                self.versions.insert(version.resource.clone(), version);
+            }
             _ => return Err(RecordError::Key(key.to_owned())),
         }
         Ok(())

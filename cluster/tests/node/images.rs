@@ -177,18 +177,23 @@ fn jobs_get_their_images_as_ext4_when_their_new_kernel_has_no_erofs() {
     assert!(converted.exists());
 }
 
-#[test]
-fn vms_of_an_image_start_with_the_kernel_that_was_found_in_it() {
-    let (node, agent) = Node::with_agent(Manner::Prompt);
+/// A root file system in which a kernel is installed.
+pub fn image_with_kernel() -> Vec<u8> {
     let built_in =
         ["virtio_pci", "vmw_vsock_virtio_transport", "virtio_blk", "overlay", "ext4", "virtio_net"];
     let built_in = built_in.map(|name| format!("kernel/{name}.ko\n")).concat();
     // The kernel is the first file of the bundle.
-    let system = tar(&[
+    tar(&[
         ("boot/vmlinuz-6.1.0-test", &kernel()[512..512 + 8192]),
         ("lib/modules/6.1.0-test/modules.dep", b""),
         ("lib/modules/6.1.0-test/modules.builtin", built_in.as_bytes()),
-    ]);
+    ])
+}
+
+#[test]
+fn vms_of_an_image_start_with_the_kernel_that_was_found_in_it() {
+    let (node, agent) = Node::with_agent(Manner::Prompt);
+    let system = image_with_kernel();
     upload(&node, "debian", &system);
     let none = node.ask("POST", "/v1/images/img:kernel", &[], b"");
     assert_eq!(none.status, 422, "{}", none.text());

@@ -14,6 +14,7 @@ mod access;
 mod applications;
 mod audit;
 mod certificates;
+mod changes;
 mod cluster;
 mod common;
 mod doctor;

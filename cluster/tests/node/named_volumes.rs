@@ -10,7 +10,7 @@ const VOLUMES: &str = "/v1/projects/default/volumes";
 
 /// The start of a disk with an ext4 file system of 16 MiB: superblock with the number of blocks, their size
 /// (1 KiB) and the magic number.
-fn disk() -> Vec<u8> {
+pub fn disk() -> Vec<u8> {
     let mut disk = vec![0; 16 << 20];
     disk[1024 + 4..1024 + 8].copy_from_slice(&(16_u32 << 10).to_le_bytes());
     disk[1024 + 0x38..1024 + 0x3a].copy_from_slice(&[0x53, 0xef]);

@@ -95,7 +95,7 @@ fn make(program: &Path) {
 }
 
 /// A node that starts with what the release has stored.
-fn restored() -> Node {
+pub fn restored() -> Node {
     let mut node = Node::alone();
     node.kill();
     std::fs::remove_dir_all(node.folder.path().join("state")).unwrap();

@@ -65,7 +65,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("oa", &["GET /v1/tokens", "POST /v1/tokens", "DELETE /v1/tokens/none", "GET /v1/join-tokens"]),
     ("oa", &["POST /v1/join-tokens", "DELETE /v1/join-tokens/none", "GET /v1/audit", "GET /v1/audit/chains"]),
     ("oa", &["GET /v1/policies", "GET /v1/policies/roles", "PUT /v1/policies/none"]),
-    ("oa", &["DELETE /v1/policies/none", "POST /v1/policies:test"]),
+    ("oa", &["DELETE /v1/policies/none", "POST /v1/policies:test", "GET /v1/tokens/none"]),
     ("oa", &["POST /v1/cluster:rotate-secret-key?none", "POST /v1/config:reload"]),
     ("", &["POST /v1/cluster:init", "POST /v1/cluster:join", "POST /v1/node:join"]),
 ];
@@ -101,18 +101,25 @@ fn each_role_may_use_exactly_its_routes() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
+/// The first route in each row of the reference of the API.
+pub fn reference() -> Vec<&'static str> {
+    let rows = include_str!("../../api/src/lib.rs").lines().filter_map(|line| line.strip_prefix("//! | `"));
+    rows.filter_map(|row| row.split(['`', '?']).next()).collect()
+}
+
+/// Whether a request, in which `P/` stands for a project, is one for this route of the reference.
+pub fn fits(route: &str, request: &str) -> bool {
+    let route = route.replace("/v1/projects/{p}/", "P/").replace("…/", "P/");
+    let parts = |text: &str| text.split(['/', ':']).map(str::to_owned).collect::<Vec<_>>();
+    let (route, request) = (parts(&route), parts(request.split('?').next().unwrap()));
+    route.len() == request.len() && route.iter().zip(&request).all(|(a, b)| a == b || a.starts_with('{'))
+}
+
 /// The reference of the API lists each route, so a new one cannot be missing in the table unnoticed.
 #[test]
 fn the_table_has_each_route_of_the_reference() {
-    let rows = include_str!("../../api/src/lib.rs").lines().filter_map(|line| line.strip_prefix("//! | `"));
-    let routes: Vec<&str> = rows.filter_map(|row| row.split(['`', '?']).next()).collect();
+    let routes = reference();
     assert!(routes.len() > 60, "{routes:?}");
-    let fits = |route: &str, request: &str| {
-        let route = route.replace("/v1/projects/{p}/", "P/").replace("…/", "P/");
-        let parts = |text: &str| text.split(['/', ':']).map(str::to_owned).collect::<Vec<_>>();
-        let (route, request) = (parts(&route), parts(request.split('?').next().unwrap()));
-        route.len() == request.len() && route.iter().zip(&request).all(|(a, b)| a == b || a.starts_with('{'))
-    };
     let is_there = |route: &str| TABLE.iter().flat_map(|(_, all)| *all).any(|request| fits(route, request));
     let missing: Vec<_> = routes.into_iter().filter(|route| !is_there(route)).collect();
     assert!(missing.is_empty(), "{missing:#?}");

@@ -58,6 +58,10 @@ pub fn about(name: &str) {
 
 /// Describes a command that the present request proposes. Returns `None` for the node's own commands.
 pub fn describe(api: &Api, command: &Command) -> Option<String> {
+    // The request whose response is kept has its own lines.
+    if matches!(command, Command::KeepResponse(_)) {
+        return None;
+    }
     let mut activity = ACTIVITY.try_with(|activity| ignore_poison(activity.lock()).clone()).ok()?;
     let state = api.consensus.replica().state();
     // The members of an older cluster would not all keep the description.
@@ -65,7 +69,7 @@ pub fn describe(api: &Api, command: &Command) -> Option<String> {
         return None;
     }
     command.kind().clone_into(&mut activity.command);
-    add_particulars(&state, command, &mut activity);
+    add_particulars(&state, command.unconditional(), &mut activity);
     drop(state);
     text(activity)
 }

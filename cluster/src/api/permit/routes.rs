@@ -139,7 +139,7 @@ fn of_cluster(route: &str, method: &str, verb: &str) -> Option<Action> {
         ("/v1/cluster:{verb}", "POST", "rotate-secret-key") => Action::ClusterRotateSecretKey,
         ("/v1/cluster:{verb}", "POST", "raise-level") => Action::ClusterRaiseLevel,
         ("/v1/cluster:{verb}", "POST", "limit-down") => Action::ClusterLimitDown,
-        ("/v1/tokens", "GET", _) => Action::TokenList,
+        ("/v1/tokens" | "/v1/tokens/{name}", "GET", _) => Action::TokenList,
         ("/v1/tokens", "POST", _) => Action::TokenCreate,
         ("/v1/tokens/{name}", "DELETE", _) => Action::TokenDelete,
         ("/v1/join-tokens", "GET", _) => Action::JoinTokenList,

@@ -1,0 +1,279 @@
+//! Versions of resources, on which clients can make a change depend.
+//!
+//! The version of a VM, a volume or a secret is its generation. For other resources it is the revision of the
+//! last command that configured them. The state records that from feature level 13 on, and a resource without
+//! such a record has the version 1. What nodes report about a resource does not change its version.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use blixard_api::VmId;
+use blixard_api::project::Quota;
+use serde::{Deserialize, Serialize};
+
+use super::access::AccessCommand;
+use super::level::CONTROL_LEVEL;
+use super::{
+    Command, JobCommand, MemberCommand, NetworkCommand, NodeChange, NodeId, RecordKey, Refusal, State,
+};
+
+/// Something that users read and change as a whole.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Resource {
+    /// The settings and the authorities of the cluster.
+    Cluster,
+    /// A node with its policy.
+    Node(NodeId),
+    /// A VM.
+    Vm(VmId),
+    /// A named volume.
+    Volume(VmId),
+    /// A network by its full name.
+    Network(String),
+    /// A job by project and name.
+    Job(String, String),
+    /// A secret by project and name.
+    Secret(String, String),
+    /// An application by project and name.
+    Application(String, String),
+    /// The quota of a project. It exists if it has a limit.
+    Quota(String),
+    /// A policy by project and name. The project is empty for the cluster.
+    Policy(String, String),
+    /// An image by the name of its record.
+    Image(String),
+    /// A kernel by name.
+    Kernel(String),
+    /// An API token by name.
+    ApiToken(String),
+    /// A join token by a prefix of its digest. It never changes.
+    JoinToken(String),
+}
+
+impl fmt::Display for Resource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cluster => f.write_str("cluster"),
+            Self::Node(id) => write!(f, "node/{id}"),
+            Self::Vm(id) => write!(f, "vm/{id}"),
+            Self::Volume(id) => write!(f, "volume/{id}"),
+            Self::Network(name) => write!(f, "network/{name}"),
+            Self::Job(project, name) => write!(f, "job/{project}/{name}"),
+            Self::Secret(project, name) => write!(f, "secret/{project}/{name}"),
+            Self::Application(project, name) => write!(f, "application/{project}/{name}"),
+            Self::Quota(project) => write!(f, "quota/{project}"),
+            Self::Policy(project, name) => write!(f, "policy/{project}/{name}"),
+            Self::Image(name) => write!(f, "image/{name}"),
+            Self::Kernel(name) => write!(f, "kernel/{name}"),
+            Self::ApiToken(name) => write!(f, "api-token/{name}"),
+            Self::JoinToken(sha256) => write!(f, "join-token/{sha256}"),
+        }
+    }
+}
+
+/// What a client expects of a resource.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Expected {
+    /// It exists.
+    Exists,
+    /// It has this version. 0 means that it does not exist.
+    Version(u64),
+}
+
+/// When a resource was last configured.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionRecord {
+    /// The resource.
+    pub resource: Resource,
+    /// Revision of the command.
+    pub revision: u64,
+}
+
+/// The records by resource.
+pub(super) type Versions = BTreeMap<Resource, Arc<VersionRecord>>;
+
+impl State {
+    /// Whether the cluster records versions of resources without a generation.
+    pub fn has_versions(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= CONTROL_LEVEL)
+    }
+
+    /// The version of a resource, or 0 if it does not exist.
+    pub fn version(&self, resource: &Resource) -> u64 {
+        let exists = match resource {
+            Resource::Vm(id) => return self.vm(*id).map_or(0, |vm| vm.generation),
+            Resource::Volume(id) => {
+                let volume = self.volumes.get(id).filter(|volume| volume.removed_since == 0);
+                return volume.map_or(0, |volume| volume.generation);
+            }
+            Resource::Secret(project, name) => {
+                return self.secret(project, name).map_or(0, |secret| secret.generation);
+            }
+            Resource::Cluster => self.cluster.is_some(),
+            Resource::Node(id) => self.nodes.contains_key(id),
+            Resource::Network(name) => self.networks.contains_key(name),
+            Resource::Job(project, name) => self.job_named(project, name).is_some(),
+            Resource::Application(project, name) => self.applied(project, name).next().is_some(),
+            Resource::Quota(project) => self.quota(project) != Quota::default(),
+            Resource::Policy(project, name) => {
+                self.policies().get(project).is_some_and(|record| record.policies.contains_key(name))
+            }
+            Resource::Image(name) => self.images.contains_key(name),
+            Resource::Kernel(name) => self.kernels.contains_key(name),
+            Resource::ApiToken(name) => self.api_tokens.contains_key(name),
+            Resource::JoinToken(prefix) => {
+                self.join_tokens.keys().any(|key| key.starts_with(prefix.as_str()))
+            }
+        };
+        if exists { self.configured_at(resource) } else { 0 }
+    }
+
+    /// The version of a resource that exists and has no generation.
+    pub(super) fn configured_at(&self, resource: &Resource) -> u64 {
+        self.versions.get(resource).map_or(1, |record| record.revision)
+    }
+
+    /// Checks whether a resource is as a client expects it.
+    ///
+    /// # Errors
+    /// [`Refusal::Version`].
+    pub fn check_version(&self, resource: &Resource, expected: Expected) -> Result<(), Refusal> {
+        let now = self.version(resource);
+        let holds = match expected {
+            Expected::Exists => now > 0,
+            Expected::Version(version) => now == version,
+        };
+        if holds { Ok(()) } else { Err(Refusal::Version { now }) }
+    }
+
+    /// The resource without a generation that a command configures or removes. Call it before the command is
+    /// applied.
+    pub(super) fn configured_by(&self, command: &Command) -> Option<Resource> {
+        Some(match command.unconditional() {
+            Command::PutImage(image) => Resource::Image(image.name.clone()),
+            Command::TagImage { name, .. } => Resource::Image(name.clone()),
+            Command::DeleteImage { name } => Resource::Image(self.image(name)?.name.clone()),
+            Command::PutKernel(kernel) => Resource::Kernel(kernel.name.clone()),
+            Command::SetQuota { project, .. } => Resource::Quota(project.clone()),
+            Command::KeepRevision { project, application, .. } => {
+                Resource::Application(project.clone(), application.clone())
+            }
+            Command::Network(
+                NetworkCommand::Create { name, .. }
+                | NetworkCommand::Delete { name }
+                | NetworkCommand::Allow { name, .. },
+            ) => Resource::Network(name.clone()),
+            Command::Job(JobCommand::Put(job)) => Resource::Job(job.project.clone(), job.name.clone()),
+            Command::Job(JobCommand::Pause { id, .. } | JobCommand::Run { id }) => {
+                let job = self.job(*id)?;
+                Resource::Job(job.project.clone(), job.name.clone())
+            }
+            Command::Access(
+                AccessCommand::PutPolicy { project, name, .. }
+                | AccessCommand::DeletePolicy { project, name },
+            ) => Resource::Policy(project.clone(), name.clone()),
+            Command::Node {
+                node,
+                change:
+                    NodeChange::Policy(_)
+                    | NodeChange::Drain { .. }
+                    | NodeChange::Reboot { .. }
+                    | NodeChange::ForceDown,
+            } => Resource::Node(*node),
+            Command::Member(command) => match command.as_ref() {
+                MemberCommand::Cordon { node, .. } | MemberCommand::Remove { node } => Resource::Node(*node),
+                MemberCommand::SetTrust(_)
+                | MemberCommand::RaiseLevel { .. }
+                | MemberCommand::LimitDown(_) => Resource::Cluster,
+                MemberCommand::PutApiToken(token) => Resource::ApiToken(token.name.clone()),
+                MemberCommand::DeleteApiToken { name } => Resource::ApiToken(name.clone()),
+                _ => return None,
+            },
+            _ => return None,
+        })
+    }
+
+    /// Records that the command of this revision has configured or removed a resource.
+    pub(super) fn note_version(&mut self, resource: Resource) {
+        if self.version(&resource) == 0 {
+            self.forget_version(resource);
+        } else if self.has_versions() {
+            self.changed.insert(RecordKey::Version(resource.clone()));
+            let record = VersionRecord { resource: resource.clone(), revision: self.revision };
+            self.versions.insert(resource, Arc::new(record));
+        }
+    }
+
+    /// Removes the version of a resource that is gone. Kernels, jobs and applications are also removed by
+    /// commands about something else, so the code that removes them calls this.
+    pub(super) fn forget_version(&mut self, resource: Resource) {
+        if self.versions.remove(&resource).is_some() {
+            self.changed.insert(RecordKey::Version(resource));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_api::application::KeepRevision;
+
+    use super::*;
+    use crate::state::KernelRecord;
+    use crate::state::testing::{Cluster, blob, create, image, kernel};
+
+    fn versions(state: &State) -> Vec<String> {
+        let keys = state.keys().into_iter().filter(|key| matches!(key, RecordKey::Version(_)));
+        keys.map(|key| key.to_string()).collect()
+    }
+
+    #[test]
+    fn of_two_changes_that_expect_the_same_version_only_the_first_is_applied() {
+        let mut cluster = Cluster::new(16);
+        let resource = Resource::Quota("shop".into());
+        let set = |vms, expected| {
+            let quota = Quota { vms: Some(vms), ..Quota::default() };
+            let command = Box::new(Command::SetQuota { project: "shop".into(), quota });
+            Command::If { resource: resource.clone(), expected, command }
+        };
+        assert_eq!(cluster.run(set(1, Expected::Exists)), Err(Refusal::Version { now: 0 }));
+        cluster.run(set(2, Expected::Version(0))).unwrap();
+        let now = cluster.state.revision();
+        assert_eq!(cluster.run(set(3, Expected::Version(0))), Err(Refusal::Version { now }));
+        cluster.run(set(4, Expected::Version(now))).unwrap();
+        assert!(cluster.run(set(5, Expected::Version(now))).is_err());
+        assert_eq!(cluster.state.quota("shop").vms, Some(4));
+        assert_eq!(set(6, Expected::Exists).level(), CONTROL_LEVEL);
+    }
+
+    #[test]
+    fn a_new_vm_changes_the_version_of_neither_its_node_nor_its_network() {
+        let mut cluster = Cluster::new(16);
+        cluster.run(create(1, "a")).unwrap();
+        for resource in [Resource::Node(1), Resource::Network("default".into())] {
+            assert_eq!(cluster.state.version(&resource), 1, "{resource}");
+        }
+    }
+
+    #[test]
+    fn no_version_is_left_of_what_is_removed_together_with_something_else() {
+        let mut cluster = Cluster::new(16);
+        let own = KernelRecord { kernel: blob(8), image: Some(image("img").blob.digest), ..kernel("img") };
+        cluster.run(Command::PutKernel(Box::new(own))).unwrap();
+        cluster.run(Command::DeleteImage { name: "img".into() }).unwrap();
+        // The second application takes the room of the first.
+        for application in ["a", "b"] {
+            let revision = Some(KeepRevision { complete: true, content: "x".repeat(600 << 10) });
+            let (project, application) = ("shop".to_owned(), application.to_owned());
+            cluster.run(Command::KeepRevision { project, application, revision }).unwrap();
+        }
+        assert_eq!(versions(&cluster.state), ["version/application/shop/b", "version/kernel/default"]);
+    }
+
+    #[test]
+    fn below_its_feature_level_the_state_has_no_versions() {
+        assert_eq!(versions(&Cluster::at_level(16, CONTROL_LEVEL - 1).state), [""; 0]);
+    }
+}

@@ -1,0 +1,281 @@
+//! Idempotency keys and `If-Match` on all routes that change something.
+
+use blixard_agent_api::{Epoch, KeptVolume, Phase};
+use blixard_api::VmId;
+use blixard_tests::sim_agent::Manner;
+use serde_json::{Value, json};
+
+use crate::common::three::{founder_with_agent, join_token, joined, without_agents};
+use crate::common::{Answer, Node, VMS, create, id, kernel};
+use crate::images::image_with_kernel;
+use crate::named_volumes::disk;
+use crate::release::restored;
+use crate::rights::{fits, reference};
+
+/// Requests that change nothing, or for which the reference says that the key has no effect.
+const WITHOUT_KEY: &[&str] = &[
+    "POST P/vms/web:exec",
+    "POST P/vms/web:console",
+    "POST P/volumes/data:export",
+    "POST /v1/policies:test",
+    "POST /v1/images:pull",
+    "POST /v1/config:reload",
+    "POST /v1/cluster:init",
+    "POST /v1/cluster:join",
+    "POST /v1/node:join",
+];
+
+fn full(path: &str) -> String {
+    path.strip_prefix("P/").map_or_else(|| path.to_owned(), |rest| format!("/v1/projects/default/{rest}"))
+}
+
+/// Sends changes with both headers, and remembers their routes.
+struct Changes<'a> {
+    node: &'a Node,
+    done: Vec<String>,
+}
+
+impl Changes<'_> {
+    /// The `ETag` of what is at this path. Join tokens have no path of their own.
+    fn tag(&self, resource: &str) -> String {
+        if resource == "join token" {
+            return "\"1\"".into();
+        }
+        let read = self.node.get(&full(resource));
+        if read.status == 404 { "\"0\"".into() } else { read.header("etag").unwrap() }
+    }
+
+    /// `resource` is what `If-Match` is about, or empty if the request has none.
+    fn bytes(&mut self, request: &str, body: &[u8], resource: &str) -> Answer {
+        let (method, path) = request.split_once(' ').unwrap();
+        let ask = |headers: &[(&str, &str)]| self.node.ask(method, &full(path), headers, body);
+        let key = format!("key-{}", self.done.len());
+        let tag = (!resource.is_empty()).then(|| self.tag(resource));
+        let mut headers = vec![("Idempotency-Key", key.as_str())];
+
+        let outdated = ask(&[headers[0], ("If-Match", "\"999999\"")]);
+        if let Some(tag) = &tag {
+            assert_eq!(outdated.status, 412, "{request}: {}", outdated.text());
+            headers.push(("If-Match", tag.as_str()));
+        } else {
+            assert_eq!(outdated.status, 422, "{request}: {}", outdated.text());
+            assert_eq!(outdated.details()[0].0, "if-match", "{request}");
+        }
+
+        let first = ask(&headers);
+        assert!(first.status < 300, "{request}: {}", first.text());
+        let is_about_another =
+            [":fork", ":tag", ":kernel", "data:restore"].iter().any(|end| path.ends_with(*end));
+        // The rotation continues by itself.
+        if tag.is_some() && method != "DELETE" && !is_about_another && !path.ends_with("authority") {
+            assert_eq!(first.header("etag"), Some(self.tag(resource)), "{request}");
+        }
+
+        let again = ask(&headers);
+        if method == "POST" && path.ends_with("tokens") {
+            assert!(again.status == 409 && again.text().contains("only once"), "{}", again.text());
+        } else {
+            let seen = |answer: &Answer| (answer.status, answer.revision(), answer.header("etag"));
+            assert_eq!(seen(&again), seen(&first), "{request}: {}", again.text());
+        }
+        self.done.push(request.to_owned());
+        first
+    }
+
+    fn all(&mut self, table: &[(&str, Value, &str)]) {
+        for (request, body, resource) in table {
+            let body = if body.is_null() { String::new() } else { body.to_string() };
+            self.bytes(request, body.as_bytes(), resource);
+        }
+    }
+
+    fn wait(&self, path: &str) {
+        let reached = self.node.get(&full(path));
+        assert_eq!(reached.status, 200, "{path}: {}", reached.text());
+    }
+}
+
+#[test]
+fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected_version() {
+    let (node, agent) = founder_with_agent();
+    let mut changes = Changes { node: &node, done: Vec::new() };
+    let none = || Value::Null;
+    let vm_id = |number| id(number).parse::<VmId>().unwrap();
+
+    let debian = "/v1/images/debian";
+    changes.bytes("POST /v1/kernels?name=other", &kernel(), "/v1/kernels/other");
+    changes.bytes("POST /v1/images?name=debian", &image_with_kernel(), debian);
+    changes.all(&[
+        ("POST /v1/images/debian:kernel", none(), debian),
+        ("DELETE /v1/kernels/debian", none(), "/v1/kernels/debian"),
+        ("POST /v1/images/debian:tag", json!({"name": "linux"}), debian),
+        ("DELETE /v1/images/debian", none(), debian),
+    ]);
+
+    let web = "P/vms/web";
+    changes.all(&[("POST P/vms", create(1, "web"), "")]);
+    changes.wait("P/vms/web?wait=ready");
+    changes.all(&[
+        ("POST P/vms/web:fork", json!({"id": id(2), "name": "copy", "suspended": true}), web),
+        ("PATCH P/vms/web", json!({"spec": {"labels": {"a": "b"}}}), web),
+        ("POST P/vms/web:restart", none(), web),
+        ("POST P/vms/web:stop", none(), web),
+        ("POST P/vms/web:start", none(), web),
+        ("POST P/vms/web:stop", none(), web),
+    ]);
+    changes.wait("P/vms/web?wait=stopped");
+
+    let data = "P/volumes/data";
+    let volume = json!({"id": id(3), "name": "data", "node": "one", "size_mib": 16, "import": true});
+    changes.all(&[("POST P/volumes", volume, "")]);
+    agent.wait_for_plan(|plan| plan.volumes.len() == 1).unwrap();
+    changes.bytes("POST P/volumes/data:import", &disk(), data);
+    changes.all(&[
+        ("POST P/volumes/data:restore", json!({"vm": "web"}), data),
+        ("POST P/volumes/data:grow", json!({"size_mib": 32}), data),
+        ("DELETE P/volumes/data", none(), data),
+    ]);
+    assert_eq!(agent.restored().len(), 1);
+
+    for (number, epoch) in [(100, 1), (101, 1), (102, 0)] {
+        agent.keep(KeptVolume {
+            id: vm_id(number),
+            vm: vm_id(number + 100),
+            name: "old".into(),
+            epoch: Epoch(epoch),
+            size_bytes: 1 << 30,
+            since_ms: 5,
+            went_back: false,
+        });
+    }
+    node.until("they are listed", || node.get("/v1/volumes").json()["items"][2].is_object());
+    changes.bytes(&format!("POST /v1/volumes/{}:attach", id(100)), br#"{"vm": "web"}"#, "");
+    changes.bytes(&format!("DELETE /v1/volumes/{}", id(101)), b"", "");
+    changes.bytes(&format!("POST /v1/volumes/{}:adopt", id(102)), b"{}", "");
+
+    agent.set_manner(Manner::Manual);
+    assert!(agent.happen(vm_id(2), |vm| vm.phase = Phase::Suspended));
+    changes.wait("P/vms/copy?wait=suspended");
+    changes.all(&[
+        ("POST P/vms/web:restore", json!({"snapshot": "copy"}), web),
+        ("DELETE P/vms/web?force=true", none(), web),
+    ]);
+
+    let (db, nightly, shop) = ("P/networks/db", "P/jobs/nightly", "P/applications/shop");
+    let job = |schedule: &str| {
+        let mut job = create(4, "nightly");
+        job["settings"] = json!({ "schedule": schedule });
+        job
+    };
+    let policy = json!({"text": "forbid (principal, action, resource);"});
+    changes.all(&[
+        ("POST P/networks", json!({"name": "db"}), ""),
+        ("POST P/networks/db:allow", json!({"from": "default"}), db),
+        ("POST P/networks/db:deny", json!({"from": "default"}), db),
+        ("DELETE P/networks/db", none(), db),
+        ("POST P/jobs", job("0 0 1 1 *"), ""),
+        ("PUT P/jobs/nightly", job("0 0 2 1 *"), nightly),
+        ("POST P/jobs/nightly:pause", none(), nightly),
+        ("POST P/jobs/nightly:resume", none(), nightly),
+        ("POST P/jobs/nightly:run", none(), nightly),
+        ("DELETE P/jobs/nightly", none(), nightly),
+        ("PUT P/secrets/key", json!("hush"), "P/secrets/key"),
+        ("POST /v1/cluster:rotate-secret-key", none(), ""),
+        ("DELETE P/secrets/key", none(), "P/secrets/key"),
+        ("PUT P/quota", json!({"vms": 9}), "P/quota"),
+        ("PUT P/quota", json!({}), "P/quota"),
+        ("PUT P/applications/shop", json!({"content": "a"}), shop),
+        ("DELETE P/applications/shop", none(), shop),
+        ("PUT P/policies/p", policy.clone(), "P/policies/p"),
+        ("DELETE P/policies/p", none(), "P/policies/p"),
+        ("PUT /v1/policies/p", policy, "/v1/policies/p"),
+        ("DELETE /v1/policies/p", none(), "/v1/policies/p"),
+        ("POST /v1/images:prune", json!({}), ""),
+        ("POST /v1/tokens", json!({"name": "ci"}), "/v1/tokens/ci"),
+        ("DELETE /v1/tokens/ci", none(), "/v1/tokens/ci"),
+    ]);
+    let made = changes.bytes("POST /v1/join-tokens", b"{}", "").json();
+    changes.bytes(&format!("DELETE /v1/join-tokens/{}", made["name"].as_str().unwrap()), b"", "join token");
+
+    let _two = joined("two", &join_token(&node));
+    let (two, cluster) = ("/v1/nodes/two", "/v1/cluster");
+    changes.all(&[
+        ("POST /v1/nodes/two:cordon", none(), two),
+        ("POST /v1/nodes/two:drain", none(), two),
+        ("POST /v1/nodes/two:uncordon", none(), two),
+        ("POST /v1/nodes/two:reboot", json!({"for_ms": 1000}), two),
+        ("PUT /v1/nodes/two/policy", json!({"cost": 7}), "/v1/nodes/two/policy"),
+        ("POST /v1/nodes/two:down", none(), two),
+        ("DELETE /v1/nodes/two", none(), two),
+        ("POST /v1/cluster:transfer-leader", json!({"to": "one"}), ""),
+        ("POST /v1/cluster:limit-down", json!({"percent": 50, "within_ms": 1000}), cluster),
+        ("POST /v1/cluster:raise-level", json!({}), cluster),
+        ("POST /v1/cluster:rotate-authority", none(), cluster),
+    ]);
+
+    let requests = || changes.done.iter().map(String::as_str).chain(WITHOUT_KEY.iter().copied());
+    let is_missing =
+        |route: &&str| !route.starts_with("GET") && !requests().any(|request| fits(route, request));
+    assert_eq!(reference().into_iter().filter(is_missing).collect::<Vec<_>>(), [""; 0]);
+}
+
+#[test]
+fn of_changes_that_expect_the_same_version_at_different_nodes_one_is_made() {
+    let nodes = without_agents();
+    let path = full("P/quota");
+    let tag = nodes[0].ask("PUT", &path, &[], br#"{"vms": 9}"#).header("etag").unwrap();
+    let set = |node: &Node| node.ask("PUT", &path, &[("If-Match", tag.as_str())], br#"{"vms": 8}"#).status;
+    let mut statuses: Vec<u16> = std::thread::scope(|scope| {
+        let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || set(node))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    });
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 412, 412]);
+}
+
+#[test]
+fn a_token_that_is_requested_at_several_nodes_with_one_key_is_created_and_shown_once() {
+    let nodes = without_agents();
+    let ask = |node: &Node| node.ask("POST", "/v1/join-tokens", &[("Idempotency-Key", "k")], b"");
+    let mut answers: Vec<Answer> = std::thread::scope(|scope| {
+        let threads: Vec<_> = nodes.iter().map(|node| scope.spawn(move || ask(node))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    });
+    answers.sort_by_key(|answer| answer.status);
+    assert_eq!(answers.iter().map(|answer| answer.status).collect::<Vec<_>>(), [201, 409, 409]);
+    let listed = nodes[0].get("/v1/join-tokens").json()["items"].clone();
+    assert_eq!((&listed[0]["name"], &listed[1]), (&answers[0].json()["name"], &Value::Null));
+}
+
+#[test]
+fn a_star_asks_for_any_version_and_zero_for_a_resource_that_does_not_exist() {
+    let (node, _agent) = Node::with_agent(Manner::Prompt);
+    for (path, body) in [("P/secrets/key", "hush"), ("P/applications/shop", r#"{"content": "a"}"#)] {
+        let put = |tag: &str| node.ask("PUT", &full(path), &[("If-Match", tag)], body.as_bytes()).status;
+        assert_eq!(["*", "0", "0", "*", "W/\"1\""].map(put), [412, 200, 412, 200, 422], "{path}");
+    }
+    node.create(1, "web");
+    assert_eq!(node.ask("POST", &format!("{VMS}/web:stop"), &[("If-Match", "*")], b"").status, 200);
+}
+
+#[test]
+fn a_cluster_of_an_older_release_accepts_all_keys_and_refuses_conditions_that_it_cannot_check() {
+    let node = restored();
+    let quota = full("P/quota");
+    let set = |header: (&str, &str)| node.ask("PUT", &quota, &[header], br#"{"vms": 99}"#);
+    assert_eq!(node.get(&quota).header("etag"), None);
+    let refused = set(("If-Match", "1"));
+    assert!(refused.status == 409 && refused.text().contains("feature level 13"), "{}", refused.text());
+    assert_eq!(set(("Idempotency-Key", "quota")).status, 200);
+    assert_eq!(node.ask("POST", "/v1/images:prune", &[("Idempotency-Key", "prune")], b"{}").status, 200);
+
+    let vm = format!("{VMS}/vm-4");
+    let fork = json!({"id": id(100)}).to_string();
+    assert_eq!(node.ask("POST", &format!("{vm}:fork"), &[("If-Match", "9")], fork.as_bytes()).status, 412);
+    let tag = node.get(&vm).header("etag").unwrap();
+    assert_eq!(node.ask("POST", &format!("{vm}:stop"), &[("If-Match", tag.as_str())], b"").status, 200);
+
+    assert_eq!(node.post("/v1/cluster:raise-level", &json!({})).status, 200);
+    assert_eq!(node.get(&quota).header("etag").as_deref(), Some("\"1\""));
+    assert_eq!([set(("If-Match", "1")).status, set(("If-Match", "1")).status], [200, 412]);
+}
