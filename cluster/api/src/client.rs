@@ -304,7 +304,7 @@ impl Client {
         self.delete(format!("/v1/kernels/{}", escape(name))).await
     }
 
-    /// Watches changes after revision `after`. The first [`Watch::next`] connects.
+    /// Watches changes of VMs after revision `after`. The first [`Watch::next`] connects.
     pub fn watch(&self, after: u64) -> Watch {
         Watch::new(self.host.clone(), after)
     }

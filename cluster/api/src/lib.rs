@@ -228,6 +228,11 @@
 //! | `POST /v1/config:reload` | [`server::Reloaded`]: the node has read its settings again |
 //! | `GET /metrics` | metrics in the text format of Prometheus, or in OpenMetrics |
 //!
+//! * `/v1/watch` takes `?kinds=` with `all`, or with names of [`watch::Kind`]s and commas between them. The
+//!   default is `vm`. Without `after` it begins at the present revision.
+//! * A watch can continue at any node, also after a restart. Each node keeps the newest 8,192 changes, and up
+//!   to 16 MiB of them on its disk. It has none from before it got a copy of the state instead of the log.
+//!
 //! # What requests share
 //!
 //! * Each response has a [`REVISION_HEADER`]. A read with `?min_revision=R` waits until the node has applied

@@ -364,7 +364,7 @@ impl Api {
         if known() { Ok(()) } else { Err(Refusal::NoToken.into()) }
     }
 
-    fn status(&self) -> ClusterStatus {
+    pub(super) fn status(&self) -> ClusterStatus {
         let numbers = self.consensus.numbers();
         let (voters, _) = self.consensus.standing();
         let state = self.consensus.replica().state();

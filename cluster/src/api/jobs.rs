@@ -230,7 +230,7 @@ fn job_answer(api: &Api, status: StatusCode, revision: u64, done: Answer) -> Res
     Ok(conditions::change_answer(&state, &resource(&job), status, revision, &view(&job)))
 }
 
-fn view(job: &JobRecord) -> JobView {
+pub(super) fn view(job: &JobRecord) -> JobView {
     JobView {
         id: job.id,
         name: job.name.clone(),

@@ -149,7 +149,7 @@ fn no_network(name: &str) -> Failure {
     Failure::not_found(format!("there is no network {name:?}")).suggest("blixard network ls")
 }
 
-fn view(state: &ClusterState, network: &NetworkRecord) -> NetworkView {
+pub(super) fn view(state: &ClusterState, network: &NetworkRecord) -> NetworkView {
     let project = network.project();
     let named = |name: &String| match split_name(DEFAULT_PROJECT, name) {
         (own, name) if own == project => name.to_owned(),

@@ -80,7 +80,7 @@ fn in_use(vm: &VmRecord) -> BTreeSet<&str> {
 }
 
 /// The views of secrets of a project as far as the state has them, and the nodes on which VMs use them.
-fn views(
+pub(super) fn views(
     state: &ClusterState,
     project: &str,
     secrets: &[Arc<SecretRecord>],

@@ -1,6 +1,6 @@
 //! Changes as they happen, one JSON text per line.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,18 +10,20 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse, Response};
 use blixard_api::REVISION_HEADER;
-use blixard_api::watch::{self, Event};
-use blixard_policy::Action;
+use blixard_api::project::QuotaView;
+use blixard_api::watch::{self, Event, Kind};
+use blixard_policy::{Action, Resource};
 use futures::stream;
 use tokio::time::Instant;
 
-use super::Shared;
 use super::error::Failure;
 use super::names::without_secrets;
 use super::permit::Grant;
 use super::query::Parameters;
 use super::view::view;
-use crate::raft::replica::{Change, Changed, Compacted};
+use super::{Api, Shared, images, jobs, kernels, named_volumes, networks, nodes, secrets};
+use crate::raft::replica::Compacted;
+use crate::state::changes::{Change, Changed, Item};
 use crate::watch::Receiver;
 
 /// Time after which an idle connection gets a heartbeat: less than the 15 s that the API promises.
@@ -35,24 +37,30 @@ pub async fn watch(
     Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
-    let parameters = Parameters::of(request.uri(), &["after"])?;
+    // The name server may read all VMs, and nothing else.
+    let possible: &[&str] = if caller.is_names() { &["after"] } else { &["after", "kinds"] };
+    let parameters = Parameters::of(request.uri(), possible)?;
+    let kinds = kinds(&parameters)?;
     let revisions = api.consensus.replica().revisions();
-    let now = *revisions.borrow();
+    let mut now = *revisions.borrow();
     let after = parameters.number("after", 0, u64::MAX)?.unwrap_or(now);
-    let gone = |Compacted { forgotten }: Compacted| {
-        Failure::compacted(format!(
-            "some changes after revision {after} are no longer kept; those after {forgotten} are"
-        ))
-        .suggest("list the VMs, then watch from the revision of that list")
-    };
-    api.consensus.replica().changes_after(after, 1).map_err(gone)?;
     if after > now {
-        // The client has a later revision than this node: from before a restore, or from another cluster.
-        return Err(Failure::compacted(format!("this node has reached revision {now}, not {after}"))
-            .suggest("list the VMs, then watch from the revision of that list"));
+        // The client may come from a node that is ahead of this one.
+        api.catch_up().await?;
+        now = *revisions.borrow();
     }
+    let gone = |text: String| {
+        Failure::compacted(text).suggest("list the resources, then watch from the revision of that list")
+    };
+    if after > now {
+        // The revision is from before a restore, or from another cluster.
+        return Err(gone(format!("the cluster has reached revision {now}, not {after}")));
+    }
+    api.consensus.replica().changes_after(after, 1).map_err(|Compacted { forgotten }| {
+        gone(format!("some changes after revision {after} are no longer kept; those after {forgotten} are"))
+    })?;
     let (ready, beat) = (VecDeque::new(), Instant::now() + BEAT);
-    let watcher = Watcher { api: Arc::clone(&api), caller, revisions, after, ready, beat };
+    let watcher = Watcher { api: Arc::clone(&api), caller, kinds, revisions, after, ready, beat };
     let lines = stream::unfold(watcher, |mut watcher| async move {
         let line = watcher.next().await?;
         Some((Ok::<Bytes, std::io::Error>(line), watcher))
@@ -65,11 +73,26 @@ pub async fn watch(
     Ok(response)
 }
 
+/// The kinds that a request asks for. The default is VMs, because older clients cannot read other events.
+fn kinds(parameters: &Parameters) -> Result<BTreeSet<Kind>, Failure> {
+    let text = parameters.text("kinds")?.unwrap_or(Kind::Vm.name());
+    if text == "all" {
+        return Ok(Kind::ALL.into());
+    }
+    let named = text.split(',').map(|name| Kind::ALL.into_iter().find(|kind| kind.name() == name));
+    named.collect::<Option<_>>().ok_or_else(|| {
+        let all = Kind::ALL.map(Kind::name).join(", ");
+        Failure::field("kinds", "bad_format", format!("all is possible, or some of these with commas: {all}"))
+    })
+}
+
 struct Watcher {
     api: Shared,
-    /// It gets only changes of VMs that it may read.
+    /// It gets only changes of resources that it may read.
     caller: Grant,
+    kinds: BTreeSet<Kind>,
     revisions: Receiver<u64>,
+    /// The changes up to this revision are sent or in `ready`.
     after: u64,
     ready: VecDeque<Change>,
     /// When the next heartbeat is due.
@@ -80,28 +103,22 @@ impl Watcher {
     /// The next line. `None` ends the answer: the node stops, or the client was too slow and must restart.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
-            if let Some(change) = self.ready.pop_front() {
-                self.after = change.revision;
-                let is_last = self.ready.front().is_none_or(|next| next.revision != self.after);
-                if is_visible(&self.caller, &change) {
-                    self.beat = Instant::now() + BEAT;
-                    let mut event = self.event(change);
-                    // A client that is interrupted here continues after this revision, and must get the rest.
-                    if !is_last {
-                        event.revision = event.revision.saturating_sub(1);
-                    }
-                    return line(&event);
-                }
-                // Not between two changes of one revision: a heartbeat says that all of them were sent.
-                if is_last && Instant::now() >= self.beat {
-                    return self.heartbeat();
-                }
-                continue;
+            if let Some(Change { revision, what }) = self.ready.pop_front() {
+                // A client that is interrupted here continues after this revision, and must get the rest.
+                let has_more = self.ready.front().is_some_and(|next| next.revision == revision);
+                let revision = revision.saturating_sub(u64::from(has_more));
+                let change = self.shown(&what)?;
+                return self.line(revision, change);
             }
             let known = *self.revisions.borrow_and_update();
-            let changes = self.api.consensus.replica().changes_after(self.after, BATCH).ok()?;
-            if !changes.is_empty() {
+            let mut changes = self.api.consensus.replica().changes_after(self.after, BATCH).ok()?;
+            if let Some(last) = changes.last() {
+                self.after = last.revision;
                 self.caller.renew();
+                changes.retain(|change| self.is_wanted(&change.what));
+                if changes.is_empty() && Instant::now() >= self.beat {
+                    return self.line(self.after, watch::Change::Beat);
+                }
                 self.ready.extend(changes);
                 continue;
             }
@@ -109,43 +126,105 @@ impl Watcher {
                 () = self.api.stop.cancelled() => return None,
                 changed = self.revisions.changed() => changed.ok()?,
                 () = tokio::time::sleep_until(self.beat) => {
-                    self.after = known;
-                    return self.heartbeat();
+                    self.after = self.after.max(known);
+                    return self.line(self.after, watch::Change::Beat);
                 }
             }
         }
     }
 
-    /// A heartbeat. All changes up to its revision have been sent, so the client may continue there.
-    fn heartbeat(&mut self) -> Option<Bytes> {
+    fn line(&mut self, revision: u64, change: watch::Change) -> Option<Bytes> {
         self.beat = Instant::now() + BEAT;
-        line(&Event { revision: self.after, change: watch::Change::Beat })
+        let mut text = serde_json::to_vec(&Event { revision, change }).ok()?;
+        text.push(b'\n');
+        Some(text.into())
     }
 
-    fn event(&self, Change { revision, what }: Change) -> Event {
-        let change = match what {
+    fn is_wanted(&self, what: &Changed) -> bool {
+        match what {
+            Changed::Vm(vm) | Changed::VmGone(vm) => {
+                self.kinds.contains(&Kind::Vm)
+                    && self.caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels)
+            }
+            Changed::Item(item) | Changed::ItemGone(item) => {
+                self.kinds.contains(&item.place().0) && may_read(&self.api, &self.caller, item)
+            }
+        }
+    }
+
+    fn shown(&self, what: &Changed) -> Option<watch::Change> {
+        Some(match what {
             Changed::Vm(vm) => {
                 let host = self.api.local.host();
                 let state = self.api.consensus.replica().state();
-                let view = view(&self.api, &state, &host, &vm);
+                let view = view(&self.api, &state, &host, vm);
                 let is_names = self.caller.is_names();
                 watch::Change::Vm(Box::new(if is_names { without_secrets(view) } else { view }))
             }
             Changed::VmGone(vm) => {
                 watch::Change::VmGone { project: vm.project.clone(), name: vm.name.clone(), id: vm.id }
             }
-        };
-        Event { revision, change }
+            Changed::Item(item) => item_view(&self.api, item)?,
+            Changed::ItemGone(item) => {
+                let (kind, project, name) = item.place();
+                let name = match item {
+                    Item::JoinToken(token) => nodes::join_token_view(token).name,
+                    _ => name.to_owned(),
+                };
+                watch::Change::Gone { kind, project: project.to_owned(), name }
+            }
+        })
     }
 }
 
-fn is_visible(caller: &Grant, change: &Change) -> bool {
-    let (Changed::Vm(vm) | Changed::VmGone(vm)) = &change.what;
-    caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels)
+/// Whether the caller could read the item with a `GET`.
+fn may_read(api: &Api, caller: &Grant, item: &Item) -> bool {
+    let (_, project, name) = item.place();
+    let reads = |action| caller.reads(action, project, name, &BTreeMap::new());
+    // `Grant::reads` is only for actions that viewers, and no others, may take.
+    let may = |action| {
+        let Some(principal) = caller.principal() else { return caller.is_host() };
+        let rules = api.guard.rules.of(api.consensus.replica().state().policies());
+        rules.decide(principal, action, &Resource::of(action, project, name)).permits()
+    };
+    match item {
+        Item::Volume(volume) => caller.reads(Action::VolumeRead, project, name, &volume.labels),
+        Item::Job(job) => caller.reads(Action::JobRead, project, name, &job.spec.labels),
+        Item::Network(_) => reads(Action::NetworkRead),
+        Item::Secret(_) => reads(Action::SecretRead),
+        Item::Application(..) => reads(Action::ApplicationRead),
+        Item::Quota(..) => reads(Action::QuotaRead),
+        Item::Node(_) => reads(Action::NodeRead),
+        Item::Cluster { .. } => reads(Action::ClusterRead),
+        Item::Image(_) => may(Action::ImageRead),
+        Item::Kernel(_) => may(Action::KernelRead),
+        Item::Policy(_) => may(Action::PolicyRead),
+        Item::Token(_) => may(Action::TokenList),
+        Item::JoinToken(_) => may(Action::JoinTokenList),
+    }
 }
 
-fn line(event: &Event) -> Option<Bytes> {
-    let mut text = serde_json::to_vec(event).ok()?;
-    text.push(b'\n');
-    Some(text.into())
+fn item_view(api: &Api, item: &Item) -> Option<watch::Change> {
+    let state = || api.consensus.replica().state();
+    Some(match item {
+        Item::Volume(volume) => watch::Change::Volume(Box::new(named_volumes::view(&state(), volume))),
+        Item::Network(network) => watch::Change::Network(Box::new(networks::view(&state(), network))),
+        Item::Job(job) => watch::Change::Job(Box::new(jobs::view(job))),
+        Item::Secret(secret) => {
+            let (mut views, _) = secrets::views(&state(), &secret.project, std::slice::from_ref(secret));
+            watch::Change::Secret(Box::new(views.pop()?))
+        }
+        Item::Application(application, _) => watch::Change::Application(Box::new(application.clone())),
+        Item::Quota(project, quota) => {
+            let used = state().usage(project);
+            watch::Change::Quota(Box::new(QuotaView { project: project.clone(), quota: *quota, used }))
+        }
+        Item::Image(image) => watch::Change::Image(Box::new(images::view(image))),
+        Item::Kernel(kernel) => watch::Change::Kernel(Box::new(kernels::view(kernel))),
+        Item::Node(node) => watch::Change::Node(Box::new(api.node_view(&state(), node))),
+        Item::Policy(policy) => watch::Change::Policy(Box::new(policy.as_ref().clone())),
+        Item::Token(token) => watch::Change::Token(Box::new(nodes::api_token_view(token))),
+        Item::JoinToken(token) => watch::Change::JoinToken(Box::new(nodes::join_token_view(token))),
+        Item::Cluster { .. } => watch::Change::Cluster(Box::new(api.status())),
+    })
 }

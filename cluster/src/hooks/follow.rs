@@ -220,12 +220,13 @@ impl Follower {
         };
         let mut found = Vec::new();
         for change in changes {
+            self.revision = change.revision;
             let new = match &change.what {
                 Changed::Vm(vm) => self.starts.see(vm),
                 Changed::VmGone(vm) => self.starts.gone(vm.id),
+                Changed::Item(_) | Changed::ItemGone(_) => continue,
             };
             found.extend(new.into_iter().filter(|_| change.revision > done));
-            self.revision = change.revision;
         }
         found
     }

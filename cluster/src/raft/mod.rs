@@ -22,6 +22,7 @@
 //!
 //! [`Consensus`] is the handle: it proposes commands and returns their results once they are applied.
 
+mod change_file;
 pub mod codec;
 pub mod db;
 pub mod heartbeat;

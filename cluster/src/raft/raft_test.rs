@@ -312,9 +312,10 @@ async fn watchers_are_notified_of_vms_that_are_removed_with_their_node() {
     let changes = replica.changes_after(last - 1, 10).unwrap();
     let names = changes.iter().map(|change| match &change.what {
         replica::Changed::VmGone(vm) => (change.revision, vm.name.as_str()),
+        replica::Changed::ItemGone(node) => (change.revision, node.place().2),
         other => panic!("{other:?}"),
     });
-    assert_eq!(names.collect::<Vec<_>>(), [(last, "a"), (last, "b")]);
+    assert_eq!(names.collect::<Vec<_>>(), [(last, "a"), (last, "b"), (last, "one")]);
 }
 
 #[test]

@@ -3,43 +3,44 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use blixard_api::VmId;
 use blixard_vmm_api::locks::ignore_poison;
 
+use super::change_file::{ChangeFile, Span};
 use super::history::Events;
 use crate::audit::AuditLog;
 use crate::clock::Clock;
-use crate::state::{State, VmRecord};
+use crate::state::State;
+use crate::state::changes::Tracker;
+pub use crate::state::changes::{Change, Changed};
 use crate::watch;
 
-/// Most changes of VMs that are remembered for watchers that reconnect.
+/// Most changes that are remembered for watchers that reconnect.
 pub const HISTORY_MAX: usize = 8192;
-
-/// One change of one VM.
-#[derive(Debug, Clone)]
-pub struct Change {
-    /// The revision after the change.
-    pub revision: u64,
-    /// What changed.
-    pub what: Changed,
-}
-
-/// What changed.
-#[derive(Debug, Clone)]
-pub enum Changed {
-    /// The new record of a VM.
-    Vm(Arc<VmRecord>),
-    /// The last record of a VM that is gone.
-    VmGone(Arc<VmRecord>),
-}
 
 #[derive(Debug, Default)]
 struct History {
     changes: VecDeque<Change>,
     /// Newest revision whose change is no longer remembered.
     forgotten: u64,
+}
+
+impl History {
+    fn add(&mut self, changes: Vec<Change>) {
+        self.changes.extend(changes);
+        while self.changes.len() > HISTORY_MAX {
+            if let Some(oldest) = self.changes.pop_front() {
+                self.forgotten = oldest.revision;
+            }
+        }
+    }
+
+    /// How many changes there are up to a revision.
+    fn up_to(&self, revision: u64) -> usize {
+        self.changes.partition_point(|change| change.revision <= revision)
+    }
 }
 
 /// A watcher asks for changes that are no longer remembered.
@@ -59,6 +60,8 @@ pub struct Replica {
     /// Newest revision that a restart does not undo.
     stored: AtomicU64,
     history: Mutex<History>,
+    tracker: Mutex<Tracker>,
+    file: Option<Mutex<ChangeFile>>,
     events: Events,
     audit: AuditLog,
     /// When the newest start of each VM was applied here: number of the start, microseconds of
@@ -72,6 +75,8 @@ impl Replica {
         let forgotten = state.revision();
         Self {
             events: Events::new(&state),
+            tracker: Mutex::new(Tracker::of(&state)),
+            file: None,
             audit: AuditLog::default(),
             revision: watch::Sender::new(forgotten),
             stored: AtomicU64::new(forgotten),
@@ -86,6 +91,45 @@ impl Replica {
     pub(super) fn with_audit(self, folder: Option<std::path::PathBuf>) -> std::io::Result<Self> {
         let head = self.state().audit_head().seq;
         Ok(Self { audit: AuditLog::open(folder, head)?, ..self })
+    }
+
+    /// The same with the changes that earlier processes have stored in this folder.
+    pub(super) fn with_changes(self, folder: Option<std::path::PathBuf>) -> Self {
+        let Some(folder) = folder else { return self };
+        let incarnation = self.state().incarnation();
+        let (file, stored) = ChangeFile::open(folder, incarnation, self.stored());
+        if let Some(Span { after, changes, .. }) = stored {
+            let mut history = self.history();
+            history.forgotten = after;
+            history.add(changes);
+        }
+        Self { file: Some(Mutex::new(file)), ..self }
+    }
+
+    /// Writes the changes that the file lacks. A failure only makes watchers list again after a restart.
+    pub(super) fn store_changes(&self) {
+        let Some(file) = &self.file else { return };
+        let mut file = ignore_poison(file.lock());
+        let incarnation = self.state().incarnation();
+        let until = *self.revision.borrow();
+        let span = {
+            let history = self.history();
+            let after = file.until().max(history.forgotten);
+            if after >= until {
+                return;
+            }
+            let changes =
+                history.changes.range(history.up_to(after)..history.up_to(until)).cloned().collect();
+            Span { incarnation, after, until, changes }
+        };
+        if let Err(error) = file.append(&span) {
+            tracing::warn!(%error, "cannot store the newest changes for watchers");
+        }
+    }
+
+    /// Finds the changes of each entry. Lock it after the state.
+    pub(super) fn tracker(&self) -> MutexGuard<'_, Tracker> {
+        ignore_poison(self.tracker.lock())
     }
 
     /// Who did what.
@@ -143,10 +187,9 @@ impl Replica {
         if revision < history.forgotten {
             return Err(Compacted { forgotten: history.forgotten });
         }
-        let upto = |revision: u64| history.changes.partition_point(|change| change.revision <= revision);
-        let begin = upto(revision);
+        let begin = history.up_to(revision);
         let last = limit.checked_sub(1).and_then(|more| history.changes.get(begin.saturating_add(more)));
-        let end = last.map_or(history.changes.len(), |last| upto(last.revision));
+        let end = last.map_or(history.changes.len(), |last| history.up_to(last.revision));
         Ok(history.changes.range(begin..end).cloned().collect())
     }
 
@@ -160,20 +203,14 @@ impl Replica {
                     Changed::Vm(vm) if applied.get(&vm.id).is_none_or(|(start, _)| *start != vm.start) => {
                         applied.insert(vm.id, (vm.start, now));
                     }
-                    Changed::Vm(_) => {}
+                    Changed::Vm(_) | Changed::Item(_) | Changed::ItemGone(_) => {}
                     Changed::VmGone(vm) => {
                         applied.remove(&vm.id);
                     }
                 }
             }
             drop(applied);
-            let mut history = self.history();
-            history.changes.extend(changes);
-            while history.changes.len() > HISTORY_MAX {
-                if let Some(oldest) = history.changes.pop_front() {
-                    history.forgotten = oldest.revision;
-                }
-            }
+            self.history().add(changes);
         }
         self.revision.send_replace(revision);
     }
@@ -182,6 +219,7 @@ impl Replica {
     pub(super) fn replace(&self, state: State) {
         let revision = state.revision();
         self.events.replaced(&state, self.clock.now_ms());
+        *self.tracker() = Tracker::of(&state);
         *self.state_mut() = state;
         *self.history() = History { changes: VecDeque::new(), forgotten: revision };
         self.revision.send_replace(revision);
@@ -190,6 +228,8 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
 
     #[test]

@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 
 use super::db::{self, Closed, Db};
 use super::log_store::{io_error, missing_after};
-use super::replica::{Change, Changed, Replica};
+use super::replica::Replica;
 use super::storage::{self, Storage, blocking, blocking_here};
 use super::types::{Applied, Entry, LogId, SnapshotMeta, StoredMembership, Types};
 use super::writes::Writes;
@@ -289,8 +289,8 @@ impl StateStore {
             let text = format!("these invariants do not hold for the stored state: {}", broken.join("; "));
             return Err(StateError::Read(io::Error::new(io::ErrorKind::InvalidData, text)));
         }
-        let replica =
-            Arc::new(Replica::new(state, clock).with_audit(storage.audit()).map_err(StateError::Audit)?);
+        let replica = Replica::new(state, clock).with_changes(storage.changes());
+        let replica = Arc::new(replica.with_audit(storage.audit()).map_err(StateError::Audit)?);
         let (db, closed) = Db::new(db);
         let pending = Mutex::new(Pending::nothing(applied, membership));
         let shared = Shared { db, replica, pending, writing: Mutex::new(()), writes: Arc::default() };
@@ -374,13 +374,8 @@ impl Shared {
                         let changed = state.take_changed();
                         self.replica.events().note(&state, &proposal, &changed);
                         self.replica.audit().add(state.take_audit_lines());
-                        let present = changed.iter().filter_map(|key| match key {
-                            RecordKey::Vm(id) => state.vm(*id).cloned().map(Changed::Vm),
-                            _ => None,
-                        });
-                        changes.extend(present.map(|what| Change { revision: index, what }));
-                        let removed = state.take_removed().into_iter().map(Changed::VmGone);
-                        changes.extend(removed.map(|what| Change { revision: index, what }));
+                        let removed = state.take_removed();
+                        changes.extend(self.replica.tracker().note(&state, &changed, removed));
                         pending.records.extend(changed);
                         Applied::Command(Box::new(outcome))
                     }
@@ -393,8 +388,9 @@ impl Shared {
             }
         }
         let revision = pending.applied.map_or(0, |id| id.index);
-        drop(pending);
+        // Before a write can take this revision: it stores the published changes with the state.
         self.replica.publish(revision, changes);
+        drop(pending);
         for (responder, applied) in answers {
             if let Some(responder) = responder {
                 responder.send(applied);
@@ -452,6 +448,7 @@ impl Shared {
         let commit = || -> Result<(), redb::Error> {
             // First, because these entries are not applied again once the state is written.
             self.replica.audit().flush();
+            self.replica.store_changes();
             let mut transaction = self.db.begin_write()?;
             transaction.set_durability(Durability::Immediate)?;
             transaction.set_quick_repair(true);

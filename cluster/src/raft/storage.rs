@@ -60,6 +60,11 @@ pub trait Storage: Send + Sync {
         None
     }
 
+    /// The folder for the newest changes, if watches continue after a restart.
+    fn changes(&self) -> Option<PathBuf> {
+        None
+    }
+
     /// Starts the log's writer and does not wait for its end.
     ///
     /// # Errors
@@ -91,6 +96,10 @@ impl Folder {
 impl Storage for Folder {
     fn audit(&self) -> Option<PathBuf> {
         Some(self.0.join(crate::audit::FOLDER))
+    }
+
+    fn changes(&self) -> Option<PathBuf> {
+        Some(self.0.clone())
     }
 
     fn open(&self, name: &str, cache_bytes: usize) -> Result<Database, redb::DatabaseError> {

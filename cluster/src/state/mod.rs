@@ -24,6 +24,7 @@ pub mod apply_project;
 mod apply_reboot;
 mod apply_update;
 mod apply_volume;
+pub mod changes;
 pub mod command;
 pub mod events;
 mod indexes;

@@ -41,4 +41,5 @@ mod traces;
 mod updates;
 mod vms;
 mod volumes;
+mod watch_kinds;
 mod watching;

@@ -68,6 +68,7 @@ fn names_of_ready_vms_resolve_even_while_the_node_is_down() {
     let list = ask("GET", VMS);
     assert!(list.text().contains("10.88.0.2") && !list.text().contains("hidden-text"), "{}", list.text());
     assert_eq!(ask("GET", "/v1/nodes").status, 403);
+    assert_eq!(ask("GET", "/v1/watch?kinds=all").status, 422);
     assert_eq!(ask("GET", &format!("{VMS}/db:logs")).status, 403);
     assert_eq!(ask("DELETE", &format!("{VMS}/db")).status, 403);
 

@@ -78,6 +78,8 @@ fn a_watch_from_a_revision_that_a_restarted_node_no_longer_has_must_start_again(
     let uncut = "blixard_raft{what=\"snapshot\"} 0\n";
     node.until("there is a snapshot", || !node.get("/metrics").text().contains(uncut));
     assert!(node.terminate());
+    // As after a power failure, or an upgrade from a release without this file.
+    std::fs::remove_file(node.folder.path().join("state/raft/changes.jsonl")).unwrap();
     node.start();
     let answer = node.get("/v1/watch?after=1");
     assert_eq!((answer.status, answer.json()["error"].as_str()), (410, Some("compacted")));

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::error::ClientError;
 use super::host::Host;
 use super::transport::{self, Call};
-use crate::watch::{Change, Event};
+use crate::watch::{Change, Event, Kind};
 
 /// Longest line in bytes.
 pub(super) const LINE_BYTES_MAX: usize = 4 << 20;
@@ -56,6 +56,8 @@ impl ByteStream {
 pub struct Watch {
     host: Host,
     after: u64,
+    /// The value of `?kinds=`.
+    kinds: Option<String>,
     lines: Option<Lines<Event>>,
     failures: usize,
 }
@@ -69,7 +71,14 @@ pub(super) struct Lines<T> {
 
 impl Watch {
     pub(super) fn new(host: Host, after: u64) -> Self {
-        Self { host, after, lines: None, failures: 0 }
+        Self { host, after, kinds: None, lines: None, failures: 0 }
+    }
+
+    /// Watches these kinds of resources instead of VMs. A node of an older release refuses that with 422.
+    #[must_use]
+    pub fn kinds(self, kinds: &[Kind]) -> Self {
+        let names: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
+        Self { kinds: Some(names.join(",")), lines: None, ..self }
     }
 
     /// Revision of the last change seen.
@@ -109,7 +118,9 @@ impl Watch {
 
     async fn step(&mut self) -> Result<Event, ClientError> {
         if self.lines.is_none() {
-            let mut call = Call::new(Method::GET, format!("/v1/watch?after={}", self.after));
+            let mut path = format!("/v1/watch?after={}", self.after);
+            super::watching::add(&mut path, "kinds", self.kinds.as_deref());
+            let mut call = Call::new(Method::GET, path);
             let response = transport::send(&self.host, &mut call).await?;
             let stream = ByteStream::new(self.host.clone(), response.into_body());
             self.lines = Some(Lines::new(stream));

@@ -8,7 +8,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::*;
 use crate::cluster::CreateToken;
-use crate::watch::Change;
+use crate::watch::{Change, Kind};
 
 /// A server that reads one request per connection, sends the next prepared response, and closes.
 struct Server {
@@ -178,6 +178,15 @@ async fn all_pages_of_a_list_are_one_list_with_the_revision_of_the_first() {
     let page = server.client.list_vms("p", &["a=b".into()]).await.unwrap();
     assert_eq!((page.items.len(), page.revision, page.cursor), (2, 5, None));
     assert!(server.seen()[1].starts_with("GET /v1/projects/p/vms?label=a%3Db&cursor=a%20b HTTP"));
+}
+
+#[tokio::test]
+async fn a_watch_asks_for_its_kinds() {
+    let gone = r#"{"revision":4,"change":{"gone":{"kind":"join_token","name":"a"}}}"#;
+    let server = Server::with(vec![answer("200 OK", &format!("{gone}\n"))]);
+    let event = server.client.watch(3).kinds(&[Kind::Vm, Kind::JoinToken]).next().await.unwrap();
+    assert!(matches!(event.change, Change::Gone { kind: Kind::JoinToken, .. }));
+    assert!(server.seen()[0].starts_with("GET /v1/watch?after=3&kinds=vm%2Cjoin_token HTTP"));
 }
 
 #[tokio::test]

@@ -1,0 +1,225 @@
+//! Derives what watchers see from the changes of records. It depends on the log alone, so all nodes that
+//! apply the same entries have the same changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use blixard_api::policy::PolicyView;
+use blixard_api::project::Quota;
+use blixard_api::watch::{ApplicationChange, Kind};
+use serde::{Deserialize, Serialize};
+
+use super::secret::SecretRecord;
+use super::{
+    ApiTokenRecord, DownLimit, ImageRecord, JobRecord, JoinTokenRecord, KernelRecord, NetworkRecord,
+    NodeRecord, RecordKey, Resource, State, VmRecord, VolumeRecord,
+};
+
+/// One change of one resource.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Change {
+    /// The revision after the change.
+    pub revision: u64,
+    /// What changed.
+    pub what: Changed,
+}
+
+/// What changed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Changed {
+    /// The new record of a VM.
+    Vm(Arc<VmRecord>),
+    /// The last record of a VM that is gone.
+    VmGone(Arc<VmRecord>),
+    /// Another resource as it is now.
+    Item(Item),
+    /// Another resource as it was before its removal.
+    ItemGone(Item),
+}
+
+/// A resource other than a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Item {
+    /// A named volume.
+    Volume(Arc<VolumeRecord>),
+    /// A network.
+    Network(Arc<NetworkRecord>),
+    /// A job.
+    Job(Arc<JobRecord>),
+    /// A secret without its encrypted value, which the history would keep after the removal of the secret.
+    Secret(Arc<SecretRecord>),
+    /// An application, and its version.
+    Application(ApplicationChange, u64),
+    /// A project, and its limits.
+    Quota(String, Quota),
+    /// An image.
+    Image(Arc<ImageRecord>),
+    /// A kernel.
+    Kernel(Arc<KernelRecord>),
+    /// A node.
+    Node(Arc<NodeRecord>),
+    /// A policy.
+    Policy(Arc<PolicyView>),
+    /// An API token.
+    Token(Arc<ApiTokenRecord>),
+    /// A join token.
+    JoinToken(Arc<JoinTokenRecord>),
+    /// The cluster.
+    Cluster {
+        /// Its feature level.
+        feature_level: u32,
+        /// How many nodes may be declared down.
+        down_limit: Option<DownLimit>,
+        /// The version of its authorities.
+        trust_version: u64,
+    },
+}
+
+impl Item {
+    /// Its kind, its project and its name. What it does not have is empty.
+    pub fn place(&self) -> (Kind, &str, &str) {
+        match self {
+            Self::Volume(volume) => (Kind::Volume, &volume.project, &volume.name),
+            Self::Network(network) => (Kind::Network, network.project(), network.own_name()),
+            Self::Job(job) => (Kind::Job, &job.project, &job.name),
+            Self::Secret(secret) => (Kind::Secret, &secret.project, &secret.name),
+            Self::Application(application, _) => (Kind::Application, &application.project, &application.name),
+            Self::Quota(project, _) => (Kind::Quota, project, ""),
+            Self::Image(image) => (Kind::Image, "", &image.name),
+            Self::Kernel(kernel) => (Kind::Kernel, "", &kernel.name),
+            Self::Node(node) => (Kind::Node, "", &node.name),
+            Self::Policy(policy) => {
+                (Kind::Policy, policy.project.as_deref().unwrap_or_default(), &policy.name)
+            }
+            Self::Token(token) => (Kind::Token, "", &token.name),
+            Self::JoinToken(token) => (Kind::JoinToken, "", &token.sha256),
+            Self::Cluster { .. } => (Kind::Cluster, "", ""),
+        }
+    }
+
+    /// Whether watchers need not hear of the difference. Each new VM changes the records of its node and its
+    /// network, and the use of a token changes that of the token.
+    fn looks_like(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Node(a), Self::Node(b)) => {
+                (a.address, a.feature_level, a.cordoned) == (b.address, b.feature_level, b.cordoned)
+                    && (&a.labels, &a.version, &a.offer) == (&b.labels, &b.version, &b.offer)
+            }
+            (Self::Network(a), Self::Network(b)) => (a.v4, a.v6, &a.allowed) == (b.v4, b.v6, &b.allowed),
+            (Self::Token(a), Self::Token(b)) => a.sha256 == b.sha256,
+            _ => self == other,
+        }
+    }
+}
+
+/// The items of each record as they were before the next entry.
+#[derive(Debug, Default)]
+pub struct Tracker(BTreeMap<RecordKey, Vec<Item>>);
+
+impl Tracker {
+    /// Continues from this state.
+    pub fn of(state: &State) -> Self {
+        let records = state.keys().into_iter().map(|key| (state.items(&key), key));
+        Self(records.filter(|(items, _)| !items.is_empty()).map(|(items, key)| (key, items)).collect())
+    }
+
+    /// The changes of a command that has just been applied. It has changed these records and removed these
+    /// VMs.
+    pub fn note(
+        &mut self,
+        state: &State,
+        changed: &BTreeSet<RecordKey>,
+        removed: Vec<Arc<VmRecord>>,
+    ) -> Vec<Change> {
+        let (mut vms, mut gone, mut present) = (Vec::new(), Vec::new(), Vec::new());
+        for key in changed {
+            if let RecordKey::Vm(id) = key {
+                vms.extend(state.vm(*id).cloned().map(Changed::Vm));
+                continue;
+            }
+            let key = if *key == RecordKey::Trust { RecordKey::Cluster } else { key.clone() };
+            let (before, now) = (self.0.remove(&key).unwrap_or_default(), state.items(&key));
+            let is_news = |item: &&Item| find(&before, item).is_none_or(|old| !old.looks_like(item));
+            present.extend(now.iter().filter(is_news).cloned().map(Changed::Item));
+            gone.extend(before.into_iter().filter(|old| find(&now, old).is_none()).map(Changed::ItemGone));
+            if !now.is_empty() {
+                self.0.insert(key, now);
+            }
+        }
+        vms.extend(removed.into_iter().map(Changed::VmGone));
+        // A new volume can take the name of a removed one in the same revision.
+        let all = vms.into_iter().chain(gone).chain(present);
+        all.map(|what| Change { revision: state.revision(), what }).collect()
+    }
+}
+
+/// The item in the same place as another one.
+fn find<'a>(sorted: &'a [Item], other: &Item) -> Option<&'a Item> {
+    sorted.get(sorted.binary_search_by(|item| item.place().cmp(&other.place())).ok()?)
+}
+
+impl State {
+    /// The items in a record, sorted by their places.
+    fn items(&self, key: &RecordKey) -> Vec<Item> {
+        let item = match key {
+            RecordKey::Volume(id) => {
+                self.volumes.get(id).filter(|volume| volume.removed_since == 0).cloned().map(Item::Volume)
+            }
+            RecordKey::Network(name) => self.networks.get(name).cloned().map(Item::Network),
+            RecordKey::Job(id) => self.job(*id).cloned().map(Item::Job),
+            RecordKey::Secret(project, name) => self.secret(project, name).map(|secret| {
+                let mut secret = secret.as_ref().clone();
+                secret.sealed.data = String::new();
+                Item::Secret(Arc::new(secret))
+            }),
+            RecordKey::Image(name) => self.images.get(name).cloned().map(Item::Image),
+            RecordKey::Kernel(name) => self.kernels.get(name).cloned().map(Item::Kernel),
+            RecordKey::Node(id) => self.nodes.get(id).cloned().map(Item::Node),
+            RecordKey::ApiToken(name) => self.api_tokens.get(name).cloned().map(Item::Token),
+            RecordKey::JoinToken(sha256) => self.join_tokens.get(sha256).cloned().map(Item::JoinToken),
+            RecordKey::Cluster => self.cluster.as_ref().map(|cluster| Item::Cluster {
+                feature_level: cluster.feature_level,
+                down_limit: cluster.down_limit,
+                trust_version: self.trust.as_ref().map_or(0, |trust| trust.version),
+            }),
+            RecordKey::Project(project) => return self.items_of_project(project),
+            RecordKey::Policies(project) => return self.items_of_policies(project),
+            RecordKey::Vm(_)
+            | RecordKey::Answer(_)
+            | RecordKey::Trust
+            | RecordKey::Audit
+            | RecordKey::JobOutput(..)
+            | RecordKey::Version(_) => None,
+        };
+        item.into_iter().collect()
+    }
+
+    fn items_of_project(&self, project: &str) -> Vec<Item> {
+        let Some(record) = self.projects.get(project) else { return Vec::new() };
+        let mut newest = BTreeMap::new();
+        for applied in &record.applied {
+            newest.entry(applied.application.as_str()).or_insert(&applied.revision);
+        }
+        let applications = newest.into_iter().map(|(name, revision)| {
+            let (project, name) = (project.to_owned(), name.to_owned());
+            let version = self.configured_at(&Resource::Application(project.clone(), name.clone()));
+            let (at_ms, complete) = (revision.at_ms, revision.complete);
+            Item::Application(ApplicationChange { project, name, at_ms, complete }, version)
+        });
+        let quota = (record.quota != Quota::default()).then(|| Item::Quota(project.to_owned(), record.quota));
+        applications.chain(quota).collect()
+    }
+
+    fn items_of_policies(&self, project: &str) -> Vec<Item> {
+        let policies = self.policies().get(project).into_iter().flat_map(|record| &record.policies);
+        let views = policies.map(|(name, policy)| PolicyView {
+            name: name.clone(),
+            project: (!project.is_empty()).then(|| project.to_owned()),
+            text: policy.text.clone(),
+            changed_at_ms: Some(policy.changed_at_ms),
+        });
+        views.map(|view| Item::Policy(Arc::new(view))).collect()
+    }
+}
