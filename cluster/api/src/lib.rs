@@ -20,7 +20,9 @@
 //! | `POST /v1/projects/{p}/vms/{name}:restore` | [`vm::RestoreVm`] → [`vm::VmView`] |
 //! | `POST /v1/projects/{p}/vms/{name}:exec` | → 101, then exec frames |
 //! | `POST /v1/projects/{p}/vms/{name}:console` | → 101, then bytes of the serial console |
-//! | `GET /v1/projects/{p}/vms/{name}:logs` | → output of the workload, chunked |
+//! | `GET /v1/projects/{p}/vms/{name}:logs` | → output of the workload, chunked; with a handshake 101 |
+//! | `GET /v1/projects/{p}/vms/{name}:exec` | WebSocket handshake → 101, then messages |
+//! | `GET /v1/projects/{p}/vms/{name}:console` | WebSocket handshake → 101, then messages |
 //!
 //! * The `{name}` of a VM is its name, its id, or an unambiguous prefix of its id of at least 4 characters.
 //! * Creating or forking the same VM again returns 200 and the VM that exists.
@@ -38,8 +40,14 @@
 //!   console) or `all`. `?since_ms=N&until_ms=N` selects lines by their time, in milliseconds of Unix time.
 //!   With `?timestamps=true` each line begins with its time, as in RFC 3339, and a space. The serial console
 //!   has no times: its lines then begin with a space only, and are not selected by time.
-//! * `:exec` and `:console` need the header `Upgrade: blixard-stream`. `blixard_vmm_api::guest::frame`
-//!   defines the exec frames.
+//! * `POST` of `:exec` and `:console` needs the header `Upgrade: blixard-stream`.
+//!   `blixard_vmm_api::guest::frame` defines the exec frames.
+//! * `GET` of `:exec`, `:console` and `:logs` with a WebSocket handshake has the messages of [`websocket`].
+//!   A handshake with `Origin` gets 403, unless it comes over TLS and has its token among the subprotocols,
+//!   or the origin is that of its `Host`.
+//! * `GET` of `:exec` takes `?command=` once for the program and for each argument, `?env=NAME=VALUE` for
+//!   each variable, `?workdir=`, `?user=`, `?stdin=true`, and `?tty=true` with `?columns=N&rows=N` (80 and 24
+//!   by default). A terminal always has input.
 //!
 //! # Networks
 //!
@@ -301,6 +309,7 @@ pub mod update;
 pub mod vm;
 pub mod volume;
 pub mod watch;
+pub mod websocket;
 
 pub use blixard_vmm_api::VmId;
 pub use blixard_vmm_api::names::{NAMES_DOMAIN, NAMES_PORT};

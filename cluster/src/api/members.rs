@@ -14,14 +14,17 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header}
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use blixard_api::REVISION_HEADER;
+use blixard_api::{ApiError, BODY_BYTES_MAX, REVISION_HEADER, UPGRADE};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::sync::{Mutex, mpsc};
 
 use super::error::Failure;
 use super::serve::Accept;
 use super::streams::{self, Kind};
+use super::volumes::question;
 use super::{Api, Shared, logs, pull};
 use crate::raft::peer::Stream;
 use crate::state::{NodeId, NodeStatus, VmRecord};
@@ -149,6 +152,28 @@ impl Api {
         self.forward(relation, node, Request::from_parts(parts, Body::empty()), body, longest).await
     }
 
+    /// Opens exec or the console of a VM at its node, for this node to read and write.
+    ///
+    /// # Errors
+    /// The refusal of that node, or 503 if it cannot be reached or does not reply.
+    pub(super) async fn stream_from(&self, node: NodeId, path: &str) -> Result<TokioIo<Upgraded>, Failure> {
+        let mut request = question(Method::POST, path, Body::empty())?;
+        request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+        request.headers_mut().insert(header::UPGRADE, HeaderValue::from_static(UPGRADE));
+        let longest = self.answer_max();
+        let (_, answer) = self.exchange("the VM is on", node, request, Body::empty(), longest).await?;
+        let status = answer.status();
+        let broken =
+            || Failure::unavailable(format!("the answer of the VM's node breaks off after {status}"));
+        if status == StatusCode::SWITCHING_PROTOCOLS {
+            return hyper::upgrade::on(answer).await.map(TokioIo::new).map_err(|_| broken());
+        }
+        let text = axum::body::to_bytes(Body::new(answer.into_body()), BODY_BYTES_MAX);
+        let Ok(Ok(text)) = tokio::time::timeout(longest, text).await else { return Err(broken()) };
+        let body: ApiError = serde_json::from_slice(&text).map_err(|_| broken())?;
+        Err(Failure { status, body: Box::new(body), retry_after_s: None })
+    }
+
     /// Longest wait for the head of another node's answer.
     fn answer_max(&self) -> Duration {
         ms(self.controls.tuning.get().timeouts.request_ms)
@@ -179,6 +204,30 @@ impl Api {
         body: Body,
         longest: Duration,
     ) -> Result<Response, Failure> {
+        let (mut outer, mut answer) = self.exchange(relation, node, request, body, longest).await?;
+        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let there = hyper::upgrade::on(&mut answer);
+            return Ok(streams::upgraded(self, &mut outer, async move {
+                there.await.map(TokioIo::new).map_err(io::Error::other)
+            }));
+        }
+        let mut response = answer.map(Body::new).into_response();
+        // These headers are only about the connection between the nodes (RFC 9110, section 7.6.1).
+        for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
+            response.headers_mut().remove(name);
+        }
+        Ok(response)
+    }
+
+    /// Sends a request to another node. Returns the original request, and the head of the answer.
+    async fn exchange(
+        &self,
+        relation: &str,
+        node: NodeId,
+        request: Request,
+        body: Body,
+        longest: Duration,
+    ) -> Result<(Request, hyper::Response<Incoming>), Failure> {
         let (name, down, revision) = {
             let state = self.consensus.replica().state();
             let record = state.node(node);
@@ -204,24 +253,12 @@ impl Api {
                 tracing::debug!(node, "the connection of a forwarded request failed: {error}");
             }
         });
-        let (mut outer, mut inner) = split(request, body, revision);
+        let (outer, mut inner) = split(request, body, revision);
         if let Some(Ok(value)) = span.context().map(|context| HeaderValue::try_from(context.to_string())) {
             inner.headers_mut().insert(TRACEPARENT, value);
         }
         let answer = tokio::time::timeout(longest, sender.send_request(inner)).await;
-        let mut answer = answer.map_err(|_| failed("does not answer"))?.map_err(broken)?;
-        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-            let there = hyper::upgrade::on(&mut answer);
-            return Ok(streams::upgraded(self, &mut outer, async move {
-                there.await.map(TokioIo::new).map_err(io::Error::other)
-            }));
-        }
-        let mut response = answer.map(Body::new).into_response();
-        // These headers are only about the connection between the nodes (RFC 9110, section 7.6.1).
-        for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
-            response.headers_mut().remove(name);
-        }
-        Ok(response)
+        Ok((outer, answer.map_err(|_| failed("does not answer"))?.map_err(broken)?))
     }
 }
 

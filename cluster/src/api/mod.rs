@@ -8,7 +8,7 @@
 //! * `secrets`, [`secret_keys`], [`secret_delivery`]: secrets, and how they reach nodes and guests
 //! * `hooks`: the hooks that have to agree to a request
 //! * [`placement`]: placement of VMs, and operators' settings for nodes
-//! * [`streams`], [`logs`], [`watch`]: long-running answers
+//! * [`streams`], [`logs`], `websocket`, [`watch`]: long-running answers
 //! * [`named_volumes`], `volume_content`: named volumes and snapshots
 //! * [`volumes`]: kept volumes
 //! * [`stats`], [`events`]: what VMs and hosts use, and what happened to them
@@ -92,6 +92,7 @@ mod volume_refusals;
 pub mod volumes;
 pub mod wait;
 pub mod watch;
+mod websocket;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

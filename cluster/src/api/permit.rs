@@ -250,7 +250,8 @@ pub async fn permit(
     let grant = decide(&api, &sender, route.as_str(), &mut asked).await?;
     request.extensions_mut().insert(grant.clone());
     let is_limited = grant.principal().is_some();
-    let response = if request.method().is_safe() && asked.action != Action::ImageSave {
+    let is_recorded = matches!(asked.action, Action::ImageSave | Action::VmExec | Action::VmConsole);
+    let response = if request.method().is_safe() && !is_recorded {
         next.run(request).await
     } else {
         let witness = Witness::new(&api, asked.action, sender.activity(&api, &asked).await);

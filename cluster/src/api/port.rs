@@ -152,7 +152,10 @@ async fn handshake(tls: &Tls, stream: TcpStream, from: SocketAddr) -> Option<Inb
 async fn authenticate(State(api): State<Shared>, mut request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let said = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let secret = said.and_then(access::bearer);
+    let secret = match said {
+        Some(said) => access::bearer(said),
+        None => super::websocket::offered_token(request.headers()),
+    };
     let caller = if request.method() == Method::POST && path == "/v1/cluster:join" {
         Some(Caller::Applicant)
     } else {

@@ -19,7 +19,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener, UnixSocket};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::body::TUNING;
@@ -75,6 +75,21 @@ impl Room {
 
     async fn until_unused(&self) {
         drop(self.free.acquire_many(u32::try_from(self.size).unwrap_or(u32::MAX)).await);
+    }
+}
+
+/// The place of a connection, in the extensions of its requests. A WebSocket holds it after the upgrade, so
+/// that it counts like a long answer.
+pub(super) struct Place {
+    /// The place is free when this is dropped.
+    _held: oneshot::Sender<()>,
+    gives_way: CancellationToken,
+}
+
+impl Place {
+    /// Completes when the connection must be closed, because there are too many.
+    pub(super) async fn gives_way(&self) {
+        self.gives_way.cancelled().await;
     }
 }
 
@@ -275,8 +290,11 @@ async fn serve_with<L: Accept>(
         }
         let (service, user) = (TowerToHyperService::new(router.clone()), L::user(&stream));
         let current = live.clone();
+        let ((held, released), gives_way) = (oneshot::channel(), CancellationToken::new());
+        let place = Arc::new(Place { _held: held, gives_way: gives_way.clone() });
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
             request.extensions_mut().insert(super::permit::Remote(address));
+            request.extensions_mut().insert(Arc::clone(&place));
             if let Some(user) = &user {
                 request.extensions_mut().insert(user.clone());
             }
@@ -292,17 +310,25 @@ async fn serve_with<L: Accept>(
         let leave = stop.clone();
         let (room, lasting) = (Arc::clone(&room.free), Arc::clone(&lasting.free));
         tokio::spawn(async move {
-            let mut connection = std::pin::pin!(connection);
-            // Holds the place until the end of this task.
-            let mut place = std::pin::pin!(outstay(permit, &room, &lasting, places));
+            let served = async move {
+                let ended = {
+                    let mut connection = std::pin::pin!(connection);
+                    tokio::select! {
+                        ended = connection.as_mut() => ended,
+                        () = leave.cancelled() => {
+                            connection.as_mut().graceful_shutdown();
+                            connection.await
+                        }
+                    }
+                };
+                released.await.ok();
+                ended
+            };
             let ended = tokio::select! {
-                ended = connection.as_mut() => ended,
-                () = leave.cancelled() => {
-                    connection.as_mut().graceful_shutdown();
-                    connection.await
-                }
-                () = place.as_mut() => {
+                ended = served => ended,
+                () = outstay(permit, &room, &lasting, places) => {
                     tracing::warn!("a long-lived connection is closed: there are too many");
+                    gives_way.cancel();
                     Ok(())
                 }
             };

@@ -20,7 +20,7 @@ use super::query::Parameters;
 use super::view::view;
 use super::{
     Api, Shared, answer, body, conditions, guest_names, logs, mutate, streams, update, validate, vm_network,
-    wait,
+    wait, websocket,
 };
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
@@ -172,7 +172,7 @@ pub fn page<T>(
     Page { items, cursor, revision }
 }
 
-/// `GET /v1/projects/{project}/vms/{name}` and `…/{name}:logs`
+/// `GET /v1/projects/{project}/vms/{name}` and `…/{name}:{verb}`
 pub async fn get(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
@@ -180,6 +180,13 @@ pub async fn get(
 ) -> Result<Response, Failure> {
     match name.split_once(':') {
         None => read(&api, &project, &name, request.uri()).await,
+        Some((name, "exec")) => websocket::open(api, &project, name, request, streams::Kind::Exec).await,
+        Some((name, "console")) => {
+            websocket::open(api, &project, name, request, streams::Kind::Console).await
+        }
+        Some((name, "logs")) if websocket::is_wanted(request.headers()) => {
+            websocket::logs(api, &project, name, request).await
+        }
         Some((name, "logs")) => logs::logs(api, &project, name, request).await,
         Some((_, verb)) => Err(no_verb("GET", verb)),
     }
@@ -224,7 +231,7 @@ pub async fn act(
 
 fn no_verb(method: &str, verb: &str) -> Failure {
     Failure::not_found(format!("there is no action {method} {verb:?} for VMs"))
-        .suggest("POST :start :stop :restart :fork :restore :exec :console, GET :logs")
+        .suggest("POST :start :stop :restart :fork :restore :exec :console, GET :logs :exec :console")
 }
 
 async fn start(api: &Api, project: &str, name: &str, request: Request) -> Result<Response, Failure> {

@@ -43,3 +43,4 @@ mod vms;
 mod volumes;
 mod watch_kinds;
 mod watching;
+mod websockets;

@@ -56,6 +56,13 @@ impl Port {
         }
     }
 
+    /// Begins TLS on this connection.
+    pub fn secure(&self, stream: TcpStream) -> Secure {
+        stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        let session = ClientConnection::new(Arc::clone(&self.config), self.name.clone()).unwrap();
+        StreamOwned::new(session, stream)
+    }
+
     /// Sends the head of a request over this connection.
     pub fn open_over(
         &self,
@@ -65,9 +72,7 @@ impl Port {
         headers: &[(&str, &str)],
         body: &str,
     ) -> Secure {
-        stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-        let session = ClientConnection::new(Arc::clone(&self.config), self.name.clone()).unwrap();
-        let mut stream = StreamOwned::new(session, stream);
+        let mut stream = self.secure(stream);
         let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         let length = body.len();
         let text = format!(
