@@ -98,7 +98,7 @@ first_hour() {
     rig --share "$programs:/opt/blixard" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
         'export PATH=/opt/blixard:$PATH
          blixard dev --no-kernel --state /var/tmp/state --run /var/tmp/run -- \
-            sh /opt/tests/first-hour.sh /opt/images docker incus compose kubectl'
+            sh /opt/tests/first-hour.sh /opt/images docker incus compose kubectl extras'
 }
 
 # Images as people build them.

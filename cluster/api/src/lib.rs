@@ -20,7 +20,9 @@
 //! | `POST /v1/projects/{p}/vms/{name}:restore` | [`vm::RestoreVm`] → [`vm::VmView`] |
 //! | `POST /v1/projects/{p}/vms/{name}:exec` | → 101, then exec frames |
 //! | `POST /v1/projects/{p}/vms/{name}:console` | → 101, then bytes of the serial console |
-//! | `GET /v1/projects/{p}/vms/{name}:logs` | → output of the workload, chunked |
+//! | `GET /v1/projects/{p}/vms/{name}:logs` | → output of the workload, chunked; with a handshake 101 |
+//! | `GET /v1/projects/{p}/vms/{name}:exec` | WebSocket handshake → 101, then messages |
+//! | `GET /v1/projects/{p}/vms/{name}:console` | WebSocket handshake → 101, then messages |
 //!
 //! * The `{name}` of a VM is its name, its id, or an unambiguous prefix of its id of at least 4 characters.
 //! * Creating or forking the same VM again returns 200 and the VM that exists.
@@ -39,8 +41,14 @@
 //!   console) or `all`. `?since_ms=N&until_ms=N` selects lines by their time, in milliseconds of Unix time.
 //!   With `?timestamps=true` each line begins with its time, as in RFC 3339, and a space. The serial console
 //!   has no times: its lines then begin with a space only, and are not selected by time.
-//! * `:exec` and `:console` need the header `Upgrade: blixard-stream`. `blixard_vmm_api::guest::frame`
-//!   defines the exec frames.
+//! * `POST` of `:exec` and `:console` needs the header `Upgrade: blixard-stream`.
+//!   `blixard_vmm_api::guest::frame` defines the exec frames.
+//! * `GET` of `:exec`, `:console` and `:logs` with a WebSocket handshake has the messages of [`websocket`].
+//!   A handshake with `Origin` gets 403, unless it comes over TLS and has its token among the subprotocols,
+//!   or the origin is that of its `Host`.
+//! * `GET` of `:exec` takes `?command=` once for the program and for each argument, `?env=NAME=VALUE` for
+//!   each variable, `?workdir=`, `?user=`, `?stdin=true`, and `?tty=true` with `?columns=N&rows=N` (80 and 24
+//!   by default). A terminal always has input.
 //!
 //! # Networks
 //!
@@ -80,8 +88,7 @@
 //! | `DELETE /v1/projects/{p}/secrets/{name}` | → `{}`; 409 if a VM or a job uses it |
 //! | `POST /v1/cluster:rotate-secret-key` | → [`secret::RotatedKey`] |
 //!
-//! * No response contains a value. `PUT` and `DELETE` take `If-Match`; a secret that does not exist has the
-//!   generation 0.
+//! * No response contains a value.
 //! * Requests give a VM or a job secrets in `attachments.secrets`. Responses show them in `secrets`.
 //!
 //! # Images and kernels
@@ -180,6 +187,7 @@
 //! | `POST /v1/node:join` | [`cluster::JoinCluster`] → [`cluster::Admission`] |
 //! | `POST /v1/tokens`, `POST /v1/join-tokens` | [`cluster::CreateToken`] → 201 [`cluster::TokenView`] |
 //! | `GET /v1/tokens`, `GET /v1/join-tokens` | → [`Page`] of [`cluster::TokenView`] |
+//! | `GET /v1/tokens/{name}` | → [`cluster::TokenView`] |
 //! | `DELETE /v1/tokens/{name}`, `DELETE /v1/join-tokens/{name}` | → `{}` |
 //!
 //! * A new node sends `cluster:join` to a member, with the secret of a join token instead of an API token.
@@ -229,19 +237,50 @@
 //! | `POST /v1/config:reload` | [`server::Reloaded`]: the node has read its settings again |
 //! | `GET /metrics` | metrics in the text format of Prometheus, or in OpenMetrics |
 //!
+//! * `/v1/watch` takes `?kinds=` with `all`, or with names of [`watch::Kind`]s and commas between them. The
+//!   default is `vm`. Without `after` it begins at the present revision.
+//! * A watch can continue at any node, also after a restart. Each node keeps the newest 8,192 changes, and up
+//!   to 16 MiB of them on its disk. It has none from before it got a copy of the state instead of the log.
+//!
 //! # What requests share
 //!
 //! * Each response has a [`REVISION_HEADER`]. A read with `?min_revision=R` waits until the node has applied
 //!   that revision. A read with `?linearizable=true` waits until the node has applied everything that any
 //!   node acknowledged before the request.
-//! * A change of VMs, volumes, images, kernels or quotas may have an [`IDEMPOTENCY_HEADER`], and so may
-//!   `:drain`, `:reboot`, `:down` and a change of a node's policy. If it is repeated with the same key, it is
-//!   not executed again, and the first response is returned. The cluster keeps the newest 10,000 responses.
-//!   Other requests ignore the header: repeating one that creates a token creates another token.
-//! * A change of a VM or volume with `If-Match: GENERATION` fails with 412 if its generation is another one.
 //! * The [`rights::Rights`] of a token and the policies limit what its holder may do. Requests beyond them
 //!   fail with 403, and lists and watches leave out what the holder may not see. Streams end when they are no
 //!   longer permitted. Clients on the host's own sockets have all rights.
+//!
+//! # Idempotency keys
+//!
+//! * A change may have an [`IDEMPOTENCY_HEADER`]. If it has succeeded and is repeated with the same key, it
+//!   is not executed again, and the first response is returned. The same key with another request gets 409.
+//!   The cluster keeps the newest 10,000 responses.
+//! * A repetition of `POST /v1/tokens` or `POST /v1/join-tokens` gets 409 and creates nothing, because the
+//!   cluster does not store the secret.
+//! * These changes take several steps: `images:prune`, `cluster:transfer-leader`,
+//!   `cluster:rotate-secret-key`, `:import` and `:restore` of a volume, and `:attach` and `DELETE` of a kept
+//!   volume. Their response is kept when they have ended, so a repetition before that is executed too. Below
+//!   feature level 13 they ignore the key.
+//! * `images:pull`, `config:reload`, `cluster:init`, `cluster:join` and `node:join` ignore the key. Repeating
+//!   them does no harm.
+//!
+//! # Conditions
+//!
+//! * A response to a read or a change of one VM, volume, network, job, secret, application, quota, image,
+//!   kernel, node, policy or token, or of the cluster, has the header `ETag` with its version. That is the
+//!   `generation` where there is one. What nodes report, such as the phase of a VM, does not change it.
+//!   Responses with the body `{}` may lack it.
+//! * A change with `If-Match` fails with 412 if the resource in its path has another version. The value is
+//!   one version, with or without quotation marks, or `*` for any. The version 0 stands for a resource that
+//!   does not exist, and for a quota without limits.
+//! * An upload of an image or a kernel, and `POST /v1/tokens`, compare the version of what they replace.
+//! * Other `POST` requests to a list, changes of kept volumes, `images:pull`, `images:prune`,
+//!   `config:reload`, `node:join`, `cluster:init`, `cluster:join`, `cluster:transfer-leader` and
+//!   `cluster:rotate-secret-key` have no such resource. They refuse `If-Match` with 422.
+//! * The condition is checked in one step with the change. Only `:import` and `:restore` of a volume, and
+//!   `:fork` below feature level 13, check it before they begin.
+//! * Below feature level 13 only VMs and volumes have versions. Other changes with `If-Match` get 409.
 #![forbid(unsafe_code)]
 
 pub mod application;
@@ -271,6 +310,7 @@ pub mod update;
 pub mod vm;
 pub mod volume;
 pub mod watch;
+pub mod websocket;
 
 pub use blixard_vmm_api::VmId;
 pub use blixard_vmm_api::names::{NAMES_DOMAIN, NAMES_PORT};

@@ -1,14 +1,14 @@
 //! The REST API: routes, limits, and the headers that every answer carries.
 //!
 //! * [`serve`]: sockets and connections
-//! * [`body`], [`query`], [`error`], [`mutate`]: what requests share
+//! * [`body`], [`query`], [`error`], [`mutate`], [`conditions`]: what requests share
 //! * [`vms`], [`update`], [`validate`], `guest_names`, `vm_network`, [`view`], [`wait`]: VMs
 //! * [`quotas`], [`networks`], `applications`: what belongs to projects; `items`: how it is listed and read
 //! * `jobs`, [`job_images`], [`job_results`]: jobs, their images, and how the VMs of their runs have ended
 //! * `secrets`, [`secret_keys`], [`secret_delivery`]: secrets, and how they reach nodes and guests
 //! * `hooks`: the hooks that have to agree to a request
 //! * [`placement`]: placement of VMs, and operators' settings for nodes
-//! * [`streams`], [`logs`], [`watch`]: long-running answers
+//! * [`streams`], [`logs`], `websocket`, [`watch`]: long-running answers
 //! * [`named_volumes`], `volume_content`: named volumes and snapshots
 //! * [`volumes`]: kept volumes
 //! * [`stats`], [`events`]: what VMs and hosts use, and what happened to them
@@ -31,6 +31,7 @@ mod applications;
 pub mod audit;
 pub mod body;
 pub mod cluster;
+pub mod conditions;
 pub mod content;
 pub mod controls;
 mod convert;
@@ -91,6 +92,7 @@ mod volume_refusals;
 pub mod volumes;
 pub mod wait;
 pub mod watch;
+mod websocket;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -212,7 +214,7 @@ fn routes(api: Shared) -> Router {
         .route("/v1/join-tokens", get(nodes::list_join_tokens).post(nodes::create_join_token))
         .route("/v1/join-tokens/{name}", delete(nodes::delete_join_token))
         .route("/v1/tokens", get(nodes::list_api_tokens).post(nodes::create_api_token))
-        .route("/v1/tokens/{name}", delete(nodes::delete_api_token))
+        .route("/v1/tokens/{name}", get(nodes::get_api_token).delete(nodes::delete_api_token))
         .route("/v1/nodes/{name}/doctor", get(doctor::of_node))
         .route("/v1/nodes/{name}/policy", get(placement::policy).put(placement::set_policy))
         .route("/metrics", get(metrics::scrape))

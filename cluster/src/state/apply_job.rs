@@ -8,13 +8,13 @@ use blixard_api::vm::{Desired, Phase, VmSpec, grace_default};
 use blixard_vmm_api::ExitReason;
 
 use super::apply::Place;
-use super::command::{Answer, Outcome, Refusal};
 use super::events::how_it_ended;
 use super::job::{
     ACTIVE_RUNS_MAX, JOBS_MAX, JobCommand, JobRecord, JobRefusal, NewJob, OutputRecord, PROJECT_JOBS_MAX,
     RunRecord, WAIT_MS_MAX, waits,
 };
-use super::{RecordKey, State, VmRecord};
+use super::outcome::{Answer, Outcome, Refusal};
+use super::{RecordKey, Resource, State, VmRecord};
 
 /// Pause before the second attempt of a run, in milliseconds. It doubles with each further one.
 const RETRY_MS: u64 = 10_000;
@@ -176,6 +176,7 @@ impl State {
             self.forget_output(job.id, run.run.number);
         }
         self.jobs.remove(job);
+        self.forget_version(Resource::Job(job.project.clone(), job.name.clone()));
         self.changed.insert(RecordKey::Job(job.id));
     }
 
