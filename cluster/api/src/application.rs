@@ -16,6 +16,7 @@ pub const CONTENT_BYTES_MAX: usize = 256 << 10;
 
 /// An application, and the versions of it that the cluster keeps.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Application {
     /// Name of the application.
     pub name: String,
@@ -25,6 +26,7 @@ pub struct Application {
 
 /// A version of an application that was applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Revision {
     /// When `apply` began or completed it, in milliseconds of Unix time.
     pub at_ms: u64,
@@ -37,6 +39,7 @@ pub struct Revision {
 /// A new revision. It replaces one that was not completed, and one with the same content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeepRevision {
     /// See [`Revision::complete`].
     #[serde(default)]

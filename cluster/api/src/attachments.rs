@@ -15,6 +15,7 @@ use crate::secret::SecretUse;
 /// Ports, names, volumes and limits of a VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Attachments {
     /// Ports of the host that lead to the VM.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -27,6 +28,7 @@ pub struct Attachments {
     pub mounts: Vec<Mount>,
     /// The IPv4 address that the VM gets in its network. Absent: a free one.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub address: Option<IpAddr>,
     /// Host name of the guest. Absent: the name of the VM.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -36,9 +38,11 @@ pub struct Attachments {
     pub aliases: Vec<String>,
     /// Name servers of the guest, at most 3. Empty: those of the host, and the names of other VMs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub dns: Vec<IpAddr>,
     /// Names in the guest's `/etc/hosts`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
     pub hosts: BTreeMap<String, HostAddress>,
     /// Limits for its disk and network traffic.
     #[serde(skip_serializing_if = "Limits::is_empty")]
@@ -114,9 +118,11 @@ impl From<HostAddress> for String {
 /// A range of ports of the host that lead to ports of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Port {
     /// Address of the host. `0.0.0.0` and `::` stand for all of their family. Absent: all addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub address: Option<IpAddr>,
     /// First port of the host. 0: the cluster chooses free ones.
     #[serde(default)]
@@ -129,6 +135,7 @@ pub struct Port {
     pub vm: u16,
     /// Number of ports.
     #[serde(default = "one", skip_serializing_if = "is_one")]
+    #[cfg_attr(feature = "openapi", schema(default = one))]
     pub count: u16,
     /// Protocol.
     #[serde(default)]
@@ -152,6 +159,7 @@ fn is_zero(count: &u16) -> bool {
 /// Protocol of a published port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Protocol {
     /// TCP.
     #[default]
@@ -172,6 +180,7 @@ impl std::fmt::Display for Protocol {
 /// A volume that the guest mounts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Mount {
     /// Name of the volume. It is created if it does not exist.
     pub volume: String,

@@ -11,6 +11,7 @@ const HASH_MARK: &str = ",\"hash\":\"";
 /// Who did what. It contains names, and never a value that a user stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Activity {
     /// `token:NAME`, `user:NAME`, `applicant` for a node that joins, `local` for a client of `listen`, or
     /// `node`.
@@ -20,6 +21,7 @@ pub struct Activity {
     pub uid: Option<u32>,
     /// The address of a client that came over the network.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub address: Option<IpAddr>,
     /// The node that got the request.
     pub node: String,
@@ -47,6 +49,8 @@ pub struct Activity {
 
 /// A line of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = AuditEntry))]
 pub struct Entry {
     /// Its number. The first line of a cluster has 1.
     pub seq: u64,
@@ -67,6 +71,8 @@ pub struct Entry {
 
 /// The newest line of a chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = AuditHead))]
 pub struct Head {
     /// Its number; 0 before the first line.
     pub seq: u64,
@@ -115,6 +121,7 @@ impl Entry {
 
 /// How far the audit log of a node is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeChain {
     /// Name of the node.
     pub node: String,
@@ -125,6 +132,8 @@ pub struct NodeChain {
 
 /// How far the audit logs of all nodes are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = AuditChains))]
 pub struct Chains {
     /// The node that answers comes first.
     pub nodes: Vec<NodeChain>,

@@ -10,34 +10,42 @@ use crate::rights::Rights;
 /// Body of a request that lets other nodes join this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct InitCluster {
     /// Address at which other nodes and users reach this node.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub address: SocketAddr,
     /// Address to listen on for them. Absent: the same address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub bind: Option<SocketAddr>,
 }
 
 /// Body of a request that makes this node leave its own empty cluster and join another one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct JoinCluster {
     /// A join token.
     pub token: String,
     /// Address at which other nodes and users will reach this node.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub address: SocketAddr,
     /// Address to listen on for them. Absent: the same address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub bind: Option<SocketAddr>,
 }
 
 /// A node that asks to join a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Applicant {
     /// Name for people.
     pub name: String,
     /// Address at which other nodes and users reach it.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub address: SocketAddr,
     /// Its public key (Ed25519), in hexadecimal.
     pub public_key: String,
@@ -52,6 +60,7 @@ pub struct Applicant {
 
 /// Response to a node that has joined.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Admission {
     /// Its number.
     pub node: u64,
@@ -69,6 +78,7 @@ pub struct Admission {
 /// Body of a request that creates a join token or an API token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateToken {
     /// Name of an API token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -83,6 +93,7 @@ pub struct CreateToken {
 
 /// A token. Only the response that creates it contains its text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TokenView {
     /// Name of an API token, or the beginning of the digest of a join token.
     pub name: String,
@@ -105,6 +116,7 @@ pub struct TokenView {
 
 /// The certificate authorities of the cluster. There are two while one replaces the other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Authorities {
     /// Their certificates, PEM.
     pub certificates_pem: String,
@@ -112,6 +124,7 @@ pub struct Authorities {
 
 /// Status of the cluster, as one node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterStatus {
     /// Id of the cluster, once other nodes can join.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -151,6 +164,7 @@ pub struct ClusterStatus {
 /// Role of a node in Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum NodeRole {
     /// The leader.
     Leader,
@@ -173,6 +187,7 @@ impl std::fmt::Display for NodeRole {
 /// Whether a node responds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum NodeState {
     /// It responds.
     #[default]
@@ -195,6 +210,7 @@ impl std::fmt::Display for NodeState {
 
 /// Resources of a node that VMs use, or may use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeRoom {
     /// Thousandths of processors.
     pub cpu_milli: u64,
@@ -206,6 +222,7 @@ pub struct NodeRoom {
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeView {
     /// Name.
     pub name: String,
@@ -215,6 +232,7 @@ pub struct NodeView {
     pub role: NodeRole,
     /// Address at which other nodes and users reach it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub address: Option<SocketAddr>,
     /// Its labels: those that it was started with, and those of its policy.
     pub labels: BTreeMap<String, String>,
@@ -266,6 +284,7 @@ pub struct NodeView {
 /// Body of a request that makes another node the leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TransferLeader {
     /// Name of the node. Absent: any other voter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -276,8 +295,10 @@ pub struct TransferLeader {
 /// the cause is probably not that so many hosts have failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DownLimit {
     /// Percentage of all nodes, rounded down. Unless it is 0, at least one node may be declared down.
+    #[cfg_attr(feature = "openapi", schema(maximum = 100))]
     pub percent: u8,
     /// The period in milliseconds.
     pub within_ms: u64,
@@ -286,6 +307,7 @@ pub struct DownLimit {
 /// Body of a request that raises the feature level.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RaiseLevel {
     /// The new level. Absent: the highest that the responding node's program supports.
     #[serde(default, skip_serializing_if = "Option::is_none")]

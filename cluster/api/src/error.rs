@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 /// | 507 | `no_capacity` |
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ApiError {
     /// The code from the table, for programs.
     pub error: String,
@@ -44,6 +45,7 @@ pub struct ApiError {
 
 /// What is wrong with one field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Detail {
     /// Path of the field, for example `spec.vcpus`.
     pub field: String,

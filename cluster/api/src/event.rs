@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// What happened at one moment. All nodes derive the same events from the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Event {
     /// Revision of the change. One change can have several events.
     pub revision: u64,
@@ -76,6 +77,7 @@ pub const ACTIONS: [&str; 32] = [
 /// The kind of object that an event is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Subject {
     /// A VM.
     Vm,

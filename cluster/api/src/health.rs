@@ -13,6 +13,7 @@ pub const RETRIES_DEFAULT: u32 = 3;
 /// A health check of a VM. For an absent field, the value of the image applies, or else the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HealthSpec {
     /// Program and arguments to run in the guest. Exit code 0 means healthy. An empty list
     /// disables the check.

@@ -8,6 +8,7 @@ use crate::health::HealthSpec;
 
 /// An image: a read-only root file system, identified by its digest, and what to run from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageView {
     /// Name.
     pub name: String,
@@ -35,6 +36,7 @@ pub struct ImageView {
 
 /// The registry image that an image was made from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageSource {
     /// Registry, repository and tag, for example `docker.io/library/nginx:latest`.
     pub reference: String,
@@ -45,6 +47,7 @@ pub struct ImageSource {
 /// Asks for an image from a registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PullImage {
     /// The image, named as for `docker pull`: `nginx`, `ghcr.io/org/app:1.2` or `app@sha256:…`.
     pub reference: String,
@@ -62,6 +65,7 @@ pub struct PullImage {
 /// Credentials for a registry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Credentials {
     /// A user name and a password or access token.
     Password {
@@ -83,6 +87,7 @@ impl std::fmt::Debug for Credentials {
 /// One line of the response to a [`PullImage`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum PullEvent {
     /// Progress of the pull.
     Progress(PullProgress),
@@ -99,6 +104,7 @@ pub enum PullEvent {
 
 /// Progress of a pull.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PullProgress {
     /// Bytes that have arrived.
     pub received_bytes: u64,
@@ -112,6 +118,7 @@ pub struct PullProgress {
 /// Gives an image a further name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TagImage {
     /// The further name. If another image has it, the name refers to this image from then on.
     pub name: String,
@@ -120,6 +127,7 @@ pub struct TagImage {
 /// Removes the images that no VM uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PruneImages {
     /// Only list them.
     #[serde(default)]
@@ -128,6 +136,7 @@ pub struct PruneImages {
 
 /// How to run an image, as the image itself defines it (OCI image-spec, config.md).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageConfig {
     /// Program and first arguments.
     #[serde(default)]
@@ -163,6 +172,7 @@ pub struct ImageConfig {
 
 /// A guest kernel with its modules.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KernelView {
     /// Name. VMs that name no kernel use that of their image, or else `default`.
     pub name: String,

@@ -19,6 +19,7 @@ pub const JOB_NAME_MAX: usize = 48;
 /// When a job runs, and what happens when a run fails.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct JobSettings {
     /// Five fields as in cron, or `@hourly`, `@daily`, `@weekly`, `@monthly` or `@yearly`. Absent: the job
     /// runs once, as soon as it is created.
@@ -54,6 +55,7 @@ impl Default for JobSettings {
 /// What happens when a run is due while an earlier one has not ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Overlap {
     /// The new run is left out.
     #[default]
@@ -67,6 +69,7 @@ pub enum Overlap {
 /// Body of a request that creates or replaces a job. Repeating it with the same id has no further effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateJob {
     /// Id, chosen by the client.
     pub id: VmId,
@@ -86,6 +89,7 @@ pub struct CreateJob {
 
 /// A job as the API reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct JobView {
     /// Id.
     pub id: VmId,
@@ -123,6 +127,7 @@ pub struct JobView {
 
 /// A run of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct JobRun {
     /// Its number, from 1.
     pub number: u64,
@@ -153,6 +158,7 @@ pub struct JobRun {
 
 /// The last output of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct JobOutput {
     /// Number of the run.
     pub run: u64,
@@ -163,6 +169,7 @@ pub struct JobOutput {
 /// The phase of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RunPhase {
     /// Its next attempt has not begun.
     Waiting,

@@ -221,6 +221,7 @@
 //! | request | response |
 //! |---|---|
 //! | `GET /v1/version` | [`server::Version`] |
+//! | `GET /v1/openapi.json` | the OpenAPI document of this API |
 //! | `GET /v1/health` | [`server::Health`], with status 503 if the node does not serve |
 //! | `GET /v1/doctor` | list of [`server::Finding`] |
 //! | `GET /v1/watch?after=R` | lines of JSON, one [`watch::Event`] each; 410 if R is too old |
@@ -299,6 +300,7 @@ pub const DEFAULT_PROJECT: &str = "default";
 
 /// One page of a list, sorted by name unless stated otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Page<T> {
     /// The items.
     pub items: Vec<T>,

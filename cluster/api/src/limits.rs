@@ -16,6 +16,7 @@ pub const NET_BPS_MIN: u64 = 125_000;
 /// once.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Limits {
     /// Bytes per second of each disk, reads and writes together. The disks of a VM are its own one, its
     /// image, the modules of its kernel, and each volume.

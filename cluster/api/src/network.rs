@@ -12,6 +12,7 @@ use crate::DEFAULT_PROJECT;
 /// Body of a request that creates a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateNetwork {
     /// Name, unique in the project.
     pub name: String,
@@ -23,6 +24,7 @@ pub struct CreateNetwork {
 
 /// A network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkView {
     /// Name, unique in the project.
     pub name: String,
@@ -31,6 +33,7 @@ pub struct NetworkView {
     /// The IPv4 and the IPv6 subnet, such as `10.64.0.0/20`.
     pub subnets: Vec<String>,
     /// The addresses of the host in these subnets, in the same order.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub gateways: Vec<IpAddr>,
     /// Largest packet in bytes.
     pub mtu: u16,
@@ -44,6 +47,7 @@ pub struct NetworkView {
 /// Body of a request that lets the VMs of another network reach those of this one, or no longer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkAccess {
     /// The other network: `NAME` in the same project, else `PROJECT/NAME`.
     pub from: String,

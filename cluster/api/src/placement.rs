@@ -16,6 +16,7 @@ pub const PLACEMENT_CHARS_MAX: usize = 128;
 /// Which nodes a VM may run on, and what happens when its node fails.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Placement {
     /// Processor architecture of the node.
     pub arch: Arch,
@@ -28,6 +29,7 @@ pub struct Placement {
     /// Number of devices of each kind that the VM needs.
     pub accelerators: BTreeMap<String, u32>,
     /// 0 to [`PRIORITY_MAX`]. VMs with a higher priority are placed first.
+    #[cfg_attr(feature = "openapi", schema(maximum = 1000))]
     pub priority: u16,
     /// Whether other VMs may be stopped to make room for it.
     pub preemption: Preemption,
@@ -63,6 +65,7 @@ impl Placement {
 /// Processor architecture.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Arch {
     /// Intel and AMD, 64 bits.
     #[default]
@@ -74,6 +77,7 @@ pub enum Arch {
 
 /// A condition on one label of a node. As text: `zone=a`, `zone!=a`, `zone in (a,b)`, `ssd`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Constraint {
     /// Key of the label. `node` is the name of the node.
     pub key: String,
@@ -85,6 +89,7 @@ pub struct Constraint {
 /// Condition on a label.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "op", content = "value")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Condition {
     /// The label exists with this value.
     Equal(String),
@@ -160,6 +165,7 @@ impl FromStr for Constraint {
 /// A mark that keeps VMs away from a node. As text: `key=value:no-schedule`, `key:prefer-no-schedule`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Taint {
     /// Key.
     pub key: String,
@@ -173,6 +179,7 @@ pub struct Taint {
 /// How strictly a taint keeps VMs away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum TaintEffect {
     /// No VM without a toleration is placed there. VMs that are already there stay.
     NoSchedule,
@@ -215,6 +222,7 @@ impl FromStr for Taint {
 /// A taint that a VM tolerates. As text: `key` (any value) or `key=value`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Toleration {
     /// Key of the taint.
     pub key: String,
@@ -245,6 +253,7 @@ impl FromStr for Toleration {
 /// Membership in a group of the project, whose members are placed apart. As text: `group[:scope][:soft]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AntiAffinity {
     /// Name of the group.
     pub group: String,
@@ -283,6 +292,7 @@ impl FromStr for AntiAffinity {
 /// such a label share one domain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Scope {
     /// One node.
     #[default]
@@ -313,6 +323,7 @@ impl Scope {
 /// Whether VMs of lower priority may be stopped to make room.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Preemption {
     /// Which VMs may be stopped.
     pub policy: PreemptionPolicy,
@@ -329,6 +340,7 @@ impl Default for Preemption {
 /// Which VMs may be stopped to make room.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum PreemptionPolicy {
     /// None.
     #[default]
@@ -342,6 +354,7 @@ pub enum PreemptionPolicy {
 /// Which of the possible nodes is preferred.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Strategy {
     /// The emptiest node.
     #[default]
@@ -353,6 +366,7 @@ pub enum Strategy {
 /// What happens to a VM when its node is lost.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum OnNodeLoss {
     /// It is started on another node with a new volume. The lost node freezes it when its lease ends.
     #[default]
@@ -364,6 +378,7 @@ pub enum OnNodeLoss {
 /// What happens when a VM ends although it should run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Restart {
     /// When it is started again.
     pub when: RestartWhen,
@@ -412,6 +427,7 @@ impl Restart {
 /// When a VM that ended is started again. A VM whose guest has rebooted always is, from feature level 11 on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RestartWhen {
     /// Only when a user starts it.
     #[default]
@@ -426,6 +442,7 @@ pub enum RestartWhen {
 /// Settings of a node that an operator controls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodePolicy {
     /// Labels. They take precedence over those that the node was started with.
     pub labels: BTreeMap<String, String>,
@@ -466,6 +483,7 @@ impl Default for NodePolicy {
 /// Body of a drain request; it may be empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrainNode {
     /// Time that each VM has to shut down, in milliseconds.
     pub grace_ms: u64,
@@ -483,14 +501,17 @@ pub const REBOOT_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// Body of a request that announces the reboot of a node's host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RebootNode {
     /// For how long the VMs of the node stay placed there although it does not respond, in milliseconds, at
     /// most [`REBOOT_MS_MAX`]. 0 withdraws the announcement.
+    #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
     pub for_ms: u64,
 }
 
 /// Response to a create request with `?dry_run=true`: where the VM would be placed, and why not elsewhere.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlacementView {
     /// Name of the node. Absent if no node is possible.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -509,6 +530,7 @@ pub struct PlacementView {
 
 /// How many nodes a constraint excludes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RefusedBy {
     /// The constraint, in words.
     pub constraint: String,

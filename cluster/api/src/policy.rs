@@ -14,6 +14,7 @@ pub const POLICIES_MAX: usize = 32;
 /// Body of a request that stores a policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PutPolicy {
     /// Statements in the Cedar language.
     pub text: String,
@@ -21,6 +22,7 @@ pub struct PutPolicy {
 
 /// A policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PolicyView {
     /// Its name.
     pub name: String,
@@ -37,6 +39,7 @@ pub struct PolicyView {
 /// Body of a request that asks how another request would be decided.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TestPolicies {
     /// Name of the token that would send it.
     pub token: String,
@@ -47,6 +50,7 @@ pub struct TestPolicies {
     pub resource: String,
     /// The address from which it would come.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub address: Option<IpAddr>,
     /// Decide as if this policy had been stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -56,6 +60,7 @@ pub struct TestPolicies {
 /// A policy that is not stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Draft {
     /// Its name. It takes the place of a stored policy with this name.
     pub name: String,
@@ -65,6 +70,7 @@ pub struct Draft {
 
 /// How a request would be decided.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Verdict {
     /// Whether it would be carried out.
     pub permitted: bool,

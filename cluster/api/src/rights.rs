@@ -10,6 +10,7 @@ pub const PROJECTS_MAX: usize = 64;
 /// What the holder of a token may do. Each role includes the rights of the roles before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Role {
     /// Read everything, including logs and the environment variables of VMs.
     Viewer,
@@ -36,6 +37,7 @@ impl fmt::Display for Role {
 /// Rights of a token: a role, and the projects in which it applies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Rights {
     /// The role.
     #[serde(default)]

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 /// How the workload of a VM gets a secret of its project: as a file in `/run/secrets`, or as a variable.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SecretUse {
     /// Name of the secret.
     pub name: String,
@@ -30,6 +31,7 @@ impl SecretUse {
 
 /// A secret as the API reports it. No response contains its value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SecretView {
     /// Name.
     pub name: String,
@@ -57,6 +59,7 @@ pub struct SecretView {
 
 /// The result of encrypting all secrets with a new key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RotatedKey {
     /// Name of the new key.
     pub key: String,

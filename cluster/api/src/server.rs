@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The program that responds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Version {
     /// Version of the node's program.
     pub version: String,
@@ -15,6 +16,8 @@ pub struct Version {
 
 /// Health of the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = NodeHealth))]
 pub struct Health {
     /// The node serves reads and writes.
     pub ready: bool,
@@ -28,6 +31,7 @@ pub struct Health {
 
 /// The result of one check of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Finding {
     /// What was checked, for example `cgroup v2`.
     pub check: String,
@@ -42,6 +46,7 @@ pub struct Finding {
 
 /// The answer to a health probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Probe {
     /// The result.
     pub status: ProbeStatus,
@@ -53,6 +58,7 @@ pub struct Probe {
 /// The result of a health probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ProbeStatus {
     /// The process answers.
     Alive,
@@ -70,6 +76,7 @@ pub enum ProbeStatus {
 
 /// What a node needs to be ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Checks {
     /// Its disk.
     pub storage: StorageCheck,
@@ -82,6 +89,7 @@ pub struct Checks {
 /// The result of one check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum UpOrDown {
     /// It works.
     Up,
@@ -97,6 +105,7 @@ impl From<bool> for UpOrDown {
 
 /// Whether the node can write to its state folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StorageCheck {
     /// The result.
     pub status: UpOrDown,
@@ -106,6 +115,7 @@ pub struct StorageCheck {
 
 /// Whether a majority of the voters replies to the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PeersCheck {
     /// The result.
     pub status: UpOrDown,
@@ -115,6 +125,7 @@ pub struct PeersCheck {
 
 /// Whether the node knows a leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ConsensusCheck {
     /// The result.
     pub status: UpOrDown,
@@ -124,6 +135,7 @@ pub struct ConsensusCheck {
 
 /// What a reload of a node's settings has done.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Reloaded {
     /// Name of the node.
     pub node: String,
@@ -135,6 +147,7 @@ pub struct Reloaded {
 
 /// A change that a reload has not applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RefusedSetting {
     /// Key of the setting.
     pub setting: String,

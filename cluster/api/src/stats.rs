@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// Use of VMs and hosts, as their nodes reported it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StatsList {
     /// The hosts. Empty for callers that may not see nodes.
     pub nodes: Vec<NodeStats>,
@@ -18,6 +19,7 @@ pub struct StatsList {
 /// Use of a host. An unknown value is absent. Counters begin with the boot of the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeStats {
     /// Name of the node.
     pub node: String,
@@ -47,6 +49,7 @@ pub struct NodeStats {
 
 /// Use of a VM. An unknown value is absent. Counters begin with the start of the VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmStats {
     /// Id.
     pub id: VmId,

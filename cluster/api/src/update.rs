@@ -18,6 +18,7 @@ pub struct UpdateOptions {
 
 /// What an update would change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpdatePlan {
     /// Fields that would change, with their paths: `name`, `spec.memory_mib`, `spec.labels`.
     pub changed: Vec<String>,
@@ -27,6 +28,7 @@ pub struct UpdatePlan {
 
 /// What the newest start of a VM runs with, if the VM was changed since.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RunningConfig {
     /// The specification.
     pub spec: VmSpec,

@@ -17,6 +17,7 @@ use crate::update::RunningConfig;
 /// Body of a create request. Repeating it with the same id and spec has no further effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateVm {
     /// Id, chosen by the client.
     pub id: VmId,
@@ -33,6 +34,7 @@ pub struct CreateVm {
 /// Body of a fork request. Repeating it with the same id has no further effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ForkVm {
     /// Id of the new VM, chosen by the client.
     pub id: VmId,
@@ -52,6 +54,7 @@ pub struct ForkVm {
 /// that it had becomes a kept volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RestoreVm {
     /// Name or id of the snapshot: a suspended fork of the VM ([`ForkVm::suspended`]). It stays as it is.
     pub snapshot: String,
@@ -60,6 +63,7 @@ pub struct RestoreVm {
 /// The wanted configuration of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmSpec {
     /// Name or digest of an image of the cluster.
     pub image: String,
@@ -68,12 +72,15 @@ pub struct VmSpec {
     pub kernel: Option<String>,
     /// Number of vCPUs, 1 to 32.
     #[serde(default = "vcpus_default")]
+    #[cfg_attr(feature = "openapi", schema(default = vcpus_default, minimum = 1, maximum = 32))]
     pub vcpus: u8,
     /// Memory in MiB, from 32 to what the node has.
     #[serde(default = "memory_default")]
+    #[cfg_attr(feature = "openapi", schema(default = memory_default, minimum = 32, maximum = 1048576))]
     pub memory_mib: u32,
     /// Size of the VM's writable disk in MiB, 16 to 16,777,216.
     #[serde(default = "disk_default")]
+    #[cfg_attr(feature = "openapi", schema(default = disk_default, minimum = 16, maximum = 16777216))]
     pub disk_mib: u64,
     /// Replaces the image's entry point.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -125,6 +132,7 @@ fn disk_default() -> u64 {
 /// Body of a start request; it may be empty.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StartVm {
     /// Boot the VM without its workload and its health check, to repair it or to copy files. Its disk is
     /// mounted as usual, and it accepts `exec`. This ends when the VM is stopped: the next start has the
@@ -136,9 +144,11 @@ pub struct StartVm {
 /// Body of a stop or restart request; it may be empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StopVm {
     /// Time that the guest has to shut down, in milliseconds. 0 ends the VM immediately.
     #[serde(default = "grace_default")]
+    #[cfg_attr(feature = "openapi", schema(default = grace_default, maximum = 86400000))]
     pub grace_ms: u64,
 }
 
@@ -155,6 +165,7 @@ impl Default for StopVm {
 
 /// A VM as the API reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmView {
     /// Id.
     pub id: VmId,
@@ -204,6 +215,7 @@ pub struct VmView {
     pub forked_from: Option<VmId>,
     /// Its addresses.
     #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub addresses: Vec<IpAddr>,
     /// When the newest start began, in milliseconds of Unix time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -234,6 +246,7 @@ pub struct VmView {
 /// The wanted state of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Desired {
     /// The VM should run.
     Running,
@@ -246,6 +259,7 @@ pub enum Desired {
 /// The phases in the life of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Phase {
     /// The cluster has accepted the VM. Its node has not begun to prepare it.
     Pending,
@@ -285,6 +299,7 @@ impl std::fmt::Display for Phase {
 
 /// When a start reached each step, in microseconds of the node's CLOCK_MONOTONIC.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Timing {
     /// The API has read the request.
     #[serde(default)]

@@ -8,6 +8,7 @@ use crate::{DEFAULT_PROJECT, VmId};
 
 /// A kept volume. Its node keeps it for some time, in case a user needs the data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeView {
     /// Id of the volume.
     pub id: VmId,
@@ -30,6 +31,7 @@ pub struct VolumeView {
 
 /// A list of kept volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeList {
     /// The volumes, grouped by node.
     pub items: Vec<VolumeView>,
@@ -42,11 +44,13 @@ pub struct VolumeList {
 /// volume that it had becomes a kept volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AttachVolume {
     /// Name or id of the VM.
     pub vm: String,
     /// Its project.
     #[serde(default = "default_project")]
+    #[cfg_attr(feature = "openapi", schema(default = default_project))]
     pub project: String,
 }
 
@@ -54,9 +58,11 @@ pub struct AttachVolume {
 /// have been a named volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AdoptVolume {
     /// The project that gets the volume.
     #[serde(default = "default_project")]
+    #[cfg_attr(feature = "openapi", schema(default = default_project))]
     pub project: String,
     /// Its name. Absent: the one that it had.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,6 +76,7 @@ fn default_project() -> String {
 /// A named volume. It belongs to no VM, and one VM at a time writes to it. Snapshots and clones are named
 /// volumes too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NamedVolume {
     /// Identity.
     pub id: VmId,
@@ -108,6 +115,7 @@ pub struct NamedVolume {
 /// What a volume is copied from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum VolumeSource {
     /// The disk of the VM with this name.
     Vm(String),
@@ -125,6 +133,7 @@ impl VolumeSource {
 
 /// A VM that mounts a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeUser {
     /// Name of the VM.
     pub vm: String,
@@ -141,6 +150,7 @@ pub struct VolumeUser {
 /// Body of a request that creates a volume, a clone or a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateVolume {
     /// Identity, chosen by the client. Repeating a request with the same id returns the volume that exists.
     pub id: VmId,
@@ -218,6 +228,7 @@ pub fn check_volume_name(name: &str) -> Result<(), String> {
 /// Body of a request that grows a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GrowVolume {
     /// New size in MiB, at least the present one.
     pub size_mib: u64,
@@ -227,6 +238,7 @@ pub struct GrowVolume {
 /// on the same node. The disk that it had becomes a kept volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RestoreSnapshot {
     /// Name or id of the VM.
     pub vm: String,

@@ -6,6 +6,8 @@ use crate::vm::VmView;
 
 /// One line of a watch. Events arrive in order of revision, and none is skipped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = WatchEvent))]
 pub struct Event {
     /// Revision after the change. A new watch with `?after=` this revision continues from here. If one
     /// revision changes several VMs, only the last of its events has it, and the others have the one before.
@@ -18,6 +20,7 @@ pub struct Event {
 /// What happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Change {
     /// A VM was created or changed. This is its new state.
     Vm(Box<VmView>),

@@ -181,6 +181,7 @@ pub enum Phase {
 
 /// Moments of a boot in microseconds of CLOCK_MONOTONIC of the host; absent when not reached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BootTimes {
     /// `main` of the VMM began.
     #[serde(default)]

@@ -9,6 +9,7 @@ use crate::stats::FlightEvent;
 /// Why a VM ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ExitReason {
     /// The guest powered itself off.
     PowerOff,

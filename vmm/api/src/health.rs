@@ -60,6 +60,7 @@ impl HealthCheck {
 /// What the checks of a guest found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum HealthState {
     /// No check has succeeded, and not enough have failed.
     Starting,
@@ -81,6 +82,7 @@ impl std::fmt::Display for HealthState {
 
 /// Health of a guest's workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Health {
     /// What the checks found.
     pub state: HealthState,

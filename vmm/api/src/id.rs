@@ -10,6 +10,8 @@ use ulid::Ulid;
 /// Identity of one VM for its whole life, on any node. Its text form has 26 characters of Crockford base 32.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(value_type = String, pattern = "^[0-7][0-9A-HJKMNP-TV-Z]{25}$"))]
 pub struct VmId(Ulid);
 
 /// A text that is not the id of a VM.

@@ -166,6 +166,7 @@ pub struct Command {
 /// How a workload or an exec command ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum WorkloadExit {
     /// It exited with this code.
     Code(u8),

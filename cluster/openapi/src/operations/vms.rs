@@ -1,0 +1,81 @@
+//! Operations on VMs.
+
+use blixard_api::UPGRADE;
+use blixard_api::placement::PlacementView;
+use blixard_api::update::UpdatePlan;
+use blixard_api::vm::{CreateVm, ForkVm, RestoreVm, StartVm, StopVm, VmView};
+
+use crate::operation::{JSON, Operation, op};
+use crate::parameters::{TIMED, flag, number, range, string, word};
+use crate::patch;
+use crate::schemas::{either, one, page, plain};
+
+const WAIT: &str = "Return when the VM is in one of these states, separated by commas: `ready`, `healthy`, \
+    `unhealthy`, `gone`, or a phase. The response is 404 once the VM is gone, and 408 after `timeout_ms`.";
+
+pub fn all() -> Vec<Operation> {
+    let vm = one::<VmView>;
+    let change = |verb, id, summary| op(&format!("POST P/vms/{{name}}:{verb}"), id, summary).changes();
+    let mut all = vec![
+        op("GET P/vms", "listVms", "List the VMs of a project").lists(page::<VmView>).shared(&["label"]),
+        op("POST P/vms", "createVm", "Create and start a VM")
+            .query("dry_run", &flag(), "Create nothing, and return where the VM would run.")
+            .body(one::<CreateVm>)
+            .keyed()
+            .tagged()
+            .created(vm)
+            .sends(200, "The VM exists already, or this is a dry run.", JSON, either::<VmView, PlacementView>)
+            .fails(&[404, 507]),
+        op("GET P/vms/{name}", "getVm", "Read a VM, or wait for a state")
+            .query("wait", &string(), WAIT)
+            .reads(vm),
+        op("PATCH P/vms/{name}", "updateVm", "Change a VM")
+            .note("Some fields take effect at the next start. The response lists them in `next_start`.")
+            .query("dry_run", &flag(), "Change nothing, and return what would change.")
+            .query("restart", &flag(), "Restart the VM if a change needs that.")
+            .query("grace_ms", &range(0, 86_400_000), "Time for the shutdown of that restart.")
+            .content("application/merge-patch+json", patch::vm)
+            .changes()
+            .sends(200, "The VM, or the plan of a dry run.", JSON, either::<VmView, UpdatePlan>)
+            .fails(&[507]),
+        op("DELETE P/vms/{name}", "deleteVm", "Remove a VM")
+            .query("force", &flag(), "Also remove a VM that runs.")
+            .changes()
+            .sends(202, "The VM is being removed. `wait=gone` waits for the end.", JSON, vm),
+        change("start", "startVm", "Start a VM").optional_body(one::<StartVm>).ok(vm).fails(&[507]),
+        change("stop", "stopVm", "Stop a VM").optional_body(one::<StopVm>).ok(vm),
+        change("restart", "restartVm", "Restart a VM").optional_body(one::<StopVm>).ok(vm).fails(&[507]),
+        change("fork", "forkVm", "Create a VM that continues from the state of this one")
+            .body(one::<ForkVm>)
+            .created(vm)
+            .sends(200, "The fork exists already.", JSON, vm)
+            .fails(&[507]),
+        change("restore", "restoreVm", "Take a VM back to a snapshot with memory")
+            .body(one::<RestoreVm>)
+            .ok(vm)
+            .fails(&[507]),
+    ];
+    all.extend(streams());
+    all
+}
+
+fn streams() -> Vec<Operation> {
+    let raw = |verb, id, summary| {
+        op(&format!("POST P/vms/{{name}}:{verb}"), id, summary)
+            .needs("header", "Upgrade", &word(&[UPGRADE]), "The protocol of the stream.")
+            .fails(&[409])
+    };
+    vec![
+        op("GET P/vms/{name}:logs", "getVmLogs", "Read the output of a VM")
+            .shared(TIMED)
+            .query("tail", &number(0), "Begin with this many of the last lines.")
+            .query("stream", &word(&["stdout", "stderr", "console", "all"]), "Which output to read.")
+            .query("timestamps", &flag(), "Begin each line with its time, as in RFC 3339, and a space.")
+            .sends(200, "The output.", "text/plain", plain)
+            .fails(&[409]),
+        raw("exec", "execVmRaw", "Run a command in a VM, without WebSocket")
+            .upgrades("The connection now carries exec frames."),
+        raw("console", "openVmConsoleRaw", "Connect to the serial console, without WebSocket")
+            .upgrades("The connection now carries the bytes of the console."),
+    ]
+}

@@ -1,0 +1,162 @@
+//! The committed document is current and sound, and it keeps the promises of the last release.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a failed test is what these are for")]
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use blixard_openapi::compatibility::breaks;
+use blixard_openapi::contract::Contract;
+use blixard_openapi::{document, text};
+use serde_json::{Value, json};
+
+/// The committed file. If the variable is set, the file first gets the current text.
+fn committed(path: &str, variable: &str, current: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    if std::env::var_os(variable).is_some() {
+        std::fs::write(&path, current).unwrap();
+    }
+    std::fs::read_to_string(path).unwrap()
+}
+
+#[test]
+fn the_committed_document_is_current() {
+    let current = text(&document());
+    assert_eq!(serde_json::from_str::<Value>(&current).unwrap(), document());
+    assert!(
+        committed("../../docs/openapi.json", "BLIXARD_WRITE_DOCS", &current) == current,
+        "docs/openapi.json is out of date: BLIXARD_WRITE_DOCS=1 cargo test -p blixard-openapi"
+    );
+}
+
+#[test]
+fn no_change_breaks_a_client_of_the_last_release() {
+    let current = Contract::of(&document());
+    assert_eq!(Contract::parse(&current.to_string()), current);
+    let baseline =
+        Contract::parse(&committed("baseline.txt", "BLIXARD_WRITE_BASELINE", &current.to_string()));
+    assert!(baseline.0.len() > 1000, "the baseline is incomplete");
+    let found = breaks(&baseline, &current);
+    assert!(found.is_empty(), "these changes break clients (> is a request, < a response): {found:#?}");
+}
+
+/// All strings below `value` that have this key.
+fn strings<'a>(value: &'a Value, key: &str) -> Vec<&'a str> {
+    match value {
+        Value::Array(all) => all.iter().flat_map(|inner| strings(inner, key)).collect(),
+        Value::Object(all) => {
+            let own = all.get(key).and_then(Value::as_str);
+            all.values().flat_map(|inner| strings(inner, key)).chain(own).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+#[test]
+fn references_lead_somewhere_and_ids_are_unique() {
+    let document = document();
+    for reference in strings(&document, "$ref") {
+        let target = document.pointer(reference.trim_start_matches('#'));
+        assert!(target.is_some(), "{reference} is missing, or two types have this name");
+    }
+    let ids = strings(&document, "operationId");
+    assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
+}
+
+#[test]
+fn descriptions_have_no_links_or_paths_of_rust() {
+    let document = document();
+    let is_raw = |text: &&str| text.contains("[`") || text.contains("crate::") || text.contains("_MAX`");
+    let raw: BTreeSet<_> = strings(&document, "description").into_iter().filter(is_raw).collect();
+    assert!(raw.is_empty(), "{raw:#?}");
+}
+
+/// Attributes of `utoipa` take only literals.
+#[test]
+fn ranges_are_those_of_the_constants() {
+    let document = document();
+    let most =
+        |name: &str, field: &str| &document["components"]["schemas"][name]["properties"][field]["maximum"];
+    assert_eq!(most("VmSpec", "vcpus"), &json!(blixard_vmm_api::config::VCPUS_MAX));
+    assert_eq!(most("VmSpec", "memory_mib"), &json!(blixard_vmm_api::config::MEMORY_MIB_MAX));
+    assert_eq!(most("Placement", "priority"), &json!(blixard_api::placement::PRIORITY_MAX));
+    assert_eq!(most("RebootNode", "for_ms"), &json!(blixard_api::placement::REBOOT_MS_MAX));
+    assert_eq!(most("Port", "vm"), &json!(u16::MAX));
+}
+
+const VMS: &str = "/paths/~1v1~1projects~1{project}~1vms";
+const SCHEMAS: &str = "/components/schemas";
+
+/// What breaks when the value at `path` is replaced, added, or with `null` removed.
+fn after(path: &str, value: Value) -> Vec<String> {
+    let (old, (parent, key)) = (document(), path.rsplit_once('/').unwrap());
+    let mut new = old.clone();
+    let parent = new.pointer_mut(parent).unwrap().as_object_mut().unwrap();
+    match value {
+        Value::Null => drop(parent.remove(key).unwrap()),
+        value => drop(parent.insert(key.into(), value)),
+    }
+    breaks(&Contract::of(&old), &Contract::of(&new))
+}
+
+#[test]
+fn removals_break_clients() {
+    assert!(after(&format!("{VMS}/get"), Value::Null).contains(&"> listVms: was removed".into()));
+    let limit = json!({ "name": "most", "in": "query", "schema": { "type": "integer" } });
+    assert!(
+        after("/components/parameters/limit", limit).contains(&"> listVms query:limit: was removed".into())
+    );
+    assert_eq!(
+        after(&format!("{SCHEMAS}/VmView/properties/node"), Value::Null),
+        ["< VmView node: was removed"]
+    );
+    assert_eq!(after(&format!("{SCHEMAS}/StopVm/properties/grace_ms"), Value::Null).len(), 1);
+    assert_eq!(
+        after(&format!("{SCHEMAS}/Protocol/enum"), json!(["tcp"])),
+        [r#"> Protocol: no longer accepts ="udp""#]
+    );
+    assert_eq!(
+        after(&format!("{SCHEMAS}/JobOutput/required"), json!(["run"])),
+        ["< JobOutput text: no longer has required"]
+    );
+}
+
+#[test]
+fn changed_types_and_narrower_ranges_break_clients() {
+    let field = |path: &str, value| after(&format!("{SCHEMAS}/{}", path.replace('.', "/properties/")), value);
+    assert_eq!(field("TagImage.name/type", json!("integer")), ["> TagImage name: no longer accepts string"]);
+    assert_eq!(field("VmView.name/type", json!(["string", "null"])), ["< VmView name: may now be null"]);
+    assert_eq!(field("ChangeVm.vm", json!({ "type": "string" })), ["< ChangeVm vm: may now be string"]);
+    assert_eq!(field("NetworkView.mtu/format", json!("int64")), ["< NetworkView mtu: may now be int64"]);
+    assert_eq!(field("VmSpec.vcpus/maximum", json!(16)), ["> VmSpec vcpus: now has maximum=16"]);
+}
+
+#[test]
+fn newly_required_fields_and_parameters_break_clients() {
+    let mut body = json!({ "type": "object", "properties": { "rescue": { "type": "boolean" } } });
+    body["required"] = json!(["rescue"]);
+    assert_eq!(after(&format!("{SCHEMAS}/StartVm"), body.clone()), ["> StartVm rescue: now has required"]);
+    body["properties"]["why"] = json!({ "type": "string" });
+    body["required"] = json!(["why"]);
+    assert_eq!(after(&format!("{SCHEMAS}/StartVm"), body), ["> StartVm why: is new and required"]);
+    let parameters =
+        json!([{ "name": "why", "in": "query", "required": true, "schema": { "type": "string" } }]);
+    assert_eq!(
+        after("/paths/~1v1~1version/get/parameters", parameters),
+        ["> getVersion query:why: is new and required"]
+    );
+}
+
+#[test]
+fn additions_break_no_client() {
+    let operation =
+        json!({ "operationId": "new", "parameters": [{ "$ref": "#/components/parameters/project" }] });
+    for (path, value) in [
+        (format!("{VMS}/put"), operation),
+        (format!("{SCHEMAS}/VmSpec/properties/new"), json!({ "type": "string" })),
+        (format!("{SCHEMAS}/VmSpec/properties/vcpus/maximum"), json!(64)),
+        (format!("{SCHEMAS}/Protocol/enum"), json!(["tcp", "udp", "sctp"])),
+        (format!("{SCHEMAS}/TagImage/required"), json!([])),
+    ] {
+        assert_eq!(after(&path, value), [""; 0], "{path}");
+    }
+}
