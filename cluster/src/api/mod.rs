@@ -19,7 +19,7 @@
 //! * [`cluster`], [`nodes`]: the cluster itself
 //! * [`permit`], `policies`, [`audit`]: access rights, and who did what
 //! * [`port`], `places`: the TLS port for other nodes and users, and its limits on connections
-//! * [`server`]: version, health
+//! * [`server`]: version, health, the OpenAPI document
 //! * [`probes`]: health for load balancers
 //! * [`controls`], [`rates`], `request_log`, `stall`: reload of settings, rate limits, the log of requests,
 //!   the timeout of writes
@@ -179,6 +179,7 @@ pub fn router(api: Shared, access: Arc<[Entry]>) -> Router {
 fn routes(api: Shared) -> Router {
     Router::new()
         .route("/v1/version", get(server::version))
+        .route("/v1/openapi.json", get(server::openapi))
         .route("/v1/health", get(server::health))
         .route("/v1/config:reload", post(controls::reload))
         .route("/v1/doctor", get(doctor::here))

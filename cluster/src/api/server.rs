@@ -1,8 +1,8 @@
-//! Requests about the node that answers them: version, health.
+//! Requests about the node that answers them: version, health, and the description of its API.
 
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
-use axum::response::Response;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use blixard_agent_api::reserve;
 use blixard_api::server::{Health, Version};
 
@@ -21,6 +21,15 @@ pub async fn version(State(api): State<Shared>, request: Request) -> Result<Resp
     let version =
         Version { version: env!("CARGO_PKG_VERSION").into(), node: api.node_name.clone(), feature_level };
     Ok(answer(StatusCode::OK, revision, &version))
+}
+
+/// The OpenAPI document, which the crate `blixard-openapi` generates.
+const OPENAPI: &str = include_str!("../../../docs/openapi.json");
+
+/// `GET /v1/openapi.json`
+pub async fn openapi(request: Request) -> Result<Response, Failure> {
+    Parameters::of(request.uri(), &[])?;
+    Ok(([(header::CONTENT_TYPE, "application/json")], OPENAPI).into_response())
 }
 
 /// `GET /v1/health`

@@ -28,6 +28,7 @@ mod named_volumes;
 mod names;
 mod namespaces;
 mod networks;
+mod openapi;
 mod probes;
 mod pulls;
 mod refusals;

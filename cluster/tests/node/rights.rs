@@ -31,10 +31,10 @@ pub fn put(node: &Node, path: &str, text: &str) -> Answer {
 /// Who is let through: `v`iewer, `u`ser, `o`perator and `a`dmin of the cluster, and in capitals the same
 /// roles in the project `a`. A route with names that do not exist is let through if its answer is not 403.
 const ANYONE: &str = "vuoaVUOA";
-const TABLE: &[(&str, &[&str])] = &[
+pub const TABLE: &[(&str, &[&str])] = &[
     (ANYONE, &["GET /v1/version", "GET /v1/health", "GET /v1/cluster/ca", "GET /v1/events", "GET /v1/stats"]),
     (ANYONE, &["GET /v1/watch", "GET /v1/quotas", "GET /v1/images", "GET /v1/images/img"]),
-    (ANYONE, &["GET /v1/kernels", "GET /v1/kernels/default", "GET /health"]),
+    (ANYONE, &["GET /v1/kernels", "GET /v1/kernels/default", "GET /health", "GET /v1/openapi.json"]),
     (ANYONE, &["GET P/vms", "GET P/vms/web", "GET P/vms/none:logs", "GET P/quota", "GET P/applications/x"]),
     (ANYONE, &["GET P/volumes", "GET P/volumes/none", "GET P/networks", "GET P/networks/default"]),
     (ANYONE, &["GET P/jobs", "GET P/jobs/none", "GET P/jobs/none:logs"]),

@@ -101,7 +101,7 @@ fn of_scope(route: &str, method: &str, verb: &str) -> Option<Action> {
 
 fn of_cluster(route: &str, method: &str, verb: &str) -> Option<Action> {
     Some(match (route, method, verb) {
-        ("/v1/version" | "/v1/health", "GET", _) => Action::VersionRead,
+        ("/v1/version" | "/v1/health" | "/v1/openapi.json", "GET", _) => Action::VersionRead,
         ("/v1/watch", "GET", _) => Action::VmWatch,
         ("/v1/events", "GET", _) => Action::EventList,
         ("/v1/stats", "GET", _) => Action::StatsList,
@@ -148,4 +148,44 @@ fn of_cluster(route: &str, method: &str, verb: &str) -> Option<Action> {
         ("/v1/config:reload", "POST", _) => Action::ConfigReload,
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::{Action, asked};
+
+    /// The action of an operation of the OpenAPI document, in which verbs are a part of the path.
+    fn action(method: &str, path: &str) -> Action {
+        let (route, name, verb) = match path.split_once(':') {
+            Some((route, verb)) if route.ends_with('}') => (route.to_owned(), format!("x:{verb}"), ""),
+            Some((route, verb)) if route != "/v1/config" => {
+                (format!("{route}:{{verb}}"), String::new(), verb)
+            }
+            _ => (path.to_owned(), String::new(), ""),
+        };
+        let parameter = |key: &str| match key {
+            "name" => name.as_str(),
+            "verb" => verb,
+            _ => "",
+        };
+        let route = route.replace("/v1/images/{name}", "/v1/images/{*name}");
+        asked(&method.to_uppercase().parse().unwrap(), &route, parameter).action
+    }
+
+    #[test]
+    fn each_documented_operation_has_an_action_and_each_action_an_operation() {
+        let document: Value = serde_json::from_str(include_str!("../../../../docs/openapi.json")).unwrap();
+        let paths = document.get("paths").and_then(Value::as_object).unwrap();
+        let mut missing = Action::ALL.to_vec();
+        for (path, methods) in paths.iter().filter(|(path, _)| !path.starts_with("/health")) {
+            for method in methods.as_object().unwrap().keys() {
+                let action = action(method, path);
+                assert_ne!(action, Action::Other, "{method} {path}");
+                missing.retain(|other| *other != action);
+            }
+        }
+        assert_eq!(missing, [Action::Other]);
+    }
 }
