@@ -57,6 +57,10 @@ test-install: prerequisites-build ## test the first hour of a user, images of co
 test-kernels: prerequisites-build ## test stock kernels (Debian's cloud, generic, backports) under load through snapshot, restore and fork
 	sh tests/timed.sh $@ sh tests/kernels.sh cloud generic backports
 
+.PHONY: test-api
+test-api: prerequisites-build ## test a node against its OpenAPI document with schemathesis and a generated Python client
+	sh tests/timed.sh $@ sh tests/api.sh
+
 .PHONY: lint
 lint: prerequisites-build ## check format and lints, also of tests; changes nothing
 	$(CARGO) fmt --all --check

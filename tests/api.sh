@@ -1,0 +1,68 @@
+#!/bin/sh
+# Tests the API against its OpenAPI document: a client that is generated from the document takes a VM through
+# its life, and schemathesis sends requests that it derives from the document.
+#   api.sh              starts a node on loopback, with a simulated agent
+#   api.sh URL IMAGE    runs only the client, against a running node that has this image. An https:// URL
+#                       needs BLIXARD_TOKEN, and SSL_CERT_FILE with the output of `blixard cluster ca`
+#
+# FUZZ_SECONDS limits the time of schemathesis (default 120). NODE and AGENT name programs that are built
+# already.
+set -eu
+cd "$(dirname "$0")/.."
+root=$PWD tools=$PWD/target/api-tools work=$(mktemp -d) started=
+# shellcheck disable=SC2086 # a list of process ids
+trap '[ -z "$started" ] || kill $started 2>/dev/null; wait; rm -rf "$work"' EXIT
+trap 'exit 130' INT TERM
+
+if ! cmp -s tests/api/requirements.txt "$tools/requirements.txt"; then
+    python3 -m venv --clear "$tools"
+    "$tools/bin/pip" install --quiet --requirement tests/api/requirements.txt
+    cp tests/api/requirements.txt "$tools"
+fi
+export PATH="$tools/bin:$PATH" PYTHONPATH="$work:$root/tests/api" PYTHONDONTWRITEBYTECODE=1
+
+openapi-python-client generate --path docs/openapi.json --meta none --config tests/api/generator.yaml \
+    --output-path "$work/blixard_client" >"$work/generator.log" 2>&1 || { cat "$work/generator.log"; exit 1; }
+# The generator only warns when it leaves something out. It has no type for lines of JSON.
+if grep -E '^(Unable|Cannot|Unsupported)|will not be generated' "$work/generator.log" | grep -v x-ndjson; then
+    exit 1
+fi
+
+if [ $# -gt 0 ]; then
+    python tests/api/lifecycle.py "$1" "${2:?api.sh URL IMAGE}"
+    exit
+fi
+
+if [ -z "${NODE:-}" ]; then
+    sh tests/build.sh --example agent
+    NODE=target/programs/blixard-node
+    AGENT=$(sed -n 's/.*"executable":"\([^"]*\/examples\/agent\)".*/\1/p' target/programs/built.json)
+fi
+port=$(python -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
+url=http://127.0.0.1:$port
+# The agent ends with its input, so it gets one that stays open.
+mkfifo "$work/input"
+"$AGENT" "$work/agent.sock" <>"$work/input" &
+started=$!
+"$NODE" --name one --state "$work/state" --agent "$work/agent.sock" --socket "$work/node.sock" \
+    --listen "127.0.0.1:$port" --log-level warn &
+started="$started $!"
+python - "$url" <<'END'
+import sys, time, urllib.request
+for _ in range(300):
+    try:
+        urllib.request.urlopen(sys.argv[1] + "/v1/health")
+        break
+    except OSError:
+        time.sleep(0.1)
+else:
+    sys.exit("the node is not ready after 30 s")
+END
+
+python tests/api/content.py "$url"
+python tests/api/lifecycle.py "$url" img --simulated
+cd "$work"
+schemathesis --config-file "$root/tests/api/schemathesis.toml" run "$root/docs/openapi.json" --url "$url" \
+    --max-time "${FUZZ_SECONDS:-120}" --phases fuzzing,stateful --max-examples 20 --request-timeout 30 \
+    --continue-on-failure --suppress-health-check all --warnings off \
+    --checks not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance,response_headers_conformance
