@@ -24,6 +24,7 @@ pub mod apply_project;
 mod apply_reboot;
 mod apply_update;
 mod apply_volume;
+pub mod changes;
 pub mod command;
 pub mod events;
 mod indexes;
@@ -36,6 +37,7 @@ pub mod level;
 pub mod member;
 mod mounts;
 pub mod network;
+pub mod outcome;
 pub mod placement;
 pub mod ports;
 pub mod records;
@@ -45,6 +47,7 @@ pub mod secret;
 mod stored;
 #[cfg(test)]
 pub mod testing;
+pub mod version;
 pub mod volume;
 pub mod workload;
 
@@ -60,12 +63,13 @@ use crate::scheduler::View;
 pub use apply_project::ProjectRecord;
 pub use apply_update::{UpdateRefusal, VmUpdate};
 pub use blixard_api::cluster::DownLimit;
-pub use command::{Answer, Command, Key, Outcome, Proposal, Refusal};
+pub use command::{Command, Key, Proposal};
 pub use job::{JobCommand, JobRecord, JobRefusal, NewJob};
 pub use level::feature_level;
 pub use member::{ApiTokenRecord, JoinTokenRecord, MemberCommand, NodeFacts, TrustRecord};
 pub use mounts::MountNeeds;
 pub use network::{NetworkCommand, NetworkRefusal};
+pub use outcome::{Answer, KeptResponse, Outcome, Refusal};
 pub use placement::{
     AgentTrouble, Capacity, Departure, Leaving, NodeChange, NodeOffer, NodePolicy, NodeStatus, Upkeep,
 };
@@ -74,6 +78,7 @@ pub use records::{
     Observed, Pins, VmRecord,
 };
 pub use stored::{RecordError, RecordKey};
+pub use version::{Expected, Resource};
 pub use volume::{NewVolume, VolumeCommand, VolumeRecord, VolumeRefusal};
 
 use indexes::{nic_part, vm_plan_bytes};
@@ -109,6 +114,7 @@ pub struct State {
     jobs: job::Jobs,
     secrets: secret::Secrets,
     access: access::Access,
+    versions: version::Versions,
     /// VMs by project and name.
     names: BTreeMap<String, BTreeMap<String, VmId>>,
     /// VMs by network and host number.
@@ -153,6 +159,7 @@ impl PartialEq for State {
             && self.jobs == other.jobs
             && self.secrets == other.secrets
             && self.access == other.access
+            && self.versions == other.versions
             && self.usage == other.usage
             && self.names == other.names
             && self.hosts == other.hosts
