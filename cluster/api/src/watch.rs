@@ -86,6 +86,7 @@ pub enum Change {
 
 /// The newest revision of an application, without its content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ApplicationChange {
     /// The project.
     pub project: String,
@@ -100,6 +101,8 @@ pub struct ApplicationChange {
 /// A kind of resource that can be watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = ResourceKind))]
 pub enum Kind {
     /// VMs.
     Vm,

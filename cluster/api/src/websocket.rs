@@ -53,6 +53,7 @@ pub const CLOSE: u8 = 255;
 
 /// How a command has ended. It has either an exit code or an error.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ExecStatus {
     /// The exit code as a shell shows it: 126 if the program cannot be executed, 127 if it was not found, and
     /// 128 plus the number of a signal that has ended it.
@@ -68,6 +69,7 @@ pub struct ExecStatus {
 
 /// The size of a terminal in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TerminalSize {
     /// Its width.
     pub columns: u16,

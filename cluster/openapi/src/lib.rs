@@ -22,6 +22,7 @@ mod variants;
 
 use std::collections::BTreeMap;
 
+use blixard_api::websocket::{ExecStatus, TerminalSize};
 use serde_json::{Value, json};
 
 pub use layout::text;
@@ -36,6 +37,9 @@ pub fn document() -> Value {
     let mut paths: BTreeMap<String, BTreeMap<&str, Value>> = BTreeMap::new();
     let (mut tags, mut schemas) = (Vec::new(), schemas::Schemas::default());
     let responses = errors::responses(&mut schemas);
+    // OpenAPI cannot describe the messages of a WebSocket, but clients can use their types.
+    schemas::one::<ExecStatus>(&mut schemas);
+    schemas::one::<TerminalSize>(&mut schemas);
     for (tag, description, operations) in operations::groups() {
         tags.push(json!({ "name": tag, "description": description }));
         for operation in operations {

@@ -15,6 +15,9 @@ pub const LINES: &str = "application/x-ndjson";
 /// Media type of bytes.
 pub const BYTES: &str = "application/octet-stream";
 
+/// The schema for each media type.
+type Bodies = Vec<(&'static str, Shape)>;
+
 /// A method of a path.
 pub struct Operation {
     /// The method in lower case.
@@ -28,7 +31,7 @@ pub struct Operation {
     /// Media type, schema, and whether the body is required.
     body: Option<(&'static str, Shape, bool)>,
     /// Description and bodies for each status.
-    responses: BTreeMap<u16, (&'static str, Vec<(&'static str, Shape)>)>,
+    responses: BTreeMap<u16, (&'static str, Bodies)>,
     errors: Vec<u16>,
     has_etag: bool,
     is_public: bool,

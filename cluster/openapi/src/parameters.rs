@@ -36,8 +36,8 @@ pub fn range(least: u32, most: impl Into<Value>) -> Value {
 }
 
 /// A parameter in the `path`, the `query` or a `header`.
-pub fn parameter(place: &str, name: &str, is_required: bool, schema: &Value, description: &str) -> Value {
-    json!({ "name": name, "in": place, "required": is_required, "schema": schema, "description": description })
+pub fn parameter(place: &str, name: &str, is_required: bool, schema: &Value, text: &str) -> Value {
+    json!({ "name": name, "in": place, "required": is_required, "schema": schema, "description": text })
 }
 
 /// The shared parameters by their names.
@@ -68,7 +68,7 @@ pub fn shared() -> Value {
         header(
             "If-Match",
             json!({ "type": "string", "pattern": "^(\\*|[0-9]+|\"[0-9]+\")$" }),
-            "The `ETag` that the resource must have. `*` is any version, and 0 a resource that does not exist.",
+            "The `ETag` that the resource must have. `*` is any, and 0 means that it must not exist.",
         ),
     ];
     all.into_iter().collect()

@@ -11,8 +11,9 @@ const ONCE: &str = "Only this response has the secret. So a repetition with the 
 
 pub fn tokens() -> Vec<Operation> {
     let token = one::<TokenView>;
-    let create =
-        |request, id, summary| op(request, id, summary).note(ONCE).body(one::<CreateToken>).created(token);
+    let create = |request, id, summary| {
+        op(request, id, summary).note(ONCE).body(one::<CreateToken>).created(token).fails(&[507])
+    };
     vec![
         op("GET /v1/tokens", "listTokens", "List the API tokens").ok(page::<TokenView>),
         create("POST /v1/tokens", "createToken", "Create or replace an API token").changes(),
@@ -38,6 +39,7 @@ pub fn policies() -> Vec<Operation> {
             at("GET", "/{name}", ("get", "Policy"), "Read a policy").reads(one::<PolicyView>),
             at("PUT", "/{name}", ("put", "Policy"), "Create or replace a policy")
                 .body(one::<PutPolicy>)
+                .fails(&[507])
                 .changes()
                 .ok(one::<PolicyView>),
             at("DELETE", "/{name}", ("delete", "Policy"), "Remove a policy").changes().ok(empty),

@@ -27,12 +27,12 @@ pub fn all() -> Vec<Operation> {
             .note(LOCAL)
             .body(one::<JoinCluster>)
             .ok(one::<Admission>)
-            .fails(&[409]),
+            .fails(&[409, 507]),
         op("POST /v1/cluster:join", "admitNode", "Admit a new node")
             .note("A new node sends this request, with the secret of a join token instead of an API token.")
             .body(one::<Applicant>)
             .ok(one::<Admission>)
-            .fails(&[409]),
+            .fails(&[409, 507]),
         op("POST /v1/cluster:transfer-leader", "transferLeader", "Make another voter the leader")
             .body(one::<TransferLeader>)
             .keyed()

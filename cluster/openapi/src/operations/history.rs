@@ -30,6 +30,7 @@ pub fn all() -> Vec<Operation> {
     vec![
         op("GET /v1/watch", "watch", "Follow changes as they happen")
             .query("after", &number(0), "Begin after this revision. The default is the present one.")
+            .query("kinds", &string(), "`all`, or values of `ResourceKind` with commas. The default is `vm`.")
             .sends(200, "One event on each line, without end.", LINES, one::<watch::Event>)
             .fails(&[410]),
         op("GET /v1/events", "listEvents", "Read what has happened")

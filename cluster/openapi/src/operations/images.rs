@@ -45,7 +45,7 @@ pub fn images() -> Vec<Operation> {
         op("GET /v1/images:save", "saveImages", "Download images")
             .needs("query", "name", &names, "The names of the images.")
             .sends(200, "A docker archive.", "application/x-tar", binary)
-            .fails(&[404, 409]),
+            .fails(&[404, 409, 507]),
         op("POST /v1/images:prune", "pruneImages", "Remove the images that nothing uses, and list them")
             .body(one::<PruneImages>)
             .keyed()

@@ -28,6 +28,7 @@ pub fn all() -> Vec<Operation> {
         op("GET P/jobs/{name}:logs", "getJobLogs", "Read the output of a run that has ended")
             .query("run", &number(1), "Number of the run. The default is the newest one with output.")
             .shared(CONSISTENT)
-            .ok(one::<JobOutput>),
+            .ok(one::<JobOutput>)
+            .fails(&[409]),
     ]
 }

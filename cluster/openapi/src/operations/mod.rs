@@ -9,6 +9,7 @@ mod networks;
 mod nodes;
 mod projects;
 mod server;
+mod streams;
 mod vms;
 mod volumes;
 
@@ -18,6 +19,7 @@ use crate::operation::Operation;
 pub fn groups() -> Vec<(&'static str, &'static str, Vec<Operation>)> {
     vec![
         ("vms", "Virtual machines. The `name` of a VM may also be its id, or a prefix of that.", vms::all()),
+        ("streams", "Exec, console and logs of VMs.", streams::all()),
         ("networks", "Networks of a project.", networks::all()),
         ("jobs", "Work that ends, once or on a schedule.", jobs::all()),
         (

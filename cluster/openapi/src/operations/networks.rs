@@ -23,7 +23,8 @@ pub fn all() -> Vec<Operation> {
             "POST P/networks/{name}:allow",
             "allowNetwork",
             "Let the VMs of another network reach this one",
-        ),
+        )
+        .fails(&[507]),
         access("POST P/networks/{name}:deny", "denyNetwork", "End the access of another network"),
     ]
 }

@@ -16,6 +16,7 @@ pub fn all() -> Vec<Operation> {
         op("GET P/quota", "getQuota", "Read the limits and the use of a project").reads(one::<QuotaView>),
         op("PUT P/quota", "putQuota", "Set the limits of a project")
             .body(one::<Quota>)
+            .fails(&[507])
             .changes()
             .ok(one::<QuotaView>),
         op("GET P/applications/{name}", "getApplication", "Read the kept revisions of an application")

@@ -1,14 +1,13 @@
 //! Operations on VMs.
 
-use blixard_api::UPGRADE;
 use blixard_api::placement::PlacementView;
 use blixard_api::update::UpdatePlan;
 use blixard_api::vm::{CreateVm, ForkVm, RestoreVm, StartVm, StopVm, VmView};
 
 use crate::operation::{JSON, Operation, op};
-use crate::parameters::{TIMED, flag, number, range, string, word};
+use crate::parameters::{flag, range, string};
 use crate::patch;
-use crate::schemas::{either, one, page, plain};
+use crate::schemas::{either, one, page};
 
 const WAIT: &str = "Return when the VM is in one of these states, separated by commas: `ready`, `healthy`, \
     `unhealthy`, `gone`, or a phase. The response is 404 once the VM is gone, and 408 after `timeout_ms`.";
@@ -16,7 +15,7 @@ const WAIT: &str = "Return when the VM is in one of these states, separated by c
 pub fn all() -> Vec<Operation> {
     let vm = one::<VmView>;
     let change = |verb, id, summary| op(&format!("POST P/vms/{{name}}:{verb}"), id, summary).changes();
-    let mut all = vec![
+    vec![
         op("GET P/vms", "listVms", "List the VMs of a project").lists(page::<VmView>).shared(&["label"]),
         op("POST P/vms", "createVm", "Create and start a VM")
             .query("dry_run", &flag(), "Create nothing, and return where the VM would run.")
@@ -54,28 +53,5 @@ pub fn all() -> Vec<Operation> {
             .body(one::<RestoreVm>)
             .ok(vm)
             .fails(&[507]),
-    ];
-    all.extend(streams());
-    all
-}
-
-fn streams() -> Vec<Operation> {
-    let raw = |verb, id, summary| {
-        op(&format!("POST P/vms/{{name}}:{verb}"), id, summary)
-            .needs("header", "Upgrade", &word(&[UPGRADE]), "The protocol of the stream.")
-            .fails(&[409])
-    };
-    vec![
-        op("GET P/vms/{name}:logs", "getVmLogs", "Read the output of a VM")
-            .shared(TIMED)
-            .query("tail", &number(0), "Begin with this many of the last lines.")
-            .query("stream", &word(&["stdout", "stderr", "console", "all"]), "Which output to read.")
-            .query("timestamps", &flag(), "Begin each line with its time, as in RFC 3339, and a space.")
-            .sends(200, "The output.", "text/plain", plain)
-            .fails(&[409]),
-        raw("exec", "execVmRaw", "Run a command in a VM, without WebSocket")
-            .upgrades("The connection now carries exec frames."),
-        raw("console", "openVmConsoleRaw", "Connect to the serial console, without WebSocket")
-            .upgrades("The connection now carries the bytes of the console."),
     ]
 }

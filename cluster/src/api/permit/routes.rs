@@ -154,7 +154,7 @@ fn of_cluster(route: &str, method: &str, verb: &str) -> Option<Action> {
 mod tests {
     use serde_json::Value;
 
-    use super::{Action, asked};
+    use super::{Action, Method, asked};
 
     /// The action of an operation of the OpenAPI document, in which verbs are a part of the path.
     fn action(method: &str, path: &str) -> Action {
@@ -171,7 +171,7 @@ mod tests {
             _ => "",
         };
         let route = route.replace("/v1/images/{name}", "/v1/images/{*name}");
-        asked(&method.to_uppercase().parse().unwrap(), &route, parameter).action
+        asked(&method.to_uppercase().parse::<Method>().unwrap(), &route, parameter).action
     }
 
     #[test]
@@ -186,6 +186,7 @@ mod tests {
                 missing.retain(|other| *other != action);
             }
         }
-        assert_eq!(missing, [Action::Other]);
+        // Handlers check the first two, which depend on the body of a request.
+        assert_eq!(missing, [Action::NetworkChooseAddresses, Action::VmPublishSsh, Action::Other]);
     }
 }
