@@ -5,8 +5,8 @@
 #   api.sh URL IMAGE    runs only the client, against a running node that has this image. An https:// URL
 #                       needs BLIXARD_TOKEN, and SSL_CERT_FILE with the output of `blixard cluster ca`
 #
-# FUZZ_SECONDS limits the time of schemathesis (default 120). NODE and AGENT name programs that are built
-# already.
+# FUZZ_SECONDS limits the time of schemathesis (default 180). NODE and AGENT name programs that are built
+# already. The script needs python3 with its module venv.
 set -eu
 cd "$(dirname "$0")/.."
 root=$PWD tools=$PWD/target/api-tools work=$(mktemp -d) started=
@@ -45,7 +45,7 @@ mkfifo "$work/input"
 "$AGENT" "$work/agent.sock" <>"$work/input" &
 started=$!
 "$NODE" --name one --state "$work/state" --agent "$work/agent.sock" --socket "$work/node.sock" \
-    --listen "127.0.0.1:$port" --log-level warn &
+    --listen "127.0.0.1:$port" --log-level warn,request=error &
 started="$started $!"
 python - "$url" <<'END'
 import sys, time, urllib.request
@@ -60,9 +60,10 @@ else:
 END
 
 python tests/api/content.py "$url"
-python tests/api/lifecycle.py "$url" img --simulated
+python tests/api/lifecycle.py "$url" img
 cd "$work"
 schemathesis --config-file "$root/tests/api/schemathesis.toml" run "$root/docs/openapi.json" --url "$url" \
-    --max-time "${FUZZ_SECONDS:-120}" --phases fuzzing,stateful --max-examples 20 --request-timeout 30 \
-    --continue-on-failure --suppress-health-check all --warnings off \
-    --checks not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance,response_headers_conformance
+    --max-time "${FUZZ_SECONDS:-180}" --phases coverage,fuzzing,stateful --max-examples 20 \
+    --request-timeout 30 --continue-on-failure --suppress-health-check all --warnings off \
+    --checks not_a_server_error,status_code_conformance,content_type_conformance \
+    --checks response_schema_conformance,response_headers_conformance

@@ -1,4 +1,4 @@
-"""Gives a node with a simulated agent the image `img` and the kernel `default`: content.py URL"""
+"""Gives a node an image, a kernel, and resources with the name `web`: content.py URL"""
 
 import io
 import sys
@@ -6,7 +6,12 @@ import tarfile
 
 from blixard_client import Client
 from blixard_client.api.images import import_image
+from blixard_client.api.jobs import create_job
 from blixard_client.api.kernels import import_kernel
+from blixard_client.api.networks import create_network
+from blixard_client.api.vms import create_vm
+from blixard_client.api.volumes import create_volume
+from blixard_client.models import CreateJob, CreateNetwork, CreateVm, CreateVolume, VmSpec
 from blixard_client.types import File
 
 
@@ -37,4 +42,14 @@ for operation, name, files in [
     (import_kernel, "default", {"kernel": kernel, "release": b"6.1.0-test\n"}),
 ]:
     response = operation.sync_detailed(client=client, name=name, body=tar(files))
+    assert response.status_code == 201, response.content
+
+spec = VmSpec(image="img", command=["/bin/app"])
+for operation, body in [
+    (create_vm, CreateVm(id="1".zfill(26), name="web", spec=spec)),
+    (create_job, CreateJob(id="2".zfill(26), name="web", spec=spec)),
+    (create_volume, CreateVolume(id="3".zfill(26), name="web")),
+    (create_network, CreateNetwork(name="web")),
+]:
+    response = operation.sync_detailed("default", client=client, body=body)
     assert response.status_code == 201, response.content

@@ -1,12 +1,13 @@
 """Creates a VM with the generated client, waits for it, runs a command in it, watches it and removes it.
 
-lifecycle.py URL IMAGE [--simulated]
+lifecycle.py URL IMAGE
 """
 
 import json
 import os
 import secrets
 import sys
+from urllib.parse import urlencode
 
 from blixard_client import AuthenticatedClient, Client
 from blixard_client.api.vms import create_vm, delete_vm, get_vm, list_vms, update_vm
@@ -15,17 +16,19 @@ from blixard_client.models import (
     ChangeVm,
     ChangeVmGone,
     CreateVm,
+    ExecStatus,
     Phase,
     VmPatch,
     VmSpec,
     VmView,
     WatchEvent,
 )
+from websockets.sync.client import connect
 
 PROJECT = "default"
+STDIN, STDOUT, STATUS, CLOSE = 0, 1, 3, 255
 
 url, image = sys.argv[1:3]
-is_simulated = "--simulated" in sys.argv
 token = os.environ.get("BLIXARD_TOKEN") if url.startswith("https://") else None
 client = AuthenticatedClient(url, token, timeout=130) if token else Client(url, timeout=130)
 
@@ -36,7 +39,18 @@ def expect(response, status, kind):
 
 
 def execute(name):
-    pass
+    """Sends input through a command. Generators do not support WebSocket."""
+    query = urlencode({"command": ["sh", "-c", "cat; exit 3"], "stdin": "true"}, doseq=True)
+    address = f"ws{url.removeprefix('http')}/v1/projects/{PROJECT}/vms/{name}:exec?{query}"
+    output = b""
+    with connect(address, additional_headers={"Authorization": f"Bearer {token}"} if token else {}) as socket:
+        socket.send(bytes([STDIN]) + b"hello")
+        socket.send(bytes([CLOSE, STDIN]))
+        while (message := socket.recv(timeout=60))[0] != STATUS:
+            assert message[0] == STDOUT, message
+            output += message[1:]
+    status = ExecStatus.from_dict(json.loads(message[1:]))
+    assert (output, status.exit_code) == (b"hello", 3), (output, status)
 
 
 def watch(vm_id, after):
@@ -60,7 +74,8 @@ name = "api-" + vm_id[-8:].lower()
 wanted = CreateVm(id=vm_id, name=name, spec=VmSpec(image=image, command=["sleep", "600"], memory_mib=128))
 expect(create_vm.sync_detailed(PROJECT, client=client, body=wanted), 201, VmView)
 try:
-    vm = expect(get_vm.sync_detailed(PROJECT, name, client=client, wait="ready", timeout_ms=120_000), 200, VmView)
+    ready = get_vm.sync_detailed(PROJECT, name, client=client, wait="ready", timeout_ms=120_000)
+    vm = expect(ready, 200, VmView)
     assert vm.phase == Phase.RUNNING, vm
     execute(name)
     rename = {"client": client, "body": VmPatch(name=name + "-b")}
