@@ -14,6 +14,8 @@ use crate::volume::NamedVolume;
 
 /// One line of a watch. Events arrive in order of revision, and none is skipped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = WatchEvent))]
 pub struct Event {
     /// Revision after the change. A new watch with `?after=` this revision continues from here. If one
     /// revision has several events, only the last of them has it, and the others have the one before. A
@@ -28,6 +30,7 @@ pub struct Event {
 /// no event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Change {
     /// A VM was created or changed. This is its new state.
     Vm(Box<VmView>),
@@ -83,6 +86,7 @@ pub enum Change {
 
 /// The newest revision of an application, without its content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ApplicationChange {
     /// The project.
     pub project: String,
@@ -97,6 +101,8 @@ pub struct ApplicationChange {
 /// A kind of resource that can be watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "openapi", schema(as = ResourceKind))]
 pub enum Kind {
     /// VMs.
     Vm,
