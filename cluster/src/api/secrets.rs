@@ -197,8 +197,10 @@ async fn set(
     let command = conditions::only_if(exists, resource, Command::Secret(Box::new(command)));
     let (revision, _) = api.propose(key, command).await?;
     let state = api.consensus.replica().state();
-    let (views, _) = views(&state, &project, &[find(&state, &project, &name)?]);
-    let version = views.first().map(|view| view.generation);
+    let secret = find(&state, &project, &name)?;
+    // With the `ETag` of a later value, the client's next change would overwrite that value unnoticed.
+    let version = (secret.revision == revision).then_some(secret.generation);
+    let (views, _) = views(&state, &project, &[secret]);
     Ok(conditions::tagged(answer(StatusCode::OK, revision, &views.first()), version))
 }
 

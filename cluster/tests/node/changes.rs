@@ -259,6 +259,18 @@ fn a_star_asks_for_any_version_and_zero_for_a_resource_that_does_not_exist() {
 }
 
 #[test]
+fn a_repeated_change_of_a_secret_does_not_get_the_version_of_a_later_value() {
+    let (node, _agent) = Node::with_agent(Manner::Manual);
+    let path = full("P/secrets/key");
+    let set = || node.ask("PUT", &path, &[("Idempotency-Key", "k")], b"first");
+    assert_eq!(set().header("etag").as_deref(), Some("\"1\""));
+    assert_eq!(node.ask("PUT", &path, &[], b"second").status, 200);
+    let again = set();
+    assert_eq!((again.status, again.header("etag")), (200, None));
+    assert_eq!(node.get(&path).header("etag").as_deref(), Some("\"2\""));
+}
+
+#[test]
 fn a_cluster_of_an_older_release_accepts_all_keys_and_refuses_conditions_that_it_cannot_check() {
     let node = restored();
     let quota = full("P/quota");
