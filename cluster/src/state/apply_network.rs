@@ -11,7 +11,7 @@ use super::apply::{DEFAULT_NETWORK, NO_NETWORK};
 use super::network::{NETWORKS_MAX, NetworkCommand, NetworkRefusal, Owner, PROJECT_NETWORKS_MAX, short_name};
 use super::outcome::{Answer, Outcome, Refusal};
 use super::records::{NetworkRecord, NicRecord, VmRecord};
-use super::{NodeId, RecordKey, State};
+use super::{NodeId, RecordKey, Resource, State};
 
 /// Largest packet of networks in bytes.
 pub const MTU: u16 = 1500;
@@ -92,6 +92,7 @@ impl State {
             let mut other = other.as_ref().clone();
             other.allowed.remove(name);
             self.touch_plans_with(&other.name);
+            self.note_version(Resource::Network(other.name.clone()));
             self.put_network(other);
         }
         Ok(Answer::Network(network))

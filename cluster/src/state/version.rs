@@ -222,7 +222,7 @@ mod tests {
 
     use super::*;
     use crate::state::KernelRecord;
-    use crate::state::testing::{Cluster, blob, create, image, kernel};
+    use crate::state::testing::{Cluster, blob, create, image, kernel, network};
 
     fn versions(state: &State) -> Vec<String> {
         let keys = state.keys().into_iter().filter(|key| matches!(key, RecordKey::Version(_)));
@@ -255,6 +255,19 @@ mod tests {
         for resource in [Resource::Node(1), Resource::Network("default".into())] {
             assert_eq!(cluster.state.version(&resource), 1, "{resource}");
         }
+    }
+
+    #[test]
+    fn a_network_gets_a_new_version_when_one_that_it_allows_is_removed() {
+        let mut cluster = Cluster::new(16);
+        let (name, from) = ("a/default".to_owned(), "b/default".to_owned());
+        let resource = Resource::Network(name.clone());
+        let allow = Command::Network(NetworkCommand::Allow { name, from: from.clone(), allowed: true });
+        let delete = Command::Network(NetworkCommand::Delete { name: from });
+        for command in [network("a"), network("b"), allow, delete] {
+            cluster.run(command).unwrap();
+        }
+        assert_eq!(cluster.state.version(&resource), cluster.state.revision());
     }
 
     #[test]
