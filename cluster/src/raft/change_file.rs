@@ -35,6 +35,13 @@ pub(super) struct Span {
 }
 
 impl Span {
+    /// Whether its changes are sorted and within its range. Lines have no checksum, and the history in memory
+    /// is searched by revision.
+    fn is_in_order(&self) -> bool {
+        let is_within = |change: &Change| self.after < change.revision && change.revision <= self.until;
+        self.changes.iter().all(is_within) && self.changes.is_sorted_by_key(|change| change.revision)
+    }
+
     /// The part up to a revision, if the range reaches it.
     fn up_to(mut self, revision: u64) -> Option<Self> {
         if !(self.after..=self.until).contains(&revision) {
@@ -118,7 +125,8 @@ fn spans(path: &Path) -> Vec<Span> {
         }
         _ => {}
     }
-    text.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect()
+    let lines = text.split(|byte| *byte == b'\n');
+    lines.filter_map(|line| serde_json::from_slice::<Span>(line).ok()).filter(Span::is_in_order).collect()
 }
 
 #[cfg(test)]
@@ -169,6 +177,20 @@ mod tests {
         append(folder, 6, 7, BYTES_MAX);
         append(folder, 7, 8, 1);
         assert_eq!(revisions(folder, 7, 8), Some(vec![8]));
+    }
+
+    #[test]
+    fn only_changes_after_a_line_with_a_damaged_revision_are_loaded() {
+        for wrong in [0, 1, 9] {
+            let folder = tempfile::tempdir().unwrap();
+            let folder = folder.path();
+            append(folder, 0, 4, 1);
+            append(folder, 4, 6, 1);
+            let text = std::fs::read_to_string(folder.join(NEWER)).unwrap();
+            let damaged = text.replace("{\"revision\":3,", &format!("{{\"revision\":{wrong},"));
+            std::fs::write(folder.join(NEWER), damaged).unwrap();
+            assert_eq!(revisions(folder, 7, 6), Some(vec![5, 6]), "{wrong}");
+        }
     }
 
     #[test]
