@@ -93,8 +93,10 @@ impl Api {
         if wanted != present || update.renew_image || update.renew_kernel {
             self.hooks.before(Event::BeforeCreate, || wanted.clone(), &vm.project).await?;
         }
+        // The cluster may start the VM again while the hooks run, and that does not change its generation.
+        let may_run = !vm.has_ended() || vm.restarts_by_itself();
         // Name, labels and ports change at once, while the guest continues with its image and its size.
-        let continues = vm.never_forked() || !(vm.has_ended() || update.restart_grace_ms.is_some());
+        let continues = vm.never_forked() || (may_run && update.restart_grace_ms.is_none());
         let booted = vm.config().spec;
         let meanwhile = wanted.booted_with(booted);
         if continues && meanwhile != wanted && meanwhile != present.booted_with(booted) {

@@ -163,6 +163,26 @@ fn an_update_cannot_give_a_vm_what_a_hook_refuses_for_a_new_one() {
 }
 
 #[test]
+fn a_vm_that_waits_for_its_restart_counts_as_running_for_the_hooks_of_an_update() {
+    let folder = Folder::new();
+    let (node, agent) = folder.node(&free_vms_are_small());
+    let mut request = create(1, "web");
+    request["spec"]["vcpus"] = json!(2);
+    request["spec"]["restart"] = json!({"when": "always", "backoff_ms": 300_000});
+    assert_eq!(node.post(VMS, &request).status, 201);
+    assert_eq!(node.get(&format!("{VMS}/web?wait=ready")).status, 200);
+    agent.happen(id(1).parse().unwrap(), |vm| {
+        (vm.phase, vm.workload) = (Phase::Stopped, Some(WorkloadExit::Code(3)));
+    });
+    assert_eq!(node.get(&format!("{VMS}/web?wait=stopped")).status, 200);
+
+    // It could start with two vCPUs before the update is applied.
+    let small_and_free = json!({"vcpus": 1, "labels": {"tier": "free"}});
+    assert_refused(&update(&node, "", &small_and_free), 403, "too large");
+    assert_eq!(update(&node, "?restart=true", &small_and_free).status, 200);
+}
+
+#[test]
 fn a_snapshot_cannot_bring_back_what_a_hook_refuses() {
     let folder = Folder::new();
     let (node, agent) = folder.node(&free_vms_are_small());
