@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use blixard_api::REVISION_HEADER;
 use blixard_api::project::QuotaView;
 use blixard_api::watch::{self, Event, Kind};
-use blixard_policy::{Action, Resource};
+use blixard_policy::Action;
 use futures::stream;
 use tokio::time::Instant;
 
@@ -147,7 +147,7 @@ impl Watcher {
                     && self.caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels)
             }
             Changed::Item(item) | Changed::ItemGone(item) => {
-                self.kinds.contains(&item.place().0) && may_read(&self.api, &self.caller, item)
+                self.kinds.contains(&item.place().0) && may_read(&self.caller, item)
             }
         }
     }
@@ -178,15 +178,11 @@ impl Watcher {
 }
 
 /// Whether the caller could read the item with a `GET`.
-fn may_read(api: &Api, caller: &Grant, item: &Item) -> bool {
+fn may_read(caller: &Grant, item: &Item) -> bool {
     let (_, project, name) = item.place();
     let reads = |action| caller.reads(action, project, name, &BTreeMap::new());
     // `Grant::reads` is only for actions that viewers, and no others, may take.
-    let may = |action| {
-        let Some(principal) = caller.principal() else { return caller.is_host() };
-        let rules = api.guard.rules.of(api.consensus.replica().state().policies());
-        rules.decide(principal, action, &Resource::of(action, project, name)).permits()
-    };
+    let may = |action| caller.may(action, project, name);
     match item {
         Item::Volume(volume) => caller.reads(Action::VolumeRead, project, name, &volume.labels),
         Item::Job(job) => caller.reads(Action::JobRead, project, name, &job.spec.labels),

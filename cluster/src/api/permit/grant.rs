@@ -201,6 +201,13 @@ impl Grant {
         }
     }
 
+    /// Whether the caller may take an action of any group on an object without labels.
+    pub fn may(&self, action: Action, project: &str, name: &str) -> bool {
+        let Rights::Limited(limits, rules) = &self.0 else { return self.is_host() };
+        limits.evaluated.fetch_add(rules.bytes_in(project), Ordering::Relaxed);
+        rules.decide(&limits.principal, action, &Resource::of(action, project, name)).permits()
+    }
+
     /// Whether the caller may read a VM, with the labels that it has now. This locks the state.
     pub fn reads_vm(&self, id: Option<VmId>, project: &str, name: &str) -> bool {
         let vm = match (&self.0, id) {
@@ -288,7 +295,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (store, _closed) =
             StateStore::open(&Folder::make(folder.path()).unwrap(), Clock::default()).unwrap();
-        let pauses = |padding: usize| {
+        let pauses = |padding: usize, ask: fn(&Grant, &str) -> bool| {
             let text =
                 r#"forbid (principal, action, resource == Vm::"shop/3");"#.to_owned() + &" ".repeat(padding);
             let rights = vec![blixard_api::rights::Rights { role: Role::Viewer, projects: Vec::new() }];
@@ -304,7 +311,7 @@ mod tests {
             let rules = Rules::default().with("shop", "own", &text);
             let grant = Grant(Rights::Limited(Arc::new(limits), Arc::new(rules)));
             let mut names: Vec<String> = (0..10).map(|number| number.to_string()).collect();
-            let reads = |name: &String| grant.reads(Action::VmRead, "shop", name, &BTreeMap::new());
+            let reads = |name: &String| ask(&grant, name);
             let mut list = Box::pin(grant.retain(&mut names, reads));
             let pauses =
                 std::iter::repeat_with(|| list.as_mut().now_or_never()).take_while(Option::is_none).count();
@@ -312,6 +319,12 @@ mod tests {
             assert_eq!(names.concat(), "012456789");
             pauses
         };
-        assert_eq!((pauses(0), pauses(8_000), pauses(16_000)), (0, 5, 10));
+        let questions: [fn(&Grant, &str) -> bool; 2] = [
+            |grant, name| grant.reads(Action::VmRead, "shop", name, &BTreeMap::new()),
+            |grant, name| grant.may(Action::VmRead, "shop", name),
+        ];
+        for ask in questions {
+            assert_eq!((pauses(0, ask), pauses(8_000, ask), pauses(16_000, ask)), (0, 5, 10));
+        }
     }
 }
