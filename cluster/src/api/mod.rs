@@ -258,6 +258,7 @@ async fn finish(
     let observed = observed::Observed::begin(&mut request, &route);
     let (line, mut error) = (request_log::RequestLine::of(&request, &route), None);
     let total_ms = api.controls.tuning.get().timeouts.total_ms;
+    let is_handshake = websocket::is_wanted(request.headers());
     let mut response = observed.span.around(serve::in_time(total_ms, request, next)).await;
     if let Some(failure) = response.extensions_mut().remove::<Failure>() {
         let Failure { status, body, retry_after_s } = failure;
@@ -271,6 +272,10 @@ async fn finish(
         response.headers_mut().extend(headers.into_iter().filter(|(name, _)| *name == Some(header::ALLOW)));
         if let Some(seconds) = retry_after_s {
             response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
+        }
+        // A client with another version of WebSocket must learn ours (RFC 6455, section 4.4).
+        if is_handshake && status == StatusCode::BAD_REQUEST {
+            response.headers_mut().insert(header::SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         }
         if body::closes(status) {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));

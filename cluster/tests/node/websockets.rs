@@ -155,6 +155,19 @@ fn exec_console_and_logs_work_at_the_node_of_a_vm_and_through_another_one() {
 }
 
 #[test]
+fn a_client_with_another_version_of_websocket_is_told_which_one_the_node_speaks() {
+    let node = Node::alone();
+    let headers = [
+        ("Connection", "Upgrade, close"),
+        ("Upgrade", "websocket"),
+        ("Sec-WebSocket-Key", "AAAAAAAAAAAAAAAAAAAAAA=="),
+        ("Sec-WebSocket-Version", "8"),
+    ];
+    let refusal = node.ask("GET", &format!("{VMS}/web:console"), &headers, b"");
+    assert_eq!((refusal.status, refusal.header("sec-websocket-version").as_deref()), (400, Some("13")));
+}
+
+#[test]
 fn a_websocket_needs_the_rights_of_its_stream_is_audited_and_ends_with_its_token() {
     let (node, _agent, _log) = with_vm("");
     let viewer = token(&node, "viewer", &json!({"role": "viewer"}));
