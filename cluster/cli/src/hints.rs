@@ -1,4 +1,4 @@
-//! Next steps for users who type what docker or kubectl would understand.
+//! Next steps for users who type what docker, incus or kubectl would understand.
 
 mod table;
 
@@ -9,7 +9,7 @@ use crate::args::Cli;
 use crate::error::CliError;
 use table::HINTS;
 
-/// Explains a command or option that clap does not know, if users of docker or kubectl are likely to type it.
+/// Explains a command or option that clap does not know, if users of those programs are likely to type it.
 pub fn explain(error: &clap::Error) -> Option<CliError> {
     let (what, word) = match error.kind() {
         ErrorKind::InvalidSubcommand => ("command", ContextKind::InvalidSubcommand),

@@ -22,7 +22,7 @@ use crate::upload::{self, check_name};
 /// Commands of `kernel`.
 #[derive(Debug, Subcommand)]
 pub enum KernelCommand {
-    /// Import a guest kernel with its modules, by default that of blixard-guest-kernel or of this host
+    /// Import a guest kernel with its modules, by default that of blixard-guest-kernel, or else this host's
     Import {
         /// Kernel file (bzImage or ELF vmlinux)
         #[arg(long, value_name = "FILE", requires = "modules", conflicts_with = "release")]

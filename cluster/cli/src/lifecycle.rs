@@ -93,7 +93,7 @@ pub struct WaitForOptions {
 /// A state of a VM that can be waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum WaitTarget {
-    /// The guest accepts `exec`
+    /// The guest accepts `exec` and has its secrets
     #[value(aliases = ["condition=ready", "condition=Ready"])]
     Ready,
     /// Its health check has succeeded

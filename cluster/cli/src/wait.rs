@@ -96,7 +96,7 @@ impl VmRef<'_> {
         }
         let limit = time.unwrap_or(SECRETS_TIME);
         match self.wait(&["ready", "stopped", "failed"], Some(limit)).await {
-            // This tells a short workload from a failure.
+            // `wait_ready` distinguishes a short workload from a failed start.
             Ok(view) if ended(&view) => self.wait_ready(time, progress).await,
             Err(CliError::Vm { code: code::TIMEOUT, .. }) => {
                 let view = self.client.vm(self.project, self.name).await?;

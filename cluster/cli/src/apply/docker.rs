@@ -92,7 +92,7 @@ pub struct UpOptions {
     /// Remove VMs of services that are no longer in the file
     #[arg(long)]
     pub remove_orphans: bool,
-    /// Create VMs again, with new disks, if local files that they have a copy of have changed
+    /// Create VMs again, with new disks, if the local files copied into them have changed
     #[arg(long)]
     pub recreate: bool,
     /// Create all VMs again, with new disks

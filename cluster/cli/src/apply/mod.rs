@@ -61,7 +61,7 @@ pub struct ApplyOptions {
     /// Remove VMs that are no longer in the file
     #[arg(long)]
     pub prune: bool,
-    /// Create VMs again, with new disks, if local files that they have a copy of have changed
+    /// Create VMs again, with new disks, if the local files copied into them have changed
     #[arg(long)]
     pub recreate: bool,
     /// Change VMs with names from the file that belong to another application, and make them part of this one
@@ -81,7 +81,7 @@ pub struct DiffOptions {
     /// Include VMs that are no longer in the file
     #[arg(long)]
     pub prune: bool,
-    /// Include VMs that have a copy of local files that have changed
+    /// Include VMs whose copies of local files are out of date
     #[arg(long)]
     pub recreate: bool,
     /// Include VMs with names from the file that belong to another application

@@ -36,7 +36,7 @@ pub struct Present {
 pub struct PlanFlags {
     /// Remove VMs of services that are no longer in the file.
     pub prune: bool,
-    /// Create VMs again whose files of this computer have changed.
+    /// Create VMs again if the local files copied into them have changed.
     pub recreate: bool,
     /// Create all VMs again.
     pub renew: bool,
