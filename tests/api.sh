@@ -1,12 +1,13 @@
 #!/bin/sh
 # Tests the API against its OpenAPI document: a client that is generated from the document takes a VM through
-# its life, and schemathesis sends requests that it derives from the document.
+# its life, and schemathesis sends requests that it derives from the document. The shell examples of
+# docs/api.md run too.
 #   api.sh              starts a node on loopback, with a simulated agent
 #   api.sh URL IMAGE    runs only the client, against a running node that has this image. An https:// URL
 #                       needs BLIXARD_TOKEN, and SSL_CERT_FILE with the output of `blixard cluster ca`
 #
 # FUZZ_SECONDS limits the time of schemathesis (default 180). NODE and AGENT name programs that are built
-# already. The script needs python3 with its module venv.
+# already. The script needs curl, jq, and python3 with its module venv.
 set -eu
 cd "$(dirname "$0")/.."
 root=$PWD tools=$PWD/target/api-tools work=$(mktemp -d) started=
@@ -38,14 +39,17 @@ if [ -z "${NODE:-}" ]; then
     NODE=target/programs/blixard-node
     AGENT=$(sed -n 's/.*"executable":"\([^"]*\/examples\/agent\)".*/\1/p' target/programs/built.json)
 fi
-port=$(python -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
+# Both sockets are open at once, so that the ports differ.
+ports=$(python -c 'import socket
+print(*(server.getsockname()[1] for server in [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]))')
+port=${ports% *} tls_port=${ports#* }
 url=http://127.0.0.1:$port
 # The agent ends with its input, so it gets one that stays open.
 mkfifo "$work/input"
 "$AGENT" "$work/agent.sock" <>"$work/input" &
 started=$!
 "$NODE" --name one --state "$work/state" --agent "$work/agent.sock" --socket "$work/node.sock" \
-    --listen "127.0.0.1:$port" --log-level warn,request=error &
+    --listen "127.0.0.1:$port" --address "127.0.0.1:$tls_port" --log-level warn,request=error &
 started="$started $!"
 python - "$url" <<'END'
 import sys, time, urllib.request
@@ -62,6 +66,24 @@ END
 python tests/api/content.py "$url"
 python tests/api/lifecycle.py "$url" img
 cd "$work"
+
+# curl succeeds with any HTTP status, and a pipeline hides its exit code. So each request notes its status,
+# which is 000 without a response. The node has the image already, so the pull asks no registry.
+cat >examples.sh <<'END'
+curl() { command curl --noproxy '*' --write-out '%{stderr}status %{http_code}\n' "$@" 2>>requests.log; }
+END
+sed -n '/^```sh$/,/^```$/{/^```/!p;}' "$root/docs/api.md" >>examples.sh
+: >requests.log
+# The simulated agent has no logs (404). The page itself shows a wrong field, an old version and a removed VM.
+expected='404 422 412 404'
+if ! SOCKET=$work/node.sock IMAGE=img sh -eux examples.sh >examples.log 2>&1 ||
+    [ "$(sed -n '/^status 2/d; s/^status //p' requests.log | xargs)" != "$expected" ]; then
+    cat examples.log requests.log >&2
+    echo "the examples of docs/api.md failed; the only statuses other than 2xx must be: $expected" >&2
+    exit 1
+fi
+echo "the examples of docs/api.md work"
+
 schemathesis --config-file "$root/tests/api/schemathesis.toml" run "$root/docs/openapi.json" --url "$url" \
     --max-time "${FUZZ_SECONDS:-180}" --phases coverage,fuzzing,stateful --max-examples 20 \
     --request-timeout 30 --continue-on-failure --suppress-health-check all --warnings off \
