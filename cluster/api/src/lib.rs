@@ -250,7 +250,8 @@
 //!   node acknowledged before the request.
 //! * The [`rights::Rights`] of a token and the policies limit what its holder may do. Requests beyond them
 //!   fail with 403, and lists and watches leave out what the holder may not see. Streams end when they are no
-//!   longer permitted. Clients on the host's own sockets have all rights.
+//!   longer permitted. Clients of the node's socket have all rights unless `socket-access` limits them.
+//!   Clients of the `listen` address always have all rights.
 //!
 //! # Idempotency keys
 //!

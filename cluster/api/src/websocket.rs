@@ -56,13 +56,13 @@ pub const CLOSE: u8 = 255;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ExecStatus {
     /// The exit code as a shell shows it: 126 if the program cannot be executed, 127 if it was not found, and
-    /// 128 plus the number of a signal that has ended it.
+    /// 128 plus the number of a signal that ended it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<u8>,
-    /// The signal that has ended it.
+    /// The signal that ended it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signal: Option<u8>,
-    /// Why the guest has refused to run it.
+    /// Why the guest refused to run it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }

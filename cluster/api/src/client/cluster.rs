@@ -219,7 +219,7 @@ impl Client {
         self.once(Call::new(Method::DELETE, format!("/v1/nodes/{}", escape(name)))).await
     }
 
-    /// Sends a change without an idempotency key, which nodes of older releases ignore for it.
+    /// Sends a change without an idempotency key, because nodes of older releases ignore it there.
     pub(super) async fn once<T: serde::de::DeserializeOwned>(
         &self,
         mut call: Call,

@@ -51,7 +51,7 @@ pub struct DevOptions {
     /// Leave VMs running when this command ends
     #[arg(long)]
     pub keep: bool,
-    /// Do not import this host's kernel if there is no kernel `default`
+    /// Do not import a kernel if there is none named `default`
     #[arg(long)]
     pub no_kernel: bool,
     /// Folder with the other Blixard programs [default: searched beside this one, in libexec and in PATH]
@@ -175,7 +175,7 @@ async fn command(words: &[String], host: &str, signals: &mut Signals) -> Result<
     }
 }
 
-/// Imports this host's kernel when there is no default one.
+/// Imports the packaged kernel, or else this host's, when there is no default one.
 async fn default_kernel(output: Output, client: &Client) -> Result<(), CliError> {
     match client.kernel(kernel::DEFAULT).await {
         Ok(_) => return Ok(()),
@@ -185,7 +185,7 @@ async fn default_kernel(output: Output, client: &Client) -> Result<(), CliError>
     let begin = Instant::now();
     let view = kernel::import(client, output, kernel::DEFAULT, kernel::Source::Host).await?;
     let time = crate::units::show_short(begin.elapsed());
-    output.note(&format!("dev   | imported this host's kernel {} as {} in {time}", view.release, view.name));
+    output.note(&format!("dev   | imported the kernel {} as {} in {time}", view.release, view.name));
     Ok(())
 }
 
