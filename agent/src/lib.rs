@@ -22,7 +22,7 @@
 //! * [`damage`]: has networks and nics repaired as soon as another program has damaged them
 //! * [`steps`], `volume_steps`, [`record`]: pure functions that derive steps from desired, recorded and
 //!   observed state
-//! * [`execute`]: carries out one step; `failure`: why it failed; `exit`: records how a VMM ended
+//! * `execute`: carries out one step; `failure`: why it failed; `exit`: records how a VMM ended
 //! * `ledger`, [`durable`]: files that survive a crash of this process and a power loss
 //! * [`lease`], [`freezer`]: freeze VMs that may run elsewhere when the lease ends; [`lease_file`]: its files
 //! * [`guard`]: does the same in a separate process, in case this one is dead or stopped at that moment
@@ -50,7 +50,7 @@ pub mod damage;
 pub mod doctor;
 pub mod durable;
 pub mod error;
-pub mod execute;
+mod execute;
 pub mod freezer;
 pub mod guard;
 pub mod host;

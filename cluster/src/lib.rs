@@ -5,40 +5,40 @@
 //! | [`api`] | serves users: checks requests, proposes commands, waits, streams | requests |
 //! | [`raft`] | replicates commands, makes them durable, and applies them | proposals |
 //! | [`state`] | the replicated records, and how commands change them: pure | applied entries |
-//! | [`audit`] | keeps the lines of the audit log in files | applied entries |
+//! | `audit` | keeps the lines of the audit log in files | applied entries |
 //! | [`auth`] | keys and certificates of nodes, tokens of users | changes of trust, time |
 //! | [`scheduler`] | chooses nodes for VMs: pure | requests, lost nodes, drains |
-//! | [`liveness`] | finds dead nodes, manages leases: pure except for its loops | heartbeats, the clock |
+//! | `liveness` | finds dead nodes, manages leases: pure except for its loops | heartbeats, the clock |
 //! | [`host`] | sends this node's plan to its agent, receives reports | each applied entry, each report |
 //! | [`background`] | looks after VMs, members, leases and certificates | each applied entry, the clock |
-//! | [`admission`] | creates a cluster's authority, asks to join a cluster | requests, the start |
-//! | [`hooks`] | calls programs and endpoints of operators | requests, changes of this node's VMs |
+//! | `admission` | creates a cluster's authority, asks to join a cluster | requests, the start |
+//! | `hooks` | calls programs and endpoints of operators | requests, changes of this node's VMs |
 //! | [`images`] | imports images and kernels, stores content by digest | uploads |
-//! | [`telemetry`] | keeps metrics, exports traces | events of all parts |
+//! | `telemetry` | keeps metrics, exports traces | events of all parts |
 //! | [`node`] | starts and stops all of these | the start, signals |
 //!
 //! This process touches no device, no process of another user and no network configuration. That is the
 //! agent's work. The node sends it requests over a Unix socket, as defined in `blixard_agent_api`.
 #![forbid(unsafe_code)]
 
-pub mod admission;
+mod admission;
 pub mod api;
-pub mod audit;
+mod audit;
 pub mod auth;
 pub mod background;
 pub mod clock;
 pub mod errors;
-pub mod hooks;
+mod hooks;
 pub mod host;
 pub mod images;
-pub mod liveness;
+mod liveness;
 pub mod node;
 pub mod raft;
-pub mod resilience;
-pub mod schedule;
+mod resilience;
+mod schedule;
 pub mod scheduler;
 pub mod state;
-pub mod subnet;
-pub mod telemetry;
-pub mod tuning;
+mod subnet;
+mod telemetry;
+mod tuning;
 pub mod watch;

@@ -1,4 +1,4 @@
-//! Every node sends heartbeats, and the leader watches for silent nodes. [`liveness`](crate::liveness) makes
+//! Every node sends heartbeats, and the leader watches for silent nodes. `liveness` makes
 //! the decisions.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -115,7 +115,7 @@ pub enum NodeChange {
         /// Revision of the suspicion that the voters were asked about.
         suspicion: u64,
         /// Nodes that were declared down up to this revision do not count as recent any more. The leader
-        /// finds it by its own clock ([`downs`](crate::liveness::downs)).
+        /// finds it by its own clock (`liveness::downs`).
         settled: u64,
     },
     /// An operator vouches that nothing runs there any more. This needs no suspicion before, works for any
