@@ -2,7 +2,8 @@
 # Builds the package blixard-guest-kernel as a .deb, an .rpm and a tarball, by default from Debian's cloud
 # kernel, which apt downloads. Another kernel needs its copyright file and a note where its source is.
 #   guest-kernel.sh [--only deb|rpm|tar] FOLDER-FOR-PACKAGES
-#   guest-kernel.sh [--only deb|rpm|tar] --kernel FILE --modules DIR --copyright FILE --source TEXT FOLDER-FOR-PACKAGES
+#   guest-kernel.sh [--only deb|rpm|tar] --kernel FILE --modules DIR --copyright FILE --source TEXT
+#                   FOLDER-FOR-PACKAGES
 set -eu
 umask 022
 export LC_ALL=C TZ=UTC

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Images that people build with Debian's buildah, umoci and skopeo run here as in Docker.
-#   images.sh build GUEST-IMAGES FOLDER   builds them from the guest images of the rig; needs root and Debian's
-#                                         package sources
+#   images.sh build GUEST-IMAGES FOLDER   builds them from the guest images of the rig; needs root and
+#                                         Debian's package sources
 #   images.sh run FOLDER [IMAGE]...       runs them; needs a disposable host with a node that is ready
 #                                         (`blixard dev`)
 set -eu
@@ -37,8 +37,9 @@ build() {
     skopeo copy -q "containers-storage:${store}localhost/systemd" "docker-archive:$out/systemd.tar"
     skopeo copy -q "containers-storage:${store}localhost/docker" "docker-archive:$out/docker.tar"
 
-    # Like Debian's cloud images: a partition with the system and its own kernel. tiny-initramfs only satisfies a
-    # dependency of the kernel. systemd-networkd configures a nic only after udev has announced it.
+    # Like Debian's cloud images: a partition with the system and its own kernel. tiny-initramfs only
+    # satisfies a dependency of the kernel. systemd-networkd configures a nic only after udev has announced
+    # it.
     mmdebstrap -q --variant=minbase --dpkgopt=path-exclude=/usr/share/doc/* \
         --include=systemd-sysv,udev,dbus,sudo,iproute2,netplan.io,cloud-init,openssh-server,tiny-initramfs,linux-image-cloud-amd64 \
         --customize-hook='systemctl --root "$1" enable systemd-networkd' \
@@ -150,8 +151,8 @@ loads() {
 }
 
 docker() {
-    # With one processor: containers make the VM's kernel patch its code, and in the rig two processors can hang
-    # then ("Faults of QEMU under TCG" in tests/rig/README.md).
+    # With one processor: containers make the VM's kernel patch its code, and in the rig two processors can
+    # hang then ("Faults of QEMU under TCG" in tests/rig/README.md).
     try blixard run -d --wait ready --name builder -m 1G --disk 4G -p 8083:80 docker
     soon 900 blixard exec builder docker version
     # Not "vfs", which copies all files for each container.
