@@ -27,7 +27,7 @@ const IDENTITY: &str = r#"
 fn import_tools() {
     let script = "set -e; cp /opt/images/busybox.tar /var/tmp/tools.tar
         set -- /usr/bin/systemd-machine-id-setup /usr/bin/ssh-keygen
-        ldd \"$@\" | grep -o '/[^ :]*' | sort -u | tar -rhf /var/tmp/tools.tar -T -";
+        ldd \"$@\" | grep -o '/[^ :]*' | sort -u | cut -c2- | tar -rhf /var/tmp/tools.tar -C / -T -";
     assert!(Command::new("sh").args(["-c", script]).status().unwrap().success());
     host().blixard(&["image", "import", "/var/tmp/tools.tar", "--name", "tools"]).good();
 }
