@@ -32,7 +32,7 @@ const SCRAPES_MAX: usize = 8;
 /// How long a further scrape waits for one of them to end.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// What the node keeps for its metrics and traces. Counters belong to the process ([`meters`]).
+/// What the node keeps for its metrics and traces. Counters belong to the process (`telemetry::meters`).
 #[derive(Debug)]
 pub struct Metrics {
     node: String,
@@ -66,7 +66,7 @@ pub enum TelemetryError {
     /// The address for metrics cannot be used.
     #[error("cannot serve metrics (metrics.listen)")]
     Listen(#[source] ServeError),
-    /// See [`ExportError`].
+    /// The export of traces cannot be set up.
     #[error(transparent)]
     Export(#[from] ExportError),
 }

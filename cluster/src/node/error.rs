@@ -33,7 +33,7 @@ pub enum NodeError {
     /// See [`AuthError`].
     #[error("cannot use this node's identity")]
     Identity(#[from] AuthError),
-    /// See [`AuthorityError`].
+    /// The certificate authority cannot be created or used.
     #[error("cannot let other nodes join")]
     Authority(#[from] AuthorityError),
     /// The cluster does not let this node join.
