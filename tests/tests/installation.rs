@@ -30,9 +30,9 @@ fn user_ids_of_vms_do_not_overlap_with_those_of_others() {
 
 #[test]
 fn services_have_few_rights_that_they_do_not_need() {
-    // The highest exposure that `systemd-analyze security` may find, of 100. The agent needs capabilities and
-    // mounts, and VMMs would inherit a filter of system calls.
-    for (service, most) in [("node", 30), ("netd", 35), ("names", 30), ("guard", 32), ("agent", 76)] {
+    // The highest exposure that `systemd-analyze security` may find, of 100. The agent needs capabilities,
+    // devices and mounts.
+    for (service, most) in [("node", 30), ("netd", 35), ("names", 30), ("guard", 32), ("agent", 56)] {
         let output = Command::new("systemd-analyze")
             .args(["security", "--no-pager", "--offline=yes", &format!("--threshold={most}")])
             .arg(format!("./blixard-{service}.service"))
