@@ -93,3 +93,7 @@ async fn resume(raft: Raft<Types, StateStore>, node: NodeId, catching_up: Catchi
         }
     }
 }
+
+#[cfg(test)]
+#[path = "catching_up_test.rs"]
+mod tests;

@@ -104,7 +104,7 @@ pub(super) fn proposal(command: Command) -> Proposal {
     Proposal { now_ms: 1_795_000_000_000, key: None, by: None, command }
 }
 
-fn opening(storage: &Folder) -> Opening<'_> {
+pub(super) fn opening(storage: &dyn Storage) -> Opening<'_> {
     let (clock, election_timeout_ms) = (Clock::default(), ELECTION_TIMEOUT_MS);
     Opening {
         storage,
