@@ -1,12 +1,11 @@
 //! Node 1 receives entries that make it the only voter. Node 2 sends them as the leader of a later term.
 
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use openraft::Membership;
 use openraft::vote::{RaftLeaderId, RaftVote};
-use redb::{Database, DatabaseError, StorageBackend};
+use redb::{DatabaseError, StorageBackend};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
@@ -16,6 +15,7 @@ use crate::raft::log_store::Writer;
 use crate::raft::peer::call::Question;
 use crate::raft::peer::frame::{self, Kind};
 use crate::raft::peer::server::PeerServer;
+use crate::raft::recover::force_new_cluster;
 use crate::raft::storage::{Folder, Storage};
 use crate::raft::tests::opening;
 use crate::raft::types::{Entry, LeaderId};
@@ -127,5 +127,54 @@ async fn a_new_learner_in_the_replayed_log_does_not_let_the_former_only_voter_le
 
     send(&consensus, Some(log_id(1, 2)), vec![blank(TERM, 3), blank(TERM, 4)], 4).await;
     assert!(leads_later(&consensus).await, "it has caught up, and is still the only voter");
+    consensus.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_former_only_voter_that_restarts_before_it_has_caught_up_starts_alone_only_by_force() {
+    let folder = TempDir::new().unwrap();
+    behind(&folder).await.shutdown().await;
+    for _ in 0..2 {
+        let refused = open(&folder).await.map(drop).unwrap_err();
+        assert!(refused.is_damage(), "the node must ask the others for their state: {refused}");
+        assert!(refused.to_string().contains("--force-new-cluster"), "{refused}");
+    }
+    force_new_cluster(folder.path(), 1).await.unwrap();
+    let consensus = open(&folder).await.unwrap();
+    assert!(leads_later(&consensus).await);
+    consensus.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_only_voter_that_has_caught_up_starts_alone() {
+    let folder = TempDir::new().unwrap();
+    let consensus = behind(&folder).await;
+    send(&consensus, Some(log_id(1, 1)), vec![blank(TERM, 2), blank(TERM, 3)], 3).await;
+    consensus.shutdown().await;
+    let consensus = open(&folder).await.unwrap();
+    assert!(leads_later(&consensus).await);
+    consensus.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_is_behind_starts_as_usual_once_its_log_has_other_voters() {
+    let folder = TempDir::new().unwrap();
+    let consensus = behind(&folder).await;
+    send(&consensus, Some(log_id(1, 1)), vec![members(1, 2, &[1, 2, 3], &[])], 3).await;
+    consensus.shutdown().await;
+    let consensus = open(&folder).await.unwrap();
+    assert!(!leads_later(&consensus).await);
+    consensus.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_voter_of_a_cluster_that_has_shrunk_starts_alone() {
+    let folder = TempDir::new().unwrap();
+    let consensus = open(&folder).await.unwrap();
+    let entries = vec![members(TERM, 0, &[1, 2], &[]), blank(TERM, 1), members(TERM, 2, &[1], &[])];
+    send(&consensus, None, entries, 1).await;
+    consensus.shutdown().await;
+    let consensus = open(&folder).await.unwrap();
+    assert!(leads_later(&consensus).await);
     consensus.shutdown().await;
 }

@@ -199,6 +199,11 @@ impl LogStore {
         Arc::clone(&self.shared.writes)
     }
 
+    /// The database, for data that is stored with the log and is not part of it.
+    pub(super) fn db(&self) -> &Arc<Db> {
+        &self.shared.db
+    }
+
     /// The sizes of this log's entries.
     pub(super) fn sizes(&self) -> Sizes {
         self.shared.sizes.clone()

@@ -61,6 +61,7 @@ use futures::future::BoxFuture;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
 
+use self::catching_up::{CatchingUp, Target};
 use self::db::Closed;
 use self::log_store::{LogError, LogStore};
 use self::peer::{Connect, Peers};
@@ -118,6 +119,12 @@ pub enum ConsensusError {
          backup, stop the node and run it once with --force-new-cluster)"
     )]
     Backup,
+    /// The log ends in a time when this member was the only voter, and a leader has had later entries.
+    #[error(
+        "it was stopped before it had received the newer entries of the other nodes (start those nodes; if \
+         they are lost for good, stop this node and run it once with --force-new-cluster)"
+    )]
+    Behind,
     /// An entry is missing that later ones follow.
     #[error("entry {0} is missing in the Raft log, but later ones are there")]
     Hole(u64),
@@ -149,7 +156,12 @@ impl ConsensusError {
         match self {
             Self::Log(error) => error.is_damage(),
             Self::State(error) => error.is_damage(),
-            Self::Empty | Self::Outdated { .. } | Self::Backup | Self::Hole(_) | Self::Gap { .. } => true,
+            Self::Empty
+            | Self::Outdated { .. }
+            | Self::Backup
+            | Self::Behind
+            | Self::Hole(_)
+            | Self::Gap { .. } => true,
             Self::Folder { .. } | Self::Raft { .. } => false,
         }
     }
@@ -217,7 +229,7 @@ pub struct Consensus {
     writes: [Arc<Writes>; 2],
     /// A later incarnation of the cluster that another member has reported; 0 when there is none.
     later: watch::Sender<u64>,
-    catching_up: catching_up::CatchingUp,
+    catching_up: CatchingUp,
 }
 
 fn index(id: Option<types::LogId>) -> u64 {
@@ -348,7 +360,7 @@ impl Consensus {
         let (log, log_closed, state, state_closed) =
             open_both(storage, node, others.is_some(), &clock).await?;
         let (replica, writes) = (state.replica(), [log.writes(), state.writes()]);
-        let sizes = log.sizes();
+        let (sizes, target, catching_up) = (log.sizes(), Target::read(&log)?, CatchingUp::new(&log));
         let peers = Peers::new(node, Arc::clone(&replica), connector);
         let failed = |what| move |error: String| ConsensusError::Raft { what, reason: error };
         let mut config = settings(snapshot_after, election_timeout_ms);
@@ -365,11 +377,12 @@ impl Consensus {
             raft.initialize(members).await.map_err(|e| failed("make a cluster")(e.to_string()))?;
         } else if known && raft.voter_ids().all(|voter| voter == node) {
             let (state, since) = (replica.state().clone(), heartbeat::electorate(&raft).since);
-            if outdated::is_outdated(&peers, &state, others.unwrap_or_default(), since).await {
+            let is_behind = !target.is_reached(&raft);
+            if is_behind || outdated::is_outdated(&peers, &state, others.unwrap_or_default(), since).await {
                 raft.shutdown().await.map_err(|e| failed("stop")(e.to_string()))?;
                 drop(raft);
                 close(vec![log_closed, state_closed]).await;
-                return Err(ConsensusError::Backup);
+                return Err(if is_behind { ConsensusError::Behind } else { ConsensusError::Backup });
             }
             // A single voter need not wait for the election timeout.
             let elect = raft.trigger().elect(false).await;
@@ -380,7 +393,7 @@ impl Consensus {
         let closing = Arc::new(Mutex::new(vec![log_closed, state_closed]));
         let pulse = Arc::new(Pulse::new(clock.boottime_ms()));
         let later = watch::Sender::new(0);
-        let (proposals, changing, catching_up) = Default::default();
+        let (proposals, changing) = Default::default();
         Ok(Self {
             raft,
             replica,

@@ -235,7 +235,7 @@ impl PeerServer {
                 next = next.saturating_add(1);
                 let request = Reader(&content).append()?;
                 check_sender(node, request.vote.leader_id.node_id)?;
-                self.consensus.before_append(&request);
+                self.consensus.before_append(&request).await;
                 if requests.send(request).await.is_err() {
                     return Ok(());
                 }
@@ -345,7 +345,7 @@ impl PeerServer {
             }
             Question::Append(request) => {
                 check_sender(node, request.vote.leader_id.node_id)?;
-                self.consensus.before_append(&request);
+                self.consensus.before_append(&request).await;
                 let answer = raft.append_entries(request).await;
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
@@ -394,7 +394,7 @@ impl PeerServer {
         check_sender(node, begin.vote.leader_id.node_id)?;
         let file = tempfile::tempfile_in(&self.folder)?;
         let data = snapshot::receive(&mut stream, file).await?;
-        self.consensus.before_snapshot(&begin.vote, &begin.meta);
+        self.consensus.before_snapshot(&begin.vote, &begin.meta).await;
         let snapshot = Snapshot { meta: begin.meta, snapshot: data };
         let answer = match self.consensus.raft().install_full_snapshot(begin.vote, snapshot).await {
             Ok(response) => Installed::Done(response),
