@@ -5,7 +5,7 @@ mod damaged;
 mod error;
 mod first_start;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ use crate::images::pull::Pulls;
 use crate::raft::peer::Connect;
 use crate::raft::peer::server::PeerServer;
 use crate::raft::rebuild::MemberAddresses;
-use crate::raft::storage::Folder;
+use crate::raft::storage::{Folder, Storage};
 use crate::raft::{Consensus, ConsensusError, Opening, recover};
 use crate::state::NodeId;
 use crate::telemetry::process;
@@ -89,7 +89,7 @@ pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) 
                 ready();
             }
         };
-        incarnation = match start(&config, incarnation, &stop, tell).await? {
+        incarnation = match start(&config, Folder::make, incarnation, &stop, tell).await? {
             None => {
                 process::stopped();
                 return Ok(());
@@ -101,9 +101,11 @@ pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) 
     }
 }
 
-/// `incarnation` is that of the cluster if the state stored here is known to be older, else 0.
-async fn start(
+/// `storage` opens the folder for log and state. `incarnation` is that of the cluster if the state stored
+/// here is known to be older, else 0.
+async fn start<S: Storage>(
     config: &Config,
+    storage: impl FnOnce(&Path) -> Result<S, ConsensusError>,
     incarnation: u64,
     stop: &CancellationToken,
     ready: impl FnOnce(),
@@ -142,7 +144,7 @@ async fn start(
     }
     let tls = keys.map(Tls::new).transpose()?;
     let opening = Opening {
-        storage: &Folder::make(&raft)?,
+        storage: &storage(raft.as_path())?,
         node: tls.as_ref().map_or(FIRST_NODE, |tls| tls.identity().node),
         founder: tls.is_none(),
         others: member_addresses(config, tls.as_ref()).map(|known| known.others),
@@ -336,3 +338,7 @@ async fn start(
     std::fs::remove_file(&config.socket).ok();
     result
 }
+
+#[cfg(test)]
+#[path = "node_test.rs"]
+mod tests;

@@ -24,6 +24,8 @@
 //!
 //! [`Consensus`] is the handle: it proposes commands and returns their results once they are applied.
 
+#[cfg(test)]
+pub(crate) mod bad_disk;
 mod catching_up;
 mod change_file;
 pub mod codec;

@@ -11,6 +11,7 @@ use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, StorageError};
 use tempfile::TempDir;
 
+use super::bad_disk::BadDisk;
 use super::log_store::LogStore;
 use super::snapshot_data::SnapshotData;
 use super::state_store::{SnapshotBuilder, StateStore};
@@ -345,71 +346,6 @@ async fn a_state_from_before_the_first_release_is_refused() {
     }
     let refused = state.apply(futures::stream::iter([Ok((command(0, older), None))])).await.unwrap_err();
     assert!(refused.to_string().contains("the cluster has feature level 7"), "{refused}");
-}
-
-/// A disk in memory that fails or hangs on request.
-#[derive(Debug, Clone, Default)]
-struct BadDisk {
-    memory: Arc<redb::backends::InMemoryBackend>,
-    broken: Arc<std::sync::atomic::AtomicBool>,
-    hangs: Arc<std::sync::atomic::AtomicBool>,
-}
-
-impl BadDisk {
-    fn check(&self) -> std::io::Result<()> {
-        while self.hangs.load(Ordering::SeqCst) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        match self.broken.load(Ordering::SeqCst) {
-            true => Err(std::io::ErrorKind::StorageFull.into()),
-            false => Ok(()),
-        }
-    }
-}
-
-impl storage::Storage for BadDisk {
-    fn open(&self, _: &str, _: usize) -> Result<redb::Database, redb::DatabaseError> {
-        redb::Database::builder().create_with_backend(self.clone())
-    }
-
-    fn file(&self, _: &str) -> Result<Option<Box<dyn redb::StorageBackend>>, redb::DatabaseError> {
-        Ok(Some(Box::new(self.clone())))
-    }
-
-    fn journal(&self) -> std::io::Result<(Box<dyn redb::StorageBackend>, usize)> {
-        let memory = Arc::default();
-        Ok((Box::new(Self { memory, ..self.clone() }), 1 << 16))
-    }
-
-    fn run(&self, writer: log_store::Writer) -> std::io::Result<()> {
-        std::thread::spawn(move || writer.run());
-        Ok(())
-    }
-}
-
-impl redb::StorageBackend for BadDisk {
-    fn len(&self) -> std::io::Result<u64> {
-        self.memory.len()
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> std::io::Result<()> {
-        self.memory.read(offset, out)
-    }
-
-    fn set_len(&self, len: u64) -> std::io::Result<()> {
-        self.check()?;
-        self.memory.set_len(len)
-    }
-
-    fn sync_data(&self) -> std::io::Result<()> {
-        self.check()?;
-        self.memory.sync_data()
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> std::io::Result<()> {
-        self.check()?;
-        self.memory.write(offset, data)
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
