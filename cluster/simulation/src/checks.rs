@@ -138,6 +138,19 @@ fn waits_for_room(state: &State, vm: &VmRecord) -> bool {
         && matches!(place(state.view(), &scheduling::request(vm)), Decision::Refused(_))
 }
 
+/// Whether a fork is as it must be if its host went down before the cluster saw it run: it has failed in its
+/// newest start, it stays in its first placement, and its host has its disk. A user can then start it again.
+fn waits_for_user(world: &World, vm: &VmRecord) -> bool {
+    let failed = vm.observed.phase == Phase::Failed && vm.observed.start == vm.start;
+    let is_first = vm.fork.is_some_and(|fork| fork.epoch == vm.epoch);
+    let stays = is_first && vm.unlisted_since == 0 && vm.upkeep.leaving.is_none();
+    let has_disk = world.places.get(&vm.node).is_some_and(|place| {
+        let host = &place.machine.host;
+        host.known().contains(&vm.id) && host.volumes().contains(&vm.id)
+    });
+    failed && stays && vm.has_volume && has_disk
+}
+
 /// The first difference from the desired state of the cluster, or `None`.
 pub fn missing(world: &World) -> Option<String> {
     let mut states: Vec<(NodeId, RwLockReadGuard<'_, State>)> = Vec::new();
@@ -178,10 +191,16 @@ pub fn missing(world: &World) -> Option<String> {
         let fits = match vm.desired {
             Desired::Running => {
                 let ended = vm.has_ended() && !vm.restarts_by_itself();
-                // The disk of a fork that the cluster has never seen running may be incomplete.
-                let continues = vm.spec.restart.when != RestartWhen::Never && !vm.never_forked();
-                if ended && vm.observed.interrupted && continues {
-                    return Some(format!("{} ran until its host went down, and does not run again", vm.id));
+                if ended && vm.observed.interrupted {
+                    if vm.never_forked() && !waits_for_user(world, vm) {
+                        return Some(format!("a fork does not wait with its disk for a start: {vm:?}"));
+                    }
+                    if !vm.never_forked() && vm.spec.restart.when != RestartWhen::Never {
+                        return Some(format!(
+                            "{} ran until its host went down, and does not run again",
+                            vm.id
+                        ));
+                    }
                 }
                 if ended && vm.observed.exit == Some(ExitReason::Reset) {
                     return Some(format!("{} has rebooted, and does not run again", vm.id));

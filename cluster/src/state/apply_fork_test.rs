@@ -171,6 +171,48 @@ fn only_the_first_start_of_a_fork_continues_from_the_snapshot_and_later_ones_boo
 }
 
 #[test]
+fn a_fork_whose_host_went_down_before_it_was_seen_running_keeps_its_disk_and_can_be_started() {
+    let mut cluster = running();
+    let mut parent = create(2, "b");
+    let Command::CreateVm { spec, .. } = &mut parent else { panic!() };
+    // The policy `after-boot`, which the fork inherits.
+    (spec.restart.when, spec.restart.limit) = (RestartWhen::OnFailure, Some(0));
+    cluster.run(parent).unwrap();
+    cluster.run(report(2, Phase::Running)).unwrap();
+    cluster.run(fork(3, "c", 2)).unwrap();
+    cluster.run(report(3, Phase::Starting)).unwrap();
+    let reason = Some("the host rebooted while it ran".to_owned());
+    let down = Observed { phase: Phase::Failed, reason, interrupted: true, ..Observed::nothing(1) };
+    let tell = |number, observed: &Observed| Command::RecordReport {
+        id: id(number),
+        node: 1,
+        epoch: 1,
+        observed: Box::new(observed.clone()),
+    };
+    cluster.run(tell(2, &down)).unwrap();
+    cluster.run(tell(3, &down)).unwrap();
+    assert_eq!(cluster.state.vm(id(2)).unwrap().start, 2, "its parent starts again by itself");
+    let failed = cluster.state.vm(id(3)).unwrap();
+    assert_eq!((failed.start, &failed.observed), (1, &down));
+    assert!(!failed.restarts_by_itself() && !cluster.state.may_be_placed(failed));
+
+    // With the same placement the agent keeps the disk, and boots from it if a VMM has used it.
+    let in_plan = |cluster: &Cluster| {
+        let plan = crate::host::plan::plan_for(&cluster.state, 1).unwrap();
+        assert!(plan.removed.is_empty());
+        let vm = plan.vms.iter().find(|vm| vm.vm == id(3)).unwrap();
+        (vm.epoch.0, vm.start.0)
+    };
+    assert_eq!(in_plan(&cluster), (1, 1));
+    assert_eq!(cluster.vm(start(3)).observed.phase, Phase::Pending);
+    assert_eq!(in_plan(&cluster), (1, 2));
+    let runs = Observed { phase: Phase::Running, guest_ready: true, ..Observed::nothing(2) };
+    cluster.run(tell(3, &runs)).unwrap();
+    cluster.run(tell(3, &Observed { start: 2, ..down })).unwrap();
+    assert_eq!(in_plan(&cluster), (1, 3), "from now on it starts again after a boot");
+}
+
+#[test]
 fn a_suspended_fork_waits_on_disk_and_is_forked_and_started_once() {
     let mut cluster = running();
     let suspended = |number, name, of| {
