@@ -37,6 +37,8 @@ impl Storage for BadJournal {
 
 #[tokio::test]
 async fn a_node_ends_with_the_reason_when_a_write_to_its_log_hangs() {
+    // Otherwise the node would record the run of all tests in its folder.
+    process::tests::shared_run();
     let folder = TempDir::new().unwrap();
     let options = Options {
         state: Some(folder.path().join("state")),

@@ -110,8 +110,19 @@ fn number_after(text: &str, beginning: &str) -> Option<u64> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+
+    /// Begins the run of the test program, and returns its folder. A process has only one run, so all tests
+    /// share it. The folder is never removed, so it is beside the program.
+    pub(crate) fn shared_run() -> &'static Path {
+        static FOLDER: std::sync::LazyLock<tempfile::TempDir> = std::sync::LazyLock::new(|| {
+            let folder = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+            began(folder.path());
+            folder
+        });
+        FOLDER.path()
+    }
 
     #[test]
     fn processor_time_is_found_behind_any_name_of_the_program() {
@@ -121,10 +132,9 @@ mod tests {
 
     #[test]
     fn a_panic_is_counted_in_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        began(folder.path());
+        let folder = shared_run();
         std::thread::spawn(|| panic!("on purpose")).join().unwrap_err();
-        let runs: Runs = serde_json::from_slice(&fs::read(folder.path().join(FILE)).unwrap()).unwrap();
+        let runs: Runs = serde_json::from_slice(&fs::read(folder.join(FILE)).unwrap()).unwrap();
         // Other tests of this process may panic too.
         assert!(runs.starts == 1 && runs.crashes == 0 && runs.panics >= 1 && runs.running, "{runs:?}");
     }
