@@ -338,6 +338,8 @@ impl Server {
         // Only now: a plan that cannot be carried out must not keep the node from renewing leases.
         check(&plan).map_err(|message| refused(ProblemKind::Invalid, message))?;
         plan.removed = self.host.core().removed_by_owners(&plan);
+        // The stored plan has only the result.
+        plan.removed_projects.clear();
         if let Some(stored) = stored {
             match objection {
                 Some(Objection::Foreign) => {

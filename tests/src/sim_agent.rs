@@ -125,6 +125,7 @@ impl World {
             has_attachments: self.knows_new_fields,
             has_saved_volumes: self.knows_new_fields,
             has_projects: self.knows_new_fields,
+            has_removed_projects: self.knows_new_fields,
             volumes: self.plan.volumes.iter().map(|planned| self.volume_report(planned)).collect(),
             kept: self.kept.clone(),
         }

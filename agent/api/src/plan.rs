@@ -73,6 +73,9 @@ pub struct HostPlan {
     /// kept then, it stays as long as any kept volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<VmId>,
+    /// The projects of the ids in `removed`. The agent keeps a disk of another project with such an id.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub removed_projects: BTreeMap<VmId, String>,
     /// This host has leases: its VMs may be started elsewhere when a lease ends. An agent without a lease
     /// waits for one before it starts such VMs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -60,6 +60,9 @@ pub struct HostReport {
     /// [`NamedVolumePlan::project`](crate::plan::NamedVolumePlan::project).
     #[serde(default)]
     pub has_projects: bool,
+    /// This agent understands [`HostPlan::removed_projects`](crate::plan::HostPlan::removed_projects).
+    #[serde(default)]
+    pub has_removed_projects: bool,
     /// Named volumes that are planned on this host or still being removed, ordered by id. A volume that a
     /// plan no longer lists stays here until it is deleted or kept.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

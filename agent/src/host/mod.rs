@@ -318,6 +318,7 @@ impl Host {
             has_attachments: true,
             has_saved_volumes: true,
             has_projects: true,
+            has_removed_projects: true,
             volumes: core.named.report(),
             kept: self.kept.list(),
         }

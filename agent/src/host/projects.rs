@@ -38,14 +38,23 @@ impl Core {
         both.is_some_and(|(recorded, plan)| differ(&recorded.project, &plan.project))
     }
 
-    /// The ids that a new plan lists as removed, without those whose disks must be kept. That list names no
-    /// projects, so a user of another project may have created and removed something with the id of a disk
-    /// that is still leaving.
+    /// The ids that a new plan lists as removed, without those whose disks must be kept. A user of another
+    /// project may have created and removed something with the id of a disk that is still here. Older nodes
+    /// do not name the projects of removed ids, so only the stored plan can show that.
     pub fn removed_by_owners(&self, plan: &HostPlan) -> Vec<VmId> {
         let is_foreign = |vm: &&VmPlan| differ(self.recorded_project(vm.vm), &vm.project);
         let foreign: BTreeSet<VmId> = plan.vms.iter().filter(is_foreign).map(|vm| vm.vm).collect();
         let is_own = |id: &VmId| !foreign.contains(id) && !self.is_to_be_kept(*id);
-        plan.removed.iter().copied().filter(is_own).collect()
+        let is_of_other = |id: &VmId| {
+            plan.removed_projects.get(id).is_some_and(|project| self.is_of_other_project(*id, project))
+        };
+        plan.removed.iter().copied().filter(|id| is_own(id) && !is_of_other(id)).collect()
+    }
+
+    /// Whether this id has a disk of another project, or may get one before the stored plan is replaced.
+    fn is_of_other_project(&self, id: VmId, project: &str) -> bool {
+        let planned = self.planned_project(id).unwrap_or_default();
+        differ(self.recorded_project(id), project) || differ(planned, project)
     }
 
     /// Whether the stored plan has given up the disk with this id, although no user removed it.

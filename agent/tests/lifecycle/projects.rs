@@ -120,9 +120,7 @@ pub fn leaving() {
 
     std::fs::remove_file(&folder).unwrap();
     std::fs::create_dir(&folder).unwrap();
-    let report = agent.until("gone", |report| report.vms.is_empty() && report.volumes.is_empty());
-    let projects: Vec<&str> = report.kept.iter().map(|kept| kept.project.as_str()).collect();
-    assert_eq!(projects, ["shop", "shop"]);
+    assert_eq!(kept_when_all_is_gone(&agent), ["shop", "shop"]);
 }
 
 pub fn snapshots() {
@@ -145,4 +143,29 @@ pub fn snapshots() {
     assert!(agent.path(&format!("state/snapshots/kept/{snapshot}/{}", warm.vm)).exists());
     agent.client.apply(plan(5, std::slice::from_ref(&warm))).unwrap();
     agent.until_phase(warm.vm, Phase::Suspended);
+}
+
+pub fn missed_plans() {
+    let agent = Agent::new();
+    with_content(&agent);
+    let (shop, data) = (vm_of("shop"), volume_of("shop"));
+    let (own, own_data) = (VmPlan { project: "other".into(), ..vm(2, "b") }, named(2, "own"));
+    let own_data = NamedVolumePlan { project: "other".into(), ..own_data };
+    agent.client.apply(with(&[&data, &own_data], plan(1, &[shop.clone(), own.clone()]))).unwrap();
+    for (vm, volume) in [(&shop, &data), (&own, &own_data)] {
+        agent.until_phase(vm.vm, Phase::Running);
+        until_size(&agent, volume, 64);
+    }
+
+    // The agent has seen no plan that lacks the ids of `shop`, or that lists them in the other project.
+    let ids = [shop.vm, data.id, own.vm, own_data.id];
+    let removed_projects = ids.map(|id| (id, "other".to_owned())).into();
+    agent.client.apply(HostPlan { removed: ids.into(), removed_projects, ..plan(9, &[]) }).unwrap();
+    assert_eq!(kept_when_all_is_gone(&agent), ["shop", "shop"]);
+}
+
+/// The projects of the kept disks, as soon as all VMs and named volumes have left.
+fn kept_when_all_is_gone(agent: &Agent) -> Vec<String> {
+    let report = agent.until("gone", |report| report.vms.is_empty() && report.volumes.is_empty());
+    report.kept.into_iter().map(|kept| kept.project).collect()
 }

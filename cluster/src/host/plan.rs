@@ -38,6 +38,12 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
         let pins = &vm.pins;
         [pins.image, pins.kernel, pins.initramfs].into_iter().chain(pins.module_image)
     }));
+    let removed_vms = state.vms_on(node).filter(|vm| vm.desired == Desired::Gone);
+    let removed_volumes = state.volumes_on(node).filter(|volume| volume.removed_since > 0);
+    let removed: Vec<_> = removed_vms
+        .map(|vm| (vm.id, vm.project.clone()))
+        .chain(removed_volumes.map(|volume| (volume.id, volume.project.clone())))
+        .collect();
     Some(HostPlan {
         generation: Generation(record.plan_generation),
         networks: networks(state, node),
@@ -45,12 +51,8 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
         blobs: blobs.into_iter().collect(),
         // Derived from the time at which the cluster was created, and never changed.
         cluster: state.cluster().map_or(0, |cluster| cluster.plan_base),
-        removed: state
-            .vms_on(node)
-            .filter(|vm| vm.desired == Desired::Gone)
-            .map(|vm| vm.id)
-            .chain(state.volumes_on(node).filter(|volume| volume.removed_since > 0).map(|volume| volume.id))
-            .collect(),
+        removed: removed.iter().map(|(id, _)| *id).collect(),
+        removed_projects: removed.into_iter().collect(),
         // VMs are started elsewhere without the agent's confirmation only where this is recorded.
         leased: state.tracks_agents() && record.offer.leased,
         name_options: NameOptions::default(),
@@ -80,6 +82,7 @@ pub struct Understood {
     attachments: bool,
     saved_volumes: bool,
     projects: bool,
+    removed_projects: bool,
 }
 
 impl Understood {
@@ -92,6 +95,7 @@ impl Understood {
             attachments: agent.has_attachments,
             saved_volumes: agent.has_saved_volumes,
             projects: agent.has_projects,
+            removed_projects: agent.has_removed_projects,
         }
     }
 
@@ -114,6 +118,9 @@ impl Understood {
         if !self.projects {
             plan.vms.iter_mut().for_each(|vm| vm.project.clear());
             plan.volumes.iter_mut().for_each(|volume| volume.project.clear());
+        }
+        if !self.removed_projects {
+            plan.removed_projects.clear();
         }
         let networks = &plan.networks;
         for vm in &mut plan.vms {

@@ -33,6 +33,7 @@ fn a_plan_lists_deleted_vms_until_nothing_of_them_is_left() {
     assert_eq!(node.delete(&format!("{VMS}/a?force=true")).status, 202);
     let plan = agent.wait_for_plan(|plan| plan.vms.is_empty()).unwrap();
     assert_eq!(plan.removed, [id(1)]);
+    assert_eq!(plan.removed_projects[&id(1)], "default");
     agent.finish_removals();
     assert_eq!(node.get(&format!("{VMS}/a?wait=gone")).status, 404);
     agent.wait_for_plan(|plan| plan.removed.is_empty()).unwrap();

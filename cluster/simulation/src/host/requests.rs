@@ -24,6 +24,7 @@ impl Host {
             has_attachments: true,
             has_saved_volumes: true,
             has_projects: true,
+            has_removed_projects: true,
             volumes: table.volumes.reports(),
             kept: Vec::new(),
         }
