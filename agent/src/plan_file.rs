@@ -3,7 +3,8 @@
 //! Agents and guards of older versions also read `plan.json`, during an upgrade and after a downgrade, and
 //! refuse fields that they do not know. So newer fields are in `plan-more.json`. The two files may come from
 //! different plans: after a crash between the two writes, or when an older agent has replaced `plan.json`.
-//! This is harmless, because everything in `plan-more.json` stays true once it was written.
+//! Everything in `plan-more.json` stays true once it was written. But a VM that the newer plan has given up
+//! would get no project, or that of the next VM with its id. So such a VM is left out of the older plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,6 +21,7 @@ use blixard_vmm_api::names::NameOptions;
 use serde::{Deserialize, Serialize};
 
 use crate::durable;
+use crate::host::projects::differ;
 
 /// Name of the file with the fields that all versions know.
 const FILE: &str = "plan.json";
@@ -57,6 +59,9 @@ pub struct NewerFields {
     vms: BTreeMap<VmId, NewerVmFields>,
     /// See [`NetworkSpec::allowed`](blixard_netd_api::NetworkSpec::allowed), by the name of the network.
     allowed: BTreeMap<String, Vec<String>>,
+    /// The generation of the previous plan, and its VMs that this one lacks or lists in another project.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    given_up: Option<(Generation, BTreeSet<VmId>)>,
 }
 
 /// The parts of a VM's plan that older versions do not know, in addition to those above.
@@ -128,7 +133,18 @@ impl NewerFields {
                 .filter(|network| !network.allowed.is_empty())
                 .map(|network| (network.name.clone(), network.allowed.clone()))
                 .collect(),
+            given_up: None,
         }
+    }
+
+    /// Notes which VMs of the `stored` plan the new `plan` gives up.
+    #[must_use]
+    pub fn replacing(self, stored: Option<&HostPlan>, plan: &HostPlan) -> Self {
+        let Some(stored) = stored else { return self };
+        let projects: BTreeMap<VmId, &str> = plan.vms.iter().map(|vm| (vm.vm, vm.project.as_str())).collect();
+        let leaves = |vm: &&VmPlan| projects.get(&vm.vm).is_none_or(|project| differ(project, &vm.project));
+        let vms: BTreeSet<VmId> = stored.vms.iter().filter(leaves).map(|vm| vm.vm).collect();
+        Self { given_up: (!vms.is_empty()).then_some((stored.generation, vms)), ..self }
     }
 }
 
@@ -184,7 +200,7 @@ pub fn store(
         blobs: plan.blobs.clone(),
         ..HostPlan::default()
     };
-    durable::replace(&state.join(FILE), &serde_json::to_vec(&known_to_all)?)
+    write_older(state, &known_to_all)
 }
 
 /// The stored plan; `None` before the first one.
@@ -192,8 +208,7 @@ pub fn store(
 /// # Errors
 /// Which file cannot be read or parsed, and why.
 pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
-    let Some(mut plan) = read::<HostPlan>(&state.join(FILE))? else { return Ok(None) };
-    let mut newer = read::<NewerFields>(&state.join(NEWER_FILE))?.unwrap_or_default();
+    let Some((mut plan, mut newer)) = read_both(state)? else { return Ok(None) };
     plan.cluster = newer.cluster;
     plan.removed = newer.removed;
     plan.name_options = newer.name_options;
@@ -221,14 +236,32 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
 /// # Errors
 /// As [`load`], or a file cannot be written.
 pub fn release(state: &Path) -> Result<bool, String> {
-    let Some(plan) = read::<HostPlan>(&state.join(FILE))? else { return Ok(false) };
-    let newer =
-        NewerFields { cluster: 0, ..read::<NewerFields>(&state.join(NEWER_FILE))?.unwrap_or_default() };
+    let Some((plan, newer)) = read_both(state)? else { return Ok(false) };
+    let newer = NewerFields { cluster: 0, ..newer };
     // The plans of another cluster may have lower generations.
     let plan = HostPlan { generation: Generation(0), ..plan };
     store(state, &plan, &newer, None)
         .map_err(|e| format!("cannot write the plan in {}: {e}", state.display()))?;
     Ok(true)
+}
+
+/// Reads both files. If `plan.json` is still that of the previous plan, it loses the VMs that were given up.
+fn read_both(state: &Path) -> Result<Option<(HostPlan, NewerFields)>, String> {
+    let Some(mut plan) = read::<HostPlan>(&state.join(FILE))? else { return Ok(None) };
+    let mut newer = read::<NewerFields>(&state.join(NEWER_FILE))?.unwrap_or_default();
+    if let Some((_, vms)) = newer.given_up.take().filter(|(generation, _)| *generation == plan.generation) {
+        plan.vms.retain(|vm| !vms.contains(&vm.vm));
+        // The next `plan-more.json` does not list these VMs, and the agent may die again after writing it.
+        if let Err(error) = write_older(state, &plan) {
+            tracing::warn!(%error, "cannot remove VMs that were given up from the stored plan");
+        }
+    }
+    Ok(Some((plan, newer)))
+}
+
+/// Writes `plan.json`. The plan must have only the fields that all versions know.
+fn write_older(state: &Path, plan: &HostPlan) -> io::Result<()> {
+    durable::replace(&state.join(FILE), &serde_json::to_vec(plan)?)
 }
 
 fn read<T: for<'a> Deserialize<'a>>(path: &Path) -> Result<Option<T>, String> {

@@ -375,7 +375,7 @@ impl Server {
             let is_here = |vm| {
                 core.named.contains(vm) || core.vms.get(&vm).is_some_and(|entry| entry.recorded.is_some())
             };
-            NewerFields::of(&plan, core.leaving(&plan), is_here)
+            NewerFields::of(&plan, core.leaving(&plan), is_here).replacing(core.plan.as_deref(), &plan)
         };
         plan_file::store(state, &plan, &newer, stored_newer.as_ref()).map_err(not_stored)?;
         *stored_newer = Some(newer);

@@ -61,6 +61,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("another_project_neither_sees_nor_deletes_what_is_still_leaving", projects::leaving),
     ("another_project_does_not_delete_the_snapshot_of_a_suspended_vm", projects::snapshots),
     ("a_removal_deletes_only_disks_of_its_project_even_if_the_agent_missed_plans", projects::missed_plans),
+    ("a_plan_that_was_half_stored_starts_no_vm_in_another_project", projects::half_stored),
     ("kept_volumes_make_room_when_there_is_none_the_oldest_first", kept::makes_room),
     ("the_disk_of_a_removed_vm_goes_also_when_the_agent_has_lost_its_records", lost::ledger),
     ("a_plan_of_another_cluster_ends_nothing_until_root_says_that_the_old_one_is_over", lost::cluster),

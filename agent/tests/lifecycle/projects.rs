@@ -169,3 +169,24 @@ fn kept_when_all_is_gone(agent: &Agent) -> Vec<String> {
     let report = agent.until("gone", |report| report.vms.is_empty() && report.volumes.is_empty());
     report.kept.into_iter().map(|kept| kept.project).collect()
 }
+
+pub fn half_stored() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let shop = vm_of("shop");
+    agent.client.apply(plan(1, std::slice::from_ref(&shop))).unwrap();
+    agent.until_phase(shop.vm, Phase::Running);
+    // With a folder at this path the agent writes only the first of the two files of a plan.
+    let obstacle = agent.path("state/plan.new");
+    std::fs::create_dir(&obstacle).unwrap();
+    let other = VmPlan { name: "new".into(), ..vm_of("other") };
+    assert!(agent.client.apply(plan(2, std::slice::from_ref(&other))).is_err());
+    std::fs::remove_dir(&obstacle).unwrap();
+    agent.restart();
+    assert_eq!(kept_when_all_is_gone(&agent), ["shop"]);
+
+    agent.client.apply(plan(2, std::slice::from_ref(&other))).unwrap();
+    agent.until_phase(other.vm, Phase::Running);
+    let log = std::fs::read_to_string(agent.path(&format!("state/vm/{}/console.log", other.vm))).unwrap();
+    assert_eq!(log, "new runs\n");
+}
