@@ -32,12 +32,15 @@ pub fn observe_host(host: &Host, recorded: BTreeMap<VmId, Recorded>) -> Result<(
     let planned: BTreeMap<VmId, Arc<VmPlan>> = host.core().planned.clone();
 
     kept::load(host, &volumes).map_err(|e| format!("cannot read the kept volumes: {e}"))?;
-    named::work::load(host, &mut volumes).map_err(|e| format!("cannot read the named volumes: {e}"))?;
-    let named: BTreeSet<VmId> =
-        volumes.keys().copied().filter(|id| host.core().named.contains(*id)).collect();
+    // A VM and a named volume have the same id while one waits for the other to leave. The disk is the VM's
+    // if the ledger has the VM, and otherwise the named volume's.
+    let is_admitted = |id: VmId| recorded.contains_key(&id);
+    named::work::load(host, &mut volumes, is_admitted)
+        .map_err(|e| format!("cannot read the named volumes: {e}"))?;
+    volumes.retain(|id, _| is_admitted(*id) || !host.core().named.contains(*id));
     // A volume without a record may hold a user's data: it is reported, never removed.
     let is_stray = |vm: &VmId| {
-        let is_known = recorded.contains_key(vm) || planned.contains_key(vm) || named.contains(vm);
+        let is_known = recorded.contains_key(vm) || planned.contains_key(vm);
         !is_known && !host.kept.contains(*vm)
     };
     let strays: BTreeMap<VmId, u64> =

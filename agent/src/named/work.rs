@@ -64,11 +64,12 @@ fn write_record(host: &Host, id: VmId, unfinished: bool) -> Result<(), String> {
 }
 
 /// Finds the volumes that earlier agents recorded. `sizes` has the sizes of all volumes. Removes those that
-/// an agent was creating when it died, if the plan no longer lists them.
+/// an agent was creating when it died, if the plan no longer lists them. It leaves the disks alone for which
+/// `is_of_vm` holds.
 ///
 /// # Errors
 /// The folder cannot be created or read, or a record cannot be removed.
-pub fn load(host: &Host, sizes: &mut BTreeMap<VmId, u64>) -> io::Result<()> {
+pub fn load(host: &Host, sizes: &mut BTreeMap<VmId, u64>, is_of_vm: impl Fn(VmId) -> bool) -> io::Result<()> {
     durable::folder(&folder(host))?;
     let is_unplanned = |id| {
         let core = host.core();
@@ -82,6 +83,9 @@ pub fn load(host: &Host, sizes: &mut BTreeMap<VmId, u64>) -> io::Result<()> {
             Ok(found) if path == record(host, found.id) => {
                 if !found.unfinished {
                     recorded.push((found.id, found.name, found.project));
+                } else if is_of_vm(found.id) {
+                    // The volume was never created, and a VM has got its id since.
+                    durable::remove_file(&path)?;
                 } else if is_unplanned(found.id) {
                     // If this fails, it is reported as a volume without a record, and the next start tries
                     // again. VMs need the agent more.
@@ -99,7 +103,8 @@ pub fn load(host: &Host, sizes: &mut BTreeMap<VmId, u64>) -> io::Result<()> {
             _ => tracing::warn!(path = %path.display(), "not a valid record of a named volume"),
         }
     }
-    host.core().named.observe(recorded, sizes);
+    let others = sizes.iter().map(|(id, size_bytes)| (*id, *size_bytes)).filter(|(id, _)| !is_of_vm(*id));
+    host.core().named.observe(recorded, &others.collect());
     Ok(())
 }
 

@@ -23,6 +23,17 @@ fn kept_of(agent: &Agent, project: &str) -> KeptVolume {
     find(&agent.until("a disk is kept", |report| find(report).is_some())).unwrap()
 }
 
+/// Replaces the folder without which no disk can be kept.
+fn prevent_keeping(agent: &Agent) {
+    std::fs::rename(agent.path("state/kept"), agent.path("state/kept-aside")).unwrap();
+    File::create(agent.path("state/kept")).unwrap();
+}
+
+fn allow_keeping(agent: &Agent) {
+    std::fs::remove_file(agent.path("state/kept")).unwrap();
+    std::fs::rename(agent.path("state/kept-aside"), agent.path("state/kept")).unwrap();
+}
+
 pub fn vms() {
     let mut agent = Agent::new();
     with_content(&agent);
@@ -105,10 +116,7 @@ pub fn leaving() {
     agent.client.apply(with(&[&data], plan(1, std::slice::from_ref(&shop)))).unwrap();
     agent.until_phase(shop.vm, Phase::Running);
     until_size(&agent, &data, 64);
-    // Without this folder no disk can be kept.
-    let folder = agent.path("state/kept");
-    std::fs::remove_dir(&folder).unwrap();
-    File::create(&folder).unwrap();
+    prevent_keeping(&agent);
 
     let second = with(&[&volume_of("other")], plan(2, std::slice::from_ref(&other)));
     agent.client.apply(second).unwrap();
@@ -118,8 +126,7 @@ pub fn leaving() {
     agent.client.apply(HostPlan { removed: ids.clone(), ..plan(3, std::slice::from_ref(&other)) }).unwrap();
     agent.client.apply(HostPlan { removed: ids, ..plan(4, &[]) }).unwrap();
 
-    std::fs::remove_file(&folder).unwrap();
-    std::fs::create_dir(&folder).unwrap();
+    allow_keeping(&agent);
     assert_eq!(kept_when_all_is_gone(&agent), ["shop", "shop"]);
 }
 
@@ -189,4 +196,45 @@ pub fn half_stored() {
     agent.until_phase(other.vm, Phase::Running);
     let log = std::fs::read_to_string(agent.path(&format!("state/vm/{}/console.log", other.vm))).unwrap();
     assert_eq!(log, "new runs\n");
+}
+
+pub fn shared_id() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let id = vm_of("").vm;
+    // The agent dies while the new object waits for the old one to leave.
+    let replace = |agent: &mut Agent, next: HostPlan| {
+        prevent_keeping(agent);
+        agent.client.apply(next).unwrap();
+        agent.kill();
+        allow_keeping(agent);
+        agent.start();
+    };
+    agent.client.apply(plan(1, &[vm_of("shop")])).unwrap();
+    agent.until_phase(id, Phase::Running);
+    write(&agent, id, b"one");
+
+    let volume = NamedVolumePlan { id, ..volume_of("other") };
+    replace(&mut agent, with(&[&volume], plan(2, &[])));
+    until_size(&agent, &volume, 64);
+    assert_eq!((read(&agent, id), read(&agent, kept_of(&agent, "shop").id)), ([0; 3], *b"one"));
+    write(&agent, id, b"two");
+
+    replace(&mut agent, plan(3, &[vm_of("third")]));
+    agent.until_phase(id, Phase::Running);
+    assert_eq!((read(&agent, id), read(&agent, kept_of(&agent, "other").id)), ([0; 3], *b"two"));
+}
+
+pub fn never_created() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let shop = vm_of("shop");
+    let copy = NamedVolumePlan { id: shop.vm, copy_of: Some(vm(9, "").vm), ..volume_of("other") };
+    agent.client.apply(with(&[&copy], plan(1, &[]))).unwrap();
+    agent.until("the copy fails", |report| report.volumes.iter().any(|volume| volume.problem.is_some()));
+    agent.client.apply(plan(2, std::slice::from_ref(&shop))).unwrap();
+    agent.until_phase(shop.vm, Phase::Running);
+    write(&agent, shop.vm, b"one");
+    agent.restart();
+    assert_eq!(read(&agent, shop.vm), *b"one");
 }
