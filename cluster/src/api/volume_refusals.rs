@@ -5,20 +5,26 @@ use super::error::Failure;
 use crate::state::{Answer, Command, Key, Refusal, VolumeRefusal};
 
 impl Api {
-    /// Like [`Self::propose`], for a command that creates a volume or lets it grow. The state has one refusal
-    /// for a node without room, which members of all versions know. Its own text is about a VM.
+    /// Like [`Self::propose`], for a command that creates a volume or lets it grow.
     pub(super) async fn propose_volume(
         &self,
         key: Option<Key>,
         command: Command,
     ) -> Result<(u64, Answer), Failure> {
-        match self.propose_raw(key, command).await? {
-            (_, Err(Refusal::NoRoom { node, why })) => {
-                Err(Failure::no_capacity(format!("node {node} has no room for the volume: {why}"))
-                    .suggest("ask for a smaller size, or remove volumes and VMs there: blixard volume ls"))
-            }
-            (revision, outcome) => Ok((revision, outcome?)),
+        let (revision, outcome) = self.propose_raw(key, command).await?;
+        Ok((revision, outcome.map_err(volume_failure)?))
+    }
+}
+
+/// The failure of a command that creates a volume or lets it grow. The state has one refusal for a node
+/// without room, which members of all versions know. Its own text is about a VM.
+pub(super) fn volume_failure(refusal: Refusal) -> Failure {
+    match refusal {
+        Refusal::NoRoom { node, why } => {
+            Failure::no_capacity(format!("node {node} has no room for the volume: {why}"))
+                .suggest("ask for a smaller size, or remove volumes and VMs there: blixard volume ls")
         }
+        other => other.into(),
     }
 }
 

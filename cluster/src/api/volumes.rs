@@ -17,6 +17,7 @@ use blixard_api::volume::{AdoptVolume, AttachVolume, VolumeList, VolumeView, che
 
 use super::error::{Failure, detail};
 use super::query::Parameters;
+use super::volume_refusals::volume_failure;
 use super::{Api, Shared, body, conditions, json, mutate, validate};
 use crate::state::{Command, NewVolume, NodeId, State as ClusterState, VmRecord, VolumeCommand};
 
@@ -127,15 +128,32 @@ async fn adopt(api: &Api, id: &str, request: Request) -> Result<Response, Failur
     if new.name.is_empty() {
         return Err(Failure::field("name", "required", "the node does not know the former name"));
     }
-    if !volume.project.is_empty() && volume.project != new.project {
+    let moves = !volume.project.is_empty() && volume.project != new.project;
+    if moves {
+        // The disk must move before the plan lists the volume, or its agent would report a loss.
+        api.catch_up().await?;
+        api.consensus.replica().state().check_new_volume(&new).map_err(volume_failure)?;
         let assigned = assign(api, node, volume.id, &new.project).await?;
         if !assigned.status().is_success() {
             return Ok(assigned);
         }
     }
-    let command = Command::Volume(VolumeCommand::Create(Box::new(new)));
-    let (revision, done) = api.propose_volume(key, command).await?;
-    api.volume_answer(StatusCode::CREATED, revision, done)
+    let command = Command::Volume(VolumeCommand::Create(Box::new(new.clone())));
+    let (revision, outcome) = api.propose_raw(key, command).await?;
+    if moves && outcome.is_err() {
+        move_back(api, node, volume.id, &volume.project, &new).await;
+    }
+    api.volume_answer(StatusCode::CREATED, revision, outcome.map_err(volume_failure)?)
+}
+
+/// Returns a kept volume to its project, because the state has changed since the check and refused `new`.
+async fn move_back(api: &Api, node: NodeId, id: VmId, project: &str, new: &NewVolume) {
+    // Another request may have adopted the same disk.
+    let is_adopted =
+        api.consensus.replica().state().volume(new.id).is_some_and(|volume| volume.project == new.project);
+    if !is_adopted && !assign(api, node, id, project).await.is_ok_and(|answer| answer.status().is_success()) {
+        tracing::warn!(%id, project, "cannot move a kept disk back to its project");
+    }
 }
 
 /// Moves a kept volume to another project, because its agent returns it only to a volume of its own project.

@@ -102,15 +102,40 @@ impl State {
     }
 
     fn create_volume(&mut self, new: &NewVolume, now_ms: u64) -> Outcome {
-        if let Some(known) = self.volumes.get(&new.id) {
-            let same = known.project == new.project && known.name == new.name && known.removed_since == 0;
-            return if same {
-                Ok(Answer::Volume(Arc::clone(known)))
-            } else {
-                Err(VolumeRefusal::IdTaken(new.id).into())
-            };
+        if let Some(known) = self.created_before(new) {
+            return Ok(Answer::Volume(Arc::clone(known)));
         }
-        if self.vms.contains_key(&new.id) {
+        let (volume, old) = self.record_for(new, now_ms)?;
+        if let Some(node) = volume.node {
+            self.touch_plan(node);
+        }
+        if let Some(old) = &old {
+            self.set_aside(old, new.id);
+        }
+        Ok(Answer::Volume(self.put_volume(volume)))
+    }
+
+    /// Checks whether this state would accept a new volume.
+    ///
+    /// # Errors
+    /// What the command would be refused with.
+    pub fn check_new_volume(&self, new: &NewVolume) -> Result<(), Refusal> {
+        if self.created_before(new).is_some() { Ok(()) } else { self.record_for(new, 0).map(drop) }
+    }
+
+    /// The volume that an earlier attempt of the same request has created.
+    fn created_before(&self, new: &NewVolume) -> Option<&Arc<VolumeRecord>> {
+        let known = self.volumes.get(&new.id)?;
+        (known.project == new.project && known.name == new.name && known.removed_since == 0).then_some(known)
+    }
+
+    /// The record of a new volume, and the volume that it replaces.
+    fn record_for(
+        &self,
+        new: &NewVolume,
+        now_ms: u64,
+    ) -> Result<(VolumeRecord, Option<Arc<VolumeRecord>>), Refusal> {
+        if self.volumes.contains_key(&new.id) || self.vms.contains_key(&new.id) {
             return Err(VolumeRefusal::IdTaken(new.id).into());
         }
         let old = match self.volume_named(&new.project, &new.name) {
@@ -146,12 +171,8 @@ impl State {
             }
             self.check_count(node, 1)?;
             self.check_disk(node, size_mib, 0)?;
-            self.touch_plan(node);
         }
-        if let Some(old) = &old {
-            self.set_aside(old, new.id);
-        }
-        Ok(Answer::Volume(self.put_volume(VolumeRecord {
+        let volume = VolumeRecord {
             id: new.id,
             project: new.project.clone(),
             name: new.name.clone(),
@@ -159,7 +180,7 @@ impl State {
             node,
             generation: 1,
             created_at_ms: now_ms,
-            labels: old.map_or_else(|| new.labels.clone(), |old| old.labels.clone()),
+            labels: old.as_ref().map_or_else(|| new.labels.clone(), |old| old.labels.clone()),
             // If it is gone by now, the agent reports a loss instead of creating an empty one.
             exists: new.kept,
             problem: None,
@@ -167,7 +188,8 @@ impl State {
             snapshot: new.snapshot,
             import: new.import,
             removed_since: 0,
-        })))
+        };
+        Ok((volume, old))
     }
 
     /// Checks whether another volume can take the place of this one.

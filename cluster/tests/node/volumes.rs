@@ -127,21 +127,26 @@ fn a_kept_disk_can_become_the_named_volume_that_it_was() {
         .unwrap();
 }
 
+/// A kept disk that was a named volume of the project `shop`.
+fn kept_in_shop(number: u128, name: &str) -> KeptVolume {
+    KeptVolume {
+        id: id(number),
+        vm: id(number + 100),
+        name: name.into(),
+        project: "shop".into(),
+        epoch: Epoch(0),
+        size_bytes: 64 << 20,
+        since_ms: 5,
+        went_back: false,
+    }
+}
+
 #[test]
 fn a_kept_disk_shows_its_project_and_moves_to_the_project_that_adopts_it() {
     let nodes = three();
     let agent = SimAgent::start(&nodes[2].agent_socket(), Manner::Prompt).unwrap();
     for (number, name) in [(100, "near"), (101, "far"), (102, "left")] {
-        agent.keep(KeptVolume {
-            id: id(number),
-            vm: id(number + 100),
-            name: name.into(),
-            project: "shop".into(),
-            epoch: Epoch(0),
-            size_bytes: 64 << 20,
-            since_ms: 5,
-            went_back: false,
-        });
+        agent.keep(kept_in_shop(number, name));
     }
     let project = |index: usize| nodes[0].get("/v1/volumes").json()["items"][index]["project"].clone();
     nodes[0].until("they are listed", || project(2) == "shop");
@@ -156,6 +161,24 @@ fn a_kept_disk_shows_its_project_and_moves_to_the_project_that_adopts_it() {
     // The agent protects a disk with a project, so its id is free.
     let new = nodes[0].post("/v1/projects/default/volumes", &json!({ "id": id(202), "name": "new" }));
     assert_eq!(new.status, 201, "{}", new.text());
+}
+
+#[test]
+fn a_kept_disk_stays_in_its_project_if_the_request_to_adopt_it_is_refused() {
+    let (node, agent) = Node::with_agent(Manner::Prompt);
+    for number in [100, 101] {
+        agent.keep(kept_in_shop(number, "data"));
+    }
+    let project = |index: usize| node.get("/v1/volumes").json()["items"][index]["project"].clone();
+    node.until("they are listed", || project(1) == "shop");
+    let taken = node.post("/v1/projects/default/volumes", &json!({ "id": id(1), "name": "data" }));
+    assert_eq!(taken.status, 201, "{}", taken.text());
+    let adopt = |number, body: Value| node.post(&format!("/v1/volumes/{}:adopt", id(number)), &body).status;
+    assert_eq!(adopt(100, json!({})), 409);
+    // A report that shows the second request would show the first one too.
+    assert_eq!(adopt(101, json!({ "name": "free" })), 201);
+    node.until("the second disk has moved", || project(1) == "default");
+    assert_eq!(project(0), "shop");
 }
 
 #[test]
