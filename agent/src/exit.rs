@@ -12,7 +12,7 @@ use crate::record::{Record, Recorded, StartOutcome, UNSEEN_PROCESS};
 use crate::steps::Desired;
 use crate::system::unix_ms;
 use crate::vm::VmmState;
-use crate::{launch, shutdown, template};
+use crate::{launch, oversized, shutdown, template};
 
 /// The newest events of a VMM's flight recorder, oldest first, each with the milliseconds between it and the
 /// last one.
@@ -32,6 +32,7 @@ fn last_events(events: &[FlightEvent]) -> String {
 /// # Errors
 /// The ledger cannot be written.
 pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
+    let too_large = oversized::empty(host, vm);
     let exit_record = read(host, vm);
     if let Some(exit_record) = exit_record.as_ref().filter(|exit_record| !exit_record.events.is_empty()) {
         tracing::warn!(%vm, events = last_events(&exit_record.events), "the last events of a VMM that failed");
@@ -57,6 +58,7 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
         }
         end
     };
+    end.fault = too_large.or(end.fault);
     end.interrupted |= shutdown::was_interrupted(host, vm, end.start);
     let shape = host.change(vm, |entry| entry.start.template.take());
     // A guest resets when its kernel has crashed.

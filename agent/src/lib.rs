@@ -35,6 +35,7 @@
 //! * `snapshot`: snapshots of running VMs, from which forks continue
 //! * [`template`]: warm starts; `shape`: which VMs share a template; `template_files`: its files
 //! * [`launch`], [`jail`], [`cgroup`], [`process`]: how a VMM is started, confined and ended
+//! * `oversized`: ends VMMs whose logs or exit records are too large
 //! * `store`, [`volume`], `copy`: images and other content; volumes
 //! * `named`: named volumes, which outlive their VMs; `disks`: which volumes are the disks of a VM
 //! * [`content_check`]: finds content that the disk has damaged
@@ -83,6 +84,7 @@ mod guest_text;
 mod kept;
 mod ledger;
 mod named;
+mod oversized;
 mod permits;
 mod shape;
 mod shutdown;

@@ -18,7 +18,7 @@ use crate::execute;
 use crate::failure::Failure;
 use crate::host::{Core, Host, NextAction};
 use crate::steps::Step;
-use crate::{kept, named, snapshot, template, vmm_link};
+use crate::{kept, named, oversized, snapshot, template, vmm_link};
 
 /// Time between two checks of networks, nics and unnamed content when nothing happens.
 const CHECK_PAUSE: Duration = Duration::from_secs(60);
@@ -210,8 +210,10 @@ fn handle_failure(host: &Host, vm: VmId, step: &Step, failure: Failure) {
 }
 
 /// Checks what belongs to no single VM: creates the planned networks and repairs nics. Removes nics and
-/// networks that belong to nothing, unnamed content, and old snapshots and kept volumes.
+/// networks that belong to nothing, unnamed content, and old snapshots and kept volumes. Ends VMMs whose
+/// files are too large.
 fn check_host(host: &Host) {
+    oversized::kill_writers(host);
     let result = check_networks(host);
     let soon = match &result {
         Ok(()) => CHECK_PAUSE,

@@ -21,6 +21,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_planned_vm_waits_for_its_content_then_runs_and_leaves_nothing", runs_and_leaves_nothing),
     ("a_jailed_process_has_what_it_was_handed_and_nothing_else", jail),
     ("files_of_a_vmm_are_limited_to_the_size_of_its_volume_or_memory", file_limit),
+    ("a_vm_whose_log_or_exit_record_is_too_large_is_ended_and_the_file_is_emptied", oversized),
     ("a_killed_agent_adopts_its_vms_and_starts_none_twice", adopts),
     ("twenty_vms_start_at_once_each_with_its_own_user", twenty),
     ("a_start_runs_once_and_the_next_one_again", starts),
@@ -203,6 +204,29 @@ fn file_limit() {
         let bytes = (mib << 20).to_string();
         assert_eq!(line.split_whitespace().collect::<Vec<_>>(), [bytes.as_str(), bytes.as_str(), "bytes"]);
     }
+}
+
+fn oversized() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let vms = [1, 2, 3, 4].map(|number| vm(number, "a"));
+    agent.client.apply(plan(1, &vms)).unwrap();
+    let [.., healthy] = vms.each_ref().map(|planned| agent.until_phase(planned.vm, Phase::Running));
+    let folder = agent.path("state/vm");
+    let path = |planned: &VmPlan, name: &str| folder.join(format!("{}/{name}", planned.vm));
+    let names = ["console.log", "output.log", "exit.json"];
+    for (planned, name) in vms.iter().zip(names) {
+        File::create(path(planned, name)).unwrap().set_len(17 << 20).unwrap();
+    }
+    File::create(path(&vms[3], "output.log")).unwrap().set_len(16 << 20).unwrap();
+    // An agent checks the files when it starts, and then every minute.
+    agent.restart();
+    for (planned, name) in vms.iter().zip(names) {
+        let reason = agent.until_phase(planned.vm, Phase::Failed).reason.unwrap();
+        assert!(reason.contains(&format!("{name} larger than")), "{reason}");
+        assert_eq!(std::fs::metadata(path(planned, name)).unwrap().len(), 0);
+    }
+    assert_eq!(agent.vmms(), [healthy.vmm_pid.unwrap()]);
 }
 
 fn adopts() {
