@@ -20,8 +20,8 @@ use super::error::Failure;
 use super::permit::Caller;
 use super::places::{Handshakes, RefusalLogLimit};
 use super::serve::{Accept, Place, ServeError};
-use crate::auth::access;
 use crate::auth::tls::{GREETED_PEER, Inbound, PEER, Tls};
+use crate::auth::{access, sha256_hex};
 use crate::clock;
 use crate::raft::Consensus;
 use crate::raft::peer::server::PeerServer;
@@ -179,11 +179,19 @@ async fn authenticate(State(api): State<Shared>, mut request: Request, next: Nex
             .suggest("create one on a node with `blixard token create NAME`, and set BLIXARD_TOKEN to it");
         return super::refused(failure);
     };
-    if let (Caller::Holder(_), Some(place)) = (&caller, request.extensions().get::<Arc<Place>>()) {
+    let has_token =
+        matches!(caller, Caller::Holder(_)) || secret.is_some_and(|secret| may_join(&api, secret));
+    if has_token && let Some(place) = request.extensions().get::<Arc<Place>>() {
         place.authenticated();
     }
     request.extensions_mut().insert(caller);
     next.run(request).await
+}
+
+/// Whether this is the secret of a join token that has not expired and was not used yet.
+fn may_join(api: &Shared, secret: &str) -> bool {
+    let sha256 = sha256_hex(secret.as_bytes());
+    api.consensus.replica().state().check_join(&sha256, None, api.consensus.clock().now_ms()).is_ok()
 }
 
 /// The routes for users over TLS.

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::port::{Port, connect_from, token};
-use crate::common::telemetry::configured;
+use crate::common::telemetry::{Configured, configured};
 use crate::common::three::{founder, founder_with_agent, free_address, join_token, joined};
 use crate::common::{Answer, Node, create, read_chunk};
 use blixard_node::auth::authority::{NODE_VALID, certify};
@@ -205,13 +205,41 @@ fn silent_connections_from_one_address_do_not_block_other_clients() {
     drop(silent);
 }
 
-#[test]
-fn connections_without_a_token_share_half_of_the_places_and_displace_no_user() {
+/// A node with places for eight connections, which may stay silent.
+fn with_eight_places() -> Configured {
     let settings = "limits.connections = 8\ntimeouts.read-head-ms = 3600000\n";
     let address = free_address().to_string();
     let one = configured("one", settings, &["--address", &address]);
     let node = &one.node;
     node.until("its address is known", || node.get("/v1/nodes/one").json()["address"] == *address);
+    one
+}
+
+#[test]
+fn connections_without_a_token_do_not_cut_off_a_node_that_is_joining() {
+    let one = with_eight_places();
+    let (port, token) = (Port::of(&one.node), join_token(&one.node));
+    let secret = token.split('.').nth(3).unwrap();
+    let mut joining = port.secure(TcpStream::connect(port.address).unwrap());
+    let headers = format!("Authorization: Bearer {secret}\r\nExpect: 100-continue\r\nContent-Length: 2");
+    let head = format!("POST /v1/cluster:join HTTP/1.1\r\nHost: node\r\n{headers}\r\n\r\n");
+    joining.write_all(head.as_bytes()).unwrap();
+    assert_eq!(Answer::read(&mut joining).status, 100, "the node has checked the secret");
+    let open = |last: u8| {
+        let stream = connect_from(IpAddr::from([127, 0, 0, last]), port.address);
+        let mut stream = port.open_over(stream, "GET", "/v1/version", &[], "");
+        assert_eq!(Answer::read(&mut stream).status, 401);
+        stream
+    };
+    let _others = [2, 2, 2, 3, 3, 3].map(open);
+    joining.write_all(b"{}").unwrap();
+    assert_eq!(Answer::read(joining).status, 422, "the node has read the body, which lacks all fields");
+}
+
+#[test]
+fn connections_without_a_token_share_half_of_the_places_and_displace_no_user() {
+    let one = with_eight_places();
+    let node = &one.node;
     let (port, said) = (Port::of(node), format!("Bearer {}", token(node, "all", &json!({}))));
     // The connection stays open after the answer.
     let open = |last: u8, headers: &[(&str, &str)], expected: u16| {
