@@ -201,15 +201,7 @@ impl State {
                     let (name, image) = (before.name.clone(), new.image.clone());
                     return Err(UpdateRefusal::ImageReplaced { name, image }.into());
                 }
-                None => Pins {
-                    image,
-                    image_fs,
-                    kernel: kernel.kernel,
-                    initramfs: kernel.initramfs,
-                    module_image: kernel.module_image,
-                    lacks_erofs: kernel.lacks_erofs,
-                    parameters: kernel.parameters.clone(),
-                },
+                None => Pins::with_kernel(image, image_fs, kernel),
             };
         }
         let image = if has_other_image {

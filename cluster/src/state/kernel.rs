@@ -91,6 +91,11 @@ impl Pins {
     /// The content of a VM with this image and this kernel.
     pub fn new(image: &ImageRecord, kernel: &KernelRecord) -> Self {
         let (image, image_fs) = image.for_guest(kernel.lacks_erofs);
+        Self::with_kernel(image, image_fs, kernel)
+    }
+
+    /// Like [`Self::new`], for an image whose file and file system are chosen already.
+    pub fn with_kernel(image: BlobRef, image_fs: String, kernel: &KernelRecord) -> Self {
         Self {
             image,
             image_fs,
