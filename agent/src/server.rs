@@ -377,7 +377,9 @@ impl Server {
             };
             NewerFields::of(&plan, core.leaving(&plan), is_here).replacing(core.plan.as_deref(), &plan)
         };
-        plan_file::store(state, &plan, &newer, stored_newer.as_ref()).map_err(not_stored)?;
+        // After a failure the file may have either content, so the next plan writes it again.
+        let before = stored_newer.take();
+        plan_file::store(state, &plan, &newer, before.as_ref()).map_err(not_stored)?;
         *stored_newer = Some(newer);
         Terms::of(&plan)
             .publish(&self.host.config.run)

@@ -65,6 +65,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_plan_that_was_half_stored_starts_no_vm_in_another_project", projects::half_stored),
     ("a_vm_and_a_volume_with_one_id_get_their_own_disks_after_a_restart", projects::shared_id),
     ("a_volume_that_was_never_created_does_not_delete_the_disk_of_a_vm_with_its_id", projects::never_created),
+    ("the_plan_after_one_that_was_half_stored_is_stored_whole", projects::stored_after_failure),
     ("kept_volumes_make_room_when_there_is_none_the_oldest_first", kept::makes_room),
     ("the_disk_of_a_removed_vm_goes_also_when_the_agent_has_lost_its_records", lost::ledger),
     ("a_plan_of_another_cluster_ends_nothing_until_root_says_that_the_old_one_is_over", lost::cluster),

@@ -183,12 +183,8 @@ pub fn half_stored() {
     let shop = vm_of("shop");
     agent.client.apply(plan(1, std::slice::from_ref(&shop))).unwrap();
     agent.until_phase(shop.vm, Phase::Running);
-    // With a folder at this path the agent writes only the first of the two files of a plan.
-    let obstacle = agent.path("state/plan.new");
-    std::fs::create_dir(&obstacle).unwrap();
     let other = VmPlan { name: "new".into(), ..vm_of("other") };
-    assert!(agent.client.apply(plan(2, std::slice::from_ref(&other))).is_err());
-    std::fs::remove_dir(&obstacle).unwrap();
+    store_half(&agent, plan(2, std::slice::from_ref(&other)));
     agent.restart();
     assert_eq!(kept_when_all_is_gone(&agent), ["shop"]);
 
@@ -237,4 +233,24 @@ pub fn never_created() {
     write(&agent, shop.vm, b"one");
     agent.restart();
     assert_eq!(read(&agent, shop.vm), *b"one");
+}
+
+pub fn stored_after_failure() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let shop = vm_of("shop");
+    agent.client.apply(plan(1, std::slice::from_ref(&shop))).unwrap();
+    let before = agent.until_phase(shop.vm, Phase::Running);
+    store_half(&agent, plan(2, &[vm_of("other")]));
+    agent.client.apply(plan(3, std::slice::from_ref(&shop))).unwrap();
+    agent.restart();
+    assert_eq!(agent.until_phase(shop.vm, Phase::Running).vmm_pid, before.vmm_pid);
+}
+
+/// Has the agent write only the first of the two files of a plan.
+fn store_half(agent: &Agent, plan: HostPlan) {
+    let obstacle = agent.path("state/plan.new");
+    std::fs::create_dir(&obstacle).unwrap();
+    assert!(agent.client.apply(plan).is_err());
+    std::fs::remove_dir(&obstacle).unwrap();
 }
