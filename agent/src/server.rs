@@ -338,6 +338,8 @@ impl Server {
         // Only now: a plan that cannot be carried out must not keep the node from renewing leases.
         check(&plan).map_err(|message| refused(ProblemKind::Invalid, message))?;
         plan.removed = self.host.core().removed_by_owners(&plan);
+        // The stored plan has only the result.
+        plan.removed_projects.clear();
         if let Some(stored) = stored {
             match objection {
                 Some(Objection::Foreign) => {
@@ -373,9 +375,11 @@ impl Server {
             let is_here = |vm| {
                 core.named.contains(vm) || core.vms.get(&vm).is_some_and(|entry| entry.recorded.is_some())
             };
-            NewerFields::of(&plan, core.leaving(&plan), is_here)
+            NewerFields::of(&plan, core.leaving(&plan), is_here).replacing(core.plan.as_deref(), &plan)
         };
-        plan_file::store(state, &plan, &newer, stored_newer.as_ref()).map_err(not_stored)?;
+        // After a failure the file may have either content, so the next plan writes it again.
+        let before = stored_newer.take();
+        plan_file::store(state, &plan, &newer, before.as_ref()).map_err(not_stored)?;
         *stored_newer = Some(newer);
         Terms::of(&plan)
             .publish(&self.host.config.run)

@@ -21,6 +21,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_planned_vm_waits_for_its_content_then_runs_and_leaves_nothing", runs_and_leaves_nothing),
     ("a_jailed_process_has_what_it_was_handed_and_nothing_else", jail),
     ("files_of_a_vmm_are_limited_to_the_size_of_its_volume_or_memory", file_limit),
+    ("a_vm_whose_log_or_exit_record_is_too_large_is_ended_and_the_file_is_emptied", oversized),
     ("a_killed_agent_adopts_its_vms_and_starts_none_twice", adopts),
     ("twenty_vms_start_at_once_each_with_its_own_user", twenty),
     ("a_start_runs_once_and_the_next_one_again", starts),
@@ -60,6 +61,11 @@ pub const ALL: &[(&str, fn())] = &[
     ("the_id_of_a_kept_or_leaving_disk_gives_no_access_to_it", projects::ids),
     ("another_project_neither_sees_nor_deletes_what_is_still_leaving", projects::leaving),
     ("another_project_does_not_delete_the_snapshot_of_a_suspended_vm", projects::snapshots),
+    ("a_removal_deletes_only_disks_of_its_project_even_if_the_agent_missed_plans", projects::missed_plans),
+    ("a_plan_that_was_half_stored_starts_no_vm_in_another_project", projects::half_stored),
+    ("a_vm_and_a_volume_with_one_id_get_their_own_disks_after_a_restart", projects::shared_id),
+    ("a_volume_that_was_never_created_does_not_delete_the_disk_of_a_vm_with_its_id", projects::never_created),
+    ("the_plan_after_one_that_was_half_stored_is_stored_whole", projects::stored_after_failure),
     ("kept_volumes_make_room_when_there_is_none_the_oldest_first", kept::makes_room),
     ("the_disk_of_a_removed_vm_goes_also_when_the_agent_has_lost_its_records", lost::ledger),
     ("a_plan_of_another_cluster_ends_nothing_until_root_says_that_the_old_one_is_over", lost::cluster),
@@ -199,6 +205,29 @@ fn file_limit() {
         let bytes = (mib << 20).to_string();
         assert_eq!(line.split_whitespace().collect::<Vec<_>>(), [bytes.as_str(), bytes.as_str(), "bytes"]);
     }
+}
+
+fn oversized() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let vms = [1, 2, 3, 4].map(|number| vm(number, "a"));
+    agent.client.apply(plan(1, &vms)).unwrap();
+    let [.., healthy] = vms.each_ref().map(|planned| agent.until_phase(planned.vm, Phase::Running));
+    let folder = agent.path("state/vm");
+    let path = |planned: &VmPlan, name: &str| folder.join(format!("{}/{name}", planned.vm));
+    let names = ["console.log", "output.log", "exit.json"];
+    for (planned, name) in vms.iter().zip(names) {
+        File::create(path(planned, name)).unwrap().set_len(17 << 20).unwrap();
+    }
+    File::create(path(&vms[3], "output.log")).unwrap().set_len(16 << 20).unwrap();
+    // An agent checks the files when it starts, and then every minute.
+    agent.restart();
+    for (planned, name) in vms.iter().zip(names) {
+        let reason = agent.until_phase(planned.vm, Phase::Failed).reason.unwrap();
+        assert!(reason.contains(&format!("{name} larger than")), "{reason}");
+        assert_eq!(std::fs::metadata(path(planned, name)).unwrap().len(), 0);
+    }
+    assert_eq!(agent.vmms(), [healthy.vmm_pid.unwrap()]);
 }
 
 fn adopts() {

@@ -23,6 +23,17 @@ fn kept_of(agent: &Agent, project: &str) -> KeptVolume {
     find(&agent.until("a disk is kept", |report| find(report).is_some())).unwrap()
 }
 
+/// Replaces the folder without which no disk can be kept.
+fn prevent_keeping(agent: &Agent) {
+    std::fs::rename(agent.path("state/kept"), agent.path("state/kept-aside")).unwrap();
+    File::create(agent.path("state/kept")).unwrap();
+}
+
+fn allow_keeping(agent: &Agent) {
+    std::fs::remove_file(agent.path("state/kept")).unwrap();
+    std::fs::rename(agent.path("state/kept-aside"), agent.path("state/kept")).unwrap();
+}
+
 pub fn vms() {
     let mut agent = Agent::new();
     with_content(&agent);
@@ -105,10 +116,7 @@ pub fn leaving() {
     agent.client.apply(with(&[&data], plan(1, std::slice::from_ref(&shop)))).unwrap();
     agent.until_phase(shop.vm, Phase::Running);
     until_size(&agent, &data, 64);
-    // Without this folder no disk can be kept.
-    let folder = agent.path("state/kept");
-    std::fs::remove_dir(&folder).unwrap();
-    File::create(&folder).unwrap();
+    prevent_keeping(&agent);
 
     let second = with(&[&volume_of("other")], plan(2, std::slice::from_ref(&other)));
     agent.client.apply(second).unwrap();
@@ -118,11 +126,8 @@ pub fn leaving() {
     agent.client.apply(HostPlan { removed: ids.clone(), ..plan(3, std::slice::from_ref(&other)) }).unwrap();
     agent.client.apply(HostPlan { removed: ids, ..plan(4, &[]) }).unwrap();
 
-    std::fs::remove_file(&folder).unwrap();
-    std::fs::create_dir(&folder).unwrap();
-    let report = agent.until("gone", |report| report.vms.is_empty() && report.volumes.is_empty());
-    let projects: Vec<&str> = report.kept.iter().map(|kept| kept.project.as_str()).collect();
-    assert_eq!(projects, ["shop", "shop"]);
+    allow_keeping(&agent);
+    assert_eq!(kept_when_all_is_gone(&agent), ["shop", "shop"]);
 }
 
 pub fn snapshots() {
@@ -145,4 +150,107 @@ pub fn snapshots() {
     assert!(agent.path(&format!("state/snapshots/kept/{snapshot}/{}", warm.vm)).exists());
     agent.client.apply(plan(5, std::slice::from_ref(&warm))).unwrap();
     agent.until_phase(warm.vm, Phase::Suspended);
+}
+
+pub fn missed_plans() {
+    let agent = Agent::new();
+    with_content(&agent);
+    let (shop, data) = (vm_of("shop"), volume_of("shop"));
+    let (own, own_data) = (VmPlan { project: "other".into(), ..vm(2, "b") }, named(2, "own"));
+    let own_data = NamedVolumePlan { project: "other".into(), ..own_data };
+    agent.client.apply(with(&[&data, &own_data], plan(1, &[shop.clone(), own.clone()]))).unwrap();
+    for (vm, volume) in [(&shop, &data), (&own, &own_data)] {
+        agent.until_phase(vm.vm, Phase::Running);
+        until_size(&agent, volume, 64);
+    }
+
+    // The agent has seen no plan that lacks the ids of `shop`, or that lists them in the other project.
+    let ids = [shop.vm, data.id, own.vm, own_data.id];
+    let removed_projects = ids.map(|id| (id, "other".to_owned())).into();
+    agent.client.apply(HostPlan { removed: ids.into(), removed_projects, ..plan(9, &[]) }).unwrap();
+    assert_eq!(kept_when_all_is_gone(&agent), ["shop", "shop"]);
+}
+
+/// The projects of the kept disks, as soon as all VMs and named volumes have left.
+fn kept_when_all_is_gone(agent: &Agent) -> Vec<String> {
+    let report = agent.until("gone", |report| report.vms.is_empty() && report.volumes.is_empty());
+    report.kept.into_iter().map(|kept| kept.project).collect()
+}
+
+pub fn half_stored() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let shop = vm_of("shop");
+    agent.client.apply(plan(1, std::slice::from_ref(&shop))).unwrap();
+    agent.until_phase(shop.vm, Phase::Running);
+    let other = VmPlan { name: "new".into(), ..vm_of("other") };
+    store_half(&agent, plan(2, std::slice::from_ref(&other)));
+    agent.restart();
+    assert_eq!(kept_when_all_is_gone(&agent), ["shop"]);
+
+    agent.client.apply(plan(2, std::slice::from_ref(&other))).unwrap();
+    agent.until_phase(other.vm, Phase::Running);
+    let log = std::fs::read_to_string(agent.path(&format!("state/vm/{}/console.log", other.vm))).unwrap();
+    assert_eq!(log, "new runs\n");
+}
+
+pub fn shared_id() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let id = vm_of("").vm;
+    // The agent dies while the new object waits for the old one to leave.
+    let replace = |agent: &mut Agent, next: HostPlan| {
+        prevent_keeping(agent);
+        agent.client.apply(next).unwrap();
+        agent.kill();
+        allow_keeping(agent);
+        agent.start();
+    };
+    agent.client.apply(plan(1, &[vm_of("shop")])).unwrap();
+    agent.until_phase(id, Phase::Running);
+    write(&agent, id, b"one");
+
+    let volume = NamedVolumePlan { id, ..volume_of("other") };
+    replace(&mut agent, with(&[&volume], plan(2, &[])));
+    until_size(&agent, &volume, 64);
+    assert_eq!((read(&agent, id), read(&agent, kept_of(&agent, "shop").id)), ([0; 3], *b"one"));
+    write(&agent, id, b"two");
+
+    replace(&mut agent, plan(3, &[vm_of("third")]));
+    agent.until_phase(id, Phase::Running);
+    assert_eq!((read(&agent, id), read(&agent, kept_of(&agent, "other").id)), ([0; 3], *b"two"));
+}
+
+pub fn never_created() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let shop = vm_of("shop");
+    let copy = NamedVolumePlan { id: shop.vm, copy_of: Some(vm(9, "").vm), ..volume_of("other") };
+    agent.client.apply(with(&[&copy], plan(1, &[]))).unwrap();
+    agent.until("the copy fails", |report| report.volumes.iter().any(|volume| volume.problem.is_some()));
+    agent.client.apply(plan(2, std::slice::from_ref(&shop))).unwrap();
+    agent.until_phase(shop.vm, Phase::Running);
+    write(&agent, shop.vm, b"one");
+    agent.restart();
+    assert_eq!(read(&agent, shop.vm), *b"one");
+}
+
+pub fn stored_after_failure() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let shop = vm_of("shop");
+    agent.client.apply(plan(1, std::slice::from_ref(&shop))).unwrap();
+    let before = agent.until_phase(shop.vm, Phase::Running);
+    store_half(&agent, plan(2, &[vm_of("other")]));
+    agent.client.apply(plan(3, std::slice::from_ref(&shop))).unwrap();
+    agent.restart();
+    assert_eq!(agent.until_phase(shop.vm, Phase::Running).vmm_pid, before.vmm_pid);
+}
+
+/// Has the agent write only the first of the two files of a plan.
+fn store_half(agent: &Agent, plan: HostPlan) {
+    let obstacle = agent.path("state/plan.new");
+    std::fs::create_dir(&obstacle).unwrap();
+    assert!(agent.client.apply(plan).is_err());
+    std::fs::remove_dir(&obstacle).unwrap();
 }
