@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::path::Path;
 
 use blixard_api::client::{Client, ClientError, Host};
 use blixard_api::cluster::{Admission, Applicant};
@@ -11,10 +11,10 @@ use blixard_api::token::JoinToken;
 
 use crate::auth::authority::{self, NODE_VALID};
 use crate::auth::identity::{Identity, Keys, new_key};
-use crate::auth::{AuthError, random_hex};
+use crate::auth::{AuthError, random_hex, sealing};
 use crate::clock;
 use crate::raft::{Consensus, ProposeError};
-use crate::state::{Command, MemberCommand, NodeId, Proposal, Refusal};
+use crate::state::{Command, MemberCommand, Proposal, Refusal, TrustRecord};
 
 /// Why other nodes cannot join the cluster of this node.
 #[derive(Debug, thiserror::Error)]
@@ -30,26 +30,32 @@ pub enum AuthorityError {
     Keys(#[from] AuthError),
 }
 
-/// Creates the cluster's certificate authority if there is none, and keys for this node.
+/// Creates the cluster's certificate authority if there is none, and keys for this node, which has no
+/// identity. `folder` is the state folder.
 ///
 /// # Errors
 /// See [`AuthorityError`].
 pub async fn create_authority(
     consensus: &Consensus,
-    node: NodeId,
+    folder: &Path,
     address: SocketAddr,
     bind: SocketAddr,
 ) -> Result<Keys, AuthorityError> {
-    let known = consensus.replica().state().trust().cloned();
+    let node = consensus.node();
+    let known = consensus.replica().state().trust().map(|trust| sealing::opened(trust, folder));
     let trust = match known {
-        Some(trust) => trust,
+        Some(trust) if trust.signer().is_some_and(|signer| signer.sealed.is_none()) => trust,
+        // Without an identity this node can neither fetch the sealing key nor take part in a gradual change.
+        Some(lost) => {
+            tracing::warn!(
+                "this node has lost its identity and the sealing key of the cluster's authority, so it \
+                 creates a new authority: create the API tokens again, and let other nodes join again"
+            );
+            set_authority(consensus, folder, &lost.cluster, lost.version.saturating_add(1)).await?
+        }
         None => {
             let cluster = authority::cluster_id(clock::now_ms(), &random_hex()?);
-            let trust = authority::begin(&cluster, clock::now_ms())?;
-            let command = Command::Member(Box::new(MemberCommand::SetTrust(Box::new(trust.clone()))));
-            let proposal = Proposal { now_ms: clock::now_ms(), key: None, by: None, command };
-            consensus.propose(proposal).await?.1?;
-            Arc::new(trust)
+            set_authority(consensus, folder, &cluster, 1).await?
         }
     };
     let (key_pem, public) = new_key()?;
@@ -67,6 +73,27 @@ pub async fn create_authority(
         certificate_pem: certificate,
         authorities_pem: trust.authorities_pem(),
     })
+}
+
+/// Makes a new authority the only one of the cluster. Returns the trust for signing.
+async fn set_authority(
+    consensus: &Consensus,
+    folder: &Path,
+    cluster: &str,
+    version: u64,
+) -> Result<TrustRecord, AuthorityError> {
+    let opened = TrustRecord { version, ..authority::begin(cluster, clock::now_ms())? };
+    let level = consensus.replica().state().cluster().map_or(0, |cluster| cluster.feature_level);
+    let mut trust = opened.clone();
+    for authority in &mut trust.authorities {
+        if let Some(key) = sealing::seal(authority, level)? {
+            key.store(folder)?;
+        }
+    }
+    let command = Command::Member(Box::new(MemberCommand::SetTrust(Box::new(trust))));
+    let proposal = Proposal { now_ms: clock::now_ms(), key: None, by: None, command };
+    consensus.propose(proposal).await?.1?;
+    Ok(opened)
 }
 
 /// Asks a cluster to let this node join, at each of the token's addresses until a node responds.

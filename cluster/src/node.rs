@@ -175,7 +175,7 @@ async fn start(
                 join_at_start(config, token, address, bind).await?.store_next(&config.state)?;
                 std::fs::remove_file(config.state.join(JOIN_KEY)).ok();
             } else {
-                create_authority(&consensus, consensus.node(), address, bind).await?.store(&config.state)?;
+                create_authority(&consensus, &config.state, address, bind).await?.store(&config.state)?;
                 // The events so far, which the next start may not derive again.
                 let (replica, stopped) = (Arc::clone(consensus.replica()), CancellationToken::new());
                 stopped.cancel();
@@ -252,7 +252,7 @@ async fn start(
     let router = api::router(Arc::clone(&api), Arc::clone(&config.socket_access));
     if let Some(tls) = &tls {
         let identity = tls.identity();
-        let issuer = Issuer::begin(consensus.clone(), tls.clone(), config.tls.clone(), &config.name).await;
+        let issuer = Issuer::begin(Arc::clone(&api), tls.clone(), config.tls.clone()).await;
         let issuer = issuer.map_err(NodeError::Tls)?;
         driver.start("API certificate", |stop| issuer.run(stop));
         let listener = port::listen(identity.bind).await?;

@@ -127,7 +127,7 @@ async fn init(api: &Shared, request: Request) -> Result<Response, Failure> {
     }
     let bind = wanted.bind.unwrap_or(wanted.address);
     check_address(wanted.address, bind).await?;
-    let keys = create_authority(&api.consensus, api.consensus.node(), wanted.address, bind).await?;
+    let keys = create_authority(&api.consensus, &api.folder, wanted.address, bind).await?;
     keys.store(&api.folder).map_err(|error| auth_failure(&error))?;
     api.restart.notify_one();
     let revision = api.consensus.replica().state().revision();
@@ -183,7 +183,11 @@ async fn admit(api: &Api, request: Request) -> Result<Response, Failure> {
     };
     let command = MemberCommand::Join { token, facts: Box::new(facts.clone()) };
     let result = match checked {
-        Ok(()) => api.propose(None, Command::Member(Box::new(command))).await,
+        Ok(()) => {
+            // A node that cannot sign must not use up the token.
+            api.signing_trust().await?;
+            api.propose(None, Command::Member(Box::new(command))).await
+        }
         Err(refusal) => Err(refusal.into()),
     };
     let (revision, node) = match result {
@@ -194,7 +198,7 @@ async fn admit(api: &Api, request: Request) -> Result<Response, Failure> {
             return Err(failure);
         }
     };
-    let trust = api.consensus.replica().state().trust().cloned();
+    let trust = api.signing_trust().await?;
     let trust = trust.ok_or_else(|| Failure::conflict("this cluster has no authority yet"))?;
     let key = node.public_key.as_deref().unwrap_or_default();
     // Members that are away now will not know the new node's key. They accept it by these endorsements.
@@ -245,21 +249,15 @@ async fn rotate(api: &Api, request: Request) -> Result<Response, Failure> {
     let (parts, _) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let key = mutate::key(&parts, &[])?;
+    // With an older feature level this node would not encrypt the new key.
+    api.catch_up().await?;
     let trust = api.consensus.replica().state().trust().cloned();
     if let Some((revision, _)) = api.recall(key.as_ref())? {
         return Ok(changed(api, revision));
     }
     let trust = trust.ok_or_else(|| Failure::conflict("this cluster has no authority yet"))?;
-    if trust.authorities.len() > 1 {
-        return Err(
-            Failure::conflict("the authority is already being replaced").suggest("blixard cluster status")
-        );
-    }
-    let next = authority::make(&trust.cluster, clock::now_ms()).map_err(|error| auth_failure(&error))?;
-    let mut both = trust.as_ref().clone();
-    both.version = both.version.saturating_add(1);
-    both.authorities.push(next);
-    change(api, &parts.headers, key, MemberCommand::SetTrust(Box::new(both))).await
+    let next = api.with_new_authority(&trust).await?;
+    change(api, &parts.headers, key, MemberCommand::SetTrust(Box::new(next))).await
 }
 
 async fn limit_down(api: &Api, request: Request) -> Result<Response, Failure> {

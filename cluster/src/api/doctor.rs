@@ -52,7 +52,8 @@ impl Api {
     /// The checks of this host.
     async fn examine(&self) -> Vec<Finding> {
         let own = tokio::task::spawn_blocking(|| blixard_doctor::examine(std::path::Path::new("/")));
-        let (own, agent) = tokio::join!(own, self.ask_agent(|agent| agent.doctor()));
+        let (own, agent, trust) =
+            tokio::join!(own, self.ask_agent(|agent| agent.doctor()), self.signing_trust());
         let mut findings = own.unwrap_or_default();
         match agent {
             Ok(found) => findings.extend(found.into_iter().map(|f| Finding {
@@ -64,6 +65,7 @@ impl Api {
             Err(failure) => findings.push(failed("agent", failure)),
         }
         findings.push(self.space_for_images());
+        findings.extend(trust.err().map(|failure| failed("authority", failure)));
         findings
     }
 

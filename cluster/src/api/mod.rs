@@ -29,6 +29,7 @@
 
 mod applications;
 pub(crate) mod audit;
+mod authority_key;
 mod body;
 mod cluster;
 mod conditions;

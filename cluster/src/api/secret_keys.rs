@@ -186,23 +186,27 @@ impl Api {
     async fn new_key(&self) -> Result<SecretKey, Failure> {
         let key = SecretKey::after(self.newest_key().as_deref());
         let key = key.map_err(|error| Failure::internal(chain(&error)))?;
+        self.spread_key(&key).await?;
+        tracing::info!(key = key.name(), "secrets have a new key; keep a copy of the folder {FOLDER}");
+        Ok(key)
+    }
+
+    /// Stores a new key on this node and on a majority of the voters.
+    pub(super) async fn spread_key(&self, key: &SecretKey) -> Result<(), Failure> {
         self.store_key(key.clone()).await?;
         let voters = self.consensus.standing().0;
         let needed = voters.len() / 2 + 1;
         let mut sent: stream::FuturesUnordered<_> =
-            voters.into_iter().map(|node| self.send_key(node, &key)).collect();
+            voters.into_iter().map(|node| self.send_key(node, key)).collect();
         let mut copies = 0;
         while copies < needed {
             let Some(is_stored) = sent.next().await else {
-                let text =
-                    format!("a new key for secrets must be on {needed} voters, and {copies} have stored it");
+                let text = format!("a new key must be on {needed} voters, and {copies} have stored it");
                 return Err(Failure::unavailable(text).suggest("try again; blixard node ls shows the nodes"));
             };
             copies += usize::from(is_stored);
         }
-        drop(sent);
-        tracing::info!(key = key.name(), "secrets have a new key; keep a copy of the folder {FOLDER}");
-        Ok(key)
+        Ok(())
     }
 
     /// Returns whether the node has stored the key.

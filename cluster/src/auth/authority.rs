@@ -65,7 +65,18 @@ pub fn make(cluster: &str, now_ms: u64) -> Result<Authority, AuthError> {
         sha256: sha256_hex(certificate.der()),
         created_at_ms: now_ms,
         key_pem: key.serialize_pem().into(),
+        sealed: None,
     })
+}
+
+/// Returns the authority that signs. Its key must have been decrypted ([`super::sealing::opened`]).
+fn issuer(trust: &TrustRecord) -> Result<Issuer<'static, KeyPair>, AuthError> {
+    let signer = trust.signer().ok_or_else(|| AuthError::Foreign("no authority signs".into()))?;
+    if let Some(name) = signer.sealing_key() {
+        return Err(AuthError::Sealed(name.to_owned()));
+    }
+    let key = KeyPair::from_pem(signer.key_pem.reveal())?;
+    Ok(Issuer::new(authority_params(&trust.cluster, signer.created_at_ms), key))
 }
 
 fn authority_params(cluster: &str, created_at_ms: u64) -> CertificateParams {
@@ -122,10 +133,8 @@ pub fn certify_vouched(
     endorsements: &[Endorsement],
 ) -> Result<String, AuthError> {
     let foreign = |text: &str| AuthError::Foreign(text.to_owned());
-    let signer = trust.signer().ok_or_else(|| foreign("no authority signs"))?;
+    let issuer = issuer(trust)?;
     let key = NodeKey(public_key_bytes(public_key).ok_or_else(|| foreign("not an Ed25519 public key"))?);
-    let issuer_key = KeyPair::from_pem(signer.key_pem.reveal())?;
-    let issuer = Issuer::new(authority_params(&trust.cluster, signer.created_at_ms), issuer_key);
     let mut params =
         CertificateParams::new(vec![node_name(&trust.cluster, node), any_node_name(&trust.cluster)])?;
     params.distinguished_name = DistinguishedName::new();
@@ -151,9 +160,7 @@ pub fn certify_api(
     names: &[String],
     now_ms: u64,
 ) -> Result<(String, String), AuthError> {
-    let signer = trust.signer().ok_or_else(|| AuthError::Foreign("no authority signs".into()))?;
-    let issuer_key = KeyPair::from_pem(signer.key_pem.reveal())?;
-    let issuer = Issuer::new(authority_params(&trust.cluster, signer.created_at_ms), issuer_key);
+    let issuer = issuer(trust)?;
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name = DistinguishedName::new();

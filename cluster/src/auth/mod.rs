@@ -10,10 +10,10 @@
 //! * `access`: who may use the API over TLS
 //! * `local`: what users of this host may do
 //! * `secret_keys`: the keys with which secrets are encrypted
+//! * [`sealing`]: encrypts the authority's key with such a key
 //!
 //! The authority's key is part of the replicated state, so that any node can let another one join, and can
-//! renew its own certificate while others are away. The key is only in the state folders of nodes and on the
-//! connections between them.
+//! renew its own certificate while others are away. The state has it encrypted.
 
 pub(crate) mod access;
 pub(crate) mod api_certificate;
@@ -21,6 +21,7 @@ pub mod authority;
 pub mod identity;
 pub(crate) mod local;
 pub(crate) mod renewal;
+pub mod sealing;
 pub(crate) mod secret_keys;
 pub mod tls;
 pub(crate) mod vouch;
@@ -65,6 +66,12 @@ pub enum AuthError {
         /// What is wrong with it.
         reason: String,
     },
+    /// The authority's key cannot be decrypted without the key of this name.
+    #[error(
+        "cannot decrypt the key of the cluster's authority without the file secret-keys/{0}: start a node \
+         that has it, or restore it; if it is lost, run `blixard cluster rotate-authority`"
+    )]
+    Sealed(String),
     /// The operating system returns no random numbers.
     #[error("cannot get random numbers from the operating system")]
     Random,

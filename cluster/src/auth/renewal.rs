@@ -13,7 +13,10 @@ use crate::state::{State, TrustRecord};
 fn follows(keys: &Keys, trust: &TrustRecord) -> Result<bool, AuthError> {
     let Some(signer) = trust.signer() else { return Ok(false) };
     let (_, _, signed) = validity(&keys.certificate_pem, &signer.certificate_pem)?;
-    Ok(signed && keys.authorities_pem == trust.authorities_pem())
+    // A change that begins again may have a signer whose key is lost. Its next step removes no authority, so
+    // a certificate of any of them is enough.
+    let begins_again = trust.is_introducing() && trust.authorities.len() > 2;
+    Ok((signed || begins_again) && keys.authorities_pem == trust.authorities_pem())
 }
 
 /// Returns new keys if `keys` do not follow `trust`, expire soon, or are not valid yet (a clock was ahead
@@ -23,6 +26,9 @@ fn follows(keys: &Keys, trust: &TrustRecord) -> Result<bool, AuthError> {
 /// A node that replays its log, or has just joined, applies old versions of the trust. It must not return
 /// to one of them: others may no longer trust its authority, and the node would trust none of the nodes
 /// that it meets.
+///
+/// If the signer's key is still encrypted, the node learns a new authority and keeps its certificate. So an
+/// authority can be replaced when its sealing key is lost.
 ///
 /// # Errors
 /// See [`AuthError`].
@@ -43,14 +49,17 @@ pub fn renewed(
         return Ok(None);
     }
     let mut next = keys.clone();
+    next.authorities_pem = trust.authorities_pem();
+    next.identity.trust_version = trust.version;
+    if signer.sealed.is_some() && trust.is_introducing() && next.authorities_pem != keys.authorities_pem {
+        return Ok(Some(next));
+    }
     let public;
     (next.key_pem, public) = new_key()?;
     // With this signature others accept the new key before they have applied its announcement.
     let endorsements = vouch::endorse(keys, keys.identity.node, &public)?;
     next.certificate_pem =
         certify_vouched(trust, keys.identity.node, &public, now_ms, NODE_VALID, &endorsements)?;
-    next.authorities_pem = trust.authorities_pem();
-    next.identity.trust_version = trust.version;
     Ok(Some(next))
 }
 

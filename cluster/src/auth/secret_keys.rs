@@ -66,6 +66,15 @@ impl SecretKey {
         Ok(Self::numbered(newest.and_then(number).unwrap_or(0).saturating_add(1), random()?))
     }
 
+    /// Creates a key for one certificate authority. It has the number 0, which no key of secrets has, so that
+    /// an operator who deletes old keys of secrets can tell it from them.
+    ///
+    /// # Errors
+    /// [`AuthError::Random`].
+    pub fn for_authority() -> Result<Self, AuthError> {
+        Ok(Self::numbered(0, random()?))
+    }
+
     fn numbered(number: u32, bytes: [u8; 32]) -> Self {
         let unnamed = Self { name: String::new(), bytes };
         let fingerprint: String = hex(unnamed.derive("name", b"").as_ref()).chars().take(DIGITS.1).collect();
@@ -113,9 +122,14 @@ impl SecretKey {
 
     /// Decrypts the value of a secret. `None` if it was changed, or encrypted with another key.
     pub fn open(&self, secret: &SecretRecord) -> Option<Vec<u8>> {
-        let mut bytes = BASE64.decode(&secret.sealed.data).ok()?;
+        self.unseal(&secret.project, &secret.name, &secret.sealed)
+    }
+
+    /// Reverses [`Self::seal`].
+    pub fn unseal(&self, project: &str, name: &str, sealed: &Sealed) -> Option<Vec<u8>> {
+        let mut bytes = BASE64.decode(&sealed.data).ok()?;
         let (nonce, data) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
-        let (nonce, context) = (Nonce::assume_unique_for_key(*nonce), context(&secret.project, &secret.name));
+        let (nonce, context) = (Nonce::assume_unique_for_key(*nonce), context(project, name));
         Some(self.cipher()?.open_in_place(nonce, context, data).ok()?.to_vec())
     }
 

@@ -5,19 +5,20 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::api::Shared;
 use crate::auth::api_certificate::{self, Settings};
 use crate::auth::authority::{NODE_VALID, RENEW_BEFORE, certify_api};
+use crate::auth::sealing;
 use crate::auth::tls::Tls;
 use crate::clock;
 use crate::errors::chain;
-use crate::raft::Consensus;
 
 /// Time between two rounds.
 const LOOK: Duration = Duration::from_secs(2);
 
 /// The task.
 pub struct Issuer {
-    consensus: Consensus,
+    api: Shared,
     tls: Tls,
     settings: Settings,
     names: Vec<String>,
@@ -28,18 +29,14 @@ pub struct Issuer {
 }
 
 impl Issuer {
-    /// Provides the first certificate. A node that has just joined has none until it knows the authority.
+    /// Provides the first certificate. A node that has just joined has none until it has the authority's
+    /// key.
     ///
     /// # Errors
     /// Why the settings cannot be used.
-    pub async fn begin(
-        consensus: Consensus,
-        tls: Tls,
-        settings: Settings,
-        node: &str,
-    ) -> Result<Self, String> {
-        let names = settings.names_of(node, tls.identity().address.ip());
-        let mut issuer = Self { consensus, tls, settings, names, read: None, issued: None };
+    pub async fn begin(api: Shared, tls: Tls, settings: Settings) -> Result<Self, String> {
+        let names = settings.names_of(&api.node_name, tls.identity().address.ip());
+        let mut issuer = Self { api, tls, settings, names, read: None, issued: None };
         match issuer.renew().await {
             Err(reason) if issuer.settings.certificate.is_some() => Err(reason),
             _ => Ok(issuer),
@@ -79,7 +76,7 @@ impl Issuer {
     }
 
     fn issue(&mut self) -> Result<(), String> {
-        let Some(trust) = self.consensus.replica().state().trust().cloned() else { return Ok(()) };
+        let Some(trust) = self.api.consensus.replica().state().trust().cloned() else { return Ok(()) };
         let (Some(signer), now_ms) = (trust.signer(), clock::now_ms()) else { return Ok(()) };
         let is_fresh = |at_ms: u64| {
             now_ms
@@ -89,6 +86,7 @@ impl Issuer {
         if self.issued.as_ref().is_some_and(|(by, at_ms)| *by == signer.sha256 && is_fresh(*at_ms)) {
             return Ok(());
         }
+        let trust = sealing::opened(&trust, &self.api.folder);
         let (certificate, key) = certify_api(&trust, &self.names, now_ms).map_err(|error| chain(&error))?;
         self.tls.for_api().replace(&certificate, &key)?;
         self.issued = Some((signer.sha256.clone(), now_ms));

@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::wake;
-use crate::auth::AuthError;
 use crate::auth::identity::{new_key, public_key};
 use crate::auth::renewal::{followed, next_trust, renewed};
 use crate::auth::tls::Tls;
+use crate::auth::{AuthError, sealing};
 use crate::clock;
 use crate::errors::chain;
 use crate::raft::Consensus;
@@ -25,6 +25,8 @@ const LOOK: Duration = Duration::from_secs(600);
 const GATHER: Duration = Duration::from_millis(100);
 /// Pause after a failure.
 const PAUSE: Duration = Duration::from_secs(2);
+/// A renewal that keeps failing is logged once in this many rounds.
+const ROUNDS_PER_LINE: u64 = 300;
 
 /// The task that keeps this node's identity up to date.
 pub struct Keeper {
@@ -44,7 +46,7 @@ impl Keeper {
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
         let mut revisions = self.consensus.replica().revisions();
-        let mut addresses = None;
+        let (mut addresses, mut failures) = (None, 0_u64);
         // Begin as soon as this node is a member. It may vote a moment later, and must not forget that
         // it is one.
         let member = |_: &u64| self.consensus.replica().state().node(self.consensus.node()).is_some();
@@ -56,10 +58,13 @@ impl Keeper {
             if let Err(error) = self.remember(&mut addresses) {
                 tracing::error!("cannot store the addresses of the other members: {}", chain(&error));
             }
-            if let Err(error) = self.renew() {
-                tracing::error!("cannot renew this node's certificate: {}", chain(&error));
+            let problem = self.renew().err().map(|error| chain(&error));
+            failures = if problem.is_some() { failures.saturating_add(1) } else { 0 };
+            // The first failure is not logged, because the sealing key of a new authority may be on its way.
+            if let Some(reason) = problem.filter(|_| failures % ROUNDS_PER_LINE == 2) {
+                tracing::error!("cannot renew this node's certificate: {reason}");
             }
-            let is_done = stop.run_until_cancelled(self.announce()).await.unwrap_or(true);
+            let is_done = stop.run_until_cancelled(self.announce()).await.unwrap_or(true) && failures == 0;
             if is_done && !wake(&mut revisions, tokio::time::sleep(LOOK), &stop).await {
                 return;
             }
@@ -90,10 +95,11 @@ impl Keeper {
     fn renew(&self) -> Result<(), AuthError> {
         let Some(tls) = &self.tls else { return Ok(()) };
         let Some(trust) = self.consensus.replica().state().trust().cloned() else { return Ok(()) };
+        let trust = sealing::opened(&trust, &self.folder);
         let Some(keys) = renewed(&tls.keys(), &trust, clock::now_ms(), new_key)? else { return Ok(()) };
         keys.store(&self.folder)?;
         tls.replace(keys)?;
-        tracing::info!(trust = trust.version, "this node has a new key and certificate");
+        tracing::info!(trust = trust.version, "this node has renewed its identity");
         Ok(())
     }
 

@@ -38,9 +38,12 @@ pub const SAVED_VOLUME_LEVEL: u32 = 14;
 /// First feature level at which the kernel of a disk has the parameters of the disk's boot loader.
 pub const PARAMETER_LEVEL: u32 = 15;
 
+/// First feature level at which the key of a new certificate authority is encrypted.
+pub const AUTHORITY_LEVEL: u32 = 16;
+
 /// Returns the highest feature level that this program supports.
 pub fn feature_level() -> u32 {
-    PARAMETER_LEVEL + u32::from(knows_next_level())
+    AUTHORITY_LEVEL + u32::from(knows_next_level())
 }
 
 /// Returns true in a development build whose program file contains `+1` here, for tests of upgrades

@@ -8,8 +8,9 @@ use blixard_api::cluster::DownLimit;
 use blixard_api::rights::{Rights, Role};
 use serde::{Deserialize, Serialize};
 
-use super::level::{ACCESS_LEVEL, CONTROL_LEVEL, FIRST_LEVEL};
+use super::level::{ACCESS_LEVEL, AUTHORITY_LEVEL, CONTROL_LEVEL, FIRST_LEVEL};
 use super::records::NodeId;
+use super::secret::Sealed;
 
 /// Maximum number of join tokens, and of API tokens.
 pub const TOKENS_MAX: usize = 1000;
@@ -49,11 +50,22 @@ pub struct Authority {
     pub sha256: String,
     /// When it was created, in milliseconds of Unix time.
     pub created_at_ms: u64,
-    /// Its key, PKCS#8 PEM.
+    /// Its key, PKCS#8 PEM. Empty if the key is encrypted.
     pub key_pem: Secret,
+    /// Its encrypted key (`auth/sealing.rs`). Absent if it was created below feature level 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sealed: Option<Sealed>,
 }
 
-/// The authorities that the cluster's nodes trust. There are two while the authority is being replaced.
+impl Authority {
+    /// Name of the key with which its own key is encrypted.
+    pub fn sealing_key(&self) -> Option<&str> {
+        self.sealed.as_ref().map(|sealed| sealed.key.as_str())
+    }
+}
+
+/// The authorities that the cluster's nodes trust. There are two while the authority is being replaced, and
+/// more if the key of the new one was lost meanwhile.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrustRecord {
     /// Identity of the cluster.
@@ -70,6 +82,16 @@ impl TrustRecord {
     /// The authority that signs.
     pub fn signer(&self) -> Option<&Authority> {
         self.authorities.get(self.signer)
+    }
+
+    /// Returns true while nodes learn to trust a new authority, which does not sign yet.
+    pub fn is_introducing(&self) -> bool {
+        self.signer.saturating_add(1) < self.authorities.len()
+    }
+
+    /// Names of the keys with which the keys of the authorities are encrypted.
+    pub fn sealing_keys(&self) -> impl Iterator<Item = &str> {
+        self.authorities.iter().filter_map(Authority::sealing_key)
     }
 
     /// The certificates of all authorities, PEM, the one that signs first.
@@ -231,6 +253,7 @@ impl MemberCommand {
     /// The lowest feature level at which the command may be proposed.
     pub fn level(&self) -> u32 {
         match self {
+            Self::SetTrust(trust) if trust.sealing_keys().next().is_some() => AUTHORITY_LEVEL,
             Self::PutApiToken(token) if token.rights.role == Role::Admin => CONTROL_LEVEL,
             // Older versions would take it for a token with all rights.
             Self::PutApiToken(token) if !token.rights.is_all() => ACCESS_LEVEL,
@@ -250,6 +273,7 @@ mod tests {
             sha256: name.into(),
             created_at_ms: 1,
             key_pem: Secret::from(String::new()),
+            sealed: None,
         };
         let begun = TrustRecord {
             cluster: "c".into(),

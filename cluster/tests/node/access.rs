@@ -13,6 +13,7 @@ use crate::common::three::{founder, founder_with_agent, free_address, join_token
 use crate::common::{Answer, Node, create, read_chunk};
 use blixard_node::auth::authority::{NODE_VALID, certify};
 use blixard_node::auth::identity::{Identity, Keys, new_key};
+use blixard_node::auth::sealing;
 use blixard_node::auth::tls::Tls;
 use blixard_node::clock::{self, Clock};
 use blixard_node::raft::storage::Folder;
@@ -96,7 +97,7 @@ fn local_only_requests_are_refused_over_tcp_even_if_escaped() {
 }
 
 /// What a removed member still has: the cluster's authority with its key.
-async fn trust_of(node: &Node) -> TrustRecord {
+pub async fn trust_of(node: &Node) -> TrustRecord {
     let storage = Folder::make(&node.folder.path().join("state/raft")).unwrap();
     let consensus = Consensus::open(Opening {
         storage: &storage,
@@ -112,7 +113,7 @@ async fn trust_of(node: &Node) -> TrustRecord {
     consensus.recovered().await.unwrap();
     let trust = consensus.replica().state().trust().unwrap().as_ref().clone();
     consensus.shutdown().await;
-    trust
+    sealing::opened(&trust, &node.folder.path().join("state"))
 }
 
 #[test]

@@ -13,6 +13,7 @@
 mod access;
 mod applications;
 mod audit;
+mod authority_key;
 mod certificates;
 mod changes;
 mod cluster;

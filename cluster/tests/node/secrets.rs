@@ -167,9 +167,9 @@ fn without_its_key_a_vm_waits_with_the_reason_until_the_secret_is_set_again() {
 #[test]
 fn a_vm_is_ready_on_all_nodes_only_when_its_guest_has_its_secrets() {
     let (mut one, agent) = founder_with_agent();
-    set(&one, "db", VALUE);
+    let key = set(&one, "db", VALUE);
     one.kill();
-    std::fs::remove_dir_all(one.folder.path().join("state/secret-keys")).unwrap();
+    std::fs::remove_file(one.folder.path().join("state/secret-keys").join(key)).unwrap();
     one.start();
     let two = joined("two", &join_token(&one));
     create_web(&one);
