@@ -5,7 +5,7 @@ use std::time::Duration;
 use blixard_tests::host::PageServer;
 use blixard_tests::patience::Patience;
 
-use super::{PROGRAMS, assert_no_traces, cloud_kernel, host, pid_of, remove};
+use super::{PROGRAMS, assert_no_traces, cloud_kernel, host, pid_of, remove, websocket};
 
 pub fn first_five_minutes() {
     let host = host();
@@ -18,6 +18,7 @@ pub fn first_five_minutes() {
     }
     assert_eq!(host.exec("first", &["uname", "-r"]).trim(), cloud_kernel());
     assert_eq!(host.exec("first", &["hostname"]).trim(), "first");
+    websocket::exec_and_logs("first", &cloud_kernel());
     let page = PageServer::start("hello from the host");
     let route = host.exec("first", &["ip", "route"]);
     let gateway =

@@ -12,6 +12,7 @@ mod files;
 mod guest;
 mod secrets;
 mod warm;
+mod websocket;
 mod workload;
 
 use std::path::Path;
