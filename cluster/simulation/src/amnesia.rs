@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use blixard_node::state::Command;
 use blixard_vmm_api::VmId;
 use tokio::time::Instant;
 
@@ -89,6 +90,19 @@ pub fn older_voter(seed: u64) -> Result<Duration, String> {
         }
         running(world, |node| node == chosen).await?;
         Ok(begin.elapsed())
+    })
+}
+
+/// The cluster removes a VM although no client asked for that, and its state then does not know the VM.
+///
+/// # Errors
+/// Always, if the checks of the simulation work: the disk of that VM is gone.
+pub fn unasked(seed: u64) -> Result<(), String> {
+    scene(seed, 1, async |world| {
+        let id = *fill(world).await?.first().ok_or("there is no volume")?;
+        world.propose(Command::DeleteVm { id, force: true, if_generation: None }).await?;
+        tokio::time::sleep(WAIT_MAX).await;
+        Ok(())
     })
 }
 

@@ -1,6 +1,7 @@
 //! Records where VMs really run, which no part of the cluster knows. Checks that each VM runs on only one
 //! host at a time, each of its placements on only one host ever, and each of its starts once. Also checks
-//! that one VM at a time writes to a named volume, and that none is deleted unless a client asked for that.
+//! that one VM at a time writes to a named volume, and that no named volume and no disk of a VM is deleted
+//! unless a client asked for that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -23,7 +24,7 @@ struct Inner {
     deleted: Vec<Deleted>,
     /// The VMs that have a named volume open, and whether each of them only reads.
     open: BTreeMap<VmId, BTreeMap<VmId, bool>>,
-    /// How many requests of clients may have deleted a named volume.
+    /// How many requests of clients may have deleted a VM or a named volume.
     unwanted: BTreeMap<VmId, u64>,
 }
 
@@ -96,16 +97,16 @@ impl Census {
         self.inner().open.values_mut().for_each(|users| users.retain(|user, _| *user != vm));
     }
 
-    /// Records that a client asks to delete a named volume. With `refused` it was told that the volume stays.
-    pub fn asks_to_delete(&self, volume: VmId, refused: bool) {
+    /// Records that a client asks to delete a VM or a named volume. With `refused` it was told that it stays.
+    pub fn asks_to_delete(&self, id: VmId, refused: bool) {
         let mut inner = self.inner();
-        let asked = inner.unwanted.entry(volume).or_default();
+        let asked = inner.unwanted.entry(id).or_default();
         *asked = if refused { asked.saturating_sub(1) } else { asked.saturating_add(1) };
     }
 
-    /// Whether a client may have deleted this named volume.
-    pub fn is_unwanted(&self, volume: VmId) -> bool {
-        self.inner().unwanted.get(&volume).is_some_and(|asked| *asked > 0)
+    /// Whether a client may have deleted this VM or named volume.
+    pub fn is_unwanted(&self, id: VmId) -> bool {
+        self.inner().unwanted.get(&id).is_some_and(|asked| *asked > 0)
     }
 
     /// Records that an agent deleted a named volume.
@@ -126,6 +127,9 @@ impl Census {
     /// Records that an agent deleted a VM's volume, as ordered by the plan of this generation.
     pub fn deleted(&self, vm: VmId, node: NodeId, generation: u64) {
         self.trace.note(format_args!("{node} deletes the volume of {vm}"));
+        if !self.is_unwanted(vm) {
+            self.trace.wrong(format_args!("{node} deletes the disk of {vm}, and no client asked for that"));
+        }
         self.inner().deleted.push(Deleted { vm, node, generation });
     }
 

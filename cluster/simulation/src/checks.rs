@@ -84,8 +84,8 @@ impl Checks {
     }
 }
 
-/// Checks that a volume is deleted only if a user removed its VM. Uses the newest state, once that is as new
-/// as the plan that ordered the deletion.
+/// Checks that the state does not still want a VM whose volume was deleted. Uses the newest state, once that
+/// is as new as the plan that ordered the deletion. The census checks that a client asked for the deletion.
 fn deleted_volumes(world: &World) {
     let members = world.running.all();
     let newest = members.iter().max_by_key(|member| member.consensus.replica().state().revision());

@@ -343,6 +343,18 @@ impl Client {
         Some((true, told))
     }
 
+    /// Deletes the VM with this id and API path. Returns the same as [`Self::told`].
+    pub async fn delete_vm(&mut self, member: &Member, id: VmId, path: &str) -> Option<(bool, Reply)> {
+        // The host may delete the disk before the reply arrives.
+        self.census.asks_to_delete(id, false);
+        let result = self.change(member, Request::new(Method::DELETE, format!("{path}?force=true"))).await;
+        let told = self.told(result);
+        if told.is_none() {
+            self.census.asks_to_delete(id, true);
+        }
+        told
+    }
+
     /// Sends a request about a VM. Returns whether the VM was deleted.
     async fn about_a_vm(&mut self, member: &Member, vm: &mut Owned) -> bool {
         let begin = self.history.moment();
@@ -378,9 +390,7 @@ impl Client {
                 (known, VmOp::Stop(if_generation, told))
             }
             _ => {
-                let delete = Request::new(Method::DELETE, format!("{path}?force=true"));
-                let result = self.change(member, delete).await;
-                let Some((known, told)) = self.told(result) else { return false };
+                let Some((known, told)) = self.delete_vm(member, id, &path).await else { return false };
                 (known, VmOp::Delete(told))
             }
         };

@@ -1,14 +1,12 @@
 //! A node loses its whole state folder, and with it the keys that identify it. An operator removes it, and
 //! its host joins again under a new number (`src/operator.rs`). The host still has its VMs and their disks.
 
-use axum::http::Method;
 use blixard_api::vm::Desired;
 use blixard_node::state::{NodeId, State};
 
 use crate::clients::{Client, vm_path};
 use crate::dice::Dice;
 use crate::history::VmOp;
-use crate::member::Request;
 use crate::world::World;
 
 /// The losses of one run.
@@ -41,9 +39,8 @@ impl Client {
         let Some(member) = self.running.all().into_iter().next() else { return };
         for vm in state.vms_on(node).filter(|vm| vm.desired != Desired::Gone) {
             let begin = self.history.moment();
-            let delete = Request::new(Method::DELETE, format!("{}?force=true", vm_path(&vm.name)));
-            let result = self.change(&member, delete).await;
-            let Some((known, told)) = self.told(result) else { continue };
+            let path = vm_path(&vm.name);
+            let Some((known, told)) = self.delete_vm(&member, vm.id, &path).await else { continue };
             self.trace.note(format_args!("{} is deleted with its node {node}: {told:?}", vm.name));
             self.history.vm(vm.id, &vm.name, begin, known, VmOp::Delete(told));
         }

@@ -132,6 +132,12 @@ fn no_volume_is_lost_when_a_node_starts_with_an_empty_folder_or_a_backup() {
 }
 
 #[test]
+fn a_run_fails_if_a_host_deletes_the_disk_of_a_vm_that_no_client_removed() {
+    let wrong = amnesia::unasked(1).unwrap_err();
+    assert!(wrong.contains("no client asked for that"), "{wrong}");
+}
+
+#[test]
 fn a_voter_restored_from_a_backup_gets_missing_entries_from_the_others() {
     for seed in 1..=3 {
         let took = amnesia::older_voter(seed).unwrap();
