@@ -240,6 +240,11 @@ impl Host {
         runs.map(|(id, vm)| (*id, vm.report.epoch.0)).collect()
     }
 
+    /// Whether this VM is frozen here.
+    pub fn is_frozen(&self, id: VmId) -> bool {
+        self.table().vms.get(&id).is_some_and(|vm| vm.frozen)
+    }
+
     /// VMs whose volumes are here.
     pub fn volumes(&self) -> BTreeSet<VmId> {
         let table = self.table();

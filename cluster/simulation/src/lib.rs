@@ -17,6 +17,7 @@ mod liar;
 pub mod linear;
 mod loss;
 mod member;
+mod minority;
 mod network;
 mod node;
 mod operator;

@@ -17,10 +17,11 @@ use crate::faults::Faults;
 use crate::history::History;
 use crate::liar::Liar;
 use crate::loss::Loss;
+use crate::minority;
 use crate::operator::Operator;
 use crate::trace::Trace;
 use crate::updates::Updates;
-use crate::world::{World, image};
+use crate::world::World;
 
 /// Settings of a run.
 #[derive(Debug, Clone, Copy)]
@@ -175,7 +176,7 @@ async fn simulate(settings: Settings, folder: PathBuf) -> Outcome {
         converge(&mut world, &mut operator, &mut reader, &mut checks, &trace).await;
     }
     if trace.found().is_none() {
-        lose_minority(&mut world, &mut dice).await;
+        minority::lose(&mut world, &mut dice).await;
         look(&mut checks, &world, &trace);
     }
     let begun = world.census.begun();
@@ -269,24 +270,6 @@ fn restore(world: &mut World, node: NodeId, backup: BTreeMap<String, Vec<u8>>) -
     }
     world.trace.note(format_args!("{node} goes back to a backup"));
     true
-}
-
-/// Kills as many voters for good as the cluster can lose. The others must continue.
-async fn lose_minority(world: &mut World, dice: &mut Dice) {
-    let Some(some) = world.some() else { return world.trace.wrong("no node runs") };
-    let mut voters: Vec<NodeId> = some.consensus.standing().0.into_iter().collect();
-    for _ in 0..voters.len().saturating_sub(1) / 2 {
-        let Some(dies) = dice.pick(&voters) else { return };
-        voters.retain(|voter| *voter != dies);
-        world.kill(dies, dice.chance(500), Duration::from_secs(3600));
-    }
-    let until = Instant::now() + CONVERGE_MAX;
-    while !matches!(tokio::time::timeout_at(until, world.propose(image("last", 4))).await, Ok(Ok(_))) {
-        if Instant::now() >= until {
-            return world.trace.wrong(format_args!("{voters:?}, a majority of the voters, cannot continue"));
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
 }
 
 async fn converge(
