@@ -18,7 +18,9 @@ wanted() { case " ${filter:-$1} " in *" $1 "*) ;; *) return 1 ;; esac; }
 begin_simulation() {
     simulated=$(mktemp) simulation_seconds=$(($(left) - 300))
     [ "$simulation_seconds" -gt 0 ] || simulation_seconds=1
-    nice -n 19 timeout "$simulation_seconds" "$bin/simulate" --seeds "0..${SEEDS:-100}" >"$simulated" 2>&1 &
+    # --loss changes at most half of the seeds. The others run exactly as without it.
+    nice -n 19 timeout "$simulation_seconds" "$bin/simulate" --seeds "0..${SEEDS:-100}" --loss \
+        >"$simulated" 2>&1 &
     simulation=$!
     trap '[ -z "$simulation" ] || kill "$simulation" 2>/dev/null; rm -f "$simulated"' EXIT
     # Background processes do not receive these signals. Without these traps the shell would end without the
