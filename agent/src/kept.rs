@@ -1,5 +1,5 @@
-//! Kept volumes: their VMs have left this host although no user removed them. Each is kept for a while under
-//! an identity of its own.
+//! Kept volumes: their VMs have left this host although no user removed them. Each is kept under an
+//! identity of its own.
 //!
 //! ```text
 //! volumes/VMID ── renamed ──► volumes/ID, described by STATE/kept/ID.json
@@ -10,8 +10,10 @@
 //! ledger does not list kept volumes, and an agent that does not know them reports them as volumes that
 //! belong to no VM.
 //!
-//! A kept volume is deleted on request and after seven days. When space is short or there are too many, the
-//! oldest ones are deleted first.
+//! A kept volume that another disk has replaced expires: it is deleted after seven days, and the oldest ones
+//! earlier when space is short or there are too many. Any other may be the only copy of a user's data, and is
+//! deleted only on request. That includes volumes without any record, which keep their identity and have no
+//! description.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,12 +24,14 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::{Epoch, KeptVolume, Phase, Problem, ProblemKind};
 use blixard_vmm_api::VmId;
+use serde::Deserialize;
 
 use crate::durable;
 use crate::error::{refused, sentence};
 use crate::failure::Failure;
 use crate::host::Host;
 use crate::host::kept::{State, is_expired};
+use crate::host::named::NAMED_EPOCH;
 use crate::record::{Record, Recorded};
 use crate::system::{boottime_ms, unix_ms};
 use crate::vm::Vm;
@@ -78,6 +82,17 @@ pub fn new_id() -> io::Result<VmId> {
     Ok(VmId::from_parts(unix_ms(), u128::from_le_bytes(random)))
 }
 
+/// Reads a description. Older agents did not note whether a volume was replaced, so theirs stay.
+fn parse(text: &[u8]) -> Option<KeptVolume> {
+    #[derive(Deserialize)]
+    struct Noted {
+        stays: Option<bool>,
+    }
+    let volume: KeptVolume = serde_json::from_slice(text).ok()?;
+    let Noted { stays } = serde_json::from_slice(text).ok()?;
+    Some(KeptVolume { stays: stays.unwrap_or(!volume.went_back), ..volume })
+}
+
 /// Finds the volumes that earlier agents kept. `sizes` has the sizes of all volumes.
 ///
 /// # Errors
@@ -89,7 +104,7 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
         let path = entry?.path();
         let text = durable::read_bounded(&path, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
         let named = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".json")?.parse().ok());
-        let volume = serde_json::from_slice::<KeptVolume>(&text).ok().filter(|v| Some(v.id) == named);
+        let volume = parse(&text).filter(|v| Some(v.id) == named);
         let Some(volume) = volume else {
             // Its volume is then reported as one that belongs to no VM.
             tracing::warn!(path = %path.display(), "not a valid description of a kept volume");
@@ -110,7 +125,7 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
 /// # Errors
 /// See [`KeptError`].
 pub fn put(host: &Host, id: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
-    let volume = describe(host, id, vm, unix_ms());
+    let volume = describe(host, id, vm, false);
     write_description(host, &volume)?;
     let size_bytes = host.volumes.adopt(saved, id).map_err(KeptError::Volume)?;
     host.kept.volumes().insert(id, (KeptVolume { size_bytes, ..volume }, State::Here));
@@ -124,24 +139,25 @@ fn write_description(host: &Host, volume: &KeptVolume) -> Result<(), KeptError> 
 }
 
 /// Takes the volume from a VM that does not run, and keeps it. `vm` may also be a named volume. Does nothing
-/// if there is no volume.
+/// if there is no volume. The volume stays unless the plan shows that it was replaced.
 ///
 /// # Errors
 /// See [`KeptError`]. The volume then still belongs to the VM or is kept already. Calling this again finishes
 /// the job.
 pub fn keep(host: &Host, vm: VmId) -> Result<(), KeptError> {
-    let volume = begin(host, vm)?;
+    let is_replaced = host.core().is_replaced(vm);
+    keep_as(host, vm, !is_replaced)
+}
+
+fn keep_as(host: &Host, vm: VmId, stays: bool) -> Result<(), KeptError> {
+    let volume = KeptVolume { stays, ..begin(host, vm)? };
     write_description(host, &volume)?;
     let renamed = host.volumes.rename(vm, volume.id).map_err(KeptError::Volume)?;
     if let Some(size_bytes) = renamed {
-        let is_quiet = {
-            let core = host.core();
-            core.planned.contains_key(&vm) || core.named.contains(vm)
-        };
-        if is_quiet {
-            tracing::info!(%vm, id = %volume.id, "its volume is kept");
+        if stays {
+            tracing::warn!(%vm, name = volume.name, id = %volume.id, "{}", advice(&volume));
         } else {
-            tracing::warn!(%vm, name = volume.name, id = %volume.id, "{}", advice(volume.id));
+            tracing::info!(%vm, id = %volume.id, "its volume is kept");
         }
         host.kept.volumes().insert(volume.id, (KeptVolume { size_bytes, ..volume }, State::Here));
         host.kept_changed();
@@ -151,11 +167,20 @@ pub fn keep(host: &Host, vm: VmId) -> Result<(), KeptError> {
     durable::remove_file(&description(host, volume.id)).map_err(failed("remove"))
 }
 
-/// Why a VM ended that no user removed, and how to get its volume back.
-fn advice(id: VmId) -> String {
+/// Why a VM or named volume has left although no user removed it, and how to get its data back.
+fn advice(volume: &KeptVolume) -> String {
+    let id = volume.id;
+    if volume.epoch == NAMED_EPOCH {
+        return format!(
+            "the cluster no longer knows the volume. It is kept until you remove it: see `blixard volume ls \
+             --kept`, and `blixard volume adopt {id}` to use it again"
+        );
+    }
     format!(
-        "the VM has ended, because the cluster no longer runs it on this host: it was started elsewhere, or the cluster's state was restored from \
-         an older backup. Its disk is kept for 7 days: see `blixard volume ls`, and `blixard volume attach {id} VM` to use it again"
+        "the VM has ended, because the cluster no longer runs it on this host. If it is started elsewhere, \
+         its disk is kept for up to 7 days. Otherwise, for example after a backup was restored, the disk is \
+         kept until you remove it: see `blixard volume ls --kept`, and `blixard volume attach {id} VM` to \
+         use it again"
     )
 }
 
@@ -170,13 +195,13 @@ fn begin(host: &Host, vm: VmId) -> Result<KeptVolume, KeptError> {
         return Ok(volume);
     }
     let id = new_id().map_err(failed("find a name for"))?;
-    let volume = describe(host, id, vm, unix_ms());
+    let volume = describe(host, id, vm, true);
     host.kept.volumes().insert(id, (volume.clone(), State::Arriving));
     Ok(volume)
 }
 
 /// The description of a volume that comes from `vm`, a VM or a named volume.
-fn describe(host: &Host, id: VmId, vm: VmId, since_ms: u64) -> KeptVolume {
+fn describe(host: &Host, id: VmId, vm: VmId, stays: bool) -> KeptVolume {
     let core = host.core();
     let entry = core.vms.get(&vm);
     let recorded = entry.and_then(|entry| entry.recorded.as_ref());
@@ -187,8 +212,9 @@ fn describe(host: &Host, id: VmId, vm: VmId, since_ms: u64) -> KeptVolume {
         project: core.recorded_project(vm).to_owned(),
         epoch: recorded.map(|recorded| recorded.epoch).unwrap_or_default(),
         size_bytes: entry.and_then(|entry| entry.observed.volume_bytes).unwrap_or_default(),
-        since_ms,
+        since_ms: unix_ms(),
         went_back: core.planned.get(&vm).and_then(|plan| plan.fork).is_some_and(|fork| fork.of == vm),
+        stays,
     }
 }
 
@@ -231,12 +257,18 @@ fn change_reserved(
 }
 
 /// Gives a kept volume a new identity. A client has chosen its old one for a VM or named volume, which would
-/// otherwise have this disk.
+/// otherwise have this disk. A volume without a record is handed to the next plan instead, because that plan
+/// lists its owner.
 ///
 /// # Errors
 /// The volume is in use, or cannot be renamed.
 pub fn free_id(host: &Host, id: VmId) -> Result<(), Problem> {
     change_reserved(host, id, |volume| {
+        if volume.is_stray() {
+            host.core().strays.insert(id, volume.size_bytes);
+            host.kept.volumes().remove(&id);
+            return Ok(());
+        }
         let renamed = KeptVolume { id: new_id().map_err(failed("find a name for"))?, ..volume };
         write_description(host, &renamed)?;
         if rename(host, id, renamed.id)?.is_some() {
@@ -257,6 +289,24 @@ pub fn assign(host: &Host, id: VmId, project: String) -> Result<(), Problem> {
         write_description(host, &moved)?;
         tracing::info!(%id, project = moved.project, "moved a kept volume to another project");
         host.kept.volumes().insert(id, (moved, State::Leaving));
+        Ok(())
+    })
+}
+
+/// Lets a kept volume expire. Its seven days begin now, however long it has stayed.
+///
+/// # Errors
+/// There is none, it is in use, or its description cannot be written.
+pub fn expire(host: &Host, id: VmId) -> Result<(), Problem> {
+    let expires = host.kept.volumes().get(&id).is_some_and(|(volume, _)| !volume.stays);
+    if expires {
+        return Ok(());
+    }
+    change_reserved(host, id, |volume| {
+        let replaced = KeptVolume { stays: false, since_ms: unix_ms(), ..volume };
+        write_description(host, &replaced)?;
+        tracing::info!(%id, vm = %replaced.vm, "a kept volume expires, because its VM has another disk");
+        host.kept.volumes().insert(id, (replaced, State::Leaving));
         Ok(())
     })
 }
@@ -291,8 +341,8 @@ pub fn drop_outdated(host: &Host, vm: VmId) {
     }
 }
 
-/// Deletes volumes that were kept for long enough, and the oldest one if space is short. Returns true if more
-/// may have to go soon.
+/// Deletes replaced volumes that were kept for long enough, and the oldest of them if space is short. Returns
+/// true if more may have to go soon.
 pub fn clean(host: &Host) -> bool {
     loop {
         let (over, oldest) = host.kept.oldest(host.kept.age_clock(unix_ms(), boottime_ms()));
@@ -372,7 +422,7 @@ fn claim(host: &Host, vm: VmId) -> Result<bool, Problem> {
 
 fn exchange(host: &Host, volume: &KeptVolume, vm: VmId) -> Result<(), Failure> {
     let wrong = |error: KeptError| Failure::new(sentence(&error), false);
-    keep(host, vm).map_err(wrong)?;
+    keep_as(host, vm, false).map_err(wrong)?;
     host.change(vm, Vm::lost_volume);
     let recorded = host.core().vms.get(&vm).and_then(|entry| entry.recorded.clone()).unwrap_or_default();
     // From now on the volume holds a user's data, even if no VMM of this VM has ever run.

@@ -79,7 +79,7 @@ enum Task {
         within: u64,
     },
     /// Release this host from its old cluster. The agent then accepts the next plan from any cluster and ends
-    /// VMs that are not in it; their disks are kept for 7 days. Stop the agent first
+    /// VMs that are not in it; their disks are kept until you remove them. Stop the agent first
     Release,
 }
 

@@ -11,6 +11,7 @@ use blixard_vmm_api::VmId;
 use crate::error::sentence;
 use crate::host::Host;
 use crate::record::{ProcessId, Record, Recorded};
+use crate::system::unix_ms;
 use crate::vm::{ExitedVmm, Vm, VmmState};
 use crate::vmm_watch::VmmProcess;
 use crate::{exit, kept, named, process, snapshot, vmm_link};
@@ -38,17 +39,17 @@ pub fn observe_host(host: &Host, recorded: BTreeMap<VmId, Recorded>) -> Result<(
     named::work::load(host, &mut volumes, is_admitted)
         .map_err(|e| format!("cannot read the named volumes: {e}"))?;
     volumes.retain(|id, _| is_admitted(*id) || !host.core().named.contains(*id));
-    // A volume without a record may hold a user's data: it is reported, never removed.
-    let is_stray = |vm: &VmId| {
-        let is_known = recorded.contains_key(vm) || planned.contains_key(vm);
-        !is_known && !host.kept.contains(*vm)
-    };
-    let strays: BTreeMap<VmId, u64> =
-        volumes.iter().filter(|(vm, _)| is_stray(vm)).map(|(vm, size)| (*vm, *size)).collect();
-    let stray: Vec<String> = strays.keys().map(ToString::to_string).collect();
-    host.core().strays = strays;
-    let problem = (!stray.is_empty()).then(|| format!("volumes that belong to no VM: {}", stray.join(", ")));
-    host.problem("volumes", problem);
+    // A volume without a record may hold a user's data: it stays until a plan or an operator takes it.
+    volumes.retain(|id, size_bytes| {
+        let is_known = recorded.contains_key(id) || planned.contains_key(id);
+        if !is_known && !host.kept.contains(*id) {
+            host.kept.add_stray(*id, *size_bytes, unix_ms());
+        }
+        is_known
+    });
+    if let Some(problem) = host.kept.problem() {
+        tracing::warn!("{problem}");
+    }
 
     let interrupted = snapshot::load(host).map_err(|e| format!("cannot read the snapshots: {e}"))?;
 

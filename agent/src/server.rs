@@ -259,6 +259,7 @@ impl Server {
                 check_project(&project).map_err(|message| refused(ProblemKind::Invalid, message))?;
                 kept::assign(host, id, project).map(|()| (Reply::Done, None))
             }
+            Request::ExpireVolume { id } => kept::expire(host, id).map(|()| (Reply::Done, None)),
             Request::ExportVolume { id } => {
                 let _one = self.copy_permit()?;
                 copying::export(host, id).map(|file| (Reply::Stream, Some(file)))
@@ -279,6 +280,7 @@ impl Server {
                     .ok_or_else(|| refused(ProblemKind::Host, "the host is being examined already"))?;
                 let mut findings = doctor::examine(&host.config);
                 findings.push(doctor::volumes(host.volumes.as_ref()));
+                findings.extend(doctor::staying(host.kept.count_staying()));
                 Ok((Reply::Findings(findings), None))
             }
         }
@@ -397,7 +399,7 @@ impl Server {
         format!(
             "this host has VMs of another cluster, which keep running. If the node has lost its state folder, restore that from a backup (see docs/deployment.md). If the old \
              cluster no longer exists, stop the agent, run `{program} --state {state} release`, and start it again: these VMs are then ended \
-             and their disks kept for 7 days"
+             and their disks kept until you remove them"
         )
     }
 }

@@ -548,6 +548,10 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             });
             plain(Reply::Done)
         }
+        Request::ExpireVolume { id } => {
+            shared.change(|world| world.kept.iter_mut().for_each(|kept| kept.stays &= kept.id != id));
+            plain(Reply::Done)
+        }
         Request::ExportVolume { id } => match shared.world().volumes.get(&id).map(|content| file_of(content))
         {
             None => refused(ProblemKind::NotFound, "there is no such volume here"),

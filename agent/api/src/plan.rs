@@ -70,7 +70,7 @@ pub struct HostPlan {
     pub cluster: u64,
     /// VMs and named volumes that a user removed: their volumes are deleted. Nothing else in a plan deletes a
     /// named volume or the volume of a VM that has run. If such a VM or volume left this host earlier and was
-    /// kept then, it stays as long as any kept volume.
+    /// kept then, this list does not change how long it is kept.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<VmId>,
     /// The projects of the ids in `removed`. The agent keeps a disk of another project with such an id.

@@ -105,11 +105,23 @@ pub struct KeptVolume {
     pub epoch: Epoch,
     /// Size in bytes.
     pub size_bytes: u64,
-    /// When it was kept, in milliseconds of Unix time.
+    /// When it was kept, or when it began to expire if that was later, in milliseconds of Unix time.
     pub since_ms: u64,
     /// Its VM continues on this host from a snapshot of its own instead ([`ForkPlan`](crate::ForkPlan)).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub went_back: bool,
+    /// It does not expire, because nothing is known to have replaced it. Older agents let every kept volume
+    /// expire.
+    #[serde(default)]
+    pub stays: bool,
+}
+
+impl KeptVolume {
+    /// Whether the agent found it without any record. It still has the identity of its VM or named volume,
+    /// and nothing else is known about that.
+    pub fn is_stray(&self) -> bool {
+        self.id == self.vm && self.project.is_empty()
+    }
 }
 
 /// Resources that a host has for VMs.

@@ -147,6 +147,13 @@ pub fn volumes(driver: &dyn VolumeDriver) -> Finding {
     }
 }
 
+/// Warns if there are kept volumes that do not expire, because nothing else frees their space.
+pub fn staying(count: usize) -> Option<Finding> {
+    let found = format!("kept disks that do not expire: {count}");
+    let fix = "attach, adopt or remove them; `blixard volume ls --kept` lists them";
+    (count > 0).then(|| finding("kept disks", FindingState::Warning, found, Some(fix)))
+}
+
 fn tun() -> Finding {
     if Path::new("/dev/net/tun").exists() {
         finding("/dev/net/tun", FindingState::Ok, "there", None)

@@ -11,7 +11,7 @@ use super::named::NAMED_EPOCH;
 use super::projects::differ;
 use crate::error::refused;
 
-/// How long a volume is kept, in milliseconds: seven days.
+/// How long a volume that was replaced is kept, in milliseconds: seven days.
 const KEPT_MS: u64 = 7 * 24 * 3600 * 1000;
 /// How long a named volume is kept even if space is short, in milliseconds.
 const RETURN_MS: u64 = 10 * 60 * 1000;
@@ -24,13 +24,15 @@ const CLOCK_SET_MS: u64 = 1_735_689_600_000;
 const CLOCK_STEADY_MS: u64 = 3600 * 1000;
 /// Larger changes of the clock count as a jump.
 const CLOCK_STEP_MS: u64 = 60 * 1000;
-/// Maximum number of kept volumes.
+/// Maximum number of kept volumes that expire.
 const KEPT_MAX: usize = 10_000;
 /// Maximum number of earlier disks that are kept of a VM that is restored repeatedly. More would take the
 /// space of other VMs, whose kept volumes are deleted when space is short.
 const RESTORED_MAX: usize = 3;
 /// Maximum number of kept volumes in a report.
 const LISTED_MAX: usize = 1000;
+/// Maximum number of volumes that a problem names.
+const NAMED_MAX: usize = 10;
 
 /// The state of a kept volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,13 +60,52 @@ impl Kept {
         ignore_poison(self.volumes.lock())
     }
 
-    /// The kept volumes for the report: the newest ones, oldest first.
+    /// The kept volumes for the report: the newest ones, oldest first. If there are too many, those that
+    /// stay and those that expire can each have half of the list, so that neither kind hides the other.
     pub fn list(&self) -> Vec<KeptVolume> {
         let volumes = self.volumes();
         let here = volumes.values().filter(|(_, state)| *state != State::Arriving);
-        let mut here: Vec<KeptVolume> = here.map(|(volume, _)| volume.clone()).collect();
+        let mut here: Vec<&KeptVolume> = here.map(|(volume, _)| volume).collect();
         here.sort_by_key(|volume| (volume.since_ms, volume.id));
-        here.split_off(here.len().saturating_sub(LISTED_MAX))
+        let newest = |stays: bool| here.iter().rev().copied().filter(move |volume| volume.stays == stays);
+        let for_expiring = newest(false).take(LISTED_MAX / 2).count();
+        let staying = newest(true).take(LISTED_MAX - for_expiring);
+        let mut listed: Vec<KeptVolume> = staying.chain(newest(false)).take(LISTED_MAX).cloned().collect();
+        listed.sort_by_key(|volume| (volume.since_ms, volume.id));
+        listed
+    }
+
+    /// The number of kept volumes that do not expire.
+    pub fn count_staying(&self) -> usize {
+        self.volumes().values().filter(|(volume, _)| volume.stays).count()
+    }
+
+    /// Lists a volume that has no record. Nothing is written or renamed, because the records may come back,
+    /// for example when the state folder is mounted again.
+    pub fn add_stray(&self, id: VmId, size_bytes: u64, now_ms: u64) {
+        let volume = KeptVolume {
+            id,
+            vm: id,
+            name: String::new(),
+            project: String::new(),
+            // It may have been a named volume, so an operator can adopt it.
+            epoch: NAMED_EPOCH,
+            size_bytes,
+            since_ms: now_ms,
+            went_back: false,
+            stays: true,
+        };
+        self.volumes().insert(id, (volume, State::Here));
+    }
+
+    /// The problem to report while there are volumes without a record.
+    pub fn problem(&self) -> Option<String> {
+        let volumes = self.volumes();
+        let strays = volumes.values().filter(|(volume, _)| volume.is_stray());
+        let ids: Vec<String> = strays.take(NAMED_MAX).map(|(volume, _)| volume.id.to_string()).collect();
+        (!ids.is_empty()).then(|| {
+            format!("volumes that belong to no VM: {} (`blixard volume ls --kept` lists all)", ids.join(", "))
+        })
     }
 
     /// Whether this is the identity of a kept volume.
@@ -110,8 +151,8 @@ impl Kept {
     /// The disks that a VM has had before it was restored, apart from the newest ones: those of this
     /// placement, and of earlier ones that ended because it went back to a snapshot with memory.
     pub fn outdated(&self, vm: VmId, epoch: Epoch, project: &str) -> Vec<VmId> {
-        let of_it =
-            self.of(vm, project).into_iter().filter(|volume| volume.epoch == epoch || volume.went_back);
+        let replaced = self.of(vm, project).into_iter().filter(|volume| !volume.stays);
+        let of_it = replaced.filter(|volume| volume.epoch == epoch || volume.went_back);
         let mut found: Vec<(u64, VmId)> = of_it.map(|volume| (volume.since_ms, volume.id)).collect();
         found.sort_unstable();
         found.truncate(found.len().saturating_sub(RESTORED_MAX));
@@ -154,12 +195,14 @@ impl Kept {
         if passed >= CLOCK_STEADY_MS { unix_ms } else { 0 }
     }
 
-    /// The volume to delete next because of its age or the number of volumes, and the oldest of all.
+    /// The volume to delete next because of its age or the number of volumes, and the oldest one that
+    /// expires.
     pub fn oldest(&self, now_ms: u64) -> (Option<VmId>, Option<VmId>) {
         let volumes = self.volumes();
-        let here = volumes.values().filter(|(_, state)| *state == State::Here);
+        let expiring = || volumes.values().filter(|(volume, _)| !volume.stays);
+        let here = expiring().filter(|(_, state)| *state == State::Here);
         let oldest = here.min_by_key(|(volume, _)| (volume.since_ms, volume.id));
-        let over = |volume: &KeptVolume| is_expired(volume.since_ms, now_ms) || volumes.len() > KEPT_MAX;
+        let over = |volume: &KeptVolume| is_expired(volume.since_ms, now_ms) || expiring().count() > KEPT_MAX;
         let id = oldest.map(|(volume, _)| volume.id);
         (id.filter(|_| oldest.is_some_and(|(volume, _)| over(volume))), id)
     }
@@ -181,8 +224,17 @@ mod tests {
         for (number, since_ms) in since_ms.into_iter().enumerate() {
             let id = VmId::from_u128(u128::try_from(number).unwrap() + 1);
             let (name, project, epoch) = ("web".to_owned(), "shop".to_owned(), Epoch(1));
-            let volume =
-                KeptVolume { id, vm: id, name, project, epoch, size_bytes: 1, since_ms, went_back: false };
+            let volume = KeptVolume {
+                id,
+                vm: id,
+                name,
+                project,
+                epoch,
+                size_bytes: 1,
+                since_ms,
+                went_back: false,
+                stays: false,
+            };
             kept.volumes().insert(id, (volume, State::Here));
         }
         kept
@@ -200,6 +252,27 @@ mod tests {
         assert_eq!(many.oldest(NOW).0, Some(VmId::from_u128(10_001)));
         let listed = many.list();
         assert_eq!((listed.len(), listed.last().unwrap().id), (LISTED_MAX, first), "the newest");
+    }
+
+    #[test]
+    fn a_volume_that_stays_is_never_too_old_too_many_or_outdated_and_hides_no_others() {
+        let kept = kept((0..=10_001).map(|number| NOW - KEPT_MS - number));
+        let vm = VmId::from_u128(1);
+        for (volume, _) in kept.volumes().values_mut() {
+            (volume.vm, volume.stays) = (vm, true);
+        }
+        assert_eq!(kept.oldest(NOW), (None, None));
+        assert!(kept.outdated(vm, Epoch(1), "shop").is_empty());
+        let oldest = VmId::from_u128(10_002);
+        kept.volumes().get_mut(&oldest).unwrap().0.stays = false;
+        assert_eq!(kept.oldest(0), (None, Some(oldest)), "those that stay do not count");
+        let listed = kept.list();
+        assert_eq!((listed.len(), listed[0].id), (LISTED_MAX, oldest));
+        for (volume, _) in kept.volumes().values_mut() {
+            volume.stays = volume.id == oldest;
+        }
+        let listed = kept.list();
+        assert_eq!((listed.len(), listed[0].id), (LISTED_MAX, oldest));
     }
 
     #[test]

@@ -310,7 +310,7 @@ impl Host {
             missing: missing.into_iter().collect(),
             blobs: self.store.list(),
             capacity: self.capacity(),
-            problems: core.problems.values().cloned().collect(),
+            problems: core.problems.values().cloned().chain(self.kept.problem()).collect(),
             leased: self.freezer.lease().is_some(),
             keeps_volumes: true,
             has_module_images: true,

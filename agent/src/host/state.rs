@@ -27,7 +27,7 @@ pub struct Core {
     pub removed: BTreeSet<VmId>,
     /// Names of VMs that are here and no longer planned.
     pub names: BTreeMap<VmId, String>,
-    /// Volumes that had no record when the agent started, with their sizes in bytes.
+    /// Volumes without a record that the next plan takes over, with their sizes in bytes.
     pub strays: BTreeMap<VmId, u64>,
     /// VMs that are planned, recorded or observed.
     pub vms: BTreeMap<VmId, Vm>,
@@ -207,6 +207,18 @@ impl Core {
     pub fn name_of(&self, vm: VmId) -> Option<&str> {
         let planned = self.planned.get(&vm).map(|plan| &plan.name);
         planned.or_else(|| self.names.get(&vm)).or_else(|| self.named.name_of(vm)).map(String::as_str)
+    }
+
+    /// Whether the plan shows that another disk takes the place of that of this VM or named volume.
+    pub fn is_replaced(&self, id: VmId) -> bool {
+        let Some(recorded) = self.recorded(id) else {
+            return self.named.volumes.get(&id).is_some_and(|volume| volume.replaced);
+        };
+        self.planned.get(&id).filter(|_| !self.is_displaced(id)).is_some_and(|plan| {
+            // A fork whose first start was interrupted gets a new copy.
+            let forks_again = plan.epoch == recorded.epoch && plan.fork.is_some() && !recorded.ran;
+            plan.epoch > recorded.epoch || forks_again
+        })
     }
 
     /// Replaces the stored plan.

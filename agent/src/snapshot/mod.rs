@@ -14,7 +14,7 @@
 //!
 //! The snapshot of a suspended VM is all that exists of it, so it is treated like a volume. The file
 //! `kept/ID/VMID` says that this VM continues from it, and since when the VM has not been planned. Such a
-//! snapshot stays for as long as a kept volume would, unless a user removed the VM.
+//! snapshot stays for as long as a kept volume that expires, unless a user removed the VM.
 //!
 //! The VMM writes state and memory to files that it may keep open, and whose pages are charged to its cgroup.
 //! The agent copies them to files of its own. So the VMM cannot change what forks start from, the memory

@@ -23,13 +23,16 @@ pub struct VolumeView {
     pub project: String,
     /// Size in bytes.
     pub size_bytes: u64,
-    /// When it lost its VM, in milliseconds of Unix time.
+    /// When it lost its VM, or when it began to expire if that was later, in milliseconds of Unix time.
     pub kept_at_ms: u64,
     /// Why it was kept.
     pub reason: String,
-    /// It was the named volume `vm_name` with the id `vm`.
+    /// It was the named volume `vm_name` with the id `vm`, or its host has no record of what it was.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub named: bool,
+    /// It does not expire, because nothing is known to have replaced it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stays: bool,
 }
 
 /// A list of kept volumes.

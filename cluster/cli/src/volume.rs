@@ -350,7 +350,7 @@ fn table(volumes: &[Listed], now_ms: u64) -> String {
                 kept.node.clone(),
                 units::show_bytes(kept.size_bytes),
                 age(kept.kept_at_ms),
-                format!("kept disk: {}", kept.reason),
+                format!("kept disk: {}{}", kept.reason, if kept.stays { "; does not expire" } else { "" }),
             ],
         });
     }
@@ -414,6 +414,7 @@ mod tests {
             kept_at_ms: 1_000,
             reason: "its VM was started on n2".into(),
             named: false,
+            stays: false,
         });
         let data = volume(serde_json::json!({
             "id": id, "project": "default", "name": "data", "size_mib": 2048, "node": "n1", "generation": 1,
@@ -427,6 +428,9 @@ mod tests {
              data                         pg,old   n1     2 GiB   60s   -\n\
              01ARZ3NDEKTSV4RRFFQ69G5FAV   web      n1     1 GiB   60s   kept disk: its VM was started on n2\n"
         );
+        let Listed::Kept(view) = kept.clone() else { panic!() };
+        let stays = table(&[Listed::Kept(VolumeView { stays: true, ..view })], 61_000);
+        assert!(stays.ends_with("kept disk: its VM was started on n2; does not expire\n"), "{stays}");
         let json = serde_json::to_value([&data, &kept]).unwrap();
         assert_eq!(
             (json[0]["size_bytes"].as_u64(), json[0]["kind"].as_str()),

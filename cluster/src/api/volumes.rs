@@ -247,6 +247,9 @@ fn was_named(kept: &KeptVolume) -> bool {
 
 /// Why a volume was kept, as far as the state shows.
 fn reason(state: &ClusterState, here: NodeId, kept: &KeptVolume) -> String {
+    if kept.is_stray() {
+        return "its host has no record of it".into();
+    }
     if was_named(kept) {
         return "the cluster does not know this volume any more".into();
     }
@@ -254,6 +257,9 @@ fn reason(state: &ClusterState, here: NodeId, kept: &KeptVolume) -> String {
     let Some(vm) = state.vm(kept.vm).filter(|vm| is_same(&vm.project)) else {
         return "the cluster does not know its VM any more".into();
     };
+    if vm.epoch < kept.epoch.0 {
+        return "the cluster's state is older than this disk".into();
+    }
     if vm.node != here {
         let there = state.node(vm.node).map_or("another node", |node| node.name.as_str());
         return format!("its VM was started on {there}");
@@ -286,6 +292,7 @@ impl Api {
             kept_at_ms: kept.since_ms,
             reason: reason(&state, here, kept),
             named: was_named(kept),
+            stays: kept.stays,
         };
         seen.report.kept.iter().map(view).collect()
     }

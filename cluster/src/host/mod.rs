@@ -8,6 +8,7 @@
 //! * `agent_trouble`: reports to the cluster when the agent does not work
 //! * `usage`: what the host and its VMs use
 //! * `content`: images and kernels in the agent's store
+//! * `replaced`: tells the agent which kept volumes may expire
 //! * [`sync`]: the loops that exchange plans, reports and content
 
 mod agent_trouble;
@@ -16,6 +17,7 @@ mod feed;
 pub mod local;
 pub mod names;
 pub(crate) mod plan;
+mod replaced;
 pub mod sync;
 pub(crate) mod usage;
 
@@ -108,6 +110,10 @@ pub trait Agent: Send + Sync + 'static {
     /// See [`AgentError`]. Older agents refuse.
     fn assign_volume(&self, _id: VmId, _project: String) -> Result<(), AgentError> {
         Err(AgentError::Confused)
+    }
+    /// Let a kept volume expire. Older agents refuse.
+    fn expire_volume(&self, _id: VmId) -> Asked<()> {
+        std::future::ready(Err(AgentError::Confused)).boxed()
     }
     /// Open a copy of a volume for reading.
     ///
@@ -204,6 +210,11 @@ impl Agent for AgentClient {
 
     fn assign_volume(&self, id: VmId, project: String) -> Result<(), AgentError> {
         self.assign_volume(id, project)
+    }
+
+    fn expire_volume(&self, id: VmId) -> Asked<()> {
+        let agent = self.clone();
+        blocking(move || agent.expire_volume(id))
     }
 
     fn export_volume(&self, id: VmId) -> Result<OwnedFd, AgentError> {

@@ -5,7 +5,8 @@
 //!   or the agent has restarted, in a form that this agent supports;
 //! * `watch_reports` asks for the next report and keeps the newest;
 //! * `record` compares the newest report with the replicated state and proposes what is worth replicating:
-//!   phases, ends and confirmed removals. It also sends the content that the agent lacks.
+//!   phases, ends and confirmed removals. It also sends the content that the agent lacks, and lets replaced
+//!   disks expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use super::feed::{PlanFeed, ReplicaFeed};
 use super::local::{Link, Local, Trouble};
 use super::names::{NameService, RunningGuests};
 use super::plan::Understood;
+use super::replaced;
 use crate::errors::chain;
 use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
@@ -225,6 +227,9 @@ impl HostSync {
             for blob in copies.next(&seen.report.missing, Instant::now()) {
                 sending.spawn(self.clone().send(blob));
             }
+            // A move changes the plan of the node that the VM has left, so a new report follows it.
+            let disks = replaced::find(&self.consensus.replica().state(), &seen.report);
+            again |= !replaced::expire(self.agent.as_ref(), disks).await;
         }
     }
 

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::common::three::{leader_of, without_agents};
 use crate::common::{Node, VMS, create, id};
+use blixard_agent_api::{Epoch, KeptVolume};
+use blixard_api::VmId;
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 
@@ -145,6 +147,47 @@ fn only_an_operator_can_declare_a_second_node_down_within_a_minute() {
     cluster.nodes[leader].until("its VMs go elsewhere", || {
         (1..=6).all(|number| cluster.vm(leader, &format!("v{number}"))["node"] != *name)
     });
+}
+
+#[test]
+fn a_kept_disk_expires_after_its_vm_has_moved_and_not_if_the_state_is_older() {
+    let cluster = Cluster::new();
+    cluster.fill("two");
+    let agent = cluster.agents[1].as_ref().unwrap();
+    let plan = agent.wait_for_plan(|plan| plan.vms.len() >= 2).unwrap();
+    let moves = plan.vms.iter().find(|vm| vm.name != "waits").unwrap().vm;
+    let waits: VmId = id(9).parse().unwrap();
+    let disks = [
+        ("unknown", VmId::from_u128(77), "default", 1),
+        ("same", waits, "default", 1),
+        ("newer", moves, "default", 50),
+        ("foreign", moves, "shop", 1),
+        ("named", moves, "default", 0),
+        // The node goes through the disks in this order, so it has decided about the others before this one.
+        ("moved", moves, "default", 1),
+    ];
+    for (number, (name, vm, project, epoch)) in (100..).zip(disks) {
+        agent.keep(KeptVolume {
+            id: VmId::from_u128(number),
+            vm,
+            name: name.into(),
+            project: project.into(),
+            epoch: Epoch(epoch),
+            size_bytes: 1 << 30,
+            since_ms: 5,
+            went_back: false,
+            stays: true,
+        });
+    }
+    let staying = || {
+        let list = cluster.nodes[1].get("/v1/volumes?node=two").json();
+        let items = list["items"].as_array().into_iter().flatten();
+        items.filter(|disk| disk["stays"] == true).map(|disk| disk["vm_name"].clone()).collect::<Vec<_>>()
+    };
+    cluster.nodes[1].until("all are listed", || staying().len() == disks.len());
+    assert_eq!(cluster.nodes[0].post("/v1/nodes/two:drain", &json!({"grace_ms": 100})).status, 200);
+    cluster.nodes[1].until("the disk of the moved VM expires", || !staying().contains(&json!("moved")));
+    assert_eq!(staying(), ["unknown", "same", "newer", "foreign", "named"]);
 }
 
 #[test]

@@ -54,6 +54,7 @@ fn kept_volumes_of_all_nodes_are_listed_deleted_and_attached_at_any_node() {
             size_bytes: 1 << 30,
             since_ms: 5,
             went_back: false,
+            stays: false,
         });
     }
     let volumes = |path: &str| nodes[0].get(&format!("/v1/volumes{path}")).json();
@@ -107,6 +108,7 @@ fn a_kept_disk_can_become_the_named_volume_that_it_was() {
             size_bytes: 64 << 20,
             since_ms: 5,
             went_back: false,
+            stays: false,
         });
     }
     let listed = || node.get("/v1/volumes").json()["items"].as_array().map_or(0, Vec::len);
@@ -138,6 +140,7 @@ fn kept_in_shop(number: u128, name: &str) -> KeptVolume {
         size_bytes: 64 << 20,
         since_ms: 5,
         went_back: false,
+        stays: false,
     }
 }
 
@@ -197,6 +200,7 @@ fn no_new_volume_vm_or_fork_gets_a_kept_disk_without_a_project_by_its_id() {
             size_bytes: 64 << 20,
             since_ms: 5,
             went_back: false,
+            stays: false,
         });
     }
     node.until("they are listed", || node.get("/v1/volumes").json()["items"][2].is_object());
