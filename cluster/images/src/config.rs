@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
+
+use crate::go_json::{any_case, or_default, words};
 
 /// Defaults of an image. All fields are empty for a plain root file system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +58,7 @@ pub(crate) struct ConfigFile {
     pub os: String,
     #[serde(default)]
     pub variant: String,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "any_case")]
     config: RunConfig,
     /// Absent before Docker 1.10.
     pub rootfs: Option<RootFs>,
@@ -69,32 +71,35 @@ pub(crate) struct RootFs {
     pub diff_ids: Vec<String>,
 }
 
+/// Users of Nix write this part by hand, and Nix does not check it. So it is read as leniently as in Docker.
 #[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(default)]
 struct RunConfig {
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "words")]
     entrypoint: Vec<String>,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "words")]
     cmd: Vec<String>,
     #[serde(deserialize_with = "or_default")]
     env: Vec<String>,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(rename = "workingdir", deserialize_with = "or_default")]
     working_dir: String,
     #[serde(deserialize_with = "or_default")]
     user: String,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(rename = "exposedports", deserialize_with = "or_default")]
     exposed_ports: BTreeMap<String, serde_json::Value>,
     #[serde(deserialize_with = "or_default")]
     volumes: BTreeMap<String, serde_json::Value>,
     #[serde(deserialize_with = "or_default")]
     labels: BTreeMap<String, String>,
+    #[serde(rename = "stopsignal")]
     stop_signal: Option<String>,
+    #[serde(deserialize_with = "any_case")]
     healthcheck: Option<RawHealthcheck>,
 }
 
 /// A health check as Docker writes it: times in nanoseconds, 0 for inherited values.
 #[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[serde(default)]
 struct RawHealthcheck {
     #[serde(deserialize_with = "or_default")]
     test: Vec<String>,
@@ -102,7 +107,7 @@ struct RawHealthcheck {
     interval: i64,
     #[serde(deserialize_with = "or_default")]
     timeout: i64,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(rename = "startperiod", deserialize_with = "or_default")]
     start_period: i64,
     #[serde(deserialize_with = "or_default")]
     retries: i64,
@@ -128,13 +133,6 @@ impl RawHealthcheck {
             retries: u32::try_from(self.retries).ok().filter(|retries| *retries > 0),
         })
     }
-}
-
-/// Reads `null` as the default: Go programs write it for empty values.
-pub(crate) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    from: D,
-) -> Result<T, D::Error> {
-    Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
 impl ConfigFile {

@@ -16,6 +16,7 @@ mod disk;
 mod erofs;
 mod ext4_image;
 mod flush;
+mod go_json;
 mod hash;
 mod import;
 mod initramfs;

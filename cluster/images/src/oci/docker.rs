@@ -10,7 +10,8 @@ use super::choice::{Candidate, Found};
 use super::document::{Platform, parse_digest};
 use super::files::Files;
 use super::{IMAGES_MAX, Image, LAYERS_MAX, Layer, OciError, diff_ids};
-use crate::config::{ConfigFile, or_default};
+use crate::config::ConfigFile;
+use crate::go_json::or_default;
 use crate::tar::shown;
 
 /// One image in `manifest.json`.

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use super::OciError;
-use crate::config::{ConfigFile, or_default};
+use crate::config::ConfigFile;
+use crate::go_json::or_default;
 use crate::tar::shown;
 
 /// The file `oci-layout`.

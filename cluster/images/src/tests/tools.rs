@@ -228,6 +228,50 @@ fn nix_writes_dots_or_slashes_before_paths_and_links_across_layers() {
     assert_eq!(paths[b"nix/store/b-app/lib.so".as_slice()].links, 2);
 }
 
+/// Imports an image with these settings. Nix copies them from the user's expression without a check.
+fn with_settings(settings: Value) -> crate::ImageConfig {
+    let layers = [Tar::new().file("/nix/store/a-app/bin/app", b"x").finish()];
+    let mut config = config(&layers);
+    config["config"] = settings;
+    import_with(&Limits::default(), &docker(&config, &layers)).unwrap().0.config
+}
+
+#[test]
+fn a_command_or_entry_point_that_is_a_string_is_one_word() {
+    let found = with_settings(json!({"Entrypoint": "/bin/app", "Cmd": "two words"}));
+    assert_eq!(found.entrypoint, ["/bin/app"]);
+    assert_eq!(found.cmd, ["two words"]);
+    assert_eq!(with_settings(json!({"Entrypoint": null, "Cmd": null})), crate::ImageConfig::default());
+}
+
+#[test]
+fn the_names_of_settings_may_have_any_case_and_labels_and_volumes_keep_theirs() {
+    let found = with_settings(json!({
+        "EntryPoint": ["/bin/app"], "cmd": ["-v"], "env": ["A=b"], "workingDir": "/Srv", "USER": "web",
+        "exposedPorts": {"80/tcp": {}}, "volumes": {"/Data": {}}, "labels": {"Name": "App"},
+        "stopSignal": "SIGQUIT", "HealthCheck": {"test": ["CMD", "/check"], "startPeriod": 5},
+    }));
+    let expected = crate::ImageConfig {
+        entrypoint: vec!["/bin/app".into()],
+        cmd: vec!["-v".into()],
+        env: vec!["A=b".into()],
+        cwd: "/Srv".into(),
+        user: "web".into(),
+        exposed_ports: vec!["80/tcp".into()],
+        volumes: vec!["/Data".into()],
+        labels: [("Name".to_owned(), "App".to_owned())].into(),
+        stop_signal: Some("SIGQUIT".into()),
+        health: Some(crate::Healthcheck {
+            command: vec!["/check".into()],
+            start_period: Some(std::time::Duration::from_nanos(5)),
+            ..Default::default()
+        }),
+    };
+    assert_eq!(found, expected);
+    assert_eq!(with_settings(json!({"Cmd": ["first"], "cmd": ["later"]})).cmd, ["later"]);
+    assert_eq!(with_settings(Value::Null), crate::ImageConfig::default());
+}
+
 #[test]
 fn layers_of_several_members_and_frames_are_whole() {
     let layer = Tar::new().file("first", &[1; 3000]).file("second", &[2; 3000]).finish();
