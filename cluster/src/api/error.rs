@@ -11,6 +11,9 @@ use crate::errors::chain;
 use crate::raft::ProposeError;
 use crate::state::{NetworkRefusal, Refusal, UpdateRefusal};
 
+/// The error code of [`Failure::unknown`].
+const OUTCOME_UNKNOWN: &str = "outcome_unknown";
+
 /// Why a request failed.
 #[derive(Debug, Clone)]
 pub struct Failure {
@@ -149,7 +152,12 @@ impl Failure {
 
     /// 503: the request may have been applied, or may still be.
     pub fn unknown(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, "outcome_unknown", message).retryable()
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, OUTCOME_UNKNOWN, message).retryable()
+    }
+
+    /// True if the request may have been applied, or may still be.
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.body.error == OUTCOME_UNKNOWN
     }
 
     /// 507: there is not enough room.

@@ -139,14 +139,20 @@ async fn adopt(api: &Api, id: &str, request: Request) -> Result<Response, Failur
         }
     }
     let command = Command::Volume(VolumeCommand::Create(Box::new(new.clone())));
-    let (revision, outcome) = api.propose_raw(key, command).await?;
-    if moves && outcome.is_err() {
+    let proposed = api.propose_raw(key, command).await;
+    // If the outcome is unknown, the volume may still be created and then needs its disk in the new project.
+    let is_refused = match &proposed {
+        Ok((_, outcome)) => outcome.is_err(),
+        Err(failure) => !failure.is_outcome_unknown(),
+    };
+    if moves && is_refused {
         move_back(api, node, volume.id, &volume.project, &new).await;
     }
+    let (revision, outcome) = proposed?;
     api.volume_answer(StatusCode::CREATED, revision, outcome.map_err(volume_failure)?)
 }
 
-/// Returns a kept volume to its project, because the state has changed since the check and refused `new`.
+/// Returns a kept volume to its project, because `new` was refused or has reached no leader.
 async fn move_back(api: &Api, node: NodeId, id: VmId, project: &str, new: &NewVolume) {
     // Another request may have adopted the same disk.
     let is_adopted =

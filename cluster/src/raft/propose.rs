@@ -86,6 +86,7 @@ impl Consensus {
             let _ = self.linearize().await;
             self.check_level(&proposal.command)?;
         }
+        let mut was_discarded = false;
         loop {
             let refused = match self.leader_id() {
                 Some(leader) if leader != self.node => {
@@ -113,6 +114,9 @@ impl Consensus {
                     other => return other,
                 },
             };
+            // A discarded attempt may still be applied, even if the next one finds no leader.
+            was_discarded |= refused == ProposeError::Discarded;
+            let refused = if was_discarded { ProposeError::Discarded } else { refused };
             self.leader_changes(deadline, refused).await?;
         }
     }
