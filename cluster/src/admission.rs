@@ -31,7 +31,7 @@ pub enum AuthorityError {
 }
 
 /// Creates the cluster's certificate authority if there is none, and keys for this node, which has no
-/// identity. `folder` is the state folder.
+/// identity that it can use. `folder` is the state folder.
 ///
 /// # Errors
 /// See [`AuthorityError`].

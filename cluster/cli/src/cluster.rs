@@ -63,10 +63,11 @@ pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, C
             client.init_cluster(&InitCluster { address, bind: addresses.bind }).await?;
             until(addresses.timeout, "the node does not serve at its address yet", async || {
                 let nodes = client.list_nodes().await.ok()?;
-                nodes.items.iter().any(|node| node.address == Some(address)).then_some(())
+                nodes.items.iter().find(|node| node.address == Some(address))?;
+                // A node that replaces its identity has this address before its restart too.
+                client.cluster().await.ok()
             })
-            .await?;
-            client.cluster().await?
+            .await?
         }
         ClusterCommand::Status => client.cluster().await?,
         ClusterCommand::Ca => {

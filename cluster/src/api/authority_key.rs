@@ -1,7 +1,9 @@
-//! Gets the private key of the cluster's authority for requests, and creates the next authority.
+//! Gets the private key of the cluster's authority for requests, creates the next authority, and notices
+//! when the state has returned to an earlier one.
 
 use super::Api;
 use super::error::Failure;
+use crate::auth::identity::Identity;
 use crate::auth::secret_keys::FOLDER;
 use crate::auth::{AuthError, authority, sealing};
 use crate::clock;
@@ -25,6 +27,35 @@ impl Api {
             let reason = AuthError::Sealed(name.to_owned());
             Failure::unavailable(format!("node {} {reason}", self.node_name)).retryable()
         })
+    }
+
+    /// Returns this node's identity if it is from a later trust than the cluster has, as after the state was
+    /// restored from a backup. Such an identity is never renewed. `None` if no leader confirms the state.
+    pub(super) async fn identity_ahead(&self) -> Option<Identity> {
+        let identity = self.tls.as_ref()?.identity();
+        let is_ahead = || {
+            self.consensus.replica().state().trust().map_or(0, |trust| trust.version) < identity.trust_version
+        };
+        // A node that has just joined is ahead too, until it has caught up.
+        (is_ahead() && self.catch_up().await.is_ok() && is_ahead()).then_some(identity)
+    }
+
+    /// The failure for such an identity, with the steps that replace it.
+    pub(super) fn ahead_failure(&self, identity: &Identity) -> Failure {
+        let first = if self.consensus.is_alone() {
+            "on this node run"
+        } else {
+            "stop all nodes, run one of them once with --force-new-cluster, start it, and follow blixard \
+             doctor there; for this node that is"
+        };
+        Failure::conflict(
+            "the cluster's state has an earlier authority than this node, as after restoring a backup: the \
+             node cannot renew its certificate or admit nodes",
+        )
+        .suggest(format!(
+            "{first}: sudo blixard cluster init --address {} --bind {} (other nodes must then join again)",
+            identity.address, identity.bind
+        ))
     }
 
     /// Returns the trust with which a change of the authority begins. A change that is under way begins again

@@ -121,12 +121,19 @@ fn changed(api: &Api, revision: u64) -> Response {
 
 async fn init(api: &Shared, request: Request) -> Result<Response, Failure> {
     let wanted: InitCluster = json(request).await?;
-    if api.tls.is_some() {
-        return Err(Failure::conflict("other nodes can already join this one")
-            .suggest("create a join token: blixard cluster token create"));
-    }
     let bind = wanted.bind.unwrap_or(wanted.address);
-    check_address(wanted.address, bind).await?;
+    match api.identity_ahead().await {
+        // Other voters would not accept the new identity. The addresses need no check: they are in use here.
+        Some(own) if api.consensus.is_alone() && (own.address, own.bind) == (wanted.address, bind) => {
+            tracing::warn!("this node replaces its identity, because its state has an earlier authority");
+        }
+        Some(own) => return Err(api.ahead_failure(&own)),
+        None if api.tls.is_some() => {
+            return Err(Failure::conflict("other nodes can already join this one")
+                .suggest("create a join token: blixard cluster token create"));
+        }
+        None => check_address(wanted.address, bind).await?,
+    }
     let keys = create_authority(&api.consensus, &api.folder, wanted.address, bind).await?;
     keys.store(&api.folder).map_err(|error| auth_failure(&error))?;
     api.restart.notify_one();

@@ -52,8 +52,9 @@ impl Api {
     /// The checks of this host.
     async fn examine(&self) -> Vec<Finding> {
         let own = tokio::task::spawn_blocking(|| blixard_doctor::examine(std::path::Path::new("/")));
-        let (own, agent, trust) =
-            tokio::join!(own, self.ask_agent(|agent| agent.doctor()), self.signing_trust());
+        let agent = self.ask_agent(|agent| agent.doctor());
+        let (own, agent, trust, ahead) =
+            tokio::join!(own, agent, self.signing_trust(), self.identity_ahead());
         let mut findings = own.unwrap_or_default();
         match agent {
             Ok(found) => findings.extend(found.into_iter().map(|f| Finding {
@@ -65,7 +66,9 @@ impl Api {
             Err(failure) => findings.push(failed("agent", failure)),
         }
         findings.push(self.space_for_images());
-        findings.extend(trust.err().map(|failure| failed("authority", failure)));
+        // A lost sealing key comes second, because its repair is a rotation, which such a node never ends.
+        let authority = ahead.map(|identity| self.ahead_failure(&identity)).or(trust.err());
+        findings.extend(authority.map(|failure| failed("authority", failure)));
         findings
     }
 

@@ -1,6 +1,7 @@
 //! The private key of the cluster's authority is in no file, and the loss of its sealing key can be repaired.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::SystemTime;
 
 use base64::Engine;
@@ -11,6 +12,7 @@ use blixard_tests::search;
 use serde_json::json;
 
 use crate::access::trust_of;
+use crate::cluster::recovery::force_new_cluster;
 use crate::common::Node;
 use crate::common::port::Port;
 use crate::common::three::{founder, free_address, join_token, joined, voters, without_agents};
@@ -183,4 +185,58 @@ fn a_node_that_has_only_its_state_left_creates_a_new_authority() {
     assert_ne!(authorities(&one), before);
     let two = joined("two", &join_token(&one));
     two.until("it has joined", || two.get("/v1/nodes/one").status == 200);
+}
+
+/// Restores only `raft` from before a rotation, does what the doctor says, and admits a second node.
+/// Returns true if the node has the authority of the backup again.
+fn repair_after_old_backup(keeps_sealing_keys: bool) -> bool {
+    let mut one = founder("one");
+    let before = authorities(&one);
+    let (raft, backup) = (one.folder.path().join("state/raft"), one.folder.path().join("backup"));
+    assert!(one.terminate());
+    assert!(Command::new("cp").arg("-a").arg(&raft).arg(&backup).status().unwrap().success());
+    one.start();
+    rotate(&[&one]);
+    assert!(one.terminate());
+    lose(&one, "raft");
+    std::fs::rename(backup, raft).unwrap();
+    if !keeps_sealing_keys {
+        lose(&one, "secret-keys");
+    }
+    force_new_cluster(&mut one);
+
+    let finding = || {
+        let findings = one.get("/v1/doctor").json();
+        findings.as_array().unwrap().iter().find(|finding| finding["check"] == "authority").cloned()
+    };
+    let found = finding().expect("the doctor reports the authority");
+    let fix = found["fix"].as_str().unwrap();
+    assert!(fix.starts_with("on this node run: sudo blixard cluster init "), "{found}");
+    let value = |option: &str| fix.split(' ').skip_while(|word| *word != option).nth(1).unwrap();
+    let advised = json!({"address": value("--address"), "bind": value("--bind")});
+    let elsewhere = one.post("/v1/cluster:init", &json!({"address": free_address()}));
+    assert_eq!(elsewhere.status, 409, "{}", elsewhere.text());
+    let starts = || one.logged("other nodes and users are served").len();
+    let started = starts();
+    let repaired = one.post("/v1/cluster:init", &advised);
+    assert_eq!(repaired.status, 200, "{}", repaired.text());
+    one.until("it has started again", || starts() > started);
+    assert_eq!(finding(), None);
+    assert_eq!(one.post("/v1/cluster:init", &advised).status, 409, "a sound identity stays");
+
+    let has_returned = authorities(&one) == before;
+    let two = joined("two", &join_token(&one));
+    two.until("it has joined", || two.get("/v1/nodes/one").status == 200);
+    rotate(&[&one, &two]);
+    has_returned
+}
+
+#[test]
+fn after_a_backup_from_before_a_rotation_the_advice_of_the_doctor_returns_to_its_authority() {
+    assert!(repair_after_old_backup(true));
+}
+
+#[test]
+fn after_such_a_backup_without_its_sealing_key_the_advice_of_the_doctor_creates_an_authority() {
+    assert!(!repair_after_old_backup(false));
 }

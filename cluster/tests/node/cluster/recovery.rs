@@ -114,7 +114,7 @@ fn a_damaged_node_reports_the_damage_to_clients_until_a_majority_responds() {
 }
 
 /// Makes a stopped node the only voter of its cluster, and starts it.
-fn force_new_cluster(survivor: &mut Node) {
+pub fn force_new_cluster(survivor: &mut Node) {
     let output = Command::new(env!("CARGO_BIN_EXE_blixard-node"))
         .arg("--state")
         .arg(survivor.folder.path().join("state"))
