@@ -125,9 +125,22 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
 /// # Errors
 /// See [`KeptError`].
 pub fn put(host: &Host, id: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
-    let volume = describe(host, id, vm, false);
+    put_as(host, describe(host, id, vm, false), saved)
+}
+
+/// Turns a saved copy into the kept volume with this description.
+///
+/// # Errors
+/// See [`KeptError`].
+pub fn put_as(host: &Host, volume: KeptVolume, saved: &Saved) -> Result<(), KeptError> {
+    let id = volume.id;
     write_description(host, &volume)?;
-    let size_bytes = host.volumes.adopt(saved, id).map_err(KeptError::Volume)?;
+    let adopted = host.volumes.adopt(saved, id);
+    // Each attempt has a new identity, so descriptions would pile up while the failure lasts.
+    if adopted.is_err() && host.volumes.list().is_ok_and(|volumes| !volumes.contains_key(&id)) {
+        durable::remove_file(&description(host, id)).map_err(failed("remove"))?;
+    }
+    let size_bytes = adopted.map_err(KeptError::Volume)?;
     host.kept.volumes().insert(id, (KeptVolume { size_bytes, ..volume }, State::Here));
     host.kept_changed();
     Ok(())
@@ -252,8 +265,10 @@ fn change_reserved(
 ) -> Result<(), Problem> {
     let changed = change(host.kept.reserve(id)?);
     host.kept.set(id, State::Here);
+    changed.map_err(|error| refused(ProblemKind::Host, sentence(&error)))?;
+    // Not after a failure: the node would answer the new report with the same request at once.
     host.kept_changed();
-    changed.map_err(|error| refused(ProblemKind::Host, sentence(&error)))
+    Ok(())
 }
 
 /// Gives a kept volume a new identity. A client has chosen its old one for a VM or named volume, which would

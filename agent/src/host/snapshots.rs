@@ -28,12 +28,14 @@ pub struct Complete {
     /// The suspended VMs that continue from it, each with the Unix time in milliseconds since when it has not
     /// been planned; 0 while it is planned.
     pub suspended: BTreeMap<VmId, u64>,
+    /// Its memory is deleted or about to be, and its disks have yet to be kept.
+    pub given_up: bool,
 }
 
 impl Complete {
     /// A snapshot that no VM owns.
     pub fn new(flushed: bool) -> Self {
-        Self { used: Instant::now(), flushed, suspended: BTreeMap::new() }
+        Self { used: Instant::now(), flushed, suspended: BTreeMap::new(), given_up: false }
     }
 }
 

@@ -14,7 +14,8 @@
 //!
 //! The snapshot of a suspended VM is all that exists of it, so it is treated like a volume. The file
 //! `kept/ID/VMID` says that this VM continues from it, and since when the VM has not been planned. Such a
-//! snapshot stays for as long as a kept volume that expires, unless a user removed the VM.
+//! snapshot stays for as long as a kept volume that expires, unless a user removed the VM. After that its
+//! disks become kept volumes (`orphans`).
 //!
 //! The VMM writes state and memory to files that it may keep open, and whose pages are charged to its cgroup.
 //! The agent copies them to files of its own. So the VMM cannot change what forks start from, the memory
@@ -36,15 +37,17 @@ use crate::error::sentence;
 use crate::host::kept::is_expired;
 use crate::host::snapshots::{Complete, Snapshots};
 use crate::host::{Core, Host};
+use crate::kept::KeptError;
 use crate::steps::SnapshotState;
 use crate::system::{boottime_ms, unix_ms};
 use crate::vm::Vm;
 use crate::vmm_call::CallError;
-use crate::volume::{Saved, VolumeError};
+use crate::volume::{Saved, Space, VolumeError};
 use crate::{disks, durable};
 
 mod capture;
 mod mounts;
+mod orphans;
 
 pub use capture::{DiskCopy, copy_disks};
 
@@ -97,6 +100,9 @@ pub enum SnapshotError {
     /// The parent's volume cannot be copied.
     #[error("cannot copy the volume of the VM")]
     Volume(#[source] VolumeError),
+    /// A disk of a snapshot that is given up cannot be kept.
+    #[error("cannot keep a disk of the snapshot")]
+    Keep(#[source] KeptError),
     /// The memory limit of the parent's cgroup cannot be changed.
     #[error("cannot change the VM's memory limit for the snapshot")]
     Room(#[source] CgroupError),
@@ -138,6 +144,11 @@ fn folder_of(host: &Host, id: VmId) -> PathBuf {
 /// # Errors
 /// The folder cannot be created or read.
 pub fn load(host: &Host) -> io::Result<BTreeSet<VmId>> {
+    // Before the folder is created, so that the next agent continues after an interruption.
+    if !flushed_folder(host).try_exists()? {
+        let kept = orphans::keep_pool_copies(host, &flushed_folder(host));
+        kept.map_err(|error| io::Error::other(sentence(&error)))?;
+    }
     let folders = [boot_folder(host), flushed_folder(host)];
     for own in &folders {
         durable::folder(own)?;
@@ -154,7 +165,9 @@ pub fn load(host: &Host) -> io::Result<BTreeSet<VmId>> {
             let entry = entry?;
             let name = entry.file_name().into_string().unwrap_or_default();
             if let Ok(id) = name.parse() {
-                complete.insert(id, Complete { suspended: owners(&entry.path())?, ..Complete::new(kept) });
+                let suspended = owners(&entry.path())?;
+                let given_up = !suspended.is_empty() && !entry.path().join(MEMORY).try_exists()?;
+                complete.insert(id, Complete { suspended, given_up, ..Complete::new(kept) });
                 continue;
             }
             interrupted.extend(name.split('.').nth(1).and_then(|of| of.parse::<VmId>().ok()));
@@ -297,7 +310,9 @@ fn owners(folder: &Path) -> io::Result<BTreeMap<VmId, u64>> {
 /// # Errors
 /// An I/O error.
 pub fn set_owner(host: &Host, snapshot: VmId, vm: VmId, since_ms: u64) -> io::Result<()> {
-    durable::replace(&folder_of(host, snapshot).join(vm.to_string()), since_ms.to_string().as_bytes())?;
+    let folder = folder_of(host, snapshot);
+    orphans::write_label(host, &folder, vm)?;
+    durable::replace(&folder.join(vm.to_string()), since_ms.to_string().as_bytes())?;
     if let Some(complete) = host.core().snapshots.complete.get_mut(&snapshot) {
         complete.suspended.insert(vm, since_ms);
     }
@@ -386,9 +401,11 @@ pub fn saved_mount(host: &Host, SavedPlan { snapshot, mount }: SavedPlan) -> Opt
 }
 
 /// Removes snapshots that no VM names, and those that no fork has needed for a while. Running forks have the
-/// memory open and keep it.
+/// memory open and keep it. The disks of a suspended VM that no user removed are kept.
 pub fn clean(host: &Host) {
     let now = Instant::now();
+    // Only the memory makes room, and that is never in a thin pool.
+    let is_crowded = Space::of(&flushed_folder(host)).is_crowded();
     let (old, unnoted) = {
         let mut core = host.core();
         if core.plan.is_none() {
@@ -412,7 +429,11 @@ pub fn clean(host: &Host) {
             Some((plan.fork?.snapshot, *vm)).filter(|_| recorded.suspended && !recorded.ran)
         });
         let suspended: Vec<(VmId, VmId)> = suspended.collect();
-        let Snapshots { complete, busy } = &mut core.snapshots;
+        let Core { snapshots: Snapshots { complete, busy }, vms, .. } = &mut *core;
+        // For an owner that has not left this host: whether it has run, and so has a disk of its own.
+        let has_run = |vm: &VmId, since_ms: u64| {
+            vms.get(vm)?.recorded.as_ref().filter(|_| since_ms == 0).map(|recorded| recorded.ran)
+        };
         let unnoted = |(id, vm): &(VmId, VmId)| {
             complete.get(id).is_some_and(|complete| complete.flushed && !complete.suspended.contains_key(vm))
         };
@@ -420,15 +441,25 @@ pub fn clean(host: &Host) {
         let mut old = vec![];
         // Skip snapshots that a worker is busy with.
         for (id, complete) in complete.iter_mut().filter(|(id, _)| !busy.contains(id)) {
+            let mut owners = complete.suspended.iter().map(|(vm, since_ms)| (*vm, has_run(vm, *since_ms)));
+            let owner = owners.clone().find(|(_, ran)| *ran != Some(true)).map(|(vm, _)| vm);
+            // Until an owner has left, it is not known whether a user removed it.
+            let is_undecided = owners.any(|(_, ran)| ran == Some(false));
+            let may_return = owner.is_some()
+                && !is_crowded
+                && complete.suspended.values().any(|since_ms| !is_expired(*since_ms, now_ms));
             match named.get(id) {
+                _ if complete.given_up => old.push((*id, owner)),
                 Some(true) => complete.used = now,
                 Some(false) if now.saturating_duration_since(complete.used) <= KEPT => {}
-                None if complete.suspended.values().any(|since_ms| !is_expired(*since_ms, now_ms))
-                    && !host.volumes.is_crowded(*id) => {}
-                _ => old.push(*id),
+                _ if is_undecided || may_return => {}
+                _ => {
+                    complete.given_up = owner.is_some();
+                    old.push((*id, owner));
+                }
             }
         }
-        busy.extend(&old);
+        busy.extend(old.iter().map(|(id, _)| *id));
         (old, unnoted)
     };
     // An older agent kept these snapshots without noting the owner.
@@ -437,18 +468,27 @@ pub fn clean(host: &Host) {
             tracing::warn!(snapshot = %id, %vm, %error, "cannot note the owner of a snapshot");
         }
     }
-    for id in &old {
-        if let Err(error) = durable::remove_folder(&folder_of(host, *id)) {
-            tracing::warn!(snapshot = %id, error = sentence(&error), "cannot remove a snapshot");
-        }
+    for (id, owner) in &old {
+        remove(host, *id, *owner);
     }
     if !old.is_empty() {
-        let mut core = host.core();
-        for id in &old {
-            core.snapshots.busy.remove(id);
-            core.snapshots.complete.remove(id);
-        }
-        wake_forks(host, &mut core);
+        wake_forks(host, &mut host.core());
     }
     drop_saved(host);
+}
+
+/// Removes a snapshot that is reserved, after keeping its disks if it has an owner. If they cannot be kept,
+/// it stays listed: that protects its copies in a thin pool, and the next check of the host tries again.
+fn remove(host: &Host, id: VmId, owner: Option<VmId>) {
+    if let Some(Err(error)) = owner.map(|owner| orphans::keep_disks(host, id, owner)) {
+        tracing::warn!(snapshot = %id, error = sentence(&error), "cannot give up a snapshot");
+        host.core().snapshots.busy.remove(&id);
+        return;
+    }
+    if let Err(error) = durable::remove_folder(&folder_of(host, id)) {
+        tracing::warn!(snapshot = %id, error = sentence(&error), "cannot remove a snapshot");
+    }
+    let mut core = host.core();
+    core.snapshots.busy.remove(&id);
+    core.snapshots.complete.remove(&id);
 }

@@ -257,7 +257,11 @@ impl VolumeDriver for FileVolumes {
         copy.sync_all().map_err(failed("flush the copy of"))?;
         match fs::rename(&path, self.path(volume)) {
             // The folders may be on different file systems.
-            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => self.create_from(volume, saved),
+            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+                self.create_from(volume, saved)?;
+                durable::remove_file(&path).map_err(failed("remove the copy of"))?;
+                Ok(size_bytes)
+            }
             renamed => {
                 renamed.map_err(failed("rename"))?;
                 durable::sync_folder_of(&self.path(volume)).map_err(failed("rename"))?;

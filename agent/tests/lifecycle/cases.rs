@@ -15,7 +15,7 @@ use nix::fcntl::{OFlag, open as open_with};
 use nix::sys::stat::Mode;
 
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
-use super::{forks, kept, lost, network, projects, shutdown, templates, volumes};
+use super::{forks, kept, lost, network, orphans, projects, shutdown, templates, volumes};
 
 pub const ALL: &[(&str, fn())] = &[
     ("a_planned_vm_waits_for_its_content_then_runs_and_leaves_nothing", runs_and_leaves_nothing),
@@ -40,6 +40,9 @@ pub const ALL: &[(&str, fn())] = &[
     ("the_guest_of_a_template_delays_no_start_and_ends_with_its_agent", templates::hangs),
     ("forks_continue_from_one_moment_of_a_running_vm", forks::same_moment),
     ("a_suspended_vm_needs_neither_the_one_it_comes_from_nor_a_living_agent", forks::suspended),
+    ("a_forgotten_suspended_vm_gives_up_only_its_memory_when_room_is_short", orphans::no_room),
+    ("the_next_agent_keeps_the_disks_of_a_snapshot_that_was_being_given_up", orphans::interrupted),
+    ("a_suspended_vm_that_a_user_removed_leaves_no_disks", orphans::removed),
     ("a_stopped_vm_continues_from_a_suspended_fork_of_itself", forks::back),
     ("a_vm_that_was_being_copied_when_the_agent_died_continues", forks::interrupted),
     ("a_vm_whose_vmm_did_not_reply_after_its_copy_was_made_continues", forks::deaf),
@@ -69,6 +72,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("kept_volumes_make_room_when_there_is_none_the_oldest_first", kept::makes_room),
     ("the_disk_of_a_vm_that_the_cluster_forgot_never_makes_room", kept::forgotten),
     ("a_kept_disk_expires_only_after_the_node_says_that_it_was_replaced", kept::expires),
+    ("a_refused_expiry_causes_no_report_that_would_make_the_node_ask_again", kept::expiry_fails),
     ("a_named_volume_expires_after_a_restore_of_it_and_not_after_one_of_the_cluster", kept::named_expires),
     ("disks_without_records_are_listed_attached_adopted_removed_and_given_back", kept::strays),
     ("the_disk_of_a_removed_vm_goes_also_when_the_agent_has_lost_its_records", lost::ledger),

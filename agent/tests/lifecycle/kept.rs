@@ -174,6 +174,24 @@ pub fn expires() {
     assert!(kept(&agent).stays);
 }
 
+pub fn expiry_fails() {
+    let agent = Agent::new();
+    with_content(&agent);
+    let a = vm(1, "short");
+    agent.client.apply(plan(1, std::slice::from_ref(&a))).unwrap();
+    agent.until_phase(a.vm, Phase::Stopped);
+    agent.client.apply(plan(2, &[])).unwrap();
+    let before = agent.until("gone", |report| report.vms.is_empty());
+    let id = before.kept[0].id;
+    // The new description cannot be written.
+    std::fs::create_dir(agent.path(&format!("state/kept/{id}.new"))).unwrap();
+    for _ in 0..50 {
+        assert!(agent.client.expire_volume(id).is_err());
+    }
+    let after = agent.client.observe(0, 0, 0).unwrap();
+    assert!(after.kept[0].stays && after.revision < before.revision + 50, "{after:?}");
+}
+
 pub fn named_expires() {
     let agent = Agent::new();
     let (first, snapshot) = (named(1, "data"), named(2, "data@before"));

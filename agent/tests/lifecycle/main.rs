@@ -20,6 +20,7 @@ mod forks;
 mod kept;
 mod lost;
 mod network;
+mod orphans;
 mod projects;
 mod release;
 mod shutdown;
