@@ -16,7 +16,7 @@
 //! * `members`: requests that are forwarded to another node; `everywhere`: questions to all nodes
 //! * `content`, `images`, `kernels`: images and kernels; `image_limit`: the limit on their total size
 //! * `uploads`, `pull`, `save`: where their content comes from, and archives of it
-//! * `cluster`, `nodes`: the cluster itself
+//! * `cluster`, `nodes`, `node_view`: the cluster itself
 //! * [`permit`], `policies`, `audit`: access rights, and who did what
 //! * `port`, `places`: the TLS port for other nodes and users, and its limits on connections
 //! * `server`: version, health, the OpenAPI document
@@ -56,6 +56,7 @@ mod named_volumes;
 pub(crate) mod names;
 mod networks;
 mod node_metrics;
+mod node_view;
 mod nodes;
 mod observed;
 pub mod permit;

@@ -1,6 +1,5 @@
 //! Requests about nodes (list, read, cordon, remove) and about tokens.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -8,21 +7,17 @@ use axum::extract::{Path, Request, State};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use blixard_api::cluster::{CreateToken, NodeRole, NodeRoom, NodeState, NodeView, TokenView};
+use blixard_api::cluster::{CreateToken, TokenView};
 use blixard_api::token::{Access, ApiToken, JoinToken};
-use blixard_api::vm::Desired;
 use blixard_api::{Page, check_name};
 
 use super::error::Failure;
+use super::node_view::Roles;
 use super::query::Parameters;
 use super::{Api, Shared, answer, body, conditions, mutate, vms};
 use crate::auth::{random_hex, sha256_hex};
 use crate::errors::chain;
-use crate::scheduler::Size;
-use crate::state::{
-    Answer, ApiTokenRecord, Command, JoinTokenRecord, Key, MemberCommand, NodeId, NodeRecord, NodeStatus,
-    Resource, State as ClusterState, VmRecord,
-};
+use crate::state::{Answer, ApiTokenRecord, Command, JoinTokenRecord, Key, MemberCommand, NodeId, Resource};
 
 /// Default and maximum lifetime of a join token, in milliseconds.
 const JOIN_TTL_MS: u64 = 60 * 60 * 1000;
@@ -31,8 +26,6 @@ const JOIN_TTL_MS_MAX: u64 = 7 * 24 * 60 * 60 * 1000;
 const DIGEST_NAME: usize = 12;
 /// Longest wait until a removed node no longer votes.
 const VOTES_MAX: Duration = Duration::from_secs(5);
-/// Most VMs that are named when a node is drained.
-const STAYING_MAX: usize = 10;
 /// Maximum number of addresses in a join token.
 const ADDRESSES_MAX: usize = 8;
 
@@ -44,18 +37,18 @@ pub fn no_node(name: &str) -> Failure {
 /// `GET /v1/nodes`
 pub async fn list(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
     api.at_least(&Parameters::of(&uri, &["linearizable", "min_revision", "timeout_ms"])?).await?;
-    let state = api.consensus.replica().state();
-    let items = state.nodes().map(|node| api.node_view(&state, node)).collect();
-    let page = Page { items, cursor: None, revision: state.revision() };
+    let roles = Roles::of(&api.consensus);
+    let page = roles.page(&api.consensus.replica().state());
     Ok(answer(StatusCode::OK, page.revision, &page))
 }
 
 /// `GET /v1/nodes/{name}`
 pub async fn get(State(api): State<Shared>, Path(name): Path<String>, uri: Uri) -> Result<Response, Failure> {
     api.at_least(&Parameters::of(&uri, &["linearizable", "min_revision", "timeout_ms"])?).await?;
+    let roles = Roles::of(&api.consensus);
     let state = api.consensus.replica().state();
     let node = state.node_named(&name).ok_or_else(|| no_node(&name))?;
-    Ok(conditions::read_answer(&state, &Resource::Node(node.id), &api.node_view(&state, node)))
+    Ok(conditions::read_answer(&state, &Resource::Node(node.id), &roles.view(&state, node)))
 }
 
 /// `POST /v1/nodes/{name}:{verb}`
@@ -103,19 +96,6 @@ pub async fn delete(
     api.node_answer(revision, &done)
 }
 
-/// Some of the VMs that a drain of their node leaves running.
-fn staying(state: &ClusterState, node: NodeId) -> Vec<String> {
-    let stays = |vm: &&Arc<VmRecord>| {
-        vm.desired == Desired::Running && !vm.has_ended() && vm.upkeep.leaving.is_none() && !vm.can_be_moved()
-    };
-    state
-        .vms_on(node)
-        .filter(stays)
-        .take(STAYING_MAX)
-        .map(|vm| format!("{}/{}", vm.project, vm.name))
-        .collect()
-}
-
 impl Api {
     /// The number of the node with this name. Catches up with the leader if this node does not know it.
     pub(super) async fn node_id(&self, name: &str) -> Result<NodeId, Failure> {
@@ -131,46 +111,10 @@ impl Api {
         let Answer::Node(node) = done else {
             return Err(Failure::internal("the state returned something other than a node"));
         };
+        let roles = Roles::of(&self.consensus);
         let state = self.consensus.replica().state();
-        let view = self.node_view(&state, node);
+        let view = roles.view(&state, node);
         Ok(conditions::change_answer(&state, &Resource::Node(node.id), StatusCode::OK, revision, &view))
-    }
-
-    pub(super) fn node_view(&self, state: &ClusterState, node: &NodeRecord) -> NodeView {
-        let (voters, heard) = self.consensus.standing();
-        let seen = state.view().node(node.id);
-        NodeView {
-            name: node.name.clone(),
-            id: node.id,
-            role: if self.consensus.leader_id() == Some(node.id) {
-                NodeRole::Leader
-            } else if voters.contains(&node.id) {
-                NodeRole::Voter
-            } else {
-                NodeRole::Learner
-            },
-            address: node.address,
-            labels: node.all_labels(),
-            cordoned: node.cordoned,
-            draining: node.offer.drain_grace_ms.is_some(),
-            staying: if node.offer.drain_grace_ms.is_some() { staying(state, node.id) } else { Vec::new() },
-            expected_by_ms: Some(node.offer.expected_by_ms)
-                .filter(|until| *until > self.consensus.clock().now_ms()),
-            leased: node.offer.leased,
-            status: match node.offer.status {
-                NodeStatus::Up => NodeState::Up,
-                NodeStatus::Suspected => NodeState::Suspected,
-                NodeStatus::Down => NodeState::Down,
-            },
-            agent_trouble: node.offer.agent.as_ref().map(|trouble| trouble.reason.clone()),
-            version: node.version.clone(),
-            feature_level: node.feature_level,
-            lacks: node.offer.lacks.len(),
-            vms: state.vm_count_on(node.id),
-            used: seen.map(|seen| room(seen.used)).unwrap_or_default(),
-            room: seen.and_then(|seen| seen.info.room).map(room),
-            heard_ms_ago: heard.get(&node.id).copied(),
-        }
     }
 
     /// What a new token contains about the cluster. This node first catches up with the leader, because a
@@ -185,10 +129,6 @@ impl Api {
         let signer = trust.signer().ok_or_else(|| Failure::internal("no authority signs"))?;
         Ok(Access { cluster: trust.cluster.clone(), authority_sha256: signer.sha256.clone(), secret })
     }
-}
-
-fn room(size: Size) -> NodeRoom {
-    NodeRoom { cpu_milli: size.cpu_milli, memory_mib: size.memory_mib, disk_mib: size.disk_mib }
 }
 
 /// Begins a request that creates a token.

@@ -14,6 +14,7 @@ use blixard_api::vm::{CreateVm, VmSpec};
 use blixard_policy::Action;
 
 use super::error::Failure;
+use super::node_view::Roles;
 use super::nodes::no_node;
 use super::permit::Grant;
 use super::query::Parameters;
@@ -315,9 +316,10 @@ async fn change(
     let resource = Resource::Node(node);
     let command = conditions::guarded(&parts.headers, resource.clone(), Command::Node { node, change })?;
     let (revision, _) = api.propose(key, command).await?;
+    let roles = Roles::of(&api.consensus);
     let state = api.consensus.replica().state();
     let node = state.node(node).ok_or_else(|| no_node(name))?;
-    Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, &api.node_view(&state, node)))
+    Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, &roles.view(&state, node)))
 }
 
 /// Checks what a spec sets about placement and restarts.

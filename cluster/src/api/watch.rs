@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use super::error::Failure;
 use super::names::without_secrets;
+use super::node_view::Roles;
 use super::permit::Grant;
 use super::query::Parameters;
 use super::view::view;
@@ -217,7 +218,10 @@ fn item_view(api: &Api, item: &Item) -> Option<watch::Change> {
         }
         Item::Image(image) => watch::Change::Image(Box::new(images::view(image))),
         Item::Kernel(kernel) => watch::Change::Kernel(Box::new(kernels::view(kernel))),
-        Item::Node(node) => watch::Change::Node(Box::new(api.node_view(&state(), node))),
+        Item::Node(node) => {
+            let roles = Roles::of(&api.consensus);
+            watch::Change::Node(Box::new(roles.view(&state(), node)))
+        }
         Item::Policy(policy) => watch::Change::Policy(Box::new(policy.as_ref().clone())),
         Item::Token(token) => watch::Change::Token(Box::new(nodes::api_token_view(token))),
         Item::JoinToken(token) => watch::Change::JoinToken(Box::new(nodes::join_token_view(token))),
