@@ -28,6 +28,8 @@ pub mod auth;
 pub mod background;
 pub mod clock;
 pub mod errors;
+#[cfg(test)]
+mod growth;
 mod hooks;
 pub mod host;
 pub mod images;

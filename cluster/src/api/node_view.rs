@@ -90,3 +90,26 @@ fn staying(state: &State, node: NodeId) -> Vec<String> {
 fn room(size: Size) -> NodeRoom {
     NodeRoom { cpu_milli: size.cpu_milli, memory_mib: size.memory_mib, disk_mib: size.disk_mib }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::growth::assert_linear;
+    use crate::state::placement::Capacity;
+    use crate::state::testing::Cluster;
+
+    #[test]
+    fn a_list_of_thousands_of_nodes_with_vms_takes_time_in_proportion_to_their_number() {
+        let capacity = Capacity { cpus: 8, memory_mib: 8192, disk_mib: 100_000, arch: Default::default() };
+        let build = |nodes: u64| {
+            let heard = (1..=nodes).map(|node| (node, node)).collect();
+            let roles = Roles { leader: Some(1), voters: [1, 2, 3].into(), heard, now_ms: 0 };
+            let state = Cluster::crowded(nodes, 8, capacity, |_| ()).state;
+            let items = roles.page(&state).items;
+            assert_eq!(items.len() as u64, nodes);
+            assert!(items.iter().all(|node| node.vms == 8 && node.heard_ms_ago == Some(node.id)));
+            (roles, state)
+        };
+        assert_linear(build, |(roles, state)| roles.page(state));
+    }
+}

@@ -5,15 +5,19 @@ use blixard_api::placement::{OnNodeLoss, PreemptionPolicy, Restart, RestartWhen}
 use blixard_api::vm::{Phase, VmSpec};
 
 use super::*;
-use crate::state::placement::{Capacity, NodeChange};
+use crate::growth::assert_linear;
+use crate::state::placement::{Capacity, Leaving, NodeChange};
 use crate::state::testing::{Cluster, create, id};
 use crate::state::{NewVolume, Observed, Outcome, VolumeCommand};
 
+fn capacity() -> Capacity {
+    Capacity { cpus: 8, memory_mib: 1024, disk_mib: 100_000, arch: Default::default() }
+}
+
 fn cluster(nodes: u64) -> Cluster {
     let mut cluster = Cluster::with_nodes(16, nodes);
-    let capacity = Capacity { cpus: 8, memory_mib: 1024, disk_mib: 100_000, arch: Default::default() };
     for node in 1..=nodes {
-        cluster.run(Command::Node { node, change: NodeChange::Capacity(capacity) }).unwrap();
+        cluster.run(Command::Node { node, change: NodeChange::Capacity(capacity()) }).unwrap();
         cluster.run(Command::Node { node, change: NodeChange::Leased(true) }).unwrap();
     }
     cluster
@@ -181,6 +185,32 @@ fn a_pending_vm_is_placed_when_the_preempted_vms_have_gone() {
     assert_eq!((vm.node, vm.observed.phase, vm.upkeep.leaving), (1, Phase::Running, None));
     let waiting = cluster.state.vms().filter(|vm| vm.upkeep.leaving.is_some()).count();
     assert_eq!(waiting, 2, "its victims wait for room");
+}
+
+/// Empty nodes, and for each of them eight VMs with this much memory that wait for a node.
+fn with_waiting_vms(nodes: u64, memory_mib: u32) -> State {
+    let waits = |vm: &mut VmRecord| {
+        vm.spec.memory_mib = memory_mib;
+        vm.upkeep.leaving = Some(Leaving { why: Departure::Waiting, grace_ms: 0, released: true });
+        vm.unlisted_since = 1;
+    };
+    Cluster::crowded(nodes, 8, capacity(), waits).state
+}
+
+#[test]
+fn thousands_of_vms_that_wait_for_room_are_not_each_tried_on_every_node() {
+    // The nodes have free processors, so a search for this much memory visits all of them.
+    let build = |nodes| with_waiting_vms(nodes, 1 << 20);
+    assert_linear(build, |state| assert!(due(state, &mut Memory::default(), 0).is_empty()));
+}
+
+#[test]
+fn one_round_places_a_limited_number_of_vms_when_there_is_room_for_thousands() {
+    let commands = due(&with_waiting_vms(300, 64), &mut Memory::default(), 0);
+    assert_eq!(commands.len(), COMMANDS_MAX);
+    assert!(
+        commands.iter().all(|command| matches!(command, Command::Vm { change: VmChange::Place { .. }, .. }))
+    );
 }
 
 #[test]

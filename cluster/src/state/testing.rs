@@ -1,5 +1,7 @@
 //! A small cluster for tests.
 
+use std::sync::Arc;
+
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::VmId;
 use blixard_api::attachments::Mount;
@@ -151,10 +153,30 @@ impl Cluster {
         for id in 2..=nodes {
             let mut record = super::NodeRecord::new(id, &format!("n{id}"));
             record.plan_generation = 1;
-            cluster.state.nodes.insert(id, std::sync::Arc::new(record));
+            cluster.state.nodes.insert(id, Arc::new(record));
             cluster.state.changed.insert(super::RecordKey::Node(id));
         }
         cluster.state.loaded();
+        cluster
+    }
+
+    /// The same with `each` VMs on every node, which `edit` may change. Every node has this capacity. The
+    /// records are inserted directly, because each command checks the whole state in a debug build.
+    pub fn crowded(nodes: u64, each: u64, capacity: Capacity, edit: impl Fn(&mut VmRecord)) -> Self {
+        let mut cluster = Self::with_nodes(16, nodes);
+        let state = &mut cluster.state;
+        for node in state.nodes.values_mut() {
+            Arc::make_mut(node).offer.capacity = Some(capacity);
+        }
+        let model = vm();
+        for number in 0..nodes * each {
+            let (name, node) = (format!("v{number}"), number % nodes + 1);
+            let mut record = VmRecord { id: id(number.into()), name, node, nic: None, ..model.clone() };
+            edit(&mut record);
+            state.index(&record);
+            state.vms.insert(record.id, Arc::new(record));
+        }
+        state.loaded();
         cluster
     }
 
