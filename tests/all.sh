@@ -232,7 +232,7 @@ if [ "$only" != unit ]; then
             always "small guests, in the rig" 60 small_guests
         fi
         if [ "$only" = hosts ] || [ -z "$filter" ]; then
-            tier "three hosts as one cluster, in the rig" 700 three_hosts
+            tier "three hosts as one cluster, in the rig" 760 three_hosts
         fi
         if [ "$only" != hosts ] && [ -z "$filter" ]; then
             tier "the agent and its thin pool, in the rig" 120 agent

@@ -8,7 +8,8 @@
 //! `/opt/blixard/next`, guest images in `/opt/images`, units in `/opt/units`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
-use std::cell::RefCell;
+mod mishaps;
+
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::process::Stdio;
@@ -52,7 +53,7 @@ fn main() -> std::process::ExitCode {
         ("an_isolated_host_without_an_agent_freezes_its_vms_in_time", cut_off_without_agent),
         ("vms_of_a_drained_node_shut_down_cleanly_and_run_elsewhere", drain),
         ("a_rolling_upgrade_keeps_vms_running_and_can_be_reverted_until_the_level_is_raised", upgrade),
-        ("after_common_mishaps_every_disk_exists_and_every_vm_runs_once", mishaps),
+        ("after_common_mishaps_every_disk_exists_and_every_vm_runs_once", mishaps::all),
     ];
     let all: Vec<fn()> = tests.iter().map(|(_, test)| *test).collect();
     let trials = tests.into_iter().enumerate().map(|(number, (name, _))| {
@@ -147,7 +148,7 @@ fn run() {
         "trap 'echo {FAREWELL}; exit 0' TERM; mkfifo /never; exec 3<>/never; echo begun; while :; do read -t 1 x <&3; done"
     );
     let begin = |vm: &str, place: &[&str]| {
-        let mut args = vec!["run", "-d", "--memory", "96M", "--disk", "16M", "--name", vm];
+        let mut args = vec!["run", "-d", "--memory", "96M", "--disk", "64M", "--name", vm];
         args.extend(place);
         args.extend(["busybox", "sh", "-c", &script]);
         hosts.blixard(0, &args).good();
@@ -299,104 +300,6 @@ fn cut_off_without_agent() {
     hosts.until("it has leases again", || hosts.node(there, from)["leased"] == true);
     assert_eq!(hosts.life(there, moved), new, "the VM elsewhere must keep running");
     hosts.say("its agent is back, and the frozen VM is gone");
-}
-
-/// The state folder of the node.
-const NODE: &str = "/var/lib/blixard/node";
-
-/// Waits until a node confirms linearizable reads, and its agent has leases.
-fn takes_part(host: usize) {
-    let (hosts, other) = (hosts(), (host + 1) % 3);
-    hosts.until("the node takes part", || {
-        request(&hosts.socket(host), "GET", "/v1/cluster?linearizable=true", "")
-            .is_ok_and(|(status, _)| status == 200)
-    });
-    hosts.until("it is up, with leases", || {
-        let node = hosts.node(other, host);
-        node["status"] == "up" && node["leased"] == true
-    });
-}
-
-/// Checks that each VM runs with its disk on the host where it is placed, and on no other host.
-fn each_runs_once_with_its_disk() {
-    let hosts = hosts();
-    for vm in [&MOVE[..], &[STAYS]].concat() {
-        hosts.until("it runs", || hosts.vm(0, vm)["phase"] == "running");
-        let (there, cgroup) = (hosts.place(0, vm).unwrap(), hosts.cgroup(vm));
-        let id = hosts.vm(0, vm)["id"].as_str().unwrap().to_owned();
-        for host in 0..3 {
-            let runs = format!("grep -q . {}/cgroup.procs 2>/dev/null", cgroup.display());
-            if host == there {
-                assert_eq!(hosts.sh(host, &runs).code, 0, "{vm} runs where it is placed");
-                hosts.sh(host, &format!("ls /var/lib/blixard/agent/volumes | grep {id}")).good();
-            } else {
-                // If the VM was also started on this host, it ends as soon as the host receives the new plan.
-                hosts.until_there(host, &format!("! {runs}"));
-            }
-        }
-    }
-}
-
-fn mishaps() {
-    let hosts = hosts();
-    let before = lives();
-    let host =
-        [1, 0].into_iter().find(|host| MOVE.iter().any(|vm| hosts.place(0, vm) == Some(*host))).unwrap();
-    hosts.sh(host, "systemctl kill -s STOP blixard-agent.service").good();
-    hosts.until_there(host, TOLD_LEASE_IS_OVER);
-    for (vm, ..) in before.iter().filter(|(_, there, _)| *there == host) {
-        assert!(!stands_still(host, vm), "{vm} must keep running while its agent is stopped");
-    }
-    hosts.sh(host, "systemctl kill -s CONT blixard-agent.service").good();
-    takes_part(host);
-    assert_eq!(lives(), before);
-    hosts.say("an agent was stopped for longer than a lease");
-
-    let vm = mover_on(host);
-    let (life, fill) = (hosts.life(host, vm), "/var/lib/blixard/agent/of-others");
-    let free = "df --output=avail -B1M /var/lib/blixard/agent | tail -n 1";
-    hosts.sh(host, &format!("fallocate -l $(($({free}) - 4))M {fill}")).good();
-    let write = ["exec", vm, "sh", "-c", "dd if=/dev/urandom of=/data bs=1M count=8 && sync"];
-    let writes = RefCell::new(hosts.command(host, &write).spawn().unwrap());
-    // The guest may also continue by itself, because node and agent free some of their own space to be able
-    // to report the problem.
-    hosts.until("the guest waits for room, or has got it", || {
-        hosts.vm(host, vm)["phase"] == "paused" || writes.borrow_mut().try_wait().unwrap().is_some()
-    });
-    hosts.sh(host, &format!("rm {fill}")).good();
-    assert!(writes.borrow_mut().wait().unwrap().success(), "the guest must not see an error");
-    assert_eq!(hosts.life(host, vm), life);
-    hosts.say("a guest filled the disk of its host, waited and continued");
-
-    let stayed = hosts.life(LAST, STAYS);
-    // Make a backup, then move the folder away, as if it were not mounted.
-    let lost = format!(
-        "systemctl stop blixard-node && cp -a {NODE}/raft /var/lib/blixard/backup && mv {NODE} /var/lib/blixard/away &&
-        systemctl start blixard-node"
-    );
-    hosts.sh(LAST, &lost).good();
-    hosts.until_there(LAST, "journalctl -q -u blixard-node -n 50 | grep -q 'VMs of another cluster'");
-    assert!(!stands_still(LAST, STAYS), "it must keep running");
-    let back = format!(
-        "systemctl stop blixard-node && rm -r {NODE} && mv /var/lib/blixard/away {NODE} && systemctl start blixard-node"
-    );
-    hosts.sh(LAST, &back).good();
-    takes_part(LAST);
-    each_runs_once_with_its_disk();
-    assert_eq!(hosts.life(LAST, STAYS), stayed);
-    hosts.say("a node lost its folder and got it back");
-
-    hosts.blixard(0, &["token", "create", "newer-than-the-backup"]).good();
-    let restore = format!(
-        "systemctl stop blixard-node && rm -r {NODE}/raft && mv /var/lib/blixard/backup {NODE}/raft &&
-        systemctl start blixard-node"
-    );
-    hosts.sh(LAST, &restore).good();
-    takes_part(LAST);
-    assert!(hosts.blixard(LAST, &["token", "ls"]).good().contains("newer-than-the-backup"));
-    each_runs_once_with_its_disk();
-    assert_eq!(hosts.life(LAST, STAYS), stayed);
-    hosts.say("a node was restored from a backup, and got the rest from the others");
 }
 
 /// Creates API tokens with different names until `stop`. Records those that were acknowledged, and when each
