@@ -1,16 +1,20 @@
 //! A node can open everything that the last release has stored.
 //!
 //! `release.tar.gz` contains the state folder of a killed node of commit 4288c88, and `release.json` what its
-//! API had returned. To create them for another release, run this test with the path of its `blixard-node` in
-//! `BLIXARD_RELEASE_NODE`.
+//! API had returned. `release-cluster.tar.gz` contains the folder of such a node after `cluster init`, and a
+//! token. Its keys belong to no real cluster. To create these files for another release, run these tests with
+//! the path of its `blixard-node` in `BLIXARD_RELEASE_NODE`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 
+use crate::common::port::Port;
+use crate::common::three::free_address;
 use crate::common::{Node, VMS, create};
 use crate::streams::Watch;
 
@@ -58,11 +62,34 @@ fn stored(node: &Node) -> Value {
     STORED.into_iter().map(of).collect::<serde_json::Map<_, _>>().into()
 }
 
-/// Lets the node of a release store objects of all kinds, kills it, and saves its files.
-fn make(program: &Path) {
+/// A node that does not run and has no state folder.
+fn empty() -> Node {
     let mut node = Node::alone();
     node.kill();
     std::fs::remove_dir_all(node.folder.path().join("state")).unwrap();
+    node
+}
+
+/// Saves these files of the node's folder in an archive.
+fn pack(node: &Node, archive: &str, files: &[&str]) {
+    run(Command::new("tar")
+        .args(["--sort=name", "--numeric-owner", "--exclude=*reserve", "-czf"])
+        .arg(data(archive))
+        .arg("-C")
+        .arg(node.folder.path())
+        .args(files));
+}
+
+/// A node that does not run yet, with the files of an archive.
+fn unpacked(archive: &str) -> Node {
+    let node = empty();
+    run(Command::new("tar").arg("-xzf").arg(data(archive)).arg("-C").arg(node.folder.path()));
+    node
+}
+
+/// Lets the node of a release store objects of all kinds, kills it, and saves its files.
+fn make(program: &Path) {
+    let mut node = empty();
     node.install(program);
     node.start();
     let agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
@@ -86,20 +113,29 @@ fn make(program: &Path) {
     node.kill();
     drop(agent);
     std::fs::write(data("release.json"), said).unwrap();
-    run(Command::new("tar")
-        .args(["--sort=name", "--exclude=*reserve", "-czf"])
-        .arg(data("release.tar.gz"))
-        .arg("-C")
-        .arg(node.folder.path())
-        .arg("state"));
+    pack(&node, "release.tar.gz", &["state"]);
+}
+
+/// Lets the node of a release create a cluster and a token, kills it, and saves its files with the token.
+fn make_cluster(program: &Path) {
+    let mut node = empty();
+    node.install(program);
+    node.start();
+    // The test uses 127.0.0.1, so the node always announces a new address there.
+    let address = SocketAddr::from(([127, 0, 0, 2], free_address().port())).to_string();
+    assert_eq!(node.post("/v1/cluster:init", &json!({"address": address})).status, 200);
+    node.until("it has restarted its parts", || node.logged("ready").len() > 1);
+    node.until("its address is known", || node.get("/v1/nodes/one").json()["address"] == *address);
+    let made = node.post("/v1/tokens", &json!({"name": "old"}));
+    assert_eq!(made.status, 201, "{}", made.text());
+    node.kill();
+    std::fs::write(node.folder.path().join("token"), made.json()["token"].as_str().unwrap()).unwrap();
+    pack(&node, "release-cluster.tar.gz", &["state", "token"]);
 }
 
 /// A node that starts with what the release has stored.
 pub fn restored() -> Node {
-    let mut node = Node::alone();
-    node.kill();
-    std::fs::remove_dir_all(node.folder.path().join("state")).unwrap();
-    run(Command::new("tar").arg("-xzf").arg(data("release.tar.gz")).arg("-C").arg(node.folder.path()));
+    let mut node = unpacked("release.tar.gz");
     node.start();
     node
 }
@@ -118,6 +154,39 @@ fn data_of_the_last_release_can_be_opened() {
     assert_eq!(agent.wait_for_plan(|plan| plan.vms.len() == 59).map(|plan| plan.vms.len()), Some(59));
     node.create(100, "new");
     assert_eq!(node.get(&format!("{VMS}/new?wait=ready")).json()["phase"], "running");
+}
+
+#[test]
+fn a_cluster_of_the_last_release_opens_and_its_tokens_keep_their_rights() {
+    if let Some(program) = std::env::var_os("BLIXARD_RELEASE_NODE") {
+        make_cluster(Path::new(&program));
+    }
+    let mut node = unpacked("release-cluster.tar.gz");
+    let address = free_address();
+    node.configure(&["--address", &address.to_string()]);
+    node.start();
+    // The stored certificate may have expired. The node renews it before it announces its address. The age
+    // of the authority does not matter, because a client does not check the dates of what it trusts.
+    node.until("its address is known", || node.get("/v1/nodes/one").json()["address"] == address.to_string());
+    let mut port = Port::of(&node);
+    port.address = address;
+    node.add_content();
+    node.tell();
+
+    let token = std::fs::read_to_string(node.folder.path().join("token")).unwrap();
+    let may = |method: &str, path: &str, body: Value, status: u16| {
+        let answer = port.ask(&token, method, path, &body.to_string());
+        assert_eq!(answer.status, status, "{method} {path}: {}", answer.text());
+    };
+    let has_all_rights = |number: u128, project: &str| {
+        may("PUT", &format!("/v1/projects/{project}/quota"), json!({"vms": 5}), 200);
+        may("POST", "/v1/join-tokens", json!({}), 201);
+        may("POST", &format!("/v1/projects/{project}/vms"), create(number, "web"), 201);
+    };
+    has_all_rights(1, "before");
+    may("POST", "/v1/cluster:raise-level", json!({}), 200);
+    has_all_rights(2, "after");
+    assert_eq!(port.ask("", "GET", "/v1/tokens", "").status, 401, "the rights come from the token");
 }
 
 #[test]
