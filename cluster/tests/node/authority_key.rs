@@ -209,7 +209,7 @@ fn repair_after_old_backup(keeps_sealing_keys: bool) -> bool {
         let findings = one.get("/v1/doctor").json();
         findings.as_array().unwrap().iter().find(|finding| finding["check"] == "authority").cloned()
     };
-    let found = finding().expect("the doctor reports the authority");
+    let found = finding().unwrap();
     let fix = found["fix"].as_str().unwrap();
     assert!(fix.starts_with("on this node run: sudo blixard cluster init "), "{found}");
     let value = |option: &str| fix.split(' ').skip_while(|word| *word != option).nth(1).unwrap();
