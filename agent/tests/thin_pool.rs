@@ -15,6 +15,8 @@
 
 #[path = "thin_pool/full.rs"]
 mod full;
+#[path = "thin_pool/restarts.rs"]
+mod restarts;
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -49,7 +51,7 @@ fn main() -> ExitCode {
         change_for_ever(Path::new(state), &disk, seed.parse().unwrap());
     }
     let state = tempfile::tempdir().unwrap();
-    let cases: [(&str, Case); 10] = [
+    let cases: [(&str, Case); 13] = [
         ("a_new_volume_is_an_empty_file_system_without_a_trace_of_older_ones", empty),
         ("a_copy_is_of_its_moment_and_takes_the_room_of_what_is_written", copies),
         ("a_copy_becomes_a_volume_that_grows_in_use_and_an_export_outlives_its_copy", named),
@@ -59,6 +61,9 @@ fn main() -> ExitCode {
         ("a_full_pool_refuses_writes_at_once_and_takes_them_after_a_removal_or_growth", full::data),
         ("forks_stop_before_the_metadata_is_full_and_a_larger_disk_has_more_of_it", metadata),
         ("volumes_can_be_removed_when_running_vms_have_used_up_the_metadata", full_metadata),
+        ("the_copies_of_snapshots_are_kept_when_the_state_folder_is_missing", restarts::missing),
+        ("an_older_state_folder_deletes_only_the_copies_that_it_shows_to_be_unneeded", restarts::older),
+        ("an_export_that_outlives_its_agent_becomes_no_kept_volume", restarts::exported),
         ("a_disk_that_has_something_on_it_stays_as_it_is", foreign),
     ];
     let mut failed = false;

@@ -16,6 +16,8 @@ pub struct Snapshots {
     pub complete: BTreeMap<VmId, Complete>,
     /// Snapshots that a worker is taking, flushing or removing, and the VMs that are being copied.
     pub busy: BTreeSet<VmId>,
+    /// Copies in a thin pool that the state folder does not know, and that have yet to be kept.
+    pub unknown: BTreeSet<VmId>,
 }
 
 /// A complete snapshot.

@@ -163,8 +163,8 @@ impl<'a> Reserved<'a> {
         let all: Vec<Saved> = self.copies.iter().map(saved).collect();
         let taken =
             self.fill(&all).and_then(|()| all.iter().map(|saved| take(saved.snapshot, saved)).collect());
-        for Saved { folder, .. } in &all {
-            if let Err(error) = durable::remove_folder(folder) {
+        for Saved { snapshot: id, folder } in &all {
+            if let Err(error) = snapshot::discard(self.host, *id, folder) {
                 tracing::warn!(%error, path = %folder.display(), "cannot remove the folder of a copy");
             }
         }

@@ -48,8 +48,10 @@ use crate::{disks, durable};
 mod capture;
 mod mounts;
 mod orphans;
+mod pool_copies;
 
 pub use capture::{DiskCopy, copy_disks};
+pub use pool_copies::discard;
 
 /// How long a snapshot is kept that planned forks name but no longer need.
 const KEPT: Duration = Duration::from_secs(60);
@@ -144,11 +146,6 @@ fn folder_of(host: &Host, id: VmId) -> PathBuf {
 /// # Errors
 /// The folder cannot be created or read.
 pub fn load(host: &Host) -> io::Result<BTreeSet<VmId>> {
-    // Before the folder is created, so that the next agent continues after an interruption.
-    if !flushed_folder(host).try_exists()? {
-        let kept = orphans::keep_pool_copies(host, &flushed_folder(host));
-        kept.map_err(|error| io::Error::other(sentence(&error)))?;
-    }
     let folders = [boot_folder(host), flushed_folder(host)];
     for own in &folders {
         durable::folder(own)?;
@@ -156,6 +153,9 @@ pub fn load(host: &Host) -> io::Result<BTreeSet<VmId>> {
     for boot in fs::read_dir(host.config.state.join("snapshots"))? {
         let path = boot?.path();
         if !folders.contains(&path) {
+            for entry in fs::read_dir(&path)? {
+                remove_leftover(host, &entry?)?;
+            }
             durable::remove_folder(&path)?;
         }
     }
@@ -170,13 +170,27 @@ pub fn load(host: &Host) -> io::Result<BTreeSet<VmId>> {
                 complete.insert(id, Complete { suspended, given_up, ..Complete::new(kept) });
                 continue;
             }
+            if name.ends_with(pool_copies::MARK) {
+                continue;
+            }
             interrupted.extend(name.split('.').nth(1).and_then(|of| of.parse::<VmId>().ok()));
-            durable::remove_folder(&entry.path())?;
+            remove_leftover(host, &entry)?;
         }
     }
     host.core().snapshots.complete = complete;
-    drop_saved(host);
+    pool_copies::find_unknown(host).map_err(|error| io::Error::other(sentence(&error)))?;
+    pool_copies::clean(host);
     Ok(interrupted)
+}
+
+/// Removes a folder that is unfinished or from an earlier boot. Its name begins with its identity.
+fn remove_leftover(host: &Host, entry: &fs::DirEntry) -> io::Result<()> {
+    let name = entry.file_name();
+    match name.to_str().and_then(|name| name.split('.').next()?.parse::<VmId>().ok()) {
+        Some(id) => discard(host, id, &entry.path()),
+        None if entry.file_type()?.is_dir() => durable::remove_folder(&entry.path()),
+        None => durable::remove_file(&entry.path()),
+    }
 }
 
 /// The folder of a copy of this VM that is not complete. If the agent dies, the next one finds there which VM
@@ -203,14 +217,6 @@ pub fn release_reserved(host: &Host, copies: &[VmId], of: Option<VmId>) {
         core.snapshots.busy.remove(id);
     }
     wake_forks(host, &mut core);
-}
-
-/// Removes copies of volumes that no longer belong to a snapshot.
-fn drop_saved(host: &Host) {
-    let is_needed = |copy: VmId| mounts::possible_snapshots(copy).any(|id| host.core().snapshots.has(id));
-    if let Err(error) = host.volumes.drop_saved(&is_needed) {
-        tracing::warn!(error = sentence(&error), "cannot remove the copy of a volume");
-    }
 }
 
 /// Takes the snapshot that a fork needs, unless another worker is taking it. Only the snapshot of a suspended
@@ -361,7 +367,7 @@ fn make(host: &Host, fork: &ForkPlan, of: &VmPlan) -> Result<(), SnapshotError> 
     let made = capture::capture(host, Saved { snapshot: fork.snapshot, folder: unfinished.clone() }, of)
         .and_then(|()| fs::rename(&unfinished, &complete).map_err(failed("rename the snapshot")));
     if made.is_err()
-        && let Err(error) = durable::remove_folder(&unfinished)
+        && let Err(error) = discard(host, fork.snapshot, &unfinished)
     {
         tracing::warn!(%error, path = %unfinished.display(), "cannot remove an unfinished snapshot");
     }
@@ -429,7 +435,7 @@ pub fn clean(host: &Host) {
             Some((plan.fork?.snapshot, *vm)).filter(|_| recorded.suspended && !recorded.ran)
         });
         let suspended: Vec<(VmId, VmId)> = suspended.collect();
-        let Core { snapshots: Snapshots { complete, busy }, vms, .. } = &mut *core;
+        let Core { snapshots: Snapshots { complete, busy, .. }, vms, .. } = &mut *core;
         // For an owner that has not left this host: whether it has run, and so has a disk of its own.
         let has_run = |vm: &VmId, since_ms: u64| {
             vms.get(vm)?.recorded.as_ref().filter(|_| since_ms == 0).map(|recorded| recorded.ran)
@@ -474,7 +480,7 @@ pub fn clean(host: &Host) {
     if !old.is_empty() {
         wake_forks(host, &mut host.core());
     }
-    drop_saved(host);
+    pool_copies::clean(host);
 }
 
 /// Removes a snapshot that is reserved, after keeping its disks if it has an owner. If they cannot be kept,
@@ -485,7 +491,7 @@ fn remove(host: &Host, id: VmId, owner: Option<VmId>) {
         host.core().snapshots.busy.remove(&id);
         return;
     }
-    if let Err(error) = durable::remove_folder(&folder_of(host, id)) {
+    if let Err(error) = discard(host, id, &folder_of(host, id)) {
         tracing::warn!(snapshot = %id, error = sentence(&error), "cannot remove a snapshot");
     }
     let mut core = host.core();

@@ -4,7 +4,6 @@
 //! The memory goes first. That makes room, and it tells the next agent to finish the job. Each disk then
 //! leaves the snapshot in one step, and the folder goes last.
 
-use std::cell::RefCell;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -68,21 +67,8 @@ pub(super) fn keep_disks(host: &Host, snapshot: VmId, owner: VmId) -> Result<(),
     })
 }
 
-/// Keeps all copies in a thin pool. They outlive a state folder that is lost or not mounted, and nothing
-/// shows then which of them belong to suspended VMs. `folder` is the missing folder of the snapshots.
-pub(super) fn keep_pool_copies(host: &Host, folder: &Path) -> Result<(), SnapshotError> {
-    let found = RefCell::new(Vec::new());
-    let is_needed = |copy: VmId| {
-        found.borrow_mut().push(copy);
-        true
-    };
-    host.volumes.drop_saved(&is_needed).map_err(SnapshotError::Volume)?;
-    let keep = |snapshot: VmId| keep_copy(host, &Saved { snapshot, folder: folder.to_owned() }, "", "");
-    found.take().into_iter().try_for_each(keep)
-}
-
 /// Turns a copy into a kept volume, unless it has left its snapshot already.
-fn keep_copy(host: &Host, saved: &Saved, name: &str, project: &str) -> Result<(), SnapshotError> {
+pub(super) fn keep_copy(host: &Host, saved: &Saved, name: &str, project: &str) -> Result<(), SnapshotError> {
     match host.volumes.open_saved(saved).map(drop) {
         Err(VolumeError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(()),
         opened => opened.map_err(SnapshotError::Volume)?,

@@ -1,0 +1,92 @@
+//! What an agent does at its start with the copies that it finds in the pool.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use blixard_agent::config::{Config, Settings};
+use blixard_agent::host::Host;
+use blixard_agent::observe::observe_host;
+use blixard_agent::server::Server;
+use blixard_agent::volume::Saved;
+use blixard_agent_api::AgentClient;
+use blixard_ipc::Listener;
+
+use super::{Loop, MIB, vm};
+
+/// An agent that has observed its host and starts nothing.
+fn start(folder: &Path, disk: &Loop) -> Host {
+    let (state, run) = (folder.join("state"), folder.join("run"));
+    for folder in [&state, &run] {
+        fs::create_dir_all(folder).unwrap();
+    }
+    let settings = Settings {
+        state: Some(state),
+        run: Some(run),
+        pool: Some(disk.disk.clone()),
+        no_cgroup: true,
+        node_uid: Some(nix::unistd::getuid().as_raw()),
+        ..Settings::default()
+    };
+    let (host, recorded) = Host::open(Config::new(settings, None).unwrap(), Ok(None)).unwrap();
+    observe_host(&host, recorded).unwrap();
+    host
+}
+
+/// Makes the copy for the snapshot `number`, which has this folder. Its size in MiB is its number.
+fn save(host: &Host, number: u64, folder: &str) -> Saved {
+    let saved = Saved { snapshot: vm(number), folder: host.config.state.join("snapshots").join(folder) };
+    fs::create_dir_all(&saved.folder).unwrap();
+    host.volumes.create(vm(1), number * MIB).unwrap();
+    host.volumes.save(vm(1), &saved).unwrap();
+    host.volumes.remove(vm(1)).unwrap();
+    saved
+}
+
+/// The sizes of the kept volumes in MiB. Checks that all of them stay.
+fn kept(host: &Host) -> Vec<u64> {
+    let kept = host.kept.list();
+    assert!(kept.iter().all(|volume| volume.stays), "{kept:?}");
+    kept.iter().map(|volume| volume.size_bytes / MIB).collect()
+}
+
+pub(super) fn missing(_: &Path, _: &Path) {
+    let (folder, disk) = (tempfile::tempdir().unwrap(), Loop::new(300 * MIB));
+    save(&start(folder.path(), &disk), 64, &format!("kept/{}", vm(64)));
+    fs::remove_dir_all(folder.path().join("state")).unwrap();
+    for _ in 0..2 {
+        assert_eq!(kept(&start(folder.path(), &disk)), [64]);
+    }
+}
+
+pub(super) fn older(_: &Path, _: &Path) {
+    let (folder, disk) = (tempfile::tempdir().unwrap(), Loop::new(300 * MIB));
+    let host = start(folder.path(), &disk);
+    let known = save(&host, 64, &format!("kept/{}", vm(64)));
+    let newer = save(&host, 68, &format!("kept/{}", vm(68)));
+    let interrupted = save(&host, 72, &format!("{}/{}.{}.new", host.boot_id, vm(72), vm(1)));
+    let rebooted = save(&host, 76, &format!("earlier-boot/{}", vm(76)));
+    drop(host);
+    fs::remove_dir(&newer.folder).unwrap();
+    for _ in 0..2 {
+        let host = start(folder.path(), &disk);
+        assert_eq!(kept(&host), [68]);
+        let is_there = [&known, &interrupted, &rebooted].map(|copy| host.volumes.open_saved(copy).is_ok());
+        assert_eq!(is_there, [true, false, false]);
+    }
+}
+
+pub(super) fn exported(_: &Path, _: &Path) {
+    let (folder, disk) = (tempfile::tempdir().unwrap(), Loop::new(300 * MIB));
+    // No VM has this volume, so the next agent lists it as kept.
+    start(folder.path(), &disk).volumes.create(vm(1), 64 * MIB).unwrap();
+    let host = Arc::new(start(folder.path(), &disk));
+    let socket = folder.path().join("agent.sock");
+    let listener = Listener::bind(&socket, 0o600).unwrap();
+    // Ends with the test's process, and does nothing after the export.
+    std::thread::spawn(move || Server::new(host).serve(&listener));
+    let export = AgentClient::new(&socket).export_volume(vm(1)).unwrap();
+    assert_eq!(kept(&start(folder.path(), &disk)), [64]);
+    drop(export);
+    assert_eq!(kept(&start(folder.path(), &disk)), [64]);
+}
