@@ -67,6 +67,7 @@ pub fn observe_host(host: &Host, recorded: BTreeMap<VmId, Recorded>) -> Result<(
         entry.observed.nic = recorded.as_ref().is_some_and(|k| k.nic);
         entry.interrupted = interrupted.contains(&vm);
         entry.recorded = recorded;
+        record_history(host, vm, &mut entry)?;
         if let Some(vmm) = &vmm {
             record_launched(host, vm, vmm, &mut entry)?;
         } else if ended_unseen(host, vm, entry.recorded.as_ref()) {
@@ -82,6 +83,18 @@ pub fn observe_host(host: &Host, recorded: BTreeMap<VmId, Recorded>) -> Result<(
         core.dirty.insert(vm);
         host.refresh(&mut core, vm);
     }
+    Ok(())
+}
+
+/// Records that a VM may have run if it has a disk although the ledger shows no start. Only a start creates a
+/// disk, so the ledger is older than the disk, which must be neither deleted nor replaced by a new copy.
+fn record_history(host: &Host, vm: VmId, entry: &mut Vm) -> Result<(), String> {
+    let has_disk = entry.observed.volume_bytes.is_some();
+    let is_older = |recorded: &Recorded| has_disk && !recorded.ran && recorded.begun.is_none();
+    let Some(recorded) = entry.recorded.clone().filter(is_older) else { return Ok(()) };
+    let with_history = Recorded { ran: true, ..recorded };
+    host.ledger.append(&with_history.admission(vm)).map_err(|e| sentence(&e))?;
+    entry.recorded = Some(with_history);
     Ok(())
 }
 

@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use blixard_agent_api::{ForkPlan, HostPlan, MountPlan, NamedVolumePlan, Phase, Run, Start, VmPlan};
 use blixard_tests::patience::Patience;
+use blixard_vmm_api::VmId;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::agent::{Agent, plan, read, vm, with_content, write};
 use super::volumes::{named, until_size, with};
 
-/// Suspends a fork of a VM with a volume. A user removes the VM and the volume, and the fork too if
-/// `is_removed`; otherwise the plan merely lacks it. Returns the folder of the snapshot.
-fn suspend_and_leave(agent: &Agent, is_removed: bool) -> PathBuf {
+/// Suspends a fork of a VM with a volume. Returns the fork, what else is planned, and the folder of the
+/// snapshot.
+fn suspend(agent: &Agent) -> (VmPlan, Vec<VmId>, PathBuf) {
     with_content(agent);
     let data = NamedVolumePlan { project: "shop".into(), ..named(1, "data") };
     let mounts = vec![MountPlan { volume: data.id, path: "/data".into(), read_only: false }];
@@ -33,10 +34,17 @@ fn suspend_and_leave(agent: &Agent, is_removed: bool) -> PathBuf {
     };
     agent.client.apply(with(&[&data], plan(2, &[a.clone(), warm.clone()]))).unwrap();
     agent.until_phase(warm.vm, Phase::Suspended);
-    let removed = [a.vm, data.id].into_iter().chain(is_removed.then_some(warm.vm)).collect();
+    (warm, vec![a.vm, data.id], agent.path(&format!("state/snapshots/kept/{snapshot}")))
+}
+
+/// Suspends such a fork. A user removes the VM and the volume, and the fork too if `is_removed`; otherwise
+/// the plan merely lacks it. Returns the folder of the snapshot.
+fn suspend_and_leave(agent: &Agent, is_removed: bool) -> PathBuf {
+    let (warm, mut removed, folder) = suspend(agent);
+    removed.extend(is_removed.then_some(warm.vm));
     agent.client.apply(HostPlan { removed, ..plan(3, &[]) }).unwrap();
     agent.until("gone", |report| report.vms.is_empty() && report.volumes.is_empty());
-    agent.path(&format!("state/snapshots/kept/{snapshot}"))
+    folder
 }
 
 fn until_deleted(agent: &Agent, folder: &Path) {
@@ -97,4 +105,31 @@ pub fn removed() {
     let folder = suspend_and_leave(&agent, true);
     until_deleted(&agent, &folder);
     assert_eq!(agent.client.observe(0, 0, 0).unwrap().kept, []);
+}
+
+pub fn older_ledger() {
+    let mut agent = Agent::new();
+    with_content(&agent);
+    let a = vm(1, "a");
+    agent.client.apply(plan(1, std::slice::from_ref(&a))).unwrap();
+    agent.until_phase(a.vm, Phase::Running);
+    let fork = Some(ForkPlan { of: a.vm, start: a.start, snapshot: vm(1000, "").vm });
+    let begun = VmPlan { fork, ..vm(2, "warm") };
+    let warm = VmPlan { start: Start(0), run: Run::Stopped { grace_ms: 0 }, ..begun.clone() };
+    agent.client.apply(plan(2, &[a.clone(), warm.clone()])).unwrap();
+    agent.until_phase(warm.vm, Phase::Suspended);
+    let backup = std::fs::read(agent.path("state/ledger")).unwrap();
+    agent.client.apply(plan(3, &[a.clone(), begun.clone()])).unwrap();
+    agent.until_phase(warm.vm, Phase::Running);
+    write(&agent, warm.vm, b"new");
+    let stopped = VmPlan { run: Run::Stopped { grace_ms: 20_000 }, ..begun };
+    agent.client.apply(plan(4, &[a.clone(), stopped])).unwrap();
+    agent.until_phase(warm.vm, Phase::Stopped);
+    agent.kill();
+    std::fs::write(agent.path("state/ledger"), backup).unwrap();
+    agent.start();
+    agent.client.apply(plan(5, &[a])).unwrap();
+    let kept = agent.until("gone", |report| report.vms.len() == 1).kept;
+    let found: Vec<_> = kept.iter().map(|disk| (disk.stays, read(&agent, disk.id))).collect();
+    assert_eq!(found, [(true, *b"new")]);
 }
