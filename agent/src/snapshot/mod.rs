@@ -27,15 +27,14 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use blixard_agent_api::{ForkPlan, Phase, SavedPlan, VmPlan};
 use blixard_vmm_api::VmId;
 
 use crate::cgroup::CgroupError;
 use crate::error::sentence;
-use crate::host::kept::is_expired;
-use crate::host::snapshots::{Complete, Snapshots};
+use crate::host::snapshots::{Check, Complete, Snapshots};
 use crate::host::{Core, Host};
 use crate::kept::KeptError;
 use crate::steps::SnapshotState;
@@ -52,9 +51,6 @@ mod pool_copies;
 
 pub use capture::{DiskCopy, copy_disks};
 pub use pool_copies::discard;
-
-/// How long a snapshot is kept that planned forks name but no longer need.
-const KEPT: Duration = Duration::from_secs(60);
 
 /// Largest size in bytes of the file that says since when a VM has not been planned.
 const SINCE_BYTES_MAX: usize = 64;
@@ -436,34 +432,16 @@ pub fn clean(host: &Host) {
         });
         let suspended: Vec<(VmId, VmId)> = suspended.collect();
         let Core { snapshots: Snapshots { complete, busy, .. }, vms, .. } = &mut *core;
-        // For an owner that has not left this host: whether it has run, and so has a disk of its own.
-        let has_run = |vm: &VmId, since_ms: u64| {
-            vms.get(vm)?.recorded.as_ref().filter(|_| since_ms == 0).map(|recorded| recorded.ran)
-        };
+        let has_run = |vm: VmId| vms.get(&vm)?.recorded.as_ref().map(|recorded| recorded.ran);
         let unnoted = |(id, vm): &(VmId, VmId)| {
             complete.get(id).is_some_and(|complete| complete.flushed && !complete.suspended.contains_key(vm))
         };
         let unnoted: Vec<(VmId, VmId)> = suspended.into_iter().filter(unnoted).collect();
-        let mut old = vec![];
+        let mut old: Vec<(VmId, Vec<VmId>)> = vec![];
         // Skip snapshots that a worker is busy with.
         for (id, complete) in complete.iter_mut().filter(|(id, _)| !busy.contains(id)) {
-            let mut owners = complete.suspended.iter().map(|(vm, since_ms)| (*vm, has_run(vm, *since_ms)));
-            let owner = owners.clone().find(|(_, ran)| *ran != Some(true)).map(|(vm, _)| vm);
-            // Until an owner has left, it is not known whether a user removed it.
-            let is_undecided = owners.any(|(_, ran)| ran == Some(false));
-            let may_return = owner.is_some()
-                && !is_crowded
-                && complete.suspended.values().any(|since_ms| !is_expired(*since_ms, now_ms));
-            match named.get(id) {
-                _ if complete.given_up => old.push((*id, owner)),
-                Some(true) => complete.used = now,
-                Some(false) if now.saturating_duration_since(complete.used) <= KEPT => {}
-                _ if is_undecided || may_return => {}
-                _ => {
-                    complete.given_up = owner.is_some();
-                    old.push((*id, owner));
-                }
-            }
+            let check = Check { is_needed: named.get(id).copied(), now, now_ms, is_crowded };
+            old.extend(complete.check(check, has_run).map(|owners| (*id, owners)));
         }
         busy.extend(old.iter().map(|(id, _)| *id));
         (old, unnoted)
@@ -474,8 +452,8 @@ pub fn clean(host: &Host) {
             tracing::warn!(snapshot = %id, %vm, %error, "cannot note the owner of a snapshot");
         }
     }
-    for (id, owner) in &old {
-        remove(host, *id, *owner);
+    for (id, owners) in &old {
+        remove(host, *id, owners);
     }
     if !old.is_empty() {
         wake_forks(host, &mut host.core());
@@ -485,8 +463,8 @@ pub fn clean(host: &Host) {
 
 /// Removes a snapshot that is reserved, after keeping its disks if it has an owner. If they cannot be kept,
 /// it stays listed: that protects its copies in a thin pool, and the next check of the host tries again.
-fn remove(host: &Host, id: VmId, owner: Option<VmId>) {
-    if let Some(Err(error)) = owner.map(|owner| orphans::keep_disks(host, id, owner)) {
+fn remove(host: &Host, id: VmId, owners: &[VmId]) {
+    if let Err(error) = orphans::keep_disks(host, id, owners) {
         tracing::warn!(snapshot = %id, error = sentence(&error), "cannot give up a snapshot");
         host.core().snapshots.busy.remove(&id);
         return;

@@ -43,6 +43,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_forgotten_suspended_vm_gives_up_only_its_memory_when_room_is_short", orphans::no_room),
     ("the_next_agent_keeps_the_disks_of_a_snapshot_that_was_being_given_up", orphans::interrupted),
     ("a_suspended_vm_that_a_user_removed_leaves_no_disks", orphans::removed),
+    ("a_suspended_vm_that_got_another_disk_leaves_no_disks_that_stay", orphans::replaced),
     ("the_disk_of_a_vm_is_kept_although_an_older_ledger_says_that_it_never_ran", orphans::older_ledger),
     ("a_stopped_vm_continues_from_a_suspended_fork_of_itself", forks::back),
     ("a_vm_that_was_being_copied_when_the_agent_died_continues", forks::interrupted),

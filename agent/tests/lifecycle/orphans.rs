@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use blixard_agent_api::{ForkPlan, HostPlan, MountPlan, NamedVolumePlan, Phase, Run, Start, VmPlan};
+use blixard_agent_api::{Epoch, ForkPlan, HostPlan, MountPlan, NamedVolumePlan, Phase, Run, Start, VmPlan};
 use blixard_tests::patience::Patience;
 use blixard_vmm_api::VmId;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -132,4 +132,18 @@ pub fn older_ledger() {
     let kept = agent.until("gone", |report| report.vms.len() == 1).kept;
     let found: Vec<_> = kept.iter().map(|disk| (disk.stays, read(&agent, disk.id))).collect();
     assert_eq!(found, [(true, *b"new")]);
+}
+
+pub fn replaced() {
+    let mut agent = Agent::new();
+    let (warm, removed, folder) = suspend(&agent);
+    let again = VmPlan { epoch: Epoch(2), project: warm.project, ..vm(2, "warm") };
+    agent.client.apply(HostPlan { removed, ..plan(3, &[again]) }).unwrap();
+    agent.until_phase(warm.vm, Phase::Running);
+    agent.kill();
+    // The next agent gives the snapshot up, as it would after seven days.
+    std::fs::remove_file(folder.join("memory")).unwrap();
+    agent.start();
+    until_deleted(&agent, &folder);
+    assert_eq!(agent.client.observe(0, 0, 0).unwrap().kept, []);
 }
