@@ -217,7 +217,8 @@ impl Core {
         self.planned.get(&id).filter(|_| !self.is_displaced(id)).is_some_and(|plan| {
             // A fork whose first start was interrupted gets a new copy.
             let forks_again = plan.epoch == recorded.epoch && plan.fork.is_some() && !recorded.ran;
-            plan.epoch > recorded.epoch || forks_again
+            // If the newer placement has a disk already, the ledger is from a backup, and this is that disk.
+            (plan.epoch > recorded.epoch && !plan.has_volume) || forks_again
         })
     }
 

@@ -74,6 +74,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("kept_volumes_make_room_when_there_is_none_the_oldest_first", kept::makes_room),
     ("the_disk_of_a_vm_that_the_cluster_forgot_never_makes_room", kept::forgotten),
     ("a_kept_disk_expires_only_after_the_node_says_that_it_was_replaced", kept::expires),
+    ("a_disk_does_not_expire_because_the_ledger_has_an_older_placement", kept::older_placement),
     ("a_refused_expiry_causes_no_report_that_would_make_the_node_ask_again", kept::expiry_fails),
     ("a_named_volume_expires_after_a_restore_of_it_and_not_after_one_of_the_cluster", kept::named_expires),
     ("disks_without_records_are_listed_attached_adopted_removed_and_given_back", kept::strays),

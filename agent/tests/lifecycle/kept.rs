@@ -174,6 +174,18 @@ pub fn expires() {
     assert!(kept(&agent).stays);
 }
 
+pub fn older_placement() {
+    let agent = Agent::new();
+    with_content(&agent);
+    let a = vm(1, "short");
+    agent.client.apply(plan(1, std::slice::from_ref(&a))).unwrap();
+    agent.until_phase(a.vm, Phase::Stopped);
+    // The cluster has seen a later placement run on this host, which the ledger does not know.
+    let later = VmPlan { epoch: Epoch(a.epoch.0 + 1), has_volume: true, ..a };
+    agent.client.apply(plan(2, &[later])).unwrap();
+    assert!(agent.until("kept", |report| !report.kept.is_empty()).kept[0].stays);
+}
+
 pub fn expiry_fails() {
     let agent = Agent::new();
     with_content(&agent);

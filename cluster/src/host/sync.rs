@@ -228,7 +228,8 @@ impl HostSync {
                 sending.spawn(self.clone().send(blob));
             }
             // A move changes the plan of the node that the VM has left, so a new report follows it.
-            let disks = replaced::find(&self.consensus.replica().state(), &seen.report);
+            let disks =
+                replaced::find(&self.consensus.replica().state(), self.consensus.node(), &seen.report);
             again |= !replaced::expire(self.agent.as_ref(), disks).await;
         }
     }
