@@ -159,9 +159,13 @@ fn leadership_reaches_the_requested_voter_even_if_another_one_is_elected_first()
 
 #[test]
 fn two_of_three_voters_continue_if_the_first_one_dies_while_the_others_are_promoted() {
+    let mut unfinished = 0;
     for seed in 1..=5 {
-        assert_eq!(change::run(seed), Ok(()), "seed {seed}");
+        let result = change::run(seed);
+        assert!(result.is_ok(), "seed {seed}: {result:?}");
+        unfinished += usize::from(result.unwrap());
     }
+    assert!(unfinished > 0, "in none of the runs did the first voter come back with two sets of voters");
 }
 
 #[test]
