@@ -234,6 +234,7 @@ pub fn scene<T>(
         let mut world = World::new(dice.fork(), trace.clone(), folder);
         form_at_once(&mut world, nodes).await?;
         let result = work(&mut world).await;
+        report_panic(&trace);
         trace.found().map_or(result, Err)
     })
     .map_err(|error| error.to_string())?
@@ -241,6 +242,11 @@ pub fn scene<T>(
 
 fn look(checks: &mut Checks, world: &World, trace: &Trace) {
     checks.look(world);
+    report_panic(trace);
+}
+
+/// Makes a panic of any task an error of the run.
+fn report_panic(trace: &Trace) {
     if let Some(panic) = PANIC.take() {
         trace.wrong(panic);
     }
