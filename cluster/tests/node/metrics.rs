@@ -277,6 +277,8 @@ fn unknown_http_methods_share_one_time_series() {
     for number in 0..20 {
         node.ask(&format!("X{number}"), "/v1/version", &[], b"");
     }
+    let own = node.get("/metrics").text().matches(r#"blixard_request_seconds_count{method="X"#).count();
+    assert_eq!(own, 0, "made-up methods that have a series of their own");
     let series = r#"blixard_request_seconds_count{method="other",route="/v1/version"}"#;
     assert_eq!(metric(&node, series), Some(20.0));
 }
