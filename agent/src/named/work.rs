@@ -64,7 +64,7 @@ fn write_record(host: &Host, id: VmId, unfinished: bool) -> Result<(), String> {
 }
 
 /// Finds the volumes that earlier agents recorded. `sizes` has the sizes of all volumes. Removes those that
-/// an agent was creating when it died, if the plan no longer lists them. It leaves the disks alone for which
+/// an agent was creating when it died, if the plan no longer lists them. It ignores each disk for which
 /// `is_of_vm` holds.
 ///
 /// # Errors

@@ -24,7 +24,7 @@ const LABEL_BYTES_MAX: usize = 4096;
 /// Longest name that a node accepts for a volume.
 const NAME_MAX: usize = 128;
 
-/// What the disks of a suspended VM are kept under. Plan and ledger have forgotten the VM by then.
+/// Describes a suspended VM for its kept disks, because plan and ledger have forgotten the VM by then.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Label {
     name: String,

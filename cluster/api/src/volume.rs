@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DEFAULT_PROJECT, VmId};
 
-/// A kept volume. Its node keeps it for some time, in case a user needs the data.
+/// A kept volume. Its node keeps it in case a user needs the data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeView {

@@ -59,7 +59,7 @@ impl Api {
     }
 
     /// Returns the trust with which a change of the authority begins. A change that is under way begins again
-    /// only if the key of its new authority is lost, because it could never end.
+    /// only if the key of its new authority is lost, because without that key it could never end.
     pub(super) async fn with_new_authority(&self, trust: &TrustRecord) -> Result<TrustRecord, Failure> {
         if trust.authorities.len() > 1 {
             let is_lost = match trust.authorities.last().and_then(Authority::sealing_key) {

@@ -66,7 +66,7 @@ impl Api {
             Err(failure) => findings.push(failed("agent", failure)),
         }
         findings.push(self.space_for_images());
-        // A lost sealing key comes second, because its repair is a rotation, which such a node never ends.
+        // A lost sealing key comes second: a rotation repairs it, and a node that is ahead cannot finish one.
         let authority = ahead.map(|identity| self.ahead_failure(&identity)).or(trust.err());
         findings.extend(authority.map(|failure| failed("authority", failure)));
         findings

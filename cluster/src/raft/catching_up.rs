@@ -34,7 +34,7 @@ const UNTIL: &str = "until";
 pub(super) struct Target(EntryId);
 
 impl Target {
-    /// Reads the target of this log. Each log has reached the default.
+    /// Reads the target of this log. Without one it is the default, which every log reaches.
     pub(super) fn read(log: &LogStore) -> Result<Self, LogError> {
         let read = || -> Result<Self, redb::Error> {
             let transaction = log.db().begin_read()?;

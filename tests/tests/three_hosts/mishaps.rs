@@ -199,7 +199,8 @@ fn folder_lost(disks: &mut Disks) {
     let leaving: Vec<_> = MOVE.into_iter().filter(|vm| hosts.place(0, vm) == Some(LAST)).collect();
     // The folder is moved away, as if it were not mounted.
     let lost = format!(
-        "systemctl stop blixard-node && cp -a {NODE}/raft /var/lib/blixard/backup && mv {NODE} /var/lib/blixard/away &&
+        "systemctl stop blixard-node && cp -a {NODE}/raft /var/lib/blixard/backup &&
+        mv {NODE} /var/lib/blixard/away &&
         systemctl start blixard-node"
     );
     hosts.sh(LAST, &lost).good();
@@ -217,7 +218,8 @@ fn folder_lost(disks: &mut Disks) {
     }
 
     let back = format!(
-        "systemctl stop blixard-node && rm -r {NODE} && mv /var/lib/blixard/away {NODE} && systemctl start blixard-node"
+        "systemctl stop blixard-node && rm -r {NODE} && mv /var/lib/blixard/away {NODE} && \
+         systemctl start blixard-node"
     );
     hosts.sh(LAST, &back).good();
     takes_part(LAST);

@@ -72,7 +72,8 @@ pub fn upgrade() {
     let token = hosts.blixard(0, &["cluster", "token", "create"]).good();
     let join = format!(
         "mkdir -m 777 /var/tmp/late && setpriv --reuid blixard --clear-groups --regid blixard \
-        /root/late --state /var/tmp/late --socket /var/tmp/late/sock --name late --address 10.77.0.2:7441 --join {}",
+        /root/late --state /var/tmp/late --socket /var/tmp/late/sock --name late \
+        --address 10.77.0.2:7441 --join {}",
         token.trim()
     );
     hosts.sh(1, "install -m 755 /root/now/blixard-node /root/late && chmod 711 /root").good();
