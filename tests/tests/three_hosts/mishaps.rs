@@ -139,6 +139,11 @@ fn agent_stopped(host: usize, disks: &Disks) {
     }
     hosts.sh(host, "systemctl kill -s CONT blixard-agent.service").good();
     takes_part(host);
+    // The node may have counted as up all the time. The agent has missed renewals, so it can freeze VMs until
+    // the node reaches it again.
+    hosts.until_there(host, &format!("! {{ {TOLD_LEASE_IS_OVER}; }}"));
+    let vm = mover_on(host);
+    hosts.until("exec is answered", || hosts.blixard(host, &["exec", vm, "true"]).code == 0);
     assert_eq!(lives(), before);
     disks.check(None);
     hosts.say("an agent was stopped for longer than a lease");
