@@ -216,7 +216,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     }
     drop(progress);
     context.output.note(&format!(
-        "the previous disk of {name} is kept for 7 days: blixard volume ls shows it, and blixard volume attach ID {name} brings it back"
+        "the previous disk of {name} is kept for up to 7 days: blixard volume ls shows it, and blixard volume attach ID {name} brings it back"
     ));
     let volumes = match found.1 {
         Some(snapshot) => names(snapshot.saved_volumes.iter()).map(|names| {

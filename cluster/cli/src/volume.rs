@@ -227,7 +227,7 @@ async fn restore(context: &Context, name: &str, snapshot: String) -> Result<u8, 
     let new = until_there(context, &new.id.to_string()).await;
     drop(progress);
     // The old volume is a kept disk by now, even if the copy has failed.
-    context.output.note("the old volume is kept for 7 days: blixard volume ls --kept");
+    context.output.note("the old volume is kept for up to 7 days: blixard volume ls --kept");
     let new = new?;
     created(context, &new, &new.name)
 }
