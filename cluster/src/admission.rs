@@ -11,7 +11,7 @@ use blixard_api::token::JoinToken;
 
 use crate::auth::authority::{self, NODE_VALID};
 use crate::auth::identity::{Identity, Keys, new_key};
-use crate::auth::{AuthError, random_hex, sealing};
+use crate::auth::{AuthError, random_hex, sealing, vouch};
 use crate::clock;
 use crate::raft::{Consensus, ProposeError};
 use crate::state::{Command, MemberCommand, Proposal, Refusal, TrustRecord};
@@ -31,7 +31,8 @@ pub enum AuthorityError {
 }
 
 /// Creates the cluster's certificate authority if there is none, and keys for this node, which has no
-/// identity that it can use. `folder` is the state folder.
+/// identity that it can use. `folder` is the state folder. The node's `previous` keys vouch for the new ones,
+/// because a node that joins may first get a state from before their announcement.
 ///
 /// # Errors
 /// See [`AuthorityError`].
@@ -40,6 +41,7 @@ pub async fn create_authority(
     folder: &Path,
     address: SocketAddr,
     bind: SocketAddr,
+    previous: Option<&Keys>,
 ) -> Result<Keys, AuthorityError> {
     let node = consensus.node();
     let known = consensus.replica().state().trust().map(|trust| sealing::opened(trust, folder));
@@ -59,7 +61,9 @@ pub async fn create_authority(
         }
     };
     let (key_pem, public) = new_key()?;
-    let certificate = authority::certify(&trust, node, &public, clock::now_ms(), NODE_VALID)?;
+    let vouched = previous.map(|keys| vouch::endorse(keys, node, &public)).transpose()?.unwrap_or_default();
+    let certificate =
+        authority::certify_vouched(&trust, node, &public, clock::now_ms(), NODE_VALID, &vouched)?;
     Ok(Keys {
         identity: Identity {
             cluster: trust.cluster.clone(),

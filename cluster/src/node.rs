@@ -177,7 +177,9 @@ async fn start<S: Storage>(
                 join_at_start(config, token, address, bind).await?.store_next(&config.state)?;
                 std::fs::remove_file(config.state.join(JOIN_KEY)).ok();
             } else {
-                create_authority(&consensus, &config.state, address, bind).await?.store(&config.state)?;
+                create_authority(&consensus, &config.state, address, bind, None)
+                    .await?
+                    .store(&config.state)?;
                 // The events so far, which the next start may not derive again.
                 let (replica, stopped) = (Arc::clone(consensus.replica()), CancellationToken::new());
                 stopped.cancel();

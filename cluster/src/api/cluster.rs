@@ -134,7 +134,8 @@ async fn init(api: &Shared, request: Request) -> Result<Response, Failure> {
         }
         None => check_address(wanted.address, bind).await?,
     }
-    let keys = create_authority(&api.consensus, &api.folder, wanted.address, bind).await?;
+    let previous = api.tls.as_ref().map(|tls| tls.keys());
+    let keys = create_authority(&api.consensus, &api.folder, wanted.address, bind, previous.as_ref()).await?;
     keys.store(&api.folder).map_err(|error| auth_failure(&error))?;
     api.restart.notify_one();
     let revision = api.consensus.replica().state().revision();
