@@ -21,7 +21,7 @@ use blixard_vmm_api::names::NameOptions;
 use serde::{Deserialize, Serialize};
 
 use crate::durable;
-use crate::host::projects::differ;
+use crate::record::projects_differ;
 
 /// Name of the file with the fields that all versions know.
 const FILE: &str = "plan.json";
@@ -142,7 +142,8 @@ impl NewerFields {
     pub fn replacing(self, stored: Option<&HostPlan>, plan: &HostPlan) -> Self {
         let Some(stored) = stored else { return self };
         let projects: BTreeMap<VmId, &str> = plan.vms.iter().map(|vm| (vm.vm, vm.project.as_str())).collect();
-        let leaves = |vm: &&VmPlan| projects.get(&vm.vm).is_none_or(|project| differ(project, &vm.project));
+        let leaves =
+            |vm: &&VmPlan| projects.get(&vm.vm).is_none_or(|project| projects_differ(project, &vm.project));
         let vms: BTreeSet<VmId> = stored.vms.iter().filter(leaves).map(|vm| vm.vm).collect();
         Self { given_up: (!vms.is_empty()).then_some((stored.generation, vms)), ..self }
     }

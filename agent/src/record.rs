@@ -12,6 +12,11 @@ use serde::{Deserialize, Serialize};
 /// this number.
 pub type Slot = u32;
 
+/// Whether both projects are known and differ. Older nodes name no project, and older agents stored none.
+pub fn projects_differ(one: &str, other: &str) -> bool {
+    !one.is_empty() && !other.is_empty() && one != other
+}
+
 /// One record of the ledger.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "record")]

@@ -8,8 +8,8 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::locks::ignore_poison;
 
 use super::named::NAMED_EPOCH;
-use super::projects::differ;
 use crate::error::refused;
+use crate::record::projects_differ;
 
 /// How long a volume that was replaced is kept, in milliseconds: seven days.
 const KEPT_MS: u64 = 7 * 24 * 3600 * 1000;
@@ -117,7 +117,7 @@ impl Kept {
     fn of(&self, vm: VmId, project: &str) -> Vec<KeptVolume> {
         let volumes = self.volumes();
         let of_it = volumes.values().filter(|(volume, state)| {
-            (volume.vm, *state) == (vm, State::Here) && !differ(&volume.project, project)
+            (volume.vm, *state) == (vm, State::Here) && !projects_differ(&volume.project, project)
         });
         of_it.map(|(volume, _)| volume.clone()).collect()
     }

@@ -7,8 +7,8 @@ use std::time::Instant;
 use blixard_agent_api::{Epoch, HostPlan, NamedVolumePlan, VmPlan, VolumeReport};
 use blixard_vmm_api::VmId;
 
-use super::projects::differ;
 use crate::disks;
+use crate::record::projects_differ;
 use crate::vm::Failing;
 use crate::volume_steps::{Known, Next, next};
 
@@ -68,7 +68,7 @@ impl Volume {
     /// Whether a volume of another project is planned under the id of this one, which must be kept first.
     fn is_displaced(&self) -> bool {
         let is_here = self.recorded || self.size_bytes.is_some();
-        is_here && self.plan.as_ref().is_some_and(|plan| differ(&self.project, &plan.project))
+        is_here && self.plan.as_ref().is_some_and(|plan| projects_differ(&self.project, &plan.project))
     }
 
     /// Its size, if VMs can use it.

@@ -7,12 +7,7 @@ use blixard_vmm_api::VmId;
 
 use super::{Core, Host};
 use crate::error::sentence;
-use crate::record::Recorded;
-
-/// Whether both projects are known and differ. Older nodes name no project, and older agents stored none.
-pub fn differ(one: &str, other: &str) -> bool {
-    !one.is_empty() && !other.is_empty() && one != other
-}
+use crate::record::{Recorded, projects_differ};
 
 impl Core {
     /// The record of a VM that has been admitted.
@@ -35,14 +30,14 @@ impl Core {
     /// Whether a VM of another project is planned under the id of this one, which must leave first.
     pub fn is_displaced(&self, vm: VmId) -> bool {
         let both = self.recorded(vm).zip(self.planned.get(&vm));
-        both.is_some_and(|(recorded, plan)| differ(&recorded.project, &plan.project))
+        both.is_some_and(|(recorded, plan)| projects_differ(&recorded.project, &plan.project))
     }
 
     /// The ids that a new plan lists as removed, without those whose disks must be kept. A user of another
     /// project may have created and removed something with the id of a disk that is still here. Older nodes
     /// do not name the projects of removed ids, so only the stored plan can show that.
     pub fn removed_by_owners(&self, plan: &HostPlan) -> Vec<VmId> {
-        let is_foreign = |vm: &&VmPlan| differ(self.recorded_project(vm.vm), &vm.project);
+        let is_foreign = |vm: &&VmPlan| projects_differ(self.recorded_project(vm.vm), &vm.project);
         let foreign: BTreeSet<VmId> = plan.vms.iter().filter(is_foreign).map(|vm| vm.vm).collect();
         let is_own = |id: &VmId| !foreign.contains(id) && !self.is_to_be_kept(*id);
         let is_of_other = |id: &VmId| {
@@ -54,7 +49,7 @@ impl Core {
     /// Whether this id has a disk of another project, or may get one before the stored plan is replaced.
     fn is_of_other_project(&self, id: VmId, project: &str) -> bool {
         let planned = self.planned_project(id).unwrap_or_default();
-        differ(self.recorded_project(id), project) || differ(planned, project)
+        projects_differ(self.recorded_project(id), project) || projects_differ(planned, project)
     }
 
     /// Whether the stored plan has given up the disk with this id, although no user removed it.

@@ -14,8 +14,8 @@ use blixard_vmm_api::VmId;
 use super::attach::{self, writer_of};
 use crate::disks::{self, Disk};
 use crate::error::{refused, sentence};
-use crate::host::projects::differ;
 use crate::host::{Core, Host};
+use crate::record::projects_differ;
 use crate::snapshot::{self, DiskCopy};
 use crate::volume::Saved;
 use crate::volume_steps::{Next, Step};
@@ -42,7 +42,7 @@ const END_TIME_MAX: Duration = Duration::from_secs(1);
 fn original(host: &Host, core: &Core, copy: VmId, of: VmId) -> Result<VmId, String> {
     // The copies for an export and a restore are not in the plan.
     let project = core.planned_project(copy).or_else(|| core.planned_project(of)).unwrap_or_default();
-    if differ(core.recorded_project(of), project) {
+    if projects_differ(core.recorded_project(of), project) {
         return Err(format!("its original {of} belongs to another project"));
     }
     if core.named.volumes.get(&of).is_some_and(|volume| volume.size_bytes.is_some()) || host.kept.contains(of)
