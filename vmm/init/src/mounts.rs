@@ -186,6 +186,17 @@ mod tests {
         output.status.success().then(|| path.trim().into())
     }
 
+    /// A process that another test starts has this test's open files until it executes its program.
+    fn unmount(path: &str) {
+        for _ in 0..100 {
+            match nix::mount::umount(path) {
+                Err(nix::errno::Errno::EBUSY) => std::thread::sleep(std::time::Duration::from_millis(100)),
+                unmounted => return unmounted.unwrap(),
+            }
+        }
+        panic!("{path} stays busy");
+    }
+
     #[test]
     fn a_real_disk_is_mounted_for_writing_and_then_for_reading_even_with_a_journal_to_replay() {
         // Only this thread sees the mounts below, and they end with it.
@@ -214,7 +225,7 @@ mod tests {
         volume.close().unwrap();
         assert!(std::fs::write(&file, "").is_err(), "it can no longer be written");
         drop(volume);
-        nix::mount::umount(path.as_str()).unwrap();
+        unmount(&path);
         let _detached = Command::new("losetup").arg("-d").arg(&disk).status();
 
         // Another process can take the device that `losetup` has just found.
@@ -229,7 +240,7 @@ mod tests {
         let mounted = mount_one(&MountConfig { read_only: true, ..config }, &disk).unwrap();
         assert!(mounted.is_none() && std::fs::write(&file, "").is_err());
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "guest");
-        nix::mount::umount(path.as_str()).unwrap();
+        unmount(&path);
         let _detached = Command::new("losetup").arg("-d").arg(&disk).status();
     }
 
