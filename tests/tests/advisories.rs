@@ -2,7 +2,7 @@
 //! of advisories is on a server that tests must not depend on.
 #![allow(clippy::unwrap_used)]
 
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::Command;
 
 /// Whether `make check` passes if `cargo deny check advisories` ends with this exit code.
@@ -14,9 +14,13 @@ fn check_passes(code: u8) -> bool {
         std::fs::write(&program, &script).unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
+    // In the source tree, make would record the time of this run as that of the real checks.
+    for name in ["Makefile", "tests"] {
+        symlink(format!("{}/../{name}", env!("CARGO_MANIFEST_DIR")), folder.path().join(name)).unwrap();
+    }
     let mut make = Command::new("make");
     make.args(["-s", "-o", "lint", "-o", "prerequisites-build", "check", "CARGO=cargo"])
-        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+        .current_dir(folder.path())
         .env_clear()
         .env("PATH", format!("{}:{}", folder.path().display(), std::env::var("PATH").unwrap()));
     make.output().unwrap().status.success()
