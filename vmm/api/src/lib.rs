@@ -10,7 +10,7 @@
 //! * [`identity`]: the identity that a restored or forked guest takes on
 //! * [`template`]: guests that have booted and wait to become a VM
 //! * [`names`]: how a guest resolves names; [`cloud_init`]: data for cloud-init
-//! * [`health`]: health checks of the workload
+//! * [`health`]: health checks of the workload; [`mask`]: hides secrets in their output and in that of jobs
 //! * [`streams`]: where the streams of a workload lead; [`output`]: the file that records its output
 //! * [`rate`]: rate limits of devices
 //! * [`errors`], [`hex`]: errors and bytes as text; [`locks`]: locks whose holder may have panicked
@@ -29,6 +29,7 @@ pub mod hex;
 pub mod id;
 pub mod identity;
 pub mod locks;
+pub mod mask;
 pub mod names;
 pub mod output;
 pub mod process_1;

@@ -36,13 +36,15 @@ pub struct Checks {
 }
 
 impl Checks {
-    /// Starts the checks. `report` is called with each change of the health.
+    /// Starts the checks. `report` is called with each change of the health. `mask` hides secrets in the
+    /// output of a check.
     ///
     /// # Errors
     /// The thread cannot be started.
     pub fn start(
         check: HealthCheck,
         children: Arc<Children>,
+        mask: impl Fn(&[u8]) -> Vec<u8> + Send + 'static,
         report: impl Fn(Health) + Send + 'static,
     ) -> io::Result<Arc<Self>> {
         let checks = Arc::new(Self { closed: Mutex::new(false), changed: Condvar::new() });
@@ -51,7 +53,7 @@ impl Checks {
         report(Health::starting());
         std::thread::Builder::new()
             .name("health".into())
-            .spawn(move || keeper.repeat(&check, begin, &children, &report))?;
+            .spawn(move || keeper.repeat(&check, begin, &children, &mask, &report))?;
         Ok(checks)
     }
 
@@ -65,7 +67,14 @@ impl Checks {
         ignore_poison(self.closed.lock())
     }
 
-    fn repeat(&self, check: &HealthCheck, begin: Instant, children: &Children, report: &dyn Fn(Health)) {
+    fn repeat(
+        &self,
+        check: &HealthCheck,
+        begin: Instant,
+        children: &Children,
+        mask: &dyn Fn(&[u8]) -> Vec<u8>,
+        report: &dyn Fn(Health),
+    ) {
         let mut tracker = HealthTracker::new(check, begin);
         let mut hangs: Option<PipeReader> = None;
         let interval = Duration::from_millis(check.interval_ms);
@@ -90,7 +99,7 @@ impl Checks {
                 return;
             }
             if let Some(state) = tracker.record(result.success, begun) {
-                report(Health { state, output: result.output });
+                report(Health { state, output: result.text(mask) });
             }
         }
     }
@@ -137,12 +146,24 @@ impl Checks {
 /// The result of one check.
 struct CheckResult {
     success: bool,
-    output: String,
+    output: Tail,
+    /// What init adds to the output; empty after a success.
+    note: String,
 }
 
 impl CheckResult {
-    fn failed(output: String) -> Self {
-        Self { success: false, output }
+    fn failed(note: String) -> Self {
+        Self { success: false, output: Tail::default(), note }
+    }
+
+    /// The output is masked without the note, because a killed check may end in the middle of a value.
+    fn text(&self, mask: &dyn Fn(&[u8]) -> Vec<u8>) -> String {
+        let mut bytes = mask(&self.output.0);
+        if bytes.last().is_some_and(|last| *last != b'\n') {
+            bytes.push(b'\n');
+        }
+        bytes.extend_from_slice(self.note.as_bytes());
+        String::from_utf8_lossy(&bytes).trim_end().to_owned()
     }
 }
 
@@ -179,11 +200,10 @@ impl Running {
             }
         }
         children.signal_group(self.pid, libc::SIGKILL);
-        tail.note(&format!("no end within {} ms", limit.as_millis()));
         if !has_ended(&self.ended, KILL_LIMIT) {
             *hangs = Some(self.ended);
         }
-        CheckResult::failed(tail.text())
+        CheckResult { success: false, output: tail, note: format!("no end within {} ms", limit.as_millis()) }
     }
 
     fn done(mut self, mut tail: Tail) -> CheckResult {
@@ -193,14 +213,12 @@ impl Running {
             left = left.saturating_sub(CHUNK);
         }
         let exit = self.exit.try_recv().unwrap_or(WorkloadExit::Signal(9));
-        match exit {
-            WorkloadExit::Code(0) => {}
-            WorkloadExit::Code(code) | WorkloadExit::NotStarted(code) => {
-                tail.note(&format!("exit code {code}"))
-            }
-            WorkloadExit::Signal(signal) => tail.note(&format!("ended by signal {signal}")),
-        }
-        CheckResult { success: exit == WorkloadExit::Code(0), output: tail.text() }
+        let note = match exit {
+            WorkloadExit::Code(0) => String::new(),
+            WorkloadExit::Code(code) | WorkloadExit::NotStarted(code) => format!("exit code {code}"),
+            WorkloadExit::Signal(signal) => format!("ended by signal {signal}"),
+        };
+        CheckResult { success: exit == WorkloadExit::Code(0), output: tail, note }
     }
 }
 
@@ -226,18 +244,6 @@ impl Tail {
             }
             Err(error) => crate::link::is_transient(&error),
         }
-    }
-
-    /// Adds a line by init.
-    fn note(&mut self, line: &str) {
-        if self.0.last().is_some_and(|last| *last != b'\n') {
-            self.0.push(b'\n');
-        }
-        self.0.extend_from_slice(line.as_bytes());
-    }
-
-    fn text(&self) -> String {
-        String::from_utf8_lossy(&self.0).trim_end().to_owned()
     }
 }
 
@@ -279,6 +285,7 @@ mod tests {
     use crate::children::tests::children;
 
     const LIMIT: Duration = Duration::from_secs(20);
+    const SECRET: &str = "value-of-a-secret";
 
     fn check(script: &str) -> HealthCheck {
         let args = ["/bin/sh", "-c", script].map(str::to_owned).into();
@@ -294,7 +301,8 @@ mod tests {
     fn start(check: HealthCheck) -> (Arc<Checks>, mpsc::Receiver<Health>) {
         let (send, reports) = mpsc::channel();
         let report = move |health| drop(send.send(health));
-        let checks = Checks::start(check, children(), report).unwrap();
+        let mask = |output: &[u8]| blixard_vmm_api::mask::mask(output, [SECRET.as_bytes()]);
+        let checks = Checks::start(check, children(), mask, report).unwrap();
         assert_eq!(reports.recv_timeout(LIMIT).unwrap(), Health::starting());
         (checks, reports)
     }
@@ -338,6 +346,16 @@ mod tests {
         std::fs::remove_file(&flag).unwrap();
         assert_eq!(reports.recv_timeout(LIMIT).unwrap().state, HealthState::Healthy);
         checks.close();
+    }
+
+    #[test]
+    fn a_secret_is_masked_in_the_output_also_where_that_is_cut() {
+        // Of the first value only the last 6 bytes are kept.
+        let dots = ".".repeat(OUTPUT_MAX - 6 - SECRET.len() - ".value".len());
+        let (checks, reports) = start(check(&format!("printf %s {SECRET}{dots}{SECRET}.value; exit 1")));
+        let ill = reports.recv_timeout(LIMIT).unwrap();
+        checks.close();
+        assert_eq!(ill.output, format!("***{dots}***.***\nexit code 1"));
     }
 
     #[test]

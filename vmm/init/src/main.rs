@@ -282,7 +282,9 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     if let (Some(check), Some(link)) = (config.health, &guest.link) {
         let link = Arc::clone(link);
         let report = move |health| link.report(LinkRecord::Health(health));
-        let checks = Checks::start(check, Arc::clone(&children), report);
+        let executor = Arc::clone(&executor);
+        let mask = move |output: &[u8]| executor.secrets.mask(output);
+        let checks = Checks::start(check, Arc::clone(&children), mask, report);
         guest.checks = Some(checks.map_err(Problem::Thread)?);
     }
     if let Some(link) = &guest.link {

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use blixard_vmm_api::guest::GuestConfig;
 use blixard_vmm_api::guest::secret::{FOLDER, SECRETS_WORD, Secret};
 use blixard_vmm_api::locks::ignore_poison;
+use blixard_vmm_api::mask::mask;
 use nix::mount::{MsFlags, mount};
 
 use crate::workload::{self, Event};
@@ -27,6 +28,8 @@ const QUIET_TIME: Duration = Duration::from_secs(5);
 const FILE_MODE: u32 = 0o444;
 /// Name of a file until it is complete. No secret has a name that begins with a dot.
 const UNFINISHED: &str = ".new";
+/// Most bytes of replaced values that are still masked. The oldest are forgotten first.
+const EARLIER_BYTES_MAX: usize = 1 << 20;
 
 /// Why the workload does not get its secrets.
 #[derive(Debug, thiserror::Error)]
@@ -57,6 +60,22 @@ struct State {
     /// Clients wait, because the workload has not started yet.
     holds_clients: bool,
     stage: Stage,
+    /// The present values, and then those that they have replaced, the newest first.
+    values: Vec<Vec<u8>>,
+}
+
+impl State {
+    fn remember(&mut self, secrets: &[Secret]) {
+        let mut values: Vec<Vec<u8>> = secrets.iter().map(|secret| secret.value.clone()).collect();
+        let mut bytes = 0;
+        for earlier in self.values.drain(..) {
+            if secrets.iter().all(|secret| secret.value != earlier) {
+                bytes += earlier.len();
+                values.extend((bytes <= EARLIER_BYTES_MAX).then_some(earlier));
+            }
+        }
+        self.values = values;
+    }
 }
 
 #[derive(Default)]
@@ -88,7 +107,7 @@ impl Secrets {
 
     /// Accepts secrets from now on. Clients wait until [`Self::admit_clients`].
     pub fn expect(&self) {
-        *self.lock() = State { holds_clients: true, stage: Stage::Awaited };
+        *self.lock() = State { holds_clients: true, stage: Stage::Awaited, values: Vec::new() };
     }
 
     /// Releases the clients that wait for the start of the workload.
@@ -111,6 +130,14 @@ impl Secrets {
         }
     }
 
+    /// Masks the values that the guest has or had in the output of a health check.
+    pub fn mask(&self, output: &[u8]) -> Vec<u8> {
+        // The variables keep their first values, however many have followed.
+        let variables = self.variables();
+        let state = self.lock();
+        mask(output, state.values.iter().map(Vec::as_slice).chain(variables.values().map(String::as_bytes)))
+    }
+
     /// Takes the current values of all secrets. Returns the indexes of the variables whose values in the
     /// workload are outdated.
     ///
@@ -118,6 +145,7 @@ impl Secrets {
     /// See [`SecretsError`].
     pub fn receive(&self, secrets: Vec<Secret>) -> Result<Vec<u8>, SecretsError> {
         let mut state = self.lock();
+        state.remember(&secrets);
         match &state.stage {
             Stage::Unexpected => Err(SecretsError::Unexpected),
             Stage::Installed(installed) => installed.update(&secrets),
@@ -335,6 +363,20 @@ mod tests {
         assert_eq!(std::fs::read(folder.path().join("key")).unwrap(), b"three");
         assert!(matches!(events.try_iter().collect::<Vec<_>>()[..], [Event::Signal(1)]));
         assert_eq!(executor.secrets.variables()["PASSWORD"], "two");
+    }
+
+    #[test]
+    fn replaced_values_are_masked_up_to_a_limit_and_those_of_variables_always() {
+        let (executor, folder) = (awaiting(), tempfile::tempdir().unwrap());
+        send(&executor, b"first", b"second");
+        let _events = install(&executor, folder.path());
+        send(&executor, b"third", b"fourth");
+        let masked = || executor.secrets.mask(b"first second third fourth fifth");
+        assert_eq!(masked(), b"*** *** *** *** fifth");
+        for byte in b'A'..=b'Z' {
+            send(&executor, &vec![byte; EARLIER_BYTES_MAX / 20], b"fourth");
+        }
+        assert_eq!(masked(), b"first *** third *** fifth");
     }
 
     #[test]
