@@ -304,10 +304,12 @@ async fn start<S: Storage>(
         name: config.name.clone(),
         labels: config.labels.clone(),
     };
-    driver.start("socket for names", |stop| serve::serve(for_names, api::names::router(api), stop));
+    driver.start("socket for names", |stop| {
+        serve::serve(for_names, api::names::router(Arc::clone(&api)), stop)
+    });
     driver.start("API socket", |stop| serve::tuned(unix, router, config.tuning.clone(), stop));
     driver.start("hooks", |stop| hooks::follow::run(hooks, consensus.clone(), &config.state, stop));
-    driver.start("host sync", |stop| sync.run(stop));
+    driver.start("host sync", |stop| sync.run(api, stop));
     driver.start("resolvers", |stop| resolvers::follow(looks, names, config.tuning.clone(), stop));
     driver.start("identity", |stop| keeper.run(stop));
     driver.start("membership", |stop| membership::run(consensus.clone(), stop));

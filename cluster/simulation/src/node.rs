@@ -160,7 +160,8 @@ impl Node {
             restart: Arc::default(),
             stop: stop.clone(),
         };
-        let api = api::router(Arc::new(api), Arc::default());
+        let shared = Arc::new(api);
+        let api = api::router(Arc::clone(&shared), Arc::default());
         let (host, runs) = (Arc::clone(&machine.host), Arc::clone(&alive));
         let hold = move |lease| {
             if runs.load(Ordering::SeqCst) {
@@ -172,7 +173,7 @@ impl Node {
         tokio::spawn(lease_file::pass_on(source, reports, "this boot".into(), hold, stop.clone()));
         let names = NameService { names: watch::Sender::new(Names::default()), file: None };
         let sync = HostSync { agent, consensus: consensus.clone(), blobs, local, names };
-        tokio::spawn(sync.run(stop.clone()));
+        tokio::spawn(sync.run(shared, stop.clone()));
         tokio::spawn(membership::run(consensus.clone(), stop.clone()));
         tokio::spawn(upkeep::run(consensus.clone(), stop.clone()));
         tokio::spawn(heartbeats::beat(consensus.clone(), stop.clone()));

@@ -6,6 +6,7 @@
 //! * `quotas`, `networks`, `applications`: what belongs to projects; `items`: how it is listed and read
 //! * `jobs`: jobs and their runs
 //! * `secrets`, `secret_keys`, `secret_delivery`: secrets, and how they reach nodes and guests
+//! * `secret_mask`: masks secrets in the output of jobs and health checks
 //! * `hooks`: the hooks that have to agree to a request
 //! * `placement`: placement of VMs, and operators' settings for nodes
 //! * `streams`, `logs`, `websocket`, `watch`: long-running answers
@@ -77,6 +78,7 @@ mod request_log;
 mod save;
 pub(crate) mod secret_delivery;
 mod secret_keys;
+mod secret_mask;
 mod secrets;
 pub(crate) mod serve;
 mod server;

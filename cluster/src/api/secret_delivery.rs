@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::error::Failure;
+use super::secret_mask::SentValues;
 use super::{Api, Shared};
 use crate::state::VmRecord;
 use crate::state::secret::SecretRecord;
@@ -59,6 +60,8 @@ pub struct Deliveries {
     attempts: Mutex<BTreeMap<VmId, Attempt>>,
     /// Notified after each attempt.
     noted: Notify,
+    /// The values that the guests may print.
+    pub(crate) sent: SentValues,
 }
 
 impl Deliveries {

@@ -2,6 +2,7 @@
 //! removed.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{StatusCode, Uri};
@@ -14,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::error::Failure;
 use crate::api::{Shared, logs};
 use crate::state::job::OUTPUT_MAX;
-use crate::state::{Command, JobCommand, NodeId, State};
+use crate::state::{Command, JobCommand, NodeId, State, VmRecord};
 
 /// Longest time between two rounds.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
@@ -32,7 +33,7 @@ struct Ended {
     job: VmId,
     run: u64,
     attempt: u32,
-    vm: VmId,
+    vm: Arc<VmRecord>,
 }
 
 fn ended_on(state: &State, node: NodeId) -> Vec<Ended> {
@@ -40,7 +41,12 @@ fn ended_on(state: &State, node: NodeId) -> Vec<Ended> {
     let ended = runs.filter_map(|(job, run)| {
         let vm = state.vm(run.vm?).filter(|vm| vm.node == node && vm.is_over())?;
         let is_running = run.run.phase == RunPhase::Running;
-        is_running.then_some(Ended { job, run: run.run.number, attempt: run.run.attempts, vm: vm.id })
+        is_running.then_some(Ended {
+            job,
+            run: run.run.number,
+            attempt: run.run.attempts,
+            vm: Arc::clone(vm),
+        })
     });
     ended.collect()
 }
@@ -64,9 +70,13 @@ pub async fn run(api: Shared, stop: CancellationToken) {
     stop.run_until_cancelled(work).await;
 }
 
-async fn record(api: &Shared, Ended { job, run, attempt, vm }: Ended) {
+async fn record(api: &Shared, Ended { job, run, attempt, vm: ended }: Ended) {
+    let vm = ended.id;
     let output = match logs::here(Shared::clone(api), vm, &Uri::from_static(LAST_LINES)).await {
-        Ok(response) => Some(last(response).await),
+        Ok(response) => {
+            let (bytes, is_cut) = last(response).await;
+            Some(text(&api.mask_job_output(&ended, bytes).await, is_cut))
+        }
         // It has none.
         Err(Failure { status: StatusCode::NOT_FOUND | StatusCode::CONFLICT, .. }) => None,
         // The agent may answer in the next round. If it does not, the leader ends the run without output.
@@ -80,8 +90,8 @@ async fn record(api: &Shared, Ended { job, run, attempt, vm }: Ended) {
     }
 }
 
-/// The last output of a response, as far as it arrives in time.
-async fn last(response: Response) -> String {
+/// The last output of a response, as far as it arrives in time, and whether its beginning is cut off.
+async fn last(response: Response) -> (Vec<u8>, bool) {
     let mut parts = response.into_body().into_data_stream();
     let (mut kept, mut is_cut) = (VecDeque::new(), false);
     let reading = async {
@@ -94,7 +104,7 @@ async fn last(response: Response) -> String {
     };
     // What has arrived until then is better than nothing.
     let _ = tokio::time::timeout(READ_TIME_MAX, reading).await;
-    text(&Vec::from(kept), is_cut)
+    (Vec::from(kept), is_cut)
 }
 
 /// At most [`OUTPUT_MAX`] bytes of text. If its beginning is cut off, it begins with a whole line.
@@ -118,7 +128,10 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_last_whole_lines_of_output_are_kept() {
-        let output = async |text: String| last(Body::from(text).into_response()).await;
+        let output = async |all: String| {
+            let (bytes, is_cut) = last(Body::from(all).into_response()).await;
+            text(&bytes, is_cut)
+        };
         assert_eq!(output("a\nb".into()).await, "a\nb");
         let kept = output("first line\n".repeat(10_000) + "end\n").await;
         assert!(kept.len() <= OUTPUT_MAX && kept.len() > OUTPUT_MAX - 20, "{}", kept.len());

@@ -58,6 +58,7 @@ fn wanted(state: &State, node: NodeId, seen: &Seen) -> Vec<Wanted> {
 /// Keeps the secrets of this host's guests up to date until `stop`.
 pub async fn run(api: Shared, stop: CancellationToken) {
     let api = &*api;
+    api.secrets.sent.begin(api.consensus.clock().now_ms());
     let (mut revisions, mut reports) = (api.consensus.replica().revisions(), api.local.changes());
     let work = async {
         let (mut under_way, mut busy) = (FuturesUnordered::new(), Vec::new());
@@ -66,6 +67,7 @@ pub async fn run(api: Shared, stop: CancellationToken) {
             if due.is_empty() || looked.elapsed() >= LOOK_AGAIN {
                 revisions.mark_unchanged();
                 reports.mark_unchanged();
+                api.secrets.sent.forget_others(&api.consensus.replica().state(), api.consensus.node());
                 let all = api.local.host().seen.map_or_else(Vec::new, |seen| {
                     wanted(&api.consensus.replica().state(), api.consensus.node(), &seen)
                 });
@@ -112,6 +114,7 @@ async fn deliver(api: &Api, wanted: &Wanted) -> Result<Vec<u8>, String> {
             is_last: index + 1 == wanted.secrets.len(),
             value: api.open_secret(record).await?,
         };
+        api.secrets.sent.remember(wanted.vm, record);
         request.extend(Frame::Secret(secret).encode(|_| None).ok_or("a secret is too long")?);
     }
     let stream = api.descriptor(wanted.vm, Kind::Exec).await.map_err(|failure| failure.body.message)?;

@@ -20,6 +20,7 @@ use blixard_api::health::Health;
 use blixard_api::placement::Arch;
 use blixard_api::vm::{Desired, Phase};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -66,6 +67,12 @@ pub struct HostSync {
     pub names: NameService,
 }
 
+/// Hides secrets in the output of health checks.
+pub trait HealthMask: Send + Sync {
+    /// Returns what the state may store of this output of a VM.
+    fn mask_health(&self, vm: VmId, output: String) -> BoxFuture<'_, String>;
+}
+
 /// A pause that doubles up to a limit.
 struct Backoff(Duration);
 
@@ -82,10 +89,11 @@ impl Backoff {
 
 impl HostSync {
     /// Runs until `stop`.
-    pub async fn run(self, stop: CancellationToken) {
+    pub async fn run(self, mask: Arc<dyn HealthMask>, stop: CancellationToken) {
         let feed = ReplicaFeed::new(self.consensus.clone());
         let tell = agent_trouble::report(&self.consensus, &self.local, self.agent.as_ref());
-        let all = async { tokio::join!(self.send_plans(feed), self.watch_reports(), self.record(), tell) };
+        let all =
+            async { tokio::join!(self.send_plans(feed), self.watch_reports(), self.record(&mask), tell) };
         stop.run_until_cancelled(all).await;
     }
 
@@ -179,7 +187,7 @@ impl HostSync {
         }
     }
 
-    async fn record(&self) {
+    async fn record(&self, mask: &Arc<dyn HealthMask>) {
         let mut hosts = self.local.changes();
         let mut sending: JoinSet<(BlobRef, bool)> = JoinSet::new();
         let mut copies = Copies::default();
@@ -211,7 +219,7 @@ impl HostSync {
             again = false;
             let Some(seen) = hosts.borrow_and_update().seen.clone() else { continue };
             let news = news(&self.consensus.replica().state(), self.consensus.node(), &seen.report);
-            let results = futures::stream::iter(news).map(|command| self.propose(command));
+            let results = futures::stream::iter(news).map(|command| self.propose(command, Arc::clone(mask)));
             let all_done = results.buffer_unordered(PROPOSALS_AT_ONCE).fold(true, async |a, b| a && b).await;
             again |= !all_done;
             for blob in copies.next(&seen.report.missing, Instant::now()) {
@@ -224,7 +232,12 @@ impl HostSync {
         }
     }
 
-    async fn propose(&self, command: Command) -> bool {
+    async fn propose(&self, mut command: Command, mask: Arc<dyn HealthMask>) -> bool {
+        if let Command::RecordReport { id, observed, .. } = &mut command
+            && let Some(health) = &mut observed.health
+        {
+            health.output = mask.mask_health(*id, std::mem::take(&mut health.output)).await;
+        }
         let kind = command.kind();
         let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key: None, by: None, command };
         match self.consensus.propose(proposal).await {

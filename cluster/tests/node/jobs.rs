@@ -8,17 +8,17 @@ use serde_json::{Value, json};
 
 use crate::common::{Node, VMS, id, image, kernel, tar};
 
-const JOBS: &str = "/v1/projects/default/jobs";
+pub const JOBS: &str = "/v1/projects/default/jobs";
 
 fn job(number: u128, name: &str, settings: Value) -> Value {
     json!({"id": id(number), "name": name, "spec": {"image": "img"}, "settings": settings})
 }
 
 /// Waits for the VM of a run, lets its workload write `output`, and end with this code.
-fn finish(node: &Node, agent: &SimAgent, vm: &str, output: &str, code: u8) {
+pub fn finish(node: &Node, agent: &SimAgent, vm: &str, output: &str, code: u8) {
     let path = format!("{VMS}/{vm}");
     node.until("the VM of the run exists", || node.get(&path).status == 200);
-    let view = node.get(&format!("{path}?wait=ready&timeout_ms=20000")).json();
+    let view = node.get(&format!("{path}?wait=running&timeout_ms=20000")).json();
     let vm = view["id"].as_str().unwrap().parse().unwrap();
     let mut log = tempfile::tempfile().unwrap();
     std::io::Write::write_all(&mut log, output.as_bytes()).unwrap();

@@ -37,6 +37,7 @@ mod refusals;
 mod release;
 mod repetitions;
 mod rights;
+mod secret_masks;
 mod secrets;
 mod settings;
 mod streams;

@@ -10,21 +10,21 @@ use serde_json::{Value, json};
 use crate::common::three::{founder_with_agent, join_token, joined, without_agents};
 use crate::common::{Answer, Node, VMS, create, id};
 
-const SECRETS: &str = "/v1/projects/default/secrets";
-const VALUE: &str = "known-value-of-a-secret";
+pub const SECRETS: &str = "/v1/projects/default/secrets";
+pub const VALUE: &str = "known-value-of-a-secret";
 
 fn put(node: &Node, name: &str, headers: &[(&str, &str)], value: &str) -> Answer {
     node.ask("PUT", &format!("{SECRETS}/{name}"), headers, value.as_bytes())
 }
 
 /// Sets a secret and returns the name of its key.
-fn set(node: &Node, name: &str, value: &str) -> String {
+pub fn set(node: &Node, name: &str, value: &str) -> String {
     let answer = put(node, name, &[("Idempotency-Key", &format!("{name}-{}", value.len()))], value);
     assert_eq!(answer.status, 200, "{}", answer.text());
     answer.json()["key"].as_str().unwrap().to_owned()
 }
 
-fn with_secrets(secrets: Value) -> Value {
+pub fn with_secrets(secrets: Value) -> Value {
     let mut request = create(1, "web");
     request["attachments"] = json!({ "secrets": secrets });
     request

@@ -32,11 +32,16 @@ pub fn secrets() {
         trap note HUP; note; while :; do sleep 1 & wait $!; done";
     let options =
         ["--secret", "key", "--secret", "password=PASSWORD", "--secret-signal", "HUP", "--disk", "64M"];
-    host.run("secrets", &options, "busybox", &["sh", "-c", script]);
+    // The search at the end covers what the cluster stores of this output.
+    let check = ["--health-cmd", "cat /run/secrets/key; echo \" $PASSWORD\"", "--health-interval", "1s"];
+    host.run("secrets", &[options.as_slice(), check.as_slice()].concat(), "busybox", &["sh", "-c", script]);
     let both = ["sh", "-c", "cat /run/secrets/key; echo \" $PASSWORD\""];
     assert_eq!(host.exec("secrets", &both), format!("{KNOWN}-one {KNOWN}-two\n"));
     let seen = || host.blixard(&["exec", "secrets", "cat", "/seen"]).out;
     until("the workload has both", || seen() == "one two\n");
+
+    host.wait_for("healthy", "secrets").good();
+    assert_eq!(host.inspect("secrets")["health"]["output"], "*** ***");
 
     set("key", "three");
     until("the workload gets the signal", || seen() == "one two\nthree two\n");
