@@ -281,12 +281,16 @@
 //!   one version, with or without quotation marks, or `*` for any. The version 0 stands for a resource that
 //!   does not exist, and for a quota without limits.
 //! * An upload of an image or a kernel, and `POST /v1/tokens`, compare the version of what they replace.
-//! * Other `POST` requests to a list, changes of kept volumes, `images:pull`, `images:prune`,
-//!   `config:reload`, `node:join`, `cluster:init`, `cluster:join`, `cluster:transfer-leader` and
-//!   `cluster:rotate-secret-key` have no such resource. They refuse `If-Match` with 422.
-//! * The condition is checked in one step with the change. Only `:import` and `:restore` of a volume, and
-//!   `:fork` below feature level 13, check it before they begin.
-//! * Below feature level 13 only VMs and volumes have versions. Other changes with `If-Match` get 409.
+//! * The lists of VMs, named volumes, networks, jobs, images and join tokens have a version, which is the
+//!   `ETag` of their first page. Other `POST` requests to a list, `images:pull` and `images:prune` compare
+//!   it.
+//! * `node:join` and the actions of the cluster compare the version of the cluster. `config:reload` compares
+//!   that of its node. Kept volumes and join tokens have the version 1.
+//! * The condition is checked in one step with the change. Only `:import` and `:restore` of a volume, `:fork`
+//!   below feature level 13, `config:reload`, `node:join`, `cluster:init`, `cluster:transfer-leader` and
+//!   `cluster:rotate-secret-key` check it before they begin.
+//! * Below feature level 13 only VMs and volumes have versions, and below level 17 lists have none. Other
+//!   changes with `If-Match` get 409.
 #![forbid(unsafe_code)]
 
 pub mod application;

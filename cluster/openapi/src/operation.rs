@@ -155,9 +155,14 @@ impl Operation {
         self.shared(&["Idempotency-Key"]).fails(&[409])
     }
 
-    /// It is a change that takes an idempotency key and `If-Match`.
+    /// It is a change that takes `If-Match`.
+    pub fn conditional(self) -> Self {
+        self.shared(&["If-Match"]).fails(&[412])
+    }
+
+    /// It is a change that takes an idempotency key and `If-Match`, and whose responses have an `ETag`.
     pub fn changes(self) -> Self {
-        self.keyed().shared(&["If-Match"]).fails(&[412]).tagged()
+        self.keyed().conditional().tagged()
     }
 
     /// It needs no token, and has no rate limit.

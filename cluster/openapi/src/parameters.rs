@@ -68,7 +68,8 @@ pub fn shared() -> Value {
         header(
             "If-Match",
             json!({ "type": "string", "pattern": "^(\\*|[0-9]+|\"[0-9]+\")$" }),
-            "The `ETag` that the resource must have. `*` is any, and 0 means that it must not exist.",
+            "The `ETag` that the resource or the list must have. `*` is any, and 0 means that it must not \
+             exist.",
         ),
     ];
     all.into_iter().collect()
@@ -80,7 +81,7 @@ pub fn response_headers() -> Value {
     json!({
         "Blixard-Revision": header(number(0), "Revision of the state that the response is from."),
         "Blixard-Request-Id": header(string(), "Id of the request, also in the node's log."),
-        "ETag": header(string(), "Version of the resource, for `If-Match`."),
+        "ETag": header(string(), "Version of the resource, for `If-Match`. A list has it on its first page."),
         "Retry-After": header(number(0), "Seconds after which the request may succeed."),
     })
 }

@@ -74,6 +74,23 @@ fn descriptions_have_no_links_or_paths_of_rust() {
     assert!(raw.is_empty(), "{raw:#?}");
 }
 
+#[test]
+fn every_change_takes_if_match() {
+    let document = document();
+    let mut without = BTreeSet::new();
+    for methods in document["paths"].as_object().unwrap().values() {
+        for (method, operation) in methods.as_object().unwrap() {
+            let takes_it = strings(operation, "$ref").contains(&"#/components/parameters/If-Match");
+            if method != "get" && !(takes_it && operation["responses"]["412"].is_object()) {
+                without.insert(operation["operationId"].as_str().unwrap());
+            }
+        }
+    }
+    let no_changes =
+        ["execVmRaw", "openVmConsoleRaw", "exportVolume", "testClusterPolicies", "testProjectPolicies"];
+    assert_eq!(without, BTreeSet::from(no_changes));
+}
+
 /// Attributes of `utoipa` take only literals.
 #[test]
 fn ranges_are_those_of_the_constants() {

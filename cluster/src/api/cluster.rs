@@ -24,7 +24,7 @@ use crate::auth::{AuthError, sha256_hex, vouch};
 use crate::clock;
 use crate::errors::chain;
 use crate::state::{
-    Answer, Command, Key, MemberCommand, NodeFacts, NodeStatus, Refusal, Resource, feature_level,
+    Answer, Command, Expected, Key, MemberCommand, NodeFacts, NodeStatus, Refusal, Resource, feature_level,
 };
 
 /// Longest wait until another node leads.
@@ -70,9 +70,6 @@ pub async fn act(
     Path(verb): Path<String>,
     request: Request,
 ) -> Result<Response, Failure> {
-    if matches!(verb.as_str(), "init" | "join" | "transfer-leader" | "rotate-secret-key") {
-        conditions::refuse(request.headers())?;
-    }
     match verb.as_str() {
         "init" => init(&api, request).await,
         "join" => admit(&api, request).await,
@@ -122,10 +119,16 @@ fn changed(api: &Api, revision: u64) -> Response {
 async fn init(api: &Shared, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let (wanted, key, _) = mutate::begin(api, &parts, content, parse::<InitCluster>).await?;
-    api.change_identity(key, found(api, wanted)).await
+    let expected = conditions::expected(&parts.headers)?;
+    api.change_identity(key, found(api, wanted, expected)).await
 }
 
-async fn found(api: &Shared, wanted: InitCluster) -> Result<(u64, ClusterStatus), Failure> {
+async fn found(
+    api: &Shared,
+    wanted: InitCluster,
+    expected: Option<Expected>,
+) -> Result<(u64, ClusterStatus), Failure> {
+    api.check_now(expected, Resource::Cluster).await?;
     let bind = wanted.bind.unwrap_or(wanted.address);
     match api.identity_ahead().await {
         // Other voters would not accept the new identity. The addresses need no check: they are in use here.
@@ -167,6 +170,7 @@ async fn admit(api: &Api, request: Request) -> Result<Response, Failure> {
     let secret = secret.ok_or_else(|| Failure::unauthenticated("the secret of a join token is needed"))?;
     let token = sha256_hex(secret.as_bytes());
     api.know_join_token(&token).await?;
+    let expected = conditions::expected(request.headers())?;
     let applicant: Applicant = json(request).await?;
     check_name(&applicant.name, false).map_err(|form| Failure::field("name", "bad_format", form))?;
     if authority::public_key_bytes(&applicant.public_key).is_none() {
@@ -198,7 +202,8 @@ async fn admit(api: &Api, request: Request) -> Result<Response, Failure> {
         Ok(()) => {
             // A node that cannot sign must not use up the token.
             api.signing_trust().await?;
-            api.propose(None, Command::Member(Box::new(command))).await
+            let command = Command::Member(Box::new(command));
+            api.propose(None, conditions::only_if(expected, Resource::Cluster, command)).await
         }
         Err(refusal) => Err(refusal.into()),
     };
@@ -233,10 +238,16 @@ async fn admit(api: &Api, request: Request) -> Result<Response, Failure> {
 async fn transfer(api: &Api, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let (wanted, key, _) = mutate::begin(api, &parts, content, parse::<TransferLeader>).await?;
-    api.remembered(key, hand_over(api, wanted)).await
+    let expected = conditions::expected(&parts.headers)?;
+    api.remembered(key, hand_over(api, wanted, expected)).await
 }
 
-async fn hand_over(api: &Api, wanted: TransferLeader) -> Result<Response, Failure> {
+async fn hand_over(
+    api: &Api,
+    wanted: TransferLeader,
+    expected: Option<Expected>,
+) -> Result<Response, Failure> {
+    api.check_now(expected, Resource::Cluster).await?;
     let (voters, _) = api.consensus.standing();
     let to = match &wanted.to {
         Some(name) => {
@@ -306,13 +317,18 @@ pub async fn act_on_this(
     if verb != "join" {
         return Err(Failure::not_found(format!("there is no action {verb:?} for this node")).suggest(":join"));
     }
-    conditions::refuse(request.headers())?;
     let (parts, content) = request.into_parts();
     let (wanted, key, _) = mutate::begin(&api, &parts, content, parse::<JoinCluster>).await?;
-    api.change_identity(key, join_other(&api, wanted)).await
+    let expected = conditions::expected(&parts.headers)?;
+    api.change_identity(key, join_other(&api, wanted, expected)).await
 }
 
-async fn join_other(api: &Api, wanted: JoinCluster) -> Result<(u64, Admission), Failure> {
+async fn join_other(
+    api: &Api,
+    wanted: JoinCluster,
+    expected: Option<Expected>,
+) -> Result<(u64, Admission), Failure> {
+    api.check_now(expected, Resource::Cluster).await?;
     let token: JoinToken =
         wanted.token.parse().map_err(|error| Failure::field("token", "bad_format", format!("{error}")))?;
     let bind = wanted.bind.unwrap_or(wanted.address);

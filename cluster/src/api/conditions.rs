@@ -7,7 +7,8 @@ use serde::Serialize;
 
 use super::error::Failure;
 use super::{Api, answer};
-use crate::state::{Command, Expected, Resource, State};
+use crate::raft::ProposeError;
+use crate::state::{Answer, Command, Expected, Key, Resource, State};
 
 /// What `If-Match` asks for: `*`, or a version with or without quotation marks.
 ///
@@ -40,22 +41,33 @@ pub fn guarded(headers: &HeaderMap, resource: Resource, command: Command) -> Res
     Ok(only_if(expected(headers)?, resource, command))
 }
 
-/// Refuses `If-Match` on a change that has no resource with a version. The client relies on the condition, so
-/// it must not be ignored.
-///
-/// # Errors
-/// 422.
-pub fn refuse(headers: &HeaderMap) -> Result<(), Failure> {
-    if !headers.contains_key(header::IF_MATCH) {
-        return Ok(());
-    }
-    let text = "this request is not about a resource with an ETag";
-    Err(Failure::field("if-match", "unknown", text).suggest("send it without If-Match"))
+fn feature_level(state: &State) -> u32 {
+    state.cluster().map_or(0, |cluster| cluster.feature_level)
 }
 
-/// The version of a resource without a generation, if the cluster records it.
+/// Checks a condition against this state.
+///
+/// # Errors
+/// 412, or 409 if the resource has no version at the feature level of the cluster.
+pub fn check(state: &State, expected: Option<Expected>, resource: &Resource) -> Result<(), Failure> {
+    let Some(expected) = expected else { return Ok(()) };
+    let (needs, has) = (resource.level(), feature_level(state));
+    if has < needs {
+        return Err(ProposeError::Level { needs, has }.into());
+    }
+    Ok(state.check_version(resource, expected)?)
+}
+
+/// The version of a resource without a generation, if it has one at the feature level of the cluster.
 pub fn tag(state: &State, resource: &Resource) -> Option<u64> {
-    state.has_versions().then(|| state.version(resource))
+    (feature_level(state) >= resource.level()).then(|| state.version(resource))
+}
+
+/// The version of a whole list, for the page that begins `after` a name. Only the first page has it: the
+/// client may have missed changes of earlier pages, and each computation reads all members. Call it before
+/// the page is read, so that the version is never newer than what the client sees.
+pub fn list_tag(state: &State, list: &Resource, after: Option<&str>) -> Option<u64> {
+    if after.is_some() { None } else { tag(state, list) }
 }
 
 /// Adds the `ETag` for a version.
@@ -88,15 +100,37 @@ impl Api {
     /// Checks a condition against the leader's newest state, for a change whose command cannot carry it.
     ///
     /// # Errors
-    /// 412, or 503 if no leader can be asked.
+    /// As [`check`], or 503 if no leader can be asked.
     pub(super) async fn check_now(
         &self,
         expected: Option<Expected>,
         resource: Resource,
     ) -> Result<(), Failure> {
-        let Some(expected) = expected else { return Ok(()) };
+        if expected.is_none() {
+            return Ok(());
+        }
         self.catch_up().await?;
-        let checked = self.consensus.replica().state().check_version(&resource, expected);
-        Ok(checked?)
+        check(&self.consensus.replica().state(), expected, &resource)
+    }
+
+    /// Returns the kept answer if the request is a repetition. Otherwise checks its condition, so that no
+    /// hook or download runs in vain. The command must still carry the condition.
+    ///
+    /// # Errors
+    /// As [`Self::recall`] and [`Self::check_now`].
+    pub(super) async fn recall_or_check(
+        &self,
+        key: Option<&Key>,
+        expected: Option<Expected>,
+        resource: Resource,
+    ) -> Result<Option<(u64, Answer)>, Failure> {
+        if let Some(kept) = self.recall(key)? {
+            return Ok(Some(kept));
+        }
+        match self.check_now(expected, resource).await {
+            Ok(()) => Ok(None),
+            // An earlier attempt of this request may have changed the version. This node knows that by now.
+            Err(failure) => self.recall(key)?.map(Some).ok_or(failure),
+        }
     }
 }

@@ -85,7 +85,8 @@ pub async fn list<C: Content>(State(api): State<Shared>, request: Request) -> Re
     let records = C::all(&state).filter(|record| after.is_none_or(|after| record.name().as_str() > after));
     let Page { items, cursor, revision } = page(records, limit, state.revision(), |record| record.name());
     let views = Page { items: items.into_iter().map(|record| record.view()).collect(), cursor, revision };
-    Ok(answer(StatusCode::OK, revision, &views))
+    let version = if C::IS_IMAGE { conditions::list_tag(&state, &Resource::Images, after) } else { None };
+    Ok(conditions::tagged(answer(StatusCode::OK, revision, &views), version))
 }
 
 /// `GET /v1/images/{name}`, `GET /v1/kernels/{name}`

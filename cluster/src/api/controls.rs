@@ -15,6 +15,7 @@ use super::query::Parameters;
 use super::rates::Rates;
 use super::{Api, Shared, conditions, json, mutate};
 use crate::resilience::Breakers;
+use crate::state::{Expected, Resource};
 use crate::tuning::Live;
 
 /// Reads the settings again and applies them. It blocks.
@@ -41,18 +42,19 @@ pub struct Controls {
 pub async fn reload(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
     let (parts, _) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
-    conditions::refuse(&parts.headers)?;
+    let expected = conditions::expected(&parts.headers)?;
     // A reload affects one node, so a script may send the same key to all of them.
     let purpose = format!("reload-{}", api.consensus.node());
     let key = mutate::key(&parts, &[])?.map(|key| mutate::derived(&purpose, &key));
-    api.remembered(key, read_again(&api)).await
+    api.remembered(key, read_again(&api, expected)).await
 }
 
-async fn read_again(api: &Api) -> Result<Response, Failure> {
+async fn read_again(api: &Api, expected: Option<Expected>) -> Result<Response, Failure> {
     let reload = api.controls.reload.clone().ok_or_else(|| {
         Failure::conflict("this node was started without a file of settings")
             .suggest("start it with --config FILE")
     })?;
+    api.check_now(expected, Resource::Node(api.consensus.node())).await?;
     let result = tokio::task::spawn_blocking(move || reload()).await;
     let result = result.map_err(|error| Failure::internal(format!("cannot reload the settings: {error}")))?;
     let Changes { applied, refused } = result.map_err(|problems| {

@@ -1,6 +1,6 @@
 //! Images: further names, and the removal of those that no VM uses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::permit::Grant;
 use super::query::Parameters;
 use super::{Api, Shared, answer, body, conditions, kernels, mutate, pull};
 use crate::images::{Import, ImportFailure};
-use crate::state::{Command, ImageRecord, Key, Refusal, Resource, State as ClusterState};
+use crate::state::{Command, Expected, ImageRecord, Key, Refusal, Resource, State as ClusterState};
 
 pub(super) fn view(image: &ImageRecord) -> ImageView {
     ImageView {
@@ -91,7 +91,6 @@ pub async fn act(
     Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
-    conditions::refuse(request.headers())?;
     match verb.as_str() {
         "pull" => pull::pull(api, &caller, request).await,
         "prune" => prune(&api, request).await,
@@ -143,15 +142,32 @@ async fn prune(api: &Shared, request: Request) -> Result<Response, Failure> {
     let bytes = body::read(&parts.headers, content).await?;
     let wanted: PruneImages = body::parse(&bytes)?.complete()?;
     let key = mutate::key(&parts, &bytes)?.filter(|_| !wanted.dry_run);
-    api.remembered(key.clone(), remove_unused(api, key.as_ref(), wanted)).await
+    let expected = conditions::expected(&parts.headers)?;
+    api.remembered(key.clone(), remove_unused(api, key.as_ref(), expected, wanted)).await
 }
 
-async fn remove_unused(api: &Shared, key: Option<&Key>, wanted: PruneImages) -> Result<Response, Failure> {
+/// The first removal carries the condition, and changes the list. Each later one then requires that its image
+/// is still the one that was in that list.
+async fn remove_unused(
+    api: &Shared,
+    key: Option<&Key>,
+    expected: Option<Expected>,
+    wanted: PruneImages,
+) -> Result<Response, Failure> {
     api.catch_up().await?;
-    let unused = unused(&api.consensus.replica().state());
-    let mut chosen: Vec<ImageView> = unused.iter().map(|image| view(image)).collect();
+    let first = api.earlier_intent::<Vec<ImageView>>(key);
+    let (mut chosen, versions, mut has_begun) = {
+        let state = api.consensus.replica().state();
+        let has_begun = first.iter().flatten().any(|image| state.image(&image.name).is_none());
+        conditions::check(&state, expected.filter(|_| !has_begun), &Resource::Images)?;
+        let chosen: Vec<ImageView> = unused(&state).iter().map(|image| view(image)).collect();
+        let version = |name: &str| Expected::Version(state.version(&Resource::Image(name.to_owned())));
+        let versions: BTreeMap<String, Expected> =
+            chosen.iter().map(|image| (image.name.clone(), version(&image.name))).collect();
+        (chosen, versions, has_begun)
+    };
     let mut removed = Vec::new();
-    if let Some(first) = api.earlier_intent::<Vec<ImageView>>(key) {
+    if let Some(first) = first {
         chosen.retain(|image| first.iter().any(|one| one.name == image.name && one.digest == image.digest));
         let state = api.consensus.replica().state();
         removed.extend(first.into_iter().filter(|image| state.image(&image.name).is_none()));
@@ -160,8 +176,19 @@ async fn remove_unused(api: &Shared, key: Option<&Key>, wanted: PruneImages) -> 
     }
     for image in chosen {
         if !wanted.dry_run {
-            match api.propose_raw(None, Command::DeleteImage { name: image.name.clone() }).await? {
-                (_, Ok(done)) => sweep_after(api, &done),
+            let delete = Command::DeleteImage { name: image.name.clone() };
+            let command = if has_begun {
+                let seen = expected.and(versions.get(&image.name).copied());
+                conditions::only_if(seen, Resource::Image(image.name.clone()), delete)
+            } else {
+                conditions::only_if(expected, Resource::Images, delete)
+            };
+            match api.propose_raw(None, command).await? {
+                (_, Ok(done)) => {
+                    has_begun = true;
+                    sweep_after(api, &done);
+                }
+                (_, Err(Refusal::Version { .. })) if has_begun => continue,
                 // Meanwhile a VM was created from it, or a user removed it.
                 (_, Err(Refusal::InUse { .. } | Refusal::NoImage(_))) => continue,
                 (_, Err(refusal)) => return Err(refusal.into()),

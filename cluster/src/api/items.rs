@@ -18,7 +18,7 @@ use super::permit::Grant;
 use super::query::Parameters;
 use super::vms::Listing;
 use super::{Api, Shared, answer, conditions};
-use crate::state::State as ClusterState;
+use crate::state::{Resource, State as ClusterState};
 
 /// Default time of a read that waits, in milliseconds.
 const WAIT_MS: u64 = 60_000;
@@ -29,14 +29,17 @@ pub async fn list<T: Serialize + Item + Send>(
     Path(project): Path<String>,
     request: Request,
     has_labels: bool,
+    resource: fn(String) -> Resource,
     page: fn(&ClusterState, &str, &Listing) -> Page<T>,
 ) -> Result<Response, Failure> {
     let listing = api.listing(request.uri(), has_labels).await?;
     let grant = request.extensions().get::<Grant>().cloned();
     let grant = grant.ok_or_else(|| Failure::internal("the rights of the caller were not checked"))?;
+    let list = resource(project.clone());
+    let version = conditions::list_tag(&api.consensus.replica().state(), &list, listing.after.as_deref());
     let page =
         readable(&grant, listing, |listing| page(&api.consensus.replica().state(), &project, listing)).await;
-    Ok(answer(StatusCode::OK, page.revision, &page))
+    Ok(conditions::tagged(answer(StatusCode::OK, page.revision, &page), version))
 }
 
 /// An item of a list.

@@ -36,7 +36,7 @@ const DEADLINE_MS: std::ops::RangeInclusive<u64> = 1_000..=365 * 24 * 60 * 60 * 
 
 /// The routes for users.
 pub fn routes() -> Router<Shared> {
-    let list = get(|api, project, request| items::list(api, project, request, false, page));
+    let list = get(|api, project, request| items::list(api, project, request, false, Resource::Jobs, page));
     Router::new()
         .route("/v1/projects/{project}/jobs", list.post(create))
         .route("/v1/projects/{project}/jobs/{name}", get(read).put(replace).post(act).delete(delete))
@@ -103,7 +103,6 @@ async fn create(
     Extension(caller): Extension<Grant>,
     request: Request,
 ) -> Result<Response, Failure> {
-    conditions::refuse(request.headers())?;
     put(&api, &caller, &project, None, request).await
 }
 
@@ -133,7 +132,11 @@ async fn put(
     }
     let (key, expected) = (mutate::key(&parts, &bytes)?, conditions::expected(&parts.headers)?);
     let status = if name.is_some() { StatusCode::OK } else { StatusCode::CREATED };
-    if let Some((revision, kept)) = api.recall(key.as_ref())? {
+    let target = match &name {
+        Some(name) => Resource::Job(project.to_owned(), name.clone()),
+        None => Resource::Jobs(project.to_owned()),
+    };
+    if let Some((revision, kept)) = api.recall_or_check(key.as_ref(), expected, target.clone()).await? {
         return job_answer(api, status, revision, kept);
     }
     let mut new = match api.check_job(project, name.as_deref(), &bytes) {
@@ -152,8 +155,7 @@ async fn put(
     api.ensure_network(project, &new.spec).await?;
     // Preparing the image may have taken minutes.
     new.next_ms = next(&new.settings, api.consensus.clock().now_ms())?;
-    let job = Resource::Job(new.project.clone(), new.name.clone());
-    let command = conditions::only_if(expected, job, Command::Job(JobCommand::Put(Box::new(new))));
+    let command = conditions::only_if(expected, target, Command::Job(JobCommand::Put(Box::new(new))));
     let (revision, done) = api.propose(key, command).await?;
     job_answer(api, status, revision, done)
 }

@@ -270,7 +270,8 @@ fn split(request: Request, body: Body, revision: u64) -> (Request, Request<Body>
     *inner.method_mut() = request.method().clone();
     *inner.uri_mut() = request.uri().clone();
     let headers = inner.headers_mut();
-    for name in [header::CONNECTION, header::UPGRADE, HeaderName::from_static(IDEMPOTENCY_HEADER)] {
+    let key = HeaderName::from_static(IDEMPOTENCY_HEADER);
+    for name in [header::CONNECTION, header::UPGRADE, header::IF_MATCH, key] {
         if let Some(value) = request.headers().get(&name) {
             headers.insert(name, value.clone());
         }

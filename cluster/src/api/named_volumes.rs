@@ -19,13 +19,13 @@ use super::{Api, Shared, answer, body, conditions, items, mutate, validate, vms,
 use crate::scheduler::{self, Data, Decision, Size};
 use crate::state::records::labels_match;
 use crate::state::{
-    Answer, Command, NewVolume, NodeId, NodeStatus, State as ClusterState, VolumeCommand, VolumeRecord,
-    VolumeRefusal,
+    Answer, Command, NewVolume, NodeId, NodeStatus, Resource, State as ClusterState, VolumeCommand,
+    VolumeRecord, VolumeRefusal,
 };
 
 /// The routes for users.
 pub fn routes() -> Router<Shared> {
-    let list = get(|api, project, request| items::list(api, project, request, true, page));
+    let list = get(|api, project, request| items::list(api, project, request, true, Resource::Volumes, page));
     let read = get(|api, path, request| items::read(api, path, request, find_view, Some(missing)));
     Router::new()
         .route("/v1/projects/{project}/volumes", list.post(create))
@@ -38,7 +38,7 @@ async fn create(
     request: Request,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
-    conditions::refuse(&parts.headers)?;
+    let expected = conditions::expected(&parts.headers)?;
     let read = |bytes: &[u8]| {
         let mut parsed = body::parse::<CreateVolume>(bytes)?;
         if let Some(wanted) = &parsed.value {
@@ -50,13 +50,14 @@ async fn create(
     if let Some((revision, kept)) = kept {
         return api.volume_answer(StatusCode::CREATED, revision, kept);
     }
+    let list = Resource::Volumes(project.clone());
     let new = api.new_volume(project, wanted).await?;
     let node = node_of(&api.consensus.replica().state(), &new);
     api.check_not_kept(new.id, node).await?;
     if new.copy_of.is_some() && is_of_snapshot(&api.consensus.replica().state(), new.id) {
         return Err(VolumeRefusal::IdTaken(new.id).into());
     }
-    let command = Command::Volume(VolumeCommand::Create(Box::new(new)));
+    let command = conditions::only_if(expected, list, Command::Volume(VolumeCommand::Create(Box::new(new))));
     let (revision, done) = api.propose_volume(key, command).await?;
     api.volume_answer(StatusCode::CREATED, revision, done)
 }

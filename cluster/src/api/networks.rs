@@ -21,7 +21,7 @@ use super::{Api, Shared, body, conditions, items, json, mutate, validate, vms};
 use crate::state::apply::{DEFAULT_NETWORK, NO_NETWORK};
 use crate::state::apply_network::{overlap, show};
 use crate::state::{
-    Answer, Command, Key, NetworkCommand, NetworkRecord, NetworkRefusal, Refusal, Resource,
+    Answer, Command, Expected, Key, NetworkCommand, NetworkRecord, NetworkRefusal, Refusal, Resource,
     State as ClusterState,
 };
 use crate::subnet;
@@ -35,7 +35,8 @@ const TRIES_MAX: usize = 8;
 
 /// The routes for users.
 pub fn routes() -> Router<Shared> {
-    let list = get(|api, project, request| items::list(api, project, request, false, page));
+    let list =
+        get(|api, project, request| items::list(api, project, request, false, Resource::Networks, page));
     let read = get(|api, path, request| items::read(api, path, request, find, None));
     Router::new()
         .route("/v1/projects/{project}/networks", list.post(create))
@@ -71,7 +72,7 @@ async fn create(
     request: Request,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
-    conditions::refuse(&parts.headers)?;
+    let expected = conditions::expected(&parts.headers)?;
     let read = |bytes: &[u8]| {
         let mut parsed = body::parse::<CreateNetwork>(bytes)?;
         let mut wanted = Wanted::Size(PREFIX);
@@ -96,7 +97,7 @@ async fn create(
     if !matches!(wanted, Wanted::Size(PREFIX..)) {
         caller.need(Action::NetworkChooseAddresses)?;
     }
-    let (revision, done) = api.new_network(key, &full_name(&project, &name), wanted).await?;
+    let (revision, done) = api.new_network(key, expected, &full_name(&project, &name), wanted).await?;
     api.network_answer(StatusCode::CREATED, revision, done)
 }
 
@@ -232,7 +233,7 @@ impl Api {
         if !is_missing() {
             return Ok(());
         }
-        match self.new_network(None, &name, Wanted::Size(PREFIX)).await {
+        match self.new_network(None, None, &name, Wanted::Size(PREFIX)).await {
             // Another request has just created it.
             Err(_) if !is_missing() => Ok(()),
             done => done.map(drop),
@@ -243,6 +244,7 @@ impl Api {
     async fn new_network(
         &self,
         key: Option<Key>,
+        expected: Option<Expected>,
         name: &str,
         wanted: Wanted,
     ) -> Result<(u64, Answer), Failure> {
@@ -266,7 +268,9 @@ impl Api {
                 }
             };
             let command = NetworkCommand::Create { name: name.to_owned(), v4, v6: subnet::random_v6() };
-            match self.propose_raw(key.clone(), Command::Network(command)).await? {
+            let list = Resource::Networks(split_name(DEFAULT_PROJECT, name).0.to_owned());
+            let command = conditions::only_if(expected, list, Command::Network(command));
+            match self.propose_raw(key.clone(), command).await? {
                 // Another node has chosen the same subnet. This one knows that by now.
                 (_, Err(Refusal::Network(NetworkRefusal::Overlap { .. })))
                     if matches!(wanted, Wanted::Size(_)) && tries < TRIES_MAX => {}

@@ -174,7 +174,6 @@ pub(super) fn api_token_view(token: &ApiTokenRecord) -> TokenView {
 /// `POST /v1/join-tokens`
 pub async fn create_join_token(State(api): State<Shared>, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
-    conditions::refuse(&parts.headers)?;
     let (wanted, key) = wanted(&api, &parts, content).await?;
     let ttl = wanted.ttl_ms.unwrap_or(JOIN_TTL_MS);
     if !(1000..=JOIN_TTL_MS_MAX).contains(&ttl) {
@@ -207,6 +206,7 @@ pub async fn create_join_token(State(api): State<Shared>, request: Request) -> R
     let view = TokenView { token, ..join_token_view(&record) };
     let (has_key, resource) = (key.is_some(), Resource::JoinToken(record.sha256.clone()));
     let command = Command::Member(Box::new(MemberCommand::PutJoinToken(record)));
+    let command = conditions::guarded(&parts.headers, Resource::JoinTokens, command)?;
     let (revision, _) = api.propose(key, command).await?;
     let state = api.consensus.replica().state();
     // Only the state may have recognised the repetition. It has not stored this secret then.
@@ -258,7 +258,8 @@ fn tokens(revision: u64, items: Vec<TokenView>) -> Response {
 pub async fn list_join_tokens(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
     Parameters::of(&uri, &[])?;
     let state = api.consensus.replica().state();
-    Ok(tokens(state.revision(), state.join_tokens().map(|token| join_token_view(token)).collect()))
+    let list = tokens(state.revision(), state.join_tokens().map(|token| join_token_view(token)).collect());
+    Ok(conditions::tagged(list, conditions::tag(&state, &Resource::JoinTokens)))
 }
 
 /// `GET /v1/tokens`

@@ -21,7 +21,9 @@ use super::query::Parameters;
 use super::{Api, Shared, body, conditions, mutate, vm_network};
 use crate::scheduler::{self, Decision, Explanation, Reason, View};
 use crate::state::placement::{Departure, NodeChange, VmChange};
-use crate::state::{Answer, Command, Key, MountNeeds, NodeId, NodePolicy, Refusal, Resource, scheduling};
+use crate::state::{
+    Answer, Command, Expected, Key, MountNeeds, NodeId, NodePolicy, Refusal, Resource, scheduling,
+};
 use crate::telemetry::meters::{DECISION_TIME, DECISIONS};
 
 /// Longest wait for nodes that have not reported their capacity.
@@ -69,7 +71,7 @@ impl Api {
     pub async fn create_placed(
         &self,
         caller: &Grant,
-        key: Option<Key>,
+        (key, expected): (Option<Key>, Option<Expected>),
         id: blixard_api::VmId,
         project: String,
         name: String,
@@ -96,6 +98,7 @@ impl Api {
                 waits: !victims.is_empty(),
                 attachments: Box::new(attachments.clone()),
             };
+            let command = conditions::only_if(expected, Resource::Vms(project.clone()), command);
             let done = self.propose_raw(key.clone(), command).await?;
             match done {
                 // The node was filled or removed meanwhile. This node has applied the refused command, so it

@@ -21,12 +21,12 @@ use super::content::sweep_after;
 use super::error::Failure;
 use super::permit::Grant;
 use super::query::Parameters;
-use super::{Api, Shared, body, images, mutate, uploads};
+use super::{Api, Shared, body, conditions, images, mutate, uploads};
 use crate::errors::chain;
 use crate::images::pull::PullFailure;
 use crate::images::{FREE_BYTES_MIN, ImportFailure};
 use crate::state::level::IMAGE_LEVEL;
-use crate::state::{Answer, Command, ImageRecord, Key, NodeId};
+use crate::state::{Answer, Command, Expected, ImageRecord, Key, NodeId, Refusal, Resource};
 use crate::watch;
 
 /// Shortest time between two lines.
@@ -48,6 +48,8 @@ pub(super) async fn pull(api: Shared, caller: &Grant, request: Request) -> Resul
         // The first attempt may have ended at another node. A known image is also served without a majority.
         api.catch_up().await.ok();
     }
+    let expected = conditions::expected(&parts.headers)?;
+    api.recall_or_check(key.as_ref(), expected, Resource::Images).await?;
     if let Some(first) = api.recall_pull(key.as_ref())? {
         return Ok(respond(Body::from(line(&done(first)))));
     }
@@ -67,6 +69,9 @@ pub(super) async fn pull(api: Shared, caller: &Grant, request: Request) -> Resul
             if let Some(key) = &key {
                 request = request.header(IDEMPOTENCY_HEADER, key.text.as_str());
             }
+            if let Some(tag) = parts.headers.get(header::IF_MATCH) {
+                request = request.header(header::IF_MATCH, tag.clone());
+            }
             let request = request.body(Body::from(bytes));
             let request =
                 request.map_err(|error| Failure::internal(format!("cannot forward the request: {error}")))?;
@@ -77,7 +82,7 @@ pub(super) async fn pull(api: Shared, caller: &Grant, request: Request) -> Resul
             // Names that resolve to a loopback address do not: usually another node pulls the image.
             let is_here =
                 is_loopback(&reference.registry) || api.consensus.replica().state().nodes().count() == 1;
-            pull_here(api, key, wanted, reference, is_here && caller.is_host()).await
+            pull_here(api, key, expected, wanted, reference, is_here && caller.is_host()).await
         }
     }
 }
@@ -97,7 +102,8 @@ pub(super) async fn asked(
     let wanted = parse(&body::read(&parts.headers, content).await?)?;
     let reference = reference(&wanted)?;
     let key = key(&parts, &wanted)?;
-    pull_here(api, key, wanted, reference, false).await
+    let expected = conditions::expected(&parts.headers)?;
+    pull_here(api, key, expected, wanted, reference, false).await
 }
 
 /// The idempotency key. Its fingerprint omits the credentials, because all nodes store it, and a password
@@ -127,6 +133,7 @@ fn reference(wanted: &PullImage) -> Result<Reference, Failure> {
 async fn pull_here(
     api: Shared,
     key: Option<Key>,
+    expected: Option<Expected>,
     wanted: PullImage,
     reference: Reference,
     local: bool,
@@ -140,7 +147,7 @@ async fn pull_here(
     };
     let progress = watch::Sender::new(PullProgress::default());
     let seen = progress.subscribe();
-    let work = Box::pin(Arc::clone(&api).pulled_once(key, wanted, progress));
+    let work = Box::pin(Arc::clone(&api).pulled_once(key, expected, wanted, progress));
     let mut pull = Pull { api, work, progress: seen, last: Instant::now() };
     let first = pull.next().await?;
     let lines = stream::unfold((Some(first), Some(pull)), |(ready, pull)| async move {
@@ -236,10 +243,11 @@ impl Api {
     async fn pulled_once(
         self: Arc<Self>,
         key: Option<Key>,
+        expected: Option<Expected>,
         wanted: Wanted,
         progress: watch::Sender<PullProgress>,
     ) -> Result<ImageView, Failure> {
-        let pulled = Arc::clone(&self).pulled(key.clone(), wanted, progress).await;
+        let pulled = Arc::clone(&self).pulled(key.clone(), expected, wanted, progress).await;
         match pulled {
             Ok(image) => self.keep_pull(key, &image).await,
             Err(failure) => self.recall_pull(key.as_ref())?.ok_or(failure),
@@ -250,6 +258,7 @@ impl Api {
     async fn pulled(
         self: Arc<Self>,
         key: Option<Key>,
+        expected: Option<Expected>,
         wanted: Wanted,
         progress: watch::Sender<PullProgress>,
     ) -> Result<Arc<ImageRecord>, Failure> {
@@ -260,7 +269,7 @@ impl Api {
         let source = ImageSource { reference: wanted.reference.canonical(), digest: resolved.digest.clone() };
         let name = self.name_for(&source.reference);
         let one = pulls.recording.lock().await;
-        if let Some(known) = self.known(key.clone(), &name, &source).await? {
+        if let Some(known) = self.known(key.clone(), expected, &name, &source).await? {
             return Ok(known);
         }
         drop(one);
@@ -277,7 +286,7 @@ impl Api {
             None => {
                 let put = Command::PutImage(Box::new(image.clone()));
                 let _kept = self.check_image_limit(&put, (content, pulled)).await?;
-                self.record(key, image).await?
+                self.record(key, expected, image).await?
             }
         };
         // Other pulls need not wait for this.
@@ -290,6 +299,7 @@ impl Api {
     async fn known(
         self: &Arc<Self>,
         key: Option<Key>,
+        expected: Option<Expected>,
         name: &str,
         source: &ImageSource,
     ) -> Result<Option<Arc<ImageRecord>>, Failure> {
@@ -313,11 +323,12 @@ impl Api {
         }
         // Once the content has this name too, it stays when the other name is removed.
         let tag = Command::TagImage { image: other.name.clone(), name: name.to_owned() };
-        match self.propose_raw(None, tag).await? {
+        match self.propose_raw(None, conditions::only_if(expected, Resource::Images, tag)).await? {
             (_, Ok(Answer::Image(tagged))) => {
                 let image = ImageRecord { source: Some(source.clone()), ..tagged.as_ref().clone() };
-                self.record(key, image).await.map(Some)
+                self.record(key, None, image).await.map(Some)
             }
+            (_, Err(refusal @ Refusal::Version { .. })) => Err(refusal.into()),
             _ => Ok(None),
         }
     }
@@ -325,9 +336,11 @@ impl Api {
     async fn record(
         self: &Arc<Self>,
         key: Option<Key>,
+        expected: Option<Expected>,
         image: ImageRecord,
     ) -> Result<Arc<ImageRecord>, Failure> {
-        let (_, done) = self.propose(key, Command::PutImage(Box::new(image))).await?;
+        let put = conditions::only_if(expected, Resource::Images, Command::PutImage(Box::new(image)));
+        let (_, done) = self.propose(key, put).await?;
         sweep_after(self, &done);
         let Answer::Image(image) = done else {
             return Err(Failure::internal("the state answered with something else than an image"));

@@ -18,11 +18,11 @@ use serde_json::json;
 
 use super::error::Failure;
 use super::query::Parameters;
-use super::{Api, Shared, answer, body};
+use super::{Api, Shared, answer, body, conditions};
 use crate::auth::secret_keys::{FOLDER, SecretKey};
 use crate::errors::chain;
 use crate::state::secret::{Sealed, SecretChange, SecretCommand, SecretRecord};
-use crate::state::{Command, NodeId};
+use crate::state::{Command, NodeId, Resource};
 
 /// Longest wait until another node has stored a key.
 const STORE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -60,10 +60,12 @@ async fn take(
 /// `POST /v1/cluster:rotate-secret-key`
 ///
 /// # Errors
-/// 409 if there are no secrets or some keep another key, 503.
+/// 409 if there are no secrets or some keep another key, 412, 503.
 pub async fn rotate(api: &Api, request: Request) -> Result<Response, Failure> {
     Parameters::of(request.uri(), &[])?;
+    let expected = conditions::expected(request.headers())?;
     api.catch_up().await?;
+    conditions::check(&api.consensus.replica().state(), expected, &Resource::Cluster)?;
     let mut left = secrets_without(api, None);
     if left.is_empty() {
         return Err(Failure::conflict("there are no secrets").suggest("the next one gets a new key anyway"));

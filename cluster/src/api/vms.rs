@@ -43,11 +43,12 @@ pub async fn create(
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let dry_run = Parameters::of(&parts.uri, &["dry_run"])?.flag("dry_run")?;
-    conditions::refuse(&parts.headers)?;
+    let expected = conditions::expected(&parts.headers)?;
     let bytes = body::read(&parts.headers, content).await?;
     let request_us = api.consensus.clock().monotonic_us();
     let key = mutate::key(&parts, &bytes)?;
-    if let Some((revision, kept)) = api.recall(key.as_ref())? {
+    let list = Resource::Vms(project.clone());
+    if let Some((revision, kept)) = api.recall_or_check(key.as_ref(), expected, list).await? {
         return api.vm_answer(revision, kept);
     }
     let wanted = match api.check(&project, body::parse(&bytes)?) {
@@ -81,8 +82,9 @@ pub async fn create(
     api.ensure_kernel(&wanted.spec).await?;
     api.ensure_readable(&wanted.spec.image, wanted.spec.kernel.as_deref()).await?;
     api.ensure_network(&project, &wanted.spec).await?;
+    let config = (wanted.spec, wanted.attachments);
     let (revision, done) =
-        api.create_placed(&caller, key, wanted.id, project, name, (wanted.spec, wanted.attachments)).await?;
+        api.create_placed(&caller, (key, expected), wanted.id, project, name, config).await?;
     if let Answer::Vm { vm, created: true } = &done {
         api.local.requested(vm.id, vm.start, request_us);
     }
@@ -104,6 +106,8 @@ pub async fn list(
     request: Request,
 ) -> Result<Response, Failure> {
     let listing = api.listing(request.uri(), true).await?;
+    let list = Resource::Vms(project.clone());
+    let version = conditions::list_tag(&api.consensus.replica().state(), &list, listing.after.as_deref());
     let next = |Listing { limit, after, labels }: &Listing| {
         let host = api.local.host();
         let state = api.consensus.replica().state();
@@ -113,7 +117,7 @@ pub async fn list(
         page(views, *limit, state.revision(), |vm: &VmView| &vm.name)
     };
     let page = super::items::readable(&caller, listing, next).await;
-    Ok(answer(StatusCode::OK, page.revision, &page))
+    Ok(conditions::tagged(answer(StatusCode::OK, page.revision, &page), version))
 }
 
 /// What a request for a list asks for.

@@ -23,10 +23,14 @@ use super::query::Parameters;
 use super::volume_refusals::volume_failure;
 use super::wait::WAIT_MS;
 use super::{Api, Shared, body, conditions, json, mutate, validate};
-use crate::state::{Command, NewVolume, NodeId, State as ClusterState, VmRecord, VolumeCommand};
+use crate::state::{
+    Command, Expected, NewVolume, NodeId, Refusal, State as ClusterState, VmRecord, VolumeCommand,
+};
 
 /// Shortest prefix of an id that names a volume.
 const PREFIX_MIN: usize = 4;
+/// The version of a kept volume, which never changes.
+const KEPT_VERSION: u64 = 1;
 /// Time between two questions to the nodes while a request waits for a change of the list.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
 
@@ -81,12 +85,21 @@ async fn remove(
 ) -> Result<Response, Failure> {
     let (parts, _) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
-    conditions::refuse(&parts.headers)?;
-    api.remembered(mutate::key(&parts, &[])?, remove_kept(&api, &id)).await
+    let expected = conditions::expected(&parts.headers)?;
+    api.remembered(mutate::key(&parts, &[])?, remove_kept(&api, &id, expected)).await
 }
 
-async fn remove_kept(api: &Api, id: &str) -> Result<Response, Failure> {
+/// Checks the condition of a request about a kept volume that was found.
+fn check_version(expected: Option<Expected>) -> Result<(), Refusal> {
+    match expected {
+        None | Some(Expected::Exists | Expected::Version(KEPT_VERSION)) => Ok(()),
+        Some(Expected::Version(_)) => Err(Refusal::Version { now: KEPT_VERSION }),
+    }
+}
+
+async fn remove_kept(api: &Api, id: &str, expected: Option<Expected>) -> Result<Response, Failure> {
     let (node, volume) = api.find_kept(id).await?;
+    check_version(expected)?;
     if node == api.consensus.node() {
         return api.drop_here(volume.id).await;
     }
@@ -103,7 +116,6 @@ async fn act(
     Path(word): Path<String>,
     request: Request,
 ) -> Result<Response, Failure> {
-    conditions::refuse(request.headers())?;
     match word.split_once(':') {
         Some((id, "attach")) => attach(&api, id, request).await,
         Some((id, "adopt")) => adopt(&api, id, request).await,
@@ -130,6 +142,7 @@ async fn adopt(api: &Api, id: &str, request: Request) -> Result<Response, Failur
         return api.volume_answer(StatusCode::CREATED, revision, kept);
     }
     let (node, volume) = api.find_kept(id).await?;
+    check_version(conditions::expected(&parts.headers)?)?;
     if !volume.named {
         return Err(Failure::conflict(format!(
             "the kept disk {} belonged to the VM {:?}",
@@ -202,11 +215,18 @@ async fn attach(api: &Api, id: &str, request: Request) -> Result<Response, Failu
     Parameters::of(&parts.uri, &[])?;
     let bytes = body::read(&parts.headers, content).await?;
     let wanted: AttachVolume = body::parse(&bytes)?.complete()?;
-    api.remembered(mutate::key(&parts, &bytes)?, attach_kept(api, id, wanted)).await
+    let expected = conditions::expected(&parts.headers)?;
+    api.remembered(mutate::key(&parts, &bytes)?, attach_kept(api, id, wanted, expected)).await
 }
 
-async fn attach_kept(api: &Api, id: &str, wanted: AttachVolume) -> Result<Response, Failure> {
+async fn attach_kept(
+    api: &Api,
+    id: &str,
+    wanted: AttachVolume,
+    expected: Option<Expected>,
+) -> Result<Response, Failure> {
     let (node, volume) = api.find_kept(id).await?;
+    check_version(expected)?;
     let vm = api.find_newest(&wanted.project, &wanted.vm).await?;
     check_attach(&api.consensus.replica().state(), &vm, node, &volume)?;
     if node == api.consensus.node() {

@@ -369,7 +369,7 @@ impl Command {
     pub fn level(&self) -> u32 {
         match self {
             Self::Member(command) => command.level(),
-            Self::If { command, .. } => command.level().max(CONTROL_LEVEL),
+            Self::If { resource, command, .. } => command.level().max(resource.level()).max(CONTROL_LEVEL),
             Self::Access(_) | Self::KeepResponse(_) => CONTROL_LEVEL,
             Self::Node { change: NodeChange::Agent(_), .. } => AGENT_LEVEL,
             Self::Node { change: NodeChange::Reboot { .. }, .. } => REBOOT_LEVEL,

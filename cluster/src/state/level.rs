@@ -41,9 +41,12 @@ pub const PARAMETER_LEVEL: u32 = 15;
 /// First feature level at which the key of a new certificate authority is encrypted.
 pub const AUTHORITY_LEVEL: u32 = 16;
 
+/// First feature level at which a change can depend on the version of a list.
+pub const LIST_LEVEL: u32 = 17;
+
 /// Returns the highest feature level that this program supports.
 pub fn feature_level() -> u32 {
-    AUTHORITY_LEVEL + u32::from(knows_next_level())
+    LIST_LEVEL + u32::from(knows_next_level())
 }
 
 /// Returns true in a development build whose program file contains `+1` here, for tests of upgrades

@@ -35,6 +35,7 @@ mod join_model_test;
 pub(crate) mod keepers;
 mod kernel;
 pub(crate) mod level;
+mod list_version;
 pub(crate) mod member;
 mod mounts;
 pub(crate) mod network;

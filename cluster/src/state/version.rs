@@ -3,6 +3,7 @@
 //! The version of a VM, a volume or a secret is its generation. For other resources it is the revision of the
 //! last command that configured them. The state records that from feature level 13 on, and a resource without
 //! such a record has the version 1. What nodes report about a resource does not change its version.
+//! `list_version.rs` computes the versions of lists.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +14,7 @@ use blixard_api::project::Quota;
 use serde::{Deserialize, Serialize};
 
 use super::access::AccessCommand;
-use super::level::CONTROL_LEVEL;
+use super::level::{CONTROL_LEVEL, FIRST_LEVEL, LIST_LEVEL};
 use super::{
     Command, JobCommand, MemberCommand, NetworkCommand, NodeChange, NodeId, RecordKey, Refusal, State,
 };
@@ -50,6 +51,34 @@ pub enum Resource {
     ApiToken(String),
     /// A join token by a prefix of its digest. It never changes.
     JoinToken(String),
+    /// The list of the VMs of a project. A list always exists.
+    Vms(String),
+    /// The list of the named volumes of a project.
+    Volumes(String),
+    /// The list of the networks of a project.
+    Networks(String),
+    /// The list of the jobs of a project.
+    Jobs(String),
+    /// The list of the images.
+    Images,
+    /// The list of the join tokens.
+    JoinTokens,
+}
+
+impl Resource {
+    /// The lowest feature level at which the resource has a version.
+    pub fn level(&self) -> u32 {
+        match self {
+            Self::Vm(_) | Self::Volume(_) => FIRST_LEVEL,
+            Self::Vms(_)
+            | Self::Volumes(_)
+            | Self::Networks(_)
+            | Self::Jobs(_)
+            | Self::Images
+            | Self::JoinTokens => LIST_LEVEL,
+            _ => CONTROL_LEVEL,
+        }
+    }
 }
 
 impl fmt::Display for Resource {
@@ -69,6 +98,12 @@ impl fmt::Display for Resource {
             Self::Kernel(name) => write!(f, "kernel/{name}"),
             Self::ApiToken(name) => write!(f, "api-token/{name}"),
             Self::JoinToken(sha256) => write!(f, "join-token/{sha256}"),
+            Self::Vms(project) => write!(f, "vms/{project}"),
+            Self::Volumes(project) => write!(f, "volumes/{project}"),
+            Self::Networks(project) => write!(f, "networks/{project}"),
+            Self::Jobs(project) => write!(f, "jobs/{project}"),
+            Self::Images => f.write_str("images"),
+            Self::JoinTokens => f.write_str("join-tokens"),
         }
     }
 }
@@ -112,6 +147,12 @@ impl State {
             Resource::Secret(project, name) => {
                 return self.secret(project, name).map_or(0, |secret| secret.generation);
             }
+            Resource::Vms(project) => return self.vms_version(project),
+            Resource::Volumes(project) => return self.volumes_version(project),
+            Resource::Networks(project) => return self.networks_version(project),
+            Resource::Jobs(project) => return self.jobs_version(project),
+            Resource::Images => return self.images_version(),
+            Resource::JoinTokens => return self.join_tokens_version(),
             Resource::Cluster => self.cluster.is_some(),
             Resource::Node(id) => self.nodes.contains_key(id),
             Resource::Network(name) => self.networks.contains_key(name),

@@ -15,7 +15,7 @@ use crate::named_volumes::disk;
 use crate::release::restored;
 use crate::rights::{fits, reference};
 
-/// Requests that change nothing, and those that `repetitions.rs` and `pulls.rs` repeat.
+/// Requests that change nothing, and those that `repetitions.rs`, `pulls.rs` and `conditions.rs` send.
 const NOT_HERE: &[&str] = &[
     "POST P/vms/web:exec",
     "POST P/vms/web:console",
@@ -28,6 +28,9 @@ const NOT_HERE: &[&str] = &[
     "POST /v1/node:join",
 ];
 
+const KEPT: &str = "kept disk";
+const LISTS: [&str; 6] = ["P/vms", "P/volumes", "P/networks", "P/jobs", "/v1/images", "/v1/join-tokens"];
+
 fn full(path: &str) -> String {
     path.strip_prefix("P/").map_or_else(|| path.to_owned(), |rest| format!("/v1/projects/default/{rest}"))
 }
@@ -39,38 +42,34 @@ struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    /// The `ETag` of what is at this path. Join tokens have no path of their own.
+    /// The `ETag` of what is at this path. Join tokens and kept disks cannot be read one by one.
     fn tag(&self, resource: &str) -> String {
-        if resource == "join token" {
+        if resource == "join token" || resource == KEPT {
             return "\"1\"".into();
         }
         let read = self.node.get(&full(resource));
         if read.status == 404 { "\"0\"".into() } else { read.header("etag").unwrap() }
     }
 
-    /// `resource` is what `If-Match` is about, or empty if the request has none.
+    /// `resource` is what `If-Match` is about.
     fn bytes(&mut self, request: &str, body: &[u8], resource: &str) -> Answer {
         let (method, path) = request.split_once(' ').unwrap();
         let ask = |headers: &[(&str, &str)]| self.node.ask(method, &full(path), headers, body);
-        let key = format!("key-{}", self.done.len());
-        let tag = (!resource.is_empty()).then(|| self.tag(resource));
-        let mut headers = vec![("Idempotency-Key", key.as_str())];
+        let (key, tag) = (format!("key-{}", self.done.len()), self.tag(resource));
+        let headers = [("Idempotency-Key", key.as_str()), ("If-Match", tag.as_str())];
 
         let outdated = ask(&[headers[0], ("If-Match", "\"999999\"")]);
-        if let Some(tag) = &tag {
-            assert_eq!(outdated.status, 412, "{request}: {}", outdated.text());
-            headers.push(("If-Match", tag.as_str()));
-        } else {
-            assert_eq!(outdated.status, 422, "{request}: {}", outdated.text());
-            assert_eq!(outdated.details()[0].0, "if-match", "{request}");
-        }
+        assert_eq!(outdated.status, 412, "{request}: {}", outdated.text());
+        assert_eq!(self.tag(resource), tag, "{request} was refused");
 
         let first = ask(&headers);
         assert!(first.status < 300, "{request}: {}", first.text());
-        let is_about_another =
-            [":fork", ":tag", ":kernel", "data:restore"].iter().any(|end| path.ends_with(*end));
-        // The rotation continues by itself.
-        if tag.is_some() && method != "DELETE" && !is_about_another && !path.ends_with("authority") {
+        let others = [":fork", ":tag", ":kernel", "data:restore", ":rotate-secret-key", ":transfer-leader"];
+        let is_about_another = resource == KEPT || others.iter().any(|end| path.ends_with(*end));
+        // The rotation of the authority continues by itself.
+        if LISTS.contains(&resource) {
+            assert_ne!(self.tag(resource), tag, "{request}");
+        } else if method != "DELETE" && !is_about_another && !path.ends_with("authority") {
             assert_eq!(first.header("etag"), Some(self.tag(resource)), "{request}");
         }
 
@@ -116,7 +115,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
     ]);
 
     let web = "P/vms/web";
-    changes.all(&[("POST P/vms", create(1, "web"), "")]);
+    changes.all(&[("POST P/vms", create(1, "web"), "P/vms")]);
     changes.wait("P/vms/web?wait=ready");
     changes.all(&[
         ("POST P/vms/web:fork", json!({"id": id(2), "name": "copy", "suspended": true}), web),
@@ -130,7 +129,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
 
     let data = "P/volumes/data";
     let volume = json!({"id": id(3), "name": "data", "node": "one", "size_mib": 16, "import": true});
-    changes.all(&[("POST P/volumes", volume, "")]);
+    changes.all(&[("POST P/volumes", volume, "P/volumes")]);
     agent.wait_for_plan(|plan| plan.volumes.len() == 1).unwrap();
     changes.bytes("POST P/volumes/data:import", &disk(), data);
     changes.all(&[
@@ -154,9 +153,9 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         });
     }
     node.until("they are listed", || node.get("/v1/volumes").json()["items"][2].is_object());
-    changes.bytes(&format!("POST /v1/volumes/{}:attach", id(100)), br#"{"vm": "web"}"#, "");
-    changes.bytes(&format!("DELETE /v1/volumes/{}", id(101)), b"", "");
-    changes.bytes(&format!("POST /v1/volumes/{}:adopt", id(102)), b"{}", "");
+    changes.bytes(&format!("POST /v1/volumes/{}:attach", id(100)), br#"{"vm": "web"}"#, KEPT);
+    changes.bytes(&format!("DELETE /v1/volumes/{}", id(101)), b"", KEPT);
+    changes.bytes(&format!("POST /v1/volumes/{}:adopt", id(102)), b"{}", KEPT);
 
     agent.set_manner(Manner::Manual);
     assert!(agent.happen(vm_id(2), |vm| vm.phase = Phase::Suspended));
@@ -174,18 +173,18 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
     };
     let policy = json!({"text": "forbid (principal, action, resource);"});
     changes.all(&[
-        ("POST P/networks", json!({"name": "db"}), ""),
+        ("POST P/networks", json!({"name": "db"}), "P/networks"),
         ("POST P/networks/db:allow", json!({"from": "default"}), db),
         ("POST P/networks/db:deny", json!({"from": "default"}), db),
         ("DELETE P/networks/db", none(), db),
-        ("POST P/jobs", job("0 0 1 1 *"), ""),
+        ("POST P/jobs", job("0 0 1 1 *"), "P/jobs"),
         ("PUT P/jobs/nightly", job("0 0 2 1 *"), nightly),
         ("POST P/jobs/nightly:pause", none(), nightly),
         ("POST P/jobs/nightly:resume", none(), nightly),
         ("POST P/jobs/nightly:run", none(), nightly),
         ("DELETE P/jobs/nightly", none(), nightly),
         ("PUT P/secrets/key", json!("hush"), "P/secrets/key"),
-        ("POST /v1/cluster:rotate-secret-key", none(), ""),
+        ("POST /v1/cluster:rotate-secret-key", none(), "/v1/cluster"),
         ("DELETE P/secrets/key", none(), "P/secrets/key"),
         ("PUT P/quota", json!({"vms": 9}), "P/quota"),
         ("PUT P/quota", json!({}), "P/quota"),
@@ -195,11 +194,11 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("DELETE P/policies/p", none(), "P/policies/p"),
         ("PUT /v1/policies/p", policy, "/v1/policies/p"),
         ("DELETE /v1/policies/p", none(), "/v1/policies/p"),
-        ("POST /v1/images:prune", json!({}), ""),
+        ("POST /v1/images:prune", json!({}), "/v1/images"),
         ("POST /v1/tokens", json!({"name": "ci"}), "/v1/tokens/ci"),
         ("DELETE /v1/tokens/ci", none(), "/v1/tokens/ci"),
     ]);
-    let made = changes.bytes("POST /v1/join-tokens", b"{}", "").json();
+    let made = changes.bytes("POST /v1/join-tokens", b"{}", "/v1/join-tokens").json();
     changes.bytes(&format!("DELETE /v1/join-tokens/{}", made["name"].as_str().unwrap()), b"", "join token");
 
     let _two = joined("two", &join_token(&node));
@@ -212,7 +211,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("PUT /v1/nodes/two/policy", json!({"cost": 7}), "/v1/nodes/two/policy"),
         ("POST /v1/nodes/two:down", none(), two),
         ("DELETE /v1/nodes/two", none(), two),
-        ("POST /v1/cluster:transfer-leader", json!({"to": "one"}), ""),
+        ("POST /v1/cluster:transfer-leader", json!({"to": "one"}), cluster),
         ("POST /v1/cluster:limit-down", json!({"percent": 50, "within_ms": 1000}), cluster),
         ("POST /v1/cluster:raise-level", json!({}), cluster),
         ("POST /v1/cluster:rotate-authority", none(), cluster),
@@ -335,6 +334,12 @@ fn a_cluster_of_an_older_release_accepts_all_keys_and_refuses_conditions_that_it
     let refused = set(("If-Match", "1"));
     assert!(refused.status == 409 && refused.text().contains("feature level 13"), "{}", refused.text());
     assert_eq!(set(("Idempotency-Key", "quota")).status, 200);
+    assert_eq!(node.get(VMS).header("etag"), None);
+    let (vm, network) = (create(100, "new").to_string(), r#"{"name": "new"}"#);
+    for (path, body) in [("P/vms", vm.as_str()), ("P/networks", network), ("/v1/images:prune", "{}")] {
+        let refused = node.ask("POST", &full(path), &[("If-Match", "*")], body.as_bytes());
+        assert!(refused.status == 409 && refused.text().contains("feature level 17"), "{}", refused.text());
+    }
     assert_eq!(node.ask("POST", "/v1/images:prune", &[("Idempotency-Key", "prune")], b"{}").status, 200);
 
     let vm = format!("{VMS}/vm-4");

@@ -18,6 +18,7 @@ mod certificates;
 mod changes;
 mod cluster;
 mod common;
+mod conditions;
 mod doctor;
 mod endurance;
 mod failures;

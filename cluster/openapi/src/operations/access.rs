@@ -19,10 +19,8 @@ pub fn tokens() -> Vec<Operation> {
         create("POST /v1/tokens", "createToken", "Create or replace an API token").changes(),
         op("GET /v1/tokens/{name}", "getToken", "Describe an API token").reads(token),
         op("DELETE /v1/tokens/{name}", "deleteToken", "Revoke an API token").changes().ok(empty),
-        op("GET /v1/join-tokens", "listJoinTokens", "List the join tokens").ok(page::<TokenView>),
-        create("POST /v1/join-tokens", "createJoinToken", "Create a token that admits one node")
-            .keyed()
-            .tagged(),
+        op("GET /v1/join-tokens", "listJoinTokens", "List the join tokens").tagged().ok(page::<TokenView>),
+        create("POST /v1/join-tokens", "createJoinToken", "Create a token that admits one node").changes(),
         op("DELETE /v1/join-tokens/{name}", "deleteJoinToken", "Revoke a join token").changes().ok(empty),
     ]
 }

@@ -22,21 +22,25 @@ pub fn all() -> Vec<Operation> {
             .note(LOCAL)
             .body(one::<InitCluster>)
             .keyed()
+            .conditional()
             .ok(status),
         op("POST /v1/node:join", "joinCluster", "Let this node join a cluster")
             .note(LOCAL)
             .body(one::<JoinCluster>)
             .keyed()
+            .conditional()
             .ok(one::<Admission>)
             .fails(&[507]),
         op("POST /v1/cluster:join", "admitNode", "Admit a new node")
             .note("A new node sends this request, with the secret of a join token instead of an API token.")
             .body(one::<Applicant>)
+            .conditional()
             .ok(one::<Admission>)
             .fails(&[409, 507]),
         op("POST /v1/cluster:transfer-leader", "transferLeader", "Make another voter the leader")
             .body(one::<TransferLeader>)
             .keyed()
+            .conditional()
             .ok(status)
             .fails(&[404]),
         change("POST /v1/cluster:rotate-authority", "rotateAuthority", "Begin to replace the authority"),

@@ -19,7 +19,7 @@ pub fn images() -> Vec<Operation> {
     let image = one::<ImageView>;
     let names = json!({ "type": "array", "items": string(), "minItems": 1, "maxItems": 100 });
     vec![
-        op("GET /v1/images", "listImages", "List the images").lists(page::<ImageView>),
+        op("GET /v1/images", "listImages", "List the images").tagged().lists(page::<ImageView>),
         upload("POST /v1/images", "importImage", "Upload an image")
             .note("The body is a tar with a root file system, a docker archive or an OCI layout.")
             .created(image),
@@ -36,6 +36,7 @@ pub fn images() -> Vec<Operation> {
         op("POST /v1/images:pull", "pullImage", "Download an image from a registry")
             .body(one::<PullImage>)
             .keyed()
+            .conditional()
             .sends(
                 200,
                 "One event on each line. The last one is `done` or `failed`.",
@@ -50,6 +51,7 @@ pub fn images() -> Vec<Operation> {
         op("POST /v1/images:prune", "pruneImages", "Remove the images that nothing uses, and list them")
             .body(one::<PruneImages>)
             .keyed()
+            .conditional()
             .ok(page::<ImageView>),
     ]
 }

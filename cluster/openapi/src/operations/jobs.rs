@@ -10,11 +10,10 @@ pub fn all() -> Vec<Operation> {
     let job = one::<JobView>;
     let change = |request, id, summary| op(request, id, summary).changes().ok(job);
     vec![
-        op("GET P/jobs", "listJobs", "List the jobs of a project").lists(page::<JobView>),
+        op("GET P/jobs", "listJobs", "List the jobs of a project").tagged().lists(page::<JobView>),
         op("POST P/jobs", "createJob", "Create a job")
             .body(one::<CreateJob>)
-            .keyed()
-            .tagged()
+            .changes()
             .created(job)
             .fails(&[404, 507]),
         op("GET P/jobs/{name}", "getJob", "Read a job").reads(job),

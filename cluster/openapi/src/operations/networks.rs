@@ -10,11 +10,12 @@ pub fn all() -> Vec<Operation> {
     let access =
         |request, id, summary| op(request, id, summary).body(one::<NetworkAccess>).changes().ok(network);
     vec![
-        op("GET P/networks", "listNetworks", "List the networks of a project").lists(page::<NetworkView>),
+        op("GET P/networks", "listNetworks", "List the networks of a project")
+            .tagged()
+            .lists(page::<NetworkView>),
         op("POST P/networks", "createNetwork", "Create a network")
             .body(one::<CreateNetwork>)
-            .keyed()
-            .tagged()
+            .changes()
             .created(network)
             .fails(&[507]),
         op("GET P/networks/{name}", "getNetwork", "Read a network").reads(network),

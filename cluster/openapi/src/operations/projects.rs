@@ -46,6 +46,7 @@ pub fn secrets() -> Vec<Operation> {
             .ok(empty),
         op("POST /v1/cluster:rotate-secret-key", "rotateSecretKey", "Encrypt all secrets with a new key")
             .keyed()
+            .conditional()
             .ok(one::<RotatedKey>),
     ]
 }

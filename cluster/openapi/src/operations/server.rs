@@ -23,6 +23,7 @@ pub fn all() -> Vec<Operation> {
         op("GET /v1/doctor", "checkHost", "Check the host of the node").ok(array::<Finding>),
         op("POST /v1/config:reload", "reloadSettings", "Read the settings of the node again")
             .keyed()
+            .conditional()
             .ok(one::<Reloaded>),
         op("GET /metrics", "getMetrics", "Read the metrics of the node")
             .sends(200, "The text format of Prometheus, or OpenMetrics.", "text/plain", plain)

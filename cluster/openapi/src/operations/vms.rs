@@ -16,12 +16,14 @@ pub fn all() -> Vec<Operation> {
     let vm = one::<VmView>;
     let change = |verb, id, summary| op(&format!("POST P/vms/{{name}}:{verb}"), id, summary).changes();
     vec![
-        op("GET P/vms", "listVms", "List the VMs of a project").lists(page::<VmView>).shared(&["label"]),
+        op("GET P/vms", "listVms", "List the VMs of a project")
+            .tagged()
+            .lists(page::<VmView>)
+            .shared(&["label"]),
         op("POST P/vms", "createVm", "Create and start a VM")
             .query("dry_run", &flag(), "Create nothing, and return where the VM would run.")
             .body(one::<CreateVm>)
-            .keyed()
-            .tagged()
+            .changes()
             .created(vm)
             .sends(200, "The VM exists already, or this is a dry run.", JSON, either::<VmView, PlacementView>)
             .fails(&[404, 507]),

@@ -13,12 +13,12 @@ pub fn named() -> Vec<Operation> {
     let change = |request, id, summary| op(request, id, summary).changes().fails(&[507]);
     vec![
         op("GET P/volumes", "listVolumes", "List the volumes of a project")
+            .tagged()
             .lists(page::<NamedVolume>)
             .shared(&["label"]),
         op("POST P/volumes", "createVolume", "Create a volume, a clone or a snapshot")
             .body(one::<CreateVolume>)
-            .keyed()
-            .tagged()
+            .changes()
             .created(volume)
             .fails(&[404, 507]),
         op("GET P/volumes/{name}", "getVolume", "Read a volume")
@@ -61,16 +61,19 @@ pub fn kept() -> Vec<Operation> {
             .tagged()
             .ok(one::<VolumeList>)
             .fails(&[404]),
-        op("DELETE /v1/volumes/{id}", "deleteKeptVolume", "Remove a kept volume").keyed().ok(empty),
+        op("DELETE /v1/volumes/{id}", "deleteKeptVolume", "Remove a kept volume")
+            .keyed()
+            .conditional()
+            .ok(empty),
         op("POST /v1/volumes/{id}:attach", "attachKeptVolume", "Make a kept volume the disk of a VM")
             .body(one::<AttachVolume>)
             .keyed()
+            .conditional()
             .ok(empty)
             .fails(&[507]),
         op("POST /v1/volumes/{id}:adopt", "adoptKeptVolume", "Turn a kept volume into a named one")
             .body(one::<AdoptVolume>)
-            .keyed()
-            .tagged()
+            .changes()
             .created(one::<NamedVolume>)
             .fails(&[507]),
     ]
