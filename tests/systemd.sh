@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs Blixard as systemd services on a disposable host (the rig). Restarts, kills and stops each service
-# while a VM runs. The VM's uptime must keep growing.
+# while a VM runs. The VM's uptime must keep growing, and the node's metrics must count the starts.
 #   systemd.sh FOLDER-OF-PROGRAMS FOLDER-OF-IMAGES FOLDER-OF-UNITS
 set -eu
 fail() {
@@ -14,6 +14,11 @@ uptime() { $limit blixard exec steady cut -d. -f1 /proc/uptime; }
 # Seconds in which the host's processors were idle, on average. Waits count these, so that a slow or busy
 # machine gets more time.
 idle() { echo $(($(cut -d' ' -f2 /proc/uptime | cut -d. -f1) / $(nproc --all))); }
+# counted starts|panics SERVICE: the count in the metrics of the node, or -1 if there is none.
+counted() {
+    $limit curl -s --unix-socket /run/blixard/node.sock http://localhost/metrics |
+        sed -n "s/^blixard_service_$1_total{program=\"$2\"} //p" | grep . || echo -1
+}
 # The installation must not depend on the umask of its user.
 (umask 077 && sh "$3/install.sh" "$1")
 hidden=$(find /usr/libexec/blixard /usr/bin/blixard /usr/share/blixard /etc/blixard /etc/subuid ! -perm -444)
@@ -29,9 +34,11 @@ timeout 450 blixard run -d --wait ready --timeout 400s --name steady busybox sle
 before=$(uptime) || fail "exec: $?"
 for service in netd names agent node; do
     pid=$(systemctl show -p MainPID --value "blixard-$service.service")
+    starts=$(counted starts "$service")
     $limit systemctl reload "blixard-$service.service" || fail "reload of $service: $?"
     uptime >/dev/null || fail "exec after the reload of $service: $?"
     [ "$(systemctl show -p MainPID --value "blixard-$service.service")" = "$pid" ] || fail "the reload ended $service"
+    [ "$(counted starts "$service")" = "$starts" ] || fail "the reload of $service counts as a start"
 done
 for service in netd names agent guard node; do
     $limit systemctl restart "blixard-$service.service" || fail "restart of $service: $?"
@@ -50,6 +57,17 @@ done
 address=$(blixard inspect steady | sed -n 's/^ *"\(10\.[0-9.]*\)",*$/\1/p' | head -n 1)
 $limit blixard exec steady nslookup steady.default >/tmp/why 2>&1 || :
 grep -qw "${address:-no address}" /tmp/why || fail "the VM does not find $address by name: $(cat /tmp/why)"
+for service in netd names agent guard; do
+    starts=$(counted starts "$service") panics=$(counted panics "$service")
+    [ "$starts" -ge 2 ] && [ "$panics" = 0 ] || fail "the metrics show $starts starts and $panics panics of $service"
+done
+starts=$(counted starts netd)
+systemctl kill -s KILL blixard-netd.service
+end=$(($(idle) + 60))
+until [ "$(counted starts netd)" -gt "$starts" ]; do
+    [ "$(idle)" -lt "$end" ] || fail "the start after the death of netd is not counted"
+    sleep 0.2
+done
 $limit blixard rm -f steady || fail "rm"
 
 sh "$3/install.sh" --remove || fail "remove: $?"

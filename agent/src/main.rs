@@ -24,7 +24,7 @@ use blixard_agent::{
 use blixard_agent_api::request::FindingState;
 use blixard_agent_api::{AgentClient, AgentError, Finding, Generation, reserve};
 use blixard_ipc::{Listener, passed_listener};
-use blixard_service::{Loaded, Problems, log};
+use blixard_service::{Loaded, Problems, log, runs};
 use clap::{Parser, Subcommand};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
@@ -87,6 +87,9 @@ fn main() -> ExitCode {
     let check = |rest: Options| Config::new(rest.settings, rest.config.as_deref()).err();
     let Options { config: file, check_config, settings, command } =
         PROGRAM.options::<Options, Settings>(check);
+    if !check_config && matches!(command, None | Some(Task::Guard)) {
+        runs::count();
+    }
     let read = move || Config::new(settings.clone(), file.as_deref());
     let config = match read() {
         Ok(config) if check_config => return config.loaded.confirm(),

@@ -238,7 +238,7 @@ async fn start<S: Storage>(
         importer: Importer::new(blobs.clone(), config.init.clone()).pulling(pulls),
         default_kernel: tokio::sync::Mutex::default(),
         join_look: tokio::sync::Mutex::default(),
-        metrics: Metrics::new(&config.name)?,
+        metrics: Metrics::new(&config.name, &config.agent)?,
         guard: api::permit::Guard::default(),
         node_name: config.name.clone(),
         tls: tls.clone(),

@@ -14,6 +14,8 @@ tests:
       - {series: 'blixard_host_problems{job="blixard",instance="a"}', values: 0+0x40}
       - {series: 'blixard_agent_plan_refused{job="blixard",instance="a"}', values: 0+0x40}
       - {series: 'blixard_node_crashes_total{job="blixard",instance="a"}', values: 2+0x40}
+      - {series: 'blixard_service_starts_total{job="blixard",instance="a",program="netd"}', values: 1+0x20 3+0x19}
+      - {series: 'blixard_service_panics_total{job="blixard",instance="a",program="netd"}', values: 1+0x40}
       - {series: 'blixard_raft_term{job="blixard",instance="a"}', values: 2+0x20 3+0x19}
       - {series: 'blixard_peer_replication_lag_entries{job="blixard",instance="a",peer="b"}', values: 3+0x40}
       - {series: 'blixard_storage_write_seconds_bucket{job="blixard",instance="a",store="log",le="0.25"}', values: 0+100x40}
@@ -99,10 +101,12 @@ tests:
     interval: 1m
     input_series:
       - {series: 'blixard_node_crashes_total{job="blixard",instance="a"}', values: 2+0x20 3+0x19}
+      - {series: 'blixard_service_panics_total{job="blixard",instance="a",program="guard"}', values: 0+0x20 1+0x19}
+      - {series: 'blixard_service_starts_total{job="blixard",instance="a",program="netd"}', values: 1+1x40}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="BlixardNodeCrashed"}', value: 1}]
+        exp_samples: [{labels: '{alertname="BlixardNodeCrashed"}', value: 3}]
   - name: BlixardFrequentElections
     interval: 1m
     input_series:

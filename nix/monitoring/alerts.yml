@@ -48,10 +48,13 @@ groups:
           summary: 'The agent of {{ $labels.instance }} reports a problem'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardhostproblems
       - alert: BlixardNodeCrashed
-        expr: increase(blixard_node_crashes_total[30m]) > 0
+        expr: >-
+          increase(blixard_node_crashes_total[30m]) > 0
+          or increase(blixard_service_panics_total[30m]) > 0
+          or increase(blixard_service_starts_total[15m]) > 5
         labels: {severity: warning}
         annotations:
-          summary: 'The node {{ $labels.instance }} has crashed'
+          summary: '{{ with $labels.program }}blixard-{{ . }} of{{ else }}The node{{ end }} {{ $labels.instance }} has crashed'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardnodecrashed
       - alert: BlixardFrequentElections
         expr: max by (job) (changes(blixard_raft_term[15m])) > 5

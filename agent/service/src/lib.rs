@@ -20,6 +20,7 @@ mod problem;
 mod process;
 mod read;
 pub mod reference;
+pub mod runs;
 mod shape;
 mod table;
 

@@ -3,11 +3,11 @@
 use std::fmt::Display;
 use std::process::ExitCode;
 
-use crate::{Loaded, Problems, Program, log};
+use crate::{Loaded, Problems, Program, log, runs};
 
 impl Program {
     /// The `main` function of a service. It prints the problems of wrong settings, or with `only_check` that
-    /// there are none. Otherwise it starts the log, calls `run`, and logs its error.
+    /// there are none. Otherwise it counts the start, starts the log, calls `run`, and logs its error.
     pub fn main<C, E: Display>(
         &self,
         settings: Result<C, Problems>,
@@ -15,6 +15,10 @@ impl Program {
         loaded: fn(&C) -> &Loaded,
         run: impl FnOnce(C) -> Result<(), E>,
     ) -> ExitCode {
+        // Wrong settings also make a service restart in a loop.
+        if !only_check {
+            runs::count();
+        }
         match settings {
             Ok(config) if only_check => loaded(&config).confirm(),
             Ok(config) => {

@@ -138,7 +138,7 @@ impl Node {
         let agent = machine.host.link(Arc::clone(&alive));
         let renewer =
             Renewer { agent: Arc::clone(&agent), consensus: consensus.clone(), local: Arc::clone(&local) };
-        let metrics = Metrics::new("simulated");
+        let metrics = Metrics::new("simulated", &folder.join("agent.sock"));
         let metrics = metrics.map_err(|error| unusable("count", &error))?;
         let api = Api {
             controls: api::controls::Controls::default(),

@@ -1,7 +1,8 @@
 //! Serves the metrics of the node, at `/metrics` of the API and at an address of their own. A scrape reads
-//! only this process and its files: it asks neither the agent nor another node.
+//! only this process and local files: it asks neither the agent nor another node.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -22,6 +23,7 @@ use super::starts::TracedStarts;
 use super::vm_metrics::{self, Readings};
 use super::{Api, Shared, node_metrics, observed, probes};
 use crate::telemetry::export::ExportError;
+use crate::telemetry::services::Services;
 use crate::telemetry::text::{Format, Text};
 use crate::telemetry::{meters, process};
 
@@ -34,6 +36,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Metrics {
     node: String,
+    services: Services,
     scrapes: Arc<Semaphore>,
     /// Length of the last text. A text that grows step by step would need twice the memory.
     last_bytes: AtomicUsize,
@@ -42,14 +45,15 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Prepares the metrics of the node with this name.
+    /// Prepares the metrics of the node with this name, whose agent listens at the socket `agent`.
     ///
     /// # Errors
     /// A name is used twice: a bug in this program.
-    pub fn new(node: &str) -> Result<Self, prometheus::Error> {
+    pub fn new(node: &str, agent: &Path) -> Result<Self, prometheus::Error> {
         meters::prepare()?;
         Ok(Self {
             node: node.to_owned(),
+            services: Services::beside(agent),
             scrapes: Arc::new(Semaphore::new(SCRAPES_MAX)),
             last_bytes: AtomicUsize::new(0),
             readings: Readings::default(),
@@ -128,6 +132,7 @@ fn text(api: &Api, format: Format) -> String {
         1,
     );
     process::write(&mut text);
+    api.metrics.services.write(&mut text);
     observed::write(&mut text);
     meters::write(&mut text);
     node_metrics::write(api, &mut text);

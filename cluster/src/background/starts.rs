@@ -20,7 +20,7 @@ use crate::api::starts::{TRACED_MAX, Traced};
 use crate::api::{Api, Shared};
 use crate::clock;
 use crate::host::local::Seen;
-use crate::telemetry::meters::{AGENT_RESTARTS, START_TIME, STARTS, STEP_TIME};
+use crate::telemetry::meters::{AGENT_RESTARTS, START_TIME, STARTS, STEP_TIME, VMM_FAILURES};
 use crate::telemetry::text::from_us;
 use crate::telemetry::trace::{NODE, Span, SpanKind, TraceContext};
 
@@ -71,6 +71,8 @@ struct Follower {
     report: Option<(u64, u64)>,
     /// The newest start of each VM that has a result.
     counted: HashMap<VmId, u64>,
+    /// The newest start of each VM whose VMM has failed.
+    failed: HashMap<VmId, u64>,
     traced: HashMap<VmId, Traced>,
 }
 
@@ -108,9 +110,15 @@ impl Follower {
                 count(vm, result, exemplars.get(&vm.vm).copied());
             }
         }
+        for (vm, reason) in seen.report.vms.iter().filter_map(|vm| Some((vm, vmm_failure(vm)?))) {
+            if self.failed.insert(vm.vm, vm.start.0) != Some(vm.start.0) && before.is_some() {
+                VMM_FAILURES.add(&[reason], 1);
+            }
+        }
         if self.counted.len() > seen.report.vms.len().saturating_mul(2) {
             let there: HashSet<VmId> = seen.report.vms.iter().map(|vm| vm.vm).collect();
             self.counted.retain(|id, _| there.contains(id));
+            self.failed.retain(|id, _| there.contains(id));
         }
     }
 }
@@ -124,6 +132,15 @@ fn result(vm: &VmReport) -> Option<&'static str> {
         // A guest resets before it is ready if it cannot boot. The agent reports each reset as a stop.
         Phase::Stopped if vm.exit == Some(ExitReason::Reset) => Some("failed"),
         Phase::Stopped | Phase::Suspended => Some("stopped"),
+        _ => None,
+    }
+}
+
+/// The fault of the VMM that ended a VM's newest start. A VMM records a panic as an internal error.
+fn vmm_failure(vm: &VmReport) -> Option<&'static str> {
+    match vm.exit {
+        Some(ExitReason::Internal { .. }) => Some("internal"),
+        Some(ExitReason::Forbidden { .. }) => Some("forbidden"),
         _ => None,
     }
 }

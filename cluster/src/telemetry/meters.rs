@@ -38,6 +38,7 @@ families! { COUNTERS of Counter:
     PULLED_BYTES = "blixard_image_pulled_bytes_total", "Compressed size of the pulled images", &[];
     FETCHES = "blixard_image_fetches_total", "Copies of images and kernels from other nodes", &["result"];
     STARTS = "blixard_vm_starts_total", "Starts of VMs on this host, by result", &["result"];
+    VMM_FAILURES = "blixard_vmm_failures_total", "VMMs that ended by a fault of their own", &["reason"];
     AGENT_RESTARTS = "blixard_agent_restarts_total", "Restarts of the agent that this node has seen", &[];
     SPANS = "blixard_trace_spans_total", "Spans for the collector, by result", &["result"];
 }
@@ -65,12 +66,13 @@ pub fn prepare() -> Result<(), prometheus::Error> {
     let registry = Registry::new();
     COUNTERS.iter().try_for_each(|family| registry.register(Box::new(family.make()?)))?;
     HISTOGRAMS.iter().try_for_each(|family| registry.register(Box::new(family.make()?)))?;
-    let results: [(&Counter, &[&str]); 6] = [
+    let results: [(&Counter, &[&str]); 7] = [
         (&PROPOSALS, &["applied", "refused", "failed"]),
         (&DECISIONS, &["placed", "preempting", "no_room"]),
         (&PULLS, &["done", "failed"]),
         (&FETCHES, &["done", "failed"]),
         (&STARTS, &["ready", "failed", "stopped"]),
+        (&VMM_FAILURES, &["internal", "forbidden"]),
         (&SPANS, &["exported", "failed", "dropped"]),
     ];
     for (counter, results) in results {

@@ -3,6 +3,7 @@
 //! * [`meters`]: all counters and histograms; [`meter`]: their types
 //! * [`text`]: the text formats of Prometheus and OpenMetrics
 //! * [`process`]: what the process uses, and how its earlier runs ended
+//! * [`services`]: starts and panics of the other services of this host
 //! * [`trace`]: trace contexts and spans; [`export`]: sends spans to a collector
 //! * [`settings`]: the tables `[metrics]` and `[traces]`
 
@@ -10,6 +11,7 @@ pub mod export;
 pub mod meter;
 pub mod meters;
 pub mod process;
+pub mod services;
 pub mod settings;
 pub mod text;
 pub mod trace;

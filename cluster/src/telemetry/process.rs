@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
+use blixard_service::runs::after_panic;
 use blixard_vmm_api::locks::ignore_poison;
 use serde::{Deserialize, Serialize};
 
@@ -58,11 +59,7 @@ pub fn began(folder: &Path) {
         runs.crashes = runs.crashes.saturating_add(u64::from(runs.running));
         runs.running = true;
     });
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        report(panic);
-        change(|runs| runs.panics = runs.panics.saturating_add(1));
-    }));
+    after_panic(|| change(|runs| runs.panics = runs.panics.saturating_add(1)));
 }
 
 /// Records that this run has stopped because it was asked to.

@@ -49,6 +49,13 @@ fn named_metrics(text: &str) -> BTreeSet<&str> {
     names.map(|name| endings.iter().find_map(|ending| name.strip_suffix(ending)).unwrap_or(name)).collect()
 }
 
+/// The file in which a service of the node's host counts its starts and panics.
+fn runs_file(node: &Node, program: &str) -> PathBuf {
+    let folder = node.agent_socket().with_file_name("runs");
+    std::fs::create_dir_all(&folder).unwrap();
+    folder.join(program)
+}
+
 struct Prometheus {
     process: Child,
     address: SocketAddr,
@@ -136,6 +143,7 @@ fn prometheus_fills_the_dashboard_and_fires_alerts_when_a_cluster_breaks() {
     let start = |at: usize| SimAgent::start(&all[at].node.agent_socket(), Manner::Prompt).unwrap();
     let mut agents: Vec<SimAgent> = (0..3).map(start).collect();
     let one = &all[0].node;
+    std::fs::write(runs_file(one, "netd"), "1 0\n").unwrap();
     for number in 1..=3 {
         one.create(number, &format!("vm-{number}"));
         one.get(&format!("{VMS}/vm-{number}?wait=ready"));
@@ -285,6 +293,50 @@ fn starts_and_crashes_of_the_node_are_counted_across_its_runs() {
     node.kill();
     node.start();
     assert_eq!(counts(&node), [Some(3.0), Some(1.0)]);
+}
+
+#[test]
+fn the_counts_of_other_services_are_exported_only_from_regular_files_with_valid_content() {
+    let node = Node::alone();
+    let samples = || -> Vec<String> {
+        let text = node.get("/metrics").text();
+        text.lines().filter(|line| line.starts_with("blixard_service_")).map(str::to_owned).collect()
+    };
+    assert_eq!(samples().first(), None);
+    let [agent, guard, names, netd] = ["agent", "guard", "names", "netd"].map(|name| runs_file(&node, name));
+    std::fs::write(&agent, "7 2\n").unwrap();
+    std::os::unix::fs::symlink(&agent, guard).unwrap();
+    nix::unistd::mkfifo(&names, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    std::fs::File::create(&netd).unwrap().set_len(1 << 36).unwrap();
+    let expected = [
+        r#"blixard_service_starts_total{program="agent"} 7"#,
+        r#"blixard_service_panics_total{program="agent"} 2"#,
+    ];
+    assert_eq!(samples(), expected);
+    for content in ["", "1 0", "-1 0\n", "1 99999999999999999999\n", "1 0\nblixard_service_up 1\n"] {
+        std::fs::write(&netd, content).unwrap();
+        assert_eq!(samples(), expected, "{content:?}");
+    }
+}
+
+#[test]
+fn a_vmm_that_fails_after_its_guest_was_ready_is_counted_once() {
+    let (node, agent) = Node::with_agent(Manner::Prompt);
+    node.create(1, "a");
+    node.get(&format!("{VMS}/a?wait=ready"));
+    let vm = agent.plan().vms[0].vm;
+    let count = |reason: &str| metric(&node, &format!("blixard_vmm_failures_total{{reason=\"{reason}\"}}"));
+    let panic = ExitReason::Internal { detail: "panic: on purpose".into() };
+    agent.happen(vm, |vm| (vm.phase, vm.exit) = (Phase::Failed, Some(panic)));
+    node.until("the panic is counted", || count("internal") == Some(1.0));
+    // The next reports still contain the first VM.
+    node.create(2, "b");
+    node.get(&format!("{VMS}/b?wait=ready"));
+    agent.happen(id(2).parse().unwrap(), |vm| {
+        (vm.phase, vm.exit) = (Phase::Failed, Some(ExitReason::Forbidden { call: 59 }));
+    });
+    node.until("the forbidden call is counted", || count("forbidden") == Some(1.0));
+    assert_eq!(count("internal"), Some(1.0));
 }
 
 #[test]

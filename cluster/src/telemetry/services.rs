@@ -1,0 +1,33 @@
+//! The starts and panics that the other services of this host count in their files.
+
+use std::path::{Path, PathBuf};
+
+use blixard_service::runs::Runs;
+
+use super::text::Text;
+
+/// The values of the label `program`, which are also the names of the files.
+const PROGRAMS: [&str; 4] = ["agent", "guard", "names", "netd"];
+
+/// The folder with the files of the services.
+#[derive(Debug)]
+pub struct Services(PathBuf);
+
+impl Services {
+    /// The services of the host whose agent listens at this socket.
+    pub fn beside(agent: &Path) -> Self {
+        Self(agent.with_file_name("runs"))
+    }
+
+    /// Writes the counts of each service that has a valid file.
+    pub fn write(&self, text: &mut Text) {
+        let read = |program: &'static str| Some((program, Runs::read(&self.0.join(program))?));
+        let found: Vec<_> = PROGRAMS.into_iter().filter_map(read).collect();
+        let help = "Starts of agent, guard, name server and netd since the host booted";
+        let starts = found.iter().map(|(program, runs)| (*program, runs.starts));
+        text.by_label("blixard_service_starts_total", help, "program", starts);
+        let help = "Panics of agent, guard, name server and netd since the host booted";
+        let panics = found.iter().map(|(program, runs)| (*program, runs.panics));
+        text.by_label("blixard_service_panics_total", help, "program", panics);
+    }
+}
