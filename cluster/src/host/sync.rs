@@ -381,14 +381,13 @@ fn node_news(state: &State, node: u64, report: &HostReport) -> Option<Command> {
 /// of a copy), and this node reads it from the report. It is replicated with other changes, and with a
 /// failure, which it explains.
 fn differs(vm: &VmRecord, observed: &Observed) -> bool {
-    if observed.phase == Phase::Failed {
-        return vm.observed != *observed;
-    }
-    // Only a change of the health state counts. The recorded output is the one with which that state began.
+    let reason = if observed.phase == Phase::Failed { &observed.reason } else { &vm.observed.reason };
+    // Only a change of the health state counts. The recorded output is the one with which that state began,
+    // and its secrets are masked.
     let state = |observed: &Observed| observed.health.as_ref().map(|health| health.state);
     let same = state(&vm.observed) == state(observed);
     let health = if same { &vm.observed.health } else { &observed.health };
-    vm.observed != Observed { reason: vm.observed.reason.clone(), health: health.clone(), ..observed.clone() }
+    vm.observed != Observed { reason: reason.clone(), health: health.clone(), ..observed.clone() }
 }
 
 /// What is replicated of a report. Below feature level 11 this leaves out whether the VM was interrupted.

@@ -76,6 +76,18 @@ fn missing_images_are_replicated_once_and_other_missing_content_is_not() {
 }
 
 #[test]
+fn a_failure_is_replicated_once_although_the_stored_output_of_its_check_is_masked() {
+    let failed = |output: &str| {
+        let health = Some(Health { state: HealthState::Unhealthy, output: output.into() });
+        report(1, vec![VmReport { health, ..told(1, 1, AgentPhase::Failed) }])
+    };
+    let mut cluster = Cluster::new(16);
+    cluster.run(create(1, "a")).unwrap();
+    cluster.run(news(&cluster.state, 1, &failed("***")).remove(0)).unwrap();
+    assert_eq!(news(&cluster.state, 1, &failed("hunter2")), []);
+}
+
+#[test]
 fn changes_of_health_are_replicated_with_the_output_of_the_check() {
     let ill = |state, output: &str| {
         let health = Some(Health { state, output: output.into() });
