@@ -97,6 +97,28 @@ fn a_leader_that_is_cut_off_from_the_majority_is_not_ready() {
 }
 
 #[test]
+fn the_probes_for_kubernetes_in_the_manual_pass_and_only_readiness_fails_in_maintenance() {
+    let node = founder("one");
+    let probes: Vec<(&str, &str)> = include_str!("../../../docs/health.md")
+        .lines()
+        .collect::<Vec<_>>()
+        .windows(2)
+        .filter_map(|lines| {
+            let path = lines[1].strip_prefix("  httpGet: {path: ")?;
+            Some((lines[0], path.strip_suffix(", port: 7440, scheme: HTTPS}")?))
+        })
+        .collect();
+    // Like the kubelet, this client sends no token and accepts the statuses from 200 to 399.
+    let passing = || -> Vec<&str> {
+        let passes = |path| (200..400).contains(&anonymous(&node, path).0);
+        probes.iter().filter(|(_, path)| passes(*path)).map(|(kind, _)| *kind).collect()
+    };
+    node.until("all probes pass", || passing() == ["startupProbe:", "livenessProbe:", "readinessProbe:"]);
+    assert_eq!(node.ask("POST", "/v1/nodes/one:cordon", &[], b"").status, 200);
+    assert_eq!(passing(), ["startupProbe:", "livenessProbe:"]);
+}
+
+#[test]
 fn haproxy_with_the_settings_of_the_manual_avoids_nodes_in_maintenance_and_dead_ones() {
     let (mut nodes, address) = (without_agents(), free_address());
     let page = include_str!("../../../docs/health.md").split_once("HAProxy:\n\n```text\n").unwrap().1;
