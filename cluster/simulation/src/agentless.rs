@@ -49,15 +49,7 @@ pub fn lost_before_the_node(seed: u64, time: Duration) -> Result<bool, String> {
         let node = occupied(world, false).await?;
         host(world, node)?.end_agent();
         world.kill(node, false, Duration::from_secs(1));
-        let begin = Instant::now();
-        while begin.elapsed() < time {
-            world.supervise().await;
-            tokio::time::sleep(LOOK).await;
-            if unfrozen(world, node)? != VMS {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        keep_running(world, node, time).await
     })
 }
 
@@ -117,6 +109,19 @@ pub fn full_after_a_move(seed: u64, time: Duration) -> Result<u128, String> {
 
 fn host(world: &World, node: NodeId) -> Result<&crate::host::Host, String> {
     world.places.get(&node).map(|place| place.machine.host.as_ref()).ok_or_else(|| "no such host".into())
+}
+
+/// Returns whether all VMs run on this node for the whole time.
+pub(crate) async fn keep_running(world: &mut World, node: NodeId, time: Duration) -> Result<bool, String> {
+    let begin = Instant::now();
+    while begin.elapsed() < time {
+        world.supervise().await;
+        tokio::time::sleep(LOOK).await;
+        if unfrozen(world, node)? != VMS {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn unfrozen(world: &World, node: NodeId) -> Result<u128, String> {

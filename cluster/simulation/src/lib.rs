@@ -2,6 +2,7 @@
 //! README.md.
 
 pub mod agentless;
+pub mod alone;
 pub mod amnesia;
 mod census;
 pub mod change;
@@ -24,6 +25,7 @@ mod operator;
 pub mod outdated;
 pub mod plans;
 pub mod run;
+pub mod silent;
 pub mod takeover;
 mod trace;
 pub mod transfer;

@@ -281,7 +281,10 @@ pub(super) async fn operate(
     bytes: &[u8],
 ) -> Result<Response, Failure> {
     let wanted = match verb {
-        "down" => NodeChange::ForceDown,
+        "down" => {
+            refuse_only_node(api, name).await?;
+            NodeChange::ForceDown
+        }
         "drain" => {
             let drain =
                 if bytes.is_empty() { DrainNode::default() } else { body::parse(bytes)?.complete()? };
@@ -305,6 +308,16 @@ pub(super) async fn operate(
         }
     };
     change(api, name, parts, bytes, wanted).await
+}
+
+/// The only node serves this request, so it is not dead. Its VMs would lose their disks and have no host.
+async fn refuse_only_node(api: &Api, name: &str) -> Result<(), Failure> {
+    api.node_id(name).await?;
+    if api.consensus.replica().state().nodes().count() > 1 {
+        return Ok(());
+    }
+    Err(Failure::conflict(format!("{name} is the only node, and it is running"))
+        .suggest(format!("to keep new VMs away from it: blixard node cordon {name}")))
 }
 
 async fn change(

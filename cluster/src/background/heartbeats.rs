@@ -13,7 +13,7 @@ use crate::liveness::detector::Unanswered;
 use crate::liveness::{Action, Detector, Downs, Settings, Standing};
 use crate::raft::Consensus;
 use crate::state::placement::NodeChange;
-use crate::state::{Command, NodeId, Proposal, Refusal};
+use crate::state::{Command, NodeId, NodeStatus, Proposal, Refusal};
 
 /// Time between two checks of the leader.
 const LOOK: Duration = Duration::from_millis(100);
@@ -27,6 +27,14 @@ const QUESTIONS_MAX: usize = 4096;
 /// Whether nodes watch each other: there are several.
 fn is_watched(consensus: &Consensus) -> bool {
     consensus.replica().state().has_leases()
+}
+
+/// Whether this is the only node, and is recorded as suspected or down. It sends no heartbeat that would
+/// correct this.
+fn is_alone_and_not_up(consensus: &Consensus) -> bool {
+    let state = consensus.replica().state();
+    !state.has_leases()
+        && state.node(consensus.node()).is_some_and(|node| node.offer.status != NodeStatus::Up)
 }
 
 /// Sends heartbeats until `stop`.
@@ -110,6 +118,9 @@ pub async fn detect(consensus: Consensus, stop: CancellationToken) {
             pause = LOOK;
             let watch = watch.get_or_insert_with(|| Watch::new(consensus.clone()));
             stop.run_until_cancelled(watch.look(downs.settled(now_ms, window_ms))).await;
+        } else if leads.is_some() && is_alone_and_not_up(&consensus) {
+            let clear = Command::Node { node: consensus.node(), change: NodeChange::Clear };
+            stop.run_until_cancelled(super::propose(&consensus, vec![clear])).await;
         }
     }
 }

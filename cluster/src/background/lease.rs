@@ -7,6 +7,7 @@
 //! keeps its lease. A cluster with one node has no leases, because no other node could start its VMs.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::wake;
 use crate::errors::chain;
 use crate::host::Agent;
-use crate::host::local::{Link, Local};
+use crate::host::local::{Link, Local, Seen};
 use crate::liveness::Renewal;
 use crate::raft::Consensus;
 use crate::state::placement::NodeChange;
@@ -104,23 +105,50 @@ impl Renewer {
         let mut forwarder = LeaseForwarder::default();
         let mut reports = self.local.changes();
         loop {
-            let renewed = async {
-                tokio::select! {
-                    biased;
-                    () = self.consensus.pulse().renewed() => {}
-                    () = self.consensus.clock().beat(LOOK) => {}
-                }
-            };
-            if !wake(&mut reports, renewed, &stop).await {
+            if !wake(&mut reports, self.renewed(), &stop).await {
                 return;
             }
             stop.run_until_cancelled(self.look(&mut forwarder)).await;
         }
     }
 
+    /// Waits for a new lease, or until the next check is due.
+    async fn renewed(&self) {
+        tokio::select! {
+            biased;
+            () = self.consensus.pulse().renewed() => {}
+            () = self.consensus.clock().beat(LOOK) => {}
+        }
+    }
+
     async fn look(&self, forwarder: &mut LeaseForwarder) {
+        let Some((mode, seen)) = self.pass_on(forwarder).await else { return };
+        match mode {
+            // A node that has just started may have a state from before other nodes joined.
+            Mode::Unrecord | Mode::End if !self.is_still(&mode, seen.report.leased).await => {}
+            Mode::Leases(Some(enforced)) => {
+                // A leader that hangs makes a proposal wait for longer than a lease. The other voters still
+                // give leases, and the VMs are frozen without them.
+                let mut recording = pin!(self.record(enforced));
+                loop {
+                    tokio::select! {
+                        biased;
+                        () = &mut recording => break,
+                        () = self.renewed() => drop(self.pass_on(forwarder).await),
+                    }
+                }
+            }
+            Mode::Unrecord => self.record(false).await,
+            Mode::End => self.renew(None, seen.report.generation.0).await,
+            Mode::Leases(None) | Mode::Nothing => {}
+        }
+    }
+
+    /// Passes the newest possible lease to the agent, if the cluster has leases. Returns the mode and the
+    /// agent's report, unless the agent does not answer.
+    async fn pass_on(&self, forwarder: &mut LeaseForwarder) -> Option<(Mode, Seen)> {
         let host = self.local.host();
-        let (Link::Up, Some(seen)) = (host.link, host.seen) else { return };
+        let (Link::Up, Some(seen)) = (host.link, host.seen) else { return None };
         let node = self.consensus.node();
         let mode = {
             let state = self.consensus.replica().state();
@@ -130,23 +158,13 @@ impl Renewer {
             }
             mode(&state, node, seen.report.leased)
         };
-        match mode {
-            // A node that has just started may have a state from before other nodes joined.
-            Mode::Unrecord | Mode::End if !self.is_still(&mode, seen.report.leased).await => {}
-            Mode::Leases(record) => {
-                if let Some((until_ms, generation)) = forwarder.next(seen.report.generation.0)
-                    && until_ms > self.consensus.clock().boottime_ms()
-                {
-                    self.renew(Some(until_ms), generation).await;
-                }
-                if let Some(enforced) = record {
-                    self.record(enforced).await;
-                }
-            }
-            Mode::Unrecord => self.record(false).await,
-            Mode::End => self.renew(None, seen.report.generation.0).await,
-            Mode::Nothing => {}
+        if matches!(mode, Mode::Leases(_))
+            && let Some((until_ms, generation)) = forwarder.next(seen.report.generation.0)
+            && until_ms > self.consensus.clock().boottime_ms()
+        {
+            self.renew(Some(until_ms), generation).await;
         }
+        Some((mode, seen))
     }
 
     /// Whether the mode is still the same with everything that a majority has agreed on.

@@ -150,6 +150,16 @@ fn only_an_operator_can_declare_a_second_node_down_within_a_minute() {
 }
 
 #[test]
+fn the_only_node_cannot_be_declared_down() {
+    let node = Node::alone();
+    let path = format!("/v1/nodes/{}", node.name());
+    let refused = node.post(&format!("{path}:down"), &json!({}));
+    assert_eq!(refused.status, 409, "{}", refused.text());
+    assert_eq!(node.get(&path).json()["status"], "up");
+    assert_eq!(node.post("/v1/nodes/other:down", &json!({})).status, 404);
+}
+
+#[test]
 fn a_kept_disk_expires_after_its_vm_has_moved_and_not_if_the_state_is_older() {
     let cluster = Cluster::new();
     cluster.fill("two");

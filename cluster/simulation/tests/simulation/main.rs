@@ -8,7 +8,7 @@ mod plans;
 use std::time::Duration;
 
 use blixard_simulation::run::{Outcome, Settings, run};
-use blixard_simulation::{agentless, amnesia, change, outdated, takeover, transfer};
+use blixard_simulation::{agentless, alone, amnesia, change, outdated, silent, takeover, transfer};
 
 fn simulate(seed: u64) -> Outcome {
     run(Settings { seed, nodes: None, steps: 60, loss: false, print: false }).unwrap()
@@ -123,6 +123,18 @@ fn vms_of_a_dead_agent_keep_running_for_a_minute_and_then_move_to_other_nodes() 
 #[test]
 fn vms_of_a_dead_agent_keep_running_when_their_node_restarts() {
     assert!(agentless::lost_before_the_node(1, Duration::from_secs(30)).unwrap());
+}
+
+#[test]
+fn vms_keep_running_while_their_node_waits_for_the_answer_of_a_silent_leader() {
+    for seed in 1..=3 {
+        assert!(silent::during_a_record(seed, Duration::from_secs(20)).unwrap(), "seed {seed}");
+    }
+}
+
+#[test]
+fn the_only_node_of_a_cluster_does_not_stay_down() {
+    assert_eq!(alone::declared_down(1, Duration::from_secs(5)), Ok(blixard_node::state::NodeStatus::Up));
 }
 
 #[test]
