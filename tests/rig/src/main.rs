@@ -7,6 +7,7 @@ mod cache;
 mod guests;
 mod image;
 mod leash;
+mod power;
 mod programs;
 mod qcow2;
 mod qemu;

@@ -5,7 +5,7 @@ use crate::leash::{self, Leash, Running};
 use crate::qcow2::{self, Base};
 use crate::qmp::{self, Qmp};
 use crate::{programs, recipe, shell};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -221,6 +221,10 @@ impl Plan<'_> {
         let mut command = programs::command("qemu-system-x86_64");
         command.args(self.args(folder, origin));
         command.args(["-S", "-chardev", "socket,id=qmp,fd=0", "-mon", "chardev=qmp,mode=control"]);
+        // Such a host can be switched on again. The command runs in host 0, so the run ends with that one.
+        if index > 0 {
+            command.arg("-no-shutdown");
+        }
         command.stdin(OwnedFd::from(theirs)).stdout(log.try_clone().map_err(failed(folder))?).stderr(log);
         let process = leash.start_host(&mut command).map_err(Error::Start)?;
         Ok(Host { index, folder: folder.to_owned(), process, socket: Some(ours), qmp: None })
@@ -267,11 +271,30 @@ impl Host {
         self.process.ended()
     }
 
+    /// Takes the next step to start a host that is off. Returns whether this step has started it.
+    pub fn switch_on(&mut self) -> Result<bool, Error> {
+        // QEMU replies to a reset before it has made it, and refuses `cont` until then.
+        match self.status()?.as_str() {
+            "shutdown" => self.talk(|qmp| qmp.ask("system_reset", json!({}))).map(|_| false),
+            "prelaunch" | "paused" => self.talk(|qmp| qmp.ask("cont", json!({}))).map(|_| true),
+            _ => Ok(false),
+        }
+    }
+
+    /// QEMU's name for the state of the machine, such as `running` or `shutdown`.
+    fn status(&mut self) -> Result<String, Error> {
+        let reply = self.talk(|qmp| qmp.ask("query-status", json!({})))?;
+        Ok(reply.get("status").and_then(Value::as_str).unwrap_or_default().to_owned())
+    }
+
+    /// The text of `console` or `qemu.log`. It is empty if the file cannot be read.
+    pub fn log(&self, name: &str) -> String {
+        String::from_utf8_lossy(&fs::read(self.folder.join(name)).unwrap_or_default()).into_owned()
+    }
+
     /// The end of QEMU's log and of the console.
     pub fn last_words(&self) -> String {
-        let words = |name: &str| {
-            last_words(&String::from_utf8_lossy(&fs::read(self.folder.join(name)).unwrap_or_default()))
-        };
+        let words = |name: &str| last_words(&self.log(name));
         format!("QEMU: {}\nconsole: {}", words("qemu.log"), words("console"))
     }
 
@@ -281,8 +304,12 @@ impl Host {
         if self.ended() {
             return Autopsy { hung: false, text: format!("QEMU has ended\n{}", self.last_words()) };
         }
+        // The processors of a host that is off stay at one instruction too.
+        let status = self.talk(|qmp| qmp.patience(Some(AUTOPSY))).and_then(|()| self.status());
+        if status.is_ok_and(|status| status == "shutdown") {
+            return Autopsy { hung: false, text: format!("the host is off\n{}", self.last_words()) };
+        }
         let asked = self.talk(|qmp| {
-            qmp.patience(Some(AUTOPSY))?;
             let mut samples = Vec::new();
             // Wait between the samples: a processor that hangs stays where it is, a slow one does not.
             for _ in 0..SAMPLES {

@@ -8,7 +8,7 @@ use crate::qemu::{self, Host, Origin, Plan, Shape, Share};
 use crate::say::say;
 use crate::ssh::{self, Address, Shell};
 use crate::work::{self, WorkFolder};
-use crate::{image, shell, snapshot, switch};
+use crate::{image, power, shell, snapshot, switch};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::process::ExitStatusExt;
@@ -117,7 +117,7 @@ pub fn run(options: &Options, cache: &Cache, leash: &Leash) -> Result<u8, Error>
         // All files of the cache are open. Release the locks, so that other processes can create a snapshot
         // of another size.
         drop((snapshot, image));
-        command(options, &channels, leash)
+        command(options, &channels, &mut hosts, leash)
     });
     let limit = leash.check().is_err_and(|error| matches!(error, leash::Error::Stopped(leash::Stop::Limit)));
     // A command fails too if a host that it uses hangs, so look at the hosts after each failure.
@@ -205,17 +205,23 @@ fn setup_script(index: u8, shares: &[Share], random: &[u8; 32], now: Duration) -
 }
 
 /// Runs the command in host 0 with our standard streams.
-fn command(options: &Options, channels: &[(Address, Shell)], leash: &Leash) -> Result<u8, Error> {
+fn command(
+    options: &Options,
+    channels: &[(Address, Shell)],
+    hosts: &mut [Host],
+    leash: &Leash,
+) -> Result<u8, Error> {
     let Some((address, _)) = channels.first() else { return Ok(0) };
-    let hosts: Vec<_> = (1..=options.hosts).map(|number| format!("10.77.0.{number}")).collect();
+    let addresses: Vec<_> = (1..=options.hosts).map(|number| format!("10.77.0.{number}")).collect();
     let folder = options.shares.first().map_or("/root", |share| share.target.as_str());
     let script = format!(
         "export RIG_HOSTS={}; cd {}; {}",
-        shell::quote(&hosts.join(" ")),
+        shell::quote(&addresses.join(" ")),
         shell::quote(folder),
         shell::command(&options.command)
     );
     let mut session = leash.start(&mut address.session(options.tty, &script))?;
+    power::serve(&mut session, hosts)?;
     Ok(exit_code(session.wait()?))
 }
 
