@@ -5,6 +5,10 @@ Release: 1
 Summary: Private microVM cloud
 License: Apache-2.0
 Requires: nftables >= 1.0.6, e2fsprogs, systemd >= 247, shadow-utils, util-linux, gawk, findutils
+# The scripts need these at their time, also where packages depend on each other in a circle.
+Requires(post): coreutils, gawk, grep, sed, shadow-utils, systemd >= 247
+Requires(preun): coreutils, findutils, grep, nftables >= 1.0.6, systemd >= 247
+Requires(postun): coreutils, systemd >= 247
 Recommends: ca-certificates
 # The programs are static.
 AutoReqProv: no
@@ -31,7 +35,10 @@ fi
 if booted; then
     systemctl daemon-reload
     # An installation must not fail because a service does not start; `blixard doctor` finds the reason.
-    if systemctl -q is-enabled blixard-node.service; then restart_services || :; fi
+    # A node that was started by hand must not keep running the old programs.
+    if systemctl -q is-enabled blixard-node.service || systemctl -q is-active blixard-node.service; then
+        restart_services || :
+    fi
 fi
 
 %preun

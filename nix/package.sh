@@ -78,8 +78,13 @@ rpm() {
     mkdir -p "$root/usr/lib/systemd/system-preset"
     printf 'enable blixard-*\n' >"$root/usr/lib/systemd/system-preset/80-blixard.preset"
     same_time "$root"
-    find "$root" \( -type f -o -type l \) -printf '/%P\n' | sort >"$work/files"
+    find "$root" \( -type f -o -type l \) -printf '/%P\n' | sort |
+        sed 's|^/usr/share/doc/blixard/LICENSE$|%license &|' >"$work/files"
     printf '%%dir %s\n' $libexec /usr/share/blixard /usr/share/blixard/settings /usr/share/blixard/monitoring /usr/share/doc/blixard >>"$work/files"
+    # The programs that read these folders may be missing. rpm removes only folders that a package owns.
+    printf '%%dir /usr/%s\n' lib/NetworkManager lib/NetworkManager/conf.d lib/firewalld lib/firewalld/zones \
+        share/bash-completion share/bash-completion/completions share/fish share/fish/vendor_completions.d \
+        share/zsh share/zsh/site-functions >>"$work/files"
     build_rpm "blixard-$version.x86_64.rpm" -D "_sharedstatedir /var/lib" \
         -D "blixard_version $version" -D "blixard_tree $root" -D "blixard_files $work/files" \
         "$work/blixard.spec"
