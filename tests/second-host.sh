@@ -21,6 +21,12 @@ reboot_host() {
     last_boot=$(boot_id) || fail "ssh: exit code $?"
     step "$ systemctl reboot"
     timeout 120 ssh -n "$second" systemctl reboot || :
+    wait_for_boot "$last_boot"
+}
+
+# wait_for_boot ID-OF-LAST-BOOT
+wait_for_boot() {
+    last_boot=$1
     soon 1200 has_rebooted
     ssh -O exit "$second" 2>/dev/null || :
 }

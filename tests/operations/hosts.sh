@@ -15,13 +15,19 @@ together() {
     [ -z "$together_failed" ] || exit 1
 }
 
-# reboot_of HOST: reboots a host other than rig0, and waits until it accepts commands again.
-reboot_of() (
+# of_host HOST FUNCTION [ARGUMENT]...: calls a function of second-host.sh for a host other than rig0.
+of_host() (
     second=$1
+    shift
     . "$tests/second-host.sh"
-    prepare_reboots
-    reboot_host
+    "$@"
 )
+
+# reboot_of HOST: reboots such a host, and waits until it accepts commands again.
+reboot_of() {
+    of_host "$1" prepare_reboots
+    of_host "$1" reboot_host
+}
 
 # install_deb HOST VERSION
 install_deb() {

@@ -106,10 +106,20 @@ stop_vms_of() {
         'sudo /usr/libexec/blixard/blixard-agent --config /etc/blixard/agent.toml shutdown'
     try runs_no_vms "$1"
 }
-rig1_reboots() { reboot_of rig1; }
-rig2_reboots() { reboot_of rig2; }
-# The rig cannot switch a host on again, so rig1 and rig2 reboot instead of `poweroff`. rig0 runs this script,
-# so only its node and agent are away meanwhile.
+is_off() { ! ping -q -c 3 -W 5 "$1"; }
+# All of these hosts are off before the first one is switched on.
+switch_off_and_on() {
+    for host in "$@"; do
+        of_host "$host" prepare_reboots
+        of_host "$host" boot_id >"$folder/last-boot-$host" || fail "ssh $host: exit code $?"
+        # The host may be off before ssh has the exit code.
+        documented "$host" deployment.md 'sudo systemctl poweroff' || [ $? = 255 ] || fail "poweroff of $host"
+    done
+    for host in "$@"; do soon 1200 is_off "$host"; done
+    for host in "$@"; do echo "rig-switch-on $host" >/dev/ttyS0; done
+    for host in "$@"; do of_host "$host" wait_for_boot "$(cat "$folder/last-boot-$host")"; done
+}
+# rig0 runs this script, so only its node and agent are away while the others are off.
 vms_return_after_a_shutdown_of_the_cluster() {
     try systemctl start blixard-agent blixard-node
     note_boots steady pooled
@@ -117,7 +127,7 @@ vms_return_after_a_shutdown_of_the_cluster() {
     soon 60 holds 'all(.expected_by_ms)' node ls
     for host in $hosts; do stop_vms_of "$host"; done
     try systemctl stop blixard-node blixard-agent
-    together rig1_reboots rig2_reboots
+    switch_off_and_on rig1 rig2
     try systemctl start blixard-agent blixard-node
     for vm in steady pooled; do
         soon 600 has_booted_again $vm

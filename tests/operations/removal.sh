@@ -2,11 +2,24 @@
 # the package.
 . "$tests/operations/hosts.sh"
 
-steps="a_node_leaves_the_cluster blixard_is_removed_from_all_hosts"
+steps="a_node_leaves_the_cluster a_cluster_begins_without_an_address blixard_is_removed_from_all_hosts"
 
 a_node_leaves_the_cluster() {
     ! is_listed rig1 || try documented rig0 deployment.md 'blixard node rm NAME' NAME=rig1
     try holds 'all(.name != "rig1")' node ls
+}
+
+# The part `install` needs `--address`. Here the default route of the host that has left leads to the others.
+a_cluster_begins_without_an_address() {
+    a_node_leaves_the_cluster
+    try on rig1 'systemctl stop blixard-node; rm -rf /var/lib/blixard/node; systemctl start blixard-node'
+    soon 120 on rig1 'blixard ps'
+    try on rig1 'ip route replace default via 10.77.0.1 dev eth1'
+    # shellcheck disable=SC2016 # the prompt in the manual
+    try documented rig1 deployment.md 'a$ sudo blixard cluster init' 'a$ ='
+    try on rig1 'ip route replace default via 10.0.2.2 dev eth0'
+    is 10.77.0.2:7440 on rig1 "blixard node ls -o json | jq -r '.[].address'"
+    soon 120 curl -fsSk -m 20 https://10.77.0.2:7440/health/live
 }
 
 # Programs, services and networks are gone, and the data is still there.
@@ -49,7 +62,8 @@ with_the_script() {
     is_purged rig1
 }
 
-# The rig has no dnf. Its removal runs the same functions as that of apt.
+# tests/package.sh runs these commands after `dnf remove`. Here the host has a thin pool, and the group has a
+# member.
 by_hand() {
     if has_data rig2; then
         try on rig2 'id anna || useradd -G blixard anna'
