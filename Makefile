@@ -58,7 +58,7 @@ test-hosts: prerequisites-build ## run only the tests of three hosts as one clus
 	sh tests/timed.sh $@ sh tests/all.sh hosts
 
 .PHONY: test-install
-test-install: prerequisites-build ## test the first hour of a user, pulls from a registry, images of common servers, the Debian package, Docker and firewalls beside it, and a reboot of a host with VMs, in the rig; FILTER="name…" selects tests
+test-install: prerequisites-build ## test the first hour of a user, pulls from a registry, images of common servers, the Debian and rpm packages, labels of SELinux, Docker and firewalls beside Blixard, and a reboot of a host with VMs, in the rig; FILTER="name…" selects tests
 	sh tests/timed.sh $@ sh tests/all.sh install "$(FILTER)"
 
 .PHONY: test-kernels

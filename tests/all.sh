@@ -5,6 +5,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 . tests/tiers.sh
+. tests/debian-packages.sh
 only=${1:-all} filter=${2:-}
 cargo=${CARGO:-cargo}
 bin=$PWD/target/x86_64-unknown-linux-musl/debug
@@ -150,6 +151,22 @@ debian_package() {
         sh /opt/tests/package.sh /opt/packages/blixard_1.0_amd64.deb /opt/packages/blixard_1.1_amd64.deb /opt/images /opt/packages/blixard-guest-kernel.deb
 }
 
+rpm_package() {
+    sh tests/prerequisites.sh package || return
+    for version in 1.0 1.1; do
+        RPM_PAYLOAD=w.ufdio sh nix/package.sh --version $version --only rpm "$programs" target/package-tests || return
+    done
+    download_packages "$bin/blixard-rig" target/dnf dnf rpm
+    rig --share "$PWD:/opt/source" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/dnf:/opt/dnf" --share "$images:/opt/images" -- \
+        sh /opt/source/tests/package.sh /opt/packages/blixard-1.0.x86_64.rpm /opt/packages/blixard-1.1.x86_64.rpm /opt/images
+}
+
+selinux_labels() {
+    sh tests/selinux.sh prepare "$bin/blixard-rig" target/selinux || return
+    rig --share "$PWD:/opt/source" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/selinux:/opt/selinux" -- \
+        sh /opt/source/tests/selinux.sh run /opt/packages/blixard_1.1_amd64.deb /opt/selinux
+}
+
 # Other programs that configure the network of a host.
 neighbours() {
     sh tests/neighbours.sh download "$bin/blixard-rig" target/neighbours || return
@@ -178,17 +195,20 @@ operations() {
         "sh /opt/source/tests/operations.sh run ${filter:+install $filter}"
 }
 
+# with_apt NAME SECONDS COMMAND: a tier that downloads packages of Debian.
+with_apt() {
+    if command -v apt-get >/dev/null; then always "$@"; else skip "$1: downloading packages needs apt"; fi
+}
+
 # The tiers that `install` names, or those of them in the filter.
 installation() {
-    if wanted package || wanted neighbours; then always "two versions of the Debian package" 10 build_packages; fi
+    if wanted package || wanted neighbours || wanted selinux; then always "two versions of the Debian package" 10 build_packages; fi
     if wanted package; then always "their installation, upgrade and removal, in the rig" 120 debian_package; fi
     if wanted reboot; then always "a reboot of a host with VMs, in the rig" 180 host_reboot; fi
+    if wanted rpm; then with_apt "the rpm package with dnf, in the rig" 400 rpm_package; fi
+    if wanted selinux; then with_apt "labels of SELinux, in the rig" 150 selinux_labels; fi
     if wanted neighbours; then
-        if command -v apt-get >/dev/null; then
-            always "Docker, ufw, firewalld and systemd-resolved beside Blixard, in the rig" 300 neighbours
-        else
-            skip "other programs beside Blixard: downloading their packages needs apt"
-        fi
+        with_apt "Docker, ufw, firewalld and systemd-resolved beside Blixard, in the rig" 300 neighbours
     fi
     if wanted first-hour; then always "the first hour of users of other tools, in the rig" 400 first_hour; fi
     if wanted registry; then
@@ -212,8 +232,8 @@ installation() {
 if [ "$only" = install ]; then
     for name in $filter; do
         case $name in
-        package | reboot | neighbours | first-hour | registry | web-application | images) ;;
-        *) echo "there is no test $name; there are: package reboot neighbours first-hour registry web-application images" >&2; exit 2 ;;
+        package | reboot | rpm | selinux | neighbours | first-hour | registry | web-application | images) ;;
+        *) echo "there is no test $name; there are: package reboot rpm selinux neighbours first-hour registry web-application images" >&2; exit 2 ;;
         esac
     done
 fi

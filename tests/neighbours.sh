@@ -5,18 +5,12 @@
 #   neighbours.sh run PACKAGE FOLDER FOLDER-OF-IMAGES      in the rig, with the same FOLDER
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
+. "$here/debian-packages.sh"
 
 if [ "$1" = download ]; then
-    out=$(realpath -m "$3")
-    mkdir -p "$out/var/lib/apt/lists/partial" "$out/var/cache/apt/archives/partial"
-    # With its sources and its list of packages, apt chooses what a host of the rig lacks.
-    "$2" run -- tar -C / -c etc/apt var/lib/dpkg/status | tar -C "$out" -x
-    own() { apt-get -qq -o Dir="$out" -o Dir::State::status="$out/var/lib/dpkg/status" -o APT::Install-Recommends=false "$@"; }
-    own update
-    own autoclean
-    own --yes --download-only install docker.io ufw firewalld systemd-resolved
+    download_packages "$2" "$3" docker.io ufw firewalld systemd-resolved
     # The rig has no room for another shared folder with the manual.
-    grep '^sudo iptables-legacy ' "$here/../docs/deployment.md" >"$out/iptables-legacy.sh"
+    grep '^sudo iptables-legacy ' "$here/../docs/deployment.md" >"$3/iptables-legacy.sh"
     exit
 fi
 [ "$1" = run ]
@@ -42,14 +36,7 @@ for service in containerd docker firewalld nftables systemd-resolved; do
     mkdir -p "/etc/systemd/system/$service.service.d"
     printf '[Service]\nTimeoutStartSec=900\nTimeoutStopSec=900\n' >"/etc/systemd/system/$service.service.d/slow.conf"
 done
-# Services must not start while their packages are installed.
-printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
-chmod +x /usr/sbin/policy-rc.d
-step "$ dpkg -i $2/var/cache/apt/archives/*.deb"
-DEBIAN_FRONTEND=noninteractive dpkg -i "$2"/var/cache/apt/archives/*.deb </dev/null >/tmp/installed 2>&1 ||
-    fail "the packages cannot be installed: $(tail -n 50 /tmp/installed)"
-rm /usr/sbin/policy-rc.d
-systemctl daemon-reload
+install_downloaded "$2"
 
 # The outside is a network namespace, so that packets of guests are forwarded.
 ip netns add outside

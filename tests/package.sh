@@ -1,15 +1,19 @@
 #!/bin/sh
-# Installs, upgrades and removes the Debian package on a disposable host (the rig), and runs a VM meanwhile.
-# At the end the host must be as it was before.
-#   package.sh PACKAGE NEWER-PACKAGE FOLDER-OF-IMAGES [PACKAGE-OF-GUEST-KERNEL]
+# Installs, upgrades and removes the Debian or the rpm package on a disposable host (the rig), and runs a VM
+# meanwhile. At the end the host must be as it was before. package/ has the commands for each format.
+#   package.sh PACKAGE NEWER-PACKAGE FOLDER-OF-IMAGES [DEBIAN-PACKAGE-OF-GUEST-KERNEL]
 set -eu
-. "$(dirname "$0")/commands.sh"
+tests=$(cd "$(dirname "$0")" && pwd)
+. "$tests/commands.sh"
+# shellcheck disable=SC1090 # a format
+. "$tests/package/${1##*.}.sh"
 folder=/tmp
 
-# Everything on the host that a package could leave behind. Left out are what dpkg itself and other services
-# write, and the copies that tools for users make of their files.
+# Everything on the host that a package could leave behind. Left out are what package managers and other
+# services write, and the copies that tools for users make of their files.
 snapshot() {
     find / -xdev \( -path /proc -o -path /sys -o -path /dev -o -path /tmp -o -path /var/log -o -path /var/lib/dpkg \
+        -o -path /var/lib/dnf -o -path /var/lib/rpm -o -name __pycache__ \
         -o -path /var/lib/systemd/random-seed -o -path /var/lib/systemd/timers -o -path /var/cache -o -path /root \) -prune \
         -o ! -name '*-' ! -name '.pwd.lock' -print | sort
     find /run/systemd/system /run/blixard* 2>/dev/null | sort
@@ -23,19 +27,20 @@ snapshot() {
     ls -d /sys/fs/cgroup/blixard 2>/dev/null || :
 }
 
+prepare_host
 # A user whose subordinate ids are where VMs have theirs by default.
 printf 'anna:655360:65536\n' | tee -a /etc/subuid >>/etc/subgid
 snapshot >/tmp/before
 
-# Settings of the operator, and those that the installer of earlier versions wrote. dpkg must not ask about
-# them.
+# Settings of the operator, and those that the installer of earlier versions wrote. The package manager must
+# not ask about them.
 mkdir /etc/blixard
 echo 'lease = 20000' >/etc/blixard/node.toml
 useradd --system --no-create-home --user-group blixard
 printf 'node_uid = %s\nnetd = "/run/blixard/netd.sock"\n' "$(id -u blixard)" >/etc/blixard/agent.toml
 sha256sum /etc/blixard/*.toml >/tmp/settings
 
-try dpkg -i "$1" </dev/null
+install_package "$1"
 sha256sum --quiet -c /tmp/settings || fail "the installation changed settings"
 [ -e /etc/blixard/netd.env ] || fail "the installation did not create missing settings"
 for unit in netd.socket names.service guard.service agent.service node.service; do
@@ -47,8 +52,7 @@ range=$(sed -n 's/^blixard-vms:\([0-9]*\):.*/\1/p' /etc/subuid)
 cmp /etc/subuid /etc/subgid || fail "user and group ids differ"
 is 65536 sysctl -n net.ipv4.neigh.default.gc_thresh3
 grep -q _blixard /usr/share/bash-completion/completions/blixard || fail "no completion"
-# The dpkg of this host leaves out manual pages.
-dpkg-deb -c "$1" | grep '/usr/share/man/man1/blixard-run\.1\.gz$' || fail "no manual page"
+has_manual_page "$1" || fail "no manual page"
 
 soon 300 blixard ps
 # The image comes from a file, because the host reaches no registry.
@@ -65,7 +69,7 @@ pid=$(systemctl show -p MainPID --value blixard-agent.service)
 echo '# kept' >>/etc/blixard/agent.toml
 # The last release has neither of these.
 rm -f /etc/blixard/names.toml /etc/blixard/netd.toml
-try dpkg -i "$2" </dev/null
+install_package "$2"
 [ "$(systemctl show -p MainPID --value blixard-agent.service)" != "$pid" ] || fail "the upgrade left the old agent running"
 grep -q '^# kept$' /etc/blixard/agent.toml || fail "the upgrade replaced changed settings"
 for file in names.toml netd.toml; do [ -e "/etc/blixard/$file" ] || fail "the upgrade did not create $file"; done
@@ -87,28 +91,21 @@ else
     step "skipped: no package of a guest kernel was given"
 fi
 
-try dpkg -r blixard
+remove_package
 ! ps -eo comm | grep blixard || fail "a process runs after the removal"
 ! ip -o link | grep -E 'bx-|bxv' || fail "an interface is left after the removal"
 ! nft list ruleset | grep blixard || fail "a rule is left after the removal"
 [ -d /var/lib/blixard/agent ] || fail "the removal deleted the disks of VMs"
 
 # What was removed comes back with its VMs.
-try dpkg -i "$2" </dev/null
+install_package "$2"
 soon 300 has steady blixard ps -a
 soon 900 boot
 [ "$(boot)" != "$boot" ] || fail "the removal did not stop the VM"
 
-# A mount point cannot be removed, and must not keep the package installed. `doctor --fix` writes the two
-# files.
-mkdir /var/lib/blixard/mounted
-mount -t tmpfs none /var/lib/blixard/mounted
+# `doctor --fix` writes these files.
 touch /etc/sysctl.d/99-zz-blixard.conf /etc/modules-load.d/blixard.conf
-step "$ dpkg -P blixard"
-dpkg -P blixard 2>/tmp/purge || fail "purge: $(cat /tmp/purge)"
-grep -q 'unmount and remove what is left in /var/lib/blixard' /tmp/purge || fail "the purge is silent about what it left"
-umount /var/lib/blixard/mounted
-rmdir /var/lib/blixard/mounted /var/lib/blixard || fail "the purge left more than the mount point"
+purge_package
 snapshot >/tmp/after
 diff /tmp/before /tmp/after || fail "the host is not as it was before the installation"
 step "package: a VM outlived the upgrade, and nothing is left after the purge"

@@ -4,7 +4,7 @@
 #   tests/prerequisites.sh build       a linker, TLS certificates, Rust's library for static programs
 #   tests/prerequisites.sh unit        programs that tests compare ours with, or that ours call
 #   tests/prerequisites.sh api         the programs that test the API against its OpenAPI document
-#   tests/prerequisites.sh package     the programs that build packages
+#   tests/prerequisites.sh package     the programs that build packages, also for `make test-install`
 #   tests/prerequisites.sh images      the programs with which people build and serve images
 #   tests/prerequisites.sh registry    a registry server, and the programs that set it up
 #   tests/prerequisites.sh rig         the emulated host of tests/rig
