@@ -38,6 +38,8 @@ pub enum Mood {
     Good,
     /// A flush takes up to 600 ms.
     Slow,
+    /// A flush takes a minute.
+    Hung,
     /// Files cannot grow.
     Full,
     /// Nothing can be written.
@@ -234,8 +236,11 @@ pub struct Mounted {
 impl Mounted {
     fn flush_time(&self) -> Duration {
         let mut inner = self.disk.inner();
-        let most = if inner.mood == Mood::Slow { 600 } else { 3 };
-        inner.dice.millis(0..=most)
+        match inner.mood {
+            Mood::Hung => Duration::from_secs(60),
+            Mood::Slow => inner.dice.millis(0..=600),
+            _ => inner.dice.millis(0..=3),
+        }
     }
 }
 

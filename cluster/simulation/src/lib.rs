@@ -25,7 +25,7 @@ mod operator;
 pub mod outdated;
 pub mod plans;
 pub mod run;
-pub mod silent;
+pub mod stalled;
 pub mod takeover;
 mod trace;
 pub mod transfer;

@@ -8,7 +8,7 @@ mod plans;
 use std::time::Duration;
 
 use blixard_simulation::run::{Outcome, Settings, run};
-use blixard_simulation::{agentless, alone, amnesia, change, outdated, silent, takeover, transfer};
+use blixard_simulation::{agentless, alone, amnesia, change, outdated, stalled, takeover, transfer};
 
 fn simulate(seed: u64) -> Outcome {
     run(Settings { seed, nodes: None, steps: 60, loss: false, print: false }).unwrap()
@@ -126,9 +126,9 @@ fn vms_of_a_dead_agent_keep_running_when_their_node_restarts() {
 }
 
 #[test]
-fn vms_keep_running_while_their_node_waits_for_the_answer_of_a_silent_leader() {
+fn vms_keep_running_while_their_node_waits_for_a_proposal() {
     for seed in 1..=3 {
-        assert!(silent::during_a_record(seed, Duration::from_secs(20)).unwrap(), "seed {seed}");
+        assert!(stalled::during_a_record(seed, Duration::from_secs(20)).unwrap(), "seed {seed}");
     }
 }
 
