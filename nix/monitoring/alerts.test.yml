@@ -107,6 +107,15 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{alertname="BlixardNodeCrashed"}', value: 3}]
+  # Six starts of a service cause that alert, and five do not.
+  - interval: 40s
+    input_series:
+      - {series: 'blixard_service_starts_total{job="blixard",instance="a",program="guard"}', values: 1+0x35 6+0x19}
+      - {series: 'blixard_service_starts_total{job="blixard",instance="a",program="netd"}', values: 1+0x35 7+0x19}
+    promql_expr_test:
+      - expr: count by (program) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{program="netd"}', value: 1}]
   - name: BlixardFrequentElections
     interval: 1m
     input_series:

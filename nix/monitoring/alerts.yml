@@ -48,10 +48,11 @@ groups:
           summary: 'The agent of {{ $labels.instance }} reports a problem'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardhostproblems
       - alert: BlixardNodeCrashed
+        # `increase` extrapolates, so five starts give a little more than 5.
         expr: >-
           increase(blixard_node_crashes_total[30m]) > 0
           or increase(blixard_service_panics_total[30m]) > 0
-          or increase(blixard_service_starts_total[15m]) > 5
+          or increase(blixard_service_starts_total[15m]) >= 6
         labels: {severity: warning}
         annotations:
           summary: '{{ with $labels.program }}blixard-{{ . }} of{{ else }}The node{{ end }} {{ $labels.instance }} has crashed'
