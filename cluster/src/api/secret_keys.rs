@@ -126,6 +126,13 @@ pub fn seal(key: &SecretKey, project: &str, name: &str, value: &[u8]) -> Result<
     key.seal(project, name, value).ok_or_else(|| Failure::internal("cannot encrypt the secret"))
 }
 
+/// Decrypts a secret with its key. The error is the reason, for users.
+pub(crate) fn decrypt(key: &SecretKey, secret: &SecretRecord) -> Result<Vec<u8>, String> {
+    key.open(secret).ok_or_else(|| {
+        format!("the secret {:?} in the project {:?} is damaged: set it again", secret.name, secret.project)
+    })
+}
+
 /// Says that this node cannot decrypt a secret, and what helps.
 pub fn missing(api: &Api, secret: &SecretRecord) -> String {
     format!(
@@ -222,14 +229,13 @@ impl Api {
         answer.is_ok_and(|answer| answer.status() == StatusCode::OK)
     }
 
+    /// The key of a secret. The error is the reason, for users.
+    pub(crate) async fn key_of_secret(&self, secret: &SecretRecord) -> Result<SecretKey, String> {
+        self.find_key(&secret.sealed.key).await.ok_or_else(|| missing(self, secret))
+    }
+
     /// Decrypts a secret. The error is the reason, for users.
     pub(crate) async fn open_secret(&self, secret: &SecretRecord) -> Result<Vec<u8>, String> {
-        let key = self.find_key(&secret.sealed.key).await.ok_or_else(|| missing(self, secret))?;
-        key.open(secret).ok_or_else(|| {
-            format!(
-                "the secret {:?} in the project {:?} is damaged: set it again",
-                secret.name, secret.project
-            )
-        })
+        decrypt(&self.key_of_secret(secret).await?, secret)
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! The state has only the present value of a secret, but a guest can still print an earlier one. So the node
 //! remembers the encrypted values that it has sent to its guests. It forgets them when it restarts.
+//!
+//! It remembers their keys too, because operators may delete a key that the state no longer uses.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -14,20 +16,23 @@ use blixard_vmm_api::mask::mask;
 use futures::future::BoxFuture;
 
 use super::Api;
+use super::secret_keys::decrypt;
+use crate::auth::secret_keys::SecretKey;
 use crate::host::sync::HealthMask;
 use crate::state::secret::SecretRecord;
 use crate::state::{NodeId, State, VmRecord};
 
 /// Most values that are remembered for one VM.
 const VALUES_MAX: usize = 4 * SECRETS_MAX;
-/// Longest time to decrypt the values of a VM. The node may have to ask others for a key.
+/// Longest time to get the keys of a VM's values. The node may have to ask others for them.
 const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Values by the revision at which they were set, and the name of their secret.
-type Values = BTreeMap<(u64, String), Arc<SecretRecord>>;
+/// Values by the revision at which they were set, and the name of their secret. Those that were sent have
+/// their key.
+type Values = BTreeMap<(u64, String), (Arc<SecretRecord>, Option<SecretKey>)>;
 
-fn add(values: &mut Values, secret: &Arc<SecretRecord>) {
-    values.insert((secret.revision, secret.name.clone()), Arc::clone(secret));
+fn add(values: &mut Values, secret: &Arc<SecretRecord>, key: Option<SecretKey>) {
+    values.entry((secret.revision, secret.name.clone())).or_insert_with(|| (Arc::clone(secret), key));
 }
 
 /// What one guest was sent.
@@ -53,10 +58,10 @@ impl SentValues {
     }
 
     /// Remembers a value that a guest is about to get.
-    pub(crate) fn remember(&self, vm: VmId, secret: &Arc<SecretRecord>) {
+    fn remember(&self, vm: VmId, secret: &Arc<SecretRecord>, key: SecretKey) {
         let mut by_vm = ignore_poison(self.by_vm.lock());
         let sent = by_vm.entry(vm).or_default();
-        add(&mut sent.values, secret);
+        add(&mut sent.values, secret, Some(key));
         if sent.values.len() > VALUES_MAX {
             sent.values.pop_first();
             sent.has_gaps = true;
@@ -77,7 +82,7 @@ impl SentValues {
             let present = state.secret(&vm.project, &used.name);
             is_unchanged &= present.is_some_and(|secret| secret.updated_at_ms < vm.created_at_ms);
             if let Some(secret) = present {
-                add(&mut values, secret);
+                add(&mut values, secret, None);
             }
         }
         let saw_all = self.since_ms.get().is_some_and(|since_ms| *since_ms <= vm.created_at_ms);
@@ -91,6 +96,18 @@ fn withheld(reason: &str) -> String {
 }
 
 impl Api {
+    /// Decrypts a value that a guest is about to get, and remembers it. The error is the reason, for users.
+    pub(crate) async fn open_for_guest(
+        &self,
+        vm: VmId,
+        secret: &Arc<SecretRecord>,
+    ) -> Result<Vec<u8>, String> {
+        let key = self.key_of_secret(secret).await?;
+        let value = decrypt(&key, secret)?;
+        self.secrets.sent.remember(vm, secret, key);
+        Ok(value)
+    }
+
     /// The output of a job's VM with its secrets masked, or a line that says why that is not possible.
     pub(crate) async fn mask_job_output(&self, vm: &VmRecord, output: Vec<u8>) -> Vec<u8> {
         let (values, is_complete) = self.secrets.sent.of(&self.consensus.replica().state(), vm);
@@ -105,18 +122,26 @@ impl Api {
         if secrets.is_empty() || output.is_empty() {
             return Ok(output);
         }
-        let secrets: Vec<Arc<SecretRecord>> = secrets.into_values().collect();
-        let opening = async {
-            let mut values = Vec::new();
-            for secret in &secrets {
-                values.push(self.open_secret(secret).await?);
+        let secrets: Vec<(Arc<SecretRecord>, Option<SecretKey>)> = secrets.into_values().collect();
+        let finding = async move {
+            let mut found = Vec::new();
+            for (secret, key) in secrets {
+                let key = match key {
+                    Some(key) => key,
+                    None => self.key_of_secret(&secret).await?,
+                };
+                found.push((secret, key));
             }
-            Ok::<Vec<Vec<u8>>, String>(values)
+            Ok::<Vec<(Arc<SecretRecord>, SecretKey)>, String>(found)
         };
-        let opened = tokio::time::timeout(OPEN_TIME_MAX, opening).await;
-        let values = opened.map_err(|_| "the node did not get their keys in time".to_owned())??;
-        let masked = tokio::task::spawn_blocking(move || mask(&output, values.iter().map(Vec::as_slice)));
-        masked.await.map_err(|error| error.to_string())
+        let found = tokio::time::timeout(OPEN_TIME_MAX, finding).await;
+        let found = found.map_err(|_| "the node did not get their keys in time".to_owned())??;
+        let masked = tokio::task::spawn_blocking(move || -> Result<Vec<u8>, String> {
+            let values = found.iter().map(|(secret, key)| decrypt(key, secret));
+            let values: Vec<Vec<u8>> = values.collect::<Result<_, String>>()?;
+            Ok(mask(&output, values.iter().map(Vec::as_slice)))
+        });
+        masked.await.map_err(|error| error.to_string())?
     }
 }
 

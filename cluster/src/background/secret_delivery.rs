@@ -107,14 +107,14 @@ pub async fn run(api: Shared, stop: CancellationToken) {
 async fn deliver(api: &Api, wanted: &Wanted) -> Result<Vec<u8>, String> {
     let mut request = Vec::new();
     for (index, (used, record)) in wanted.secrets.iter().enumerate() {
+        let value = api.open_for_guest(wanted.vm, record).await?;
         let secret = Secret {
             name: used.target().to_owned(),
             is_variable: used.env.is_some(),
             signal: used.signal.as_deref().and_then(signal::number),
             is_last: index + 1 == wanted.secrets.len(),
-            value: api.open_secret(record).await?,
+            value,
         };
-        api.secrets.sent.remember(wanted.vm, record);
         request.extend(Frame::Secret(secret).encode(|_| None).ok_or("a secret is too long")?);
     }
     let stream = api.descriptor(wanted.vm, Kind::Exec).await.map_err(|failure| failure.body.message)?;

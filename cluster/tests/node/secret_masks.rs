@@ -62,6 +62,17 @@ fn the_output_of_a_job_has_neither_the_present_nor_an_earlier_value() {
 }
 
 #[test]
+fn an_earlier_value_is_masked_after_its_key_was_rotated_and_deleted() {
+    let (node, agent) = running_job();
+    let old = node.get(&format!("{SECRETS}/db")).json()["key"].as_str().unwrap().to_owned();
+    change(&node, LATER);
+    let rotated = node.post("/v1/cluster:rotate-secret-key", &json!({}));
+    assert_eq!(rotated.status, 200, "{}", rotated.text());
+    std::fs::remove_file(node.folder.path().join("state/secret-keys").join(old)).unwrap();
+    assert_eq!(kept(&node, &agent, &format!("got {VALUE} and {LATER}\n")), "got *** and ***\n");
+}
+
+#[test]
 fn a_value_at_which_the_output_of_a_job_is_cut_is_masked() {
     let (node, agent) = running_job();
     let rest = ".".repeat((64 << 10) - 8);
