@@ -1,4 +1,4 @@
-# Functions that bring packages of Debian to a host of the rig, which reaches no archive. To be sourced.
+# Functions that install Debian packages on a host of the rig, which cannot download them. To be sourced.
 
 # download_packages RIG FOLDER PACKAGE...: on this machine. It needs apt.
 download_packages() {
@@ -16,7 +16,7 @@ own_apt() {
         -o APT::Install-Recommends=false "$@"
 }
 
-# install_downloaded FOLDER: in the rig, after commands.sh. Their services do not start.
+# install_downloaded FOLDER: in the rig, after commands.sh. The packages' services do not start.
 install_downloaded() {
     printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
     chmod +x /usr/sbin/policy-rc.d

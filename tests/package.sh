@@ -5,7 +5,7 @@
 set -eu
 tests=$(cd "$(dirname "$0")" && pwd)
 . "$tests/commands.sh"
-# shellcheck disable=SC1090 # a format
+# shellcheck disable=SC1090 # deb.sh or rpm.sh
 . "$tests/package/${1##*.}.sh"
 folder=/tmp
 

@@ -9,7 +9,8 @@ a_node_leaves_the_cluster() {
     try holds 'all(.name != "rig1")' node ls
 }
 
-# The part `install` needs `--address`. Here the default route of the host that has left leads to the others.
+# Without `--address`, `cluster init` takes the address of the default route. In the rig that route does not
+# lead to the other hosts, so this step changes it on the host that has left.
 a_cluster_begins_without_an_address() {
     a_node_leaves_the_cluster
     try on rig1 'systemctl stop blixard-node; rm -rf /var/lib/blixard/node; systemctl start blixard-node'
