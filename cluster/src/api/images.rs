@@ -155,19 +155,17 @@ async fn remove_unused(
     wanted: PruneImages,
 ) -> Result<Response, Failure> {
     api.catch_up().await?;
-    let first = api.earlier_intent::<Vec<ImageView>>(key);
-    let (mut chosen, versions, mut has_begun) = {
+    let (mut chosen, versions) = {
         let state = api.consensus.replica().state();
-        let has_begun = first.iter().flatten().any(|image| state.image(&image.name).is_none());
-        conditions::check(&state, expected.filter(|_| !has_begun), &Resource::Images)?;
+        conditions::check(&state, expected, &Resource::Images)?;
         let chosen: Vec<ImageView> = unused(&state).iter().map(|image| view(image)).collect();
         let version = |name: &str| Expected::Version(state.version(&Resource::Image(name.to_owned())));
         let versions: BTreeMap<String, Expected> =
             chosen.iter().map(|image| (image.name.clone(), version(&image.name))).collect();
-        (chosen, versions, has_begun)
+        (chosen, versions)
     };
-    let mut removed = Vec::new();
-    if let Some(first) = first {
+    let (mut removed, mut has_begun) = (Vec::new(), false);
+    if let Some(first) = api.earlier_intent::<Vec<ImageView>>(key) {
         chosen.retain(|image| first.iter().any(|one| one.name == image.name && one.digest == image.digest));
         let state = api.consensus.replica().state();
         removed.extend(first.into_iter().filter(|image| state.image(&image.name).is_none()));
