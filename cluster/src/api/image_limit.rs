@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use axum::http::StatusCode;
+
 use super::Api;
 use super::content::Content;
 use super::error::Failure;
@@ -46,6 +48,26 @@ impl Api {
         if after <= limit.max(used) {
             return Ok(held);
         }
+        self.discard(put, held).await;
+        Err(refusal(limit, used, &format!("would use {} MiB with this one", after.div_ceil(MIB))))
+    }
+
+    /// Returns the result of proposing `put`. Removes its content first if its condition did not hold, because
+    /// the limit does not count content without a record.
+    pub(super) async fn discard_if_outdated<T: Send, H: Send>(
+        &self,
+        result: Result<T, Failure>,
+        put: &Command,
+        held: H,
+    ) -> Result<T, Failure> {
+        if result.as_ref().is_err_and(|failure| failure.status == StatusCode::PRECONDITION_FAILED) {
+            self.discard(put, held).await;
+        }
+        result
+    }
+
+    /// Removes the content of a command that was refused, as far as nothing else needs it.
+    async fn discard<H: Send>(&self, put: &Command, held: H) {
         // Otherwise a sweep keeps content without a record for a day.
         let blobs = self.importer.blobs();
         match put {
@@ -57,7 +79,6 @@ impl Api {
         let consensus = self.consensus.clone();
         let needed = move || consensus.replica().state().needed_on(consensus.node());
         self.importer.sweep(needed, BTreeSet::new()).await;
-        Err(refusal(limit, used, &format!("would use {} MiB with this one", after.div_ceil(MIB))))
     }
 }
 

@@ -285,8 +285,9 @@ impl Api {
             Some(known) => known,
             None => {
                 let put = Command::PutImage(Box::new(image.clone()));
-                let _kept = self.check_image_limit(&put, (content, pulled)).await?;
-                self.record(key, expected, image).await?
+                let held = self.check_image_limit(&put, (content, pulled)).await?;
+                let recorded = self.record(key, expected, image).await;
+                self.discard_if_outdated(recorded, &put, held).await?
             }
         };
         // Other pulls need not wait for this.

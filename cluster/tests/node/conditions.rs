@@ -1,5 +1,7 @@
 //! `If-Match` on lists, and on the changes that the table in `changes.rs` cannot send.
 
+use std::collections::BTreeSet;
+
 use blixard_api::token::JoinToken;
 use blixard_tests::sim_agent::Manner;
 use serde_json::{Value, json};
@@ -83,6 +85,12 @@ fn a_pull_is_refused_if_the_images_change_before_it_or_while_the_leader_download
     let last = |answer: Answer| serde_json::from_str::<Value>(answer.text().lines().last().unwrap()).unwrap();
     assert_eq!((pull(OUTDATED).status, registry.asked("/manifests/")), (412, 0));
 
+    let stored = || -> BTreeSet<String> {
+        let folders = nodes.iter().map(|node| node.folder.path().join("state/blobs"));
+        let files = folders.flat_map(|folder| std::fs::read_dir(folder).unwrap());
+        let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+        names.map(|name| format!("sha256:{name}")).collect()
+    };
     let earlier = tag(node, IMAGES);
     registry.hold(true);
     let overtaken = std::thread::scope(|scope| {
@@ -96,10 +104,13 @@ fn a_pull_is_refused_if_the_images_change_before_it_or_while_the_leader_download
     // The status is in the last line if the node has reported progress before.
     assert!(overtaken.text().contains("generation_mismatch"), "{}", overtaken.text());
     assert_eq!(count(node, IMAGES), 2);
+    let left = stored();
 
     let now = tag(node, IMAGES);
     let first = last(pull(&now));
     assert_eq!(first["done"]["name"], "registry.test/app", "{first}");
+    let digest = first["done"]["digest"].as_str().unwrap();
+    assert!(stored().contains(digest) && !left.contains(digest), "the refused pull left its content");
     assert_eq!(last(pull(&now))["done"]["digest"], first["done"]["digest"]);
 }
 
