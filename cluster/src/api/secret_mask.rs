@@ -24,6 +24,10 @@ use crate::state::{NodeId, State, VmRecord};
 
 /// Most values that are remembered for one VM.
 const VALUES_MAX: usize = 4 * SECRETS_MAX;
+/// Most bytes of them, as the state stores them. The present values of a project have at most 4 MiB.
+const BYTES_MAX: usize = 5 << 20;
+/// The clocks of nodes differ by less than this, in milliseconds.
+const CLOCKS_DIFFER_MS: u64 = 60_000;
 /// Longest time to get the keys of a VM's values. The node may have to ask others for them.
 const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -39,7 +43,7 @@ fn add(values: &mut Values, secret: &Arc<SecretRecord>, key: Option<SecretKey>) 
 #[derive(Debug, Default, Clone)]
 struct Sent {
     values: Values,
-    /// Values were dropped because of [`VALUES_MAX`].
+    /// Values were dropped because of [`VALUES_MAX`] or [`BYTES_MAX`].
     has_gaps: bool,
 }
 
@@ -62,7 +66,9 @@ impl SentValues {
         let mut by_vm = ignore_poison(self.by_vm.lock());
         let sent = by_vm.entry(vm).or_default();
         add(&mut sent.values, secret, Some(key));
-        if sent.values.len() > VALUES_MAX {
+        let bytes =
+            |values: &Values| values.values().map(|(secret, _)| secret.sealed.data.len()).sum::<usize>();
+        while sent.values.len() > VALUES_MAX || bytes(&sent.values) > BYTES_MAX {
             sent.values.pop_first();
             sent.has_gaps = true;
         }
@@ -80,7 +86,10 @@ impl SentValues {
         let mut is_unchanged = true;
         for used in vm.secrets() {
             let present = state.secret(&vm.project, &used.name);
-            is_unchanged &= present.is_some_and(|secret| secret.updated_at_ms < vm.created_at_ms);
+            is_unchanged &= present.is_some_and(|secret| {
+                secret.generation == 1
+                    || secret.updated_at_ms.saturating_add(CLOCKS_DIFFER_MS) < vm.created_at_ms
+            });
             if let Some(secret) = present {
                 add(&mut values, secret, None);
             }
@@ -112,8 +121,7 @@ impl Api {
     pub(crate) async fn mask_job_output(&self, vm: &VmRecord, output: Vec<u8>) -> Vec<u8> {
         let (values, is_complete) = self.secrets.sent.of(&self.consensus.replica().state(), vm);
         if !is_complete && !output.is_empty() {
-            return withheld("a secret has changed during the run, and the node has lost its earlier value")
-                .into_bytes();
+            return withheld("a secret has changed, and the node has lost an earlier value").into_bytes();
         }
         self.mask_values(values, output).await.unwrap_or_else(|reason| withheld(&reason).into_bytes())
     }

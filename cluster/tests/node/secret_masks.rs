@@ -24,8 +24,6 @@ fn wait_for_delivery(node: &Node) {
 fn running_job() -> (Node, SimAgent) {
     let (node, agent) = Node::with_agent(Manner::Prompt);
     set(&node, "db", &format!("{VALUE}\n"));
-    // The node compares the times of the secret and of the VM in milliseconds.
-    std::thread::sleep(std::time::Duration::from_millis(2));
     let mut job = with_secrets(json!([{"name": "db", "env": "PASSWORD"}]));
     job["settings"] = json!({});
     let created = node.post(JOBS, &job);
@@ -95,8 +93,18 @@ fn a_node_that_has_lost_an_earlier_value_keeps_no_output_and_says_why() {
     node.kill();
     node.start();
     let text = kept(&node, &agent, &format!("got {VALUE}\n"));
-    assert!(text.contains("a secret has changed during the run"), "{text}");
+    assert!(text.contains("has lost an earlier value"), "{text}");
     assert_not_stored(node, "the output is not kept");
+}
+
+#[test]
+fn a_node_remembers_a_limited_size_of_values_and_then_keeps_no_output() {
+    let (node, agent) = running_job();
+    for number in 0..64 {
+        change(&node, &format!("{number:08}").repeat(8 << 10));
+    }
+    let text = kept(&node, &agent, &format!("got {VALUE}\n"));
+    assert!(text.contains("has lost an earlier value"), "{text}");
 }
 
 #[test]
