@@ -70,10 +70,12 @@ pub fn list_tag(state: &State, list: &Resource, after: Option<&str>) -> Option<u
     if after.is_some() { None } else { tag(state, list) }
 }
 
-/// Adds the `ETag` for a version.
+/// Adds the `ETag` for a version. The body also has a status, which changes without it, so caches must not
+/// store the response.
 pub fn tagged(mut response: Response, version: Option<u64>) -> Response {
     if let Some(Ok(value)) = version.map(|version| HeaderValue::try_from(format!("\"{version}\""))) {
         response.headers_mut().insert(header::ETAG, value);
+        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
     response
 }
@@ -113,7 +115,7 @@ impl Api {
         check(&self.consensus.replica().state(), expected, &resource)
     }
 
-    /// Returns the kept answer if the request is a repetition. Otherwise checks its condition, so that no
+    /// Returns the stored response if the request is a repetition. Otherwise checks its condition, so that no
     /// hook or download runs in vain. The command must still carry the condition.
     ///
     /// # Errors

@@ -67,7 +67,7 @@ pub struct HostSync {
     pub names: NameService,
 }
 
-/// Hides secrets in the output of health checks.
+/// Masks secrets in the output of health checks.
 pub trait HealthMask: Send + Sync {
     /// Returns what the state may store of this output of a VM.
     fn mask_health(&self, vm: VmId, output: String) -> BoxFuture<'_, String>;

@@ -48,6 +48,7 @@ fn of_clients_that_have_seen_the_same_list_at_different_nodes_one_adds_a_vm() {
 #[test]
 fn a_list_always_exists_and_its_first_page_has_the_version_of_all_members() {
     let (node, _agent) = Node::with_agent(Manner::Prompt);
+    assert_eq!(node.get(IMAGES).header("cache-control").as_deref(), Some("no-store"));
     assert_eq!(["0", "*"].map(|tag| post_if(&node, VMS, tag, &create(1, "a")).status), [412, 201]);
     let earlier = tag(&node, VMS);
     node.create(2, "b");

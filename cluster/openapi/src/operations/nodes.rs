@@ -34,7 +34,7 @@ pub fn all() -> Vec<Operation> {
             "declareNodeDown",
             "Declare that nothing runs on a node any more",
         )
-        .note("The cluster does not verify this. It refuses it for its only node."),
+        .note("The cluster does not verify this. The only node of a cluster cannot be declared down."),
         op("GET /v1/nodes/{name}/doctor", "checkNode", "Check the host of a node").ok(array::<Finding>),
         op("GET /v1/nodes/{name}/policy", "getNodePolicy", "Read what a node offers to the scheduler")
             .tagged()
