@@ -15,6 +15,8 @@ pub const KNOWN: &str = "kn0wn-secret-7f3a91";
 pub const CONTROL: &str = "c0ntrol-text-52be04";
 /// Bytes that are searched at once.
 const CHUNK: usize = 1 << 20;
+/// These folders show the state of the kernel and the memory of processes. They store no files.
+const KERNEL: [&str; 2] = ["/proc", "/sys"];
 
 /// Whether a file contains these bytes, which are at least two. Holes are skipped, because disks of VMs are
 /// mostly that.
@@ -36,11 +38,12 @@ pub fn contains(path: &Path, wanted: &[u8]) -> bool {
 }
 
 /// The files below a folder that have changed since this time. That leaves out older images and kernels.
+/// File systems that are mounted below the folder are included, except `/proc` and `/sys`.
 pub fn changed_files(folder: &Path, since: SystemTime) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let Ok(data) = entry.metadata() else { continue };
-        if data.is_dir() {
+        if data.is_dir() && !KERNEL.iter().any(|kernel| entry.path() == Path::new(kernel)) {
             found.extend(changed_files(&entry.path(), since));
         } else if data.is_file() && data.modified().unwrap() >= since {
             found.push(entry.path());

@@ -13,10 +13,9 @@ pub const NAME: &str = "known";
 pub const SEARCH: &str = "BLIXARD_SEARCH_THIS_HOST";
 /// A file on each host that is older than the secret.
 const MARK: &str = "/root/before-the-secret";
-/// A file on each host that the search must find.
-const PLANTED: &str = "/var/lib/blixard/planted";
-/// The folders to which Blixard, systemd and the test can write.
-const FOLDERS: [&str; 6] = ["/var", "/etc", "/tmp", "/root", "/run/blixard", "/run/blixard-node"];
+/// Files on each host that the search must find. They are on four file systems.
+const PLANTED: [&str; 5] =
+    ["/var/lib/blixard/planted", "/usr/lib/planted", "/run/planted", "/dev/planted", "/dev/shm/planted"];
 
 pub fn set() {
     let hosts = hosts();
@@ -26,9 +25,10 @@ pub fn set() {
     hosts.until("the secret is set", is_set);
 }
 
-/// Fails if a file contains the secret. Prints the files that contain the control text.
+/// Fails if a file on any mounted file system contains the secret. Prints the files that contain the control
+/// text. These hosts have no thin pool, so the disks of VMs are files too.
 pub fn search_this_host() {
-    for file in assert_no_secret(&FOLDERS.map(PathBuf::from), Path::new(MARK)) {
+    for file in assert_no_secret(&[PathBuf::from("/")], Path::new(MARK)) {
         println!("{}", file.display());
     }
 }
@@ -40,11 +40,15 @@ pub fn search_all_hosts() {
     assert_eq!(hosts.blixard(0, &["exec", STAYS, "sh", "-c", &script]).good(), KNOWN);
     // All hosts have the folder of this program.
     let program = std::env::current_exe().unwrap();
+    let planted = PLANTED.join(" ");
+    hosts.say("the search for the secret begins");
     hosts.on_all(|host| {
         let (node, program) = (name(host), program.display());
-        let search = format!("echo {CONTROL} | tee {PLANTED} | systemd-cat -t control; {SEARCH}=1 {program}");
+        let search = format!("echo {CONTROL} | tee {planted} | systemd-cat -t control; {SEARCH}=1 {program}");
         let found = hosts.sh(host, &search).good();
-        assert!(found.contains(PLANTED), "the search must find the planted file on {node}: {found}");
+        for file in PLANTED {
+            assert!(found.lines().any(|line| line == file), "the search must find {file} on {node}: {found}");
+        }
         let has_volume = found.contains("/agent/volumes/");
         assert!(has_volume || host != LAST, "the search must read the disk of the VM: {found}");
         // The files of the journal may be compressed, so journalctl reads them.
