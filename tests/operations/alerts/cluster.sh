@@ -21,6 +21,22 @@ elections_and_a_crash() {
     soon 120 cluster_is_whole
 }
 
+# The shortened rule needs six starts within a minute. The unit of netd has no start limit.
+restarts_netd_again() {
+    on rig1 'for _ in 1 2 3; do systemctl restart blixard-netd; done' &&
+        holds "$(firing NodeCrashed rig1) and on (program) blixard_service_starts_total{program='netd'}"
+}
+
+restarted_service() {
+    # The alert about the node's crash in the previous step may still fire. It has no label `program`.
+    awaited 120 "count(up == 1) == 3 unless on () ALERTS{alertname='BlixardNodeCrashed',program!=''}"
+    soon 120 restarts_netd_again
+    fires NodeCrashed rig1
+    shows Stopped rig1 'journalctl -u blixard-PROGRAM' PROGRAM=netd
+    # A panic would cause the same alert.
+    try holds "blixard_service_panics_total{instance='$(address_of rig1):9440',program='netd'} == 0"
+}
+
 start_nodes() {
     try on_others 'systemctl start blixard-node'
     soon 180 cluster_is_whole
