@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent_api::{AgentClient, held};
-use blixard_registry::Registries;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -47,6 +46,7 @@ use crate::host::sync::HostSync;
 use crate::images::Importer;
 use crate::images::blobs::BlobStore;
 use crate::images::pull::Pulls;
+use crate::images::registries::LiveRegistries;
 use crate::raft::peer::Connect;
 use crate::raft::peer::server::PeerServer;
 use crate::raft::rebuild::MemberAddresses;
@@ -111,11 +111,7 @@ async fn start<S: Storage>(
     stop: &CancellationToken,
     ready: impl FnOnce(),
 ) -> Result<Option<RestartReason>, NodeError> {
-    let mut registries = config.registries.clone();
-    for name in registries.add_environment(|name| std::env::var(name).ok()) {
-        tracing::warn!("{name} is not the URL of an HTTP proxy, so images are pulled without it");
-    }
-    let registries = Registries::new(&registries)?;
+    let registries = LiveRegistries::new(config.tuning.clone())?;
     let blobs = BlobStore::open_at(&config.state)?;
     // The sockets come first, so that a second node on the same folder fails here, before it
     // changes anything.

@@ -105,6 +105,8 @@ pub struct Tuning {
     pub retry: Retry,
     /// When calls are refused at once.
     pub breaker: BreakerSettings,
+    /// How images are pulled.
+    pub registries: blixard_registry::Settings,
 }
 
 /// The [`Tuning`] in effect. Clones share it.

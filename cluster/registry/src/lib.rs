@@ -50,7 +50,7 @@ use source::Source;
 use url::Url;
 
 /// What an operator sets about registries.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Settings {
     /// For each registry the URLs that are asked first: `"docker.io" = ["https://mirror.example"]`. The path

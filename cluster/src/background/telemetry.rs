@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
+use tokio_util::sync::CancellationToken;
+
 use super::driver::Driver;
 use super::{starts, vm_metrics};
 use crate::api::metrics::{TelemetryError, listen};
 use crate::api::{Shared, serve};
+use crate::errors::chain;
 use crate::telemetry::export::Exporter;
 use crate::telemetry::process;
 use crate::telemetry::settings::{MetricsSettings, TraceSettings};
+use crate::watch;
 
 /// Counts this run of the node, and starts the tasks.
 ///
@@ -17,19 +21,52 @@ use crate::telemetry::settings::{MetricsSettings, TraceSettings};
 pub async fn start(
     api: &Shared,
     metrics: &MetricsSettings,
-    traces: &TraceSettings,
+    traces: &watch::Sender<TraceSettings>,
     driver: &mut Driver,
 ) -> Result<(), TelemetryError> {
     process::began(&api.folder);
-    let (tuning, breakers) = (&api.controls.tuning, &api.controls.breakers);
+    let tuning = &api.controls.tuning;
     if let Some(address) = metrics.listen {
         let (listener, router) = listen(api, address).await.map_err(TelemetryError::Listen)?;
         driver.start("metrics port", |stop| serve::tuned(listener, router, tuning.clone(), stop));
     }
-    if let Some(exporter) = Exporter::begin(traces, &api.node_name)? {
-        driver.start("trace export", |stop| exporter.run(tuning.clone(), breakers.clone(), stop));
-    }
+    let settings = TraceSettings::clone(&traces.borrow());
+    let exporter = Exporter::begin(&settings, &api.node_name)?;
+    driver
+        .start("trace export", |stop| export(Arc::clone(api), exporter, settings, traces.subscribe(), stop));
     driver.start("VM metrics", |stop| vm_metrics::read(Arc::clone(api), metrics.clone(), stop));
     driver.start("VM starts", |stop| starts::follow(Arc::clone(api), stop));
     Ok(())
+}
+
+/// Runs `exporter`, which has these `settings`, and replaces it when a reload changes them.
+async fn export(
+    api: Shared,
+    mut exporter: Option<Exporter>,
+    mut settings: TraceSettings,
+    mut wanted: watch::Receiver<TraceSettings>,
+    stop: CancellationToken,
+) {
+    loop {
+        let (running, end) = (exporter.take(), stop.child_token());
+        let send = async {
+            if let Some(running) = running {
+                running.run(api.controls.tuning.clone(), api.controls.breakers.clone(), end.clone()).await;
+            }
+        };
+        let change = async {
+            let changed = stop.run_until_cancelled(wanted.wait_for(|new| *new != settings)).await;
+            end.cancel();
+            matches!(changed, Some(Ok(())))
+        };
+        let ((), has_changed) = tokio::join!(send, change);
+        if !has_changed {
+            return;
+        }
+        settings = TraceSettings::clone(&wanted.borrow());
+        match Exporter::begin(&settings, &api.node_name) {
+            Ok(next) => exporter = next,
+            Err(error) => tracing::error!("cannot export traces: {}", chain(&error)),
+        }
+    }
 }

@@ -7,6 +7,7 @@ pub mod blobs;
 pub(crate) mod import;
 mod kernel;
 pub(crate) mod pull;
+pub mod registries;
 pub(crate) mod save;
 mod tasks;
 pub(crate) mod upload;

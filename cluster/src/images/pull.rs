@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use blixard_api::image::{Credentials, PullProgress};
 use blixard_api::reference::Reference;
 use blixard_api::retry::Policy;
-use blixard_registry::{Progress, Registries, RegistryError, Report, Resolved, Rules, Wanted};
+use blixard_registry::{Progress, RegistryError, Report, Resolved, Rules, Wanted};
 use blixard_vmm_api::locks::ignore_poison;
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::import::{Import, ImportFailure, Importer};
+use super::registries::LiveRegistries;
 use super::tasks::{Tasks, Waiter};
 use crate::resilience::Breakers;
 use crate::state::ImageRecord;
@@ -63,7 +64,8 @@ pub type Step<V> = Waiter<Arc<V>, Arc<PullFailure>>;
 
 /// The pulls of this node.
 pub struct Pulls {
-    registries: Registries,
+    registries: LiveRegistries,
+    rules: Arc<dyn Rules>,
     resolved: Shared<Question, Resolved>,
     /// By digest of the manifest.
     contents: Shared<String, Pulled>,
@@ -110,9 +112,10 @@ impl Rules for NodeRules {
 
 impl Pulls {
     /// Pulls from these registries.
-    pub fn new(registries: Registries, tuning: Live, breakers: Breakers) -> Self {
+    pub fn new(registries: LiveRegistries, tuning: Live, breakers: Breakers) -> Self {
         Self {
-            registries: registries.with_rules(Arc::new(NodeRules { tuning, breakers })),
+            registries,
+            rules: Arc::new(NodeRules { tuning, breakers }),
             resolved: Tasks::default(),
             contents: Tasks::default(),
             layers: Mutex::default(),
@@ -131,7 +134,10 @@ impl Pulls {
         };
         let (pulls, wanted) = (Arc::clone(self), wanted.clone());
         self.resolved.join(question, |_| async move {
-            let resolved = pulls.registries.resolve(&wanted).await;
+            let resolved = match pulls.registries.current() {
+                Ok(registries) => registries.with_rules(Arc::clone(&pulls.rules)).resolve(&wanted).await,
+                Err(error) => Err(error),
+            };
             resolved.map(Arc::new).map_err(|error| Arc::new(PullFailure::from(error)))
         })
     }
@@ -179,7 +185,9 @@ impl Pulls {
                 is_news
             });
         };
-        if let Err(error) = self.registries.download(&wanted, image, layers.folder.path(), &report).await {
+        if let Err(error) =
+            self.registries.last().download(&wanted, image, layers.folder.path(), &report).await
+        {
             layers.remove().await;
             return Err(error.into());
         }

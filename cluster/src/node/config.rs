@@ -22,6 +22,7 @@ use crate::resilience::{BreakerSettings, Retry};
 use crate::state::records::{LEASE_MS, LEASES_MS};
 use crate::telemetry::settings::{MetricsSettings, TraceSettings};
 use crate::tuning::{Limits, Live, RateLimits, Retention, Timeouts, Tuning};
+use crate::watch;
 
 /// The allowed values of the timeouts in `[registries]`.
 pub(super) const REGISTRY_TIMEOUTS_MS: RangeInclusive<u32> = 100..=3_600_000;
@@ -35,7 +36,17 @@ pub static PROGRAM: Program = Program {
     // ourselves, once when it is suspected, when it is down and when it is back.
     quiet: "openraft=warn,openraft::raft::responder=error,openraft::core::heartbeat=error,\
         openraft::replication=error,openraft::engine::handler::replication_handler=error",
-    live: &["resolvers", "limits", "timeouts", "rate-limits", "retention", "retry", "breaker"],
+    live: &[
+        "resolvers",
+        "limits",
+        "timeouts",
+        "rate-limits",
+        "retention",
+        "retry",
+        "breaker",
+        "registries",
+        "traces",
+    ],
     tables: &[
         ("limits", Limits::NUMBERS),
         ("timeouts", Timeouts::NUMBERS),
@@ -229,14 +240,12 @@ pub struct Config {
     pub lease_ms: u64,
     /// Programs and endpoints that are called when something happens to a VM.
     pub hooks: Vec<HookSettings>,
-    /// How images are pulled.
-    pub registries: Settings,
     /// The certificate for clients such as curl.
     pub tls: crate::auth::api_certificate::Settings,
     /// Where metrics are served.
     pub metrics: MetricsSettings,
-    /// Where traces are sent.
-    pub traces: TraceSettings,
+    /// Where traces are sent. A reload changes it.
+    pub traces: watch::Sender<TraceSettings>,
 }
 
 /// Possible election timeouts in milliseconds. Leases (5 s) have to outlast an election.
@@ -255,8 +264,12 @@ impl Config {
     /// # Errors
     /// The settings are wrong. Then nothing changes.
     pub fn reload(&self) -> Result<Changes, Problems> {
-        let read = || Options::clone(&self.options).complete().map(|new| (new.loaded, new.tuning.get()));
-        self.loaded.reload(read, |tuning| self.tuning.set(tuning))
+        let read =
+            || Options::clone(&self.options).complete().map(|new| (new.loaded, (new.tuning, new.traces)));
+        self.loaded.reload(read, |(tuning, traces): (Live, watch::Sender<TraceSettings>)| {
+            self.tuning.set(tuning.get());
+            self.traces.send_replace(TraceSettings::clone(&traces.borrow()));
+        })
     }
 }
 
@@ -293,8 +306,10 @@ impl Options {
         let lease_ms = self.lease.unwrap_or(LEASE_MS);
         reading.within("lease", lease_ms, &LEASES_MS);
         let labels = labels(&mut reading, &self.labels);
-        let Self { resolvers, limits, timeouts, rate_limits, retention, retry, breaker, .. } = self;
-        let tuning = Tuning { resolvers, limits, timeouts, rate_limits, retention, retry, breaker };
+        let Self { resolvers, limits, timeouts, rate_limits, retention, retry, breaker, registries, .. } =
+            self;
+        let tuning =
+            Tuning { resolvers, limits, timeouts, rate_limits, retention, retry, breaker, registries };
         Ok(Config {
             state: self.state.unwrap_or_else(|| "/var/lib/blixard/node".into()),
             agent: self.agent.unwrap_or_else(|| "/run/blixard/agent.sock".into()),
@@ -318,10 +333,9 @@ impl Options {
             election_timeout_ms: election,
             lease_ms,
             hooks: self.hooks,
-            registries: self.registries,
             tls: self.tls,
             metrics: self.metrics,
-            traces: self.traces,
+            traces: watch::Sender::new(self.traces),
         })
     }
 

@@ -10,6 +10,7 @@ use tempfile::TempDir;
 use crate::common::registry::Registry;
 use crate::common::three::{free_address, leader_of, without_agents_with};
 use crate::common::{Answer, Node, VMS, id, read_chunk, read_head};
+use crate::settings::{configured, reload};
 
 const PULL: &str = "/v1/images:pull";
 
@@ -234,4 +235,18 @@ fn a_repeated_pull_gets_its_first_result_at_any_node_and_does_not_bring_a_remove
     assert_eq!(registry.asked("/manifests/"), asked);
     assert_eq!(follower.get(&format!("{image}?linearizable=true")).status, 404);
     assert_eq!(pull(follower, "new", true).status, 409, "the key belongs to another request");
+}
+
+#[test]
+fn a_reload_applies_the_timeouts_and_the_mirrors_of_registries() {
+    let (registry, folder) = (Registry::start(), TempDir::new().unwrap());
+    let (node, file) = configured("");
+    let settings = std::fs::read_to_string(registry.settings(folder.path())).unwrap();
+    let reloaded = reload(&node, &file, &format!("{settings}answer-timeout-ms = 300\n")).json();
+    assert!(reloaded["applied"].to_string().contains("registries.answer-timeout-ms"), "{reloaded}");
+    let pull = |fault: &str| json!({"reference": format!("{}/{fault}/app", registry.address)});
+    assert_fails(&node, &pull("silent"), 503, "within 0.3 seconds", "answer-timeout-ms");
+    assert_eq!(reload(&node, &file, &format!("{settings}layer-timeout-ms = 1000\n")).status, 200);
+    assert_fails(&node, &pull("silent-layer"), 503, "stalled", "layer-timeout-ms");
+    pulled(&node.post(PULL, &json!({"reference": "registry.test/app"})));
 }

@@ -15,6 +15,7 @@ use tempfile::NamedTempFile;
 
 use crate::common::telemetry::{Collector, Received, attribute, configured, metric, three_configured};
 use crate::common::{Node, VMS, create, id};
+use crate::settings::{self, reload};
 
 const TRACE: u128 = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;
 const CALLER: u64 = 0xb7ad_6b71_6920_3331;
@@ -197,6 +198,27 @@ fn a_collector_that_throttles_gets_the_pauses_that_it_asks_for_and_opens_its_bre
     let times = collector.times();
     assert!(times[..3].windows(2).all(|pair| pair[1] - pair[0] >= Duration::from_secs(2)), "{times:?}");
     one.node.until("the breaker has opened", || !one.node.logged("a circuit breaker opens").is_empty());
+}
+
+#[test]
+fn a_reload_applies_the_timeout_and_the_endpoint_of_the_collector() {
+    // The kernel accepts connections, and nothing reads them.
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = format!("[traces]\nendpoint = 'http://{}'", listener.local_addr().unwrap());
+    let (node, file) = settings::configured(&format!("{silent}\ntimeout-ms = 120000"));
+    let reloaded = reload(&node, &file, &format!("{silent}\ntimeout-ms = 100")).json();
+    assert_eq!(reloaded["applied"], json!(["traces.timeout-ms"]));
+    node.until("an export has timed out", || {
+        node.get("/v1/version");
+        !node.logged("does not answer in time").is_empty()
+    });
+    let collector = Collector::start(None);
+    let other = format!("[traces]\nendpoint = 'http://{}'", collector.address);
+    assert_eq!(reload(&node, &file, &other).status, 200);
+    node.until("the other collector gets spans", || {
+        node.get("/v1/version");
+        !collector.spans().is_empty()
+    });
 }
 
 #[test]
