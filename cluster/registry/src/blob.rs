@@ -95,7 +95,7 @@ impl Transfer<'_> {
             if error.kind() == Kind::Damaged {
                 self.discard()?;
             }
-            if error.kind() != Kind::Unavailable || !self.is_last {
+            if error.kind() != Kind::Unavailable || !self.is_last || self.source.tries < 2 {
                 return Err(error);
             }
             if moved != before {
@@ -174,7 +174,8 @@ impl Transfer<'_> {
         let (mut length, mut heard) = (from, *moved);
         while length < self.blob.size {
             // Half of the time remains for a new connection, in case only this one is broken.
-            let time = self.left(heard).min(self.source.client.patience.blob / 2);
+            let connections = self.source.tries.clamp(1, 2);
+            let time = self.left(heard).min(self.source.client.patience.blob / connections);
             let mut piece = match timeout(time, next_piece(&mut body)).await {
                 Ok(Ok(piece)) => piece,
                 Ok(Err(error)) => return Err(self.interrupted(&format!("broke: {error}"))),

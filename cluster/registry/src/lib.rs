@@ -219,8 +219,8 @@ impl Registries {
     ) -> Source {
         let reach = Reach { local, plain: !server.tls };
         let authorization = Mutex::new(None);
-        let (client, policy) = (self.client.clone(), self.rules.policy());
-        Source { client, policy, name, server, repository, credentials, reach, authorization }
+        let (client, policy, tries) = (self.client.clone(), self.rules.policy(), self.rules.tries());
+        Source { client, policy, tries, name, server, repository, credentials, reach, authorization }
     }
 }
 

@@ -7,8 +7,9 @@ use hyper::header::RETRY_AFTER;
 use hyper::{HeaderMap, StatusCode};
 use serde::Deserialize;
 
-/// How long a request is repeated if the registry does not say when.
-const BLIND_TIME: Duration = Duration::from_secs(4);
+/// How long a request is repeated for each try after the first, if the registry does not say when. Three
+/// single requests would be over after 0.3 s, before an overloaded registry has recovered.
+const BLIND_TIME: Duration = Duration::from_secs(2);
 /// Longest part of a registry's own message that is shown.
 const MESSAGE_CHARS_MAX: usize = 300;
 
@@ -50,14 +51,14 @@ impl Refusal {
 
     /// How long to wait before the request is repeated. `left` is the time that remains. `None` if it should
     /// not be repeated.
-    pub fn pause(&self, pauses: &mut Pauses, left: Duration) -> Option<Duration> {
+    pub fn pause(&self, pauses: &mut Pauses, tries: u32, left: Duration) -> Option<Duration> {
         let temporary = matches!(self.status.as_u16(), 429 | 500 | 502 | 503 | 504);
         let pause = match self.retry_after {
             // Registries count early requests against their limits, so the time is never shortened.
             Some(after) => after.max(pauses.pause()),
-            None => pauses.within(BLIND_TIME, None)?,
+            None => pauses.within(BLIND_TIME * tries.saturating_sub(1), None)?,
         };
-        (temporary && pause <= left).then_some(pause)
+        (temporary && tries > 1 && pause <= left).then_some(pause)
     }
 
     /// The registry's status and explanation, as the end of a sentence.
@@ -91,16 +92,17 @@ mod tests {
         let minute = Duration::from_secs(60);
         let mut refusal = Refusal::new(StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new(), b"");
         let mut used = Pauses::default();
-        let blind: Vec<Duration> = std::iter::from_fn(|| refusal.pause(&mut used, minute)).collect();
+        let blind: Vec<Duration> = std::iter::from_fn(|| refusal.pause(&mut used, 3, minute)).collect();
         assert!((50..=100).contains(&blind[0].as_millis()), "{blind:?}");
         assert_eq!(blind.iter().sum::<Duration>(), Duration::from_secs(4));
         refusal.retry_after = Some(Duration::from_secs(20));
-        assert_eq!(refusal.pause(&mut used, minute), refusal.retry_after);
-        assert_eq!(refusal.pause(&mut Pauses::default(), Duration::from_secs(19)), None);
+        assert_eq!(refusal.pause(&mut used, 3, minute), refusal.retry_after);
+        assert_eq!(refusal.pause(&mut Pauses::default(), 3, Duration::from_secs(19)), None);
+        assert_eq!(refusal.pause(&mut Pauses::default(), 1, minute), None);
         refusal.retry_after = Some(Duration::ZERO);
-        assert!(refusal.pause(&mut Pauses::default(), minute) > Some(Duration::ZERO));
+        assert!(refusal.pause(&mut Pauses::default(), 3, minute) > Some(Duration::ZERO));
         refusal.status = StatusCode::NOT_FOUND;
-        assert_eq!(refusal.pause(&mut Pauses::default(), minute), None);
+        assert_eq!(refusal.pause(&mut Pauses::default(), 3, minute), None);
     }
 
     #[test]

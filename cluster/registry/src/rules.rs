@@ -10,6 +10,9 @@ pub trait Rules: Send + Sync {
     /// The pauses for a pull that begins now.
     fn policy(&self) -> Policy;
 
+    /// The tries of the policy, including the first one. With 1 a pull repeats no request.
+    fn tries(&self) -> u32;
+
     /// Asks whether the server `name` may be asked for an image now. `kind` is `registry` or `mirror`.
     ///
     /// # Errors
@@ -23,6 +26,10 @@ pub(crate) struct DefaultRules;
 impl Rules for DefaultRules {
     fn policy(&self) -> Policy {
         Policy::default()
+    }
+
+    fn tries(&self) -> u32 {
+        3
     }
 
     fn admit(&self, _kind: &'static str, _name: &str) -> Result<Report, String> {

@@ -23,6 +23,7 @@ const REFUSAL_BYTES_MAX: usize = 64 << 10;
 pub(crate) struct Source {
     pub client: Client,
     pub policy: Policy,
+    pub tries: u32,
     /// The registry as users name it, or the host of a mirror.
     pub name: String,
     /// Scheme and host; the path is not used.
@@ -59,7 +60,7 @@ impl Source {
             let body = self.client.read(&self.server, body, REFUSAL_BYTES_MAX).await.unwrap_or_default();
             let refusal = Refusal::new(head.status, &head.headers, &body);
             let left = time.saturating_sub(started.elapsed());
-            let Some(pause) = refusal.pause(&mut pauses, left) else {
+            let Some(pause) = refusal.pause(&mut pauses, self.tries, left) else {
                 return Err(self.refused(item, &refusal));
             };
             tokio::time::sleep(pause).await;

@@ -97,6 +97,10 @@ impl Rules for NodeRules {
         self.tuning.get().retry.policy()
     }
 
+    fn tries(&self) -> u32 {
+        self.tuning.get().retry.tries
+    }
+
     fn admit(&self, kind: &'static str, name: &str) -> Result<Report, String> {
         let attempt = self.breakers.admit(kind, name, self.tuning.get().breaker);
         let attempt = attempt.map_err(|open| open.to_string())?;

@@ -250,3 +250,21 @@ fn a_reload_applies_the_timeouts_and_the_mirrors_of_registries() {
     assert_fails(&node, &pull("silent-layer"), 503, "stalled", "layer-timeout-ms");
     pulled(&node.post(PULL, &json!({"reference": "registry.test/app"})));
 }
+
+#[test]
+fn a_pull_repeats_requests_only_if_the_retry_policy_has_more_than_one_try() {
+    let (registry, folder) = (Registry::start(), TempDir::new().unwrap());
+    let settings = std::fs::read_to_string(registry.settings(folder.path())).unwrap();
+    let (node, file) = configured(&format!("{settings}[retry]\ntries = 1"));
+    let fail = |fault: &str| {
+        let pull = json!({"reference": format!("{}/{fault}/app", registry.address)});
+        assert_fails(&node, &pull, 503, "answered 503", "");
+    };
+    fail("failing");
+    assert_eq!(registry.asked("/failing/"), 1);
+    fail("failing-layer");
+    assert_eq!(registry.asked("/blobs/"), 2, "the configuration and the layer, once each");
+    assert_eq!(reload(&node, &file, &format!("{settings}[retry]\ntries = 2")).status, 200);
+    fail("failing");
+    assert!(registry.asked("/failing/") > 2);
+}

@@ -99,6 +99,9 @@ fn misbehave(stream: &mut TcpStream, fault: &str, file: &[u8]) -> io::Result<boo
         ("busy", _) | ("busy-layer", true) => {
             stream.write_all(b"HTTP/1.1 429 Too Many Requests\r\nRetry-After: 30\r\n\r\n")?;
         }
+        ("failing", _) | ("failing-layer", true) => {
+            stream.write_all(b"HTTP/1.1 503 Service Unavailable\r\n\r\n")?;
+        }
         ("arm", _) => {
             let index = json!({"schemaVersion": 2, "manifests": [{
                 "mediaType": "application/vnd.oci.image.manifest.v1+json", "digest": digest(file),
