@@ -41,7 +41,7 @@ fn kept(node: &Node, agent: &SimAgent, output: &str) -> String {
 }
 
 /// Stops the node. Its files must contain `control` and no value.
-fn assert_not_stored(mut node: Node, control: &str) {
+fn assert_not_stored(node: &mut Node, control: &str) {
     let events = node.get("/v1/events").text();
     assert!(!events.contains(VALUE) && !events.contains(LATER), "{events}");
     assert!(node.terminate());
@@ -52,11 +52,11 @@ fn assert_not_stored(mut node: Node, control: &str) {
 
 #[test]
 fn the_output_of_a_job_has_neither_the_present_nor_an_earlier_value() {
-    let (node, agent) = running_job();
+    let (mut node, agent) = running_job();
     change(&node, LATER);
     let output = format!("+ connect db://app:{VALUE}@db\r\nrefused {LATER}\r\n");
     assert_eq!(kept(&node, &agent, &output), "+ connect db://app:***@db\r\nrefused ***\r\n");
-    assert_not_stored(node, "app:***@db");
+    assert_not_stored(&mut node, "app:***@db");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn a_node_that_has_lost_an_earlier_value_keeps_no_output_and_says_why() {
     node.start();
     let text = kept(&node, &agent, &format!("got {VALUE}\n"));
     assert!(text.contains("has lost an earlier value"), "{text}");
-    assert_not_stored(node, "the output is not kept");
+    assert_not_stored(&mut node, "the output is not kept");
 }
 
 #[test]
@@ -116,12 +116,12 @@ fn a_node_that_cannot_decrypt_keeps_no_output_and_says_why() {
     node.start();
     let text = kept(&node, &agent, &format!("got {VALUE}\n"));
     assert!(text.contains("lacks the key"), "{text}");
-    assert_not_stored(node, "the output is not kept");
+    assert_not_stored(&mut node, "the output is not kept");
 }
 
 #[test]
 fn the_output_of_a_health_check_is_masked_even_if_init_does_not_mask_it() {
-    let (node, agent) = Node::with_agent(Manner::Prompt);
+    let (mut node, agent) = Node::with_agent(Manner::Prompt);
     set(&node, "db", VALUE);
     let mut request = with_secrets(json!([{"name": "db"}]));
     request["spec"]["health"] = json!({"command": ["/bin/check"]});
@@ -132,5 +132,5 @@ fn the_output_of_a_health_check_is_masked_even_if_init_does_not_mask_it() {
     assert!(agent.happen(id(1).parse().unwrap(), |vm| vm.health = Some(health)));
     let seen = node.get(&format!("{VMS}/web?wait=unhealthy&timeout_ms=20000")).json();
     assert_eq!(seen["health"]["output"], "tried *** and ***", "{seen}");
-    assert_not_stored(node, "tried *** and ***");
+    assert_not_stored(&mut node, "tried *** and ***");
 }
