@@ -23,7 +23,7 @@ host_settings() {
 }
 
 # The interval is lower than the default, so that the test need not wait for a reading.
-needs_restart='metrics.device-vms = 0
+with_server='metrics.device-vms = 0
     metrics.interval-ms = 3000
     traces.endpoint = "http://127.0.0.1:5000"
     traces.sample-ratio = 0.0
@@ -38,7 +38,7 @@ service_settings() {
     configure rig2 agent.toml 'templates = 16
         templates_mib = 8192'
     try on rig2 'systemctl restart blixard-agent'
-    configure rig2 node.toml "$needs_restart"
+    configure rig2 node.toml "$with_server"
     restart_node rig2
 
     # The collector gets the request that asks for a trace, and not the one before it.
@@ -152,9 +152,9 @@ logged_requests() { log_of rig2 blixard-node | grep -c ' INFO request: '; }
 
 reloaded_settings() {
     names limits.connections limits.long-connections log.level info,request=warn
-    configure rig2 node.toml "$needs_restart"
+    configure rig2 node.toml "$with_server"
     try on rig2 'blixard config reload'
-    configure rig2 node.toml "$needs_restart"'
+    configure rig2 node.toml "$with_server"'
         limits.connections = 4096
         limits.long-connections = 16384
         rate-limits.per-token = 1

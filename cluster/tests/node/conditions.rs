@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use blixard_api::token::JoinToken;
 use blixard_tests::sim_agent::Manner;
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
@@ -10,6 +9,7 @@ use tempfile::{NamedTempFile, TempDir};
 use crate::common::registry::Registry;
 use crate::common::three::{founder, free_address, join_token, leader_of, three, without_agents_with};
 use crate::common::{Answer, Node, VMS, create};
+use crate::repetitions::application;
 
 const OUTDATED: &str = "999999";
 const IMAGES: &str = "/v1/images?linearizable=true";
@@ -149,12 +149,7 @@ fn init_and_join_depend_on_the_version_of_the_cluster_of_their_node() {
 #[test]
 fn a_node_is_admitted_only_to_the_expected_version_of_the_cluster() {
     let one = founder("one");
-    let token: JoinToken = join_token(&one).parse().unwrap();
-    let bearer = format!("Bearer {}", token.access.secret);
-    let applicant = json!({
-        "name": "two", "address": free_address(), "public_key": "ab".repeat(32), "version": "1",
-        "feature_level": one.get("/v1/cluster").json()["feature_level"],
-    });
+    let (bearer, applicant) = application(&one);
     for (tag, status, nodes) in [(OUTDATED.to_owned(), 412, 1), (tag(&one, "/v1/cluster"), 200, 2)] {
         let headers = [("Authorization", bearer.as_str()), ("If-Match", tag.as_str())];
         let answer = one.ask("POST", "/v1/cluster:join", &headers, applicant.to_string().as_bytes());

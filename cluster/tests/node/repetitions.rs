@@ -64,15 +64,21 @@ fn init_and_join_get_their_first_response_after_the_node_has_restarted_with_its_
     assert_eq!(one.get("/v1/cluster").json()["nodes"], 2);
 }
 
-#[test]
-fn a_node_that_asks_twice_to_be_admitted_becomes_one_member() {
-    let one = founder("one");
-    let token: JoinToken = join_token(&one).parse().unwrap();
+/// The header `Authorization` and the body with which a node asks `one` to admit it.
+pub fn application(one: &Node) -> (String, Value) {
+    let token: JoinToken = join_token(one).parse().unwrap();
     let bearer = format!("Bearer {}", token.access.secret);
     let applicant = json!({
         "name": "two", "address": free_address(), "public_key": "ab".repeat(32), "version": "1",
         "feature_level": one.get("/v1/cluster").json()["feature_level"],
     });
+    (bearer, applicant)
+}
+
+#[test]
+fn a_node_that_asks_twice_to_be_admitted_becomes_one_member() {
+    let one = founder("one");
+    let (bearer, applicant) = application(&one);
     let ask = || {
         let headers = [("Authorization", bearer.as_str()), ("Idempotency-Key", "k")];
         succeeded(&one.ask("POST", "/v1/cluster:join", &headers, applicant.to_string().as_bytes()))
