@@ -101,7 +101,7 @@ fn a_node_that_has_lost_an_earlier_value_keeps_no_output_and_says_why() {
 fn a_node_remembers_a_limited_size_of_values_and_then_keeps_no_output() {
     let (node, agent) = running_job();
     for number in 0..64 {
-        change(&node, &format!("{number:08}").repeat(8 << 10));
+        change(&node, &"x".repeat((64 << 10) - number));
     }
     let text = kept(&node, &agent, &format!("got {VALUE}\n"));
     assert!(text.contains("has lost an earlier value"), "{text}");
