@@ -52,8 +52,8 @@ impl Api {
         Err(refusal(limit, used, &format!("would use {} MiB with this one", after.div_ceil(MIB))))
     }
 
-    /// Returns the result of proposing `put`. Removes its content first if its condition did not hold, because
-    /// the limit does not count content without a record.
+    /// Returns the result of proposing `put`. Removes its content first if its condition did not hold,
+    /// because the limit does not count content without a record.
     pub(super) async fn discard_if_outdated<T: Send, H: Send>(
         &self,
         result: Result<T, Failure>,
