@@ -230,10 +230,11 @@ installation() {
 }
 
 if [ "$only" = install ]; then
+    known="package reboot rpm selinux neighbours first-hour registry web-application images"
     for name in $filter; do
-        case $name in
-        package | reboot | rpm | selinux | neighbours | first-hour | registry | web-application | images) ;;
-        *) echo "there is no test $name; there are: package reboot rpm selinux neighbours first-hour registry web-application images" >&2; exit 2 ;;
+        case " $known " in
+        *" $name "*) ;;
+        *) echo "there is no test $name; there are: $known" >&2; exit 2 ;;
         esac
     done
 fi
