@@ -72,8 +72,10 @@ pub fn healthy() {
 pub fn twenty() {
     let host = host();
     let names: Vec<String> = (0..20).map(|i| format!("many-{i}")).collect();
-    // Guests that boot at the same time share two emulated processors. If all twenty did, none would be ready
-    // for minutes, and a guest that hangs could not be told from a slow one.
+    // Guests that start at the same time share two emulated processors. If all twenty booted at once, none
+    // would be ready for minutes, and a guest that hangs could not be told from a slow one.
+    crate::warm::warm_up(&["--memory", "96M"]);
+    let console = |name: &str| host.blixard(&["logs", "--stream", "all", name]).out;
     for group in names.chunks(4) {
         for name in group {
             host.blixard(&["run", "-d", "--memory", "96M", "--name", name, "busybox", "sleep", "100000"])
@@ -81,7 +83,7 @@ pub fn twenty() {
         }
         for name in group {
             let answer = host.blixard(&["wait", "--for", "ready", "--timeout", "400s", name]);
-            let shown = || format!("{}\n{}", host.inspect(name), host.blixard(&["logs", name]).out);
+            let shown = || format!("{}\n{}", host.inspect(name), console(name));
             assert_eq!(answer.code, 0, "{answer:?}\n{}", shown());
         }
     }

@@ -8,6 +8,7 @@
 
 mod control_plane;
 mod disks;
+mod emulator;
 mod files;
 mod guest;
 mod secrets;
@@ -66,7 +67,13 @@ fn main() -> std::process::ExitCode {
                 println!("skipped: {name}: the time is up");
                 return Ok(());
             }
-            std::panic::catch_unwind(test).map_err(|e| {
+            let mut result = std::panic::catch_unwind(test);
+            if result.is_err() && emulator::has_hung_a_guest() {
+                println!("a guest hangs with interrupts disabled, which QEMU can cause: trying once more");
+                tidy();
+                result = std::panic::catch_unwind(test);
+            }
+            result.map_err(|e| {
                 tidy();
                 let text = e.downcast_ref::<String>().cloned();
                 Failed::from(

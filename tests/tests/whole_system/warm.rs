@@ -38,11 +38,11 @@ fn is_warm(vm: &serde_json::Value) -> bool {
     vm["timing"]["steps"].as_array().unwrap().iter().any(|step| step[0] == "template")
 }
 
-/// Starts VMs until the host has a template for those of the default size.
-fn warm_up() {
+/// Starts VMs until the host has a template for those with these options of `run`.
+pub fn warm_up(options: &[&str]) {
     let host = host();
     for _ in 0..20 {
-        let warm = is_warm(&host.inspect(&host.run("first", &[], "busybox", &["sleep", "100000"])));
+        let warm = is_warm(&host.inspect(&host.run("first", options, "busybox", &["sleep", "100000"])));
         remove("first");
         if warm {
             return;
@@ -54,7 +54,7 @@ fn warm_up() {
 pub fn identity() {
     let host = host();
     import_tools();
-    warm_up();
+    warm_up(&[]);
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let [one, two] = ["one", "two"].map(|name| {
         let in_project = |args: &[&str]| host.blixard(&[&["--project", name], args].concat());
@@ -100,7 +100,7 @@ pub fn identity() {
 
 pub fn damaged() {
     let host = host();
-    warm_up();
+    warm_up(&[]);
     // Overwrite the memory of all templates and keep their times, as a bad disk would.
     for agent in pid_of("blixard-agent") {
         for fd in std::fs::read_dir(format!("/proc/{agent}/fd")).unwrap().flatten().map(|fd| fd.path()) {
