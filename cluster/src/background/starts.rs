@@ -22,7 +22,7 @@ use crate::clock;
 use crate::host::local::Seen;
 use crate::telemetry::meters::{AGENT_RESTARTS, START_TIME, STARTS, STEP_TIME, VMM_FAILURES};
 use crate::telemetry::text::from_us;
-use crate::telemetry::trace::{NODE, Span, SpanKind, TraceContext};
+use crate::telemetry::trace::{AGENT, NETD, NODE, Span, TraceContext, VMM};
 
 /// The steps of the agent that have metrics.
 const STEPS: [&str; 8] = ["blobs", "snapshot", "volume", "folders", "nic", "cgroup", "template", "launch"];
@@ -157,7 +157,7 @@ struct Step<'a> {
 fn steps(vm: &VmReport) -> impl Iterator<Item = Step<'_>> {
     let of_agent = vm.steps.iter().map(|step| {
         // The agent only waits for netd in this step.
-        let service = if step.step == "nic" { "blixard-netd" } else { "blixard-agent" };
+        let service = if step.step == "nic" { NETD } else { AGENT };
         Step { service, name: &step.step, begin_us: step.begin_us, end_us: step.end_us }
     });
     let stages = [
@@ -165,16 +165,16 @@ fn steps(vm: &VmReport) -> impl Iterator<Item = Step<'_>> {
         ("kernel", vm.boot.vcpu_start_us, vm.boot.init_start_us),
         ("init", vm.boot.init_start_us, vm.boot.guest_ready_us),
     ];
-    let of_vmm = stages.into_iter().filter_map(|(name, begin, end)| {
-        Some(Step { service: "blixard-vmm", name, begin_us: begin?, end_us: end? })
-    });
+    let of_vmm = stages
+        .into_iter()
+        .filter_map(|(name, begin, end)| Some(Step { service: VMM, name, begin_us: begin?, end_us: end? }));
     of_agent.chain(of_vmm).filter(|step| step.begin_us <= step.end_us)
 }
 
 fn count(vm: &VmReport, result: &str, trace: Option<TraceContext>) {
     STARTS.add(&[result], 1);
     for step in steps(vm) {
-        let is_known = step.service == "blixard-vmm" || STEPS.contains(&step.name);
+        let is_known = step.service == VMM || STEPS.contains(&step.name);
         let name = if is_known { step.name } else { "other" };
         STEP_TIME.observe(&[name], from_us(step.end_us - step.begin_us), trace);
     }
@@ -192,20 +192,19 @@ fn record_spans(api: &Api, vm: &VmReport, parent: TraceContext) {
     let planned_us = api.local.moments(vm.vm, vm.start.0).planned_us;
     let plan = applied_us.zip(planned_us).filter(|(applied, planned)| applied <= planned);
     let plan = plan.map(|(begin_us, end_us)| Step { service: NODE, name: "plan", begin_us, end_us });
+    let all: Vec<Step<'_>> = plan.into_iter().chain(steps(vm)).collect();
+    let end_us = vm.boot.guest_ready_us.unwrap_or(now_us);
+    let begin_us = all.iter().map(|step| step.begin_us).fold(end_us, u64::min);
 
-    let mut start = Span::child(Some(parent), SpanKind::Internal, "start VM");
+    let mut start = Span::measured(NODE, parent, "start VM", unix_ns(begin_us), unix_ns(end_us));
     start.text("blixard.vm.id", vm.vm);
     start.number("blixard.vm.start", vm.start.0);
     if result(vm) == Some("failed") {
         // The reason may contain text of the guest, and spans may go to a vendor.
         start.fail("the start has failed");
     }
-    let end_us = vm.boot.guest_ready_us.unwrap_or(now_us);
-    let mut begin_us = end_us;
-    for step in plan.into_iter().chain(steps(vm)) {
-        begin_us = begin_us.min(step.begin_us);
-        let span = Span::child(start.context(), SpanKind::Internal, step.name);
-        span.measured(step.service, unix_ns(step.begin_us), unix_ns(step.end_us));
+    let Some(parent) = start.context() else { return };
+    for step in all {
+        drop(Span::measured(step.service, parent, step.name, unix_ns(step.begin_us), unix_ns(step.end_us)));
     }
-    start.measured(NODE, unix_ns(begin_us), unix_ns(end_us));
 }

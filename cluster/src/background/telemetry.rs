@@ -31,7 +31,7 @@ pub async fn start(
         driver.start("metrics port", |stop| serve::tuned(listener, router, tuning.clone(), stop));
     }
     let settings = TraceSettings::clone(&traces.borrow());
-    let exporter = Exporter::begin(&settings, &api.node_name)?;
+    let exporter = Exporter::begin(&settings, &api.node_name, tuning)?;
     driver
         .start("trace export", |stop| export(Arc::clone(api), exporter, settings, traces.subscribe(), stop));
     driver.start("VM metrics", |stop| vm_metrics::read(Arc::clone(api), metrics.clone(), stop));
@@ -51,7 +51,7 @@ async fn export(
         let (running, end) = (exporter.take(), stop.child_token());
         let send = async {
             if let Some(running) = running {
-                running.run(api.controls.tuning.clone(), api.controls.breakers.clone(), end.clone()).await;
+                running.run(api.controls.breakers.clone(), end.clone()).await;
             }
         };
         let change = async {
@@ -64,7 +64,7 @@ async fn export(
             return;
         }
         settings = TraceSettings::clone(&wanted.borrow());
-        match Exporter::begin(&settings, &api.node_name) {
+        match Exporter::begin(&settings, &api.node_name, &api.controls.tuning) {
             Ok(next) => exporter = next,
             Err(error) => tracing::error!("cannot export traces: {}", chain(&error)),
         }

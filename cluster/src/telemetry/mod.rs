@@ -4,9 +4,11 @@
 //! * [`text`]: the text formats of Prometheus and OpenMetrics
 //! * [`process`]: what the process uses, and how its earlier runs ended
 //! * [`services`]: starts and panics of the other services of this host
-//! * [`trace`]: trace contexts and spans; [`export`]: sends spans to a collector
+//! * [`trace`]: trace contexts and spans; `tracers`: the SDK's tracers and the queue of ended spans
+//! * [`export`]: gives spans to the OTLP exporter; `collector`: its HTTP client
 //! * [`settings`]: the tables `[metrics]` and `[traces]`
 
+mod collector;
 pub mod export;
 pub mod meter;
 pub mod meters;
@@ -15,3 +17,4 @@ pub mod services;
 pub mod settings;
 pub mod text;
 pub mod trace;
+mod tracers;

@@ -1,20 +1,24 @@
-//! Trace contexts (W3C Trace Context) and spans. While no collector is set, a span records nothing and only
-//! passes the context of its parent on.
+//! Trace contexts (W3C Trace Context) and spans, on top of the OpenTelemetry SDK. While no collector is set,
+//! a span records nothing and only passes the context of its parent on.
 
+use std::collections::HashMap;
 use std::fmt;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue, any_value};
-pub use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
-use opentelemetry_proto::tonic::trace::v1::{self as otlp, status::StatusCode};
+use opentelemetry::propagation::TextMapPropagator;
+pub use opentelemetry::trace::SpanKind;
+use opentelemetry::trace::{Span as _, SpanBuilder, SpanContext, Status, TraceContextExt, TraceState};
+use opentelemetry::{Context, KeyValue, SpanId, TraceFlags, TraceId};
+use opentelemetry_sdk::propagation::TraceContextPropagator;
 use tokio::task::futures::TaskLocalFuture;
 
-use super::export;
-use crate::clock::now_ns;
+use super::tracers;
+pub use super::tracers::{AGENT, NETD, NODE, VMM};
 
 /// The header that carries a [`TraceContext`].
 pub const TRACEPARENT: &str = "traceparent";
-/// The service of this process's own spans.
-pub const NODE: &str = "blixard-node";
+/// Length of a `traceparent` of version 0. Later versions may append fields.
+const TRACEPARENT_BYTES: usize = 55;
 /// Longest text in a span, in characters.
 const TEXT_MAX: usize = 256;
 
@@ -22,18 +26,41 @@ tokio::task_local! {
     static CURRENT: Option<TraceContext>;
 }
 
-/// Identifies a span and its trace. A request that belongs to a trace has one in its extensions.
+/// Identifies a span and its trace. A request that belongs to a trace has one in its extensions. Unlike
+/// the SDK's [`SpanContext`] it has no `tracestate`, so it is `Copy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceContext {
     pub(super) trace: u128,
-    span: u64,
-    sampled: bool,
+    span: SpanId,
+    flags: TraceFlags,
+    is_remote: bool,
 }
 
 impl TraceContext {
     /// Reads the value of a `traceparent` header. An invalid one counts as absent.
     pub fn parse(text: &str) -> Option<Self> {
-        blixard_api::trace::parse(text).map(|(trace, span, sampled)| Self { trace, span, sampled })
+        if !is_well_formed(text) {
+            return None;
+        }
+        let headers = HashMap::from([(TRACEPARENT.to_owned(), text.to_owned())]);
+        let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &headers);
+        let span = context.span();
+        Self::of(span.span_context())
+    }
+
+    fn of(context: &SpanContext) -> Option<Self> {
+        context.is_valid().then(|| Self {
+            trace: u128::from_be_bytes(context.trace_id().to_bytes()),
+            span: context.span_id(),
+            flags: context.trace_flags(),
+            is_remote: context.is_remote(),
+        })
+    }
+
+    fn for_sdk(self) -> Context {
+        let trace = TraceId::from(self.trace);
+        let span = SpanContext::new(trace, self.span, self.flags, self.is_remote, TraceState::default());
+        Context::new().with_remote_span_context(span)
     }
 
     /// The context of the span that the running task works in.
@@ -53,14 +80,16 @@ impl TraceContext {
 
     /// Whether this node exports the spans of this trace.
     pub fn is_recorded(&self) -> bool {
-        self.sampled && export::sample_ratio().is_some()
+        self.flags.is_sampled() && tracers::are_recording()
     }
 }
 
 /// The value of a `traceparent` header.
 impl fmt::Display for TraceContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "00-{:032x}-{:016x}-{:02x}", self.trace, self.span, u8::from(self.sampled))
+        let mut headers = HashMap::<String, String>::new();
+        TraceContextPropagator::new().inject_context(&self.for_sdk(), &mut headers);
+        f.write_str(headers.get(TRACEPARENT).map_or("", String::as_str))
     }
 }
 
@@ -68,42 +97,63 @@ impl fmt::Display for TraceContext {
 #[derive(Debug)]
 pub struct Span {
     context: Option<TraceContext>,
-    service: &'static str,
-    recorded: Option<Box<otlp::Span>>,
+    recorded: Option<Box<Recorded>>,
+}
+
+#[derive(Debug)]
+struct Recorded {
+    span: opentelemetry_sdk::trace::Span,
+    begin: SystemTime,
+    /// Only known for an operation that was measured before.
+    end: Option<SystemTime>,
 }
 
 impl Span {
     /// Begins a span below `parent`. Without a parent it records nothing.
     pub fn child(parent: Option<TraceContext>, kind: SpanKind, name: impl fmt::Display) -> Self {
-        match parent.filter(TraceContext::is_recorded) {
-            Some(parent) => Self::record(parent.trace, parent.span.to_be_bytes().to_vec(), kind, &name),
-            None => Self { context: parent, service: NODE, recorded: None },
+        match parent {
+            Some(_) => Self::begin(NODE, parent, kind, &name, None),
+            None => Self { context: None, recorded: None },
         }
     }
 
-    /// Begins a trace, if a collector is set. The sample ratio decides whether it is recorded.
+    /// Begins a trace, if a collector is set. The sample ratio decides whether it is recorded. Other nodes
+    /// get the decision, so that they do not record a part of the trace.
     pub fn root(kind: SpanKind, name: impl fmt::Display) -> Self {
-        let Some(ratio) = export::sample_ratio() else { return Self::child(None, kind, name) };
-        let trace = rand::random::<u128>().max(1);
-        if rand::random::<f64>() < ratio {
-            return Self::record(trace, Vec::new(), kind, &name);
-        }
-        // Other nodes get the decision, so that they do not record a part of this trace.
-        Self::child(Some(TraceContext { trace, span: new_span_id(), sampled: false }), kind, name)
+        Self::begin(NODE, None, kind, &name, None)
     }
 
-    fn record(trace: u128, parent_span_id: Vec<u8>, kind: SpanKind, name: &dyn fmt::Display) -> Self {
-        let context = TraceContext { trace, span: new_span_id(), sampled: true };
-        let span = otlp::Span {
-            trace_id: trace.to_be_bytes().to_vec(),
-            span_id: context.span.to_be_bytes().to_vec(),
-            parent_span_id,
-            name: shortened(name),
-            kind: kind.into(),
-            start_time_unix_nano: now_ns(),
-            ..otlp::Span::default()
-        };
-        Self { context: Some(context), service: NODE, recorded: Some(Box::new(span)) }
+    /// A span below `parent` for an operation that `service` has measured, with its times in nanoseconds of
+    /// Unix time. The service is [`NODE`], [`AGENT`], [`NETD`] or [`VMM`].
+    pub fn measured(service: &str, parent: TraceContext, name: &str, begin_ns: u64, end_ns: u64) -> Self {
+        let time = |ns| UNIX_EPOCH + Duration::from_nanos(ns);
+        Self::begin(service, Some(parent), SpanKind::Internal, &name, Some((time(begin_ns), time(end_ns))))
+    }
+
+    fn begin(
+        service: &str,
+        parent: Option<TraceContext>,
+        kind: SpanKind,
+        name: &dyn fmt::Display,
+        times: Option<(SystemTime, SystemTime)>,
+    ) -> Self {
+        let passed_on = Self { context: parent, recorded: None };
+        if parent.is_some_and(|parent| !parent.flags.is_sampled()) {
+            return passed_on;
+        }
+        let Some(tracer) = tracers::of(service) else { return passed_on };
+        let (begin, end) = times.unzip();
+        let begin = begin.unwrap_or_else(SystemTime::now);
+        let builder = SpanBuilder::from_name("").with_kind(kind).with_start_time(begin);
+        let parent = parent.map_or_else(Context::new, TraceContext::for_sdk);
+        let mut span = builder.start_with_context(&tracer, &parent);
+        let context = TraceContext::of(span.span_context());
+        if !span.is_recording() {
+            return Self { context, recorded: None };
+        }
+        // Only a span that is sampled pays for its name.
+        span.update_name(shortened(name));
+        Self { context, recorded: Some(Box::new(Recorded { span, begin, end })) }
     }
 
     /// The context for the children of this span.
@@ -118,60 +168,45 @@ impl Span {
 
     /// Adds an attribute.
     pub fn text(&mut self, key: &str, value: impl fmt::Display) {
-        if let Some(span) = &mut self.recorded {
-            span.attributes.push(text_attribute(key, &value));
+        if let Some(recorded) = &mut self.recorded {
+            recorded.span.set_attribute(KeyValue::new(key.to_owned(), shortened(&value)));
         }
     }
 
     /// Adds an attribute.
     pub fn number(&mut self, key: &str, value: u64) {
-        if let Some(span) = &mut self.recorded {
-            let value = any_value::Value::IntValue(i64::try_from(value).unwrap_or(i64::MAX));
-            span.attributes.push(attribute(key, value));
+        if let Some(recorded) = &mut self.recorded {
+            let value = i64::try_from(value).unwrap_or(i64::MAX);
+            recorded.span.set_attribute(KeyValue::new(key.to_owned(), value));
         }
     }
 
     /// Marks the operation as failed.
     pub fn fail(&mut self, reason: impl fmt::Display) {
-        if let Some(span) = &mut self.recorded {
-            span.status = Some(otlp::Status { message: shortened(&reason), code: StatusCode::Error.into() });
-        }
-    }
-
-    /// Ends the span as an operation that `service` has measured, with its times in nanoseconds of Unix time.
-    pub fn measured(mut self, service: &'static str, begin_ns: u64, end_ns: u64) {
-        self.service = service;
-        if let Some(span) = &mut self.recorded {
-            (span.start_time_unix_nano, span.end_time_unix_nano) = (begin_ns, end_ns);
+        if let Some(recorded) = &mut self.recorded {
+            recorded.span.set_status(Status::error(shortened(&reason)));
         }
     }
 }
 
 impl Drop for Span {
     fn drop(&mut self) {
-        let Some(mut span) = self.recorded.take() else { return };
-        if span.end_time_unix_nano == 0 {
-            // The clock may have been set back meanwhile.
-            span.end_time_unix_nano = now_ns().max(span.start_time_unix_nano);
-        }
-        export::queue(self.service, span);
+        let Some(recorded) = &mut self.recorded else { return };
+        // The clock may have been set back meanwhile.
+        let end = recorded.end.unwrap_or_else(SystemTime::now).max(recorded.begin);
+        recorded.span.end_with_timestamp(end);
     }
 }
 
-fn new_span_id() -> u64 {
-    rand::random::<u64>().max(1)
+/// Checks the digits and the lengths of the fields. The SDK's propagator also accepts short ids and signs.
+fn is_well_formed(text: &str) -> bool {
+    text.bytes().take(TRACEPARENT_BYTES).all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'))
+        && text.split('-').take(4).map(str::len).eq([2, 32, 16, 2])
+        && (text.len() == TRACEPARENT_BYTES || !text.starts_with("00"))
 }
 
 fn shortened(text: &dyn fmt::Display) -> String {
     text.to_string().chars().take(TEXT_MAX).collect()
-}
-
-pub(super) fn text_attribute(key: &str, value: &dyn fmt::Display) -> KeyValue {
-    attribute(key, any_value::Value::StringValue(shortened(value)))
-}
-
-fn attribute(key: &str, value: any_value::Value) -> KeyValue {
-    KeyValue { key: key.to_owned(), value: Some(AnyValue { value: Some(value) }), ..KeyValue::default() }
 }
 
 #[cfg(test)]
@@ -200,6 +235,15 @@ mod tests {
             format!("00-{:032}-00000000000000a1-01", 0),
             format!("00-{:032}-{:016}-01", 1, 0),
         ] {
+            assert_eq!(TraceContext::parse(&text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_traceparent_needs_fields_of_the_full_length() {
+        for text in
+            ["00-1-1-01".to_owned(), format!("0-{IDS}-01"), format!("01-{IDS}-001"), format!("00-{IDS}-01-")]
+        {
             assert_eq!(TraceContext::parse(&text), None, "{text}");
         }
     }

@@ -8,6 +8,8 @@ use blixard_agent_api::report::StepTime;
 use blixard_agent_api::{Phase, Start};
 use blixard_node::clock::Clock;
 use blixard_tests::sim_agent::{Manner, SimAgent};
+use opentelemetry_proto::tonic::trace::v1::SpanFlags;
+use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use rustls::ServerConfig;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde_json::json;
@@ -219,6 +221,67 @@ fn a_reload_applies_the_timeout_and_the_endpoint_of_the_collector() {
         node.get("/v1/version");
         !collector.spans().is_empty()
     });
+}
+
+#[test]
+fn the_variables_of_opentelemetry_do_not_affect_a_node() {
+    let (collector, other) = (Collector::start(None), Collector::start(None));
+    let variables = [
+        "env",
+        &format!("BLIXARD_NODE_TRACES_ENDPOINT=http://{}", collector.address),
+        "BLIXARD_NODE_TRACES_HEADERS={ api-key = 'key%201' }",
+        &format!("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=http://{}", other.address),
+        "OTEL_EXPORTER_OTLP_HEADERS=api-key=foreign,extra=foreign,content-type=foreign",
+        "OTEL_EXPORTER_OTLP_PROTOCOL=grpc",
+        "OTEL_EXPORTER_OTLP_COMPRESSION=gzip",
+        "OTEL_EXPORTER_OTLP_TIMEOUT=0",
+        "OTEL_TRACES_SAMPLER=always_off",
+        "OTEL_SPAN_ATTRIBUTE_COUNT_LIMIT=0",
+        "OTEL_SERVICE_NAME=foreign",
+        "OTEL_RESOURCE_ATTRIBUTES=service.instance.id=foreign",
+        "OTEL_SDK_DISABLED=true",
+    ];
+    let node = Node::named("one", &variables, &[]);
+    node.get("/v1/version");
+    node.until("a span has arrived", || !collector.spans().is_empty());
+    let (spans, heads) = (collector.spans(), collector.heads());
+    assert_eq!((spans[0].service.as_str(), spans[0].node.as_str()), ("blixard-node", "one"));
+    assert_eq!(attribute(&spans[0].span.attributes, "http.route"), "/v1/version");
+    for part in ["post /v1/traces ", "api-key: key%201\r\n", "user-agent: blixard/"] {
+        assert!(heads[0].contains(part), "{heads:?}");
+    }
+    assert!(!heads[0].contains("foreign") && !heads[0].contains("gzip"), "{heads:?}");
+    assert!(other.heads().is_empty());
+}
+
+#[test]
+fn a_span_tells_its_kind_and_whether_its_parent_is_in_another_process() {
+    let collector = Collector::start(None);
+    let one = configured("one", &format!("[traces]\nendpoint = 'http://{}'", collector.address), &[]);
+    one.node.add_content();
+    one.node.ask("GET", "/v1/nodes", &[("traceparent", &traceparent(TRACE, "01"))], b"");
+    let found = |name: &str| {
+        let span = collector.spans().into_iter().find(|found| found.span.name.starts_with(name))?.span;
+        Some((span.kind(), span.flags & (SpanFlags::ContextIsRemoteMask as u32) != 0))
+    };
+    one.node.until("the spans have arrived", || found("GET /v1/nodes").and(found("propose ")).is_some());
+    assert_eq!(found("GET /v1/nodes"), Some((SpanKind::Server, true)));
+    assert_eq!(found("propose "), Some((SpanKind::Internal, false)));
+}
+
+#[test]
+fn spans_that_the_collector_refuses_are_counted_and_not_sent_again() {
+    let collector = Collector::start(None);
+    collector.refuse(1, "500 Internal Server Error");
+    let one = configured("one", &format!("[traces]\nendpoint = 'http://{}'", collector.address), &[]);
+    let spans =
+        |result: &str| metric(&one.node, &format!("blixard_trace_spans_total{{result=\"{result}\"}}"));
+    one.node.get("/v1/version");
+    one.node.until("the span has failed", || spans("failed") == Some(1.0));
+    one.node.until("the status is logged", || !one.node.logged("answers with status 500").is_empty());
+    one.node.get("/v1/version");
+    one.node.until("the next span is exported", || spans("exported") == Some(1.0));
+    assert_eq!(collector.heads().len(), 2);
 }
 
 #[test]

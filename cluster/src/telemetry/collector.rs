@@ -1,0 +1,175 @@
+//! The HTTP client of the OTLP exporter. It applies the node's settings, its retry policy and `Retry-After`.
+
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
+use std::{fmt, io};
+
+use async_trait::async_trait;
+use blixard_registry::parse_retry_after;
+use blixard_vmm_api::locks::ignore_poison;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Bytes;
+use hyper::client::conn::http1;
+use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::{Request, Response, StatusCode, Uri};
+use hyper_util::rt::TokioIo;
+use opentelemetry_http::{HttpClient, HttpError};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
+use opentelemetry_sdk::error::OTelSdkError;
+use prost::Message;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
+
+use super::settings::TraceSettings;
+use crate::tuning::Live;
+
+/// Longest pause that the collector can ask for.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
+/// Longest response in bytes.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+/// Why the collector has not confirmed spans.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unsent {
+    #[error("cannot connect to the collector")]
+    Connect(#[source] io::Error),
+    #[error("the connection to the collector failed")]
+    Broken(#[from] io::Error),
+    #[error("the collector does not answer in time")]
+    Late,
+    #[error("the collector answers with status {status}")]
+    Status { status: StatusCode, retry_after: Option<Duration> },
+    #[error("the exporter has made no request")]
+    Exporter(#[source] OTelSdkError),
+}
+
+impl Unsent {
+    /// Whether the collector has not taken the spans, and may take them later. OTLP lists the statuses.
+    fn is_transient(&self) -> bool {
+        match self {
+            Self::Connect(_) => true,
+            Self::Status { status, .. } => matches!(status.as_u16(), 429 | 502..=504),
+            Self::Broken(_) | Self::Late | Self::Exporter(_) => false,
+        }
+    }
+
+    /// Whether the collector works, and refuses only this request.
+    pub(super) fn is_refusal(&self) -> bool {
+        matches!(self, Self::Status { status, .. } if status.is_client_error()) && !self.is_transient()
+    }
+}
+
+/// Sends the requests of one exporter, one at a time.
+pub(super) struct Collector {
+    url: Uri,
+    tls: Option<TlsConnector>,
+    headers: HeaderMap,
+    timeout: Duration,
+    tuning: Live,
+    /// The end of the pause that the collector has asked for. It also applies to later spans.
+    not_before: Mutex<Instant>,
+    outcome: Mutex<Option<Result<u64, Unsent>>>,
+}
+
+impl fmt::Debug for Collector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.host())
+    }
+}
+
+#[async_trait]
+impl HttpClient for Collector {
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        // The exporter always adds the headers of `OTEL_EXPORTER_OTLP_HEADERS`, so its headers are not sent.
+        let (body, retry) = (request.into_body(), self.tuning.get().retry);
+        let sent = retry.run(|| self.post_when_allowed(body.clone()), Unsent::is_transient).await;
+        let response = match &sent {
+            Ok(_) => Ok(Response::new(Bytes::new())),
+            Err(error) => Err(HttpError::from(error.to_string())),
+        };
+        *ignore_poison(self.outcome.lock()) = Some(sent);
+        response
+    }
+}
+
+impl Collector {
+    pub(super) fn new(url: Uri, tls: Option<TlsConnector>, settings: &TraceSettings, tuning: Live) -> Self {
+        let (headers, timeout) = (settings.headers.valid(), Duration::from_millis(settings.timeout_ms));
+        let (not_before, outcome) = (Mutex::new(Instant::now()), Mutex::new(None));
+        Self { url, tls, headers, timeout, tuning, not_before, outcome }
+    }
+
+    /// The name for the log and the breaker. Path and query of the URL may contain a key.
+    pub(super) fn host(&self) -> &str {
+        self.url.host().unwrap_or_default()
+    }
+
+    /// How many spans of the last request the collector has rejected, or why the request has failed. The
+    /// exporter passes neither on.
+    pub(super) fn take_outcome(&self) -> Option<Result<u64, Unsent>> {
+        ignore_poison(self.outcome.lock()).take()
+    }
+
+    /// Waits as long as the collector has asked for with `Retry-After`, and then sends one request.
+    async fn post_when_allowed(&self, body: Bytes) -> Result<u64, Unsent> {
+        let not_before = *ignore_poison(self.not_before.lock());
+        tokio::time::sleep_until(not_before).await;
+        let sent = tokio::time::timeout(self.timeout, self.post(body)).await.unwrap_or(Err(Unsent::Late));
+        if let Err(Unsent::Status { retry_after: Some(pause), .. }) = &sent {
+            *ignore_poison(self.not_before.lock()) = Instant::now() + RETRY_AFTER_MAX.min(*pause);
+        }
+        sent
+    }
+
+    /// Sends one request. Returns how many of its spans the collector has rejected.
+    async fn post(&self, body: Bytes) -> Result<u64, Unsent> {
+        let host = self.host().trim_matches(['[', ']']);
+        let port = self.url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
+        let request = Request::post(self.url.path_and_query().map_or("/", |path| path.as_str()))
+            .header(header::HOST, self.url.authority().map_or(host, |authority| authority.as_str()))
+            .header(header::USER_AGENT, concat!("blixard/", env!("CARGO_PKG_VERSION")));
+        let mut request = request.body(Full::new(body)).map_err(io::Error::other)?;
+        request.headers_mut().extend(self.headers.clone());
+        request
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
+        let stream = TcpStream::connect((host, port)).await.map_err(Unsent::Connect)?;
+        stream.set_nodelay(true)?;
+        let Some(tls) = &self.tls else { return exchange(stream, request).await };
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        exchange(tls.connect(name, stream).await?, request).await
+    }
+}
+
+async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<Full<Bytes>>,
+) -> Result<u64, Unsent> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    let answered = async {
+        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        if !response.status().is_success() {
+            let retry_after =
+                response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
+            let retry_after = retry_after.and_then(|value| parse_retry_after(value, SystemTime::now()));
+            // The body is not shown, because it may repeat a key.
+            return Err(Unsent::Status { status: response.status(), retry_after });
+        }
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await.ok();
+        let answer = body.and_then(|body| ExportTraceServiceResponse::decode(body.to_bytes()).ok());
+        let rejected = answer.and_then(|answer| answer.partial_success).map(|part| part.rejected_spans);
+        Ok(rejected.and_then(|count| u64::try_from(count).ok()).unwrap_or(0))
+    };
+    // A connection that fails also fails its request. It is not spawned, so that it ends with a timeout.
+    let driven = async {
+        connection.await.ok();
+        std::future::pending().await
+    };
+    tokio::select! {
+        answer = answered => answer,
+        never = driven => never,
+    }
+}
