@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use nix::unistd::{Whence, lseek};
 
-/// The beginning of the values of secrets. No command and no output of a workload contains it.
+/// The beginning of the values of secrets. No command of a workload contains it.
 pub const KNOWN: &str = "kn0wn-secret-7f3a91";
 /// Text that a test writes to disks and logs, to show that the search reads them.
 pub const CONTROL: &str = "c0ntrol-text-52be04";

@@ -23,6 +23,9 @@ const BEGUN: [&str; 5] = ["running", "paused", "stopping", "stopped", "failed"];
 const AGAIN: Duration = Duration::from_millis(200);
 /// How often to check whether a VM whose workload has ended was started again.
 const LOOK: Duration = Duration::from_secs(2);
+/// Follows output that was taken from a masked record. Its positions differ from those of the real output.
+const MASKED_NOTE: &[u8] = b"blixard: the VM ended while this command was not connected, so the rest of the \
+    output is from its log, where secrets are masked; some bytes may be missing\n";
 
 /// Shows the output of the workload until the VM has ended. With `interactive` the workload gets standard
 /// input.
@@ -60,7 +63,8 @@ impl Output {
                 self.since_start = 0;
             }
             if ended(&view) {
-                return if self.rest(vm).await? { Ok(()) } else { console::follow(vm, raw).await };
+                let is_recorded = self.rest(vm, !view.secrets.is_empty()).await?;
+                return if is_recorded { Ok(()) } else { console::follow(vm, raw).await };
             }
             let stream = match vm.client.exec(vm.project, vm.name).await {
                 Ok(stream) => stream,
@@ -101,8 +105,9 @@ impl Output {
 
     /// Shows what the host has recorded and this command has not shown, because the workload ended before it
     /// was connected. Returns false if nothing was recorded.
-    async fn rest(&mut self, vm: VmRef<'_>) -> Result<bool, CliError> {
+    async fn rest(&mut self, vm: VmRef<'_>, has_secrets: bool) -> Result<bool, CliError> {
         let (out, err) = self.shown;
+        let mut is_masked = false;
         for (stream, name, mut skip) in
             [(OutputStream::Stdout, "stdout", out), (OutputStream::Stderr, "stderr", err)]
         {
@@ -114,11 +119,15 @@ impl Output {
                 Err(error) => return Err(error.into()),
             };
             while let Some(bytes) = record.next().await? {
+                is_masked |= has_secrets && bytes.windows(3).any(|three| three == b"***");
                 let known = usize::try_from(skip).unwrap_or(usize::MAX).min(bytes.len());
                 skip -= u64::try_from(known).unwrap_or(0);
                 let unknown = bytes.get(known..).unwrap_or_default();
                 self.show(stream, unknown).await.map_err(CliError::Output)?;
             }
+        }
+        if is_masked {
+            self.show(OutputStream::Stderr, MASKED_NOTE).await.map_err(CliError::Output)?;
         }
         Ok(true)
     }

@@ -130,7 +130,8 @@ impl Api {
         if secrets.is_empty() || output.is_empty() {
             return Ok(output);
         }
-        let secrets: Vec<(Arc<SecretRecord>, Option<SecretKey>)> = secrets.into_values().collect();
+        // The newest come first, because only the first values are masked in Base64.
+        let secrets: Vec<(Arc<SecretRecord>, Option<SecretKey>)> = secrets.into_values().rev().collect();
         let finding = async move {
             let mut found = Vec::new();
             for (secret, key) in secrets {

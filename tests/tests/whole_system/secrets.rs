@@ -27,8 +27,9 @@ pub fn secrets() {
     };
     set("key", "one");
     set("password", "two");
-    // The workload notes only the ends of the values.
-    let script = "note() { value=$(cat /run/secrets/key); echo ${value##*-} ${PASSWORD##*-} >>/seen; }
+    // The workload notes only the ends of the values on its disk. It prints them, the first in two writes.
+    let script = "note() { value=$(cat /run/secrets/key); echo ${value##*-} ${PASSWORD##*-} >>/seen
+            printf 'key %.8s' $value; sleep 0.2; echo ${value#????????}; echo password $PASSWORD >&2; }
         trap note HUP; note; while :; do sleep 1 & wait $!; done";
     let options =
         ["--secret", "key", "--secret", "password=PASSWORD", "--secret-signal", "HUP", "--disk", "64M"];
@@ -45,6 +46,12 @@ pub fn secrets() {
 
     set("key", "three");
     until("the workload gets the signal", || seen() == "one two\nthree two\n");
+    let is_masked = || {
+        let logs = host.blixard(&["logs", "secrets"]);
+        let text = logs.out + &logs.err;
+        text.matches("key ***\n").count() == 2 && text.matches("password ***\n").count() == 2
+    };
+    until("the log has the first and the changed value masked", is_masked);
     set("password", "four");
     until("only the file is up to date", || up_to_date() == [1, 0]);
     assert_eq!(host.blixard(&["secret", "rm", "key"]).code, 4);

@@ -10,7 +10,7 @@
 //! * [`identity`]: the identity that a restored or forked guest takes on
 //! * [`template`]: guests that have booted and wait to become a VM
 //! * [`names`]: how a guest resolves names; [`cloud_init`]: data for cloud-init
-//! * [`health`]: health checks of the workload; [`mask`]: hides secrets in their output and in that of jobs
+//! * [`health`]: health checks of the workload; [`mask`]: hides secrets in output that is stored
 //! * [`streams`]: where the streams of a workload lead; [`output`]: the file that records its output
 //! * [`rate`]: rate limits of devices
 //! * [`errors`], [`hex`]: errors and bytes as text; [`locks`]: locks whose holder may have panicked

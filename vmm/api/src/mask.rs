@@ -1,7 +1,12 @@
-//! Replaces the values of secrets in output that the cluster stores.
+//! Replaces the values of secrets in output that is stored.
 //!
-//! The search is for pieces of values, so it also finds a value that was cut, or split by other output. It
-//! indexes the output instead of the values, because the values can be many times longer.
+//! The search is for pieces of values, so it also finds a value that was cut, or split by other output.
+//! [`mask`] indexes the output instead of the values, because the values can be many times longer.
+//! [`StreamMask`] is for output that arrives in parts.
+
+mod stream;
+
+pub use stream::{Pieces, StreamMask};
 
 /// What replaces a value.
 const MASK: &[u8] = b"***";
@@ -9,6 +14,9 @@ const MASK: &[u8] = b"***";
 const LINE_MIN: usize = 4;
 /// This many consecutive bytes of a line are masked even without the rest of the line.
 const PIECE: usize = 12;
+/// Most bytes of values that are also masked in Base64. These forms are four times as long as the values.
+const ENCODED_BYTES_MAX: usize = 64 << 10;
+const BASE64: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 /// Returns `output` with `***` in place of each line of these values. The result is never longer.
 pub fn mask<'a>(output: &[u8], values: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
@@ -17,14 +25,7 @@ pub fn mask<'a>(output: &[u8], values: impl IntoIterator<Item = &'a [u8]>) -> Ve
         return output.to_vec();
     }
     let mut search = Search::new(output);
-    // A console changes line ends, and a shell removes white space around a value.
-    let lines = values.flat_map(|value| value.split(|byte| b"\r\n".contains(byte)));
-    for line in lines.map(<[u8]>::trim_ascii).filter(|line| line.len() >= LINE_MIN) {
-        search.find(line);
-        if line.iter().any(is_escaped) {
-            search.find(&escaped(line));
-        }
-    }
+    for_each_form(values, |form| search.find(form));
     let mut masked = Vec::with_capacity(output.len());
     let mut end: Option<usize> = None;
     for (at, (byte, length)) in output.iter().zip(search.lengths()).enumerate() {
@@ -38,6 +39,37 @@ pub fn mask<'a>(output: &[u8], values: impl IntoIterator<Item = &'a [u8]>) -> Ve
         }
     }
     masked
+}
+
+/// Visits each form in which the values are searched. No form is shorter than [`LINE_MIN`]. The first values
+/// have precedence for Base64.
+fn for_each_form<'a>(values: impl IntoIterator<Item = &'a [u8]>, mut visit: impl FnMut(&[u8])) {
+    let mut encodable = ENCODED_BYTES_MAX;
+    // A console changes line ends, and a shell removes white space around a value.
+    for value in values.into_iter().map(<[u8]>::trim_ascii) {
+        let lines = value.split(|byte| b"\r\n".contains(byte));
+        for line in lines.map(<[u8]>::trim_ascii).filter(|line| line.len() >= LINE_MIN) {
+            visit(line);
+            if line.iter().any(is_escaped) {
+                visit(&escaped(line));
+            }
+        }
+        if (LINE_MIN..=encodable).contains(&value.len()) {
+            encodable -= value.len();
+            // The encoding depends on the number of bytes before the value, as in `user:password`.
+            for first_bit in [0, 2, 4] {
+                visit(&base64(value, first_bit));
+            }
+        }
+    }
+}
+
+/// The digits of Base64 from a bit of a value on, without a last digit that depends on what follows.
+fn base64(value: &[u8], first_bit: usize) -> Vec<u8> {
+    let byte = |at: usize| usize::from(value.get(at).copied().unwrap_or(0));
+    let digit = |bit: usize| (((byte(bit / 8) << 8) | byte(bit / 8 + 1)) >> (10 - bit % 8)) % 64;
+    let bits = (first_bit..(value.len() * 8).saturating_sub(5)).step_by(6);
+    bits.filter_map(|bit| BASE64.get(digit(bit)).copied()).collect()
 }
 
 fn is_escaped(byte: &u8) -> bool {
@@ -163,6 +195,13 @@ mod tests {
     fn a_value_is_masked_in_a_string_of_json() {
         let value = "pa\"ss\\word\nsecond";
         assert_eq!(masked(&serde_json::to_string(value).unwrap(), &[value]), "\"***\\n***\"");
+    }
+
+    #[test]
+    fn a_value_is_masked_in_base64_whatever_precedes_it() {
+        // These are `hunter2`, `u:hunter2` and `bob:hunter2`.
+        let encoded = "<aHVudGVyMg==> <dTpodW50ZXIy> <Ym9iOmh1bnRlcjI=>";
+        assert_eq!(masked(encoded, &["hunter2\n"]), "<***g==> <dTp***> <Ym9iOm***I=>");
     }
 
     /// This is the worst case for a search that compares each value at each position.

@@ -74,7 +74,7 @@ use health::Checks;
 use identity::CurrentIdentity;
 use link::Link;
 use network::Nics;
-use streams::Streams;
+use streams::{SecretIndex, Streams};
 use workload::{End, Event, Workload};
 
 /// Largest configuration in bytes: the workload's arguments and environment, and room for the rest.
@@ -262,7 +262,10 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
         return Ok(());
     }
     let workload = match &config.workload {
-        Some(command) => start(guest, &children, command, config.streams, send)?,
+        Some(command) => {
+            let with_secrets = awaits_secrets.then(|| Arc::clone(&executor));
+            start(guest, &children, command, config.streams, with_secrets, send)?
+        }
         None => {
             let shell = workload::shell().or_else(|refusal| workload::placeholder().ok_or(refusal))?;
             let shell = Command { env: executor.secrets.variables(), ..shell };
@@ -304,18 +307,25 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Starts the workload, with pipes as its streams if the host wants that.
+/// Starts the workload, with pipes as its streams if the host wants that. The secrets of `with_secrets` are
+/// masked in the output that the host records.
 fn start(
     guest: &Guest,
     children: &Children,
     command: &Command,
     mode: Option<StreamMode>,
+    with_secrets: Option<Arc<Executor>>,
     send: Sender<Event>,
 ) -> Result<Workload, Problem> {
     let Some(mode) = mode.filter(|mode| !workload::keeps_console(&command.args, *mode)) else {
         return Ok(Workload::start(children, command, None, send)?);
     };
-    let opened = Streams::open(mode, streams::PATIENCE, || vsock::connect_to(OUTPUT_PORT));
+    let secrets = with_secrets.map(|executor| -> SecretIndex {
+        // Large values take seconds to index. After a short workload, init would not wait that long.
+        drop(executor.secrets.index());
+        Arc::new(move || executor.secrets.index())
+    });
+    let opened = Streams::open(mode, streams::PATIENCE, secrets, || vsock::connect_to(OUTPUT_PORT));
     let (streams, theirs) = opened.map_err(Problem::Thread)?;
     let streams = guest.streams.get_or_init(|| streams);
     let started = Workload::start(children, command, Some(theirs), send);

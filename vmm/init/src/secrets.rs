@@ -8,13 +8,13 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender};
-use std::sync::{Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use blixard_vmm_api::guest::GuestConfig;
 use blixard_vmm_api::guest::secret::{FOLDER, SECRETS_WORD, Secret};
 use blixard_vmm_api::locks::ignore_poison;
-use blixard_vmm_api::mask::mask;
+use blixard_vmm_api::mask::{Pieces, mask};
 use nix::mount::{MsFlags, mount};
 
 use crate::workload::{self, Event};
@@ -62,12 +62,17 @@ struct State {
     stage: Stage,
     /// The present values, and then those that they have replaced, the newest first.
     values: Vec<Vec<u8>>,
+    /// The index of [`Self::masked`], if it was needed since the values changed.
+    index: Option<Arc<Pieces>>,
 }
 
 impl State {
     fn remember(&mut self, secrets: &[Secret]) {
         let mut values: Vec<Vec<u8>> = secrets.iter().map(|secret| secret.value.clone()).collect();
         let mut bytes = 0;
+        if !self.values.starts_with(&values) {
+            self.index = None;
+        }
         for earlier in self.values.drain(..) {
             if secrets.iter().all(|secret| secret.value != earlier) {
                 bytes += earlier.len();
@@ -75,6 +80,19 @@ impl State {
             }
         }
         self.values = values;
+    }
+
+    /// The values that are masked. The variables keep their first values, however many have followed.
+    fn masked(&self) -> Vec<&[u8]> {
+        let mut masked: Vec<&[u8]> = self.values.iter().map(Vec::as_slice).collect();
+        if let Stage::Installed(installed) = &self.stage {
+            for value in installed.variables.values().map(String::as_bytes) {
+                if !masked.contains(&value) {
+                    masked.push(value);
+                }
+            }
+        }
+        masked
     }
 }
 
@@ -107,7 +125,7 @@ impl Secrets {
 
     /// Accepts secrets from now on. Clients wait until [`Self::admit_clients`].
     pub fn expect(&self) {
-        *self.lock() = State { holds_clients: true, stage: Stage::Awaited, values: Vec::new() };
+        *self.lock() = State { holds_clients: true, stage: Stage::Awaited, ..State::default() };
     }
 
     /// Releases the clients that wait for the start of the workload.
@@ -132,10 +150,14 @@ impl Secrets {
 
     /// Masks the values that the guest has or had in the output of a health check.
     pub fn mask(&self, output: &[u8]) -> Vec<u8> {
-        // The variables keep their first values, however many have followed.
-        let variables = self.variables();
-        let state = self.lock();
-        mask(output, state.values.iter().map(Vec::as_slice).chain(variables.values().map(String::as_bytes)))
+        mask(output, self.lock().masked())
+    }
+
+    /// The index of the same values, for the output of the workload.
+    pub fn index(&self) -> Arc<Pieces> {
+        let mut state = self.lock();
+        let index = state.index.take().unwrap_or_else(|| Arc::new(Pieces::of(state.masked())));
+        Arc::clone(state.index.insert(index))
     }
 
     /// Takes the current values of all secrets. Returns the indexes of the variables whose values in the
@@ -299,10 +321,11 @@ fn mount_folder(is_system: bool) -> io::Result<File> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, mpsc};
+    use std::sync::mpsc;
 
     use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
     use blixard_vmm_api::guest::{Command, WorkloadExit};
+    use blixard_vmm_api::mask::StreamMask;
 
     use super::*;
     use crate::children::tests::children;
@@ -377,6 +400,20 @@ mod tests {
             send(&executor, &vec![byte; EARLIER_BYTES_MAX / 20], b"fourth");
         }
         assert_eq!(masked(), b"first *** third *** fifth");
+    }
+
+    #[test]
+    fn the_index_is_built_again_only_when_a_value_has_changed() {
+        let (executor, folder) = (awaiting(), tempfile::tempdir().unwrap());
+        send(&executor, b"first", b"second");
+        let _events = install(&executor, folder.path());
+        let masked = || StreamMask::default().push(&executor.secrets.index(), b"first second third\n");
+        assert_eq!(masked(), b"*** *** third\n");
+        let before = executor.secrets.index();
+        send(&executor, b"first", b"second");
+        assert!(Arc::ptr_eq(&before, &executor.secrets.index()));
+        send(&executor, b"third", b"second");
+        assert_eq!(masked(), b"*** *** ***\n");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The standard streams of a workload without a terminal: pipes to init. One thread reads the output into a
 //! bounded history. The history has two readers: the host, which records the output ([`record`]), and a
-//! client that follows the workload ([`client`]).
+//! client that follows the workload ([`client`]). Only the host's copy has its secrets masked ([`masking`]).
 //!
 //! As with a pipe, a connected reader that is slow blocks the workload, so that nothing is lost. The workload
 //! waits a limited time for a reader that has not connected yet or was disconnected. Without readers the
@@ -8,6 +8,7 @@
 
 mod client;
 mod history;
+mod masking;
 mod record;
 #[cfg(test)]
 mod tests;
@@ -29,6 +30,8 @@ use libc::POLLIN;
 use crate::link::set_nonblocking;
 use crate::{command, sys};
 use history::History;
+use masking::Masking;
+pub use masking::SecretIndex;
 
 /// How long the workload waits for a reader that has not connected yet or was disconnected.
 pub const PATIENCE: Duration = Duration::from_secs(10);
@@ -127,13 +130,15 @@ fn frame(stream: OutputStream, bytes: Vec<u8>) -> Frame {
 
 impl Streams {
     /// Opens the streams of a workload. It waits for readers as long as `patience`, which is [`PATIENCE`]
-    /// except in tests. `connect` connects to the host, which records the output.
+    /// except in tests. `connect` connects to the host, which records the output. `secrets` are masked in
+    /// that record.
     ///
     /// # Errors
     /// A pipe or a thread cannot be created.
     pub fn open(
         mode: StreamMode,
         patience: Duration,
+        secrets: Option<SecretIndex>,
         connect: impl Fn() -> io::Result<OwnedFd> + Send + 'static,
     ) -> io::Result<(Arc<Self>, Theirs)> {
         let (stdout, theirs_out) = command::pipe()?;
@@ -170,7 +175,8 @@ impl Streams {
         let pipes = vec![(OutputStream::Stdout, stdout), (OutputStream::Stderr, stderr)];
         std::thread::Builder::new().name("output".into()).spawn(move || collector.collect(pipes, &ended))?;
         let recorder = Arc::clone(&streams);
-        std::thread::Builder::new().name("record".into()).spawn(move || recorder.record(&connect))?;
+        let record = move || recorder.record(&connect, secrets.map(Masking::new));
+        std::thread::Builder::new().name("record".into()).spawn(record)?;
         Ok((streams, Theirs { stdin: theirs_in, stdout: theirs_out, stderr: theirs_err }))
     }
 

@@ -5,10 +5,12 @@ use std::io::{self, ErrorKind, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::Duration;
 
+use blixard_vmm_api::guest::frame::HEADER;
 use blixard_vmm_api::locks::ignore_poison;
 use libc::POLLIN;
 use nix::sys::socket::Shutdown;
 
+use super::masking::{Masking, Parts};
 use super::{CHUNK, Presence, RECORD_LIMIT, Reader, Streams, frame};
 use crate::sys;
 
@@ -24,15 +26,25 @@ const GATHER_BYTES: u64 = 16 << 10;
 /// See [`GATHER_BYTES`].
 const GATHER_TIME: Duration = Duration::from_millis(5);
 
+/// Output that is sent at once.
+struct Batch {
+    parts: Parts,
+    /// Its positions in the history.
+    begin: u64,
+    end: u64,
+    /// There will be no more output.
+    is_last: bool,
+}
+
 impl Streams {
     /// Keeps a connection to the host until all output is recorded.
-    pub(super) fn record(&self, connect: &dyn Fn() -> io::Result<OwnedFd>) {
+    pub(super) fn record(&self, connect: &dyn Fn() -> io::Result<OwnedFd>, mut masking: Option<Masking>) {
         let (mut pause, mut refusals) = (PAUSE_MIN, 0);
         loop {
             let sent = match connect() {
                 Ok(connection) => {
                     (pause, refusals) = (PAUSE_MIN, 0);
-                    self.send_to(&connection.into())
+                    self.send_to(&connection.into(), &mut masking)
                 }
                 Err(error) => {
                     refusals += 1;
@@ -56,15 +68,29 @@ impl Streams {
     }
 
     /// Sends output over one connection until the host has received everything.
-    fn send_to(&self, mut connection: &File) -> io::Result<()> {
+    fn send_to(&self, mut connection: &File, masking: &mut Option<Masking>) -> io::Result<()> {
         let mut state = self.lock();
         state.record.presence = Presence::Here;
         state.reconnects = false;
         drop(state);
-        while let Some((frames, end)) = self.gather()? {
+        loop {
+            let Batch { mut parts, begin, end, is_last } = self.gather()?;
+            // If the write fails, the next connection gets the same output, which needs the same masks.
+            let mut advanced = masking.clone();
+            if let Some(advanced) = &mut advanced {
+                advanced.apply(&mut parts, begin, end, is_last);
+            }
+            let mut frames: Vec<u8> = Vec::new();
+            for (stream, bytes) in parts {
+                frames.extend(frame(stream, bytes).encode(|_| None).unwrap_or_default());
+            }
             connection.write_all(&frames)?;
+            *masking = advanced;
             self.lock().record.at = end;
             self.changed.notify_all();
+            if is_last {
+                break;
+            }
         }
         // The host closes its side when it has everything. A VM that powers off before may lose packets.
         nix::sys::socket::shutdown(connection.as_raw_fd(), Shutdown::Write)?;
@@ -72,9 +98,8 @@ impl Streams {
         Ok(())
     }
 
-    /// Waits for output. Returns it as frames, with the position of its end; `None` when there will be no
-    /// more.
-    fn gather(&self) -> io::Result<Option<(Vec<u8>, u64)>> {
+    /// Waits for output, or for its end.
+    fn gather(&self) -> io::Result<Batch> {
         let (mut state, mut has_gathered) = (self.lock(), false);
         loop {
             let unread = state.history.end().saturating_sub(state.record.at);
@@ -82,7 +107,7 @@ impl Streams {
                 return Err(ErrorKind::ConnectionReset.into());
             }
             if unread == 0 && state.complete {
-                return Ok(None);
+                break;
             }
             if unread == 0 {
                 state = ignore_poison(self.changed.wait(state));
@@ -94,13 +119,15 @@ impl Streams {
                 break;
             }
         }
-        let (mut frames, mut at) = (vec![], state.record.at);
-        while frames.len() < CHUNK
-            && let Some((stream, bytes)) = state.history.read(at, CHUNK)
+        let begin = state.record.at;
+        let (mut parts, mut size, mut end) = (Parts::new(), 0, begin);
+        while size < CHUNK
+            && let Some((stream, bytes)) = state.history.read(end, CHUNK)
         {
-            at += u64::try_from(bytes.len()).unwrap_or(0);
-            frames.extend(frame(stream, bytes).encode(|_| None).unwrap_or_default());
+            end += u64::try_from(bytes.len()).unwrap_or(0);
+            size += HEADER + bytes.len();
+            parts.push((stream, bytes));
         }
-        Ok(Some((frames, at)))
+        Ok(Batch { is_last: parts.is_empty(), parts, begin, end })
     }
 }

@@ -7,6 +7,7 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 
 use blixard_vmm_api::guest::frame::{HEADER, decode_header};
+use blixard_vmm_api::mask::Pieces;
 
 use super::*;
 use crate::children::tests::children;
@@ -28,7 +29,10 @@ fn start(
     script: &str,
     connect: impl Fn() -> io::Result<OwnedFd> + Send + 'static,
 ) -> Running {
-    let (streams, theirs) = Streams::open(mode, patience, connect).unwrap();
+    run(Streams::open(mode, patience, None, connect).unwrap(), script)
+}
+
+fn run((streams, theirs): (Arc<Streams>, Theirs), script: &str) -> Running {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", script]).stdin(theirs.stdin).stdout(theirs.stdout).stderr(theirs.stderr);
     let (tell, ended) = mpsc::channel();
@@ -83,6 +87,59 @@ fn all_output_is_recorded_and_sent_to_the_client_before_the_exit_code() {
     );
     assert!(record.join().unwrap() == [lines(), outcome.stderr].concat());
     running.finished.join().unwrap();
+}
+
+/// Opens streams with the secret `hunter2`. Each connection to the host is the next one that the test sends.
+fn open_with_secret(mode: StreamMode) -> ((Arc<Streams>, Theirs), mpsc::Sender<UnixStream>) {
+    let pieces = Arc::new(Pieces::of([b"hunter2".as_slice()]));
+    let index: SecretIndex = Arc::new(move || Arc::clone(&pieces));
+    let (offer, connections) = mpsc::channel::<UnixStream>();
+    let connect = move || connections.recv().map(OwnedFd::from).map_err(io::Error::other);
+    (Streams::open(mode, LONG, Some(index), connect).unwrap(), offer)
+}
+
+fn accept(offer: &mpsc::Sender<UnixStream>) -> UnixStream {
+    let (ours, theirs) = UnixStream::pair().unwrap();
+    offer.send(theirs).unwrap();
+    ours
+}
+
+/// The bytes of the next frame that the host records.
+fn next_recorded(stream: &mut UnixStream) -> Vec<u8> {
+    let mut header = [0; HEADER];
+    stream.read_exact(&mut header).unwrap();
+    let mut payload = vec![0; decode_header(header).unwrap().1];
+    stream.read_exact(&mut payload).unwrap();
+    payload
+}
+
+#[test]
+fn the_host_records_masked_output_and_the_client_gets_the_value() {
+    let (opened, offer) = open_with_secret(StreamMode::Followed);
+    let host = accept(&offer);
+    let running = run(opened, &format!("echo hunter2; {LINES}; printf 'hunter2 hunt'"));
+    let record = std::thread::spawn(move || recorded(host));
+    let outcome = attach(&running.executor, 0, false).finish();
+    assert!(outcome.stdout == [b"hunter2\n".to_vec(), lines(), b"hunter2 hunt".to_vec()].concat());
+    assert!(record.join().unwrap() == [b"***\n".to_vec(), lines(), b"*** hunt".to_vec()].concat());
+    running.finished.join().unwrap();
+}
+
+#[test]
+fn a_value_is_masked_across_other_output_and_a_broken_connection() {
+    let ((streams, mut theirs), offer) = open_with_secret(StreamMode::Recorded);
+    let mut first = accept(&offer);
+    theirs.stdout.write_all(b"<hun").unwrap();
+    assert_eq!(next_recorded(&mut first), b"<");
+    theirs.stderr.write_all(b"warning\n").unwrap();
+    assert_eq!(next_recorded(&mut first), b"warning\n");
+    // A process that another test starts may have a copy of the descriptor, so closing it is not enough.
+    first.shutdown(std::net::Shutdown::Both).unwrap();
+    theirs.stdout.write_all(b"ter2>").unwrap();
+    let second = accept(&offer);
+    let record = std::thread::spawn(move || recorded(second));
+    streams.finish(WorkloadExit::Code(0), || false);
+    assert_eq!(record.join().unwrap(), b"***>");
 }
 
 #[test]
