@@ -189,6 +189,10 @@ impl From<ProposeError> for Failure {
             ProposeError::Unknown(_) | ProposeError::Discarded => Self::unknown(text).suggest(
                 "check whether it was done before you repeat it; with the same idempotency key it is safe",
             ),
+            ProposeError::Revoked => Self::unauthenticated(text),
+            ProposeError::Outdated | ProposeError::Behind => {
+                Self::unavailable(text).suggest("try another node")
+            }
             ProposeError::Level { .. } => Self::conflict(text)
                 .suggest("install the new version on all nodes, then: blixard cluster raise-level"),
             ProposeError::Stopped(_) => {

@@ -22,6 +22,7 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::{Mutex, mpsc};
 
 use super::error::Failure;
+use super::permit::behalf::{self, REFUSAL_HEADER};
 use super::serve::Accept;
 use super::streams::{self, Kind};
 use super::volumes::question;
@@ -58,7 +59,8 @@ impl Accept for Members {
     }
 }
 
-/// The routes for other members: only what they cannot read from their own replicated state.
+/// The routes for other members: only what they cannot read from their own replicated state. Each route
+/// checks the caller that a request names, except those of `for_nodes`.
 pub fn router(api: Shared) -> Router {
     Router::new()
         .route("/v1/projects/{project}/vms/{name}", get(asked).post(asked))
@@ -68,13 +70,20 @@ pub fn router(api: Shared) -> Router {
         .merge(super::volume_content::of_this_host())
         .merge(super::doctor::of_this_host())
         .merge(super::secrets::of_this_host())
-        .merge(super::secret_delivery::of_this_host())
         .merge(super::stats::of_this_host())
+        .layer(from_fn_with_state(Arc::clone(&api), behalf::check_caller))
+        .merge(for_nodes())
+        .layer(from_fn_with_state(Arc::clone(&api), super::finish))
+        .with_state(api)
+}
+
+/// What a node asks for itself, also while it serves a user. Membership is enough for these routes.
+fn for_nodes() -> Router<Shared> {
+    super::secret_keys::of_this_host()
+        .merge(super::secret_delivery::of_this_host())
         .merge(super::networks::of_this_host())
         .merge(super::starts::of_this_host())
         .merge(super::overlap::of_this_host())
-        .layer(from_fn_with_state(Arc::clone(&api), super::finish))
-        .with_state(api)
 }
 
 async fn asked(
@@ -165,15 +174,10 @@ impl Api {
         let longest = self.answer_max();
         let (_, answer) = self.exchange("the VM is on", node, request, Body::empty(), longest).await?;
         let status = answer.status();
-        let broken =
-            || Failure::unavailable(format!("the answer of the VM's node breaks off after {status}"));
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            return hyper::upgrade::on(answer).await.map(TokioIo::new).map_err(|_| broken());
+            return hyper::upgrade::on(answer).await.map(TokioIo::new).map_err(|_| broken_off(status));
         }
-        let text = axum::body::to_bytes(Body::new(answer.into_body()), BODY_BYTES_MAX);
-        let Ok(Ok(text)) = tokio::time::timeout(longest, text).await else { return Err(broken()) };
-        let body: ApiError = serde_json::from_slice(&text).map_err(|_| broken())?;
-        Err(Failure { status, body: Box::new(body), retry_after_s: None })
+        Err(failure_of(answer, longest).await)
     }
 
     /// Longest wait for the head of another node's answer.
@@ -256,15 +260,33 @@ impl Api {
             }
         });
         let (outer, mut inner) = split(request, body, revision);
+        behalf::name_caller(inner.headers_mut())?;
         if let Some(Ok(value)) = span.context().map(|context| HeaderValue::try_from(context.to_string())) {
             inner.headers_mut().insert(TRACEPARENT, value);
         }
         let answer = tokio::time::timeout(longest, sender.send_request(inner)).await;
-        Ok((outer, answer.map_err(|_| failed("does not answer"))?.map_err(broken)?))
+        let answer = answer.map_err(|_| failed("does not answer"))?.map_err(broken)?;
+        let Some(detail) = answer.headers().get(REFUSAL_HEADER).cloned() else { return Ok((outer, answer)) };
+        let failure = failure_of(answer, self.answer_max()).await;
+        Err(behalf::note_refusal(&detail, failure))
     }
 }
 
-/// Splits a request into the original, and one to forward: with this body and this node's revision.
+fn broken_off(status: StatusCode) -> Failure {
+    Failure::unavailable(format!("the answer of another node breaks off after {status}"))
+}
+
+/// Reads the error with which another node has answered.
+async fn failure_of(answer: hyper::Response<Incoming>, longest: Duration) -> Failure {
+    let status = answer.status();
+    let text = axum::body::to_bytes(Body::new(answer.into_body()), BODY_BYTES_MAX);
+    let Ok(Ok(text)) = tokio::time::timeout(longest, text).await else { return broken_off(status) };
+    let Ok(body) = serde_json::from_slice::<ApiError>(&text) else { return broken_off(status) };
+    Failure { status, body: Box::new(body), retry_after_s: None }
+}
+
+/// Splits a request into the original, and one to forward: with this body and this node's revision. Only the
+/// listed headers are copied, so a user cannot name a caller.
 fn split(request: Request, body: Body, revision: u64) -> (Request, Request<Body>) {
     let mut inner = Request::new(body);
     *inner.method_mut() = request.method().clone();

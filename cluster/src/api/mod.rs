@@ -300,8 +300,9 @@ async fn finish(
         }
         let headers = std::mem::take(response.headers_mut());
         response = json(status, &ApiError { request_id: id.clone(), ..*body });
-        // Keep the list of allowed methods of a 405.
-        response.headers_mut().extend(headers.into_iter().filter(|(name, _)| *name == Some(header::ALLOW)));
+        // Keep the list of allowed methods of a 405, and what another member needs to know about a refusal.
+        let kept = [Some(header::ALLOW), Some(permit::behalf::REFUSAL_HEADER)];
+        response.headers_mut().extend(headers.into_iter().filter(|(name, _)| kept.contains(name)));
         if let Some(seconds) = retry_after_s {
             response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
         }

@@ -201,12 +201,12 @@ impl Api {
     /// Like [`Self::propose`], for callers that handle refusals themselves.
     ///
     /// # Errors
-    /// 503.
+    /// 401 or 403 if the caller has lost the right, or 503.
     pub async fn propose_raw(&self, key: Option<Key>, command: Command) -> Result<(u64, Outcome), Failure> {
         let kind = command.kind();
         let by = super::audit::witness::describe(self, &command);
         let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key: key.clone(), by, command };
-        let (mut revision, outcome) = self.consensus.propose(proposal).await?;
+        let (mut revision, outcome) = super::permit::behalf::propose(self, proposal).await?;
         // If the state has recognised a repetition, the change has the revision of the first attempt.
         if let (Ok(_), Ok(Some((first, _)))) = (&outcome, self.recall(key.as_ref())) {
             revision = revision.min(first);

@@ -5,7 +5,10 @@
 //! * `rules`: the policies of the state
 //! * `grant`: decisions about a caller with limited rights
 //! * `refusal`: what the caller is told
+//! * `behalf`, `claim`: the second check, by the node that serves a request or by the leader
 
+pub(super) mod behalf;
+mod claim;
 mod grant;
 pub(crate) mod refusal;
 mod routes;
@@ -30,6 +33,8 @@ use blixard_vmm_api::locks::ignore_poison;
 use futures::{StreamExt, TryStreamExt, stream};
 use hyper::body::Body as _;
 
+use self::behalf::Behalf;
+use self::claim::Refused;
 pub use self::grant::{Grant, Target};
 use self::routes::Asked;
 use self::rules::RulesCache;
@@ -217,21 +222,17 @@ async fn decide(api: &Api, sender: &Sender, route: &str, asked: &mut Asked) -> R
     let Some(principal) = sender.principal(api).await? else {
         return Err(Failure::denied(format!("{} needs an API token", asked.action)));
     };
-    let (policy, failure) =
+    let (detail, failure) =
         if token.is_some() && matches!(asked.action, Action::ClusterInit | Action::NodeJoin) {
             let text = format!("{} is allowed on the node's own socket only", asked.action);
-            (None, Failure::denied(text).suggest("run the command on the node itself"))
+            (String::new(), Failure::denied(text).suggest("run the command on the node itself"))
         } else {
             match Box::pin(Grant::decide(api, principal, token, asked)).await? {
                 Ok(grant) => return Ok(grant),
-                Err((decision, failure)) => {
-                    (refusal::policy(&decision).map(|name| format!("policy {name}")), failure)
-                }
+                Err((decision, failure)) => (refusal::detail(&decision), failure),
             }
         };
-    api.guard
-        .notes
-        .denied(api, Activity { detail: policy.unwrap_or_default(), ..sender.activity(api, asked).await });
+    api.guard.notes.denied(api, Activity { detail, ..sender.activity(api, asked).await });
     Err(failure)
 }
 
@@ -258,33 +259,54 @@ pub async fn permit<F: Future<Output = Response>>(
     let is_limited = grant.principal().is_some();
     let is_recorded = matches!(asked.action, Action::ImageSave | Action::VmExec | Action::VmConsole);
     let only_reads = request.method().is_safe() && !is_recorded;
+    let behalf = Behalf::of(&grant);
+    let handler = |request: Request| behalf::scope(behalf.clone(), handler(request));
+    let refused_elsewhere = || behalf.as_ref().and_then(|behalf| behalf.refusal());
     let response = if only_reads && is_limited {
         // A read may wait for minutes before it responds.
-        tokio::select! {
+        let response = tokio::select! {
             biased;
             response = handler(request) => response,
             () = Box::pin(grant.clone().over()) => return Err(Failure::denied(REVOKED)),
+        };
+        // A handler that asks all nodes takes a refusal for a missing answer.
+        if let Some(Refused { detail, failure }) = refused_elsewhere() {
+            api.guard.notes.denied(api, Activity { detail, ..sender.activity(api, &asked).await });
+            return Err(failure);
         }
+        response
     } else if only_reads || leaves_out(Part::Audit) {
         handler(request).await
     } else {
         super::audit::check_strict(api, asked.action)?;
         let witness = Witness::new(api, asked.action, sender.activity(api, &asked).await);
         let response = witness.watch(handler(request)).await;
+        if let Some(Refused { detail, failure }) = refused_elsewhere()
+            && !response.status().is_success()
+        {
+            api.guard.notes.denied(api, Activity { detail, ..witness.activity() });
+            witness.end(failure.status);
+            return Err(failure);
+        }
         if is_limited && response.status() == StatusCode::FORBIDDEN {
             api.guard.notes.denied(api, witness.activity());
         }
         witness.end(response.status());
         response
     };
-    if !is_limited || response.body().size_hint().exact().is_some() {
-        return Ok(response);
-    }
-    Ok(response.map(|body| while_it_holds(body, grant.over())))
+    Ok(while_it_holds(response, grant))
 }
 
-/// A long answer that breaks off when `over` completes.
-fn while_it_holds(body: Body, over: impl Future<Output = ()> + Send + 'static) -> Body {
+/// Makes a long answer break off when the request is no longer permitted.
+fn while_it_holds(response: Response, grant: Grant) -> Response {
+    if grant.principal().is_none() || response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    response.map(|body| until(body, grant.over()))
+}
+
+/// A body that breaks off when `over` completes.
+fn until(body: Body, over: impl Future<Output = ()> + Send + 'static) -> Body {
     let parts = body.into_data_stream().map_err(io::Error::other);
     let state = (parts, Box::pin(over));
     Body::from_stream(stream::unfold(Some(state), |state| async move {

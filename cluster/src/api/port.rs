@@ -167,8 +167,7 @@ async fn authenticate(State(api): State<Shared>, mut request: Request, next: Nex
         if let Some(response) = super::probes::anonymous(&api, request.method(), path).await {
             return response;
         }
-        let text =
-            if secret.is_some() { "this token is unknown or has expired" } else { "a token is needed" };
+        let text = if secret.is_some() { access::UNKNOWN_TOKEN } else { "a token is needed" };
         // All unauthenticated clients share one limit here.
         if LOG_LIMIT.may_log(Ipv4Addr::UNSPECIFIED.into(), Instant::now()) {
             tracing::info!(
@@ -176,8 +175,7 @@ async fn authenticate(State(api): State<Shared>, mut request: Request, next: Nex
                 "a request over TLS is refused: {text}"
             );
         }
-        let failure = Failure::unauthenticated(text)
-            .suggest("create one on a node with `blixard token create NAME`, and set BLIXARD_TOKEN to it");
+        let failure = Failure::unauthenticated(text).suggest(access::TOKEN_ADVICE);
         return super::refused(failure);
     };
     let has_token =

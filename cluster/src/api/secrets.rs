@@ -37,7 +37,7 @@ pub fn routes() -> Router<Shared> {
 
 /// The routes for other members.
 pub fn of_this_host() -> Router<Shared> {
-    Router::new().route("/v1/projects/{project}/secrets", get(asked)).merge(secret_keys::of_this_host())
+    Router::new().route("/v1/projects/{project}/secrets", get(asked))
 }
 
 /// What one node knows about a secret.

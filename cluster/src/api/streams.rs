@@ -94,7 +94,7 @@ pub(super) fn upgraded<S: AsyncRead + AsyncWrite + Unpin + Send>(
     other: impl Future<Output = io::Result<S>> + Send + 'static,
 ) -> Response {
     let path = request.uri().path().to_owned();
-    // A request without a caller comes from another member, which checks the caller and ends the stream.
+    // An older member names no caller, and ends the stream itself.
     let caller = request.extensions().get::<Grant>().cloned().unwrap_or(Grant::ALL);
     let (over, stop) = (caller.over(), api.stop.clone());
     let upgrade = hyper::upgrade::on(request);

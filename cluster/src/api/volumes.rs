@@ -19,6 +19,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::error::{Failure, detail};
+use super::permit::behalf::as_node;
 use super::query::Parameters;
 use super::volume_refusals::volume_failure;
 use super::wait::WAIT_MS;
@@ -185,7 +186,7 @@ async fn adopt(api: &Api, id: &str, request: Request) -> Result<Response, Failur
         Err(failure) => !failure.is_outcome_unknown(),
     };
     if moves && is_refused {
-        move_back(api, node, volume.id, &volume.project, &new).await;
+        as_node(move_back(api, node, volume.id, &volume.project, &new)).await;
     }
     let (revision, outcome) = proposed?;
     api.volume_answer(StatusCode::CREATED, revision, outcome.map_err(volume_failure)?)

@@ -2,8 +2,37 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::sha256_hex;
+use crate::state::access::AllPolicies;
 use crate::state::{ApiTokenRecord, State};
+
+/// Why a token is refused.
+pub const UNKNOWN_TOKEN: &str = "this token is unknown or has expired";
+/// What a client without a valid token can do.
+pub const TOKEN_ADVICE: &str =
+    "create one on a node with `blixard token create NAME`, and set BLIXARD_TOKEN to it";
+
+/// What a node knew when it permitted a request. The leader compares it with its own state.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Basis {
+    /// The revision that the node had applied.
+    pub revision: u64,
+    /// The digest of the token's secret. A user of a socket has none.
+    pub token: Option<String>,
+    /// The project of the request, or empty.
+    pub project: String,
+    /// The result of [`policy_times`] for this project.
+    pub policies: Vec<u64>,
+}
+
+/// When each policy that applies in a project was stored. The list changes whenever these policies do, and
+/// takes less time than a digest of their texts.
+pub fn policy_times(all: &AllPolicies, project: &str) -> Vec<u64> {
+    let scopes = ["", project].into_iter().filter_map(|scope| all.get(scope));
+    scopes.flat_map(|scope| scope.policies.values()).map(|policy| policy.changed_at_ms).collect()
+}
 
 /// Returns the token with this secret, if it has not expired. The whole text of a token is accepted too.
 pub fn token_of(state: &State, secret: &str, now_ms: u64) -> Option<Arc<ApiTokenRecord>> {
@@ -18,9 +47,9 @@ fn in_time(token: &ApiTokenRecord, now_ms: u64) -> bool {
     token.expires_at_ms.is_none_or(|end| end > now_ms)
 }
 
-/// Returns true if this token still exists with the same secret and has not expired.
-pub fn holds(state: &State, token: &ApiTokenRecord, now_ms: u64) -> bool {
-    in_time(token, now_ms) && state.api_tokens().any(|known| known.sha256 == token.sha256)
+/// Returns true if a token with this digest exists and has not expired.
+pub fn holds(state: &State, sha256: &str, now_ms: u64) -> bool {
+    state.api_tokens().any(|token| token.sha256 == sha256 && in_time(token, now_ms))
 }
 
 /// Returns the secret of an `Authorization` header (RFC 6750 section 2.1).
@@ -51,13 +80,13 @@ mod tests {
         cluster.run(Command::Member(Box::new(MemberCommand::PutApiToken(token)))).unwrap();
         let found = token_of(&cluster.state, "secret", 9).unwrap();
         assert_eq!(found.name, "ci");
-        assert!(holds(&cluster.state, &found, 9) && !holds(&cluster.state, &found, 10));
+        assert!(holds(&cluster.state, &found.sha256, 9) && !holds(&cluster.state, &found.sha256, 10));
         assert_eq!(token_of(&cluster.state, "secret", 10), None);
         assert_eq!(token_of(&cluster.state, "other", 9), None);
         let revoke = MemberCommand::DeleteApiToken { name: "ci".into() };
         cluster.run(Command::Member(Box::new(revoke))).unwrap();
         assert_eq!(token_of(&cluster.state, "secret", 9), None);
-        assert!(!holds(&cluster.state, &found, 9));
+        assert!(!holds(&cluster.state, &found.sha256, 9));
     }
 
     #[test]

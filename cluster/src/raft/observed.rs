@@ -35,10 +35,11 @@ impl Proposing {
                 self.span.number("blixard.revision", *revision);
             }
             Err(error) => {
-                PROPOSALS.add(
-                    &[if matches!(error, ProposeError::Level { .. }) { "refused" } else { "failed" }],
-                    1,
+                let is_refused = matches!(
+                    error,
+                    ProposeError::Level { .. } | ProposeError::Revoked | ProposeError::Outdated
                 );
+                PROPOSALS.add(&[if is_refused { "refused" } else { "failed" }], 1);
                 self.span.fail(error);
             }
         }

@@ -13,6 +13,8 @@ use super::observed::Proposing;
 use super::peer::call::{Proposed, Question, ReadIndex};
 use super::types::{Applied, Command};
 use super::{Consensus, Ordering};
+use crate::auth::access::Basis;
+use crate::state::level::BASIS_LEVEL;
 use crate::state::{NodeId, Outcome, Proposal};
 
 /// Pause before the leader is looked for again, after a member replied that it does not lead.
@@ -41,6 +43,15 @@ pub enum ProposeError {
     /// leader. The command may have been applied, or may still be.
     #[error("another leader was elected before the command was agreed on")]
     Discarded,
+    /// The leader has found that the caller's token is revoked or has expired.
+    #[error("the token is revoked or has expired")]
+    Revoked,
+    /// The leader had newer policies than those of the basis. This member has applied them by now.
+    #[error("the policies have changed")]
+    Outdated,
+    /// The leader has newer policies than those of the basis, and this member did not get them in time.
+    #[error("this node is behind the leader and lacks its newest policies")]
+    Behind,
     /// The leader was asked and did not answer. The command may have been applied.
     #[error("the leader did not answer: {0}")]
     Unknown(String),
@@ -65,13 +76,31 @@ impl Consensus {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, proposal: Proposal) -> Result<(u64, Outcome), ProposeError> {
+        self.propose_on(&proposal, None).await
+    }
+
+    /// Like [`Self::propose`]. If another member leads, it first compares `basis` with its own state.
+    ///
+    /// # Errors
+    /// See [`ProposeError`]. The command is not applied if the leader objects to the basis.
+    pub async fn propose_on(
+        &self,
+        proposal: &Proposal,
+        basis: Option<Basis>,
+    ) -> Result<(u64, Outcome), ProposeError> {
+        let level = || self.replica.state().cluster().map_or(0, |cluster| cluster.feature_level);
+        let basis = basis.filter(|_| level() >= BASIS_LEVEL);
         let proposing = Proposing::begin(proposal.command.kind());
-        let result = proposing.span.around(self.propose_to_leader(proposal)).await;
+        let result = proposing.span.around(self.propose_to_leader(proposal, basis)).await;
         proposing.end(&result);
         result
     }
 
-    async fn propose_to_leader(&self, proposal: Proposal) -> Result<(u64, Outcome), ProposeError> {
+    async fn propose_to_leader(
+        &self,
+        proposal: &Proposal,
+        basis: Option<Basis>,
+    ) -> Result<(u64, Outcome), ProposeError> {
         self.proposals.fetch_add(1, Ordering::Relaxed);
         let deadline = Instant::now() + self.tuning.leader_time();
         let repeats = proposal.key.is_some() || proposal.command.may_be_repeated();
@@ -86,7 +115,13 @@ impl Consensus {
         loop {
             let refused = match self.leader_id() {
                 Some(leader) if leader != self.node => {
-                    let question = Question::Propose(Box::new(proposal.clone()));
+                    let question = match basis.clone() {
+                        // An objection means that nothing was done, but a discarded attempt may be applied.
+                        Some(basis) if !was_discarded => {
+                            Question::ProposeOn(Box::new(proposal.clone()), basis)
+                        }
+                        _ => Question::Propose(Box::new(proposal.clone())),
+                    };
                     match self.ask::<Proposed>(leader, &question).await {
                         Ok(Proposed::Applied { revision, outcome }) => {
                             self.applied(revision).await?;
@@ -96,6 +131,11 @@ impl Consensus {
                         Ok(Proposed::Discarded) if repeats => ProposeError::Discarded,
                         Ok(Proposed::Discarded) => return Err(ProposeError::Discarded),
                         Ok(Proposed::Level { needs, has }) => return Err(ProposeError::Level { needs, has }),
+                        Ok(Proposed::Revoked) => return Err(ProposeError::Revoked),
+                        Ok(Proposed::Outdated { revision }) => {
+                            self.applied(revision).await.map_err(|_| ProposeError::Behind)?;
+                            return Err(ProposeError::Outdated);
+                        }
                         Ok(Proposed::Stopped(reason)) => return Err(ProposeError::Unknown(reason)),
                         // Nothing was sent.
                         Err(error) if error.kind() == io::ErrorKind::NotConnected => {

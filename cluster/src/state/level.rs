@@ -44,6 +44,9 @@ pub const AUTHORITY_LEVEL: u32 = 16;
 /// First feature level at which a change can depend on the version of a list.
 pub const LIST_LEVEL: u32 = 17;
 
+/// First feature level at which the leader checks the token and the policies behind a proposal.
+pub const BASIS_LEVEL: u32 = 17;
+
 /// Returns the highest feature level that this program supports.
 pub fn feature_level() -> u32 {
     LIST_LEVEL + u32::from(knows_next_level())

@@ -17,7 +17,7 @@ use crate::doctor::finding;
 use crate::rights::with_vms;
 use crate::settings::{configured, reload};
 
-fn entries(node: &Node, path: &str) -> Vec<Entry> {
+pub fn entries(node: &Node, path: &str) -> Vec<Entry> {
     let answer = node.get(path);
     assert_eq!(answer.status, 200, "{}", answer.text());
     answer.text().lines().filter(|line| !line.is_empty()).map(|line| Entry::verified(line).unwrap()).collect()

@@ -9,12 +9,13 @@ use blixard_api::VmId;
 use blixard_api::rights::Role;
 use blixard_policy::{Action, Decision, Kind, Principal, Resource};
 
+use super::claim::{Claim, Refused};
 use super::refusal::refusal;
 use super::routes::Asked;
 use super::rules::{Rules, RulesCache};
 use crate::api::error::Failure;
 use crate::api::{Api, named_volumes, vms};
-use crate::auth::access;
+use crate::auth::access::{self, Basis};
 use crate::clock;
 use crate::raft::replica::Replica;
 use crate::state::{ApiTokenRecord, State};
@@ -73,7 +74,12 @@ enum Rights {
 
 struct Limits {
     principal: Principal,
-    token: Option<Arc<ApiTokenRecord>>,
+    /// The digest of the token's secret.
+    token: Option<String>,
+    /// The revision at which the first node has permitted the request.
+    revision: u64,
+    /// The name of the object as the caller gave it.
+    name: String,
     action: Action,
     target: Target,
     replica: Arc<Replica>,
@@ -106,13 +112,14 @@ impl Grant {
         let (replica, cache) = (Arc::clone(api.consensus.replica()), Arc::clone(&api.guard.rules));
         let look = || {
             let state = replica.state();
-            (cache.of(state.policies()), Target::find(&state, asked.action, &asked.project, &asked.name))
+            let found = Target::find(&state, asked.action, &asked.project, &asked.name);
+            (cache.of(state.policies()), found, state.revision())
         };
-        let (mut rules, mut found) = look();
+        let (mut rules, mut found, mut revision) = look();
         if found.is_none() && !rules.are_roles_in(&asked.project) {
             // The handler would ask the leader too, and might find an object whose labels a policy names.
             api.catch_up().await?;
-            (rules, found) = look();
+            (rules, found, revision) = look();
         }
         if found.is_none() && asked.action == Action::JobUpdate {
             asked.action = Action::JobCreate;
@@ -126,9 +133,58 @@ impl Grant {
             let failure = refusal(&principal, action, &said.resource, &decision);
             return Ok(Err((decision, failure)));
         }
-        let limits =
-            Limits { principal, token, action, target, replica, cache, evaluated: AtomicUsize::new(0) };
+        let (token, name) = (token.map(|token| token.sha256.clone()), asked.name.clone());
+        let evaluated = AtomicUsize::new(0);
+        let limits = Limits { principal, token, revision, name, action, target, replica, cache, evaluated };
         Ok(Ok(Self(Rights::Limited(Arc::new(limits), rules))))
+    }
+
+    /// Decides a permitted request again, with the present state of this node. If this node is behind the
+    /// claim, the first decision stands, because it was made with newer tokens and policies.
+    pub(super) fn confirm(api: &Api, claim: Claim) -> Result<Self, Refused> {
+        let (replica, cache) = (Arc::clone(api.consensus.replica()), Arc::clone(&api.guard.rules));
+        let (rules, mut targets, is_current) = {
+            let state = replica.state();
+            let is_current = state.revision() >= claim.revision;
+            let is_revoked = |token: &str| !access::holds(&state, token, clock::now_ms());
+            if is_current && claim.token.as_deref().is_some_and(is_revoked) {
+                return Err(Refused::revoked());
+            }
+            (cache.of(state.policies()), claim.targets(&state), is_current)
+        };
+        let (principal, action) = (claim.principal(), claim.action());
+        let unknown = || Target { id: claim.id, ..Target::named(action, &claim.project, &claim.name) };
+        let target = targets.pop().unwrap_or_else(unknown);
+        if is_current {
+            targets.iter().chain([&target]).try_for_each(|target| claim.decide(&rules, target))?;
+        }
+        let (Claim { token, revision, name, .. }, evaluated) = (claim, AtomicUsize::new(0));
+        let limits = Limits { principal, token, revision, name, action, target, replica, cache, evaluated };
+        Ok(Self(Rights::Limited(Arc::new(limits), rules)))
+    }
+
+    /// The request for another node, if policies apply to its caller.
+    pub(super) fn claim(&self) -> Option<Claim> {
+        let Rights::Limited(limits, _) = &self.0 else { return None };
+        Some(Claim {
+            revision: limits.revision,
+            token: limits.token.clone(),
+            caller: limits.principal.name.clone(),
+            rights: limits.principal.rights.clone(),
+            address: limits.principal.address,
+            action: limits.action.name().to_owned(),
+            project: limits.target.resource.project.clone(),
+            name: limits.name.clone(),
+            id: limits.target.id,
+        })
+    }
+
+    /// What the decision has depended on, if policies apply to the caller.
+    pub(super) fn basis(&self) -> Option<Basis> {
+        let Rights::Limited(limits, rules) = &self.0 else { return None };
+        let project = limits.target.resource.project.clone();
+        let policies = rules.times_in(&project);
+        Some(Basis { revision: limits.revision, token: limits.token.clone(), project, policies })
     }
 
     /// Whether the caller is an unrestricted user of this host.
@@ -255,7 +311,10 @@ impl Grant {
     /// policies or labels have changed.
     pub async fn over(self) {
         let Rights::Limited(limits, mut rules) = self.0 else { return std::future::pending().await };
-        let mut target = limits.target.clone();
+        let (mut target, wanted) = (limits.target.clone(), limits.revision);
+        // A node that is behind the first one may not know the token or the policy yet.
+        let mut revisions = limits.replica.revisions();
+        drop(revisions.wait_for(|revision| *revision >= wanted).await);
         loop {
             let now = {
                 let state = limits.replica.state();
@@ -302,6 +361,8 @@ mod tests {
             let limits = Limits {
                 principal: Principal { is_token: true, name: "ci".into(), rights, address: None },
                 token: None,
+                revision: 0,
+                name: String::new(),
                 action: Action::VmList,
                 target: Target::named(Action::VmList, "shop", ""),
                 replica: store.replica(),

@@ -15,6 +15,11 @@ pub fn policy(decision: &Decision) -> Option<&str> {
     }
 }
 
+/// The detail of a refusal in the audit log.
+pub(super) fn detail(decision: &Decision) -> String {
+    policy(decision).map(|name| format!("policy {name}")).unwrap_or_default()
+}
+
 /// The lowest role that permits an action, and the project in which it is enough to have it.
 fn needed(action: Action, resource: &Resource) -> (Role, Option<&str>) {
     let project = Some(resource.project.as_str()).filter(|project| !project.is_empty());

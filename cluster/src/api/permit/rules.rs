@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use blixard_policy::{Action, Decision, Policies, Principal, Resource};
 use blixard_vmm_api::locks::ignore_poison;
 
+use crate::auth::access::policy_times;
 use crate::state::access::{AllPolicies, PoliciesRecord, PolicyRecord};
 
 static ROLES: LazyLock<Policies> = LazyLock::new(|| Policies::of_cluster([]));
@@ -50,6 +51,11 @@ impl Rules {
     pub fn bytes_in(&self, project: &str) -> usize {
         let of = |project: &str| self.scopes.get(project).map_or(0, |scope| scope.record.bytes());
         blixard_policy::ROLES.len() + of("") + if project.is_empty() { 0 } else { of(project) }
+    }
+
+    /// When each policy that applies in this project was stored.
+    pub fn times_in(&self, project: &str) -> Vec<u64> {
+        policy_times(&self.records, project)
     }
 
     /// Decides a request.

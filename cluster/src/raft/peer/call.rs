@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::frame::{self, Kind};
 use super::{Dialer, Stream};
+use crate::auth::access::Basis;
 use crate::auth::tls::CONNECT_MAX;
 use crate::liveness::EntryId;
 use crate::raft::types::Types;
@@ -40,6 +41,9 @@ pub enum Question {
     Append(openraft::raft::AppendEntriesRequest<Types>),
     /// Asks the leader to propose a command.
     Propose(Box<Proposal>),
+    /// The same for a caller with limited rights, if the leader's state agrees with the basis. Needs
+    /// `BASIS_LEVEL`.
+    ProposeOn(Box<Proposal>, Basis),
     /// Asks the leader how far the log must be applied for a linearizable read.
     ReadIndex,
     /// Asks the leader to let this voter lead. The answer is `None` once another member leads, which may be a
@@ -81,7 +85,7 @@ impl Question {
             Self::PreVote(_) => "pre_vote",
             Self::TransferLeader(_) => "transfer_leader",
             Self::Append(_) => "append",
-            Self::Propose(_) => "propose",
+            Self::Propose(_) | Self::ProposeOn(..) => "propose",
             Self::ReadIndex => "read_index",
             Self::GiveUp(_) => "give_up",
             Self::Beat { .. } => "beat",
@@ -140,6 +144,13 @@ pub enum Proposed {
     /// Another leader was elected before the command was agreed on. It may have been applied, or
     /// may still be.
     Discarded,
+    /// The caller's token is revoked or has expired. Nothing was done.
+    Revoked,
+    /// The member has newer policies than those of the basis. Nothing was done.
+    Outdated {
+        /// The revision that the member has applied.
+        revision: u64,
+    },
     /// The member does not know whether the command was applied.
     Stopped(String),
 }

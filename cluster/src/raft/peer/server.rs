@@ -18,6 +18,7 @@ use super::call::{CALLS_MAX, Proposed, Question, ReadIndex};
 use super::frame::{self, Frame, Kind};
 use super::snapshot::{self, Begin, Installed};
 use super::{Stream, content};
+use crate::auth::access::{self, Basis};
 use crate::auth::tls::Inbound;
 use crate::auth::vouch::PeerCertificate;
 use crate::images::blobs::BlobStore;
@@ -25,8 +26,8 @@ use crate::raft::codec::{self, Reader};
 use crate::raft::membership::HAND_OVER_TO_MAX;
 use crate::raft::rebuild::RebuildReply;
 use crate::raft::{Consensus, ProposeError, observed};
-use crate::state::NodeId;
 use crate::state::level::ACCESS_LEVEL;
+use crate::state::{NodeId, Proposal};
 
 /// Longest wait for the first frame.
 const FIRST_MAX: Duration = Duration::from_secs(10);
@@ -349,16 +350,11 @@ impl PeerServer {
                 let answer = raft.append_entries(request).await;
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
-            Question::Propose(proposal) => {
-                let answer = match self.consensus.propose_here(*proposal).await {
-                    Ok((revision, outcome)) => Proposed::Applied { revision, outcome },
-                    Err(ProposeError::NotLeader { leader, .. }) => Proposed::NotLeader { leader },
-                    Err(ProposeError::Discarded) => Proposed::Discarded,
-                    Err(ProposeError::Level { needs, has }) => Proposed::Level { needs, has },
-                    Err(error) => Proposed::Stopped(error.to_string()),
-                };
-                serde_json::to_vec(&answer)
-            }
+            Question::Propose(proposal) => serde_json::to_vec(&self.propose(*proposal).await),
+            Question::ProposeOn(proposal, basis) => match self.objection(&basis) {
+                Some(objection) => serde_json::to_vec(&objection),
+                None => serde_json::to_vec(&self.propose(*proposal).await),
+            },
             Question::ReadIndex => {
                 let answer = match self.consensus.read_index_here().await {
                     Ok(index) => ReadIndex::Applied(index),
@@ -387,6 +383,31 @@ impl PeerServer {
             Question::Traced { .. } => return Err(failed("a question has two traces".into())),
         };
         Ok(answer?)
+    }
+
+    async fn propose(&self, proposal: Proposal) -> Proposed {
+        match self.consensus.propose_here(proposal).await {
+            Ok((revision, outcome)) => Proposed::Applied { revision, outcome },
+            Err(ProposeError::NotLeader { leader, .. }) => Proposed::NotLeader { leader },
+            Err(ProposeError::Discarded) => Proposed::Discarded,
+            Err(ProposeError::Level { needs, has }) => Proposed::Level { needs, has },
+            Err(error) => Proposed::Stopped(error.to_string()),
+        }
+    }
+
+    /// Why a proposal with this basis is refused, if it is.
+    fn objection(&self, basis: &Basis) -> Option<Proposed> {
+        let state = self.consensus.replica().state();
+        let revision = state.revision();
+        // A new leader may have applied less than the member that asks.
+        if revision < basis.revision {
+            return None;
+        }
+        if basis.token.as_deref().is_some_and(|token| !access::holds(&state, token, crate::clock::now_ms())) {
+            return Some(Proposed::Revoked);
+        }
+        let differs = access::policy_times(state.policies(), &basis.project) != basis.policies;
+        differs.then_some(Proposed::Outdated { revision })
     }
 
     async fn snapshot(&self, mut stream: impl Stream, first: &Frame, node: NodeId) -> io::Result<()> {

@@ -1,0 +1,156 @@
+//! What a node does on behalf of a caller with limited rights. Other nodes check these rights again, because
+//! this node may be behind them.
+//!
+//! The caller belongs to the task of the request. So each request to another node and each proposal names it,
+//! whichever handler sends them.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use blixard_vmm_api::locks::ignore_poison;
+
+use super::claim::{Claim, Refused};
+use super::{Grant, while_it_holds};
+use crate::api::error::Failure;
+use crate::api::{Api, Shared};
+use crate::raft::ProposeError;
+use crate::state::{Command, Outcome, Proposal};
+
+/// Header of a request between members: a [`Claim`] as JSON in Base64. The routes for users do not read it.
+const CALLER_HEADER: HeaderName = HeaderName::from_static("blixard-caller");
+/// Header of an answer that refuses this caller: the detail for the audit log in Base64.
+pub const REFUSAL_HEADER: HeaderName = HeaderName::from_static("blixard-refusal");
+/// Longest wait for the revision of a claim. A question to all nodes gives each of them 3 s.
+const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    /// For whom the present task works, if policies apply to them.
+    static BEHALF: Option<Arc<Behalf>>;
+}
+
+/// One request of a caller with limited rights.
+pub(super) struct Behalf {
+    grant: Grant,
+    /// Whether the request may have changed the state.
+    has_proposed: AtomicBool,
+    refused: Mutex<Option<Refused>>,
+}
+
+impl Behalf {
+    /// Returns `None` if policies do not apply to the caller.
+    pub(super) fn of(grant: &Grant) -> Option<Arc<Self>> {
+        grant.principal().map(|_| {
+            Arc::new(Self { grant: grant.clone(), has_proposed: false.into(), refused: Mutex::default() })
+        })
+    }
+
+    /// The refusal of another node, unless the request may have changed the state before.
+    pub(super) fn refusal(&self) -> Option<Refused> {
+        ignore_poison(self.refused.lock()).clone().filter(|_| !self.has_proposed.load(Ordering::Relaxed))
+    }
+
+    fn refuse(&self, refused: Refused) -> Failure {
+        let failure = refused.failure.clone();
+        *ignore_poison(self.refused.lock()) = Some(refused);
+        failure
+    }
+}
+
+fn present() -> Option<Arc<Behalf>> {
+    BEHALF.try_with(Option::clone).ok().flatten()
+}
+
+/// Runs the handler of a request.
+pub(super) fn scope<F: Future>(behalf: Option<Arc<Behalf>>, work: F) -> impl Future<Output = F::Output> {
+    BEHALF.scope(behalf, work)
+}
+
+/// Runs work that must be done even if the caller has lost the right, such as undoing a step.
+pub fn as_node<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    scope(None, work)
+}
+
+/// Names the present caller in a request to another node.
+///
+/// # Errors
+/// 500 if the caller cannot be encoded.
+pub fn name_caller(headers: &mut HeaderMap) -> Result<(), Failure> {
+    let Some(claim) = present().and_then(|behalf| behalf.grant.claim()) else { return Ok(()) };
+    let json = serde_json::to_vec(&claim).ok();
+    let value = json.and_then(|json| HeaderValue::try_from(BASE64.encode(json)).ok());
+    headers.insert(CALLER_HEADER, value.ok_or_else(|| Failure::internal("cannot encode the caller"))?);
+    Ok(())
+}
+
+/// Records that another node has refused the present caller. `detail` is the value of [`REFUSAL_HEADER`].
+pub fn note_refusal(detail: &HeaderValue, failure: Failure) -> Failure {
+    let Some(behalf) = present() else { return failure };
+    let detail = BASE64.decode(detail.as_bytes()).unwrap_or_default();
+    behalf.refuse(Refused { detail: String::from_utf8_lossy(&detail).into_owned(), failure })
+}
+
+/// The layer around the routes for members: checks the caller that a request names. Requests of older nodes,
+/// of unrestricted users and of the node itself name none.
+pub async fn check_caller(State(api): State<Shared>, mut request: Request, next: Next) -> Response {
+    let Some(value) = request.headers().get(CALLER_HEADER).cloned() else { return next.run(request).await };
+    let json = BASE64.decode(value.as_bytes()).ok();
+    let Some(claim) = json.and_then(|json| serde_json::from_slice::<Claim>(&json).ok()) else {
+        return Failure::malformed(format!("the header {CALLER_HEADER} cannot be read")).into_response();
+    };
+    let (mut revisions, wanted) = (api.consensus.replica().revisions(), claim.revision);
+    drop(tokio::time::timeout(CATCH_UP_MAX, revisions.wait_for(|revision| *revision >= wanted)).await);
+    match Grant::confirm(&api, claim) {
+        Ok(grant) => {
+            request.extensions_mut().insert(grant.clone());
+            while_it_holds(next.run(request).await, grant)
+        }
+        Err(Refused { detail, failure }) => {
+            let mut response = failure.into_response();
+            if let Ok(detail) = HeaderValue::try_from(BASE64.encode(detail)) {
+                response.headers_mut().insert(REFUSAL_HEADER, detail);
+            }
+            response
+        }
+    }
+}
+
+/// Proposes a command. The leader checks only the first one of a request, so that a change of several steps
+/// is not left half done.
+///
+/// # Errors
+/// 401 or 403 if the caller has lost the right, or 503.
+pub async fn propose(api: &Api, proposal: Proposal) -> Result<(u64, Outcome), Failure> {
+    // A kept response belongs to work that is done already.
+    let behalf = present().filter(|behalf| {
+        !matches!(proposal.command, Command::KeepResponse(_)) && !behalf.has_proposed.load(Ordering::Relaxed)
+    });
+    if let Some(refused) = behalf.as_ref().and_then(|behalf| behalf.refusal()) {
+        return Err(refused.failure);
+    }
+    let mut basis = behalf.as_ref().and_then(|behalf| behalf.grant.basis());
+    loop {
+        let result = api.consensus.propose_on(&proposal, basis.take()).await;
+        let Some(behalf) = &behalf else { return Ok(result?) };
+        match result {
+            Err(ProposeError::Revoked) => return Err(behalf.refuse(Refused::revoked())),
+            // This node has the leader's policies now. The next attempt has no basis, so it is the last one.
+            Err(ProposeError::Outdated) => {
+                if let Some(Err(refused)) = behalf.grant.claim().map(|claim| Grant::confirm(api, claim)) {
+                    return Err(behalf.refuse(refused));
+                }
+            }
+            Err(error @ (ProposeError::Behind | ProposeError::NotLeader { .. })) => return Err(error.into()),
+            result => {
+                behalf.has_proposed.store(true, Ordering::Relaxed);
+                return Ok(result?);
+            }
+        }
+    }
+}

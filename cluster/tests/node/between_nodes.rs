@@ -1,0 +1,210 @@
+//! The node of a VM and the leader check the rights of a caller again, because the first node may be behind.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use blixard_tests::sim_agent::SimAgent;
+use serde_json::json;
+
+use crate::audit::entries;
+use crate::common::port::{Port, token};
+use crate::common::three::{free_address, join_token};
+use crate::common::{Answer, Node, read_chunk};
+use crate::rights::{put, with_vms};
+
+const LOGS: &str = "/v1/projects/a/vms/db:logs";
+const CONSOLE: &str = "/v1/projects/a/vms/db:console";
+const QUOTA: &str = "/v1/projects/a/quota";
+
+/// Carries the connections to a node, and can delay them.
+#[derive(Default)]
+struct Relay {
+    accepted: AtomicUsize,
+    /// Connections with a lower number are delayed.
+    held: AtomicUsize,
+}
+
+impl Relay {
+    fn start(listener: TcpListener, to: SocketAddr) -> Arc<Self> {
+        let relay = Arc::new(Self::default());
+        let shared = Arc::clone(&relay);
+        thread::spawn(move || {
+            for near in listener.incoming().map_while(Result::ok) {
+                let Ok(far) = TcpStream::connect(to) else { continue };
+                let number = shared.accepted.fetch_add(1, Ordering::SeqCst);
+                for (from, to) in [(near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near)] {
+                    let relay = Arc::clone(&shared);
+                    thread::spawn(move || relay.copy(number, from, to));
+                }
+            }
+        });
+        relay
+    }
+
+    fn copy(&self, number: usize, mut from: TcpStream, mut to: TcpStream) {
+        let mut bytes = [0; 8192];
+        to.set_nodelay(true).ok();
+        while let Ok(length @ 1..) = from.read(&mut bytes) {
+            while number < self.held.load(Ordering::SeqCst) {
+                thread::sleep(Duration::from_millis(5));
+            }
+            if to.write_all(&bytes[..length]).is_err() {
+                break;
+            }
+        }
+        to.shutdown(Shutdown::Write).ok();
+    }
+
+    fn hold(&self, below: usize) {
+        self.held.store(below, Ordering::SeqCst);
+    }
+}
+
+/// The node `one` leads and has the VMs. The node `two` gets the log through the relay.
+struct Pair {
+    one: Node,
+    two: Node,
+    /// The port of `two`, without the relay.
+    port: Port,
+    relay: Arc<Relay>,
+    /// A token with all rights that both nodes know.
+    ci: String,
+    _agent: SimAgent,
+}
+
+impl Pair {
+    fn start() -> Self {
+        let (one, agent, _) = with_vms();
+        let path = one.folder.path().join("console.log");
+        std::fs::write(&path, "one\n").unwrap();
+        agent.plan().vms.iter().for_each(|vm| agent.set_log(vm.vm, File::open(&path).unwrap()));
+        let ci = token(&one, "ci", &json!({}));
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (address, bind) = (listener.local_addr().unwrap().to_string(), free_address());
+        let relay = Relay::start(listener, bind);
+        let (listen, join) = (bind.to_string(), join_token(&one));
+        let two = Node::named("two", &[], &["--address", &address, "--bind", &listen, "--join", &join]);
+        two.until("it has caught up", || two.get("/v1/tokens/ci").status == 200);
+        two.until("it knows the leader", || two.get("/v1/cluster?linearizable=true").status == 200);
+        let mut port = Port::of(&two);
+        port.address = bind;
+        Self { one, two, port, relay, ci, _agent: agent }
+    }
+
+    fn forbid(&self, name: &str, action: &str) {
+        let text = format!("forbid (principal, action == Action::\"{action}\", resource);");
+        let stored = put(&self.one, &format!("/v1/policies/{name}"), &text);
+        assert!(stored.status < 300, "{}", stored.text());
+    }
+
+    /// Sets the quota through `two`, which catches up only after the leader has got the proposal.
+    fn set_quota(&self, vms: u32) -> Answer {
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                thread::sleep(Duration::from_millis(500));
+                self.relay.hold(0);
+            });
+            self.port.ask(&self.ci, "PUT", QUOTA, &json!({ "vms": vms }).to_string())
+        })
+    }
+}
+
+#[test]
+fn the_node_of_a_vm_refuses_a_revoked_token_and_ends_its_streams_while_the_first_node_is_behind() {
+    let pair = Pair::start();
+    let Pair { one, port, ci, .. } = &pair;
+    let (status, console) = port.stream(ci, "POST", CONSOLE);
+    assert_eq!(status, 101);
+    let (status, mut logs) = port.stream(ci, "GET", &format!("{LOGS}?follow=true"));
+    assert_eq!((status, read_chunk(&mut logs).unwrap()), (200, b"one\n".to_vec()));
+
+    pair.relay.hold(usize::MAX);
+    assert_eq!(one.delete("/v1/tokens/ci").status, 200);
+    assert_eq!(port.stream(ci, "POST", CONSOLE).0, 401);
+    for path in [LOGS, "/v1/stats", "/v1/nodes/one/doctor", "/v1/volumes"] {
+        assert_eq!(port.ask(ci, "GET", path, "").status, 401, "{path}");
+    }
+    let quota = one.get(QUOTA).text();
+    assert_eq!(port.ask(ci, "PUT", QUOTA, r#"{"vms": 77}"#).status, 401);
+    assert_eq!(one.get(QUOTA).text(), quota);
+    let begin = Instant::now();
+    for mut stream in [console, logs] {
+        stream.read_to_end(&mut Vec::new()).ok();
+    }
+    assert!(begin.elapsed() < Duration::from_secs(10), "{:?}", begin.elapsed());
+    assert_eq!(port.ask(ci, "GET", "/v1/version", "").status, 200, "the first node still accepts the token");
+    assert_eq!(pair.two.get(LOGS).text(), "one\n", "a request that names no caller is served");
+}
+
+#[test]
+fn the_node_of_a_vm_applies_a_policy_that_the_first_node_lacks_and_the_refusal_is_recorded_once() {
+    let pair = Pair::start();
+    let Pair { one, port, ci, .. } = &pair;
+    pair.relay.hold(usize::MAX);
+    pair.forbid("quiet", "vm:logs");
+    let refused = port.ask(ci, "GET", LOGS, "");
+    assert_eq!(refused.status, 403, "{}", refused.text());
+    assert_eq!(port.stream(ci, "POST", CONSOLE).0, 101);
+
+    pair.relay.hold(0);
+    let denied = || {
+        let lines = entries(one, "/v1/audit").into_iter().map(|entry| format!("{entry:?}"));
+        lines.filter(|line| line.contains("vm:logs")).collect::<Vec<_>>()
+    };
+    one.until("the refusal is recorded", || !denied().is_empty());
+    let lines = denied();
+    assert_eq!(lines.len(), 1, "{lines:?}");
+    assert!(lines[0].contains("policy quiet") && lines[0].contains("count: None"), "{lines:?}");
+    assert_eq!(refused.json()["message"], Port::of(one).ask(ci, "GET", LOGS, "").json()["message"]);
+}
+
+#[test]
+fn a_change_through_a_node_that_is_behind_is_decided_with_the_policies_of_the_leader() {
+    let pair = Pair::start();
+    pair.relay.hold(usize::MAX);
+    pair.forbid("quiet", "vm:logs");
+    let changed = pair.set_quota(66);
+    assert_eq!(changed.status, 200, "{}", changed.text());
+
+    let quota = pair.one.get(QUOTA).text();
+    pair.relay.hold(usize::MAX);
+    pair.forbid("fixed", "quota:set");
+    let refused = pair.set_quota(77);
+    assert_eq!(refused.status, 403, "{}", refused.text());
+    assert!(refused.text().contains("the policy fixed"), "{}", refused.text());
+    assert_eq!(pair.one.get(QUOTA).text(), quota);
+}
+
+#[test]
+fn a_node_that_is_behind_serves_a_new_token_that_the_first_node_knows() {
+    let pair = Pair::start();
+    // The log comes over a connection that exists, and the forwarded request over a new one.
+    pair.relay.hold(pair.relay.accepted.load(Ordering::SeqCst));
+    let new = token(&pair.one, "new", &json!({"role": "viewer"}));
+    let stats = Port::of(&pair.one).ask(&new, "GET", "/v1/stats?node=two", "");
+    assert_eq!(stats.status, 200, "{}", stats.text());
+    assert!(stats.json()["unanswered"].as_array().is_none_or(Vec::is_empty), "{}", stats.text());
+}
+
+#[test]
+fn a_header_of_a_user_that_names_a_caller_has_no_effect() {
+    let pair = Pair::start();
+    // The node of the VM would refuse this value with 400.
+    let forged = ("blixard-caller", "e30=");
+    assert_eq!(pair.two.ask("GET", LOGS, &[forged], b"").text(), "one\n");
+    let said = format!("Bearer {}", pair.ci);
+    let ask = || {
+        let headers = [forged, ("Authorization", said.as_str()), ("Connection", "close")];
+        let stream = TcpStream::connect(pair.port.address).unwrap();
+        Answer::read(pair.port.open_over(stream, "GET", LOGS, &headers, "")).status
+    };
+    assert_eq!(ask(), 200);
+    pair.relay.hold(usize::MAX);
+    assert_eq!(pair.one.delete("/v1/tokens/ci").status, 200);
+    assert_eq!(ask(), 401);
+}
