@@ -37,6 +37,7 @@ tests:
       - {series: 'blixard_image_missing_blobs{job="blixard",instance="a"}', values: 0+0x40}
       - {series: 'blixard_certificate_expiry_timestamp_seconds{job="blixard",instance="a"}', values: 7776000+0x40}
       - {series: 'blixard_log_dropped_lines_total{job="blixard",instance="a"}', values: 7+0x40}
+      - {series: 'blixard_service_log_dropped_lines_total{job="blixard",instance="a",program="guard"}', values: 7+0x40}
       - {series: 'blixard_trace_spans_total{job="blixard",instance="a",result="failed"}', values: 7+0x40}
       - {series: 'blixard_trace_spans_total{job="blixard",instance="a",result="exported"}', values: 0+9x40}
     promql_expr_test:
@@ -224,10 +225,11 @@ tests:
     interval: 1m
     input_series:
       - {series: 'blixard_log_dropped_lines_total{job="blixard",instance="a"}', values: 0+9x40}
+      - {series: 'blixard_service_log_dropped_lines_total{job="blixard",instance="a",program="guard"}', values: 0+9x40}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="BlixardLogLinesLost"}', value: 1}]
+        exp_samples: [{labels: '{alertname="BlixardLogLinesLost"}', value: 2}]
   - name: BlixardTracesLost
     interval: 1m
     input_series:

@@ -142,10 +142,12 @@ groups:
           summary: 'The certificate of {{ $labels.instance }} expires within 14 days'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardcertificateexpiring
       - alert: BlixardLogLinesLost
-        expr: increase(blixard_log_dropped_lines_total[15m]) > 0
+        expr: >-
+          increase(blixard_log_dropped_lines_total[15m]) > 0
+          or increase(blixard_service_log_dropped_lines_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} loses lines of its log'
+          summary: '{{ with $labels.program }}blixard-{{ . }} of {{ end }}{{ $labels.instance }} loses lines of its log'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardloglineslost
       - alert: BlixardTracesLost
         expr: sum by (job, instance) (rate(blixard_trace_spans_total{result!="exported"}[5m])) > 0

@@ -1,4 +1,4 @@
-//! The starts and panics that the other services of this host count in their files.
+//! The starts, panics and lost log lines that the other services of this host count in their files.
 
 use std::path::{Path, PathBuf};
 
@@ -29,5 +29,9 @@ impl Services {
         let help = "Panics of agent, guard, name server and netd since the host booted";
         let panics = found.iter().map(|(program, runs)| (*program, runs.panics));
         text.by_label("blixard_service_panics_total", help, "program", panics);
+        let help =
+            "Lines that the logs of agent, guard, name server and netd have lost since the host booted";
+        let dropped = found.iter().map(|(program, runs)| (*program, runs.dropped_lines));
+        text.by_label("blixard_service_log_dropped_lines_total", help, "program", dropped);
     }
 }

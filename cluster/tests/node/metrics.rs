@@ -143,7 +143,7 @@ fn prometheus_fills_the_dashboard_and_fires_alerts_when_a_cluster_breaks() {
     let start = |at: usize| SimAgent::start(&all[at].node.agent_socket(), Manner::Prompt).unwrap();
     let mut agents: Vec<SimAgent> = (0..3).map(start).collect();
     let one = &all[0].node;
-    std::fs::write(runs_file(one, "netd"), "1 0\n").unwrap();
+    std::fs::write(runs_file(one, "netd"), "1 0 0\n").unwrap();
     for number in 1..=3 {
         one.create(number, &format!("vm-{number}"));
         one.get(&format!("{VMS}/vm-{number}?wait=ready"));
@@ -304,16 +304,17 @@ fn the_counts_of_other_services_are_exported_only_from_regular_files_with_valid_
     };
     assert_eq!(samples().first(), None);
     let [agent, guard, names, netd] = ["agent", "guard", "names", "netd"].map(|name| runs_file(&node, name));
-    std::fs::write(&agent, "7 2\n").unwrap();
+    std::fs::write(&agent, "7 2 30\n").unwrap();
     std::os::unix::fs::symlink(&agent, guard).unwrap();
     nix::unistd::mkfifo(&names, nix::sys::stat::Mode::S_IRWXU).unwrap();
     std::fs::File::create(&netd).unwrap().set_len(1 << 36).unwrap();
     let expected = [
         r#"blixard_service_starts_total{program="agent"} 7"#,
         r#"blixard_service_panics_total{program="agent"} 2"#,
+        r#"blixard_service_log_dropped_lines_total{program="agent"} 30"#,
     ];
     assert_eq!(samples(), expected);
-    for content in ["", "1 0", "-1 0\n", "1 99999999999999999999\n", "1 0\nblixard_service_up 1\n"] {
+    for content in ["", "1 0 0", "-1 0 0\n", "1 99999999999999999999 0\n", "1 0 0\nblixard_service_up 1\n"] {
         std::fs::write(&netd, content).unwrap();
         assert_eq!(samples(), expected, "{content:?}");
     }

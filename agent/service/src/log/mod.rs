@@ -21,7 +21,7 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
 
 use self::queue::Queue;
 use self::sample::Sampler;
-use crate::Reading;
+use crate::{Reading, runs};
 
 /// The settings of the log that change without a restart.
 pub(crate) const LIVE: [&str; 3] = ["log.level", "log.burst", "log.buffer"];
@@ -151,6 +151,11 @@ fn limit(log: &Log) {
 /// Starts the thread that writes the log from now on. A privileged process calls this after it has dropped
 /// capabilities, because each thread has its own. Call [`flush`] before the process ends.
 pub fn detach() {
+    if runs::has_file()
+        && let Err(error) = QUEUE.report_dropped(runs::save_dropped_lines)
+    {
+        tracing::warn!("cannot start the thread that counts lost lines of the log: {error}");
+    }
     if let Err(error) = QUEUE.detach(io::stderr()) {
         return tracing::warn!("cannot start the thread that writes the log: {error}");
     }
@@ -183,9 +188,10 @@ pub fn fatal(error: &impl std::fmt::Display) {
     flush();
 }
 
-/// Waits up to a second until all lines are written.
+/// Waits up to a second until all lines are written, and saves the count of those that were lost.
 pub fn flush() {
     QUEUE.flush_within(FLUSH_MAX);
+    runs::save_dropped_lines(QUEUE.dropped());
 }
 
 /// How many lines were lost, because the target was too slow or refused them.

@@ -3,19 +3,24 @@
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard};
+use std::sync::{Condvar, Mutex, MutexGuard, OnceLock};
+use std::thread::Thread;
 use std::time::Duration;
 
 use blixard_vmm_api::locks::ignore_poison;
 
-/// The thread only copies bytes and logs one line. The guard locks all of its memory, so this is small.
+/// The threads only copy bytes and format one line. The guard locks all of its memory, so this is small.
 const STACK_BYTES: usize = 128 << 10;
+/// Shortest time between two reports of lost lines.
+const REPORT_PAUSE: Duration = Duration::from_secs(1);
 
 pub struct Queue {
     waiting: Mutex<Waiting>,
     filled: Condvar,
     emptied: Condvar,
     dropped: AtomicU64,
+    /// The thread of [`Queue::report_dropped`].
+    reporter: OnceLock<Thread>,
 }
 
 struct Waiting {
@@ -35,6 +40,7 @@ impl Queue {
             filled: Condvar::new(),
             emptied: Condvar::new(),
             dropped: AtomicU64::new(0),
+            reporter: OnceLock::new(),
         }
     }
 
@@ -48,6 +54,33 @@ impl Queue {
 
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
+    }
+
+    /// Counts lost lines without blocking. Returns the count before them.
+    fn lose(&self, lines: u64) -> u64 {
+        let before = self.dropped.fetch_add(lines, Ordering::Relaxed);
+        if let Some(reporter) = self.reporter.get().filter(|_| lines > 0) {
+            reporter.unpark();
+        }
+        before
+    }
+
+    /// Starts a thread that calls `report` with the count of lost lines when it has grown. The thread that
+    /// writes cannot do that, because it may wait for the target without end.
+    pub fn report_dropped(&'static self, report: fn(u64)) -> io::Result<()> {
+        let thread = std::thread::Builder::new().name("log-count".into()).stack_size(STACK_BYTES);
+        let started = thread.spawn(move || {
+            self.reporter.get_or_init(std::thread::current);
+            loop {
+                let reported = self.dropped();
+                report(reported);
+                std::thread::sleep(REPORT_PAUSE);
+                while self.dropped() == reported {
+                    std::thread::park();
+                }
+            }
+        });
+        started.map(drop)
     }
 
     pub fn detach(&'static self, target: impl Write + Send + 'static) -> io::Result<()> {
@@ -66,7 +99,7 @@ impl Queue {
     pub fn discard(&self) {
         let lines = std::mem::take(&mut self.waiting().bytes);
         let lost: u64 = lines.iter().map(|byte| u64::from(*byte == b'\n')).sum();
-        self.dropped.fetch_add(lost, Ordering::Relaxed);
+        self.lose(lost);
     }
 
     pub fn push(&self, event: &[u8]) {
@@ -87,7 +120,7 @@ impl Queue {
             false
         };
         if !is_kept {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+            self.lose(1);
         }
     }
 
@@ -117,7 +150,7 @@ impl Queue {
             let written = lines.get(..lines.len() - rest.len()).unwrap_or_default();
             is_torn |= written.last().is_some_and(|last| *last != b'\n');
             let lost = rest.iter().map(|byte| u64::from(*byte == b'\n')).sum();
-            let dropped = self.dropped.fetch_add(lost, Ordering::Relaxed);
+            let dropped = self.lose(lost);
             if lost == 0 && dropped > reported {
                 tracing::warn!(
                     lines = dropped - reported,
