@@ -87,7 +87,7 @@ async fn set_authority(
     version: u64,
 ) -> Result<TrustRecord, AuthorityError> {
     let opened = TrustRecord { version, ..authority::begin(cluster, clock::now_ms())? };
-    let level = consensus.replica().state().cluster().map_or(0, |cluster| cluster.feature_level);
+    let level = consensus.replica().state().feature_level();
     let mut trust = opened.clone();
     for authority in &mut trust.authorities {
         if let Some(key) = sealing::seal(authority, level)? {

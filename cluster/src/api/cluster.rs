@@ -409,7 +409,7 @@ impl Api {
                 .leader_id()
                 .map(|id| state.node(id).map_or_else(|| format!("number {id}"), |node| node.name.clone())),
             term: numbers.term,
-            feature_level: state.cluster().map_or(0, |cluster| cluster.feature_level),
+            feature_level: state.feature_level(),
             feature_level_known: feature_level(),
             lease_ms: state.cluster().map_or(0, |cluster| cluster.lease_ms),
             down_limit: state.cluster().and_then(|cluster| cluster.down_limit),

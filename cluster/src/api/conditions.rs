@@ -41,17 +41,13 @@ pub fn guarded(headers: &HeaderMap, resource: Resource, command: Command) -> Res
     Ok(only_if(expected(headers)?, resource, command))
 }
 
-fn feature_level(state: &State) -> u32 {
-    state.cluster().map_or(0, |cluster| cluster.feature_level)
-}
-
 /// Checks a condition against this state.
 ///
 /// # Errors
 /// 412, or 409 if the resource has no version at the feature level of the cluster.
 pub fn check(state: &State, expected: Option<Expected>, resource: &Resource) -> Result<(), Failure> {
     let Some(expected) = expected else { return Ok(()) };
-    let (needs, has) = (resource.level(), feature_level(state));
+    let (needs, has) = (resource.level(), state.feature_level());
     if has < needs {
         return Err(ProposeError::Level { needs, has }.into());
     }
@@ -60,7 +56,7 @@ pub fn check(state: &State, expected: Option<Expected>, resource: &Resource) -> 
 
 /// The version of a resource without a generation, if it has one at the feature level of the cluster.
 pub fn tag(state: &State, resource: &Resource) -> Option<u64> {
-    (feature_level(state) >= resource.level()).then(|| state.version(resource))
+    (state.feature_level() >= resource.level()).then(|| state.version(resource))
 }
 
 /// The version of a whole list, for the page that begins `after` a name. Only the first page has it: the

@@ -169,7 +169,7 @@ pub(super) fn sweep_after(api: &Shared, done: &Answer) {
 impl Api {
     /// The feature level of the cluster.
     pub fn feature_level(&self) -> u32 {
-        self.consensus.replica().state().cluster().map_or(0, |cluster| cluster.feature_level)
+        self.consensus.replica().state().feature_level()
     }
 
     /// The name of the image or kernel that a user calls by this name. Another node may just have added it.

@@ -16,7 +16,7 @@ pub async fn version(State(api): State<Shared>, request: Request) -> Result<Resp
     Parameters::of(request.uri(), &[])?;
     let (revision, feature_level) = {
         let state = api.consensus.replica().state();
-        (state.revision(), state.cluster().map_or(0, |cluster| cluster.feature_level))
+        (state.revision(), state.feature_level())
     };
     let version =
         Version { version: env!("CARGO_PKG_VERSION").into(), node: api.node_name.clone(), feature_level };

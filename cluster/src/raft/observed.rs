@@ -63,7 +63,7 @@ impl Consensus {
         let mut span = Span::child(parent, SpanKind::Client, format_args!("call {}", question.name()));
         let Some(context) = span.context().filter(TraceContext::is_recorded) else { return (span, None) };
         span.text("blixard.peer", self.name_of(node));
-        let level = self.replica.state().cluster().map_or(0, |cluster| cluster.feature_level);
+        let level = self.replica.state().feature_level();
         let traced =
             || Question::Traced { traceparent: context.to_string(), question: Box::new(question.clone()) };
         (span, (level >= CONTROL_LEVEL).then(traced))

@@ -149,7 +149,7 @@ impl State {
 
     /// Whether the cluster has an audit log.
     pub fn audits(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= CONTROL_LEVEL)
+        self.feature_level() >= CONTROL_LEVEL
     }
 
     /// The newest line of the audit log.

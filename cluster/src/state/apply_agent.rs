@@ -13,7 +13,7 @@ use crate::scheduler;
 impl State {
     /// Whether every member supports these records. Otherwise members would apply the same entry differently.
     pub fn tracks_agents(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= AGENT_LEVEL)
+        self.feature_level() >= AGENT_LEVEL
     }
 
     /// Whether hosts get leases. The only node of a cluster needs none, because no other one could start its

@@ -36,7 +36,7 @@ impl State {
     /// Keeps an image that has lost its name under its digest while VMs use it, so that they can be changed
     /// and can go back to it. Jobs may have the digest instead of a name. `image prune` removes it later.
     fn keep_replaced(&mut self, old: &ImageRecord) {
-        let is_known = self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= ATTACHMENT_LEVEL);
+        let is_known = self.feature_level() >= ATTACHMENT_LEVEL;
         let is_used = || {
             self.vms.values().any(|vm| vm.all_pins().any(|pins| old.blobs().any(|blob| blob == pins.image)))
                 || self.jobs().any(|job| {
@@ -69,7 +69,7 @@ impl State {
 
     pub(super) fn delete_image(&mut self, name: &str) -> Outcome {
         let image = self.image(name).cloned().ok_or_else(|| Refusal::NoImage(name.to_owned()))?;
-        let has_tags = self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= IMAGE_LEVEL);
+        let has_tags = self.feature_level() >= IMAGE_LEVEL;
         let mut others = self.images.values().filter(|other| other.name != image.name);
         let is_last = !(has_tags && others.any(|other| other.blob == image.blob));
         if is_last {

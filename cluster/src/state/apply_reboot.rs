@@ -13,7 +13,7 @@ use super::records::VmRecord;
 impl State {
     /// Whether every member starts such VMs again. Otherwise members would apply the same report differently.
     pub fn starts_interrupted(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= REBOOT_LEVEL)
+        self.feature_level() >= REBOOT_LEVEL
     }
 
     /// Begins the next start of a VM if a report has just shown that its newest start has ended, but not for

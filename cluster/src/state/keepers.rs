@@ -36,7 +36,7 @@ impl State {
     /// Whether only [`KEEPERS`] nodes keep an image. Below [`CONTENT_LEVEL`] all do, because older members
     /// look for content on any node.
     pub(super) fn has_keepers(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= CONTENT_LEVEL)
+        self.feature_level() >= CONTENT_LEVEL
     }
 
     /// Whether all nodes keep all images.
@@ -81,7 +81,7 @@ impl State {
     /// Whether nodes remove their own copies of what their agents have. Below `ATTACHMENT_LEVEL` a node may
     /// get an older version, which reads only its own copies.
     pub fn agents_keep_content(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= ATTACHMENT_LEVEL)
+        self.feature_level() >= ATTACHMENT_LEVEL
     }
 
     /// The content that this node keeps, whether it has it already or not.

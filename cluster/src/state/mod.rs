@@ -185,6 +185,11 @@ impl State {
         self.cluster.as_ref()
     }
 
+    /// The feature level of the cluster. 0 before there is a cluster.
+    pub fn feature_level(&self) -> u32 {
+        self.cluster.as_ref().map_or(0, |cluster| cluster.feature_level)
+    }
+
     /// Identifies this incarnation of the cluster: it changes when the cluster is re-created from the data of
     /// one member. 0 before there is a cluster.
     pub fn incarnation(&self) -> u64 {

@@ -229,7 +229,7 @@ pub(super) fn show_port(wanted: &blixard_api::attachments::Port, first: u16, las
 impl State {
     /// Whether projects have networks of their own. Below feature level 12 all VMs share one.
     pub fn has_project_networks(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= ATTACHMENT_LEVEL)
+        self.feature_level() >= ATTACHMENT_LEVEL
     }
 
     /// The full name of the network that a new VM of this project gets when it asks for `name`.

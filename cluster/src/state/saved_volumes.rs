@@ -49,7 +49,7 @@ fn as_written(mount: &Mount) -> String {
 
 impl State {
     pub(super) fn saves_volumes(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= SAVED_VOLUME_LEVEL)
+        self.feature_level() >= SAVED_VOLUME_LEVEL
     }
 
     /// The volumes that a fork of this VM saves, in the order of its mounts.

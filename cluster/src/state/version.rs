@@ -133,7 +133,7 @@ pub(super) type Versions = BTreeMap<Resource, Arc<VersionRecord>>;
 impl State {
     /// Whether the cluster records versions of resources without a generation.
     pub fn has_versions(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= CONTROL_LEVEL)
+        self.feature_level() >= CONTROL_LEVEL
     }
 
     /// The version of a resource, or 0 if it does not exist.

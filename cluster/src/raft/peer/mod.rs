@@ -127,7 +127,7 @@ impl Dialer {
             let state = self.replica.state();
             // A removed node still has the authority's key, and can create a certificate for any
             // member with it.
-            let vouches = state.cluster().is_some_and(|cluster| cluster.feature_level >= ACCESS_LEVEL);
+            let vouches = state.feature_level() >= ACCESS_LEVEL;
             let is_known = |(certificate, cluster): &(PeerCertificate, String)| {
                 certificate.is_known(&state, cluster, true)
             };

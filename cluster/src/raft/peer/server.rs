@@ -130,7 +130,7 @@ impl PeerServer {
     /// members, and in clusters of older programs, whose members vouch for no keys.
     fn knows(&self, certificate: &PeerCertificate, joined: bool) -> bool {
         let state = self.consensus.replica().state();
-        let vouches = state.cluster().is_some_and(|cluster| cluster.feature_level >= ACCESS_LEVEL);
+        let vouches = state.feature_level() >= ACCESS_LEVEL;
         !vouches || certificate.is_known(&state, &self.cluster, joined)
     }
 
