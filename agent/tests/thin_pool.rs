@@ -19,6 +19,7 @@ mod full;
 mod restarts;
 
 use std::fs::File;
+use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
@@ -52,7 +53,9 @@ fn main() -> ExitCode {
         change_for_ever(Path::new(state), &disk, seed.parse().unwrap());
     }
     let state = tempfile::tempdir().unwrap();
-    let cases: [(&str, Case); 13] = [
+    let cases: [(&str, Case); 14] = [
+        // This comes first, because the kernel cannot unload the module while there is a pool.
+        ("a_disk_stays_empty_until_the_kernel_can_load_the_module_for_thin_pools", missing_module),
         ("a_new_volume_is_an_empty_file_system_without_a_trace_of_older_ones", empty),
         ("a_copy_is_of_its_moment_and_takes_the_room_of_what_is_written", copies),
         ("a_copy_becomes_a_volume_that_grows_in_use_and_an_export_outlives_its_copy", named),
@@ -503,4 +506,17 @@ fn foreign(state: &Path, _: &Path) {
         std::error::Error::source(&refused).unwrap().to_string().contains("not a block device"),
         "{refused:?}"
     );
+}
+
+fn missing_module(state: &Path, disk: &Path) {
+    std::fs::create_dir_all("/run/modprobe.d").unwrap();
+    let mut rule = tempfile::Builder::new().suffix(".conf").tempfile_in("/run/modprobe.d").unwrap();
+    rule.write_all(b"install dm_thin_pool /bin/false\n").unwrap();
+    run("rmmod", &["dm_thin_pool"]);
+    let refused = ThinVolumes::open(state, disk, 1).unwrap_err();
+    assert!(refused.to_string().contains("cannot load the module dm_thin_pool"), "{refused:?}");
+    run("cmp", &["--bytes", "9MiB", disk.to_str().unwrap(), "/dev/zero"]);
+    drop(rule);
+    assert!(!Path::new("/sys/module/dm_thin_pool").exists());
+    ThinVolumes::open(state, disk, 1).unwrap();
 }

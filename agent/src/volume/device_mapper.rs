@@ -47,6 +47,7 @@ enum Call {
     LoadTable = 9,
     TargetStatus = 12,
     Message = 14,
+    TargetVersion = 17,
 }
 
 /// The current state of a device.
@@ -123,6 +124,11 @@ impl DeviceMapper {
         // `bytes`.
         let answer = unsafe { libc::ioctl(self.0.as_raw_fd(), request, bytes.as_mut_ptr()) };
         if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(bytes) }
+    }
+
+    /// Whether the kernel says that it has no target of this kind. It first tries to load the module.
+    pub fn lacks_target(&self, kind: &str) -> bool {
+        self.call(Call::TargetVersion, kind, 0, &[]).is_err_and(|error| is(&error, Errno::EINVAL))
     }
 
     /// The device of this name, if there is one.

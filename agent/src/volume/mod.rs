@@ -59,6 +59,15 @@ pub enum VolumeError {
         #[source]
         source: IndexError,
     },
+    /// The kernel has device mapper, but no thin pools.
+    #[error(
+        "cannot keep volumes on {disk}: the kernel cannot load the module dm_thin_pool; install it",
+        disk = disk.display()
+    )]
+    NoThinPools {
+        /// The disk for the pool.
+        disk: PathBuf,
+    },
     /// An operation on the thin pool failed.
     #[error("cannot {operation} in the thin pool on {disk}", disk = disk.display())]
     Pool {

@@ -70,11 +70,14 @@ impl ThinVolumes {
     ///
     /// # Errors
     /// See [`VolumeError`]. A disk that is not empty or is in use is not changed. On a host without device
-    /// mapper no disk is changed.
+    /// mapper or without its thin pools no disk is changed.
     pub fn open(state: &Path, disk: &Path, random: u64) -> Result<Self, VolumeError> {
         let wrong = |operation| move |source| VolumeError::Pool { operation, disk: disk.into(), source };
-        // This comes first, because opening the disk may write to it.
+        // These checks come first, because opening the disk may write to it.
         let mapper = DeviceMapper::open().map_err(wrong("open device mapper"))?;
+        if mapper.lacks_target("thin-pool") {
+            return Err(VolumeError::NoThinPools { disk: disk.into() });
+        }
         let of_disk = |source| VolumeError::Disk { disk: disk.into(), source };
         let (mut index, size, disk_number) = open_disk(disk, random).map_err(of_disk)?;
         let (layout, metadata_bytes) = grown(disk, &mut index, size).map_err(of_disk)?;
@@ -91,7 +94,7 @@ impl ThinVolumes {
         let parameters =
             format!("{}:{} {}:{} {block} 0 1 error_if_no_space", metadata.0, metadata.1, data.0, data.1);
         let pool = device("pool", &[Target { kind: "thin-pool", sectors, parameters }])
-            .map_err(wrong("create the pool (is the module dm_thin_pool installed?)"))?
+            .map_err(wrong("create the pool"))?
             .number;
         let files = FileVolumes::open(state)?;
         let volumes = Self {
