@@ -55,7 +55,7 @@ impl Program {
 
     fn is_live(&self, key: &str) -> bool {
         let table = key.split('.').next().unwrap_or(key);
-        log::LIVE.contains(&key) || self.live.contains(&table)
+        log::LIVE.contains(&key) || self.live.contains(&key) || self.live.contains(&table)
     }
 
     /// The numbers in its tables, by their whole keys.

@@ -20,13 +20,14 @@ use crate::watch;
 /// See [`TelemetryError`].
 pub async fn start(
     api: &Shared,
-    metrics: &MetricsSettings,
+    metrics: &watch::Sender<MetricsSettings>,
     traces: &watch::Sender<TraceSettings>,
     driver: &mut Driver,
 ) -> Result<(), TelemetryError> {
     process::began(&api.folder);
     let tuning = &api.controls.tuning;
-    if let Some(address) = metrics.listen {
+    let address = metrics.borrow().listen;
+    if let Some(address) = address {
         let (listener, router) = listen(api, address).await.map_err(TelemetryError::Listen)?;
         driver.start("metrics port", |stop| serve::tuned(listener, router, tuning.clone(), stop));
     }
@@ -34,7 +35,7 @@ pub async fn start(
     let exporter = Exporter::begin(&settings, &api.node_name, tuning)?;
     driver
         .start("trace export", |stop| export(Arc::clone(api), exporter, settings, traces.subscribe(), stop));
-    driver.start("VM metrics", |stop| vm_metrics::read(Arc::clone(api), metrics.clone(), stop));
+    driver.start("VM metrics", |stop| vm_metrics::read(Arc::clone(api), metrics.subscribe(), stop));
     driver.start("VM starts", |stop| starts::follow(Arc::clone(api), stop));
     Ok(())
 }

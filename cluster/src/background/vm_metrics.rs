@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::vm_metrics::Devices;
 use crate::api::{Api, Shared};
 use crate::telemetry::settings::MetricsSettings;
+use crate::watch;
 
 /// Number of VMs that are queried in parallel. The agent waits up to 2 s for one that does not respond.
 const ASKED_AT_ONCE: usize = 8;
@@ -22,22 +23,23 @@ const ASKING_MAX: Duration = Duration::from_secs(10);
 const REPORT_MAX: Duration = Duration::from_secs(2);
 
 /// Reads the host and its VMs until `stop`.
-pub(super) async fn read(api: Shared, settings: MetricsSettings, stop: CancellationToken) {
-    let (interval, readings) = (Duration::from_millis(settings.interval_ms), &api.metrics.readings);
-    let most = usize::try_from(settings.device_vms).unwrap_or(usize::MAX);
+pub(super) async fn read(api: Shared, settings: watch::Receiver<MetricsSettings>, stop: CancellationToken) {
+    let readings = &api.metrics.readings;
+    let (mut for_usage, mut for_devices) = (settings.clone(), settings);
     // The kernel counts the usage, so it is read apart from the VMMs, which may hang.
     let usage = async {
         loop {
             let list = Arc::new(api.stats_here(Scope::All).await);
             *ignore_poison(readings.usage.lock()) = Some((Instant::now(), list));
-            api.consensus.clock().beat(interval).await;
+            pause(&api, &mut for_usage).await;
         }
     };
     let devices = async {
         loop {
+            let most = usize::try_from(for_devices.borrow().device_vms).unwrap_or(usize::MAX);
             let devices = Arc::new(read_devices(&api, most).await);
             *ignore_poison(readings.devices.lock()) = devices;
-            api.consensus.clock().beat(interval).await;
+            pause(&api, &mut for_devices).await;
         }
     };
     let both = async {
@@ -46,6 +48,16 @@ pub(super) async fn read(api: Shared, settings: MetricsSettings, stop: Cancellat
         tokio::join!(usage, devices)
     };
     stop.run_until_cancelled(both).await;
+}
+
+/// Waits until the next reading is due, or until a reload has changed the settings.
+async fn pause(api: &Api, settings: &mut watch::Receiver<MetricsSettings>) {
+    let interval = Duration::from_millis(settings.borrow().interval_ms);
+    tokio::select! {
+        biased;
+        Ok(()) = settings.changed() => {}
+        () = api.consensus.clock().beat(interval) => {}
+    }
 }
 
 async fn read_devices(api: &Api, most: usize) -> Devices {

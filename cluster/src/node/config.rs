@@ -46,6 +46,8 @@ pub static PROGRAM: Program = Program {
         "breaker",
         "registries",
         "traces",
+        "metrics.interval-ms",
+        "metrics.device-vms",
     ],
     tables: &[
         ("limits", Limits::NUMBERS),
@@ -242,8 +244,8 @@ pub struct Config {
     pub hooks: Vec<HookSettings>,
     /// The certificate for clients such as curl.
     pub tls: crate::auth::api_certificate::Settings,
-    /// Where metrics are served.
-    pub metrics: MetricsSettings,
+    /// Where metrics are served, and how VMs are read for them. A reload changes all but the address.
+    pub metrics: watch::Sender<MetricsSettings>,
     /// Where traces are sent. A reload changes it.
     pub traces: watch::Sender<TraceSettings>,
 }
@@ -264,11 +266,14 @@ impl Config {
     /// # Errors
     /// The settings are wrong. Then nothing changes.
     pub fn reload(&self) -> Result<Changes, Problems> {
-        let read =
-            || Options::clone(&self.options).complete().map(|new| (new.loaded, (new.tuning, new.traces)));
-        self.loaded.reload(read, |(tuning, traces): (Live, watch::Sender<TraceSettings>)| {
-            self.tuning.set(tuning.get());
-            self.traces.send_replace(TraceSettings::clone(&traces.borrow()));
+        let read = || Options::clone(&self.options).complete().map(|new| (new.loaded.clone(), new));
+        self.loaded.reload(read, |new: Self| {
+            self.tuning.set(new.tuning.get());
+            self.traces.send_replace(TraceSettings::clone(&new.traces.borrow()));
+            self.metrics.send_if_modified(|metrics| {
+                let wanted = MetricsSettings { listen: metrics.listen, ..*new.metrics.borrow() };
+                std::mem::replace(metrics, wanted) != wanted
+            });
         })
     }
 }
@@ -334,7 +339,7 @@ impl Options {
             lease_ms,
             hooks: self.hooks,
             tls: self.tls,
-            metrics: self.metrics,
+            metrics: watch::Sender::new(self.metrics),
             traces: watch::Sender::new(self.traces),
         })
     }

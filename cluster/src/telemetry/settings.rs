@@ -23,7 +23,7 @@ pub const SAMPLE_RATIOS: RangeInclusive<f64> = 0.0..=1.0;
 pub const EXPORT_TIMEOUTS_MS: RangeInclusive<u64> = 100..=120_000;
 
 /// Where metrics are served, and how VMs are read for them.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct MetricsSettings {
     /// An address that serves only `/metrics` and health probes, without TLS and without a token.

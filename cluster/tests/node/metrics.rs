@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use crate::common::telemetry::{Collector, configured, metric, three_configured};
 use crate::common::three::free_address;
 use crate::common::{Node, VMS, id};
+use crate::settings::{self, reload};
 
 fn in_tree(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(path)
@@ -280,6 +281,28 @@ fn a_vm_that_hangs_delays_neither_scrapes_nor_the_usage_of_vms() {
     let series = format!(r#"blixard_vm_cpu_seconds_total{{name="web",project="default",vm="{}"}}"#, id(1));
     node.until("there are ten readings", || metric(node, &series) >= Some(0.01));
     assert!(!node.get("/metrics").text().contains("blixard_vm_device_total{"));
+}
+
+#[test]
+fn a_reload_changes_how_vms_are_read_without_waiting_for_the_old_interval() {
+    let (node, file) = settings::configured("metrics.interval-ms = 3600000");
+    let _agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
+    node.until("the first reading is there", || metric(&node, "blixard_usage_age_seconds").is_some());
+    node.add_content();
+    node.create(1, "web");
+    assert_eq!(node.get(&format!("{VMS}/web?wait=ready")).status, 200);
+    let series = format!(r#"blixard_vm_cpu_seconds_total{{name="web",project="default",vm="{}"}}"#, id(1));
+    assert_eq!(metric(&node, &series), None);
+
+    let text = format!("[metrics]\ninterval-ms = 100\ndevice-vms = 0\nlisten = '{}'", free_address());
+    let reloaded = reload(&node, &file, &text).json();
+    assert_eq!(reloaded["applied"], json!(["metrics.device-vms", "metrics.interval-ms"]));
+    assert_eq!(reloaded["refused"][0]["setting"], "metrics.listen");
+    node.until("there are ten readings", || metric(&node, &series) >= Some(0.01));
+    let left_out = || metric(&node, "blixard_vms_without_numbers");
+    node.until("the devices are left out", || left_out() == Some(1.0));
+    assert_eq!(reload(&node, &file, "[metrics]\ninterval-ms = 100\ndevice-vms = 1").status, 200);
+    node.until("the devices are read", || left_out() == Some(0.0));
 }
 
 #[test]
