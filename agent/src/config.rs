@@ -21,7 +21,7 @@ pub static PROGRAM: Program = Program {
     prefix: "BLIXARD_AGENT_",
     log_variable: "RUST_LOG",
     quiet: "",
-    live: &[],
+    live: &["templates", "templates_mib"],
     tables: &[],
 };
 
@@ -140,6 +140,13 @@ impl Config {
     /// Everything that is wrong.
     pub fn new(settings: Settings, file: Option<&Path>) -> Result<Self, Problems> {
         let (from_file, mut reading) = PROGRAM.read::<Settings>(file);
+        // A reload must not report a change in the file as applied if an option hides it.
+        if settings.templates.is_some() {
+            reading.overridden("templates");
+        }
+        if settings.templates_mib.is_some() {
+            reading.overridden("templates_mib");
+        }
         let run = settings.run.or(from_file.run).unwrap_or_else(|| "/run/blixard".into());
         let beside = || {
             let own = std::env::current_exe().unwrap_or_default();

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ use blixard_agent::{
 use blixard_agent_api::request::FindingState;
 use blixard_agent_api::{AgentClient, AgentError, Finding, Generation, reserve};
 use blixard_ipc::{Listener, passed_listener};
-use blixard_service::{Loaded, Problems, log, runs};
+use blixard_service::{Problems, log, runs};
 use clap::{Parser, Subcommand};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
@@ -105,7 +105,7 @@ fn main() -> ExitCode {
         Some(Task::Guard) => guard(&config),
         Some(Task::Shutdown { within }) => shut_down(&config, Duration::from_secs(within)),
         Some(Task::Release) => release(&config),
-        None => run(config, move || read().map(|config| config.loaded)),
+        None => run(config, read),
     };
     log::conclude(result)
 }
@@ -133,7 +133,7 @@ fn table(findings: &[Finding]) -> String {
     findings.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn run(config: Config, read: impl Fn() -> Result<Loaded, Problems> + Send + 'static) -> Result<(), String> {
+fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'static) -> Result<(), String> {
     if !nix::unistd::geteuid().is_root() {
         return Err("the agent must run as root: it starts VMMs in namespaces and as other users".into());
     }
@@ -154,7 +154,13 @@ fn run(config: Config, read: impl Fn() -> Result<Loaded, Problems> + Send + 'sta
         None => own_listener(&config)?,
     };
     privileges::reduce().map_err(|e| format!("cannot give up capabilities: {e}"))?;
-    config.loaded.follow_hangups(read);
+    // SIGHUP must be blocked before any thread starts. So an early reload waits until the host is open.
+    let opened = Arc::new(OnceLock::<Arc<Host>>::new());
+    let reloading = Arc::clone(&opened);
+    config.loaded.follow_hangups_with(
+        move || read().map(|new| (new.loaded.clone(), new)),
+        move |new: Config| reloading.wait().reload(&new),
+    );
 
     // Publish the terms before the rest is opened, which may fail: the guard needs them, and no earlier agent
     // may have published them.
@@ -163,7 +169,7 @@ fn run(config: Config, read: impl Fn() -> Result<Loaded, Problems> + Send + 'sta
         Terms::of(plan).publish(&config.run).map_err(|e| format!("cannot write the guard's terms: {e}"))?;
     }
     let (host, recorded) = Host::open(config, cgroups)?;
-    let host = Arc::new(host);
+    let host = Arc::clone(opened.get_or_init(|| Arc::new(host)));
     report_problems(&host);
     let mut planned = Generation::default();
     if let Some(StoredPlan { plan, names }) = stored {

@@ -42,7 +42,7 @@ const CPUS_PAUSE: Duration = Duration::from_secs(30);
 /// Everything that the agent's threads share.
 #[derive(Debug)]
 pub struct Host {
-    /// The configuration.
+    /// The configuration at the start.
     pub config: Config,
     /// The ledger.
     pub ledger: Ledger,
@@ -96,10 +96,7 @@ impl Host {
             store: Store::open(&config.state.join("blobs")).map_err(|e| sentence(&e))?,
             volumes: volume::open(&config)?,
             kept: Kept::default(),
-            templates: Templates::new(TemplateLimits {
-                count: config.templates.into(),
-                bytes: u64::from(config.templates_mib) << 20,
-            }),
+            templates: Templates::new(TemplateLimits::of(&config)),
             cgroups,
             netd: NetdClient::new(config.netd.clone()),
             watch: Watch::new().map_err(|e| format!("cannot watch VMMs: {e}"))?,
@@ -114,6 +111,11 @@ impl Host {
             config,
         };
         Ok((host, recorded))
+    }
+
+    /// Applies the settings that change without a restart.
+    pub fn reload(&self, config: &Config) {
+        self.templates.set_limits(TemplateLimits::of(config));
     }
 
     /// Locks the shared state. Hold it only briefly, and wait for nothing meanwhile except the ledger, whose

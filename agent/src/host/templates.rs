@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use blixard_vmm_api::locks::ignore_poison;
 
+use crate::config::Config;
 use crate::shape::Shape;
 use crate::template_files::Template;
 
@@ -20,12 +21,19 @@ const FORGOTTEN: Duration = Duration::from_secs(3600);
 const SHAPES_MAX: usize = 64;
 
 /// How many templates a host may have, and how much disk space they may take together.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TemplateLimits {
     /// Number of templates; 0 turns warm starts off.
     pub count: usize,
     /// Disk space in bytes.
     pub bytes: u64,
+}
+
+impl TemplateLimits {
+    /// The limits in these settings.
+    pub fn of(config: &Config) -> Self {
+        Self { count: config.templates.into(), bytes: u64::from(config.templates_mib) << 20 }
+    }
 }
 
 /// Work for the thread that makes templates.
@@ -40,13 +48,13 @@ pub enum Task {
 /// The templates.
 #[derive(Debug)]
 pub struct Templates {
-    limits: TemplateLimits,
     shelf: Mutex<Shelf>,
     task_added: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct Shelf {
+    limits: TemplateLimits,
     /// Each template with the time of its last use.
     ready: BTreeMap<Shape, (Arc<Template>, Instant)>,
     tasks: VecDeque<Task>,
@@ -57,7 +65,22 @@ struct Shelf {
 impl Templates {
     /// No templates yet.
     pub fn new(limits: TemplateLimits) -> Self {
-        Self { limits, shelf: Mutex::default(), task_added: Condvar::new() }
+        Self { shelf: Mutex::new(Shelf { limits, ..Shelf::default() }), task_added: Condvar::new() }
+    }
+
+    /// Changes the limits. Removes the templates that were unused for longest, until the others fit.
+    pub fn set_limits(&self, limits: TemplateLimits) {
+        let mut shelf = self.shelf();
+        shelf.limits = limits;
+        let mut removed = vec![];
+        while shelf.ready.len() > limits.count || shelf.bytes() > limits.bytes {
+            let oldest = shelf.ready.iter().min_by_key(|(_, (_, used))| *used);
+            let Some(shape) = oldest.map(|(shape, _)| shape.clone()) else { break };
+            removed.push(shelf.ready.remove(&shape));
+        }
+        // As in `add`, no start must wait until their files are closed.
+        drop(shelf);
+        drop(removed);
     }
 
     fn shelf(&self) -> MutexGuard<'_, Shelf> {
@@ -82,7 +105,7 @@ impl Templates {
     /// Adds a task, unless it is already there.
     pub fn add_task(&self, task: Task) {
         let mut shelf = self.shelf();
-        if self.limits.count > 0 && shelf.tasks.len() < SHAPES_MAX && !shelf.tasks.contains(&task) {
+        if shelf.limits.count > 0 && shelf.tasks.len() < SHAPES_MAX && !shelf.tasks.contains(&task) {
             shelf.tasks.push_back(task);
             self.task_added.notify_one();
         }
@@ -103,13 +126,13 @@ impl Templates {
     pub fn wants(&self, shape: &Shape, bytes: u64, now: Instant) -> bool {
         let shelf = self.shelf();
         let rests = shelf.failed.get(shape).is_some_and(|(at, pause)| now < *at + *pause);
-        !rests && !shelf.ready.contains_key(shape) && shelf.displaced(self.limits, bytes, now).is_some()
+        !rests && !shelf.ready.contains_key(shape) && shelf.displaced(bytes, now).is_some()
     }
 
     /// Adds a template. Those that were unused for longest make room for it; if they cannot, it is dropped.
     pub fn add(&self, shape: Shape, template: Template, now: Instant) {
         let mut shelf = self.shelf();
-        let Some(displaced) = shelf.displaced(self.limits, template.bytes(), now) else { return };
+        let Some(displaced) = shelf.displaced(template.bytes(), now) else { return };
         let removed: Vec<_> = displaced.iter().map(|shape| shelf.ready.remove(shape)).collect();
         shelf.ready.insert(shape, (Arc::new(template), now));
         // Closing their files frees blocks of the disk. No start must wait for that.
@@ -144,13 +167,17 @@ impl Templates {
 }
 
 impl Shelf {
+    fn bytes(&self) -> u64 {
+        self.ready.values().map(|(template, _)| template.bytes()).sum()
+    }
+
     /// The templates that must go so that one of this many bytes fits; `None` if that is not possible.
-    fn displaced(&self, limits: TemplateLimits, bytes: u64, now: Instant) -> Option<Vec<Shape>> {
+    fn displaced(&self, bytes: u64, now: Instant) -> Option<Vec<Shape>> {
         let mut oldest: Vec<_> = self.ready.iter().collect();
         oldest.sort_by_key(|(_, (_, used))| *used);
-        let mut total = oldest.iter().map(|(_, (template, _))| template.bytes()).sum::<u64>() + bytes;
+        let mut total = self.bytes() + bytes;
         let (mut oldest, mut displaced) = (oldest.into_iter(), vec![]);
-        while total > limits.bytes || oldest.len() >= limits.count {
+        while total > self.limits.bytes || oldest.len() >= self.limits.count {
             let (shape, (template, _)) = oldest.next().filter(|(_, (_, used))| now >= *used + IDLE_MIN)?;
             total -= template.bytes();
             displaced.push(shape.clone());
@@ -183,6 +210,20 @@ mod tests {
             templates.add(shape(256), template(), later);
             assert_eq!([64, 128, 256].map(|mib| templates.get(&shape(mib)).is_some()), [true, false, true]);
             assert!(!templates.wants(&shape(512), 10 * bytes, later + 99 * MINUTE), "it is too large");
+        }
+    }
+
+    #[test]
+    fn lower_limits_remove_the_templates_that_were_unused_for_longest() {
+        let bytes = template().bytes();
+        let wide = TemplateLimits { count: 9, bytes: 9 * bytes };
+        for limits in [TemplateLimits { count: 2, ..wide }, TemplateLimits { bytes: 2 * bytes, ..wide }] {
+            let (templates, begin) = (Templates::new(wide), Instant::now());
+            for (mib, minutes) in [(64, 1_u32), (128, 0), (256, 2)] {
+                templates.add(shape(mib), template(), begin + minutes * MINUTE);
+            }
+            templates.set_limits(limits);
+            assert_eq!([64, 128, 256].map(|mib| templates.get(&shape(mib)).is_some()), [true, false, true]);
         }
     }
 

@@ -65,7 +65,7 @@ impl Agent {
         let mut command = Command::new(env!("CARGO_BIN_EXE_blixard-agent"));
         command.arg("--state").arg(self.path("state")).arg("--run").arg(self.path("run"));
         command.arg("--vmm").arg(std::env::current_exe().unwrap()).arg("--no-cgroup").args(&self.options);
-        if !self.options.iter().any(|option| option == "--templates") {
+        if !self.options.iter().any(|option| option == "--templates" || option == "--config") {
             // Otherwise it would depend on timing whether a VM starts warm.
             command.args(["--templates", "0"]);
         }
@@ -94,6 +94,13 @@ impl Agent {
             process.kill().unwrap();
             process.wait().unwrap();
         }
+    }
+
+    /// Replaces `agent.toml` and sends SIGHUP.
+    pub fn reload(&self, settings: &str) {
+        std::fs::write(self.path("agent.toml"), settings).unwrap();
+        let pid = nix::unistd::Pid::from_raw(self.process.as_ref().unwrap().id().cast_signed());
+        nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGHUP).unwrap();
     }
 
     pub fn restart(&mut self) {

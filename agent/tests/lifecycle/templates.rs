@@ -99,6 +99,22 @@ pub fn used() {
     assert_eq!(agent.until_phase(warm.vm, Phase::Running).vmm_pid, running.vmm_pid);
 }
 
+pub fn reloaded() {
+    let mut agent = Agent::new();
+    std::fs::write(agent.path("agent.toml"), "templates = 0").unwrap();
+    agent.options = vec!["--config".into(), agent.path("agent.toml").display().to_string()];
+    agent.restart();
+    with_content(&agent);
+    agent.reload("templates = 2");
+    until("the reload", || whole_log(&agent).contains("the settings are reloaded"));
+    warm_up(&agent);
+    assert_eq!(files_of_templates(&agent).len(), 2, "state and memory");
+    agent.reload("templates = 2\ntemplates_mib = 0");
+    until("the removal of the template", || files_of_templates(&agent).is_empty());
+    until("the second reload", || whole_log(&agent).matches("the settings are reloaded").count() == 2);
+    assert!(!whole_log(&agent).contains("needs a restart"));
+}
+
 pub fn spoiled() {
     let agent = with_templates(Agent::new());
     warm_up(&agent);
