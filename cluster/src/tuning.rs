@@ -1,5 +1,6 @@
 //! The settings of a node that change without a restart.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -107,6 +108,8 @@ pub struct Tuning {
     pub breaker: BreakerSettings,
     /// How images are pulled.
     pub registries: blixard_registry::Settings,
+    /// The timeouts of hooks by their names, once a reload has set them.
+    pub hook_timeouts_ms: BTreeMap<String, u64>,
 }
 
 /// The [`Tuning`] in effect. Clones share it.

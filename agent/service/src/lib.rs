@@ -41,7 +41,8 @@ pub struct Program {
     pub log_variable: &'static str,
     /// Levels for a library that logs too much. They apply unless `log.level` names that library.
     pub quiet: &'static str,
-    /// Settings and tables that change without a restart, besides those of the log.
+    /// Settings and tables that change without a restart, besides those of the log. `LIST.KEY` names a key of
+    /// all tables in a list. It changes only while the rest of that list is as it was at the start.
     pub live: &'static [&'static str],
     /// Its tables that [`table!`] defines, by their keys.
     pub tables: &'static [(&'static str, &'static [Number])],

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use blixard_vmm_api::locks::ignore_poison;
 use nix::sys::signal::{SigSet, Signal};
-use toml::Value;
+use toml::{Table, Value};
 
 use crate::log::{self, Log};
 use crate::{Problems, Program};
@@ -45,7 +45,13 @@ impl fmt::Debug for Loaded {
 }
 
 impl Loaded {
-    pub(crate) fn new(program: &'static Program, log: Log, values: Values, warnings: Vec<String>) -> Self {
+    pub(crate) fn new(
+        program: &'static Program,
+        log: Log,
+        mut values: Values,
+        warnings: Vec<String>,
+    ) -> Self {
+        program.live.iter().for_each(|key| separate(&mut values, key));
         Self { program, log, values: Arc::new(Mutex::new(values)), warnings }
     }
 
@@ -80,10 +86,13 @@ impl Loaded {
         })?;
         let wanted = ignore_poison(new.values.lock()).clone();
         let keys: BTreeSet<&String> = values.keys().chain(wanted.keys()).collect();
-        let changed = keys.into_iter().filter(|key| values.get(*key) != wanted.get(*key)).cloned();
-        let (applied, refused): (Vec<_>, Vec<_>) = changed.partition(|key| self.program.is_live(key));
-        values.retain(|key, _| !self.program.is_live(key));
-        values.extend(wanted.into_iter().filter(|(key, _)| self.program.is_live(key)));
+        let has_changed = |key: &str| values.get(key) != wanted.get(key);
+        let changed: Vec<String> = keys.into_iter().filter(|key| has_changed(key)).cloned().collect();
+        let (applied, refused): (Vec<_>, Vec<_>) = changed.into_iter().partition(|key| {
+            self.program.is_live(key) && !key.split_once('.').is_some_and(|(list, _)| has_changed(list))
+        });
+        values.retain(|key, _| !applied.contains(key));
+        values.extend(wanted.into_iter().filter(|(key, _)| applied.contains(key)));
         log::change(&new.log, self.program.quiet);
         apply(rest);
         refused.iter().for_each(|key| tracing::warn!("{key} has changed, but {NEEDS_RESTART}"));
@@ -117,5 +126,17 @@ impl Loaded {
             tracing::warn!("cannot handle SIGHUP, so only a restart reads the settings again: {error}");
         }
         log::detach();
+    }
+}
+
+/// If `key` is `LIST.KEY`, moves its values out of the tables of that list, so that they are compared apart.
+fn separate(values: &mut Values, key: &str) {
+    let Some((list, inner)) = key.split_once('.') else { return };
+    let Some(Value::Array(tables)) = values.get_mut(list) else { return };
+    let take =
+        |(index, table): (usize, &mut Value)| Some((index.to_string(), table.as_table_mut()?.remove(inner)?));
+    let taken: Table = tables.iter_mut().enumerate().filter_map(take).collect();
+    if !taken.is_empty() {
+        values.insert(key.to_owned(), Value::Table(taken));
     }
 }

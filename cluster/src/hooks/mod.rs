@@ -191,14 +191,15 @@ impl Hooks {
         let fails = |error: &dyn std::fmt::Display| Unsuccessful::Fails(error.to_string());
         let mut json = serde_json::to_vec(notice).map_err(|error| fails(&error))?;
         json.push(b'\n');
-        let timeout_ms = hook.settings.timeout_ms;
+        let tuning = self.tuning.get();
+        let reloaded = tuning.hook_timeouts_ms.get(&hook.settings.name);
+        let timeout_ms = reloaded.copied().unwrap_or(hook.settings.timeout_ms);
         let time = Duration::from_millis(timeout_ms);
         let late = |_| Err(Unsuccessful::Fails(format!("it has not ended within {timeout_ms} ms")));
         let Some(endpoint) = &hook.endpoint else {
             let run = program::run(&hook.settings.command, notice, &json);
             return tokio::time::timeout(time, run).await.unwrap_or_else(late);
         };
-        let tuning = self.tuning.get();
         let attempt = self.breakers.admit("hook", &hook.settings.name, tuning.breaker);
         let attempt = attempt.map_err(|open| fails(&open))?;
         // The notice has an id, by which the endpoint recognises a repetition.

@@ -1,5 +1,6 @@
 //! The tables `[[hooks]]` of a node's settings, and their checks.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -59,7 +60,7 @@ pub enum OnError {
 }
 
 /// One hook.
-#[derive(Clone, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct HookSettings {
     /// Name, for messages and the log.
@@ -106,6 +107,14 @@ impl fmt::Debug for HookSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Hook({})", self.name)
     }
+}
+
+/// The timeouts of `wanted` by their names, if these hooks differ from the `running` ones in nothing else.
+/// Otherwise the sums of the timeouts were checked for other hooks than those that run.
+pub fn new_timeouts(running: &[HookSettings], wanted: &[HookSettings]) -> Option<BTreeMap<String, u64>> {
+    let rest = |hook: &HookSettings| HookSettings { timeout_ms: 0, ..hook.clone() };
+    let is_same = running.iter().map(rest).eq(wanted.iter().map(rest));
+    is_same.then(|| wanted.iter().map(|hook| (hook.name.clone(), hook.timeout_ms)).collect())
 }
 
 /// Notes everything that is wrong with the hooks.

@@ -48,6 +48,7 @@ pub static PROGRAM: Program = Program {
         "traces",
         "metrics.interval-ms",
         "metrics.device-vms",
+        "hooks.timeout-ms",
     ],
     tables: &[
         ("limits", Limits::NUMBERS),
@@ -268,7 +269,9 @@ impl Config {
     pub fn reload(&self) -> Result<Changes, Problems> {
         let read = || Options::clone(&self.options).complete().map(|new| (new.loaded.clone(), new));
         self.loaded.reload(read, |new: Self| {
-            self.tuning.set(new.tuning.get());
+            let hook_timeouts_ms = hooks::new_timeouts(&self.hooks, &new.hooks)
+                .unwrap_or_else(|| self.tuning.get().hook_timeouts_ms.clone());
+            self.tuning.set(Arc::new(Tuning { hook_timeouts_ms, ..Tuning::clone(&new.tuning.get()) }));
             self.traces.send_replace(TraceSettings::clone(&new.traces.borrow()));
             self.metrics.send_if_modified(|metrics| {
                 let wanted = MetricsSettings { listen: metrics.listen, ..*new.metrics.borrow() };
@@ -313,8 +316,17 @@ impl Options {
         let labels = labels(&mut reading, &self.labels);
         let Self { resolvers, limits, timeouts, rate_limits, retention, retry, breaker, registries, .. } =
             self;
-        let tuning =
-            Tuning { resolvers, limits, timeouts, rate_limits, retention, retry, breaker, registries };
+        let tuning = Tuning {
+            resolvers,
+            limits,
+            timeouts,
+            rate_limits,
+            retention,
+            retry,
+            breaker,
+            registries,
+            hook_timeouts_ms: BTreeMap::new(),
+        };
         Ok(Config {
             state: self.state.unwrap_or_else(|| "/var/lib/blixard/node".into()),
             agent: self.agent.unwrap_or_else(|| "/run/blixard/agent.sock".into()),

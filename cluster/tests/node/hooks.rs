@@ -130,6 +130,30 @@ fn hooks_run_in_their_order_up_to_the_first_veto() {
     );
 }
 
+#[test]
+fn a_reload_changes_the_timeout_of_a_hook_unless_the_hooks_change_otherwise() {
+    let folder = Folder::new();
+    let slow = |more: &str| hook("slow", "'before-create'", "exec sleep 20", more);
+    let (node, _agent) = folder.node(&slow("timeout-ms = 50"));
+    let reload = |more: &str| {
+        folder.write("node.toml", &slow(more));
+        node.ask("POST", "/v1/config:reload", &[], b"").json()
+    };
+    let assert_timeout = |ms: u32| {
+        let text = node.post(VMS, &create(1, "web")).text();
+        assert!(text.contains(&format!("within {ms} ms")), "{text}");
+    };
+    assert_timeout(50);
+    assert_eq!(reload("timeout-ms = 60")["applied"], json!(["hooks.timeout-ms"]));
+    assert_timeout(60);
+    let refused = reload("timeout-ms = 70\norder = 1")["refused"].clone();
+    assert_eq!(
+        [&refused[0]["setting"], &refused[1]["setting"]],
+        [&json!("hooks"), &json!("hooks.timeout-ms")]
+    );
+    assert_timeout(60);
+}
+
 /// A hook that refuses the label `tier=free` for VMs with two vCPUs.
 fn free_vms_are_small() -> String {
     let script = "tee -a DIR/notices | grep -E \"vcpus.:2,.*tier.:.free\" >/dev/null || exit 0; echo too large; exit 1";
