@@ -13,6 +13,7 @@
 //! type. [`table!`] defines a table of numbers with their defaults and ranges.
 #![forbid(unsafe_code)]
 
+mod layers;
 mod loaded;
 pub mod log;
 mod options;

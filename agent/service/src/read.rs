@@ -11,7 +11,8 @@ use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 use toml::{Table, Value};
 
-use crate::log::{self, LogSettings};
+use crate::layers::Layers;
+use crate::log::LogSettings;
 use crate::shape::{self, Kind};
 use crate::{Loaded, Problem, Problems, Program};
 
@@ -24,8 +25,7 @@ const PROBLEMS_MAX: usize = 200;
 pub struct Reading {
     program: &'static Program,
     file: Option<String>,
-    /// The variables that have set something, by the keys of their settings.
-    variables: BTreeMap<String, String>,
+    layers: Layers,
     /// The values from the file and the variables, by their keys.
     values: BTreeMap<String, Value>,
     problems: Vec<Problem>,
@@ -62,7 +62,7 @@ impl Program {
         let mut reading = Reading {
             program: self,
             file: file.map(|path| path.display().to_string()),
-            variables: BTreeMap::new(),
+            layers: Layers::default(),
             values: BTreeMap::new(),
             problems: Vec::new(),
             warnings: Vec::new(),
@@ -71,11 +71,15 @@ impl Program {
             reading.problems.push(*problem);
             None
         });
-        let (mut table, settings) = (table.unwrap_or_default(), shape::settings::<T>());
-        reading.add_variables(&mut table, &settings, variables);
-        flatten("", &table, &mut reading.values);
-        reading.check_numbers(&mut table);
-        (reading.decode(Value::Table(table), &settings), reading)
+        let (table, settings) = (table.unwrap_or_default(), shape::settings::<T>());
+        let mut all = Value::Table(Table::new());
+        match Layers::merge(self, &settings, &table, variables, &mut reading.warnings) {
+            Ok(merged) => (reading.layers, all) = merged,
+            Err(error) => reading.wrong_table("settings", &error.to_string(), "a file in TOML"),
+        }
+        flatten("", &all, &mut reading.values);
+        reading.check_numbers(&mut all);
+        (reading.decode(all, &settings), reading)
     }
 }
 
@@ -146,11 +150,7 @@ impl Reading {
     }
 
     fn origin(&self, field: &str) -> Option<String> {
-        let is_within = |key: &str| {
-            field.strip_prefix(key).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
-        };
-        let variable = self.variables.iter().find(|(key, _)| is_within(key));
-        variable.map(|(_, name)| name).or(self.file.as_ref()).cloned()
+        self.layers.variable(field).or(self.file.as_deref()).map(str::to_owned)
     }
 
     fn refuse(&mut self, field: &str, value: Option<&Value>, reason: &str, allowed: &str) {
@@ -158,37 +158,7 @@ impl Reading {
         self.problems.push(Problem { origin: self.origin(field), ..problem });
     }
 
-    fn add_variables(
-        &mut self,
-        table: &mut Table,
-        settings: &[(String, Kind)],
-        mut variables: BTreeMap<String, String>,
-    ) {
-        variables.retain(|_, text| !text.is_empty());
-        // This variable may be meant for another program, so a value that does not fit is no error.
-        if let Some(level) = variables.get(self.program.log_variable).filter(|level| log::is_level(level)) {
-            insert(table, "log.level", Value::String(level.clone()));
-            self.variables.insert("log.level".into(), self.program.log_variable.into());
-        } else if variables.contains_key(self.program.log_variable) {
-            let name = self.program.log_variable;
-            self.warnings.push(format!("the variable {name} is not a level and is ignored"));
-        }
-        for (key, kind) in settings {
-            if let Some((name, text)) = variables.remove_entry(&self.program.variable(key)) {
-                if matches!(kind, Kind::List) && table.contains_key(key.as_str()) {
-                    self.warnings.push(format!("the variable {name} replaces the list {key} of the file"));
-                }
-                insert(table, key, from_text(&text, *kind));
-                self.variables.insert(key.clone(), name);
-            }
-        }
-        // Kubernetes, for example, sets variables that begin with the name of a service.
-        let unknown = variables.keys().filter(|name| name.starts_with(self.program.prefix));
-        self.warnings
-            .extend(unknown.map(|name| format!("the variable {name} is not a setting and is ignored")));
-    }
-
-    fn check_numbers(&mut self, table: &mut Table) {
+    fn check_numbers(&mut self, all: &mut Value) {
         for (key, number) in self.program.numbers() {
             let Some(value) = self.values.get(&key).cloned() else { continue };
             let reason = match value.as_integer() {
@@ -198,7 +168,11 @@ impl Reading {
                 Some(_) => continue,
             };
             self.refuse(&key, Some(&value), reason, &number.allowed());
-            insert(table, &key, Value::Integer(number.default.into()));
+            if let Some((table, name)) = key.split_once('.')
+                && let Some(Value::Table(table)) = all.get_mut(table)
+            {
+                table.remove(name);
+            }
         }
     }
 
@@ -276,35 +250,10 @@ fn parse(path: &Path) -> Result<Table, Box<Problem>> {
     })
 }
 
-/// The value of a variable. One that does not fit stays text, and is refused like text in the file.
-fn from_text(text: &str, kind: Kind) -> Value {
-    let plain = |text: &str| Value::String(text.to_owned());
-    match kind {
-        Kind::Text | Kind::Choice(_) => plain(text),
-        Kind::Any if !text.starts_with(['[', '{']) => plain(text),
-        Kind::List if !text.starts_with('[') || text.parse::<Value>().is_err() => {
-            Value::Array(text.split(',').map(str::trim).filter(|one| !one.is_empty()).map(plain).collect())
-        }
-        Kind::Switch if text == "0" || text == "1" => Value::Boolean(text == "1"),
-        _ => text.parse().unwrap_or_else(|_| plain(text)),
-    }
-}
-
-/// Sets the value of a key with dots.
-fn insert(table: &mut Table, key: &str, value: Value) {
-    let Some((first, rest)) = key.split_once('.') else {
-        table.insert(key.to_owned(), value);
-        return;
-    };
-    if let Value::Table(inner) = table.entry(first).or_insert_with(|| Value::Table(Table::new())) {
-        insert(inner, rest, value);
-    }
-}
-
-fn flatten(prefix: &str, table: &Table, values: &mut BTreeMap<String, Value>) {
-    for (key, value) in table {
+fn flatten(prefix: &str, table: &Value, values: &mut BTreeMap<String, Value>) {
+    for (key, value) in table.as_table().into_iter().flatten() {
         match value {
-            Value::Table(inner) => flatten(&format!("{prefix}{key}."), inner, values),
+            Value::Table(_) => flatten(&format!("{prefix}{key}."), value, values),
             value => drop(values.insert(format!("{prefix}{key}"), value.clone())),
         }
     }
