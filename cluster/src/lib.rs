@@ -40,6 +40,7 @@ pub mod raft;
 mod resilience;
 mod schedule;
 pub mod scheduler;
+mod setting_rules;
 pub mod state;
 mod subnet;
 mod telemetry;

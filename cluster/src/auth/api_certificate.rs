@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
 
-use blixard_service::Reading;
 use blixard_vmm_api::locks::ignore_poison;
+use garde::Validate;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -19,15 +19,19 @@ use super::AuthError;
 use super::authority::any_node_name;
 use super::tls::PEER;
 use crate::errors::chain;
+use crate::setting_rules::{require, wrong_table};
 
 /// Most further names.
 const NAMES_MAX: usize = 64;
 
 /// The table `[tls]` of a node's settings.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, Validate)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+#[garde(allow_unvalidated)]
+#[garde(custom(has_usable_files))]
 pub struct Settings {
     /// Host names and addresses by which clients reach the node, besides its name and address.
+    #[garde(inner(custom(is_host)), custom(are_few))]
     pub names: Vec<String>,
     /// A file with a certificate of another authority and its chain, PEM.
     pub certificate: Option<PathBuf>,
@@ -35,29 +39,29 @@ pub struct Settings {
     pub key: Option<PathBuf>,
 }
 
-impl Settings {
-    /// Notes what is wrong. The files count too, so that a node is not restarted with some that it refuses.
-    pub fn check(&self, reading: &mut Reading) {
-        let is_name = |name: &str| ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok();
-        for name in self.names.iter().filter(|name| !is_name(name)) {
-            reading.wrong("tls.names", name, "is not a name", "host names and addresses, without a port");
-        }
-        if self.names.len() > NAMES_MAX {
-            reading.wrong("tls.names", self.names.len(), "are too many", &format!("at most {NAMES_MAX}"));
-        }
-        let problem = match (&self.certificate, &self.key) {
-            (None, None) => None,
-            (Some(certificate), Some(key)) => {
-                let texts = read(certificate, key).map_err(|error| chain(&error));
-                texts.and_then(|(chain, key)| ApiCertificate::default().replace(&chain, &key)).err()
-            }
-            _ => Some("certificate and key are only possible together".to_owned()),
-        };
-        if let Some(problem) = problem {
-            reading.wrong_table("tls", &problem, "files with a certificate and its key, in PEM");
-        }
-    }
+fn is_host<C>(name: &str, _: &C) -> garde::Result {
+    let is_name = ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok();
+    require(is_name, name, "is not a name", "host names and addresses, without a port")
+}
 
+fn are_few<C>(names: &[String], _: &C) -> garde::Result {
+    require(names.len() <= NAMES_MAX, names.len(), "are too many", &format!("at most {NAMES_MAX}"))
+}
+
+/// The files are read, so that a node is not restarted with some that it refuses.
+fn has_usable_files<C>(settings: &Settings, _: &C) -> garde::Result {
+    let result = match (&settings.certificate, &settings.key) {
+        (None, None) => Ok(()),
+        (Some(certificate), Some(key)) => {
+            let texts = read(certificate, key).map_err(|error| chain(&error));
+            texts.and_then(|(chain, key)| ApiCertificate::default().replace(&chain, &key))
+        }
+        _ => Err("certificate and key are only possible together".to_owned()),
+    };
+    result.map_err(|reason| wrong_table(&reason, "files with a certificate and its key, in PEM"))
+}
+
+impl Settings {
     /// The names in the certificate of a node with this name and address.
     pub fn names_of(&self, node: &str, address: IpAddr) -> Vec<String> {
         let own = [address.to_canonical().to_string(), node.to_owned()];

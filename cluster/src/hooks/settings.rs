@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::ptr;
 
-use blixard_service::Reading;
+use garde::Validate;
 use serde::{Deserialize, Serialize};
 
 use super::http::Endpoint;
+use crate::setting_rules::{is_name, require, require_table, within, wrong_table};
 
 /// Maximum number of hooks.
 const HOOKS_MAX: usize = 32;
@@ -59,27 +61,36 @@ pub enum OnError {
     Allow,
 }
 
-/// One hook.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+/// One hook. Its rules get the list that contains it.
+#[derive(Clone, PartialEq, Eq, Deserialize, Validate)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+#[garde(allow_unvalidated)]
+#[garde(context(Vec<HookSettings>))]
+#[garde(custom(has_one_target))]
 pub struct HookSettings {
     /// Name, for messages and the log.
+    #[garde(custom(is_own_name(self)))]
     pub name: String,
     /// When it runs.
+    #[garde(custom(has_event))]
     pub on: Vec<Event>,
     /// Program and arguments.
+    #[garde(if(cond = self.url.is_none(), custom(is_program), custom(has_no_files(self))))]
     pub command: Vec<String>,
     /// URL that gets a POST request.
+    #[garde(inner(if(cond = self.command.is_empty(), custom(is_endpoint(self)))))]
     pub url: Option<String>,
     /// File with a bearer token for the URL.
     pub token_file: Option<PathBuf>,
     /// File with the certificate authorities of the URL, instead of those of the host.
     pub ca_file: Option<PathBuf>,
     /// It runs only for these projects. Empty: for all.
+    #[garde(inner(custom(is_name)))]
     pub projects: Vec<String>,
     /// Hooks with lower numbers run first.
     pub order: i32,
     /// Longest time of one run, with all tries.
+    #[garde(custom(within(TIMEOUTS_MS)))]
     pub timeout_ms: u64,
     /// See [`OnError`].
     pub on_error: OnError,
@@ -117,62 +128,50 @@ pub fn new_timeouts(running: &[HookSettings], wanted: &[HookSettings]) -> Option
     is_same.then(|| wanted.iter().map(|hook| (hook.name.clone(), hook.timeout_ms)).collect())
 }
 
-/// Notes everything that is wrong with the hooks.
-pub fn check(hooks: &[HookSettings], reading: &mut Reading) {
-    if hooks.len() > HOOKS_MAX {
-        reading.wrong_table("hooks", "are too many", &format!("at most {HOOKS_MAX}"));
-    }
-    for (index, hook) in hooks.iter().enumerate() {
-        let field = |key: &str| format!("hooks[{index}].{key}");
-        if let Err(form) = blixard_api::check_name(&hook.name, false) {
-            reading.wrong(&field("name"), &hook.name, "is not a name", &form);
-        } else if hooks.iter().take(index).any(|other| other.name == hook.name) {
-            reading.wrong(&field("name"), &hook.name, "is the name of an earlier hook", "a name of its own");
-        }
-        if hook.on.is_empty() {
-            let all =
-                "a list of before-create, after-start, before-stop, after-stop, before-delete, on-failure";
-            reading.wrong_table(&field("on"), "names no event", all);
-        }
-        for project in &hook.projects {
-            if let Err(form) = blixard_api::check_name(project, false) {
-                reading.wrong(&field("projects"), project, "is not a name", &form);
-            }
-        }
-        reading.within(&field("timeout-ms"), hook.timeout_ms, &TIMEOUTS_MS);
-        match (hook.command.first(), &hook.url) {
-            (Some(program), None) => {
-                if !Path::new(program).is_absolute() || !Path::new(program).is_file() {
-                    reading.wrong(
-                        &field("command"),
-                        program,
-                        "is not a file",
-                        "the absolute path of a program",
-                    );
-                }
-                if hook.token_file.is_some() || hook.ca_file.is_some() {
-                    reading.wrong_table(
-                        &field("command"),
-                        "has token-file or ca-file",
-                        "these only with url",
-                    );
-                }
-            }
-            (None, Some(url)) => {
-                if let Err(reason) = Endpoint::new(url, hook) {
-                    reading.wrong_table(&field("url"), &reason, "http://HOST/PATH or https://HOST/PATH");
-                }
-            }
-            _ => reading.wrong_table(&format!("hooks[{index}]"), "needs one target", "either command or url"),
-        }
-    }
-    for event in [Event::BeforeCreate, Event::BeforeStop, Event::BeforeDelete] {
+/// The number of hooks is limited.
+pub fn are_few<C>(hooks: &[HookSettings], _: &C) -> garde::Result {
+    require_table(hooks.len() <= HOOKS_MAX, "are too many", &format!("at most {HOOKS_MAX}"))
+}
+
+/// The hooks of this event must end while a client still waits.
+pub fn end_in_time<C>(event: Event) -> impl FnOnce(&[HookSettings], &C) -> garde::Result {
+    move |hooks, _| {
         let timeouts = hooks.iter().filter(|hook| hook.on.contains(&event)).map(|hook| hook.timeout_ms);
         let sum = timeouts.fold(0, u64::saturating_add);
-        if sum > BEFORE_MS_MAX {
-            let reason =
-                format!("the timeouts for {event} are {sum} ms together, and a request waits for them");
-            reading.wrong_table("hooks", &reason, &format!("at most {BEFORE_MS_MAX} ms"));
-        }
+        let reason = format!("the timeouts for {event} are {sum} ms together, and a request waits for them");
+        require_table(sum <= BEFORE_MS_MAX, &reason, &format!("at most {BEFORE_MS_MAX} ms"))
     }
+}
+
+fn is_own_name(hook: &HookSettings) -> impl FnOnce(&str, &[HookSettings]) -> garde::Result {
+    move |name, all| {
+        is_name(name, &())?;
+        let is_first = all.iter().find(|other| other.name == name).is_some_and(|first| ptr::eq(first, hook));
+        require(is_first, name, "is the name of an earlier hook", "a name of its own")
+    }
+}
+
+fn has_event<C>(on: &[Event], _: &C) -> garde::Result {
+    let all = "a list of before-create, after-start, before-stop, after-stop, before-delete, on-failure";
+    require_table(!on.is_empty(), "names no event", all)
+}
+
+fn has_one_target<C>(hook: &HookSettings, _: &C) -> garde::Result {
+    require_table(hook.command.is_empty() == hook.url.is_some(), "needs one target", "either command or url")
+}
+
+fn is_program<C>(command: &[String], _: &C) -> garde::Result {
+    let Some(program) = command.first() else { return Ok(()) };
+    let is_file = Path::new(program).is_absolute() && Path::new(program).is_file();
+    require(is_file, program, "is not a file", "the absolute path of a program")
+}
+
+fn has_no_files<C>(hook: &HookSettings) -> impl FnOnce(&[String], &C) -> garde::Result {
+    let holds = hook.command.is_empty() || (hook.token_file.is_none() && hook.ca_file.is_none());
+    move |_, _| require_table(holds, "has token-file or ca-file", "these only with url")
+}
+
+fn is_endpoint<C>(hook: &HookSettings) -> impl FnOnce(&str, &C) -> garde::Result {
+    let allowed = "http://HOST/PATH or https://HOST/PATH";
+    move |url, _| Endpoint::new(url, hook).map(drop).map_err(|reason| wrong_table(&reason, allowed))
 }

@@ -1,5 +1,7 @@
 //! Settings of a node: from the command line, then from variables, then from a file, then defaults.
 
+mod checks;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -8,17 +10,19 @@ use std::sync::Arc;
 
 use blixard_api::token::JoinToken;
 use blixard_netd_api::Subnet;
-use blixard_registry::{Registries, Settings};
+use blixard_registry::Settings;
 use blixard_service::log::LogSettings;
 use blixard_service::{Changes, Loaded, Problems, Program, Reading};
-use blixard_vmm_api::names::SERVERS_MAX;
 use clap::Parser;
+use garde::Validate;
 use serde::Deserialize;
 
+use self::checks::parses;
 use crate::auth::local::Entry;
-use crate::hooks::settings::{self as hooks, HookSettings};
+use crate::hooks::settings::{self as hooks, Event, HookSettings};
 use crate::raft::ELECTION_TIMEOUT_MS;
 use crate::resilience::{BreakerSettings, Retry};
+use crate::setting_rules::{has_own_port, is_name, within};
 use crate::state::records::{LEASE_MS, LEASES_MS};
 use crate::telemetry::settings::{MetricsSettings, TraceSettings};
 use crate::tuning::{Limits, Live, RateLimits, Retention, Timeouts, Tuning};
@@ -62,9 +66,10 @@ pub static PROGRAM: Program = Program {
 
 /// The cluster process of a Blixard node. It needs no privileges: the agent on the same host does
 /// all privileged work.
-#[derive(Debug, Clone, Default, Parser, Deserialize)]
+#[derive(Debug, Clone, Default, Parser, Deserialize, Validate)]
 #[command(name = "blixard-node", version)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
+#[garde(allow_unvalidated)]
 pub struct Options {
     /// Folder for the log, the state and images [default: /var/lib/blixard/node]
     #[arg(long, value_name = "DIR")]
@@ -78,12 +83,16 @@ pub struct Options {
     /// Mode of the API's socket, octal; everyone who can connect has all rights, unless socket-access in the
     /// file limits them [default: 0660]
     #[arg(long, value_name = "MODE")]
+    #[garde(inner(custom(parses(checks::mode))))]
     pub socket_mode: Option<String>,
     /// Group of the API's socket [default: that of the process]
     #[arg(long, value_name = "GROUP")]
+    #[garde(inner(custom(checks::is_group)))]
     pub socket_group: Option<String>,
     /// Also serve the API at this TCP address of this host; all users of the host then have all rights
     #[arg(long, value_name = "127.0.0.1:PORT")]
+    #[garde(inner(custom(checks::is_loopback), custom(has_own_port(self.ports(None)))))]
+    #[garde(inner(if(cond = !self.socket_access.is_empty(), custom(checks::gives_all_rights))))]
     pub listen: Option<SocketAddr>,
     /// Address at which other nodes, and users with a token, reach this node over TLS
     #[arg(long, value_name = "ADDRESS:PORT")]
@@ -93,10 +102,13 @@ pub struct Options {
     pub bind: Option<SocketAddr>,
     /// Join the cluster of this token at the first start; needs --address
     #[arg(long, value_name = "TOKEN", env = "BLIXARD_JOIN", hide_env_values = true)]
+    #[garde(inner(custom(parses(checks::token))))]
+    #[garde(inner(if(cond = self.address.is_none(), custom(checks::needs_address))))]
     pub join: Option<String>,
     /// Label for the location of this node, for example zone=a or rack=7
     #[arg(long = "label", value_name = "KEY=VALUE")]
     #[serde(default)]
+    #[garde(inner(custom(parses(checks::label))))]
     pub labels: Vec<String>,
     /// After the loss of a majority of the voters: make this node the only voter, and exit; the node must
     /// not be running
@@ -105,6 +117,7 @@ pub struct Options {
     pub force_new_cluster: bool,
     /// Name of this node [default: the host's name]
     #[arg(long, value_name = "NAME")]
+    #[garde(inner(custom(is_name)))]
     pub name: Option<String>,
     /// Program that becomes PID 1 of guests [default: blixard-init beside this program]
     #[arg(long, value_name = "PATH")]
@@ -113,13 +126,16 @@ pub struct Options {
     /// local one forwards to]
     #[arg(long = "resolver", value_name = "ADDRESS")]
     #[serde(default)]
+    #[garde(custom(checks::are_few))]
     pub resolvers: Vec<IpAddr>,
     /// Gateway and prefix of the default network, used when the cluster is created [default: 10.77.0.1/16, or
     /// another one if this host uses these addresses]
     #[arg(long, value_name = "ADDRESS/BITS")]
+    #[garde(inner(custom(parses(checks::subnet_v4))))]
     pub network_v4: Option<String>,
     /// The same for IPv6 [default: a random unique local prefix]
     #[arg(long, value_name = "ADDRESS/BITS")]
+    #[garde(inner(custom(parses(checks::subnet_v6))))]
     pub network_v6: Option<String>,
     /// Take a snapshot and cut the log after this many entries [default: 5000]
     #[arg(long, value_name = "ENTRIES")]
@@ -128,11 +144,13 @@ pub struct Options {
     /// wait up to 40 % longer. The leader sends three to four times as often. Use more where hosts or the
     /// network between them are slow, and the same on all nodes [default: 250]
     #[arg(long, value_name = "MS")]
+    #[garde(inner(custom(within(ELECTION_TIMEOUTS_MS))))]
     pub election_timeout: Option<u64>,
     /// Time in milliseconds for which a host that hears from no majority of the voters continues to run VMs
     /// that may be started elsewhere; used when the cluster is created. If a node takes longer to restart,
     /// its VMs move, so use more where nodes restart slowly [default: 5000]
     #[arg(long, value_name = "MS")]
+    #[garde(inner(custom(within(LEASES_MS))))]
     pub lease: Option<u64>,
     /// The log.
     #[command(flatten)]
@@ -169,6 +187,8 @@ pub struct Options {
     /// The tables `[[hooks]]`.
     #[arg(skip)]
     #[serde(default)]
+    #[garde(dive(self.hooks), custom(hooks::are_few), custom(hooks::end_in_time(Event::BeforeCreate)))]
+    #[garde(custom(hooks::end_in_time(Event::BeforeStop)), custom(hooks::end_in_time(Event::BeforeDelete)))]
     pub hooks: Vec<HookSettings>,
     /// How images are pulled. Only the file can set it.
     #[arg(skip)]
@@ -177,14 +197,17 @@ pub struct Options {
     /// The certificate for clients such as curl. Only the file can set it.
     #[arg(skip)]
     #[serde(default)]
+    #[garde(dive)]
     pub tls: crate::auth::api_certificate::Settings,
     /// The table `[metrics]`.
     #[arg(skip)]
     #[serde(default)]
+    #[garde(dive(self.ports(self.listen)))]
     pub metrics: MetricsSettings,
     /// The table `[traces]`.
     #[arg(skip)]
     #[serde(default)]
+    #[garde(dive)]
     pub traces: TraceSettings,
     /// File with the same settings and more, in TOML. Variables such as BLIXARD_NODE_LOG_LEVEL override it
     #[arg(long, value_name = "FILE")]
@@ -292,28 +315,8 @@ impl Options {
         self.note_overrides(&mut reading);
         let log = std::mem::take(&mut file.log);
         self = self.or(file);
+        let name = self.name.get_or_insert_with(host_name).clone();
         self.check(&mut reading);
-        let mode = self.socket_mode.as_deref().unwrap_or("0660");
-        let socket_mode = u32::from_str_radix(mode, 8).ok().filter(|m| *m <= 0o777).unwrap_or_else(|| {
-            reading.wrong("socket-mode", mode, "is not a mode", "an octal number up to 0777");
-            0
-        });
-        let name = self.name.unwrap_or_else(host_name);
-        if let Err(form) = blixard_api::check_name(&name, false) {
-            reading.wrong("name", &name, "is not a name", &form);
-        }
-        let join = self.join.and_then(|text| {
-            let allowed = "what `blixard cluster token create` prints";
-            let token = text.parse::<JoinToken>();
-            token.map_err(|error| reading.wrong("join", &text, &error.to_string(), allowed)).ok()
-        });
-        let network_v4 = self.network_v4.and_then(|text| subnet(&mut reading, "network-v4", &text, true));
-        let network_v6 = self.network_v6.and_then(|text| subnet(&mut reading, "network-v6", &text, false));
-        let election = self.election_timeout.unwrap_or(ELECTION_TIMEOUT_MS);
-        reading.within("election-timeout", election, &ELECTION_TIMEOUTS_MS);
-        let lease_ms = self.lease.unwrap_or(LEASE_MS);
-        reading.within("lease", lease_ms, &LEASES_MS);
-        let labels = labels(&mut reading, &self.labels);
         let Self { resolvers, limits, timeouts, rate_limits, retention, retry, breaker, registries, .. } =
             self;
         let tuning = Tuning {
@@ -327,28 +330,29 @@ impl Options {
             registries,
             hook_timeouts_ms: BTreeMap::new(),
         };
+        // The check has noted the texts that cannot be parsed, so `finish` fails for them.
         Ok(Config {
             state: self.state.unwrap_or_else(|| "/var/lib/blixard/node".into()),
             agent: self.agent.unwrap_or_else(|| "/run/blixard/agent.sock".into()),
             socket: self.socket.unwrap_or_else(|| "/run/blixard/node.sock".into()),
-            socket_mode,
+            socket_mode: self.socket_mode.and_then(|text| checks::mode(&text).ok()).unwrap_or(0o660),
             socket_group: self.socket_group,
             socket_access: self.socket_access.into(),
             listen: self.listen,
             address: self.address.map(|address| (address, self.bind.unwrap_or(address))),
-            join,
-            labels,
+            join: self.join.and_then(|text| checks::token(&text).ok()),
+            labels: self.labels.iter().filter_map(|text| checks::label(text).ok()).collect(),
             force_new_cluster: self.force_new_cluster,
             name,
             init: self.init.unwrap_or_else(beside_us),
             tuning: Live::new(tuning),
             loaded: reading.finish(self.log, log)?,
             options,
-            network_v4,
-            network_v6,
+            network_v4: self.network_v4.and_then(|text| checks::subnet_v4(&text).ok()),
+            network_v6: self.network_v6.and_then(|text| checks::subnet_v6(&text).ok()),
             snapshot_after: self.snapshot_after.unwrap_or(5000).max(SNAPSHOT_AFTER_MIN),
-            election_timeout_ms: election,
-            lease_ms,
+            election_timeout_ms: self.election_timeout.unwrap_or(ELECTION_TIMEOUT_MS),
+            lease_ms: self.lease.unwrap_or(LEASE_MS),
             hooks: self.hooks,
             tls: self.tls,
             metrics: watch::Sender::new(self.metrics),
@@ -379,81 +383,6 @@ impl Options {
             ("lease", self.lease.is_some()),
         ];
         given.into_iter().filter(|(_, given)| *given).for_each(|(key, _)| reading.overridden(key));
-    }
-
-    /// Checks the settings that are used as they are.
-    fn check(&self, reading: &mut Reading) {
-        hooks::check(&self.hooks, reading);
-        self.check_addresses(reading);
-        if self.snapshot_after.is_some_and(|entries| entries < SNAPSHOT_AFTER_MIN) {
-            reading.warn(format!("snapshot-after is too small, so {SNAPSHOT_AFTER_MIN} is used"));
-        }
-        if let Some(listen) = self.listen {
-            if !self.socket_access.is_empty() {
-                let reason = "would give every user of this host all rights";
-                reading.wrong("listen", listen, reason, "either listen or socket-access");
-            }
-            if !listen.ip().is_loopback() {
-                let reason = "is not a loopback address, and this socket has no transport security";
-                reading.wrong("listen", listen, reason, "127.0.0.1:PORT or [::1]:PORT");
-            }
-        }
-        if let Some(group) = &self.socket_group
-            && matches!(nix::unistd::Group::from_name(group), Ok(None))
-        {
-            reading.wrong("socket-group", group, "there is no such group", "a group of this host");
-        }
-        if self.resolvers.len() > SERVERS_MAX {
-            let all: Vec<_> = self.resolvers.iter().map(IpAddr::to_string).collect();
-            reading.wrong("resolvers", all.join(", "), "are too many", &format!("at most {SERVERS_MAX}"));
-        }
-        if self.join.is_some() && self.address.is_none() {
-            let reason = "needs --address, so that other nodes can reach this one";
-            reading.wrong("join", "", reason, "join together with address");
-        }
-        self.tls.check(reading);
-        self.metrics.check(reading);
-        self.traces.check(reading);
-        for (key, time) in [
-            ("registries.answer-timeout-ms", self.registries.answer_timeout_ms),
-            ("registries.layer-timeout-ms", self.registries.layer_timeout_ms),
-        ] {
-            if let Some(time) = time {
-                reading.within(key, time, &REGISTRY_TIMEOUTS_MS);
-            }
-        }
-        if reading.has_table("registries")
-            && let Err(error) = Registries::new(&self.registries)
-        {
-            let allowed = "URLs of mirrors and proxies, and files with certificates in PEM";
-            reading.wrong_table("registries", &error.to_string(), allowed);
-        }
-    }
-
-    /// Some wrong addresses cause only a warning, because earlier releases accept them.
-    fn check_addresses(&self, reading: &mut Reading) {
-        if self.bind.is_some() && self.address.is_none() {
-            reading.warn("bind is ignored, because address is not set");
-        }
-        if let Some(address) = self.address.filter(|one| one.ip().is_unspecified() || one.port() == 0) {
-            reading.warn(format!("address is {address}, which other nodes cannot reach; use it as bind"));
-        }
-        let tls = self.address.map(|address| self.bind.unwrap_or(address));
-        let mut taken: Vec<(&str, SocketAddr)> = Vec::new();
-        for (key, address) in
-            [("address", tls), ("listen", self.listen), ("metrics.listen", self.metrics.listen)]
-        {
-            let Some(address) = address.filter(|address| address.port() != 0) else { continue };
-            let overlaps = |other: SocketAddr| {
-                let is_any = address.ip().is_unspecified() || other.ip().is_unspecified();
-                other == address
-                    || (is_any && other.port() == address.port() && other.is_ipv4() == address.is_ipv4())
-            };
-            if let Some((first, _)) = taken.iter().find(|(_, other)| overlaps(*other)) {
-                reading.wrong(key, address, &format!("has the same port as {first}"), "a port of its own");
-            }
-            taken.push((key, address));
-        }
     }
 
     fn or(self, file: Self) -> Self {
@@ -494,38 +423,6 @@ impl Options {
             config: None,
         }
     }
-}
-
-fn labels(reading: &mut Reading, texts: &[String]) -> BTreeMap<String, String> {
-    let form = "KEY=VALUE, each with at most 63 letters, digits, hyphens, dots and underscores";
-    let plain = |text: &str| {
-        (1..=63).contains(&text.len())
-            && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
-    };
-    let pair = |text: &String| {
-        let pair = text.split_once('=').filter(|(key, value)| plain(key) && plain(value));
-        if pair.is_none() {
-            reading.wrong("labels", text, "is not a label", form);
-        }
-        pair.map(|(key, value)| (key.to_owned(), value.to_owned()))
-    };
-    texts.iter().filter_map(pair).collect()
-}
-
-fn subnet(reading: &mut Reading, setting: &str, text: &str, v4: bool) -> Option<Subnet> {
-    let (bits, form) = if v4 {
-        (8..=30, "a gateway and 8 to 30 bits, for example 10.77.0.1/16")
-    } else {
-        (48..=104, "a gateway and 48 to 104 bits, for example fd62:1::1/64")
-    };
-    let parsed = text.split_once('/').and_then(|(gateway, prefix)| {
-        let subnet = Subnet { gateway: gateway.parse().ok()?, prefix: prefix.parse().ok()? };
-        (subnet.gateway.is_ipv4() == v4 && bits.contains(&subnet.prefix)).then_some(subnet)
-    });
-    if parsed.is_none() {
-        reading.wrong(setting, text, "is not a possible network", form);
-    }
-    parsed
 }
 
 /// Returns the host's name in the form of a node's name: its first part, in lower case.

@@ -6,12 +6,14 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use blixard_service::Reading;
+use garde::Validate;
 use hyper::Uri;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::Deserialize;
+
+use crate::setting_rules::{Ports, has_own_port, require_table, within, wrong};
 
 /// The allowed values of `metrics.interval-ms`.
 pub const INTERVALS_MS: RangeInclusive<u64> = 100..=3_600_000;
@@ -23,14 +25,18 @@ pub const SAMPLE_RATIOS: RangeInclusive<f64> = 0.0..=1.0;
 pub const EXPORT_TIMEOUTS_MS: RangeInclusive<u64> = 100..=120_000;
 
 /// Where metrics are served, and how VMs are read for them.
-#[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Deserialize, Validate)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+#[garde(context(Ports as taken))]
 pub struct MetricsSettings {
     /// An address that serves only `/metrics` and health probes, without TLS and without a token.
+    #[garde(inner(custom(has_own_port(*taken))))]
     pub listen: Option<SocketAddr>,
     /// Time between two readings of the host and its VMs, in milliseconds.
+    #[garde(custom(within(INTERVALS_MS)))]
     pub interval_ms: u64,
     /// Most VMs whose devices have metrics.
+    #[garde(custom(within(DEVICE_VMS)))]
     pub device_vms: u64,
 }
 
@@ -41,18 +47,23 @@ impl Default for MetricsSettings {
 }
 
 /// Where traces are sent.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Validate)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct TraceSettings {
     /// URL of a collector that takes OTLP over HTTP. Without it no trace is recorded.
+    #[garde(inner(custom(is_collector(self))))]
     pub endpoint: Option<String>,
     /// Headers of each request to the collector.
+    #[garde(custom(are_headers))]
     pub headers: Headers,
     /// Files with further certificate authorities (PEM).
+    #[garde(inner(custom(has_authorities)))]
     pub ca_files: Vec<PathBuf>,
     /// The share of requests without a `traceparent` that are traced.
+    #[garde(custom(within(SAMPLE_RATIOS)))]
     pub sample_ratio: f64,
     /// Longest time for one request to the collector, in milliseconds.
+    #[garde(custom(within(EXPORT_TIMEOUTS_MS)))]
     pub timeout_ms: u64,
 }
 
@@ -87,34 +98,23 @@ fn header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
     Some((name.parse().ok()?, value))
 }
 
-impl MetricsSettings {
-    /// Notes all wrong values.
-    pub fn check(&self, reading: &mut Reading) {
-        reading.within("metrics.interval-ms", self.interval_ms, &INTERVALS_MS);
-        reading.within("metrics.device-vms", self.device_vms, &DEVICE_VMS);
-    }
+fn is_collector<C>(settings: &TraceSettings) -> impl FnOnce(&str, &C) -> garde::Result {
+    let allowed = "a URL such as https://collector.example:4318, without user and password";
+    move |_, _| require_table(settings.url().is_some(), "is not such a URL", allowed)
+}
+
+fn are_headers<C>(headers: &Headers, _: &C) -> garde::Result {
+    let are_valid = headers.0.iter().all(|(name, value)| header(name, value).is_some());
+    let allowed = "names of HTTP headers, with values of one line";
+    require_table(are_valid, "has a name or a value that HTTP does not allow", allowed)
+}
+
+fn has_authorities<C>(file: &Path, _: &C) -> garde::Result {
+    let allowed = "files with certificates in PEM";
+    authorities(file).map(drop).map_err(|reason| wrong(file.display(), &reason, allowed))
 }
 
 impl TraceSettings {
-    /// Notes all wrong values, without those that may be secrets.
-    pub fn check(&self, reading: &mut Reading) {
-        if self.endpoint.is_some() && self.url().is_none() {
-            let allowed = "a URL such as https://collector.example:4318, without user and password";
-            reading.wrong_table("traces.endpoint", "is not such a URL", allowed);
-        }
-        if self.headers.0.iter().any(|(name, value)| header(name, value).is_none()) {
-            let allowed = "names of HTTP headers, with values of one line";
-            reading.wrong_table("traces.headers", "has a name or a value that HTTP does not allow", allowed);
-        }
-        for file in &self.ca_files {
-            if let Err(reason) = authorities(file) {
-                reading.wrong("traces.ca-files", file.display(), &reason, "files with certificates in PEM");
-            }
-        }
-        reading.within("traces.sample-ratio", self.sample_ratio, &SAMPLE_RATIOS);
-        reading.within("traces.timeout-ms", self.timeout_ms, &EXPORT_TIMEOUTS_MS);
-    }
-
     /// The URL that spans are sent to. An endpoint without a path gets the one that OTLP defines.
     pub(super) fn url(&self) -> Option<Uri> {
         let url: Uri = self.endpoint.as_ref()?.parse().ok()?;

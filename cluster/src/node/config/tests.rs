@@ -66,3 +66,21 @@ fn unknown_settings_and_invalid_values_are_named() {
         assert!(Options::parse_from(["blixard-node", name, value]).complete().is_err(), "{name} {value}");
     }
 }
+
+#[test]
+fn a_broken_rule_is_reported_with_field_value_origin_reason_and_what_is_allowed() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let hook = "[[hooks]]\nname = 'a'\non = ['after-stop']\n";
+    let text = "election-timeout = 2001\ntls.names = ['a', 'b:1']\ntraces.sample-ratio = nan\n";
+    std::fs::write(&file, format!("{text}{hook}command = ['/bin/sh']\n{hook}")).unwrap();
+    let error = Options { config: Some(file.path().into()), ..Options::default() }.complete().unwrap_err();
+    let shown = error.to_string().replace(file.path().to_str().unwrap(), "FILE");
+    let expected = [
+        r#"election-timeout = "2001" (in FILE): is too large; allowed: 100 to 2000"#,
+        "hooks[1] (in FILE): needs one target; allowed: either command or url",
+        r#"hooks[1].name = "a": is the name of an earlier hook; allowed: a name of its own"#,
+        r#"tls.names = "b:1" (in FILE): is not a name; allowed: host names and addresses, without a port"#,
+        r#"traces.sample-ratio = "NaN": is too large; allowed: 0 to 1"#,
+    ];
+    assert_eq!(shown.lines().collect::<Vec<_>>(), expected);
+}
