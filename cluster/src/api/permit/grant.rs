@@ -314,7 +314,7 @@ impl Grant {
         let (mut target, wanted) = (limits.target.clone(), limits.revision);
         // A node that is behind the first one may not know the token or the policy yet.
         let mut revisions = limits.replica.revisions();
-        drop(revisions.wait_for(|revision| *revision >= wanted).await);
+        revisions.wait_for(|revision| *revision >= wanted).await.ok();
         loop {
             let now = {
                 let state = limits.replica.state();
