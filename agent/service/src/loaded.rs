@@ -68,15 +68,15 @@ impl Loaded {
         self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     }
 
-    /// Reads the settings again with `read`, changes the log, passes the rest of what `read` returns to
-    /// `apply`, and logs the result. Reloads run one after the other.
+    /// Reads the settings again with `read`, changes the log, passes the rest of what `read` returns and the
+    /// applied keys to `apply`, and logs the result. Reloads run one after the other.
     ///
     /// # Errors
     /// The settings are wrong. Then nothing changes.
     pub fn reload<T>(
         &self,
         read: impl FnOnce() -> Result<(Self, T), Problems>,
-        apply: impl FnOnce(T),
+        apply: impl FnOnce(T, &[String]),
     ) -> Result<Changes, Problems> {
         let mut values = ignore_poison(self.values.lock());
         let (new, rest) = read().inspect_err(|problems| {
@@ -94,7 +94,7 @@ impl Loaded {
         values.retain(|key, _| !applied.contains(key));
         values.extend(wanted.into_iter().filter(|(key, _)| applied.contains(key)));
         log::change(&new.log, self.program.quiet);
-        apply(rest);
+        apply(rest, &applied);
         refused.iter().for_each(|key| tracing::warn!("{key} has changed, but {NEEDS_RESTART}"));
         tracing::info!(changed = applied.join(", "), "the settings are reloaded");
         Ok(Changes { applied, refused })
@@ -116,7 +116,7 @@ impl Loaded {
         let follow = move || {
             while hangup.wait().is_ok() {
                 // The problems have been logged already.
-                loaded.reload(&read, &apply).ok();
+                loaded.reload(&read, |rest, _| apply(rest)).ok();
             }
         };
         let blocked = hangup.thread_block().map_err(std::io::Error::from);

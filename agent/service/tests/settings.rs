@@ -128,7 +128,8 @@ fn problems_show_no_secrets() {
 fn a_reload_applies_what_may_change_and_refuses_the_rest_each_time() {
     let (loaded, _) = read("swap = true", &[]).unwrap();
     let mut files = 0;
-    let mut reload = |text| loaded.reload(|| read(text, &[]), |settings| files = settings.limits.open_files);
+    let mut reload =
+        |text| loaded.reload(|| read(text, &[]), |settings, _| files = settings.limits.open_files);
     let changes = |applied: &[&str], refused: &[&str]| {
         let owned = |keys: &[&str]| keys.iter().map(ToString::to_string).collect();
         Ok(Changes { applied: owned(applied), refused: owned(refused) })

@@ -1,6 +1,5 @@
 //! The tables `[[hooks]]` of a node's settings, and their checks.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -62,7 +61,7 @@ pub enum OnError {
 }
 
 /// One hook. Its rules get the list that contains it.
-#[derive(Clone, PartialEq, Eq, Deserialize, Validate)]
+#[derive(Clone, Deserialize, Validate)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 #[garde(allow_unvalidated)]
 #[garde(context(Vec<HookSettings>))]
@@ -118,14 +117,6 @@ impl fmt::Debug for HookSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Hook({})", self.name)
     }
-}
-
-/// The timeouts of `wanted` by their names, if these hooks differ from the `running` ones in nothing else.
-/// Otherwise the sums of the timeouts were checked for other hooks than those that run.
-pub fn new_timeouts(running: &[HookSettings], wanted: &[HookSettings]) -> Option<BTreeMap<String, u64>> {
-    let rest = |hook: &HookSettings| HookSettings { timeout_ms: 0, ..hook.clone() };
-    let is_same = running.iter().map(rest).eq(wanted.iter().map(rest));
-    is_same.then(|| wanted.iter().map(|hook| (hook.name.clone(), hook.timeout_ms)).collect())
 }
 
 /// The number of hooks is limited.

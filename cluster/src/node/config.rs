@@ -30,6 +30,8 @@ use crate::watch;
 
 /// The allowed values of the timeouts in `[registries]`.
 pub(super) const REGISTRY_TIMEOUTS_MS: RangeInclusive<u32> = 100..=3_600_000;
+/// The key under which a reload reports the timeouts of all hooks.
+const HOOK_TIMEOUTS: &str = "hooks.timeout-ms";
 
 /// How the node reads its settings.
 pub static PROGRAM: Program = Program {
@@ -52,7 +54,7 @@ pub static PROGRAM: Program = Program {
         "traces",
         "metrics.interval-ms",
         "metrics.device-vms",
-        "hooks.timeout-ms",
+        HOOK_TIMEOUTS,
     ],
     tables: &[
         ("limits", Limits::NUMBERS),
@@ -291,9 +293,13 @@ impl Config {
     /// The settings are wrong. Then nothing changes.
     pub fn reload(&self) -> Result<Changes, Problems> {
         let read = || Options::clone(&self.options).complete().map(|new| (new.loaded.clone(), new));
-        self.loaded.reload(read, |new: Self| {
-            let hook_timeouts_ms = hooks::new_timeouts(&self.hooks, &new.hooks)
-                .unwrap_or_else(|| self.tuning.get().hook_timeouts_ms.clone());
+        self.loaded.reload(read, |new: Self, applied: &[String]| {
+            // They are refused with any other change of the hooks, because their sums were checked for those.
+            let hook_timeouts_ms = if applied.iter().any(|key| key == HOOK_TIMEOUTS) {
+                new.hooks.iter().map(|hook| (hook.name.clone(), hook.timeout_ms)).collect()
+            } else {
+                self.tuning.get().hook_timeouts_ms.clone()
+            };
             self.tuning.set(Arc::new(Tuning { hook_timeouts_ms, ..Tuning::clone(&new.tuning.get()) }));
             self.traces.send_replace(TraceSettings::clone(&new.traces.borrow()));
             self.metrics.send_if_modified(|metrics| {

@@ -146,12 +146,17 @@ fn a_reload_changes_the_timeout_of_a_hook_unless_the_hooks_change_otherwise() {
     assert_timeout(50);
     assert_eq!(reload("timeout-ms = 60")["applied"], json!(["hooks.timeout-ms"]));
     assert_timeout(60);
-    let refused = reload("timeout-ms = 70\norder = 1")["refused"].clone();
-    assert_eq!(
-        [&refused[0]["setting"], &refused[1]["setting"]],
-        [&json!("hooks"), &json!("hooks.timeout-ms")]
-    );
-    assert_timeout(60);
+    // The default order is 0, so the second edit changes only the text.
+    for order in [1, 0] {
+        let refused = reload(&format!("timeout-ms = 70\norder = {order}"))["refused"].clone();
+        assert_eq!(
+            [&refused[0]["setting"], &refused[1]["setting"]],
+            [&json!("hooks"), &json!("hooks.timeout-ms")]
+        );
+        assert_timeout(60);
+    }
+    assert_eq!(reload("timeout-ms = 70")["applied"], json!(["hooks.timeout-ms"]));
+    assert_timeout(70);
 }
 
 /// A hook that refuses the label `tier=free` for VMs with two vCPUs.
