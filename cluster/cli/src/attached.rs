@@ -6,12 +6,13 @@ use std::time::Duration;
 use blixard_api::client::{LogsQuery, Stream, Wait};
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::guest::frame::Frame;
+use blixard_vmm_api::mask::MASK;
 use blixard_vmm_api::output::OutputStream;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
 use crate::console;
-use crate::error::CliError;
+use crate::error::{CliError, code};
 use crate::exec::lost;
 use crate::pump::{PumpError, converse};
 use crate::screen::Screen;
@@ -24,16 +25,26 @@ const AGAIN: Duration = Duration::from_millis(200);
 /// How often to check whether a VM whose workload has ended was started again.
 const LOOK: Duration = Duration::from_secs(2);
 /// Follows output that was taken from a masked record. Its positions differ from those of the real output.
-const MASKED_NOTE: &[u8] = b"blixard: the VM ended while this command was not connected, so the rest of the \
-    output is from its log, where secrets are masked; some bytes may be missing\n";
+const MASKED_NOTE: &[u8] = b"blixard: this command was not connected to the VM all the time, so output \
+    is from its log, where secrets are masked; some bytes may be missing\n";
 
 /// Shows the output of the workload until the VM has ended. With `interactive` the workload gets standard
-/// input.
-pub async fn follow(vm: VmRef<'_>, interactive: bool, raw: bool) -> Result<(), CliError> {
+/// input. Returns whether output came from a record with masked secrets.
+pub async fn follow(vm: VmRef<'_>, interactive: bool, raw: bool) -> Result<bool, CliError> {
     let mut output = Output::new(raw);
     let followed = output.follow(vm, interactive, raw).await;
     output.end().await?;
-    followed
+    followed.map(|()| output.is_masked)
+}
+
+/// The error of a workload that has succeeded, but whose output was shown with masks. A script would
+/// otherwise take that output for the real one.
+pub fn masked_output() -> CliError {
+    CliError::Vm {
+        message: "the command has succeeded, but its output may differ from what it wrote".into(),
+        suggestion: "run it again, and read its output without long pauses".into(),
+        code: code::OWN,
+    }
 }
 
 struct Output {
@@ -43,6 +54,8 @@ struct Output {
     shown: (u64, u64),
     /// Bytes that were shown of both, since the newest start of the VM.
     since_start: u64,
+    /// Output came from a record that has masks.
+    is_masked: bool,
 }
 
 impl Output {
@@ -52,6 +65,7 @@ impl Output {
             err: (Screen::for_errors(raw), tokio::io::stderr()),
             shown: (0, 0),
             since_start: 0,
+            is_masked: false,
         }
     }
 
@@ -62,8 +76,9 @@ impl Output {
             if start.replace(view.start) != Some(view.start) {
                 self.since_start = 0;
             }
+            let has_secrets = !view.secrets.is_empty();
             if ended(&view) {
-                let is_recorded = self.rest(vm, !view.secrets.is_empty()).await?;
+                let is_recorded = self.rest(vm, self.shown, has_secrets).await?;
                 return if is_recorded { Ok(()) } else { console::follow(vm, raw).await };
             }
             let stream = match vm.client.exec(vm.project, vm.name).await {
@@ -81,9 +96,14 @@ impl Output {
                     }
                 }
                 Err(PumpError::Output(error)) => return Err(CliError::Output(error)),
-                // A guest with an older init, or one whose workload needs the console.
+                // The guest has an older init, its workload needs the console, or it has dropped output.
                 Err(PumpError::Refused(_)) if self.shown == (0, 0) => {
-                    return console::follow_any(vm, interactive, raw).await;
+                    console::follow_any(vm, interactive, raw).await?;
+                    if has_secrets && !interactive {
+                        // The whole log is shown already, so this only looks for masks.
+                        self.rest(vm, (u64::MAX, u64::MAX), has_secrets).await?;
+                    }
+                    return Ok(());
                 }
                 Err(error) if interactive || matches!(error, PumpError::Refused(_)) => {
                     return Err(lost(vm, error).await);
@@ -103,11 +123,10 @@ impl Output {
         converse(stream, &first, input, events, show).await
     }
 
-    /// Shows what the host has recorded and this command has not shown, because the workload ended before it
-    /// was connected. Returns false if nothing was recorded.
-    async fn rest(&mut self, vm: VmRef<'_>, has_secrets: bool) -> Result<bool, CliError> {
-        let (out, err) = self.shown;
-        let mut is_masked = false;
+    /// Shows what the host has recorded after the `shown` bytes of each stream, because the workload ended
+    /// before this command was connected. Returns false if nothing was recorded.
+    async fn rest(&mut self, vm: VmRef<'_>, shown: (u64, u64), has_secrets: bool) -> Result<bool, CliError> {
+        let (out, err) = shown;
         for (stream, name, mut skip) in
             [(OutputStream::Stdout, "stdout", out), (OutputStream::Stderr, "stderr", err)]
         {
@@ -118,15 +137,20 @@ impl Output {
                 Err(error) if matches!(error.status(), Some(400 | 404 | 409 | 422)) => return Ok(false),
                 Err(error) => return Err(error.into()),
             };
+            // A mask may be split between two parts of the answer.
+            let mut stars = 0_usize;
             while let Some(bytes) = record.next().await? {
-                is_masked |= has_secrets && bytes.windows(3).any(|three| three == b"***");
+                for byte in &bytes {
+                    stars = if *byte == b'*' { stars.saturating_add(1) } else { 0 };
+                    self.is_masked |= has_secrets && stars >= MASK.len();
+                }
                 let known = usize::try_from(skip).unwrap_or(usize::MAX).min(bytes.len());
                 skip -= u64::try_from(known).unwrap_or(0);
                 let unknown = bytes.get(known..).unwrap_or_default();
                 self.show(stream, unknown).await.map_err(CliError::Output)?;
             }
         }
-        if is_masked {
+        if self.is_masked {
             self.show(OutputStream::Stderr, MASKED_NOTE).await.map_err(CliError::Output)?;
         }
         Ok(true)

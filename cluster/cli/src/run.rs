@@ -129,10 +129,13 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         other => CliError::Own(Box::new(other)),
     };
     let followed = foreground(context, &options, vm).await.map_err(own);
-    let Ok(Some(view)) = followed else {
+    let Ok(Some((view, is_masked))) = followed else {
         return followed.map(|_| code::INTERRUPTED);
     };
-    let result = exit_code(&view);
+    let result = match exit_code(&view) {
+        Ok(0) if is_masked => Err(attached::masked_output()),
+        other => other,
+    };
     if options.rm {
         context.client.delete_vm(&context.project, &id, true).await.map_err(CliError::from).map_err(own)?;
         vm.wait_gone(REMOVE_TIME).await.map_err(own)?;
@@ -254,15 +257,17 @@ async fn detached(context: &Context, options: &RunOptions, created: &VmView) -> 
     Ok(0)
 }
 
-/// Shows the VM's output until it has ended. Returns `None` if the user left before that.
+/// Shows the VM's output until it has ended. Returns the VM and whether the output had masked secrets, or
+/// `None` if the user left before that.
 async fn foreground(
     context: &Context,
     options: &RunOptions,
     vm: VmRef<'_>,
-) -> Result<Option<VmView>, CliError> {
+) -> Result<Option<(VmView, bool)>, CliError> {
+    let mut is_masked = false;
     let shown = async {
         if !options.tty {
-            attached::follow(vm, options.interactive, options.raw).await?;
+            is_masked = attached::follow(vm, options.interactive, options.raw).await?;
             return Ok(true);
         }
         loop {
@@ -293,7 +298,7 @@ async fn foreground(
         () = interrupted(context, vm) => return Ok(None),
     }
     tokio::select! {
-        view = vm.wait(&["stopped", "failed"], None) => view.map(Some),
+        view = vm.wait(&["stopped", "failed"], None) => view.map(|view| Some((view, is_masked))),
         () = interrupted(context, vm) => Ok(None),
     }
 }

@@ -9,7 +9,7 @@ mod stream;
 pub use stream::{Pieces, StreamMask};
 
 /// What replaces a value.
-const MASK: &[u8] = b"***";
+pub const MASK: &[u8] = b"***";
 /// Shorter lines of values are not masked, in bytes. They would occur in most output by chance.
 const LINE_MIN: usize = 4;
 /// This many consecutive bytes of a line are masked even without the rest of the line.

@@ -104,6 +104,48 @@ fn a_run_that_ended_before_it_could_be_followed_shows_what_was_recorded() {
     assert!(asked[3].ends_with(":logs?follow=true"), "{asked:?}");
 }
 
+const SECRETS: &str = r#","secrets":[{"name":"key"}]"#;
+const NOTE: &str = "where secrets are masked";
+
+fn ended_with(code: u8, more: &str) -> String {
+    answer("200 OK", &vm("stopped", &format!(r#","workload":{{"code":{code}}}{more}"#)))
+}
+
+#[test]
+fn a_run_that_shows_masked_output_says_so_and_does_not_succeed() {
+    let run = |code: u8, more: &str, out: String| {
+        let (created, ended) = (answer("201 Created", &vm("pending", "")), ended_with(code, more));
+        with(vec![created, ended.clone(), out, answer("200 OK", ""), ended], &["run", "img"]).0
+    };
+    let masked = || answer("200 OK", "is ***\n");
+    let split = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\nis *\r\n3\r\n**\n\r\n0\r\n\r\n";
+    for (workload, log, wanted) in [(0, masked(), 125), (0, split.to_owned(), 125), (3, masked(), 3)] {
+        let (code, out, err) = run(workload, SECRETS, log);
+        assert_eq!((code, out.as_str(), err.contains(NOTE)), (wanted, "is ***\n", true), "{err}");
+    }
+    assert_eq!(run(0, "", masked()), (0, "is ***\n".to_owned(), String::new()));
+    assert_eq!(run(0, SECRETS, answer("200 OK", "* * *\n")), (0, "* * *\n".to_owned(), String::new()));
+}
+
+#[test]
+fn a_run_that_comes_too_late_for_the_guest_and_follows_a_masked_log_does_not_succeed() {
+    let refused = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: blixard-stream\r\n\r\n\
+        \u{13}\0\0\0\u{4}\0\0\0late";
+    let answers = vec![
+        answer("201 Created", &vm("pending", "")),
+        answer("200 OK", &vm("running", SECRETS)),
+        refused.to_owned(),
+        answer("200 OK", "is ***\n"),
+        ended_with(0, SECRETS),
+        answer("200 OK", "is ***\n"),
+        answer("200 OK", ""),
+        ended_with(0, SECRETS),
+    ];
+    let ((code, out, err), asked) = with(answers, &["run", "img"]);
+    assert_eq!((code, out.as_str(), err.contains(NOTE)), (125, "is ***\n", true), "{err}");
+    assert!(asked[3].ends_with(":logs?follow=true"), "{asked:?}");
+}
+
 #[test]
 fn the_first_interrupt_stops_the_vm_and_its_end_is_still_waited_for() {
     let folder = tempfile::tempdir().unwrap();
