@@ -102,14 +102,18 @@ impl Pair {
         assert!(stored.status < 300, "{}", stored.text());
     }
 
-    /// Sets the quota through `two`, which catches up only after the leader has got the proposal.
     fn set_quota(&self, vms: u32) -> Answer {
+        self.change("PUT", QUOTA, &json!({ "vms": vms }).to_string())
+    }
+
+    /// Makes a change through `two`, which catches up only after the leader has got the proposal.
+    fn change(&self, method: &str, path: &str, body: &str) -> Answer {
         thread::scope(|scope| {
             scope.spawn(|| {
                 thread::sleep(Duration::from_millis(500));
                 self.relay.hold(0);
             });
-            self.port.ask(&self.ci, "PUT", QUOTA, &json!({ "vms": vms }).to_string())
+            self.port.ask(&self.ci, method, path, body)
         })
     }
 }
@@ -178,6 +182,18 @@ fn a_change_through_a_node_that_is_behind_is_decided_with_the_policies_of_the_le
     assert_eq!(refused.status, 403, "{}", refused.text());
     assert!(refused.text().contains("the policy fixed"), "{}", refused.text());
     assert_eq!(pair.one.get(QUOTA).text(), quota);
+}
+
+#[test]
+fn an_action_that_only_the_body_shows_is_decided_with_the_policies_of_the_leader() {
+    let pair = Pair::start();
+    let networks = "/v1/projects/a/networks";
+    pair.relay.hold(usize::MAX);
+    pair.forbid("small", "network:choose-addresses");
+    let refused = pair.change("POST", networks, r#"{"name": "large", "subnet": "/16"}"#);
+    assert_eq!(refused.status, 403, "{}", refused.text());
+    assert!(refused.text().contains("the policy small"), "{}", refused.text());
+    assert_eq!(pair.one.get(&format!("{networks}/large")).status, 404);
 }
 
 #[test]

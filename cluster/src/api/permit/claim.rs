@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use blixard_api::VmId;
 use blixard_api::rights::Rights;
-use blixard_policy::{Action, Principal};
+use blixard_policy::{Action, Principal, Resource};
 use serde::{Deserialize, Serialize};
 
 use super::Target;
@@ -26,6 +26,8 @@ pub(super) struct Claim {
     pub rights: Vec<Rights>,
     pub address: Option<IpAddr>,
     pub action: String,
+    /// Further actions in the project, which only the body of the request shows.
+    pub further: Vec<String>,
     pub project: String,
     /// The name of the object as the caller gave it.
     pub name: String,
@@ -72,8 +74,20 @@ impl Claim {
 
     /// Evaluates the policies for one object.
     pub fn decide(&self, rules: &Rules, target: &Target) -> Result<(), Refused> {
-        let (principal, action) = (self.principal(), self.action());
-        let decision = rules.decide(&principal, action, &target.resource);
+        self.decide_action(rules, self.action(), &target.resource)
+    }
+
+    /// Evaluates the policies for the further actions.
+    pub fn decide_further(&self, rules: &Rules) -> Result<(), Refused> {
+        self.further.iter().try_for_each(|name| {
+            let action = Action::named(name).unwrap_or(Action::Other);
+            self.decide_action(rules, action, &Resource::of(action, &self.project, ""))
+        })
+    }
+
+    fn decide_action(&self, rules: &Rules, action: Action, resource: &Resource) -> Result<(), Refused> {
+        let principal = self.principal();
+        let decision = rules.decide(&principal, action, resource);
         if decision.permits() {
             return Ok(());
         }

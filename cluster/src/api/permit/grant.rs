@@ -1,13 +1,14 @@
 //! What a handler knows about the rights of its caller, once the request itself is permitted.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blixard_api::VmId;
 use blixard_api::rights::Role;
 use blixard_policy::{Action, Decision, Kind, Principal, Resource};
+use blixard_vmm_api::locks::ignore_poison;
 
 use super::claim::{Claim, Refused};
 use super::refusal::refusal;
@@ -81,6 +82,8 @@ struct Limits {
     /// The name of the object as the caller gave it.
     name: String,
     action: Action,
+    /// The names of the actions that [`Grant::need`] has permitted.
+    further: Mutex<BTreeSet<String>>,
     target: Target,
     replica: Arc<Replica>,
     cache: Arc<RulesCache>,
@@ -134,8 +137,9 @@ impl Grant {
             return Ok(Err((decision, failure)));
         }
         let (token, name) = (token.map(|token| token.sha256.clone()), asked.name.clone());
-        let evaluated = AtomicUsize::new(0);
-        let limits = Limits { principal, token, revision, name, action, target, replica, cache, evaluated };
+        let (further, evaluated) = (Mutex::default(), AtomicUsize::new(0));
+        let limits =
+            Limits { principal, token, revision, name, action, further, target, replica, cache, evaluated };
         Ok(Ok(Self(Rights::Limited(Arc::new(limits), rules))))
     }
 
@@ -157,9 +161,12 @@ impl Grant {
         let target = targets.pop().unwrap_or_else(unknown);
         if is_current {
             targets.iter().chain([&target]).try_for_each(|target| claim.decide(&rules, target))?;
+            claim.decide_further(&rules)?;
         }
-        let (Claim { token, revision, name, .. }, evaluated) = (claim, AtomicUsize::new(0));
-        let limits = Limits { principal, token, revision, name, action, target, replica, cache, evaluated };
+        let Claim { token, revision, name, further, .. } = claim;
+        let (further, evaluated) = (Mutex::new(further.into_iter().collect()), AtomicUsize::new(0));
+        let limits =
+            Limits { principal, token, revision, name, action, further, target, replica, cache, evaluated };
         Ok(Self(Rights::Limited(Arc::new(limits), rules)))
     }
 
@@ -173,6 +180,7 @@ impl Grant {
             rights: limits.principal.rights.clone(),
             address: limits.principal.address,
             action: limits.action.name().to_owned(),
+            further: ignore_poison(limits.further.lock()).iter().cloned().collect(),
             project: limits.target.resource.project.clone(),
             name: limits.name.clone(),
             id: limits.target.id,
@@ -288,7 +296,8 @@ impl Grant {
         !self.is_names() && self.reads(Action::NodeRead, "", "", &BTreeMap::new())
     }
 
-    /// Checks a further action in the project of the request, which only its body shows.
+    /// Checks a further action in the project of the request, which only its body shows. A second decision
+    /// about the request includes it.
     ///
     /// # Errors
     /// 403.
@@ -301,6 +310,7 @@ impl Grant {
         let resource = Resource::of(action, &limits.target.resource.project, "");
         let decision = rules.decide(&limits.principal, action, &resource);
         if decision.permits() {
+            ignore_poison(limits.further.lock()).insert(action.name().to_owned());
             Ok(())
         } else {
             Err(refusal(&limits.principal, action, &resource, &decision))
@@ -364,6 +374,7 @@ mod tests {
                 revision: 0,
                 name: String::new(),
                 action: Action::VmList,
+                further: Mutex::default(),
                 target: Target::named(Action::VmList, "shop", ""),
                 replica: store.replica(),
                 cache: Arc::default(),
