@@ -1,4 +1,4 @@
-//! Lays the variables over the file with `config`, which also knows where each value comes from.
+//! Merges the variables into the file with `config`, which also knows where each value comes from.
 
 use std::collections::BTreeMap;
 use std::error::Error;

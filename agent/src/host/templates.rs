@@ -78,7 +78,7 @@ impl Templates {
             let Some(shape) = oldest.map(|(shape, _)| shape.clone()) else { break };
             removed.push(shelf.ready.remove(&shape));
         }
-        // As in `add`, no start must wait until their files are closed.
+        // Release the lock first, so that no start waits while the files are closed.
         drop(shelf);
         drop(removed);
     }

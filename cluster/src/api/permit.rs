@@ -269,7 +269,7 @@ pub async fn permit<F: Future<Output = Response>>(
             response = handler(request) => response,
             () = Box::pin(grant.clone().over()) => return Err(Failure::denied(REVOKED)),
         };
-        // A handler that asks all nodes takes a refusal for a missing answer.
+        // A handler that asks all nodes treats a refusal as a missing answer, so it is reported here.
         if let Some(Refused { detail, failure }) = refused_elsewhere() {
             api.guard.notes.denied(api, Activity { detail, ..sender.activity(api, &asked).await });
             return Err(failure);

@@ -48,7 +48,7 @@ fn are_few<C>(names: &[String], _: &C) -> garde::Result {
     require(names.len() <= NAMES_MAX, names.len(), "are too many", &format!("at most {NAMES_MAX}"))
 }
 
-/// The files are read, so that a node is not restarted with some that it refuses.
+/// Reads the files, so that the check finds unusable ones before a restart.
 fn has_usable_files<C>(settings: &Settings, _: &C) -> garde::Result {
     let result = match (&settings.certificate, &settings.key) {
         (None, None) => Ok(()),

@@ -151,7 +151,7 @@ impl Span {
         if !span.is_recording() {
             return Self { context, recorded: None };
         }
-        // Only a span that is sampled pays for its name.
+        // The name is formatted only for a sampled span.
         span.update_name(shortened(name));
         Self { context, recorded: Some(Box::new(Recorded { span, begin, end })) }
     }

@@ -321,7 +321,8 @@ fn start(
         return Ok(Workload::start(children, command, None, send)?);
     };
     let secrets = with_secrets.map(|executor| -> SecretIndex {
-        // Large values take seconds to index. After a short workload, init would not wait that long.
+        // Build the index before the workload starts. Large values take seconds, and init does not wait that
+        // long for the output of a workload that has ended.
         drop(executor.secrets.index());
         Arc::new(move || executor.secrets.index())
     });

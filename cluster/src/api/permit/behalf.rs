@@ -27,11 +27,11 @@ use crate::state::{Command, Outcome, Proposal};
 const CALLER_HEADER: HeaderName = HeaderName::from_static("blixard-caller");
 /// Header of an answer that refuses this caller: the detail for the audit log in Base64.
 pub const REFUSAL_HEADER: HeaderName = HeaderName::from_static("blixard-refusal");
-/// Longest wait for the revision of a claim. A question to all nodes gives each of them 3 s.
+/// Longest wait for the revision of a claim. A request to all nodes gives each of them only 3 s to answer.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
-    /// For whom the present task works, if policies apply to them.
+    /// The caller of the current task, if policies apply to it.
     static BEHALF: Option<Arc<Behalf>>;
 }
 
@@ -77,7 +77,7 @@ pub fn as_node<F: Future>(work: F) -> impl Future<Output = F::Output> {
     scope(None, work)
 }
 
-/// Names the present caller in a request to another node.
+/// Names the current caller in a request to another node.
 ///
 /// # Errors
 /// 500 if the caller cannot be encoded.
@@ -89,7 +89,7 @@ pub fn name_caller(headers: &mut HeaderMap) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Records that another node has refused the present caller. `detail` is the value of [`REFUSAL_HEADER`].
+/// Records that another node has refused the current caller. `detail` is the value of [`REFUSAL_HEADER`].
 pub fn note_refusal(detail: &HeaderValue, failure: Failure) -> Failure {
     let Some(behalf) = present() else { return failure };
     let detail = BASE64.decode(detail.as_bytes()).unwrap_or_default();

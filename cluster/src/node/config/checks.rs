@@ -45,7 +45,7 @@ impl Options {
         }
     }
 
-    /// The TLS port, and `listen`.
+    /// The addresses of the TLS port and of the setting `listen`.
     pub(super) fn ports(&self, listen: Option<SocketAddr>) -> Ports {
         [("address", self.address.map(|address| self.bind.unwrap_or(address))), ("listen", listen)]
     }

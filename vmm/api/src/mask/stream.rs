@@ -15,7 +15,7 @@ pub struct Pieces {
     entries: Vec<u32>,
     /// Bit `n` is set if there is a piece of `n` bytes.
     lengths: u32,
-    /// A bit for the hash of the beginning of each piece. It spares most positions of the output the search.
+    /// A bit for the hash of the beginning of each piece. Most positions of the output then need no search.
     filter: Vec<u8>,
 }
 
