@@ -22,34 +22,57 @@ stopped_agent_and_netd() {
 }
 
 log_drop_in=/run/systemd/system/blixard-node.service.d/alerts.conf
+netd_drop_in=/run/systemd/system/blixard-netd.service.d/alerts.conf
+netd_toml=/etc/blixard/netd.toml
 
 restore_log_and_traces() {
     stop_client rig1
     stop_client rig2
     on rig2 "if [ -e $log_drop_in ]; then rm $log_drop_in; systemctl daemon-reload; fi
-        if grep -q '^alerts-log ' /proc/mounts; then umount -l /var/log; fi"
+        if grep -q '^alerts-log ' /proc/mounts; then umount -l /var/log; fi
+        if [ -e $netd_drop_in ]; then
+            sed -i '/# alerts\$/d' $netd_toml
+            rm $netd_drop_in; systemctl daemon-reload; systemctl restart blixard-netd
+        fi"
     try on_others "$(without_settings telemetry)"
     soon 120 cluster_is_whole
 }
 
-# rig1 has no collector at its endpoint. rig2 logs to a file on a small file system, which fills up.
+# log_alert PROGRAM: prints the query for the alert about this service of rig2. The node's name is empty.
+log_alert() { firing LogLinesLost rig2 | sed "s/}\$/,program='$1'}/"; }
+
+# At the level `info`, netd logs a line for each reload.
+reload_netd() { documented rig2 configuration.md 'sudo systemctl reload SERVICE' SERVICE=blixard-netd; }
+netd_loses_lines() { reload_netd && holds "$(log_alert netd)"; }
+netd_loses_no_lines() { reload_netd && holds "count(up == 1) == 3 unless on () $(log_alert netd)"; }
+
+# rig1 has no collector at its endpoint. Node and netd of rig2 log to a small file system, which fills up.
+# They share a file, because netd alone would take long to fill the last page of its own.
 lost_log_lines_and_spans() {
     restore_log_and_traces
     quiet LogLinesLost TracesLost
     add_settings rig1 telemetry '[traces]' 'endpoint = "http://127.0.0.1:4318"'
     add_settings rig2 telemetry '[log]' 'level = "info"'
     try on rig2 "mount -t tmpfs -o size=1m,mode=755 alerts-log /var/log
-        mkdir -p ${log_drop_in%/*}
-        printf '[Service]\nStandardError=append:/var/log/blixard-node.log\n' >$log_drop_in
-        systemctl daemon-reload"
+        mkdir -p ${log_drop_in%/*} ${netd_drop_in%/*}
+        printf '[Service]\nStandardError=append:/var/log/blixard.log\n' >$log_drop_in
+        cp $log_drop_in $netd_drop_in
+        systemctl daemon-reload
+        systemctl restart blixard-netd"
     try on_others 'systemctl restart blixard-node'
     start_client rig1 http://localhost/v1/nodes
     start_client rig2 http://localhost/v1/nodes
     refused on rig2 'cat /dev/zero >/var/log/filler'
 
     fires LogLinesLost rig2
+    awaited 120 "$(log_alert '')"
+    soon 120 netd_loses_lines
     runbook rig2 'systemctl status systemd-journald'
     shows 100% rig2 'df /var/log'
+    # The file system is still full, so only the new level can end the alert about netd.
+    mentions runbooks.md 'If another service logs too much, lower the level in its file'
+    try on rig2 "echo 'log.level = \"warn\" # alerts' >>$netd_toml"
+    soon 120 netd_loses_no_lines
     try on rig2 'rm /var/log/filler'
     add_settings rig2 telemetry '[log]' 'level = "warn"'
     shows log.level rig2 'blixard config reload'
