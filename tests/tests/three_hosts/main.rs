@@ -152,10 +152,12 @@ fn run() {
     }
     hosts.say("and arrived on all");
     secret::set();
+    let print_secret = secret::print_command();
     // The workload does something each second without starting a process, which is expensive where processors
     // are emulated twice.
     let script = format!(
-        "trap 'echo {FAREWELL}; exit 0' TERM; mkfifo /never; exec 3<>/never; echo begun; while :; do read -t 1 x <&3; done"
+        "trap 'echo {FAREWELL}; exit 0' TERM; mkfifo /never; exec 3<>/never; {print_secret}; echo begun; \
+         while :; do read -t 1 x <&3; done"
     );
     let begin = |vm: &str, place: &[&str]| {
         let mut args = vec!["run", "-d", "--memory", "96M", "--disk", "64M", "--name", vm];

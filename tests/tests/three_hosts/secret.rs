@@ -17,6 +17,11 @@ const MARK: &str = "/root/before-the-secret";
 const PLANTED: [&str; 5] =
     ["/var/lib/blixard/planted", "/usr/lib/planted", "/run/planted", "/dev/planted", "/dev/shm/planted"];
 
+/// A shell command with which a workload prints the secret, if its VM has it.
+pub fn print_command() -> String {
+    format!("[ ! -e /run/secrets/{NAME} ] || echo \"secret $(cat /run/secrets/{NAME})\"")
+}
+
 pub fn set() {
     let hosts = hosts();
     hosts.on_all(|host| drop(hosts.sh(host, &format!("touch {MARK}")).good()));
@@ -38,6 +43,9 @@ pub fn search_all_hosts() {
     // The value also passes through the nodes of two hosts on its way to the client.
     let script = format!("echo {CONTROL} >/control; sync; cat /run/secrets/{NAME}");
     assert_eq!(hosts.blixard(0, &["exec", STAYS, "sh", "-c", &script]).good(), KNOWN);
+    // The workload has printed the value at its start. The VM is not on the host that is asked.
+    let logs = hosts.blixard(0, &["logs", STAYS]).good();
+    assert!(logs.lines().any(|line| line == "secret ***"), "the log must have the value masked: {logs}");
     // All hosts have the folder of this program.
     let program = std::env::current_exe().unwrap();
     let planted = PLANTED.join(" ");
@@ -57,7 +65,7 @@ pub fn search_all_hosts() {
         let lines = hosts.sh(host, &lines).good();
         assert!(lines.contains(CONTROL) && !lines.contains(KNOWN), "the log of {node}: {lines}");
     });
-    for text in [hosts.blixard(0, &["logs", STAYS]).good(), hosts.vm(0, STAYS).to_string()] {
+    for text in [logs, hosts.vm(0, STAYS).to_string()] {
         assert!(!text.contains(KNOWN), "{text}");
     }
     hosts.say("a secret of a VM is on no disk and in no log");
