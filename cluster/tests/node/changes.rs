@@ -31,7 +31,7 @@ const NOT_HERE: &[&str] = &[
 const KEPT: &str = "kept disk";
 const LISTS: [&str; 6] = ["P/vms", "P/volumes", "P/networks", "P/jobs", "/v1/images", "/v1/join-tokens"];
 
-fn full(path: &str) -> String {
+pub fn full(path: &str) -> String {
     path.strip_prefix("P/").map_or_else(|| path.to_owned(), |rest| format!("/v1/projects/default/{rest}"))
 }
 

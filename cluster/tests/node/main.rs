@@ -39,6 +39,7 @@ mod refusals;
 mod release;
 mod repetitions;
 mod rights;
+mod rights_of_changes;
 mod secret_masks;
 mod secrets;
 mod settings;

@@ -271,7 +271,7 @@ fn a_token_is_stored_as_its_digest_and_expires_together_with_its_streams() {
     assert_eq!(files_with(folder, secret), Vec::<String>::new());
 }
 
-/// The table shows changes only with names that do not exist.
+/// The table shows changes only with names that do not exist. `rights_of_changes.rs` makes each change.
 #[test]
 fn a_viewer_changes_nothing_an_operator_its_project_and_an_admin_everything() {
     let (node, _agent, port) = with_vms();

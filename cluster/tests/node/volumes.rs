@@ -42,7 +42,7 @@ fn a_plan_lists_deleted_vms_until_nothing_of_them_is_left() {
 }
 
 /// A kept disk with this number, of the VM `web` with the number `vm`.
-fn kept_disk(number: u128, vm: u128) -> KeptVolume {
+pub fn kept_disk(number: u128, vm: u128) -> KeptVolume {
     KeptVolume {
         id: id(number),
         vm: id(vm),

@@ -72,25 +72,40 @@ impl Port {
         headers: &[(&str, &str)],
         body: &str,
     ) -> Secure {
+        self.write_over(stream, method, path, headers, body.as_bytes())
+    }
+
+    fn write_over(
+        &self,
+        stream: TcpStream,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Secure {
         let mut stream = self.secure(stream);
         let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         let length = body.len();
-        let text = format!(
-            "{method} {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
-        );
-        stream.write_all(text.as_bytes()).unwrap();
+        let head =
+            format!("{method} {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n{headers}\r\n");
+        stream.write_all(&[head.as_bytes(), body].concat()).unwrap();
         stream
     }
 
     /// Sends a request with this token, or without one if it is empty.
     pub fn ask(&self, token: &str, method: &str, path: &str, body: &str) -> Answer {
+        self.ask_with_bytes(token, method, path, body.as_bytes())
+    }
+
+    /// The same with a body that need not be text.
+    pub fn ask_with_bytes(&self, token: &str, method: &str, path: &str, body: &[u8]) -> Answer {
         let said = format!("Bearer {token}");
         let mut headers = vec![("Connection", "close")];
         if !token.is_empty() {
             headers.push(("Authorization", said.as_str()));
         }
         let stream = TcpStream::connect(self.address).unwrap();
-        Answer::read(self.open_over(stream, method, path, &headers, body))
+        Answer::read(self.write_over(stream, method, path, &headers, body))
     }
 
     /// Opens a stream. Returns its status, and a reader for what follows the head.

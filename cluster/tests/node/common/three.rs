@@ -25,7 +25,12 @@ pub fn founder(zone: &str) -> Node {
 
 /// The same with an agent, an image `img` and a kernel.
 pub fn founder_with_agent() -> (Node, SimAgent) {
-    let node = founder("one");
+    founder_with_agent_and(&[])
+}
+
+/// The same with these additional arguments.
+pub fn founder_with_agent_and(more: &[&str]) -> (Node, SimAgent) {
+    let node = founder_with("one", more);
     let agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
     node.add_content();
     node.until("its room is known", || node.get("/v1/nodes/one").json()["room"].is_object());
