@@ -1,4 +1,4 @@
-//! The program: its privileges, who may connect, being killed, and hosts where something is missing.
+//! The program: its privileges, who may connect, reloads, being killed, and hosts where something is missing.
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, clippy::print_stdout))]
 
 mod support;
@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use blixard_ipc::Connection;
 use blixard_netd_api::{NetdClient, NetdError, PortSpec, Problem, ProblemKind, Protocol, Reply, Request};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use support::{Guest, default_network, ip, network, nft, nic, run, when_free};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_blixard-netd");
@@ -53,11 +55,19 @@ impl Netd {
     }
 
     fn wait_for(&mut self, text: &str) -> String {
+        self.lines_until(text).pop().unwrap()
+    }
+
+    /// The next lines of the log. The last one has this text.
+    fn lines_until(&mut self, text: &str) -> Vec<String> {
+        let mut lines = Vec::new();
         loop {
             let mut line = String::new();
             assert!(self.log.read_line(&mut line).unwrap() > 0, "netd ended before it logged {text}");
-            if line.contains(text) {
-                return line;
+            let is_last = line.contains(text);
+            lines.push(line);
+            if is_last {
+                return lines;
             }
         }
     }
@@ -166,6 +176,34 @@ fn only_the_agent_gets_answers() {
     assert!(matches!(netd.client().list(), Err(NetdError::Unreachable(_))));
     let line = netd.wait_for("refused a connection");
     assert!(line.contains("peer.uid=0"), "{line}");
+}
+
+#[test]
+fn sighup_applies_the_level_refuses_the_user_and_survives_a_wrong_file() {
+    if !support::namespace() {
+        return;
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut command = Command::new(PROGRAM);
+    command.arg("--config").arg(file.path()).env_remove("RUST_LOG");
+    let mut netd = Netd::start_by(command, "");
+    let pid = Pid::from_raw(netd.child.id().cast_signed());
+    let reload = |text: &str| {
+        std::fs::write(file.path(), text).unwrap();
+        kill(pid, Signal::SIGHUP).unwrap();
+    };
+    netd.client().ensure_network(&default_network()).unwrap();
+    reload("agent-uid = 4242\nlog.level = 'warn'");
+    let lines = netd.lines_until("agent-uid has changed").concat();
+    assert!(lines.contains("EnsureNetwork"), "the level was info: {lines}");
+
+    // netd still serves root, and has kept its network.
+    assert_eq!(netd.client().list().unwrap().networks, ["default"]);
+    netd.client().ensure_network(&default_network()).unwrap();
+    reload("log.level = 'loud'");
+    let lines = netd.lines_until("the settings are not reloaded: log.level").concat();
+    assert!(!lines.contains("EnsureNetwork"), "the level is warn: {lines}");
+    netd.client().remove_network("default").unwrap();
 }
 
 #[test]
