@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::error::{Failure, detail};
-use super::permit::behalf::as_node;
+use super::permit::behalf::{as_node, check_not_refused};
 use super::query::Parameters;
 use super::volume_refusals::volume_failure;
 use super::wait::WAIT_MS;
@@ -383,6 +383,8 @@ impl Api {
     async fn find_kept(&self, text: &str) -> Result<(NodeId, VolumeView), Failure> {
         let wanted = text.to_ascii_uppercase();
         let VolumeList { items, unanswered } = self.kept(None).await;
+        // No other node checks what the caller then does to a disk of this node.
+        check_not_refused()?;
         let mut matching = items
             .into_iter()
             .filter(|volume| wanted.len() >= PREFIX_MIN && volume.id.to_string().starts_with(&wanted));

@@ -8,13 +8,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_tests::sim_agent::SimAgent;
+use blixard_agent_api::{Epoch, KeptVolume};
+use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::json;
 
 use crate::audit::entries;
 use crate::common::port::{Port, token};
 use crate::common::three::{free_address, join_token};
-use crate::common::{Answer, Node, read_chunk};
+use crate::common::{Answer, Node, VMS, create, id, read_chunk};
 use crate::rights::{put, with_vms};
 
 const LOGS: &str = "/v1/projects/a/vms/db:logs";
@@ -223,4 +224,40 @@ fn a_header_of_a_user_that_names_a_caller_has_no_effect() {
     pair.relay.hold(usize::MAX);
     assert_eq!(pair.one.delete("/v1/tokens/ci").status, 200);
     assert_eq!(ask(), 401);
+}
+
+#[test]
+fn a_kept_disk_of_the_first_node_stays_if_another_node_refuses_the_caller() {
+    let pair = Pair::start();
+    let Pair { one, two, port, ci, .. } = &pair;
+    let agent = SimAgent::start(&two.agent_socket(), Manner::Prompt).unwrap();
+    agent.keep(KeptVolume {
+        id: id(100).parse().unwrap(),
+        vm: id(7).parse().unwrap(),
+        name: "old".into(),
+        project: String::new(),
+        epoch: Epoch(1),
+        size_bytes: 1 << 30,
+        since_ms: 5,
+        went_back: false,
+        stays: false,
+    });
+    two.until("its room is known", || two.get("/v1/nodes/two").json()["room"].is_object());
+    two.until("the disk is listed", || two.get("/v1/volumes").json()["items"][0].is_object());
+    let mut vm = create(3, "here");
+    vm["spec"]["placement"] = json!({"constraints": [{"key": "node", "op": "equal", "value": "two"}]});
+    assert_eq!(two.post(VMS, &vm).status, 201);
+    assert_eq!(two.get(&format!("{VMS}/here?wait=ready")).status, 200);
+    two.post(&format!("{VMS}/here:stop"), &json!({}));
+    assert_eq!(two.get(&format!("{VMS}/here?wait=stopped")).json()["phase"], "stopped");
+
+    pair.relay.hold(usize::MAX);
+    assert_eq!(one.delete("/v1/tokens/ci").status, 200);
+    let disk = format!("/v1/volumes/{}", id(100));
+    let attach = format!("{disk}:attach");
+    assert_eq!(port.ask(ci, "POST", &attach, r#"{"vm": "here"}"#).status, 401);
+    assert_eq!(port.ask(ci, "DELETE", &disk, "").status, 401);
+    assert!(agent.attached().is_empty());
+    let attached = two.post(&attach, &json!({"vm": "here"}));
+    assert_eq!(attached.status, 200, "the disk is still there: {}", attached.text());
 }

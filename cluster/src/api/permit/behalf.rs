@@ -96,6 +96,14 @@ pub fn note_refusal(detail: &HeaderValue, failure: Failure) -> Failure {
     behalf.refuse(Refused { detail: String::from_utf8_lossy(&detail).into_owned(), failure })
 }
 
+/// Stops a handler that has asked all nodes, where a refusal looks like a missing answer.
+///
+/// # Errors
+/// 401 or 403 if another node has refused the current caller.
+pub fn check_not_refused() -> Result<(), Failure> {
+    present().and_then(|behalf| behalf.refusal()).map_or(Ok(()), |refused| Err(refused.failure))
+}
+
 /// The layer around the routes for members: checks the caller that a request names. Requests of older nodes,
 /// of unrestricted users and of the node itself name none.
 pub async fn check_caller(State(api): State<Shared>, mut request: Request, next: Next) -> Response {
