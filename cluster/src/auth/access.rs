@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::sha256_hex;
 use crate::state::access::AllPolicies;
-use crate::state::{ApiTokenRecord, State};
+use crate::state::{ApiTokenRecord, Resource, State};
 
 /// Why a token is refused.
 pub const UNKNOWN_TOKEN: &str = "this token is unknown or has expired";
@@ -23,15 +23,31 @@ pub struct Basis {
     pub token: Option<String>,
     /// The project of the request, or empty.
     pub project: String,
-    /// The result of [`policy_times`] for this project.
-    pub policies: Vec<u64>,
+    /// The number of policies that applied in this project.
+    pub policies: usize,
 }
 
-/// When each policy that applies in a project was stored. The list changes whenever these policies do, and
-/// takes less time than a digest of their texts.
-pub fn policy_times(all: &AllPolicies, project: &str) -> Vec<u64> {
-    let scopes = ["", project].into_iter().filter_map(|scope| all.get(scope));
-    scopes.flat_map(|scope| scope.policies.values()).map(|policy| policy.changed_at_ms).collect()
+impl Basis {
+    /// Whether a policy that applies was stored or deleted after the decision. Each stored policy has the
+    /// revision of its command as its version. A deleted one has no version, so the number reveals it.
+    pub fn is_outdated(&self, state: &State) -> bool {
+        if state.revision() <= self.revision {
+            return false;
+        }
+        let policies = || policies_in(state.policies(), &self.project);
+        let version =
+            |(scope, name): (&str, &str)| state.version(&Resource::Policy(scope.into(), name.into()));
+        policies().count() != self.policies || policies().map(version).any(|stored| stored > self.revision)
+    }
+}
+
+/// The policies that apply in a project: the project of each, which is empty for the cluster, and its name.
+pub fn policies_in<'a>(
+    all: &'a AllPolicies,
+    project: &str,
+) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+    let scopes = [all.get(""), all.get(project).filter(|_| !project.is_empty())].into_iter().flatten();
+    scopes.flat_map(|scope| scope.policies.keys().map(move |name| (scope.project.as_str(), name.as_str())))
 }
 
 /// Returns the token with this secret, if it has not expired. The whole text of a token is accepted too.
@@ -63,6 +79,7 @@ mod tests {
     use blixard_api::rights::Rights;
 
     use super::*;
+    use crate::state::access::AccessCommand;
     use crate::state::testing::Cluster;
     use crate::state::{Command, MemberCommand};
 
@@ -87,6 +104,31 @@ mod tests {
         cluster.run(Command::Member(Box::new(revoke))).unwrap();
         assert_eq!(token_of(&cluster.state, "secret", 9), None);
         assert!(!holds(&cluster.state, &found.sha256, 9));
+    }
+
+    #[test]
+    fn a_basis_is_outdated_after_any_change_of_its_policies_even_at_the_same_time() {
+        let put = |project: &str, text: &str| AccessCommand::PutPolicy {
+            project: project.into(),
+            name: "own".into(),
+            text: text.into(),
+        };
+        let delete = AccessCommand::DeletePolicy { project: "shop".into(), name: "own".into() };
+        let mut cluster = Cluster::new(16);
+        for (command, is_outdated) in [
+            (put("shop", "first"), true),
+            (put("shop", "second"), true),
+            (put("other", "first"), false),
+            (put("", "first"), true),
+            (delete, true),
+        ] {
+            let policies = policies_in(cluster.state.policies(), "shop").count();
+            let basis =
+                Basis { revision: cluster.state.revision(), token: None, project: "shop".into(), policies };
+            assert!(!basis.is_outdated(&cluster.state));
+            cluster.run(Command::Access(command.clone())).unwrap();
+            assert_eq!(basis.is_outdated(&cluster.state), is_outdated, "{command:?}");
+        }
     }
 
     #[test]

@@ -191,7 +191,7 @@ impl Grant {
     pub(super) fn basis(&self) -> Option<Basis> {
         let Rights::Limited(limits, rules) = &self.0 else { return None };
         let project = limits.target.resource.project.clone();
-        let policies = rules.times_in(&project);
+        let policies = rules.count_in(&project);
         Some(Basis { revision: limits.revision, token: limits.token.clone(), project, policies })
     }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use blixard_policy::{Action, Decision, Policies, Principal, Resource};
 use blixard_vmm_api::locks::ignore_poison;
 
-use crate::auth::access::policy_times;
+use crate::auth::access::policies_in;
 use crate::state::access::{AllPolicies, PoliciesRecord, PolicyRecord};
 
 static ROLES: LazyLock<Policies> = LazyLock::new(|| Policies::of_cluster([]));
@@ -53,9 +53,9 @@ impl Rules {
         blixard_policy::ROLES.len() + of("") + if project.is_empty() { 0 } else { of(project) }
     }
 
-    /// When each policy that applies in this project was stored.
-    pub fn times_in(&self, project: &str) -> Vec<u64> {
-        policy_times(&self.records, project)
+    /// The number of stored policies that apply in this project.
+    pub fn count_in(&self, project: &str) -> usize {
+        policies_in(&self.records, project).count()
     }
 
     /// Decides a request.

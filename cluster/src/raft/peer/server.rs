@@ -406,8 +406,7 @@ impl PeerServer {
         if basis.token.as_deref().is_some_and(|token| !access::holds(&state, token, crate::clock::now_ms())) {
             return Some(Proposed::Revoked);
         }
-        let differs = access::policy_times(state.policies(), &basis.project) != basis.policies;
-        differs.then_some(Proposed::Outdated { revision })
+        basis.is_outdated(&state).then_some(Proposed::Outdated { revision })
     }
 
     async fn snapshot(&self, mut stream: impl Stream, first: &Frame, node: NodeId) -> io::Result<()> {
