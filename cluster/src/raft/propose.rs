@@ -13,7 +13,7 @@ use super::observed::Proposing;
 use super::peer::call::{Proposed, Question, ReadIndex};
 use super::types::{Applied, Command};
 use super::{Consensus, Ordering};
-use crate::auth::access::Basis;
+use crate::auth::access::{self, Basis};
 use crate::state::level::BASIS_LEVEL;
 use crate::state::{NodeId, Outcome, Proposal};
 
@@ -60,6 +60,14 @@ pub enum ProposeError {
     Stopped(String),
 }
 
+/// Why the leader refuses a proposal with a basis.
+pub(super) enum Objection {
+    /// The token is revoked or has expired.
+    Revoked,
+    /// The leader has newer policies at this revision.
+    Outdated { revision: u64 },
+}
+
 /// The message that a leader cannot be reached, or that none is known.
 pub(super) fn no_leader(name: Option<&str>) -> String {
     name.map_or_else(
@@ -79,7 +87,7 @@ impl Consensus {
         self.propose_on(&proposal, None).await
     }
 
-    /// Like [`Self::propose`]. If another member leads, it first compares `basis` with its own state.
+    /// Like [`Self::propose`]. The leader first compares `basis` with its own state.
     ///
     /// # Errors
     /// See [`ProposeError`]. The command is not applied if the leader objects to the basis.
@@ -113,14 +121,13 @@ impl Consensus {
         }
         let mut was_discarded = false;
         loop {
+            // An objection means that nothing was done, but a discarded attempt may be applied.
+            let basis = basis.as_ref().filter(|_| !was_discarded);
             let refused = match self.leader_id() {
                 Some(leader) if leader != self.node => {
-                    let question = match basis.clone() {
-                        // An objection means that nothing was done, but a discarded attempt may be applied.
-                        Some(basis) if !was_discarded => {
-                            Question::ProposeOn(Box::new(proposal.clone()), basis)
-                        }
-                        _ => Question::Propose(Box::new(proposal.clone())),
+                    let question = match basis {
+                        Some(basis) => Question::ProposeOn(Box::new(proposal.clone()), basis.clone()),
+                        None => Question::Propose(Box::new(proposal.clone())),
                     };
                     match self.ask::<Proposed>(leader, &question).await {
                         Ok(Proposed::Applied { revision, outcome }) => {
@@ -144,10 +151,14 @@ impl Consensus {
                         Err(error) => return Err(ProposeError::Unknown(error.to_string())),
                     }
                 }
-                _ => match self.propose_here(proposal.clone()).await {
-                    Err(error @ ProposeError::NotLeader { .. }) => error,
-                    Err(error @ ProposeError::Discarded) if repeats => error,
-                    other => return other,
+                _ => match basis.and_then(|basis| self.objection(basis)) {
+                    Some(Objection::Revoked) => return Err(ProposeError::Revoked),
+                    Some(Objection::Outdated { .. }) => return Err(ProposeError::Outdated),
+                    None => match self.propose_here(proposal.clone()).await {
+                        Err(error @ ProposeError::NotLeader { .. }) => error,
+                        Err(error @ ProposeError::Discarded) if repeats => error,
+                        other => return other,
+                    },
                 },
             };
             // A discarded attempt may still be applied, even if the next one finds no leader.
@@ -155,6 +166,21 @@ impl Consensus {
             let refused = if was_discarded { ProposeError::Discarded } else { refused };
             self.leader_changes(deadline, refused).await?;
         }
+    }
+
+    /// Why a proposal with this basis is refused, if it is.
+    pub(super) fn objection(&self, basis: &Basis) -> Option<Objection> {
+        let state = self.replica.state();
+        let revision = state.revision();
+        // A new leader may have applied less than the member that asks.
+        if revision < basis.revision {
+            return None;
+        }
+        // A token can expire while the revision stays the same.
+        if basis.token.as_deref().is_some_and(|token| !access::holds(&state, token, crate::clock::now_ms())) {
+            return Some(Objection::Revoked);
+        }
+        basis.is_outdated(&state).then_some(Objection::Outdated { revision })
     }
 
     /// Proposes a command as the leader.

@@ -1,7 +1,7 @@
 //! The node of a VM and the leader check the rights of a caller again, because the first node may be behind.
 
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::audit::entries;
 use crate::common::port::{Port, token};
 use crate::common::three::{free_address, join_token};
-use crate::common::{Answer, Node, VMS, create, id, read_chunk};
+use crate::common::{Answer, Node, VMS, create, id, image, read_chunk, read_head};
 use crate::rights::{put, with_vms};
 
 const LOGS: &str = "/v1/projects/a/vms/db:logs";
@@ -66,6 +66,10 @@ impl Relay {
     }
 }
 
+fn forbidding(action: &str) -> String {
+    format!("forbid (principal, action == Action::\"{action}\", resource);")
+}
+
 /// The node `one` leads and has the VMs. The node `two` gets the log through the relay.
 struct Pair {
     one: Node,
@@ -98,8 +102,7 @@ impl Pair {
     }
 
     fn forbid(&self, name: &str, action: &str) {
-        let text = format!("forbid (principal, action == Action::\"{action}\", resource);");
-        let stored = put(&self.one, &format!("/v1/policies/{name}"), &text);
+        let stored = put(&self.one, &format!("/v1/policies/{name}"), &forbidding(action));
         assert!(stored.status < 300, "{}", stored.text());
     }
 
@@ -260,4 +263,30 @@ fn a_kept_disk_of_the_first_node_stays_if_another_node_refuses_the_caller() {
     assert!(agent.attached().is_empty());
     let attached = two.post(&attach, &json!({"vm": "here"}));
     assert_eq!(attached.status, 200, "the disk is still there: {}", attached.text());
+}
+
+#[test]
+fn the_leader_refuses_an_upload_whose_caller_loses_the_right_before_it_ends() {
+    let (one, _agent, port) = with_vms();
+    let ci = token(&one, "ci", &json!({}));
+    // Returns the status of the upload, and that of reading the image afterwards.
+    let upload = |name: &str, meanwhile: &dyn Fn() -> Answer| {
+        let (content, mut stream) = (image(), port.secure(TcpStream::connect(port.address).unwrap()));
+        let head = format!(
+            "POST /v1/images?name={name} HTTP/1.1\r\nHost: node\r\nAuthorization: Bearer {ci}\r\n\
+             Expect: 100-continue\r\nContent-Length: {}\r\n\r\n",
+            content.len()
+        );
+        stream.write_all(head.as_bytes()).unwrap();
+        let mut stream = BufReader::new(stream);
+        assert_eq!(read_head(&mut stream).0, 100, "the request is permitted");
+        assert!(meanwhile().status < 300);
+        stream.get_mut().write_all(&content).unwrap();
+        (Answer::read(stream).status, one.get(&format!("/v1/images/{name}")).status)
+    };
+    let forbid = |action: &str| put(&one, "/v1/policies/own", &forbidding(action));
+    assert_eq!(upload("first", &|| forbid("vm:logs")), (201, 200));
+    assert_eq!(upload("second", &|| forbid("image:import")), (403, 404));
+    assert!(one.delete("/v1/policies/own").status < 300);
+    assert_eq!(upload("third", &|| one.delete("/v1/tokens/ci")), (401, 404));
 }

@@ -18,12 +18,12 @@ use super::call::{CALLS_MAX, Proposed, Question, ReadIndex};
 use super::frame::{self, Frame, Kind};
 use super::snapshot::{self, Begin, Installed};
 use super::{Stream, content};
-use crate::auth::access::{self, Basis};
 use crate::auth::tls::Inbound;
 use crate::auth::vouch::PeerCertificate;
 use crate::images::blobs::BlobStore;
 use crate::raft::codec::{self, Reader};
 use crate::raft::membership::HAND_OVER_TO_MAX;
+use crate::raft::propose::Objection;
 use crate::raft::rebuild::RebuildReply;
 use crate::raft::{Consensus, ProposeError, observed};
 use crate::state::level::ACCESS_LEVEL;
@@ -351,8 +351,11 @@ impl PeerServer {
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
             Question::Propose(proposal) => serde_json::to_vec(&self.propose(*proposal).await),
-            Question::ProposeOn(proposal, basis) => match self.objection(&basis) {
-                Some(objection) => serde_json::to_vec(&objection),
+            Question::ProposeOn(proposal, basis) => match self.consensus.objection(&basis) {
+                Some(Objection::Revoked) => serde_json::to_vec(&Proposed::Revoked),
+                Some(Objection::Outdated { revision }) => {
+                    serde_json::to_vec(&Proposed::Outdated { revision })
+                }
                 None => serde_json::to_vec(&self.propose(*proposal).await),
             },
             Question::ReadIndex => {
@@ -393,20 +396,6 @@ impl PeerServer {
             Err(ProposeError::Level { needs, has }) => Proposed::Level { needs, has },
             Err(error) => Proposed::Stopped(error.to_string()),
         }
-    }
-
-    /// Why a proposal with this basis is refused, if it is.
-    fn objection(&self, basis: &Basis) -> Option<Proposed> {
-        let state = self.consensus.replica().state();
-        let revision = state.revision();
-        // A new leader may have applied less than the member that asks.
-        if revision < basis.revision {
-            return None;
-        }
-        if basis.token.as_deref().is_some_and(|token| !access::holds(&state, token, crate::clock::now_ms())) {
-            return Some(Proposed::Revoked);
-        }
-        basis.is_outdated(&state).then_some(Proposed::Outdated { revision })
     }
 
     async fn snapshot(&self, mut stream: impl Stream, first: &Frame, node: NodeId) -> io::Result<()> {
