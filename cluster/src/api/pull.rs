@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::content::sweep_after;
 use super::error::Failure;
-use super::permit::Grant;
+use super::permit::{Grant, behalf};
 use super::query::Parameters;
 use super::{Api, Shared, body, conditions, images, mutate, uploads};
 use crate::errors::chain;
@@ -147,7 +147,8 @@ async fn pull_here(
     };
     let progress = watch::Sender::new(PullProgress::default());
     let seen = progress.subscribe();
-    let work = Box::pin(Arc::clone(&api).pulled_once(key, expected, wanted, progress));
+    // After the first line, the body of the response drives the work.
+    let work = Box::pin(behalf::carry(Arc::clone(&api).pulled_once(key, expected, wanted, progress)));
     let mut pull = Pull { api, work, progress: seen, last: Instant::now() };
     let first = pull.next().await?;
     let lines = stream::unfold((Some(first), Some(pull)), |(ready, pull)| async move {

@@ -10,11 +10,13 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::{Epoch, KeptVolume};
 use blixard_tests::sim_agent::{Manner, SimAgent};
-use serde_json::json;
+use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use crate::audit::entries;
-use crate::common::port::{Port, token};
-use crate::common::three::{free_address, join_token};
+use crate::common::port::{Port, Secure, token};
+use crate::common::registry::Registry;
+use crate::common::three::{free_address, join_token, leader_of, without_agents_with};
 use crate::common::{Answer, Node, VMS, create, id, image, read_chunk, read_head};
 use crate::rights::{put, with_vms};
 
@@ -84,6 +86,11 @@ struct Pair {
 
 impl Pair {
     fn start() -> Self {
+        Self::with(&[])
+    }
+
+    /// Gives `two` these additional arguments.
+    fn with(more: &[&str]) -> Self {
         let (one, agent, _) = with_vms();
         let path = one.folder.path().join("console.log");
         std::fs::write(&path, "one\n").unwrap();
@@ -93,7 +100,8 @@ impl Pair {
         let (address, bind) = (listener.local_addr().unwrap().to_string(), free_address());
         let relay = Relay::start(listener, bind);
         let (listen, join) = (bind.to_string(), join_token(&one));
-        let two = Node::named("two", &[], &["--address", &address, "--bind", &listen, "--join", &join]);
+        let arguments = [&["--address", &address, "--bind", &listen, "--join", &join], more].concat();
+        let two = Node::named("two", &[], &arguments);
         two.until("it has caught up", || two.get("/v1/tokens/ci").status == 200);
         two.until("it knows the leader", || two.get("/v1/cluster?linearizable=true").status == 200);
         let mut port = Port::of(&two);
@@ -289,4 +297,49 @@ fn the_leader_refuses_an_upload_whose_caller_loses_the_right_before_it_ends() {
     assert_eq!(upload("second", &|| forbid("image:import")), (403, 404));
     assert!(one.delete("/v1/policies/own").status < 300);
     assert_eq!(upload("third", &|| one.delete("/v1/tokens/ci")), (401, 404));
+}
+
+/// Begins a pull, and returns the rest of its answer after the first line.
+fn begin_pull(port: &Port, token: &str, reference: &str) -> BufReader<Secure> {
+    let (said, body) = (format!("Bearer {token}"), json!({ "reference": reference }).to_string());
+    let headers = [("Authorization", said.as_str()), ("Connection", "close")];
+    let stream = TcpStream::connect(port.address).unwrap();
+    let mut pull = BufReader::new(port.open_over(stream, "POST", "/v1/images:pull", &headers, &body));
+    let (status, head) = read_head(&mut pull);
+    assert_eq!(status, 200, "{head}");
+    read_chunk(&mut pull).unwrap();
+    pull
+}
+
+#[test]
+fn a_pull_at_a_node_that_is_behind_records_no_image_if_its_token_is_revoked_after_the_first_line() {
+    let (registry, folder) = (Registry::start(), TempDir::new().unwrap());
+    let pair = Pair::with(&["--config", registry.settings(folder.path()).to_str().unwrap()]);
+    let images = pair.one.get("/v1/images").json()["items"].clone();
+    registry.hold(true);
+    // A node pulls from a loopback address by itself.
+    let mut pull = begin_pull(&pair.port, &pair.ci, &format!("{}/app", registry.address));
+    pair.relay.hold(usize::MAX);
+    assert_eq!(pair.one.delete("/v1/tokens/ci").status, 200);
+    registry.hold(false);
+    let last = std::iter::from_fn(|| read_chunk(&mut pull)).last().unwrap();
+    let last: Value = serde_json::from_slice(&last).unwrap();
+    assert_eq!(last["failed"]["status"], 401, "{last}");
+    assert_eq!(pair.one.get("/v1/images").json()["items"], images);
+}
+
+#[test]
+fn a_forwarded_pull_records_no_image_if_its_token_is_revoked_just_before_its_end() {
+    let (registry, folder) = (Registry::start(), TempDir::new().unwrap());
+    let nodes = without_agents_with(&["--config", registry.settings(folder.path()).to_str().unwrap()]);
+    let leader = leader_of(&nodes);
+    let (leader, follower) = (&nodes[leader], &nodes[(leader + 1) % 3]);
+    let ci = token(follower, "ci", &json!({}));
+    registry.hold(true);
+    let mut pull = begin_pull(&Port::of(follower), &ci, "registry.test/app");
+    // The download ends before the stream looks at its token again.
+    assert_eq!(leader.delete("/v1/tokens/ci").status, 200);
+    registry.hold(false);
+    pull.read_to_end(&mut Vec::new()).ok();
+    assert_eq!(leader.get("/v1/images/registry.test%2Fapp:latest?linearizable=true").status, 404);
 }

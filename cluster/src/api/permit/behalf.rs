@@ -1,8 +1,9 @@
 //! What a node does on behalf of a caller with limited rights. Other nodes check these rights again, because
 //! this node may be behind them.
 //!
-//! The caller belongs to the task of the request. So each request to another node and each proposal names it,
-//! whichever handler sends them.
+//! The caller is a task-local value around the handler, also at a node that serves a forwarded request. The
+//! proposals and the requests to other nodes that the handler awaits name it. A spawned task and the body of
+//! a response run outside of the handler and act as the node, unless [`carry`] wraps their work.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -72,6 +73,11 @@ pub(super) fn scope<F: Future>(behalf: Option<Arc<Behalf>>, work: F) -> impl Fut
     BEHALF.scope(behalf, work)
 }
 
+/// Keeps the current caller for work that continues after the handler has returned.
+pub fn carry<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    scope(present(), work)
+}
+
 /// Runs work that must be done even if the caller has lost the right, such as undoing a step.
 pub fn as_node<F: Future>(work: F) -> impl Future<Output = F::Output> {
     scope(None, work)
@@ -114,19 +120,26 @@ pub async fn check_caller(State(api): State<Shared>, mut request: Request, next:
     };
     let (mut revisions, wanted) = (api.consensus.replica().revisions(), claim.revision);
     drop(tokio::time::timeout(CATCH_UP_MAX, revisions.wait_for(|revision| *revision >= wanted)).await);
-    match Grant::confirm(&api, claim) {
-        Ok(grant) => {
-            request.extensions_mut().insert(grant.clone());
-            while_it_holds(next.run(request).await, grant)
-        }
-        Err(Refused { detail, failure }) => {
-            let mut response = failure.into_response();
-            if let Ok(detail) = HeaderValue::try_from(BASE64.encode(detail)) {
-                response.headers_mut().insert(REFUSAL_HEADER, detail);
-            }
-            response
-        }
+    let grant = match Grant::confirm(&api, claim) {
+        Ok(grant) => grant,
+        Err(refused) => return refusal_response(refused),
+    };
+    request.extensions_mut().insert(grant.clone());
+    let behalf = Behalf::of(&grant);
+    let response = scope(behalf.clone(), next.run(request)).await;
+    match behalf.and_then(|behalf| behalf.refusal()) {
+        Some(refused) if !response.status().is_success() => refusal_response(refused),
+        _ => while_it_holds(response, grant),
     }
+}
+
+/// The answer from which the first node learns that its caller is refused.
+fn refusal_response(Refused { detail, failure }: Refused) -> Response {
+    let mut response = failure.into_response();
+    if let Ok(detail) = HeaderValue::try_from(BASE64.encode(detail)) {
+        response.headers_mut().insert(REFUSAL_HEADER, detail);
+    }
+    response
 }
 
 /// Proposes a command. The leader checks only the first one of a request, so that a change of several steps
