@@ -1,8 +1,10 @@
 //! The node of a VM and the leader check the rights of a caller again, because the first node may be behind.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -11,7 +13,7 @@ use std::time::{Duration, Instant};
 use blixard_agent_api::{Epoch, KeptVolume};
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 
 use crate::audit::entries;
 use crate::common::port::{Port, Secure, token};
@@ -342,4 +344,44 @@ fn a_forwarded_pull_records_no_image_if_its_token_is_revoked_just_before_its_end
     registry.hold(false);
     pull.read_to_end(&mut Vec::new()).ok();
     assert_eq!(leader.get("/v1/images/registry.test%2Fapp:latest?linearizable=true").status, 404);
+}
+
+#[test]
+fn a_change_gets_503_if_the_first_node_cannot_get_the_newer_policies() {
+    let settings = NamedTempFile::new().unwrap();
+    std::fs::write(&settings, "[timeouts]\nanswer-ms = 2000\n").unwrap();
+    let pair = Pair::with(&["--config", settings.path().to_str().unwrap()]);
+    let quota = pair.one.get(QUOTA).text();
+    pair.relay.hold(usize::MAX);
+    pair.forbid("quiet", "vm:logs");
+    let refused = pair.port.ask(&pair.ci, "PUT", QUOTA, r#"{"vms": 77}"#);
+    assert_eq!(refused.status, 503, "{}", refused.text());
+    assert!(refused.text().contains("lacks its newest policies"), "{}", refused.text());
+    assert_eq!(pair.one.get(QUOTA).text(), quota);
+}
+
+/// Needs root and curl; without them it prints that it is skipped.
+#[test]
+fn the_node_of_a_vm_applies_its_policies_to_a_limited_user_of_the_socket_of_the_first_node() {
+    if !nix::unistd::geteuid().is_root() || Command::new("curl").arg("-V").output().is_err() {
+        println!("skipped: requests of other users need root and curl");
+        return;
+    }
+    let settings = NamedTempFile::new().unwrap();
+    let entry = "[[socket-access]]\nuser = \"daemon\"\nrole = \"viewer\"\nprojects = [\"a\"]\n";
+    std::fs::write(&settings, entry).unwrap();
+    let pair = Pair::with(&["--socket-mode", "0666", "--config", settings.path().to_str().unwrap()]);
+    std::fs::set_permissions(pair.two.folder.path(), Permissions::from_mode(0o755)).unwrap();
+    let logs = || {
+        let mut curl = Command::new("setpriv");
+        curl.args(["--reuid", "daemon", "--regid", "65534", "--groups", "65534"]);
+        curl.args(["curl", "-sS", "-w", "%{http_code}", "--unix-socket"]).arg(pair.two.socket());
+        String::from_utf8(curl.arg(format!("http://node{LOGS}")).output().unwrap().stdout).unwrap()
+    };
+    assert_eq!(logs(), "one\n200", "the node of the VM has no entry for this user");
+    pair.relay.hold(usize::MAX);
+    pair.forbid("quiet", "vm:logs");
+    let refused = logs();
+    assert!(refused.ends_with("403"), "{refused}");
+    assert_eq!(pair.two.get(LOGS).text(), "one\n", "policies do not apply to root");
 }
