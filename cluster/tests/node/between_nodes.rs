@@ -315,12 +315,15 @@ fn begin_pull(port: &Port, token: &str, reference: &str) -> BufReader<Secure> {
 
 #[test]
 fn a_pull_at_a_node_that_is_behind_records_no_image_if_its_token_is_revoked_after_the_first_line() {
-    let (registry, folder) = (Registry::start(), TempDir::new().unwrap());
-    let pair = Pair::with(&["--config", registry.settings(folder.path()).to_str().unwrap()]);
+    let (registry, settings) = (Registry::start(), NamedTempFile::new().unwrap());
+    // A node pulls from a loopback address by itself. Tokens may use such a registry only as a mirror.
+    let address = registry.address;
+    let mirror = format!("mirrors = {{ \"{address}\" = [\"http://{address}\"] }}");
+    std::fs::write(&settings, format!("[registries]\nplain-http = [\"{address}\"]\n{mirror}\n")).unwrap();
+    let pair = Pair::with(&["--config", settings.path().to_str().unwrap()]);
     let images = pair.one.get("/v1/images").json()["items"].clone();
     registry.hold(true);
-    // A node pulls from a loopback address by itself.
-    let mut pull = begin_pull(&pair.port, &pair.ci, &format!("{}/app", registry.address));
+    let mut pull = begin_pull(&pair.port, &pair.ci, &format!("{address}/app"));
     pair.relay.hold(usize::MAX);
     assert_eq!(pair.one.delete("/v1/tokens/ci").status, 200);
     registry.hold(false);
