@@ -76,6 +76,8 @@ fn forbidding(action: &str) -> String {
 
 /// The node `one` leads and has the VMs. The node `two` gets the log through the relay.
 struct Pair {
+    /// It is dropped first, because it needs its socket in the folder of `one` to end.
+    _agent: SimAgent,
     one: Node,
     two: Node,
     /// The port of `two`, without the relay.
@@ -83,7 +85,6 @@ struct Pair {
     relay: Arc<Relay>,
     /// A token with all rights that both nodes know.
     ci: String,
-    _agent: SimAgent,
 }
 
 impl Pair {
