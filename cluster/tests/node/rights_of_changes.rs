@@ -93,6 +93,7 @@ fn each_change_succeeds_for_the_lowest_role_that_permits_it() {
     let mut roles = Roles { node: &node, port: Port::of(&node), tokens, done: Vec::new() };
 
     // Each part continues with the state that the previous one left.
+    kernels(&mut roles);
     vms(&mut roles, &agent);
     volumes(&mut roles, &agent);
     access(&mut roles);
@@ -106,6 +107,12 @@ fn each_change_succeeds_for_the_lowest_role_that_permits_it() {
         let has_request = roles.done.contains(action);
         assert_eq!(has_request, reason.is_none(), "{action} needs either a request or a reason: {reason:?}");
     }
+}
+
+/// All kernels of the tests have the same initramfs, so none can be deleted once a VM uses it.
+fn kernels(roles: &mut Roles<'_>) {
+    roles.send(Action::KernelImport, "POST /v1/kernels?name=other", &kernel());
+    roles.send(Action::KernelDelete, "DELETE /v1/kernels/other", b"");
 }
 
 /// Leaves the stopped VM `web`, and its fork `copy`.
@@ -213,7 +220,6 @@ fn rest_of_project(roles: &mut Roles<'_>) {
 }
 
 fn images(roles: &mut Roles<'_>) {
-    roles.send(Action::KernelImport, "POST /v1/kernels?name=other", &kernel());
     roles.send(Action::ImageImport, "POST /v1/images?name=debian", &image_with_kernel());
     // A pull that fails after its first line has the status 200 too.
     let pull = br#"{"reference": "registry.test/app"}"#;
@@ -222,7 +228,6 @@ fn images(roles: &mut Roles<'_>) {
     assert!(last["done"].is_object(), "{lines}");
     roles.all(&[
         (Action::KernelImport, "POST /v1/images/debian:kernel", NONE),
-        (Action::KernelDelete, "DELETE /v1/kernels/debian", NONE),
         (Action::ImageTag, "POST /v1/images/debian:tag", json!({"name": "linux"})),
         (Action::ImageDelete, "DELETE /v1/images/debian", NONE),
         (Action::ImagePrune, "POST /v1/images:prune", json!({})),
