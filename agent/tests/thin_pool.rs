@@ -510,7 +510,9 @@ fn foreign(state: &Path, _: &Path) {
 
 fn missing_module(state: &Path, disk: &Path) {
     std::fs::create_dir_all("/run/modprobe.d").unwrap();
-    let mut rule = tempfile::Builder::new().suffix(".conf").tempfile_in("/run/modprobe.d").unwrap();
+    // modprobe ignores a file whose name begins with a dot, as the default prefix does.
+    let rule = tempfile::Builder::new().prefix("test").suffix(".conf").tempfile_in("/run/modprobe.d");
+    let mut rule = rule.unwrap();
     rule.write_all(b"install dm_thin_pool /bin/false\n").unwrap();
     run("rmmod", &["dm_thin_pool"]);
     let refused = ThinVolumes::open(state, disk, 1).unwrap_err();
