@@ -96,8 +96,7 @@ impl Consensus {
         proposal: &Proposal,
         basis: Option<Basis>,
     ) -> Result<(u64, Outcome), ProposeError> {
-        let level = || self.replica.state().cluster().map_or(0, |cluster| cluster.feature_level);
-        let basis = basis.filter(|_| level() >= BASIS_LEVEL);
+        let basis = basis.filter(|_| self.replica.state().feature_level() >= BASIS_LEVEL);
         let proposing = Proposing::begin(proposal.command.kind());
         let result = proposing.span.around(self.propose_to_leader(proposal, basis)).await;
         proposing.end(&result);

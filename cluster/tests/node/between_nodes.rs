@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{Epoch, KeptVolume};
+use blixard_agent_api::KeptVolume;
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
@@ -21,6 +21,7 @@ use crate::common::registry::Registry;
 use crate::common::three::{free_address, join_token, leader_of, without_agents_with};
 use crate::common::{Answer, Node, VMS, create, id, image, read_chunk, read_head};
 use crate::rights::{put, with_vms};
+use crate::volumes::kept_disk;
 
 const LOGS: &str = "/v1/projects/a/vms/db:logs";
 const CONSOLE: &str = "/v1/projects/a/vms/db:console";
@@ -245,17 +246,7 @@ fn a_kept_disk_of_the_first_node_stays_if_another_node_refuses_the_caller() {
     let pair = Pair::start();
     let Pair { one, two, port, ci, .. } = &pair;
     let agent = SimAgent::start(&two.agent_socket(), Manner::Prompt).unwrap();
-    agent.keep(KeptVolume {
-        id: id(100).parse().unwrap(),
-        vm: id(7).parse().unwrap(),
-        name: "old".into(),
-        project: String::new(),
-        epoch: Epoch(1),
-        size_bytes: 1 << 30,
-        since_ms: 5,
-        went_back: false,
-        stays: false,
-    });
+    agent.keep(KeptVolume { name: "old".into(), ..kept_disk(100, 7) });
     two.until("its room is known", || two.get("/v1/nodes/two").json()["room"].is_object());
     two.until("the disk is listed", || two.get("/v1/volumes").json()["items"][0].is_object());
     let mut vm = create(3, "here");
