@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::time::Duration;
 
+use crate::common::three::free_address;
 use crate::common::{Answer, Node, VMS, create, id};
 use blixard_tests::sim_agent::Manner;
 use serde_json::{Value, json};
@@ -248,7 +249,7 @@ fn without_an_imported_kernel_that_of_the_host_is_used_or_an_import_is_suggested
 #[test]
 fn cross_site_requests_from_browsers_are_denied() {
     use std::net::TcpStream;
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = free_address().port();
     let node = Node::with_arguments(&["--listen", &format!("127.0.0.1:{port}")]);
     let ask = |head: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();

@@ -99,7 +99,10 @@ async fn images_are_pulled_through_a_proxy_with_and_without_tls() {
 #[tokio::test]
 async fn a_proxy_that_refuses_or_does_not_answer_is_named_with_the_next_step() {
     let proxy = Proxy::start().await;
-    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+    // This socket refuses connections, and keeps the port from the servers of other tests.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let closed = socket.local_addr().unwrap().to_string();
     for (address, advice) in [(&proxy.address, "USER:PASSWORD"), (&closed, "HTTPS_PROXY")] {
         for plain in [true, false] {
             let url = Some(format!("http://user:wrong@{address}"));

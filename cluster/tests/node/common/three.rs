@@ -1,15 +1,35 @@
 //! A cluster of three nodes.
 
 use std::net::{SocketAddr, TcpListener};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 
 use super::Node;
 
-/// An address on which nothing listens.
+/// An address on which nothing listens, and which no other test gets. Its port is below Linux's ephemeral
+/// ports, because the kernel could give one of those to another test while the node is not running.
 pub fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    const PORTS: u16 = 2000;
+    // A test process claims a block of ports by listening on the first one.
+    static CLAIM: LazyLock<TcpListener> = LazyLock::new(|| {
+        (5..16_u16).find_map(|block| TcpListener::bind(("127.0.0.1", block * PORTS)).ok()).unwrap()
+    });
+    static NEXT: AtomicU16 = AtomicU16::new(1);
+    let first = CLAIM.local_addr().unwrap();
+    loop {
+        let offset = NEXT.fetch_add(1, Ordering::Relaxed);
+        assert!(offset < PORTS, "the block of ports is used up");
+        let address = SocketAddr::new(first.ip(), first.port() + offset);
+        // This socket does not listen, because a child of another test may hold a copy until its exec.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        if socket.bind(address).is_ok() {
+            return address;
+        }
+    }
 }
 
 pub fn join_token(node: &Node) -> String {
