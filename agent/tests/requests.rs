@@ -118,7 +118,8 @@ fn execs_that_no_guest_answers_keep_neither_plans_nor_reports_nor_leases_from_be
     }
     silent.kill().unwrap();
     silent.wait().unwrap();
-    assert!(slowest < Duration::from_secs(1), "{slowest:?}");
+    // A request behind an exec would wait for 15 s, until the agent gives up on the guest.
+    assert!(slowest < Duration::from_secs(8), "{slowest:?}");
     for exec in execs {
         exec.join().unwrap();
     }

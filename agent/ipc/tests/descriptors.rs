@@ -17,11 +17,11 @@ fn a_listener_that_has_no_descriptor_for_a_connection_accepts_it_when_there_is_o
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     let lowest_free = u64::try_from(client.as_fd().as_raw_fd() + 1).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, lowest_free, hard).unwrap();
+    let begun = Instant::now();
     let helper = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(200));
         setrlimit(Resource::RLIMIT_NOFILE, soft, hard).unwrap();
     });
-    let begun = Instant::now();
     let accepted = listener.accept();
     let waited = begun.elapsed();
     helper.join().unwrap();

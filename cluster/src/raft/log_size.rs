@@ -191,11 +191,12 @@ mod tests {
         let consensus = Consensus::open(opening).await.unwrap();
         consensus.recovered().await.unwrap();
         begin(&consensus).await;
-        let until = Instant::now() + Duration::from_secs(10);
+        let until = Instant::now() + Duration::from_secs(120);
         let mut last = 0;
         // The log is cut in the background, after the replies.
         while last < 40 || consensus.numbers().purged + 20 < last {
-            assert!(Instant::now() < until, "{:?}", consensus.numbers());
+            // After 10,000 entries the log would be cut because of their number.
+            assert!(last < 5_000 && Instant::now() < until, "{:?}", consensus.numbers());
             let large = Command::DeleteImage { name: "x".repeat(10 << 10) };
             last = consensus.propose(proposal(large)).await.unwrap().0;
         }

@@ -106,14 +106,14 @@ fn under_load(nodes: &mut [Node], disturb: impl FnOnce(&mut [Node])) -> Vec<u128
         let count = || acknowledged.lock().unwrap().len();
         while count() < 40 {
             assert!(!patience.is_over(), "no writes");
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(5));
         }
         disturb(nodes);
         let (moment, mut patience) = (Instant::now(), Patience::new(Duration::from_secs(30)));
         let after = || acknowledged.lock().unwrap().iter().filter(|(_, at)| *at > moment).count();
         while after() < 20 {
             assert!(!patience.is_over(), "no writes after the disturbance");
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(5));
         }
     });
     acknowledged.into_inner().unwrap().into_iter().map(|(number, _)| number).collect()

@@ -4,13 +4,14 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blixard_api::Client;
 use blixard_api::client::Host;
 use blixard_names::answer::{Transport, Verdict, answer};
 use blixard_names::known::Known;
 use blixard_names::{follow, stored};
+use blixard_tests::patience::Patience;
 use blixard_tests::sim_agent::Manner;
 use serde_json::json;
 
@@ -50,9 +51,9 @@ fn names_of_ready_vms_resolve_even_while_the_node_is_down() {
     assert_eq!(node.post(VMS, &db).status, 201);
     node.create(2, "web");
     assert_eq!(node.get(&format!("{VMS}/web?wait=ready&timeout_ms=20000")).json()["phase"], "running");
-    let ready = Instant::now();
+    let mut patience = Patience::new(Duration::from_millis(100));
     while !finds(&known, "10.88.0.3", "web", [10, 88, 0, 3]) {
-        assert!(ready.elapsed() < Duration::from_millis(100));
+        assert!(!patience.is_over(), "a ready VM has no name");
         std::thread::sleep(Duration::from_millis(1));
     }
     for name in ["db", "sql.internal", "db.default", "sql.default.internal"] {

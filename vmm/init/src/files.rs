@@ -113,9 +113,9 @@ mod tests {
         let executor = Executor::new(children(), Command::default());
         let waiting = std::thread::spawn({
             let executor = Arc::clone(&executor);
-            move || executor.wait_for_files(SOON, || false)
+            move || executor.wait_for_files(Duration::from_secs(2), || false)
         });
-        let copied = run(&executor, &["sleep", "1"]).finish();
+        let copied = run(&executor, &["sleep", "3"]).finish();
         assert_eq!(copied.last, Frame::Exit(WorkloadExit::Code(0)));
         assert!(!waiting.is_finished());
         let mut host = Host::of(&executor);

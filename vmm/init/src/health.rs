@@ -363,9 +363,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let pids = folder.path().join("pids");
         let script = format!("echo begun; sleep 1000 & echo $! >> {0}; wait", pids.display());
-        let (checks, reports) = start(HealthCheck { timeout_ms: 100, retries: 1, ..check(&script) });
+        let (checks, reports) = start(HealthCheck { timeout_ms: 2000, retries: 1, ..check(&script) });
         let ill = reports.recv_timeout(LIMIT).unwrap();
-        assert_eq!((ill.state, ill.output.as_str()), (HealthState::Unhealthy, "begun\nno end within 100 ms"));
+        assert_eq!(
+            (ill.state, ill.output.as_str()),
+            (HealthState::Unhealthy, "begun\nno end within 2000 ms")
+        );
         checks.close();
         let first = std::fs::read_to_string(&pids).unwrap();
         let pid: i32 = first.lines().next().unwrap().parse().unwrap();

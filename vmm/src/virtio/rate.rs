@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn the_timer_fires_when_a_delayed_request_may_continue() {
         let limit =
-            RateLimit { bytes: Some(Bucket { size: 1000, burst: 0, refill_ms: 10 }), operations: None };
+            RateLimit { bytes: Some(Bucket { size: 1000, burst: 0, refill_ms: 500 }), operations: None };
         let mut limiter = Limiter::new(&limit).unwrap().unwrap();
         let mut events = EventLoop::new();
         limiter.watch(&mut events, 7).unwrap();

@@ -254,7 +254,8 @@ mod tests {
 
     #[test]
     fn a_rate_limited_device_completes_excess_requests_later() {
-        let limit = RateLimit { bytes: Some(Bucket { size: 64, burst: 0, refill_ms: 50 }), operations: None };
+        let limit =
+            RateLimit { bytes: Some(Bucket { size: 64, burst: 0, refill_ms: 1000 }), operations: None };
         let mut machine = Machine::start(Rng::with_limit(&limit).unwrap(), 0, true);
         let begin = std::time::Instant::now();
         let at = machine.buffers;
@@ -267,7 +268,7 @@ mod tests {
         assert_eq!(machine.queues[0].take_used(), None, "64 bytes are spent");
         assert_eq!(machine.wait_used(0).1, 32);
         assert_eq!(machine.wait_used(0).1, 32);
-        assert!(begin.elapsed() >= std::time::Duration::from_millis(50), "64 bytes more take 50 ms");
+        assert!(begin.elapsed() >= std::time::Duration::from_secs(1), "64 bytes more take a second");
         machine.reset();
         assert_eq!(machine.events.watched(), 0);
     }

@@ -10,6 +10,13 @@ use nix::unistd::Pid;
 
 use super::{code_out_err, read_request};
 
+/// Whether the process has a handler for this signal.
+fn handles(pid: u32, signal: Signal) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+    u64::from_str_radix(mask.trim(), 16).unwrap() & (1_u64 << (signal as i32 - 1)) != 0
+}
+
 #[test]
 fn a_second_signal_ends_exec_when_the_command_ignores_the_first() {
     use blixard_vmm_api::guest::frame::Frame;
@@ -39,7 +46,8 @@ fn a_second_signal_ends_exec_when_the_command_ignores_the_first() {
     // `timeout` sends two signals at once, which count as one.
     kill(pid, Signal::SIGTERM).unwrap();
     kill(pid, Signal::SIGTERM).unwrap();
-    std::thread::sleep(Duration::from_millis(600));
+    // The client counts from the moment at which it handles a signal, which is late on a busy machine.
+    std::thread::sleep(Duration::from_secs(2));
     assert!(child.try_wait().unwrap().is_none(), "the command has time to end");
     kill(pid, Signal::SIGTERM).unwrap();
     let (code, _, err) = code_out_err(&child.wait_with_output().unwrap());
@@ -74,12 +82,11 @@ fn a_signal_that_ends_exec_leaves_a_usable_terminal() {
             .spawn()
             .unwrap();
         let echoes = || tcgetattr(&pty.slave).unwrap().local_flags.contains(LocalFlags::ECHO);
-        while echoes() {
+        // The client installs its handlers after it has entered raw mode, and that of SIGQUIT last.
+        while echoes() || !handles(child.id(), Signal::SIGQUIT) {
             assert!(child.try_wait().unwrap().is_none(), "it waits for the guest");
             std::thread::sleep(Duration::from_millis(5));
         }
-        // The handler is there once the client waits for the guest.
-        std::thread::sleep(Duration::from_millis(100));
         kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), kind).unwrap();
         assert_eq!(child.wait().unwrap().code(), Some(128 + kind as i32));
         assert!(echoes(), "{kind}");

@@ -133,8 +133,8 @@ fn a_broken_ring_with_requests_in_flight_stops_the_disk_only() {
 
 #[test]
 fn a_rate_limited_disk_completes_excess_requests_later() {
-    let sectors = |count: u64| Some(Bucket { size: 512 * count, burst: 0, refill_ms: 40 });
-    let requests = |count| Some(Bucket { size: count, burst: 0, refill_ms: 40 });
+    let sectors = |count: u64| Some(Bucket { size: 512 * count, burst: 0, refill_ms: 200 });
+    let requests = |count| Some(Bucket { size: count, burst: 0, refill_ms: 200 });
     for limit in [
         RateLimit { bytes: sectors(8), operations: None },
         RateLimit { bytes: None, operations: requests(8) },
@@ -146,14 +146,11 @@ fn a_rate_limited_disk_completes_excess_requests_later() {
             let begin = std::time::Instant::now();
             offer_reads(&mut disk, 24);
             disk.machine.kick(0);
-            for _ in 0..8 {
+            for done in 1..=24_u32 {
                 disk.machine.wait_used(0);
+                let earliest = Duration::from_millis(25) * done.saturating_sub(8);
+                assert!(begin.elapsed() >= earliest, "request {done} is early");
             }
-            assert_eq!(disk.machine.queues[0].take_used(), None);
-            for _ in 8..24 {
-                disk.machine.wait_used(0);
-            }
-            assert!(begin.elapsed() >= Duration::from_millis(80), "16 more take two refills");
             assert!(disk.count("limited") > 0);
             offer_reads(&mut disk, 24);
             disk.machine.kick(0);
