@@ -419,7 +419,15 @@ impl Vm {
             };
         }
         let unrecorded = |l: &Launch| l.process.is_some() && recorded.ended_start() < Some(l.start);
-        if recorded.launch.as_ref().is_some_and(unrecorded) {
+        if let Some(launch) = recorded.launch.as_ref().filter(|launch| unrecorded(launch)) {
+            // Clients take a stopping VM for one that was ready. This one may still fail, or boot because its
+            // template is damaged.
+            let is_starting = matches!(self.reported_phase(), Some(Phase::Preparing | Phase::Starting))
+                && !self.vmm.status().is_some_and(|status| status.guest_ready)
+                && (plan.run, plan.start) == (Run::Running, launch.start);
+            if is_starting {
+                return (Phase::Starting, why);
+            }
             return (Phase::Stopping, Some("its VMM has ended".into()));
         }
         let over = recorded.ended_start() == Some(recorded.begun_start());
@@ -473,6 +481,26 @@ mod tests {
         assert_eq!(reported(&mut vm), Phase::Preparing);
         vm.failed("all user ids for VMs are taken".into());
         assert_eq!(reported(&mut vm), Phase::Pending);
+    }
+
+    #[test]
+    fn a_vm_whose_vmm_has_ended_is_stopping_only_if_its_guest_was_ready() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
+        let plan = VmPlan { run: Run::Running, ..plan };
+        for (guest_ready, phase) in [(false, Phase::Starting), (true, Phase::Stopping)] {
+            let process = Some(crate::record::UNSEEN_PROCESS);
+            let launch = Some(Launch { start: plan.start, boot: String::new(), process, writes: vec![] });
+            let recorded = Some(Recorded { epoch: plan.epoch, launch, ..Recorded::default() });
+            let running = RunningVmm { status: Some(Status { guest_ready, ..status() }), ..vmm() };
+            let process = Arc::clone(&running.process);
+            let mut vm = Vm { vmm: VmmState::Running(running), recorded, ..Vm::default() };
+            vm.update_report(plan.vm, Some(&plan), None, &store);
+            vm.vmm.set_exited(&process, "exit code 1".into());
+            vm.update_report(plan.vm, Some(&plan), None, &store);
+            assert_eq!(vm.reported_phase(), Some(phase));
+        }
     }
 
     #[test]
