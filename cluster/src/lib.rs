@@ -46,3 +46,8 @@ mod subnet;
 mod telemetry;
 mod tuning;
 pub mod watch;
+
+/// The allocator of the program. musl's own makes the tests of models slow.
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: blixard_memory::Allocator = blixard_memory::Allocator;

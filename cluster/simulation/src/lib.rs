@@ -1,5 +1,6 @@
 //! Simulates the control plane: whole clusters in one process, with faults, reproducible from a seed. See
 //! README.md.
+#![forbid(unsafe_code)]
 
 pub mod agentless;
 pub mod alone;
@@ -31,3 +32,7 @@ mod trace;
 pub mod transfer;
 mod updates;
 mod world;
+
+/// The same allocator as in the node. With musl's own, a run takes 1.5 times as long.
+#[global_allocator]
+static ALLOCATOR: blixard_memory::Allocator = blixard_memory::Allocator;

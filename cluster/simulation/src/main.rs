@@ -1,5 +1,6 @@
 //! Runs simulations of the control plane: `simulate --seeds 0..1000`, or one seed with all its events:
 //! `simulate --seed 7 --print`. Prints each seed that fails; it fails again in the same way. See README.md.
+#![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, reason = "a program for the terminal")]
 
 use std::num::NonZero;
@@ -9,10 +10,6 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use blixard_simulation::{run, takeover};
 use clap::Parser;
-
-/// The same allocator as in the node. With musl's own, a run takes 1.5 times as long.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Simulates clusters with faults.
 #[derive(Debug, Parser)]
