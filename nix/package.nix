@@ -26,6 +26,8 @@ pkgsStatic.rustPlatform.buildRustPackage {
     "CC_x86_64_unknown_linux_musl"
     "CARGO_TARGET_X86_64_UNKNOWN_LINUX_MUSL_LINKER"
   ] (_: "${pkgsStatic.stdenv.cc.targetPrefix}cc");
+  # The wrapper of `.cargo/config.toml` needs /usr/bin/env, and is only for development builds.
+  preBuild = "export RUSTC_WRAPPER=";
   cargoBuildFlags = lib.concatMap (name: [ "--package=blixard-${name}" ]) programs;
   # The VMM is built apart, so that its dependencies do not get the features that other programs need.
   postBuild = ''
