@@ -82,7 +82,7 @@ fn written(socket: &Path, body: &str) -> bool {
 }
 
 /// Ends the writers when it is dropped.
-struct StopAtEnd<'a>(&'a AtomicBool);
+pub struct StopAtEnd<'a>(pub &'a AtomicBool);
 
 impl Drop for StopAtEnd<'_> {
     fn drop(&mut self) {

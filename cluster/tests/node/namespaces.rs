@@ -131,6 +131,7 @@ fn a_cluster_continues_without_an_isolated_node_which_catches_up_when_it_returns
     let cut = nodes.iter().position(|node| node.name() == before).unwrap();
     let (stop, acknowledged) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let healed = std::thread::scope(|scope| {
+        let _stop = crate::cluster::StopAtEnd(&stop);
         for part in 1..=3_u128 {
             let (nodes, stop, acknowledged) = (&nodes, &stop, &acknowledged);
             scope.spawn(move || {
@@ -161,7 +162,6 @@ fn a_cluster_continues_without_an_isolated_node_which_catches_up_when_it_returns
         let alone = nodes[cut].get("/v1/cluster?linearizable=true");
         assert_eq!(alone.status, 503, "a node that is cut off confirms nothing: {}", alone.text());
         hosts.link(cut + 1, "up");
-        stop.store(true, Ordering::Relaxed);
         Instant::now()
     });
     let other = (cut + 1) % 3;

@@ -43,6 +43,38 @@ fn a_waiting_run_prints_the_id_and_then_the_reason_of_a_failure() {
 }
 
 #[test]
+fn a_waiting_run_shows_on_a_terminal_what_the_vm_is_doing() {
+    let starting = |boot: &str| {
+        answer("200 OK", &vm("starting", &format!(r#","timing":{{"steps":[],"boot":{{{boot}}}}}"#)))
+    };
+    let answers = vec![
+        answer("201 Created", &vm("pending", "")),
+        starting(r#""vcpu_start_us":1"#),
+        refusal("408 Timeout", "timeout"),
+        starting(r#""vcpu_start_us":1,"init_start_us":2"#),
+        answer("200 OK", &vm("running", "")),
+    ];
+    let folder = tempfile::tempdir().unwrap();
+    let _asked = node(folder.path(), answers);
+    let pty = nix::pty::openpty(None, None).unwrap();
+    let mut child = Command::new(env!("CARGO_BIN_EXE_blixard"))
+        .env("BLIXARD_HOST", folder.path().join("node.sock"))
+        .args(["run", "-d", "--wait", "ready", "img"])
+        .stdout(Stdio::null())
+        .stderr(pty.slave)
+        .spawn()
+        .unwrap();
+    let mut shown = vec![];
+    // Reading a terminal ends with EIO.
+    let _ = std::fs::File::from(pty.master).read_to_end(&mut shown);
+    let shown = String::from_utf8_lossy(&shown);
+    assert!(child.wait().unwrap().success(), "{shown}");
+    for words in ["the kernel is booting", "init is running", "web is ready"] {
+        assert!(shown.contains(words), "{shown}");
+    }
+}
+
+#[test]
 fn a_waiting_run_fails_if_the_guest_fails_before_it_is_ready() {
     let run = |end: &str| {
         let answers = vec![
