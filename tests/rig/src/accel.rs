@@ -14,7 +14,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 /// `la57=off` shortens page walks. `-erms,-fsrm` selects copy loops that TCG runs 8 bytes at a time, not one.
-const TCG: [&str; 4] = ["-accel", "tcg,thread=multi,tb-size=512", "-cpu", "max,+svm,la57=off,-erms,-fsrm"];
+const TCG: [&str; 4] = ["-accel", "tcg,thread=multi,tb-size=1024", "-cpu", "max,+svm,la57=off,-erms,-fsrm"];
 const KVM: [&str; 4] = ["-accel", "kvm", "-cpu", "host"];
 /// The firmware prints within milliseconds where KVM works.
 const TRY_TIME: Duration = Duration::from_secs(5);

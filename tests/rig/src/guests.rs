@@ -1,7 +1,7 @@
 //! Root file systems for test guests, as plain tars: a small one of Debian's static busybox and a minimal
 //! Debian.
 
-use crate::cache::{self, Cache, Entry, Kind};
+use crate::cache::{self, Cache, Kind};
 use crate::image::{self, Builder};
 use crate::leash::Leash;
 use crate::recipe;
@@ -37,30 +37,32 @@ pub enum Error {
     },
 }
 
-/// Copies the guest images into a folder. Files that are up to date stay untouched.
-pub fn export(folder: &Path, cache: &Cache, leash: &Leash) -> Result<(), Error> {
+/// Writes the guest images to a folder. Debian's stays untouched if it is up to date.
+pub fn export(folder: &Path, only_busybox: bool, cache: &Cache, leash: &Leash) -> Result<(), Error> {
     let image = image::ensure(cache, leash)?;
-    let guests = cache.ensure(Kind::Guests, &recipe::guests_key(), leash, |new| build(new, &image, leash))?;
     fs::create_dir_all(folder)
         .map_err(|source| Error::Copy { path: folder.display().to_string(), source })?;
-    for name in [BUSYBOX, DEBIAN] {
-        let to = folder.join(name);
-        copy(&guests.file(name), &to)
-            .map_err(|source| Error::Copy { path: to.display().to_string(), source })?;
+    // A running host may be reading the old file.
+    let new = folder.join(format!("{BUSYBOX}.new"));
+    busybox(&new, &image.file("busybox"), &image.file("applets"))
+        .and_then(|()| fs::rename(&new, folder.join(BUSYBOX)))
+        .map_err(Error::Busybox)?;
+    if only_busybox {
+        return Ok(());
     }
-    Ok(())
+    let guests = cache.ensure(Kind::Guests, &recipe::guests_key(), leash, |new| debian(new, leash))?;
+    let to = folder.join(DEBIAN);
+    copy(&guests.file(DEBIAN), &to).map_err(|source| Error::Copy { path: to.display().to_string(), source })
 }
 
-fn build(new: &Path, image: &Entry, leash: &Leash) -> Result<(), Error> {
-    say("building the guest images (once for this recipe)");
-    busybox(&new.join(BUSYBOX), &image.file("busybox"), &image.file("applets")).map_err(Error::Busybox)?;
+fn debian(new: &Path, leash: &Leash) -> Result<(), Error> {
+    say("building the Debian guest image (once for this recipe)");
     let builder = Builder::new(leash)?;
     let out = builder.out()?.join(DEBIAN);
     let mut command = builder.mmdebstrap();
     command.args(["--variant=minbase", "--components=main", "--format=tar"]);
-    for pattern in ["/usr/share/man/*", "/usr/share/locale/*", "/usr/share/doc/*", "/usr/share/info/*"] {
-        command.arg(format!("--dpkgopt=path-exclude={pattern}"));
-    }
+    let documents = ["/usr/share/man/*", "/usr/share/locale/*", "/usr/share/doc/*", "/usr/share/info/*"];
+    command.arg(image::leave_out(&documents));
     command.arg(format!("--include={}", recipe::GUEST_PACKAGES.join(",")));
     command.arg(format!("--customize-hook=chroot \"$1\" sh -ec '{}'", recipe::GUEST_SETUP));
     command.arg(recipe::SUITE).arg(&out).args(image::sources());

@@ -70,7 +70,7 @@ fn build(new: &Path, leash: &Leash) -> Result<(), Error> {
     let out = builder.out()?;
     let mut command = builder.mmdebstrap();
     command.args(["--variant=minbase", "--components=main", "--format=directory"]);
-    command.args(recipe::left_out().iter().map(|pattern| format!("--dpkgopt=path-exclude={pattern}")));
+    command.arg(leave_out(&recipe::left_out()));
     command.arg(format!("--include={}", recipe::packages().join(",")));
     command.arg(recipe::SUITE).arg(&root).args(sources());
     builder.step("install the packages", &mut command)?;
@@ -81,6 +81,18 @@ fn build(new: &Path, leash: &Leash) -> Result<(), Error> {
     chmod(&new.join("key"), 0o600)?; // ssh refuses keys that other users can read
     say(format_args!("host image built in {:.0} s", start.elapsed().as_secs_f32()));
     Ok(())
+}
+
+/// An option of `mmdebstrap` that leaves out the files that match these patterns. With `--dpkgopt` it would
+/// start Python for each essential package, which takes a quarter of a build.
+pub fn leave_out(patterns: &[&str]) -> String {
+    let lines: Vec<_> = patterns.iter().map(|path| shell::quote(&format!("path-exclude={path}"))).collect();
+    let extracted: Vec<_> = patterns.iter().map(|path| format!(".{path}")).collect();
+    format!(
+        "--extract-hook=cd \"$1\" && printf '%s\\n' {} >etc/dpkg/dpkg.cfg.d/left-out && rm -rf {}",
+        lines.join(" "),
+        extracted.join(" ")
+    )
 }
 
 /// A script for the owner of the new file system: prepares it, then copies out the files that QEMU needs.
@@ -118,7 +130,7 @@ pub struct Builder<'a> {
 impl<'a> Builder<'a> {
     /// Creates a working folder that the sub-uids can enter.
     pub fn new(leash: &'a Leash) -> Result<Self, Error> {
-        let work = WorkFolder::new()?;
+        let work = WorkFolder::for_a_build()?;
         let root = nix::unistd::geteuid().is_root();
         if !root {
             chmod(work.path(), 0o711)?;

@@ -52,6 +52,9 @@ enum Verb {
     GuestImages {
         /// Folder, created if missing
         dir: PathBuf,
+        /// Leave out debian.tar, which takes much longer to build
+        #[arg(long)]
+        only_busybox: bool,
     },
     /// Remove cached snapshots and the results of older recipes
     Clean {
@@ -74,9 +77,9 @@ struct RunArgs {
     /// Memory of each host, with the unit M or G
     #[arg(long, default_value = "6G", value_parser = parse_memory)]
     mem: u32,
-    /// Folder of this machine to mount read-write in all hosts; up to 4 times. The command starts in the
-    /// first
-    #[arg(long, value_name = "DIR:/TARGET", value_parser = parse_share)]
+    /// Folder of this machine to mount in all hosts; up to 4 times. The command starts in the first. With
+    /// `:ro` it is read-only and cached
+    #[arg(long, value_name = "DIR:/TARGET[:ro]", value_parser = parse_share)]
     share: Vec<qemu::Share>,
     /// Time limit in seconds from the start of the hosts, after which everything is killed (exit code 124)
     #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..))]
@@ -108,7 +111,8 @@ fn parse_memory(text: &str) -> Result<u32, String> {
 }
 
 fn parse_share(text: &str) -> Result<qemu::Share, String> {
-    let (folder, target) = text.rsplit_once(':').ok_or("expected DIR:/TARGET")?;
+    let (text, read_only) = text.strip_suffix(":ro").map_or((text, false), |rest| (rest, true));
+    let (folder, target) = text.rsplit_once(':').ok_or("expected DIR:/TARGET or DIR:/TARGET:ro")?;
     if !target.starts_with('/') || target == "/" {
         return Err("the target has to be an absolute path, not the root".into());
     }
@@ -116,7 +120,7 @@ fn parse_share(text: &str) -> Result<qemu::Share, String> {
     if !folder.is_dir() {
         return Err(format!("{} is not a folder", folder.display()));
     }
-    Ok(qemu::Share { folder, target: target.to_owned() })
+    Ok(qemu::Share { folder, target: target.to_owned(), read_only })
 }
 
 fn main() -> ExitCode {
@@ -149,7 +153,9 @@ fn perform(verb: Verb, leash: &Leash) -> Result<u8, Box<dyn Error>> {
     match verb {
         Verb::Doctor => return Ok(doctor(leash)),
         Verb::Build => drop(image::ensure(&cache::Cache::open()?, leash)?),
-        Verb::GuestImages { dir } => guests::export(&dir, &cache::Cache::open()?, leash)?,
+        Verb::GuestImages { dir, only_busybox } => {
+            guests::export(&dir, only_busybox, &cache::Cache::open()?, leash)?
+        }
         Verb::Clean { all } => {
             let keep = [recipe::image_key(), recipe::guests_key()];
             cache::Cache::open()?.clean(all, &keep, leash)?;
@@ -226,6 +232,14 @@ mod tests {
             let words = ["blixard-rig"].iter().chain(words);
             assert!(Cli::try_parse_from(words.clone()).is_err(), "{:?}", words.collect::<Vec<_>>());
         }
+    }
+
+    #[test]
+    fn a_shared_folder_is_writable_unless_it_ends_with_ro() {
+        let parts = |text| parse_share(text).map(|share| (share.target, share.read_only));
+        assert_eq!(parts("/tmp:/ro"), Ok(("/ro".into(), false)));
+        assert_eq!(parts("/tmp:/x:ro"), Ok(("/x".into(), true)));
+        assert!(parts("/tmp:ro").is_err());
     }
 
     #[test]

@@ -30,6 +30,9 @@ const AUTOPSY: Duration = Duration::from_secs(10);
 
 const KERNEL_LINE: &str = "console=ttyS0 net.ifnames=0 mitigations=off nokaslr tsc=reliable no_timer_check \
     cryptomgr.notests apparmor=0 quiet panic=-1";
+/// TCG translates a program again for each address at which it runs. Without random addresses, a program
+/// starts three times as fast.
+const EMULATED_LINE: &str = "norandmaps init_on_alloc=0";
 
 /// Errors of a host.
 #[derive(Debug, thiserror::Error)]
@@ -84,13 +87,15 @@ pub struct Share {
     pub folder: PathBuf,
     /// Absolute path in the hosts.
     pub target: String,
+    /// The files do not change during the run, so the hosts may cache them.
+    pub read_only: bool,
 }
 
 /// Where the memory and the root disk of a host come from.
 pub enum Origin<'a> {
-    /// Boots the image. Memory is this new file, mapped shared, so that it can become a snapshot.
-    Boot(&'a Path),
-    /// Continues a snapshot: memory and disk are used copy-on-write.
+    /// Boots the image.
+    Boot,
+    /// Continues a snapshot, whose disk is used copy-on-write.
     Snapshot(&'a Path),
 }
 
@@ -136,23 +141,17 @@ impl Plan<'_> {
     pub fn fingerprint(&self) -> String {
         let plain =
             Plan { accel: self.accel, shape: self.shape, image: self.image, shares: &[], switch: None };
-        let nowhere = Path::new("");
-        plain.args(nowhere, &Origin::Boot(nowhere)).join(" ")
+        plain.args(Path::new(""), &Origin::Boot).join(" ")
     }
 
     fn args(&self, folder: &Path, origin: &Origin<'_>) -> Vec<String> {
         let file = |path: &Path| shell::qemu(&path.to_string_lossy());
-        let (ram, share) = match origin {
-            Origin::Boot(ram) => (file(ram), "on"),
-            // Do not reserve memory: three large hosts fit on a small machine as long as they do not use all
-            // of it.
-            Origin::Snapshot(snapshot) => (file(&snapshot.join("ram")), "off,reserve=off"),
-        };
         let (cpus, mem) = (self.shape.cpus, self.shape.mem);
-        let (cpus, line) = if self.accel.emulated {
-            (cpus.saturating_add(1), format!("{KERNEL_LINE} isolcpus=0"))
-        } else {
-            (cpus, KERNEL_LINE.to_owned())
+        let (cpus, line) = match (self.accel.emulated, cpus) {
+            (false, _) => (cpus, KERNEL_LINE.to_owned()),
+            // The races that the spare processor avoids need two processors.
+            (true, 1) => (cpus, format!("{KERNEL_LINE} {EMULATED_LINE}")),
+            (true, _) => (cpus.saturating_add(1), format!("{KERNEL_LINE} {EMULATED_LINE} isolcpus=0")),
         };
         let mut args: Vec<String> = "-nodefaults -no-user-config -display none -vga none"
             .split(' ')
@@ -163,7 +162,9 @@ impl Plan<'_> {
         add("-smp", cpus.to_string());
         add("-m", format!("{mem}M"));
         add("-machine", "q35,memory-backend=ram,vmport=off".into());
-        add("-object", format!("memory-backend-file,id=ram,size={mem}M,mem-path={ram},share={share}"));
+        // Unlike a mapped snapshot, anonymous memory can have huge pages. It is not reserved, so three large
+        // hosts fit on a small machine as long as they do not use all of it.
+        add("-object", format!("memory-backend-ram,id=ram,size={mem}M,reserve=off"));
         add("-kernel", self.image.join("kernel").to_string_lossy().into_owned());
         add("-initrd", self.image.join("initramfs").to_string_lossy().into_owned());
         add("-append", line);
@@ -208,7 +209,7 @@ impl Plan<'_> {
         };
         fs::create_dir_all(folder).map_err(failed(folder))?;
         let (base, format) = match origin {
-            Origin::Boot(_) => (self.image.join("root.ext4"), Base::Raw),
+            Origin::Boot => (self.image.join("root.ext4"), Base::Raw),
             Origin::Snapshot(snapshot) => (snapshot.join("root"), Base::Qcow2),
         };
         qcow2::create(&folder.join("root"), &base, format, recipe::ROOT_SIZE)?;
@@ -220,6 +221,8 @@ impl Plan<'_> {
         let (ours, theirs) = UnixStream::pair().map_err(failed(folder))?;
         let mut command = programs::command("qemu-system-x86_64");
         command.args(self.args(folder, origin));
+        // TCG keeps its index of translated code on the heap, and reads it at most jumps.
+        command.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");
         command.args(["-S", "-chardev", "socket,id=qmp,fd=0", "-mon", "chardev=qmp,mode=control"]);
         // Such a host can be switched on again. The command runs in host 0, so the run ends with that one.
         if index > 0 {
@@ -250,9 +253,11 @@ impl Host {
         self.talk(|qmp| qmp.ask("cont", json!({}))).map(drop)
     }
 
-    /// Stops the processors, saves the device state, and ends QEMU. Memory and disk are files already.
+    /// Stops the processors, saves memory and devices, and ends QEMU.
     pub fn save(&mut self, state: &Path) -> Result<(), Error> {
         self.talk(|qmp| qmp.ask("stop", json!({})))?;
+        // QEMU's default limit is meant for networks.
+        self.talk(|qmp| qmp.ask("migrate-set-parameters", json!({ "max-bandwidth": 1_u64 << 40 })))?;
         self.talk(|qmp| qmp.save(state))?;
         // `quit` makes QEMU close the disks properly. Its reply may get lost when QEMU ends.
         _ = self.talk(|qmp| qmp.ask("quit", json!({})));
@@ -446,7 +451,7 @@ mod tests {
         let (accel, image) = (accel(), Path::new("/image"));
         let shape = Shape { cpus: 2, mem: 1024 };
         let plan = Plan { accel: &accel, shape: &shape, image, shares: &[], switch: None };
-        let share = [Share { folder: "/x".into(), target: "/y".into() }];
+        let share = [Share { folder: "/x".into(), target: "/y".into(), read_only: false }];
         let shared = Plan { shares: &share, switch: Some(Path::new("/s")), ..plan };
         assert_eq!(plan.fingerprint(), shared.fingerprint());
         let more = Shape { cpus: 3, mem: 1024 };
@@ -459,7 +464,7 @@ mod tests {
         let line = |accel: &Accel| {
             let image = Path::new("/i");
             let plan = Plan { accel, shape: &shape, image, shares: &[], switch: None };
-            plan.args(Path::new("/run"), &Origin::Boot(Path::new("/ram"))).join(" ")
+            plan.args(Path::new("/run"), &Origin::Boot).join(" ")
         };
         assert!(line(&accel()).contains("-smp 3 ") && line(&accel()).contains("isolcpus=0"));
         let kvm = Accel { emulated: false, ..accel() };
@@ -469,10 +474,10 @@ mod tests {
     #[test]
     fn commas_in_folders_do_not_become_options() {
         let (accel, shape) = (accel(), Shape { cpus: 1, mem: 512 });
-        let share = [Share { folder: "/a,path=/etc".into(), target: "/y".into() }];
+        let share = [Share { folder: "/a,path=/etc".into(), target: "/y".into(), read_only: false }];
         let plan =
             Plan { accel: &accel, shape: &shape, image: Path::new("/i"), shares: &share, switch: None };
-        let args = plan.args(Path::new("/run"), &Origin::Boot(Path::new("/ram")));
+        let args = plan.args(Path::new("/run"), &Origin::Boot);
         assert!(args.iter().any(|arg| arg.contains("path=/a,,path=/etc,security_model")));
     }
 }

@@ -75,19 +75,18 @@ impl Qmp {
         }
     }
 
-    /// Writes the device state (not the memory, which is a shared file) of a stopped machine to a file.
+    /// Writes memory and devices of a stopped machine to a file.
     pub fn save(&mut self, file: &Path) -> Result<(), Error> {
         self.transfer("migrate", &format!("exec:cat >{}", shell::quote(&file.to_string_lossy())))
     }
 
-    /// Loads the device state into a QEMU that waits for it.
+    /// Loads memory and devices into a QEMU that waits for them.
     pub fn restore(&mut self, file: &Path) -> Result<(), Error> {
         self.transfer("migrate-incoming", &format!("exec:cat {}", shell::quote(&file.to_string_lossy())))
     }
 
     fn transfer(&mut self, command: &str, uri: &str) -> Result<(), Error> {
-        let on = |name| json!({ "capability": name, "state": true });
-        let capabilities = json!({ "capabilities": [on("x-ignore-shared"), on("events")] });
+        let capabilities = json!({ "capabilities": [{ "capability": "events", "state": true }] });
         self.ask("migrate-set-capabilities", capabilities)?;
         let message = json!({ "execute": command, "arguments": { "uri": uri } });
         self.writer.write_all(format!("{message}\n").as_bytes()).map_err(Error::Talk)?;

@@ -42,9 +42,9 @@ pub fn image_key() -> String {
     key(&[IMAGE_VERSION, SUITE, SETUP, PACKAGES, LEFT_OUT, &ROOT_SIZE.to_string()])
 }
 
-/// Key of the guest images. It includes that of the host image, from which they take a file.
+/// Key of the Debian guest image.
 pub fn guests_key() -> String {
-    key(&[GUESTS_VERSION, GUEST_SETUP, &GUEST_PACKAGES.join(" "), &image_key()])
+    key(&[GUESTS_VERSION, GUEST_SETUP, &GUEST_PACKAGES.join(" "), SUITE])
 }
 
 /// A short key for a list of texts: the first 8 bytes of the SHA-256 of all of them, in hexadecimal. The

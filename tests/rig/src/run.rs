@@ -101,19 +101,15 @@ pub fn run(options: &Options, cache: &Cache, leash: &Leash) -> Result<u8, Error>
         switch::start(&switch, places.iter().map(|place| qemu::port(place)).collect())?;
     }
     let plan = Plan { switch: (options.hosts > 1).then_some(switch.as_path()), ..plan };
-    let rams: Vec<_> = places.iter().map(|place| place.join("ram")).collect();
-    let origins: Vec<_> = rams
-        .iter()
-        .map(|ram| snapshot.as_ref().map_or(Origin::Boot(ram), |entry| Origin::Snapshot(entry.path())))
-        .collect();
+    let origin = snapshot.as_ref().map_or(Origin::Boot, |entry| Origin::Snapshot(entry.path()));
 
     // Run each stage for all hosts before the next one, so that they start, connect and prepare at the same
     // time.
     let mut hosts = Vec::new();
-    for ((index, place), origin) in (0..options.hosts).zip(&places).zip(&origins) {
-        hosts.push(plan.start(index, place, origin, leash)?);
+    for (index, place) in (0..options.hosts).zip(&places) {
+        hosts.push(plan.start(index, place, &origin, leash)?);
     }
-    let result = prepare(options, &accel, &mut hosts, &origins, image.path(), leash).and_then(|channels| {
+    let result = prepare(options, &accel, &mut hosts, &origin, image.path(), leash).and_then(|channels| {
         // All files of the cache are open. Release the locks, so that other processes can create a snapshot
         // of another size.
         drop((snapshot, image));
@@ -149,11 +145,11 @@ fn prepare(
     options: &Options,
     accel: &Accel,
     hosts: &mut [Host],
-    origins: &[Origin<'_>],
+    origin: &Origin<'_>,
     image: &Path,
     leash: &Leash,
 ) -> Result<Vec<(Address, Shell)>, Error> {
-    for (host, origin) in hosts.iter_mut().zip(origins) {
+    for host in hosts.iter_mut() {
         host.resume(origin)?;
     }
     let mut channels = Vec::new();
@@ -195,9 +191,9 @@ fn setup_script(index: u8, shares: &[Share], random: &[u8; 32], now: Duration) -
     );
     for (slot, share) in shares.iter().enumerate() {
         let (target, field) = (shell::quote(&share.target), shell::fstab(&share.target));
+        let cache = if share.read_only { "ro,cache=loose" } else { "cache=mmap" };
         // Use fstab, so that a host mounts them again after a reboot.
-        let line =
-            format!("share{slot} {field} 9p trans=virtio,version=9p2000.L,msize=512000,cache=mmap 0 0");
+        let line = format!("share{slot} {field} 9p trans=virtio,version=9p2000.L,msize=512000,{cache} 0 0");
         script.push_str(&format!("echo {} >>/etc/fstab\n", shell::quote(&line)));
         script.push_str(&format!("mkdir -p {target}; mount {target}\n"));
     }

@@ -1,5 +1,5 @@
-//! Snapshots of booted hosts: memory in a file, device state, and the root disk at that moment. One snapshot
-//! serves any number of hosts and runs; each uses it copy-on-write.
+//! Snapshots of booted hosts: memory, devices, and the root disk at that moment. One snapshot serves any
+//! number of hosts and runs.
 
 use crate::cache::{self, Cache, Entry, Kind};
 use crate::leash::{self, Leash};
@@ -72,8 +72,7 @@ fn make(new: &Path, image: &Entry, plan: &Plan<'_>, leash: &Leash) -> Result<(),
     leash.limit(BOOT_LIMIT)?;
     let plan = Plan { shares: &[], switch: None, ..*plan };
     let folder = new.join("host");
-    let ram = new.join("ram");
-    let origin = Origin::Boot(&ram);
+    let origin = Origin::Boot;
     let mut host = plan.start(0, &folder, &origin, leash)?;
     host.resume(&origin)?;
     let address = Address::of(&mut host, image.path())?;

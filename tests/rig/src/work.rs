@@ -1,5 +1,6 @@
 //! Folders for large files that are deleted with the process.
 
+use nix::sys::statvfs::{FsFlags, statvfs};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,6 +8,10 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 const PREFIX: &str = "blixard-rig.";
+/// A file system in memory.
+const MEMORY: &str = "/dev/shm";
+/// A build needs 1.5 GiB. With this much room, the machine has enough memory for a compiler beside it.
+const BUILD_ROOM: u64 = 6 << 30;
 
 /// The folder could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -27,8 +32,22 @@ pub struct WorkFolder {
 impl WorkFolder {
     /// Creates a folder, and removes those that killed processes left.
     pub fn new() -> Result<Self, Error> {
+        Self::with_default("/var/tmp")
+    }
+
+    /// Like [`Self::new`], but prefers memory. On some disks, creating and deleting the many files of a root
+    /// file system takes most of the time of a build.
+    pub fn for_a_build() -> Result<Self, Error> {
+        let fits = statvfs(MEMORY).is_ok_and(|found| {
+            !found.flags().intersects(FsFlags::ST_NOEXEC | FsFlags::ST_NODEV | FsFlags::ST_RDONLY)
+                && found.blocks_available().saturating_mul(found.fragment_size()) >= BUILD_ROOM
+        });
+        if fits { Self::with_default(MEMORY) } else { Self::new() }
+    }
+
+    fn with_default(parent: &str) -> Result<Self, Error> {
         let variable = std::env::var_os("TMPDIR").filter(|value| !value.is_empty());
-        let parent = variable.map_or_else(|| "/var/tmp".into(), PathBuf::from);
+        let parent = variable.map_or_else(|| parent.into(), PathBuf::from);
         sweep(&parent);
         let make = || {
             let folder = tempfile::Builder::new().prefix(PREFIX).tempdir_in(&parent)?;
