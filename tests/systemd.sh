@@ -30,7 +30,7 @@ until blixard ps >/dev/null 2>&1; do
 done
 blixard kernel import --name default --kernel "/boot/vmlinuz-$release" --modules "/lib/modules/$release"
 blixard image import "$2/busybox.tar" --name busybox
-timeout 450 blixard run -d --wait ready --timeout 400s --name steady busybox sleep 100000 || fail "the VM does not start"
+blixard run -d --wait ready --name steady busybox sleep 100000 || fail "the VM does not start"
 before=$(uptime) || fail "exec: $?"
 for service in netd names agent node; do
     pid=$(systemctl show -p MainPID --value "blixard-$service.service")

@@ -77,6 +77,8 @@ impl Host {
             .arg("--run")
             .arg(self.run_folder())
             .args(options)
+            // Tests wait for counters of VMs.
+            .env("BLIXARD_NODE_METRICS_INTERVAL_MS", "10000")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(
@@ -152,7 +154,7 @@ impl Host {
 
     /// Starts a VM, waits until its guest is ready, and returns its name.
     pub fn run(&self, name: &str, options: &[&str], image: &str, command: &[&str]) -> String {
-        let mut args = vec!["run", "-d", "--wait", "ready", "--timeout", "300s", "--name", name];
+        let mut args = vec!["run", "-d", "--wait", "ready", "--name", name];
         args.extend(options);
         args.push(image);
         args.extend(command);

@@ -17,8 +17,8 @@ use serde_json::Value;
 use crate::host::Answer;
 use crate::patience::Patience;
 
-/// Longest wait for something to happen. It is long, because guests are emulated within emulated hosts.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Longest wait for something to happen. It is long, because host 0 may be idle while another one works.
+const PATIENCE: Duration = Duration::from_secs(300);
 /// Pause between two checks of something that no request can wait for.
 const LOOK: Duration = Duration::from_millis(100);
 /// Longest wait for a response of the API.
@@ -201,6 +201,16 @@ impl Hosts {
             assert!(!patience.is_over(), "timed out while waiting for: {what}");
             std::thread::sleep(LOOK);
         }
+    }
+
+    /// Waits until the guest of a VM is ready and has its secrets.
+    pub fn until_ready(&self, vm: &str) {
+        const TIMED_OUT: i32 = 6;
+        self.until(&format!("{vm} is ready"), || {
+            let answer = self.blixard(0, &["wait", "--for", "ready", "--timeout", "30s", vm]);
+            assert!([0, TIMED_OUT].contains(&answer.code), "{answer:?}\n{}", self.vm(0, vm));
+            answer.code == 0
+        });
     }
 
     /// Waits until this shell condition holds on a host. The loop runs on that host, because a command over

@@ -180,8 +180,7 @@ fn run() {
         ],
     );
     for vm in [&MOVE[..], &[STAYS]].concat() {
-        let answer = hosts.blixard(0, &["wait", "--for", "ready", "--timeout", "300s", vm]);
-        assert_eq!(answer.code, 0, "{answer:?}\n{}", hosts.vm(0, vm));
+        hosts.until_ready(vm);
     }
     hosts.say("four VMs run");
     let places: BTreeSet<_> = MOVE.iter().map(|vm| hosts.place(0, vm).unwrap()).collect();

@@ -240,7 +240,7 @@ fn backup_restored(disks: &mut Disks) {
     let mut run = vec!["run", "-d", "--memory", "96M", "--disk", "64M", "--name", NEWER];
     run.extend(["--constraint", &there, "--on-node-loss", "wait", "busybox", "sleep", "100000"]);
     hosts.blixard(0, &run).good();
-    hosts.blixard(0, &["wait", "--for", "ready", "--timeout", "300s", NEWER]).good();
+    hosts.until_ready(NEWER);
     disks.add(NEWER);
     let lives_there = || [STAYS, NEWER].map(|vm| hosts.life(LAST, vm));
     let before = lives_there();

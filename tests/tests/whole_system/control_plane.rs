@@ -41,7 +41,7 @@ pub fn first_five_minutes() {
         let line = metrics.lines().find(|line| labels.iter().all(|label| line.contains(label)));
         line.map_or(0, |line| line.split(' ').next_back().unwrap().parse::<u64>().unwrap())
     };
-    // The node reads the counters of VMs every 30 s.
+    // The node reads the counters of VMs at an interval.
     let mut patience = Patience::new(Duration::from_secs(90));
     while count("received_bytes") <= 100 || count("sent_bytes") <= 100 {
         assert!(!patience.is_over(), "frames are also counted when the kernel passes them");
@@ -72,7 +72,7 @@ pub fn healthy() {
 pub fn twenty() {
     let host = host();
     let names: Vec<String> = (0..20).map(|i| format!("many-{i}")).collect();
-    // Guests that start at the same time share two emulated processors. If all twenty booted at once, none
+    // Guests that start at the same time share the emulated processors. If all twenty booted at once, none
     // would be ready for minutes, and a guest that hangs could not be told from a slow one.
     crate::warm::warm_up(&["--memory", "96M"]);
     let console = |name: &str| host.blixard(&["logs", "--stream", "all", name]).out;
@@ -82,7 +82,7 @@ pub fn twenty() {
                 .good();
         }
         for name in group {
-            let answer = host.blixard(&["wait", "--for", "ready", "--timeout", "400s", name]);
+            let answer = host.wait_for("ready", name);
             let shown = || format!("{}\n{}", host.inspect(name), console(name));
             assert_eq!(answer.code, 0, "{answer:?}\n{}", shown());
         }
@@ -231,7 +231,7 @@ pub fn killed_at_any_moment() {
         // This test varies the moment at which the agent is killed.
         std::thread::sleep(Duration::from_millis(delay_ms));
         kill_and_wait("blixard-agent");
-        eventually(&["wait", "--for", "ready", "--timeout", "120s", &name]);
+        host.wait_for("ready", &name).good();
         assert_eq!(pid_of("blixard-vmm").len(), 1, "one VMM for one VM");
         eventually(&["rm", "-f", &name]);
         assert_no_traces();

@@ -10,6 +10,7 @@ use super::{assert_no_traces, host, remove, tidy};
 
 pub fn debian_root() {
     let host = host();
+    host.blixard(&["image", "import", "/opt/images/debian.tar", "--name", "debian"]).good();
     host.run("deb", &["--memory", "256M", "--disk", "256M"], "debian", &["sleep", "100000"]);
     assert!(host.exec("deb", &["cat", "/etc/os-release"]).contains("bookworm"));
     assert!(host.exec("deb", &["dpkg", "-l", "bash"]).contains("ii"));
@@ -22,6 +23,7 @@ pub fn debian_root() {
     let full = host.blixard(&["exec", "deb", "dd", "if=/dev/zero", "of=/root/full", "bs=1M", "count=400"]);
     assert_ne!(full.code, 0, "400 MiB must not fit on a disk of 256 MiB");
     remove("deb");
+    host.blixard(&["image", "rm", "debian"]).good();
     assert_no_traces();
 }
 

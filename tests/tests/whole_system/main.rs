@@ -3,7 +3,7 @@
 //! Needs root, a `/dev/kvm` that runs Linux, cgroup v2 and our programs. `make test-rig` provides all of that
 //! in the rig and sets `BLIXARD_WHOLE_SYSTEM`. Programs are in `/opt/blixard`, guest images in `/opt/images`;
 //! the guest kernel is the host's cloud kernel. After `BLIXARD_SECONDS` no further test begins, except for
-//! the first.
+//! the first. `BLIXARD_REVERSE` reverses their order, to find a test that depends on an earlier one.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
 mod control_plane;
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use blixard_tests::host::{Host, traces};
 use blixard_tests::patience::Patience;
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Completion, Failed, Trial};
 
 const PROGRAMS: &str = "/opt/blixard";
 static HOST: OnceLock<Host> = OnceLock::new();
@@ -33,7 +33,7 @@ fn main() -> std::process::ExitCode {
         println!("skipped: whole system: runs in the rig (make test-rig)");
         return std::process::ExitCode::SUCCESS;
     }
-    let tests: Vec<(&str, fn())> = vec![
+    let mut tests: Vec<(&str, fn())> = vec![
         ("a_vm_boots_runs_exec_fetches_a_page_and_is_removed_completely", control_plane::first_five_minutes),
         ("warm_vms_of_different_projects_share_no_identity_and_no_random_numbers", warm::identity),
         ("a_vm_boots_if_its_template_is_damaged", warm::damaged),
@@ -59,13 +59,15 @@ fn main() -> std::process::ExitCode {
         ("twenty_vms_run_at_once", control_plane::twenty),
         ("invalid_input_is_refused_with_a_reason_and_leaves_nothing_behind", control_plane::bad_input),
     ];
+    if std::env::var_os("BLIXARD_REVERSE").is_some() {
+        tests.reverse();
+    }
     let seconds = std::env::var("BLIXARD_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
     let until = seconds.map(|seconds| Instant::now() + Duration::from_secs(seconds));
     let trials = tests.into_iter().map(|(name, test)| {
-        Trial::test(name, move || {
+        Trial::ignorable_test(name, move || {
             if HOST.get().is_some() && until.is_some_and(|until| Instant::now() > until) {
-                println!("skipped: {name}: the time is up");
-                return Ok(());
+                return Ok(Completion::ignored_with("no time is left"));
             }
             let mut result = std::panic::catch_unwind(test);
             if result.is_err() && emulator::has_hung_a_guest() {
@@ -73,7 +75,7 @@ fn main() -> std::process::ExitCode {
                 tidy();
                 result = std::panic::catch_unwind(test);
             }
-            result.map_err(|e| {
+            result.map(|()| Completion::Completed).map_err(|e| {
                 tidy();
                 let text = e.downcast_ref::<String>().cloned();
                 Failed::from(
@@ -96,7 +98,7 @@ fn main() -> std::process::ExitCode {
     conclusion.exit_code()
 }
 
-/// The node that all tests share, with a kernel and two images.
+/// The node that all tests share, with a kernel and the image `busybox`.
 fn host() -> &'static Host {
     HOST.get_or_init(|| {
         let host = Host::start(Path::new(PROGRAMS));
@@ -105,9 +107,7 @@ fn host() -> &'static Host {
         let modules = format!("/lib/modules/{release}");
         host.blixard(&["kernel", "import", "--name", "default", "--kernel", &kernel, "--modules", &modules])
             .good();
-        for name in ["busybox", "debian"] {
-            host.blixard(&["image", "import", &format!("/opt/images/{name}.tar"), "--name", name]).good();
-        }
+        host.blixard(&["image", "import", "/opt/images/busybox.tar", "--name", "busybox"]).good();
         host
     })
 }
