@@ -43,23 +43,23 @@ quick: ## format, lint and test one crate after a change: make quick CRATE=blixa
 
 .PHONY: test
 test: prerequisites-build ## run all tests: unit, property, small guests on /dev/kvm, whole system in the rig
-	sh tests/timed.sh $@ sh tests/all.sh
+	sh tests/timed.sh $@ bash tests/all.sh
 
 .PHONY: test-unit
 test-unit: prerequisites-build ## run only the tests that need no rig; small guests need a /dev/kvm
-	sh tests/timed.sh $@ sh tests/all.sh unit
+	sh tests/timed.sh $@ bash tests/all.sh unit
 
 .PHONY: test-rig
 test-rig: prerequisites-build ## run only the whole-system tests in the rig; FILTER=name selects tests
-	sh tests/timed.sh $@ sh tests/all.sh rig $(FILTER)
+	sh tests/timed.sh $@ bash tests/all.sh rig $(FILTER)
 
 .PHONY: test-hosts
 test-hosts: prerequisites-build ## run only the tests of three hosts as one cluster, in the rig
-	sh tests/timed.sh $@ sh tests/all.sh hosts
+	sh tests/timed.sh $@ bash tests/all.sh hosts
 
 .PHONY: test-install
 test-install: prerequisites-build ## test the first hour of a user, pulls from a registry, images of common servers, the Debian and rpm packages, labels of SELinux, Docker and firewalls beside Blixard, and a reboot of a host with VMs, in the rig; FILTER="name…" selects tests
-	sh tests/timed.sh $@ sh tests/all.sh install "$(FILTER)"
+	sh tests/timed.sh $@ bash tests/all.sh install "$(FILTER)"
 
 .PHONY: test-kernels
 test-kernels: prerequisites-build ## test stock kernels (Debian's cloud, generic, backports) under load through snapshot, restore and fork
@@ -71,7 +71,7 @@ test-api: prerequisites-build ## test a node against its OpenAPI document with s
 
 .PHONY: test-operations
 test-operations: prerequisites-build ## run the procedures of the manual and cause each alert, on three hosts in the rig; FILTER="part…" selects parts
-	sh tests/timed.sh $@ sh tests/all.sh operations "$(FILTER)"
+	sh tests/timed.sh $@ bash tests/all.sh operations "$(FILTER)"
 
 .PHONY: coverage
 coverage: prerequisites-build ## measure the line coverage of node and agent, without the rig (needs cargo-llvm-cov)
@@ -83,7 +83,7 @@ lint: prerequisites-build ## check format and lints, also of tests; changes noth
 	sh tests/timed.sh $@ $(CARGO) clippy --workspace --all-targets -- -D warnings
 
 .PHONY: check
-check: lint ## lint, and check documentation, licences and security advisories of dependencies
+check: prerequisites-build ## check format, lints, documentation, and licences and security advisories of dependencies
 	sh tests/timed.sh $@ sh tests/check.sh
 
 .PHONY: fix

@@ -1,7 +1,9 @@
-#!/bin/sh
+#!/usr/bin/env bash
 # Runs all tests, the most valuable tier first. A tier that cannot run here, or not in the time that is left,
 # is skipped with one line that gives the reason. `install` and `operations` run only if they are named.
 #   all.sh [unit|rig|hosts|install|operations] [FILTER]
+#
+# SEEDS sets the number of seeds of the simulation, and RIG_CPUS the processors of most emulated hosts.
 set -eu
 cd "$(dirname "$0")/.."
 . tests/tiers.sh
@@ -10,52 +12,20 @@ only=${1:-all} filter=${2:-}
 cargo=${CARGO:-cargo}
 bin=$PWD/target/x86_64-unknown-linux-musl/debug
 programs=$PWD/target/programs images=$PWD/target/guest-images
-simulation="" simulated=""
+# An emulated processor is fastest if it is the only one of its host, because it never waits for another.
+cpus=${RIG_CPUS:-1}
 
 runs() { [ "$only" = all ] || [ "$only" = "$1" ]; }
 wanted() { case " ${filter:-$1} " in *" $1 "*) ;; *) return 1 ;; esac; }
 
-# The simulation only needs processors. Emulated hosts leave some of them idle, so it runs beside them.
-begin_simulation() {
-    simulated=$(mktemp) simulation_seconds=$(($(left) - 300))
-    [ "$simulation_seconds" -gt 0 ] || simulation_seconds=1
-    # --loss changes at most half of the seeds. The others run exactly as without it.
-    nice -n 19 timeout "$simulation_seconds" "$bin/simulate" --seeds "0..${SEEDS:-100}" --loss \
-        >"$simulated" 2>&1 &
-    simulation=$!
-    trap '[ -z "$simulation" ] || kill "$simulation" 2>/dev/null; rm -f "$simulated"' EXIT
-    # Background processes do not receive these signals. Without these traps the shell would end without the
-    # one above.
-    trap 'exit 130' INT
-    trap 'exit 143' TERM
-}
+build() { sh tests/build.sh --tests; }
 
-# signal_simulation SIGNAL: sends it to the child of `timeout`, which may have ended.
-signal_simulation() {
-    for child in $(pgrep -P "${simulation:-0}" -x simulate || true); do kill -s "$1" "$child" || true; done
-}
+# --loss changes at most half of the seeds. The others run exactly as without it.
+simulation() { "$bin/simulate" --seeds "0..${SEEDS:-100}" --loss --jobs $((($(nproc) + 1) / 2)); }
 
-end_simulation() {
-    code=0
-    wait "$simulation" || code=$?
-    simulation=""
-    cat "$simulated"
-    if [ "$code" = 124 ] && ! grep -q '^seed ' "$simulated"; then
-        skip "some of ${SEEDS:-100} seeds of the simulation: no time was left"
-        return
-    fi
-    return "$code"
-}
+stock_kernel() { sh tests/kernels.sh cloud; }
 
-# This test has hardly enough cache and memory for itself. So the simulation pauses meanwhile, although it has
-# the lowest priority.
-stock_kernel() {
-    signal_simulation STOP
-    kernel_code=0
-    sh tests/kernels.sh cloud || kernel_code=$?
-    signal_simulation CONT
-    return "$kernel_code"
-}
+system_calls() { sh tests/syscalls.sh; }
 
 unit_tests() { $cargo test --workspace --no-fail-fast; }
 
@@ -68,14 +38,22 @@ api_tests() {
     fi
 }
 
-rig() { sh tests/in-rig.sh "$bin/blixard-rig" --timeout "$(left)" "$@"; }
+# A tier that is never skipped may begin when no time is left.
+rig() { sh tests/in-rig.sh "$bin/blixard-rig" --timeout $(($(left) > 600 ? $(left) + 300 : 900)) "$@"; }
+
+# Several tiers may do this at once.
+rig_images() { flock "$images.lock" "$bin/blixard-rig" guest-images "$images"; }
 
 whole_system() {
+    rig_images
+    rig --cpus "$cpus" -- true
     # The program begins no further test after this time.
-    seconds=$(left)
-    [ -z "${BLIXARD_UNTIL:-}" ] || seconds=$((seconds * 2 / 3))
-    rig --share "$programs:/opt/blixard" --share "$images:/opt/images" -- \
-        "BLIXARD_WHOLE_SYSTEM=1 BLIXARD_SECONDS=$seconds /opt/blixard/whole_system --test-threads=1 $filter"
+    seconds=$(($(left) > 0 ? $(left) * 2 / 3 : 0))
+    rig --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images:ro" -- \
+        "BLIXARD_WHOLE_SYSTEM=1 BLIXARD_SECONDS=$seconds ${REVERSE:+BLIXARD_REVERSE=1} \
+            /opt/blixard/whole_system --test-threads=1 $filter"
+    late=$(grep -c 'ignored.*no time is left' "$logs/whole-system.log") || return 0
+    skip "$late tests of whole-system: no time was left"
 }
 
 # If this machine cannot run small guests, run all of them in the rig, else only those that need vhost-net.
@@ -84,20 +62,22 @@ small_guests() {
     which="$bin/guests --test-threads=2 what_the_kernel"
     if [ $runs_guests = no ]; then
         which="$bin/guests --test-threads=1 live:: && $bin/guests --test-threads=2 --skip live::"
+        cpus=2
     fi
-    rig --share "$programs:$bin" --share "$PWD/vmm/tests/golden:$PWD/vmm/tests/golden" -- "$which"
+    rig --cpus "$cpus" --share "$programs:$bin:ro" --share "$PWD/vmm/tests/golden:$PWD/vmm/tests/golden" -- "$which"
 }
 
 # The agent's lifecycle tests need a /dev/kvm, but start no guest. They run in the rig only if this machine
 # has none.
-agent() {
+thin_pool() {
     test="BLIXARD_POOL_DISK=/dev/vdb $bin/thin_pool"
     [ -e /dev/kvm ] || test="$test && $bin/agent_lifecycle"
-    rig --share "$programs:$bin" -- "$test"
+    rig --cpus "$cpus" --share "$programs:$bin:ro" -- "$test"
 }
 
 systemd_units() {
-    rig --share "$programs:/opt/blixard" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" --share "$PWD/tests:/opt/tests" -- \
+    rig_images
+    rig --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" --share "$PWD/tests:/opt/tests" -- \
         sh /opt/tests/systemd.sh /opt/blixard /opt/images /opt/units
 }
 
@@ -175,6 +155,7 @@ neighbours() {
 }
 
 three_hosts() {
+    rig_images
     # Create a node program for the upgrade test that supports one more feature level: see `knows_next_level`
     # in cluster/src/state/level.rs.
     mkdir -p "$programs/next"
@@ -184,7 +165,7 @@ three_hosts() {
         echo "blixard-node does not contain the mark of its feature level" >&2
         exit 1
     fi
-    rig --hosts 3 --share "$programs:/opt/blixard" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" -- \
+    rig --hosts 3 --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" -- \
         "BLIXARD_THREE_HOSTS=1 /opt/blixard/three_hosts $filter"
 }
 
@@ -195,25 +176,25 @@ operations() {
         "sh /opt/source/tests/operations.sh run ${filter:+install $filter}"
 }
 
-# with_apt NAME SECONDS COMMAND: a tier that downloads packages of Debian.
+# with_apt SECONDS COMMAND: a tier that downloads packages of Debian.
 with_apt() {
-    if command -v apt-get >/dev/null; then always "$@"; else skip "$1: downloading packages needs apt"; fi
+    if command -v apt-get >/dev/null; then alone always "$@"; else skip "$2: downloading packages needs apt"; fi
 }
 
 # The tiers that `install` names, or those of them in the filter.
 installation() {
-    if wanted package || wanted neighbours || wanted selinux; then always "two versions of the Debian package" 10 build_packages; fi
-    if wanted package; then always "their installation, upgrade and removal, in the rig" 120 debian_package; fi
-    if wanted reboot; then always "a reboot of a host with VMs, in the rig" 180 host_reboot; fi
-    if wanted rpm; then with_apt "the rpm package with dnf, in the rig" 400 rpm_package; fi
-    if wanted selinux; then with_apt "labels of SELinux, in the rig" 150 selinux_labels; fi
+    if wanted package || wanted neighbours || wanted selinux; then prepare build_packages; fi
+    if wanted package; then alone always 120 debian_package; fi
+    if wanted reboot; then alone always 180 host_reboot; fi
+    if wanted rpm; then with_apt 400 rpm_package; fi
+    if wanted selinux; then with_apt 150 selinux_labels; fi
     if wanted neighbours; then
-        with_apt "Docker, ufw, firewalld and systemd-resolved beside Blixard, in the rig" 300 neighbours
+        with_apt 300 neighbours
     fi
-    if wanted first-hour; then always "the first hour of users of other tools, in the rig" 400 first_hour; fi
+    if wanted first-hour; then alone always 400 first_hour; fi
     if wanted registry; then
         if reason=$(sh tests/prerequisites.sh registry 2>&1 && unshare --map-root-user --net true 2>&1); then
-            always "three nodes and a registry with TLS and a password" 40 real_registry
+            alone always 40 real_registry
         else
             skip "three nodes and a registry: $(printf '%s' "$reason" | tr '\n' ' ')"
         fi
@@ -221,9 +202,9 @@ installation() {
     wanted web-application || wanted images || return 0
     reason=""
     if [ "$(id -u)" = 0 ] && reason=$(sh tests/prerequisites.sh images 2>&1); then
-        always "images built with buildah, umoci and skopeo" 300 build_images
-        if wanted web-application; then always "a web application that another host uses, in the rig" 900 web_application; fi
-        if wanted images; then always "images of common servers, in the rig" 900 built_images; fi
+        prepare build_images
+        if wanted web-application; then alone always 900 web_application; fi
+        if wanted images; then alone always 900 built_images; fi
     else
         skip "images built with buildah, umoci and skopeo, a web application: ${reason:-building them needs root}"
     fi
@@ -239,7 +220,7 @@ if [ "$only" = install ]; then
     done
 fi
 
-always "building" 420 sh tests/build.sh --tests
+prepare build
 kvm=$("$bin/blixard-vmm" probe || true)
 case $kvm in
 "linux guests"* | "small guests"*) runs_guests=yes ;;
@@ -249,39 +230,43 @@ esac
 if runs unit; then
     reason=$(sh tests/prerequisites.sh unit 2>&1) ||
         skip "tests that need more programs: $(printf '%s' "$reason" | tr '\n' ' ')"
-    always "unit and property tests; small guests on /dev/kvm" 120 unit_tests
-    if [ $runs_guests = yes ]; then
-        tier "tables of system calls" 60 sh tests/syscalls.sh
-    else
-        skip "small guests on this machine, tables of system calls: $kvm"
-    fi
-    if [ "$only" = all ]; then tier "a generated client and schemathesis" 90 api_tests; fi
-    begin_simulation
+    [ $runs_guests = yes ] || skip "small guests on this machine, system-calls: $kvm"
+    always 450 unit_tests
 fi
 
+has_rig=no
 if [ "$only" != unit ]; then
     if reason=$(sh tests/prerequisites.sh rig 2>&1) && reason=$("$bin/blixard-rig" doctor 2>&1); then
-        always "images for the rig" 60 "$bin/blixard-rig" guest-images "$images"
-        case $only in
-        install) installation; sum_up; exit ;;
-        operations) always "procedures of the manual and alerts, in the rig" 3000 operations; sum_up; exit ;;
-        esac
-        [ "$only" = hosts ] || always "whole system, in the rig" 300 whole_system
-        if [ "$only" != hosts ] && [ -z "$filter" ]; then
-            always "small guests, in the rig" 60 small_guests
-        fi
-        if [ "$only" = hosts ] || [ -z "$filter" ]; then
-            tier "three hosts as one cluster, in the rig" 760 three_hosts
-        fi
-        if [ "$only" != hosts ] && [ -z "$filter" ]; then
-            tier "the agent and its thin pool, in the rig" 120 agent
-            tier "systemd units, in the rig" 150 systemd_units
-            tier "a stock kernel under load, in the rig" 150 stock_kernel
-        fi
+        has_rig=yes
+        case $reason in *"accelerator: kvm"*) cpus=${RIG_CPUS:-2} ;; esac
     else
-        skip "whole system, three hosts (rig): $(printf '%s' "$reason" | tr '\n' ' ')"
+        skip "all tests in the rig: $(printf '%s' "$reason" | tr '\n' ' ')"
     fi
 fi
+# Whether all tiers of the rig run.
+whole_rig() { [ $has_rig = yes ] && runs rig && [ -z "$filter" ]; }
 
-if [ -n "$simulation" ]; then always "the control plane in simulation, beside the other tests" 0 end_simulation; fi
+if [ $has_rig = yes ]; then
+    case $only in
+    install) prepare rig_images; installation ;;
+    operations) prepare rig_images; always 3000 operations ;;
+    hosts) always 600 three_hosts ;;
+    all | rig) always 900 whole_system ;;
+    esac
+fi
+# A host with several emulated processors slows down badly if they must wait for real ones.
+if whole_rig; then
+    if [ $runs_guests = yes ]; then always 20 small_guests; else alone always 200 small_guests; fi
+    tier 600 three_hosts
+fi
+if runs unit; then
+    tier $((${SEEDS:-100} * 2)) simulation
+    [ $runs_guests = no ] || tier 40 system_calls
+fi
+[ "$only" != all ] || tier 90 api_tests
+if whole_rig; then
+    tier 100 systemd_units
+    tier 60 thin_pool
+    alone tier 200 stock_kernel
+fi
 sum_up

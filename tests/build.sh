@@ -1,13 +1,14 @@
 #!/bin/sh
-# Builds the programs for tests and the demo, and copies them to target/programs without debug information.
-# That is four fifths of their size, and emulated disks are slow.
+# Builds the programs for tests and the demo, and copies them to target/programs (or $BLIXARD_PROGRAMS) without
+# symbols and debug information. Those are most of their size, and emulated disks are slow.
 #   build.sh [OPTION OF CARGO]...      --tests builds the test programs too
 #
 # Always builds the whole workspace: so cargo chooses the features of all packages as `cargo test --workspace`
 # does, and builds nothing twice.
 set -eu
 cd "$(dirname "$0")/.."
-programs=target/programs built=target/programs/built.json
+programs=${BLIXARD_PROGRAMS:-target/programs}
+built=$programs/built.json
 mkdir -p "$programs"
 # Only the tests need the simulation.
 case " $* " in *" --tests "*) set -- "$@" --bin simulate ;; esac
@@ -23,5 +24,5 @@ sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' "$built" | while read -r program; d
     blixard | blixard-agent | blixard-init | blixard-names | blixard-netd | blixard-node | blixard-vmm | blixard-vmm-run) ;;
     *) continue ;;
     esac
-    [ "$programs/$name" -nt "$program" ] || strip -g -o "$programs/$name" "$program"
+    [ "$programs/$name" -nt "$program" ] || strip -o "$programs/$name" "$program"
 done

@@ -6,6 +6,9 @@ set -eu
 cd "$(dirname "$0")/.."
 bin=target/x86_64-unknown-linux-musl/debug
 rig=$bin/blixard-rig images=$PWD/target/guest-images
+. tests/one-build.sh
+# Optimising the programs would take ten times as long as the demo runs.
+export CARGO_PROFILE_DEV_OPT_LEVEL=0 BLIXARD_PROGRAMS=target/demo
 
 # These two decide where the demo runs and prepare that, while the rest is built.
 ${CARGO:-cargo} build --workspace --bin blixard-rig --bin blixard-vmm
@@ -18,12 +21,12 @@ case $state in "linux guests"*) ;; *) why="its /dev/kvm: $state" ;; esac
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 {
-    sh tests/prerequisites.sh rig && "$rig" guest-images "$images" &&
-        { [ -z "$why" ] || "$rig" run --timeout 7200 -- true; }
+    sh tests/prerequisites.sh rig && "$rig" guest-images --only-busybox "$images" &&
+        { [ -z "$why" ] || "$rig" run --cpus 1 --timeout 7200 -- true; }
 } >"$log" 2>&1 &
 preparation=$!
 if [ $# = 0 ]; then sh tests/build.sh; fi
-programs=$(cd "${1:-target/programs}" && pwd)
+programs=$(cd "${1:-$BLIXARD_PROGRAMS}" && pwd)
 wait $preparation || { cat "$log" >&2; exit 1; }
 
 if [ -z "$why" ]; then
@@ -34,7 +37,7 @@ if [ -z "$why" ]; then
     PATH=$programs:$PATH IMAGES=$images BLIXARD_STATE=$folder/state "$programs/blixard" dev --no-kernel --state "$folder/state" --run "$folder/run" -- sh tests/demo-inside.sh
 else
     echo "demo: in the rig (an emulated bare-metal host), because this machine cannot run Linux guests: $why"
-    "$rig" run --timeout 7200 --share "$programs:/opt/blixard" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
+    "$rig" run --cpus 1 --timeout 7200 --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
         'export PATH=/opt/blixard:$PATH IMAGES=/opt/images BLIXARD_STATE=/var/tmp/demo/state
          blixard dev --no-kernel --state /var/tmp/demo/state --run /var/tmp/demo/run -- sh /opt/tests/demo-inside.sh'
 fi

@@ -1,55 +1,127 @@
-# Functions that run tests tier by tier, and skip those for which no time is left. To be sourced.
+# Functions for bash that run tiers of tests, two at a time, and skip those for which no time is left.
 #
 # BLIXARD_UNTIL is the Unix time in seconds at which everything must be done. Without it nothing is skipped.
-# The time that a tier will take is estimated from its time on two idle processors, and from how much longer
-# than that the tiers before it took.
-began=$(date +%s)
-skipped="" times="" expected=0 took=0
+# The duration of a tier is estimated from its usual duration on two processors, and from how much longer than
+# usual the tiers before it took.
+#
+# Each line of a tier's output is printed behind its name, and is kept in $logs/NAME.log.
+began=$SECONDS
+logs=target/tiers
+mkdir -p "$logs"
+# Tiers are separate processes, so they append their results to these files.
+results=$(mktemp -d)
+touch "$results"/{times,skipped,failed}
+running=()
 
-say() { printf '\n== %s\n' "$*"; }
-
-# skip WHAT AND WHY
-skip() {
-    skipped="$skipped
-skipped: $*"
+# descendants PID...: prints these processes and all that they have started.
+descendants() {
+    local process
+    for process; do
+        echo "$process"
+        # shellcheck disable=SC2046 # a list of process ids
+        descendants $(pgrep -P "$process")
+    done
 }
+
+# end_processes PID...: ends these processes and all that they have started.
+end_processes() {
+    # shellcheck disable=SC2046 # a list of process ids
+    kill $(descendants "$@") 2>/dev/null || :
+}
+
+trap 'end_processes $(jobs -pr); rm -rf "$results"' EXIT
+trap 'exit 130' INT
+trap 'exit 143' TERM
+
+# skip WHAT: WHY
+skip() { echo "skipped: $*" >>"$results/skipped"; }
 
 # Prints the seconds that are left.
 left() {
     if [ -n "${BLIXARD_UNTIL:-}" ]; then echo $((BLIXARD_UNTIL - $(date +%s))); else echo 86400; fi
 }
 
-# here SECONDS: prints how long something takes here that takes SECONDS on two idle processors.
+# here SECONDS: prints how long something takes here that usually takes SECONDS.
 here() {
-    if [ "$took" -gt "$expected" ] && [ "$expected" -gt 0 ]; then echo $(($1 * took / expected)); else echo "$1"; fi
+    awk -v seconds="$1" '$2 > 0 { took += $1; usual += $2 }
+        END { print int(took > usual ? seconds * took / usual : seconds) }' "$results/times"
 }
 
-# always NAME SECONDS COMMAND...: runs a tier that is never skipped.
+# run_tier SECONDS COMMAND: runs a tier and records its result. The command is also its name.
+run_tier() {
+    local name=${2//_/-} start=$SECONDS code=0 command
+    echo "== $name"
+    : >"$logs/$name.log"
+    # A background process ignores these signals, and tests would inherit that. The output goes through a file,
+    # because a pipe would stay open as long as any process that a test has left.
+    (trap - INT QUIT; "$2") </dev/null >>"$logs/$name.log" 2>&1 &
+    command=$!
+    tail -n +1 -f -s 0.1 --pid "$command" "$logs/$name.log" | sed -u "s/^/$name | /" &
+    wait "$command" || code=$?
+    wait
+    echo "$((SECONDS - start)) $1 $name" >>"$results/times"
+    [ "$code" = 0 ] || echo "$name" >>"$results/failed"
+}
+
+# at_most COUNT: waits until no more tiers than this run.
+at_most() {
+    local index
+    while :; do
+        for index in "${!running[@]}"; do
+            kill -0 "${running[index]}" 2>/dev/null || unset "running[index]"
+        done
+        [ "${#running[@]}" -gt "$1" ] || return 0
+        sleep 0.2
+    done
+}
+
+# always SECONDS COMMAND: starts a tier that is never skipped, as soon as fewer than two run.
 always() {
-    # The shell has no local variables: a tier must not use these names.
-    tier_name=$1 tier_seconds=$2
-    shift 2
-    say "$tier_name"
-    tier_start=$(date +%s)
-    "$@"
-    tier_spent=$(($(date +%s) - tier_start))
-    took=$((took + tier_spent)) expected=$((expected + tier_seconds))
-    times="$times
-$(printf '%6d s  %s' "$tier_spent" "$tier_name")"
+    at_most 1
+    (trap - INT QUIT; run_tier "$@") &
+    running+=("$!")
 }
 
-# tier NAME SECONDS COMMAND...: runs a tier, or skips it if it cannot end in the time that is left.
+# tier SECONDS COMMAND: like `always`, but skips the tier if it cannot end in the time that is left.
 tier() {
-    needs=$(here "$2")
-    if [ "$needs" -gt "$(left)" ]; then
-        skip "$1: it takes about $((needs / 60 + 1)) min here, $(($(left) / 60)) min are left"
+    at_most 1
+    local needs remain
+    needs=$(here "$1") remain=$(left)
+    # The estimate is rough, and a tier that reaches the limit fails.
+    if [ $((needs * 3 / 2)) -gt "$remain" ]; then
+        skip "${2//_/-}: it takes up to $((needs / 40 + 1)) min here, $((remain > 0 ? remain / 60 : 0)) min are left"
     else
         always "$@"
     fi
 }
 
-# Prints which tiers ran, how long they took, and which were skipped.
+# alone always|tier SECONDS COMMAND: runs a tier while no other one runs.
+alone() {
+    at_most 0
+    "$@"
+    at_most 0
+}
+
+# prepare COMMAND: runs a step that later tiers need, and ends the run if it fails. Its results may be cached,
+# so its duration says nothing about the machine.
+prepare() {
+    alone always 0 "$1"
+    if grep -qx "${1//_/-}" "$results/failed"; then sum_up; fi
+}
+
+# Waits for all tiers. Prints how long they took and which were skipped, and exits with 1 if one has failed.
 sum_up() {
-    printf '\n== times%s\n%6d s  total\n' "$times" "$(($(date +%s) - began))"
-    [ -z "$skipped" ] || printf '%s\n' "$skipped"
+    local name
+    at_most 0
+    while read -r name; do
+        printf '\n== the end of %s\n' "$logs/$name.log"
+        tail -n 40 "$logs/$name.log"
+    done <"$results/failed"
+    printf '\n== times\n'
+    awk '{ printf "%6d s  %s\n", $1, $3 }' "$results/times"
+    printf '%6d s  total\n' $((SECONDS - began))
+    cat "$results/skipped"
+    sed 's/^/failed: /' "$results/failed"
+    [ ! -s "$results/failed" ] || exit 1
+    exit 0
 }

@@ -19,7 +19,7 @@ fn check_passes(code: u8) -> bool {
         symlink(format!("{}/../{name}", env!("CARGO_MANIFEST_DIR")), folder.path().join(name)).unwrap();
     }
     let mut make = Command::new("make");
-    make.args(["-s", "-o", "lint", "-o", "prerequisites-build", "check", "CARGO=cargo"])
+    make.args(["-s", "-o", "prerequisites-build", "check", "CARGO=cargo"])
         .current_dir(folder.path())
         .env_clear()
         .env("PATH", format!("{}:{}", folder.path().display(), std::env::var("PATH").unwrap()));
