@@ -227,7 +227,10 @@ pub fn killed_at_any_moment() {
     let host = host();
     for (i, delay_ms) in [0, 20, 50, 100, 200, 400, 800].into_iter().enumerate() {
         let name = format!("moment-{i}");
-        host.blixard(&["run", "-d", "--name", &name, "busybox", "sleep", "100000"]).good();
+        // A restarted agent has no templates. Creating one takes a second boot, so only some VMs ask for it.
+        let cold: &[&str] = if i % 3 == 0 { &[] } else { &["--cold"] };
+        host.blixard(&[&["run", "-d", "--name", &name], cold, &["busybox", "sleep", "100000"]].concat())
+            .good();
         // This test varies the moment at which the agent is killed.
         std::thread::sleep(Duration::from_millis(delay_ms));
         kill_and_wait("blixard-agent");

@@ -142,7 +142,7 @@ fn full_pool() {
     file.as_file().set_len(256 << 20).unwrap();
     let disk = output("losetup", &["--find", "--show", file.path().to_str().unwrap()]);
     host.start_again(&["--pool", disk.trim()]);
-    host.run("ballast", &["--disk", "256M"], "busybox", &["sleep", "100000"]);
+    host.run("ballast", &["--cold", "--disk", "256M"], "busybox", &["sleep", "100000"]);
     host.blixard(&["stop", "-t", "0", "ballast"]).good();
     // NAME (MAJOR:MINOR) of the only volume
     let listed = output("dmsetup", &["ls", "--target", "thin"]);
@@ -150,7 +150,7 @@ fn full_pool() {
     let pool = format!("{}-pool", ballast.rsplit_once('-').unwrap().0);
     let script = "head -c 1000000 /dev/urandom >/run/part; until [ -e /run/go ]; do sleep 1; done; sleep 1
         for n in $(seq 16); do cat /run/part; done >/root/file; sync; touch /run/done; sleep 100000";
-    host.run("writer", &["--disk", "256M"], "busybox", &["sh", "-c", script]);
+    host.run("writer", &["--cold", "--disk", "256M"], "busybox", &["sh", "-c", script]);
 
     // The host fills most of the pool, because a guest in the rig is slow.
     let status = output("dmsetup", &["status", &pool]);

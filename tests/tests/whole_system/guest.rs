@@ -8,9 +8,11 @@ use super::{assert_no_traces, cloud_kernel, host, pid_of, remove};
 
 pub fn sizes() {
     let host = host();
-    for (vcpus, memory) in [("1", "64M"), ("2", "512M"), ("8", "256M"), ("1", "4G")] {
+    // A guest with many more processors than its host spends most of its boot spinning.
+    let many = if std::thread::available_parallelism().unwrap().get() == 1 { "3" } else { "8" };
+    for (vcpus, memory) in [("1", "64M"), ("2", "512M"), (many, "256M"), ("1", "4G")] {
         let name = format!("size-{vcpus}-{}", memory.to_lowercase());
-        host.run(&name, &["--vcpus", vcpus, "--memory", memory], "busybox", &["sleep", "100000"]);
+        host.run(&name, &["--cold", "--vcpus", vcpus, "--memory", memory], "busybox", &["sleep", "100000"]);
         assert_eq!(host.exec(&name, &["nproc"]).trim(), vcpus);
         let meminfo = host.exec(&name, &["cat", "/proc/meminfo"]);
         let total: u64 = meminfo.split_whitespace().nth(1).unwrap().parse().unwrap();
@@ -72,7 +74,7 @@ pub fn modules() {
 
 pub fn memory_and_clock() {
     let host = host();
-    host.run("old", &["--memory", "512M"], "busybox", &["sleep", "100000"]);
+    host.run("old", &["--cold", "--memory", "512M"], "busybox", &["sleep", "100000"]);
     let resident_mib = || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", pid_of("blixard-vmm")[0])).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
