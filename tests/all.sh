@@ -23,9 +23,11 @@ build() { sh tests/build.sh --tests; }
 # --loss changes at most half of the seeds. The others run exactly as without it.
 simulation() { "$bin/simulate" --seeds "0..${SEEDS:-100}" --loss --jobs $((($(nproc) + 1) / 2)); }
 
-stock_kernel() { sh tests/kernels.sh cloud; }
+stock_kernel() { BLIXARD_UNTIL=$((EPOCHSECONDS + $(left) + grace - 30)) sh tests/kernels.sh cloud; }
 
-system_calls() { sh tests/syscalls.sh; }
+system_calls() {
+    if command -v strace >/dev/null; then sh tests/syscalls.sh; else skip "system-calls: strace is missing"; fi
+}
 
 unit_tests() { $cargo test --workspace --no-fail-fast; }
 
@@ -34,26 +36,27 @@ api_tests() {
         # With a fixed seed, a failure comes from a change of the code. `make test-api` takes a new one.
         FUZZ_SEED=1 FUZZ_SECONDS=${FUZZ_SECONDS:-45} sh tests/api.sh
     else
-        skip "a generated client and schemathesis: $(printf '%s' "$reason" | tail -n 2 | tr '\n' ' ')"
+        skip "api-tests: $(printf '%s' "$reason" | tail -n 2 | tr '\n' ' ')"
     fi
 }
 
-# A tier that is never skipped may begin when no time is left.
-rig() { sh tests/in-rig.sh "$bin/blixard-rig" --timeout $(($(left) > 600 ? $(left) + 300 : 900)) "$@"; }
+# The rig's limit comes before the end of the tier, so that the rig can still show where its hosts hang.
+rig() { sh tests/in-rig.sh "$bin/blixard-rig" --timeout $(($(left) + grace - 30)) "$@"; }
 
 # Several tiers may do this at once.
 rig_images() { flock "$images.lock" "$bin/blixard-rig" guest-images "$images"; }
 
 whole_system() {
     rig_images
+    # Create the host's snapshot before the remaining time is computed.
     rig --cpus "$cpus" -- true
-    # The program begins no further test after this time.
-    seconds=$(($(left) > 0 ? $(left) * 2 / 3 : 0))
-    rig --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images:ro" -- \
-        "BLIXARD_WHOLE_SYSTEM=1 BLIXARD_SECONDS=$seconds ${REVERSE:+BLIXARD_REVERSE=1} \
+    # The program begins no further test after this time. The rest is for its last test and the other tiers.
+    seconds=$(($(left) > 1500 ? $(left) - 1500 : 0))
+    rig --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" -- \
+        "BLIXARD_WHOLE_SYSTEM=1 BLIXARD_SECONDS=$seconds BLIXARD_REVERSE=${REVERSE:-0} \
             /opt/blixard/whole_system --test-threads=1 $filter"
     late=$(grep -c 'ignored.*no time is left' "$logs/whole-system.log") || return 0
-    skip "$late tests of whole-system: no time was left"
+    skip "whole-system: no time was left for $late tests"
 }
 
 # If this machine cannot run small guests, run all of them in the rig, else only those that need vhost-net.
@@ -64,7 +67,8 @@ small_guests() {
         which="$bin/guests --test-threads=1 live:: && $bin/guests --test-threads=2 --skip live::"
         cpus=2
     fi
-    rig --cpus "$cpus" --share "$programs:$bin:ro" --share "$PWD/vmm/tests/golden:$PWD/vmm/tests/golden" -- "$which"
+    rig --cpus "$cpus" --share "$programs:$bin:ro" \
+        --share "$PWD/vmm/tests/golden:$PWD/vmm/tests/golden" -- "$which"
 }
 
 # The agent's lifecycle tests need a /dev/kvm, but start no guest. They run in the rig only if this machine
@@ -77,7 +81,8 @@ thin_pool() {
 
 systemd_units() {
     rig_images
-    rig --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" --share "$PWD/tests:/opt/tests" -- \
+    rig --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" \
+        --share "$PWD/nix/systemd:/opt/units" --share "$PWD/tests:/opt/tests" -- \
         sh /opt/tests/systemd.sh /opt/blixard /opt/images /opt/units
 }
 
@@ -165,7 +170,8 @@ three_hosts() {
         echo "blixard-node does not contain the mark of its feature level" >&2
         exit 1
     fi
-    rig --hosts 3 --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" -- \
+    rig --hosts 3 --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" \
+        --share "$PWD/nix/systemd:/opt/units" -- \
         "BLIXARD_THREE_HOSTS=1 /opt/blixard/three_hosts $filter"
 }
 
@@ -231,7 +237,7 @@ if runs unit; then
     reason=$(sh tests/prerequisites.sh unit 2>&1) ||
         skip "tests that need more programs: $(printf '%s' "$reason" | tr '\n' ' ')"
     [ $runs_guests = yes ] || skip "small guests on this machine, system-calls: $kvm"
-    always 450 unit_tests
+    always 600 unit_tests
 fi
 
 has_rig=no
@@ -239,6 +245,9 @@ if [ "$only" != unit ]; then
     if reason=$(sh tests/prerequisites.sh rig 2>&1) && reason=$("$bin/blixard-rig" doctor 2>&1); then
         has_rig=yes
         case $reason in *"accelerator: kvm"*) cpus=${RIG_CPUS:-2} ;; esac
+    elif [ -n "${BLIXARD_NEEDS_RIG:-}" ] || [ "$only" != all ]; then
+        echo "the rig cannot run here: $reason" >&2
+        failed+=(rig)
     else
         skip "all tests in the rig: $(printf '%s' "$reason" | tr '\n' ' ')"
     fi
@@ -250,22 +259,22 @@ if [ $has_rig = yes ]; then
     case $only in
     install) prepare rig_images; installation ;;
     operations) prepare rig_images; always 3000 operations ;;
-    hosts) always 600 three_hosts ;;
-    all | rig) always 900 whole_system ;;
+    hosts) always 900 three_hosts ;;
+    all | rig) always 1400 whole_system ;;
     esac
 fi
 # A host with several emulated processors slows down badly if they must wait for real ones.
 if whole_rig; then
     if [ $runs_guests = yes ]; then always 20 small_guests; else alone always 200 small_guests; fi
-    tier 600 three_hosts
+    tier 900 three_hosts
 fi
 if runs unit; then
-    tier $((${SEEDS:-100} * 2)) simulation
+    tier $((${SEEDS:-100} * 3)) simulation
     [ $runs_guests = no ] || tier 40 system_calls
 fi
 [ "$only" != all ] || tier 90 api_tests
 if whole_rig; then
-    tier 100 systemd_units
+    tier 150 systemd_units
     tier 60 thin_pool
     alone tier 200 stock_kernel
 fi

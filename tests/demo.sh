@@ -7,7 +7,8 @@ cd "$(dirname "$0")/.."
 bin=target/x86_64-unknown-linux-musl/debug
 rig=$bin/blixard-rig images=$PWD/target/guest-images
 . tests/one-build.sh
-# Optimising the programs would take ten times as long as the demo runs.
+. tests/processes.sh
+# Optimising the programs would take longer than the demo runs.
 export CARGO_PROFILE_DEV_OPT_LEVEL=0 BLIXARD_PROGRAMS=target/demo
 
 # These two decide where the demo runs and prepare that, while the rest is built.
@@ -18,8 +19,10 @@ case $state in "linux guests"*) ;; *) why="its /dev/kvm: $state" ;; esac
 [ "$(id -u)" = 0 ] || why="${why:+$why; }you are not root"
 [ -f /sys/fs/cgroup/cgroup.controllers ] || why="${why:+$why; }no cgroup v2 at /sys/fs/cgroup"
 
-log=$(mktemp)
-trap 'rm -f "$log"' EXIT
+log=$(mktemp) preparation=""
+trap 'end_processes $preparation; rm -f "$log"' EXIT
+trap 'exit 130' INT
+trap 'exit 143' TERM
 {
     sh tests/prerequisites.sh rig && "$rig" guest-images --only-busybox "$images" &&
         { [ -z "$why" ] || "$rig" run --cpus 1 --timeout 7200 -- true; }
@@ -27,7 +30,10 @@ trap 'rm -f "$log"' EXIT
 preparation=$!
 if [ $# = 0 ]; then sh tests/build.sh; fi
 programs=$(cd "${1:-$BLIXARD_PROGRAMS}" && pwd)
-wait $preparation || { cat "$log" >&2; exit 1; }
+prepared=yes
+wait $preparation || prepared=no
+preparation=""
+[ $prepared = yes ] || { cat "$log" >&2; exit 1; }
 
 if [ -z "$why" ]; then
     echo "demo: on this machine"
@@ -37,7 +43,8 @@ if [ -z "$why" ]; then
     PATH=$programs:$PATH IMAGES=$images BLIXARD_STATE=$folder/state "$programs/blixard" dev --no-kernel --state "$folder/state" --run "$folder/run" -- sh tests/demo-inside.sh
 else
     echo "demo: in the rig (an emulated bare-metal host), because this machine cannot run Linux guests: $why"
-    "$rig" run --cpus 1 --timeout 7200 --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
+    "$rig" run --cpus 1 --timeout 7200 --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" \
+        --share "$PWD/tests:/opt/tests" -- \
         'export PATH=/opt/blixard:$PATH IMAGES=/opt/images BLIXARD_STATE=/var/tmp/demo/state
          blixard dev --no-kernel --state /var/tmp/demo/state --run /var/tmp/demo/run -- sh /opt/tests/demo-inside.sh'
 fi

@@ -50,6 +50,7 @@ for tier in "$@"; do
         [ -n "$missing" ] || [ -e "$(cc -print-file-name=crt1.o)" ] || missing="$missing libc6-dev"
         case $missing in *gcc*) missing="$missing libc6-dev" ;; esac
         file /etc/ssl/certs/ca-certificates.crt ca-certificates
+        program pgrep procps
         ;;
     unit)
         program ip iproute2

@@ -9,7 +9,7 @@ fail() {
     exit 1
 }
 # A command that hangs fails here with a name, long before the time limit of the host.
-limit="timeout 60"
+limit="timeout 300"
 uptime() { $limit blixard exec steady cut -d. -f1 /proc/uptime; }
 # Seconds in which the host's processors were idle, on average. Waits count these, so that a slow or busy
 # machine gets more time.

@@ -60,3 +60,22 @@ fn tests_in_a_tier_can_be_interrupted() {
     let script = "signal() { sh -c 'kill -QUIT $$' || echo $?; }; ulimit -c 0; always 1 signal";
     assert!(run(1000, script).good().contains("signal | 131"));
 }
+
+#[test]
+fn a_tier_whose_log_cannot_be_written_fails() {
+    let answer = run(1000, "mkdir $logs/first.log; always 1 first");
+    assert!(answer.code == 1 && answer.out.ends_with("failed: first\n"), "{answer:?}");
+}
+
+#[test]
+fn a_tier_that_hangs_beyond_the_deadline_is_ended_and_fails() {
+    let answer = run(-397, "hangs() { sleep 1000; }; always 1 hangs");
+    assert!(answer.code == 1 && answer.out.ends_with("failed: hangs\n"), "{answer:?}");
+}
+
+#[test]
+fn a_tier_that_was_cut_short_does_not_make_the_machine_seem_fast() {
+    let script = "nap() { sleep 2; }; short() { skip 'short: no time'; }
+        always 1 nap; alone always 900 short; tier 500 first";
+    assert!(run(1000, script).good().contains("skipped: first"));
+}

@@ -3,7 +3,7 @@
 //! Needs root, a `/dev/kvm` that runs Linux, cgroup v2 and our programs. `make test-rig` provides all of that
 //! in the rig and sets `BLIXARD_WHOLE_SYSTEM`. Programs are in `/opt/blixard`, guest images in `/opt/images`;
 //! the guest kernel is the host's cloud kernel. After `BLIXARD_SECONDS` no further test begins, except for
-//! the first. `BLIXARD_REVERSE` reverses their order, to find a test that depends on an earlier one.
+//! the first. `BLIXARD_REVERSE=1` reverses their order, to find a test that depends on an earlier one.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
 mod control_plane;
@@ -36,7 +36,6 @@ fn main() -> std::process::ExitCode {
     let mut tests: Vec<(&str, fn())> = vec![
         ("a_vm_boots_runs_exec_fetches_a_page_and_is_removed_completely", control_plane::first_five_minutes),
         ("warm_vms_of_different_projects_share_no_identity_and_no_random_numbers", warm::identity),
-        ("a_vm_boots_if_its_template_is_damaged", warm::damaged),
         ("doctor_reports_no_errors_on_a_working_host", control_plane::healthy),
         ("a_guest_has_the_configured_vcpus_and_memory", guest::sizes),
         ("a_guest_can_reboot_and_a_kernel_panic_ends_the_vm_with_the_reason", guest::resets),
@@ -44,7 +43,6 @@ fn main() -> std::process::ExitCode {
         ("forks_continue_from_a_running_vm_with_their_own_name_address_and_disk", disks::fork),
         ("secrets_reach_the_guest_and_are_nowhere_on_the_host", secrets::secrets),
         ("a_lost_volume_is_reported_by_name_and_not_replaced", disks::lost_volume),
-        ("a_thin_pool_keeps_old_disks_takes_new_ones_and_pauses_guests_when_full", disks::pool),
         ("one_mebibyte_through_exec_arrives_intact", workload::exec_pipe),
         ("files_can_be_copied_to_and_from_running_and_stopped_vms", files::copy),
         ("folders_of_the_user_are_copied_before_the_workload_starts", files::folders),
@@ -54,12 +52,15 @@ fn main() -> std::process::ExitCode {
         ("programs_have_the_same_environment_as_in_docker", workload::surroundings),
         ("kernel_modules_are_loaded_on_demand", guest::modules),
         ("a_guest_returns_freed_memory_and_its_clock_follows_the_host", guest::memory_and_clock),
-        ("a_vm_keeps_running_when_agent_node_and_netd_are_killed", control_plane::outlives_control_plane),
-        ("a_start_leads_to_one_running_vm_even_if_the_agent_is_killed", control_plane::killed_at_any_moment),
         ("twenty_vms_run_at_once", control_plane::twenty),
         ("invalid_input_is_refused_with_a_reason_and_leaves_nothing_behind", control_plane::bad_input),
+        // These come last, because the host must create its templates again after each of them.
+        ("a_vm_boots_if_its_template_is_damaged", warm::damaged),
+        ("a_vm_keeps_running_when_agent_node_and_netd_are_killed", control_plane::outlives_control_plane),
+        ("a_start_leads_to_one_running_vm_even_if_the_agent_is_killed", control_plane::killed_at_any_moment),
+        ("a_thin_pool_keeps_old_disks_takes_new_ones_and_pauses_guests_when_full", disks::pool),
     ];
-    if std::env::var_os("BLIXARD_REVERSE").is_some() {
+    if std::env::var("BLIXARD_REVERSE").is_ok_and(|value| value == "1") {
         tests.reverse();
     }
     let seconds = std::env::var("BLIXARD_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
