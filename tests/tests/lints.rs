@@ -29,6 +29,7 @@ fn a_crate_without_warnings_is_built() {
 fn a_warning_in_code_tests_or_documentation_fails_the_build() {
     for (file, code, lint) in [
         ("lib.rs", "pub fn one() -> u8 { return 1; }", "clippy::needless_return"),
+        ("lib.rs", "#![forbid(unsafe_code)]\npub fn one() -> u8 { return 1; }", "clippy::needless_return"),
         ("lib.rs", "#[test] fn test() { return; }", "clippy::needless_return"),
         ("lib.rs", "//! See [`nothing`].", "rustdoc::broken_intra_doc_links"),
         ("main.rs", "/// See [`nothing`].\nfn main() {}", "rustdoc::broken_intra_doc_links"),
