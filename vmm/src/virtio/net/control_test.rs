@@ -322,10 +322,10 @@ fn all_control_commands_complete_even_if_they_exceed_one_turn() {
 fn rate_limits_delay_frames_in_both_directions_without_loss() {
     const FRAMES: usize = 40;
     let limit = |bytes, operations| {
-        let bucket = |size| Some(Bucket { size, burst: 0, refill_ms: 200 });
+        let bucket = |size| Some(Bucket { size, burst: 0, refill_ms: 20 });
         RateLimit { bytes: bucket(bytes), operations: bucket(operations) }
     };
-    // 10 frames per 200 ms by number, or by bytes.
+    // 10 frames per 20 ms by number, or by bytes.
     for limit in [limit(1 << 30, 10), limit(600, 1 << 30)] {
         for receive in [false, true] {
             let (mut parts, wires) = parts(1);
@@ -348,7 +348,7 @@ fn rate_limits_delay_frames_in_both_directions_without_loss() {
             }
             while done < FRAMES {
                 done += if receive { card.received(0) } else { card.sent(0).len() };
-                let flowed = begin.elapsed().as_micros() as usize * 10 / 200_000;
+                let flowed = begin.elapsed().as_micros() as usize * 10 / 20_000;
                 assert!(done <= 10 + flowed + 1, "{done} frames, {flowed} allowed after the first 10");
                 assert!(begin.elapsed() < Duration::from_secs(10));
                 card.machine.events.turn(&mut card.machine.device, Duration::from_millis(10));
