@@ -1,6 +1,6 @@
 #!/bin/sh
-# Builds the programs for tests and the demo, and copies them to target/programs (or $BLIXARD_PROGRAMS) without
-# symbols and debug information. Those are most of their size, and emulated disks are slow.
+# Builds the programs for tests and the demo, and copies them to target/programs (or $BLIXARD_PROGRAMS)
+# without symbols and debug information. Those are most of their size, and emulated disks are slow.
 #   build.sh [OPTION OF CARGO]...      --tests builds the test programs too
 #
 # Always builds the whole workspace: so cargo chooses the features of all packages as `cargo test --workspace`

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Checks format, lints and documentation, and with cargo-deny the rules of deny.toml for dependencies and their
-# security advisories. A test checks licences and sources without cargo-deny too (tests/tests/dependencies.rs).
+# Checks format, lints and documentation. With cargo-deny it also checks dependencies against deny.toml and
+# their security advisories. tests/tests/dependencies.rs checks licences and sources without cargo-deny.
 set -eu
 cd "$(dirname "$0")/.."
 cargo=${CARGO:-cargo} lints=$PWD/tests/lints.sh

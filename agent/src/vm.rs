@@ -420,8 +420,8 @@ impl Vm {
         }
         let unrecorded = |l: &Launch| l.process.is_some() && recorded.ended_start() < Some(l.start);
         if let Some(launch) = recorded.launch.as_ref().filter(|launch| unrecorded(launch)) {
-            // Clients take a stopping VM for one that was ready. This one may still fail, or boot because its
-            // template is damaged.
+            // Clients assume that a stopping VM was ready. If this one was not, its start will fail, or it
+            // will boot because its template is damaged.
             let is_starting = matches!(self.reported_phase(), Some(Phase::Preparing | Phase::Starting))
                 && !self.vmm.status().is_some_and(|status| status.guest_ready)
                 && (plan.run, plan.start) == (Run::Running, launch.start);
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_whose_vmm_has_ended_is_stopping_only_if_its_guest_was_ready() {
+    fn a_vm_whose_vmm_ends_before_its_guest_is_ready_is_still_starting() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path()).unwrap();
         let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();

@@ -47,7 +47,7 @@ mod telemetry;
 mod tuning;
 pub mod watch;
 
-/// The allocator of the program. musl's own makes the tests of models slow.
+/// Unit tests use the node's allocator, because musl's makes the model tests slow.
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: blixard_memory::Allocator = blixard_memory::Allocator;

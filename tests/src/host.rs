@@ -77,7 +77,7 @@ impl Host {
             .arg("--run")
             .arg(self.run_folder())
             .args(options)
-            // Tests wait for counters of VMs.
+            // Tests wait for metrics of VMs, which the node reads only every 30 s by default.
             .env("BLIXARD_NODE_METRICS_INTERVAL_MS", "10000")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

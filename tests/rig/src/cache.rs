@@ -20,7 +20,7 @@ pub enum Kind {
     Image,
     /// A booted host of one shape.
     Snapshot,
-    /// Root file systems for guests.
+    /// The root file system of the Debian guest.
     Guests,
 }
 

@@ -31,8 +31,8 @@ const AUTOPSY: Duration = Duration::from_secs(10);
 const KERNEL_LINE: &str = "console=ttyS0 net.ifnames=0 mitigations=off nokaslr tsc=reliable no_timer_check \
     cryptomgr.notests apparmor=0 quiet panic=-1";
 /// TCG translates a program again for each address at which it runs. Without random addresses, a program
-/// starts three times as fast.
-const EMULATED_LINE: &str = "norandmaps init_on_alloc=0";
+/// starts three times as fast. Clearing each allocation of the kernel is slow under TCG too.
+const TCG_OPTIONS: &str = "norandmaps init_on_alloc=0";
 
 /// Errors of a host.
 #[derive(Debug, thiserror::Error)]
@@ -149,9 +149,9 @@ impl Plan<'_> {
         let (cpus, mem) = (self.shape.cpus, self.shape.mem);
         let (cpus, line) = match (self.accel.emulated, cpus) {
             (false, _) => (cpus, KERNEL_LINE.to_owned()),
-            // The races that the spare processor avoids need two processors.
-            (true, 1) => (cpus, format!("{KERNEL_LINE} {EMULATED_LINE}")),
-            (true, _) => (cpus.saturating_add(1), format!("{KERNEL_LINE} {EMULATED_LINE} isolcpus=0")),
+            // QEMU's XRSTOR race cannot occur with one processor, so no spare one is needed (README.md).
+            (true, 1) => (cpus, format!("{KERNEL_LINE} {TCG_OPTIONS}")),
+            (true, _) => (cpus.saturating_add(1), format!("{KERNEL_LINE} {TCG_OPTIONS} isolcpus=0")),
         };
         let mut args: Vec<String> = "-nodefaults -no-user-config -display none -vga none"
             .split(' ')

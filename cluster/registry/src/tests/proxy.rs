@@ -99,7 +99,7 @@ async fn images_are_pulled_through_a_proxy_with_and_without_tls() {
 #[tokio::test]
 async fn a_proxy_that_refuses_or_does_not_answer_is_named_with_the_next_step() {
     let proxy = Proxy::start().await;
-    // This socket refuses connections, and keeps the port from the servers of other tests.
+    // This socket refuses connections. It reserves the port, so no other test can use it.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let closed = socket.local_addr().unwrap().to_string();
