@@ -13,6 +13,7 @@
 //! type. [`table!`] defines a table of numbers with their defaults and ranges.
 #![forbid(unsafe_code)]
 
+mod file;
 mod layers;
 mod loaded;
 pub mod log;

@@ -1,7 +1,7 @@
-//! Parses the command line so that a value of the wrong type does not hide other problems.
+//! Parses the command line so that a wrong option does not hide other problems.
 
 use std::error::Error as _;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use clap::Parser;
 use clap::error::{ContextKind, ErrorKind};
@@ -12,8 +12,8 @@ use crate::shape::{self, Kind};
 use crate::{Problem, Problems, Program};
 
 impl Program {
-    /// Like [`Parser::parse`], for options `O` that contain the settings `S`. If values have the wrong type,
-    /// it lists them with the problems that `check` finds in the rest, and ends the process as clap does.
+    /// Like [`Parser::parse`], for options `O` that contain the settings `S`. If options are wrong, it
+    /// lists them with the problems that `check` finds in the rest, and ends the process as clap does.
     pub fn options<O: Parser, S: DeserializeOwned>(&self, check: impl FnOnce(O) -> Option<Problems>) -> O {
         let mut words: Vec<OsString> = std::env::args_os().collect();
         let first = match O::try_parse_from(&words) {
@@ -22,7 +22,7 @@ impl Program {
         };
         let (command, settings) = (O::command(), shape::settings::<S>());
         let mut problems = Vec::new();
-        // clap stops at the first wrong value, so each one is removed and the rest is parsed again.
+        // clap stops at the first wrong option, so each one is removed and the rest is parsed again.
         let rest = loop {
             match O::try_parse_from(&words) {
                 Ok(options) => break options,
@@ -38,14 +38,17 @@ impl Program {
     }
 }
 
-/// Removes the option that `error` refuses, and describes it. Returns `None` unless the error is about the
-/// value of a setting.
+/// Removes the option that `error` refuses, and describes it. Returns `None` unless the error is about a
+/// long option that is unknown or lacks its value, or about the value of a setting.
 fn take_out(
     words: &mut Vec<OsString>,
     error: &clap::Error,
     command: &clap::Command,
     settings: &[(String, Kind)],
 ) -> Option<Problem> {
+    if error.kind() == ErrorKind::UnknownArgument {
+        return take_out_unknown(words, error, command);
+    }
     if !matches!(error.kind(), ErrorKind::InvalidValue | ErrorKind::ValueValidation) {
         return None;
     }
@@ -54,6 +57,12 @@ fn take_out(
     let option = usage.split(' ').next()?;
     let value = error.get(ContextKind::InvalidValue)?.to_string();
     let long = option.strip_prefix("--")?;
+    let lacks_value =
+        |(at, word): (usize, &OsString)| word == option && !words.get(at + 1).is_some_and(is_value);
+    if let Some(at) = words.iter().enumerate().position(lacks_value) {
+        words.remove(at);
+        return Some(Problem::new(option, None, "has no value", &usage));
+    }
     let id = command.get_arguments().find(|argument| argument.get_long() == Some(long))?.get_id().as_str();
     let (key, kind) = settings.iter().find(|(key, _)| key.replace('-', "_") == id)?;
 
@@ -75,4 +84,28 @@ fn take_out(
     };
     let problem = Problem::new(key, Some(&value), reason, &allowed(&cause, expected, Some(*kind)));
     Some(Problem { origin: Some(option.to_owned()), ..problem })
+}
+
+/// Removes an unknown option and its value. The value is not shown, because it may be a secret.
+fn take_out_unknown(
+    words: &mut Vec<OsString>,
+    error: &clap::Error,
+    command: &clap::Command,
+) -> Option<Problem> {
+    let option = error.get(ContextKind::InvalidArg)?.to_string();
+    option.strip_prefix("--")?;
+    let at =
+        words.iter().position(|word| word.to_string_lossy().split('=').next() == Some(option.as_str()))?;
+    if words.remove(at) == option.as_str()
+        && words.get(at).is_some_and(|next| is_value(next) && command.find_subcommand(next).is_none())
+    {
+        words.remove(at);
+    }
+    let similar = error.get(ContextKind::SuggestedArg).map(|similar| format!(", such as {similar}"));
+    let allowed = format!("the options that --help lists{}", similar.unwrap_or_default());
+    Some(Problem::new(&option, None, "there is no such option", &allowed))
+}
+
+fn is_value(word: impl AsRef<OsStr>) -> bool {
+    !word.as_ref().as_encoded_bytes().starts_with(b"--")
 }

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs::File;
-use std::io::Read;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -16,8 +14,6 @@ use crate::log::LogSettings;
 use crate::shape::{self, Kind};
 use crate::{Loaded, Problem, Problems, Program};
 
-/// Largest file in bytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of invalid values that are reported.
 const PROBLEMS_MAX: usize = 200;
 
@@ -59,19 +55,16 @@ impl Program {
         file: Option<&Path>,
         variables: BTreeMap<String, String>,
     ) -> (T, Reading) {
+        let (table, problems) = file.map(crate::file::parse).unwrap_or_default();
         let mut reading = Reading {
             program: self,
             file: file.map(|path| path.display().to_string()),
             layers: Layers::default(),
             values: BTreeMap::new(),
-            problems: Vec::new(),
+            problems,
             warnings: Vec::new(),
         };
-        let table = file.map(parse).transpose().unwrap_or_else(|problem| {
-            reading.problems.push(*problem);
-            None
-        });
-        let (table, settings) = (table.unwrap_or_default(), shape::settings::<T>());
+        let settings = shape::settings::<T>();
         let mut all = Value::Table(Table::new());
         match Layers::merge(self, &settings, &table, variables, &mut reading.warnings) {
             Ok(merged) => (reading.layers, all) = merged,
@@ -229,25 +222,6 @@ pub(crate) fn allowed(reason: &str, expected: &str, kind: Option<Kind>) -> Strin
         _ if expected.starts_with("struct ") => Kind::Map.allowed(),
         _ => expected.into(),
     }
-}
-
-fn parse(path: &Path) -> Result<Table, Box<Problem>> {
-    let wrong = |reason: String| {
-        let allowed = "a file in TOML of at most 1 MiB".into();
-        Box::new(Problem { field: path.display().to_string(), value: None, origin: None, reason, allowed })
-    };
-    let mut text = String::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
-    let bytes = read.map_err(|error| wrong(format!("cannot read it: {error}")))?;
-    if !u64::try_from(bytes).is_ok_and(|bytes| bytes <= FILE_BYTES_MAX) {
-        return Err(wrong("is too large".into()));
-    }
-    // The error of the parser would quote the line, which may contain a secret.
-    text.parse().map_err(|error: toml::de::Error| {
-        let before = error.span().map_or(0, |span| span.start);
-        let line = text.bytes().take(before).filter(|byte| *byte == b'\n').count() + 1;
-        wrong(format!("cannot parse line {line}: {}", error.message()))
-    })
 }
 
 fn flatten(prefix: &str, table: &Value, values: &mut BTreeMap<String, Value>) {

@@ -114,6 +114,23 @@ fn a_problem_has_field_value_origin_reason_and_what_is_allowed() {
 }
 
 #[test]
+fn syntax_errors_are_listed_with_the_wrong_values_of_all_other_lines() {
+    let text = "mode = fast\nswap = 'yes'\nhidden\n[log\nlevel = 'debug'\n[limits]\nopen-files = 101\n";
+    for text in [text.to_owned(), text.replace('\n', "\r\n")] {
+        let problems = read(&text, &[("EXAMPLE_ADDRESS", "nowhere")]).unwrap_err();
+        let shown = problems.to_string();
+        let expected = ["line 1:", "swap =", "line 3:", "line 4:", "limits.open-files =", "address ="];
+        assert!(expected.iter().all(|part| shown.contains(part)), "{shown}");
+        assert!(problems.0.len() == expected.len() && !shown.contains("hidden"), "{shown}");
+    }
+}
+
+#[test]
+fn a_large_file_in_another_format_gives_a_short_list() {
+    assert!(wrong(&"key: value\n".repeat(20_000)).len() <= 50);
+}
+
+#[test]
 fn problems_show_no_secrets() {
     for text in
         ["join = 'hidden'", "jion = 'hidden'", "swap = true\njoin = hidden", "swap = { a = 'hidden' }"]

@@ -110,13 +110,16 @@ fn options_of_the_wrong_type_are_listed_with_all_other_problems_and_exit_code_2(
 }
 
 #[test]
-fn an_option_that_is_unknown_or_lacks_its_value_is_reported_alone_with_exit_code_2() {
-    for option in ["--leash", "--lease"] {
-        let output = check("retry.tries = 0", &[], &[option]);
-        let text = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{text}");
-        assert!(text.contains(option) && !text.contains("retry.tries"), "{text}");
-    }
+fn options_that_are_unknown_or_lack_their_value_are_listed_with_all_other_problems_and_exit_code_2() {
+    let options = ["--resolver", "--leash", "hidden", "--jion=hidden", "--quiet", "--lease"];
+    let output = check("retry.tries = 0", &[], &options);
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{text}");
+    assert_eq!(
+        refused(&output),
+        ["--jion:", "--lease:", "--leash:", "--quiet:", "--resolver:", "retry.tries"]
+    );
+    assert!(text.contains("such as --lease") && !text.contains("hidden"), "{text}");
 }
 
 #[test]
