@@ -49,6 +49,7 @@ mod image;
 mod interrupt;
 mod ioctl;
 mod kvm;
+mod log_mask;
 #[cfg(all(test, loom))]
 mod loom_test;
 mod machine;

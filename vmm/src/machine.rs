@@ -262,7 +262,7 @@ impl<'a> Assembled<'a> {
             None => None,
         };
         let guest = Guest::default();
-        let (mut devices, notifier) = devices(config, &mut given, &guest, &times, ram.memory())?;
+        let (mut devices, notifier) = devices(config, &mut given, &guest, &console, &times, ram.memory())?;
         devices.extend(pmems);
         let devices = from.in_order(devices)?;
         let slots = slots(devices, &vm, ram.memory(), &mailbox)?;
@@ -427,6 +427,7 @@ fn devices(
     config: &VmConfig,
     given: &mut Descriptors,
     guest: &Guest,
+    console: &Console,
     times: &Arc<Times>,
     memory: &GuestMemory,
 ) -> Result<(NamedDevices, Option<GuestNotifier>), StartError> {
@@ -453,6 +454,7 @@ fn devices(
         let on_link = Box::new(move |record| guest.on_record(record, &times));
         let made = Vsock::new(vsock.cid, given.take(&vsock.listener)?, on_link);
         let (mut device, sender) = made.map_err(StartError::Vsock)?;
+        device.set_log_mask(console.log_mask());
         if let Some(name) = &vsock.hook {
             device.set_hook(given.take(name)?).map_err(StartError::Vsock)?;
         }

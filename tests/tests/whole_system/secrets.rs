@@ -44,7 +44,16 @@ pub fn secrets() {
     host.wait_for("healthy", "secrets").good();
     assert_eq!(host.inspect("secrets")["health"]["output"], "*** ***");
 
+    let prints = r#"note() { echo "key $(cat /run/secrets/key)."; }
+        trap note HUP; note; while :; do sleep 1 & wait $!; done"#;
+    host.run("on-console", &[options.as_slice(), &["-t"]].concat(), "busybox", &["sh", "-c", prints]);
+    let on_console = || host.blixard(&["logs", "on-console"]).out.matches("key ***.").count();
+    until("the log of the console has the value masked", || on_console() == 1);
+
     set("key", "three");
+    until("the log of the console has the changed value masked", || on_console() == 2);
+    assert_no_secret(&[host.state_folder(), host.run_folder()], mark.path());
+    remove("on-console");
     until("the workload gets the signal", || seen() == "one two\nthree two\n");
     let is_masked = || {
         let logs = host.blixard(&["logs", "secrets"]);

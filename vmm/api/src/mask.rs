@@ -4,6 +4,7 @@
 //! [`mask`] indexes the output instead of the values, because the values can be many times longer.
 //! [`StreamMask`] is for output that arrives in parts.
 
+pub mod list;
 mod stream;
 
 pub use stream::{Pieces, StreamMask};

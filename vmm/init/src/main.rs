@@ -12,7 +12,8 @@
 //!   or forked guest; [`clock`]: the host's time
 //! * [`command`] with [`users`], [`children`], [`namespace`]: programs; [`workload`], [`exec`], [`health`]:
 //!   the workload, further commands, and health checks; [`streams`]: the workload's streams
-//! * [`files`]: files of the user's computer that the workload waits for; [`secrets`]: its secrets
+//! * [`files`]: files of the user's computer that the workload waits for; [`secrets`]: its secrets;
+//!   [`console_mask`]: keeps them out of the log of the console
 //! * [`power`] for the shutdown
 
 mod children;
@@ -21,6 +22,7 @@ mod cloud_init;
 mod cmdline;
 mod command;
 mod console;
+mod console_mask;
 mod copy;
 mod devices;
 mod exec;
@@ -58,7 +60,7 @@ use std::time::Duration;
 
 use blixard_vmm_api::config::ConfigError;
 use blixard_vmm_api::guest::{
-    CONFIG_PATH, Command, GuestConfig, LINK_PORT, LinkRecord, OUTPUT_PORT, WorkloadExit,
+    CONFIG_PATH, Command, GuestConfig, LINK_PORT, LinkRecord, MASK_PORT, OUTPUT_PORT, WorkloadExit,
 };
 use blixard_vmm_api::streams::StreamMode;
 use blixard_vmm_api::template::TEMPLATE_WORD;
@@ -243,7 +245,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     let awaits_files = config.workload.is_some() && files::are_awaited(guest.volume.as_ref());
     let awaits_secrets = secrets::are_awaited();
     if awaits_secrets {
-        executor.secrets.expect();
+        executor.secrets.expect(|values| console_mask::send(vsock::connect_to(MASK_PORT), values));
     }
     if awaits_files || awaits_secrets {
         serve();

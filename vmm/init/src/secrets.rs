@@ -43,10 +43,16 @@ pub enum SecretsError {
     /// The value is binary.
     #[error("the secret for the variable {0} is not UTF-8 text without NUL characters; pass it as a file")]
     NotText(String),
+    /// The VMM has not confirmed the values.
+    #[error("cannot have the secrets masked in the log of the console")]
+    Mask(#[source] io::Error),
     /// The guest was started without secrets.
     #[error("the workload was started without secrets")]
     Unexpected,
 }
+
+/// Has the host mask these values in the log of the console.
+type MaskConsole = fn(&[&[u8]]) -> io::Result<()>;
 
 /// The secrets of this guest.
 #[derive(Default)]
@@ -60,6 +66,7 @@ struct State {
     /// Clients wait, because the workload has not started yet.
     holds_clients: bool,
     stage: Stage,
+    mask_console: Option<MaskConsole>,
     /// The present values, and then those that they have replaced, the newest first.
     values: Vec<Vec<u8>>,
     /// The index of [`Self::masked`], if it was needed since the values changed.
@@ -124,8 +131,9 @@ impl Secrets {
     }
 
     /// Accepts secrets from now on. Clients wait until [`Self::admit_clients`].
-    pub fn expect(&self) {
-        *self.lock() = State { holds_clients: true, stage: Stage::Awaited, ..State::default() };
+    pub fn expect(&self, mask_console: MaskConsole) {
+        let mask_console = Some(mask_console);
+        *self.lock() = State { holds_clients: true, stage: Stage::Awaited, mask_console, ..State::default() };
     }
 
     /// Releases the clients that wait for the start of the workload.
@@ -168,6 +176,10 @@ impl Secrets {
     pub fn receive(&self, secrets: Vec<Secret>) -> Result<Vec<u8>, SecretsError> {
         let mut state = self.lock();
         state.remember(&secrets);
+        if let Some(mask_console) = state.mask_console {
+            // After a failure the workload gets no new value, and the node tries again.
+            mask_console(&state.masked()).map_err(SecretsError::Mask)?;
+        }
         match &state.stage {
             Stage::Unexpected => Err(SecretsError::Unexpected),
             Stage::Installed(installed) => installed.update(&secrets),
@@ -336,7 +348,7 @@ mod tests {
 
     fn awaiting() -> Arc<Executor> {
         let executor = Executor::new(children(), Command::default());
-        executor.secrets.expect();
+        executor.secrets.expect(|_| Ok(()));
         executor
     }
 
@@ -369,6 +381,18 @@ mod tests {
         assert_eq!(early.finish().stdout, b"one two\n");
         let mode = std::fs::metadata(folder.path().join("key")).unwrap().mode();
         assert_eq!(mode & 0o777, FILE_MODE);
+    }
+
+    #[test]
+    fn the_workload_gets_no_value_that_the_host_does_not_mask() {
+        let (executor, folder) = (awaiting(), tempfile::tempdir().unwrap());
+        executor.secrets.expect(|values| {
+            if values.contains(&b"new".as_slice()) { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
+        });
+        send(&executor, b"one", b"two");
+        assert!(install(&executor, folder.path()).0.unwrap());
+        assert!(matches!(send(&executor, b"new", b"two").last, Frame::Refused(_)));
+        assert_eq!(std::fs::read(folder.path().join("key")).unwrap(), b"one");
     }
 
     #[test]

@@ -14,6 +14,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use crate::devices::serial::Serial;
+use crate::log_mask::LogMask;
 use crate::poll::{Owner, Poll};
 
 /// Bytes kept for late and slow readers.
@@ -76,6 +77,7 @@ pub struct Console {
     printed: u64,
     fresh: Vec<u8>,
     log: Option<Log>,
+    log_mask: LogMask,
     log_failures: u64,
     listener: Option<OwnedFd>,
     client: Option<Client>,
@@ -95,6 +97,7 @@ impl Console {
             printed: 0,
             fresh: vec![],
             log: None,
+            log_mask: LogMask::default(),
             log_failures: 0,
             listener: None,
             client: None,
@@ -113,6 +116,11 @@ impl Console {
         let size = file.metadata()?.len();
         self.log = Some(Log { file, size, max: if max == 0 { LOG_BYTES } else { max } });
         Ok(())
+    }
+
+    /// The mask of the log. Other readers get the original output.
+    pub fn log_mask(&self) -> LogMask {
+        self.log_mask.clone()
     }
 
     /// Accepts clients on `listener`.
@@ -135,7 +143,7 @@ impl Console {
 
     /// The guest printed, or read what was typed.
     pub fn on_serial(&mut self, poll: &mut Poll) {
-        self.take_output();
+        self.take_output(false);
         self.write_out(poll);
         self.watch_stdin(poll);
         self.watch_client(poll, false);
@@ -155,7 +163,7 @@ impl Console {
     /// Called when the VM has ended. Writes what can be written at once, and continues with standard output
     /// as long as its reader takes something at least every `READER_MS`.
     pub fn finish(&mut self, poll: &mut Poll) {
-        self.take_output();
+        self.take_output(true);
         self.write_out(poll);
         while self.stdout_watched && stdout_is_ready(READER_MS) {
             self.write_out(poll);
@@ -171,12 +179,13 @@ impl Console {
         ]
     }
 
-    fn take_output(&mut self) {
+    fn take_output(&mut self, is_last: bool) {
         self.fresh.clear();
         self.serial.take_output(&mut self.fresh);
         if let Some(log) = &mut self.log {
+            let masked = self.log_mask.apply(&self.fresh, is_last);
             // A full disk must not end the VM, so a failure is only counted.
-            self.log_failures += u64::from(log.append(&self.fresh).is_err());
+            self.log_failures += u64::from(log.append(&masked).is_err());
         }
         self.printed += u64::try_from(self.fresh.len()).unwrap_or(0);
         self.history.extend(&self.fresh);
@@ -437,6 +446,23 @@ mod tests {
             console.on_event(STDOUT, &mut poll);
         }
         assert!(read.len() < text.len());
+    }
+
+    #[test]
+    fn secrets_are_masked_in_the_log_but_not_for_the_client() {
+        let (mut console, serial, mut poll) = console();
+        let file = tempfile::tempfile().unwrap();
+        console.log_to(file.try_clone().unwrap(), 0).unwrap();
+        assert!(console.log_mask().extend_list(&blixard_vmm_api::mask::list::encode(&[b"hunter2"])));
+        let (mut stream, _directory) = connect(&mut console, &mut poll);
+        for text in ["is hun", "ter2\r\n", "hunt"] {
+            print(&serial, &mut console, &mut poll, text.as_bytes());
+        }
+        let mut text = [0; 16];
+        stream.read_exact(&mut text).unwrap();
+        assert_eq!(&text, b"is hunter2\r\nhunt");
+        console.finish(&mut poll);
+        assert_eq!(io::read_to_string(file).unwrap(), "is ***\r\nhunt");
     }
 
     #[test]

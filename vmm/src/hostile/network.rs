@@ -9,7 +9,7 @@ use std::process;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use blixard_vmm_api::config::MacAddr;
-use blixard_vmm_api::guest::{LINK_PORT, LinkRecord};
+use blixard_vmm_api::guest::{LINK_PORT, LinkRecord, MASK_PORT};
 use blixard_vmm_api::rate::{Bucket, RateLimit};
 
 use super::Input;
@@ -111,7 +111,11 @@ fn datagram_pair() -> [OwnedFd; 2] {
 /// A header of this guest for this host, so that the input need not guess it.
 fn packet(input: &mut Input<'_>) -> Header {
     let kind = input.byte();
-    let port = |byte: u8| if byte & 1 == 0 { LINK_PORT } else { (1 << 30) + u32::from(byte >> 1 & 7) };
+    let port = |byte: u8| match byte & 0x81 {
+        0 => LINK_PORT,
+        0x80 => MASK_PORT,
+        _ => (1 << 30) + u32::from(byte >> 1 & 7),
+    };
     // Request, response, reset, shutdown, data, credit update, credit request, and an unknown one.
     let operation = u16::from(kind & 7);
     Header {

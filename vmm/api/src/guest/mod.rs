@@ -11,6 +11,8 @@
 //! * The *output stream*: init sends the output of a workload without a terminal to port [`OUTPUT_PORT`] of
 //!   the host, as [`frame::Frame::Stdout`] and [`frame::Frame::Stderr`]. The VMM records it (see
 //!   [`crate::output`]).
+//! * *Mask streams*: before the workload gets a secret, init sends all values to port [`MASK_PORT`] of the
+//!   host, as a [`crate::mask::list`]. The VMM closes its side when it masks them in the log of the console.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -39,6 +41,8 @@ pub const RESERVED_PORTS_END: u32 = 1024;
 pub const EXEC_PORT: u32 = 1025;
 /// Host port of the output stream.
 pub const OUTPUT_PORT: u32 = 1026;
+/// Host port of mask streams.
+pub const MASK_PORT: u32 = 1027;
 /// Path of the configuration in the guest's initramfs.
 pub const CONFIG_PATH: &str = "/blixard.json";
 /// Word of the kernel's command line of a VM that was started without its workload to be repaired. Its guest

@@ -4,10 +4,12 @@
 //!   on that port, the client gets `OK <our port>\n` and then the bytes of the stream. Otherwise its
 //!   connection is closed.
 //! * The guest's init connects to port [`LINK_PORT`] of the host. This is the guest link, and the device
-//!   itself is its other end. It also records what init sends to port [`OUTPUT_PORT`]. Connections of the
-//!   guest to other ports go to the process that holds the hook ([`hook`]), if there is one.
+//!   itself is its other end. It also records what init sends to port [`OUTPUT_PORT`], and takes the values
+//!   of secrets on [`MASK_PORT`]. Connections of the guest to other ports go to the process that holds the
+//!   hook ([`hook`]), if there is one.
 //!
 //! [`LINK_PORT`]: blixard_vmm_api::guest::LINK_PORT
+//! [`MASK_PORT`]: blixard_vmm_api::guest::MASK_PORT
 //! [`OUTPUT_PORT`]: blixard_vmm_api::guest::OUTPUT_PORT
 //!
 //! ```text
@@ -25,6 +27,8 @@ mod hook_test;
 pub mod link;
 #[cfg(test)]
 mod link_test;
+#[cfg(test)]
+mod mask_test;
 mod output;
 #[cfg(test)]
 mod output_test;
@@ -53,6 +57,7 @@ use super::failure::Failure;
 use super::queue::{Queue, QueueError};
 use super::socket;
 use super::turn::Turn;
+use crate::log_mask::LogMask;
 use crate::snapshot::codec::{Invalid, Reader as StateReader, Writer as StateWriter};
 use clock::Clock;
 use hook::Hook;
@@ -116,6 +121,7 @@ struct Host {
     listener: OwnedFd,
     hook: Option<Hook>,
     output: Option<Arc<Mutex<Recorder>>>,
+    log_mask: LogMask,
     turn: Turn,
     timer: TimerFd,
     timer_runs: bool,
@@ -168,6 +174,7 @@ impl Vsock {
             listener,
             hook: None,
             output: None,
+            log_mask: LogMask::default(),
             turn,
             timer,
             timer_runs: false,
@@ -200,6 +207,11 @@ impl Vsock {
     pub fn set_output(&mut self, file: File) -> Result<(), VsockError> {
         self.host.output = Some(Arc::new(Mutex::new(Recorder::new(file).map_err(VsockError::Output)?)));
         Ok(())
+    }
+
+    /// Passes the values of secrets that init sends to this mask.
+    pub fn set_log_mask(&mut self, mask: LogMask) {
+        self.host.log_mask = mask;
     }
 
     fn run(&mut self, watch: &mut dyn Watch) {

@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use blixard_vmm_api::guest::{LINK_PORT, OUTPUT_PORT, RESERVED_PORTS_END};
+use blixard_vmm_api::guest::{LINK_PORT, MASK_PORT, OUTPUT_PORT, RESERVED_PORTS_END};
 
 use super::clients::{CLIENT_EVENTS, Clients};
 use super::link::LinkEnd;
@@ -20,6 +20,8 @@ use crate::virtio::queue::{Queue, QueueError};
 
 /// Most streams and clients that have not sent their first line yet, together.
 const STREAMS_MAX: usize = 1024;
+/// Mask streams that may exist beyond that limit.
+const MASK_STREAMS_MAX: usize = 16;
 /// Most resets that wait for the guest to take them. Beyond that, the guest's packets have to wait.
 const RESETS_MAX: usize = 128;
 const PACKETS_PER_TURN: usize = 128;
@@ -401,6 +403,11 @@ impl Active {
             && host.output.is_some()
         {
             self.open_output(&header, host);
+        } else if header.operation == Operation::Request
+            && header.destination_port == MASK_PORT
+            && header.source_port < RESERVED_PORTS_END
+        {
+            self.open_mask(&header, host);
         } else if header.operation == Operation::Request {
             self.open_hook(&header, host, watch);
         } else {
@@ -444,6 +451,16 @@ impl Active {
         };
         let stream = Stream::output(request, OutputEnd::new(recorder));
         self.add_stream(stream, host);
+    }
+
+    /// Opens a mask stream. Init takes a refusal for the reply of an older VMM and continues without masks.
+    /// So clients of the host cannot use up the room for this stream.
+    fn open_mask(&mut self, request: &Header, host: &mut Host) {
+        if self.streams.len() >= STREAMS_MAX + MASK_STREAMS_MAX {
+            return self.refuse(request);
+        }
+        host.log_mask.begin_list();
+        self.add_stream(Stream::mask(request, host.log_mask.clone()), host);
     }
 
     /// Opens the guest link. The newest link wins, because init only connects again after it has lost the one

@@ -24,6 +24,7 @@ use super::output::OutputEnd;
 use super::packet::{
     HEADER, HEADER_LENGTH, HOST_CID, Header, Operation, SHUTDOWN_RECEIVE, SHUTDOWN_SEND, TYPE_STREAM,
 };
+use crate::log_mask::LogMask;
 use crate::virtio::chain::{Chain, ChainError, Reader, Writer};
 use crate::virtio::device::GuestMemory;
 use crate::virtio::iovec::IoVecs;
@@ -40,10 +41,13 @@ pub const LINGER_TIME: Duration = Duration::from_secs(30);
 /// Ports of a stream: ours, the guest's.
 pub type Ports = (u32, u32);
 
+/// Takes the bytes of a stream on which only the guest sends. Returns false if they are invalid.
+type Sink = Box<dyn FnMut(&[u8]) -> bool + Send>;
+
 enum End {
     Socket(OwnedFd),
     Link(LinkEnd),
-    Output(OutputEnd),
+    Sink(Sink),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,8 +119,13 @@ impl Stream {
     }
 
     /// The output stream, opened by the guest with `request`.
-    pub(super) fn output(request: &Header, end: OutputEnd) -> Self {
-        Self::opened(request, End::Output(end))
+    pub(super) fn output(request: &Header, mut end: OutputEnd) -> Self {
+        Self::opened(request, End::Sink(Box::new(move |bytes| end.take(bytes).is_ok())))
+    }
+
+    /// A mask stream, opened by the guest with `request`.
+    pub(super) fn mask(request: &Header, mask: LogMask) -> Self {
+        Self::opened(request, End::Sink(Box::new(move |bytes| mask.extend_list(bytes))))
     }
 
     fn opened(request: &Header, end: End) -> Self {
@@ -164,7 +173,7 @@ impl Stream {
     pub fn socket(&self) -> Option<&OwnedFd> {
         match &self.end {
             End::Socket(socket) => Some(socket),
-            End::Link(_) | End::Output(_) => None,
+            End::Link(_) | End::Sink(_) => None,
         }
     }
 
@@ -307,11 +316,11 @@ impl Stream {
                 self.request_credit_update();
                 return Ok(());
             }
-            End::Output(output) => {
+            End::Sink(take) => {
                 let mut bytes = vec![0; payload.left()];
                 payload.read(&mut bytes)?;
                 self.forwarded += u32::try_from(bytes.len()).unwrap_or(0);
-                if output.take(&bytes).is_err() {
+                if !take(&bytes) {
                     self.abort();
                     return Ok(());
                 }
@@ -417,8 +426,8 @@ impl Stream {
                 socket::shut_down(socket.as_fd(), Half::Write);
             }
         }
-        if let (End::Output(_), false) = (&self.end, self.guest_sends) {
-            // The guest waits for this before it powers off: everything is recorded.
+        if let (End::Sink(_), false) = (&self.end, self.guest_sends) {
+            // The guest waits for this, to know that all its bytes have been handled.
             self.host_sends = false;
         }
         if !self.guest_sends && self.buffer.is_empty() {
@@ -443,7 +452,7 @@ impl Stream {
             && match &self.end {
                 End::Socket(_) => self.readable,
                 End::Link(link) => link.has_records(),
-                End::Output(_) => false,
+                End::Sink(_) => false,
             }
     }
 
@@ -494,7 +503,7 @@ impl Stream {
             let sent = match &self.end {
                 End::Link(_) => self.send_record(&mut payload)?,
                 End::Socket(_) => self.send_bytes(payload, buffers)?,
-                End::Output(_) => None,
+                End::Sink(_) => None,
             };
             let header = match sent {
                 Some(length) => self.header(Operation::Data, length),
