@@ -6,14 +6,14 @@ use std::io::Read;
 use std::path::Path;
 
 use toml::Table;
-use toml::de::{DeTable, Error};
+use toml::de::Error;
 
 use crate::Problem;
 
 /// Largest file in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of syntax errors that are reported.
-const ERRORS_MAX: usize = 50;
+const ERRORS_MAX: usize = 20;
 
 /// Returns the settings on the lines that can be parsed, and a problem for each other line.
 pub fn parse(path: &Path) -> (Table, Vec<Problem>) {
@@ -25,21 +25,26 @@ pub fn parse(path: &Path) -> (Table, Vec<Problem>) {
         Ok(text) => text,
         Err(reason) => return (Table::new(), vec![wrong(reason)]),
     };
-    let first: Error = match text.parse() {
-        Ok(table) => return (table, Vec::new()),
-        Err(error) => error,
-    };
-    let mut errors = BTreeMap::new();
-    for error in [first].into_iter().chain(DeTable::parse_recoverable(&text).1).take(ERRORS_MAX) {
+    // The parser can recover by itself, but it then stops early and keeps invalid lines as keys.
+    let mut reasons = BTreeMap::new();
+    let table = loop {
+        let rest = without(&text, &reasons);
+        let error: Error = match rest.parse() {
+            Ok(table) => break Some(table),
+            Err(error) => error,
+        };
         let before = error.span().map_or(0, |span| span.start);
-        let line = text.bytes().take(before).filter(|byte| *byte == b'\n').count() + 1;
-        errors.entry(line).or_insert(error);
-    }
-    // Neither the parser's whole message nor the table that it recovers is used. Both contain text of the
-    // wrong lines, which may be a secret.
-    let rest = without(&text, &errors).parse().unwrap_or_default();
-    let reasons = errors.iter().map(|(line, error)| format!("cannot parse line {line}: {}", error.message()));
-    (rest, reasons.map(wrong).collect())
+        let line = rest.bytes().take(before).filter(|byte| *byte == b'\n').count() + 1;
+        if reasons.len() >= ERRORS_MAX || reasons.contains_key(&line) {
+            break None;
+        }
+        // The whole error quotes the line, which may contain a secret. This message quotes a number.
+        let is_number = error.message().starts_with("invalid type");
+        let message = if is_number { "the number is too large" } else { error.message() };
+        reasons.insert(line, format!("cannot parse line {line}: {message}"));
+    };
+    let unchecked = table.is_none().then(|| "its other lines cannot be checked".to_owned());
+    (table.unwrap_or_default(), reasons.into_values().chain(unchecked).map(wrong).collect())
 }
 
 fn read(path: &Path) -> Result<String, String> {
@@ -50,18 +55,16 @@ fn read(path: &Path) -> Result<String, String> {
     if fits { Ok(text) } else { Err("is too large".into()) }
 }
 
-/// Removes the wrong lines. After a wrong header it removes the whole table, whose keys would otherwise be
-/// checked as part of the previous one.
-fn without(text: &str, errors: &BTreeMap<usize, Error>) -> String {
+/// Empties the lines with syntax errors. After an invalid header it empties the whole table, whose keys would
+/// otherwise be checked as part of the previous one.
+fn without(text: &str, errors: &BTreeMap<usize, String>) -> String {
     let (mut rest, mut in_wrong_table) = (String::new(), false);
     for (number, line) in (1..).zip(text.split_inclusive('\n')) {
         let is_wrong = errors.contains_key(&number);
         if line.trim_start().starts_with('[') {
             in_wrong_table = is_wrong;
         }
-        if !is_wrong && !in_wrong_table {
-            rest.push_str(line);
-        }
+        rest.push_str(if is_wrong || in_wrong_table { "\n" } else { line });
     }
     rest
 }

@@ -28,7 +28,11 @@ impl Program {
                 Ok(options) => break options,
                 Err(error) => match take_out(&mut words, &error, &command, &settings) {
                     Some(problem) => problems.push(problem),
-                    None => first.exit(),
+                    None if problems.is_empty() || !error.use_stderr() => first.exit(),
+                    None => {
+                        Problems(problems).print(self);
+                        error.exit()
+                    }
                 },
             }
         };
@@ -93,7 +97,12 @@ fn take_out_unknown(
     command: &clap::Command,
 ) -> Option<Problem> {
     let option = error.get(ContextKind::InvalidArg)?.to_string();
-    option.strip_prefix("--")?;
+    let long = option.strip_prefix("--")?;
+    // For an option on the wrong side of a subcommand, clap's message shows the right usage.
+    let mut known = command.get_subcommands().chain([command]).flat_map(clap::Command::get_arguments);
+    if known.any(|argument| argument.get_long() == Some(long)) {
+        return None;
+    }
     let at =
         words.iter().position(|word| word.to_string_lossy().split('=').next() == Some(option.as_str()))?;
     if words.remove(at) == option.as_str()
@@ -103,7 +112,7 @@ fn take_out_unknown(
     }
     let similar = error.get(ContextKind::SuggestedArg).map(|similar| format!(", such as {similar}"));
     let allowed = format!("the options that --help lists{}", similar.unwrap_or_default());
-    Some(Problem::new(&option, None, "there is no such option", &allowed))
+    Some(Problem::new(option.split_whitespace().next()?, None, "there is no such option", &allowed))
 }
 
 fn is_value(word: impl AsRef<OsStr>) -> bool {

@@ -115,7 +115,7 @@ fn a_problem_has_field_value_origin_reason_and_what_is_allowed() {
 
 #[test]
 fn syntax_errors_are_listed_with_the_wrong_values_of_all_other_lines() {
-    let text = "mode = fast\nswap = 'yes'\nhidden\n[log\nlevel = 'debug'\n[limits]\nopen-files = 101\n";
+    let text = "hidden\nswap = 'yes'\nmode = fast\n[log\nlevel = 'debug'\n[limits]\nopen-files = 101\n";
     for text in [text.to_owned(), text.replace('\n', "\r\n")] {
         let problems = read(&text, &[("EXAMPLE_ADDRESS", "nowhere")]).unwrap_err();
         let shown = problems.to_string();
@@ -127,7 +127,13 @@ fn syntax_errors_are_listed_with_the_wrong_values_of_all_other_lines() {
 
 #[test]
 fn a_large_file_in_another_format_gives_a_short_list() {
-    assert!(wrong(&"key: value\n".repeat(20_000)).len() <= 50);
+    let problems = read(&"key: value\n".repeat(1000), &[]).unwrap_err();
+    assert!(problems.0.len() == 21 && problems.to_string().contains("cannot be checked"), "{problems}");
+}
+
+#[test]
+fn an_error_in_a_list_of_several_lines_hides_no_other_problem() {
+    assert!(wrong("peers = []\npeers = [\n'127.0.0.1:1',\n]\nswap = 1\n").contains(&"swap".to_owned()));
 }
 
 #[test]
@@ -138,6 +144,7 @@ fn problems_show_no_secrets() {
         let shown = read(text, &[]).unwrap_err().to_string();
         assert!(!shown.contains("hidden"), "{shown}");
     }
+    assert!(!read(&format!("join = {}", "7".repeat(30)), &[]).unwrap_err().to_string().contains("7777777"));
     assert!(read("swap = true\njoin = x", &[]).unwrap_err().to_string().contains("line 2"));
 }
 

@@ -34,19 +34,10 @@ fn place_in_filter(bytes: &[u8], size: usize) -> Option<(usize, u8)> {
 impl Pieces {
     /// Indexes values. Their forms must have less than 256 MiB; the limits of secrets allow about a tenth.
     pub fn of<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        Self::sparse_after(usize::MAX, values)
-    }
-
-    /// Like [`Self::of`], but after `dense_bytes` of forms it indexes only pieces that follow each other. That
-    /// takes a quarter of the memory. Whole lines are still masked, but up to 11 bytes at each end of a part of
-    /// a line are not.
-    pub fn sparse_after<'a>(dense_bytes: usize, values: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let (mut text, mut entries, mut lengths) = (Vec::<u8>::new(), Vec::<u32>::new(), 0_u32);
         for_each_form(values, |form| {
             let length = form.len().min(PIECE);
-            let step = if text.len() + form.len() <= dense_bytes { 1 } else { PIECE };
-            let last = text.len() + form.len() - length;
-            let positions = (text.len()..last).step_by(step).chain([last]);
+            let positions = text.len()..=text.len() + form.len() - length;
             entries.extend(positions.filter_map(|at| u32::try_from((at << LENGTH_BITS) | length).ok()));
             text.extend_from_slice(form);
             lengths |= 1_u32 << length;
@@ -168,17 +159,6 @@ mod tests {
         let parts = ["prompt: ", "hunt", "ed hunt\n", "hunt"];
         assert_eq!(released(&parts, &["hunter2"]), ["prompt: ", "", "hunted hunt\n", "", "hunt"]);
         assert_eq!(released(&["abcd"], &["abcd", "abcdef"]), ["", "***"]);
-    }
-
-    #[test]
-    fn a_sparse_index_masks_whole_values_of_any_length() {
-        let letters = b"0123456789abcdefghijklmnopqrstuvwxyzABCD";
-        for value in (LINE_MIN..=letters.len()).map(|length| &letters[..length]) {
-            let (pieces, mut stream) = (Pieces::sparse_after(0, [value]), StreamMask::default());
-            let output = [b"<".as_slice(), value, b">"].concat();
-            let masked: Vec<u8> = output.chunks(1).flat_map(|byte| stream.push(&pieces, byte)).collect();
-            assert_eq!(masked, b"<***>");
-        }
     }
 
     #[test]

@@ -24,7 +24,6 @@ use super::output::OutputEnd;
 use super::packet::{
     HEADER, HEADER_LENGTH, HOST_CID, Header, Operation, SHUTDOWN_RECEIVE, SHUTDOWN_SEND, TYPE_STREAM,
 };
-use crate::log_mask::LogMask;
 use crate::virtio::chain::{Chain, ChainError, Reader, Writer};
 use crate::virtio::device::GuestMemory;
 use crate::virtio::iovec::IoVecs;
@@ -41,13 +40,10 @@ pub const LINGER_TIME: Duration = Duration::from_secs(30);
 /// Ports of a stream: ours, the guest's.
 pub type Ports = (u32, u32);
 
-/// Takes the bytes of a stream on which only the guest sends. Returns false if they are invalid.
-type Sink = Box<dyn FnMut(&[u8]) -> bool + Send>;
-
 enum End {
     Socket(OwnedFd),
     Link(LinkEnd),
-    Sink(Sink),
+    Output(OutputEnd),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,13 +115,8 @@ impl Stream {
     }
 
     /// The output stream, opened by the guest with `request`.
-    pub(super) fn output(request: &Header, mut end: OutputEnd) -> Self {
-        Self::opened(request, End::Sink(Box::new(move |bytes| end.take(bytes).is_ok())))
-    }
-
-    /// A mask stream, opened by the guest with `request`.
-    pub(super) fn mask(request: &Header, mask: LogMask) -> Self {
-        Self::opened(request, End::Sink(Box::new(move |bytes| mask.extend_list(bytes))))
+    pub(super) fn output(request: &Header, end: OutputEnd) -> Self {
+        Self::opened(request, End::Output(end))
     }
 
     fn opened(request: &Header, end: End) -> Self {
@@ -173,7 +164,7 @@ impl Stream {
     pub fn socket(&self) -> Option<&OwnedFd> {
         match &self.end {
             End::Socket(socket) => Some(socket),
-            End::Link(_) | End::Sink(_) => None,
+            End::Link(_) | End::Output(_) => None,
         }
     }
 
@@ -316,11 +307,11 @@ impl Stream {
                 self.request_credit_update();
                 return Ok(());
             }
-            End::Sink(take) => {
+            End::Output(output) => {
                 let mut bytes = vec![0; payload.left()];
                 payload.read(&mut bytes)?;
                 self.forwarded += u32::try_from(bytes.len()).unwrap_or(0);
-                if !take(&bytes) {
+                if output.take(&bytes).is_err() {
                     self.abort();
                     return Ok(());
                 }
@@ -426,8 +417,8 @@ impl Stream {
                 socket::shut_down(socket.as_fd(), Half::Write);
             }
         }
-        if let (End::Sink(_), false) = (&self.end, self.guest_sends) {
-            // The guest waits for this, to know that all its bytes have been handled.
+        if let (End::Output(_), false) = (&self.end, self.guest_sends) {
+            // The guest waits for this before it powers off: everything is recorded.
             self.host_sends = false;
         }
         if !self.guest_sends && self.buffer.is_empty() {
@@ -452,7 +443,7 @@ impl Stream {
             && match &self.end {
                 End::Socket(_) => self.readable,
                 End::Link(link) => link.has_records(),
-                End::Sink(_) => false,
+                End::Output(_) => false,
             }
     }
 
@@ -503,7 +494,7 @@ impl Stream {
             let sent = match &self.end {
                 End::Link(_) => self.send_record(&mut payload)?,
                 End::Socket(_) => self.send_bytes(payload, buffers)?,
-                End::Sink(_) => None,
+                End::Output(_) => None,
             };
             let header = match sent {
                 Some(length) => self.header(Operation::Data, length),
