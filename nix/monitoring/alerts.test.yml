@@ -175,6 +175,7 @@ tests:
     input_series:
       - {series: 'blixard_requests_total{job="blixard",instance="a",route="/v1/nodes",status="200"}', values: 0+100x40}
       - {series: 'blixard_requests_total{job="blixard",instance="a",route="/v1/nodes",status="503"}', values: 0+20x40}
+      - {series: 'blixard_requests_total{job="blixard",instance="a",route="/v1/nodes",status="401"}', values: 0+900x40}
       - {series: 'blixard_requests_total{job="blixard",instance="a",route="/v1/health",status="503"}', values: 0+50x40}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})

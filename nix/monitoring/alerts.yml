@@ -101,7 +101,7 @@ groups:
       - alert: BlixardApiErrors
         expr: |
           sum by (job, instance) (rate(blixard_requests_total{status=~"50[0-4]",route!~".*/health.*"}[5m]))
-          / sum by (job, instance) (rate(blixard_requests_total{route!~".*/health.*|/metrics"}[5m])) > 0.05
+          / sum by (job, instance) (rate(blixard_requests_total{status!="401",route!~".*/health.*|/metrics"}[5m])) > 0.05
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -95,6 +95,14 @@ impl Drop for Observed<'_> {
     }
 }
 
+/// Counts a request without a valid token, and returns its method as a label. Such a request has no span,
+/// because anybody could otherwise fill the collector.
+pub(super) fn anonymous(method: &Method, route: &str, status: StatusCode) -> &'static str {
+    let method = known_method(method);
+    REQUESTS.add(&[method, route, status.as_str()], 1);
+    method
+}
+
 /// Writes the gauge of requests.
 pub(super) fn write(text: &mut Text) {
     let help = "Requests whose response has not begun";

@@ -7,10 +7,11 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::extract::{Request, State};
-use axum::http::{Method, header};
+use axum::extract::{MatchedPath, Request, State};
+use axum::http::{Method, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
+use blixard_api::ApiError;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -151,7 +152,7 @@ async fn handshake(tls: &Tls, stream: TcpStream, from: SocketAddr, time: Duratio
 /// Identifies the caller by its token, and refuses requests without a valid one. Requests to join are let
 /// through, because their handler checks the token.
 async fn authenticate(State(api): State<Shared>, mut request: Request, next: Next) -> Response {
-    let path = request.uri().path();
+    let (begin, path) = (Instant::now(), request.uri().path());
     let said = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let secret = match said {
         Some(said) => access::bearer(said),
@@ -164,19 +165,28 @@ async fn authenticate(State(api): State<Shared>, mut request: Request, next: Nex
         secret.and_then(|secret| access::token_of(&state, secret, clock::now_ms())).map(Caller::Holder)
     };
     let Some(caller) = caller else {
+        let route = request.extensions().get::<MatchedPath>().map_or("none", MatchedPath::as_str);
         if let Some(response) = super::probes::anonymous(&api, request.method(), path).await {
+            super::observed::anonymous(request.method(), route, response.status());
             return response;
         }
         let text = if secret.is_some() { access::UNKNOWN_TOKEN } else { "a token is needed" };
+        let (id, status) = (super::request_id(), StatusCode::UNAUTHORIZED);
+        let method = super::observed::anonymous(request.method(), route, status);
         // All unauthenticated clients share one limit here.
         if LOG_LIMIT.may_log(Ipv4Addr::UNSPECIFIED.into(), Instant::now()) {
             tracing::info!(
+                request_id = id,
+                method,
+                route,
                 path = path.get(..PATH_LOGGED_MAX).unwrap_or(path),
+                status = status.as_u16(),
+                duration_ms = begin.elapsed().as_micros() as f64 / 1000.0,
                 "a request over TLS is refused: {text}"
             );
         }
         let failure = Failure::unauthenticated(text).suggest(access::TOKEN_ADVICE);
-        return super::refused(failure);
+        return super::json(status, &ApiError { request_id: id, ..*failure.body });
     };
     let has_token =
         matches!(caller, Caller::Holder(_)) || secret.is_some_and(|secret| may_join(&api, secret));

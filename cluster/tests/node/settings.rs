@@ -111,15 +111,19 @@ fn options_of_the_wrong_type_are_listed_with_all_other_problems_and_exit_code_2(
 
 #[test]
 fn options_that_are_unknown_or_lack_their_value_are_listed_with_all_other_problems_and_exit_code_2() {
-    let options = ["--resolver", "--leash", "hidden", "--jion=hidden", "--quiet", "--lease"];
+    let options = ["--resolver", "--leash", "hidden", "--jion=hidden", "--quiet hidden", "--lease"];
     let output = check("retry.tries = 0", &[], &options);
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{text}");
-    assert_eq!(
-        refused(&output),
-        ["--jion:", "--lease:", "--leash:", "--quiet:", "--resolver:", "retry.tries"]
-    );
+    assert_eq!(refused(&output), ["--jion", "--lease", "--leash", "--quiet", "--resolver", "retry.tries"]);
     assert!(text.contains("such as --lease") && !text.contains("hidden"), "{text}");
+}
+
+#[test]
+fn a_mistake_that_ends_the_parsing_of_options_is_shown_after_the_earlier_ones() {
+    let output = check("", &[], &["--leash", "1", "--check-config=yes"]);
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(2) && text.contains("--leash") && text.contains("'yes'"), "{text}");
 }
 
 #[test]
@@ -290,6 +294,19 @@ fn each_request_has_one_line_in_json_without_secrets() {
     assert!(lines.len() == 1 && line["duration_ms"].is_number());
     assert!(node.logged("").iter().all(|line| serde_json::from_str::<Value>(line).is_ok()));
     assert!(node.logged(&secret).is_empty() && node.logged("hidden").is_empty());
+}
+
+#[test]
+fn a_request_with_an_unknown_token_is_counted_and_logged_with_its_id() {
+    let (node, _file) = configured("[log]\nformat = 'json'");
+    let answer = Port::of(&node).ask("hidden", "GET", VMS, "").json();
+    let (id, route) = (answer["request_id"].as_str().unwrap(), "/v1/projects/{project}/vms");
+    let series = format!(r#"blixard_requests_total{{method="GET",route="{route}",status="401"}}"#);
+    assert_eq!(metric(&node, &series), Some(1.0));
+    node.until("the request is logged", || !node.logged(id).is_empty());
+    let line: Value = serde_json::from_str(&node.logged(id)[0]).unwrap();
+    assert_eq!(json!([line["route"], line["status"]]), json!([route, 401]));
+    assert!(line["duration_ms"].is_number() && node.logged("hidden").is_empty());
 }
 
 #[test]
