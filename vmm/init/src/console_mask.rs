@@ -2,63 +2,63 @@
 //! console does not pass through init.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Write};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::time::{Duration, Instant};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
 
-use blixard_vmm_api::mask::list;
 use libc::POLLIN;
-use nix::sys::socket::{Shutdown, shutdown};
 
 use crate::sys;
 
 /// Longest wait for the VMM's confirmation. The node waits 20 s for the reply of init.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(15);
 
-/// Sends the values over a new connection, and waits until the VMM masks them.
+/// Sends an encoded list of values, and waits until the VMM masks them.
 ///
 /// # Errors
 /// The connection fails, or the VMM does not confirm the values in time.
-pub fn send(connection: io::Result<OwnedFd>, values: &[&[u8]]) -> io::Result<()> {
-    let mut connection = match connection {
-        // An older VMM does not know the port. Its guests must still get their secrets.
-        Err(error) if error.kind() == ErrorKind::ConnectionReset => return Ok(()),
-        other => File::from(other?),
-    };
-    connection.write_all(&list::encode(values))?;
-    shutdown(connection.as_raw_fd(), Shutdown::Write)?;
-    let begin = Instant::now();
-    while let Some(left) = CONFIRMATION_TIME.checked_sub(begin.elapsed()) {
-        if sys::poll(&[(connection.as_fd(), POLLIN)], Some(left)) != [0] {
-            return Ok(());
-        }
+pub fn send(mut connect: impl FnMut() -> io::Result<OwnedFd>, list: &[u8]) -> io::Result<()> {
+    let is_refusal = |error: &io::Error| error.kind() == ErrorKind::ConnectionReset;
+    // Any VMM refuses once if an earlier connection from the same port has timed out.
+    let mut connection =
+        match connect().or_else(|error| if is_refusal(&error) { connect() } else { Err(error) }) {
+            // An older VMM does not know the port. Its guests must still get their secrets.
+            Err(error) if is_refusal(&error) => return Ok(()),
+            other => File::from(other?),
+        };
+    connection.write_all(list)?;
+    if sys::poll(&[(connection.as_fd(), POLLIN)], Some(CONFIRMATION_TIME)) == [0] {
+        return Err(ErrorKind::TimedOut.into());
     }
-    Err(ErrorKind::TimedOut.into())
+    connection.read_exact(&mut [0])
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
+    use std::net::Shutdown;
     use std::os::unix::net::UnixStream;
 
     use super::*;
 
     #[test]
-    fn init_waits_until_the_vmm_has_confirmed_the_values() {
-        let (init, mut vmm) = UnixStream::pair().unwrap();
-        let sending = std::thread::spawn(|| send(Ok(init.into()), &[b"one", b"two"]));
-        let mut bytes = Vec::new();
-        vmm.read_to_end(&mut bytes).unwrap();
-        assert_eq!(list::decode(&bytes).unwrap().collect::<Vec<_>>(), [b"one", b"two"]);
-        std::thread::sleep(Duration::from_millis(50));
-        assert!(!sending.is_finished());
-        drop(vmm);
-        sending.join().unwrap().unwrap();
+    fn the_end_of_the_stream_is_no_confirmation() {
+        for reply in [&[0][..], &[]] {
+            let (init, mut vmm) = UnixStream::pair().unwrap();
+            vmm.write_all(reply).unwrap();
+            vmm.shutdown(Shutdown::Write).unwrap();
+            assert_eq!(send(move || init.try_clone().map(OwnedFd::from), b"list").is_err(), reply.is_empty());
+            assert_eq!(io::read_to_string(vmm).unwrap(), "list");
+        }
     }
 
     #[test]
-    fn only_the_refusal_of_an_older_vmm_is_ignored() {
-        assert!(send(Err(ErrorKind::ConnectionReset.into()), &[b"one"]).is_ok());
-        assert!(send(Err(ErrorKind::TimedOut.into()), &[b"one"]).is_err());
+    fn only_two_refusals_in_a_row_mean_an_older_vmm() {
+        use ErrorKind::{ConnectionReset, TimedOut};
+        let continues = |errors: [ErrorKind; 2]| {
+            let mut errors = errors.into_iter();
+            send(|| Err(errors.next().unwrap().into()), b"list").is_ok()
+        };
+        assert!(continues([ConnectionReset, ConnectionReset]));
+        assert!(!continues([ConnectionReset, TimedOut]) && !continues([TimedOut, ConnectionReset]));
     }
 }

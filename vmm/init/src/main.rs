@@ -245,7 +245,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     let awaits_files = config.workload.is_some() && files::are_awaited(guest.volume.as_ref());
     let awaits_secrets = secrets::are_awaited();
     if awaits_secrets {
-        executor.secrets.expect(|values| console_mask::send(vsock::connect_to(MASK_PORT), values));
+        executor.secrets.expect(|list| console_mask::send(|| vsock::connect_to(MASK_PORT), list));
     }
     if awaits_files || awaits_secrets {
         serve();

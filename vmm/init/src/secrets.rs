@@ -1,7 +1,7 @@
 //! Secrets of the workload, as files in memory or as environment variables. The node sends them over an exec
 //! stream before the workload starts, and again when one has changed. They are never written to a disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use blixard_vmm_api::guest::GuestConfig;
 use blixard_vmm_api::guest::secret::{FOLDER, SECRETS_WORD, Secret};
 use blixard_vmm_api::locks::ignore_poison;
-use blixard_vmm_api::mask::{Pieces, mask};
+use blixard_vmm_api::mask::{Pieces, list, mask};
 use nix::mount::{MsFlags, mount};
 
 use crate::workload::{self, Event};
@@ -44,15 +44,15 @@ pub enum SecretsError {
     #[error("the secret for the variable {0} is not UTF-8 text without NUL characters; pass it as a file")]
     NotText(String),
     /// The VMM has not confirmed the values.
-    #[error("cannot have the secrets masked in the log of the console")]
+    #[error("the VMM did not confirm that it masks the secrets in the log of the console")]
     Mask(#[source] io::Error),
     /// The guest was started without secrets.
     #[error("the workload was started without secrets")]
     Unexpected,
 }
 
-/// Has the host mask these values in the log of the console.
-type MaskConsole = fn(&[&[u8]]) -> io::Result<()>;
+/// Asks the VMM to mask this list of values in the log of the console.
+type MaskConsole = fn(&[u8]) -> io::Result<()>;
 
 /// The secrets of this guest.
 #[derive(Default)]
@@ -100,6 +100,17 @@ impl State {
             }
         }
         masked
+    }
+
+    /// The same values as a list for the VMM. Values that the workload no longer has are optional.
+    fn for_console(&self, current: &[Secret]) -> Vec<u8> {
+        let mut needed: BTreeSet<&[u8]> = current.iter().map(|secret| secret.value.as_slice()).collect();
+        if let Stage::Installed(installed) = &self.stage {
+            needed.extend(installed.variables.values().map(String::as_bytes));
+        }
+        let replaced: Vec<&[u8]> =
+            self.masked().into_iter().filter(|value| !needed.contains(value)).collect();
+        list::encode(&Vec::from_iter(needed), &replaced)
     }
 }
 
@@ -178,7 +189,7 @@ impl Secrets {
         state.remember(&secrets);
         if let Some(mask_console) = state.mask_console {
             // After a failure the workload gets no new value, and the node tries again.
-            mask_console(&state.masked()).map_err(SecretsError::Mask)?;
+            mask_console(&state.for_console(&secrets)).map_err(SecretsError::Mask)?;
         }
         match &state.stage {
             Stage::Unexpected => Err(SecretsError::Unexpected),
@@ -386,8 +397,9 @@ mod tests {
     #[test]
     fn the_workload_gets_no_value_that_the_host_does_not_mask() {
         let (executor, folder) = (awaiting(), tempfile::tempdir().unwrap());
-        executor.secrets.expect(|values| {
-            if values.contains(&b"new".as_slice()) { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
+        executor.secrets.expect(|sent| {
+            let values: Vec<_> = list::decode(sent).unwrap().collect();
+            if values == [b"new", b"two", b"one"] { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
         });
         send(&executor, b"one", b"two");
         assert!(install(&executor, folder.path()).0.unwrap());

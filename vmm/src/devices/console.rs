@@ -453,7 +453,7 @@ mod tests {
         let (mut console, serial, mut poll) = console();
         let file = tempfile::tempfile().unwrap();
         console.log_to(file.try_clone().unwrap(), 0).unwrap();
-        assert!(console.log_mask().extend_list(&blixard_vmm_api::mask::list::encode(&[b"hunter2"])));
+        assert!(console.log_mask().receiver().take(&blixard_vmm_api::mask::list::encode(&[b"hunter2"], &[])));
         let (mut stream, _directory) = connect(&mut console, &mut poll);
         for text in ["is hun", "ter2\r\n", "hunt"] {
             print(&serial, &mut console, &mut poll, text.as_bytes());

@@ -12,7 +12,8 @@
 //!   the host, as [`frame::Frame::Stdout`] and [`frame::Frame::Stderr`]. The VMM records it (see
 //!   [`crate::output`]).
 //! * *Mask streams*: before the workload gets a secret, init sends all values to port [`MASK_PORT`] of the
-//!   host, as a [`crate::mask::list`]. The VMM closes its side when it masks them in the log of the console.
+//!   host, as a [`crate::mask::list`]. The VMM masks them in the log of the console, and confirms that with
+//!   one byte.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -3,39 +3,43 @@
 use blixard_vmm_api::guest::MASK_PORT;
 use blixard_vmm_api::mask::list;
 
-use super::packet::{Header, Operation, SHUTDOWN_SEND};
+use super::packet::{Header, Operation};
 use super::test::{Guest, data, from_guest};
 use crate::log_mask::LogMask;
 
-fn guest() -> (Guest, LogMask) {
+/// A guest, and a function that returns what the log gets for one line of output.
+fn guest() -> (Guest, impl Fn() -> String) {
     let (mut guest, mask) = (Guest::new(), LogMask::default());
     guest.machine.device.set_log_mask(mask.clone());
-    (guest, mask)
+    (guest, move || String::from_utf8(mask.apply(b"first second third\n", false)).unwrap())
 }
 
-/// Sends these bytes on a new stream, and waits until the device has confirmed them.
-fn send(guest: &mut Guest, source_port: u32, bytes: &[u8]) {
+/// Sends these bytes on a new stream.
+fn send(guest: &mut Guest, source_port: u32, bytes: &[u8]) -> Header {
     let request = Header { source_port, ..from_guest(MASK_PORT, Operation::Request) };
     guest.send(request, &[]);
+    assert_eq!(guest.packet().0.operation, Operation::Response);
     for part in bytes.chunks(3) {
         guest.send(data(&request, part), part);
     }
-    guest.send(Header { operation: Operation::Shutdown, flags: SHUTDOWN_SEND, ..request }, &[]);
-    guest.until(|guest| {
-        guest.inbox.pop_front().is_some_and(|(header, _)| header.operation == Operation::Shutdown)
-    });
+    request
 }
 
 #[test]
-fn only_a_complete_list_replaces_the_masked_values() {
-    let (mut guest, mask) = guest();
-    let logged = || String::from_utf8(mask.apply(b"first second third\n", false)).unwrap();
-    send(&mut guest, 1000, &list::encode(&[b"first"]));
+fn only_a_complete_list_is_confirmed_and_replaces_the_masked_values() {
+    let (mut guest, logged) = guest();
+    send(&mut guest, 1000, &list::encode(&[b"first"], &[]));
+    assert_eq!(guest.packet().1, [0]);
     assert_eq!(logged(), "*** second third\n");
-    let next = list::encode(&[b"second", b"third"]);
-    send(&mut guest, 1001, &next[..next.len() - 1]);
+
+    let next = list::encode(&[b"second"], &[b"third"]);
+    let (beginning, end) = next.split_at(next.len() - 1);
+    let (older, newer) = (send(&mut guest, 1001, beginning), send(&mut guest, 1002, beginning));
+    guest.send(data(&older, end), end);
+    assert_eq!(guest.packet().0.operation, Operation::Reset);
     assert_eq!(logged(), "*** second third\n");
-    send(&mut guest, 1002, &next);
+    guest.send(data(&newer, end), end);
+    assert_eq!(guest.packet().1, [0]);
     assert_eq!(logged(), "first *** ***\n");
 }
 
@@ -47,12 +51,12 @@ fn an_unprivileged_program_cannot_change_the_masked_values() {
 }
 
 #[test]
-fn a_list_that_is_too_long_resets_its_stream() {
-    let (mut guest, mask) = guest();
-    let request = Header { source_port: 1000, ..from_guest(MASK_PORT, Operation::Request) };
-    guest.send(request, &[]);
-    assert_eq!(guest.packet().0.operation, Operation::Response);
-    assert!(mask.extend_list(&vec![0xff; list::BYTES_MAX]));
-    guest.send(data(&request, b"x"), b"x");
-    assert_eq!(guest.packet().0.operation, Operation::Reset);
+fn a_list_that_is_too_long_ends_the_log_with_a_notice() {
+    let (mut guest, logged) = guest();
+    send(&mut guest, 1000, &list::encode(&[&vec![7; list::BYTES_MAX]], &[]));
+    assert_eq!(guest.packet().1, [0]);
+    assert!(logged().ends_with("more than 1 MiB of secrets\r\n"));
+    send(&mut guest, 1001, &list::encode(&[b"first"], &[]));
+    assert_eq!(guest.packet().1, [0]);
+    assert_eq!(logged(), "");
 }

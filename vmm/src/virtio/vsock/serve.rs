@@ -453,14 +453,13 @@ impl Active {
         self.add_stream(stream, host);
     }
 
-    /// Opens a mask stream. Init takes a refusal for the reply of an older VMM and continues without masks.
-    /// So clients of the host cannot use up the room for this stream.
+    /// Opens a mask stream. Init treats a refusal as a sign of an older VMM and continues unmasked. These
+    /// streams therefore have extra slots that clients of the host cannot fill.
     fn open_mask(&mut self, request: &Header, host: &mut Host) {
         if self.streams.len() >= STREAMS_MAX + MASK_STREAMS_MAX {
             return self.refuse(request);
         }
-        host.log_mask.begin_list();
-        self.add_stream(Stream::mask(request, host.log_mask.clone()), host);
+        self.add_stream(Stream::mask(request, host.log_mask.receiver()), host);
     }
 
     /// Opens the guest link. The newest link wins, because init only connects again after it has lost the one

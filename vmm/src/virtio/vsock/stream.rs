@@ -24,6 +24,7 @@ use super::output::OutputEnd;
 use super::packet::{
     HEADER, HEADER_LENGTH, HOST_CID, Header, Operation, SHUTDOWN_RECEIVE, SHUTDOWN_SEND, TYPE_STREAM,
 };
+use crate::log_mask::ListReceiver;
 use crate::virtio::chain::{Chain, ChainError, Reader, Writer};
 use crate::virtio::device::GuestMemory;
 use crate::virtio::iovec::IoVecs;
@@ -44,6 +45,7 @@ enum End {
     Socket(OwnedFd),
     Link(LinkEnd),
     Output(OutputEnd),
+    Mask(ListReceiver),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,6 +121,11 @@ impl Stream {
         Self::opened(request, End::Output(end))
     }
 
+    /// A mask stream, opened by the guest with `request`.
+    pub(super) fn mask(request: &Header, receiver: ListReceiver) -> Self {
+        Self::opened(request, End::Mask(receiver))
+    }
+
     fn opened(request: &Header, end: End) -> Self {
         let ports = (request.destination_port, request.source_port);
         let mut stream = Self::new(ports, request.source_cid, end, State::Open);
@@ -164,7 +171,7 @@ impl Stream {
     pub fn socket(&self) -> Option<&OwnedFd> {
         match &self.end {
             End::Socket(socket) => Some(socket),
-            End::Link(_) | End::Output(_) => None,
+            End::Link(_) | End::Output(_) | End::Mask(_) => None,
         }
     }
 
@@ -307,11 +314,16 @@ impl Stream {
                 self.request_credit_update();
                 return Ok(());
             }
-            End::Output(output) => {
+            end @ (End::Output(_) | End::Mask(_)) => {
                 let mut bytes = vec![0; payload.left()];
                 payload.read(&mut bytes)?;
                 self.forwarded += u32::try_from(bytes.len()).unwrap_or(0);
-                if output.take(&bytes).is_err() {
+                let is_valid = match end {
+                    End::Output(output) => output.take(&bytes).is_ok(),
+                    End::Mask(receiver) => receiver.take(&bytes),
+                    End::Socket(_) | End::Link(_) => false,
+                };
+                if !is_valid {
                     self.abort();
                     return Ok(());
                 }
@@ -443,6 +455,7 @@ impl Stream {
             && match &self.end {
                 End::Socket(_) => self.readable,
                 End::Link(link) => link.has_records(),
+                End::Mask(receiver) => receiver.must_confirm,
                 End::Output(_) => false,
             }
     }
@@ -492,7 +505,7 @@ impl Stream {
         let mut front = payload.split(HEADER)?;
         let Some(operation) = self.next_control() else {
             let sent = match &self.end {
-                End::Link(_) => self.send_record(&mut payload)?,
+                End::Link(_) | End::Mask(_) => self.send_record(&mut payload)?,
                 End::Socket(_) => self.send_bytes(payload, buffers)?,
                 End::Output(_) => None,
             };
@@ -543,11 +556,15 @@ impl Stream {
         if !self.has_data() || self.credit() == 0 {
             return Ok(None);
         }
-        let End::Link(link) = &mut self.end else { return Ok(None) };
         if payload.left() < RECORD_MAX as usize {
             return Err(ChainError::TooShort { wanted: RECORD_MAX as usize, left: payload.left() });
         }
-        let Some(record) = link.next_record() else { return Ok(None) };
+        let record = match &mut self.end {
+            End::Link(link) => link.next_record(),
+            End::Mask(receiver) => std::mem::take(&mut receiver.must_confirm).then(|| vec![0]),
+            End::Socket(_) | End::Output(_) => None,
+        };
+        let Some(record) = record else { return Ok(None) };
         payload.write(&record)?;
         let length = u32::try_from(record.len()).unwrap_or(0);
         self.sent += length;
