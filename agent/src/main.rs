@@ -329,11 +329,18 @@ fn lock_cgroup(root: &Path) -> Result<Flock<File>, String> {
 }
 
 /// Locks a file or folder. `in_use` is the error if another process holds the lock.
-fn lock_exclusively(file: File, path: &Path, in_use: impl Fn() -> String) -> Result<Flock<File>, String> {
-    Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
-        Errno::EWOULDBLOCK => in_use(),
-        errno => format!("cannot lock {}: {errno}", path.display()),
-    })
+fn lock_exclusively(mut file: File, path: &Path, in_use: impl Fn() -> String) -> Result<Flock<File>, String> {
+    // A child of an agent that was just killed holds its locks until it executes its program.
+    let deadline = Instant::now() + Duration::from_secs(2);
+    loop {
+        file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            Ok(locked) => return Ok(locked),
+            Err((file, Errno::EWOULDBLOCK)) if Instant::now() < deadline => file,
+            Err((_, Errno::EWOULDBLOCK)) => return Err(in_use()),
+            Err((_, errno)) => return Err(format!("cannot lock {}: {errno}", path.display())),
+        };
+        thread::sleep(Duration::from_millis(10));
+    }
 }
 
 fn own_listener(config: &Config) -> Result<Listener, String> {

@@ -66,6 +66,23 @@ fn a_second_agent_leaves_the_folders_and_the_cgroup_to_the_first() {
 }
 
 #[test]
+fn an_agent_waits_for_a_lock_that_a_child_of_the_previous_one_still_holds() {
+    if !is_root() {
+        return;
+    }
+    let host = Host::new();
+    host.write("state/lock", "");
+    let lock = std::fs::File::open(host.path("state/lock")).unwrap();
+    lock.lock().unwrap();
+    std::thread::spawn(move || {
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        drop(lock);
+    });
+    let (_agent, client) = host.serve(&["--no-cgroup"]);
+    assert!(client.observe(0, 0, 0).is_ok());
+}
+
+#[test]
 fn an_agent_without_cgroups_vmm_and_reserve_serves_and_says_what_it_lacks() {
     if !is_root() {
         return;

@@ -84,7 +84,7 @@ impl Agent {
         let mut patience = Patience::new(Duration::from_secs(20));
         while self.client.observe(0, 0, 0).is_err() {
             assert!(!patience.is_over(), "the agent does not answer:\n{}", self.log());
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 
