@@ -237,7 +237,7 @@ if runs unit; then
     reason=$(sh tests/prerequisites.sh unit 2>&1) ||
         skip "tests that need more programs: $(printf '%s' "$reason" | tr '\n' ' ')"
     [ $runs_guests = yes ] || skip "small guests on this machine, system-calls: $kvm"
-    always 600 unit_tests
+    always 700 unit_tests
 fi
 
 has_rig=no
@@ -259,23 +259,23 @@ if [ $has_rig = yes ]; then
     case $only in
     install) prepare rig_images; installation ;;
     operations) prepare rig_images; always 3000 operations ;;
-    hosts) always 900 three_hosts ;;
-    all | rig) always 1400 whole_system ;;
+    hosts) always 1200 three_hosts ;;
+    all | rig) always 1800 whole_system ;;
     esac
 fi
 # A host with several emulated processors slows down badly if they must wait for real ones.
 if whole_rig; then
     if [ $runs_guests = yes ]; then always 20 small_guests; else alone always 200 small_guests; fi
-    tier 900 three_hosts
+    tier 1200 three_hosts
 fi
 if runs unit; then
-    tier $((${SEEDS:-100} * 3)) simulation
-    [ $runs_guests = no ] || tier 40 system_calls
+    tier $((${SEEDS:-100} * 4)) simulation
+    [ $runs_guests = no ] || tier 50 system_calls
 fi
 [ "$only" != all ] || tier 90 api_tests
 if whole_rig; then
     tier 150 systemd_units
-    tier 60 thin_pool
-    alone tier 200 stock_kernel
+    tier 200 thin_pool
+    alone tier 150 stock_kernel
 fi
 sum_up
