@@ -27,7 +27,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(20);
 /// and a node takes ten seconds or more to restart.
 const SLOW: &str = "[Service]
 ExecStart=
-ExecStart=/usr/libexec/blixard/blixard-node --socket /run/blixard-node/node.sock --election-timeout 1000 --lease 20000 --log-level info,request=warn";
+ExecStart=/usr/libexec/blixard/blixard-node --socket /run/blixard-node/node.sock --election-timeout 1000 --lease 40000 --log-level info,request=warn";
 /// Folder of the forwarded sockets.
 const SOCKETS: &str = "/run/three-hosts";
 
