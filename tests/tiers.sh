@@ -2,12 +2,14 @@
 #
 # BLIXARD_UNTIL is the Unix time in seconds by which all tiers should end. Without it nothing is skipped.
 # The duration of a tier is estimated from its usual duration on two processors, and from how much longer than
-# usual the tiers before it took.
+# usual the tiers before it took. BLIXARD_SLOWNESS is a lower limit of that factor, in percent.
 #
 # Each line of output starts with the name of its tier. $logs/NAME.log has a copy.
 
 # A tier that still runs this many seconds after the deadline is ended, and fails.
 grace=400
+# Optional tiers run one at a time if the time that is left is worth fewer than this many usual seconds.
+margin=400
 began=$SECONDS
 logs=target/tiers
 mkdir -p "$logs"
@@ -32,8 +34,9 @@ left() {
 
 # estimate SECONDS: prints how long something takes here that usually takes SECONDS.
 estimate() {
-    awk -v seconds="$1" '$2 > 0 { took += $1; usual += $2 }
-        END { print int(took > usual ? seconds * took / usual : seconds) }' "$results/times"
+    awk -v seconds="$1" -v least="${BLIXARD_SLOWNESS:-0}" '$2 > 0 { took += $1; usual += $2 }
+        END { percent = took > usual ? 100 * took / usual : 100
+            print int(seconds * (percent > least ? percent : least) / 100) }' "$results/times"
 }
 
 # run_tier SECONDS COMMAND: runs a tier and records its time. The command is also its name.
@@ -82,6 +85,8 @@ always() {
 # tier SECONDS COMMAND: like `always`, but skips the tier if it cannot end in the time that is left.
 tier() {
     at_most 1
+    # Close to the deadline, the tier that still runs gets the whole machine.
+    [ "$(left)" -gt "$(estimate "$margin")" ] || at_most 0
     local needs remain
     # The estimate is rough, and a tier that ends too late fails.
     needs=$(($(estimate "$1") * 3 / 2)) remain=$(($(left) > 0 ? $(left) : 0))

@@ -16,7 +16,7 @@ fn run(seconds: i32, script: &str) -> Answer {
     );
     let mut command = Command::new("timeout");
     command.args(["120", "bash", "-euc", &script, env!("CARGO_MANIFEST_DIR")]).current_dir(&folder);
-    command.output().unwrap().into()
+    command.env_remove("BLIXARD_SLOWNESS").output().unwrap().into()
 }
 
 #[test]
@@ -31,6 +31,14 @@ fn a_tier_that_usually_fits_is_skipped_if_earlier_ones_were_slow() {
     let after = |usual| run(1000, &format!("nap() {{ sleep 2; }}; alone always {usual} nap; tier 500 first"));
     assert!(after(100).good().contains("first | ran"));
     assert!(after(1).good().contains("skipped: first"));
+}
+
+#[test]
+fn after_a_slow_build_a_long_tier_is_skipped_and_a_short_one_waits_for_the_required_one() {
+    let script = "BLIXARD_SLOWNESS=400; nap() { sleep 2; touch ended; }; short() { ls ended; }
+        always 100 nap; tier 50 short; tier 400 first";
+    let out = run(1000, script).good();
+    assert!(out.contains("short | ended") && out.contains("skipped: first"), "{out}");
 }
 
 #[test]
