@@ -11,6 +11,9 @@ use crate::read::allowed;
 use crate::shape::{self, Kind};
 use crate::{Problem, Problems, Program};
 
+/// Most wrong options that are listed. Each one needs another parse of the command line.
+const PROBLEMS_MAX: usize = 50;
+
 impl Program {
     /// Like [`Parser::parse`], for options `O` that contain the settings `S`. If options are wrong, it
     /// lists them with the problems that `check` finds in the rest, and ends the process as clap does.
@@ -26,7 +29,10 @@ impl Program {
         let rest = loop {
             match O::try_parse_from(&words) {
                 Ok(options) => break options,
-                Err(error) => match take_out(&mut words, &error, &command, &settings) {
+                Err(error) => match take_out(&mut words, &error, &command, &settings)
+                    .or_else(|| take_out_misused(&mut words, &error, &command))
+                    .filter(|_| problems.len() < PROBLEMS_MAX)
+                {
                     Some(problem) => problems.push(problem),
                     None if problems.is_empty() || !error.use_stderr() => first.exit(),
                     None => {
@@ -97,10 +103,7 @@ fn take_out_unknown(
     command: &clap::Command,
 ) -> Option<Problem> {
     let option = error.get(ContextKind::InvalidArg)?.to_string();
-    let long = option.strip_prefix("--")?;
-    // For an option on the wrong side of a subcommand, clap's message shows the right usage.
-    let mut known = command.get_subcommands().chain([command]).flat_map(clap::Command::get_arguments);
-    if known.any(|argument| argument.get_long() == Some(long)) {
+    if !option.starts_with("--") || place_of(&option, command).is_some() {
         return None;
     }
     let at =
@@ -113,6 +116,61 @@ fn take_out_unknown(
     let similar = error.get(ContextKind::SuggestedArg).map(|similar| format!(", such as {similar}"));
     let allowed = format!("the options that --help lists{}", similar.unwrap_or_default());
     Some(Problem::new(option.split_whitespace().next()?, None, "there is no such option", &allowed))
+}
+
+/// Removes a repeated or misplaced option, an unknown short one, a flag with a value, or a stray word. Values
+/// and stray words are not shown, because they may be secrets.
+fn take_out_misused(
+    words: &mut Vec<OsString>,
+    error: &clap::Error,
+    command: &clap::Command,
+) -> Option<Problem> {
+    // clap does not say where the mistake is. It ends the shortest command line that has the same error.
+    let has_error = |last: &usize| {
+        let parsed = command.clone().try_get_matches_from(words.iter().take(last + 1));
+        parsed.is_err_and(|found| found.kind() == error.kind())
+    };
+    let last = (1..words.len()).find(has_error)?;
+    let word = words.get(last)?.to_string_lossy();
+    let usage = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let option = usage.split([' ', '=']).next().unwrap_or_default();
+    let is_option = word.starts_with('-');
+    let mut taken = last..=last;
+    let (field, reason, allowed) = match error.kind() {
+        ErrorKind::ArgumentConflict
+            if error.get(ContextKind::PriorArg) == error.get(ContextKind::InvalidArg) =>
+        {
+            taken = last - usize::from(!word.starts_with(option))..=last;
+            (option, "is given more than once", "one value".to_owned())
+        }
+        ErrorKind::TooManyValues => (option, "takes no value", option.to_owned()),
+        ErrorKind::UnknownArgument if is_option => {
+            let next = words.get(last + 1).filter(|next| command.find_subcommand(next).is_none());
+            taken = last..=last + usize::from(word == option && next.is_some_and(is_value));
+            match place_of(option, command) {
+                Some(place) => (option, "is in the wrong place", place),
+                None => (option, "there is no such option", "the options that --help lists".to_owned()),
+            }
+        }
+        ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand => {
+            let similar = error.get(ContextKind::SuggestedSubcommand).map(|name| format!(", such as {name}"));
+            let allowed = format!("what --help lists{}", similar.unwrap_or_default());
+            ("command line", "has a word that is no option, value or command", allowed)
+        }
+        _ => return None,
+    };
+    words.drain(taken);
+    Some(Problem::new(field, None, reason, &allowed))
+}
+
+/// Where on the command line a long option belongs. Returns `None` if there is no such option.
+fn place_of(option: &str, command: &clap::Command) -> Option<String> {
+    let long = option.strip_prefix("--")?;
+    let has = |one: &clap::Command| one.get_arguments().any(|argument| argument.get_long() == Some(long));
+    match command.get_subcommands().find(|one| has(one)) {
+        Some(one) => Some(format!("after `{}`", one.get_name())),
+        None => has(command).then(|| "before the command".to_owned()),
+    }
 }
 
 fn is_value(word: impl AsRef<OsStr>) -> bool {

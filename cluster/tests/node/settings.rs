@@ -120,10 +120,21 @@ fn options_that_are_unknown_or_lack_their_value_are_listed_with_all_other_proble
 }
 
 #[test]
-fn a_mistake_that_ends_the_parsing_of_options_is_shown_after_the_earlier_ones() {
-    let output = check("", &[], &["--leash", "1", "--check-config=yes"]);
+fn misused_options_and_stray_words_are_listed_with_all_other_problems_and_exit_code_2() {
+    let options = "hidden --lease 6000 --lease 7000 -j hidden --check-config=hidden --leash 1";
+    let output = check("retry.tries = 0", &[], &options.split(' ').collect::<Vec<_>>());
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(2) && text.contains("--leash") && text.contains("'yes'"), "{text}");
+    assert!(output.status.code() == Some(2) && !text.contains("hidden"), "{text}");
+    let expected = [
+        "command line: has a word that is no option",
+        "--lease: is given more than once",
+        "-j: there is no such option",
+        "--check-config: takes no value",
+        "--leash: there is no such option",
+        "retry.tries = ",
+    ];
+    assert!(expected.iter().all(|line| text.contains(line)), "{text}");
+    assert_eq!(text.lines().count(), 1 + expected.len(), "{text}");
 }
 
 #[test]
