@@ -21,6 +21,7 @@ mod clients;
 mod clock;
 #[cfg(test)]
 mod echo_test;
+mod end;
 pub mod hook;
 #[cfg(test)]
 mod hook_test;

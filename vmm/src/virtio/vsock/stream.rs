@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use blixard_vmm_api::guest::LinkRecord;
 use vmm_sys_util::epoll::EventSet;
 
+use super::end::End;
 use super::link::LinkEnd;
 use super::output::OutputEnd;
 use super::packet::{
@@ -40,13 +41,6 @@ pub const LINGER_TIME: Duration = Duration::from_secs(30);
 
 /// Ports of a stream: ours, the guest's.
 pub type Ports = (u32, u32);
-
-enum End {
-    Socket(OwnedFd),
-    Link(LinkEnd),
-    Output(OutputEnd),
-    Mask(ListReceiver),
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -298,38 +292,16 @@ impl Stream {
             self.abort();
             return Ok(());
         }
-        let socket = match &mut self.end {
-            End::Socket(socket) => socket,
-            End::Link(link) => {
-                while payload.left() > 0 {
-                    let mut bytes = [0; 256];
-                    let part = bytes.get_mut(..payload.left().min(256)).unwrap_or_default();
-                    payload.read(part)?;
-                    self.forwarded += u32::try_from(part.len()).unwrap_or(0);
-                    if link.take(part, on_link).is_err() {
-                        self.abort();
-                        return Ok(());
-                    }
-                }
+        let End::Socket(socket) = &self.end else {
+            let mut bytes = vec![0; payload.left()];
+            payload.read(&mut bytes)?;
+            self.forwarded += u32::try_from(bytes.len()).unwrap_or(0);
+            if self.end.take(&bytes, on_link) {
                 self.request_credit_update();
-                return Ok(());
+            } else {
+                self.abort();
             }
-            end @ (End::Output(_) | End::Mask(_)) => {
-                let mut bytes = vec![0; payload.left()];
-                payload.read(&mut bytes)?;
-                self.forwarded += u32::try_from(bytes.len()).unwrap_or(0);
-                let is_valid = match end {
-                    End::Output(output) => output.take(&bytes).is_ok(),
-                    End::Mask(receiver) => receiver.take(&bytes),
-                    End::Socket(_) | End::Link(_) => false,
-                };
-                if !is_valid {
-                    self.abort();
-                    return Ok(());
-                }
-                self.request_credit_update();
-                return Ok(());
-            }
+            return Ok(());
         };
         let mut refused = None;
         if self.buffer.is_empty() && self.writable && self.host_receives {
@@ -451,13 +423,7 @@ impl Stream {
 
     fn has_data(&self) -> bool {
         let possible = self.state == State::Open && self.host_sends && self.guest_receives;
-        possible
-            && match &self.end {
-                End::Socket(_) => self.readable,
-                End::Link(link) => link.has_records(),
-                End::Mask(receiver) => receiver.must_confirm,
-                End::Output(_) => false,
-            }
+        possible && if self.socket().is_some() { self.readable } else { self.end.has_record() }
     }
 
     /// Whether there is a packet for the guest.
@@ -559,12 +525,7 @@ impl Stream {
         if payload.left() < RECORD_MAX as usize {
             return Err(ChainError::TooShort { wanted: RECORD_MAX as usize, left: payload.left() });
         }
-        let record = match &mut self.end {
-            End::Link(link) => link.next_record(),
-            End::Mask(receiver) => std::mem::take(&mut receiver.must_confirm).then(|| vec![0]),
-            End::Socket(_) | End::Output(_) => None,
-        };
-        let Some(record) = record else { return Ok(None) };
+        let Some(record) = self.end.next_record() else { return Ok(None) };
         payload.write(&record)?;
         let length = u32::try_from(record.len()).unwrap_or(0);
         self.sent += length;
