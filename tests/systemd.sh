@@ -32,7 +32,7 @@ blixard kernel import --name default --kernel "/boot/vmlinuz-$release" --modules
 blixard image import "$2/busybox.tar" --name busybox
 blixard run -d --wait ready --name steady busybox sleep 100000 || fail "the VM does not start"
 before=$(uptime) || fail "exec: $?"
-for service in netd names agent node; do
+for service in netd names agent guard node; do
     pid=$(systemctl show -p MainPID --value "blixard-$service.service")
     starts=$(counted starts "$service")
     $limit systemctl reload "blixard-$service.service" || fail "reload of $service: $?"

@@ -43,7 +43,7 @@ use crate::config::Config;
 use crate::error::sentence;
 use crate::freezer::{Terms, sleep_until};
 use crate::lease_file::{self, Lease};
-use crate::system;
+use crate::{file_lock, system};
 
 /// Name of the lock file in the run folder. The agent locks it to replace the lease, the guard to check the
 /// lease and act on it.
@@ -52,8 +52,6 @@ const FILE: &str = "lease.lock";
 const ALIVE: &str = "guard.lock";
 /// How long the guard waits for an agent that is replacing the lease, which takes less than a millisecond.
 pub const LOCK_TIME_MAX: Duration = Duration::from_millis(100);
-/// Pause between two attempts to lock.
-const LOCK_PAUSE: Duration = Duration::from_millis(5);
 /// Pause before another attempt to freeze a VM.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -113,22 +111,11 @@ pub fn lock(run: &Path) -> Result<Flock<File>, GuardError> {
 }
 
 /// Takes the same lock for the guard; `None` if another process has held it for too long.
-fn lock_in_time(run: &Path) -> Result<Option<Flock<File>>, GuardError> {
+fn lock_in_time(run: &Path) -> Result<Option<File>, GuardError> {
     let path = run.join(FILE);
-    let mut file = open(path.clone())?;
-    let deadline = Instant::now() + LOCK_TIME_MAX;
-    loop {
-        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(locked) => return Ok(Some(locked)),
-            Err((_, Errno::EWOULDBLOCK)) if Instant::now() >= deadline => return Ok(None),
-            Err((again, Errno::EWOULDBLOCK)) => {
-                std::thread::sleep(LOCK_PAUSE);
-                file = again;
-            }
-            Err((again, Errno::EINTR)) => file = again,
-            Err((_, errno)) => return Err(GuardError::Open { path, source: errno.into() }),
-        }
-    }
+    let file = open(path.clone())?;
+    let locked = file_lock::within(LOCK_TIME_MAX, || file.try_lock());
+    Ok(locked.map_err(|source| GuardError::Open { path, source })?.then_some(file))
 }
 
 /// Whether a guard is running.

@@ -52,6 +52,7 @@ pub mod doctor;
 pub mod durable;
 pub mod error;
 mod execute;
+pub mod file_lock;
 pub mod freezer;
 pub mod guard;
 pub mod host;

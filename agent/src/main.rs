@@ -18,16 +18,14 @@ use blixard_agent::host::Host;
 use blixard_agent::plan_file::StoredPlan;
 use blixard_agent::server::Server;
 use blixard_agent::{
-    content_check, damage, doctor, durable, lease, lease_file, observe, plan_file, privileges, reconcile,
-    system, vmm_link,
+    content_check, damage, doctor, durable, file_lock, lease, lease_file, observe, plan_file, privileges,
+    reconcile, system, vmm_link,
 };
 use blixard_agent_api::request::FindingState;
 use blixard_agent_api::{AgentClient, AgentError, Finding, Generation, reserve};
 use blixard_ipc::{Listener, passed_listener};
 use blixard_service::{Problems, log, runs};
 use clap::{Parser, Subcommand};
-use nix::errno::Errno;
-use nix::fcntl::{Flock, FlockArg};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
 
@@ -102,7 +100,7 @@ fn main() -> ExitCode {
     config.loaded.start_log();
     let result = match command {
         Some(Task::Doctor { json }) => return examine(&config, json),
-        Some(Task::Guard) => guard(&config),
+        Some(Task::Guard) => guard(&config, read),
         Some(Task::Shutdown { within }) => shut_down(&config, Duration::from_secs(within)),
         Some(Task::Release) => release(&config),
         None => run(config, read),
@@ -227,7 +225,10 @@ fn notify_ready() {
     }
 }
 
-fn guard(config: &Config) -> Result<(), String> {
+fn guard(
+    config: &Config,
+    read: impl Fn() -> Result<Config, Problems> + Send + 'static,
+) -> Result<(), String> {
     // The agent uses its own cgroup by default. The guard runs in another one, so it needs the option.
     let Some(root) = &config.cgroup else {
         return Err("the guard needs --cgroup, with the same value as for the agent".into());
@@ -236,12 +237,14 @@ fn guard(config: &Config) -> Result<(), String> {
         .map_err(|e| format!("cannot create {}: {e}", config.run.display()))?;
     let guard =
         Guard::new(config, CgroupTree::of_others(root), system::boot_id()?).map_err(|e| sentence(&e))?;
-    // A SIGHUP for the agent may reach the guard too, because both are the same program.
+    // The log's thread must inherit the blocked signal.
     if let Err(error) = SigSet::from(Signal::SIGHUP).thread_block() {
         tracing::warn!("cannot block SIGHUP, so it would end the guard: {error}");
     }
     log::detach();
     let ended = guard.run(|| {
+        // The guard has locked its memory by now, so the stack of this thread is not locked.
+        config.loaded.follow_hangups(move || read().map(|new| new.loaded));
         notify_ready();
         tracing::info!(cgroup = %root.display(), "watching the lease");
     });
@@ -312,13 +315,13 @@ fn create_folders(config: &Config) -> io::Result<()> {
     durable::folder(&config.run.join("jail"))
 }
 
-fn lock(state: &Path) -> Result<Flock<File>, String> {
+fn lock(state: &Path) -> Result<File, String> {
     let path = state.join("lock");
     let file = File::create(&path).map_err(|e| format!("cannot open {}: {e}", path.display()))?;
     lock_exclusively(file, &path, || format!("another agent is using {}", state.display()))
 }
 
-fn lock_cgroup(root: &Path) -> Result<Flock<File>, String> {
+fn lock_cgroup(root: &Path) -> Result<File, String> {
     let folder = File::open(root).map_err(|e| format!("cannot open {}: {e}", root.display()))?;
     lock_exclusively(folder, root, || {
         format!(
@@ -329,17 +332,12 @@ fn lock_cgroup(root: &Path) -> Result<Flock<File>, String> {
 }
 
 /// Locks a file or folder. `in_use` is the error if another process holds the lock.
-fn lock_exclusively(mut file: File, path: &Path, in_use: impl Fn() -> String) -> Result<Flock<File>, String> {
+fn lock_exclusively(file: File, path: &Path, in_use: impl Fn() -> String) -> Result<File, String> {
     // A child of an agent that was just killed holds its locks until it executes its program.
-    let deadline = Instant::now() + Duration::from_secs(2);
-    loop {
-        file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(locked) => return Ok(locked),
-            Err((file, Errno::EWOULDBLOCK)) if Instant::now() < deadline => file,
-            Err((_, Errno::EWOULDBLOCK)) => return Err(in_use()),
-            Err((_, errno)) => return Err(format!("cannot lock {}: {errno}", path.display())),
-        };
-        thread::sleep(Duration::from_millis(10));
+    match file_lock::within(Duration::from_secs(2), || file.try_lock()) {
+        Ok(true) => Ok(file),
+        Ok(false) => Err(in_use()),
+        Err(error) => Err(format!("cannot lock {}: {error}", path.display())),
     }
 }
 

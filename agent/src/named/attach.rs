@@ -4,11 +4,10 @@
 //! The kernel's lock on the open file (`flock(2)`) ensures this. It lasts as long as a process has the
 //! descriptor open, and the VMM does. So it needs no record, and holds whatever happens to the agent.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::VmPlan;
@@ -21,11 +20,10 @@ use crate::failure::Failure;
 use crate::host::{Core, Host};
 use crate::vmm_call::VmmCall;
 use crate::volume::VolumeError;
-use crate::{launch, process};
+use crate::{file_lock, launch, process};
 
 /// How long to wait for the lock of a VMM that has just ended: the kernel closes some of its files later.
 const RELEASE_TIME: Duration = Duration::from_millis(100);
-const RELEASE_PAUSE: Duration = Duration::from_millis(5);
 /// How long a VMM may take to read the new size of a disk.
 const RESIZE_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -67,16 +65,7 @@ pub fn open_disks(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
 
 /// Locks a volume for as long as the open file exists. Returns false if another process has locked it.
 fn lock(file: &File, shared: bool) -> io::Result<bool> {
-    let deadline = Instant::now() + RELEASE_TIME;
-    loop {
-        let locked = if shared { file.try_lock_shared() } else { file.try_lock() };
-        match locked {
-            Ok(()) => return Ok(true),
-            Err(TryLockError::Error(error)) => return Err(error),
-            Err(TryLockError::WouldBlock) if Instant::now() > deadline => return Ok(false),
-            Err(TryLockError::WouldBlock) => thread::sleep(RELEASE_PAUSE),
-        }
-    }
+    file_lock::within(RELEASE_TIME, || if shared { file.try_lock_shared() } else { file.try_lock() })
 }
 
 /// Why a named volume cannot be deleted or kept yet: the VMs that have it mounted.

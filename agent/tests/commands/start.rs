@@ -102,10 +102,12 @@ fn an_agent_without_cgroups_vmm_and_reserve_serves_and_says_what_it_lacks() {
 }
 
 #[test]
-fn the_guard_runs_once_outlives_a_hangup_and_is_missed_by_doctor_on_a_host_with_leases() {
+fn the_guard_runs_once_reloads_at_a_hangup_and_is_missed_by_doctor_on_a_host_with_leases() {
     let host = Host::new();
     let cgroup = host.path("cgroup");
-    let words = ["--cgroup", &cgroup, "guard"];
+    let file = host.path("guard.toml");
+    host.write("guard.toml", "");
+    let words = ["--config", &file, "--cgroup", &cgroup, "guard"];
     let doctor = || examine(&host, &["--no-vhost-net", "--cgroup", &cgroup]);
     assert!(!has(&doctor(), "lease guard"));
     host.write(&format!("state/{MARKER}"), "");
@@ -119,11 +121,28 @@ fn the_guard_runs_once_outlives_a_hangup_and_is_missed_by_doctor_on_a_host_with_
     let length = systemd.recv(&mut message).unwrap();
     assert_eq!(&message[..length], b"READY=1\n");
 
+    host.write("guard.toml", "log.burst = 7");
     kill(Pid::from_raw(guard.child.id().cast_signed()), Signal::SIGHUP).unwrap();
+    guard.wait_for_log("the settings are reloaded changed=\"log.burst\"");
     host.run(&words).assert_failed("another guard is already watching");
     assert_found(&doctor(), "lease guard", FindingState::Ok, "runs", "");
     guard.child.kill().unwrap();
     assert_eq!(guard.wait().status.signal(), Some(libc::SIGKILL));
+}
+
+#[test]
+fn misplaced_options_and_a_misspelled_command_are_listed_with_all_other_problems() {
+    let words = ["--within", "5", "--log-level", "loud", "gaurd", "doctor", "--templates", "1"];
+    let output = Host::new().command(&words).stderr(std::process::Stdio::piped()).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stderr);
+    for line in [
+        "--within: is in the wrong place; allowed: after `shutdown`",
+        "such as guard",
+        "--templates: is in the wrong place; allowed: before the command",
+        "log.level = \"loud\"",
+    ] {
+        assert!(output.status.code() == Some(2) && text.contains(line), "{text}");
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ mod sample;
 use std::io::{self, IsTerminal};
 use std::ops::RangeInclusive;
 use std::process::ExitCode;
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -150,7 +150,13 @@ fn limit(log: &Log) {
 
 /// Starts the thread that writes the log from now on. A privileged process calls this after it has dropped
 /// capabilities, because each thread has its own. Call [`flush`] before the process ends.
+/// Only the first call has an effect.
 pub fn detach() {
+    static STARTED: Once = Once::new();
+    STARTED.call_once(start_threads);
+}
+
+fn start_threads() {
     if runs::has_file()
         && let Err(error) = QUEUE.report_dropped(runs::save_dropped_lines)
     {
