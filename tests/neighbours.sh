@@ -58,8 +58,12 @@ sysctl -qw net.ipv4.ip_forward=0
 try systemctl start docker
 try has "policy drop" nft list chain ip filter FORWARD
 
+# The rig itself uses Blixard's first choice of a subnet. A VPN takes the second, in a table of its own.
+try ip route add 10.66.3.0/24 dev to-outside table 52
+
 try dpkg -i "$1" </dev/null
 soon 300 blixard ps
+try has 10.55.0. blixard network inspect default
 import_kernel
 try blixard image import "$3/busybox.tar" --name busybox
 try blixard run -d --wait ready --name web busybox sleep 100000

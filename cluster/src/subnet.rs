@@ -1,10 +1,11 @@
 //! Chooses subnets for networks: those that the hosts do not use for something else.
 //!
-//! The node may not use netlink. These files of the kernel list the main routing table, and all addresses.
+//! The node may not use netlink. These files of the kernel list the routing tables, and all addresses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use blixard_doctor::route_tables::{self, PREFIX_MIN};
 use blixard_netd_api::Subnet;
 use blixard_netd_api::spec::INTERFACE_PREFIX;
 
@@ -34,8 +35,6 @@ const BLOCKS: [(Ipv4Addr, u8); 4] = [
     (Ipv4Addr::new(172, 16, 0, 0), 16),
     (Ipv4Addr::new(100, 77, 0, 0), 16),
 ];
-/// Routes with shorter prefixes are default routes: some VPNs split theirs in two or more.
-const PREFIX_MIN: u8 = 5;
 
 /// Addresses that the host uses or reaches.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,7 +68,10 @@ fn mask(prefix: u8) -> u32 {
 pub fn taken() -> Vec<Taken> {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let mut taken = routes(&read(ROUTES));
-    taken.extend(addresses(&read(TREE)));
+    let tree = read(TREE);
+    taken.extend(addresses(&tree));
+    let others = route_tables::parse(&tree).into_iter();
+    taken.extend(others.map(|route| Taken { network: route.network, prefix: route.prefix, interface: None }));
     taken
 }
 

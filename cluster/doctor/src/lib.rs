@@ -5,6 +5,7 @@
 //!
 //! * [`limits`]: limits of the kernel that a thousand VMs would reach
 //! * `network`: what keeps VMs from reaching other hosts or resolving names
+//! * [`route_tables`]: routes of VPNs outside the main table
 //! * `memory`: settings that cost VMs memory or speed
 //! * `services`: programs that configure interfaces, and the unit that stops VMs at a shutdown
 #![forbid(unsafe_code)]
@@ -13,6 +14,7 @@
 pub mod limits;
 mod memory;
 mod network;
+pub mod route_tables;
 mod services;
 
 use std::fs::File;

@@ -8,6 +8,7 @@ use std::path::Path;
 use blixard_api::NAMES_PORT;
 use blixard_api::server::Finding;
 
+use crate::route_tables::{self, PREFIX_MIN, TableRoute};
 use crate::{BAD, OK, WARNING, finding, number, read};
 
 /// The bridges of Blixard's networks have this at the beginning of their names.
@@ -27,8 +28,6 @@ const NAME_SERVERS: [&str; 4] = [
 /// Name servers of AWS, and of Google, Oracle and OpenStack. They have link-local addresses, but netd lets
 /// guests reach them.
 const CLOUD_SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(169, 254, 169, 253), Ipv4Addr::new(169, 254, 169, 254)];
-/// Routes with shorter prefixes are default routes: some VPNs split theirs in two or more.
-const PREFIX_MIN: u32 = 5;
 /// Route flag: packets are refused.
 const REJECT: u32 = 0x200;
 
@@ -141,13 +140,21 @@ fn names(root: &Path) -> Option<Finding> {
 
 /// An IPv4 route to a part of the address space.
 #[derive(Debug)]
-struct Route<'a> {
-    interface: &'a str,
+struct Route {
+    /// The interface, or the table if the kernel does not list the interface.
+    interface: String,
     to: u32,
     mask: u32,
 }
 
-impl std::fmt::Display for Route<'_> {
+impl From<TableRoute> for Route {
+    fn from(route: TableRoute) -> Self {
+        let mask = !u32::MAX.checked_shr(route.prefix.into()).unwrap_or(0);
+        Self { interface: format!("routing table {}", route.table), to: route.network.to_bits(), mask }
+    }
+}
+
+impl std::fmt::Display for Route {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}", Ipv4Addr::from_bits(self.to), self.mask.leading_ones())
     }
@@ -155,15 +162,15 @@ impl std::fmt::Display for Route<'_> {
 
 /// Reads a line of `/proc/net/route`: interface, destination, gateway, flags, and as the eighth word the
 /// mask. Addresses are hexadecimal in the byte order of the processor.
-fn route(line: &str) -> Option<Route<'_>> {
+fn route(line: &str) -> Option<Route> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let hexadecimal = |at: usize| u32::from_str_radix(words.get(at)?, 16).ok();
     let route = Route {
-        interface: words.first()?,
+        interface: (*words.first()?).to_owned(),
         to: u32::from_be(hexadecimal(1)?),
         mask: u32::from_be(hexadecimal(7)?),
     };
-    (route.mask.leading_ones() >= PREFIX_MIN && hexadecimal(3)? & REJECT == 0).then_some(route)
+    (route.mask.leading_ones() >= PREFIX_MIN.into() && hexadecimal(3)? & REJECT == 0).then_some(route)
 }
 
 /// Checks that no other interface leads to addresses of a network of VMs.
@@ -171,9 +178,11 @@ fn subnets(root: &Path) -> Option<Finding> {
     let check = "subnets";
     let text = read(root, "proc/net/route")?;
     let routes = text.lines().skip(1).filter_map(route).filter(|route| !route.interface.starts_with(NIC));
-    let (ours, others): (Vec<Route<'_>>, Vec<Route<'_>>) =
+    let (ours, mut others): (Vec<Route>, Vec<Route>) =
         routes.partition(|route| route.interface.starts_with(BRIDGE));
-    let overlap = |a: &Route<'_>, b: &Route<'_>| (a.to ^ b.to) & a.mask & b.mask == 0;
+    let tables = route_tables::parse(&read(root, "proc/net/fib_trie").unwrap_or_default());
+    others.extend(tables.into_iter().map(Route::from));
+    let overlap = |a: &Route, b: &Route| (a.to ^ b.to) & a.mask & b.mask == 0;
     let both = ours.iter().find_map(|own| Some((own, others.iter().find(|other| overlap(own, other))?)));
     let Some((own, other)) = both else {
         return Some(finding(check, OK, "no other interface uses addresses of VMs", None));
@@ -296,6 +305,21 @@ mod tests {
         let found = check(&[uplink, own, vpn]);
         assert_eq!(found.state, WARNING);
         assert!(found.found.contains("10.88.0.0/16 of bx-default and 10.0.0.0/8 of tun0"), "{}", found.found);
+    }
+
+    #[test]
+    fn a_route_of_another_table_into_the_subnet_of_vms_is_reported() {
+        let main = format!("{HEAD}bx-default\t0000580A\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0\n");
+        let check = |route: &str| {
+            let tree = format!(
+                "Id 52:\n  +-- 0.0.0.0/4 2 0 2\n     |-- 0.0.0.0\n        /0 link UNICAST\n     |-- 10.88.3.0\n        \
+                 {route}\nMain:\n  |-- 10.88.0.0\n     /16 link UNICAST\n"
+            );
+            let root = host(&[("proc/net/route", &main), ("proc/net/fib_trie", &tree)]);
+            of(&examine(root.path()), "subnets").clone()
+        };
+        assert_eq!(check("/24 universe THROW").state, OK);
+        assert!(check("/24 link UNICAST").found.contains("10.88.3.0/24 of routing table 52 overlap"));
     }
 
     #[test]
