@@ -43,10 +43,15 @@ ip netns add outside
 ip link add to-outside type veth peer name uplink netns outside
 ip addr add 192.0.2.1/24 dev to-outside
 ip link set to-outside up
-ip -n outside addr add 192.0.2.2/24 dev uplink
 ip -n outside link set uplink up
-ip netns exec outside python3 "$here/outside.py" 192.0.2.2 </dev/null >/tmp/outside 2>&1 &
-server=$!
+# serve_at ADDRESS: replaces the servers for names and pages.
+serve_at() {
+    [ -z "${server:-}" ] || kill "$server"
+    ip -n outside addr add "$1/24" dev uplink
+    ip netns exec outside python3 "$here/outside.py" "$1" </dev/null >/tmp/outside 2>&1 &
+    server=$!
+}
+serve_at 192.0.2.2
 trap 'kill "$server" || :' EXIT
 # The package systemd-resolved made this a link.
 rm /etc/resolv.conf
@@ -97,15 +102,27 @@ page "the loss of an interface"
 
 # The host's resolver listens at 127.0.0.53, which guests cannot reach.
 mkdir -p /etc/systemd/resolved.conf.d
-printf '[Resolve]\nDNS=192.0.2.2\n' >/etc/systemd/resolved.conf.d/test.conf
+serve_at 192.0.2.3
+printf '[Resolve]\nDNS=192.0.2.3\n' >/etc/systemd/resolved.conf.d/test.conf
 try systemctl restart systemd-resolved
 ln -sf ../run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
 soon 120 curl -sS -m 20 http://page.example/
-page "the start of systemd-resolved"
+page "the start of systemd-resolved with another server"
+
+# A VPN has a server for one domain. Only systemd-resolved knows it.
+serve_at 192.0.2.4
+try resolvectl domain to-outside '~example'
+try resolvectl dns to-outside 192.0.2.4
+soon 120 curl -sS -m 20 http://page.example/
+sed -i '1i resolvers = ["127.0.0.53"]' /etc/blixard/names.toml
+try systemctl reload blixard-names
+page "the setting for a VPN's name server"
 
 # netd cannot see these rules, so the operator runs the commands of the manual.
 try iptables-legacy -P FORWARD DROP
-is nothing blixard exec web sh -c 'timeout 8 wget -q -O - http://192.0.2.2/ || echo nothing'
+try iptables-legacy -A INPUT ! -i bx+ -j ACCEPT
+try iptables-legacy -P INPUT DROP
+is nothing blixard exec web sh -c 'timeout 8 wget -q -O - http://192.0.2.4/ || echo nothing'
 try sh -e "$2/iptables-legacy.sh"
 page "the commands for iptables-legacy"
 [ -z "$slow" ] || fail "not netd, but the agent's check once a minute may have repaired the network$slow"

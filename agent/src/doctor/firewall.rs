@@ -16,7 +16,8 @@ const ZONE: &str = "usr/lib/firewalld/zones/blixard.xml";
 /// Exists when programs use `iptables-legacy`, whose rules netd cannot see.
 const LEGACY: &str = "sys/module/iptable_filter";
 const ADMIT_LEGACY: &str = "after each boot: iptables-legacy -A FORWARD -i bx+ -j ACCEPT; \
-                            iptables-legacy -A FORWARD -o bx+ -j ACCEPT";
+                            iptables-legacy -A FORWARD -o bx+ -j ACCEPT; \
+                            iptables-legacy -A INPUT -i bx+ -d 169.254.88.53 -j ACCEPT";
 
 /// Asks netd. `None` if netd does not run, or is of a version that does not know the request.
 pub fn firewall(netd: &Path) -> Option<Finding> {
