@@ -1,6 +1,7 @@
 #!/bin/sh
-# Runs Blixard beside Docker, ufw, firewalld and systemd-resolved on a disposable host (the rig). With each of
-# them a guest must get a page by name, also soon after others have deleted rules or interfaces of Blixard.
+# Runs Blixard beside Docker, ufw, firewalld, NetworkManager and systemd-resolved on a disposable host (the
+# rig). With each of them a guest must get a page by name, also soon after others have deleted rules or
+# interfaces of Blixard.
 #   neighbours.sh download RIG FOLDER                      the packages of these programs; needs apt
 #   neighbours.sh run PACKAGE FOLDER FOLDER-OF-IMAGES      in the rig, with the same FOLDER
 set -eu
@@ -8,7 +9,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 . "$here/debian-packages.sh"
 
 if [ "$1" = download ]; then
-    download_packages "$2" "$3" docker.io ufw firewalld systemd-resolved
+    download_packages "$2" "$3" docker.io ufw firewalld network-manager systemd-resolved
     # The rig has no room for another shared folder with the manual.
     grep '^sudo iptables-legacy ' "$here/../docs/deployment.md" >"$3/iptables-legacy.sh"
     exit
@@ -32,7 +33,7 @@ page() {
 }
 
 # An emulated host needs more time to start these services than systemd gives them.
-for service in containerd docker firewalld nftables systemd-resolved; do
+for service in containerd docker firewalld NetworkManager nftables systemd-resolved; do
     mkdir -p "/etc/systemd/system/$service.service.d"
     printf '[Service]\nTimeoutStartSec=900\nTimeoutStopSec=900\n' >"/etc/systemd/system/$service.service.d/slow.conf"
 done
@@ -93,6 +94,26 @@ firewall-cmd --reload || soon 300 firewall-cmd --state
 page "a reload of firewalld"
 try systemctl stop firewalld
 
+# NetworkManager must leave the network of the test alone too.
+printf '[main]\ndns=none\nsystemd-resolved=false\n[keyfile]\nunmanaged-devices+=interface-name:eth*;interface-name:to-outside\n' \
+    >/etc/NetworkManager/conf.d/test.conf
+try systemctl start NetworkManager
+states() { nmcli -t -f DEVICE,STATE device | sed -n 's/^bx[^:]*://p' | sort -u; }
+is unmanaged states
+page "the start of NetworkManager"
+# Without the package's file it takes the bridge, and `doctor --fix` repairs that.
+rm /usr/lib/NetworkManager/conf.d/60-blixard.conf
+try systemctl restart NetworkManager
+try nmcli device set bx-default managed yes
+soon 120 has "configures bx-default" blixard doctor
+try systemctl disable blixard-guests
+try blixard doctor --fix
+is enabled systemctl is-enabled blixard-guests
+soon 120 has "configures no network" sh -c 'blixard doctor | grep ^NetworkManager'
+is unmanaged states
+page "doctor --fix"
+try systemctl stop NetworkManager
+
 try systemctl restart nftables
 page "a restart of nftables"
 try nft flush ruleset
@@ -126,4 +147,4 @@ is nothing blixard exec web sh -c 'timeout 8 wget -q -O - http://192.0.2.4/ || e
 try sh -e "$2/iptables-legacy.sh"
 page "the commands for iptables-legacy"
 [ -z "$slow" ] || fail "not netd, but the agent's check once a minute may have repaired the network$slow"
-step "neighbours: guests reach the outside beside Docker, ufw, firewalld and systemd-resolved"
+step "neighbours: guests reach the outside beside Docker, ufw, firewalld, NetworkManager and systemd-resolved"

@@ -104,7 +104,7 @@ soon 900 boot
 [ "$(boot)" != "$boot" ] || fail "the removal did not stop the VM"
 
 # `doctor --fix` writes these files.
-touch /etc/sysctl.d/99-zz-blixard.conf /etc/modules-load.d/blixard.conf
+touch /etc/sysctl.d/99-zz-blixard.conf /etc/modules-load.d/blixard.conf /etc/systemd/network/00-blixard.network
 purge_package
 snapshot >/tmp/after
 diff /tmp/before /tmp/after || fail "the host is not as it was before the installation"

@@ -125,6 +125,7 @@ forget_everything() {
     rm -rf /run/blixard /run/blixard-node /etc/blixard
     # `blixard doctor --fix` writes these.
     rm -f /etc/sysctl.d/99-zz-blixard.conf /etc/modules-load.d/blixard.conf
+    rm -f /etc/NetworkManager/conf.d/99-blixard.conf /etc/systemd/network/00-blixard.network
     # A mount point cannot be removed. The removal of the package must not fail for that.
     rm -rf /var/lib/blixard || echo "blixard: unmount and remove what is left in /var/lib/blixard" >&2
     for user in blixard blixard-names blixard-net blixard-vms; do

@@ -1,5 +1,5 @@
 //! `doctor --fix`: carries out the commands that findings suggest, now and for each boot, as far as they
-//! change settings of the kernel or load modules. The user sees all changes first.
+//! need no decision of the operator. The user sees all changes first.
 
 use std::fmt::{self, Write as _};
 use std::fs::{self, File, Permissions};
@@ -23,12 +23,25 @@ const MODULES: &str = "etc/modules-load.d/blixard.conf";
 const HEAD: &str = "# Written by `blixard doctor --fix`. Without this file the host has its own settings again after \
                     the next boot.\n";
 
+/// The checks whose remedies are shell commands with a lasting effect, and how these commands begin. The
+/// commands are constants of programs on this host. Findings of a node never get here.
+const COMMANDS: [(&str, &str); 5] = [
+    ("NetworkManager", "printf "),
+    ("systemd-networkd", "printf "),
+    ("other firewalls", "firewall-cmd "),
+    ("SELinux", "restorecon "),
+    ("shutdown", "systemctl enable "),
+];
+/// Longest time of one command, in seconds.
+const COMMAND_SECONDS: &str = "120";
+
 /// What `--fix` would change.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Plan {
     /// Settings as `sysctl` names them, with their old and new values.
     settings: Vec<(String, String, String)>,
     modules: Vec<String>,
+    commands: Vec<String>,
     /// Files with their old and new lines.
     files: Vec<(&'static str, String, String)>,
 }
@@ -55,7 +68,8 @@ pub fn repair(output: Output, root: &Path, findings: &[Finding], yes: bool) -> R
 /// Collects the changes that findings suggest.
 fn plan(root: &Path, findings: &[Finding]) -> Plan {
     let mut plan = Plan::default();
-    for fix in findings.iter().filter(|f| f.state != OK).filter_map(|f| f.fix.as_deref()) {
+    let problems = findings.iter().filter(|f| f.state != OK);
+    for (check, fix) in problems.filter_map(|f| Some((&f.check, f.fix.as_deref()?))) {
         let words: Vec<&str> = fix.split(' ').collect();
         match words.as_slice() {
             ["modprobe", module] => plan.modules.push((*module).to_owned()),
@@ -67,6 +81,9 @@ fn plan(root: &Path, findings: &[Finding]) -> Plan {
                     let is_enough = now.parse::<u64>().ok() >= value.parse::<u64>().ok();
                     (!is_enough).then(|| (name.to_owned(), now, value.to_owned()))
                 }));
+            }
+            _ if COMMANDS.iter().any(|(name, begin)| name == check && fix.starts_with(begin)) => {
+                plan.commands.push(fix.to_owned());
             }
             _ => {}
         }
@@ -103,7 +120,12 @@ impl fmt::Display for Plan {
         for (name, now, value) in &self.settings {
             writeln!(f, "  {name}: {now} -> {value}")?;
         }
-        f.write_str("For each boot:\n")?;
+        for command in &self.commands {
+            writeln!(f, "  run: {command}")?;
+        }
+        if !self.files.is_empty() {
+            f.write_str("For each boot:\n")?;
+        }
         for (path, before, after) in &self.files {
             writeln!(f, "  /{path}{}", if before.is_empty() { " (new)" } else { "" })?;
             let lacking = |text: &str, other: &str, sign: char| {
@@ -137,7 +159,7 @@ impl Plan {
     fn apply(&self, root: &Path) -> Vec<String> {
         let mut failures = Vec::new();
         for module in &self.modules {
-            if let Err(error) = load(module) {
+            if let Err(error) = run(&["modprobe", module]) {
                 failures.push(format!("cannot load the module {module}: {error}"));
             }
         }
@@ -151,13 +173,19 @@ impl Plan {
                 failures.push(format!("cannot write /{path}: {error}"));
             }
         }
+        for command in &self.commands {
+            if let Err(error) = run(&["sh", "-c", command]) {
+                failures.push(format!("`{command}` failed: {error}"));
+            }
+        }
         failures
     }
 }
 
-fn load(module: &str) -> io::Result<()> {
-    let answer = Command::new("modprobe").arg(module).stdin(Stdio::null()).output()?;
-    let reason = || String::from_utf8_lossy(&answer.stderr).trim().chars().take(200).collect::<String>();
+fn run(words: &[&str]) -> io::Result<()> {
+    let answer = Command::new("timeout").arg(COMMAND_SECONDS).args(words).stdin(Stdio::null()).output()?;
+    let said: String = String::from_utf8_lossy(&answer.stderr).trim().chars().take(200).collect();
+    let reason = || if said.is_empty() { answer.status.to_string() } else { said };
     if answer.status.success() { Ok(()) } else { Err(io::Error::other(reason())) }
 }
 
@@ -216,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn only_settings_and_modules_are_changed_without_the_user() {
+    fn only_known_remedies_are_applied_without_the_user() {
         let root = host(&[]);
         let suggest = |state: &str, fix: &str| finding("x", state, "", Some(fix));
         let findings = [
@@ -224,8 +252,12 @@ mod tests {
             suggest("ok", "modprobe kvm_intel"),
             suggest("warning", "apt install nftables"),
             suggest("warning", "sysctl -w kernel.absent=1"),
+            suggest("warning", "systemctl enable other"),
+            finding("other firewalls", "bad", "", Some("have its owner accept packets")),
+            finding("other firewalls", "bad", "", Some("firewall-cmd --reload")),
         ];
         let plan = plan(root.path(), &findings);
+        assert_eq!(plan.commands, ["firewall-cmd --reload"]);
         assert_eq!((plan.modules.as_slice(), plan.settings.len()), (&["tun".to_owned()][..], 0));
         assert_eq!(plan.files, [(MODULES, String::new(), format!("{HEAD}tun\n"))]);
         assert!(plan.to_string().contains("/etc/modules-load.d/blixard.conf (new)\n"));
@@ -243,6 +275,16 @@ mod tests {
         assert!(plan.carry_out(output, root.path(), false).unwrap());
         assert_eq!(read(root.path(), "proc/sys/kernel/pid_max").unwrap(), "4194304");
         assert!(read(root.path(), SETTINGS).unwrap().ends_with("kernel.pid_max = 4194304\n"));
+    }
+
+    #[test]
+    fn a_command_is_shown_first_and_one_that_fails_does_not_stop_the_others() {
+        let root = host(&[]);
+        let write = format!("printf done >{}/file", root.path().display());
+        let plan = Plan { commands: vec!["exit 3".into(), write.clone()], ..Plan::default() };
+        assert_eq!(plan.to_string(), format!("Now:\n  run: exit 3\n  run: {write}\n"));
+        assert_eq!(plan.apply(root.path()), ["`exit 3` failed: exit status: 3"]);
+        assert_eq!(read(root.path(), "file").unwrap(), "done");
     }
 
     #[test]
