@@ -23,6 +23,7 @@ snapshot() {
     systemctl list-unit-files --no-legend 'blixard*' || :
     ip -o link | cut -d: -f2
     nft list ruleset
+    dmsetup ls
     ps -eo comm | grep blixard || :
     ls -d /sys/fs/cgroup/blixard 2>/dev/null || :
 }
@@ -37,7 +38,7 @@ snapshot >/tmp/before
 mkdir /etc/blixard
 echo 'lease = 20000' >/etc/blixard/node.toml
 useradd --system --no-create-home --user-group blixard
-printf 'node_uid = %s\nnetd = "/run/blixard/netd.sock"\n' "$(id -u blixard)" >/etc/blixard/agent.toml
+printf 'node_uid = %s\nnetd = "/run/blixard/netd.sock"\npool = "/dev/vdb"\n' "$(id -u blixard)" >/etc/blixard/agent.toml
 sha256sum /etc/blixard/*.toml >/tmp/settings
 
 install_package "$1"
@@ -91,7 +92,9 @@ else
     step "skipped: no package of a guest kernel was given"
 fi
 
+try blixard exec steady sh -c 'echo kept >/marker'
 remove_package
+! dmsetup ls | grep blixard || fail "the thin pool is active after the removal"
 ! ps -eo comm | grep blixard || fail "a process runs after the removal"
 ! ip -o link | grep -E 'bx-|bxv' || fail "an interface is left after the removal"
 ! nft list ruleset | grep blixard || fail "a rule is left after the removal"
@@ -102,6 +105,7 @@ install_package "$2"
 soon 300 has steady blixard ps -a
 soon 900 boot
 [ "$(boot)" != "$boot" ] || fail "the removal did not stop the VM"
+is kept blixard exec steady cat /marker
 
 # `doctor --fix` writes these files.
 touch /etc/sysctl.d/99-zz-blixard.conf /etc/modules-load.d/blixard.conf /etc/systemd/network/00-blixard.network

@@ -118,6 +118,18 @@ stop_everything() {
         done
     fi
     $libexec/blixard-netd --clear || :
+    ! command -v dmsetup >/dev/null || deactivate_pools
+}
+
+# Frees the disk of a thin pool. Its data stays, and the next agent activates the pool again.
+deactivate_pools() {
+    devices=$(dmsetup ls 2>/dev/null | awk '{ print $1 }')
+    # Each kind of device keeps the next one open.
+    for kind in '[0-9]+' pool 'data|metadata'; do
+        for device in $(echo "$devices" | grep -xE "blixard-[0-9a-f]{16}-($kind)"); do
+            dmsetup remove --retry "$device" || :
+        done
+    done
 }
 
 # Removes what the services and prepare_host have created, with all disks of VMs.

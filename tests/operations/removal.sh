@@ -75,7 +75,6 @@ by_hand() {
         refused on rig2 'cmp -n 16M /dev/vdb /dev/zero'
     fi
     is_purged rig2
-    reboot_of rig2
     try documented rig2 deployment.md 'sudo blkdiscard DEVICE' DEVICE=/dev/vdb
     try on rig2 'cmp -n 16M /dev/vdb /dev/zero'
 }
