@@ -105,7 +105,7 @@ mod tests {
             .map(|(name, value)| (name.trim(), value.trim()))
             .collect();
         // The kernel's defaults are high enough, or grow with the host's memory.
-        let by_default = ["fs.file-max", "fs.nr_open", "user.max_net_namespaces"];
+        let by_default = ["fs.file-max", "fs.nr_open"];
         for (name, value) in LIMITS.iter().flat_map(|limit| limit.settings) {
             let value = value.to_string();
             let there = installed.contains(&(*name, value.as_str()));
