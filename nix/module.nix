@@ -86,7 +86,8 @@ in
     systemd.tmpfiles.packages = [ cfg.package ];
     systemd.sockets = started ".socket";
     systemd.services = lib.mkMerge [
-      (started ".service")
+      # By default NixOS stops all changed services for the whole switch. No VM could be frozen meanwhile.
+      (lib.mapAttrs (_: service: service // { stopIfChanged = false; }) (started ".service"))
       {
         blixard-node.restartTriggers = [ (settingsOf "node.toml") ];
         blixard-agent.restartTriggers = [ (settingsOf "agent.toml") ];

@@ -14,7 +14,7 @@ use super::notice::Notice;
 use super::{OUTPUT_MAX, Unsuccessful, text_of};
 
 /// `PATH` of the program. It gets no variables of the node, which may contain tokens.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/run/current-system/sw/bin";
 
 /// A program that runs. If it is dropped before its end, it is killed with all that it has started.
 struct Running(Child);
