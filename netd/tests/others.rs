@@ -226,7 +226,7 @@ fn a_firewalld_without_a_zone_for_networks_is_reported_and_not_changed() {
 }
 
 #[test]
-fn a_flushed_ruleset_is_restored_at_once() {
+fn a_flushed_ruleset_is_restored_within_a_second() {
     let Some(node) = alone() else { return };
     let netd = serve(node);
     netd.client.ensure_network(&default_network()).unwrap();
@@ -245,10 +245,15 @@ fn a_flushed_ruleset_is_restored_at_once() {
         words
     };
     let whole = filter();
-    for damage in ["flush ruleset", "delete table arp blixard", "flush chain inet blixard forward"] {
-        nft(damage);
-        eventually(damage, || filter() == whole);
-    }
+    let times =
+        ["flush ruleset", "delete table arp blixard", "flush chain inet blixard forward"].map(|damage| {
+            nft(damage);
+            let begin = Instant::now();
+            eventually(damage, || filter() == whole);
+            begin.elapsed()
+        });
+    // A busy machine may delay some of the repairs.
+    assert!(times.iter().any(|time| *time < Duration::from_secs(1)), "{times:?}");
 }
 
 #[test]

@@ -23,12 +23,6 @@ of_host() (
     "$@"
 )
 
-# reboot_of HOST: reboots such a host, and waits until it accepts commands again.
-reboot_of() {
-    of_host "$1" prepare_reboots
-    of_host "$1" reboot_host
-}
-
 # install_deb HOST VERSION
 install_deb() {
     try on "$1" "ln -sf /opt/work/blixard_$2_amd64.deb ."
