@@ -107,7 +107,7 @@ try systemctl restart NetworkManager
 try nmcli device set bx-default managed yes
 soon 120 has "configures bx-default" blixard doctor
 try systemctl disable blixard-guests
-try blixard doctor --fix
+try blixard doctor --fix --yes
 is enabled systemctl is-enabled blixard-guests
 soon 120 has "configures no network" sh -c 'blixard doctor | grep ^NetworkManager'
 is unmanaged states

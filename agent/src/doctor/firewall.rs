@@ -12,6 +12,7 @@ use super::finding;
 /// The zone of firewalld for networks of VMs. The installation adds this file, and firewalld reads it when it
 /// is reloaded.
 const ZONE: &str = "usr/lib/firewalld/zones/blixard.xml";
+const NIXOS_ZONE: &str = "etc/firewalld/zones/blixard.xml";
 
 /// Exists when programs use `iptables-legacy`, whose rules netd cannot see.
 const LEGACY: &str = "sys/module/iptable_filter";
@@ -37,7 +38,8 @@ fn judge(obstacles: &[Obstacle], root: &Path) -> Finding {
     };
     let names: Vec<String> =
         obstacles.iter().map(|o| format!("{} {} {}", o.family, o.table, o.chain)).collect();
-    let fix = if first.table == "firewalld" && root.join(ZONE).exists() {
+    let fix = if first.table == "firewalld" && [ZONE, NIXOS_ZONE].iter().any(|zone| root.join(zone).exists())
+    {
         "firewall-cmd --reload"
     } else if first.table == "firewalld" {
         "firewall-cmd --permanent --zone=trusted --add-interface=bx+ && firewall-cmd --reload"

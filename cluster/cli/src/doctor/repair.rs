@@ -28,7 +28,8 @@ const HEAD: &str = "# Written by `blixard doctor --fix`. Without this file the h
 const COMMANDS: [(&str, &str); 5] = [
     ("NetworkManager", "printf "),
     ("systemd-networkd", "printf "),
-    ("other firewalls", "firewall-cmd "),
+    // The other remedy for firewalld would open all ports of the host to guests.
+    ("other firewalls", "firewall-cmd --reload"),
     ("SELinux", "restorecon "),
     ("shutdown", "systemctl enable "),
 ];
@@ -143,12 +144,16 @@ impl fmt::Display for Plan {
 }
 
 impl Plan {
-    /// Asks if there is a terminal, and makes the changes. Older scripts use `--fix` without `--yes`.
-    fn carry_out(&self, output: Output, root: &Path, yes: bool) -> Result<bool, CliError> {
+    /// Asks if there is a terminal, and makes the changes. Older scripts use `--fix` without `--yes`, and
+    /// expect only changes of the kernel.
+    fn carry_out(mut self, output: Output, root: &Path, yes: bool) -> Result<bool, CliError> {
         let asks = !yes && io::stdin().is_terminal() && io::stderr().is_terminal();
         if asks && !confirm("Change this host?", "blixard doctor --fix --yes")? {
             output.note("Nothing was changed.");
             return Ok(true);
+        }
+        if !asks && !yes && !std::mem::take(&mut self.commands).is_empty() {
+            output.note("The commands were not run. Without a terminal they need --yes.");
         }
         let failures = self.apply(root);
         failures.iter().for_each(|failure| output.note(failure));
@@ -174,7 +179,7 @@ impl Plan {
             }
         }
         for command in &self.commands {
-            if let Err(error) = run(&["sh", "-c", command]) {
+            if let Err(error) = run(&["sh", "-c", &format!("umask 022; {command}")]) {
                 failures.push(format!("`{command}` failed: {error}"));
             }
         }
@@ -253,7 +258,7 @@ mod tests {
             suggest("warning", "apt install nftables"),
             suggest("warning", "sysctl -w kernel.absent=1"),
             suggest("warning", "systemctl enable other"),
-            finding("other firewalls", "bad", "", Some("have its owner accept packets")),
+            finding("other firewalls", "bad", "", Some("firewall-cmd --permanent --zone=trusted")),
             finding("other firewalls", "bad", "", Some("firewall-cmd --reload")),
         ];
         let plan = plan(root.path(), &findings);
@@ -264,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_terminal_there_is_no_prompt() {
+    fn without_a_terminal_there_is_no_prompt_and_commands_need_yes() {
         if io::stdin().is_terminal() && io::stderr().is_terminal() {
             return;
         }
@@ -272,7 +277,9 @@ mod tests {
         let plan =
             plan(root.path(), &[finding("x", "warning", "", Some("sysctl -w kernel.pid_max=4194304"))]);
         let output = Output { format: Format::Table, quiet: true };
-        assert!(plan.carry_out(output, root.path(), false).unwrap());
+        let failing = |plan| Plan { commands: vec!["false".into()], ..plan };
+        assert!(!failing(Plan::default()).carry_out(output, root.path(), true).unwrap());
+        assert!(failing(plan).carry_out(output, root.path(), false).unwrap());
         assert_eq!(read(root.path(), "proc/sys/kernel/pid_max").unwrap(), "4194304");
         assert!(read(root.path(), SETTINGS).unwrap().ends_with("kernel.pid_max = 4194304\n"));
     }
