@@ -123,6 +123,8 @@ stop_everything() {
 
 # Frees the disk of a thin pool. Its data stays, and the next agent activates the pool again.
 deactivate_pools() {
+    # An agent that still runs relies on the device numbers of its pool.
+    ! grep -qsx blixard-agent /proc/[0-9]*/comm || return 0
     devices=$(dmsetup ls 2>/dev/null | awk '{ print $1 }')
     # Each kind of device keeps the next one open.
     for kind in '[0-9]+' pool 'data|metadata'; do

@@ -28,7 +28,7 @@ pub const LIMITS: [Limit; 8] = [
     Limit { check: "files of a process", least: 1_048_576, settings: &[("fs.nr_open", 1_048_576)] },
     // The agent's guard needs one. All services that run as root share them.
     Limit { check: "inotify", least: 128, settings: &[("fs.inotify.max_user_instances", 1024)] },
-    Limit { check: "network namespaces", least: 2048, settings: &[("user.max_net_namespaces", 65_536)] },
+    Limit { check: "network namespaces", least: 2048, settings: &[("user.max_net_namespaces", 2_097_152)] },
     Limit {
         check: "neighbour table",
         least: 4096,
