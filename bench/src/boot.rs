@@ -4,9 +4,10 @@
 //! recorded, all of them in the host's CLOCK_MONOTONIC. A step without recorded times has no row.
 
 mod crowd;
+pub mod native;
 
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
@@ -120,10 +121,10 @@ fn detached<'a>(options: &'a Options, how: &'a str, name: &'a str) -> [&'a str; 
 fn until_ready(options: &Options, how: &str) -> Result<(u64, u64, Value), BootError> {
     let name = "bench-boot";
     let begin = now_us()?;
-    blixard(options, &detached(options, how, name))?;
+    blixard(&options.blixard, &detached(options, how, name))?;
     let end = now_us()?;
-    let inspected = blixard(options, &["inspect", name])?;
-    blixard(options, &["rm", "-f", "--wait", name])?;
+    let inspected = blixard(&options.blixard, &["inspect", name])?;
+    blixard(&options.blixard, &["rm", "-f", "--wait", name])?;
     let views: Value = serde_json::from_slice(&inspected.stdout).map_err(BootError::Decode)?;
     Ok((begin, end, views.pointer("/0/timing").cloned().unwrap_or_default()))
 }
@@ -183,11 +184,11 @@ fn add(table: &mut Table, prefix: &str, begin: u64, end: u64, timing: &Value) {
 }
 
 /// Runs the command line program, which must succeed.
-fn blixard(options: &Options, arguments: &[&str]) -> Result<Output, BootError> {
-    let output = Command::new(&options.blixard)
+fn blixard(program: &Path, arguments: &[&str]) -> Result<Output, BootError> {
+    let output = Command::new(program)
         .args(arguments)
         .output()
-        .map_err(|source| BootError::Start { program: options.blixard.clone(), source })?;
+        .map_err(|source| BootError::Start { program: program.into(), source })?;
     succeeded(arguments.first().copied().unwrap_or_default(), output)
 }
 

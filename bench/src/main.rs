@@ -46,6 +46,8 @@ struct Arguments {
 enum Bench {
     /// Time from a request until the guest is ready, split by step. Needs a running node with the image.
     Boot(boot::Options),
+    /// The same with a guest that does no work. Run it as the command of a new `blixard dev`.
+    Start(boot::native::Options),
     /// The VMM, compared with Firecracker if it is given: start, whole life, rate, memory. Needs /dev/kvm.
     Vmm(vmm::Options),
     /// Boot of a stock kernel up to its init, compared with Firecracker if it is given. Needs a /dev/kvm that
@@ -84,6 +86,7 @@ fn main() -> ExitCode {
         Bench::Boot(options) => {
             boot::run(options).and_then(|t| Ok(t.show_and_write(out, "boot")?)).map_err(Into::into)
         }
+        Bench::Start(options) => boot::native::run(options).and_then(|t| Ok(t.show_and_write(out, "start")?)),
         Bench::Vmm(options) => {
             vmm::run(options, out).and_then(|t| Ok(t.show_and_write(out, "vmm")?)).map_err(Into::into)
         }

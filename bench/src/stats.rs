@@ -14,7 +14,7 @@ use crate::raft::cluster::{Http, VMS, content, tar, ulid};
 use crate::vmm::guest::Guest;
 
 /// Name of the image and of the kernel, and the beginning of the names of the VMs.
-const NAME: &str = "bench-stats";
+pub const NAME: &str = "bench-small";
 /// Number of VMs that start at once.
 const BATCH: u64 = 50;
 /// Longest wait for a reply, for the VMs of a batch, and for the removal of all VMs.
@@ -42,9 +42,17 @@ pub struct Options {
 }
 
 /// The socket of the node.
-struct Node(PathBuf);
+pub struct Node(PathBuf);
 
 impl Node {
+    /// The node of `BLIXARD_HOST`.
+    pub fn of_environment() -> Result<Self, RaftError> {
+        let host = std::env::var("BLIXARD_HOST").unwrap_or_default();
+        let wrong =
+            || RaftError::Wrong("BLIXARD_HOST is no unix socket: run this under `blixard dev`".into());
+        host.strip_prefix("unix://").map(|socket| Self(socket.into())).ok_or_else(wrong)
+    }
+
     /// Sends a request that must succeed.
     fn ask(&self, method: &str, path: &str, body: &[u8]) -> Result<Value, RaftError> {
         let (status, answer) = Http::connect_unix(&self.0, WAIT_MAX)?.ask(method, path, body)?;
@@ -62,12 +70,12 @@ impl Node {
     }
 
     /// Imports image and kernel, and lets the scheduler place any number of VMs.
-    fn prepare(&self) -> Result<(), RaftError> {
+    pub fn prepare(&self, guest: Guest) -> Result<(), RaftError> {
         let nodes = self.list("/v1/nodes", "items")?;
         let is_unused = nodes.len() == 1 && self.is_empty()? && self.list("/v1/stats", "vms")?.is_empty();
         let name = nodes.first().and_then(|node| node.get("name")?.as_str()).filter(|_| is_unused);
         let name = name.ok_or_else(|| RaftError::Wrong("a single node without VMs is needed".into()))?;
-        let kernel = tar(&[("kernel", &Guest::Halts.elf()), ("release", b"0-bench\n")]);
+        let kernel = tar(&[("kernel", &guest.elf()), ("release", b"0-bench\n")]);
         let policy = json!({"cpu_percent": 100_000, "memory_percent": 1000, "disk_percent": 100_000});
         self.ask("POST", &format!("/v1/images?name={NAME}"), &content().0)?;
         self.ask("POST", &format!("/v1/kernels?name={NAME}"), &kernel)?;
@@ -145,12 +153,9 @@ fn measure(
 /// # Errors
 /// See [`RaftError`].
 pub fn run(options: &Options) -> Result<Comparison, RaftError> {
-    let host = std::env::var("BLIXARD_HOST").unwrap_or_default();
-    let Some(socket) = host.strip_prefix("unix://") else {
-        return Err(RaftError::Wrong("BLIXARD_HOST is no unix socket: run this under `blixard dev`".into()));
-    };
-    let node = Node(socket.into());
-    node.prepare()?;
+    let node = Node::of_environment()?;
+    node.prepare(Guest::Halts)?;
+    let host = format!("unix://{}", node.0.display());
     let mut created = 0;
     let table = measure(options, &node, &Client { program: options.blixard.clone(), host }, &mut created);
     let remove = |number| node.ask("DELETE", &format!("{VMS}/{NAME}-{number}?force=true"), &[]).map(drop);

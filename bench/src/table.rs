@@ -72,9 +72,14 @@ impl Table {
 
     /// The median of a row.
     pub fn median(&self, row: &str) -> Option<f64> {
+        self.percentile(row, 50)
+    }
+
+    /// The sample of a row that is larger than this share of them.
+    pub fn percentile(&self, row: &str, percent: usize) -> Option<f64> {
         let mut samples = self.rows.iter().find(|(name, _)| name == row)?.1.clone();
         samples.sort_by(f64::total_cmp);
-        samples.get(samples.len() / 2).copied()
+        samples.get(samples.len() * percent / 100).copied()
     }
 
     /// Prints the table and writes `NAME.json` in `folder`.

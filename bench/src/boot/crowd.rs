@@ -45,7 +45,9 @@ fn start(options: &Options, how: &str, kind: &str, count: u32, table: &mut Table
     let begin = Instant::now();
     let mut ended: Vec<_> = std::thread::scope(|scope| {
         let start = |name| {
-            scope.spawn(move || (name, blixard(options, &detached(options, how, name)), begin.elapsed()))
+            scope.spawn(move || {
+                (name, blixard(&options.blixard, &detached(options, how, name)), begin.elapsed())
+            })
         };
         let threads: Vec<_> = names.iter().map(String::as_str).map(start).collect();
         threads.into_iter().filter_map(|thread| thread.join().ok()).collect()
@@ -74,7 +76,7 @@ fn start(options: &Options, how: &str, kind: &str, count: u32, table: &mut Table
 fn remove(options: &Options, names: &[String]) -> Result<(), BootError> {
     let names = names.iter().map(String::as_str);
     if names.len() > 0 {
-        blixard(options, &["rm", "-f", "--wait"].into_iter().chain(names).collect::<Vec<_>>())?;
+        blixard(&options.blixard, &["rm", "-f", "--wait"].into_iter().chain(names).collect::<Vec<_>>())?;
     }
     Ok(())
 }

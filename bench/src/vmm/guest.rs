@@ -21,6 +21,8 @@ pub enum Guest {
     Prints,
     /// Uses no device, waits forever.
     Halts,
+    /// Prints `B`, powers off. The port for that is Blixard's.
+    PowersOff,
 }
 
 /// `mov dx, 0x3f8; mov al, 'A'; out dx, al; mov edi, 0xc0000000; mov byte [edi], 123;`
@@ -31,6 +33,8 @@ const SIGNALS: &[u8] = &[
 ];
 /// `mov al, 0xfe; out 0x64, al`
 const RESET: &[u8] = &[0xB0, 0xFE, 0xE6, 0x64];
+/// `mov dx, 0x600; mov al, 0x34; out dx, al`: sleep state S5 of ACPI
+const POWER_OFF: &[u8] = &[0x66, 0xBA, 0x00, 0x06, 0xB0, 0x34, 0xEE];
 /// `hlt; jmp` back to it
 const WAIT: &[u8] = &[0xF4, 0xEB, 0xFD];
 /// `mov edi, 0x400000; mov ecx, 4096; l: mov [edi], edi; add edi, 4096; dec ecx; jnz l`
@@ -52,6 +56,7 @@ impl Guest {
             Self::DirtiesAndIdles => [DIRTIES, PRINTS_B, WAIT].concat(),
             Self::Prints => [PRINTS_B, DOTS].concat(),
             Self::Halts => WAIT.to_vec(),
+            Self::PowersOff => [PRINTS_B, POWER_OFF, WAIT].concat(),
         }
     }
 
