@@ -181,7 +181,9 @@ fn subnets(root: &Path) -> Option<Finding> {
     let (ours, mut others): (Vec<Route>, Vec<Route>) =
         routes.partition(|route| route.interface.starts_with(BRIDGE));
     let tables = route_tables::parse(&read(root, "proc/net/fib_trie").unwrap_or_default());
-    others.extend(tables.into_iter().map(Route::from));
+    // With policy routing, operators copy our routes into other tables.
+    let is_copy = |route: &Route| ours.iter().any(|own| (own.to, own.mask) == (route.to, route.mask));
+    others.extend(tables.into_iter().map(Route::from).filter(|route| !is_copy(route)));
     let overlap = |a: &Route, b: &Route| (a.to ^ b.to) & a.mask & b.mask == 0;
     let both = ours.iter().find_map(|own| Some((own, others.iter().find(|other| overlap(own, other))?)));
     let Some((own, other)) = both else {
@@ -312,14 +314,15 @@ mod tests {
         let main = format!("{HEAD}bx-default\t0000580A\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0\n");
         let check = |route: &str| {
             let tree = format!(
-                "Id 52:\n  +-- 0.0.0.0/4 2 0 2\n     |-- 0.0.0.0\n        /0 link UNICAST\n     |-- 10.88.3.0\n        \
+                "Id 52:\n  +-- 0.0.0.0/4 2 0 2\n     |-- 0.0.0.0\n        /0 link UNICAST\n     |-- 10.88.0.0\n        \
                  {route}\nMain:\n  |-- 10.88.0.0\n     /16 link UNICAST\n"
             );
             let root = host(&[("proc/net/route", &main), ("proc/net/fib_trie", &tree)]);
             of(&examine(root.path()), "subnets").clone()
         };
         assert_eq!(check("/24 universe THROW").state, OK);
-        assert!(check("/24 link UNICAST").found.contains("10.88.3.0/24 of routing table 52 overlap"));
+        assert_eq!(check("/16 link UNICAST").state, OK);
+        assert!(check("/24 link UNICAST").found.contains("10.88.0.0/24 of routing table 52 overlap"));
     }
 
     #[test]
