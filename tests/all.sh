@@ -4,6 +4,7 @@
 #   all.sh [unit|rig|hosts|install|operations] [FILTER]
 #
 # SEEDS sets the number of seeds of the simulation, and RIG_CPUS the processors of most emulated hosts.
+# INSTALLED names a folder with other programs for the packages, such as those of `make release`.
 set -eu
 cd "$(dirname "$0")/.."
 . tests/tiers.sh
@@ -12,6 +13,7 @@ only=${1:-all} filter=${2:-}
 cargo=${CARGO:-cargo}
 bin=$PWD/target/x86_64-unknown-linux-musl/debug
 programs=$PWD/target/programs images=$PWD/target/guest-images
+installed=$(realpath -m "${INSTALLED:-$programs}")
 # An emulated processor is fastest if it is the only one of its host, because it never waits for another.
 cpus=${RIG_CPUS:-1}
 
@@ -87,7 +89,7 @@ systemd_units() {
 }
 
 host_reboot() {
-    rig --hosts 2 --share "$programs:/opt/blixard" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" --share "$PWD/tests:/opt/tests" -- \
+    rig --hosts 2 --share "$installed:/opt/blixard" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" --share "$PWD/tests:/opt/tests" -- \
         timeout 3600 sh /opt/tests/reboot.sh /opt/blixard /opt/images /opt/units
 }
 
@@ -96,6 +98,16 @@ first_hour() {
         'export PATH=/opt/blixard:$PATH
          blixard dev --no-kernel --state /var/tmp/state --run /var/tmp/run -- \
             sh /opt/tests/first-hour.sh /opt/images docker incus compose kubectl extras'
+}
+
+# The programs are in a folder that only root can enter, as ~/.cargo/bin usually is.
+cargo_install() {
+    sh tests/cargo-install.sh target/cargo-install || return
+    rig --share "$PWD/target/cargo-install/bin:/opt/installed:ro" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
+        'install -d -m 700 /root/.cargo && cp -r /opt/installed /root/.cargo/bin &&
+         /root/.cargo/bin/blixard dev --no-kernel -- sh -ec "folder=/tmp; . /opt/tests/commands.sh; import_kernel
+            try blixard image import /opt/images/busybox.tar --name busybox
+            is hello blixard run --rm busybox echo hello"'
 }
 
 # Runs on this machine, with simulated agents.
@@ -123,9 +135,13 @@ web_application() {
 # The same programs as two versions of the package. OLD_PACKAGE=FILE replaces the first one.
 build_packages() {
     for version in 1.0 1.1; do
-        DPKG_DEB_COMPRESSOR_TYPE=none sh nix/package.sh --version $version --only deb "$programs" target/package-tests || return
+        DPKG_DEB_COMPRESSOR_TYPE=none sh nix/package.sh --version $version --only deb "$installed" target/package-tests || return
     done
-    [ -z "${OLD_PACKAGE:-}" ] || cp "$OLD_PACKAGE" target/package-tests/blixard_1.0_amd64.deb
+    if [ -n "${OLD_PACKAGE:-}" ]; then
+        cp "$OLD_PACKAGE" target/package-tests/blixard_1.0_amd64.deb
+    else
+        skip "the upgrade from an earlier release: OLD_PACKAGE is not set"
+    fi
 }
 
 debian_package() {
@@ -139,7 +155,7 @@ debian_package() {
 rpm_package() {
     sh tests/prerequisites.sh package || return
     for version in 1.0 1.1; do
-        RPM_PAYLOAD=w.ufdio sh nix/package.sh --version $version --only rpm "$programs" target/package-tests || return
+        RPM_PAYLOAD=w.ufdio sh nix/package.sh --version $version --only rpm "$installed" target/package-tests || return
     done
     download_packages "$bin/blixard-rig" target/dnf dnf rpm
     rig --share "$PWD:/opt/source" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/dnf:/opt/dnf" --share "$images:/opt/images" -- \
@@ -177,7 +193,7 @@ three_hosts() {
 
 operations() {
     sh tests/prerequisites.sh unit || return
-    sh tests/operations.sh prepare "$programs" target/operations || return
+    sh tests/operations.sh prepare "$installed" target/operations || return
     rig --hosts 3 --share "$PWD:/opt/source" --share "$images:/opt/images" --share "$PWD/target/operations:/opt/work" -- \
         "sh /opt/source/tests/operations.sh run ${filter:+install $filter}"
 }
@@ -197,6 +213,7 @@ installation() {
     if wanted neighbours; then
         with_apt 300 neighbours
     fi
+    if wanted cargo; then alone always 900 cargo_install; fi
     if wanted first-hour; then alone always 400 first_hour; fi
     if wanted registry; then
         if reason=$(sh tests/prerequisites.sh registry 2>&1 && unshare --map-root-user --net true 2>&1); then
@@ -217,7 +234,7 @@ installation() {
 }
 
 if [ "$only" = install ]; then
-    known="package reboot rpm selinux neighbours first-hour registry web-application images"
+    known="package reboot rpm selinux neighbours cargo first-hour registry web-application images"
     for name in $filter; do
         case " $known " in
         *" $name "*) ;;

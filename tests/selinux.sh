@@ -66,7 +66,7 @@ restorecon -R $programs" finding
 }
 is_repaired() {
     try documented rig0 deployment.md "sudo restorecon -R $programs"
-    is system_u:object_r:bin_t:s0 stat -c %C $programs/blixard-node
+    is system_u:object_r:bin_t:s0 stat -c %C $programs/blixard-agent
     is "ok
 the programs have the labels of the policy" finding
 }
@@ -82,7 +82,7 @@ try setenforce 1
 is_reported $programs
 is_repaired
 # A file that is moved from a home folder keeps its label.
-try chcon -t user_home_t $programs/blixard-node
-is_reported $programs/blixard-node
+try chcon -t user_home_t $programs/blixard-agent
+is_reported $programs/blixard-agent
 is_repaired
 step "selinux: doctor reports wrong labels, and restorecon repairs them"
