@@ -4,10 +4,11 @@ SHELL := /bin/sh
 CARGO ?= cargo
 TARGET := x86_64-unknown-linux-musl
 RELEASE := target/$(TARGET)/release
-# Packs relocations. Linkers before binutils 2.38 ignore this option.
-SMALL := --config 'build.rustflags=["-Clink-arg=-Wl,-z,pack-relative-relocs"]'
+# Links with Rust's own lld, which merges equal functions and strings, and packs relocations.
+SMALL := --config 'build.rustflags=["-Clinker=rust-lld", \
+    "-Clink-args=--icf=all -O2 -zpack-relative-relocs -Tnix/no-unwinding.ld"]'
 # The VMM is built separately, so that its dependencies do not get the features that these programs enable.
-PROGRAMS := -p blixard-cli -p blixard-node -p blixard-agent -p blixard-names -p blixard-netd -p blixard-init -p blixard-rig
+PROGRAMS := -p blixard-bundle -p blixard-agent -p blixard-netd -p blixard-init -p blixard-rig
 
 .PHONY: help
 help: ## show this text, with the minutes that each target took here the last time
@@ -19,6 +20,7 @@ help: ## show this text, with the minutes that each target took here the last ti
 release: prerequisites-build ## build all programs for installation, in target/x86_64-unknown-linux-musl/release
 	$(CARGO) build --release $(SMALL) $(PROGRAMS)
 	$(CARGO) build --release $(SMALL) -p blixard-vmm
+	sh nix/link-bundle.sh $(RELEASE)
 
 .PHONY: package
 package: ## build a .deb, an .rpm and a tarball for installation, in target/package
@@ -58,7 +60,7 @@ test-hosts: prerequisites-build ## run only the tests of three hosts as one clus
 	sh tests/timed.sh $@ bash tests/all.sh hosts
 
 .PHONY: test-install
-test-install: prerequisites-build ## test the first hour of a user, pulls from a registry, images of common servers, the Debian and rpm packages, labels of SELinux, Docker and firewalls beside Blixard, and a reboot of a host with VMs, in the rig; FILTER="name…" selects tests
+test-install: prerequisites-build ## test the first hour of a user, pulls from a registry, images of common servers, the Debian and rpm packages, `cargo install`, labels of SELinux, Docker and firewalls beside Blixard, and a reboot of a host with VMs, in the rig; FILTER="name…" selects tests
 	sh tests/timed.sh $@ bash tests/all.sh install "$(FILTER)"
 
 .PHONY: test-kernels

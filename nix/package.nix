@@ -1,4 +1,4 @@
-# Builds Blixard as `make release` does, and lays out its files as the other packages do.
+# Builds each program as a separate file, and lays out the files as the other packages do.
 {
   lib,
   coreutils,

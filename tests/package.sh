@@ -52,7 +52,6 @@ range=$(sed -n 's/^blixard-vms:\([0-9]*\):.*/\1/p' /etc/subuid)
 [ "$range" = 720896 ] || fail "the user ids of VMs begin at ${range:-nothing}, not behind those of anna"
 cmp /etc/subuid /etc/subgid || fail "user and group ids differ"
 is 65536 sysctl -n net.ipv4.neigh.default.gc_thresh3
-grep -q _blixard /usr/share/bash-completion/completions/blixard || fail "no completion"
 has_manual_page "$1" || fail "no manual page"
 
 soon 300 blixard ps
@@ -76,6 +75,8 @@ grep -q '^# kept$' /etc/blixard/agent.toml || fail "the upgrade replaced changed
 for file in names.toml netd.toml; do [ -e "/etc/blixard/$file" ] || fail "the upgrade did not create $file"; done
 soon 300 boot
 is "$boot" boot
+is doctor bash -c '. /usr/share/bash-completion/completions/blixard
+    COMP_WORDS=(blixard doct) COMP_CWORD=1; _blixard blixard doct blixard; echo "${COMPREPLY[*]}"'
 is new blixard run --rm busybox echo new
 
 if [ $# -ge 4 ]; then

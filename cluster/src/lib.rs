@@ -16,6 +16,7 @@
 //! | [`images`] | imports images and kernels, stores content by digest | uploads |
 //! | `telemetry` | keeps metrics, exports traces | events of all parts |
 //! | [`node`] | starts and stops all of these | the start, signals |
+//! | [`program`] | reads the settings, handles signals, runs the node | `main` |
 //!
 //! This process touches no device, no process of another user and no network configuration. That is the
 //! agent's work. The node sends it requests over a Unix socket, as defined in `blixard_agent_api`.
@@ -36,6 +37,7 @@ pub mod host;
 pub mod images;
 mod liveness;
 pub mod node;
+pub mod program;
 pub mod raft;
 mod resilience;
 mod schedule;

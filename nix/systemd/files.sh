@@ -6,10 +6,15 @@ libexec=/usr/libexec/blixard
 # make_tree PROGRAMS TREE: puts all files below the folder TREE, with the paths that they have on a host.
 make_tree() {
     mkdir -p "$2/usr/bin" "$2$libexec" "$2/usr/share/blixard/settings"
-    for program in blixard-node blixard-agent blixard-names blixard-netd blixard-vmm blixard-init; do
-        cp "$1/$program" "$2$libexec/"
-    done
     cp "$1/blixard" "$2/usr/bin/"
+    for program in blixard-node blixard-agent blixard-names blixard-netd blixard-vmm blixard-init; do
+        # `make release` builds several programs as one file.
+        if [ "$1/$program" -ef "$1/blixard" ]; then
+            ln "$2/usr/bin/blixard" "$2$libexec/$program"
+        else
+            cp "$1/$program" "$2$libexec/"
+        fi
+    done
     chmod 755 "$2/usr/bin/"* "$2$libexec/"*
     for folder in systemd/system sysusers.d tmpfiles.d sysctl.d; do mkdir -p "$2/usr/lib/$folder"; done
     cp "$units"/*.service "$units"/*.socket "$2/usr/lib/systemd/system/"
@@ -32,9 +37,10 @@ make_tree() {
     # The program itself knows its commands and options.
     share=$2/usr/share
     mkdir -p "$share/bash-completion/completions" "$share/zsh/site-functions" "$share/fish/vendor_completions.d" "$share/man/man1"
-    "$1/blixard" completion bash >"$share/bash-completion/completions/blixard"
-    "$1/blixard" completion zsh >"$share/zsh/site-functions/_blixard"
-    "$1/blixard" completion fish >"$share/fish/vendor_completions.d/blixard.fish"
+    # The whole scripts would take 1 MiB. A shell reads these files once, at the first completion.
+    echo 'eval "$(blixard completion bash)"' >"$share/bash-completion/completions/blixard"
+    printf '%s\n' '#compdef blixard' 'eval "$(blixard completion zsh)"' '_blixard "$@"' >"$share/zsh/site-functions/_blixard"
+    echo 'blixard completion fish | source' >"$share/fish/vendor_completions.d/blixard.fish"
     "$1/blixard" man-pages "$share/man/man1"
     # With a strict umask, the copies would be closed to other users.
     chmod -R u+rwX,go+rX,go-w "$2"
@@ -43,10 +49,14 @@ make_tree() {
 # copy_tree TREE: copies the files below TREE to this host. TREE may have been unpacked with a strict umask.
 copy_tree() {
     install -d -m 755 "$libexec"
-    for program in "$1$libexec"/* "$1"/usr/bin/*; do
+    for program in "$1/usr/bin/blixard" "$1$libexec"/*; do
         path=${program#"$1"}
         # Replace the old file by a new one: the file of a running program cannot be written.
-        install -m 755 "$program" "$path.new"
+        rm -f "$path.new"
+        if [ "$path" != /usr/bin/blixard ] && [ "$program" -ef "$1/usr/bin/blixard" ]; then
+            ln /usr/bin/blixard "$path.new" 2>/dev/null || :
+        fi
+        [ -e "$path.new" ] || install -m 755 "$program" "$path.new"
         mv "$path.new" "$path"
     done
     tar -C "$1" --mode=u+rwX,go+rX,go-w -cf - usr/lib usr/share | tar -C / -xf - --no-same-owner --no-overwrite-dir

@@ -1,6 +1,7 @@
 //! The name server for guests. It knows the names of all VMs, and asks the name servers of the host about
 //! everything else.
 //!
+//! * [`program`]: settings, start and end
 //! * [`table`]: names and addresses of VMs, and which name a guest means
 //! * [`answer`]: the response to a query, or the decision that the host's servers must be asked
 //! * [`serve`]: queries over UDP and TCP, with limits
@@ -16,6 +17,7 @@ mod datagram;
 pub mod follow;
 pub mod forward;
 pub mod known;
+pub mod program;
 pub mod serve;
 pub mod stored;
 pub mod table;

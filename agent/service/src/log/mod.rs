@@ -15,9 +15,10 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
+use tracing_subscriber::{Layer, Registry, fmt, reload};
 
 use self::queue::Queue;
 use self::sample::Sampler;
@@ -32,7 +33,7 @@ const FLUSH_MAX: Duration = Duration::from_secs(1);
 
 static QUEUE: Queue = Queue::new();
 static SAMPLER: Sampler = Sampler::new();
-static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
+static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 /// The table `[log]`.
 #[derive(Debug, Clone, Default, Args, Deserialize)]
@@ -96,11 +97,24 @@ impl LogSettings {
     }
 }
 
-/// `EnvFilter` treats any other word as the name of a part, so a misspelled level would have no effect.
+/// The filter treats any other word as the name of a part, so a misspelled level would have no effect.
 pub(crate) fn is_level(text: &str) -> bool {
     let is_known =
         |one: &str| one.contains('=') || ["blixard", "openraft"].iter().any(|part| one.starts_with(part));
-    (has_general_level(text) || text.split(',').all(is_known)) && EnvFilter::try_new(text).is_ok()
+    (has_general_level(text) || text.split(',').all(is_known)) && parse(text).is_some()
+}
+
+/// Parses a list of levels. `EnvFilter` would link a regex engine into each service, only to match spans.
+fn parse(text: &str) -> Option<Targets> {
+    // Our programs have no spans, so entries for them are ignored. `Targets` takes an empty level for
+    // `error`, but `PART=` means all levels.
+    let is_for_span = |one: &str| one.contains(['[', ']']);
+    let entries: Vec<&str> = text
+        .split(',')
+        .map(|one| one.trim().trim_end_matches('='))
+        .filter(|one| !one.is_empty() && !is_for_span(one))
+        .collect();
+    entries.join(",").parse().ok()
 }
 
 /// Whether there is a level for the parts that are not named.
@@ -108,15 +122,15 @@ fn has_general_level(text: &str) -> bool {
     text.split(',').any(|one| !one.is_empty() && one.parse::<LevelFilter>().is_ok())
 }
 
-fn filter(level: &str, quiet: &str) -> EnvFilter {
-    // `EnvFilter` would leave out even the errors of all other parts.
+fn filter(level: &str, quiet: &str) -> Targets {
+    // The filter would leave out even the errors of all other parts.
     let level = if has_general_level(level) { level.to_owned() } else { format!("info,{level}") };
     let library = quiet.split('=').next().unwrap_or_default();
     let warns = |one: &str| one.parse::<LevelFilter>().is_ok_and(|level| level >= LevelFilter::WARN);
     if level.contains(library) || !level.split(',').any(warns) {
-        return EnvFilter::new(level);
+        return parse(&level).unwrap_or_default();
     }
-    EnvFilter::new(format!("{level},{quiet}"))
+    parse(&format!("{level},{quiet}")).unwrap_or_default()
 }
 
 pub(crate) fn start(log: &Log, quiet: &str) {
@@ -212,12 +226,23 @@ pub fn sampled_lines() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use tracing::Level;
+
     use super::*;
 
     #[test]
     fn parts_that_are_not_named_keep_the_default_level() {
-        assert_eq!(filter("request=warn", "").max_level_hint(), Some(LevelFilter::INFO));
-        assert_eq!(filter("error,request=warn", "").max_level_hint(), Some(LevelFilter::WARN));
+        assert_eq!(filter("request=warn", "").default_level(), Some(LevelFilter::INFO));
+        assert_eq!(filter("error,request=warn", "").default_level(), Some(LevelFilter::ERROR));
+    }
+
+    #[test]
+    fn the_longest_part_decides_and_spaces_empty_entries_and_spans_are_ignored() {
+        let level = "info, blixard=warn,blixard_node::raft=debug,[span{id=1}]=trace,hyper=,";
+        let logs = |part, at| filter(level, "openraft=warn").would_enable(part, &at);
+        assert!(is_level(level) && logs("hyper", Level::TRACE));
+        assert!(logs("request", Level::INFO) && logs("blixard_node::raft::peer", Level::DEBUG));
+        assert!(!logs("blixard_node::api", Level::INFO) && !logs("openraft::core", Level::INFO));
     }
 
     #[test]

@@ -1,0 +1,26 @@
+//! Command line, node and name server in one file, so that they share their libraries on disk and in memory.
+//! The name under which the file is started selects the program.
+#![forbid(unsafe_code)]
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use blixard_memory::Allocator;
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
+
+fn main() -> ExitCode {
+    let path = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    // Only the beginning counts, because operators keep copies such as `blixard-node.old`.
+    let is = |program: &str| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(program));
+    if is("blixard-node") {
+        blixard_node::program::main()
+    } else if is("blixard-names") {
+        // Some hosts give huge pages to all processes. They would multiply the memory of this service.
+        nix::sys::prctl::set_thp_disable(true).ok();
+        blixard_names::program::main()
+    } else {
+        blixard_cli::main()
+    }
+}

@@ -1,0 +1,274 @@
+//! `blixard`: the command line of the cloud.
+#![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
+
+mod apply;
+mod args;
+mod attached;
+mod audit;
+mod cloud_init;
+mod cluster;
+mod config;
+mod console;
+mod cp;
+mod credentials;
+mod dev;
+mod disk;
+mod doctor;
+mod env_file;
+mod error;
+mod events;
+mod exec;
+mod filter;
+mod folders;
+mod fork;
+mod guest_names;
+mod health;
+mod hints;
+mod image;
+mod job;
+mod job_options;
+mod join;
+mod kernel;
+mod lifecycle;
+mod limit_options;
+mod logs;
+#[cfg(test)]
+mod manual;
+mod memory;
+mod moments;
+mod mounts;
+mod network;
+mod network_options;
+mod node;
+mod output;
+mod placement;
+mod policy;
+mod port;
+mod programs;
+mod progress;
+mod ps;
+mod publish;
+mod pull;
+mod pump;
+mod quota;
+mod results;
+mod run;
+mod save;
+mod screen;
+mod secret;
+mod settings;
+mod snapshot;
+mod standstill;
+mod stats;
+mod terminal;
+mod token;
+mod top;
+mod trace;
+mod transfer;
+mod units;
+mod update;
+mod upload;
+mod usage;
+mod volume;
+mod wait;
+
+use std::process::ExitCode;
+
+use blixard_api::Client;
+use blixard_api::client::{ClientError, Host};
+use blixard_api::token::{ApiToken, NotAToken};
+use clap::{CommandFactory, FromArgMatches};
+
+use args::{Cli, Command, Format};
+use error::{CliError, code};
+use output::Output;
+use trace::CommandSpan;
+use wait::VmRef;
+
+/// What every command needs.
+pub(crate) struct Context {
+    /// The node that gets the requests.
+    pub client: Client,
+    /// The project in which names are looked up.
+    pub project: String,
+    /// Where results are printed, and in which format.
+    pub output: Output,
+}
+
+impl Context {
+    /// The VM with this name or id in the current project.
+    pub fn vm<'a>(&'a self, name: &'a str) -> VmRef<'a> {
+        VmRef { client: &self.client, project: &self.project, name }
+    }
+}
+
+/// Runs the program with the arguments of this process.
+pub fn main() -> ExitCode {
+    let program = Cli::command();
+    let words = apply::project_name::with_names(std::env::args_os(), &program);
+    let words = publish::with_ports(words, &program);
+    // `Cli::try_parse_from` would build the tree of all commands a second time, which delays every command.
+    let parsed = program.try_get_matches_from(words);
+    let span = CommandSpan::begin(parsed.as_ref().ok());
+    let (code, output) = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
+        Ok(cli) => {
+            let output = Output { format: cli.global.format(), quiet: cli.global.quiet };
+            (execute(cli, output), Some(output))
+        }
+        Err(error) => (usage(&error), None),
+    };
+    if let Some(span) = span {
+        span.end(code, output);
+    }
+    code.into()
+}
+
+/// Runs a command, and returns its exit code.
+fn execute(cli: Cli, output: Output) -> u8 {
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(source) => {
+            output.error(&CliError::local("cannot start the async runtime", source));
+            return code::ERROR;
+        }
+    };
+    let result = runtime.block_on(dispatch(cli, output));
+    // Do not wait for the threads: one may be blocked on standard input forever.
+    runtime.shutdown_background();
+    match result {
+        Ok(code) => code,
+        Err(error) => {
+            output.error(&error);
+            error.code()
+        }
+    }
+}
+
+async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
+    let mut host: Host = cli.global.host.parse().map_err(ClientError::from)?;
+    if let Some(text) = cli.global.token.filter(|_| matches!(host, Host::Https(..))) {
+        let token: ApiToken = text.parse().map_err(|error: NotAToken| CliError::Usage {
+            message: error.to_string(),
+            suggestion: "blixard token create NAME, on a node".into(),
+        })?;
+        host = host.with_access(token.0);
+    }
+    if let Some(project) = &cli.global.project {
+        hints::check_project(project)?;
+    }
+    let project = cli.global.project.or_else(|| std::env::var("BLIXARD_PROJECT").ok());
+    // Without a project, policies and the audit log are those of the whole cluster.
+    let named = project.clone().filter(|name| !name.is_empty());
+    let project = project.unwrap_or_else(|| blixard_api::DEFAULT_PROJECT.into());
+    let context = Context { client: Client::new(host), project, output };
+    match cli.command {
+        Command::Run(options) => run::run(&context, *options).await,
+        Command::Fork(options) => fork::fork(&context, &options).await,
+        Command::Ps(options) => ps::ps(&context, &options).await,
+        Command::Inspect(options) => ps::inspect(&context, &options.vms).await,
+        Command::Logs(options) => logs::logs(&context, &options).await,
+        Command::Stats(options) => stats::stats(&context, &options).await,
+        Command::Top(options) => top::top(&context, &options).await,
+        Command::Events(options) => events::events(&context, &options).await,
+        Command::Console(options) => console::console(&context, &options.vm).await,
+        Command::Exec(options) => exec::exec(&context, options).await,
+        Command::Cp(options) => cp::cp(&context, &options).await,
+        Command::Stop(options) => lifecycle::stop(&context, &options).await,
+        Command::Start(options) => lifecycle::start(&context, &options).await,
+        Command::Restart(options) => lifecycle::restart(&context, &options).await,
+        Command::Update(options) => update::update(&context, &options).await,
+        Command::Rename(options) => update::rename(&context, &options).await,
+        Command::Rm(options) => lifecycle::remove(&context, &options).await,
+        Command::Wait(options) => lifecycle::wait(&context, &options).await,
+        Command::Apply(options) => apply::apply(&context, &options).await,
+        Command::Diff(options) => apply::diff(&context, &options).await,
+        Command::Delete(options) => apply::delete(&context, &options).await,
+        Command::Compose(options) => apply::docker::compose(&context, *options).await,
+        Command::Scale(options) => apply::scale::scale(&context, &options).await,
+        Command::Pull(options) => pull::pull(&context, options).await,
+        Command::Image(command) => image::image(&context, command).await,
+        Command::Docker(command) => image::image(&context, command.into()).await,
+        Command::Kernel(command) => kernel::kernel(&context, command).await,
+        Command::Cluster(command) => cluster::cluster(&context, command).await,
+        Command::Join(options) => join::join(&context, options).await,
+        Command::Node(command) => node::node(&context, command).await,
+        Command::Quota(command) => quota::quota(&context, command).await,
+        Command::Volume(command) => volume::volume(&context, command).await,
+        Command::Network(command) => network::network(&context, command).await,
+        Command::Job(command) => job::job(&context, command).await,
+        Command::Secret(command) => secret::secret(&context, command).await,
+        Command::Port(options) => port::port(&context, &options).await,
+        Command::Snapshot(options) => snapshot::snapshot(&context, options).await,
+        Command::Restore(options) => snapshot::restore(&context, &options).await,
+        Command::Token(command) => token::token(&context, command).await,
+        Command::Config(command) => config::config(&context, &command).await,
+        Command::Policy(command) => policy::policy(&context, named.as_deref(), command).await,
+        Command::Audit(options) => audit::audit(&context, named.as_deref(), &options).await,
+        Command::Doctor(options) => doctor::doctor(&context, &options).await,
+        Command::Dev(options) => dev::dev(output, options).await,
+        Command::Version => version(&context).await,
+        Command::Completion { shell } => {
+            let mut script = vec![];
+            clap_complete::generate(shell, &mut Cli::command(), "blixard", &mut script);
+            output.text(&String::from_utf8_lossy(&script))?;
+            Ok(0)
+        }
+        Command::ManPages { folder } => {
+            clap_mangen::generate_to(Cli::command(), &folder).map_err(|e| {
+                CliError::local(format!("cannot write manual pages into {}", folder.display()), e)
+            })?;
+            Ok(0)
+        }
+    }
+}
+
+/// Prints help, the version or a usage error as clap formats it. Usage errors are JSON if the command line
+/// asks for JSON.
+fn usage(error: &clap::Error) -> u8 {
+    if !error.use_stderr() {
+        // If this fails, there is nowhere left to report it.
+        let _ = error.print();
+        return 0;
+    }
+    let words: Vec<String> = std::env::args().collect();
+    let json = words.windows(2).any(|w| matches!(w, [o, f] if (o == "-o" || o == "--output") && f == "json"))
+        || words.iter().any(|w| w == "-ojson" || w == "--output=json");
+    let output = Output { format: if json { Format::Json } else { Format::Table }, quiet: false };
+    if let Some(hint) = hints::explain(error) {
+        output.error(&hint);
+    } else if json {
+        let text = error.render().to_string();
+        let message = text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned();
+        output.error(&CliError::Usage { message, suggestion: "blixard --help".into() });
+    } else if let Some(help) = hints::help_for(error) {
+        output.note(&help);
+    } else {
+        let _ = error.print();
+    }
+    code::USAGE
+}
+
+/// Prints the version of this program and, if it is reachable, of the node.
+async fn version(context: &Context) -> Result<u8, CliError> {
+    let client = env!("CARGO_PKG_VERSION");
+    let (node, problem) = match context.client.version().await {
+        Ok(version) => (Some(version), None),
+        Err(error) => (None, Some(error)),
+    };
+    if context.output.structured() {
+        context.output.value(&serde_json::json!({ "client": client, "node": node }))?;
+        return Ok(0);
+    }
+    context.output.line(&format!("blixard {client}"))?;
+    match (node, problem) {
+        (Some(v), _) => {
+            context
+                .output
+                .line(&format!("node {} {} (feature level {})", v.node, v.version, v.feature_level))?;
+        }
+        (None, Some(error)) => context.output.note(&output::printable(&format!("node: {error}"))),
+        (None, None) => {}
+    }
+    Ok(0)
+}
