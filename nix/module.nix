@@ -86,7 +86,8 @@ in
     systemd.tmpfiles.packages = [ cfg.package ];
     systemd.sockets = started ".socket";
     systemd.services = lib.mkMerge [
-      # By default NixOS stops all changed services for the whole switch. No VM could be frozen meanwhile.
+      # By default NixOS keeps changed services stopped throughout a switch, so nothing would freeze VMs if
+      # the lease ended.
       (lib.mapAttrs (_: service: service // { stopIfChanged = false; }) (started ".service"))
       {
         blixard-node.restartTriggers = [ (settingsOf "node.toml") ];

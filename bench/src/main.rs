@@ -46,7 +46,7 @@ struct Arguments {
 enum Bench {
     /// Time from a request until the guest is ready, split by step. Needs a running node with the image.
     Boot(boot::Options),
-    /// The same with a guest that does no work. Run it as the command of a new `blixard dev`.
+    /// Time from a request to the first byte of a minimal guest. Run it under a new `blixard dev`.
     Start(boot::native::Options),
     /// The VMM, compared with Firecracker if it is given: start, whole life, rate, memory. Needs /dev/kvm.
     Vmm(vmm::Options),

@@ -75,7 +75,7 @@ impl Table {
         self.percentile(row, 50)
     }
 
-    /// The sample of a row that is larger than this share of them.
+    /// A percentile of a row's samples.
     pub fn percentile(&self, row: &str, percent: usize) -> Option<f64> {
         let mut samples = self.rows.iter().find(|(name, _)| name == row)?.1.clone();
         samples.sort_by(f64::total_cmp);

@@ -1,4 +1,4 @@
-//! `blixard-node`: the node as a file of its own.
+//! `blixard-node`: the node as a standalone binary.
 #![forbid(unsafe_code)]
 
 use blixard_memory::Allocator;

@@ -37,7 +37,7 @@ make_tree() {
     # The program itself knows its commands and options.
     share=$2/usr/share
     mkdir -p "$share/bash-completion/completions" "$share/zsh/site-functions" "$share/fish/vendor_completions.d" "$share/man/man1"
-    # The whole scripts would take 1 MiB. A shell reads these files once, at the first completion.
+    # These stubs generate the completions on first use. The full scripts would take 1 MiB.
     echo 'eval "$(blixard completion bash)"' >"$share/bash-completion/completions/blixard"
     printf '%s\n' '#compdef blixard' 'eval "$(blixard completion zsh)"' '_blixard "$@"' >"$share/zsh/site-functions/_blixard"
     echo 'blixard completion fish | source' >"$share/fish/vendor_completions.d/blixard.fish"

@@ -121,7 +121,7 @@ stop_everything() {
     ! command -v dmsetup >/dev/null || deactivate_pools
 }
 
-# Frees the disk of a thin pool. Its data stays, and the next agent activates the pool again.
+# Releases the device of a thin pool. Its data stays, and the next agent activates the pool again.
 deactivate_pools() {
     # An agent that still runs relies on the device numbers of its pool.
     ! grep -qsx blixard-agent /proc/[0-9]*/comm || return 0

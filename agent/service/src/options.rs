@@ -125,7 +125,7 @@ fn take_out_misused(
     error: &clap::Error,
     command: &clap::Command,
 ) -> Option<Problem> {
-    // clap does not say where the mistake is. It ends the shortest command line that has the same error.
+    // clap reports no position. The mistake is the last word of the shortest prefix with the same error.
     let has_error = |last: &usize| {
         let parsed = command.clone().try_get_matches_from(words.iter().take(last + 1));
         parsed.is_err_and(|found| found.kind() == error.kind())
@@ -155,7 +155,7 @@ fn take_out_misused(
         ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand => {
             let similar = error.get(ContextKind::SuggestedSubcommand).map(|name| format!(", such as {name}"));
             let allowed = format!("what --help lists{}", similar.unwrap_or_default());
-            ("command line", "has a word that is no option, value or command", allowed)
+            ("command line", "has an unexpected argument", allowed)
         }
         _ => return None,
     };

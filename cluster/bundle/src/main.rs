@@ -1,5 +1,5 @@
-//! Command line, node and name server in one file, so that they share their libraries on disk and in memory.
-//! The name under which the file is started selects the program.
+//! Command line, node and name server in one binary, so that they share their libraries.
+//! `argv[0]` selects the program.
 #![forbid(unsafe_code)]
 
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     let path = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    // Only the beginning counts, because operators keep copies such as `blixard-node.old`.
+    // Match by prefix, because operators keep copies such as `blixard-node.old`.
     let is = |program: &str| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(program));
     if is("blixard-node") {
         blixard_node::program::main()

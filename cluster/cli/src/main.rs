@@ -1,4 +1,4 @@
-//! `blixard`: the command line as a file of its own.
+//! `blixard`: the command line as a standalone binary.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

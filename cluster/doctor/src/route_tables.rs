@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 /// Routes with shorter prefixes are default routes: some VPNs split theirs in two or more.
 pub const PREFIX_MIN: u8 = 5;
 
-/// A route of another table than `main` and `local`.
+/// A route in a table other than `main` or `local`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TableRoute {
     /// The number of the table.

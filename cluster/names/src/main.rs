@@ -1,4 +1,4 @@
-//! `blixard-names`: the name server as a file of its own.
+//! `blixard-names`: the name server as a standalone binary.
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {

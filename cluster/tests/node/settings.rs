@@ -126,7 +126,7 @@ fn misused_options_and_stray_words_are_listed_with_all_other_problems_and_exit_c
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(2) && !text.contains("hidden"), "{text}");
     let expected = [
-        "command line: has a word that is no option",
+        "command line: has an unexpected argument",
         "--lease: is given more than once",
         "-j: there is no such option",
         "--check-config: takes no value",

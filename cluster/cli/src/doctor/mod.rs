@@ -34,7 +34,7 @@ pub struct DoctorOptions {
     /// Show how to repair settings of this host, ask (on a terminal), and change them for good (needs root)
     #[arg(long)]
     pub fix: bool,
-    /// With --fix: do not ask
+    /// With --fix: apply all repairs without asking, also those to services such as firewalld
     #[arg(short, long, requires = "fix")]
     pub yes: bool,
     /// Folder with the other Blixard programs [default: searched beside this one, in libexec and in PATH]

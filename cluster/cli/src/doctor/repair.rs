@@ -23,8 +23,8 @@ const MODULES: &str = "etc/modules-load.d/blixard.conf";
 const HEAD: &str = "# Written by `blixard doctor --fix`. Without this file the host has its own settings again after \
                     the next boot.\n";
 
-/// The checks whose remedies are shell commands with a lasting effect, and how these commands begin. The
-/// commands are constants of programs on this host. Findings of a node never get here.
+/// Remedies that may run in a shell, as (check, command prefix). The commands are constants in local
+/// programs. Findings from a node never reach this code.
 const COMMANDS: [(&str, &str); 5] = [
     ("NetworkManager", "printf "),
     ("systemd-networkd", "printf "),
@@ -145,7 +145,7 @@ impl fmt::Display for Plan {
 
 impl Plan {
     /// Asks if there is a terminal, and makes the changes. Older scripts use `--fix` without `--yes`, and
-    /// expect only changes of the kernel.
+    /// expect only sysctls and modules to change.
     fn carry_out(mut self, output: Output, root: &Path, yes: bool) -> Result<bool, CliError> {
         let asks = !yes && io::stdin().is_terminal() && io::stderr().is_terminal();
         if asks && !confirm("Change this host?", "blixard doctor --fix --yes")? {
@@ -153,7 +153,7 @@ impl Plan {
             return Ok(true);
         }
         if !asks && !yes && !std::mem::take(&mut self.commands).is_empty() {
-            output.note("The commands were not run. Without a terminal they need --yes.");
+            output.note("Skipped the `run:` steps. Without a terminal, pass --yes to run them.");
         }
         let failures = self.apply(root);
         failures.iter().for_each(|failure| output.note(failure));
@@ -189,6 +189,9 @@ impl Plan {
 
 fn run(words: &[&str]) -> io::Result<()> {
     let answer = Command::new("timeout").arg(COMMAND_SECONDS).args(words).stdin(Stdio::null()).output()?;
+    if answer.status.code() == Some(124) {
+        return Err(io::Error::other(format!("timed out after {COMMAND_SECONDS} s")));
+    }
     let said: String = String::from_utf8_lossy(&answer.stderr).trim().chars().take(200).collect();
     let reason = || if said.is_empty() { answer.status.to_string() } else { said };
     if answer.status.success() { Ok(()) } else { Err(io::Error::other(reason())) }
