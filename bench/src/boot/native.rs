@@ -32,11 +32,12 @@ pub struct Options {
 /// Starts VMs on the node of `BLIXARD_HOST`.
 ///
 /// # Errors
-/// A command failed, or a guest printed nothing.
+/// A command failed.
 pub fn run(options: &Options) -> Result<Table, Box<dyn Error>> {
     Node::of_environment()?.prepare(Guest::PowersOff)?;
     let blixard = |words: &[&str]| blixard(&options.blixard, words);
     let mut table = Table::new(&format!("start: a small guest, network {}", options.network));
+    let mut untimed = 0;
     for number in 0..WARM_UP.saturating_add(options.runs) {
         let begin = now_us()?;
         let vm = ["--name", NAME, "--kernel", NAME, "--network", &options.network, NAME, "true"];
@@ -45,10 +46,16 @@ pub fn run(options: &Options) -> Result<Table, Box<dyn Error>> {
         blixard(&["rm", "-f", NAME])?;
         let timing = views.pointer("/0/timing").unwrap_or(&Value::Null);
         let first_byte = timing.pointer("/boot/first_serial_us").and_then(Value::as_u64);
-        let end = first_byte.ok_or_else(|| format!("the guest printed nothing: {views}"))?;
-        if number >= WARM_UP {
-            add(&mut table, "", begin, end, timing);
+        match first_byte {
+            _ if number < WARM_UP => {}
+            Some(end) => add(&mut table, "", begin, end, timing),
+            // The agent can miss the last times of a VMM that ends at once.
+            None => untimed += 1,
         }
+    }
+    if untimed > 0 {
+        let reason = "the time of the first byte was not reported".into();
+        table.add_failures("measurements", untimed, usize::try_from(options.runs)?, reason);
     }
     for (percent, goal) in [(50, 15), (99, 30)] {
         if let Some(ms) = table.percentile("whole", percent) {
