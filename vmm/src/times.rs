@@ -1,6 +1,7 @@
 //! Timestamps of a boot, each written once by the thread that sees its moment.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use blixard_vmm_api::control::BootTimes;
 
@@ -27,9 +28,18 @@ pub struct Times([AtomicU64; 6]);
 
 /// Microseconds of CLOCK_MONOTONIC now.
 pub fn now_us() -> u64 {
+    read_us(libc::CLOCK_MONOTONIC)
+}
+
+/// The processor time of all threads of this process, including the guest's.
+pub fn processor_time() -> Duration {
+    Duration::from_micros(read_us(libc::CLOCK_PROCESS_CPUTIME_ID))
+}
+
+fn read_us(clock: libc::clockid_t) -> u64 {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the pointer is to a timespec; the clock always exists.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
+    // SAFETY: the pointer is to a timespec; both clocks always exist.
+    unsafe { libc::clock_gettime(clock, &raw mut now) };
     let part = |value: i64| u64::try_from(value).unwrap_or(0);
     part(now.tv_sec) * 1_000_000 + part(now.tv_nsec) / 1000
 }

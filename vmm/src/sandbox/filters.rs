@@ -214,7 +214,7 @@ pub const IO: &[Row] = &[
     any(libc::SYS_epoll_ctl),
     any(libc::SYS_poll),                 // standard output is asked before it is written to
     any(libc::SYS_futex),
-    unseen(any(libc::SYS_clock_gettime), CLOCK),
+    unseen(any(libc::SYS_clock_gettime), "a warm guest that is late, or a host whose clock needs the kernel"),
     unseen(any(libc::SYS_restart_syscall), STOPPED),
     any(libc::SYS_rt_sigprocmask),       // musl around thread signals
     any(libc::SYS_tkill),                // pthread_kill: pause vCPU threads

@@ -1,19 +1,16 @@
 //! What the guest's init has reported, and the messages that it gets.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use blixard_vmm_api::guest::{Identity, LinkRecord, WorkloadExit};
 use blixard_vmm_api::health::Health;
 use blixard_vmm_api::locks::ignore_poison;
 
-use crate::times::{Moment, Times};
+use super::patience::Patience;
+use crate::times::{self, Moment, Times};
 use crate::virtio::rng;
 use crate::virtio::vsock::link::LinkSender;
-
-/// How long a guest that was restored from a template may take to ask for its assignment. It needs a few
-/// milliseconds of processor time; the limit is for overloaded hosts.
-const ASSIGNMENT_TIME: Duration = Duration::from_secs(60);
 
 /// What the guest's init reported over the guest link.
 #[derive(Debug, Default)]
@@ -31,7 +28,7 @@ pub struct GuestReports {
     /// The guest was restored from a template.
     is_warm: bool,
     /// Until it has asked for its assignment: when it must have done so.
-    pub(super) asks_by: Option<Instant>,
+    asks_by: Option<Patience>,
     /// Something was reported since [`Guest::take_changed`] was called.
     changed: bool,
 }
@@ -108,9 +105,19 @@ impl Guest {
 
     /// Expects a guest that was restored from a template to ask for its assignment.
     pub fn expect_waiting(&self) {
+        self.with(|reports| (reports.is_warm, reports.asks_by) = (true, Some(Patience::new(Instant::now()))));
+    }
+
+    /// When the guest must have asked for its assignment, and whether that time is over for good.
+    pub(super) fn asks_by(&self) -> (Option<Instant>, bool) {
         self.with(|reports| {
-            (reports.is_warm, reports.asks_by) = (true, Some(Instant::now() + ASSIGNMENT_TIME))
-        });
+            let Some(patience) = &mut reports.asks_by else { return (None, false) };
+            let now = Instant::now();
+            if patience.ends_at <= now {
+                *patience = patience.renewed(now, times::processor_time()).unwrap_or(*patience);
+            }
+            (Some(patience.ends_at), patience.ends_at <= now)
+        })
     }
 
     /// Whether the guest is from a template and has not asked for its assignment, so that none was sent.

@@ -2,6 +2,7 @@
 
 mod guest;
 mod machine;
+mod patience;
 mod pause;
 mod storage;
 
@@ -67,8 +68,8 @@ impl Worker {
             if let Some(reason) = self.machine.exit.take() {
                 break reason;
             }
-            let asks_by = self.machine.guest.with(|reports| reports.asks_by);
-            if asks_by.is_some_and(|at| at <= Instant::now()) {
+            let (asks_by, is_late) = self.machine.guest.asks_by();
+            if is_late {
                 break ExitReason::GuestFault { detail: "it does not continue from its template".into() };
             }
             let deadline = self.machine.storage.next_try().into_iter().chain(asks_by).min();
