@@ -28,20 +28,20 @@ pub struct Times([AtomicU64; 6]);
 
 /// Microseconds of CLOCK_MONOTONIC now.
 pub fn now_us() -> u64 {
-    read_us(libc::CLOCK_MONOTONIC)
+    u64::try_from(read(libc::CLOCK_MONOTONIC).as_micros()).unwrap_or(u64::MAX)
 }
 
 /// The processor time of all threads of this process, including the guest's.
 pub fn processor_time() -> Duration {
-    Duration::from_micros(read_us(libc::CLOCK_PROCESS_CPUTIME_ID))
+    read(libc::CLOCK_PROCESS_CPUTIME_ID)
 }
 
-fn read_us(clock: libc::clockid_t) -> u64 {
+/// Reads a clock of the kernel. Returns zero if there is no such clock.
+pub fn read(clock: libc::clockid_t) -> Duration {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the pointer is to a timespec; both clocks always exist.
+    // SAFETY: the pointer is to a timespec.
     unsafe { libc::clock_gettime(clock, &raw mut now) };
-    let part = |value: i64| u64::try_from(value).unwrap_or(0);
-    part(now.tv_sec) * 1_000_000 + part(now.tv_nsec) / 1000
+    Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
 impl Times {

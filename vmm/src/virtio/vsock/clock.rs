@@ -68,15 +68,8 @@ impl Clock {
 
 /// How long the host has slept since its start: `CLOCK_MONOTONIC` stands still meanwhile.
 fn slept() -> Duration {
-    let read = |clock| {
-        let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-        // SAFETY: the pointer is to a timespec; both clocks always exist.
-        unsafe { libc::clock_gettime(clock, &raw mut now) };
-        let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
-        Duration::new(seconds, u32::try_from(now.tv_nsec).unwrap_or(0))
-    };
-    let awake = read(libc::CLOCK_MONOTONIC);
-    read(libc::CLOCK_BOOTTIME).saturating_sub(awake)
+    let awake = crate::times::read(libc::CLOCK_MONOTONIC);
+    crate::times::read(libc::CLOCK_BOOTTIME).saturating_sub(awake)
 }
 
 #[cfg(test)]
