@@ -21,7 +21,7 @@ pub static PROGRAM: Program = Program {
     prefix: "BLIXARD_AGENT_",
     log_variable: "RUST_LOG",
     quiet: "",
-    live: &["templates", "templates_mib"],
+    live: &["templates", "templates_mib", "parallel_starts"],
     tables: &[],
 };
 
@@ -84,6 +84,9 @@ pub struct Settings {
     /// Most disk space of all templates together [default: 4096]
     #[arg(long, value_name = "MIB")]
     pub templates_mib: Option<u32>,
+    /// Number of VMs that start at once while others wait; 0 means no limit [default: 2 per processor]
+    #[arg(long, value_name = "N")]
+    pub parallel_starts: Option<u32>,
 }
 
 /// A checked configuration.
@@ -121,6 +124,8 @@ pub struct Config {
     pub templates: u16,
     /// Most disk space of all templates together, in MiB.
     pub templates_mib: u32,
+    /// Number of VMs that start at once; `None`: it depends on the number of processors.
+    pub parallel_starts: Option<u32>,
 }
 
 fn uid_of(name: &str, reading: &mut Reading) -> u32 {
@@ -146,6 +151,9 @@ impl Config {
         }
         if settings.templates_mib.is_some() {
             reading.overridden("templates_mib");
+        }
+        if settings.parallel_starts.is_some() {
+            reading.overridden("parallel_starts");
         }
         let run = settings.run.or(from_file.run).unwrap_or_else(|| "/run/blixard".into());
         let beside = || {
@@ -182,6 +190,7 @@ impl Config {
             swap: settings.swap || from_file.swap,
             templates: settings.templates.or(from_file.templates).unwrap_or(8),
             templates_mib: settings.templates_mib.or(from_file.templates_mib).unwrap_or(4096),
+            parallel_starts: settings.parallel_starts.or(from_file.parallel_starts),
             run,
         };
         config.check(&mut reading);

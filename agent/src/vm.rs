@@ -71,6 +71,8 @@ pub struct StartProgress {
     pub must_boot: bool,
     /// Why it waits for one of its volumes.
     pub volume_wait: Option<String>,
+    /// It waits until fewer other VMs are starting.
+    pub is_queued: bool,
     /// When it began to wait for content, in microseconds of CLOCK_MONOTONIC.
     waits_since_us: Option<u64>,
 }
@@ -446,7 +448,8 @@ impl Vm {
             return (Phase::Stopped, why);
         }
         let waits = (!store.has_content_of(plan)).then(|| "it waits for its image or kernel".to_owned());
-        (Phase::Preparing, why.or(waits).or_else(|| self.start.volume_wait.clone()))
+        let queued = self.start.is_queued.then(|| "it waits for other VMs to start".to_owned());
+        (Phase::Preparing, why.or(waits).or(queued).or_else(|| self.start.volume_wait.clone()))
     }
 }
 

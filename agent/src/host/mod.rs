@@ -27,6 +27,7 @@ pub(crate) mod kept;
 pub(crate) mod named;
 pub(crate) mod projects;
 pub(crate) mod snapshots;
+mod start_queue;
 mod state;
 pub(crate) mod templates;
 
@@ -38,6 +39,8 @@ use templates::{TemplateLimits, Templates};
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// Time after which the processors are counted again. A host can get more while it runs.
 const CPUS_PAUSE: Duration = Duration::from_secs(30);
+/// Default number of simultaneous starts per processor. One can run while the other waits for the disk.
+const STARTS_PER_CPU: u32 = 2;
 
 /// Everything that the agent's threads share.
 #[derive(Debug)]
@@ -110,12 +113,19 @@ impl Host {
             lease_changed: Condvar::new(),
             config,
         };
+        host.limit_starts(&host.config);
         Ok((host, recorded))
     }
 
     /// Applies the settings that change without a restart.
     pub fn reload(&self, config: &Config) {
         self.templates.set_limits(TemplateLimits::of(config));
+        self.limit_starts(config);
+    }
+
+    fn limit_starts(&self, config: &Config) {
+        let limit = config.parallel_starts.unwrap_or_else(|| self.cpus().saturating_mul(STARTS_PER_CPU));
+        self.core().limit_starts(usize::try_from(limit).unwrap_or(usize::MAX), self);
     }
 
     /// Locks the shared state. Hold it only briefly, and wait for nothing meanwhile except the ledger, whose

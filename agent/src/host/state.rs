@@ -11,6 +11,7 @@ use blixard_vmm_api::VmId;
 use super::Host;
 use super::named::Named;
 use super::snapshots::Snapshots;
+use super::start_queue::{Stage, StartQueue, TURN_MAX};
 use crate::freezer::Freezer;
 use crate::record::Slot;
 use crate::steps::{Desired, Observed, Step, steps};
@@ -37,6 +38,7 @@ pub struct Core {
     pub timers: BTreeSet<(Instant, VmId)>,
     /// See [`Host::freezer`].
     freezer: Arc<Freezer>,
+    start_queue: StartQueue,
     /// Snapshots, from which forks continue.
     pub snapshots: Snapshots,
     /// The slot of the guest of a template, while it runs.
@@ -138,6 +140,35 @@ impl Core {
 
     /// What to do next for a VM.
     pub fn next_action(&mut self, vm: VmId, host: &Host) -> NextAction {
+        let (action, now) = (self.due_action(vm, host), Instant::now());
+        let stage = stage(&action, self.planned.get(&vm).map(Arc::as_ref), self.vms.get(&vm));
+        let begun = self.start_queue.update(vm, stage, now);
+        self.begin_turns(begun, now, host);
+        let is_queued = self.start_queue.is_waiting(vm);
+        if let Some(entry) = self.vms.get_mut(&vm) {
+            entry.start.is_queued = is_queued;
+        }
+        if is_queued { NextAction::Nothing } else { action }
+    }
+
+    /// Sets how many VMs may start at once; 0 means no limit.
+    pub(super) fn limit_starts(&mut self, limit: usize, host: &Host) {
+        let now = Instant::now();
+        let begun = self.start_queue.set_limit(limit, now);
+        self.begin_turns(begun, now, host);
+    }
+
+    /// Has these VMs checked now and at the end of their turns. This uses timers, because the caller may be
+    /// the reconcile loop, which does not look at `dirty` again before it sleeps.
+    fn begin_turns(&mut self, vms: Vec<VmId>, now: Instant, host: &Host) {
+        for vm in vms {
+            self.timers.extend([(now, vm), (now + TURN_MAX, vm)]);
+            host.wake.notify_one();
+        }
+    }
+
+    /// The next action for a VM, regardless of other starts.
+    fn due_action(&mut self, vm: VmId, host: &Host) -> NextAction {
         // Before the first plan arrives we cannot know which VMs to remove.
         if self.plan.is_none() {
             return NextAction::Nothing;
@@ -260,5 +291,21 @@ impl Core {
         }
         self.plan = Some(Arc::new(plan));
         self.revision += 1;
+    }
+}
+
+/// The stage of a VM's start. The first start of a fork needs no turn, because its guest is ready already.
+fn stage<'a>(action: &NextAction, plan: Option<&'a VmPlan>, vm: Option<&Vm>) -> Stage<'a> {
+    let (Some(plan), Some(vm)) = (plan, vm) else { return Stage::Other };
+    if let Some(vmm) = vm.vmm.running() {
+        let is_ready = vmm.status.as_ref().is_some_and(|status| status.guest_ready);
+        return if is_ready || vmm.frozen == Some(true) { Stage::Other } else { Stage::Booting };
+    }
+    let is_fork = plan.fork.is_some() && vm.recorded.as_ref().is_some_and(|recorded| !recorded.ran);
+    match action {
+        NextAction::Step(Step::OpenNic | Step::Launch) if !is_fork => {
+            Stage::Launching { project: &plan.project }
+        }
+        _ => Stage::Other,
     }
 }

@@ -27,6 +27,7 @@ mod projects;
 mod release;
 mod replies;
 mod shutdown;
+mod start_queue;
 mod templates;
 mod vmm;
 mod volumes;

@@ -2,6 +2,7 @@
 //! on the host name of the guest:
 //!
 //! * `stubborn` does not stop when asked
+//! * `booting` never becomes ready
 //! * `short` ends at once
 //! * `silent` ends without a record
 //! * `slow` is still taking a snapshot when the agent dies
@@ -290,7 +291,7 @@ fn status(config: &VmConfig) -> Status {
     Status {
         vm: config.vm,
         phase: if PAUSED.load(Ordering::SeqCst) { Phase::Paused } else { Phase::Running },
-        guest_ready: config.guest.is_some() || config.memory_mib != HANGS_MIB,
+        guest_ready: name(config) != "booting" && (config.guest.is_some() || config.memory_mib != HANGS_MIB),
         workload: None,
         guest_problem: None,
         storage_problem: None,

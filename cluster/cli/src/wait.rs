@@ -15,6 +15,9 @@ use crate::units::show_short;
 pub const ONE_WAIT: Duration = Duration::from_secs(300);
 /// Time between two checks of a VM's progress.
 const LOOK: Duration = Duration::from_secs(2);
+/// The same while the VM is preparing. Hundreds of VMs may be queued in that phase, each with a client. A new
+/// phase ends the wait at once.
+const LOOK_PREPARING: Duration = Duration::from_secs(60);
 /// How long the workload of a ready guest may wait for its secrets, unless the user gives a time.
 const SECRETS_TIME: Duration = Duration::from_secs(60);
 
@@ -75,7 +78,8 @@ impl VmRef<'_> {
             }
             let until: Vec<String> =
                 PHASES.iter().filter(|(p, _)| *p != view.phase).map(|(_, name)| (*name).to_owned()).collect();
-            let wait = Wait { until, time: left.map_or(LOOK, |left| left.min(LOOK)) };
+            let look = if view.phase == Phase::Preparing { LOOK_PREPARING } else { LOOK };
+            let wait = Wait { until, time: left.map_or(look, |left| left.min(look)) };
             view = match self.client.wait_vm(self.project, self.name, &wait).await {
                 Err(error) if error.status() == Some(408) => self.client.vm(self.project, self.name).await?,
                 other => other?,

@@ -1,0 +1,150 @@
+//! Limits how many VMs start at once. Pure.
+//!
+//! A starting guest keeps a processor busy. Without a limit, a burst of starts makes every guest slow, and
+//! takes processor time from the running VMs. After a boot of the host, all guests would also boot their
+//! kernels before the first template exists.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use blixard_vmm_api::VmId;
+
+/// A guest that is not ready after this time no longer counts, so that it cannot block the queue.
+pub const TURN_MAX: Duration = Duration::from_secs(30);
+
+/// How far the start of a VM has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage<'a> {
+    /// Only its nic and its VMM are missing.
+    Launching {
+        /// The VM's project.
+        project: &'a str,
+    },
+    /// Its VMM runs, and its guest is not ready yet.
+    Booting,
+    /// It is not starting, or it waits for something else.
+    Other,
+}
+
+/// The VMs that are starting, and those that wait for their turn.
+#[derive(Debug, Default)]
+pub struct StartQueue {
+    /// 0 means no limit.
+    limit: usize,
+    /// The project of each starting VM, and the end of its turn.
+    starting: BTreeMap<VmId, (String, Instant)>,
+    /// VMs with their projects, by ticket. Tickets increase in the order of arrival.
+    waiting: BTreeMap<u64, (VmId, String)>,
+    tickets: BTreeMap<VmId, u64>,
+}
+
+impl StartQueue {
+    /// Changes the limit. Returns the VMs whose turn begins.
+    pub fn set_limit(&mut self, limit: usize, now: Instant) -> Vec<VmId> {
+        self.limit = limit;
+        self.advance(now)
+    }
+
+    /// Notes the stage of a VM, and returns the VMs whose turn begins. The caller must repeat this for each
+    /// of them after [`TURN_MAX`].
+    pub fn update(&mut self, vm: VmId, stage: Stage<'_>, now: Instant) -> Vec<VmId> {
+        if let Some((_, ends_at)) = self.starting.get(&vm) {
+            if stage != Stage::Other && now < *ends_at {
+                return vec![];
+            }
+            self.starting.remove(&vm);
+        } else if !matches!(stage, Stage::Launching { .. }) {
+            if let Some(ticket) = self.tickets.remove(&vm) {
+                self.waiting.remove(&ticket);
+            }
+            return vec![];
+        } else if self.is_waiting(vm) {
+            return vec![];
+        }
+        if let Stage::Launching { project } = stage {
+            let ticket = self.waiting.last_key_value().map_or(0, |(last, _)| last + 1);
+            self.waiting.insert(ticket, (vm, project.to_owned()));
+            self.tickets.insert(vm, ticket);
+        }
+        self.advance(now)
+    }
+
+    /// Whether a VM waits for its turn.
+    pub fn is_waiting(&self, vm: VmId) -> bool {
+        self.tickets.contains_key(&vm)
+    }
+
+    fn advance(&mut self, now: Instant) -> Vec<VmId> {
+        let mut begun = vec![];
+        while let Some((vm, project)) = self.next_ticket().and_then(|ticket| self.waiting.remove(&ticket)) {
+            self.tickets.remove(&vm);
+            self.starting.insert(vm, (project, now + TURN_MAX));
+            begun.push(vm);
+        }
+        begun
+    }
+
+    /// A project that has no starting VM may exceed the limit, up to twice its value. Otherwise one project
+    /// could delay all others with guests that never become ready.
+    fn next_ticket(&self) -> Option<u64> {
+        if self.limit == 0 || self.starting.len() < self.limit {
+            return self.waiting.keys().next().copied();
+        }
+        if self.starting.len() >= self.limit.saturating_mul(2) {
+            return None;
+        }
+        let served: BTreeSet<&String> = self.starting.values().map(|(project, _)| project).collect();
+        self.waiting.iter().find(|(_, (_, project))| !served.contains(project)).map(|(ticket, _)| *ticket)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NONE: [VmId; 0] = [];
+
+    fn vm(number: u128) -> VmId {
+        VmId::from_u128(number)
+    }
+
+    /// A queue with a limit of 2, in which the VMs 9 and 8 start and 7 to 1 wait.
+    fn full(now: Instant) -> StartQueue {
+        let mut queue = StartQueue::default();
+        queue.set_limit(2, now);
+        let launch = |number| queue.update(vm(number), Stage::Launching { project: "a" }, now);
+        assert_eq!((1..=9).rev().flat_map(launch).collect::<Vec<_>>(), [vm(9), vm(8)]);
+        queue
+    }
+
+    #[test]
+    fn vms_start_in_the_order_of_their_arrival_as_others_become_ready() {
+        let now = Instant::now();
+        let mut queue = full(now);
+        assert_eq!(queue.update(vm(7), Stage::Launching { project: "a" }, now), NONE, "it keeps its place");
+        assert_eq!(queue.update(vm(6), Stage::Other, now), NONE, "it leaves the queue");
+        assert_eq!(queue.update(vm(8), Stage::Booting, now), NONE);
+        assert_eq!(queue.update(vm(8), Stage::Other, now), [vm(7)]);
+        assert_eq!(queue.update(vm(9), Stage::Other, now), [vm(5)]);
+        assert_eq!(queue.set_limit(0, now), [4, 3, 2, 1].map(vm));
+    }
+
+    #[test]
+    fn a_guest_that_never_becomes_ready_loses_its_turn() {
+        let now = Instant::now();
+        let mut queue = full(now);
+        assert_eq!(queue.update(vm(9), Stage::Booting, now + TURN_MAX / 2), NONE);
+        assert_eq!(queue.update(vm(9), Stage::Booting, now + TURN_MAX), [vm(7)]);
+        assert_eq!(queue.update(vm(9), Stage::Other, now + TURN_MAX), NONE);
+    }
+
+    #[test]
+    fn other_projects_overtake_the_one_that_fills_the_queue() {
+        let now = Instant::now();
+        let mut queue = full(now);
+        let launch = |(number, project)| queue.update(vm(number), Stage::Launching { project }, now);
+        let begun = [(10, "b"), (11, "b"), (12, "c"), (13, "d")].map(launch).concat();
+        assert_eq!(begun, [vm(10), vm(12)]);
+        assert_eq!(queue.update(vm(12), Stage::Other, now), [vm(13)]);
+    }
+}

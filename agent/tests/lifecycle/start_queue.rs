@@ -1,0 +1,40 @@
+//! The limit on simultaneous starts.
+
+use blixard_agent_api::{Phase, Run, VmPlan};
+
+use super::agent::{Agent, of, plan, vm, with_content};
+
+fn until_queued(agent: &Agent, planned: &VmPlan) {
+    agent.until("a queued start", |report| {
+        of(report, planned.vm).is_some_and(|vm| {
+            (vm.phase, vm.reason.as_deref()) == (Phase::Preparing, Some("it waits for other VMs to start"))
+        })
+    });
+}
+
+pub fn limited() {
+    let mut agent = Agent::new();
+    std::fs::write(agent.path("agent.toml"), "templates = 0\nparallel_starts = 1").unwrap();
+    agent.options = vec!["--config".into(), agent.path("agent.toml").display().to_string()];
+    agent.restart();
+    with_content(&agent);
+    let mut vms = [vm(1, "booting"), vm(2, "booting"), vm(3, "third"), vm(4, "fourth")];
+    agent.client.apply(plan(1, &vms[..1])).unwrap();
+    agent.until_phase(vms[0].vm, Phase::Starting);
+    agent.client.apply(plan(2, &vms[..2])).unwrap();
+    until_queued(&agent, &vms[1]);
+    agent.client.apply(plan(3, &vms)).unwrap();
+    vms[2..].iter().for_each(|vm| until_queued(&agent, vm));
+    assert_eq!(agent.vmms().len(), 1);
+
+    vms[0].run = Run::Stopped { grace_ms: 0 };
+    agent.client.apply(plan(4, &vms)).unwrap();
+    agent.until_phase(vms[1].vm, Phase::Starting);
+    until_queued(&agent, &vms[2]);
+
+    // This frees one turn. The fourth VM gets it when the third is ready.
+    agent.reload("templates = 0\nparallel_starts = 2");
+    for planned in &vms[2..] {
+        assert_eq!(agent.until_phase(planned.vm, Phase::Running).reason, None);
+    }
+}
