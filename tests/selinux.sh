@@ -57,12 +57,14 @@ programs=/usr/libexec/blixard
 
 # Prints what `doctor` says about SELinux. Its exit code depends on other checks too.
 finding() {
-    blixard doctor -o json | jq -r '.. | objects | select(.check == "SELinux") | .state, .found, .fix // empty'
+    blixard doctor "$@" -o json | jq -r '.. | objects | select(.check == "SELinux") | .state, .found, .fix // empty'
 }
 is_reported() {
-    is "warning
+    warning="warning
 $1 has a wrong label: systemd may be unable to start the services
-restorecon -R $programs" finding
+restorecon -R $programs"
+    is "$warning" finding
+    soon 120 is "$warning" finding --cluster
 }
 is_repaired() {
     try documented rig0 deployment.md "sudo restorecon -R $programs"

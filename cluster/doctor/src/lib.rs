@@ -8,14 +8,17 @@
 //! * [`route_tables`]: routes of VPNs outside the main table
 //! * `memory`: settings that cost VMs memory or speed
 //! * `services`: programs that configure interfaces, and the unit that stops VMs at a shutdown
+//! * [`tools`]: nft, SELinux labels and the clock; [`program`] runs the programs for these
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic))]
 
 pub mod limits;
 mod memory;
 mod network;
+pub mod program;
 pub mod route_tables;
 mod services;
+pub mod tools;
 
 use std::fs::File;
 use std::io::Read;
@@ -34,7 +37,7 @@ pub const BAD: &str = "bad";
 /// Most bytes of a file that are read. A routing table can be long.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
-/// Makes all checks.
+/// Makes all checks that run no program.
 pub fn examine(root: &Path) -> Vec<Finding> {
     let limits = limits::LIMITS.iter().filter_map(|limit| limit.check(root));
     limits.chain(network::examine(root)).chain(memory::examine(root)).chain(services::examine(root)).collect()

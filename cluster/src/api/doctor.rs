@@ -10,8 +10,9 @@ use axum::response::Response;
 use axum::routing::get;
 use blixard_agent_api::request::FindingState;
 use blixard_api::server::Finding;
-use blixard_doctor::{BAD, OK, WARNING, finding};
+use blixard_doctor::{BAD, OK, WARNING, finding, tools};
 use http_body_util::{BodyExt, Limited};
+use tokio::sync::Semaphore;
 
 use super::error::Failure;
 use super::query::Parameters;
@@ -22,8 +23,13 @@ use crate::state::level::DOCTOR_LEVEL;
 
 /// Longest wait for the checks of another node.
 const CHECKS_MAX: Duration = Duration::from_secs(20);
-/// Most bytes of their results.
+/// Longest time of a program that a check runs.
+const PROGRAM_MAX: Duration = Duration::from_secs(10);
+/// Most bytes of the findings of another node.
 const BYTES_MAX: usize = 256 << 10;
+
+/// Permits for the requests that are running programs.
+static PROGRAMS: Semaphore = Semaphore::const_new(4);
 
 /// The routes for other members: only the checks of this host.
 pub fn of_this_host() -> Router<Shared> {
@@ -52,12 +58,24 @@ pub async fn of_node(
 impl Api {
     /// The checks of this host.
     async fn examine(&self) -> Vec<Finding> {
-        let own = tokio::task::spawn_blocking(|| blixard_doctor::examine(std::path::Path::new("/")));
+        let root = std::path::Path::new("/");
+        let own = tokio::task::spawn_blocking(move || {
+            let mut findings = blixard_doctor::examine(root);
+            // The node may not use netlink, so it cannot run nft. The agent reports if nft fails in netd.
+            findings.extend(tools::nft(root).err());
+            findings
+        });
+        let of_tools = async {
+            // Concurrent requests must not start an unlimited number of processes.
+            let _permit = tokio::time::timeout(PROGRAM_MAX / 2, PROGRAMS.acquire()).await.ok()?;
+            Some(tools::examine(root, PROGRAM_MAX).await)
+        };
         let agent = self.ask_agent(|agent| agent.doctor());
         let chain = audit::comparison::differences(self);
-        let (own, agent, trust, ahead, chain) =
-            tokio::join!(own, agent, self.signing_trust(), self.identity_ahead(), chain);
+        let (own, of_tools, agent, trust, ahead, chain) =
+            tokio::join!(own, of_tools, agent, self.signing_trust(), self.identity_ahead(), chain);
         let mut findings = own.unwrap_or_default();
+        findings.extend(of_tools.into_iter().flatten());
         match agent {
             Ok(found) => {
                 findings.extend(found.into_iter().map(|f| Finding {

@@ -2,82 +2,36 @@
 
 use std::fs::OpenOptions;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::path::Path;
 use std::time::Duration;
 
 use blixard_api::server::Finding;
-use blixard_doctor::{BAD, OK, WARNING, finding, number, read};
+use blixard_doctor::program::run;
+use blixard_doctor::{BAD, OK, WARNING, finding, tools};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use crate::programs;
 
 /// Longest time of one program.
 const TIME_MAX: Duration = Duration::from_secs(30);
-/// Most bytes of its output.
-const OUTPUT_MAX: u64 = 1 << 20;
 /// The cgroup that `blixard dev` and the systemd units use.
 const CGROUP: &str = "/sys/fs/cgroup/blixard";
 /// The settings of an installed agent.
 const AGENT_SETTINGS: &str = "/etc/blixard/agent.toml";
 /// First version of nft that can read the packet filter.
 const NFT_MIN: [u32; 3] = [1, 0, 6];
-/// The folder of the programs that systemd starts, below the root.
-const SERVICES: &str = "usr/libexec/blixard";
-/// Where programs for root are if PATH does not lead to them, as for ordinary users of Debian.
-const SYSTEM_FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/local/sbin", "/run/current-system/sw/bin"];
 
 /// Makes all these checks. `folder` has the programs of Blixard, if the user named one.
 pub async fn examine(root: &Path, folder: Option<&Path>) -> Vec<Finding> {
     let is_root = nix::unistd::geteuid().is_root();
     // The agent runs the VMM's checks too.
     let guests = async { if is_root { agent(folder).await } else { probe(folder).await } };
-    let (mut findings, nft, clock) = tokio::join!(guests, nft(root, folder, is_root), clock());
+    let (mut findings, nft, others) =
+        tokio::join!(guests, nft(root, folder, is_root), tools::examine(root, TIME_MAX));
     findings.push(nft);
-    findings.extend(clock);
-    findings.extend(selinux(root).await);
+    findings.extend(others);
     findings
-}
-
-/// What a program printed.
-struct Answer {
-    status: ExitStatus,
-    out: String,
-    err: String,
-}
-
-async fn run(program: &Path, arguments: &[&str], input: &[u8]) -> io::Result<Answer> {
-    let mut child = tokio::process::Command::new(program)
-        .args(arguments)
-        .env("LC_ALL", "C")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()?;
-    let (stdin, out, err) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-    let write = async {
-        if let Some(mut stdin) = stdin {
-            // A program may end before it has read everything.
-            let _ = stdin.write_all(input).await;
-        }
-    };
-    let all = async {
-        let ((), out, err) = tokio::join!(write, beginning(out), beginning(err));
-        Ok(Answer { status: child.wait().await?, out, err })
-    };
-    tokio::time::timeout(TIME_MAX, all).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
-}
-
-async fn beginning(stream: Option<impl AsyncRead + Unpin>) -> String {
-    let mut bytes = Vec::new();
-    if let Some(stream) = stream {
-        // What was read before an error is still of use.
-        let _ = stream.take(OUTPUT_MAX).read_to_end(&mut bytes).await;
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// What the VMM found out by running guests (its `probe --json`).
@@ -131,7 +85,7 @@ async fn answer<T: DeserializeOwned>(
         let fix = "put it beside blixard, or name its folder with --bin-dir";
         finding(name, WARNING, format!("the program {name} is not found"), Some(fix))
     })?;
-    let answer = run(&path, arguments, &[]).await.map_err(|error| match error.kind() {
+    let answer = run(&path, arguments, &[], TIME_MAX).await.map_err(|error| match error.kind() {
         io::ErrorKind::TimedOut => finding(name, BAD, "it did not finish in time", None),
         _ => finding(name, BAD, format!("it cannot be started: {error}"), None),
     })?;
@@ -145,11 +99,11 @@ async fn answer<T: DeserializeOwned>(
 /// Whether nft is there and new enough. Root can also try the packet filter, without loading it.
 async fn nft(root: &Path, folder: Option<&Path>, is_root: bool) -> Finding {
     let check = "nft";
-    let Some(program) = find_system_program("nft") else {
-        let found = "missing: VMs cannot have a network";
-        return finding(check, BAD, found, Some(&installation(root, "nftables")));
+    let program = match tools::nft(root) {
+        Ok(program) => program,
+        Err(missing) => return missing,
     };
-    let version = match run(&program, &["--version"], &[]).await {
+    let version = match run(&program, &["--version"], &[], TIME_MAX).await {
         Ok(answer) => answer.out,
         Err(error) => return finding(check, BAD, format!("{}: {error}", program.display()), None),
     };
@@ -176,97 +130,9 @@ async fn nft(root: &Path, folder: Option<&Path>, is_root: bool) -> Finding {
 async fn trial(nft: &Path, folder: Option<&Path>) -> Option<String> {
     // A missing netd says nothing about nft.
     let netd = programs::find(folder, "blixard-netd").ok()?;
-    let rules = run(&netd, &["--print-rules"], &[]).await.ok().filter(|rules| rules.status.success())?;
-    let checked = run(nft, &["-c", "-f", "-"], rules.out.as_bytes()).await.ok()?;
+    let rules =
+        run(&netd, &["--print-rules"], &[], TIME_MAX).await.ok().filter(|rules| rules.status.success())?;
+    let checked = run(nft, &["-c", "-f", "-"], rules.out.as_bytes(), TIME_MAX).await.ok()?;
     let reason = || checked.err.lines().next().unwrap_or("no reason is given").chars().take(200).collect();
     (!checked.status.success()).then(reason)
-}
-
-fn find_system_program(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).filter(|folder| folder.is_absolute());
-    let programs = folders.chain(SYSTEM_FOLDERS.map(PathBuf::from));
-    programs.map(|folder| folder.join(name)).find(|program| program.is_file())
-}
-
-/// Whether SELinux lets systemd start the services. `None` where it is not enforced or they are not
-/// installed.
-async fn selinux(root: &Path) -> Option<Finding> {
-    if number(root, "sys/fs/selinux/enforce") != Some(1) {
-        return None;
-    }
-    let (program, folder) = (find_system_program("restorecon")?, root.join(SERVICES));
-    // With -n it changes nothing. It fails if the folder is missing.
-    let answer = run(&program, &["-n", "-v", "-R", folder.to_str()?], &[]).await.ok()?;
-    answer.status.success().then(|| labels(&answer.out))
-}
-
-/// Judges what `restorecon -n -v` has printed: a line for each file whose label differs from the policy's.
-fn labels(listing: &str) -> Finding {
-    let check = "SELinux";
-    match listing.lines().find_map(|line| line.strip_prefix("Would relabel ")?.split(' ').next()) {
-        None => finding(check, OK, "the programs have the labels of the policy", None),
-        Some(file) => {
-            let found = format!("{file} has a wrong label: systemd may be unable to start the services");
-            finding(check, WARNING, found, Some(&format!("restorecon -R /{SERVICES}")))
-        }
-    }
-}
-
-/// The command that installs a package on this distribution.
-fn installation(root: &Path, package: &str) -> String {
-    let text = read(root, "etc/os-release").unwrap_or_default();
-    let values = text.lines().filter_map(|line| line.strip_prefix("ID=").or(line.strip_prefix("ID_LIKE=")));
-    for name in values.flat_map(|value| value.trim_matches('"').split_whitespace()) {
-        let command = match name {
-            "debian" | "ubuntu" => "apt install",
-            "fedora" | "rhel" | "centos" => "dnf install",
-            "arch" => "pacman -S",
-            "suse" | "opensuse" => "zypper install",
-            _ => continue,
-        };
-        return format!("{command} {package}");
-    }
-    format!("install the package {package}")
-}
-
-/// Whether a time service keeps the clock right. `None` where systemd does not know.
-async fn clock() -> Option<Finding> {
-    let check = "clock";
-    let program = programs::find(None, "timedatectl").ok()?;
-    let answer = run(&program, &["show", "--property=NTPSynchronized", "--value"], &[]).await.ok()?;
-    match answer.out.trim() {
-        "yes" => Some(finding(check, OK, "synchronised", None)),
-        "no" => {
-            let found = "not synchronised: nodes may take valid certificates and tokens for expired";
-            Some(finding(check, WARNING, found, Some("timedatectl set-ntp true")))
-        }
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::doctor::tests::host;
-
-    #[test]
-    fn a_missing_package_has_the_command_of_the_distribution() {
-        let command = |text: &str| installation(host(&[("etc/os-release", text)]).path(), "nftables");
-        assert_eq!(command("NAME=\"Debian\"\nID=debian\n"), "apt install nftables");
-        assert_eq!(command("ID=\"rocky\"\nID_LIKE=\"rhel centos fedora\"\n"), "dnf install nftables");
-        assert_eq!(command("ID=nixos\n"), "install the package nftables");
-    }
-
-    #[test]
-    fn a_program_with_a_wrong_selinux_label_is_named_with_the_command_that_repairs_it() {
-        assert_eq!(labels("").state, OK);
-        let wrong = labels(
-            "Would relabel /usr/libexec/blixard/blixard-node from unconfined_u:object_r:user_home_t:s0 to \
-             unconfined_u:object_r:bin_t:s0\n",
-        );
-        assert_eq!(wrong.state, WARNING);
-        assert!(wrong.found.starts_with("/usr/libexec/blixard/blixard-node has"), "{}", wrong.found);
-        assert_eq!(wrong.fix.as_deref(), Some("restorecon -R /usr/libexec/blixard"));
-    }
 }

@@ -1,0 +1,69 @@
+//! Finds and runs other programs, with limits on their time and output.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+
+/// Most bytes of a program's output.
+const OUTPUT_MAX: u64 = 1 << 20;
+/// Where programs for root are if PATH does not lead to them, as for ordinary users of Debian.
+const SYSTEM_FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/local/sbin", "/run/current-system/sw/bin"];
+
+/// What a program printed.
+#[derive(Debug)]
+pub struct Answer {
+    /// How it ended.
+    pub status: ExitStatus,
+    /// Its standard output.
+    pub out: String,
+    /// Its standard error.
+    pub err: String,
+}
+
+/// Runs a program with this standard input.
+///
+/// # Errors
+/// It cannot be started, or it was killed after `limit`.
+pub async fn run(program: &Path, arguments: &[&str], input: &[u8], limit: Duration) -> io::Result<Answer> {
+    let mut child = tokio::process::Command::new(program)
+        .args(arguments)
+        .env("LC_ALL", "C")
+        // Programs of systemd would report their exit to the service manager as that of the node.
+        .env_remove("NOTIFY_SOCKET")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let (stdin, out, err) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let write = async {
+        if let Some(mut stdin) = stdin {
+            // A program may end before it has read everything.
+            let _ = stdin.write_all(input).await;
+        }
+    };
+    let all = async {
+        let ((), out, err) = tokio::join!(write, beginning(out), beginning(err));
+        Ok(Answer { status: child.wait().await?, out, err })
+    };
+    tokio::time::timeout(limit, all).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+}
+
+async fn beginning(stream: Option<impl AsyncRead + Unpin>) -> String {
+    let mut bytes = Vec::new();
+    if let Some(stream) = stream {
+        // What was read before an error is still of use.
+        let _ = stream.take(OUTPUT_MAX).read_to_end(&mut bytes).await;
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+pub(crate) fn find_system_program(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let folders = std::env::split_paths(&path).filter(|folder| folder.is_absolute());
+    let programs = folders.chain(SYSTEM_FOLDERS.map(PathBuf::from));
+    programs.map(|folder| folder.join(name)).find(|program| program.is_file())
+}
