@@ -84,7 +84,7 @@ pub struct Settings {
     /// Most disk space of all templates together [default: 4096]
     #[arg(long, value_name = "MIB")]
     pub templates_mib: Option<u32>,
-    /// Number of VMs that start at once while others wait; 0 means no limit [default: 2 per processor]
+    /// Limit on concurrent VM starts; further starts are queued. 0 means no limit [default: 2 per processor]
     #[arg(long, value_name = "N")]
     pub parallel_starts: Option<u32>,
 }

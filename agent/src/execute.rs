@@ -367,6 +367,10 @@ fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
     let volumes = attach::open_disks(host, &plan)?;
     let start = plan.start;
+    // The cluster counts running time from `Begin`, so a long queue would reset the restart backoff.
+    if host.core().vms.get(&vm).is_some_and(|entry| entry.comes_from_queue(start)) {
+        host.record(Record::Begin { vm, start, at_ms: unix_ms() })?;
+    }
     // If the agent dies before it records the process, the next one finds out here whether the VMM has run.
     launch::clear_exit_record(&host.config.files_of(vm))?;
     let (boot, writes) = (host.boot_id.clone(), disks::to_record(&plan));

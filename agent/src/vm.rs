@@ -9,7 +9,7 @@ use blixard_agent_api::report::StepTime;
 use blixard_agent_api::{Phase, Run, Start, VmPlan, VmReport};
 use blixard_vmm_api::control::{Phase as VmmPhase, Status};
 use blixard_vmm_api::health::Health;
-use blixard_vmm_api::{ExitReason, VmId};
+use blixard_vmm_api::{ExitReason, QUEUED_REASON, VmId};
 
 use crate::record::{Launch, Recorded};
 use crate::shape::Shape;
@@ -26,6 +26,8 @@ const GRACE_MS_MAX: u64 = 86_400_000;
 const STATUS_PAUSE: Duration = Duration::from_secs(1);
 /// A start whose steps keep failing for this long has failed.
 const GIVE_UP: Duration = Duration::from_secs(30);
+/// In the report: the last wait in the start queue.
+const QUEUE_STEP: &str = "queue";
 
 /// One VM.
 #[derive(Debug, Default)]
@@ -71,8 +73,8 @@ pub struct StartProgress {
     pub must_boot: bool,
     /// Why it waits for one of its volumes.
     pub volume_wait: Option<String>,
-    /// It waits until fewer other VMs are starting.
-    pub is_queued: bool,
+    /// When it entered the start queue, in microseconds of CLOCK_MONOTONIC; `None` while it is not queued.
+    queued_since_us: Option<u64>,
     /// When it began to wait for content, in microseconds of CLOCK_MONOTONIC.
     waits_since_us: Option<u64>,
 }
@@ -285,6 +287,25 @@ impl Vm {
         }
     }
 
+    /// Measures how long the VM is in the start queue. That time does not count against a failing step.
+    pub fn note_queued(&mut self, is_queued: bool, now_us: u64) {
+        if is_queued {
+            self.start.queued_since_us.get_or_insert(now_us);
+        } else if let Some(begin_us) = self.start.queued_since_us.take() {
+            self.start.times.retain(|time| time.step != QUEUE_STEP);
+            self.start.times.push(StepTime { step: QUEUE_STEP.into(), begin_us, end_us: now_us });
+            if let Some(failing) = &mut self.failing {
+                failing.since += Duration::from_micros(now_us.saturating_sub(begin_us));
+            }
+        }
+    }
+
+    /// Whether this start has waited in the queue, and no launch of it is recorded yet.
+    pub fn comes_from_queue(&self, start: Start) -> bool {
+        let is_new = |k: &Recorded| k.begun_start() == start && k.launch.is_none() && k.end.is_none();
+        self.recorded.as_ref().is_some_and(is_new) && self.start.times.iter().any(|t| t.step == QUEUE_STEP)
+    }
+
     /// The volumes to which its VMM writes, if some of them are named ones.
     pub fn named_volumes(&self) -> &[VmId] {
         let launch = self.recorded.as_ref().and_then(|recorded| recorded.launch.as_ref());
@@ -448,8 +469,8 @@ impl Vm {
             return (Phase::Stopped, why);
         }
         let waits = (!store.has_content_of(plan)).then(|| "it waits for its image or kernel".to_owned());
-        let queued = self.start.is_queued.then(|| "it waits for other VMs to start".to_owned());
-        (Phase::Preparing, why.or(waits).or(queued).or_else(|| self.start.volume_wait.clone()))
+        let queued = self.start.queued_since_us.map(|_| QUEUED_REASON.to_owned());
+        (Phase::Preparing, queued.or(why).or(waits).or_else(|| self.start.volume_wait.clone()))
     }
 }
 
@@ -484,6 +505,19 @@ mod tests {
         assert_eq!(reported(&mut vm), Phase::Preparing);
         vm.failed("all user ids for VMs are taken".into());
         assert_eq!(reported(&mut vm), Phase::Pending);
+    }
+
+    #[test]
+    fn time_in_the_start_queue_does_not_count_against_a_failing_step() {
+        let is_given_up = |queued_us| {
+            let since = Instant::now().checked_sub(GIVE_UP + Duration::from_secs(1)).unwrap();
+            let failing = Failing { since, ..Failing::again(None, "no network".into()) };
+            let mut vm = Vm { failing: Some(failing), ..Vm::default() };
+            vm.note_queued(true, 0);
+            vm.note_queued(false, queued_us);
+            vm.failed("netd is restarting".into())
+        };
+        assert_eq!([0, 30_000_000].map(is_given_up), [true, false]);
     }
 
     #[test]

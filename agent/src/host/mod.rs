@@ -39,7 +39,7 @@ use templates::{TemplateLimits, Templates};
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// Time after which the processors are counted again. A host can get more while it runs.
 const CPUS_PAUSE: Duration = Duration::from_secs(30);
-/// Default number of simultaneous starts per processor. One can run while the other waits for the disk.
+/// Default number of concurrent starts per processor. One can run while the other waits for the disk.
 const STARTS_PER_CPU: u32 = 2;
 
 /// Everything that the agent's threads share.

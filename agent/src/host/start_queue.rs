@@ -1,7 +1,7 @@
-//! Limits how many VMs start at once. Pure.
+//! Limits how many VMs start at once. Does no I/O.
 //!
 //! A starting guest keeps a processor busy. Without a limit, a burst of starts makes every guest slow, and
-//! takes processor time from the running VMs. After a boot of the host, all guests would also boot their
+//! takes processor time from the running VMs. After a host reboot, all guests would also boot their
 //! kernels before the first template exists.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ pub const TURN_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage<'a> {
     /// Only its nic and its VMM are missing.
-    Launching {
+    ReadyToLaunch {
         /// The VM's project.
         project: &'a str,
     },
@@ -45,15 +45,15 @@ impl StartQueue {
         self.advance(now)
     }
 
-    /// Notes the stage of a VM, and returns the VMs whose turn begins. The caller must repeat this for each
-    /// of them after [`TURN_MAX`].
+    /// Records a VM's stage and returns the VMs that may now start. Call it again for each of them after
+    /// [`TURN_MAX`] to expire their turns.
     pub fn update(&mut self, vm: VmId, stage: Stage<'_>, now: Instant) -> Vec<VmId> {
         if let Some((_, ends_at)) = self.starting.get(&vm) {
             if stage != Stage::Other && now < *ends_at {
                 return vec![];
             }
             self.starting.remove(&vm);
-        } else if !matches!(stage, Stage::Launching { .. }) {
+        } else if !matches!(stage, Stage::ReadyToLaunch { .. }) {
             if let Some(ticket) = self.tickets.remove(&vm) {
                 self.waiting.remove(&ticket);
             }
@@ -61,7 +61,7 @@ impl StartQueue {
         } else if self.is_waiting(vm) {
             return vec![];
         }
-        if let Stage::Launching { project } = stage {
+        if let Stage::ReadyToLaunch { project } = stage {
             let ticket = self.waiting.last_key_value().map_or(0, |(last, _)| last + 1);
             self.waiting.insert(ticket, (vm, project.to_owned()));
             self.tickets.insert(vm, ticket);
@@ -84,8 +84,8 @@ impl StartQueue {
         begun
     }
 
-    /// A project that has no starting VM may exceed the limit, up to twice its value. Otherwise one project
-    /// could delay all others with guests that never become ready.
+    /// A project with no VM starting may start one above the limit, until the total reaches twice the limit.
+    /// Otherwise one project could delay all others with guests that never become ready.
     fn next_ticket(&self) -> Option<u64> {
         if self.limit == 0 || self.starting.len() < self.limit {
             return self.waiting.keys().next().copied();
@@ -112,7 +112,7 @@ mod tests {
     fn full(now: Instant) -> StartQueue {
         let mut queue = StartQueue::default();
         queue.set_limit(2, now);
-        let launch = |number| queue.update(vm(number), Stage::Launching { project: "a" }, now);
+        let launch = |number| queue.update(vm(number), Stage::ReadyToLaunch { project: "a" }, now);
         assert_eq!((1..=9).rev().flat_map(launch).collect::<Vec<_>>(), [vm(9), vm(8)]);
         queue
     }
@@ -121,7 +121,11 @@ mod tests {
     fn vms_start_in_the_order_of_their_arrival_as_others_become_ready() {
         let now = Instant::now();
         let mut queue = full(now);
-        assert_eq!(queue.update(vm(7), Stage::Launching { project: "a" }, now), NONE, "it keeps its place");
+        assert_eq!(
+            queue.update(vm(7), Stage::ReadyToLaunch { project: "a" }, now),
+            NONE,
+            "it keeps its place"
+        );
         assert_eq!(queue.update(vm(6), Stage::Other, now), NONE, "it leaves the queue");
         assert_eq!(queue.update(vm(8), Stage::Booting, now), NONE);
         assert_eq!(queue.update(vm(8), Stage::Other, now), [vm(7)]);
@@ -142,7 +146,7 @@ mod tests {
     fn other_projects_overtake_the_one_that_fills_the_queue() {
         let now = Instant::now();
         let mut queue = full(now);
-        let launch = |(number, project)| queue.update(vm(number), Stage::Launching { project }, now);
+        let launch = |(number, project)| queue.update(vm(number), Stage::ReadyToLaunch { project }, now);
         let begun = [(10, "b"), (11, "b"), (12, "c"), (13, "d")].map(launch).concat();
         assert_eq!(begun, [vm(10), vm(12)]);
         assert_eq!(queue.update(vm(12), Stage::Other, now), [vm(13)]);

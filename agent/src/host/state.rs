@@ -15,6 +15,7 @@ use super::start_queue::{Stage, StartQueue, TURN_MAX};
 use crate::freezer::Freezer;
 use crate::record::Slot;
 use crate::steps::{Desired, Observed, Step, steps};
+use crate::system::monotonic_us;
 use crate::vm::{Vm, VmmState};
 
 /// The shared state that changes.
@@ -146,7 +147,7 @@ impl Core {
         self.begin_turns(begun, now, host);
         let is_queued = self.start_queue.is_waiting(vm);
         if let Some(entry) = self.vms.get_mut(&vm) {
-            entry.start.is_queued = is_queued;
+            entry.note_queued(is_queued, monotonic_us());
         }
         if is_queued { NextAction::Nothing } else { action }
     }
@@ -158,8 +159,8 @@ impl Core {
         self.begin_turns(begun, now, host);
     }
 
-    /// Has these VMs checked now and at the end of their turns. This uses timers, because the caller may be
-    /// the reconcile loop, which does not look at `dirty` again before it sleeps.
+    /// Schedules a check of each VM now and when its turn expires. This uses timers, because the caller may
+    /// be the reconcile loop, which does not look at `dirty` again before it sleeps.
     fn begin_turns(&mut self, vms: Vec<VmId>, now: Instant, host: &Host) {
         for vm in vms {
             self.timers.extend([(now, vm), (now + TURN_MAX, vm)]);
@@ -304,8 +305,24 @@ fn stage<'a>(action: &NextAction, plan: Option<&'a VmPlan>, vm: Option<&Vm>) -> 
     let is_fork = plan.fork.is_some() && vm.recorded.as_ref().is_some_and(|recorded| !recorded.ran);
     match action {
         NextAction::Step(Step::OpenNic | Step::Launch) if !is_fork => {
-            Stage::Launching { project: &plan.project }
+            Stage::ReadyToLaunch { project: &plan.project }
         }
+        // A launch that must not be repeated counts as over while its worker is still busy with it.
+        NextAction::Step(Step::RecordExit) if vm.busy && matches!(vm.vmm, VmmState::Absent) => Stage::Booting,
         _ => Stage::Other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vm_keeps_its_turn_during_a_launch_that_must_not_be_repeated() {
+        let plan: VmPlan = serde_json::from_str(include_str!("../../tests/plan.json")).unwrap();
+        let (action, mut vm) = (NextAction::Step(Step::RecordExit), Vm::default());
+        assert_eq!(stage(&action, Some(&plan), Some(&vm)), Stage::Other);
+        vm.busy = true;
+        assert_eq!(stage(&action, Some(&plan), Some(&vm)), Stage::Booting);
     }
 }

@@ -1,14 +1,15 @@
 //! The limit on simultaneous starts.
 
+use blixard_agent::system::unix_ms;
 use blixard_agent_api::{Phase, Run, VmPlan};
+use blixard_vmm_api::QUEUED_REASON;
 
 use super::agent::{Agent, of, plan, vm, with_content};
 
 fn until_queued(agent: &Agent, planned: &VmPlan) {
     agent.until("a queued start", |report| {
-        of(report, planned.vm).is_some_and(|vm| {
-            (vm.phase, vm.reason.as_deref()) == (Phase::Preparing, Some("it waits for other VMs to start"))
-        })
+        of(report, planned.vm)
+            .is_some_and(|vm| (vm.phase, vm.reason.as_deref()) == (Phase::Preparing, Some(QUEUED_REASON)))
     });
 }
 
@@ -33,8 +34,11 @@ pub fn limited() {
     until_queued(&agent, &vms[2]);
 
     // This frees one turn. The fourth VM gets it when the third is ready.
+    let freed_ms = unix_ms();
     agent.reload("templates = 0\nparallel_starts = 2");
     for planned in &vms[2..] {
-        assert_eq!(agent.until_phase(planned.vm, Phase::Running).reason, None);
+        let report = agent.until_phase(planned.vm, Phase::Running);
+        assert!(report.steps.iter().any(|time| time.step == "queue"), "{report:?}");
+        assert!(report.started_at_ms >= Some(freed_ms), "the wait is not running time: {report:?}");
     }
 }

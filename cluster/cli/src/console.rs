@@ -15,7 +15,7 @@ use crate::wait::{VmRef, ended};
 /// Pause before a log stream that ended before its VM is opened again.
 const AGAIN: Duration = Duration::from_millis(200);
 /// Longest time to wait for a VM to start before its console is opened.
-const BEGIN_TIME: Duration = Duration::from_secs(600);
+const BEGIN_TIME: Duration = Duration::from_secs(3600);
 
 /// How an attached console ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

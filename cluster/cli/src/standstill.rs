@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::vm::{Phase, VmView};
+use blixard_vmm_api::QUEUED_REASON;
 use blixard_vmm_api::control::BootTimes;
 
 /// A booting guest makes progress if its memory grows by this much. The memory that the host itself needs for
@@ -56,13 +57,19 @@ fn progress(view: &VmView, memory_steps: u64) -> Progress {
 }
 
 /// How long a VM may make no progress. A node reports the memory of its own VMs every 30 s. For VMs on other
-/// nodes only the phase is known, and nothing is reported while an image is copied.
+/// nodes only the phase is known, and nothing is reported while an image is copied or a queue advances.
 fn patience(view: &VmView) -> Duration {
     Duration::from_secs(match view.phase {
         Phase::Pending | Phase::Paused => 60,
         Phase::Starting if view.memory_bytes.is_some() => 120,
+        Phase::Preparing if is_queued(view) => 3600,
         _ => 600,
     })
+}
+
+/// Whether a VM waits in the start queue of its host.
+pub fn is_queued(view: &VmView) -> bool {
+    view.reason.as_deref() == Some(QUEUED_REASON)
 }
 
 /// What a VM is doing, in a few words.
@@ -70,6 +77,7 @@ pub fn activity(view: &VmView) -> &'static str {
     let boot = view.timing.as_ref().map(|timing| timing.boot);
     match view.phase {
         Phase::Pending => "waiting for its node",
+        Phase::Preparing if is_queued(view) => "queued behind other VMs",
         Phase::Preparing => "preparing disk and network",
         Phase::Starting => match boot {
             Some(BootTimes { init_start_us: Some(_), .. }) => "init is running",
@@ -113,6 +121,17 @@ mod tests {
         assert_eq!(standstill.too_long(&starting(init, 40), at(300)), None, "its init has begun");
         assert_eq!(standstill.too_long(&starting(init, 39), at(419)), None);
         assert_eq!(standstill.too_long(&starting(init, 40), at(420)), Some(Duration::from_secs(120)));
+    }
+
+    #[test]
+    fn a_queued_vm_may_wait_longer_than_one_that_is_stuck() {
+        let begin = Instant::now();
+        let times_out = |reason: &str| {
+            let view = starting(BootTimes::default(), 0);
+            let view = VmView { phase: Phase::Preparing, reason: Some(reason.into()), ..view };
+            Standstill::new(&view, begin).too_long(&view, begin + Duration::from_secs(1800)).is_some()
+        };
+        assert_eq!([QUEUED_REASON, "it waits for its image"].map(times_out), [false, true]);
     }
 
     #[test]

@@ -8,16 +8,16 @@ use blixard_vmm_api::ExitReason;
 
 use crate::error::{CliError, code};
 use crate::progress::Progress;
-use crate::standstill::{Standstill, activity};
+use crate::standstill::{Standstill, activity, is_queued};
 use crate::units::show_short;
 
 /// Longest wait of one request. A longer wait takes several requests.
 pub const ONE_WAIT: Duration = Duration::from_secs(300);
 /// Time between two checks of a VM's progress.
-const LOOK: Duration = Duration::from_secs(2);
-/// The same while the VM is preparing. Hundreds of VMs may be queued in that phase, each with a client. A new
-/// phase ends the wait at once.
-const LOOK_PREPARING: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval for a queued VM. It is longer because hundreds of queued VMs may each have a client. A phase
+/// change still ends the wait at once.
+const QUEUED_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the workload of a ready guest may wait for its secrets, unless the user gives a time.
 const SECRETS_TIME: Duration = Duration::from_secs(60);
 
@@ -78,8 +78,8 @@ impl VmRef<'_> {
             }
             let until: Vec<String> =
                 PHASES.iter().filter(|(p, _)| *p != view.phase).map(|(_, name)| (*name).to_owned()).collect();
-            let look = if view.phase == Phase::Preparing { LOOK_PREPARING } else { LOOK };
-            let wait = Wait { until, time: left.map_or(look, |left| left.min(look)) };
+            let interval = if is_queued(&view) { QUEUED_POLL_INTERVAL } else { POLL_INTERVAL };
+            let wait = Wait { until, time: left.map_or(interval, |left| left.min(interval)) };
             view = match self.client.wait_vm(self.project, self.name, &wait).await {
                 Err(error) if error.status() == Some(408) => self.client.vm(self.project, self.name).await?,
                 other => other?,
