@@ -64,7 +64,7 @@ is_reported() {
 $1 has a wrong label: systemd may be unable to start the services
 restorecon -R $programs"
     is "$warning" finding
-    soon 120 is "$warning" finding --cluster
+    soon 120 has "$warning" finding --cluster
 }
 is_repaired() {
     try documented rig0 deployment.md "sudo restorecon -R $programs"

@@ -1,7 +1,7 @@
-//! Checks of a host that need no rights, only its files and its network namespace. The command line makes
-//! them on its own host, and each node on request, because the agent is in another network namespace.
+//! Host checks that need no privileges. The command line runs them on its own host, and each node on request,
+//! because the agent is in another network namespace.
 //!
-//! Every check reads files below a folder `root`, which is `/` except in tests.
+//! Checks read files under `root`, which is `/` except in tests. Those in [`tools`] also run system programs.
 //!
 //! * [`limits`]: limits of the kernel that a thousand VMs would reach
 //! * `network`: what keeps VMs from reaching other hosts or resolving names
@@ -37,7 +37,7 @@ pub const BAD: &str = "bad";
 /// Most bytes of a file that are read. A routing table can be long.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
-/// Makes all checks that run no program.
+/// Runs all checks that need no external program.
 pub fn examine(root: &Path) -> Vec<Finding> {
     let limits = limits::LIMITS.iter().filter_map(|limit| limit.check(root));
     limits.chain(network::examine(root)).chain(memory::examine(root)).chain(services::examine(root)).collect()

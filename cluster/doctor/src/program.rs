@@ -1,15 +1,16 @@
 //! Finds and runs other programs, with limits on their time and output.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::process::Command;
 
 /// Most bytes of a program's output.
 const OUTPUT_MAX: u64 = 1 << 20;
-/// Where programs for root are if PATH does not lead to them, as for ordinary users of Debian.
+/// Searched after PATH, which omits sbin for non-root users on Debian.
 const SYSTEM_FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/local/sbin", "/run/current-system/sw/bin"];
 
 /// What a program printed.
@@ -26,13 +27,10 @@ pub struct Answer {
 /// Runs a program with this standard input.
 ///
 /// # Errors
-/// It cannot be started, or it was killed after `limit`.
-pub async fn run(program: &Path, arguments: &[&str], input: &[u8], limit: Duration) -> io::Result<Answer> {
-    let mut child = tokio::process::Command::new(program)
-        .args(arguments)
+/// It cannot be started, or it was killed after `timeout`.
+pub async fn run(command: &mut Command, input: &[u8], timeout: Duration) -> io::Result<Answer> {
+    let mut child = command
         .env("LC_ALL", "C")
-        // Programs of systemd would report their exit to the service manager as that of the node.
-        .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -46,13 +44,13 @@ pub async fn run(program: &Path, arguments: &[&str], input: &[u8], limit: Durati
         }
     };
     let all = async {
-        let ((), out, err) = tokio::join!(write, beginning(out), beginning(err));
+        let ((), out, err) = tokio::join!(write, read_capped(out), read_capped(err));
         Ok(Answer { status: child.wait().await?, out, err })
     };
-    tokio::time::timeout(limit, all).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    tokio::time::timeout(timeout, all).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
-async fn beginning(stream: Option<impl AsyncRead + Unpin>) -> String {
+async fn read_capped(stream: Option<impl AsyncRead + Unpin>) -> String {
     let mut bytes = Vec::new();
     if let Some(stream) = stream {
         // What was read before an error is still of use.

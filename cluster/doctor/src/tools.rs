@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_api::server::Finding;
+use tokio::process::Command;
 
 use crate::program::{find_system_program, run};
 use crate::{BAD, OK, WARNING, finding, number, read};
@@ -11,9 +12,9 @@ use crate::{BAD, OK, WARNING, finding, number, read};
 /// The folder of the programs that systemd starts, below the root.
 const SERVICES: &str = "usr/libexec/blixard";
 
-/// Checks the clock and the SELinux labels. A check whose program does not end within `limit` is left out.
-pub async fn examine(root: &Path, limit: Duration) -> Vec<Finding> {
-    let (clock, selinux) = tokio::join!(clock(limit), selinux(root, limit));
+/// Checks the clock and the SELinux labels. A check whose program exceeds `timeout` is left out.
+pub async fn examine(root: &Path, timeout: Duration) -> Vec<Finding> {
+    let (clock, selinux) = tokio::join!(clock(timeout), selinux(root, timeout));
     clock.into_iter().chain(selinux).collect()
 }
 
@@ -21,21 +22,28 @@ pub async fn examine(root: &Path, limit: Duration) -> Vec<Finding> {
 ///
 /// # Errors
 /// It is not installed.
-pub fn nft(root: &Path) -> Result<PathBuf, Finding> {
+pub fn find_nft(root: &Path) -> Result<PathBuf, Finding> {
     let found = "missing: VMs cannot have a network";
     find_system_program("nft")
-        .ok_or_else(|| finding("nft", BAD, found, Some(&installation(root, "nftables"))))
+        .ok_or_else(|| finding("nft", BAD, found, Some(&install_command(root, "nftables"))))
+}
+
+/// A command with an empty environment, because that of the node has secrets.
+fn tool(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear();
+    command
 }
 
 /// Whether SELinux lets systemd start the services. `None` where it is not enforced or they are not
 /// installed.
-async fn selinux(root: &Path, limit: Duration) -> Option<Finding> {
+async fn selinux(root: &Path, timeout: Duration) -> Option<Finding> {
     if number(root, "sys/fs/selinux/enforce") != Some(1) {
         return None;
     }
     let (program, folder) = (find_system_program("restorecon")?, root.join(SERVICES));
     // With -n it changes nothing. It fails if the folder is missing.
-    let answer = run(&program, &["-n", "-v", "-R", folder.to_str()?], &[], limit).await.ok()?;
+    let answer = run(tool(&program).args(["-n", "-v", "-R", folder.to_str()?]), &[], timeout).await.ok()?;
     answer.status.success().then(|| labels(&answer.out))
 }
 
@@ -52,7 +60,7 @@ fn labels(listing: &str) -> Finding {
 }
 
 /// The command that installs a package on this distribution.
-fn installation(root: &Path, package: &str) -> String {
+fn install_command(root: &Path, package: &str) -> String {
     let text = read(root, "etc/os-release").unwrap_or_default();
     let values = text.lines().filter_map(|line| line.strip_prefix("ID=").or(line.strip_prefix("ID_LIKE=")));
     for name in values.flat_map(|value| value.trim_matches('"').split_whitespace()) {
@@ -69,14 +77,16 @@ fn installation(root: &Path, package: &str) -> String {
 }
 
 /// Whether a time service keeps the clock right. `None` where systemd does not know.
-async fn clock(limit: Duration) -> Option<Finding> {
+async fn clock(timeout: Duration) -> Option<Finding> {
     let check = "clock";
     let program = find_system_program("timedatectl")?;
-    let answer = run(&program, &["show", "--property=NTPSynchronized", "--value"], &[], limit).await.ok()?;
+    let answer = run(tool(&program).args(["show", "--property=NTPSynchronized", "--value"]), &[], timeout)
+        .await
+        .ok()?;
     match answer.out.trim() {
         "yes" => Some(finding(check, OK, "synchronised", None)),
         "no" => {
-            let found = "not synchronised: nodes may take valid certificates and tokens for expired";
+            let found = "not synchronised: nodes may treat valid certificates and tokens as expired";
             Some(finding(check, WARNING, found, Some("timedatectl set-ntp true")))
         }
         _ => None,
@@ -88,9 +98,15 @@ mod tests {
     use super::*;
     use crate::testing::host;
 
+    #[tokio::test]
+    async fn a_tool_inherits_no_variables() {
+        let env = find_system_program("env").unwrap();
+        assert_eq!(run(&mut tool(&env), &[], Duration::from_secs(60)).await.unwrap().out, "LC_ALL=C\n");
+    }
+
     #[test]
     fn a_missing_package_has_the_command_of_the_distribution() {
-        let command = |text: &str| installation(host(&[("etc/os-release", text)]).path(), "nftables");
+        let command = |text: &str| install_command(host(&[("etc/os-release", text)]).path(), "nftables");
         assert_eq!(command("NAME=\"Debian\"\nID=debian\n"), "apt install nftables");
         assert_eq!(command("ID=\"rocky\"\nID_LIKE=\"rhel centos fedora\"\n"), "dnf install nftables");
         assert_eq!(command("ID=nixos\n"), "install the package nftables");

@@ -23,13 +23,13 @@ use crate::state::level::DOCTOR_LEVEL;
 
 /// Longest wait for the checks of another node.
 const CHECKS_MAX: Duration = Duration::from_secs(20);
-/// Longest time of a program that a check runs.
-const PROGRAM_MAX: Duration = Duration::from_secs(10);
-/// Most bytes of the findings of another node.
+/// Timeout for each program that a check runs.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of another node's findings.
 const BYTES_MAX: usize = 256 << 10;
 
-/// Permits for the requests that are running programs.
-static PROGRAMS: Semaphore = Semaphore::const_new(4);
+/// Limits how many requests run programs at once.
+static PROGRAM_PERMITS: Semaphore = Semaphore::const_new(4);
 
 /// The routes for other members: only the checks of this host.
 pub fn of_this_host() -> Router<Shared> {
@@ -61,21 +61,16 @@ impl Api {
         let root = std::path::Path::new("/");
         let own = tokio::task::spawn_blocking(move || {
             let mut findings = blixard_doctor::examine(root);
-            // The node may not use netlink, so it cannot run nft. The agent reports if nft fails in netd.
-            findings.extend(tools::nft(root).err());
+            // The node is not allowed to use netlink, so it only checks that nft is installed.
+            findings.extend(tools::find_nft(root).err());
             findings
         });
-        let of_tools = async {
-            // Concurrent requests must not start an unlimited number of processes.
-            let _permit = tokio::time::timeout(PROGRAM_MAX / 2, PROGRAMS.acquire()).await.ok()?;
-            Some(tools::examine(root, PROGRAM_MAX).await)
-        };
         let agent = self.ask_agent(|agent| agent.doctor());
         let chain = audit::comparison::differences(self);
-        let (own, of_tools, agent, trust, ahead, chain) =
-            tokio::join!(own, of_tools, agent, self.signing_trust(), self.identity_ahead(), chain);
+        let (own, tool_findings, agent, trust, ahead, chain) =
+            tokio::join!(own, examine_tools(root), agent, self.signing_trust(), self.identity_ahead(), chain);
         let mut findings = own.unwrap_or_default();
-        findings.extend(of_tools.into_iter().flatten());
+        findings.extend(tool_findings);
         match agent {
             Ok(found) => {
                 findings.extend(found.into_iter().map(|f| Finding {
@@ -134,6 +129,15 @@ impl Api {
         let bytes = body.map_err(|error| confused(error.to_string()))?.to_bytes();
         serde_json::from_slice(&bytes).map_err(|error| confused(error.to_string()))
     }
+}
+
+/// The checks that run programs.
+async fn examine_tools(root: &std::path::Path) -> Vec<Finding> {
+    let Ok(_permit) = tokio::time::timeout(PROGRAM_TIMEOUT / 2, PROGRAM_PERMITS.acquire()).await else {
+        let found = "not checked: the node is busy with other checks";
+        return vec![finding("clock and SELinux", WARNING, found, Some("try again"))];
+    };
+    tools::examine(root, PROGRAM_TIMEOUT).await
 }
 
 /// The problems of the agent that `/v1/health` lists, without those that `known` has already. They are

@@ -10,6 +10,7 @@ use blixard_doctor::program::run;
 use blixard_doctor::{BAD, OK, WARNING, finding, tools};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use tokio::process::Command;
 
 use crate::programs;
 
@@ -85,10 +86,11 @@ async fn answer<T: DeserializeOwned>(
         let fix = "put it beside blixard, or name its folder with --bin-dir";
         finding(name, WARNING, format!("the program {name} is not found"), Some(fix))
     })?;
-    let answer = run(&path, arguments, &[], TIME_MAX).await.map_err(|error| match error.kind() {
-        io::ErrorKind::TimedOut => finding(name, BAD, "it did not finish in time", None),
-        _ => finding(name, BAD, format!("it cannot be started: {error}"), None),
-    })?;
+    let answer =
+        run(Command::new(path).args(arguments), &[], TIME_MAX).await.map_err(|error| match error.kind() {
+            io::ErrorKind::TimedOut => finding(name, BAD, "it did not finish in time", None),
+            _ => finding(name, BAD, format!("it cannot be started: {error}"), None),
+        })?;
     serde_json::from_str(&answer.out).map_err(|_| {
         let said: String = answer.err.chars().take(200).collect();
         let found = format!("cannot parse its output ({}) {said}", answer.status);
@@ -99,11 +101,11 @@ async fn answer<T: DeserializeOwned>(
 /// Whether nft is there and new enough. Root can also try the packet filter, without loading it.
 async fn nft(root: &Path, folder: Option<&Path>, is_root: bool) -> Finding {
     let check = "nft";
-    let program = match tools::nft(root) {
+    let program = match tools::find_nft(root) {
         Ok(program) => program,
         Err(missing) => return missing,
     };
-    let version = match run(&program, &["--version"], &[], TIME_MAX).await {
+    let version = match run(Command::new(&program).arg("--version"), &[], TIME_MAX).await {
         Ok(answer) => answer.out,
         Err(error) => return finding(check, BAD, format!("{}: {error}", program.display()), None),
     };
@@ -130,9 +132,12 @@ async fn nft(root: &Path, folder: Option<&Path>, is_root: bool) -> Finding {
 async fn trial(nft: &Path, folder: Option<&Path>) -> Option<String> {
     // A missing netd says nothing about nft.
     let netd = programs::find(folder, "blixard-netd").ok()?;
-    let rules =
-        run(&netd, &["--print-rules"], &[], TIME_MAX).await.ok().filter(|rules| rules.status.success())?;
-    let checked = run(nft, &["-c", "-f", "-"], rules.out.as_bytes(), TIME_MAX).await.ok()?;
+    let rules = run(Command::new(netd).arg("--print-rules"), &[], TIME_MAX)
+        .await
+        .ok()
+        .filter(|rules| rules.status.success())?;
+    let checked =
+        run(Command::new(nft).args(["-c", "-f", "-"]), rules.out.as_bytes(), TIME_MAX).await.ok()?;
     let reason = || checked.err.lines().next().unwrap_or("no reason is given").chars().take(200).collect();
     (!checked.status.success()).then(reason)
 }
