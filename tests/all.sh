@@ -89,7 +89,7 @@ systemd_units() {
 }
 
 host_reboot() {
-    rig --hosts 2 --share "$installed:/opt/blixard" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" --share "$PWD/tests:/opt/tests" -- \
+    rig --cpus "$cpus" --hosts 2 --share "$installed:/opt/blixard" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" --share "$PWD/tests:/opt/tests" -- \
         timeout 3600 sh /opt/tests/reboot.sh /opt/blixard /opt/images /opt/units
 }
 
@@ -103,7 +103,7 @@ first_hour() {
 # The programs are in a folder that only root can enter, as ~/.cargo/bin usually is.
 cargo_install() {
     sh tests/cargo-install.sh target/cargo-install || return
-    rig --share "$PWD/target/cargo-install/bin:/opt/installed:ro" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
+    rig --cpus "$cpus" --share "$PWD/target/cargo-install/bin:/opt/installed:ro" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
         'install -d -m 700 /root/.cargo && cp -r /opt/installed /root/.cargo/bin &&
          /root/.cargo/bin/blixard dev --no-kernel -- sh -ec "folder=/tmp; . /opt/tests/commands.sh; import_kernel
             try blixard image import /opt/images/busybox.tar --name busybox
@@ -148,7 +148,7 @@ debian_package() {
     rm -f target/package-tests/blixard-guest-kernel*
     DPKG_DEB_COMPRESSOR_TYPE=none sh nix/guest-kernel.sh --only deb target/package-tests || return
     mv target/package-tests/blixard-guest-kernel_*.deb target/package-tests/blixard-guest-kernel.deb || return
-    rig --share "$PWD/target/package-tests:/opt/packages" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
+    rig --cpus "$cpus" --share "$PWD/target/package-tests:/opt/packages" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
         sh /opt/tests/package.sh /opt/packages/blixard_1.0_amd64.deb /opt/packages/blixard_1.1_amd64.deb /opt/images /opt/packages/blixard-guest-kernel.deb
 }
 
@@ -158,20 +158,20 @@ rpm_package() {
         RPM_PAYLOAD=w.ufdio sh nix/package.sh --version $version --only rpm "$installed" target/package-tests || return
     done
     download_packages "$bin/blixard-rig" target/dnf dnf rpm
-    rig --share "$PWD:/opt/source" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/dnf:/opt/dnf" --share "$images:/opt/images" -- \
+    rig --cpus "$cpus" --share "$PWD:/opt/source" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/dnf:/opt/dnf" --share "$images:/opt/images" -- \
         sh /opt/source/tests/package.sh /opt/packages/blixard-1.0.x86_64.rpm /opt/packages/blixard-1.1.x86_64.rpm /opt/images
 }
 
 selinux_labels() {
     sh tests/selinux.sh prepare "$bin/blixard-rig" target/selinux || return
-    rig --share "$PWD:/opt/source" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/selinux:/opt/selinux" -- \
+    rig --cpus "$cpus" --share "$PWD:/opt/source" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/selinux:/opt/selinux" -- \
         sh /opt/source/tests/selinux.sh run /opt/packages/blixard_1.1_amd64.deb /opt/selinux
 }
 
 # Other programs that configure the network of a host.
 neighbours() {
     sh tests/neighbours.sh download "$bin/blixard-rig" target/neighbours || return
-    rig --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/neighbours:/opt/neighbours" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
+    rig --cpus "$cpus" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/neighbours:/opt/neighbours" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
         sh /opt/tests/neighbours.sh run /opt/packages/blixard_1.1_amd64.deb /opt/neighbours /opt/images
 }
 
