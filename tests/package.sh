@@ -38,7 +38,7 @@ snapshot >/tmp/before
 mkdir /etc/blixard
 echo 'lease = 20000' >/etc/blixard/node.toml
 useradd --system --no-create-home --user-group blixard
-printf 'node_uid = %s\nnetd = "/run/blixard/netd.sock"\npool = "/dev/vdb"\n' "$(id -u blixard)" >/etc/blixard/agent.toml
+printf 'node_uid = %s\nnetd = "/run/blixard/netd.sock"\n' "$(id -u blixard)" >/etc/blixard/agent.toml
 sha256sum /etc/blixard/*.toml >/tmp/settings
 
 install_package "$1"
@@ -58,11 +58,16 @@ soon 300 blixard ps
 # The image comes from a file, because the host reaches no registry.
 try blixard image import "$3/busybox.tar" --name busybox
 import_kernel
-try blixard run -d --wait ready --name steady busybox sleep 100000
+try blixard run -d --wait ready --name in-file busybox sleep 100000
+echo 'pool = "/dev/vdb"' >>/etc/blixard/agent.toml
+try systemctl restart blixard-agent.service
+try blixard run -d --wait ready --name in-pool busybox sleep 100000
+is 1 sh -c 'ls /var/lib/blixard/agent/volumes/*.img | wc -l'
 uid=$(ps -C blixard-vmm -o uid= | tr -d ' ' | head -n 1)
 [ "${uid:-0}" -ge 720896 ] || fail "the VM has the user id ${uid:-of no process}"
-# Each boot of the VM has another id.
-boot() { timeout 60 blixard exec steady cat /proc/sys/kernel/random/boot_id; }
+in_both() { timeout 60 blixard exec in-file "$@" && timeout 60 blixard exec in-pool "$@"; }
+# Each boot of a VM has another id.
+boot() { in_both cat /proc/sys/kernel/random/boot_id; }
 boot=$(boot) || fail "exec: exit code $?"
 pid=$(systemctl show -p MainPID --value blixard-agent.service)
 
@@ -93,7 +98,7 @@ else
     step "skipped: no package of a guest kernel was given"
 fi
 
-try blixard exec steady sh -c 'echo kept >/marker'
+try in_both sh -c 'echo kept >/marker'
 remove_package
 ! dmsetup ls | grep blixard || fail "the thin pool is active after the removal"
 ! ps -eo comm | grep blixard || fail "a process runs after the removal"
@@ -103,14 +108,15 @@ remove_package
 
 # What was removed comes back with its VMs.
 install_package "$2"
-soon 300 has steady blixard ps -a
+soon 300 has in-pool blixard ps -a
 soon 900 boot
-[ "$(boot)" != "$boot" ] || fail "the removal did not stop the VM"
-is kept blixard exec steady cat /marker
+! boot | grep -F "$boot" || fail "the removal did not stop the VMs"
+is "kept
+kept" in_both cat /marker
 
 # `doctor --fix` writes these files.
 touch /etc/sysctl.d/99-zz-blixard.conf /etc/modules-load.d/blixard.conf /etc/systemd/network/00-blixard.network
 purge_package
 snapshot >/tmp/after
 diff /tmp/before /tmp/after || fail "the host is not as it was before the installation"
-step "package: a VM outlived the upgrade, and nothing is left after the purge"
+step "package: VMs outlived the upgrade, and nothing is left after the purge"
