@@ -80,6 +80,10 @@ grep -q '^# kept$' /etc/blixard/agent.toml || fail "the upgrade replaced changed
 for file in names.toml netd.toml; do [ -e "/etc/blixard/$file" ] || fail "the upgrade did not create $file"; done
 soon 300 boot
 is "$boot" boot
+for unit in node names; do
+    # Huge pages would add several MiB to the idle memory of each.
+    is 0 awk '$1 == "AnonHugePages:" { print $2 }' "/proc/$(systemctl show -p MainPID --value blixard-$unit)/smaps_rollup"
+done
 is doctor bash -c '. /usr/share/bash-completion/completions/blixard
     COMP_WORDS=(blixard doct) COMP_CWORD=1; _blixard blixard doct blixard; echo "${COMPREPLY[*]}"'
 is new blixard run --rm busybox echo new
