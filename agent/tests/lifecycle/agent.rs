@@ -49,6 +49,15 @@ impl Drop for Agent {
 }
 
 impl Agent {
+    /// An agent whose configuration file has this text.
+    pub fn with_settings(text: &str) -> Self {
+        let mut agent = Self::new();
+        std::fs::write(agent.path("agent.toml"), text).unwrap();
+        agent.options = vec!["--config".into(), agent.path("agent.toml").display().to_string()];
+        agent.restart();
+        agent
+    }
+
     pub fn new() -> Self {
         let folder = tempfile::Builder::new().prefix("bxa").tempdir_in("/tmp").unwrap();
         let client = AgentClient::new(folder.path().join("run/agent.sock"));

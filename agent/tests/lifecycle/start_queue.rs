@@ -14,10 +14,7 @@ fn until_queued(agent: &Agent, planned: &VmPlan) {
 }
 
 pub fn limited() {
-    let mut agent = Agent::new();
-    std::fs::write(agent.path("agent.toml"), "templates = 0\nparallel_starts = 1").unwrap();
-    agent.options = vec!["--config".into(), agent.path("agent.toml").display().to_string()];
-    agent.restart();
+    let agent = Agent::with_settings("templates = 0\nparallel_starts = 1");
     with_content(&agent);
     let mut vms = [vm(1, "booting"), vm(2, "booting"), vm(3, "third"), vm(4, "fourth")];
     agent.client.apply(plan(1, &vms[..1])).unwrap();

@@ -100,10 +100,7 @@ pub fn used() {
 }
 
 pub fn reloaded() {
-    let mut agent = Agent::new();
-    std::fs::write(agent.path("agent.toml"), "templates = 0").unwrap();
-    agent.options = vec!["--config".into(), agent.path("agent.toml").display().to_string()];
-    agent.restart();
+    let agent = Agent::with_settings("templates = 0");
     with_content(&agent);
     agent.reload("templates = 2");
     until("the reload", || whole_log(&agent).contains("the settings are reloaded"));
