@@ -307,7 +307,7 @@ fn stage<'a>(action: &NextAction, plan: Option<&'a VmPlan>, vm: Option<&Vm>) -> 
         NextAction::Step(Step::OpenNic | Step::Launch) if !is_fork => {
             Stage::ReadyToLaunch { project: &plan.project }
         }
-        // A launch that must not be repeated counts as over while its worker is still busy with it.
+        // A fork with volumes yields `RecordExit` during its launch (`launches_once`), but keeps its turn.
         NextAction::Step(Step::RecordExit) if vm.busy && matches!(vm.vmm, VmmState::Absent) => Stage::Booting,
         _ => Stage::Other,
     }
