@@ -1,20 +1,20 @@
-//! One VM of the host: what the agent's threads share about it, the state of its VMM, and its part of the
-//! report.
+//! One VM of the host: what the agent's threads share about it, and the state of its VMM.
+
+mod report;
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::report::StepTime;
-use blixard_agent_api::{Phase, Run, Start, VmPlan, VmReport};
+use blixard_agent_api::{Run, Start, VmPlan, VmReport};
+use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Phase as VmmPhase, Status};
 use blixard_vmm_api::health::Health;
-use blixard_vmm_api::{ExitReason, QUEUED_REASON, VmId};
 
-use crate::record::{Launch, Recorded};
+use crate::record::Recorded;
 use crate::shape::Shape;
-use crate::steps::{Observed, SnapshotState, StopProgress};
-use crate::store::Store;
+use crate::steps::{Observed, StopProgress};
 use crate::system::monotonic_us;
 use crate::vmm_watch::{Link, VmmProcess};
 
@@ -348,137 +348,16 @@ impl Vm {
         self.volatile_changed_at = Some(now);
         None
     }
-
-    /// Its part of the newest report.
-    pub fn report(&self) -> Option<&VmReport> {
-        self.report.as_ref()
-    }
-
-    /// Its phase in the newest report.
-    pub fn reported_phase(&self) -> Option<Phase> {
-        self.report.as_ref().map(|report| report.phase)
-    }
-
-    /// Rebuilds its part of the report. `snapshot` is the state of the snapshot from which it continues, if
-    /// it is a fork. Returns whether the report has changed.
-    pub fn update_report(
-        &mut self,
-        vm: VmId,
-        plan: Option<&VmPlan>,
-        snapshot: Option<SnapshotState>,
-        store: &Store,
-    ) -> bool {
-        // It counts as suspended only once that is recorded: from then on a missing snapshot is noticed.
-        let is_recorded = self.recorded.as_ref().is_some_and(|recorded| recorded.suspended);
-        self.suspended = is_recorded && snapshot == Some(SnapshotState::Flushed);
-        let report = Some(self.make_report(vm, plan, store));
-        let changed = self.report != report;
-        self.report = report;
-        changed
-    }
-
-    fn make_report(&self, vm: VmId, plan: Option<&VmPlan>, store: &Store) -> VmReport {
-        let recorded = self.recorded.as_ref();
-        let start = recorded.map_or(Start(0), Recorded::begun_start);
-        let end = recorded.and_then(|k| k.end.as_ref());
-        let status = self.vmm.status();
-        let (phase, reason) = self.phase(plan, store);
-        VmReport {
-            vm,
-            epoch: recorded.map(|k| k.epoch).or(plan.map(|p| p.epoch)).unwrap_or_default(),
-            start,
-            phase,
-            reason,
-            guest_ready: end.map_or(status.is_some_and(|s| s.guest_ready), |end| end.guest_ready),
-            vmm_pid: self.vmm.running().map(|vmm| vmm.process.pid),
-            started_at_ms: recorded.and_then(|k| k.begun).map(|(_, at)| at),
-            ended_at_ms: end.map(|end| end.at_ms),
-            exit: end.and_then(|end| end.exit.clone()),
-            workload: end.map_or(status.and_then(|s| s.workload), |end| end.workload),
-            health: self.volatile.health.clone(),
-            boot: end.map(|end| end.boot).or(status.map(|s| s.times)).unwrap_or_default(),
-            steps: self.start.times.clone(),
-            memory_bytes: None,
-            refused: end.is_some_and(|end| end.refused),
-            interrupted: end.is_some_and(|end| end.interrupted),
-        }
-    }
-
-    fn phase(&self, plan: Option<&VmPlan>, store: &Store) -> (Phase, Option<String>) {
-        let why = self.failing.as_ref().map(|f| f.reason.clone());
-        let Some(plan) = plan else {
-            return (Phase::Stopping, Some(why.unwrap_or_else(|| "it is being removed".into())));
-        };
-        let Some(recorded) = &self.recorded else {
-            // Clients give up soon on a VM that is pending. One that waits behind other starts is not stuck.
-            let is_queued = self.busy && why.is_none() && plan.run == Run::Running;
-            return (if is_queued { Phase::Preparing } else { Phase::Pending }, why);
-        };
-        if plan.epoch < recorded.epoch {
-            return (
-                Phase::Pending,
-                Some(format!("placement {} is older than {}", plan.epoch.0, recorded.epoch.0)),
-            );
-        }
-        if plan.epoch > recorded.epoch {
-            return (
-                Phase::Stopping,
-                Some(why.unwrap_or_else(|| "its older placement is being removed".into())),
-            );
-        }
-        if let Some(vmm) = self.vmm.running() {
-            let of = recorded.launch.as_ref().map(|l| l.start);
-            if vmm.stop.is_some() || plan.run != Run::Running || of < Some(plan.start) {
-                return (Phase::Stopping, why);
-            }
-            let problem = self.volatile.problem.clone();
-            if vmm.frozen == Some(true) {
-                return (Phase::Paused, Some("it is frozen: the lease of its host has ended".into()));
-            }
-            return match &vmm.status {
-                Some(_) if self.volatile.paused => (Phase::Paused, problem),
-                Some(status) if status.guest_ready => (Phase::Running, problem.or(why)),
-                _ => (Phase::Starting, problem.or(why)),
-            };
-        }
-        let unrecorded = |l: &Launch| l.process.is_some() && recorded.ended_start() < Some(l.start);
-        if let Some(launch) = recorded.launch.as_ref().filter(|launch| unrecorded(launch)) {
-            // Clients assume that a stopping VM was ready. If this one was not, its start will fail, or it
-            // will boot because its template is damaged.
-            let is_starting = matches!(self.reported_phase(), Some(Phase::Preparing | Phase::Starting))
-                && !self.vmm.status().is_some_and(|status| status.guest_ready)
-                && (plan.run, plan.start) == (Run::Running, launch.start);
-            if is_starting {
-                return (Phase::Starting, why);
-            }
-            return (Phase::Stopping, Some("its VMM has ended".into()));
-        }
-        let over = recorded.ended_start() == Some(recorded.begun_start());
-        let new = plan.run == Run::Running && plan.start > recorded.begun_start();
-        if let Some(end) = recorded.end.as_ref().filter(|_| over && !new) {
-            if end.interrupted && self.ends_by.is_some() {
-                return (Phase::Stopping, Some("its host shuts down".into()));
-            }
-            let phase = if end.fault.is_some() { Phase::Failed } else { Phase::Stopped };
-            return (phase, end.fault.clone().or(end.exit.as_ref().map(ExitReason::to_string)));
-        }
-        if plan.fork.is_some() && plan.start == Start(0) {
-            return (if self.suspended { Phase::Suspended } else { Phase::Preparing }, why);
-        }
-        if plan.run != Run::Running || plan.start == Start(0) {
-            return (Phase::Stopped, why);
-        }
-        let waits = (!store.has_content_of(plan)).then(|| "it waits for its image or kernel".to_owned());
-        let queued = self.start.queued_since_us.map(|_| QUEUED_REASON.to_owned());
-        (Phase::Preparing, queued.or(why).or(waits).or_else(|| self.start.volume_wait.clone()))
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use blixard_agent_api::Phase;
     use blixard_vmm_api::health::HealthState;
 
     use super::*;
+    use crate::record::Launch;
+    use crate::store::Store;
 
     fn vmm() -> RunningVmm {
         let (_reader, writer) = std::io::pipe().unwrap();
@@ -493,7 +372,7 @@ mod tests {
     fn a_vm_that_waits_for_a_worker_is_preparing_unless_it_cannot_be_admitted() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path()).unwrap();
-        let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
+        let plan: VmPlan = serde_json::from_str(include_str!("../../tests/plan.json")).unwrap();
         let plan = VmPlan { run: Run::Running, ..plan };
         let reported = |vm: &mut Vm| {
             vm.update_report(plan.vm, Some(&plan), None, &store);
@@ -524,7 +403,7 @@ mod tests {
     fn a_vm_whose_vmm_ends_before_its_guest_is_ready_is_still_starting() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path()).unwrap();
-        let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
+        let plan: VmPlan = serde_json::from_str(include_str!("../../tests/plan.json")).unwrap();
         let plan = VmPlan { run: Run::Running, ..plan };
         for (guest_ready, phase) in [(false, Phase::Starting), (true, Phase::Stopping)] {
             let process = Some(crate::record::UNSEEN_PROCESS);

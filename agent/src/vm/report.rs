@@ -1,0 +1,135 @@
+//! The part of the host's report that is about one VM. Does no I/O.
+
+use blixard_agent_api::{Phase, Run, Start, VmPlan, VmReport};
+use blixard_vmm_api::{ExitReason, QUEUED_REASON, VmId};
+
+use super::Vm;
+use crate::record::{Launch, Recorded};
+use crate::steps::SnapshotState;
+use crate::store::Store;
+
+impl Vm {
+    /// Its part of the newest report.
+    pub fn report(&self) -> Option<&VmReport> {
+        self.report.as_ref()
+    }
+
+    /// Its phase in the newest report.
+    pub fn reported_phase(&self) -> Option<Phase> {
+        self.report.as_ref().map(|report| report.phase)
+    }
+
+    /// Rebuilds its part of the report. `snapshot` is the state of the snapshot from which it continues, if
+    /// it is a fork. Returns whether the report has changed.
+    pub fn update_report(
+        &mut self,
+        vm: VmId,
+        plan: Option<&VmPlan>,
+        snapshot: Option<SnapshotState>,
+        store: &Store,
+    ) -> bool {
+        // It counts as suspended only once that is recorded: from then on a missing snapshot is noticed.
+        let is_recorded = self.recorded.as_ref().is_some_and(|recorded| recorded.suspended);
+        self.suspended = is_recorded && snapshot == Some(SnapshotState::Flushed);
+        let report = Some(self.make_report(vm, plan, store));
+        let changed = self.report != report;
+        self.report = report;
+        changed
+    }
+
+    fn make_report(&self, vm: VmId, plan: Option<&VmPlan>, store: &Store) -> VmReport {
+        let recorded = self.recorded.as_ref();
+        let start = recorded.map_or(Start(0), Recorded::begun_start);
+        let end = recorded.and_then(|k| k.end.as_ref());
+        let status = self.vmm.status();
+        let (phase, reason) = self.phase(plan, store);
+        VmReport {
+            vm,
+            epoch: recorded.map(|k| k.epoch).or(plan.map(|p| p.epoch)).unwrap_or_default(),
+            start,
+            phase,
+            reason,
+            guest_ready: end.map_or(status.is_some_and(|s| s.guest_ready), |end| end.guest_ready),
+            vmm_pid: self.vmm.running().map(|vmm| vmm.process.pid),
+            started_at_ms: recorded.and_then(|k| k.begun).map(|(_, at)| at),
+            ended_at_ms: end.map(|end| end.at_ms),
+            exit: end.and_then(|end| end.exit.clone()),
+            workload: end.map_or(status.and_then(|s| s.workload), |end| end.workload),
+            health: self.volatile.health.clone(),
+            boot: end.map(|end| end.boot).or(status.map(|s| s.times)).unwrap_or_default(),
+            steps: self.start.times.clone(),
+            memory_bytes: None,
+            refused: end.is_some_and(|end| end.refused),
+            interrupted: end.is_some_and(|end| end.interrupted),
+        }
+    }
+
+    fn phase(&self, plan: Option<&VmPlan>, store: &Store) -> (Phase, Option<String>) {
+        let why = self.failing.as_ref().map(|f| f.reason.clone());
+        let Some(plan) = plan else {
+            return (Phase::Stopping, Some(why.unwrap_or_else(|| "it is being removed".into())));
+        };
+        let Some(recorded) = &self.recorded else {
+            // Clients give up soon on a VM that is pending. One that waits behind other starts is not stuck.
+            let is_queued = self.busy && why.is_none() && plan.run == Run::Running;
+            return (if is_queued { Phase::Preparing } else { Phase::Pending }, why);
+        };
+        if plan.epoch < recorded.epoch {
+            return (
+                Phase::Pending,
+                Some(format!("placement {} is older than {}", plan.epoch.0, recorded.epoch.0)),
+            );
+        }
+        if plan.epoch > recorded.epoch {
+            return (
+                Phase::Stopping,
+                Some(why.unwrap_or_else(|| "its older placement is being removed".into())),
+            );
+        }
+        if let Some(vmm) = self.vmm.running() {
+            let of = recorded.launch.as_ref().map(|l| l.start);
+            if vmm.stop.is_some() || plan.run != Run::Running || of < Some(plan.start) {
+                return (Phase::Stopping, why);
+            }
+            let problem = self.volatile.problem.clone();
+            if vmm.frozen == Some(true) {
+                return (Phase::Paused, Some("it is frozen: the lease of its host has ended".into()));
+            }
+            return match &vmm.status {
+                Some(_) if self.volatile.paused => (Phase::Paused, problem),
+                Some(status) if status.guest_ready => (Phase::Running, problem.or(why)),
+                _ => (Phase::Starting, problem.or(why)),
+            };
+        }
+        let unrecorded = |l: &Launch| l.process.is_some() && recorded.ended_start() < Some(l.start);
+        if let Some(launch) = recorded.launch.as_ref().filter(|launch| unrecorded(launch)) {
+            // Clients assume that a stopping VM was ready. If this one was not, its start will fail, or it
+            // will boot because its template is damaged.
+            let is_starting = matches!(self.reported_phase(), Some(Phase::Preparing | Phase::Starting))
+                && !self.vmm.status().is_some_and(|status| status.guest_ready)
+                && (plan.run, plan.start) == (Run::Running, launch.start);
+            if is_starting {
+                return (Phase::Starting, why);
+            }
+            return (Phase::Stopping, Some("its VMM has ended".into()));
+        }
+        let over = recorded.ended_start() == Some(recorded.begun_start());
+        let new = plan.run == Run::Running && plan.start > recorded.begun_start();
+        if let Some(end) = recorded.end.as_ref().filter(|_| over && !new) {
+            if end.interrupted && self.ends_by.is_some() {
+                return (Phase::Stopping, Some("its host shuts down".into()));
+            }
+            let phase = if end.fault.is_some() { Phase::Failed } else { Phase::Stopped };
+            return (phase, end.fault.clone().or(end.exit.as_ref().map(ExitReason::to_string)));
+        }
+        if plan.fork.is_some() && plan.start == Start(0) {
+            return (if self.suspended { Phase::Suspended } else { Phase::Preparing }, why);
+        }
+        if plan.run != Run::Running || plan.start == Start(0) {
+            return (Phase::Stopped, why);
+        }
+        let waits = (!store.has_content_of(plan)).then(|| "it waits for its image or kernel".to_owned());
+        let queued = self.start.queued_since_us.map(|_| QUEUED_REASON.to_owned());
+        (Phase::Preparing, queued.or(why).or(waits).or_else(|| self.start.volume_wait.clone()))
+    }
+}
