@@ -3,7 +3,7 @@
 
 use std::io::Read;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use blixard_vmm_api::config::MacAddr;
@@ -73,10 +73,37 @@ fn entries(directory: &Path, file: &str) -> Vec<(String, String)> {
     found
 }
 
-/// The device node of the disk with this serial number; `sys` is where sysfs is mounted.
-pub fn disk(sys: &Path, serial: &str) -> Option<PathBuf> {
-    let found = entries(&sys.join("block"), "serial").into_iter().find(|(_, s)| s == serial)?;
-    Some(Path::new("/dev").join(found.0))
+/// Finds disks by their serial numbers. It remembers them, because reading one is a request to the host.
+pub struct Disks<'a> {
+    sys: &'a Path,
+    announcements: &'a Announcements,
+    /// Name and serial number of each disk that has one.
+    known: Vec<(String, String)>,
+}
+
+impl<'a> Disks<'a> {
+    /// Knows no disk yet; `sys` is where sysfs is mounted.
+    pub fn new(sys: &'a Path, announcements: &'a Announcements) -> Self {
+        Self { sys, announcements, known: vec![] }
+    }
+
+    /// The device node of the disk with this serial number; `None` if it has not appeared after `limit`.
+    pub fn find(&mut self, serial: &str, limit: Duration) -> Option<String> {
+        let node = |known: &[(String, String)]| {
+            known.iter().find(|(_, other)| other == serial).map(|(name, _)| format!("/dev/{name}"))
+        };
+        node(&self.known).or_else(|| {
+            self.announcements.wait_for(limit, || {
+                self.known = entries(&self.sys.join("block"), "serial");
+                node(&self.known)
+            })
+        })
+    }
+
+    /// The serial numbers that the last search has seen, for an error message.
+    pub fn serials(&self) -> Vec<String> {
+        self.known.iter().map(|(_, serial)| serial.clone()).collect()
+    }
 }
 
 /// Whether a disk supports discard, so that the host gets the space of deleted files back.
@@ -94,11 +121,6 @@ pub fn size(sys: &Path, disk: &Path) -> Option<u64> {
 /// Whether a disk has this size in bytes.
 pub fn any_has_size(sys: &Path, bytes: u64) -> bool {
     entries(&sys.join("block"), "size").iter().any(|(_, sectors)| sectors.parse() == Ok(bytes / 512))
-}
-
-/// Serial numbers of all disks that have one, for an error message.
-pub fn serials(sys: &Path) -> Vec<String> {
-    entries(&sys.join("block"), "serial").into_iter().map(|(_, serial)| serial).collect()
 }
 
 /// The interface index of the nic with this hardware address.
@@ -126,9 +148,13 @@ mod tests {
         write("class/net/lo/address", "00:00:00:00:00:00\n");
         write("class/net/eth0/address", "52:54:00:12:34:56\n");
         write("class/net/eth0/ifindex", "2\n");
-        assert_eq!(disk(sys.path(), "root"), Some("/dev/vdb".into()));
-        assert_eq!(disk(sys.path(), "other"), None);
-        assert_eq!(serials(sys.path()), ["volume", "root"]);
+        let announcements = Announcements::listen().unwrap();
+        let mut disks = Disks::new(sys.path(), &announcements);
+        assert_eq!(disks.find("root", Duration::ZERO), Some("/dev/vdb".into()));
+        assert_eq!(disks.find("late", Duration::ZERO), None);
+        assert_eq!(disks.serials(), ["volume", "root"]);
+        write("block/vdc/serial", "late");
+        assert_eq!(disks.find("late", Duration::ZERO), Some("/dev/vdc".into()));
         write("block/vda/size", "131072\n");
         let sizes = ["/dev/vda", "/dev/vdb"].map(|disk| size(sys.path(), Path::new(disk)));
         assert_eq!(sizes, [Some(64 << 20), None]);

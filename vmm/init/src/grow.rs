@@ -26,9 +26,15 @@ pub struct Growing {
 }
 
 impl Growing {
-    /// The file system with this top folder on this disk, a device node.
-    pub fn new(top: File, disk: PathBuf) -> Self {
-        Self { top, disk, tried: Cell::new(0) }
+    /// The file system with this top folder on this disk, a device node. It does not have to grow while the
+    /// disk has `tried` bytes.
+    pub fn new(top: File, disk: PathBuf, tried: u64) -> Self {
+        Self { top, disk, tried: Cell::new(tried) }
+    }
+
+    /// Size of the disk in bytes when the file system was last made to fill it.
+    pub fn tried(&self) -> u64 {
+        self.tried.get()
     }
 
     fn fill_disk(&self, bytes: u64) -> io::Result<()> {

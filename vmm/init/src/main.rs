@@ -70,7 +70,7 @@ use nix::sys::signal::{SigSet, Signal};
 use children::Children;
 use clock::Clock;
 use command::NotStarted;
-use devices::Announcements;
+use devices::{Announcements, Disks};
 use exec::Executor;
 use health::Checks;
 use identity::CurrentIdentity;
@@ -189,12 +189,16 @@ fn copy_files() -> ExitCode {
 fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     let children = Children::start().map_err(Problem::Thread)?;
     guest.children = Some(Arc::clone(&children));
-    root::mount_first()?;
+    // Whatever is the same for all VMs comes first, so that a template does it for them.
+    root::mount_kernel(|minor| console::line(&console::chain(minor)))?;
     // If the kernel refuses it, the lower limit stays.
     let _lower = setrlimit(Resource::RLIMIT_NOFILE, OPEN_FILES, OPEN_FILES);
     let (send, events) = mpsc::channel();
     signals.pass_on(send.clone()).map_err(Problem::Thread)?;
     load_modules(guest, &send)?;
+    for failed in settings::make(Path::new("/proc")) {
+        console::line(&failed);
+    }
     let announcements = Announcements::listen().map_err(Problem::Announcements)?;
     let is_template = !Path::new(CONFIG_PATH).exists() && cmdline::has(TEMPLATE_WORD);
     let mut config = match guest.link.as_ref().filter(|_| is_template) {
@@ -203,19 +207,17 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     };
     let user_data = cloud_init::UserData::take(&mut config);
 
+    let mut disks = Disks::new(Path::new("/sys"), &announcements);
     if let Some(root) = &config.root {
         let folders = config.workload.as_ref().map_or(&[][..], |workload| &workload.volumes);
-        guest.volume = root::enter(root, folders, &announcements)?;
+        guest.volume = root::enter(root, folders, &mut disks)?;
     }
-    root::mount_rest(|minor| console::line(&console::chain(minor)))?;
+    root::make_folders()?;
     if !config.mounts.is_empty() {
-        guest.mounted = mounts::mount_all(&config.mounts, &announcements)?;
+        guest.mounted = mounts::mount_all(&config.mounts, &mut disks)?;
         if let Some(link) = &guest.link {
             link.report(LinkRecord::Mounted);
         }
-    }
-    for failed in settings::make(Path::new("/proc")) {
-        console::line(&failed);
     }
     if let Err(error) = nix::unistd::sethostname(&config.hostname) {
         console::line(&format!("cannot set the host name: {error}"));

@@ -16,7 +16,7 @@ use nix::mount::{MsFlags, mount};
 
 use crate::console;
 use crate::copy::copy_content;
-use crate::devices::Announcements;
+use crate::devices::Disks;
 use crate::root::{self, RootError, Volume};
 
 /// The file that marks incomplete content.
@@ -51,12 +51,12 @@ pub enum MountError {
 ///
 /// # Errors
 /// A volume cannot be mounted. Without its data, a database would create an empty one.
-pub fn mount_all(mounts: &[MountConfig], announcements: &Announcements) -> Result<Vec<Volume>, MountError> {
+pub fn mount_all(mounts: &[MountConfig], disks: &mut Disks) -> Result<Vec<Volume>, MountError> {
     let mut mounts: Vec<&MountConfig> = mounts.iter().collect();
     mounts.sort_by_key(|mount| mount.path.as_str());
     let mut written = vec![];
     for mount in mounts {
-        let disk = root::find_disk(&mount.disk, announcements);
+        let disk = root::find_disk(&mount.disk, disks);
         let disk =
             disk.map_err(|error| MountError::Disk { path: mount.path.clone(), source: error.into() })?;
         written.extend(mount_one(mount, Path::new(&disk))?);

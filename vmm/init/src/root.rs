@@ -10,13 +10,15 @@ use std::time::Duration;
 use blixard_vmm_api::guest::RootConfig;
 use nix::mount::{MsFlags, mount};
 
-use crate::devices::{self, Announcements};
+use crate::devices::{self, Disks};
 use crate::grow::Growing;
 use crate::{console, modprobe, volumes};
 
 const IMAGE: &str = "/mnt/image";
 const VOLUME: &str = "/mnt/volume";
 const ROOT: &str = "/mnt/root";
+/// The outermost mounts of [`mount_kernel`].
+const KERNEL_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// How long a disk may take to appear. Usually it is there when its module has been loaded. The limit is for
 /// slow hosts.
 pub const DISK_LIMIT: Duration = Duration::from_secs(30);
@@ -68,14 +70,17 @@ pub enum RootError {
 pub struct Volume {
     top: File,
     disk: PathBuf,
+    /// Size of the disk in bytes when it was mounted; 0 if that is unknown.
+    bytes: u64,
 }
 
 impl Volume {
     /// The file system with this top folder on this disk. It grows to the size of the disk.
     pub fn new(top: File, disk: &Path) -> Self {
-        let volume = Self { top, disk: disk.into() };
+        let mut volume = Self { top, disk: disk.into(), bytes: 0 };
         if let Ok(growing) = volume.growing() {
             growing.grow();
+            volume.bytes = growing.tried();
         }
         volume
     }
@@ -85,7 +90,7 @@ impl Volume {
     /// # Errors
     /// There are too many open files.
     pub fn growing(&self) -> io::Result<Growing> {
-        Ok(Growing::new(self.top.try_clone()?, self.disk.clone()))
+        Ok(Growing::new(self.top.try_clone()?, self.disk.clone(), self.bytes))
     }
 
     /// Its top folder.
@@ -124,6 +129,11 @@ fn directory(path: &Path, mode: u32) -> Result<(), RootError> {
     made.map_err(|source| RootError::Directory { path: path.into(), source })
 }
 
+fn open_folder(path: &str) -> Result<File, RootError> {
+    let opened = File::options().read(true).custom_flags(libc::O_DIRECTORY).open(path);
+    opened.map_err(|source| RootError::Directory { path: path.into(), source })
+}
+
 fn mount_on(what: &str, kind: &str, target: &str, flags: MsFlags, options: &str) -> Result<(), RootError> {
     directory(Path::new(target), 0o755)?;
     mount(Some(what), target, Some(kind), flags, Some(options)).map_err(|source| RootError::Mount {
@@ -134,25 +144,15 @@ fn mount_on(what: &str, kind: &str, target: &str, flags: MsFlags, options: &str)
     })
 }
 
-/// Mounts what init itself needs: `/dev`, `/proc`, `/sys`.
+/// Mounts the kernel's file systems: `/dev`, `/proc`, `/sys`, and those below them that programs expect.
 ///
 /// # Errors
-/// The kernel lacks one of them.
-pub fn mount_first() -> Result<(), RootError> {
-    let plain = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
-    mount_on("dev", "devtmpfs", "/dev", MsFlags::MS_NOSUID, "mode=0755")?;
-    mount_on("proc", "proc", "/proc", plain | MsFlags::MS_NODEV, "")?;
-    mount_on("sysfs", "sysfs", "/sys", plain | MsFlags::MS_NODEV, "")
-}
-
-/// Mounts the other file systems that programs expect. `/run` and `/tmp` stay as the image has them: images
-/// keep files there that their programs need.
-///
-/// # Errors
-/// A directory cannot be created or `/dev/pts` cannot be mounted. A kernel without control groups is only
-/// reported through `minor`.
-pub fn mount_rest(minor: impl Fn(&RootError)) -> Result<(), RootError> {
+/// The kernel lacks one of them. A kernel without control groups is only reported through `minor`.
+pub fn mount_kernel(minor: impl Fn(&RootError)) -> Result<(), RootError> {
     let safe = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
+    mount_on("dev", "devtmpfs", "/dev", MsFlags::MS_NOSUID, "mode=0755")?;
+    mount_on("proc", "proc", "/proc", safe | MsFlags::MS_NODEV, "")?;
+    mount_on("sysfs", "sysfs", "/sys", safe | MsFlags::MS_NODEV, "")?;
     mount_on("devpts", "devpts", "/dev/pts", safe, "mode=0620,gid=5,ptmxmode=0666")?;
     mount_on("shm", "tmpfs", "/dev/shm", MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "mode=1777")?;
     let groups = mount_on("cgroup2", "cgroup2", "/sys/fs/cgroup", safe | MsFlags::MS_NODEV, "nsdelegate");
@@ -168,6 +168,15 @@ pub fn mount_rest(minor: impl Fn(&RootError)) -> Result<(), RootError> {
         // The kernel may have created these links already, with the same targets.
         let _exists = symlink(target, Path::new("/dev").join(name));
     }
+    Ok(())
+}
+
+/// Creates `/run` and `/tmp` if the root lacks them. Nothing is mounted there: images keep files in them that
+/// their programs need.
+///
+/// # Errors
+/// A directory cannot be created.
+pub fn make_folders() -> Result<(), RootError> {
     directory(Path::new("/run"), 0o755)?;
     if !Path::new("/tmp").exists() {
         directory(Path::new("/tmp"), 0o777)?;
@@ -186,9 +195,9 @@ pub fn mount_rest(minor: impl Fn(&RootError)) -> Result<(), RootError> {
 pub fn enter(
     config: &RootConfig,
     folders: &[String],
-    announcements: &Announcements,
+    disks: &mut Disks,
 ) -> Result<Option<Volume>, RootError> {
-    let find = |serial: &str| find_disk(serial, announcements);
+    let mut find = |serial: &str| find_disk(serial, disks);
     // A journal cannot be replayed on a shared read-only disk.
     let options = if config.image_fs == "ext4" { "noload" } else { "" };
     mount_on(&find(&config.image_disk)?, &config.image_fs, IMAGE, MsFlags::MS_RDONLY, options)?;
@@ -197,25 +206,26 @@ pub fn enter(
         Some(disk) => mount_on(disk, "ext4", VOLUME, MsFlags::empty(), options_for(Path::new(disk)))?,
         None => mount_on("volume", "tmpfs", VOLUME, MsFlags::empty(), "mode=0755")?,
     }
-    let opened = File::options().read(true).custom_flags(libc::O_DIRECTORY).open(VOLUME);
-    let volume = opened.map_err(|source| RootError::Directory { path: VOLUME.into(), source })?;
+    let volume = open_folder(VOLUME)?;
     let (upper, work) = (format!("{VOLUME}/upper"), format!("{VOLUME}/work"));
     directory(Path::new(&upper), 0o755)?;
     directory(Path::new(&work), 0o755)?;
     let layers = format!("lowerdir={IMAGE},upperdir={upper},workdir={work}");
     mount_on("root", "overlay", ROOT, MsFlags::empty(), &layers)?;
-    for name in ["dev", "proc", "sys"] {
-        directory(&Path::new(ROOT).join(name), 0o755)?;
-    }
+    let [dev, proc, sys] = KERNEL_MOUNTS.map(open_folder);
+    let kernel_mounts = [dev?, proc?, sys?];
     switch().map_err(RootError::Switch)?;
-    // Mount these again rather than move the old mounts: a link in the image, such as `/dev -> elsewhere`,
-    // cannot lead out of it now.
-    mount_first()?;
+    // Move these only after the switch: a link in the image, such as `/dev -> elsewhere`, cannot lead out of
+    // it now.
+    for (top, target) in kernel_mounts.iter().zip(KERNEL_MOUNTS) {
+        directory(Path::new(target), 0o755)?;
+        move_mount(top, target).map_err(RootError::Switch)?;
+    }
     for failed in volumes::mount_all(&volume, folders)? {
         console::line(&failed);
     }
     if let Some(serial) = &config.modules_disk
-        && let Err(error) = add_modules(serial, announcements)
+        && let Err(error) = add_modules(serial, disks)
     {
         console::line(&console::chain(&error));
     }
@@ -226,21 +236,18 @@ pub fn enter(
 ///
 /// # Errors
 /// There is none.
-pub fn find_disk(serial: &str, announcements: &Announcements) -> Result<String, RootError> {
-    let sys = Path::new("/sys");
-    let found = announcements.wait_for(DISK_LIMIT, || devices::disk(sys, serial));
-    found
-        .and_then(|path| path.into_os_string().into_string().ok())
-        .ok_or_else(|| RootError::NoDisk { serial: serial.into(), found: devices::serials(sys) })
+pub fn find_disk(serial: &str, disks: &mut Disks) -> Result<String, RootError> {
+    let found = disks.find(serial, DISK_LIMIT);
+    found.ok_or_else(|| RootError::NoDisk { serial: serial.into(), found: disks.serials() })
 }
 
 /// Mounts all modules of the kernel where programs expect them, unless the image has them there, and lets
 /// the kernel ask for them.
-fn add_modules(serial: &str, announcements: &Announcements) -> Result<(), RootError> {
+fn add_modules(serial: &str, disks: &mut Disks) -> Result<(), RootError> {
     let folder = modprobe::folder().map_err(RootError::Modules)?;
     if !std::fs::read_dir(&folder).is_ok_and(|mut files| files.next().is_some()) {
         let safe = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-        let (disk, folder) = (find_disk(serial, announcements)?, folder.to_string_lossy());
+        let (disk, folder) = (find_disk(serial, disks)?, folder.to_string_lossy());
         // The node has made it as ext4 for a kernel without EROFS.
         if mount_on(&disk, "erofs", &folder, safe, "").is_err() {
             mount_on(&disk, "ext4", &folder, safe, "noload")?;
@@ -260,6 +267,13 @@ fn switch() -> nix::Result<()> {
     mount(Some("."), "/", None::<&str>, MsFlags::MS_MOVE, None::<&str>)?;
     nix::unistd::chroot(".")?;
     nix::unistd::chdir("/")
+}
+
+/// Moves the mount with this top folder, and all mounts below it. The folder may lie outside of the root.
+fn move_mount(top: &File, target: &str) -> nix::Result<()> {
+    nix::unistd::fchdir(top)?;
+    let moved = mount(Some("."), target, None::<&str>, MsFlags::MS_MOVE, None::<&str>);
+    nix::unistd::chdir("/").and(moved)
 }
 
 /// Deletes all files of the file system `device` below `path`, because the initramfs uses memory. Leaves

@@ -94,11 +94,15 @@ pub fn mount_all(disk: &File, declared: &[String]) -> Result<Vec<String>, Volume
 /// program is there or can be installed, so users of other images see no new folder.
 fn of_engines(root: &Path) -> impl Iterator<Item = &'static str> {
     let below = move |path: &str| root.join(path.trim_start_matches('/'));
-    let has =
-        move |program: &&str| PATH_DEFAULT.split(':').any(|folder| below(folder).join(program).exists());
+    // Each start waits for these lookups, so folders that are missing or links to others are left out.
+    let folders: BTreeSet<PathBuf> =
+        PATH_DEFAULT.split(':').filter_map(|folder| below(folder).canonicalize().ok()).collect();
+    let has_any = move |programs: &[&str]| {
+        programs.iter().any(|program| folders.iter().any(|folder| folder.join(program).exists()))
+    };
+    let has_installer = has_any(&INSTALLERS);
     let is_used = move |path: &str, programs: &[&str]| {
-        let comes_later = INSTALLED_LATER.contains(&path) && INSTALLERS.iter().any(has);
-        comes_later || below(path).is_dir() || programs.iter().any(has)
+        (has_installer && INSTALLED_LATER.contains(&path)) || below(path).is_dir() || has_any(programs)
     };
     ENGINES.iter().filter(move |(path, programs)| is_used(path, programs)).map(|(path, _)| *path)
 }
