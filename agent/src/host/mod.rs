@@ -19,7 +19,7 @@ use crate::ledger::{Ledger, LedgerError, Position};
 use crate::record::{Record, Recorded};
 use crate::store::Store;
 use crate::system;
-use crate::vm::Vm;
+use crate::vm::{Change, Vm};
 use crate::vmm_watch::Watch;
 use crate::volume::{self, Space, VolumeDriver};
 
@@ -39,6 +39,9 @@ use templates::{TemplateLimits, Templates};
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// Time after which the processors are counted again. A host can get more while it runs.
 const CPUS_PAUSE: Duration = Duration::from_secs(30);
+/// How long the progress of a start may wait for a change that has to be reported anyway. The node handles
+/// each report while the VM starts, and on a busy host that delays the start.
+const PROGRESS_PAUSE: Duration = Duration::from_secs(1);
 /// Default number of concurrent starts per processor. One can run while the other waits for the disk.
 const STARTS_PER_CPU: u32 = 2;
 
@@ -199,11 +202,16 @@ impl Host {
         if let Some(at) = entry.update_volatile(Instant::now()) {
             core.timers.insert((at, vm));
         }
-        if entry.update_report(vm, planned.as_deref(), snapshot, &self.store) {
-            core.revision += 1;
-            tracing::trace!(%vm, instance, revision = core.revision, "report");
-            self.report_changed.notify_all();
+        match entry.update_report(vm, planned.as_deref(), snapshot, &self.store) {
+            Change::None => return,
+            Change::Progress if core.progress_due().is_some() => return,
+            Change::Progress => core.progress = Some((core.revision, Instant::now() + PROGRESS_PAUSE)),
+            Change::Urgent => {
+                core.revision += 1;
+                tracing::trace!(%vm, instance, revision = core.revision, "report");
+            }
         }
+        self.report_changed.notify_all();
     }
 
     /// Forgets a VM that is neither planned nor recorded and has no work left.
@@ -292,11 +300,15 @@ impl Host {
     /// `deadline`.
     pub fn report_after(&self, instance: u64, revision: u64, deadline: Instant) -> HostReport {
         let mut core = self.core();
-        while core.instance == instance && core.revision <= revision {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+        loop {
+            let now = Instant::now();
+            if core.progress_due().is_some_and(|due| due <= now) {
+                core.revision += 1;
+            }
+            if core.instance != instance || core.revision > revision || deadline <= now {
                 break;
             }
+            let left = core.progress_due().map_or(deadline, |due| due.min(deadline)).duration_since(now);
             core = ignore_poison(self.report_changed.wait_timeout(core, left)).0;
         }
         let mut report = self.report(&core);

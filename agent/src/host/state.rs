@@ -62,6 +62,8 @@ pub struct Core {
     pub problems: BTreeMap<&'static str, String>,
     pub(super) instance: u64,
     pub(super) revision: u64,
+    /// The revision after which a start has made progress, and when that has to be reported.
+    pub(super) progress: Option<(u64, Instant)>,
 }
 
 /// What to do next for a VM.
@@ -91,6 +93,11 @@ impl Core {
     /// Marks the report as changed.
     pub fn count_change(&mut self) {
         self.revision += 1;
+    }
+
+    /// When the progress of a start has to be reported; `None` if the newest revision contains all of it.
+    pub(super) fn progress_due(&self) -> Option<Instant> {
+        self.progress.filter(|(revision, _)| *revision == self.revision).map(|(_, due)| due)
     }
 
     /// The slots below `count` that are not in use, in ascending order.

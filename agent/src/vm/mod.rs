@@ -18,6 +18,8 @@ use crate::steps::{Observed, StopProgress};
 use crate::system::monotonic_us;
 use crate::vmm_watch::{Link, VmmProcess};
 
+pub use report::Change;
+
 /// Time for a guest to stop when a newer start replaces it, in milliseconds.
 const REPLACE_GRACE_MS: u64 = 10_000;
 /// Maximum time for a guest to stop, in milliseconds (one day).

@@ -8,6 +8,31 @@ use crate::record::{Launch, Recorded};
 use crate::steps::SnapshotState;
 use crate::store::Store;
 
+/// How the report about a VM has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    /// It is the same.
+    None,
+    /// A start has advanced within its phase. No client waits for that.
+    Progress,
+    /// Anything else.
+    Urgent,
+}
+
+impl Change {
+    fn between(before: &VmReport, now: &VmReport) -> Self {
+        if before == now {
+            return Self::None;
+        }
+        let mut advanced = VmReport { steps: now.steps.clone(), boot: now.boot, ..before.clone() };
+        if now.phase == Phase::Preparing {
+            (advanced.start, advanced.started_at_ms) = (now.start, now.started_at_ms);
+        }
+        let is_starting = matches!(now.phase, Phase::Preparing | Phase::Starting);
+        if is_starting && advanced == *now { Self::Progress } else { Self::Urgent }
+    }
+}
+
 impl Vm {
     /// Its part of the newest report.
     pub fn report(&self) -> Option<&VmReport> {
@@ -20,21 +45,21 @@ impl Vm {
     }
 
     /// Rebuilds its part of the report. `snapshot` is the state of the snapshot from which it continues, if
-    /// it is a fork. Returns whether the report has changed.
+    /// it is a fork.
     pub fn update_report(
         &mut self,
         vm: VmId,
         plan: Option<&VmPlan>,
         snapshot: Option<SnapshotState>,
         store: &Store,
-    ) -> bool {
+    ) -> Change {
         // It counts as suspended only once that is recorded: from then on a missing snapshot is noticed.
         let is_recorded = self.recorded.as_ref().is_some_and(|recorded| recorded.suspended);
         self.suspended = is_recorded && snapshot == Some(SnapshotState::Flushed);
-        let report = Some(self.make_report(vm, plan, store));
-        let changed = self.report != report;
-        self.report = report;
-        changed
+        let report = self.make_report(vm, plan, store);
+        let change = self.report.as_ref().map_or(Change::Urgent, |before| Change::between(before, &report));
+        self.report = Some(report);
+        change
     }
 
     fn make_report(&self, vm: VmId, plan: Option<&VmPlan>, store: &Store) -> VmReport {

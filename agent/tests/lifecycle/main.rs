@@ -26,6 +26,7 @@ mod orphans;
 mod projects;
 mod release;
 mod replies;
+mod reports;
 mod shutdown;
 mod start_queue;
 mod templates;
