@@ -73,7 +73,7 @@ fn entries(directory: &Path, file: &str) -> Vec<(String, String)> {
     found
 }
 
-/// Finds disks by their serial numbers. It remembers them, because reading one is a request to the host.
+/// Finds disks by their serial numbers. It caches them, because reading one is a virtio request.
 pub struct Disks<'a> {
     sys: &'a Path,
     announcements: &'a Announcements,
@@ -82,7 +82,7 @@ pub struct Disks<'a> {
 }
 
 impl<'a> Disks<'a> {
-    /// Knows no disk yet; `sys` is where sysfs is mounted.
+    /// Begins with an empty cache; `sys` is where sysfs is mounted.
     pub fn new(sys: &'a Path, announcements: &'a Announcements) -> Self {
         Self { sys, announcements, known: vec![] }
     }

@@ -21,20 +21,14 @@ const WAIT: Duration = Duration::from_secs(24 * 3600);
 pub struct Growing {
     top: File,
     disk: PathBuf,
-    /// Size of the disk in bytes when this was last tried.
-    tried: Cell<u64>,
+    /// Size of the disk at the last attempt to resize the file system; 0 if there was none.
+    checked_bytes: Cell<u64>,
 }
 
 impl Growing {
-    /// The file system with this top folder on this disk, a device node. It does not have to grow while the
-    /// disk has `tried` bytes.
-    pub fn new(top: File, disk: PathBuf, tried: u64) -> Self {
-        Self { top, disk, tried: Cell::new(tried) }
-    }
-
-    /// Size of the disk in bytes when the file system was last made to fill it.
-    pub fn tried(&self) -> u64 {
-        self.tried.get()
+    /// The file system with this top folder on this disk, a device node.
+    pub fn new(top: File, disk: PathBuf, checked_bytes: u64) -> Self {
+        Self { top, disk, checked_bytes: Cell::new(checked_bytes) }
     }
 
     fn fill_disk(&self, bytes: u64) -> io::Result<()> {
@@ -46,15 +40,17 @@ impl Growing {
     }
 
     /// Lets the file system use the whole disk, if the disk has grown. A failure is only reported: the file
-    /// system works with its old size.
-    pub fn grow(&self) {
-        let Some(bytes) = devices::size(Path::new("/sys"), &self.disk) else { return };
-        if self.tried.replace(bytes) == bytes {
-            return;
+    /// system works with its old size. Returns the size of the disk if this call has succeeded.
+    pub fn grow(&self) -> Option<u64> {
+        let bytes = devices::size(Path::new("/sys"), &self.disk)?;
+        if self.checked_bytes.replace(bytes) == bytes {
+            return None;
         }
         if let Err(error) = self.fill_disk(bytes) {
             console::line(&format!("cannot enlarge the file system on {}: {error}", self.disk.display()));
+            return None;
         }
+        Some(bytes)
     }
 }
 
@@ -78,7 +74,9 @@ pub fn follow(disks: Vec<Growing>, announcements: Announcements) -> io::Result<(
         loop {
             // The kernel announces a new size like a new device.
             let _none = announcements.wait_for(WAIT, || {
-                disks.iter().for_each(Growing::grow);
+                for disk in &disks {
+                    disk.grow();
+                }
                 None::<()>
             });
         }

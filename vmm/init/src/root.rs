@@ -63,6 +63,9 @@ pub enum RootError {
     /// The kernel refuses to switch to the new root.
     #[error("cannot switch to the new root")]
     Switch(#[source] nix::Error),
+    /// The kernel refuses to move one of its file systems.
+    #[error("cannot move {0} into the new root")]
+    Move(&'static str, #[source] nix::Error),
 }
 
 /// A disk that the guest writes to, mounted. It is made read-only again before power-off.
@@ -70,18 +73,15 @@ pub enum RootError {
 pub struct Volume {
     top: File,
     disk: PathBuf,
-    /// Size of the disk in bytes when it was mounted; 0 if that is unknown.
-    bytes: u64,
+    /// Size of the disk when it was mounted; 0 if the file system could not be made to fill it.
+    checked_bytes: u64,
 }
 
 impl Volume {
     /// The file system with this top folder on this disk. It grows to the size of the disk.
     pub fn new(top: File, disk: &Path) -> Self {
-        let mut volume = Self { top, disk: disk.into(), bytes: 0 };
-        if let Ok(growing) = volume.growing() {
-            growing.grow();
-            volume.bytes = growing.tried();
-        }
+        let mut volume = Self { top, disk: disk.into(), checked_bytes: 0 };
+        volume.checked_bytes = volume.growing().ok().and_then(|growing| growing.grow()).unwrap_or(0);
         volume
     }
 
@@ -90,7 +90,7 @@ impl Volume {
     /// # Errors
     /// There are too many open files.
     pub fn growing(&self) -> io::Result<Growing> {
-        Ok(Growing::new(self.top.try_clone()?, self.disk.clone(), self.bytes))
+        Ok(Growing::new(self.top.try_clone()?, self.disk.clone(), self.checked_bytes))
     }
 
     /// Its top folder.
@@ -215,11 +215,10 @@ pub fn enter(
     let [dev, proc, sys] = KERNEL_MOUNTS.map(open_folder);
     let kernel_mounts = [dev?, proc?, sys?];
     switch().map_err(RootError::Switch)?;
-    // Move these only after the switch: a link in the image, such as `/dev -> elsewhere`, cannot lead out of
-    // it now.
+    // Move them after the switch, so that a link in the image (`/dev -> elsewhere`) resolves inside it.
     for (top, target) in kernel_mounts.iter().zip(KERNEL_MOUNTS) {
         directory(Path::new(target), 0o755)?;
-        move_mount(top, target).map_err(RootError::Switch)?;
+        move_mount(top, target).map_err(|errno| RootError::Move(target, errno))?;
     }
     for failed in volumes::mount_all(&volume, folders)? {
         console::line(&failed);

@@ -94,7 +94,7 @@ pub fn mount_all(disk: &File, declared: &[String]) -> Result<Vec<String>, Volume
 /// program is there or can be installed, so users of other images see no new folder.
 fn of_engines(root: &Path) -> impl Iterator<Item = &'static str> {
     let below = move |path: &str| root.join(path.trim_start_matches('/'));
-    // Each start waits for these lookups, so folders that are missing or links to others are left out.
+    // These lookups delay every start, so skip missing folders and search each real folder once.
     let folders: BTreeSet<PathBuf> =
         PATH_DEFAULT.split(':').filter_map(|folder| below(folder).canonicalize().ok()).collect();
     let has_any = move |programs: &[&str]| {
