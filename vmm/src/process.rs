@@ -159,8 +159,9 @@ pub fn run(
     extras: Option<&Extras>,
     log_only: bool,
 ) -> End {
-    if config.guest.is_none() && has_word(&config.cmdline, TEMPLATE_WORD) {
-        // It is no VM, and must not be counted as one in lists of processes.
+    if (config.guest.is_none() || config.is_warm()) && has_word(&config.cmdline, TEMPLATE_WORD) {
+        // A template and its trial start are not VMs, and must not be counted as such in lists of processes.
+        // A user's VM with this word has a guest configuration and never starts warm.
         rename(c"blixard-warmup");
     }
     let record = config.exit_record.as_ref().and_then(|name| given.take(name).ok()).map(File::from);

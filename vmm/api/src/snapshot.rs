@@ -8,6 +8,8 @@ use crate::config::{ConfigError, DescriptorName, check};
 pub const BASES_MAX: usize = 8;
 /// Maximum number of descriptors that one control message carries.
 pub const DESCRIPTORS_MAX: usize = 8;
+/// Largest file with a working set, in bytes.
+pub const WORKING_SET_BYTES_MAX: usize = 1 << 20;
 
 /// The files of a snapshot. State and memory belong to the same moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +48,8 @@ pub struct RestoreConfig {
     /// `/dev/userfaultfd`; without it the system call is used, which needs privileges on most hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub userfaultfd: Option<DescriptorName>,
-    /// A recorded working set. Its pages are loaded before the guest resumes.
+    /// A recorded working set. Its pages are loaded before the guest resumes. For a template they are also
+    /// copied, because its guest will write them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_set: Option<DescriptorName>,
     /// Let the guest's kvmclock include the time since the snapshot. Otherwise it continues from where it
@@ -57,7 +60,8 @@ pub struct RestoreConfig {
     #[serde(default)]
     pub paused: bool,
     /// The snapshot is a [template](crate::template). Its guest gets the command line and the guest
-    /// configuration of this VM. Devices are matched by their order instead of their ids.
+    /// configuration of this VM. Devices are matched by their order instead of their ids. With
+    /// [`MemoryConfig::track_writes`], the VM records its working set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub template: bool,
 }
@@ -104,7 +108,7 @@ pub struct MemoryConfig {
     #[serde(default)]
     pub merge: bool,
     /// Track which pages are written from the first snapshot on, so that later ones may be diffs. Costs one
-    /// fault per written page between two snapshots.
+    /// fault per written page between two snapshots. When a template is restored, tracking begins at once.
     #[serde(default)]
     pub track_writes: bool,
     /// Let KVM record written pages in one ring per vCPU instead of a bitmap of all memory. That is cheaper

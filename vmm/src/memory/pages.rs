@@ -7,6 +7,21 @@ pub const EXTENTS_MAX: usize = 1 << 16;
 /// Consecutive pages: the first, and how many.
 pub type Extent = (u32, u32);
 
+/// The pages of `extents` that are also in `others`. The latter must be in ascending order and must not
+/// overlap each other.
+pub fn overlap(extents: &[Extent], others: &[Extent]) -> Vec<Extent> {
+    let end = |(first, count): Extent| first.saturating_add(count);
+    let parts = |extent: Extent| {
+        let before = others.partition_point(|other| end(*other) <= extent.0);
+        let touched = others.iter().skip(before).take_while(move |other| other.0 < end(extent));
+        touched.map(move |other| {
+            let first = extent.0.max(other.0);
+            (first, end(extent).min(end(*other)) - first)
+        })
+    };
+    extents.iter().copied().flat_map(parts).collect()
+}
+
 /// A set of pages, a bit each.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pages(Vec<u64>);
@@ -70,6 +85,12 @@ impl Pages {
 
     fn remove(&mut self, extents: &[Extent]) {
         extents.iter().for_each(|extent| self.words(*extent, |word, bits| *word &= !bits));
+    }
+
+    /// Removes each aligned block of 2 MiB whose pages are all in the set.
+    pub fn remove_whole_blocks(&mut self) {
+        let whole = self.0.chunks_exact_mut(8).filter(|block| block.iter().all(|word| *word == u64::MAX));
+        whole.for_each(|block| block.fill(0));
     }
 
     /// Whether a page is in the set.
@@ -164,6 +185,24 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn pages_next_to_a_whole_block_stay_when_it_is_removed() {
+        let mut pages = Pages::new(2048);
+        pages.add((500, 1035));
+        pages.remove_whole_blocks();
+        assert_eq!(pages.extents(), [(500, 12), (1024, 511)]);
+    }
+
+    #[test]
+    fn the_overlap_has_only_the_pages_that_both_lists_have() {
+        let others = [(10, 10), (30, 5)];
+        assert_eq!(overlap(&[(0, 10), (20, 10), (35, 1)], &others), []);
+        assert_eq!(
+            overlap(&[(12, 1), (5, 27), (34, u32::MAX)], &others),
+            [(12, 1), (10, 10), (30, 2), (34, 1)]
+        );
+    }
 
     #[test]
     fn excess_extents_are_merged_with_nearby_ones() {

@@ -223,6 +223,22 @@ impl Ram {
         Ok(())
     }
 
+    /// The pages that the VM has written on top of its base, except whole blocks of 2 MiB. Returns `None`
+    /// without a base or `track_writes`.
+    ///
+    /// # Errors
+    /// KVM does not report what was written.
+    pub fn written(&mut self, vm: &Vm) -> Result<Option<Pages>, RamError> {
+        self.collect(vm)?;
+        if !self.options.track_writes || !matches!(self.origin, Origin::Base(_)) {
+            return Ok(None);
+        }
+        let mut pages = self.own.clone();
+        // The free blocks that a guest reports to the balloon are recorded like writes.
+        pages.remove_whole_blocks();
+        Ok(Some(pages))
+    }
+
     /// Pages that may have content.
     fn content(&self) -> Result<Pages, RamError> {
         let size = sparse::size(&self.memory);

@@ -164,12 +164,23 @@ pub fn read(memory: &GuestMemory, extents: &[Extent], file: &File) -> io::Result
 pub fn prefetch(memory: &GuestMemory, extents: &[Extent]) {
     /// Linux 5.14.
     const MADV_POPULATE_READ: libc::c_int = 22;
+    populate(memory, extents, MADV_POPULATE_READ);
+}
+
+/// Breaks copy-on-write for the pages of `extents` in advance. On older kernels it does nothing.
+pub fn unshare(memory: &GuestMemory, extents: &[Extent]) {
+    /// Linux 5.14.
+    const MADV_POPULATE_WRITE: libc::c_int = 23;
+    populate(memory, extents, MADV_POPULATE_WRITE);
+}
+
+fn populate(memory: &GuestMemory, extents: &[Extent], advice: libc::c_int) {
     for extent in extents {
         let _ = pieces(memory, *extent, |_, slice| {
             let guard = slice.ptr_guard();
-            // SAFETY: the range is mapped; the advice fills page tables and changes nothing that can be seen
-            // in it.
-            unsafe { libc::madvise(guard.as_ptr().cast_mut().cast(), slice.len(), MADV_POPULATE_READ) };
+            // SAFETY: the range is mapped; both kinds of advice fill page tables and change nothing that can
+            // be seen in it.
+            unsafe { libc::madvise(guard.as_ptr().cast_mut().cast(), slice.len(), advice) };
             Ok(())
         });
     }

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles};
+use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles, WORKING_SET_BYTES_MAX};
 use kvm_bindings::kvm_clock_data;
 use kvm_ioctls::VcpuFd;
 use vm_memory::bitmap::Bitmap;
@@ -29,7 +29,7 @@ use crate::image::Images;
 use crate::kvm::{KvmError, Vm};
 use crate::layout::MIB;
 use crate::memory::dirty::PAGE;
-use crate::memory::pages::{Extent, Pages};
+use crate::memory::pages::{self, Extent, Pages};
 use crate::memory::ram::{Base, Ram};
 use crate::memory::userfault::{Userfault, UserfaultError};
 use crate::memory::{self, MemoryError, sparse};
@@ -37,8 +37,6 @@ use crate::worker::Slot;
 
 /// Deviation of the time stamp frequency that KVM ignores, in parts per million.
 const TSC_TOLERANCE_PPM: u64 = 250;
-/// Largest working set file in bytes.
-const WORKING_SET_MAX: u64 = 1 << 20;
 
 /// Why a snapshot is refused.
 #[derive(Debug, thiserror::Error)]
@@ -210,7 +208,7 @@ impl Restore {
         let (Some(full), diffs) = (self.layers.first(), self.layers.get(1..).unwrap_or_default()) else {
             return Err(RestoreError::MemoryFile("none".into()));
         };
-        if self.is_template {
+        if self.is_template && !self.options.track_writes {
             return Ok((self.template_memory(&full.file)?, None));
         }
         let size = self.machine.memory;
@@ -252,7 +250,10 @@ impl Restore {
         let options = MemoryConfig { huge_pages: false, fork_ready: false, ..self.options };
         let (memory, _) = memory::create_as(mib, options)?;
         let mapped = Images::of_template(&memory, file).map_err(RestoreError::ReadMemory)?;
-        sparse::prefetch(&memory, &mapped.extents().collect::<Vec<_>>());
+        let extents: Vec<Extent> = mapped.extents().collect();
+        // Outside of the mapped parts, one page of the working set would allocate a whole huge page.
+        sparse::unshare(&memory, &pages::overlap(&self.working_set, &extents));
+        sparse::prefetch(&memory, &extents);
         let mut ram = Ram::new(&memory, None, options);
         ram.keep(mapped);
         Ok(ram)
@@ -391,7 +392,7 @@ fn set_vcpu(
 /// A working set is a state file with one section.
 fn read_working_set(file: &File, pages: u64) -> Result<Vec<Extent>, RestoreError> {
     let length = file.metadata().map_err(RestoreError::ReadMemory)?.len();
-    if length > WORKING_SET_MAX {
+    if length > WORKING_SET_BYTES_MAX as u64 {
         let source = Invalid::Value { what: "length", value: length };
         return Err(FileError::Refused { name: "working-set".into(), source }.into());
     }

@@ -256,18 +256,23 @@ impl Machine {
         }
     }
 
-    fn write_working_set(&self, given: Vec<OwnedFd>) -> Result<(), SaveError> {
-        let Some(used) = &self.used else {
-            return Err(SaveError::Descriptors("the VM was not restored with userfault paging"));
-        };
+    fn write_working_set(&mut self, given: Vec<OwnedFd>) -> Result<(), SaveError> {
         let [file] = <[OwnedFd; 1]>::try_from(given)
             .map_err(|_| SaveError::Descriptors("one descriptor is needed: the working set file"))?
             .map(File::from);
         if !save::is_regular(&file) {
             return Err(SaveError::Descriptors("the working set file must be a regular file"));
         }
-        let mut pages = Pages::new(sparse::size(self.ram.memory()) / 4096);
-        used.copy_into(pages.words_from(0));
+        let pages = match &self.used {
+            Some(used) => {
+                let mut pages = Pages::new(sparse::size(self.ram.memory()) / 4096);
+                used.copy_into(pages.words_from(0));
+                pages
+            }
+            None => self.ram.written(&self.kvm)?.ok_or(SaveError::Descriptors(
+                "no working set was recorded: restore the VM with userfault paging or memory.track_writes",
+            ))?,
+        };
         let mut state = StateWriter::default();
         let mut fields = Writer::new();
         sections::save_extents(&pages.extents(), &mut fields);

@@ -2,8 +2,10 @@
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};
+use std::os::fd::AsRawFd;
 
 use blixard_vmm::DeviceKind;
+use blixard_vmm_api::control::{Reply, Request};
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::snapshot::SnapshotKind;
 
@@ -68,6 +70,42 @@ fn vms_of_one_template_have_disks_and_memory_of_their_own_and_can_be_copied() {
         parts.config.disks[0].id = "own".into();
         parts.add_streams();
         assert_eq!(memory(&parts.start()), [7, 8, 9]);
+    }
+}
+
+/// The KiB of a template's memory file of which a VMM has its own copy.
+fn copied_kib(guest: &Puppet, template: &Snapshot) -> u32 {
+    let maps = std::fs::read_to_string(format!("/proc/{}/smaps", guest.0.process())).unwrap();
+    let path = template.path("memory");
+    let mappings = maps.split(&path).skip(1);
+    let copied = mappings.map(|rest| rest.split("Anonymous:").nth(1).unwrap().split_whitespace().next());
+    copied.map(|kib| kib.unwrap().parse::<u32>().unwrap()).sum()
+}
+
+#[test]
+fn pages_that_a_trial_start_has_written_are_copied_ahead_with_the_content_of_the_template() {
+    if possible() {
+        let template = template();
+        let mut parts = warm(&template, 1);
+        parts.config.memory.track_writes = true;
+        let trial = parts.start();
+        (0..100).for_each(|page| trial.write32(USED + page * 4096, 8));
+        assert_eq!(trial.read32(USED), 8);
+        let set = tempfile::tempfile().unwrap();
+        assert_eq!(trial.0.control().ask_with(&Request::WorkingSet, &[set.as_raw_fd()]).0, Reply::Done);
+
+        let mut parts = warm(&template, 1);
+        let name = parts.give("working-set", set);
+        parts.config.restore.as_mut().unwrap().working_set = Some(name);
+        let [with, without] = [parts, warm(&template, 1)].map(Parts::start);
+        for guest in [&with, &without] {
+            assert_eq!([USED, USED + 4096].map(|address| guest.read32(address)), [7, 0]);
+        }
+        let [with, without] = [&with, &without].map(|guest| copied_kib(guest, &template));
+        assert!(
+            (without + 400..without + 600).contains(&with),
+            "{with} KiB with the set, {without} KiB without it"
+        );
     }
 }
 
