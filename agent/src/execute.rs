@@ -326,25 +326,20 @@ fn open_content(host: &Host, blob: &BlobRef) -> Result<OwnedFd, Failure> {
     host.store.open_blob(blob).map_err(|e| Failure::temporary(&e))
 }
 
-/// Opens what the guest comes from: the snapshot of a fork, a template, or kernel and initramfs. Also returns
-/// whether it is a template.
-fn open_source(host: &Host, plan: &VmPlan) -> Result<([OwnedFd; 2], bool), Failure> {
+/// Opens the template from which a VM starts; `None` if it does not start warm.
+fn open_template(host: &Host, plan: &VmPlan) -> Option<template::Opened> {
     let begin_us = monotonic_us();
     let must_boot = host.core().vms.get(&plan.vm).is_some_and(|entry| entry.start.must_boot);
-    let (shape, template) = (!must_boot).then(|| template::open(host, plan)).flatten().unzip();
+    let template = (!must_boot).then(|| template::open(host, plan)).flatten();
     host.change(plan.vm, |entry| {
         entry.start.times.retain(|time| time.step != TEMPLATE_STEP);
-        if shape.is_some() {
+        if template.is_some() {
             entry.start.times.push(StepTime { step: TEMPLATE_STEP.into(), begin_us, end_us: monotonic_us() });
         }
-        entry.start.must_boot = shape.is_none();
-        entry.start.template = shape;
+        entry.start.must_boot = template.is_none();
+        entry.start.template = template.as_ref().map(|template| template.shape.clone());
     });
-    Ok(match (template, &plan.fork) {
-        (Some(files), _) => (files, true),
-        (None, Some(fork)) => (snapshot::open(host, fork).map_err(|e| Failure::temporary(&e))?, false),
-        (None, None) => ([open_content(host, &plan.kernel)?, open_content(host, &plan.initramfs)?], false),
-    })
+    template
 }
 
 fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
@@ -362,7 +357,13 @@ fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         Ok(Some(tree)) => Some(tree.open_leaf(vm).map_err(|e| Failure::temporary(&e))?),
         _ => None,
     };
-    let ([first, second], is_warm) = open_source(host, &plan)?;
+    let template = open_template(host, &plan);
+    let is_warm = template.is_some();
+    let ([first, second], working_set) = match (template, &plan.fork) {
+        (Some(template), _) => (template.files, template.working_set),
+        (None, Some(fork)) => (snapshot::open(host, fork).map_err(|e| Failure::temporary(&e))?, None),
+        (None, None) => ([open_content(host, &plan.kernel)?, open_content(host, &plan.initramfs)?], None),
+    };
     let content = [first, second, open_content(host, &plan.image)?];
     let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
     let volumes = attach::open_disks(host, &plan)?;
@@ -395,6 +396,7 @@ fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         slot,
         content,
         is_warm,
+        working_set,
         volumes,
         module_image,
         // The TAP is used up: after a failed attempt the nic is opened again.

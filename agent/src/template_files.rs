@@ -24,6 +24,8 @@ pub struct Template {
     stamps: [Stamp; 2],
     checksum: [u8; 32],
     bytes: u64,
+    /// A sealed file in memory with the pages that a start writes.
+    working_set: Option<OwnedFd>,
 }
 
 /// Length of a file and time of its last change.
@@ -51,7 +53,18 @@ impl Template {
         // The host may drop their pages from memory. They must be readable from the disk then.
         files.iter().try_for_each(File::sync_data)?;
         let bytes = (state.metadata()?.blocks() + memory.metadata()?.blocks()) * 512;
-        Ok(Self { stamps: [stamp(state)?, stamp(memory)?], checksum: checksum(&files)?, bytes, files })
+        let stamps = [stamp(state)?, stamp(memory)?];
+        Ok(Self { stamps, checksum: checksum(&files)?, bytes, files, working_set: None })
+    }
+
+    /// Adds the working set, which must be a sealed file.
+    pub fn set_working_set(&mut self, file: OwnedFd) {
+        self.working_set = Some(file);
+    }
+
+    /// The working set for one VMM. A VM also starts without it.
+    pub fn working_set(&self) -> Option<OwnedFd> {
+        self.working_set.as_ref()?.try_clone().ok()
     }
 
     /// The disk space that it takes, in bytes.

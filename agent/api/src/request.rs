@@ -19,7 +19,7 @@ pub enum Request {
     /// Store this plan and make the host match it. Returns [`Reply::Report`] at once.
     Apply(HostPlan),
     /// Returns [`Reply::Report`] as soon as the report is newer than (`agent_instance`, `revision`), or after
-    /// `wait_ms`.
+    /// `wait_ms`. The progress of a start within its phase may be reported up to a second late.
     Observe {
         /// `agent_instance` of the newest report that the node has seen; 0 for none.
         agent_instance: u64,

@@ -39,9 +39,9 @@ use templates::{TemplateLimits, Templates};
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// Time after which the processors are counted again. A host can get more while it runs.
 const CPUS_PAUSE: Duration = Duration::from_secs(30);
-/// How long the progress of a start may wait for a change that has to be reported anyway. The node handles
-/// each report while the VM starts, and on a busy host that delays the start.
-const PROGRESS_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum delay before the progress of a start is reported. Each report costs the node processor time, which
+/// slows starts on a busy host.
+const PROGRESS_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Default number of concurrent starts per processor. One can run while the other waits for the disk.
 const STARTS_PER_CPU: u32 = 2;
 
@@ -205,7 +205,7 @@ impl Host {
         match entry.update_report(vm, planned.as_deref(), snapshot, &self.store) {
             Change::None => return,
             Change::Progress if core.progress_due().is_some() => return,
-            Change::Progress => core.progress = Some((core.revision, Instant::now() + PROGRESS_PAUSE)),
+            Change::Progress => core.progress = Some((core.revision, Instant::now() + PROGRESS_DELAY_MAX)),
             Change::Urgent => {
                 core.revision += 1;
                 tracing::trace!(%vm, instance, revision = core.revision, "report");
@@ -300,16 +300,18 @@ impl Host {
     /// `deadline`.
     pub fn report_after(&self, instance: u64, revision: u64, deadline: Instant) -> HostReport {
         let mut core = self.core();
-        loop {
-            let now = Instant::now();
-            if core.progress_due().is_some_and(|due| due <= now) {
-                core.revision += 1;
-            }
-            if core.instance != instance || core.revision > revision || deadline <= now {
+        while core.instance == instance && core.revision <= revision {
+            let until = core.progress_due().map_or(deadline, |due| due.min(deadline));
+            let left = until.saturating_duration_since(Instant::now());
+            if left.is_zero() {
                 break;
             }
-            let left = core.progress_due().map_or(deadline, |due| due.min(deadline)).duration_since(now);
             core = ignore_poison(self.report_changed.wait_timeout(core, left)).0;
+        }
+        // The report contains the progress, and the node orders reports by their revisions.
+        if core.progress_due().is_some() {
+            core.revision += 1;
+            self.report_changed.notify_all();
         }
         let mut report = self.report(&core);
         drop(core);

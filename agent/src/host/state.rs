@@ -62,7 +62,7 @@ pub struct Core {
     pub problems: BTreeMap<&'static str, String>,
     pub(super) instance: u64,
     pub(super) revision: u64,
-    /// The revision after which a start has made progress, and when that has to be reported.
+    /// Unreported progress of a start: the revision at which it occurred, and the deadline for reporting it.
     pub(super) progress: Option<(u64, Instant)>,
 }
 

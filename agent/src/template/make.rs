@@ -1,29 +1,30 @@
 //! Makes a template: boots a guest in a jail like that of a VM, takes a snapshot when its init waits, and
-//! ends it.
+//! ends it. A trial start follows (`trial.rs`).
 
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Reply, Request};
-use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::snapshot::SnapshotKind;
 use blixard_vmm_api::template::PLACEHOLDER_BYTES;
 
-use crate::cgroup::{CgroupError, CgroupTree, Limits};
-use crate::guest_text::printable;
+use super::guest::{MakeError, failed, when_ready};
+use super::trial;
+use crate::cgroup::{CgroupTree, Limits};
+use crate::error::sentence;
 use crate::host::Host;
-use crate::launch::{self, Jail, LaunchError};
+use crate::launch::Jail;
+use crate::launch::template::Guests;
 use crate::record::Slot;
 use crate::shape::Shape;
-use crate::store::StoreError;
 use crate::template_files::{Template, unnamed};
-use crate::vmm_call::{CallError, VmmCall};
+use crate::vmm_call::CallError;
 use crate::volume::Space;
-use crate::{durable, process, system};
+use crate::{durable, system};
 
 /// The id of the guest. Its cgroup and its folder have other names than those of a VM with this id.
 const ID: VmId = VmId::from_u128(0);
@@ -31,36 +32,6 @@ const ID: VmId = VmId::from_u128(0);
 const TIME_MAX: Duration = Duration::from_secs(600);
 /// The guest takes a user id only while at least this many are free.
 const FREE_SLOTS_MIN: usize = 16;
-
-/// Why no template was made.
-#[derive(Debug, thiserror::Error)]
-pub enum MakeError {
-    /// The host cannot afford another guest now.
-    #[error("the host lacks {0}")]
-    Lacks(&'static str),
-    /// A file or folder cannot be created or read.
-    #[error("cannot {0}")]
-    Io(&'static str, #[source] io::Error),
-    /// The kernel is missing.
-    #[error(transparent)]
-    Content(#[from] StoreError),
-    /// The cgroup cannot be created.
-    #[error(transparent)]
-    Cgroup(#[from] CgroupError),
-    /// The VMM cannot be started.
-    #[error(transparent)]
-    Launch(#[from] LaunchError),
-    /// The VMM does not take the snapshot.
-    #[error("cannot take the snapshot")]
-    Vmm(#[from] CallError),
-    /// The guest has ended by itself.
-    #[error("the guest ended ({0}); if an older version imported its kernel, import it again")]
-    Ended(String),
-}
-
-fn failed(operation: &'static str) -> impl Fn(io::Error) -> MakeError {
-    move |source| MakeError::Io(operation, source)
-}
 
 fn folder(host: &Host) -> PathBuf {
     host.config.run.join("template")
@@ -85,10 +56,10 @@ pub fn make(host: &Host, shape: &Shape) -> Result<Template, MakeError> {
     }
     let slot = take_slot(host).ok_or(MakeError::Lacks("a spare user id"))?;
     let (identity, root) = (host.config.uid_base.saturating_add(slot), host.config.run.join("jail"));
-    let made = boot_and_copy(host, shape, slot, Jail { program, root: &root, identity, cgroup: None });
+    let made = boot_and_run_trial(host, shape, slot, Jail { program, root: &root, identity, cgroup: None });
     remove_remains(host);
     host.core().template_slot = None;
-    Template::new(made?).map_err(failed("store the template"))
+    made
 }
 
 /// Takes a user id that no VM has, unless the host shuts down or VMs may soon need it.
@@ -109,8 +80,12 @@ pub fn remove_remains(host: &Host) {
     }
 }
 
-/// Returns state and memory. The VMM has ended by then, so it cannot change them any more.
-fn boot_and_copy(host: &Host, shape: &Shape, slot: Slot, mut jail: Jail<'_>) -> Result<[File; 2], MakeError> {
+fn boot_and_run_trial(
+    host: &Host,
+    shape: &Shape,
+    slot: Slot,
+    mut jail: Jail<'_>,
+) -> Result<Template, MakeError> {
     let folder = folder(host);
     durable::folder(&folder).map_err(failed("create the folder of the template"))?;
     if let Some(tree) = cgroups(host) {
@@ -118,6 +93,20 @@ fn boot_and_copy(host: &Host, shape: &Shape, slot: Slot, mut jail: Jail<'_>) -> 
         tree.create(ID, &Limits::of(shape.vcpus, shape.boot_mib()).with_room(file_bytes))?;
         jail.cgroup = Some(tree.open_leaf(ID)?);
     }
+    let guests = Guests { guest: (ID, slot), shape, folder: &folder, jail };
+    let mut template = Template::new(boot_and_copy(host, &guests)?).map_err(failed("store the template"))?;
+    match trial::working_set(&guests, &template) {
+        Ok(working_set) => template.set_working_set(working_set),
+        Err(error) => {
+            tracing::warn!(reason = sentence(&error), "the trial start failed: warm starts take longer");
+        }
+    }
+    Ok(template)
+}
+
+/// Returns state and memory. The VMM has ended by then, so it cannot change them any more.
+fn boot_and_copy(host: &Host, guests: &Guests<'_>) -> Result<[File; 2], MakeError> {
+    let shape = guests.shape;
     let new_file = || unnamed(&host.config.state).map_err(failed("create a file of the template"));
     let files = [new_file()?, new_file()?];
     let placeholder = new_file()?;
@@ -125,28 +114,17 @@ fn boot_and_copy(host: &Host, shape: &Shape, slot: Slot, mut jail: Jail<'_>) -> 
     let disks = shape.disks.iter().map(|_| placeholder.try_clone().map(OwnedFd::from));
     let disks = disks.collect::<io::Result<_>>().map_err(failed("create a disk of the template"))?;
     let kernel = [host.store.open_blob(&shape.kernel)?, host.store.open_blob(&shape.initramfs)?];
-    let vmm = launch::launch_template((ID, slot), shape, &folder, kernel, disks, jail)?;
-
-    let deadline = Instant::now() + TIME_MAX;
-    let copied = VmmCall::connect(&folder).and_then(|call| {
-        call.wait_until_ready(deadline)?;
-        // The first connection carries events, which could be taken for the reply.
+    let vmm = guests.boot(kernel, disks)?;
+    when_ready(&vmm, guests.folder, TIME_MAX, "take the snapshot", |call, deadline| {
         let passed = files.each_ref().map(AsFd::as_fd);
-        match VmmCall::connect(&folder)?.ask(&Request::Snapshot(SnapshotKind::Full), &passed, deadline)? {
+        match call.ask(&Request::Snapshot(SnapshotKind::Full), &passed, deadline)? {
             Reply::Snapshot(_) => Ok(()),
             _ => Err(CallError::Confused),
         }
-    });
-    if copied.is_err() {
-        // A VMM closes its connections before it writes its exit record.
-        process::wait_until(&vmm.pidfd, Instant::now() + Duration::from_secs(1));
-    }
-    process::kill(&vmm.pidfd).and_then(|()| process::reap(&vmm.pidfd)).map_err(failed("end the VMM"))?;
-    match (copied, launch::read_exit_record(&folder)) {
-        (Ok(()), _) => Ok(files),
-        (Err(_), Some(ExitRecord { reason, guest_problem, .. })) => {
-            Err(MakeError::Ended(printable(&guest_problem.unwrap_or_else(|| reason.to_string()))))
-        }
-        (Err(error), None) => Err(error.into()),
-    }
+    })
+    .map_err(|error| match error {
+        MakeError::Ended(how) => MakeError::EndedInBoot(how),
+        other => other,
+    })?;
+    Ok(files)
 }

@@ -3,7 +3,9 @@
 //! The first VM of a shape boots, and asks for a template. A thread makes it meanwhile
 //! (`make.rs`). No start waits for it, and whatever goes wrong with a template, VMs boot instead.
 
+mod guest;
 mod make;
+mod trial;
 
 use std::os::fd::OwnedFd;
 use std::time::Instant;
@@ -53,12 +55,20 @@ pub(crate) fn give_up(host: &Host, shape: &Shape, reason: &str) {
     host.templates.fail(shape, Instant::now());
 }
 
-/// Opens state and memory of the template for a VM. Returns `None` if the VM has to boot.
-pub(crate) fn open(host: &Host, plan: &VmPlan) -> Option<(Shape, [OwnedFd; 2])> {
+/// A template that is open for one VM.
+pub(crate) struct Opened {
+    pub shape: Shape,
+    /// State and memory.
+    pub files: [OwnedFd; 2],
+    pub working_set: Option<OwnedFd>,
+}
+
+/// Opens the template for a VM. Returns `None` if the VM has to boot.
+pub(crate) fn open(host: &Host, plan: &VmPlan) -> Option<Opened> {
     let shape = Shape::of(plan)?;
-    let opened = host.templates.take(&shape, Instant::now())?.open();
-    let files = opened.inspect_err(|error| give_up(host, &shape, &error.to_string())).ok()?;
-    Some((shape, files))
+    let template = host.templates.take(&shape, Instant::now())?;
+    let files = template.open().inspect_err(|error| give_up(host, &shape, &error.to_string())).ok()?;
+    Some(Opened { shape, files, working_set: template.working_set() })
 }
 
 /// Removes templates whose kernel is gone, and all of them if disk space is short. Returns true if that may

@@ -389,6 +389,40 @@ mod tests {
     }
 
     #[test]
+    fn only_the_progress_of_a_start_within_its_phase_may_be_reported_later() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        let plan: VmPlan = serde_json::from_str(include_str!("../../tests/plan.json")).unwrap();
+        let plan = VmPlan { run: Run::Running, ..plan };
+        let mut vm = Vm::default();
+        let mut after = |change: &dyn Fn(&mut Vm)| {
+            change(&mut vm);
+            vm.update_report(plan.vm, Some(&plan), None, &store)
+        };
+        let step = |vm: &mut Vm| vm.start.times.push(StepTime { step: "a".into(), begin_us: 1, end_us: 2 });
+        let recorded = Recorded { epoch: plan.epoch, ..Recorded::default() };
+        assert_eq!(after(&|vm| vm.recorded = Some(recorded.clone())), Change::Urgent);
+        assert_eq!(after(&|_| ()), Change::None);
+        assert_eq!(
+            after(&|vm| vm.recorded.as_mut().unwrap().begun = Some((plan.start, 5))),
+            Change::Progress
+        );
+        assert_eq!(after(&step), Change::Progress);
+        assert_eq!(after(&|vm| vm.note_queued(true, 0)), Change::Urgent, "the reason has changed");
+
+        let launch = Launch { start: plan.start, boot: String::new(), process: None, writes: vec![] };
+        let launched = |vm: &mut Vm| {
+            vm.recorded.as_mut().unwrap().launch = Some(launch.clone());
+            vm.vmm = VmmState::Running(vmm());
+        };
+        assert_eq!(after(&launched), Change::Urgent);
+        assert_eq!(after(&step), Change::Progress);
+        let ready = Some(Status { guest_ready: true, ..status() });
+        assert_eq!(after(&|vm| vm.vmm.running_mut().unwrap().status.clone_from(&ready)), Change::Urgent);
+        assert_eq!(after(&step), Change::Urgent, "clients read the times as soon as the VM runs");
+    }
+
+    #[test]
     fn time_in_the_start_queue_does_not_count_against_a_failing_step() {
         let is_given_up = |queued_us| {
             let since = Instant::now().checked_sub(GIVE_UP + Duration::from_secs(1)).unwrap();

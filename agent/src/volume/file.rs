@@ -176,7 +176,7 @@ fn journal_mib(size_bytes: u64) -> u32 {
 }
 
 /// Creates an empty ext4 file system in a file or device that reads as zeros.
-pub(super) fn make_file_system(path: &Path, size_bytes: u64) -> Result<(), VolumeError> {
+pub(crate) fn make_file_system(path: &Path, size_bytes: u64) -> Result<(), VolumeError> {
     let program = MKFS.iter().map(Path::new).find(|p| p.exists()).ok_or(VolumeError::NoMkfs)?;
     let journal = format!("size={}", journal_mib(size_bytes));
     let run = |extended: &str| {

@@ -276,6 +276,6 @@ pub fn open(config: &Config) -> Result<Box<dyn VolumeDriver>, String> {
 }
 
 /// Creates an empty file for root only, or empties the one that is there.
-fn new_file(path: &Path) -> io::Result<File> {
+pub(crate) fn new_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)
 }

@@ -58,6 +58,7 @@ fn failed_launch(stage: &Stage, plan: &VmPlan) -> String {
         slot: 0,
         content: [file(), file(), file()],
         is_warm: false,
+        working_set: None,
         volumes: vec![file()],
         module_image: None,
         tap: None,

@@ -12,7 +12,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::agent::{Agent, of, plan, removed, vm, with_content};
-use super::vmm::{CRASHES_MIB, HANGS_MIB, RESETS_MIB};
+use super::vmm::{CRASHES_MIB, HANGS_MIB, NO_TRIAL_MIB, RESETS_MIB};
 
 fn with_templates(mut agent: Agent) -> Agent {
     agent.options = vec!["--templates".into(), "2".into()];
@@ -97,6 +97,21 @@ pub fn used() {
     agent.until_phase(later.vm, Phase::Running);
     assert_eq!(console(&agent, &later), "later runs\n");
     assert_eq!(agent.until_phase(warm.vm, Phase::Running).vmm_pid, running.vmm_pid);
+}
+
+pub fn working_set() {
+    let agent = with_templates(Agent::new());
+    for (round, memory_mib, set) in [(1, 128, "trial"), (2, NO_TRIAL_MIB, "none ")] {
+        let [first, second] = [(2 * round, "first"), (2 * round + 1, "prefetching")]
+            .map(|(number, name): (u8, _)| VmPlan { memory_mib, ..vm(number.into(), name) });
+        agent.client.apply(plan((2 * round).into(), &[first])).unwrap();
+        until("a template", || whole_log(&agent).matches("template made").count() == usize::from(round));
+        agent.client.apply(plan((2 * round + 1).into(), std::slice::from_ref(&second))).unwrap();
+        agent.until_phase(second.vm, Phase::Running);
+        assert_eq!(console(&agent, &second), format!("prefetching runs as template\n{set}"));
+        assert_eq!(whole_log(&agent).contains("the trial start failed"), memory_mib == NO_TRIAL_MIB);
+        assert!(!agent.path("run/template").exists());
+    }
 }
 
 pub fn reloaded() {

@@ -2,7 +2,7 @@
 //! on the host name of the guest:
 //!
 //! * `stubborn` does not stop when asked
-//! * `booting` never becomes ready
+//! * `booting` never becomes ready. Its init starts when its volume begins with [`BOOTS_ON`]
 //! * `short` ends at once
 //! * `silent` ends without a record
 //! * `slow` is still taking a snapshot when the agent dies
@@ -15,8 +15,10 @@
 //! * `liar` ends at once, and says that it has not run
 //! * `counted` has metrics; the others do not understand that request
 //! * `limited` writes to its console log how its devices are limited
+//! * `prefetching` writes its working set there, or `none`
 //!
-//! The guest of a template is called `template`. With [`HANGS_MIB`] of memory it never becomes ready.
+//! The guest of a template is called `template`. With [`HANGS_MIB`] of memory it never becomes ready. That
+//! of its trial start is called `trial`, and resets with [`NO_TRIAL_MIB`].
 //!
 //! The memory of a guest is the name of its VM, and stays the same in its forks. Just before it is paused, a
 //! guest writes [`LAST`] to its volumes.
@@ -31,6 +33,7 @@ use std::process::exit;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::thread;
+use std::time::Duration;
 
 use blixard_vmm_api::control::{BootTimes, Event, FromVmm, Phase, Reply, Request, Status};
 use blixard_vmm_api::exit::ExitRecord;
@@ -56,6 +59,10 @@ pub const HANGS_MIB: u32 = 99;
 pub const RESETS_MIB: u32 = 100;
 /// Memory in MiB of a template whose VMM ends without a record.
 pub const CRASHES_MIB: u32 = 101;
+/// Memory in MiB of a template whose trial start fails.
+pub const NO_TRIAL_MIB: u32 = 102;
+/// What lets the guest `booting` make progress.
+pub const BOOTS_ON: &[u8; 3] = b"on!";
 /// What a guest writes just before it is paused.
 pub const LAST: &[u8] = b"last";
 /// The piece of the volume with this text.
@@ -130,6 +137,7 @@ pub fn run(number: RawFd) -> ! {
     match name.as_str() {
         "template" if config.memory_mib == RESETS_MIB => end(&config, ExitReason::Reset),
         "template" if config.memory_mib == CRASHES_MIB => exit(9),
+        "trial" if config.memory_mib == NO_TRIAL_MIB => end(&config, ExitReason::Reset),
         "spoiled" if config.is_warm() => end(&config, ExitReason::Reset),
         "unfit" if config.is_warm() => end(&config, ExitReason::BadConfig { detail: "its disk".into() }),
         _ => {}
@@ -151,6 +159,15 @@ pub fn run(number: RawFd) -> ! {
             let nic = &config.nics[0];
             let limits: SeenLimits = (disks, nic.receive_limit, nic.send_limit);
             writeln!(log, "{}", serde_json::to_string(&limits).unwrap()).unwrap();
+        }
+        "prefetching" => {
+            let mut text = *b"none ";
+            if let Some(set) = &config.restore.as_ref().unwrap().working_set {
+                let set = File::from(own(fd(set)));
+                set.read_exact_at(&mut text, 0).unwrap();
+                assert!(set.write_all_at(b"x", 0).is_err(), "a VMM can change the working set of others");
+            }
+            log.write_all(&text).unwrap();
         }
         "short" | "liar" => end(&config, ExitReason::PowerOff),
         "silent" => {
@@ -250,6 +267,11 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
                 PAUSED.store(false, Ordering::SeqCst);
                 Reply::Done
             }
+            Request::WorkingSet => {
+                assert!(config.is_warm() && config.memory.track_writes);
+                File::from(files.into_iter().next().unwrap()).write_all(name.as_bytes()).unwrap();
+                Reply::Done
+            }
             Request::Snapshot(_) => {
                 assert!(
                     name == "template" || PAUSED.load(Ordering::SeqCst),
@@ -273,6 +295,9 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
                 })
             }
             _ => {
+                if name == "booting" && !subscribed {
+                    report_progress_later(connection.try_clone().unwrap(), config.clone());
+                }
                 subscribed = true;
                 Reply::Status(status(config))
             }
@@ -285,6 +310,21 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
             let _gone = send(connection.as_raw_fd(), &bytes, MsgFlags::MSG_NOSIGNAL);
         }
     }
+}
+
+fn report_progress_later(connection: OwnedFd, config: VmConfig) {
+    let volume = File::from(own_ref(config.descriptors["volume"]).try_clone_to_owned().unwrap());
+    thread::spawn(move || {
+        let mut text = [0; 3];
+        while text != *BOOTS_ON {
+            thread::sleep(Duration::from_millis(50));
+            volume.read_exact_at(&mut text, 0).unwrap();
+        }
+        let mut status = status(&config);
+        status.times.init_start_us = Some(2);
+        let bytes = serde_json::to_vec(&FromVmm::Event(Event::Changed(status))).unwrap();
+        send(connection.as_raw_fd(), &bytes, MsgFlags::MSG_NOSIGNAL).unwrap();
+    });
 }
 
 fn status(config: &VmConfig) -> Status {

@@ -1,6 +1,8 @@
 //! Starts the VMM of a planned VM: builds its configuration, opens its descriptors in order, and puts it into
 //! a jail.
 
+pub(crate) mod template;
+
 use std::ffi::CString;
 use std::fs::{File, OpenOptions, Permissions};
 use std::io;
@@ -11,7 +13,7 @@ use std::path::Path;
 use blixard_agent_api::plan::NicPlan;
 use blixard_agent_api::{MountPlan, VmPlan};
 use blixard_vmm_api::config::{
-    BalloonConfig, ConfigError, ConsoleConfig, DiskConfig, MacAddr, NicConfig, VsockConfig,
+    BalloonConfig, ConfigError, ConsoleConfig, DiskConfig, NicConfig, VsockConfig,
 };
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::{GuestConfig, MountConfig, NicAddresses, RootConfig};
@@ -19,7 +21,6 @@ use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::rate::{Bucket, RateLimit};
 use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles};
 use blixard_vmm_api::streams::StreamMode;
-use blixard_vmm_api::template::TEMPLATE_WORD;
 use blixard_vmm_api::{VmConfig, VmId};
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, UnixAddr, bind, listen, socket};
@@ -28,7 +29,6 @@ use crate::disks::{self, VOLUME_DISK};
 use crate::durable;
 use crate::jail::{self, FIRST_DESCRIPTOR, JailCommand, JailError, JailedProcess, Program};
 use crate::record::Slot;
-use crate::shape::Shape;
 
 /// Words of every guest kernel's command line.
 ///
@@ -78,6 +78,8 @@ const KERNEL: [&str; 2] = ["kernel", "initramfs"];
 const SNAPSHOT: [&str; 2] = ["state", "memory"];
 /// Name of the descriptor for the output of the workload.
 const OUTPUT: &str = "output-log";
+/// Name of the descriptor with the working set of a template.
+const WORKING_SET: &str = "working-set";
 
 /// Names of the sockets in a VM's folder.
 pub const CONTROL_SOCKET: &str = "control.sock";
@@ -161,6 +163,23 @@ fn machine((vm, slot): (VmId, Slot), vcpus: u8, memory_mib: u32, words: &str, na
     }
 }
 
+/// The configuration to restore from the [`SNAPSHOT`] descriptors; `template` is true for a template.
+fn restore(template: bool) -> RestoreConfig {
+    let [first, second] = SNAPSHOT;
+    RestoreConfig {
+        snapshot: SnapshotFiles { state: first.into(), memory: second.into() },
+        bases: vec![],
+        paging: Paging::Map,
+        userfaultfd: None,
+        working_set: None,
+        // The snapshot may be years old. So the guest's timers continue from where they were, and init gets
+        // the current time.
+        clock_went_on: false,
+        paused: false,
+        template,
+    }
+}
+
 /// The configuration for a plan. With `vhost` the kernel passes the frames of the nic. With `is_warm` the VM
 /// starts from a template.
 ///
@@ -210,18 +229,7 @@ pub fn config(
         path: mount.path.clone(),
         read_only: mount.read_only,
     };
-    let restore = restores.then(|| RestoreConfig {
-        snapshot: SnapshotFiles { state: first.into(), memory: second.into() },
-        bases: vec![],
-        paging: Paging::Map,
-        userfaultfd: None,
-        working_set: None,
-        // The snapshot may be years old. So the guest's timers continue from where they were, and init gets
-        // the current time.
-        clock_went_on: false,
-        paused: false,
-        template: is_warm,
-    });
+    let restore = restores.then(|| restore(is_warm));
     let config = VmConfig {
         kernel: if restore.is_some() { String::new() } else { first.into() },
         initramfs: restore.is_none().then(|| second.into()),
@@ -266,39 +274,6 @@ pub fn config(
     Ok(config)
 }
 
-/// The configuration of the guest that becomes the template for a shape. Its devices are in the same order as
-/// those of a VM.
-fn template_config(guest: (VmId, Slot), shape: &Shape) -> VmConfig {
-    let ids: Vec<String> = (0..shape.disks.len()).map(|number| format!("disk-{number}")).collect();
-    let mut names = first_names(KERNEL);
-    names.extend(ids.iter().map(String::as_str));
-    let disk = |(id, read_only): (&String, &bool)| DiskConfig {
-        id: id.clone(),
-        serial: None,
-        backing: id.clone(),
-        read_only: *read_only,
-        limit: RateLimit::default(),
-    };
-    let nic = NicConfig {
-        id: "nic0".into(),
-        tap: String::new(),
-        more_taps: vec![],
-        vhost: vec![],
-        mac: MacAddr([2, 0, 0, 0, 0, 0]),
-        mtu: 1500,
-        receive_limit: None,
-        send_limit: None,
-    };
-    let [kernel, initramfs] = KERNEL;
-    VmConfig {
-        kernel: kernel.into(),
-        initramfs: Some(initramfs.into()),
-        disks: ids.iter().zip(&shape.disks).map(disk).collect(),
-        nics: shape.nic.then_some(nic).into_iter().collect(),
-        ..machine(guest, shape.vcpus, shape.memory_mib, TEMPLATE_WORD, &names)
-    }
-}
-
 /// A bucket that lets this many pass per second. It is full after a second without traffic.
 fn bucket(rate: Option<u64>) -> Option<Bucket> {
     rate.map(|size| Bucket { size, burst: 0, refill_ms: 1000 })
@@ -332,6 +307,8 @@ pub struct Resources<'a> {
     pub content: [OwnedFd; 3],
     /// The snapshot is a template.
     pub is_warm: bool,
+    /// The working set of that template, if it has one.
+    pub working_set: Option<OwnedFd>,
     /// The volumes in the order of `disks::planned`, open for writing where the VM may write.
     pub volumes: Vec<OwnedFd>,
     /// All modules of the kernel, open for reading, when the plan has them.
@@ -391,26 +368,12 @@ pub fn launch(plan: &VmPlan, resources: Resources) -> Result<JailedProcess, Laun
     if descriptors.len() != config.descriptors.len() {
         return Err(failed("pass the TAP to the VMM")(io::Error::from(io::ErrorKind::NotFound)));
     }
-    start(&config, descriptors, &resources.jail, file_bytes_max)
-}
-
-/// Starts the guest that becomes the template for a shape, with its sockets and files in `folder`. It ends
-/// with the calling thread.
-///
-/// # Errors
-/// See [`LaunchError`]; no process is left then.
-pub(crate) fn launch_template(
-    guest: (VmId, Slot),
-    shape: &Shape,
-    folder: &Path,
-    kernel: [OwnedFd; 2],
-    disks: Vec<OwnedFd>,
-    jail: Jail<'_>,
-) -> Result<JailedProcess, LaunchError> {
-    let mut descriptors = first_descriptors(folder, folder, kernel)?;
-    descriptors.extend(disks);
-    let file_bytes_max = (u64::from(shape.memory_mib) << 20).saturating_add(FILE_ROOM_BYTES);
-    start(&template_config(guest, shape), descriptors, &jail, file_bytes_max)
+    if let (Some(restore), Some(file)) = (&mut config.restore, resources.working_set) {
+        restore.working_set = Some(WORKING_SET.into());
+        config.descriptors.insert(WORKING_SET.into(), next_number(&descriptors));
+        descriptors.push(file);
+    }
+    start(&config, descriptors, &resources.jail, file_bytes_max, Lifetime::OutlivesAgent)
 }
 
 /// Opens the descriptors that every VMM has, in the order of [`first_names`].
@@ -433,13 +396,26 @@ fn first_descriptors(
     ])
 }
 
+/// The number that the VMM sees for the descriptor after these.
+fn next_number(descriptors: &[OwnedFd]) -> i32 {
+    FIRST_DESCRIPTOR.saturating_add(i32::try_from(descriptors.len()).unwrap_or(i32::MAX))
+}
+
+/// How long a VMM may run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lifetime {
+    OutlivesAgent,
+    EndsWithThread,
+}
+
 fn start(
     config: &VmConfig,
     mut descriptors: Vec<OwnedFd>,
     jail: &Jail<'_>,
     file_bytes_max: u64,
+    lifetime: Lifetime,
 ) -> Result<JailedProcess, LaunchError> {
-    let number = FIRST_DESCRIPTOR.saturating_add(i32::try_from(descriptors.len()).unwrap_or(i32::MAX));
+    let number = next_number(&descriptors);
     let encoded = serde_json::to_vec(config).map_err(LaunchError::Encode)?;
     descriptors.push(jail::sealed("config", &encoded).map_err(LaunchError::Jail)?);
     let words = ["blixard-vmm".into(), "--config-fd".into(), number.to_string()];
@@ -450,8 +426,7 @@ fn start(
         root: jail.root,
         identity: jail.identity,
         file_bytes_max,
-        // Only VMs outlive the agent.
-        ends_with_caller: config.guest.is_none(),
+        ends_with_caller: lifetime == Lifetime::EndsWithThread,
         descriptors: descriptors.iter().map(AsFd::as_fd).collect(),
     };
     jail::start(&command).map_err(LaunchError::Jail)
@@ -515,7 +490,7 @@ mod tests {
     use super::*;
 
     fn plan(limits: LimitsPlan) -> VmPlan {
-        let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
+        let plan: VmPlan = serde_json::from_str(include_str!("../../tests/plan.json")).unwrap();
         let spec = NicSpec {
             id: NicId::new(plan.vm, 0),
             network: "default".into(),

@@ -1,0 +1,144 @@
+//! Launches the guest that becomes a template, and the guest of its trial start.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use blixard_vmm_api::config::{DiskConfig, MacAddr, NicConfig};
+use blixard_vmm_api::guest::{GuestConfig, NicAddresses, RESCUE_WORD, RootConfig};
+use blixard_vmm_api::names::NameOptions;
+use blixard_vmm_api::rate::RateLimit;
+use blixard_vmm_api::template::TEMPLATE_WORD;
+use blixard_vmm_api::{VmConfig, VmId};
+
+use super::{
+    FILE_ROOM_BYTES, Jail, KERNEL, LaunchError, Lifetime, SNAPSHOT, first_descriptors, first_names, machine,
+    restore, start,
+};
+use crate::jail::JailedProcess;
+use crate::record::Slot;
+use crate::shape::Shape;
+
+/// Settings of the nic. It has no TAP, so nothing sees them. The addresses are reserved for documentation
+/// (RFC 5737, RFC 3849).
+const MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 0]);
+const MTU: u16 = 1500;
+const ADDRESSES: [(IpAddr, u8); 2] = [
+    (IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 24),
+    (IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 2)), 64),
+];
+const GATEWAYS: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+
+/// What the guests for one template have in common. They run one after the other, and end with the thread
+/// that has started them.
+pub struct Guests<'a> {
+    /// Their id and slot.
+    pub guest: (VmId, Slot),
+    /// The shape of the template.
+    pub shape: &'a Shape,
+    /// Folder of their sockets and files.
+    pub folder: &'a Path,
+    /// Their jail.
+    pub jail: Jail<'a>,
+}
+
+impl Guests<'_> {
+    /// Boots the guest that becomes the template, from kernel and initramfs.
+    ///
+    /// # Errors
+    /// See [`LaunchError`]; no process is left then.
+    pub fn boot(&self, kernel: [OwnedFd; 2], disks: Vec<OwnedFd>) -> Result<JailedProcess, LaunchError> {
+        let [name, initramfs] = KERNEL;
+        let machine = self.machine(KERNEL, TEMPLATE_WORD);
+        let config = VmConfig { kernel: name.into(), initramfs: Some(initramfs.into()), ..machine };
+        self.start(&config, kernel, disks)
+    }
+
+    /// Starts a guest from the state and memory of the template, and tracks which pages it writes. Its first
+    /// two disks must have empty ext4 file systems.
+    ///
+    /// # Errors
+    /// See [`LaunchError`]; no process is left then.
+    pub fn start_trial(
+        &self,
+        files: [OwnedFd; 2],
+        disks: Vec<OwnedFd>,
+    ) -> Result<JailedProcess, LaunchError> {
+        let root = RootConfig {
+            image_disk: disk_id(0),
+            image_fs: "ext4".into(),
+            volume_disk: Some(disk_id(1)),
+            modules_disk: None,
+        };
+        let nic = NicAddresses { mac: MAC, addresses: ADDRESSES.into(), gateways: GATEWAYS.into(), mtu: MTU };
+        let guest = GuestConfig {
+            hostname: "trial".into(),
+            vm: None,
+            root: Some(root),
+            nics: self.shape.nic.then_some(nic).into_iter().collect(),
+            resolvers: GATEWAYS.into(),
+            name_options: NameOptions::default(),
+            workload: None,
+            health: None,
+            stop_limit_ms: None,
+            streams: None,
+            hosts: BTreeMap::new(),
+            mounts: vec![],
+        };
+        // `TEMPLATE_WORD` gives the VMM the process name of a template. `RESCUE_WORD` makes init run a
+        // placeholder workload, because the image has no shell.
+        let machine = self.machine(SNAPSHOT, &format!("{TEMPLATE_WORD} {RESCUE_WORD}"));
+        let mut config =
+            VmConfig { kernel: String::new(), guest: Some(guest), restore: Some(restore(true)), ..machine };
+        config.memory.track_writes = true;
+        self.start(&config, files, disks)
+    }
+
+    /// A machine whose devices are in the same order as those of a VM.
+    fn machine(&self, source: [&str; 2], words: &str) -> VmConfig {
+        let shape = self.shape;
+        let ids: Vec<String> = (0..shape.disks.len()).map(disk_id).collect();
+        let mut names = first_names(source);
+        names.extend(ids.iter().map(String::as_str));
+        let disk = |(id, read_only): (&String, &bool)| DiskConfig {
+            id: id.clone(),
+            serial: None,
+            backing: id.clone(),
+            read_only: *read_only,
+            limit: RateLimit::default(),
+        };
+        let nic = NicConfig {
+            id: "nic0".into(),
+            tap: String::new(),
+            more_taps: vec![],
+            vhost: vec![],
+            mac: MAC,
+            mtu: MTU,
+            receive_limit: None,
+            send_limit: None,
+        };
+        VmConfig {
+            disks: ids.iter().zip(&shape.disks).map(disk).collect(),
+            nics: shape.nic.then_some(nic).into_iter().collect(),
+            ..machine(self.guest, shape.vcpus, shape.memory_mib, words, &names)
+        }
+    }
+
+    fn start(
+        &self,
+        config: &VmConfig,
+        source: [OwnedFd; 2],
+        disks: Vec<OwnedFd>,
+    ) -> Result<JailedProcess, LaunchError> {
+        let mut descriptors = first_descriptors(self.folder, self.folder, source)?;
+        descriptors.extend(disks);
+        let file_bytes_max = (u64::from(self.shape.memory_mib) << 20).saturating_add(FILE_ROOM_BYTES);
+        start(config, descriptors, &self.jail, file_bytes_max, Lifetime::EndsWithThread)
+    }
+}
+
+fn disk_id(number: usize) -> String {
+    format!("disk-{number}")
+}

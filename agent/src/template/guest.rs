@@ -1,0 +1,81 @@
+//! Waits for the guest of a template or of its trial start, sends one request, and ends the VMM.
+
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use blixard_vmm_api::exit::ExitRecord;
+
+use crate::cgroup::CgroupError;
+use crate::guest_text::printable;
+use crate::jail::JailedProcess;
+use crate::launch::{self, LaunchError};
+use crate::process;
+use crate::store::StoreError;
+use crate::vmm_call::{CallError, VmmCall};
+use crate::volume::VolumeError;
+
+/// Why making a template or its trial start has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum MakeError {
+    /// The host cannot afford another guest now.
+    #[error("the host lacks {0}")]
+    Lacks(&'static str),
+    /// A file or folder cannot be created or read.
+    #[error("cannot {0}")]
+    Io(&'static str, #[source] io::Error),
+    /// The kernel is missing.
+    #[error(transparent)]
+    Content(#[from] StoreError),
+    /// The cgroup cannot be created.
+    #[error(transparent)]
+    Cgroup(#[from] CgroupError),
+    /// The VMM cannot be started.
+    #[error(transparent)]
+    Launch(#[from] LaunchError),
+    /// The disks for the trial start cannot be created.
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    /// A request to the VMM has failed.
+    #[error("cannot {0}")]
+    Vmm(&'static str, #[source] CallError),
+    /// The guest has ended by itself.
+    #[error("the guest ended ({0})")]
+    Ended(String),
+    /// The same before the snapshot. The init of an older version cannot become a template.
+    #[error("the guest ended ({0}); if an older version imported its kernel, import it again")]
+    EndedInBoot(String),
+}
+
+pub(super) fn failed(operation: &'static str) -> impl Fn(io::Error) -> MakeError {
+    move |source| MakeError::Io(operation, source)
+}
+
+/// Waits until the guest of a VMM is ready, sends a request with `ask`, and ends the VMM. `limit` is the
+/// time for both the wait and the request.
+pub(super) fn when_ready(
+    vmm: &JailedProcess,
+    folder: &Path,
+    limit: Duration,
+    operation: &'static str,
+    ask: impl FnOnce(&VmmCall, Instant) -> Result<(), CallError>,
+) -> Result<(), MakeError> {
+    let deadline = Instant::now() + limit;
+    let asked = VmmCall::connect(folder).and_then(|call| {
+        call.wait_until_ready(deadline)?;
+        // The first connection carries events, which could be taken for the reply.
+        ask(&VmmCall::connect(folder)?, deadline)
+    });
+    if asked.is_err() {
+        // A VMM closes its connections before it writes its exit record.
+        process::wait_until(&vmm.pidfd, Instant::now() + Duration::from_secs(1));
+    }
+    process::kill(&vmm.pidfd).and_then(|()| process::reap(&vmm.pidfd)).map_err(failed("end the VMM"))?;
+    match (asked, launch::read_exit_record(folder)) {
+        (Ok(()), _) => Ok(()),
+        (Err(_), Some(ExitRecord { reason, guest_problem, .. })) => {
+            Err(MakeError::Ended(printable(&guest_problem.unwrap_or_else(|| reason.to_string()))))
+        }
+        (Err(error), None) => Err(MakeError::Vmm(operation, error)),
+    }
+}

@@ -1,0 +1,61 @@
+//! The trial start of a new template. It finds the template's working set: the pages that a start writes.
+//!
+//! The VMM of a warm VM copies these pages before the guest runs. Otherwise each page would cause two or
+//! three nested page faults. The trial uses empty disks, so no user's data influences the working set.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::time::Duration;
+
+use blixard_vmm_api::control::{Reply, Request};
+use blixard_vmm_api::snapshot::WORKING_SET_BYTES_MAX;
+
+use super::guest::{MakeError, failed, when_ready};
+use crate::launch::LaunchError;
+use crate::launch::template::Guests;
+use crate::template_files::Template;
+use crate::vmm_call::CallError;
+use crate::volume::file::make_file_system;
+use crate::volume::new_file;
+use crate::{copy, durable, jail};
+
+/// How long the trial may take. VMs cannot use the template until it has ended.
+const TIME_MAX: Duration = Duration::from_secs(60);
+/// Size of each disk in bytes. It is within the VMM's file size limit for every memory size.
+const DISK_BYTES: u64 = 16 << 20;
+
+/// Starts a guest from the template, and returns the working set as a sealed file.
+///
+/// # Errors
+/// See [`MakeError`].
+pub fn working_set(guests: &Guests<'_>, template: &Template) -> Result<OwnedFd, MakeError> {
+    let disks = disks(guests.folder, &guests.shape.disks)?;
+    let path = guests.folder.join("working-set");
+    let file = new_file(&path).map_err(failed("create the file for the working set"))?;
+    let vmm = guests.start_trial(template.open().map_err(failed("open the template"))?, disks)?;
+    when_ready(&vmm, guests.folder, TIME_MAX, "get the working set", |call, deadline| {
+        match call.ask(&Request::WorkingSet, &[file.as_fd()], deadline)? {
+            Reply::Done => Ok(()),
+            _ => Err(CallError::Confused),
+        }
+    })?;
+    let read = durable::read_bounded(&path, WORKING_SET_BYTES_MAX);
+    let bytes = read.and_then(|bytes| bytes.ok_or_else(|| io::ErrorKind::NotFound.into()));
+    let bytes = bytes.map_err(failed("read the working set"))?;
+    Ok(jail::sealed("working-set", &bytes).map_err(LaunchError::Jail)?)
+}
+
+/// Disks with empty file systems. The guest mounts only the first two, so the others can share their files.
+fn disks(folder: &Path, read_only: &[bool]) -> Result<Vec<OwnedFd>, MakeError> {
+    let wrong = failed("create a disk for the trial start");
+    let path = folder.join("image");
+    new_file(&path).and_then(|file| file.set_len(DISK_BYTES)).map_err(&wrong)?;
+    make_file_system(&path, DISK_BYTES)?;
+    let image = File::open(&path).map_err(&wrong)?;
+    let volume = new_file(&folder.join("volume")).map_err(&wrong)?;
+    copy::sparse(&image, &volume, DISK_BYTES).map_err(&wrong)?;
+    let disk = |read_only: &bool| if *read_only { image.try_clone() } else { volume.try_clone() };
+    read_only.iter().map(|read_only| disk(read_only).map(OwnedFd::from).map_err(&wrong)).collect()
+}
