@@ -52,11 +52,13 @@ whole_system() {
     rig_images
     # Create the host's snapshot before the remaining time is computed.
     rig --cpus "$cpus" -- true
+    cold=""
+    [ "${COLD:-0}" != 1 ] || cold=BLIXARD_AGENT_TEMPLATES=0
     # The program begins no further test after this time. The rest is for its last test and the other tiers.
     seconds=$(($(left) > 1500 ? $(left) - 1500 : 0))
     rig --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" -- \
         "BLIXARD_WHOLE_SYSTEM=1 BLIXARD_SECONDS=$seconds BLIXARD_REVERSE=${REVERSE:-0} \
-            /opt/blixard/whole_system --test-threads=1 $filter"
+            $cold /opt/blixard/whole_system --test-threads=1 $filter"
     late=$(grep -c 'ignored.*no time is left' "$logs/whole-system.log") || return 0
     skip "whole-system: no time was left for $late tests"
 }

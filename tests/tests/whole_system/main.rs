@@ -3,7 +3,8 @@
 //! Needs root, a `/dev/kvm` that runs Linux, cgroup v2 and our programs. `make test-rig` provides all of that
 //! in the rig and sets `BLIXARD_WHOLE_SYSTEM`. Programs are in `/opt/blixard`, guest images in `/opt/images`;
 //! the guest kernel is the host's cloud kernel. After `BLIXARD_SECONDS` no further test begins, except for
-//! the first. `BLIXARD_REVERSE=1` reverses their order, to find a test that depends on an earlier one.
+//! the first. `BLIXARD_REVERSE=1` reverses their order, to find a test that depends on an earlier one. With
+//! `BLIXARD_AGENT_TEMPLATES=0` all VMs boot, and the tests of templates are left out.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
 mod control_plane;
@@ -25,6 +26,9 @@ use blixard_tests::patience::Patience;
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 
 const PROGRAMS: &str = "/opt/blixard";
+/// The tests that need templates.
+const WARM_IDENTITY: &str = "warm_vms_of_different_projects_share_no_identity_and_no_random_numbers";
+const DAMAGED_TEMPLATE: &str = "a_vm_boots_if_its_template_is_damaged";
 static HOST: OnceLock<Host> = OnceLock::new();
 
 fn main() -> std::process::ExitCode {
@@ -35,7 +39,7 @@ fn main() -> std::process::ExitCode {
     }
     let mut tests: Vec<(&str, fn())> = vec![
         ("a_vm_boots_runs_exec_fetches_a_page_and_is_removed_completely", control_plane::first_five_minutes),
-        ("warm_vms_of_different_projects_share_no_identity_and_no_random_numbers", warm::identity),
+        (WARM_IDENTITY, warm::identity),
         ("doctor_reports_no_errors_on_a_working_host", control_plane::healthy),
         ("a_guest_has_the_configured_vcpus_and_memory", guest::sizes),
         ("a_guest_can_reboot_and_a_kernel_panic_ends_the_vm_with_the_reason", guest::resets),
@@ -55,11 +59,14 @@ fn main() -> std::process::ExitCode {
         ("twenty_vms_run_at_once", control_plane::twenty),
         ("invalid_input_is_refused_with_a_reason_and_leaves_nothing_behind", control_plane::bad_input),
         // These come last, because the host must create its templates again after each of them.
-        ("a_vm_boots_if_its_template_is_damaged", warm::damaged),
+        (DAMAGED_TEMPLATE, warm::damaged),
         ("a_vm_keeps_running_when_agent_node_and_netd_are_killed", control_plane::outlives_control_plane),
         ("a_start_leads_to_one_running_vm_even_if_the_agent_is_killed", control_plane::killed_at_any_moment),
         ("a_thin_pool_keeps_old_disks_takes_new_ones_and_pauses_guests_when_full", disks::pool),
     ];
+    if warm::is_off() {
+        tests.retain(|(name, _)| ![WARM_IDENTITY, DAMAGED_TEMPLATE].contains(name));
+    }
     if std::env::var("BLIXARD_REVERSE").is_ok_and(|value| value == "1") {
         tests.reverse();
     }
@@ -95,6 +102,7 @@ fn main() -> std::process::ExitCode {
     // A static is never dropped, so stop the node here.
     if let Some(host) = HOST.get() {
         host.stop();
+        assert!(!warm::is_off() || !host.log().contains("template made"), "VMs may have started warm");
     }
     conclusion.exit_code()
 }

@@ -38,8 +38,16 @@ fn is_warm(vm: &serde_json::Value) -> bool {
     vm["timing"]["steps"].as_array().unwrap().iter().any(|step| step[0] == "template")
 }
 
+/// Whether the agent makes no templates, so that all VMs boot.
+pub fn is_off() -> bool {
+    std::env::var("BLIXARD_AGENT_TEMPLATES").is_ok_and(|count| count == "0")
+}
+
 /// Starts VMs until the host has a template for those with these options of `run`.
 pub fn warm_up(options: &[&str]) {
+    if is_off() {
+        return;
+    }
     let host = host();
     for _ in 0..20 {
         let warm = is_warm(&host.inspect(&host.run("first", options, "busybox", &["sleep", "100000"])));
@@ -55,6 +63,7 @@ pub fn identity() {
     let host = host();
     import_tools();
     warm_up(&[]);
+    assert!(!host.log().contains("the trial start failed"), "{}", host.log());
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let [one, two] = ["one", "two"].map(|name| {
         let in_project = |args: &[&str]| host.blixard(&[&["--project", name], args].concat());
