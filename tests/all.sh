@@ -79,7 +79,11 @@ small_guests() {
 # has none.
 thin_pool() {
     test="BLIXARD_POOL_DISK=/dev/vdb $bin/thin_pool"
-    [ -e /dev/kvm ] || test="$test && $bin/agent_lifecycle"
+    # The first network makes the kernel load these modules. On a slow emulated host that takes longer than
+    # the 30 s for which the agent repeats a step.
+    modules="bridge nf_conntrack_netlink nft_chain_nat nft_connlimit nft_ct nft_fib_inet nft_limit nft_masq"
+    modules="$modules nft_meta_bridge nft_nat nft_reject_inet"
+    [ -e /dev/kvm ] || test="$test && modprobe -a $modules && $bin/agent_lifecycle"
     rig --cpus "$cpus" --share "$programs:$bin:ro" -- "$test"
 }
 
