@@ -265,6 +265,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     if awaits_secrets && !executor.secrets.wait(&mut config, &events, &send)? {
         return Ok(());
     }
+    let _trial_memory = is_template.then(template::simulate_workload);
     let workload = match &config.workload {
         Some(command) => {
             let with_secrets = awaits_secrets.then(|| Arc::clone(&executor));

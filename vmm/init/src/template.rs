@@ -11,7 +11,7 @@ use std::path::Path;
 
 use blixard_vmm_api::config::ConfigError;
 use blixard_vmm_api::guest::GuestConfig;
-use blixard_vmm_api::template::{Assignment, PLACEHOLDER_BYTES};
+use blixard_vmm_api::template::{Assignment, PLACEHOLDER_BYTES, TEMPLATE_WORD};
 
 use crate::devices::{self, Announcements};
 use crate::identity::CurrentIdentity;
@@ -20,6 +20,8 @@ use crate::{cmdline, modules, root};
 
 /// The driver of nics in sysfs.
 const NIC_DRIVER: &str = "/sys/bus/virtio/drivers/virtio_net";
+/// About the memory that busybox needs to start, with its page cache.
+const WORKLOAD_BYTES: usize = 3 << 20;
 
 /// Why the guest cannot become a template or a VM.
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +73,14 @@ pub fn wait(
     assignment.guest.validate()?;
     cmdline::assign(assignment.cmdline);
     Ok(assignment.guest)
+}
+
+/// In the trial start of a template, writes as much memory as a small workload needs to begin. The host then
+/// prepares those pages too. The caller keeps the result, so that later allocations get other pages.
+pub fn simulate_workload() -> Vec<Vec<u8>> {
+    // Small pieces, because the page cache of a workload's programs does not come from huge pages either.
+    let pieces = if cmdline::has(TEMPLATE_WORD) { WORKLOAD_BYTES >> 16 } else { 0 };
+    std::hint::black_box((0..pieces).map(|_| vec![1; 1 << 16]).collect())
 }
 
 /// The driver of the entropy device keeps up to 64 bytes, which all copies of the template have.
