@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
+use blixard_vmm_api::spare::FIRST_NUMBER;
+
 /// Why a descriptor cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DescriptorError {
@@ -46,6 +48,15 @@ impl Descriptors {
             given.insert(name.clone(), unsafe { OwnedFd::from_raw_fd(*number) });
         }
         Ok(Self(given))
+    }
+
+    /// Names the descriptors that a spare has received. They are numbered from [`FIRST_NUMBER`].
+    pub(crate) fn received(numbers: &BTreeMap<String, RawFd>, received: Vec<OwnedFd>) -> Self {
+        let name_of =
+            |number| numbers.iter().find(|(_, other)| **other == number).map(|(name, _)| name.clone());
+        let mut given = BTreeMap::new();
+        given.extend((FIRST_NUMBER..).zip(received).filter_map(|(number, fd)| Some((name_of(number)?, fd))));
+        Self(given)
     }
 
     /// Takes the descriptor with this name.

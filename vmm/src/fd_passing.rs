@@ -5,11 +5,11 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
-use blixard_vmm_api::snapshot::DESCRIPTORS_MAX;
+use blixard_vmm_api::{snapshot, spare};
 
 /// Bytes for the control header and the descriptors of a message. [`Ancillary`] aligns them as the kernel
 /// needs it.
-const ROOM: usize = 16 + DESCRIPTORS_MAX * size_of::<RawFd>();
+const ROOM: usize = 16 + spare::DESCRIPTORS_MAX * size_of::<RawFd>();
 
 #[repr(C, align(8))]
 struct Ancillary([u8; ROOM]);
@@ -29,9 +29,18 @@ pub struct Received {
 /// # Errors
 /// The system call fails.
 pub fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Option<Received>> {
+    receive_up_to(socket, buffer, snapshot::DESCRIPTORS_MAX)
+}
+
+/// Like [`receive`], but with another limit on descriptors than that of control messages.
+pub(crate) fn receive_up_to(
+    socket: &OwnedFd,
+    buffer: &mut [u8],
+    limit: usize,
+) -> io::Result<Option<Received>> {
     let mut piece = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     let mut ancillary = Ancillary([0; ROOM]);
-    let mut header = message(&mut piece, &mut ancillary, ROOM);
+    let mut header = message(&mut piece, &mut ancillary, ROOM.min(16 + limit * size_of::<RawFd>()));
     let flags = libc::MSG_TRUNC | libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC;
     // SAFETY: the header refers to the buffer and to the room above with their lengths; both outlive the
     // call.
@@ -80,7 +89,7 @@ fn descriptors(header: &libc::msghdr) -> Vec<OwnedFd> {
 pub fn send(socket: &OwnedFd, bytes: &[u8], descriptors: &[RawFd]) -> bool {
     let mut piece = libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
     let mut ancillary = Ancillary([0; ROOM]);
-    let count = descriptors.len().min(DESCRIPTORS_MAX);
+    let count = descriptors.len().min(spare::DESCRIPTORS_MAX);
     let size = size_of::<RawFd>() * count;
     let length = if count == 0 { 0 } else { 16 + size.next_multiple_of(8) };
     let header = message(&mut piece, &mut ancillary, length);
@@ -167,7 +176,7 @@ mod tests {
         let [left, right] = pair();
         let file = tempfile::tempfile().unwrap();
         let mut ancillary = [0u64; 32];
-        let count = DESCRIPTORS_MAX + 4;
+        let count = snapshot::DESCRIPTORS_MAX + 4;
         let mut piece = libc::iovec { iov_base: b"x".as_ptr().cast_mut().cast(), iov_len: 1 };
         // SAFETY: an all-zero message header is valid.
         let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
@@ -183,6 +192,6 @@ mod tests {
         // SAFETY: everything that the header refers to is there.
         assert_eq!(unsafe { libc::sendmsg(left.as_raw_fd(), &raw const header, 0) }, 1);
         let got = receive(&right, &mut [0; 8]).unwrap().unwrap();
-        assert_eq!((got.descriptors.len(), got.too_many), (DESCRIPTORS_MAX, true));
+        assert_eq!((got.descriptors.len(), got.too_many), (snapshot::DESCRIPTORS_MAX, true));
     }
 }

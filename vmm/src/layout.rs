@@ -80,6 +80,12 @@ pub const KVM_TSS: usize = 0xFFFB_D000;
 /// First address of the memory above the hole.
 pub const HIGH_RAM_START: u64 = 1 << 32;
 
+/// The guest address of a page, from its number in a memory file.
+pub fn address_of_page(page: u32) -> u64 {
+    let offset = u64::from(page) * 4096;
+    offset.checked_sub(LOW_RAM.size).map_or(offset, |above| HIGH_RAM_START + above)
+}
+
 /// Persistent memories begin at multiples of this: the size of a memory section of Linux on x86-64.
 pub const PMEM_ALIGNMENT: u64 = 128 * MIB;
 

@@ -9,7 +9,7 @@
 //!        └─────────────────────────────────────────────────────────── mailbox
 //! ```
 //!
-//! [`process`] runs a VM from its configuration, and `machine.rs` has one type per phase of a VM. [`layout`]
+//! [`process`] runs a VM from its configuration, and `machine` has one type per phase of a VM. [`layout`]
 //! is the map of guest memory.
 
 #![cfg_attr(
@@ -57,11 +57,13 @@ mod mailbox;
 mod memory;
 mod pci;
 mod poll;
+mod spare;
 mod stats;
 mod sync;
 mod times;
 mod vcpu;
 mod vcpu_stats;
+mod vcpu_thread;
 mod virtio;
 mod worker;
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use blixard_vmm_api::config::CONFIG_BYTES_MAX;
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::WorkloadExit;
+use blixard_vmm_api::spare::PROCESS_NAME;
 use blixard_vmm_api::stats::FlightEvent;
 use blixard_vmm_api::template::{TEMPLATE_WORD, has_word};
 use blixard_vmm_api::{ExitReason, VmConfig, VmId};
@@ -18,6 +19,7 @@ use blixard_vmm_api::{ExitReason, VmConfig, VmId};
 use crate::descriptors::Descriptors;
 use crate::extras::Extras;
 use crate::machine::{Assembled, Running, StartError};
+use crate::spare::{self, Spare, SpareError};
 use crate::times::{Moment, Times};
 use crate::{flight, probe, sandbox};
 
@@ -80,7 +82,6 @@ pub fn command(words: &[&str], times: &Arc<Times>, extras: Option<&Extras>) -> O
     match words {
         ["--config-fd", number] => {
             let fd = config_fd(number)?;
-            set_name();
             Some(finish(run_config(fd, times.clone(), extras)))
         }
         ["probe"] => Some(tell(&probe::probe().to_string())),
@@ -119,11 +120,37 @@ fn run_config(fd: RawFd, times: Arc<Times>, extras: Option<&Extras>) -> End {
         // SAFETY: the parent process passed these descriptors on. Their numbers are distinct and above the
         // standard streams (validated), and nothing else in this process owns them.
         Ok(config) => match unsafe { Descriptors::inherit(&config.descriptors) } {
-            Ok(given) => run(config, given, times, extras, false),
+            Ok(given) if config.handover.is_some() => {
+                run_spare(&config, given).unwrap_or_else(|error| End::refused(error.exit_reason()))
+            }
+            Ok(given) => {
+                set_name();
+                run(config, given, times, extras, false)
+            }
             Err(error) => End::refused(StartError::from(error).exit_reason()),
         },
         Err(detail) => End::refused(ExitReason::BadConfig { detail }),
     }
+}
+
+/// Prepares a spare, and runs the VM that it receives.
+// Out of line, so that other VMMs do not have its stack.
+#[inline(never)]
+fn run_spare(config: &VmConfig, mut given: Descriptors) -> Result<End, StartError> {
+    rename(PROCESS_NAME);
+    let socket = given.take(config.handover.as_deref().unwrap_or_default())?;
+    let spare = Spare::prepare(config, given)?;
+    let Some((file, received)) = spare::wait_for_vm(socket).map_err(SpareError::Handover)? else { exit(0) };
+    let times = Arc::new(Times::default());
+    times.note(Moment::ProcessStart);
+    set_name();
+    Ok(match parse_config(file) {
+        Ok(config) => {
+            let given = Descriptors::received(&config.descriptors, received);
+            run_with(Some(spare), config, given, times, None, false)
+        }
+        Err(detail) => End::refused(ExitReason::BadConfig { detail }),
+    })
 }
 
 // Out of line, so that its stack is released with that of the start.
@@ -134,7 +161,15 @@ fn read_config(fd: RawFd) -> Result<VmConfig, String> {
         return Err(format!("configuration: descriptor {fd}: {}", io::Error::last_os_error()));
     }
     // SAFETY: it is open, and the command line passed it to this process.
-    let file = unsafe { File::from_raw_fd(fd) };
+    let config = parse_config(unsafe { File::from_raw_fd(fd) })?;
+    if config.descriptors.values().any(|number| *number == fd) {
+        return Err(format!("descriptors: {fd} is the configuration itself"));
+    }
+    Ok(config)
+}
+
+#[inline(never)]
+fn parse_config(file: File) -> Result<VmConfig, String> {
     let limit = u64::try_from(CONFIG_BYTES_MAX).unwrap_or(u64::MAX);
     let mut text = vec![];
     file.take(limit + 1).read_to_end(&mut text).map_err(|error| format!("configuration: {error}"))?;
@@ -144,15 +179,23 @@ fn read_config(fd: RawFd) -> Result<VmConfig, String> {
     let config: VmConfig =
         serde_json::from_slice(&text).map_err(|error| format!("configuration: {error}"))?;
     config.validate().map_err(|error| error.to_string())?;
-    if config.descriptors.values().any(|number| *number == fd) {
-        return Err(format!("descriptors: {fd} is the configuration itself"));
-    }
     Ok(config)
 }
 
 /// Runs the VM until it ends. The process must be in the sandbox. With `log_only`, seccomp filters only log
 /// forbidden calls.
 pub fn run(
+    config: VmConfig,
+    given: Descriptors,
+    times: Arc<Times>,
+    extras: Option<&Extras>,
+    log_only: bool,
+) -> End {
+    run_with(None, config, given, times, extras, log_only)
+}
+
+fn run_with(
+    spare: Option<Box<Spare>>,
     config: VmConfig,
     mut given: Descriptors,
     times: Arc<Times>,
@@ -169,7 +212,7 @@ pub fn run(
         sandbox::forbidden::record_in(file.as_fd(), config.vm);
         record_panics(file.as_raw_fd(), config.vm);
     }
-    let started = start(&config, given, times, extras, log_only);
+    let started = start(spare, &config, given, times, extras, log_only);
     let (reason, (workload, guest_problem), events, unassigned) = match started {
         Ok(mut running) => {
             give_back_stack();
@@ -188,13 +231,14 @@ pub fn run(
 /// Builds the VM. This is a frame of its own, so that [`give_back_stack`] can release it.
 #[inline(never)]
 fn start(
+    spare: Option<Box<Spare>>,
     config: &VmConfig,
     given: Descriptors,
     times: Arc<Times>,
     extras: Option<&Extras>,
     log_only: bool,
 ) -> Result<Running, StartError> {
-    Assembled::new(config, given, times, extras)?.load(log_only)?.start(log_only)
+    Assembled::new(config, given, times, extras, spare)?.load(log_only)?.start(log_only)
 }
 
 /// Releases the stack pages that only reading the configuration and building the VM needed. Each VM would

@@ -27,9 +27,7 @@ use crate::memory::rings::WriteRings;
 use crate::sandbox::{self, SandboxError};
 use crate::times::Moment;
 use crate::vcpu_stats::VcpuStats;
-
-/// Stack of a vCPU thread in bytes; only what is used takes memory.
-const STACK: usize = 128 << 10;
+use crate::vcpu_thread::{self, WaitingThread};
 
 /// Why a vCPU cannot be started or saved.
 #[derive(Debug, thiserror::Error)]
@@ -176,6 +174,7 @@ impl Vcpus {
     pub fn start(
         &mut self,
         fds: Vec<VcpuFd>,
+        mut first_thread: Option<WaitingThread>,
         begin: &Begin,
         bus: &Arc<Bus>,
         rings: Option<&Arc<dyn WriteRings>>,
@@ -204,9 +203,11 @@ impl Vcpus {
                 vcpu.gate.end();
                 park_forever();
             };
-            let builder = thread::Builder::new().name(format!("vcpu{index}")).stack_size(STACK);
-            let thread = builder.spawn(body).map_err(|source| VcpuError::Thread { index, source })?;
-            self.threads.push(thread);
+            let thread = match first_thread.take() {
+                Some(thread) => Ok(thread.resume(Box::new(body))),
+                None => vcpu_thread::spawn(index, Box::new(body)),
+            };
+            self.threads.push(thread.map_err(|source| VcpuError::Thread { index, source })?);
         }
         Ok(())
     }

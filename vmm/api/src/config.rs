@@ -111,6 +111,10 @@ pub struct VmConfig {
     /// Restore this snapshot instead of booting. vCPUs, memory and devices must match those of the snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreConfig>,
+    /// Connected SEQPACKET socket. With it the VMM is a [spare](crate::spare): it prepares memory and vCPUs
+    /// from `restore`, and then waits for the configuration of a VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handover: Option<DescriptorName>,
     /// Descriptor numbers by name. Each name is used exactly once above.
     pub descriptors: BTreeMap<DescriptorName, i32>,
 }
@@ -142,6 +146,7 @@ impl VmConfig {
             memory: MemoryConfig::default(),
             cpu: None,
             restore: None,
+            handover: None,
             descriptors: BTreeMap::new(),
         }
     }

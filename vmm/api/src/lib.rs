@@ -8,7 +8,7 @@
 //! * [`exit`]: why a VM ended, as a value and as a process exit code
 //! * [`guest`]: the configuration of a guest, and the messages between host and guest over vsock
 //! * [`identity`]: the identity that a restored or forked guest takes on
-//! * [`template`]: guests that have booted and wait to become a VM
+//! * [`template`]: guests that have booted and wait to become a VM; [`spare`]: VMMs that wait for a VM
 //! * [`names`]: how a guest resolves names; [`cloud_init`]: data for cloud-init
 //! * [`health`]: health checks of the workload; [`mask`]: hides secrets in output that is stored
 //! * [`streams`]: where the streams of a workload lead; [`output`]: the file that records its output
@@ -35,6 +35,7 @@ pub mod output;
 pub mod process_1;
 pub mod rate;
 pub mod snapshot;
+pub mod spare;
 pub mod stats;
 pub mod streams;
 pub mod template;

@@ -6,21 +6,22 @@
 //!   devices                 boot structures       filters on
 //! ```
 
+mod board;
+
 use std::fs::File;
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
-use blixard_vmm_api::config::{ConfigError, NicConfig, VCPUS_MAX};
+use blixard_vmm_api::config::{ConfigError, NicConfig};
 use blixard_vmm_api::control::Phase;
 use blixard_vmm_api::guest::Identity;
 use blixard_vmm_api::stats::FlightEvent;
-use blixard_vmm_api::template::{Assignment, TEMPLATE_WORD, has_word};
+use blixard_vmm_api::template::Assignment;
 use blixard_vmm_api::{ExitReason, VmConfig};
 use kvm_ioctls::VcpuFd;
 
-use crate::arch::x86_64::capabilities;
 use crate::boot::{self, BootError};
 use crate::bus::Bus;
 use crate::control::Control;
@@ -34,16 +35,17 @@ use crate::extras::{self, Extras};
 use crate::interrupt::Routes;
 use crate::kvm::{KvmError, Vm};
 use crate::mailbox::Mailbox;
-use crate::memory::ram::Ram;
+use crate::memory::MemoryError;
 use crate::memory::userfault::Userfault;
-use crate::memory::{self, MemoryError};
 use crate::pci::{FUNCTIONS_MAX, Function, Root};
 use crate::poll::Poll;
 use crate::sandbox::{self, SandboxError};
 use crate::snapshot::codec::Invalid;
-use crate::snapshot::restore::{Restore, RestoreError};
+use crate::snapshot::restore::RestoreError;
+use crate::spare::{Spare, SpareError};
 use crate::times::Times;
 use crate::vcpu::{self, Begin, VcpuError, Vcpus};
+use crate::vcpu_thread::WaitingThread;
 use crate::virtio::balloon::{Balloon, BalloonError};
 use crate::virtio::block::{Block, BlockError};
 use crate::virtio::device::{Device, GuestMemory};
@@ -55,6 +57,7 @@ use crate::virtio::rng::{Rng, RngError};
 use crate::virtio::transport::{Transport, first_bar};
 use crate::virtio::vsock::{Vsock, VsockError};
 use crate::worker::{Guest, GuestNotifier, Machine, Slot, Storage, Worker};
+pub(crate) use board::{Board, Source};
 
 /// Why a VM does not start.
 #[derive(Debug, thiserror::Error)]
@@ -128,6 +131,9 @@ pub enum StartError {
     /// A snapshot is refused.
     #[error(transparent)]
     Restore(#[from] RestoreError),
+    /// A spare cannot be prepared, or does not fit the VM.
+    #[error("spare VMM")]
+    Spare(#[from] SpareError),
     /// A vCPU cannot be started.
     #[error(transparent)]
     Vcpu(#[from] VcpuError),
@@ -167,6 +173,7 @@ impl StartError {
             | Self::Rng(_)
             | Self::Generation(_)
             | Self::Balloon(_)
+            | Self::Spare(_)
             | Self::Vcpu(_)
             | Self::Sandbox(_)
             | Self::Set { .. } => ExitReason::HostProblem { detail },
@@ -178,17 +185,12 @@ fn set(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
     move |source| StartError::Set { what, source }
 }
 
-/// Where the guest comes from.
-enum Source {
-    Kernel { kernel: File, initramfs: Option<File> },
-    Snapshot(Box<Restore>),
-}
-
 /// A machine without a kernel.
 pub struct Assembled<'a> {
     config: &'a VmConfig,
     from: Source,
     vcpus: Vec<VcpuFd>,
+    first_thread: Option<WaitingThread>,
     userfault: Option<Userfault>,
     worker: Worker,
 }
@@ -197,6 +199,7 @@ pub struct Assembled<'a> {
 pub struct Loaded {
     begin: Begin,
     vcpus: Vec<VcpuFd>,
+    first_thread: Option<WaitingThread>,
     worker: Worker,
 }
 
@@ -207,8 +210,7 @@ pub struct Running(Worker);
 pub(crate) type NamedDevices = Vec<(DeviceId, Box<dyn Device>)>;
 
 impl<'a> Assembled<'a> {
-    /// Creates the VM with its memory, vCPUs and devices. The KVM calls are in the order that avoids waiting
-    /// in the kernel: see [`crate::kvm`].
+    /// Creates the VM with its memory, vCPUs and devices. A `spare` already has memory and vCPUs.
     ///
     /// # Errors
     /// The configuration is refused or the host lacks something. Without `extras`, a configuration that needs
@@ -218,38 +220,17 @@ impl<'a> Assembled<'a> {
         mut given: Descriptors,
         times: Arc<Times>,
         extras: Option<&Extras>,
+        spare: Option<Box<Spare>>,
     ) -> Result<Self, StartError> {
         let extras = match extras::needed_for(config) {
             Some(field) => Some(extras.ok_or(StartError::Extra(field))?),
             None => None,
         };
-        let mut vm = Vm::new(given.take(&config.kvm)?)?;
         let from = Source::new(config, &mut given)?;
-        let (ram, userfault) = from.ram(config)?;
-        // Before the memory slots are set: KVM would otherwise give them a log that is never read.
-        if let Some(extras) = extras.filter(|_| config.memory.write_rings) {
-            (extras.use_rings)(&mut vm, ram.memory())?;
-        }
-        vm.set_memory(ram.memory(), ram.is_tracked())?;
-        let pmems = match extras {
-            Some(extras) => (extras.add_pmems)(config, &mut given, &vm, ram.memory())?,
-            None => vec![],
+        let Board { vm, ram, userfault, pmems, template, vcpus, first_thread } = match spare {
+            Some(spare) => spare.into_board(config, &from)?,
+            None => Board::new(config, &mut given, &from, extras)?,
         };
-        let mut template = vm.cpuid(config.vcpus)?;
-        if let Some(baseline) = &config.cpu {
-            template.limit(baseline).map_err(StartError::Cpu)?;
-            if let Some(promised) = template.arch_capabilities() {
-                capabilities::check(promised, vm.arch_capabilities()?).map_err(StartError::Cpu)?;
-            }
-        }
-        let vcpus: Result<Vec<VcpuFd>, KvmError> =
-            (0..config.vcpus.min(VCPUS_MAX)).map(|index| vm.create_vcpu(index)).collect();
-        let vcpus = vcpus?;
-        // A guest with our init is Linux, which has kvmclock. A restored guest keeps the CPUID that it had.
-        let has_init = config.guest.is_some() || has_word(&config.cmdline, TEMPLATE_WORD);
-        if let Some(first) = vcpus.first().filter(|_| !has_init && config.restore.is_none()) {
-            template.show_frequencies(first.get_tsc_khz().unwrap_or(0));
-        }
         let template = Arc::new(template);
 
         let mailbox = Arc::new(Mailbox::new().map_err(set("mailbox"))?);
@@ -292,7 +273,7 @@ impl<'a> Assembled<'a> {
         let signals = block_signals().map_err(set("signal descriptor"))?;
         let restored = config.restore.as_ref().map(|restore| restore.paused);
         let worker = Worker::new(machine, poll, console, control, signals, restored);
-        Ok(Self { config, from, vcpus, userfault, worker: worker.map_err(set("I/O loop"))? })
+        Ok(Self { config, from, vcpus, first_thread, userfault, worker: worker.map_err(set("I/O loop"))? })
     }
 
     /// Loads the kernel, the initramfs and boot structures, or restores the state of a snapshot.
@@ -318,7 +299,7 @@ impl<'a> Assembled<'a> {
             }
             Source::Snapshot(restore) => {
                 machine.template = Arc::new(restore.template(&machine.template)?);
-                restore.vcpus(&machine.kvm, &self.vcpus, &machine.template)?;
+                restore.vcpus(&machine.kvm, &self.vcpus, &machine.template, self.first_thread.is_some())?;
                 restore.devices(&machine.bus, &mut machine.slots)?;
                 let was_ready = restore.finish()?;
                 if self.config.is_warm() {
@@ -329,44 +310,7 @@ impl<'a> Assembled<'a> {
                 Begin::Restored
             }
         };
-        Ok(Loaded { begin, vcpus: self.vcpus, worker: self.worker })
-    }
-}
-
-impl Source {
-    fn new(config: &VmConfig, given: &mut Descriptors) -> Result<Self, StartError> {
-        if let Some(restore) = &config.restore {
-            let (vcpus, memory) = (config.vcpus, config.memory_mib);
-            let opened = Restore::open(restore, given, vcpus, memory, config.memory)?;
-            return Ok(Self::Snapshot(Box::new(opened)));
-        }
-        let kernel = given.take(&config.kernel)?.into();
-        let initramfs = config.initramfs.as_ref().map(|name| given.take(name)).transpose()?.map(File::from);
-        Ok(Self::Kernel { kernel, initramfs })
-    }
-
-    fn ram(&self, config: &VmConfig) -> Result<(Ram, Option<Userfault>), StartError> {
-        match self {
-            Self::Kernel { .. } => {
-                let (memory, file) = memory::create_as(config.memory_mib, config.memory)?;
-                Ok((Ram::new(&memory, file, config.memory), None))
-            }
-            Self::Snapshot(restore) => Ok(restore.memory()?),
-        }
-    }
-
-    fn in_order<T>(&self, devices: Vec<(DeviceId, T)>) -> Result<Vec<(DeviceId, T)>, StartError> {
-        match self {
-            Self::Kernel { .. } => Ok(devices),
-            Self::Snapshot(restore) => Ok(restore.in_order(devices)?),
-        }
-    }
-
-    fn boot_timer(&self, config: &VmConfig) -> bool {
-        match self {
-            Self::Kernel { .. } => config.boot_timer,
-            Self::Snapshot(restore) => restore.boot_timer(),
-        }
+        Ok(Loaded { begin, vcpus: self.vcpus, first_thread: self.first_thread, worker: self.worker })
     }
 }
 
@@ -377,10 +321,10 @@ impl Loaded {
     /// # Errors
     /// The host refuses threads or filters.
     pub fn start(self, log_only: bool) -> Result<Running, StartError> {
-        let Self { begin, vcpus, mut worker } = self;
+        let Self { begin, vcpus, first_thread, mut worker } = self;
         let machine = &mut worker.machine;
         vcpu::catch_kicks()?;
-        machine.vcpus.start(vcpus, &begin, &machine.bus, machine.kvm.rings(), log_only)?;
+        machine.vcpus.start(vcpus, first_thread, &begin, &machine.bus, machine.kvm.rings(), log_only)?;
         sandbox::enter_io(log_only)?;
         Ok(Running(worker))
     }
@@ -522,7 +466,7 @@ fn slots(
 }
 
 /// Blocks SIGTERM and SIGINT and returns a descriptor that reports them, so that they end the VM in order.
-fn block_signals() -> io::Result<OwnedFd> {
+pub(crate) fn block_signals() -> io::Result<OwnedFd> {
     let mut set = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: the pointer is to memory of the right size, which the call fills.
     unsafe { libc::sigemptyset(set.as_mut_ptr()) };

@@ -30,6 +30,7 @@ use super::{MemoryError, advise, memory_file, sparse};
 use crate::image::Images;
 use crate::kvm::{KvmError, Vm};
 use crate::snapshot::Id;
+use crate::snapshot::working_set::WorkingSet;
 use crate::virtio::device::GuestMemory;
 
 /// Why memory cannot be written or frozen.
@@ -223,20 +224,18 @@ impl Ram {
         Ok(())
     }
 
-    /// The pages that the VM has written on top of its base, except whole blocks of 2 MiB. Returns `None`
+    /// The working set, from the pages that are recorded as written on top of the base. Returns `None`
     /// without a base or `track_writes`.
     ///
     /// # Errors
-    /// KVM does not report what was written.
-    pub fn written(&mut self, vm: &Vm) -> Result<Option<Pages>, RamError> {
+    /// KVM does not report what was written, or the base cannot be read.
+    pub fn working_set(&mut self, vm: &Vm) -> Result<Option<WorkingSet>, RamError> {
         self.collect(vm)?;
-        if !self.options.track_writes || !matches!(self.origin, Origin::Base(_)) {
-            return Ok(None);
-        }
+        let (Origin::Base(base), true) = (&self.origin, self.options.track_writes) else { return Ok(None) };
         let mut pages = self.own.clone();
         // The free blocks that a guest reports to the balloon are recorded like writes.
         pages.remove_whole_blocks();
-        Ok(Some(pages))
+        WorkingSet::of_trial(&self.memory, &base.memory, &pages).map(Some).map_err(RamError::Resident)
     }
 
     /// Pages that may have content.

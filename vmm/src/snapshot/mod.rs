@@ -3,6 +3,7 @@
 
 pub mod file;
 pub mod sections;
+pub(crate) mod working_set;
 
 pub(crate) mod codec;
 pub(crate) mod plain;

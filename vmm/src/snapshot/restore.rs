@@ -9,16 +9,17 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles, WORKING_SET_BYTES_MAX};
+use blixard_vmm_api::snapshot::{MemoryConfig, Paging, RestoreConfig, SnapshotFiles};
 use kvm_bindings::kvm_clock_data;
 use kvm_ioctls::VcpuFd;
 use vm_memory::bitmap::Bitmap;
 
-use super::codec::{Invalid, Reader};
+use super::codec::Reader;
 use super::file::{FileError, State};
 use super::plain;
 use super::save::{device_section, optional_section};
-use super::sections::{Machine, Memory, extents};
+use super::sections::{Machine, Memory};
+use super::working_set::WorkingSet;
 use crate::arch::x86_64::capabilities;
 use crate::arch::x86_64::cpuid::Template;
 use crate::arch::x86_64::vcpu_state::{HostState, VcpuState, VcpuStateError};
@@ -99,7 +100,7 @@ pub struct Restore {
     /// Files of the full snapshot and the diffs on top, oldest first. The last ones are those of the snapshot
     /// itself.
     layers: Vec<Layer>,
-    working_set: Vec<Extent>,
+    working_set: WorkingSet,
     clock_went_on: bool,
     is_template: bool,
     options: MemoryConfig,
@@ -147,8 +148,8 @@ impl Restore {
         let (machine, memory) = sections(&mut state)?;
         layers.push(Layer { state: Arc::new(file), file: Arc::new(memory_file), memory: memory.clone() });
         let working_set = match &config.working_set {
-            Some(name) => read_working_set(&given.take(name)?.into(), machine.memory / 4096)?,
-            None => vec![],
+            Some(name) => WorkingSet::read_from(&given.take(name)?.into(), machine.memory / 4096)?,
+            None => WorkingSet::default(),
         };
         let userfaultfd = config.userfaultfd.as_ref().map(|name| given.take(name)).transpose()?;
         let (clock_went_on, paging, is_template) = (config.clock_went_on, config.paging, config.template);
@@ -216,10 +217,14 @@ impl Restore {
             Paging::Map => memory::map_private(&full.file, size, self.options)?,
             Paging::Userfault => memory::map_empty(size)?,
         };
-        if self.paging == Paging::Map {
-            sparse::prefetch(&memory, &self.working_set);
+        if self.is_template {
+            // KVM maps a page that is writable here as writable for the guest, even on a read fault, and logs
+            // it as written (`make_spte` in arch/x86/kvm/mmu/spte.c). So the log gets the read pages too.
+            sparse::unshare(&memory, &sparse::data(&full.file, size).map_err(RestoreError::ReadMemory)?);
+        } else if self.paging == Paging::Map {
+            sparse::prefetch(&memory, &self.working_set.loaded);
         } else {
-            let read = sparse::read(&memory, &self.working_set, &full.file);
+            let read = sparse::read(&memory, &self.working_set.loaded, &full.file);
             read.map_err(RestoreError::ReadMemory)?;
         }
         let mut own = Pages::new(size / 4096);
@@ -232,7 +237,9 @@ impl Restore {
             Paging::Userfault => {
                 let pager = Userfault::new(self.userfaultfd.as_ref(), &memory, &full.file)?;
                 let (pages, used) = (size / 4096, pager.used());
-                for (first, count) in self.working_set.iter().filter(|(first, _)| u64::from(*first) < pages) {
+                for (first, count) in
+                    self.working_set.loaded.iter().filter(|(first, _)| u64::from(*first) < pages)
+                {
                     let bytes = |pages: u32| usize::try_from(pages).unwrap_or(0).saturating_mul(PAGE);
                     used.mark_dirty(bytes(*first), bytes(*count));
                 }
@@ -252,7 +259,7 @@ impl Restore {
         let mapped = Images::of_template(&memory, file).map_err(RestoreError::ReadMemory)?;
         let extents: Vec<Extent> = mapped.extents().collect();
         // Outside of the mapped parts, one page of the working set would allocate a whole huge page.
-        sparse::unshare(&memory, &pages::overlap(&self.working_set, &extents));
+        sparse::unshare(&memory, &pages::overlap(&self.working_set.loaded, &extents));
         sparse::prefetch(&memory, &extents);
         let mut ram = Ram::new(&memory, None, options);
         ram.keep(mapped);
@@ -302,11 +309,35 @@ impl Restore {
         Ok(self.state.take("cpu", read)?)
     }
 
-    /// Restores vCPUs and clock.
+    /// The id of the snapshot.
+    pub fn id(&self) -> super::Id {
+        self.memory.id
+    }
+
+    /// The pages that the trial start of a template has read or written.
+    pub fn touched(&self) -> &[Extent] {
+        &self.working_set.touched
+    }
+
+    /// Gives the first vCPU of a spare its CPUID. KVM refuses to change that after the vCPU has run.
+    ///
+    /// # Errors
+    /// This host lacks a part of it.
+    pub fn set_first_cpuid(&mut self, vcpu: &VcpuFd, host: &Template) -> Result<(), RestoreError> {
+        set_cpuid(vcpu, 0, &self.template(host)?)
+    }
+
+    /// Restores vCPUs and clock. With `first_has_run`, the first vCPU keeps its CPUID.
     ///
     /// # Errors
     /// This host does not accept their state.
-    pub fn vcpus(&mut self, vm: &Vm, vcpus: &[VcpuFd], template: &Template) -> Result<(), RestoreError> {
+    pub fn vcpus(
+        &mut self,
+        vm: &Vm,
+        vcpus: &[VcpuFd],
+        template: &Template,
+        first_has_run: bool,
+    ) -> Result<(), RestoreError> {
         let clock: kvm_clock_data = self.state.take("clock", |from| plain::read(from, "clock"))?;
         let host = vm.host_state()?;
         let states: Result<Vec<VcpuState>, FileError> = (0..vcpus.len())
@@ -318,7 +349,10 @@ impl Restore {
                 let kept = capabilities::check(promised, here);
                 kept.map_err(|error| RestoreError::Vcpu { index, source: error.into() })?;
             }
-            set_vcpu(vm, vcpu, index, state, template, &host)?;
+            if index > 0 || !first_has_run {
+                set_cpuid(vcpu, index, template)?;
+            }
+            set_vcpu(vm, vcpu, index, state, &host)?;
         }
         // After the vCPUs, because the clock starts from their time stamp counters.
         vm.set_clock(&clock, self.clock_went_on).map_err(RestoreError::Clock)
@@ -363,20 +397,22 @@ impl Restore {
     }
 }
 
+fn set_cpuid(vcpu: &VcpuFd, index: usize, template: &Template) -> Result<(), RestoreError> {
+    let failed = |source| RestoreError::Vcpu { index, source };
+    let cpuid = template.for_vcpu(u8::try_from(index).unwrap_or(u8::MAX));
+    let cpuid = cpuid.map_err(|_| failed(VcpuStateError::List))?;
+    vcpu.set_cpuid2(&cpuid).map_err(|source| failed(VcpuStateError::Call { call: "KVM_SET_CPUID2", source }))
+}
+
 fn set_vcpu(
     vm: &Vm,
     vcpu: &VcpuFd,
     index: usize,
     state: &VcpuState,
-    template: &Template,
     host: &HostState,
 ) -> Result<(), RestoreError> {
     let failed =
         |call| move |source| RestoreError::Vcpu { index, source: VcpuStateError::Call { call, source } };
-    let number = u8::try_from(index).unwrap_or(u8::MAX);
-    let cpuid = template.for_vcpu(number);
-    let cpuid = cpuid.map_err(|_| RestoreError::Vcpu { index, source: VcpuStateError::List })?;
-    vcpu.set_cpuid2(&cpuid).map_err(failed("KVM_SET_CPUID2"))?;
     let (saved, here) = (state.tsc_khz(), vcpu.get_tsc_khz().map_err(failed("KVM_GET_TSC_KHZ"))?);
     let deviation = u64::from(saved.abs_diff(here)) * 1_000_000;
     if deviation > u64::from(here) * TSC_TOLERANCE_PPM {
@@ -387,14 +423,4 @@ fn set_vcpu(
     }
     let prepared = if index == 0 { state.prevent_tsc_sync(vcpu) } else { Ok(()) };
     prepared.and_then(|()| state.set(vcpu, host)).map_err(|source| RestoreError::Vcpu { index, source })
-}
-
-/// A working set is a state file with one section.
-fn read_working_set(file: &File, pages: u64) -> Result<Vec<Extent>, RestoreError> {
-    let length = file.metadata().map_err(RestoreError::ReadMemory)?.len();
-    if length > WORKING_SET_BYTES_MAX as u64 {
-        let source = Invalid::Value { what: "length", value: length };
-        return Err(FileError::Refused { name: "working-set".into(), source }.into());
-    }
-    Ok(State::read_from(file)?.take("working-set", |from| extents(from, pages))?)
 }

@@ -17,10 +17,9 @@ use crate::memory::pages::Pages;
 use crate::memory::ram::{RamError, Written};
 use crate::memory::{self, sparse};
 use crate::poll::{DeviceWatch, Poll};
-use crate::snapshot::codec::Writer;
-use crate::snapshot::file::StateWriter;
+use crate::snapshot::Id;
 use crate::snapshot::save::{self, SaveError};
-use crate::snapshot::{Id, sections};
+use crate::snapshot::working_set::WorkingSet;
 use crate::times::now_us;
 use crate::virtio::block::Block;
 
@@ -263,22 +262,17 @@ impl Machine {
         if !save::is_regular(&file) {
             return Err(SaveError::Descriptors("the working set file must be a regular file"));
         }
-        let pages = match &self.used {
+        let set = match &self.used {
             Some(used) => {
                 let mut pages = Pages::new(sparse::size(self.ram.memory()) / 4096);
                 used.copy_into(pages.words_from(0));
-                pages
+                WorkingSet { loaded: pages.extents(), touched: vec![] }
             }
-            None => self.ram.written(&self.kvm)?.ok_or(SaveError::Descriptors(
+            None => self.ram.working_set(&self.kvm)?.ok_or(SaveError::Descriptors(
                 "no working set was recorded: restore the VM with userfault paging or memory.track_writes",
             ))?,
         };
-        let mut state = StateWriter::default();
-        let mut fields = Writer::new();
-        sections::save_extents(&pages.extents(), &mut fields);
-        state.add("working-set", fields);
-        state.write_to(&file)?;
-        Ok(())
+        Ok(set.write_to(&file)?)
     }
 }
 

@@ -28,6 +28,7 @@ mod restore_options;
 #[path = "../../src/virtio/small_files.rs"]
 mod small_files;
 mod snapshot;
+mod spare;
 mod streams;
 mod template;
 mod vm;

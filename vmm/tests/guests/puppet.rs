@@ -162,7 +162,7 @@ guest!(
 /// The parts of a VM: its configuration, and the descriptors that the configuration names.
 pub struct Parts {
     pub config: VmConfig,
-    given: Vec<(String, OwnedFd)>,
+    pub given: Vec<(String, OwnedFd)>,
 }
 
 impl Parts {

@@ -16,8 +16,10 @@ use crate::snapshot::Snapshot;
 use crate::vm::possible;
 
 /// Addresses in a huge page that the template has used, and in one that it has not.
-const USED: u32 = 24 << 20;
+pub const USED: u32 = 24 << 20;
 const UNUSED: u32 = 28 << 20;
+/// The first of 100 pages with content that no VM changes.
+const READ_ONLY: u32 = 26 << 20;
 
 fn disk(byte: u8) -> File {
     let mut file = tempfile::tempfile().unwrap();
@@ -25,19 +27,20 @@ fn disk(byte: u8) -> File {
     file
 }
 
-fn template() -> Snapshot {
+pub fn template() -> Snapshot {
     let mut parts = Parts::new();
     parts.add_disk(&disk(0));
     let _door = parts.add_streams();
     let guest = parts.start();
     let [_queue] = Device::find(&guest, DeviceKind::Block).start(&guest);
+    (0..100).for_each(|page| guest.write32(READ_ONLY + page * 4096, 6));
     guest.write32(USED, 7);
     assert_eq!(guest.read32(USED), 7);
     Snapshot::take(&guest.0.control(), SnapshotKind::Full).0
 }
 
 /// A VM of the template whose disk has another id, and is filled with `byte`.
-fn warm(template: &Snapshot, byte: u8) -> Parts {
+pub fn warm(template: &Snapshot, byte: u8) -> Parts {
     let mut parts = Parts::going_on(&template.open());
     parts.add_disk(&disk(byte));
     parts.config.disks[0].id = "own".into();
@@ -47,7 +50,7 @@ fn warm(template: &Snapshot, byte: u8) -> Parts {
     parts
 }
 
-fn first_byte_of_disk(guest: &Puppet) -> u8 {
+pub fn first_byte_of_disk(guest: &Puppet) -> u8 {
     let device = Device::of(guest, DeviceKind::Block);
     let [mut queue] = device.queues(guest);
     assert_eq!(ask(guest, &mut queue, &[(READ, 0, Some(Buffer::Writable(device.page(3), 512)))]), [0]);
@@ -91,6 +94,8 @@ fn pages_that_a_trial_start_has_written_are_copied_ahead_with_the_content_of_the
         let trial = parts.start();
         (0..100).for_each(|page| trial.write32(USED + page * 4096, 8));
         assert_eq!(trial.read32(USED), 8);
+        // Pages that are only read must stay shared.
+        (0..100).for_each(|page| assert_eq!(trial.read32(READ_ONLY + page * 4096), 6));
         let set = tempfile::tempfile().unwrap();
         assert_eq!(trial.0.control().ask_with(&Request::WorkingSet, &[set.as_raw_fd()]).0, Reply::Done);
 

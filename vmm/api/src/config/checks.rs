@@ -83,16 +83,17 @@ impl VmConfig {
         }
         if let Some(restore) = &self.restore {
             restore.validate()?;
-            check(
-                !restore.template || (self.guest.is_some() && self.vsock.is_some()),
-                "restore.template",
-                || "needs guest and vsock".into(),
-            )?;
+            let is_complete = self.handover.is_some() || (self.guest.is_some() && self.vsock.is_some());
+            check(!restore.template || is_complete, "restore.template", || "needs guest and vsock".into())?;
             let booted = self.initramfs.is_some() || !self.kernel.is_empty();
             check(!booted, "restore", || {
                 "kernel and initramfs are not read for a VM that is restored".into()
             })?;
         }
+        let is_tracked = self.memory.track_writes || self.memory.write_rings;
+        check(self.handover.is_none() || (self.is_warm() && !is_tracked), "handover", || {
+            "needs restore.template, and excludes memory.track_writes and memory.write_rings".into()
+        })?;
         self.validate_descriptors()
     }
 
@@ -131,6 +132,7 @@ impl VmConfig {
             ("initramfs", &self.initramfs),
             ("control", &self.control),
             ("exit_record", &self.exit_record),
+            ("handover", &self.handover),
             ("console.log", &self.console.log),
             ("console.listener", &self.console.listener),
         ];

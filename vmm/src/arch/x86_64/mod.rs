@@ -5,5 +5,6 @@ pub mod aml;
 pub mod boot_params;
 pub mod capabilities;
 pub mod cpuid;
+pub mod prefault;
 pub mod registers;
 pub mod vcpu_state;

@@ -40,8 +40,8 @@ pub const MSR_MTRR_DEF_TYPE: u32 = 0x2FF;
 /// MTRRs are enabled and all memory is write-back. Otherwise Linux would not use PAT.
 const MTRR_WRITE_BACK: u64 = 1 << 11 | 6;
 
-const PRESENT_WRITABLE: u64 = 3;
-const LARGE_PAGE: u64 = 1 << 7;
+pub(super) const PRESENT_WRITABLE: u64 = 3;
+pub(super) const LARGE_PAGE: u64 = 1 << 7;
 const USER: u64 = 1 << 2;
 
 /// A segment descriptor (Intel SDM volume 3 section 3.4.5), for KVM and as 8 bytes in memory.
@@ -96,14 +96,16 @@ pub fn write_tables(memory: &GuestMemory, entry: Entry) -> Result<(), GuestMemor
     let gdt = [0, 0, code.in_memory(), DATA.in_memory(), TSS.in_memory()];
     let bytes: Vec<u8> = gdt.iter().flat_map(|d| d.to_le_bytes()).collect();
     memory.write_slice(&bytes, GuestAddress(GDT.start))?;
-    if let Entry::Linux64 { .. } = entry {
-        let [level4, level3, level2] = [0, 1, 2].map(|page| PAGE_TABLES.start + page * 0x1000);
-        memory.write_obj(level3 | PRESENT_WRITABLE, GuestAddress(level4))?;
-        memory.write_obj(level2 | PRESENT_WRITABLE, GuestAddress(level3))?;
-        let pages = (0..512u64).flat_map(|n| (n << 21 | LARGE_PAGE | PRESENT_WRITABLE).to_le_bytes());
-        memory.write_slice(&pages.collect::<Vec<u8>>(), GuestAddress(level2))?;
-    }
-    Ok(())
+    if let Entry::Linux64 { .. } = entry { write_page_tables(memory) } else { Ok(()) }
+}
+
+/// Writes page tables that map the first 1 GiB one to one.
+pub(super) fn write_page_tables(memory: &GuestMemory) -> Result<(), GuestMemoryError> {
+    let [level4, level3, level2] = [0, 1, 2].map(|page| PAGE_TABLES.start + page * 0x1000);
+    memory.write_obj(level3 | PRESENT_WRITABLE, GuestAddress(level4))?;
+    memory.write_obj(level2 | PRESENT_WRITABLE, GuestAddress(level3))?;
+    let pages = (0..512u64).flat_map(|n| (n << 21 | LARGE_PAGE | PRESENT_WRITABLE).to_le_bytes());
+    memory.write_slice(&pages.collect::<Vec<u8>>(), GuestAddress(level2))
 }
 
 /// Gives user mode access to the memory that [`write_tables`] mapped, for the probe's guest.

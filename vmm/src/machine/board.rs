@@ -1,0 +1,116 @@
+//! The part of a machine that does not depend on its disks, nics and sockets: the VM in the kernel, its
+//! memory and its vCPUs. A spare creates it in advance.
+
+use std::fs::File;
+
+use blixard_vmm_api::VmConfig;
+use blixard_vmm_api::config::VCPUS_MAX;
+use blixard_vmm_api::template::{TEMPLATE_WORD, has_word};
+use kvm_ioctls::VcpuFd;
+
+use super::{NamedDevices, StartError};
+use crate::arch::x86_64::capabilities;
+use crate::arch::x86_64::cpuid::Template;
+use crate::descriptors::Descriptors;
+use crate::device_id::DeviceId;
+use crate::extras::Extras;
+use crate::kvm::{KvmError, Vm};
+use crate::memory;
+use crate::memory::ram::Ram;
+use crate::memory::userfault::Userfault;
+use crate::snapshot::restore::Restore;
+use crate::vcpu_thread::WaitingThread;
+
+/// A VM with memory and vCPUs.
+pub(crate) struct Board {
+    pub vm: Vm,
+    pub ram: Ram,
+    pub userfault: Option<Userfault>,
+    pub pmems: NamedDevices,
+    /// The CPUID that this host offers to the guest.
+    pub template: Template,
+    pub vcpus: Vec<VcpuFd>,
+    /// Set if the first vCPU has run in a spare.
+    pub first_thread: Option<WaitingThread>,
+}
+
+impl Board {
+    /// The KVM calls are in the order that avoids waiting in the kernel: see [`crate::kvm`].
+    pub(crate) fn new(
+        config: &VmConfig,
+        given: &mut Descriptors,
+        from: &Source,
+        extras: Option<&Extras>,
+    ) -> Result<Self, StartError> {
+        let mut vm = Vm::new(given.take(&config.kvm)?)?;
+        let (ram, userfault) = from.ram(config)?;
+        // Before the memory slots are set: KVM would otherwise give them a log that is never read.
+        if let Some(extras) = extras.filter(|_| config.memory.write_rings) {
+            (extras.use_rings)(&mut vm, ram.memory())?;
+        }
+        vm.set_memory(ram.memory(), ram.is_tracked())?;
+        let pmems = match extras {
+            Some(extras) => (extras.add_pmems)(config, given, &vm, ram.memory())?,
+            None => vec![],
+        };
+        let mut template = vm.cpuid(config.vcpus)?;
+        if let Some(baseline) = &config.cpu {
+            template.limit(baseline).map_err(StartError::Cpu)?;
+            if let Some(promised) = template.arch_capabilities() {
+                capabilities::check(promised, vm.arch_capabilities()?).map_err(StartError::Cpu)?;
+            }
+        }
+        let vcpus: Result<Vec<VcpuFd>, KvmError> =
+            (0..config.vcpus.min(VCPUS_MAX)).map(|index| vm.create_vcpu(index)).collect();
+        let vcpus = vcpus?;
+        // A guest with our init is Linux, which has kvmclock. A restored guest keeps the CPUID that it had.
+        let has_init = config.guest.is_some() || has_word(&config.cmdline, TEMPLATE_WORD);
+        if let Some(first) = vcpus.first().filter(|_| !has_init && config.restore.is_none()) {
+            template.show_frequencies(first.get_tsc_khz().unwrap_or(0));
+        }
+        Ok(Self { vm, ram, userfault, pmems, template, vcpus, first_thread: None })
+    }
+}
+
+/// Where the guest comes from.
+pub(crate) enum Source {
+    Kernel { kernel: File, initramfs: Option<File> },
+    Snapshot(Box<Restore>),
+}
+
+impl Source {
+    pub(crate) fn new(config: &VmConfig, given: &mut Descriptors) -> Result<Self, StartError> {
+        if let Some(restore) = &config.restore {
+            let (vcpus, memory) = (config.vcpus, config.memory_mib);
+            let opened = Restore::open(restore, given, vcpus, memory, config.memory)?;
+            return Ok(Self::Snapshot(Box::new(opened)));
+        }
+        let kernel = given.take(&config.kernel)?.into();
+        let initramfs = config.initramfs.as_ref().map(|name| given.take(name)).transpose()?.map(File::from);
+        Ok(Self::Kernel { kernel, initramfs })
+    }
+
+    fn ram(&self, config: &VmConfig) -> Result<(Ram, Option<Userfault>), StartError> {
+        match self {
+            Self::Kernel { .. } => {
+                let (memory, file) = memory::create_as(config.memory_mib, config.memory)?;
+                Ok((Ram::new(&memory, file, config.memory), None))
+            }
+            Self::Snapshot(restore) => Ok(restore.memory()?),
+        }
+    }
+
+    pub(super) fn in_order<T>(&self, devices: Vec<(DeviceId, T)>) -> Result<Vec<(DeviceId, T)>, StartError> {
+        match self {
+            Self::Kernel { .. } => Ok(devices),
+            Self::Snapshot(restore) => Ok(restore.in_order(devices)?),
+        }
+    }
+
+    pub(super) fn boot_timer(&self, config: &VmConfig) -> bool {
+        match self {
+            Self::Kernel { .. } => config.boot_timer,
+            Self::Snapshot(restore) => restore.boot_timer(),
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! A [spare VMM](blixard_vmm_api::spare): prepares memory and vCPUs, and waits for the VM that it will run.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use blixard_vmm_api::VmConfig;
+use blixard_vmm_api::snapshot::MemoryConfig;
+use blixard_vmm_api::spare::{DESCRIPTORS_MAX, READY, RUN};
+
+use crate::arch::x86_64::prefault::{self, PrefaultError};
+use crate::descriptors::Descriptors;
+use crate::fd_passing;
+use crate::machine::{self, Board, Source, StartError};
+use crate::poll::{Owner, Poll};
+use crate::snapshot::Id;
+use crate::vcpu_thread::WaitingThread;
+
+/// Why a spare does not run a VM.
+#[derive(Debug, thiserror::Error)]
+pub enum SpareError {
+    /// The nested page tables cannot be filled.
+    #[error("cannot map the pages of the template into the guest")]
+    Prefault(#[from] PrefaultError),
+    /// The host refuses a thread.
+    #[error("cannot start the thread of the first vCPU")]
+    Thread(#[source] io::Error),
+    /// The socket has failed, or its message is wrong.
+    #[error("cannot receive the VM")]
+    Handover(#[source] io::Error),
+    /// The VM does not fit what was prepared.
+    #[error("the VM has another template, other memory options or a CPU baseline")]
+    Differs,
+}
+
+/// What a spare has prepared.
+pub struct Spare {
+    memory: MemoryConfig,
+    template: Id,
+    board: Board,
+}
+
+impl Spare {
+    /// Creates the VM in the kernel, and maps the pages of the template into it.
+    ///
+    /// # Errors
+    /// The template is refused, or the host lacks something.
+    pub(crate) fn prepare(config: &VmConfig, mut given: Descriptors) -> Result<Box<Self>, StartError> {
+        let source = Source::new(config, &mut given)?;
+        let mut board = Board::new(config, &mut given, &source, None)?;
+        let mut vcpus = board.vcpus.into_iter();
+        let (Source::Snapshot(mut restore), Some(mut first)) = (source, vcpus.next()) else {
+            return Err(SpareError::Differs.into());
+        };
+        restore.set_first_cpuid(&first, &board.template)?;
+        let (memory, pages) = (board.ram.memory().clone(), restore.touched().to_vec());
+        // The thread inherits the signal mask.
+        machine::block_signals().map_err(SpareError::Thread)?;
+        let work = move || prefault::run(&mut first, &memory, &pages).map(|()| first);
+        let (thread, first) = WaitingThread::start(work).map_err(SpareError::Thread)?;
+        board.vcpus = std::iter::once(first.map_err(SpareError::from)?).chain(vcpus).collect();
+        board.first_thread = Some(thread);
+        Ok(Box::new(Self { memory: config.memory, template: restore.id(), board }))
+    }
+
+    /// Gives the prepared parts to a VM. Its size has been compared with that of `source`.
+    ///
+    /// # Errors
+    /// [`SpareError::Differs`].
+    pub(crate) fn into_board(self, config: &VmConfig, source: &Source) -> Result<Board, SpareError> {
+        let is_same = matches!(source, Source::Snapshot(restore) if restore.id() == self.template);
+        let is_plain = config.is_warm() && config.cpu.is_none() && config.pmem.is_empty();
+        let fits = is_same && is_plain && config.memory == self.memory;
+        fits.then_some(self.board).ok_or(SpareError::Differs)
+    }
+}
+
+/// Tells the agent that the spare is ready, and waits for a VM. Returns the file with its configuration and
+/// its descriptors, or `None` if the agent has closed the socket.
+///
+/// # Errors
+/// The socket has failed, or the message is wrong.
+pub fn wait_for_vm(socket: OwnedFd) -> io::Result<Option<(File, Vec<OwnedFd>)>> {
+    let mut poll = Poll::new()?;
+    poll.add(Owner::Control, socket.as_raw_fd(), libc::EPOLLIN.cast_unsigned(), 0)?;
+    if !fd_passing::send(&socket, READY, &[]) {
+        return Ok(None);
+    }
+    let mut text = [0; RUN.len()];
+    let mut message = loop {
+        poll.wait(-1, &mut vec![])?;
+        if let Some(message) = fd_passing::receive_up_to(&socket, &mut text, DESCRIPTORS_MAX)? {
+            break message;
+        }
+    };
+    let is_run = text.get(..message.length) == Some(RUN) && !message.too_many;
+    match message.descriptors.pop() {
+        None if message.length == 0 => Ok(None),
+        Some(config) if is_run => Ok(Some((config.into(), message.descriptors))),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}

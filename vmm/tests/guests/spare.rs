@@ -1,0 +1,98 @@
+//! VMMs that are prepared before they get their VM.
+
+use std::fs::File;
+use std::io::{Read, Seek, Write};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+
+use blixard_vmm::fd_passing;
+use blixard_vmm_api::exit::ExitRecord;
+use blixard_vmm_api::snapshot::SnapshotKind;
+use blixard_vmm_api::spare::{FIRST_NUMBER, READY, RUN};
+
+use crate::puppet::{Parts, Puppet};
+use crate::snapshot::Snapshot;
+use crate::template::{USED, first_byte_of_disk, template, warm};
+use crate::vm::{listen, possible};
+
+struct Spare {
+    vmm: Puppet,
+    socket: OwnedFd,
+}
+
+impl Spare {
+    fn of(template: &Snapshot) -> Self {
+        let mut pair = [0; 2];
+        let kind = libc::SOCK_SEQPACKET | libc::SOCK_CLOEXEC;
+        // SAFETY: the array has room for two descriptors.
+        assert_eq!(unsafe { libc::socketpair(libc::AF_UNIX, kind, 0, pair.as_mut_ptr()) }, 0);
+        // SAFETY: both were just created, and nothing else owns them.
+        let [mut ours, theirs] = pair.map(|number| unsafe { File::from_raw_fd(number) });
+        let mut parts = Parts::going_on(&template.open());
+        parts.config.restore.as_mut().unwrap().template = true;
+        parts.config.handover = Some(parts.give("handover", theirs));
+        let vmm = parts.start();
+        let mut text = [0; READY.len()];
+        assert!(ours.read_exact(&mut text).is_ok() && text == READY, "{:?}", vmm.0.end());
+        Self { vmm, socket: ours.into() }
+    }
+
+    fn run(self, mut parts: Parts) -> Puppet {
+        let control = self.vmm.0.path("control");
+        std::fs::remove_file(&control).unwrap();
+        parts.give("control", listen(&control));
+        parts.config.descriptors =
+            parts.given.iter().map(|(name, _)| name.clone()).zip(FIRST_NUMBER..).collect();
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(&serde_json::to_vec(&parts.config).unwrap()).and_then(|()| file.rewind()).unwrap();
+        let all: Vec<_> =
+            parts.given.iter().map(|(_, fd)| fd.as_raw_fd()).chain([file.as_raw_fd()]).collect();
+        assert!(fd_passing::send(&self.socket, RUN, &all));
+        self.vmm
+    }
+}
+
+fn name(vmm: &Puppet) -> String {
+    std::fs::read_to_string(format!("/proc/{}/comm", vmm.0.process())).unwrap()
+}
+
+#[test]
+fn a_spare_runs_its_vm_with_the_unchanged_memory_of_the_template() {
+    if possible() {
+        let template = template();
+        let spare = Spare::of(&template);
+        assert_eq!(name(&spare.vmm), "blixard-spare\n");
+        let guest = spare.run(warm(&template, 5));
+        assert_eq!((guest.read32(USED), first_byte_of_disk(&guest)), (7, 5));
+        assert_eq!(name(&guest), "blixard-vmm\n");
+        let copy = Snapshot::take(&guest.0.control(), SnapshotKind::Full).0;
+        let [before, after] =
+            [&template, &copy].map(|snapshot| std::fs::read(snapshot.path("memory")).unwrap());
+        // The spare had its own program and page tables there.
+        assert!(before[0x8000..0xC000] == after[0x8000..0xC000]);
+    }
+}
+
+#[test]
+fn a_spare_refuses_a_vm_of_another_template_and_records_that_it_has_not_run() {
+    if possible() {
+        let (mut parts, mut file) = (warm(&template(), 1), tempfile::tempfile().unwrap());
+        parts.config.exit_record = Some(parts.give("record", file.try_clone().unwrap()));
+        let end = Spare::of(&template()).run(parts).0.end();
+        assert!(end.problems.contains("another template"), "{end:?}");
+        file.rewind().unwrap();
+        assert!(serde_json::from_reader::<_, ExitRecord>(file).unwrap().unassigned);
+    }
+}
+
+#[test]
+fn a_spare_exits_when_its_socket_closes_and_refuses_a_message_without_a_vm() {
+    if possible() {
+        let template = template();
+        let [closed, confused] = [(); 2].map(|()| Spare::of(&template));
+        drop(closed.socket);
+        assert_eq!(closed.vmm.0.end().code, Some(0));
+        assert!(fd_passing::send(&confused.socket, RUN, &[]));
+        let end = confused.vmm.0.end();
+        assert!(end.problems.contains("cannot receive the VM"), "{end:?}");
+    }
+}
