@@ -76,8 +76,11 @@ impl VmRef<'_> {
             if let Some(stands) = standstill.too_long(&view, Instant::now()).filter(|_| time.is_none()) {
                 return Err(self.stuck(&view, stands));
             }
-            let until: Vec<String> =
-                PHASES.iter().filter(|(p, _)| *p != view.phase).map(|(_, name)| (*name).to_owned()).collect();
+            // A quick start needs a single wait. A slow one shows its phase at the next check.
+            let is_on_the_way =
+                |phase| matches!(phase, Phase::Preparing | Phase::Starting) && !is_queued(&view);
+            let awaited = PHASES.iter().filter(|(phase, _)| *phase != view.phase && !is_on_the_way(*phase));
+            let until: Vec<String> = awaited.map(|(_, name)| (*name).to_owned()).collect();
             let interval = if is_queued(&view) { QUEUED_POLL_INTERVAL } else { POLL_INTERVAL };
             let wait = Wait { until, time: left.map_or(interval, |left| left.min(interval)) };
             view = match self.client.wait_vm(self.project, self.name, &wait).await {

@@ -39,7 +39,7 @@ fn a_waiting_run_prints_the_id_and_then_the_reason_of_a_failure() {
     let ((code, out, err), asked) = with(answers, &["run", "-d", "--wait", "ready", "img"]);
     assert_eq!((code, out), (1, format!("{ID}\n")));
     assert!(err.contains("failed: no such volume") && err.contains("blixard logs web"), "{err}");
-    assert!(asked[2].contains("wait=preparing,starting,running"), "{asked:?}");
+    assert!(asked[2].contains("wait=running,"), "{asked:?}");
 }
 
 #[test]
