@@ -9,7 +9,7 @@ pub mod native;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use nix::time::{ClockId, clock_gettime};
@@ -35,6 +35,9 @@ pub struct Options {
     /// Number of warm VMs to start at once afterwards. The host must have room for all of them.
     #[arg(long, default_value_t = 0)]
     at_once: u32,
+    /// Seconds between two starts, in which the host finishes a removal and prepares a spare VMM.
+    #[arg(long, default_value_t = 1)]
+    pause: u64,
     /// Image of the cluster.
     #[arg(long, default_value = "busybox")]
     image: String,
@@ -90,10 +93,13 @@ pub enum BootError {
 pub fn run(options: &Options) -> Result<Table, BootError> {
     let mut table = Table::new(&format!("boot: image {}, {}, 1 vCPU", options.image, options.memory));
     warm_up(options)?;
+    let pause = || std::thread::sleep(Duration::from_secs(options.pause));
     for _ in 0..options.runs {
         for (prefix, how) in [("", COLD), (WARM_ROW, WARM)] {
+            pause();
             let (begin, end, timing) = until_ready(options, how)?;
             add(&mut table, prefix, begin, end, &timing);
+            pause();
             table.add(&format!("{prefix}{FIRST_OUTPUT}"), first_output_ms(options, how)?);
         }
     }

@@ -118,8 +118,14 @@ mod tests {
             esac"#;
         std::fs::write(&program, script).unwrap();
         std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
-        let options =
-            Options { runs: 0, at_once: 3, image: "img".into(), memory: "1M".into(), blixard: program };
+        let options = Options {
+            runs: 0,
+            pause: 0,
+            at_once: 3,
+            image: "img".into(),
+            memory: "1M".into(),
+            blixard: program,
+        };
         let mut table = Table::new("boot");
         let (mut ready, ms) = start(&options, WARM, "warm", options.at_once, &mut table);
         ready.sort();
