@@ -35,6 +35,8 @@ wait $preparation || prepared=no
 preparation=""
 [ $prepared = yes ] || { cat "$log" >&2; exit 1; }
 
+# The demo starts one VM. A template would only help a second one, and its boot would slow down the first.
+export BLIXARD_AGENT_TEMPLATES=0
 if [ -z "$why" ]; then
     echo "demo: on this machine"
     folder=$(mktemp -d /var/tmp/blixard-demo.XXXXXX)
@@ -45,6 +47,6 @@ else
     echo "demo: in the rig (an emulated bare-metal host), because this machine cannot run Linux guests: $why"
     "$rig" run --cpus 1 --timeout 7200 --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" \
         --share "$PWD/tests:/opt/tests" -- \
-        'export PATH=/opt/blixard:$PATH IMAGES=/opt/images BLIXARD_STATE=/var/tmp/demo/state
+        'export PATH=/opt/blixard:$PATH IMAGES=/opt/images BLIXARD_STATE=/var/tmp/demo/state BLIXARD_AGENT_TEMPLATES=0
          blixard dev --no-kernel --state /var/tmp/demo/state --run /var/tmp/demo/run -- sh /opt/tests/demo-inside.sh'
 fi
