@@ -29,6 +29,8 @@ const IO_WEIGHTS: [(&str, u64); 2] = [("io.weight", 10_000), ("io.bfq.weight", 1
 const PREFIX: &str = "vm-";
 /// The same for the guest of a template.
 const TEMPLATE_PREFIX: &str = "template-";
+/// The leaf of all spare VMMs.
+const SPARES: &str = "spares";
 /// Period of `cpu.max` in microseconds (the kernel's default).
 const PERIOD_US: u64 = 100_000;
 /// Longest wait for a leaf to become empty after its processes were killed.
@@ -149,6 +151,14 @@ fn write(path: &Path, text: &str) -> Result<(), CgroupError> {
     fs::write(path, text).map_err(file_error("write", path))
 }
 
+/// Creates a cgroup, unless it exists.
+fn create_folder(path: &Path) -> Result<(), CgroupError> {
+    match fs::create_dir(path) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(file_error("create", path)(error)),
+        _ => Ok(()),
+    }
+}
+
 fn words(path: &Path) -> Result<Vec<String>, CgroupError> {
     let text = fs::read_to_string(path).map_err(file_error("read", path))?;
     Ok(text.split_ascii_whitespace().map(Into::into).collect())
@@ -199,12 +209,7 @@ impl CgroupTree {
         }
         if own().is_ok_and(|own| own == root) {
             let leaf = root.join("agent");
-            match fs::create_dir(&leaf) {
-                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                    return Err(file_error("create", &leaf)(error));
-                }
-                _ => {}
-            }
+            create_folder(&leaf)?;
             write(&leaf.join("cgroup.procs"), "0")?;
         }
         for controller in CONTROLLERS {
@@ -265,13 +270,7 @@ impl CgroupTree {
     /// # Errors
     /// See [`CgroupError`].
     pub fn create(&self, vm: VmId, limits: &Limits) -> Result<(), CgroupError> {
-        let path = self.leaf(vm);
-        match fs::create_dir(&path) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(file_error("create", &path)(error));
-            }
-            _ => {}
-        }
+        create_folder(&self.leaf(vm))?;
         self.limit(vm, limits)
     }
 
@@ -293,11 +292,7 @@ impl CgroupTree {
         let memory = MemController::new(path.clone(), true);
         memory.set_limit(number(limits.memory_max)).map_err(wrong("memory.max"))?;
         write(&path.join("memory.high"), &limits.memory_high.to_string())?;
-        // Does not exist if the kernel does not count swap space.
-        let swap = path.join("memory.swap.max");
-        if swap.exists() {
-            write(&swap, if self.swap { "max" } else { "0" })?;
-        }
+        self.limit_swap(&path)?;
         for (file, most) in IO_WEIGHTS {
             let file = path.join(file);
             if file.exists() {
@@ -309,6 +304,33 @@ impl CgroupTree {
         write(&path.join("memory.oom.group"), "1")?;
         let pids = PidController::new(path.clone(), true);
         pids.set_pid_max(MaxValue::Value(i64::from(limits.pids))).map_err(wrong("pids.max"))
+    }
+
+    fn limit_swap(&self, leaf: &Path) -> Result<(), CgroupError> {
+        // Does not exist if the kernel does not count swap space.
+        let file = leaf.join("memory.swap.max");
+        if file.exists() { write(&file, if self.swap { "max" } else { "0" }) } else { Ok(()) }
+    }
+
+    /// Creates and opens the leaf of spare VMMs. Their pages stay charged to it after they have moved to the
+    /// leaves of VMs. So it has no memory limit, and it is never removed: its limit on swap must stay.
+    ///
+    /// # Errors
+    /// See [`CgroupError::File`].
+    pub fn open_for_spares(&self) -> Result<OwnedFd, CgroupError> {
+        let path = self.root.join(SPARES);
+        create_folder(&path)?;
+        self.limit_swap(&path)?;
+        write(&path.join("cpu.weight"), "10")?;
+        File::open(&path).map(Into::into).map_err(file_error("open", &path))
+    }
+
+    /// Moves a process with all its threads into a VM's leaf.
+    ///
+    /// # Errors
+    /// See [`CgroupError::File`].
+    pub fn move_into(&self, vm: VmId, pid: i32) -> Result<(), CgroupError> {
+        write(&self.leaf(vm).join("cgroup.procs"), &pid.to_string())
     }
 
     /// Opens the leaf, to start a process in it.

@@ -21,7 +21,7 @@ pub static PROGRAM: Program = Program {
     prefix: "BLIXARD_AGENT_",
     log_variable: "RUST_LOG",
     quiet: "",
-    live: &["templates", "templates_mib", "parallel_starts"],
+    live: &["templates", "templates_mib", "spare_vmms", "parallel_starts"],
     tables: &[],
 };
 
@@ -84,6 +84,9 @@ pub struct Settings {
     /// Most disk space of all templates together [default: 4096]
     #[arg(long, value_name = "MIB")]
     pub templates_mib: Option<u32>,
+    /// Most VMMs that are prepared in advance for warm starts; 0 turns this off [default: 4]
+    #[arg(long, value_name = "N")]
+    pub spare_vmms: Option<u8>,
     /// Limit on concurrent VM starts; further starts are queued. 0 means no limit [default: 2 per processor]
     #[arg(long, value_name = "N")]
     pub parallel_starts: Option<u32>,
@@ -124,6 +127,8 @@ pub struct Config {
     pub templates: u16,
     /// Most disk space of all templates together, in MiB.
     pub templates_mib: u32,
+    /// Most spare VMMs.
+    pub spare_vmms: u8,
     /// Number of VMs that start at once; `None`: it depends on the number of processors.
     pub parallel_starts: Option<u32>,
 }
@@ -151,6 +156,9 @@ impl Config {
         }
         if settings.templates_mib.is_some() {
             reading.overridden("templates_mib");
+        }
+        if settings.spare_vmms.is_some() {
+            reading.overridden("spare_vmms");
         }
         if settings.parallel_starts.is_some() {
             reading.overridden("parallel_starts");
@@ -190,6 +198,7 @@ impl Config {
             swap: settings.swap || from_file.swap,
             templates: settings.templates.or(from_file.templates).unwrap_or(8),
             templates_mib: settings.templates_mib.or(from_file.templates_mib).unwrap_or(4096),
+            spare_vmms: settings.spare_vmms.or(from_file.spare_vmms).unwrap_or(4),
             parallel_starts: settings.parallel_starts.or(from_file.parallel_starts),
             run,
         };

@@ -38,7 +38,7 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
         tracing::warn!(%vm, events = last_events(&exit_record.events), "the last events of a VMM that failed");
     }
     if let Some(exit_record) = &exit_record
-        && boot_instead(host, vm, exit_record)?
+        && launch_again(host, vm, exit_record)?
     {
         return Ok(());
     }
@@ -94,13 +94,13 @@ pub fn never_launched(host: &Host, vm: VmId) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Carries out a start again by booting, if it was warm and its guest never learnt which VM it is. Returns
-/// whether it does.
-fn boot_instead(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool, Failure> {
+/// Carries out a start again, if it was warm and its guest never learnt which VM it is. The VM then boots,
+/// unless its VMM was a spare: it may still start warm in a new VMM. Returns whether the start is repeated.
+fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool, Failure> {
     if !exit_record.unassigned || exit_record.reason == ExitReason::Killed {
         return Ok(false);
     }
-    let shape = {
+    let (shape, took_spare) = {
         let mut core = host.core();
         let (desired, _) = core.view(vm, host);
         let Some(entry) = core.vms.get(&vm) else { return Ok(false) };
@@ -116,11 +116,15 @@ fn boot_instead(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool,
         {
             return Ok(false);
         }
-        entry.start.template.clone()
+        (entry.start.template.clone(), entry.start.spare_bytes.is_some())
     };
     let reason = printable(exit_record.guest_problem.as_ref().unwrap_or(&exit_record.reason.to_string()));
-    tracing::warn!(%vm, reason, "the VM does not start from its template, and boots");
-    match (shape, &exit_record.reason) {
+    if took_spare {
+        template::spare::give_up(host, &reason);
+    } else {
+        tracing::warn!(%vm, reason, "the VM does not start from its template, and boots");
+    }
+    match (shape.filter(|_| !took_spare), &exit_record.reason) {
         // The VMM has not run the guest. That may be due to a disk or the nic of this VM alone.
         (Some(shape), ExitReason::BadConfig { .. } | ExitReason::HostProblem { .. }) => {
             host.templates.add_task(Task::Verify(shape));
@@ -131,7 +135,7 @@ fn boot_instead(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool,
     never_launched(host, vm)?;
     host.change(vm, |entry| {
         entry.vmm = VmmState::Absent;
-        entry.start.must_boot = true;
+        entry.start.must_boot = !took_spare;
     });
     Ok(true)
 }

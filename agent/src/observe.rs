@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use blixard_agent_api::VmPlan;
-use blixard_vmm_api::VmId;
+use blixard_vmm_api::{VmId, spare};
 
 use crate::error::sentence;
 use crate::host::Host;
@@ -15,6 +17,9 @@ use crate::system::unix_ms;
 use crate::vm::{ExitedVmm, Vm, VmmState};
 use crate::vmm_watch::VmmProcess;
 use crate::{exit, kept, named, process, snapshot, vmm_link};
+
+/// How long a spare VMM may take to notice that its agent has died. After that it counts as the VM's VMM.
+const SPARE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Fills the shared state from the ledger, the plan and the host. Call this once, before the reconcile loop
 /// starts.
@@ -134,7 +139,20 @@ fn running(host: &Host, vm: VmId, recorded: Option<&Recorded>) -> Option<VmmProc
     let found = pids.iter().find_map(|pid| process::open(*pid).ok().map(|pidfd| (*pid, pidfd)));
     // Check again after opening: a number that is still in the cgroup is a process of this VM.
     let (pid, pidfd) = found.filter(|(pid, _)| tree.processes(vm).contains(pid))?;
-    Some(VmmProcess { pid, pidfd, stderr: None })
+    (!ends_as_spare(pid, &pidfd)).then_some(VmmProcess { pid, pidfd, stderr: None })
+}
+
+/// Whether a process is a spare VMM that ends now, because the agent died before it had sent the VM. A spare
+/// that did get the VM changes its name instead.
+fn ends_as_spare(pid: i32, pidfd: &OwnedFd) -> bool {
+    let name = || fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let deadline = Instant::now() + SPARE_TIME_MAX;
+    while name().trim_ascii_end() == spare::PROCESS_NAME.to_bytes() && Instant::now() < deadline {
+        if process::wait_until(pidfd, Instant::now() + Duration::from_millis(10)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Folders below `path` that are named after VMs.

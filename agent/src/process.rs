@@ -20,6 +20,13 @@ pub fn started(pid: i32) -> Option<u64> {
     rest.split_ascii_whitespace().nth(19)?.parse().ok()
 }
 
+/// The anonymous memory of a process in bytes (`RssAnon` in `proc_pid_status(5)`).
+pub fn anonymous_bytes(pid: i32) -> Option<u64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kib = text.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next())?;
+    kib.parse::<u64>().ok()?.checked_mul(1024)
+}
+
 /// Opens a pidfd of a running process.
 ///
 /// # Errors

@@ -27,7 +27,7 @@ pub enum Record {
         vm: VmId,
         /// Placement.
         epoch: Epoch,
-        /// Its slot on this host until the VM is forgotten.
+        /// Its slot on this host. A start that takes over a spare VMM repeats the record with a new slot.
         slot: Slot,
         /// The VM has run here before, so its volume holds data.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]

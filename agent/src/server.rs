@@ -161,7 +161,13 @@ impl Server {
         // The node would conclude from an empty list that no VM runs.
         let tree = cgroups.as_ref().ok_or_else(|| refused(ProblemKind::Host, "VMs run without cgroups"))?;
         let usage = usage::read(tree, self.host.volumes.as_ref(), scope);
-        let usage = usage.map_err(|error| refused(ProblemKind::Host, sentence(&error)))?;
+        let mut usage = usage.map_err(|error| refused(ProblemKind::Host, sentence(&error)))?;
+        let core = self.host.core();
+        for vm in &mut usage.vms {
+            for bytes in vm.memory_bytes.iter_mut().chain(&mut vm.used_bytes) {
+                *bytes = bytes.saturating_add(core.spare_bytes(vm.vm));
+            }
+        }
         Ok((Reply::Usage(usage), None))
     }
 

@@ -13,6 +13,8 @@ pub struct Shape {
     pub kernel: BlobRef,
     /// Its initramfs, with init.
     pub initramfs: BlobRef,
+    /// The image with all its modules, which is the last disk.
+    pub modules: Option<BlobRef>,
     /// Number of vCPUs.
     pub vcpus: u8,
     /// Memory in MiB.
@@ -34,6 +36,7 @@ impl Shape {
         Some(Self {
             kernel: plan.kernel,
             initramfs: plan.initramfs,
+            modules: plan.module_image,
             vcpus: plan.vcpus,
             memory_mib: plan.memory_mib,
             disks: image.chain(volumes).chain(modules).collect(),

@@ -255,8 +255,8 @@ pub fn traces(folder: &Path) -> Vec<String> {
         if comm.starts_with("blixard-vmm") {
             found.push(format!("process: {} {}", entry.file_name().display(), comm.trim()));
         }
-        if comm.trim() == "blixard-warmup" {
-            // The guest of a template belongs to no VM.
+        if ["blixard-warmup", "blixard-spare"].contains(&comm.trim()) {
+            // The guest of a template and a spare VMM belong to no VM.
             continue;
         }
         let status = fs::read_to_string(entry.path().join("status")).unwrap_or_default();

@@ -1,34 +1,28 @@
 //! Carries out one step for one VM: does the work, records it, and updates the observed state.
 
-use std::os::fd::OwnedFd;
+mod launching;
+
 use std::sync::Arc;
 use std::time::Instant;
 
 use blixard_agent_api::report::StepTime;
-use blixard_agent_api::{BlobRef, Run, Start, VmPlan};
+use blixard_agent_api::{Run, Start, VmPlan};
 use blixard_netd_api::{NetdError, NicId, ProblemKind};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::Request;
-use blixard_vmm_api::names::NameOptions;
 
 use crate::cgroup::Limits;
 use crate::error::sentence;
 use crate::failure::Failure;
 use crate::host::Host;
-use crate::jail::JailedProcess;
-use crate::launch::{self, Jail, Resources};
 use crate::named::attach;
-use crate::record::{ProcessId, Record, Slot, StartOutcome, UNSEEN_PROCESS};
+use crate::record::{Record, Slot, StartOutcome, UNSEEN_PROCESS};
 use crate::snapshot::SnapshotError;
 use crate::steps::{Step, has_history};
 use crate::system::{monotonic_us, unix_ms};
 use crate::vm::{StartProgress, StopRequest, Vm, VmmState, stop_grace};
-use crate::vmm_watch::VmmProcess;
 use crate::volume::VolumeError;
-use crate::{disks, durable, exit, kept, process, shutdown, snapshot, template, vmm_link};
-
-/// In the report of a warm start: the part of the launch that opens the template.
-const TEMPLATE_STEP: &str = "template";
+use crate::{durable, exit, kept, launch, process, shutdown, snapshot};
 
 /// The name of a step in the report; `None` if it is not reported.
 fn name(step: &Step) -> Option<&'static str> {
@@ -72,7 +66,7 @@ fn carry_out(host: &Host, vm: VmId, step: &Step) -> Result<(), Failure> {
         Step::MakeFolders => make_folders(host, vm),
         Step::OpenNic => open_nic(host, vm),
         Step::MakeCgroup => make_cgroup(host, vm),
-        Step::Launch => launch_vmm(host, vm),
+        Step::Launch => launching::launch_vmm(host, vm),
         Step::Fail(fault) => fail(host, vm, fault.to_string(), false),
         Step::AskToStop => ask_to_stop(host, vm),
         Step::Kill => kill(host, vm),
@@ -138,7 +132,7 @@ fn admit(host: &Host, vm: VmId) -> Result<(), Failure> {
     let plan = plan(host, vm)?;
     let mut core = host.core();
     let (desired, observed) = core.view(vm, host);
-    let free = core.free_slots(host.config.uid_count).next();
+    let free = core.free_slots(host.config.uid_count).next().or_else(|| core.spares.evict());
     let slot =
         free.ok_or_else(|| Failure::refused_by_host("all user ids for VMs are taken (see --uid-count)"))?;
     // Append under the same lock, so that no other worker finds the same slot free.
@@ -316,120 +310,6 @@ fn mtu(host: &Host, plan: &VmPlan) -> u16 {
     let path = core.path_mtu.filter(|_| network.nat).and_then(|mtu| u16::try_from(mtu).ok());
     // IPv6 needs 1280 (RFC 8200 section 5).
     network.mtu.min(path.unwrap_or(u16::MAX).max(1280))
-}
-
-fn name_options(host: &Host) -> NameOptions {
-    host.core().plan.as_ref().map(|plan| plan.name_options.clone()).unwrap_or_default()
-}
-
-fn open_content(host: &Host, blob: &BlobRef) -> Result<OwnedFd, Failure> {
-    host.store.open_blob(blob).map_err(|e| Failure::temporary(&e))
-}
-
-/// Opens the template from which a VM starts; `None` if it does not start warm.
-fn open_template(host: &Host, plan: &VmPlan) -> Option<template::Opened> {
-    let begin_us = monotonic_us();
-    let must_boot = host.core().vms.get(&plan.vm).is_some_and(|entry| entry.start.must_boot);
-    let template = (!must_boot).then(|| template::open(host, plan)).flatten();
-    host.change(plan.vm, |entry| {
-        entry.start.times.retain(|time| time.step != TEMPLATE_STEP);
-        if template.is_some() {
-            entry.start.times.push(StepTime { step: TEMPLATE_STEP.into(), begin_us, end_us: monotonic_us() });
-        }
-        entry.start.must_boot = template.is_none();
-        entry.start.template = template.as_ref().map(|template| template.shape.clone());
-    });
-    template
-}
-
-fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
-    let mut plan = plan(host, vm)?;
-    // A fork has the disks of its parent, and older agents started VMs without the disk of modules.
-    if let Some(fork) = &plan.fork
-        && plan.module_image.is_some()
-        && !snapshot::has_disk(host, fork, launch::MODULES_DISK).map_err(|e| Failure::temporary(&e))?
-    {
-        plan = Arc::new(VmPlan { module_image: None, ..VmPlan::clone(&plan) });
-    }
-    let program = host.program.as_ref().map_err(|reason| Failure::refused_by_host(reason.clone()))?;
-    let slot = slot(host, vm)?;
-    let cgroup = match &host.cgroups {
-        Ok(Some(tree)) => Some(tree.open_leaf(vm).map_err(|e| Failure::temporary(&e))?),
-        _ => None,
-    };
-    let template = open_template(host, &plan);
-    let is_warm = template.is_some();
-    let ([first, second], working_set) = match (template, &plan.fork) {
-        (Some(template), _) => (template.files, template.working_set),
-        (None, Some(fork)) => (snapshot::open(host, fork).map_err(|e| Failure::temporary(&e))?, None),
-        (None, None) => ([open_content(host, &plan.kernel)?, open_content(host, &plan.initramfs)?], None),
-    };
-    let content = [first, second, open_content(host, &plan.image)?];
-    let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
-    let volumes = attach::open_disks(host, &plan)?;
-    let start = plan.start;
-    // The cluster counts running time from `Begin`, so a long queue would reset the restart backoff.
-    if host.core().vms.get(&vm).is_some_and(|entry| entry.comes_from_queue(start)) {
-        host.record(Record::Begin { vm, start, at_ms: unix_ms() })?;
-    }
-    // If the agent dies before it records the process, the next one finds out here whether the VMM has run.
-    launch::clear_exit_record(&host.config.files_of(vm))?;
-    let (boot, writes) = (host.boot_id.clone(), disks::to_record(&plan));
-    let position = host.record(Record::Launching { vm, start, boot, writes })?;
-    // If a power loss erased this record, the start could run twice.
-    host.ledger.sync_to(position)?;
-    // Opening files and flushing take time, so the lease may have ended since this step was chosen. The step
-    // is chosen again when the lease is renewed.
-    if !host.freezer.allows(&plan) {
-        exit::never_launched(host, vm)?;
-        return Err(Failure::new("the lease of this host has ended", false));
-    }
-    let resources = Resources {
-        jail: Jail {
-            program,
-            root: &host.config.run.join("jail"),
-            identity: host.config.uid_base.saturating_add(slot),
-            cgroup,
-        },
-        sockets: &host.config.sockets_of(vm),
-        files: &host.config.files_of(vm),
-        slot,
-        content,
-        is_warm,
-        working_set,
-        volumes,
-        module_image,
-        // The TAP is used up: after a failed attempt the nic is opened again.
-        tap: host.change(vm, |entry| entry.tap.take()),
-        vhost: (launch::can_use_vhost(&plan) && !host.config.no_vhost_net).then(launch::vhost_net).flatten(),
-        mtu: mtu(host, &plan),
-        name_options: name_options(host),
-    };
-    let JailedProcess { pid, pidfd, stderr } = launch::launch(&plan, resources).map_err(|error| {
-        if let Err(failure) = exit::never_launched(host, vm) {
-            tracing::warn!(%vm, reason = failure.reason, "cannot record that no VMM was launched");
-        }
-        Failure::from(error)
-    })?;
-    let vmm = VmmProcess { pid, pidfd, stderr: Some(stderr) };
-    vmm_link::attach(host, vm, vmm).map_err(|error| {
-        // The agent would not notice the end of a VMM that it does not watch.
-        let state = host.change(vm, |entry| std::mem::take(&mut entry.vmm));
-        if let Some(Err(error)) = state.running().map(|vmm| process::kill(&vmm.process.pidfd)) {
-            tracing::error!(%vm, %error, "cannot kill a VMM that cannot be watched");
-        }
-        Failure::temporary(&error)
-    })?;
-    // If the start time cannot be read, the VMM has ended already, and its end is recorded next.
-    let started = process::started(pid).unwrap_or(0);
-    host.record(Record::Launched { vm, start, process: ProcessId { pid, started } })?;
-    tracing::info!(%vm, pid, start = start.0, "VMM started");
-    if plan.fork.is_some()
-        && let Err(error) = snapshot::release(host, vm, false)
-    {
-        tracing::warn!(%vm, %error, "cannot note that the VM no longer needs its snapshot");
-    }
-    Ok(())
 }
 
 /// Gives up the VM's snapshot. It stays if the VM is suspended, because it is all that exists of the VM,

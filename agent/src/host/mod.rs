@@ -27,6 +27,7 @@ pub(crate) mod kept;
 pub(crate) mod named;
 pub(crate) mod projects;
 pub(crate) mod snapshots;
+pub(crate) mod spares;
 mod start_queue;
 mod state;
 pub(crate) mod templates;
@@ -82,6 +83,8 @@ pub struct Host {
     report_changed: Condvar,
     /// Notified when the lease has changed.
     pub lease_changed: Condvar,
+    /// Notified when a start has asked for a spare VMM.
+    pub(crate) spare_wanted: Condvar,
 }
 
 impl Host {
@@ -114,19 +117,17 @@ impl Host {
             wake: Condvar::new(),
             report_changed: Condvar::new(),
             lease_changed: Condvar::new(),
+            spare_wanted: Condvar::new(),
             config,
         };
-        host.limit_starts(&host.config);
+        host.reload(&host.config);
         Ok((host, recorded))
     }
 
     /// Applies the settings that change without a restart.
     pub fn reload(&self, config: &Config) {
         self.templates.set_limits(TemplateLimits::of(config));
-        self.limit_starts(config);
-    }
-
-    fn limit_starts(&self, config: &Config) {
+        self.core().spares.limit = config.spare_vmms.into();
         let limit = config.parallel_starts.unwrap_or_else(|| self.cpus().saturating_mul(STARTS_PER_CPU));
         self.core().limit_starts(usize::try_from(limit).unwrap_or(usize::MAX), self);
     }
@@ -314,10 +315,11 @@ impl Host {
             self.report_changed.notify_all();
         }
         let mut report = self.report(&core);
+        let elsewhere: Vec<u64> = report.vms.iter().map(|vm| core.spare_bytes(vm.vm)).collect();
         drop(core);
         if let Ok(Some(cgroups)) = &self.cgroups {
-            for vm in report.vms.iter_mut().filter(|vm| vm.vmm_pid.is_some()) {
-                vm.memory_bytes = cgroups.memory_bytes(vm.vm);
+            for (vm, more) in report.vms.iter_mut().zip(elsewhere).filter(|(vm, _)| vm.vmm_pid.is_some()) {
+                vm.memory_bytes = cgroups.memory_bytes(vm.vm).map(|bytes| bytes.saturating_add(more));
             }
         }
         report
@@ -351,7 +353,7 @@ impl Host {
     }
 
     /// The number of processors. Finding it takes twenty system calls, and each start has several reports.
-    fn cpus(&self) -> u32 {
+    pub(crate) fn cpus(&self) -> u32 {
         let mut counted = ignore_poison(self.cpus.lock());
         if counted.is_none_or(|(at, _)| at.elapsed() > CPUS_PAUSE) {
             let cpus = std::thread::available_parallelism();

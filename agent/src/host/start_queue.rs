@@ -69,6 +69,11 @@ impl StartQueue {
         self.advance(now)
     }
 
+    /// The number of VMs that have their turn.
+    pub fn starting(&self) -> usize {
+        self.starting.len()
+    }
+
     /// Whether a VM waits for its turn.
     pub fn is_waiting(&self, vm: VmId) -> bool {
         self.tickets.contains_key(&vm)

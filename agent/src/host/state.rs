@@ -11,12 +11,16 @@ use blixard_vmm_api::VmId;
 use super::Host;
 use super::named::Named;
 use super::snapshots::Snapshots;
+use super::spares::Spares;
 use super::start_queue::{Stage, StartQueue, TURN_MAX};
 use crate::freezer::Freezer;
 use crate::record::Slot;
 use crate::steps::{Desired, Observed, Step, steps};
 use crate::system::monotonic_us;
 use crate::vm::{Vm, VmmState};
+
+/// Templates and spare VMMs take a slot only while more than this many are free.
+const FREE_SLOTS_MIN: usize = 16;
 
 /// The shared state that changes.
 #[derive(Debug, Default)]
@@ -44,6 +48,8 @@ pub struct Core {
     pub snapshots: Snapshots,
     /// The slot of the guest of a template, while it runs.
     pub template_slot: Option<Slot>,
+    /// VMMs that wait for a VM.
+    pub(crate) spares: Spares,
     /// Named volumes, which belong to no VM.
     pub named: Named,
     /// Networks that exist as specified.
@@ -103,8 +109,24 @@ impl Core {
     /// The slots below `count` that are not in use, in ascending order.
     pub fn free_slots(&self, count: Slot) -> impl Iterator<Item = Slot> + use<> {
         let of_vms = self.vms.values().filter_map(|vm| Some(vm.recorded.as_ref()?.slot));
-        let taken: BTreeSet<Slot> = of_vms.chain(self.template_slot).collect();
+        let taken: BTreeSet<Slot> = of_vms.chain(self.template_slot).chain(self.spares.slots()).collect();
         (0..count).filter(move |slot| !taken.contains(slot))
+    }
+
+    /// A slot for a process that is no VM, unless the host shuts down or VMs may soon need it.
+    pub fn surplus_slot(&self, count: Slot) -> Option<Slot> {
+        self.free_slots(count).nth(FREE_SLOTS_MIN).filter(|_| self.closes_at.is_none())
+    }
+
+    /// The memory of a VM that is charged to the cgroup of spare VMMs instead of its own.
+    pub fn spare_bytes(&self, vm: VmId) -> u64 {
+        let running = self.vms.get(&vm).filter(|entry| entry.vmm.is_running());
+        running.and_then(|entry| entry.start.spare_bytes).unwrap_or(0)
+    }
+
+    /// The number of VMs that are starting, without those in the queue.
+    pub fn starting(&self) -> usize {
+        self.start_queue.starting()
     }
 
     /// The desired and the observed state of a VM.

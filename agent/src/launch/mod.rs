@@ -1,8 +1,10 @@
 //! Starts the VMM of a planned VM: builds its configuration, opens its descriptors in order, and puts it into
 //! a jail.
 
+pub(crate) mod spare;
 pub(crate) mod template;
 
+use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs::{File, OpenOptions, Permissions};
 use std::io;
@@ -155,12 +157,20 @@ fn machine((vm, slot): (VmId, Slot), vcpus: u8, memory_mib: u32, words: &str, na
         },
         control: Some("control".into()),
         exit_record: Some("exit-record".into()),
-        // Ask for huge pages, since some hosts give them only on request. With them a guest kernel causes far
-        // fewer page faults while it boots.
-        memory: MemoryConfig { transparent_huge_pages: true, ..MemoryConfig::default() },
-        descriptors: (FIRST_DESCRIPTOR..).zip(names).map(|(number, name)| ((*name).into(), number)).collect(),
+        memory: memory(),
+        descriptors: numbered(names),
         ..VmConfig::new(vm, vcpus, memory_mib, "kvm")
     }
+}
+
+/// Asks for huge pages, since some hosts give them only on request. With them a guest kernel causes far fewer
+/// page faults while it boots.
+fn memory() -> MemoryConfig {
+    MemoryConfig { transparent_huge_pages: true, ..MemoryConfig::default() }
+}
+
+fn numbered(names: &[&str]) -> BTreeMap<String, i32> {
+    (FIRST_DESCRIPTOR..).zip(names).map(|(number, name)| ((*name).into(), number)).collect()
 }
 
 /// The configuration to restore from the [`SNAPSHOT`] descriptors; `template` is true for a template.
@@ -295,8 +305,6 @@ pub struct Jail<'a> {
 /// What a launch needs besides the plan.
 #[derive(Debug)]
 pub struct Resources<'a> {
-    /// The jail of the VMM.
-    pub jail: Jail<'a>,
     /// Folder of the VM's sockets.
     pub sockets: &'a Path,
     /// Folder of the VM's files.
@@ -336,11 +344,11 @@ pub fn vhost_net() -> Option<OwnedFd> {
     opened.inspect_err(|error| tracing::debug!(%error, "no vhost-net")).ok().map(Into::into)
 }
 
-/// Starts the VMM of a plan.
+/// Builds the configuration for the VMM of a plan, and opens its descriptors.
 ///
 /// # Errors
-/// See [`LaunchError`]; no process is left then.
-pub fn launch(plan: &VmPlan, resources: Resources) -> Result<JailedProcess, LaunchError> {
+/// See [`LaunchError`].
+pub fn invocation(plan: &VmPlan, resources: Resources) -> Result<Invocation, LaunchError> {
     let mut config =
         config(plan, resources.slot, resources.mtu, resources.vhost.is_some(), resources.is_warm)
             .map_err(LaunchError::Config)?;
@@ -373,7 +381,11 @@ pub fn launch(plan: &VmPlan, resources: Resources) -> Result<JailedProcess, Laun
         config.descriptors.insert(WORKING_SET.into(), next_number(&descriptors));
         descriptors.push(file);
     }
-    start(&config, descriptors, &resources.jail, file_bytes_max, Lifetime::OutlivesAgent)
+    Invocation::new(&config, descriptors, file_bytes_max)
+}
+
+fn open_kvm() -> Result<OwnedFd, LaunchError> {
+    OpenOptions::new().read(true).write(true).open("/dev/kvm").map(Into::into).map_err(LaunchError::Kvm)
 }
 
 /// Opens the descriptors that every VMM has, in the order of [`first_names`].
@@ -383,9 +395,8 @@ fn first_descriptors(
     source: [OwnedFd; 2],
 ) -> Result<Vec<OwnedFd>, LaunchError> {
     let [first, second] = source;
-    let kvm = OpenOptions::new().read(true).write(true).open("/dev/kvm").map_err(LaunchError::Kvm)?;
     Ok(vec![
-        kvm.into(),
+        open_kvm()?,
         first,
         second,
         listener(&sockets.join(CONTROL_SOCKET), SockType::SeqPacket)?,
@@ -408,28 +419,48 @@ enum Lifetime {
     EndsWithThread,
 }
 
-fn start(
-    config: &VmConfig,
-    mut descriptors: Vec<OwnedFd>,
-    jail: &Jail<'_>,
+/// All that a VMM gets for one guest.
+#[derive(Debug)]
+pub struct Invocation {
+    /// The last one is the file with the configuration.
+    descriptors: Vec<OwnedFd>,
     file_bytes_max: u64,
-    lifetime: Lifetime,
-) -> Result<JailedProcess, LaunchError> {
-    let number = next_number(&descriptors);
-    let encoded = serde_json::to_vec(config).map_err(LaunchError::Encode)?;
-    descriptors.push(jail::sealed("config", &encoded).map_err(LaunchError::Jail)?);
-    let words = ["blixard-vmm".into(), "--config-fd".into(), number.to_string()];
-    let command = JailCommand {
-        program: jail.program,
-        arguments: words.into_iter().filter_map(|word| CString::new(word).ok()).collect(),
-        cgroup: jail.cgroup.as_ref().map(AsFd::as_fd),
-        root: jail.root,
-        identity: jail.identity,
-        file_bytes_max,
-        ends_with_caller: lifetime == Lifetime::EndsWithThread,
-        descriptors: descriptors.iter().map(AsFd::as_fd).collect(),
-    };
-    jail::start(&command).map_err(LaunchError::Jail)
+}
+
+impl Invocation {
+    fn new(
+        config: &VmConfig,
+        mut descriptors: Vec<OwnedFd>,
+        file_bytes_max: u64,
+    ) -> Result<Self, LaunchError> {
+        let encoded = serde_json::to_vec(config).map_err(LaunchError::Encode)?;
+        descriptors.push(jail::sealed("config", &encoded).map_err(LaunchError::Jail)?);
+        Ok(Self { descriptors, file_bytes_max })
+    }
+
+    /// Starts a new VMM that outlives the agent.
+    ///
+    /// # Errors
+    /// See [`LaunchError`]; no process is left then.
+    pub fn launch(self, jail: &Jail<'_>) -> Result<JailedProcess, LaunchError> {
+        self.start(jail, Lifetime::OutlivesAgent)
+    }
+
+    fn start(self, jail: &Jail<'_>, lifetime: Lifetime) -> Result<JailedProcess, LaunchError> {
+        let number = next_number(&self.descriptors) - 1;
+        let words = ["blixard-vmm".into(), "--config-fd".into(), number.to_string()];
+        let command = JailCommand {
+            program: jail.program,
+            arguments: words.into_iter().filter_map(|word| CString::new(word).ok()).collect(),
+            cgroup: jail.cgroup.as_ref().map(AsFd::as_fd),
+            root: jail.root,
+            identity: jail.identity,
+            file_bytes_max: self.file_bytes_max,
+            ends_with_caller: lifetime == Lifetime::EndsWithThread,
+            descriptors: self.descriptors.iter().map(AsFd::as_fd).collect(),
+        };
+        jail::start(&command).map_err(LaunchError::Jail)
+    }
 }
 
 /// How large a file of this VM's VMM may become, in bytes, when its largest volume has this size.

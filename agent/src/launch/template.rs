@@ -13,8 +13,8 @@ use blixard_vmm_api::template::TEMPLATE_WORD;
 use blixard_vmm_api::{VmConfig, VmId};
 
 use super::{
-    FILE_ROOM_BYTES, Jail, KERNEL, LaunchError, Lifetime, SNAPSHOT, first_descriptors, first_names, machine,
-    restore, start,
+    FILE_ROOM_BYTES, Invocation, Jail, KERNEL, LaunchError, Lifetime, SNAPSHOT, first_descriptors,
+    first_names, machine, restore,
 };
 use crate::jail::JailedProcess;
 use crate::record::Slot;
@@ -70,7 +70,7 @@ impl Guests<'_> {
             image_disk: disk_id(0),
             image_fs: "ext4".into(),
             volume_disk: Some(disk_id(1)),
-            modules_disk: None,
+            modules_disk: self.shape.modules.map(|_| disk_id(self.shape.disks.len() - 1)),
         };
         let nic = NicAddresses { mac: MAC, addresses: ADDRESSES.into(), gateways: GATEWAYS.into(), mtu: MTU };
         let guest = GuestConfig {
@@ -135,7 +135,7 @@ impl Guests<'_> {
         let mut descriptors = first_descriptors(self.folder, self.folder, source)?;
         descriptors.extend(disks);
         let file_bytes_max = (u64::from(self.shape.memory_mib) << 20).saturating_add(FILE_ROOM_BYTES);
-        start(config, descriptors, &self.jail, file_bytes_max, Lifetime::EndsWithThread)
+        Invocation::new(config, descriptors, file_bytes_max)?.start(&self.jail, Lifetime::EndsWithThread)
     }
 }
 

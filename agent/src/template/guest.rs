@@ -15,7 +15,7 @@ use crate::store::StoreError;
 use crate::vmm_call::{CallError, VmmCall};
 use crate::volume::VolumeError;
 
-/// Why making a template or its trial start has failed.
+/// Why making a template, its trial start or a spare VMM has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MakeError {
     /// The host cannot afford another guest now.

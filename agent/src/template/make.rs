@@ -30,8 +30,6 @@ use crate::{durable, system};
 const ID: VmId = VmId::from_u128(0);
 /// How long the guest may take to boot and to be copied.
 const TIME_MAX: Duration = Duration::from_secs(600);
-/// The guest takes a user id only while at least this many are free.
-const FREE_SLOTS_MIN: usize = 16;
 
 fn folder(host: &Host) -> PathBuf {
     host.config.run.join("template")
@@ -62,11 +60,9 @@ pub fn make(host: &Host, shape: &Shape) -> Result<Template, MakeError> {
     made
 }
 
-/// Takes a user id that no VM has, unless the host shuts down or VMs may soon need it.
 fn take_slot(host: &Host) -> Option<Slot> {
     let mut core = host.core();
-    let slot = core.free_slots(host.config.uid_count).nth(FREE_SLOTS_MIN)?;
-    core.template_slot = core.closes_at.is_none().then_some(slot);
+    core.template_slot = core.surplus_slot(host.config.uid_count);
     core.template_slot
 }
 
@@ -95,7 +91,7 @@ fn boot_and_run_trial(
     }
     let guests = Guests { guest: (ID, slot), shape, folder: &folder, jail };
     let mut template = Template::new(boot_and_copy(host, &guests)?).map_err(failed("store the template"))?;
-    match trial::working_set(&guests, &template) {
+    match trial::working_set(&host.store, &guests, &template) {
         Ok(working_set) => template.set_working_set(working_set),
         Err(error) => {
             tracing::warn!(reason = sentence(&error), "the trial start failed: warm starts take longer");

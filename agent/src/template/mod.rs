@@ -5,9 +5,11 @@
 
 mod guest;
 mod make;
+pub mod spare;
 mod trial;
 
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::time::Instant;
 
 use blixard_agent_api::VmPlan;
@@ -16,6 +18,7 @@ use crate::error::sentence;
 use crate::host::Host;
 use crate::host::templates::Task;
 use crate::shape::Shape;
+use crate::template_files::Template;
 use crate::volume::Space;
 
 /// Makes and verifies templates until the agent ends.
@@ -58,6 +61,7 @@ pub(crate) fn give_up(host: &Host, shape: &Shape, reason: &str) {
 /// A template that is open for one VM.
 pub(crate) struct Opened {
     pub shape: Shape,
+    pub template: Arc<Template>,
     /// State and memory.
     pub files: [OwnedFd; 2],
     pub working_set: Option<OwnedFd>,
@@ -68,7 +72,7 @@ pub(crate) fn open(host: &Host, plan: &VmPlan) -> Option<Opened> {
     let shape = Shape::of(plan)?;
     let template = host.templates.take(&shape, Instant::now())?;
     let files = template.open().inspect_err(|error| give_up(host, &shape, &error.to_string())).ok()?;
-    Some(Opened { shape, files, working_set: template.working_set() })
+    Some(Opened { shape, files, working_set: template.working_set(), template })
 }
 
 /// Removes templates whose kernel is gone, and all of them if disk space is short. Returns true if that may

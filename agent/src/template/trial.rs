@@ -1,7 +1,9 @@
-//! The trial start of a new template. It finds the template's working set: the pages that a start writes.
+//! The trial start of a new template. It finds the template's working set: the pages that a start reads and
+//! writes.
 //!
-//! The VMM of a warm VM copies these pages before the guest runs. Otherwise each page would cause two or
-//! three nested page faults. The trial uses empty disks, so no user's data influences the working set.
+//! The VMM of a warm VM copies the written pages before the guest runs, and a spare VMM also maps all of them
+//! into the guest. The trial has only the kernel's modules and empty disks, so no user's data influences the
+//! working set.
 
 use std::fs::File;
 use std::io;
@@ -15,6 +17,7 @@ use blixard_vmm_api::snapshot::WORKING_SET_BYTES_MAX;
 use super::guest::{MakeError, failed, when_ready};
 use crate::launch::LaunchError;
 use crate::launch::template::Guests;
+use crate::store::Store;
 use crate::template_files::Template;
 use crate::vmm_call::CallError;
 use crate::volume::file::make_file_system;
@@ -30,8 +33,11 @@ const DISK_BYTES: u64 = 16 << 20;
 ///
 /// # Errors
 /// See [`MakeError`].
-pub fn working_set(guests: &Guests<'_>, template: &Template) -> Result<OwnedFd, MakeError> {
-    let disks = disks(guests.folder, &guests.shape.disks)?;
+pub fn working_set(store: &Store, guests: &Guests<'_>, template: &Template) -> Result<OwnedFd, MakeError> {
+    let mut disks = disks(guests.folder, &guests.shape.disks)?;
+    if let (Some(modules), Some(last)) = (&guests.shape.modules, disks.last_mut()) {
+        *last = store.open_blob(modules)?;
+    }
     let path = guests.folder.join("working-set");
     let file = new_file(&path).map_err(failed("create the file for the working set"))?;
     let vmm = guests.start_trial(template.open().map_err(failed("open the template"))?, disks)?;

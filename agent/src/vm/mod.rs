@@ -71,6 +71,8 @@ pub struct StartProgress {
     pub times: Vec<StepTime>,
     /// The shape of the template from which its VMM was started.
     pub(crate) template: Option<Shape>,
+    /// If its VMM was a spare: the memory that it had then. The VM's cgroup does not count that.
+    pub(crate) spare_bytes: Option<u64>,
     /// It is cold: there was no template for it, or that did not work.
     pub must_boot: bool,
     /// Why it waits for one of its volumes.

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use blixard_agent::error::sentence;
@@ -51,8 +52,8 @@ fn command<'a>(program: &'a Program, root: &'a Path) -> JailCommand<'a> {
 fn failed_launch(stage: &Stage, plan: &VmPlan) -> String {
     let (program, run, state) = (no_program(stage), stage.at("run"), stage.at("state"));
     let file = || OwnedFd::from(tempfile::tempfile().unwrap());
+    let jail = Jail { program: &program, root: &run, identity: 700_000, cgroup: None };
     let resources = Resources {
-        jail: Jail { program: &program, root: &run, identity: 700_000, cgroup: None },
         sockets: &run,
         files: &state,
         slot: 0,
@@ -66,7 +67,7 @@ fn failed_launch(stage: &Stage, plan: &VmPlan) -> String {
         mtu: 1500,
         name_options: NameOptions::default(),
     };
-    sentence(&launch::launch(plan, resources).unwrap_err())
+    sentence(&launch::invocation(plan, resources).and_then(|vm| vm.launch(&jail)).unwrap_err())
 }
 
 #[test]
@@ -164,6 +165,34 @@ fn a_vmm_that_was_started_just_before_the_agent_died_is_found_in_its_cgroup_and_
     let (_, recorded) = stage.host();
     let found = ProcessId { pid: sleeper.pid(), started: process::started(sleeper.pid()).unwrap() };
     assert_eq!([A, B].map(|vm| recorded[&vm].launch.as_ref().unwrap().process), [Some(found), None]);
+}
+
+#[test]
+fn a_spare_vmm_in_the_cgroup_of_a_vm_is_adopted_only_if_it_has_got_the_vm() {
+    let Some(stage) = Stage::real() else { return };
+    let (died, _) = stage.host();
+    // Both have the name of a spare for a second. Then one ends, and the other runs on under another name.
+    let spares = [(A, "exit"), (B, "exec sleep 100")].map(|(vm, then)| {
+        let script = format!("printf blixard-spare >/proc/$$/comm; read -t 1; {then}");
+        let child = Command::new("bash").args(["-c", &script]).stdin(Stdio::piped()).spawn().unwrap();
+        let name = format!("/proc/{}/comm", child.id());
+        while fs::read_to_string(&name).unwrap() == "bash\n" {
+            std::thread::yield_now();
+        }
+        stage.leaf(vm);
+        stage.tree.move_into(vm, child.id().cast_signed()).unwrap();
+        record_launching(&died, vm);
+        child
+    });
+    drop(died);
+
+    let (host, recorded) = stage.host();
+    observe_host(&host, recorded).unwrap();
+    let adopted = [A, B].map(|vm| host.core().vms[&vm].vmm.is_running());
+    for mut spare in spares {
+        spare.kill().and_then(|()| spare.wait()).unwrap();
+    }
+    assert_eq!(adopted, [false, true]);
 }
 
 #[test]

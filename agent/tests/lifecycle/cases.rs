@@ -16,8 +16,8 @@ use nix::sys::stat::Mode;
 
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
 use super::{
-    forks, kept, lost, network, obstacles, orphans, projects, replies, reports, shutdown, start_queue,
-    templates, volumes,
+    forks, kept, lost, network, obstacles, orphans, projects, replies, reports, shutdown, spares,
+    start_queue, templates, volumes,
 };
 
 pub const ALL: &[(&str, fn())] = &[
@@ -43,6 +43,10 @@ pub const ALL: &[(&str, fn())] = &[
     ("templates_make_room_on_a_full_disk_and_vms_boot", templates::full_disk),
     ("the_guest_of_a_template_delays_no_start_and_ends_with_its_agent", templates::hangs),
     ("a_reload_turns_templates_on_and_removes_those_that_no_longer_fit", templates::reloaded),
+    ("a_vm_takes_over_a_spare_vmm_with_its_user_id_and_outlives_the_agent", spares::taken_over),
+    ("a_vm_whose_spare_vmm_fails_starts_warm_in_a_new_one_and_runs_once", spares::failing),
+    ("a_spare_vmm_ends_with_its_template_or_when_spares_are_turned_off", spares::ended),
+    ("a_spare_vmm_gives_the_last_user_id_to_a_vm", spares::last_user_id),
     ("the_progress_of_a_start_is_reported_without_another_change", reports::progress_arrives_by_itself),
     ("starts_beyond_the_limit_wait_until_others_are_ready_or_stopped", start_queue::limited),
     ("forks_continue_from_one_moment_of_a_running_vm", forks::same_moment),

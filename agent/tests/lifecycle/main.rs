@@ -28,6 +28,7 @@ mod release;
 mod replies;
 mod reports;
 mod shutdown;
+mod spares;
 mod start_queue;
 mod templates;
 mod vmm;

@@ -22,7 +22,7 @@ fn with_templates(mut agent: Agent) -> Agent {
 }
 
 /// Runs a first VM and waits for the template that it has asked for.
-fn warm_up(agent: &Agent) {
+pub fn warm_up(agent: &Agent) {
     let first = vm(1000, "first");
     agent.client.apply(plan(1, std::slice::from_ref(&first))).unwrap();
     agent.until_phase(first.vm, Phase::Running);
@@ -30,7 +30,7 @@ fn warm_up(agent: &Agent) {
     until("a template", || whole_log(agent).contains("template made"));
 }
 
-fn whole_log(agent: &Agent) -> String {
+pub fn whole_log(agent: &Agent) -> String {
     std::fs::read_to_string(agent.path("agent.log")).unwrap()
 }
 
@@ -43,7 +43,7 @@ pub fn until(what: &str, holds: impl Fn() -> bool) {
 }
 
 /// Has a line for each VMM of the VM that has run.
-fn console(agent: &Agent, vm: &VmPlan) -> String {
+pub fn console(agent: &Agent, vm: &VmPlan) -> String {
     std::fs::read_to_string(agent.path(&format!("state/vm/{}/console.log", vm.vm))).unwrap()
 }
 

@@ -12,6 +12,7 @@
 //! * `dying` ends when it is asked to pause
 //! * `bloated` writes a state that is too large
 //! * `spoiled` does not continue from a template, and the VMM of `unfit` refuses one
+//! * `choosy` does not run in a VMM that was a spare
 //! * `liar` ends at once, and says that it has not run
 //! * `counted` has metrics; the others do not understand that request
 //! * `limited` writes to its console log how its devices are limited
@@ -26,7 +27,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{Read, Write};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
 use std::process::exit;
@@ -40,7 +41,7 @@ use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::rate::RateLimit;
 use blixard_vmm_api::snapshot::{DISK_PIECE, SnapshotMade};
 use blixard_vmm_api::stats::{Sample, Samples, Value};
-use blixard_vmm_api::{ExitReason, VmConfig};
+use blixard_vmm_api::{ExitReason, VmConfig, spare};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockFlag, accept4, recvmsg, send};
 
 /// The limits of the disks, and those of the nic for receiving and for sending.
@@ -84,7 +85,7 @@ fn end(config: &VmConfig, reason: ExitReason) -> ! {
         workload: None,
         guest_problem: None,
         events: vec![],
-        unassigned: ["spoiled", "unfit", "liar"].contains(&name(config)),
+        unassigned: ["spoiled", "unfit", "choosy", "liar"].contains(&name(config)),
     };
     let number = config.descriptors[config.exit_record.as_ref().unwrap()];
     let mut file = File::from(own(number));
@@ -127,18 +128,39 @@ fn own_ref(number: RawFd) -> std::os::fd::BorrowedFd<'static> {
     unsafe { std::os::fd::BorrowedFd::borrow_raw(number) }
 }
 
-pub fn run(number: RawFd) -> ! {
-    let seen = look_around();
+fn read_config(file: OwnedFd) -> VmConfig {
     let mut text = String::new();
-    File::from(own(number)).read_to_string(&mut text).unwrap();
+    File::from(file).read_to_string(&mut text).unwrap();
     let config: VmConfig = serde_json::from_str(&text).unwrap();
     config.validate().unwrap();
+    config
+}
+
+/// Waits as a spare, and returns the configuration of its VM.
+fn wait_for_vm(socket: &OwnedFd) -> VmConfig {
+    send(socket.as_raw_fd(), spare::READY, MsgFlags::MSG_NOSIGNAL).unwrap();
+    let (_, mut files) = receive(socket, &mut [0; 8]);
+    let mut config = read_config(files.pop().unwrap_or_else(|| exit(0)));
+    let numbers: BTreeMap<_, _> =
+        (spare::FIRST_NUMBER..).zip(files.into_iter().map(OwnedFd::into_raw_fd)).collect();
+    config.descriptors.values_mut().for_each(|number| *number = numbers[number]);
+    config
+}
+
+pub fn run(number: RawFd) -> ! {
+    let seen = look_around();
+    let mut config = read_config(own(number));
+    let was_spare = config.handover.is_some();
+    if let Some(name) = &config.handover {
+        config = wait_for_vm(&own(config.descriptors[name]));
+    }
     let name = name(&config).to_owned();
     match name.as_str() {
         "template" if config.memory_mib == RESETS_MIB => end(&config, ExitReason::Reset),
         "template" if config.memory_mib == CRASHES_MIB => exit(9),
         "trial" if config.memory_mib == NO_TRIAL_MIB => end(&config, ExitReason::Reset),
         "spoiled" if config.is_warm() => end(&config, ExitReason::Reset),
+        "choosy" if was_spare => end(&config, ExitReason::Reset),
         "unfit" if config.is_warm() => end(&config, ExitReason::BadConfig { detail: "its disk".into() }),
         _ => {}
     }
@@ -209,7 +231,7 @@ pub fn samples() -> Vec<Sample> {
 
 /// A request and the files that come with it.
 fn receive(connection: &OwnedFd, buffer: &mut [u8]) -> (usize, Vec<OwnedFd>) {
-    let mut control = nix::cmsg_space!([RawFd; 4]);
+    let mut control = nix::cmsg_space!([RawFd; spare::DESCRIPTORS_MAX]);
     let mut slices = [std::io::IoSliceMut::new(buffer)];
     let received =
         recvmsg::<()>(connection.as_raw_fd(), &mut slices, Some(&mut control), MsgFlags::empty()).unwrap();

@@ -25,8 +25,8 @@ use crate::telemetry::text::from_us;
 use crate::telemetry::trace::{AGENT, NETD, NODE, Span, TraceContext, VMM};
 
 /// The steps of the agent that have metrics.
-const STEPS: [&str; 9] =
-    ["blobs", "snapshot", "volume", "folders", "nic", "cgroup", "queue", "template", "launch"];
+const STEPS: [&str; 10] =
+    ["blobs", "snapshot", "volume", "folders", "nic", "cgroup", "queue", "template", "spare", "launch"];
 /// How long a trace waits for the end of its start.
 const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
 /// Most other nodes that are told about a start at a time.

@@ -29,6 +29,7 @@ const PROGRAMS: &str = "/opt/blixard";
 /// The tests that need templates.
 const WARM_IDENTITY: &str = "warm_vms_of_different_projects_share_no_identity_and_no_random_numbers";
 const DAMAGED_TEMPLATE: &str = "a_vm_boots_if_its_template_is_damaged";
+const SPARE: &str = "a_spare_vmm_saves_most_page_faults_and_runs_its_vm_in_the_cgroup_of_that_vm";
 static HOST: OnceLock<Host> = OnceLock::new();
 
 fn main() -> std::process::ExitCode {
@@ -40,6 +41,7 @@ fn main() -> std::process::ExitCode {
     let mut tests: Vec<(&str, fn())> = vec![
         ("a_vm_boots_runs_exec_fetches_a_page_and_is_removed_completely", control_plane::first_five_minutes),
         (WARM_IDENTITY, warm::identity),
+        (SPARE, warm::spare),
         ("doctor_reports_no_errors_on_a_working_host", control_plane::healthy),
         ("a_guest_has_the_configured_vcpus_and_memory", guest::sizes),
         ("a_guest_can_reboot_and_a_kernel_panic_ends_the_vm_with_the_reason", guest::resets),
@@ -65,7 +67,7 @@ fn main() -> std::process::ExitCode {
         ("a_thin_pool_keeps_old_disks_takes_new_ones_and_pauses_guests_when_full", disks::pool),
     ];
     if warm::is_off() {
-        tests.retain(|(name, _)| ![WARM_IDENTITY, DAMAGED_TEMPLATE].contains(name));
+        tests.retain(|(name, _)| ![WARM_IDENTITY, SPARE, DAMAGED_TEMPLATE].contains(name));
     }
     if std::env::var("BLIXARD_REVERSE").is_ok_and(|value| value == "1") {
         tests.reverse();

@@ -107,6 +107,57 @@ pub fn identity() {
     assert_no_traces();
 }
 
+fn read(path: &str) -> String {
+    std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// The nested page faults that the guest of a VMM has caused; `None` if it has no VM in the kernel.
+fn page_faults(pid: &str) -> Option<u64> {
+    let mut vms = std::fs::read_dir("/sys/kernel/debug/kvm").unwrap().flatten();
+    let vm = vms.find(|vm| vm.file_name().to_string_lossy().starts_with(&format!("{pid}-")))?;
+    std::fs::read_to_string(vm.path().join("pf_taken")).ok()?.trim().parse().ok()
+}
+
+pub fn spare() {
+    let host = host();
+    let mut patience = Patience::new(Duration::from_secs(120));
+    // Each warm start asks for a spare, and a later one gets it.
+    let (vm, pid, in_advance) = loop {
+        let log = host.log();
+        let ready =
+            pid_of("blixard-spare").into_iter().filter(|pid| log.contains(&format!("ready pid={pid} ")));
+        let spares: BTreeMap<_, _> =
+            ready.filter_map(|pid| Some((pid.clone(), page_faults(&pid)?))).collect();
+        let vm = host.inspect(&host.run("quick", &[], "busybox", &["sleep", "100000"]));
+        if let Some((pid, faults)) = spares.into_iter().find(|(pid, _)| pid_of("blixard-vmm").contains(pid)) {
+            break (vm, pid, faults);
+        }
+        remove("quick");
+        assert!(!patience.is_over(), "no VM takes a spare VMM:\n{}", host.log());
+        std::thread::sleep(Duration::from_secs(4));
+    };
+    let later = page_faults(&pid).unwrap() - in_advance;
+    assert!(later < in_advance / 2, "{in_advance} page faults in advance, {later} later");
+    assert!(vm["timing"]["steps"].as_array().unwrap().iter().any(|step| step[0] == "spare"), "{vm}");
+    let cgroup = format!("0::/blixard/vm-{}\n", vm["id"].as_str().unwrap());
+    for file in [format!("/proc/{pid}/cgroup"), format!("{}/cgroup", thread_of(&pid, "vcpu0"))] {
+        assert_eq!(read(&file), cgroup);
+    }
+    assert!(read(&format!("{}/status", thread_of(&pid, "vcpu0"))).contains("Seccomp_filters:\t2\n"));
+    assert_eq!(read("/sys/fs/cgroup/blixard/spares/memory.swap.max"), "0\n");
+    assert!(vm["memory_bytes"].as_u64().unwrap() > 6 << 20, "the memory of the spare is missing: {vm}");
+    remove("quick");
+    assert_no_traces();
+}
+
+/// The folder in `/proc` of a thread with this name.
+fn thread_of(pid: &str, name: &str) -> String {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+    let has_name =
+        |path: &String| std::fs::read_to_string(format!("{path}/comm")).is_ok_and(|it| it.trim() == name);
+    threads.map(|thread| thread.path().display().to_string()).find(has_name).unwrap()
+}
+
 pub fn damaged() {
     let host = host();
     warm_up(&[]);
@@ -127,5 +178,7 @@ pub fn damaged() {
     assert!(!is_warm(&vm), "{vm}");
     assert!(host.log().contains("no template"), "the start did not try the template");
     remove("boots");
+    // The agent may do without spare VMMs for a while now, which other tests need.
+    crate::control_plane::kill_and_wait("blixard-agent");
     assert_no_traces();
 }

@@ -1,0 +1,153 @@
+//! The step that launches a VMM: opens what the VM needs, records the launch, and starts a new VMM or takes
+//! over a spare one.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use blixard_agent_api::report::StepTime;
+use blixard_agent_api::{BlobRef, VmPlan};
+use blixard_vmm_api::VmId;
+use blixard_vmm_api::names::NameOptions;
+
+use super::{mtu, plan, slot};
+use crate::failure::Failure;
+use crate::host::Host;
+use crate::jail::JailedProcess;
+use crate::launch::{self, Jail, Resources};
+use crate::named::attach;
+use crate::record::{ProcessId, Record};
+use crate::system::{monotonic_us, unix_ms};
+use crate::template::spare;
+use crate::vmm_watch::VmmProcess;
+use crate::{disks, exit, process, snapshot, template, vmm_link};
+
+/// In the report of a warm start: the part of the launch that opens the template.
+const TEMPLATE_STEP: &str = "template";
+/// The part of the launch that hands the VM over to a spare VMM.
+const SPARE_STEP: &str = "spare";
+
+fn name_options(host: &Host) -> NameOptions {
+    host.core().plan.as_ref().map(|plan| plan.name_options.clone()).unwrap_or_default()
+}
+
+fn open_content(host: &Host, blob: &BlobRef) -> Result<OwnedFd, Failure> {
+    host.store.open_blob(blob).map_err(|e| Failure::temporary(&e))
+}
+
+/// Opens the template from which a VM starts; `None` if it does not start warm.
+fn open_template(host: &Host, plan: &VmPlan) -> Option<template::Opened> {
+    let begin_us = monotonic_us();
+    let must_boot = host.core().vms.get(&plan.vm).is_some_and(|entry| entry.start.must_boot);
+    let template = (!must_boot).then(|| template::open(host, plan)).flatten();
+    host.change(plan.vm, |entry| {
+        entry.start.times.retain(|time| time.step != TEMPLATE_STEP && time.step != SPARE_STEP);
+        if template.is_some() {
+            entry.start.times.push(StepTime { step: TEMPLATE_STEP.into(), begin_us, end_us: monotonic_us() });
+        }
+        entry.start.must_boot = template.is_none();
+        entry.start.template = template.as_ref().map(|template| template.shape.clone());
+    });
+    template
+}
+
+pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
+    let mut plan = plan(host, vm)?;
+    // A fork has the disks of its parent, and older agents started VMs without the disk of modules.
+    if let Some(fork) = &plan.fork
+        && plan.module_image.is_some()
+        && !snapshot::has_disk(host, fork, launch::MODULES_DISK).map_err(|e| Failure::temporary(&e))?
+    {
+        plan = Arc::new(VmPlan { module_image: None, ..VmPlan::clone(&plan) });
+    }
+    let program = host.program.as_ref().map_err(|reason| Failure::refused_by_host(reason.clone()))?;
+    let cgroup = match &host.cgroups {
+        Ok(Some(tree)) => Some(tree.open_leaf(vm).map_err(|e| Failure::temporary(&e))?),
+        _ => None,
+    };
+    let template = open_template(host, &plan);
+    let is_warm = template.is_some();
+    let warm_from = template.as_ref().map(|opened| (opened.shape.clone(), Arc::clone(&opened.template)));
+    let ([first, second], working_set) = match (template, &plan.fork) {
+        (Some(template), _) => (template.files, template.working_set),
+        (None, Some(fork)) => (snapshot::open(host, fork).map_err(|e| Failure::temporary(&e))?, None),
+        (None, None) => ([open_content(host, &plan.kernel)?, open_content(host, &plan.initramfs)?], None),
+    };
+    let content = [first, second, open_content(host, &plan.image)?];
+    let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
+    let volumes = attach::open_disks(host, &plan)?;
+    // This comes after the volumes, because the launch is repeated while another VM has one of them.
+    let spare = warm_from.and_then(|(shape, template)| spare::claim(host, vm, &shape, &template));
+    let (start, slot) = (plan.start, slot(host, vm)?);
+    // The cluster counts running time from `Begin`, so a long queue would reset the restart backoff.
+    if host.core().vms.get(&vm).is_some_and(|entry| entry.comes_from_queue(start)) {
+        host.record(Record::Begin { vm, start, at_ms: unix_ms() })?;
+    }
+    // If the agent dies before it records the process, the next one finds out here whether the VMM has run.
+    launch::clear_exit_record(&host.config.files_of(vm))?;
+    let (boot, writes) = (host.boot_id.clone(), disks::to_record(&plan));
+    let position = host.record(Record::Launching { vm, start, boot, writes })?;
+    // If a power loss erased this record, the start could run twice.
+    host.ledger.sync_to(position)?;
+    // Opening files and flushing take time, so the lease may have ended since this step was chosen. The step
+    // is chosen again when the lease is renewed.
+    if !host.freezer.allows(&plan) {
+        exit::never_launched(host, vm)?;
+        return Err(Failure::new("the lease of this host has ended", false));
+    }
+    let identity = host.config.uid_base.saturating_add(slot);
+    let jail = Jail { program, root: &host.config.run.join("jail"), identity, cgroup };
+    let resources = Resources {
+        sockets: &host.config.sockets_of(vm),
+        files: &host.config.files_of(vm),
+        slot,
+        content,
+        is_warm,
+        working_set,
+        volumes,
+        module_image,
+        // The TAP is used up: after a failed attempt the nic is opened again.
+        tap: host.change(vm, |entry| entry.tap.take()),
+        vhost: (launch::can_use_vhost(&plan) && !host.config.no_vhost_net).then(launch::vhost_net).flatten(),
+        mtu: mtu(host, &plan),
+        name_options: name_options(host),
+    };
+    let (mut handover, mut spare_bytes) = (None, None);
+    let launched = launch::invocation(&plan, resources).and_then(|invocation| {
+        let begin_us = monotonic_us();
+        let Some(spare) = spare.and_then(|spare| spare.hand_over(host, vm, &invocation)) else {
+            return invocation.launch(&jail);
+        };
+        handover = Some(StepTime { step: SPARE_STEP.into(), begin_us, end_us: monotonic_us() });
+        spare_bytes = Some(spare.bytes);
+        Ok(spare.process)
+    });
+    let JailedProcess { pid, pidfd, stderr } = launched.map_err(|error| {
+        if let Err(failure) = exit::never_launched(host, vm) {
+            tracing::warn!(%vm, reason = failure.reason, "cannot record that no VMM was launched");
+        }
+        Failure::from(error)
+    })?;
+    let vmm = VmmProcess { pid, pidfd, stderr: Some(stderr) };
+    vmm_link::attach(host, vm, vmm).map_err(|error| {
+        // The agent would not notice the end of a VMM that it does not watch.
+        let state = host.change(vm, |entry| std::mem::take(&mut entry.vmm));
+        if let Some(Err(error)) = state.running().map(|vmm| process::kill(&vmm.process.pidfd)) {
+            tracing::error!(%vm, %error, "cannot kill a VMM that cannot be watched");
+        }
+        Failure::temporary(&error)
+    })?;
+    host.change(vm, |entry| {
+        entry.start.spare_bytes = spare_bytes;
+        entry.start.times.extend(handover);
+    });
+    // If the start time cannot be read, the VMM has ended already, and its end is recorded next.
+    let started = process::started(pid).unwrap_or(0);
+    host.record(Record::Launched { vm, start, process: ProcessId { pid, started } })?;
+    tracing::info!(%vm, pid, start = start.0, "VMM started");
+    if plan.fork.is_some()
+        && let Err(error) = snapshot::release(host, vm, false)
+    {
+        tracing::warn!(%vm, %error, "cannot note that the VM no longer needs its snapshot");
+    }
+    Ok(())
+}

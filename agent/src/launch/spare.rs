@@ -1,0 +1,111 @@
+//! Launches a [spare VMM](blixard_vmm_api::spare), and hands a VM over to it.
+
+use std::io::{self, IoSlice};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixDatagram;
+use std::time::{Duration, Instant};
+
+use blixard_vmm_api::snapshot::RestoreConfig;
+use blixard_vmm_api::spare::{FIRST_NUMBER, READY, RUN};
+use blixard_vmm_api::{VmConfig, VmId};
+use nix::sys::socket::{AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, sendmsg, socketpair};
+
+use super::{
+    Invocation, Jail, LaunchError, Lifetime, SNAPSHOT, WORKING_SET, failed, memory, numbered, open_kvm,
+    restore,
+};
+use crate::jail::{FIRST_DESCRIPTOR, JailedProcess};
+use crate::process;
+use crate::shape::Shape;
+use crate::template_files::Template;
+
+/// How long a spare may take to prepare. It has the lowest priority among the VMs.
+const TIME_MAX: Duration = Duration::from_secs(60);
+const HANDOVER: &str = "handover";
+
+// A new VMM and a spare get the same configuration.
+const _: () = assert!(FIRST_DESCRIPTOR == FIRST_NUMBER);
+
+/// A VMM that waits for a VM. It exits when the agent ends, because its socket closes.
+#[derive(Debug)]
+pub struct SpareVmm {
+    /// Its process.
+    pub process: JailedProcess,
+    /// The memory that it has prepared. This stays charged to the cgroup of spares.
+    pub bytes: u64,
+    /// A SEQPACKET socket, for which `std` has no type.
+    socket: UnixDatagram,
+}
+
+impl SpareVmm {
+    /// Starts a spare for a template, and waits until it is ready.
+    ///
+    /// # Errors
+    /// See [`LaunchError`]; no process is left then.
+    pub fn start(shape: &Shape, template: &Template, jail: &Jail<'_>) -> Result<Self, LaunchError> {
+        let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
+        let (ours, theirs) = pair.map_err(failed("create a socket"))?;
+        let mut descriptors = vec![open_kvm()?, theirs];
+        descriptors.extend(template.open().map_err(failed("open the template"))?);
+        let file = template.working_set();
+        let working_set = file.as_ref().map(|_| WORKING_SET);
+        descriptors.extend(file);
+        let config = VmConfig {
+            handover: Some(HANDOVER.into()),
+            memory: memory(),
+            restore: Some(RestoreConfig { working_set: working_set.map(Into::into), ..restore(true) }),
+            descriptors: numbered(&[&["kvm", HANDOVER], &SNAPSHOT, working_set.as_slice()].concat()),
+            ..VmConfig::new(VmId::from_u128(0), shape.vcpus, shape.memory_mib, "kvm")
+        };
+        // It has no writable file that can grow. The handover sets the limit of the VM.
+        let process =
+            Invocation::new(&config, descriptors, u64::MAX)?.start(jail, Lifetime::OutlivesAgent)?;
+        let spare = Self { process, bytes: 0, socket: ours.into() };
+        match spare.wait_until_ready() {
+            Ok(()) => Ok(Self { bytes: process::anonymous_bytes(spare.process.pid).unwrap_or(0), ..spare }),
+            Err(error) => {
+                spare.end();
+                Err(failed("prepare the VMM")(
+                    spare.process.stderr.last_line().map_or(error, io::Error::other),
+                ))
+            }
+        }
+    }
+
+    fn wait_until_ready(&self) -> io::Result<()> {
+        self.socket.set_read_timeout(Some(TIME_MAX))?;
+        let mut text = [0; READY.len()];
+        match self.socket.recv(&mut text) {
+            Ok(_) if text == READY => Ok(()),
+            Ok(_) => {
+                // The VMM closes the socket before it prints the reason.
+                process::wait_until(&self.process.pidfd, Instant::now() + Duration::from_secs(1));
+                Err(io::Error::other("it has ended"))
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(io::ErrorKind::TimedOut.into()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Lets the spare run a VM.
+    ///
+    /// # Errors
+    /// See [`LaunchError::Open`]; the spare has received nothing then.
+    pub fn hand_over(&self, vm: &Invocation) -> Result<(), LaunchError> {
+        let limited = process::limit_file_bytes(self.process.pid, vm.file_bytes_max);
+        limited.map_err(failed("limit the size of the VMM's files"))?;
+        let numbers: Vec<RawFd> = vm.descriptors.iter().map(OwnedFd::as_raw_fd).collect();
+        let (text, rights) = ([IoSlice::new(RUN)], [ControlMessage::ScmRights(&numbers)]);
+        let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
+        let sent = sendmsg::<()>(self.socket.as_raw_fd(), &text, &rights, flags, None);
+        sent.map(drop).map_err(failed("send the VM to the VMM"))
+    }
+
+    /// Kills the process and waits for its end.
+    pub fn end(&self) {
+        let pidfd = &self.process.pidfd;
+        if let Err(error) = process::kill(pidfd).and_then(|()| process::reap(pidfd)) {
+            tracing::warn!(%error, "cannot end a spare VMM");
+        }
+    }
+}

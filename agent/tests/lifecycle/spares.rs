@@ -1,0 +1,115 @@
+//! Warm starts that take over a spare VMM.
+
+use blixard_agent_api::{Phase, Start, VmPlan, VmReport};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::agent::{Agent, of, plan, vm, with_content};
+use super::templates::{console, until, warm_up, whole_log};
+
+/// An agent that runs the warm VM 1 in plan 2, and the process id of its spare.
+fn with_spare(settings: &str) -> (Agent, i32) {
+    let agent = Agent::with_settings(settings);
+    with_content(&agent);
+    warm_up(&agent);
+    assert!(!took_spare(&run(&agent, 2, &[vm(1, "a")])));
+    let pid = spare(&agent, 0);
+    (agent, pid)
+}
+
+/// Waits for the spare with this number, from 0, and returns its process id.
+fn spare(agent: &Agent, number: usize) -> i32 {
+    let pid = || {
+        let log = whole_log(agent);
+        let line = log.lines().filter(|line| line.contains("spare VMM ready")).nth(number)?;
+        line.split_once("pid")?.1.split(|c: char| !c.is_ascii_digit()).find_map(|word| word.parse().ok())
+    };
+    until("a spare VMM", || pid().is_some());
+    pid().unwrap()
+}
+
+/// Applies a plan, and waits until its last VM runs.
+fn run(agent: &Agent, generation: u64, vms: &[VmPlan]) -> VmReport {
+    agent.client.apply(plan(generation, vms)).unwrap();
+    let last = vms.last().unwrap();
+    let is_launched =
+        |vm: &VmReport| vm.start == last.start && vm.steps.iter().any(|time| time.step == "launch");
+    agent.until("the launch", |report| of(report, last.vm).is_some_and(is_launched));
+    agent.until_phase(last.vm, Phase::Running)
+}
+
+fn took_spare(report: &VmReport) -> bool {
+    report.steps.iter().any(|time| time.step == "spare")
+}
+
+/// A line of a file about a process; empty if the process is gone.
+fn line(pid: i32, file: &str, start: &str) -> String {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    text.lines().find(|line| line.starts_with(start)).unwrap_or_default().to_owned()
+}
+
+fn until_ended(pid: i32) {
+    until("the end of the spare", || line(pid, "cmdline", "").is_empty());
+}
+
+fn assert_own_users(agent: &Agent, count: usize) {
+    let users = agent.vmms().into_iter().map(|pid| line(pid, "status", "Uid:"));
+    assert_eq!(users.collect::<std::collections::BTreeSet<_>>().len(), count);
+}
+
+pub fn taken_over() {
+    let (mut agent, pid) = with_spare("");
+    let report = run(&agent, 3, &[vm(1, "a"), vm(2, "b")]);
+    assert!(took_spare(&report) && report.vmm_pid == Some(pid), "{report:?}");
+    assert_eq!(console(&agent, &vm(2, "b")), "b runs as template\n");
+    let other = agent.until_phase(vm(1, "a").vm, Phase::Running).vmm_pid.unwrap();
+    assert_eq!(line(pid, "limits", "Max file size"), line(other, "limits", "Max file size"));
+
+    let mut vms = vec![vm(2, "b"), VmPlan { start: Start(2), ..vm(1, "a") }];
+    let next = spare(&agent, 1);
+    assert_eq!(run(&agent, 4, &vms).vmm_pid, Some(next), "a restart takes a spare too");
+    let unused = spare(&agent, 2);
+    agent.restart();
+    until_ended(unused);
+    assert_eq!(agent.until_phase(vms[0].vm, Phase::Running).vmm_pid, Some(pid));
+    // These take all slots up to those of the spares, which the ledger must have recorded.
+    vms.extend((3..22).map(|number| VmPlan { cmdline: "blixard.cold".into(), ..vm(number, "c") }));
+    agent.client.apply(plan(5, &vms)).unwrap();
+    vms.iter().for_each(|vm| drop(agent.until_phase(vm.vm, Phase::Running)));
+    assert_own_users(&agent, vms.len());
+}
+
+pub fn failing() {
+    for name in ["killed", "choosy"] {
+        let (agent, pid) = with_spare("");
+        if name == "killed" {
+            kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+            until("the end of the spare", || line(pid, "status", "State:").contains("zombie"));
+        }
+        let report = run(&agent, 3, &[vm(2, name)]);
+        assert!(!took_spare(&report) && report.start == Start(1), "{report:?}");
+        assert_eq!(console(&agent, &vm(2, name)), format!("{name} runs as template\n"));
+        assert!(whole_log(&agent).contains("a spare VMM has failed"));
+        assert_eq!(line(pid, "status", "State:"), "", "it was not reaped");
+    }
+}
+
+pub fn ended() {
+    for settings in ["spare_vmms = 0", "templates = 0"] {
+        let (agent, pid) = with_spare("");
+        agent.reload(settings);
+        until_ended(pid);
+    }
+}
+
+pub fn last_user_id() {
+    let (agent, pid) = with_spare("uid_count = 19");
+    let vms: Vec<_> =
+        (2..21).map(|number| VmPlan { cmdline: "blixard.cold".into(), ..vm(number, "c") }).collect();
+    agent.client.apply(plan(3, &[])).unwrap();
+    agent.until("an empty host", |report| report.vms.is_empty());
+    agent.client.apply(plan(4, &vms)).unwrap();
+    vms.iter().for_each(|vm| drop(agent.until_phase(vm.vm, Phase::Running)));
+    until_ended(pid);
+    assert_own_users(&agent, 19);
+}
