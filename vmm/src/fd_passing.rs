@@ -32,7 +32,7 @@ pub fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Option<Receive
     receive_up_to(socket, buffer, snapshot::DESCRIPTORS_MAX)
 }
 
-/// Like [`receive`], but with another limit on descriptors than that of control messages.
+/// Like [`receive`], but accepts up to `limit` descriptors.
 pub(crate) fn receive_up_to(
     socket: &OwnedFd,
     buffer: &mut [u8],

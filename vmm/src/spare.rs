@@ -12,6 +12,7 @@ use crate::arch::x86_64::prefault::{self, PrefaultError};
 use crate::descriptors::Descriptors;
 use crate::fd_passing;
 use crate::machine::{self, Board, Source, StartError};
+use crate::memory::pages;
 use crate::poll::{Owner, Poll};
 use crate::snapshot::Id;
 use crate::vcpu_thread::WaitingThread;
@@ -29,7 +30,7 @@ pub enum SpareError {
     #[error("cannot receive the VM")]
     Handover(#[source] io::Error),
     /// The VM does not fit what was prepared.
-    #[error("the VM has another template, other memory options or a CPU baseline")]
+    #[error("the VM needs another template or none, other memory options, a CPU baseline or pmem")]
     Differs,
 }
 
@@ -53,7 +54,9 @@ impl Spare {
             return Err(SpareError::Differs.into());
         };
         restore.set_first_cpuid(&first, &board.template)?;
-        let (memory, pages) = (board.ram.memory().clone(), restore.touched().to_vec());
+        // A read of anonymous memory would map the huge zero page, which the guest's first write splits.
+        let pages = pages::overlap(restore.touched(), &board.ram.mapped());
+        let memory = board.ram.memory().clone();
         // The thread inherits the signal mask.
         machine::block_signals().map_err(SpareError::Thread)?;
         let work = move || prefault::run(&mut first, &memory, &pages).map(|()| first);
@@ -63,7 +66,7 @@ impl Spare {
         Ok(Box::new(Self { memory: config.memory, template: restore.id(), board }))
     }
 
-    /// Gives the prepared parts to a VM. Its size has been compared with that of `source`.
+    /// Gives the prepared parts to a VM. Opening `source` has checked its vCPUs and memory size.
     ///
     /// # Errors
     /// [`SpareError::Differs`].
@@ -76,19 +79,25 @@ impl Spare {
 }
 
 /// Tells the agent that the spare is ready, and waits for a VM. Returns the file with its configuration and
-/// its descriptors, or `None` if the agent has closed the socket.
+/// its descriptors, or `None` if the agent has closed the socket or a signal asks the process to end.
 ///
 /// # Errors
 /// The socket has failed, or the message is wrong.
 pub fn wait_for_vm(socket: OwnedFd) -> io::Result<Option<(File, Vec<OwnedFd>)>> {
     let mut poll = Poll::new()?;
     poll.add(Owner::Control, socket.as_raw_fd(), libc::EPOLLIN.cast_unsigned(), 0)?;
+    let signals = machine::block_signals()?;
+    poll.add(Owner::Signals, signals.as_raw_fd(), libc::EPOLLIN.cast_unsigned(), 0)?;
     if !fd_passing::send(&socket, READY, &[]) {
         return Ok(None);
     }
     let mut text = [0; RUN.len()];
     let mut message = loop {
-        poll.wait(-1, &mut vec![])?;
+        let mut ready = vec![];
+        poll.wait(-1, &mut ready)?;
+        if ready.iter().any(|(fd, _)| *fd == signals.as_raw_fd()) {
+            return Ok(None);
+        }
         if let Some(message) = fd_passing::receive_up_to(&socket, &mut text, DESCRIPTORS_MAX)? {
             break message;
         }

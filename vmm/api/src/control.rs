@@ -70,7 +70,7 @@ pub enum Request {
     /// Writes the working set to the file that is passed with the request: the pages that were used since a
     /// restore with [`crate::snapshot::Paging::Userfault`]. After a restore by mapping with
     /// [`crate::snapshot::MemoryConfig::track_writes`], it contains the pages that were written, except
-    /// whole blocks of 2 MiB.
+    /// whole blocks of 2 MiB. For a template it also lists the pages that were only read.
     WorkingSet,
     /// Reads the size of a disk's backing again and notifies the guest. If the backing has shrunk, the end of
     /// the disk is lost.

@@ -48,8 +48,8 @@ pub struct RestoreConfig {
     /// `/dev/userfaultfd`; without it the system call is used, which needs privileges on most hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub userfaultfd: Option<DescriptorName>,
-    /// A recorded working set. Its pages are loaded before the guest resumes. For a template they are also
-    /// copied, because its guest will write them.
+    /// A recorded working set. Its pages are loaded before the guest resumes. For a template, the written
+    /// pages are copied, and a spare also maps the whole set into the guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_set: Option<DescriptorName>,
     /// Let the guest's kvmclock include the time since the snapshot. Otherwise it continues from where it

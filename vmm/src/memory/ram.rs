@@ -51,6 +51,9 @@ pub enum RamError {
     /// The kernel does not report which pages are resident.
     #[error("cannot find the pages of guest memory")]
     Resident(#[source] io::Error),
+    /// The memory file of the base cannot be read.
+    #[error("cannot compare guest memory with the snapshot")]
+    Compare(#[source] io::Error),
     /// Memory cannot be frozen.
     #[error("cannot freeze guest memory: {call}")]
     Freeze {
@@ -190,6 +193,11 @@ impl Ram {
         self.images = images;
     }
 
+    /// The pages that are mapped from kernel, initramfs or template.
+    pub fn mapped(&self) -> Vec<Extent> {
+        self.images.extents().collect()
+    }
+
     /// Whether KVM has to log writes.
     pub fn is_tracked(&self) -> bool {
         self.tracked
@@ -235,7 +243,7 @@ impl Ram {
         let mut pages = self.own.clone();
         // The free blocks that a guest reports to the balloon are recorded like writes.
         pages.remove_whole_blocks();
-        WorkingSet::of_trial(&self.memory, &base.memory, &pages).map(Some).map_err(RamError::Resident)
+        WorkingSet::of_trial(&self.memory, &base.memory, &pages).map(Some).map_err(RamError::Compare)
     }
 
     /// Pages that may have content.

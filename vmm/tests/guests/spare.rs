@@ -11,7 +11,7 @@ use blixard_vmm_api::spare::{FIRST_NUMBER, READY, RUN};
 
 use crate::puppet::{Parts, Puppet};
 use crate::snapshot::Snapshot;
-use crate::template::{USED, first_byte_of_disk, template, warm};
+use crate::template::{USED, first_byte_of_disk, template, warm, working_set};
 use crate::vm::{listen, possible};
 
 struct Spare {
@@ -29,6 +29,8 @@ impl Spare {
         let [mut ours, theirs] = pair.map(|number| unsafe { File::from_raw_fd(number) });
         let mut parts = Parts::going_on(&template.open());
         parts.config.restore.as_mut().unwrap().template = true;
+        let name = parts.give("working-set", working_set(template));
+        parts.config.restore.as_mut().unwrap().working_set = Some(name);
         parts.config.handover = Some(parts.give("handover", theirs));
         let vmm = parts.start();
         let mut text = [0; READY.len()];
@@ -85,10 +87,13 @@ fn a_spare_refuses_a_vm_of_another_template_and_records_that_it_has_not_run() {
 }
 
 #[test]
-fn a_spare_exits_when_its_socket_closes_and_refuses_a_message_without_a_vm() {
+fn a_spare_exits_on_sigterm_or_when_its_socket_closes_and_refuses_a_message_without_a_vm() {
     if possible() {
         let template = template();
-        let [closed, confused] = [(); 2].map(|()| Spare::of(&template));
+        let [signalled, closed, confused] = [(); 3].map(|()| Spare::of(&template));
+        // SAFETY: no pointers are involved, and the child was not waited for.
+        unsafe { libc::kill(signalled.vmm.0.process().cast_signed(), libc::SIGTERM) };
+        assert_eq!(signalled.vmm.0.end().code, Some(0));
         drop(closed.socket);
         assert_eq!(closed.vmm.0.end().code, Some(0));
         assert!(fd_passing::send(&confused.socket, RUN, &[]));

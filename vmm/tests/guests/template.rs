@@ -85,22 +85,26 @@ fn copied_kib(guest: &Puppet, template: &Snapshot) -> u32 {
     copied.map(|kib| kib.unwrap().parse::<u32>().unwrap()).sum()
 }
 
+/// The working set of a trial start that writes 100 pages and reads 100 others.
+pub fn working_set(template: &Snapshot) -> File {
+    let mut parts = warm(template, 1);
+    parts.config.memory.track_writes = true;
+    let trial = parts.start();
+    (0..100).for_each(|page| trial.write32(USED + page * 4096, 8));
+    assert_eq!(trial.read32(USED), 8);
+    // Pages that are only read must stay shared.
+    (0..100).for_each(|page| assert_eq!(trial.read32(READ_ONLY + page * 4096), 6));
+    let set = tempfile::tempfile().unwrap();
+    assert_eq!(trial.0.control().ask_with(&Request::WorkingSet, &[set.as_raw_fd()]).0, Reply::Done);
+    set
+}
+
 #[test]
 fn pages_that_a_trial_start_has_written_are_copied_ahead_with_the_content_of_the_template() {
     if possible() {
         let template = template();
         let mut parts = warm(&template, 1);
-        parts.config.memory.track_writes = true;
-        let trial = parts.start();
-        (0..100).for_each(|page| trial.write32(USED + page * 4096, 8));
-        assert_eq!(trial.read32(USED), 8);
-        // Pages that are only read must stay shared.
-        (0..100).for_each(|page| assert_eq!(trial.read32(READ_ONLY + page * 4096), 6));
-        let set = tempfile::tempfile().unwrap();
-        assert_eq!(trial.0.control().ask_with(&Request::WorkingSet, &[set.as_raw_fd()]).0, Reply::Done);
-
-        let mut parts = warm(&template, 1);
-        let name = parts.give("working-set", set);
+        let name = parts.give("working-set", working_set(&template));
         parts.config.restore.as_mut().unwrap().working_set = Some(name);
         let [with, without] = [parts, warm(&template, 1)].map(Parts::start);
         for guest in [&with, &without] {
