@@ -321,6 +321,7 @@ impl CgroupTree {
         let path = self.root.join(SPARES);
         create_folder(&path)?;
         self.limit_swap(&path)?;
+        // A tenth of a vCPU's weight, so that running VMs come first.
         write(&path.join("cpu.weight"), "10")?;
         File::open(&path).map(Into::into).map_err(file_error("open", &path))
     }

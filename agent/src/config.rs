@@ -84,7 +84,7 @@ pub struct Settings {
     /// Most disk space of all templates together [default: 4096]
     #[arg(long, value_name = "MIB")]
     pub templates_mib: Option<u32>,
-    /// Most VMMs that are prepared in advance for warm starts; 0 turns this off [default: 4]
+    /// Maximum number of spare VMMs, which speed up warm starts; 0 disables them [default: 4]
     #[arg(long, value_name = "N")]
     pub spare_vmms: Option<u8>,
     /// Limit on concurrent VM starts; further starts are queued. 0 means no limit [default: 2 per processor]
@@ -127,7 +127,7 @@ pub struct Config {
     pub templates: u16,
     /// Most disk space of all templates together, in MiB.
     pub templates_mib: u32,
-    /// Most spare VMMs.
+    /// Maximum number of spare VMMs.
     pub spare_vmms: u8,
     /// Number of VMs that start at once; `None`: it depends on the number of processors.
     pub parallel_starts: Option<u32>,

@@ -37,7 +37,7 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
     if let Some(exit_record) = exit_record.as_ref().filter(|exit_record| !exit_record.events.is_empty()) {
         tracing::warn!(%vm, events = last_events(&exit_record.events), "the last events of a VMM that failed");
     }
-    if let Some(exit_record) = &exit_record
+    if let Some(exit_record) = exit_record.as_ref().or(missed_handover(host, vm).as_ref())
         && launch_again(host, vm, exit_record)?
     {
         return Ok(());
@@ -76,6 +76,7 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
     host.record(Record::Ended { vm, end: Box::new(end) })?;
     host.change(vm, |entry| {
         entry.vmm = VmmState::Absent;
+        entry.start.spare = None;
         entry.failing = None;
     });
     Ok(())
@@ -94,8 +95,22 @@ pub fn never_launched(host: &Host, vm: VmId) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Carries out a start again, if it was warm and its guest never learnt which VM it is. The VM then boots,
-/// unless its VMM was a spare: it may still start warm in a new VMM. Returns whether the start is repeated.
+/// An exit record for a spare VMM that died before it read its VM, and so could not write one.
+fn missed_handover(host: &Host, vm: VmId) -> Option<ExitRecord> {
+    let has_missed = host.core().vms.get(&vm)?.start.spare.as_ref()?.has_missed_its_vm();
+    let reason = ExitReason::HostProblem { detail: "the process ended during the handover".into() };
+    has_missed.then(|| ExitRecord {
+        vm,
+        reason,
+        workload: None,
+        guest_problem: None,
+        events: vec![],
+        unassigned: true,
+    })
+}
+
+/// Repeats a warm start whose guest never received its assignment. If the VMM was a spare, the VM starts warm
+/// in a new VMM. Otherwise the VM boots. Returns whether the start is repeated.
 fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool, Failure> {
     if !exit_record.unassigned || exit_record.reason == ExitReason::Killed {
         return Ok(false);
@@ -116,15 +131,14 @@ fn launch_again(host: &Host, vm: VmId, exit_record: &ExitRecord) -> Result<bool,
         {
             return Ok(false);
         }
-        (entry.start.template.clone(), entry.start.spare_bytes.is_some())
+        (entry.start.template.clone(), entry.start.spare.is_some())
     };
     let reason = printable(exit_record.guest_problem.as_ref().unwrap_or(&exit_record.reason.to_string()));
-    if took_spare {
-        template::spare::give_up(host, &reason);
-    } else {
+    if !took_spare {
         tracing::warn!(%vm, reason, "the VM does not start from its template, and boots");
     }
-    match (shape.filter(|_| !took_spare), &exit_record.reason) {
+    match (shape, &exit_record.reason) {
+        (Some(shape), _) if took_spare => template::spare::give_up(host, &shape, &reason),
         // The VMM has not run the guest. That may be due to a disk or the nic of this VM alone.
         (Some(shape), ExitReason::BadConfig { .. } | ExitReason::HostProblem { .. }) => {
             host.templates.add_task(Task::Verify(shape));

@@ -139,20 +139,26 @@ fn running(host: &Host, vm: VmId, recorded: Option<&Recorded>) -> Option<VmmProc
     let found = pids.iter().find_map(|pid| process::open(*pid).ok().map(|pidfd| (*pid, pidfd)));
     // Check again after opening: a number that is still in the cgroup is a process of this VM.
     let (pid, pidfd) = found.filter(|(pid, _)| tree.processes(vm).contains(pid))?;
-    (!ends_as_spare(pid, &pidfd)).then_some(VmmProcess { pid, pidfd, stderr: None })
+    let is_frozen = || tree.freeze_requested(vm).unwrap_or(false);
+    (!ends_as_spare(pid, &pidfd, is_frozen)).then_some(VmmProcess { pid, pidfd, stderr: None })
 }
 
-/// Whether a process is a spare VMM that ends now, because the agent died before it had sent the VM. A spare
-/// that did get the VM changes its name instead.
-fn ends_as_spare(pid: i32, pidfd: &OwnedFd) -> bool {
+/// If the process is a spare VMM, waits until it exits or renames itself. Returns whether it has exited. A
+/// spare exits if the previous agent died before the handover.
+fn ends_as_spare(pid: i32, pidfd: &OwnedFd, is_frozen: impl Fn() -> bool) -> bool {
     let name = || fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
     let deadline = Instant::now() + SPARE_TIME_MAX;
-    while name().trim_ascii_end() == spare::PROCESS_NAME.to_bytes() && Instant::now() < deadline {
+    let is_spare = || name().trim_ascii_end() == spare::PROCESS_NAME.to_bytes();
+    while is_spare() && Instant::now() < deadline {
+        // A frozen spare can do neither. It has not run a guest, because it renames itself before that.
+        if is_frozen() && is_spare() && process::kill(pidfd).is_err() {
+            break;
+        }
         if process::wait_until(pidfd, Instant::now() + Duration::from_millis(10)) {
-            return true;
+            break;
         }
     }
-    false
+    process::has_ended(pidfd)
 }
 
 /// Folders below `path` that are named after VMs.

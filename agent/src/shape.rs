@@ -13,7 +13,7 @@ pub struct Shape {
     pub kernel: BlobRef,
     /// Its initramfs, with init.
     pub initramfs: BlobRef,
-    /// The image with all its modules, which is the last disk.
+    /// The image with the kernel's modules. It is attached as the last disk.
     pub modules: Option<BlobRef>,
     /// Number of vCPUs.
     pub vcpus: u8,

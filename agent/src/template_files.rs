@@ -6,7 +6,10 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
+use std::sync::Mutex;
+use std::time::Instant;
 
+use blixard_vmm_api::locks::ignore_poison;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 use sha2::{Digest, Sha256};
@@ -24,8 +27,9 @@ pub struct Template {
     stamps: [Stamp; 2],
     checksum: [u8; 32],
     bytes: u64,
-    /// A sealed file in memory with the pages that a start writes.
+    /// A sealed file in memory with the pages that a start uses.
     working_set: Option<OwnedFd>,
+    no_spares_until: Mutex<Option<Instant>>,
 }
 
 /// Length of a file and time of its last change.
@@ -54,7 +58,14 @@ impl Template {
         files.iter().try_for_each(File::sync_data)?;
         let bytes = (state.metadata()?.blocks() + memory.metadata()?.blocks()) * 512;
         let stamps = [stamp(state)?, stamp(memory)?];
-        Ok(Self { stamps, checksum: checksum(&files)?, bytes, files, working_set: None })
+        Ok(Self {
+            stamps,
+            checksum: checksum(&files)?,
+            bytes,
+            files,
+            working_set: None,
+            no_spares_until: Mutex::default(),
+        })
     }
 
     /// Adds the working set, which must be a sealed file.
@@ -65,6 +76,16 @@ impl Template {
     /// The working set for one VMM. A VM also starts without it.
     pub fn working_set(&self) -> Option<OwnedFd> {
         self.working_set.as_ref()?.try_clone().ok()
+    }
+
+    /// Disables spare VMMs for this template until then.
+    pub fn pause_spares(&self, until: Instant) {
+        *ignore_poison(self.no_spares_until.lock()) = Some(until);
+    }
+
+    /// Whether its VMs may use spare VMMs.
+    pub fn allows_spares(&self, now: Instant) -> bool {
+        ignore_poison(self.no_spares_until.lock()).is_none_or(|until| until <= now)
     }
 
     /// The disk space that it takes, in bytes.

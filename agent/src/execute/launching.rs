@@ -111,14 +111,14 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         mtu: mtu(host, &plan),
         name_options: name_options(host),
     };
-    let (mut handover, mut spare_bytes) = (None, None);
+    let (mut handover, mut origin) = (None, None);
     let launched = launch::invocation(&plan, resources).and_then(|invocation| {
         let begin_us = monotonic_us();
         let Some(spare) = spare.and_then(|spare| spare.hand_over(host, vm, &invocation)) else {
             return invocation.launch(&jail);
         };
         handover = Some(StepTime { step: SPARE_STEP.into(), begin_us, end_us: monotonic_us() });
-        spare_bytes = Some(spare.bytes);
+        origin = Some(spare.origin);
         Ok(spare.process)
     });
     let JailedProcess { pid, pidfd, stderr } = launched.map_err(|error| {
@@ -137,7 +137,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         Failure::temporary(&error)
     })?;
     host.change(vm, |entry| {
-        entry.start.spare_bytes = spare_bytes;
+        entry.start.spare = origin;
         entry.start.times.extend(handover);
     });
     // If the start time cannot be read, the VMM has ended already, and its end is recorded next.

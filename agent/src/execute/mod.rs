@@ -133,6 +133,9 @@ fn admit(host: &Host, vm: VmId) -> Result<(), Failure> {
     let mut core = host.core();
     let (desired, observed) = core.view(vm, host);
     let free = core.free_slots(host.config.uid_count).next().or_else(|| core.spares.evict());
+    if free.is_none() && (core.spares.preparing.is_some() || core.template_slot.is_some()) {
+        return Err(Failure::new("the last user id for VMs is in use for a template", false));
+    }
     let slot =
         free.ok_or_else(|| Failure::refused_by_host("all user ids for VMs are taken (see --uid-count)"))?;
     // Append under the same lock, so that no other worker finds the same slot free.
@@ -422,7 +425,7 @@ mod tests {
     /// A host that has admitted a VM, and the plan of the VM.
     fn admitted(folder: &Path) -> (Host, VmPlan) {
         let host = crate::host::tests::host(folder);
-        let plan: VmPlan = serde_json::from_str(include_str!("../tests/plan.json")).unwrap();
+        let plan: VmPlan = serde_json::from_str(include_str!("../../tests/plan.json")).unwrap();
         host.core().set_plan(HostPlan { vms: vec![plan.clone()], ..HostPlan::default() });
         step(&host, plan.vm, &Step::Admit).unwrap();
         (host, plan)

@@ -315,10 +315,10 @@ impl Host {
             self.report_changed.notify_all();
         }
         let mut report = self.report(&core);
-        let elsewhere: Vec<u64> = report.vms.iter().map(|vm| core.spare_bytes(vm.vm)).collect();
+        let spare_bytes: Vec<u64> = report.vms.iter().map(|vm| core.spare_bytes(vm.vm)).collect();
         drop(core);
         if let Ok(Some(cgroups)) = &self.cgroups {
-            for (vm, more) in report.vms.iter_mut().zip(elsewhere).filter(|(vm, _)| vm.vmm_pid.is_some()) {
+            for (vm, more) in report.vms.iter_mut().zip(spare_bytes).filter(|(vm, _)| vm.vmm_pid.is_some()) {
                 vm.memory_bytes = cgroups.memory_bytes(vm.vm).map(|bytes| bytes.saturating_add(more));
             }
         }

@@ -13,8 +13,6 @@ use crate::template_files::Template;
 
 /// A spare that no VM has taken after this time is ended, to free its memory.
 const IDLE_MAX: Duration = Duration::from_secs(600);
-/// How long the host does without spares after one has failed.
-const PAUSE: Duration = Duration::from_secs(600);
 
 /// A spare that is ready.
 #[derive(Debug)]
@@ -36,43 +34,37 @@ pub struct Spares {
     pub limit: usize,
     /// The slot of the spare that is being prepared.
     pub preparing: Option<Slot>,
+    /// Removed spares are being ended.
+    pub are_ending: bool,
     /// The oldest comes first.
     ready: VecDeque<Spare>,
     /// Spares that have lost their slots, and must be ended.
     evicted: Vec<Spare>,
     wanted: VecDeque<Shape>,
-    paused_until: Option<Instant>,
 }
 
 impl Spares {
-    fn limit_at(&self, now: Instant) -> usize {
-        if self.paused_until.is_some_and(|end| now < end) { 0 } else { self.limit }
-    }
-
     /// Takes a spare of this template if there is one, and asks for a new one.
     pub fn take(&mut self, shape: &Shape, template: &Arc<Template>, now: Instant) -> Option<Spare> {
-        if self.wanted.len() < self.limit_at(now) {
+        if !template.allows_spares(now) {
+            return None;
+        }
+        if self.wanted.len() < self.limit {
             self.wanted.push_back(shape.clone());
         }
-        let fits = |spare: &Spare| spare.template.as_ptr() == Arc::as_ptr(template);
-        let at = self.ready.iter().position(fits).filter(|_| self.limit_at(now) > 0)?;
+        let at = self.ready.iter().position(|spare| spare.template.as_ptr() == Arc::as_ptr(template))?;
         self.ready.remove(at)
     }
 
     /// The shape for which the next spare should be prepared.
-    pub fn next_wanted(&mut self, now: Instant) -> Option<Shape> {
-        self.wanted.truncate(self.limit_at(now));
+    pub fn next_wanted(&mut self) -> Option<Shape> {
+        self.wanted.truncate(self.limit);
         self.wanted.pop_front()
     }
 
     /// Adds a spare that is ready.
     pub fn add(&mut self, spare: Spare) {
         self.ready.push_back(spare);
-    }
-
-    /// Stops using spares for a while.
-    pub fn pause(&mut self, now: Instant) {
-        self.paused_until = Some(now + PAUSE);
     }
 
     /// The slots that spares have.
@@ -92,8 +84,13 @@ impl Spares {
         let is_needed = |spare: &Spare| spare.template.strong_count() > 0 && now < spare.since + IDLE_MAX;
         let unneeded;
         (self.ready, unneeded) = self.ready.drain(..).partition(is_needed);
-        let excess = self.ready.len().saturating_sub(self.limit_at(now));
+        let excess = self.ready.len().saturating_sub(self.limit);
         self.ready.drain(..excess).chain(unneeded).chain(self.evicted.drain(..)).collect()
+    }
+
+    /// Whether any spare has a process, which keeps the files of its template open.
+    pub fn have_processes(&self) -> bool {
+        self.are_ending || !self.evicted.is_empty() || self.slots().next().is_some()
     }
 
     /// Whether there is no spare, and none is wanted.

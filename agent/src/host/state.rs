@@ -113,7 +113,7 @@ impl Core {
         (0..count).filter(move |slot| !taken.contains(slot))
     }
 
-    /// A slot for a process that is no VM, unless the host shuts down or VMs may soon need it.
+    /// A slot for a template's guest or a spare VMM; `None` during a shutdown or if few slots are free.
     pub fn surplus_slot(&self, count: Slot) -> Option<Slot> {
         self.free_slots(count).nth(FREE_SLOTS_MIN).filter(|_| self.closes_at.is_none())
     }
@@ -121,7 +121,7 @@ impl Core {
     /// The memory of a VM that is charged to the cgroup of spare VMMs instead of its own.
     pub fn spare_bytes(&self, vm: VmId) -> u64 {
         let running = self.vms.get(&vm).filter(|entry| entry.vmm.is_running());
-        running.and_then(|entry| entry.start.spare_bytes).unwrap_or(0)
+        running.and_then(|entry| entry.start.spare.as_ref()).map_or(0, |spare| spare.bytes)
     }
 
     /// The number of VMs that are starting, without those in the queue.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use blixard_vmm_api::snapshot::RestoreConfig;
 use blixard_vmm_api::spare::{FIRST_NUMBER, READY, RUN};
 use blixard_vmm_api::{VmConfig, VmId};
+use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, sendmsg, socketpair};
 
 use super::{
@@ -19,7 +20,7 @@ use crate::process;
 use crate::shape::Shape;
 use crate::template_files::Template;
 
-/// How long a spare may take to prepare. It has the lowest priority among the VMs.
+/// How long a spare may take to prepare. This is generous, because spares have a low CPU weight.
 const TIME_MAX: Duration = Duration::from_secs(60);
 const HANDOVER: &str = "handover";
 
@@ -31,10 +32,25 @@ const _: () = assert!(FIRST_DESCRIPTOR == FIRST_NUMBER);
 pub struct SpareVmm {
     /// Its process.
     pub process: JailedProcess,
+    /// What the agent keeps of it after the handover.
+    pub origin: SpareOrigin,
+}
+
+/// What the agent knows about a VMM because it is or was a spare.
+#[derive(Debug)]
+pub struct SpareOrigin {
     /// The memory that it has prepared. This stays charged to the cgroup of spares.
     pub bytes: u64,
     /// A SEQPACKET socket, for which `std` has no type.
     socket: UnixDatagram,
+}
+
+impl SpareOrigin {
+    /// Whether the process has ended without reading its VM. The kernel then resets the socket
+    /// (`unix_release_sock` in net/unix/af_unix.c). Only the first call sees that.
+    pub fn has_missed_its_vm(&self) -> bool {
+        matches!(self.socket.take_error(), Ok(Some(error)) if error.kind() == io::ErrorKind::ConnectionReset)
+    }
 }
 
 impl SpareVmm {
@@ -57,12 +73,15 @@ impl SpareVmm {
             descriptors: numbered(&[&["kvm", HANDOVER], &SNAPSHOT, working_set.as_slice()].concat()),
             ..VmConfig::new(VmId::from_u128(0), shape.vcpus, shape.memory_mib, "kvm")
         };
-        // It has no writable file that can grow. The handover sets the limit of the VM.
+        // A spare has no file that can grow, so it needs no limit on file sizes until the handover.
         let process =
             Invocation::new(&config, descriptors, u64::MAX)?.start(jail, Lifetime::OutlivesAgent)?;
-        let spare = Self { process, bytes: 0, socket: ours.into() };
+        let mut spare = Self { process, origin: SpareOrigin { bytes: 0, socket: ours.into() } };
         match spare.wait_until_ready() {
-            Ok(()) => Ok(Self { bytes: process::anonymous_bytes(spare.process.pid).unwrap_or(0), ..spare }),
+            Ok(()) => {
+                spare.origin.bytes = process::anonymous_bytes(spare.process.pid).unwrap_or(0);
+                Ok(spare)
+            }
             Err(error) => {
                 spare.end();
                 Err(failed("prepare the VMM")(
@@ -73,16 +92,17 @@ impl SpareVmm {
     }
 
     fn wait_until_ready(&self) -> io::Result<()> {
-        self.socket.set_read_timeout(Some(TIME_MAX))?;
+        self.origin.socket.set_read_timeout(Some(TIME_MAX))?;
         let mut text = [0; READY.len()];
-        match self.socket.recv(&mut text) {
+        match self.origin.socket.recv(&mut text) {
             Ok(_) if text == READY => Ok(()),
             Ok(_) => {
                 // The VMM closes the socket before it prints the reason.
                 process::wait_until(&self.process.pidfd, Instant::now() + Duration::from_secs(1));
-                Err(io::Error::other("it has ended"))
+                Err(io::Error::other("the process exited before it was ready"))
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(io::ErrorKind::TimedOut.into()),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => self.wait_until_ready(),
             Err(error) => Err(error),
         }
     }
@@ -92,12 +112,14 @@ impl SpareVmm {
     /// # Errors
     /// See [`LaunchError::Open`]; the spare has received nothing then.
     pub fn hand_over(&self, vm: &Invocation) -> Result<(), LaunchError> {
-        let limited = process::limit_file_bytes(self.process.pid, vm.file_bytes_max);
+        // A new VMM would get no more than the agent's own limit either.
+        let own = getrlimit(Resource::RLIMIT_FSIZE).map_or(u64::MAX, |(_, hard)| hard);
+        let limited = process::limit_file_bytes(self.process.pid, vm.file_bytes_max.min(own));
         limited.map_err(failed("limit the size of the VMM's files"))?;
         let numbers: Vec<RawFd> = vm.descriptors.iter().map(OwnedFd::as_raw_fd).collect();
         let (text, rights) = ([IoSlice::new(RUN)], [ControlMessage::ScmRights(&numbers)]);
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
-        let sent = sendmsg::<()>(self.socket.as_raw_fd(), &text, &rights, flags, None);
+        let sent = sendmsg::<()>(self.origin.socket.as_raw_fd(), &text, &rights, flags, None);
         sent.map(drop).map_err(failed("send the VM to the VMM"))
     }
 

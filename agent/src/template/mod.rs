@@ -76,8 +76,9 @@ pub(crate) fn open(host: &Host, plan: &VmPlan) -> Option<Opened> {
 }
 
 /// Removes templates whose kernel is gone, and all of them if disk space is short. Returns true if that may
-/// have freed space.
+/// have freed space, or will when their spare VMMs have ended.
 pub(crate) fn clean(host: &Host) -> bool {
     let is_crowded = Space::of(&host.config.state).is_crowded();
     host.templates.remove(|shape| is_crowded || !host.store.has(&shape.initramfs))
+        || (is_crowded && host.core().spares.have_processes())
 }

@@ -1,6 +1,7 @@
 //! Spare VMMs: a thread prepares them in their jails, and warm starts take them over. No start waits for a
 //! spare. Whatever goes wrong with one, the VM gets a new VMM instead.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use crate::error::sentence;
 use crate::host::Host;
 use crate::host::spares::Spare;
 use crate::launch::spare::SpareVmm;
-use crate::launch::{Invocation, Jail};
+use crate::launch::{Invocation, Jail, LaunchError};
 use crate::record::{Recorded, Slot};
 use crate::shape::Shape;
 use crate::system;
@@ -21,6 +22,8 @@ use crate::template_files::Template;
 
 /// Time between two checks for spares that are no longer needed.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
+/// How long a template gets no spares after one has failed.
+const FAILURE_PAUSE: Duration = Duration::from_secs(600);
 
 /// Prepares and ends spares until the agent ends.
 pub fn run(host: &Host) -> ! {
@@ -35,14 +38,17 @@ pub fn run(host: &Host) -> ! {
         }
         let unneeded = core.spares.remove_unneeded(Instant::now());
         if !unneeded.is_empty() {
+            core.spares.are_ending = true;
             drop(core);
             unneeded.iter().for_each(|spare| spare.vmm.end());
+            host.core().spares.are_ending = false;
             continue;
         }
-        // Starts come first if they need all processors. One more pause lets their workloads begin.
+        // Do not compete with starts for processors. Skip one more round, so that their workloads can begin.
         let is_busy = core.starting() >= cpus;
-        let has_time = !std::mem::replace(&mut was_busy, is_busy) && !is_busy;
-        match has_time.then(|| core.spares.next_wanted(Instant::now())).flatten() {
+        let may_prepare = !is_busy && !was_busy;
+        was_busy = is_busy;
+        match may_prepare.then(|| core.spares.next_wanted()).flatten() {
             Some(shape) => {
                 drop(core);
                 provide(host, &shape);
@@ -56,7 +62,9 @@ fn provide(host: &Host, shape: &Shape) {
     let begin = Instant::now();
     // The scheduler does not count the memory of spares.
     let has_memory = system::available_mib().is_ok_and(|mib| mib >= 2 * u64::from(shape.boot_mib()));
-    let Some(template) = host.templates.get(shape).filter(|_| has_memory) else { return };
+    let Some(template) = host.templates.get(shape).filter(|it| has_memory && it.allows_spares(begin)) else {
+        return;
+    };
     let Some(slot) = take_slot(host) else { return };
     match prepare(host, shape, &template, slot) {
         Ok(vmm) => {
@@ -65,7 +73,10 @@ fn provide(host: &Host, shape: &Shape) {
             host.core().spares.add(spare);
             tracing::info!(pid, ms = begin.elapsed().as_millis(), "spare VMM ready");
         }
-        Err(error) => give_up(host, &sentence(&error)),
+        Err(MakeError::Launch(LaunchError::Open { source, .. })) if source.kind() == ErrorKind::TimedOut => {
+            tracing::info!("the host is too busy to prepare a spare VMM");
+        }
+        Err(error) => give_up(host, shape, &sentence(&error)),
     }
     host.core().spares.preparing = None;
 }
@@ -89,14 +100,19 @@ fn prepare(host: &Host, shape: &Shape, template: &Template, slot: Slot) -> Resul
     Ok(SpareVmm::start(shape, template, &jail)?)
 }
 
-/// Stops using spares for a while.
-pub(crate) fn give_up(host: &Host, reason: &str) {
-    host.core().spares.pause(Instant::now());
-    tracing::warn!(reason, "a spare VMM has failed: warm starts take longer for ten minutes");
+/// Stops using spares of a shape's template for a while.
+pub(crate) fn give_up(host: &Host, shape: &Shape, reason: &str) {
+    if let Some(template) = host.templates.get(shape) {
+        template.pause_spares(Instant::now() + FAILURE_PAUSE);
+    }
+    tracing::warn!(reason, "a spare VMM has failed: its template gets no spares for ten minutes");
 }
 
 /// A spare whose slot a VM has taken. If it is dropped before the handover, the spare ends.
-pub(crate) struct Claimed(Option<SpareVmm>);
+pub(crate) struct Claimed {
+    vmm: Option<SpareVmm>,
+    shape: Shape,
+}
 
 /// Takes a spare for a VM that has no VMM. A jailed process cannot change its user id, so the VM gets the
 /// slot of the spare.
@@ -113,7 +129,7 @@ pub(crate) fn claim(host: &Host, vm: VmId, shape: &Shape, template: &Arc<Templat
         return None;
     }
     *recorded = moved;
-    Some(Claimed(Some(spare.vmm)))
+    Some(Claimed { vmm: Some(spare.vmm), shape: shape.clone() })
 }
 
 impl Claimed {
@@ -126,13 +142,15 @@ impl Claimed {
             }
             Ok(spare.hand_over(invocation)?)
         };
-        hand_over(self.0.as_ref()?).inspect_err(|error| give_up(host, &sentence(error))).ok()?;
-        self.0.take()
+        hand_over(self.vmm.as_ref()?)
+            .inspect_err(|error| give_up(host, &self.shape, &sentence(error)))
+            .ok()?;
+        self.vmm.take()
     }
 }
 
 impl Drop for Claimed {
     fn drop(&mut self) {
-        self.0.iter().for_each(SpareVmm::end);
+        self.vmm.iter().for_each(SpareVmm::end);
     }
 }

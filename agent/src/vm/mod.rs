@@ -12,6 +12,7 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Phase as VmmPhase, Status};
 use blixard_vmm_api::health::Health;
 
+use crate::launch::spare::SpareOrigin;
 use crate::record::Recorded;
 use crate::shape::Shape;
 use crate::steps::{Observed, StopProgress};
@@ -71,8 +72,8 @@ pub struct StartProgress {
     pub times: Vec<StepTime>,
     /// The shape of the template from which its VMM was started.
     pub(crate) template: Option<Shape>,
-    /// If its VMM was a spare: the memory that it had then. The VM's cgroup does not count that.
-    pub(crate) spare_bytes: Option<u64>,
+    /// Set if its VMM was a spare.
+    pub(crate) spare: Option<SpareOrigin>,
     /// It is cold: there was no template for it, or that did not work.
     pub must_boot: bool,
     /// Why it waits for one of its volumes.

@@ -169,30 +169,31 @@ fn a_vmm_that_was_started_just_before_the_agent_died_is_found_in_its_cgroup_and_
 
 #[test]
 fn a_spare_vmm_in_the_cgroup_of_a_vm_is_adopted_only_if_it_has_got_the_vm() {
-    let Some(stage) = Stage::real() else { return };
-    let (died, _) = stage.host();
-    // Both have the name of a spare for a second. Then one ends, and the other runs on under another name.
-    let spares = [(A, "exit"), (B, "exec sleep 100")].map(|(vm, then)| {
-        let script = format!("printf blixard-spare >/proc/$$/comm; read -t 1; {then}");
-        let child = Command::new("bash").args(["-c", &script]).stdin(Stdio::piped()).spawn().unwrap();
-        let name = format!("/proc/{}/comm", child.id());
-        while fs::read_to_string(&name).unwrap() == "bash\n" {
+    for (then, is_frozen, is_adopted) in
+        [("exit", false, false), ("exec sleep 100", false, true), ("exit", true, false)]
+    {
+        let Some(stage) = Stage::real() else { return };
+        record_launching(&stage.host().0, A);
+        // It has the name of a spare until its input ends.
+        let script = format!("printf blixard-spare >/proc/$$/comm; read line; {then}");
+        let mut spare = Command::new("sh").args(["-c", &script]).stdin(Stdio::piped()).spawn().unwrap();
+        while fs::read_to_string(format!("/proc/{}/comm", spare.id())).unwrap() != "blixard-spare\n" {
             std::thread::yield_now();
         }
-        stage.leaf(vm);
-        stage.tree.move_into(vm, child.id().cast_signed()).unwrap();
-        record_launching(&died, vm);
-        child
-    });
-    drop(died);
+        stage.leaf(A);
+        stage.tree.move_into(A, spare.id().cast_signed()).unwrap();
+        stage.tree.freeze(A, is_frozen).unwrap();
 
-    let (host, recorded) = stage.host();
-    observe_host(&host, recorded).unwrap();
-    let adopted = [A, B].map(|vm| host.core().vms[&vm].vmm.is_running());
-    for mut spare in spares {
-        spare.kill().and_then(|()| spare.wait()).unwrap();
+        let ((host, recorded), input) = (stage.host(), spare.stdin.take());
+        std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(200));
+            drop(input);
+        });
+        observe_host(&host, recorded).unwrap();
+        spare.kill().unwrap();
+        spare.wait().unwrap();
+        assert_eq!(host.core().vms[&A].vmm.is_running(), is_adopted, "{then}, frozen: {is_frozen}");
     }
-    assert_eq!(adopted, [false, true]);
 }
 
 #[test]

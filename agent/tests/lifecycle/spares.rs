@@ -80,11 +80,18 @@ pub fn taken_over() {
 }
 
 pub fn failing() {
-    for name in ["killed", "choosy"] {
+    for name in ["killed", "unread", "choosy"] {
         let (agent, pid) = with_spare("");
         if name == "killed" {
             kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
             until("the end of the spare", || line(pid, "status", "State:").contains("zombie"));
+        }
+        if name == "unread" {
+            kill(Pid::from_raw(pid), Signal::SIGSTOP).unwrap();
+            until("the stop of the spare", || line(pid, "status", "State:").contains("stopped"));
+            agent.client.apply(plan(3, &[vm(2, name)])).unwrap();
+            agent.until_phase(vm(2, name).vm, Phase::Starting);
+            kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
         }
         let report = run(&agent, 3, &[vm(2, name)]);
         assert!(!took_spare(&report) && report.start == Start(1), "{report:?}");

@@ -172,7 +172,7 @@ pub fn bad_input() {
     assert_no_traces();
 }
 
-pub fn kill_and_wait(program: &str) {
+fn kill_and_wait(program: &str) {
     let before = pid_of(program);
     assert!(!before.is_empty(), "{program} runs");
     for pid in &before {

@@ -178,7 +178,5 @@ pub fn damaged() {
     assert!(!is_warm(&vm), "{vm}");
     assert!(host.log().contains("no template"), "the start did not try the template");
     remove("boots");
-    // The agent may do without spare VMMs for a while now, which other tests need.
-    crate::control_plane::kill_and_wait("blixard-agent");
     assert_no_traces();
 }
