@@ -25,7 +25,7 @@ use crate::volume::new_file;
 use crate::{copy, durable, jail};
 
 /// How long the trial may take. VMs cannot use the template until it has ended.
-const TIME_MAX: Duration = Duration::from_secs(60);
+const TIME_MAX: Duration = Duration::from_secs(180);
 /// Size of each disk in bytes. It is within the VMM's file size limit for every memory size.
 const DISK_BYTES: u64 = 16 << 20;
 
