@@ -43,12 +43,17 @@ api_tests() {
 }
 
 # The rig's limit comes before the end of the tier, so that the rig can still show where its hosts hang.
-rig() { sh tests/in-rig.sh "$bin/blixard-rig" --timeout $(($(left) + grace - 30)) "$@"; }
+# A required tier sets `least`, because it may begin after the deadline.
+rig() {
+    local limit=$(($(left) + grace - 30))
+    sh tests/in-rig.sh "$bin/blixard-rig" --timeout $((limit > ${least:-1} ? limit : ${least:-1})) "$@"
+}
 
 # Several tiers may do this at once.
 rig_images() { flock "$images.lock" "$bin/blixard-rig" guest-images "$images"; }
 
 whole_system() {
+    least=$(estimate 600)
     rig_images
     # Create the host's snapshot before the remaining time is computed.
     rig --cpus "$cpus" -- true
@@ -66,6 +71,7 @@ whole_system() {
 # If this machine cannot run small guests, run all of them in the rig, else only those that need vhost-net.
 # Tests of `live` use more processors than the host has, so no other test runs beside them.
 small_guests() {
+    least=$(estimate 600)
     which="$bin/guests --test-threads=2 what_the_kernel"
     if [ $runs_guests = no ]; then
         which="$bin/guests --test-threads=1 live:: && $bin/guests --test-threads=2 --skip live::"

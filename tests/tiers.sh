@@ -6,8 +6,10 @@
 #
 # Each line of output starts with the name of its tier. $logs/NAME.log has a copy.
 
-# A tier that still runs this many seconds after the deadline is ended, and fails.
+# An optional tier that still runs this many seconds after the deadline is ended, and fails.
 grace=400
+# A required tier may go on until it has printed nothing for this many usual seconds.
+silence=400
 # Optional tiers run one at a time if the time that is left is worth fewer than this many usual seconds.
 margin=400
 began=$SECONDS
@@ -17,7 +19,7 @@ mkdir -p "$logs"
 results=$(mktemp -d)
 touch "$results"/{times,skipped}
 # Names of tiers. The index of a running one is its process id.
-running=() failed=()
+running=() optional=() failed=()
 
 . "${BASH_SOURCE%/*}/processes.sh"
 trap 'end_processes $(jobs -pr); rm -rf "$results"' EXIT
@@ -57,18 +59,27 @@ run_tier() {
     return "$code"
 }
 
+# is_overdue PID: whether a running tier must be ended.
+is_overdue() {
+    [ "$(left)" -lt "-$grace" ] || return 1
+    [ -z "${optional[$1]:-}" ] || return 0
+    local printed
+    printed=$(stat -c %Y "$logs/${running[$1]}.log" 2>/dev/null) || return 1
+    [ $((EPOCHSECONDS - printed)) -gt "$(estimate "$silence")" ]
+}
+
 # at_most COUNT: waits until at most COUNT tiers are running.
 at_most() {
     local pid
     while :; do
         for pid in "${!running[@]}"; do
             if kill -0 "$pid" 2>/dev/null; then
-                [ "$(left)" -lt "-$grace" ] || continue
+                is_overdue "$pid" || continue
                 echo "== ${running[pid]} has not ended in time"
                 end_processes "$pid"
             fi
             wait "$pid" || failed+=("${running[pid]}")
-            unset "running[pid]"
+            unset "running[pid]" "optional[pid]"
         done
         [ "${#running[@]}" -gt "$1" ] || return 0
         sleep 0.5
@@ -78,6 +89,8 @@ at_most() {
 # always SECONDS COMMAND: starts a tier that is never skipped, as soon as fewer than two run.
 always() {
     at_most 1
+    # The log of an earlier run would make the tier seem silent.
+    rm -f "$logs/${2//_/-}.log" || :
     (trap - INT QUIT; run_tier "$@") &
     running[$!]=${2//_/-}
 }
@@ -94,6 +107,7 @@ tier() {
         skip "${2//_/-}: it takes up to $((needs / 60 + 1)) min here, $((remain / 60)) min are left"
     else
         always "$@"
+        optional[$!]=${running[$!]}
     fi
 }
 

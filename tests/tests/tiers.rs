@@ -77,8 +77,21 @@ fn a_tier_whose_log_cannot_be_written_fails() {
 
 #[test]
 fn a_tier_that_hangs_beyond_the_deadline_is_ended_and_fails() {
-    let answer = run(-397, "hangs() { sleep 1000; }; always 1 hangs");
+    let answer = run(-397, "silence=1; hangs() { sleep 1000; }; always 1 hangs");
     assert!(answer.code == 1 && answer.out.ends_with("failed: hangs\n"), "{answer:?}");
+}
+
+#[test]
+fn a_required_tier_runs_beyond_the_deadline_while_it_prints() {
+    let script = "silence=5; touch -d yesterday $logs/slow.log
+        slow() { for step in $(seq 8); do sleep 1; echo $step; done; }; always 1 slow";
+    assert!(run(-1000, script).good().contains("slow | 8"));
+}
+
+#[test]
+fn an_optional_tier_is_ended_after_the_deadline_although_it_prints() {
+    let answer = run(1000, "slow() { while sleep 1; do echo; done; }; tier 1 slow; BLIXARD_UNTIL=0");
+    assert!(answer.code == 1 && answer.out.ends_with("failed: slow\n"), "{answer:?}");
 }
 
 #[test]
