@@ -1,4 +1,4 @@
-//! Kernel settings (sysctl) that programs expect because container engines apply them.
+//! Kernel settings (sysctl): those that container engines apply, and one that lets idle guests sleep.
 
 use std::io;
 use std::path::Path;
@@ -6,12 +6,17 @@ use std::path::Path;
 /// Any user may listen on low ports and send pings. Path below `/proc/sys` and value.
 const SETTINGS: [(&str, &str); 2] =
     [("net/ipv4/ip_unprivileged_port_start", "0"), ("net/ipv4/ping_group_range", "0 2147483647")];
+/// Proactive compaction wakes an idle guest twice a second, which is most of its processor time. Without it,
+/// the kernel still compacts memory when an allocation needs that.
+const COMPACTION: (&str, &str) = ("vm/compaction_proactiveness", "0");
 
 /// Applies the settings; `proc` is where procfs is mounted. Settings on the kernel's command line take
 /// precedence. Returns one line for each failure, because a guest runs without them too.
 pub fn make(proc: &Path) -> Vec<String> {
     let cmdline = std::fs::read_to_string(proc.join("cmdline")).unwrap_or_default();
-    let wanted = SETTINGS.iter().filter(|(name, _)| !is_given(&cmdline, name));
+    // It needs Linux 5.9 and `CONFIG_COMPACTION`.
+    let compaction = proc.join("sys").join(COMPACTION.0).exists().then_some(&COMPACTION);
+    let wanted = SETTINGS.iter().chain(compaction).filter(|(name, _)| !is_given(&cmdline, name));
     let make = |(name, value): &(&str, &str)| -> io::Result<()> {
         std::fs::write(proc.join("sys").join(name), value)
     };
@@ -47,6 +52,19 @@ mod tests {
         std::fs::write(proc.path().join("cmdline"), "sysctl/net/ipv4/ping_group_range=1\n").unwrap();
         assert!(make(proc.path()).is_empty());
         assert_eq!(values(), ["0", "0 2147483647"]);
+    }
+
+    #[test]
+    fn proactive_compaction_is_off_unless_the_kernel_command_line_sets_it() {
+        let proc = tempfile::tempdir().unwrap();
+        let file = proc.path().join("sys/vm/compaction_proactiveness");
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        for (cmdline, value) in [("quiet", "0"), ("sysctl.vm.compaction_proactiveness=20", "20")] {
+            std::fs::write(&file, "20").unwrap();
+            std::fs::write(proc.path().join("cmdline"), cmdline).unwrap();
+            make(proc.path());
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), value);
+        }
     }
 
     #[test]
