@@ -34,6 +34,7 @@
 //! * `vmm_stats`: the metrics of a VMM; [`usage`]: what the kernel counts for all VMs
 //! * `snapshot`: snapshots of running VMs, from which forks continue
 //! * [`template`]: warm starts; `shape`: which VMs share a template; `template_files`: its files
+//! * [`spare_thread`]: prepares disks and VMMs for the next starts
 //! * [`launch`], [`jail`], [`cgroup`], [`process`]: how a VMM is started, confined and ended
 //! * `oversized`: ends VMMs whose logs or exit records are too large
 //! * `store`, [`volume`], `copy`: images and other content; volumes
@@ -67,6 +68,7 @@ pub mod process;
 pub mod reconcile;
 pub mod record;
 pub mod server;
+pub mod spare_thread;
 pub mod steps;
 pub mod system;
 pub mod template;

@@ -195,7 +195,7 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     let warming = Arc::clone(&host);
     spawn("templates", move || blixard_agent::template::run(&warming))?;
     let preparing = Arc::clone(&host);
-    spawn("spares", move || blixard_agent::template::spare::run(&preparing))?;
+    spawn("spares", move || blixard_agent::spare_thread::run(&preparing))?;
     let working = Arc::clone(&host);
     spawn("reconcile", move || reconcile::run(&working).map_err(|e| format!("cannot start workers: {e}")))?;
     let repairing = Arc::clone(&host);

@@ -43,10 +43,6 @@ impl Queue {
         self.job_added.notify_one();
     }
 
-    fn is_empty(&self) -> bool {
-        ignore_poison(self.jobs.lock()).is_empty()
-    }
-
     fn pop(&self) -> Job {
         let mut jobs = ignore_poison(self.jobs.lock());
         loop {
@@ -70,12 +66,7 @@ pub fn run(host: &Arc<Host>) -> std::io::Result<Infallible> {
         thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
             loop {
                 match queue.pop() {
-                    Job::Vm(vm) => {
-                        // While other VMs wait for a worker, they come first.
-                        if work(&host, vm) && queue.is_empty() {
-                            host.volumes.prepare();
-                        }
-                    }
+                    Job::Vm(vm) => work(&host, vm),
                     Job::HostCheck => check_host(&host),
                 }
             }
@@ -135,10 +126,8 @@ fn in_order(core: &mut Core) -> Vec<VmId> {
     vms
 }
 
-/// Carries out the steps for one VM until there are none, or until a failed one has to wait. Returns whether
-/// it has launched a VMM.
-fn work(host: &Host, vm: VmId) -> bool {
-    let mut has_launched = false;
+/// Carries out the steps for one VM until there are none, or until a failed one has to wait.
+fn work(host: &Host, vm: VmId) {
     let lost_link = host.core().vms.get(&vm).is_some_and(|entry| entry.must_connect(Instant::now()));
     if lost_link {
         vmm_link::reconnect(host, vm);
@@ -154,15 +143,12 @@ fn work(host: &Host, vm: VmId) -> bool {
                 }
                 host.refresh(&mut core, vm);
                 host.forget(&mut core, vm);
-                return has_launched;
+                return;
             }
             next
         };
         let result = match next {
-            NextAction::Step(step) => match execute::step(host, vm, &step) {
-                Ok(()) => Ok(step),
-                Err(failure) => Err((step, failure)),
-            },
+            NextAction::Step(step) => execute::step(host, vm, &step).map_err(|failure| (step, failure)),
             NextAction::NoNetwork => {
                 let problem = host.core().problems.get("netd").cloned();
                 let reason = problem.unwrap_or_else(|| "the network of its nic does not exist yet".into());
@@ -171,9 +157,8 @@ fn work(host: &Host, vm: VmId) -> bool {
             }
             NextAction::Nothing => continue,
         };
-        match result {
-            Ok(step) => has_launched |= step == Step::Launch,
-            Err((step, failure)) => handle_failure(host, vm, &step, failure),
+        if let Err((step, failure)) = result {
+            handle_failure(host, vm, &step, failure);
         }
     }
 }

@@ -144,6 +144,8 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let started = process::started(pid).unwrap_or(0);
     host.record(Record::Launched { vm, start, process: ProcessId { pid, started } })?;
     tracing::info!(%vm, pid, start = start.0, "VMM started");
+    host.core().wants_spare_disks = true;
+    host.spare_wanted.notify_one();
     if plan.fork.is_some()
         && let Err(error) = snapshot::release(host, vm, false)
     {

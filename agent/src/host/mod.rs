@@ -83,7 +83,7 @@ pub struct Host {
     report_changed: Condvar,
     /// Notified when the lease has changed.
     pub lease_changed: Condvar,
-    /// Notified when a start has asked for a spare VMM.
+    /// Notified when a start has asked for a spare VMM or disk.
     pub(crate) spare_wanted: Condvar,
 }
 

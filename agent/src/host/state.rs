@@ -68,6 +68,8 @@ pub struct Core {
     pub problems: BTreeMap<&'static str, String>,
     pub(super) instance: u64,
     pub(super) revision: u64,
+    /// A VM has started since the spare disks were last refilled.
+    pub(crate) wants_spare_disks: bool,
     /// Unreported progress of a start: the revision at which it occurred, and the deadline for reporting it.
     pub(super) progress: Option<(u64, Instant)>,
 }

@@ -5,7 +5,7 @@
 
 mod guest;
 mod make;
-pub mod spare;
+pub(crate) mod spare;
 mod trial;
 
 use std::os::fd::OwnedFd;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
 
 use super::guest::MakeError;
 use crate::cgroup::CgroupTree;
@@ -20,45 +19,11 @@ use crate::shape::Shape;
 use crate::system;
 use crate::template_files::Template;
 
-/// Time between two checks for spares that are no longer needed.
-const CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// How long a template gets no spares after one has failed.
 const FAILURE_PAUSE: Duration = Duration::from_secs(600);
 
-/// Prepares and ends spares until the agent ends.
-pub fn run(host: &Host) -> ! {
-    let mut was_busy = false;
-    loop {
-        let cpus = usize::try_from(host.cpus()).unwrap_or(usize::MAX);
-        let mut core = host.core();
-        if core.spares.is_idle() {
-            was_busy = false;
-            drop(ignore_poison(host.spare_wanted.wait(core)));
-            continue;
-        }
-        let unneeded = core.spares.remove_unneeded(Instant::now());
-        if !unneeded.is_empty() {
-            core.spares.are_ending = true;
-            drop(core);
-            unneeded.iter().for_each(|spare| spare.vmm.end());
-            host.core().spares.are_ending = false;
-            continue;
-        }
-        // Do not compete with starts for processors. Skip one more round, so that their workloads can begin.
-        let is_busy = core.starting() >= cpus;
-        let may_prepare = !is_busy && !was_busy;
-        was_busy = is_busy;
-        match may_prepare.then(|| core.spares.next_wanted()).flatten() {
-            Some(shape) => {
-                drop(core);
-                provide(host, &shape);
-            }
-            None => drop(ignore_poison(host.spare_wanted.wait_timeout(core, CHECK_PAUSE))),
-        }
-    }
-}
-
-fn provide(host: &Host, shape: &Shape) {
+/// Prepares one spare, if the host can afford it.
+pub(crate) fn provide(host: &Host, shape: &Shape) {
     let begin = Instant::now();
     // The scheduler does not count the memory of spares.
     let has_memory = system::available_mib().is_ok_and(|mib| mib >= 2 * u64::from(shape.boot_mib()));

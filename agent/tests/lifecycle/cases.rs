@@ -47,6 +47,7 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_vm_whose_spare_vmm_fails_starts_warm_in_a_new_one_and_runs_once", spares::failing),
     ("a_spare_vmm_ends_with_its_template_or_when_spares_are_turned_off", spares::ended),
     ("a_spare_vmm_gives_the_last_user_id_to_a_vm", spares::last_user_id),
+    ("spare_disks_are_made_only_when_starts_leave_a_processor_free", spares::disks),
     ("the_progress_of_a_start_is_reported_without_another_change", reports::progress_arrives_by_itself),
     ("starts_beyond_the_limit_wait_until_others_are_ready_or_stopped", start_queue::limited),
     ("forks_continue_from_one_moment_of_a_running_vm", forks::same_moment),

@@ -1,4 +1,6 @@
-//! Warm starts that take over a spare VMM.
+//! Warm starts that take over a spare VMM, and spare disks.
+
+use std::time::{Duration, Instant};
 
 use blixard_agent_api::{Phase, Start, VmPlan, VmReport};
 use nix::sys::signal::{Signal, kill};
@@ -119,4 +121,31 @@ pub fn last_user_id() {
     vms.iter().for_each(|vm| drop(agent.until_phase(vm.vm, Phase::Running)));
     until_ended(pid);
     assert_own_users(&agent, 19);
+}
+
+pub fn disks() {
+    let agent = Agent::with_settings("templates = 0");
+    with_content(&agent);
+    let cpus = agent.until("a report", |_| true).capacity.cpus;
+    let mut vms: Vec<_> = (1..=cpus).map(|number| vm(number.into(), "booting")).collect();
+    let begin = Instant::now();
+    agent.client.apply(plan(1, &vms)).unwrap();
+    vms.iter().for_each(|vm| drop(agent.until_phase(vm.vm, Phase::Starting)));
+
+    // The first launches may have found a free processor, so this VM has a disk of another size.
+    let mut last = vm(u128::from(cpus) + 1, "a");
+    last.volume.size_bytes *= 2;
+    let size_bytes = last.volume.size_bytes;
+    let has_spare = || {
+        let mut files = std::fs::read_dir(agent.path("state/spares")).unwrap().flatten();
+        files.any(|file| file.metadata().is_ok_and(|file| file.len() == size_bytes))
+    };
+    std::thread::sleep(Duration::from_secs(1));
+    vms.push(last);
+    run(&agent, 2, &vms);
+    std::thread::sleep(Duration::from_secs(2));
+    // A VM counts as starting for 30 s at most.
+    assert!(!has_spare() || begin.elapsed() >= Duration::from_secs(30));
+    agent.client.apply(plan(3, &[])).unwrap();
+    until("a spare disk", has_spare);
 }
