@@ -8,6 +8,7 @@
 //! * `agent_trouble`: reports to the cluster when the agent does not work
 //! * `usage`: what the host and its VMs use
 //! * `content`: images and kernels in the agent's store
+//! * `preparations`: keeps short preparations of VMs out of the log; pure
 //! * `replaced`: tells the agent which kept volumes may expire
 //! * [`sync`]: the loops that exchange plans, reports and content
 
@@ -17,6 +18,7 @@ mod feed;
 pub mod local;
 pub mod names;
 pub(crate) mod plan;
+mod preparations;
 mod replaced;
 pub mod sync;
 pub(crate) mod usage;

@@ -1,5 +1,5 @@
 //! The loops between this node and its agent. Each is level-triggered: it compares the desired with the
-//! observed, acts, and waits for a signal. The only sleeps are pauses before a failed step is repeated.
+//! observed, acts, and waits for a signal. They sleep only to repeat a failed step or to delay a log entry.
 //!
 //! * `send_plans` sends the plan when it has another generation, the name servers of this host have changed,
 //!   or the agent has restarted, in a form that this agent supports;
@@ -31,6 +31,7 @@ use super::feed::{PlanFeed, ReplicaFeed};
 use super::local::{Link, Local, Trouble};
 use super::names::{NameService, Names, RunningGuests};
 use super::plan::Understood;
+use super::preparations::Preparations;
 use super::replaced;
 use crate::errors::chain;
 use crate::images::blobs::BlobStore;
@@ -191,10 +192,13 @@ impl HostSync {
         let mut hosts = self.local.changes();
         let mut sending: JoinSet<(BlobRef, bool)> = JoinSet::new();
         let mut copies = Copies::default();
+        let mut preparations = Preparations::default();
         let mut again = false;
         loop {
             let pause = async {
-                if again || !copies.tried.is_empty() {
+                if let Some(due) = preparations.due() {
+                    tokio::time::sleep_until(due).await;
+                } else if again || !copies.tried.is_empty() {
                     tokio::time::sleep(REFUSED_PAUSE).await;
                 } else {
                     std::future::pending::<()>().await;
@@ -218,7 +222,8 @@ impl HostSync {
             }
             again = false;
             let Some(seen) = hosts.borrow_and_update().seen.clone() else { continue };
-            let news = news(&self.consensus.replica().state(), self.consensus.node(), &seen.report);
+            let mut news = news(&self.consensus.replica().state(), self.consensus.node(), &seen.report);
+            preparations.hold_back(&mut news, &self.consensus.replica().state(), Instant::now());
             let results = futures::stream::iter(news).map(|command| self.propose(command, Arc::clone(mask)));
             let all_done = results.buffer_unordered(PROPOSALS_AT_ONCE).fold(true, async |a, b| a && b).await;
             again |= !all_done;

@@ -41,6 +41,26 @@ fn a_change_of_phase_is_replicated_once_and_usage_is_not() {
 }
 
 #[test]
+fn a_preparation_is_replicated_only_if_it_lasts_or_has_a_reason() {
+    let mut cluster = Cluster::new(16);
+    cluster.run(create(1, "a")).unwrap();
+    cluster.run(create(2, "b")).unwrap();
+    let (mut preparations, begin) = (Preparations::default(), Instant::now());
+    let mut entries = |ms, vms| {
+        let mut commands = news(&cluster.state, 1, &report(1, vms));
+        preparations.hold_back(&mut commands, &cluster.state, begin + Duration::from_millis(ms));
+        commands.len()
+    };
+    let preparing = |number| told(number, 1, AgentPhase::Preparing);
+    assert_eq!(entries(0, vec![preparing(1)]), 0);
+    assert_eq!(entries(10, vec![told(1, 1, AgentPhase::Starting)]), 1);
+    assert_eq!(entries(20, vec![VmReport { reason: Some("queued".into()), ..preparing(1) }]), 1);
+    assert_eq!(entries(1000, vec![preparing(1)]), 0);
+    assert_eq!(entries(1400, vec![preparing(1), preparing(2)]), 0);
+    assert_eq!(entries(1500, vec![preparing(1), preparing(2)]), 2, "a later VM does not move the deadline");
+}
+
+#[test]
 fn the_reason_of_a_failure_is_replicated() {
     let mut cluster = Cluster::new(16);
     cluster.run(create(1, "a")).unwrap();

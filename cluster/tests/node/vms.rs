@@ -48,6 +48,16 @@ fn a_vm_goes_through_its_whole_life_cycle() {
 }
 
 #[test]
+fn a_long_preparation_becomes_visible_without_a_further_report() {
+    let (node, agent) = Node::with_agent(Manner::Manual);
+    node.create(1, "web");
+    let plan = agent.wait_for_plan(|plan| !plan.vms.is_empty()).unwrap();
+    assert!(agent.happen(plan.vms[0].vm, |vm| vm.phase = Phase::Preparing));
+    let answer = node.get(&format!("{VMS}/web?wait=preparing&timeout_ms=20000"));
+    assert_eq!(answer.json()["phase"], "preparing", "{}", answer.text());
+}
+
+#[test]
 fn new_name_servers_reach_the_plan_and_running_guests() {
     let mut node = Node::with_arguments(&["--resolver", "192.0.2.1"]);
     let agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
