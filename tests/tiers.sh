@@ -8,7 +8,7 @@
 
 # An optional tier that still runs this many seconds after the deadline is ended, and fails.
 grace=400
-# A required tier may go on until it has printed nothing for this many usual seconds.
+# A required tier is ended only if it has also printed nothing for this many seconds, scaled by `estimate`.
 silence=400
 # Optional tiers run one at a time if the time that is left is worth fewer than this many usual seconds.
 margin=400
