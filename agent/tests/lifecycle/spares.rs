@@ -129,8 +129,11 @@ pub fn disks() {
     let cpus = agent.until("a report", |_| true).capacity.cpus;
     let mut vms: Vec<_> = (1..=cpus).map(|number| vm(number.into(), "booting")).collect();
     let begin = Instant::now();
-    agent.client.apply(plan(1, &vms)).unwrap();
-    vms.iter().for_each(|vm| drop(agent.until_phase(vm.vm, Phase::Starting)));
+    // Start them one at a time, because the agent keeps only four requests for spare disks.
+    for (generation, last) in (1..).zip(0..vms.len()) {
+        agent.client.apply(plan(generation, &vms[..=last])).unwrap();
+        agent.until_phase(vms[last].vm, Phase::Starting);
+    }
 
     // The first launches may have found a free processor, so this VM has a disk of another size.
     let mut last = vm(u128::from(cpus) + 1, "a");
@@ -142,10 +145,10 @@ pub fn disks() {
     };
     std::thread::sleep(Duration::from_secs(1));
     vms.push(last);
-    run(&agent, 2, &vms);
+    run(&agent, u64::from(cpus) + 1, &vms);
     std::thread::sleep(Duration::from_secs(2));
     // A VM counts as starting for 30 s at most.
     assert!(!has_spare() || begin.elapsed() >= Duration::from_secs(30));
-    agent.client.apply(plan(3, &[])).unwrap();
+    agent.client.apply(plan(u64::from(cpus) + 2, &[])).unwrap();
     until("a spare disk", has_spare);
 }
