@@ -36,7 +36,7 @@ use crate::background::{
     audit, audit_notes, events, heartbeats, job_images, job_results, jobs, keep, membership, reserve,
     resolvers, secret_delivery, secret_keys, sweep, telemetry, upkeep,
 };
-use crate::clock::{self, Clock};
+use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
 use crate::host::Agent;
 use crate::host::content::AgentStore;
@@ -177,10 +177,6 @@ async fn start<S: Storage>(
                 create_authority(&consensus, &config.state, address, bind, None)
                     .await?
                     .store(&config.state)?;
-                // The events so far, which the next start may not derive again.
-                let (replica, stopped) = (Arc::clone(consensus.replica()), CancellationToken::new());
-                stopped.cancel();
-                events::run(raft.clone(), replica, clock::now_ms(), stopped).await;
             }
             consensus.shutdown().await;
             std::fs::remove_file(&config.socket).ok();
@@ -246,8 +242,7 @@ async fn start<S: Storage>(
     let mut driver = Driver::new(parts.clone());
     telemetry::start(&api, &config.metrics, &config.traces, &mut driver).await?;
     let replica = Arc::clone(consensus.replica());
-    driver.start("event retention", |stop| events::retain(Arc::clone(&replica), &config.tuning, stop));
-    driver.start("event file", |stop| events::run(raft.clone(), replica, clock::now_ms(), stop));
+    driver.start("event retention", |stop| events::retain(replica, &config.tuning, stop));
     driver.start("audit upkeep", |stop| audit::run(Arc::clone(&api), stop));
     // Requests still leave notes while the listeners end, so this task ends after them.
     let mut last = Driver::new(CancellationToken::new());

@@ -5,7 +5,7 @@
 //! * `jobs`: the leader starts jobs when they are due
 //! * [`membership`]: the leader decides who is a member and who votes
 //! * [`heartbeats`]: every node sends heartbeats, and the leader watches for silent nodes
-//! * `events`: keeps events in a file
+//! * `events`: limits the number of events
 //! * `identity`: renews this node's certificate, announces what has changed about the node
 //! * `keep`: fetches the images that this node keeps for others
 //! * [`lease`]: passes the lease of this host to its agent

@@ -1,7 +1,7 @@
 //! The newest events of the cluster, as this node derived them from the entries that it applied.
 //!
-//! They are kept in memory, where requests read them. `background/events.rs` writes them to a file, so a slow
-//! disk delays neither the log nor requests.
+//! They are kept in memory, where requests read them. They are written to a file together with the state, so
+//! a slow disk delays neither the log nor requests.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};

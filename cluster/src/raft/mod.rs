@@ -12,7 +12,7 @@
 //! * `writes`: notices a disk that hangs
 //! * [`runtime`]: the runtime for openraft, with the random numbers for elections
 //! * `replica`: the state as the rest of the process sees it
-//! * `history`: the newest events
+//! * `history`, `event_file`: the newest events, in memory and on disk
 //! * `change_file`, `change_delta`: the files of changes for watchers, and their stored form
 //! * [`peer`]: connections to other members
 //! * `heartbeat`: heartbeats between members, outside of the log
@@ -32,6 +32,7 @@ mod change_delta;
 mod change_file;
 pub mod codec;
 mod db;
+mod event_file;
 mod heartbeat;
 pub(crate) mod history;
 pub mod journal;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
-use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, StorageError};
@@ -99,6 +99,30 @@ async fn a_change_is_flushed_to_disk_even_if_no_other_follows() {
     let (mut state, _) = StateStore::open(&storage, Clock::default()).unwrap();
     assert_eq!(state.applied_state().await.unwrap().0, Some(log_id));
     assert_eq!(state.replica().state().cluster(), before.cluster());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_are_on_disk_as_soon_as_their_state_is() {
+    let (folder, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let open = |folder: &TempDir| StateStore::open(&Folder::new(folder.path()), Clock::default()).unwrap();
+    let actions = |state: &StateStore| -> Vec<String> {
+        state.replica().events().after(0).iter().map(|event| event.action.clone()).collect()
+    };
+    let (mut state, closed) = open(&folder);
+    state.catch_up(vec![command(1, init(16))]).unwrap();
+    drop(state.get_snapshot_builder().await.build_snapshot().await.unwrap());
+    drop(state);
+    closed.wait().await;
+    let (mut state, closed) = open(&folder);
+    assert_eq!(actions(&state), ["joined"]);
+
+    let (mut ahead, _) = open(&other);
+    ahead.catch_up(vec![command(1, init(16)), entry(2, EntryPayload::Blank)]).unwrap();
+    let snapshot = ahead.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    state.install_snapshot(&snapshot.meta, snapshot.snapshot).await.unwrap();
+    drop(state);
+    closed.wait().await;
+    assert_eq!(actions(&open(&folder).0), ["joined", "gap"]);
 }
 
 pub(super) fn proposal(command: Command) -> Proposal {

@@ -9,6 +9,7 @@ use blixard_api::VmId;
 use blixard_vmm_api::locks::ignore_poison;
 
 use super::change_file::{ChangeFile, Span};
+use super::event_file::{self, EventFile};
 use super::history::Events;
 use crate::audit::AuditLog;
 use crate::clock::Clock;
@@ -63,6 +64,7 @@ pub struct Replica {
     tracker: Mutex<Tracker>,
     file: Option<Mutex<ChangeFile>>,
     events: Events,
+    event_file: Option<Mutex<EventFile>>,
     audit: AuditLog,
     /// When the newest start of each VM was applied here: number of the start, microseconds of
     /// CLOCK_MONOTONIC.
@@ -77,6 +79,7 @@ impl Replica {
             events: Events::new(&state),
             tracker: Mutex::new(Tracker::of(&state)),
             file: None,
+            event_file: None,
             audit: AuditLog::default(),
             revision: watch::Sender::new(forgotten),
             stored: AtomicU64::new(forgotten),
@@ -104,6 +107,28 @@ impl Replica {
             history.add(changes);
         }
         Self { file: Some(Mutex::new(file)), ..self }
+    }
+
+    /// The same with the events that earlier processes have stored in this folder.
+    pub(super) fn with_events(self, folder: Option<std::path::PathBuf>) -> Self {
+        let Some(folder) = folder else { return self };
+        let opened = EventFile::open(&folder.join(event_file::FILE), self.events.begin());
+        if let Err(error) = &opened {
+            tracing::warn!(%error, "cannot open the file of events: they are lost when this node restarts");
+        }
+        let (file, older) = opened.ok().unzip();
+        // The node applies `retention.events` later, and that setting may be higher than the default.
+        self.events.keep(usize::MAX);
+        self.events.restore(older.unwrap_or_default(), self.clock.now_ms());
+        Self { event_file: file.map(Mutex::new), ..self }
+    }
+
+    /// Writes the events that the file lacks. After a failure, the next call writes them.
+    pub(super) fn store_events(&self) {
+        let Some(file) = &self.event_file else { return };
+        if let Err(error) = ignore_poison(file.lock()).update(&self.events) {
+            tracing::warn!(%error, "cannot write events");
+        }
     }
 
     /// Writes the changes that the file lacks. A failure only makes watchers list again after a restart.
@@ -215,10 +240,15 @@ impl Replica {
         self.revision.send_replace(revision);
     }
 
-    /// Replaces the whole state.
+    /// Stores an event that reports the gap between this state and `next`. Call it before `next` is stored.
+    pub(super) fn store_gap_before(&self, next: &State) {
+        self.events.replaced(next, self.clock.now_ms());
+        self.store_events();
+    }
+
+    /// Replaces the whole state, after [`Self::store_gap_before`].
     pub(super) fn replace(&self, state: State) {
         let revision = state.revision();
-        self.events.replaced(&state, self.clock.now_ms());
         *self.tracker() = Tracker::of(&state);
         *self.state_mut() = state;
         *self.history() = History { changes: VecDeque::new(), forgotten: revision };

@@ -190,7 +190,8 @@ impl StateStore {
             let text = format!("these invariants do not hold for the stored state: {}", broken.join("; "));
             return Err(StateError::Read(io::Error::new(io::ErrorKind::InvalidData, text)));
         }
-        let replica = Replica::new(state, clock).with_changes(storage.changes());
+        let replica =
+            Replica::new(state, clock).with_changes(storage.changes()).with_events(storage.changes());
         let replica = Arc::new(replica.with_audit(storage.audit()).map_err(StateError::Audit)?);
         let (db, closed) = Db::new(db);
         let pending = Mutex::new(Pending::nothing(applied, membership));
@@ -353,6 +354,7 @@ impl Shared {
             // First, because these entries are not applied again once the state is written.
             self.replica.audit().flush();
             self.replica.store_changes();
+            self.replica.store_events();
             let mut transaction = self.db.begin_write()?;
             transaction.set_durability(Durability::Immediate)?;
             transaction.set_quick_repair(true);
@@ -403,6 +405,7 @@ impl Shared {
             meta.insert(MEMBERSHIP, membership.as_slice()).map_err(io_error)?;
             meta.insert(SNAPSHOT, b"true".as_slice()).map_err(io_error)?;
         }
+        writes.count(|| self.replica.store_gap_before(&state));
         writes.count(|| transaction.commit()).map_err(io_error)?;
         let mut pending = self.pending();
         self.replica.replace(state);

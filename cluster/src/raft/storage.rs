@@ -60,7 +60,7 @@ pub trait Storage: Send + Sync {
         None
     }
 
-    /// The folder for the newest changes, if watches continue after a restart.
+    /// The folder for the newest changes and events, if they are kept over a restart.
     fn changes(&self) -> Option<PathBuf> {
         None
     }
