@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -25,6 +25,16 @@ pub fn anonymous_bytes(pid: i32) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kib = text.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next())?;
     kib.parse::<u64>().ok()?.checked_mul(1024)
+}
+
+/// The longest total time that one thread of a process has waited for a processor; zero if it is unknown. It
+/// is the second field of `schedstat` (`Documentation/scheduler/sched-stats.rst`).
+pub fn run_delay(pid: i32) -> Duration {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let delays = threads.filter_map(|thread| {
+        fs::read_to_string(thread.path().join("schedstat")).ok()?.split_whitespace().nth(1)?.parse().ok()
+    });
+    Duration::from_nanos(delays.max().unwrap_or(0))
 }
 
 /// Opens a pidfd of a running process.
@@ -126,5 +136,35 @@ pub fn wait_until(process: &impl AsFd, deadline: Instant) -> bool {
             Ok(_) => return true,
             Err(_) => return false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
+    use nix::unistd::Pid;
+
+    use super::*;
+
+    #[test]
+    fn a_process_that_shares_its_processor_with_three_others_waits_most_of_the_time() {
+        let mut one = CpuSet::new();
+        one.set(sched_getcpu().unwrap()).unwrap();
+        let begin = Instant::now();
+        let busy = [(); 4].map(|()| Command::new("sh").args(["-c", "while :; do :; done"]).spawn().unwrap());
+        let pids = busy.each_ref().map(|child| i32::try_from(child.id()).unwrap());
+        let are_pinned = pids.iter().all(|pid| sched_setaffinity(Pid::from_raw(*pid), &one).is_ok());
+        let waits = (0..300).any(|_| {
+            std::thread::sleep(Duration::from_millis(100));
+            (0.5..1.0).contains(&run_delay(pids[0]).div_duration_f64(begin.elapsed()))
+        });
+        for mut child in busy {
+            child.kill().unwrap();
+            child.wait().unwrap();
+        }
+        assert!(are_pinned && waits);
+        assert_eq!(run_delay(pids[0]), Duration::ZERO);
     }
 }

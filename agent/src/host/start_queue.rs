@@ -11,6 +11,10 @@ use blixard_vmm_api::VmId;
 
 /// A guest that is not ready after this time no longer counts, so that it cannot block the queue.
 pub const TURN_MAX: Duration = Duration::from_secs(30);
+/// Limit on the time that [`StartQueue::extend`] adds to a turn.
+const EXTENSION_MAX: Duration = Duration::from_secs(270);
+/// Shortest time between two checks of an extended turn.
+const EXTENSION_STEP: Duration = Duration::from_secs(1);
 
 /// How far the start of a VM has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,13 +30,20 @@ pub enum Stage<'a> {
     Other,
 }
 
+/// The time during which a starting VM counts toward the limit.
+#[derive(Debug)]
+struct Turn {
+    project: String,
+    began_at: Instant,
+    ends_at: Instant,
+}
+
 /// The VMs that are starting, and those that wait for their turn.
 #[derive(Debug, Default)]
 pub struct StartQueue {
     /// 0 means no limit.
     limit: usize,
-    /// The project of each starting VM, and the end of its turn.
-    starting: BTreeMap<VmId, (String, Instant)>,
+    starting: BTreeMap<VmId, Turn>,
     /// VMs with their projects, by ticket. Tickets increase in the order of arrival.
     waiting: BTreeMap<u64, (VmId, String)>,
     tickets: BTreeMap<VmId, u64>,
@@ -48,8 +59,8 @@ impl StartQueue {
     /// Records a VM's stage and returns the VMs that may now start. Call it again for each of them after
     /// [`TURN_MAX`] to expire their turns.
     pub fn update(&mut self, vm: VmId, stage: Stage<'_>, now: Instant) -> Vec<VmId> {
-        if let Some((_, ends_at)) = self.starting.get(&vm) {
-            if stage != Stage::Other && now < *ends_at {
+        if let Some(turn) = self.starting.get(&vm) {
+            if stage != Stage::Other && now < turn.ends_at {
                 return vec![];
             }
             self.starting.remove(&vm);
@@ -69,6 +80,19 @@ impl StartQueue {
         self.advance(now)
     }
 
+    /// Extends an expired turn by the total time that the guest has waited for a processor, and returns its
+    /// new end. Call it before [`Self::update`]. Without this, an overloaded host would admit ever more
+    /// guests, and each would slow down the others.
+    pub fn extend(&mut self, vm: VmId, now: Instant, waited: impl FnOnce() -> Duration) -> Option<Instant> {
+        let turn = self.starting.get_mut(&vm).filter(|turn| turn.ends_at <= now)?;
+        let ends_at = turn.began_at + TURN_MAX + waited().min(EXTENSION_MAX);
+        if ends_at <= now {
+            return None;
+        }
+        turn.ends_at = ends_at.max(now + EXTENSION_STEP);
+        Some(turn.ends_at)
+    }
+
     /// The number of VMs that have their turn.
     pub fn starting(&self) -> usize {
         self.starting.len()
@@ -83,7 +107,7 @@ impl StartQueue {
         let mut begun = vec![];
         while let Some((vm, project)) = self.next_ticket().and_then(|ticket| self.waiting.remove(&ticket)) {
             self.tickets.remove(&vm);
-            self.starting.insert(vm, (project, now + TURN_MAX));
+            self.starting.insert(vm, Turn { project, began_at: now, ends_at: now + TURN_MAX });
             begun.push(vm);
         }
         begun
@@ -98,7 +122,7 @@ impl StartQueue {
         if self.starting.len() >= self.limit.saturating_mul(2) {
             return None;
         }
-        let served: BTreeSet<&String> = self.starting.values().map(|(project, _)| project).collect();
+        let served: BTreeSet<&String> = self.starting.values().map(|turn| &turn.project).collect();
         self.waiting.iter().find(|(_, (_, project))| !served.contains(project)).map(|(ticket, _)| *ticket)
     }
 }
@@ -145,6 +169,22 @@ mod tests {
         assert_eq!(queue.update(vm(9), Stage::Booting, now + TURN_MAX / 2), NONE);
         assert_eq!(queue.update(vm(9), Stage::Booting, now + TURN_MAX), [vm(7)]);
         assert_eq!(queue.update(vm(9), Stage::Other, now + TURN_MAX), NONE);
+    }
+
+    #[test]
+    fn time_spent_waiting_for_a_processor_extends_a_turn_to_at_most_five_minutes() {
+        let begin = Instant::now();
+        let mut queue = full(begin);
+        let mut check = |number, elapsed, waited| {
+            let now = begin + Duration::from_secs(elapsed);
+            let next = queue.extend(vm(number), now, || Duration::from_secs(waited));
+            (next.map(|at| (at - begin).as_secs()), queue.update(vm(number), Stage::Booting, now))
+        };
+        assert_eq!(check(9, 29, 20), (None, vec![]));
+        assert_eq!(check(9, 30, 20), (Some(50), vec![]));
+        assert_eq!(check(9, 50, 20), (None, vec![vm(7)]), "it has been idle since");
+        assert_eq!(check(8, 290, 289), (Some(300), vec![]));
+        assert_eq!(check(8, 300, 299), (None, vec![vm(6)]));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use super::snapshots::Snapshots;
 use super::spares::Spares;
 use super::start_queue::{Stage, StartQueue, TURN_MAX};
 use crate::freezer::Freezer;
+use crate::process::run_delay;
 use crate::record::Slot;
 use crate::steps::{Desired, Observed, Step, steps};
 use crate::system::monotonic_us;
@@ -174,6 +175,12 @@ impl Core {
     pub fn next_action(&mut self, vm: VmId, host: &Host) -> NextAction {
         let (action, now) = (self.due_action(vm, host), Instant::now());
         let stage = stage(&action, self.planned.get(&vm).map(Arc::as_ref), self.vms.get(&vm));
+        if let Some(vmm) = self.vms.get(&vm).and_then(|entry| entry.vmm.running())
+            && let Some(ends_at) = self.start_queue.extend(vm, now, || run_delay(vmm.process.pid))
+        {
+            self.timers.insert((ends_at, vm));
+            host.wake.notify_one();
+        }
         let begun = self.start_queue.update(vm, stage, now);
         self.begin_turns(begun, now, host);
         let is_queued = self.start_queue.is_waiting(vm);
