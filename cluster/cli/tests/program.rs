@@ -35,6 +35,8 @@ use std::process::{Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 
 const ID: &str = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
+/// Instead of a reply, the node waits until the client closes the connection.
+const SILENCE: &str = "silence";
 
 /// Replies to one request per connection with the next of `answers`. The receiver gets each request.
 fn node(folder: &Path, answers: Vec<String>) -> Receiver<String> {
@@ -45,7 +47,10 @@ fn node(folder: &Path, answers: Vec<String>) -> Receiver<String> {
             let (mut stream, _) = listener.accept().unwrap();
             let request = read_request(&mut stream);
             let _ = send.send(request);
-            let _ = stream.write_all(answer.as_bytes());
+            let _ = match answer.as_str() {
+                SILENCE => stream.read_to_end(&mut vec![]).map(drop),
+                answer => stream.write_all(answer.as_bytes()),
+            };
         }
     });
     receive
