@@ -284,6 +284,14 @@ impl BlobStore {
     }
 }
 
+/// Finishes a hash.
+///
+/// # Errors
+/// Its result does not have the length of a SHA-256.
+pub fn digest_of(hash: Context) -> io::Result<Digest> {
+    hash.finish().as_ref().try_into().map(Digest::from_bytes).map_err(io::Error::other)
+}
+
 /// Reads all of `from`, and passes each part to `take`. Returns the digest.
 ///
 /// # Errors
@@ -294,8 +302,7 @@ pub fn hashed(mut from: impl Read, mut take: impl FnMut(&[u8]) -> io::Result<()>
         let count = from.read(&mut buffer)?;
         let part = buffer.get(..count).unwrap_or_default();
         if part.is_empty() {
-            let bytes = <[u8; 32]>::try_from(hash.finish().as_ref()).map_err(io::Error::other)?;
-            return Ok(Digest::from_bytes(bytes));
+            return digest_of(hash);
         }
         hash.update(part);
         take(part)?;

@@ -4,15 +4,16 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
 
-use blixard_agent_api::{BlobRef, Digest};
+use blixard_agent_api::BlobRef;
 use blixard_images::kernel::{
     BundleFile, KERNEL_LABEL, KernelLimits, PARAMETERS_LABEL, collect_kernel, collect_modules,
     collect_stored_kernel, installed_kernel, packaged_kernel, read_kernel_bundle, usable_parameters,
     write_kernel_bundle,
 };
 use blixard_images::{Reserve, build_initramfs};
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 
+use super::blobs::digest_of;
 use super::import::{FREE_BYTES_MIN, Import, ImportFailure};
 use crate::clock;
 use crate::state::{ImageRecord, KernelRecord};
@@ -127,16 +128,16 @@ impl Import {
         let mut temporary =
             tempfile::NamedTempFile::new_in(self.blobs().spool()).map_err(ImportFailure::Temporary)?;
         let reserve = Reserve::new(self.blobs().spool(), FREE_BYTES_MIN);
-        let mut out = Hashed { file: temporary.as_file_mut(), hash: Sha256::new(), reserve };
+        let mut out = Hashed { file: temporary.as_file_mut(), hash: Context::new(&SHA256), reserve };
         write(&mut out).map_err(ImportFailure::Temporary)?;
-        let digest = Digest::from_bytes(out.hash.finalize().into());
+        let digest = digest_of(out.hash).map_err(ImportFailure::Temporary)?;
         self.keep(digest, temporary)
     }
 }
 
 struct Hashed<'a> {
     file: &'a mut File,
-    hash: Sha256,
+    hash: Context,
     reserve: Reserve,
 }
 

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_images::Reserve;
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 use tempfile::TempPath;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use super::frame::{self, Kind};
 use super::senders::first_sender;
-use crate::images::blobs::{BlobStore, hashed};
+use crate::images::blobs::{BlobStore, digest_of, hashed};
 use crate::images::import::FREE_BYTES_MIN;
 use crate::raft::Consensus;
 use crate::resilience::Breakers;
@@ -99,7 +99,7 @@ async fn receive(
 ) -> io::Result<Option<TempPath>> {
     let file = tempfile::NamedTempFile::new_in(folder)?;
     let (mut file, path): (File, TempPath) = file.into_parts();
-    let mut hash = Sha256::new();
+    let mut hash = Context::new(&SHA256);
     let mut left = blob.size_bytes;
     let begin = Instant::now();
     loop {
@@ -126,7 +126,7 @@ async fn receive(
                 if matches!(serde_json::from_slice(&part.content)?, End::Missing) {
                     return Ok(None);
                 }
-                let found = Digest::from_bytes(hash.finalize().into());
+                let found = digest_of(hash)?;
                 if left > 0 || found != blob.digest {
                     return Err(wrong(format!("it sent other content: {found}, with {left} bytes missing")));
                 }
@@ -291,6 +291,8 @@ impl Consensus {
 
 #[cfg(test)]
 mod tests {
+    use sha2::{Digest as _, Sha256};
+
     use super::*;
 
     fn store(folder: &Path, contents: &[&[u8]]) -> (BlobStore, Vec<BlobRef>) {
