@@ -2,10 +2,11 @@
 //!
 //! The file has one event per line, oldest first. It is written before the state, so that entries whose
 //! events it lacks are applied again after a crash. When it has twice as many events as are kept, a new file
-//! replaces it.
+//! replaces it. A failed write is repeated, but its events are lost if the node stops first.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, BufRead, BufReader, Seek, Write};
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,11 +19,15 @@ pub const FILE: &str = "events.jsonl";
 /// Longest line in bytes.
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
-/// The file. Its position is its end.
+/// The file of events.
 #[derive(Debug)]
 pub struct EventFile {
     path: PathBuf,
     file: File,
+    /// Length of its valid part.
+    bytes: u64,
+    /// Whether it ends after its valid part, and whether its length and name survive a power loss.
+    is_settled: bool,
     lines: usize,
     /// Revision of the last event in it.
     written: u64,
@@ -30,7 +35,7 @@ pub struct EventFile {
 
 impl EventFile {
     /// Opens the file and returns its events up to the revision `last`. Later ones, and what follows a
-    /// damaged line, are cut off.
+    /// damaged line, are cut off by the first update. So a node that refuses to start leaves them in place.
     pub fn open(path: &Path, last: u64) -> io::Result<(Self, Vec<Event>)> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let (mut reader, mut length, mut events) = (BufReader::new(file), 0, Vec::<Event>::new());
@@ -42,50 +47,62 @@ impl EventFile {
             length += u64::try_from(count).map_err(io::Error::other)?;
             events.push(event);
         }
-        let mut file = reader.into_inner();
-        file.set_len(length)?;
-        file.seek(io::SeekFrom::Start(length))?;
+        let file = reader.into_inner();
         let written = events.last().map_or(0, |event| event.revision);
-        Ok((Self { path: path.to_owned(), file, lines: events.len(), written }, events))
+        Ok((
+            Self {
+                path: path.to_owned(),
+                file,
+                bytes: length,
+                is_settled: false,
+                lines: events.len(),
+                written,
+            },
+            events,
+        ))
     }
 
     /// Adds the events that it lacks.
     pub fn update(&mut self, events: &Events) -> io::Result<()> {
+        self.settle()?;
         let mut new = events.after(self.written);
         let Some(last) = new.last().map(|event| event.revision) else { return Ok(()) };
-        let is_full = self.lines.saturating_add(new.len()) > events.most().saturating_mul(2);
-        if is_full {
+        if self.lines.saturating_add(new.len()) > events.most().saturating_mul(2) {
             new = events.after(0);
             let next = self.path.with_extension("new");
-            let mut file = File::create(&next)?;
-            file.write_all(&text(&new)?)?;
-            file.sync_data()?;
+            let file = File::create(&next)?;
+            let bytes = write_at(&file, 0, &new)?;
             std::fs::rename(&next, &self.path)?;
-            (self.file, self.lines) = (file, 0);
+            (self.file, self.bytes, self.lines, self.is_settled) = (file, bytes, 0, false);
         } else {
-            let end = self.file.stream_position()?;
-            let written = self.file.write_all(&text(&new)?).and_then(|()| self.file.sync_data());
-            if let Err(error) = written {
-                // The next attempt writes the same events.
-                self.file.set_len(end)?;
-                self.file.seek(io::SeekFrom::Start(end))?;
-                return Err(error);
-            }
+            self.bytes = write_at(&self.file, self.bytes, &new).inspect_err(|_| self.is_settled = false)?;
         }
         self.lines += new.len();
         self.written = new.last().map_or(last, |event| event.revision);
-        // Otherwise a power loss could bring the old file back.
-        self.path.parent().filter(|_| is_full).map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+        self.settle()
+    }
+
+    fn settle(&mut self) -> io::Result<()> {
+        if !self.is_settled {
+            self.file.set_len(self.bytes)?;
+            self.file.sync_data()?;
+            self.path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())?;
+            self.is_settled = true;
+        }
+        Ok(())
     }
 }
 
-fn text(events: &[Arc<Event>]) -> io::Result<Vec<u8>> {
+/// Writes and flushes events. Returns the offset of their end.
+fn write_at(file: &File, offset: u64, events: &[Arc<Event>]) -> io::Result<u64> {
     let mut text = Vec::new();
     for event in events {
         serde_json::to_writer(&mut text, event.as_ref())?;
         text.push(b'\n');
     }
-    Ok(text)
+    file.write_all_at(&text, offset)?;
+    file.sync_data()?;
+    Ok(offset.saturating_add(u64::try_from(text.len()).map_err(io::Error::other)?))
 }
 
 #[cfg(test)]
@@ -130,6 +147,7 @@ mod tests {
         // The state is older: the entries after it are applied again.
         let (mut file, older) = EventFile::open(&path, 2).unwrap();
         assert_eq!(older.len(), 2);
+        assert_eq!(EventFile::open(&path, 9).unwrap().1.len(), 5, "opening alone cuts nothing off");
         file.update(&events(4)).unwrap();
         assert_eq!(EventFile::open(&path, 9).unwrap().1.len(), 4);
     }

@@ -125,6 +125,27 @@ async fn events_are_on_disk_as_soon_as_their_state_is() {
     assert_eq!(actions(&open(&folder).0), ["joined", "gap"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_failed_write_of_events_is_repeated_even_if_no_change_follows() {
+    let folder = TempDir::new().unwrap();
+    let (mut state, _) = StateStore::open(&Folder::new(folder.path()), Clock::default()).unwrap();
+    // The file is then replaced at the third event, which fails while a folder has the new file's name.
+    state.replica().events().keep(1);
+    let obstacle = folder.path().join("events.new");
+    std::fs::create_dir(&obstacle).unwrap();
+    let put = |name| Command::PutImage(Box::new(image(name)));
+    for (index, next) in (1..).zip([init(16), put("first"), put("second")]) {
+        state.apply(futures::stream::iter([Ok((command(index, next), None))])).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+    let is_stored =
+        || std::fs::read_to_string(folder.path().join(event_file::FILE)).unwrap().contains("second");
+    assert!(!is_stored());
+    std::fs::remove_dir(obstacle).unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(is_stored());
+}
+
 pub(super) fn proposal(command: Command) -> Proposal {
     Proposal { now_ms: 1_795_000_000_000, key: None, by: None, command }
 }

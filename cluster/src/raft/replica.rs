@@ -2,7 +2,7 @@
 //! notification of each change and a bounded history of changes.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use blixard_api::VmId;
@@ -65,6 +65,7 @@ pub struct Replica {
     file: Option<Mutex<ChangeFile>>,
     events: Events,
     event_file: Option<Mutex<EventFile>>,
+    has_failed_to_store_events: AtomicBool,
     audit: AuditLog,
     /// When the newest start of each VM was applied here: number of the start, microseconds of
     /// CLOCK_MONOTONIC.
@@ -80,6 +81,7 @@ impl Replica {
             tracker: Mutex::new(Tracker::of(&state)),
             file: None,
             event_file: None,
+            has_failed_to_store_events: AtomicBool::new(false),
             audit: AuditLog::default(),
             revision: watch::Sender::new(forgotten),
             stored: AtomicU64::new(forgotten),
@@ -109,7 +111,7 @@ impl Replica {
         Self { file: Some(Mutex::new(file)), ..self }
     }
 
-    /// The same with the events that earlier processes have stored in this folder.
+    /// Loads the events that are stored in this folder, and stores new ones there.
     pub(super) fn with_events(self, folder: Option<std::path::PathBuf>) -> Self {
         let Some(folder) = folder else { return self };
         let opened = EventFile::open(&folder.join(event_file::FILE), self.events.begin());
@@ -126,9 +128,16 @@ impl Replica {
     /// Writes the events that the file lacks. After a failure, the next call writes them.
     pub(super) fn store_events(&self) {
         let Some(file) = &self.event_file else { return };
-        if let Err(error) = ignore_poison(file.lock()).update(&self.events) {
+        let written = ignore_poison(file.lock()).update(&self.events);
+        let failed_before = self.has_failed_to_store_events.swap(written.is_err(), Ordering::Relaxed);
+        if let (Err(error), false) = (written, failed_before) {
             tracing::warn!(%error, "cannot write events");
         }
+    }
+
+    /// Whether the last call of [`Self::store_events`] failed.
+    pub(super) fn has_failed_to_store_events(&self) -> bool {
+        self.has_failed_to_store_events.load(Ordering::Relaxed)
     }
 
     /// Writes the changes that the file lacks. A failure only makes watchers list again after a restart.

@@ -191,7 +191,7 @@ impl StateStore {
             return Err(StateError::Read(io::Error::new(io::ErrorKind::InvalidData, text)));
         }
         let replica =
-            Replica::new(state, clock).with_changes(storage.changes()).with_events(storage.changes());
+            Replica::new(state, clock).with_changes(storage.history()).with_events(storage.history());
         let replica = Arc::new(replica.with_audit(storage.audit()).map_err(StateError::Audit)?);
         let (db, closed) = Db::new(db);
         let pending = Mutex::new(Pending::nothing(applied, membership));
@@ -320,7 +320,8 @@ impl Shared {
                 let mut pending = shared.pending();
                 // Not earlier: a slow disk then blocks one thread, not one more each second.
                 pending.scheduled = false;
-                let more = pending.applied.is_some_and(|id| id.index > shared.replica.stored());
+                let more = pending.applied.is_some_and(|id| id.index > shared.replica.stored())
+                    || shared.replica.has_failed_to_store_events();
                 let written = written.inspect_err(|error| tracing::error!(%error, "cannot write the state"));
                 pending.failed = written.err().or(pending.failed.take());
                 more && pending.failed.is_none()

@@ -60,8 +60,8 @@ pub trait Storage: Send + Sync {
         None
     }
 
-    /// The folder for the newest changes and events, if they are kept over a restart.
-    fn changes(&self) -> Option<PathBuf> {
+    /// The folder for the newest changes and events, if they are kept across restarts.
+    fn history(&self) -> Option<PathBuf> {
         None
     }
 
@@ -98,7 +98,7 @@ impl Storage for Folder {
         Some(self.0.join(crate::audit::FOLDER))
     }
 
-    fn changes(&self) -> Option<PathBuf> {
+    fn history(&self) -> Option<PathBuf> {
         Some(self.0.clone())
     }
 
