@@ -33,6 +33,11 @@ impl Standstill {
         Self { last: progress(view, 0), since: now }
     }
 
+    /// Does not count this much time, because the node was too busy to report progress.
+    pub fn exclude(&mut self, time: Duration) {
+        self.since += time;
+    }
+
     /// Takes the newest report. If there has been no progress for too long, returns for how long.
     pub fn too_long(&mut self, view: &VmView, now: Instant) -> Option<Duration> {
         let seen = progress(view, self.last.memory_steps);
@@ -121,6 +126,15 @@ mod tests {
         assert_eq!(standstill.too_long(&starting(init, 40), at(300)), None, "its init has begun");
         assert_eq!(standstill.too_long(&starting(init, 39), at(419)), None);
         assert_eq!(standstill.too_long(&starting(init, 40), at(420)), Some(Duration::from_secs(120)));
+    }
+
+    #[test]
+    fn the_time_in_which_a_node_does_not_reply_is_not_counted() {
+        let (begin, view) = (Instant::now(), starting(BootTimes::default(), 0));
+        let mut standstill = Standstill::new(&view, begin);
+        standstill.exclude(Duration::from_secs(70));
+        let times_out = |seconds| standstill.too_long(&view, begin + Duration::from_secs(seconds)).is_some();
+        assert_eq!([189, 190].map(times_out), [false, true]);
     }
 
     #[test]

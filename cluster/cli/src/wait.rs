@@ -85,6 +85,7 @@ impl VmRef<'_> {
             let until: Vec<String> = awaited.map(|(_, name)| (*name).to_owned()).collect();
             let interval = if is_queued(&view) { QUEUED_POLL_INTERVAL } else { POLL_INTERVAL };
             let wait = Wait { until, time: left().map_or(interval, |left| left.min(interval)) };
+            let due = Instant::now() + wait.time;
             view = match self.client.wait_vm(self.project, self.name, &wait).await {
                 Err(error) if error.status() == Some(408) => self.view_within(left()).await?,
                 Err(ClientError::NoAnswer { .. }) if left() != Some(Duration::ZERO) => {
@@ -92,6 +93,7 @@ impl VmRef<'_> {
                 }
                 other => other?,
             };
+            standstill.exclude(Instant::now().saturating_duration_since(due));
         }
     }
 
