@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use blixard_vmm_api::VmId;
 
 /// A guest that is not ready after this time no longer counts, so that it cannot block the queue.
-pub const TURN_MAX: Duration = Duration::from_secs(30);
+/// [`StartQueue::extend`] may add time.
+pub const TURN_BASE: Duration = Duration::from_secs(30);
 /// Limit on the time that [`StartQueue::extend`] adds to a turn.
 const EXTENSION_MAX: Duration = Duration::from_secs(270);
 /// Shortest time between two checks of an extended turn.
@@ -57,7 +58,7 @@ impl StartQueue {
     }
 
     /// Records a VM's stage and returns the VMs that may now start. Call it again for each of them after
-    /// [`TURN_MAX`] to expire their turns.
+    /// [`TURN_BASE`] to expire their turns.
     pub fn update(&mut self, vm: VmId, stage: Stage<'_>, now: Instant) -> Vec<VmId> {
         if let Some(turn) = self.starting.get(&vm) {
             if stage != Stage::Other && now < turn.ends_at {
@@ -85,7 +86,7 @@ impl StartQueue {
     /// guests, and each would slow down the others.
     pub fn extend(&mut self, vm: VmId, now: Instant, waited: impl FnOnce() -> Duration) -> Option<Instant> {
         let turn = self.starting.get_mut(&vm).filter(|turn| turn.ends_at <= now)?;
-        let ends_at = turn.began_at + TURN_MAX + waited().min(EXTENSION_MAX);
+        let ends_at = turn.began_at + TURN_BASE + waited().min(EXTENSION_MAX);
         if ends_at <= now {
             return None;
         }
@@ -107,7 +108,7 @@ impl StartQueue {
         let mut begun = vec![];
         while let Some((vm, project)) = self.next_ticket().and_then(|ticket| self.waiting.remove(&ticket)) {
             self.tickets.remove(&vm);
-            self.starting.insert(vm, Turn { project, began_at: now, ends_at: now + TURN_MAX });
+            self.starting.insert(vm, Turn { project, began_at: now, ends_at: now + TURN_BASE });
             begun.push(vm);
         }
         begun
@@ -166,9 +167,9 @@ mod tests {
     fn a_guest_that_never_becomes_ready_loses_its_turn() {
         let now = Instant::now();
         let mut queue = full(now);
-        assert_eq!(queue.update(vm(9), Stage::Booting, now + TURN_MAX / 2), NONE);
-        assert_eq!(queue.update(vm(9), Stage::Booting, now + TURN_MAX), [vm(7)]);
-        assert_eq!(queue.update(vm(9), Stage::Other, now + TURN_MAX), NONE);
+        assert_eq!(queue.update(vm(9), Stage::Booting, now + TURN_BASE / 2), NONE);
+        assert_eq!(queue.update(vm(9), Stage::Booting, now + TURN_BASE), [vm(7)]);
+        assert_eq!(queue.update(vm(9), Stage::Other, now + TURN_BASE), NONE);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::Host;
 use super::named::Named;
 use super::snapshots::Snapshots;
 use super::spares::Spares;
-use super::start_queue::{Stage, StartQueue, TURN_MAX};
+use super::start_queue::{Stage, StartQueue, TURN_BASE};
 use crate::freezer::Freezer;
 use crate::process::run_delay;
 use crate::record::Slot;
@@ -201,7 +201,7 @@ impl Core {
     /// be the reconcile loop, which does not look at `dirty` again before it sleeps.
     fn begin_turns(&mut self, vms: Vec<VmId>, now: Instant, host: &Host) {
         for vm in vms {
-            self.timers.extend([(now, vm), (now + TURN_MAX, vm)]);
+            self.timers.extend([(now, vm), (now + TURN_BASE, vm)]);
             host.wake.notify_one();
         }
     }

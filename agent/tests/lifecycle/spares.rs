@@ -143,11 +143,12 @@ pub fn disks() {
         let mut files = std::fs::read_dir(agent.path("state/spares")).unwrap().flatten();
         files.any(|file| file.metadata().is_ok_and(|file| file.len() == size_bytes))
     };
+    // A refill that is still running would also make the new disk.
     std::thread::sleep(Duration::from_secs(1));
     vms.push(last);
     run(&agent, u64::from(cpus) + 1, &vms);
     std::thread::sleep(Duration::from_secs(2));
-    // A VM counts as starting for 30 s at most.
+    // A VM may stop counting as starting after 30 s.
     assert!(!has_spare() || begin.elapsed() >= Duration::from_secs(30));
     agent.client.apply(plan(u64::from(cpus) + 2, &[])).unwrap();
     until("a spare disk", has_spare);

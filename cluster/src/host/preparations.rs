@@ -1,6 +1,7 @@
-//! Keeps short preparations of VMs out of the log. Pure.
+//! Keeps short preparations of VMs out of the Raft log. Pure.
 //!
-//! A host usually prepares a VM within milliseconds. The next phase would have to wait for that log entry.
+//! A host usually prepares a VM within milliseconds. An entry for `preparing` would then only delay the entry
+//! for `starting`.
 
 use std::time::Duration;
 

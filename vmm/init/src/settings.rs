@@ -14,7 +14,7 @@ const COMPACTION: (&str, &str) = ("vm/compaction_proactiveness", "0");
 /// precedence. Returns one line for each failure, because a guest runs without them too.
 pub fn make(proc: &Path) -> Vec<String> {
     let cmdline = std::fs::read_to_string(proc.join("cmdline")).unwrap_or_default();
-    // It needs Linux 5.9 and `CONFIG_COMPACTION`.
+    // The compaction setting exists only in Linux 5.9 or later, with `CONFIG_COMPACTION`.
     let compaction = proc.join("sys").join(COMPACTION.0).exists().then_some(&COMPACTION);
     let wanted = SETTINGS.iter().chain(compaction).filter(|(name, _)| !is_given(&cmdline, name));
     let make = |(name, value): &(&str, &str)| -> io::Result<()> {
