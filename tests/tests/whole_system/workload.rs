@@ -120,9 +120,10 @@ pub fn surroundings() {
     host.run("like-docker", &options, "configured", &[]);
     let look = "echo $FROM_IMAGE $FROM_RUN $(pwd) $(id -un) $(ulimit -Sn) $(ulimit -Hn) >/dev/stdout
         cat /proc/sys/net/ipv4/ip_unprivileged_port_start; awk '$2 == \"/etc/data\" { print $3 }' /proc/mounts
-        cat /proc/sys/vm/compaction_proactiveness; nc -l -p 80 & sleep 1; kill $! && echo listened";
+        cat /proc/sys/vm/compaction_proactiveness /proc/sys/kernel/watchdog_thresh
+        nc -l -p 80 & sleep 1; kill $! && echo listened";
     let seen = host.exec("like-docker", &["sh", "-c", look]);
-    assert_eq!(seen, "image run /srv/app nobody 1024 524288\n0\next4\n0\nlistened\n");
+    assert_eq!(seen, "image run /srv/app nobody 1024 524288\n0\next4\n0\n60\nlistened\n");
     let own = ["exec", "-u", "root", "-w", "/", "-e", "FROM_RUN=exec", "like-docker", "sh", "-c"];
     let own = host.blixard(
         &[&own[..], &["echo $FROM_IMAGE $FROM_RUN $(pwd) $(id -un); ip -o -4 addr show eth0"]].concat(),

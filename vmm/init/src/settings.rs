@@ -1,4 +1,4 @@
-//! Kernel settings (sysctl): those that container engines apply, and one that lets idle guests sleep.
+//! Kernel settings (sysctl): those that container engines apply, and those that let idle guests sleep.
 
 use std::io;
 use std::path::Path;
@@ -9,14 +9,19 @@ const SETTINGS: [(&str, &str); 2] =
 /// Proactive compaction wakes an idle guest twice a second, which is most of its processor time. Without it,
 /// the kernel still compacts memory when an allocation needs that.
 const COMPACTION: (&str, &str) = ("vm/compaction_proactiveness", "0");
+/// The soft lockup detector then wakes each vCPU every 24 s instead of every 4 s. It also reports fewer false
+/// lockups on an overloaded host, where printing them adds to the load. This is the highest allowed value.
+const WATCHDOG: (&str, &str) = ("kernel/watchdog_thresh", "60");
 
 /// Applies the settings; `proc` is where procfs is mounted. Settings on the kernel's command line take
 /// precedence. Returns one line for each failure, because a guest runs without them too.
 pub fn make(proc: &Path) -> Vec<String> {
     let cmdline = std::fs::read_to_string(proc.join("cmdline")).unwrap_or_default();
-    // The compaction setting exists only in Linux 5.9 or later, with `CONFIG_COMPACTION`.
-    let compaction = proc.join("sys").join(COMPACTION.0).exists().then_some(&COMPACTION);
-    let wanted = SETTINGS.iter().chain(compaction).filter(|(name, _)| !is_given(&cmdline, name));
+    let configures_watchdog = cmdline.contains("watchdog") || cmdline.contains("softlockup");
+    let for_idling = [&COMPACTION].into_iter().chain((!configures_watchdog).then_some(&WATCHDOG));
+    // Whether these two exist depends on the kernel's version and configuration.
+    let for_idling = for_idling.filter(|(name, _)| proc.join("sys").join(name).exists());
+    let wanted = SETTINGS.iter().chain(for_idling).filter(|(name, _)| !is_given(&cmdline, name));
     let make = |(name, value): &(&str, &str)| -> io::Result<()> {
         std::fs::write(proc.join("sys").join(name), value)
     };
@@ -64,6 +69,24 @@ mod tests {
             std::fs::write(proc.path().join("cmdline"), cmdline).unwrap();
             make(proc.path());
             assert_eq!(std::fs::read_to_string(&file).unwrap(), value);
+        }
+    }
+
+    #[test]
+    fn the_lockup_threshold_is_raised_unless_the_kernel_command_line_configures_the_detector() {
+        let proc = tempfile::tempdir().unwrap();
+        let file = proc.path().join("sys/kernel/watchdog_thresh");
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        for (cmdline, value) in [
+            ("quiet", "60"),
+            ("watchdog_thresh=10", "10"),
+            ("sysctl.kernel.watchdog_thresh=10", "10"),
+            ("softlockup_panic=1", "10"),
+        ] {
+            std::fs::write(&file, "10").unwrap();
+            std::fs::write(proc.path().join("cmdline"), cmdline).unwrap();
+            make(proc.path());
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), value, "{cmdline}");
         }
     }
 
