@@ -106,7 +106,7 @@ async fn events_are_on_disk_as_soon_as_their_state_is() {
     let (folder, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let open = |folder: &TempDir| StateStore::open(&Folder::new(folder.path()), Clock::default()).unwrap();
     let actions = |state: &StateStore| -> Vec<String> {
-        state.replica().events().after(0).iter().map(|event| event.action.clone()).collect()
+        state.replica().events().after(0).iter().map(|event| event.action.to_string()).collect()
     };
     let (mut state, closed) = open(&folder);
     state.catch_up(vec![command(1, init(16))]).unwrap();
