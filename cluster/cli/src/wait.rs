@@ -18,8 +18,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval for a queued VM. It is longer because hundreds of queued VMs may each have a client. A phase
 /// change still ends the wait at once.
 const QUEUED_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a node may leave requests about a starting VM unanswered, unless the user gives a time.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// How long the workload of a ready guest may wait for its secrets, unless the user gives a time.
 const SECRETS_TIME: Duration = Duration::from_secs(60);
 
@@ -60,8 +58,7 @@ impl VmRef<'_> {
     /// Without a `time` it waits for as long as the VM makes progress.
     pub async fn wait_ready(&self, time: Option<Duration>, progress: &Progress) -> Result<VmView, CliError> {
         let begin = Instant::now();
-        let left = || time.map(|time| time.saturating_sub(begin.elapsed()));
-        let mut view = self.view_within(time).await?;
+        let mut view = self.client.vm(self.project, self.name).await?;
         let mut standstill = Standstill::new(&view, begin);
         loop {
             progress.step(activity(&view));
@@ -72,7 +69,8 @@ impl VmRef<'_> {
                 Phase::Stopped => return exit_code(&view).map_err(|_| failed(&view)).map(|_| view),
                 _ => return Ok(view),
             }
-            if let (Some(time), Some(Duration::ZERO)) = (time, left()) {
+            let left = time.map(|time| time.saturating_sub(begin.elapsed()));
+            if let (Some(time), Some(Duration::ZERO)) = (time, left) {
                 return Err(self.late(&["ready"], time).await);
             }
             if let Some(stands) = standstill.too_long(&view, Instant::now()).filter(|_| time.is_none()) {
@@ -84,28 +82,17 @@ impl VmRef<'_> {
             let awaited = PHASES.iter().filter(|(phase, _)| *phase != view.phase && !is_on_the_way(*phase));
             let until: Vec<String> = awaited.map(|(_, name)| (*name).to_owned()).collect();
             let interval = if is_queued(&view) { QUEUED_POLL_INTERVAL } else { POLL_INTERVAL };
-            let wait = Wait { until, time: left().map_or(interval, |left| left.min(interval)) };
+            let wait = Wait { until, time: left.map_or(interval, |left| left.min(interval)) };
             let due = Instant::now() + wait.time;
             view = match self.client.wait_vm(self.project, self.name, &wait).await {
-                Err(error) if error.status() == Some(408) => self.view_within(left()).await?,
-                Err(ClientError::NoAnswer { .. }) if left() != Some(Duration::ZERO) => {
-                    self.view_within(left()).await?
+                Err(error) if error.status() == Some(408) => self.client.vm(self.project, self.name).await?,
+                // A burst of starts can keep a node from replying for a while. A read has a longer timeout.
+                Err(ClientError::NoAnswer { .. }) if time.is_none_or(|time| begin.elapsed() < time) => {
+                    self.client.vm(self.project, self.name).await?
                 }
                 other => other?,
             };
             standstill.exclude(Instant::now().saturating_duration_since(due));
-        }
-    }
-
-    /// Reads the VM, and repeats a request that times out. A burst of starts can keep a node from replying
-    /// for a while, although the VM still starts.
-    async fn view_within(&self, time: Option<Duration>) -> Result<VmView, ClientError> {
-        let begin = Instant::now();
-        loop {
-            match self.client.vm(self.project, self.name).await {
-                Err(ClientError::NoAnswer { .. }) if begin.elapsed() < time.unwrap_or(SILENCE_MAX) => {}
-                other => return other,
-            }
         }
     }
 

@@ -43,16 +43,15 @@ fn a_waiting_run_prints_the_id_and_then_the_reason_of_a_failure() {
 }
 
 #[test]
-fn a_waiting_run_goes_on_if_a_busy_node_misses_replies() {
+fn a_waiting_run_goes_on_if_a_busy_node_misses_a_reply() {
     let answers = vec![
         answer("201 Created", &vm("pending", "")),
         answer("200 OK", &vm("pending", "")),
         SILENCE.into(),
-        SILENCE.into(),
         answer("200 OK", &vm("running", "")),
     ];
     let ((code, _, err), asked) = with(answers, &["run", "-d", "--wait", "ready", "img"]);
-    assert_eq!((code, asked.len()), (0, 5), "{err}");
+    assert_eq!((code, asked.len()), (0, 4), "{err}");
 }
 
 #[test]
