@@ -87,8 +87,10 @@ impl VmRef<'_> {
             view = match self.client.wait_vm(self.project, self.name, &wait).await {
                 Err(error) if error.status() == Some(408) => self.client.vm(self.project, self.name).await?,
                 // A burst of starts can keep a node from replying for a while. A read has a longer timeout.
-                Err(ClientError::NoAnswer { .. }) if time.is_none_or(|time| begin.elapsed() < time) => {
-                    self.client.vm(self.project, self.name).await?
+                Err(error @ ClientError::NoAnswer { .. }) => {
+                    let left = time.map_or(ONE_WAIT, |time| time.saturating_sub(begin.elapsed()));
+                    let read = self.client.vm(self.project, self.name);
+                    tokio::time::timeout(left, read).await.unwrap_or(Err(error))?
                 }
                 other => other?,
             };

@@ -55,6 +55,16 @@ fn a_waiting_run_goes_on_if_a_busy_node_misses_a_reply() {
 }
 
 #[test]
+fn a_waiting_run_ends_at_its_timeout_if_the_node_stays_silent() {
+    let pending = |status| answer(status, &vm("pending", ""));
+    let answers = vec![pending("201 Created"), pending("200 OK"), SILENCE.into(), SILENCE.into()];
+    let begin = std::time::Instant::now();
+    let ((code, _, err), _) = with(answers, &["run", "-d", "--wait", "ready", "--timeout", "19s", "img"]);
+    assert!(code != 0 && err.contains("did not reply"), "{err}");
+    assert!((19..60).contains(&begin.elapsed().as_secs()), "{:?}", begin.elapsed());
+}
+
+#[test]
 fn a_waiting_run_shows_on_a_terminal_what_the_vm_is_doing() {
     let starting = |boot: &str| {
         answer("200 OK", &vm("starting", &format!(r#","timing":{{"steps":[],"boot":{{{boot}}}}}"#)))
