@@ -1,9 +1,9 @@
 //! Delivers message-signalled interrupts through the kernel, with one eventfd and one route per vector in use
 //! (`KVM_IRQFD`, `KVM_SET_GSI_ROUTING`).
 //!
-//! A vector gets its route when it is first raised, not when it is programmed: a driver programs more vectors
-//! than it uses, and each change of the routing table waits for all its readers in the kernel. After that, an
-//! interrupt is one write to an eventfd, which other threads and the kernel (vhost) can also make.
+//! Each change of the routing table waits for all its readers in the kernel, which can take milliseconds. So
+//! a vector gets its route only when it has been raised often, or when the kernel (vhost) is to raise it.
+//! Until then, each interrupt takes a `KVM_SIGNAL_MSI`. Afterwards it is one write to an eventfd.
 
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Arc, Mutex};
@@ -67,7 +67,7 @@ impl Routes {
 
     /// Sends an interrupt and creates a route for the next ones. Without a route (no descriptor left), each
     /// interrupt takes a call to KVM.
-    pub fn first_send(&self, address: u64, data: u32) -> Option<Vector> {
+    pub fn send_and_route(&self, address: u64, data: u32) -> Option<Vector> {
         let vector = self.add(address, data);
         match &vector {
             Some(vector) => vector.trigger(self),
@@ -81,7 +81,8 @@ impl Routes {
         self.add(address, data)
     }
 
-    fn send_directly(&self, address: u64, data: u32) {
+    /// Sends an interrupt without a route.
+    pub fn send_directly(&self, address: u64, data: u32) {
         match &self.target {
             Target::Kvm(vm) => vm.signal(address, data),
             #[cfg(any(test, feature = "guest-driver"))]

@@ -13,13 +13,19 @@ const MASKED: u32 = 1;
 /// Control bits of the capability.
 const FUNCTION_MASK: u16 = 1 << 14;
 const ENABLE: u16 = 1 << 15;
+/// Number of interrupts that a vector sends before it gets a route. A warm start raises fewer, so it does not
+/// wait for changes of the routing table.
+const UNROUTED_MAX: u8 = 64;
 
+#[derive(Default)]
 struct Entry {
     address: u64,
     data: u32,
     control: u32,
     pending: bool,
-    /// The route into the kernel, created when the vector is first used.
+    /// Number of interrupts that were sent without a route.
+    unrouted: u8,
+    /// The route into the kernel.
     vector: Option<Vector>,
     /// The kernel raises the vector without the VMM, so it must follow the masks.
     connected: bool,
@@ -36,8 +42,7 @@ pub struct MsiX {
 impl MsiX {
     /// `count` masked vectors.
     pub fn new(count: u16, routes: Arc<Routes>) -> Self {
-        let entry =
-            || Entry { address: 0, data: 0, control: MASKED, pending: false, vector: None, connected: false };
+        let entry = || Entry { control: MASKED, ..Entry::default() };
         Self { entries: (0..count).map(|_| entry()).collect(), enabled: false, masked: false, routes }
     }
 
@@ -187,7 +192,11 @@ impl Entry {
     fn send(&mut self, routes: &Routes) {
         match &mut self.vector {
             Some(vector) => vector.send(routes, self.address, self.data),
-            none => *none = routes.first_send(self.address, self.data),
+            None if self.unrouted < UNROUTED_MAX => {
+                self.unrouted += 1;
+                routes.send_directly(self.address, self.data);
+            }
+            none => *none = routes.send_and_route(self.address, self.data),
         }
     }
 }
@@ -235,6 +244,18 @@ mod tests {
         assert_eq!(routes.sent().len(), 1);
         msix.raise(7);
         assert_eq!(routes.sent().len(), 1);
+    }
+
+    #[test]
+    fn only_a_busy_vector_gets_a_route_and_each_interrupt_is_sent_once() {
+        let (mut msix, routes) = msix();
+        msix.set_control(ENABLE);
+        for number in 0..100 {
+            program(&mut msix, 0, number, 0);
+            msix.raise(0);
+            assert_eq!(msix.entries[0].vector.is_some(), number >= UNROUTED_MAX.into());
+        }
+        assert!(routes.sent().into_iter().map(|(_, data)| data).eq(0..100));
     }
 
     proptest::proptest! {

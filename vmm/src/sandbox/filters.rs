@@ -131,7 +131,7 @@ const TAP: &str = "net: a tap, which only root can create";
 const VHOST: &str = "net: a host with vhost-net";
 const DISK: &str = "blk: a driver for disks";
 const RINGS: &str = "rings for written pages, which software implementations of KVM may lack or overrun";
-const MASKED: &str = "a pending vector that was never used is unmasked";
+const MASKED: &str = "a pending vector gets its route when it is unmasked";
 const ALLOCATOR: &str = "the allocator, with more memory than the suite needs";
 const ABORT: &str = "abort";
 const CLOCK: &str = "a host whose clock cannot be read without the kernel";
@@ -260,9 +260,9 @@ pub const IO: &[Row] = &[
     any(libc::SYS_timerfd_settime), // rate limits, time limits of vsock, statistics of a balloon
     any(libc::SYS_eventfd2),             // a driver enables a queue or uses a vector for the first time
     ioctl!(KVM_IOEVENTFD),               // notifications of a queue
-    ioctl!(KVM_IRQFD),                   // a vector is used for the first time
+    ioctl!(KVM_IRQFD),                   // a vector gets its route
     ioctl!(KVM_SET_GSI_ROUTING),
-    ioctl!(KVM_SIGNAL_MSI),              // typing raises a serial interrupt
+    ioctl!(KVM_SIGNAL_MSI),              // serial interrupts, and vectors without a route
     ioctl!(KVM_CHECK_EXTENSION),         // snapshot: size of the XSAVE area
     ioctl!(KVM_GET_MSR_INDEX_LIST),      // snapshot: which registers a vCPU has
     ioctl!(KVM_GET_CLOCK),               // snapshot
