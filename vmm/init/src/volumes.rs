@@ -94,17 +94,27 @@ pub fn mount_all(disk: &File, declared: &[String]) -> Result<Vec<String>, Volume
 /// program is there or can be installed, so users of other images see no new folder.
 fn of_engines(root: &Path) -> impl Iterator<Item = &'static str> {
     let below = move |path: &str| root.join(path.trim_start_matches('/'));
-    // These lookups delay every start, so skip missing folders and search each real folder once.
     let folders: BTreeSet<PathBuf> =
         PATH_DEFAULT.split(':').filter_map(|folder| below(folder).canonicalize().ok()).collect();
-    let has_any = move |programs: &[&str]| {
-        programs.iter().any(|program| folders.iter().any(|folder| folder.join(program).exists()))
-    };
+    let found: Vec<&str> = folders.iter().flat_map(|folder| known_programs(folder)).collect();
+    let has_any = move |programs: &[&str]| programs.iter().any(|program| found.contains(program));
     let has_installer = has_any(&INSTALLERS);
     let is_used = move |path: &str, programs: &[&str]| {
         (has_installer && INSTALLED_LATER.contains(&path)) || below(path).is_dir() || has_any(programs)
     };
     ENGINES.iter().filter(move |(path, programs)| is_used(path, programs)).map(|(path, _)| *path)
+}
+
+/// The programs of [`ENGINES`] and [`INSTALLERS`] in a folder. This delays every start, and on an overlay one
+/// listing is faster than a lookup of each name.
+fn known_programs(folder: &Path) -> Vec<&'static str> {
+    let known = ENGINES.iter().flat_map(|(_, programs)| *programs).chain(&INSTALLERS);
+    let known: Vec<&str> = known.copied().collect();
+    let entries = std::fs::read_dir(folder).into_iter().flatten().map_while(Result::ok);
+    let names = entries.map(|entry| entry.file_name());
+    let listed = names.filter_map(|name| known.iter().copied().find(|program| name == **program));
+    // An entry may be a dangling link.
+    listed.filter(|program| folder.join(program).exists()).collect()
 }
 
 /// Returns the folder below `root` and the volume to mount there. Creates both if they do not exist. `None`
@@ -229,6 +239,7 @@ mod tests {
         std::fs::create_dir_all(root.join("var/lib/dpkg")).unwrap();
         std::fs::create_dir_all(root.join("usr/local/bin")).unwrap();
         std::fs::write(root.join("usr/local/bin/docker"), "only the client").unwrap();
+        symlink("removed", root.join("usr/local/bin/podman")).unwrap();
         assert_eq!(found(), [""; 0]);
         std::fs::write(root.join("usr/local/bin/dockerd"), "").unwrap();
         assert_eq!(found(), ["/var/lib/docker"]);
