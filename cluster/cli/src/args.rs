@@ -1,13 +1,15 @@
 //! The commands, and the options that several of them share. The options of one command are in its file.
 
 use std::convert::Infallible;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{EnumValueParser, TypedValueParser};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{ArgMatches, Args, CommandFactory, Parser, Subcommand, ValueEnum};
 
 use crate::apply::docker::ComposeOptions;
+use crate::apply::project_name::with_names;
 use crate::apply::scale::ScaleOptions;
 use crate::apply::{ApplyOptions, DeleteOptions, DiffOptions};
 use crate::audit::AuditOptions;
@@ -30,6 +32,7 @@ use crate::node::NodeCommand;
 use crate::policy::PolicyCommand;
 use crate::port::PortOptions;
 use crate::ps::PsOptions;
+use crate::publish::with_ports;
 use crate::pull::PullOptions;
 use crate::quota::QuotaCommand;
 use crate::run::RunOptions;
@@ -55,6 +58,24 @@ pub struct Cli {
     pub global: Global,
     #[command(subcommand)]
     pub command: Command,
+}
+
+/// Parses a command line. The first word is the name of the program.
+pub fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    parse_run(words).map_or_else(|| parse_with(Cli::command(), words), Ok)
+}
+
+/// Parses a valid `blixard run …` without building the options of all other commands, which takes longer than
+/// the parsing. Returns `None` for help and errors, because their texts need the other commands.
+fn parse_run(words: &[OsString]) -> Option<ArgMatches> {
+    words.get(1).filter(|word| *word == "run")?;
+    let run = RunOptions::augment_args(clap::Command::new("run"));
+    parse_with(Global::augment_args(clap::Command::new("blixard")).subcommand(run), words).ok()
+}
+
+fn parse_with(program: clap::Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let words = with_ports(with_names(words.iter().cloned(), &program), &program);
+    program.try_get_matches_from(words)
 }
 
 /// Options of every command.

@@ -105,11 +105,7 @@ impl Context {
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
-    let program = Cli::command();
-    let words = apply::project_name::with_names(std::env::args_os(), &program);
-    let words = publish::with_ports(words, &program);
-    // `Cli::try_parse_from` would build the tree of all commands a second time, which delays every command.
-    let parsed = program.try_get_matches_from(words);
+    let parsed = args::parse(&std::env::args_os().collect::<Vec<_>>());
     let span = CommandSpan::begin(parsed.as_ref().ok());
     let (code, output) = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => {

@@ -1,7 +1,5 @@
 //! What users type.
 
-use clap::CommandFactory;
-
 use super::*;
 
 fn parse(words: &str) -> Result<Cli, clap::Error> {
@@ -236,4 +234,23 @@ fn everything_after_the_name_of_a_vm_is_the_command() {
     assert_eq!(exec.vm.vm, "web");
     assert_eq!(exec.command, ["sh", "-c", "-t", "--name", "x"]);
     assert!(exec.interactive && !exec.tty);
+}
+
+#[test]
+fn run_means_the_same_whether_it_is_parsed_alone_or_among_all_commands() {
+    let words = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
+    let meaning =
+        |matches| format!("{:?}", <Cli as clap::FromArgMatches>::from_arg_matches(&matches).unwrap());
+    for line in [
+        "blixard run busybox",
+        "blixard run -dp 8080:80 -p shop -o json -q -H unix:///run/x -e A=1 --memory 1G nginx",
+        "blixard run --rm -it busybox sh -p 80 --help",
+    ] {
+        let among_all = parse_with(Cli::command(), &words(line)).unwrap();
+        assert_eq!(meaning(parse_run(&words(line)).unwrap()), meaning(among_all), "{line}");
+    }
+    for line in ["blixard run", "blixard run --help", "blixard run --memory x busybox"] {
+        let among_all = parse_with(Cli::command(), &words(line)).unwrap_err();
+        assert_eq!(super::parse(&words(line)).unwrap_err().to_string(), among_all.to_string(), "{line}");
+    }
 }
