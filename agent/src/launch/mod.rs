@@ -376,11 +376,7 @@ pub fn invocation(plan: &VmPlan, resources: Resources) -> Result<Invocation, Lau
     if descriptors.len() != config.descriptors.len() {
         return Err(failed("pass the TAP to the VMM")(io::Error::from(io::ErrorKind::NotFound)));
     }
-    if let (Some(restore), Some(file)) = (&mut config.restore, resources.working_set) {
-        restore.working_set = Some(WORKING_SET.into());
-        config.descriptors.insert(WORKING_SET.into(), next_number(&descriptors));
-        descriptors.push(file);
-    }
+    add_working_set(&mut config, &mut descriptors, resources.working_set);
     Invocation::new(&config, descriptors, file_bytes_max)
 }
 
@@ -405,6 +401,14 @@ fn first_descriptors(
         listener(&sockets.join(CONSOLE_SOCKET), SockType::Stream)?,
         listener(&sockets.join(VSOCK_SOCKET), SockType::Stream)?,
     ])
+}
+
+fn add_working_set(config: &mut VmConfig, descriptors: &mut Vec<OwnedFd>, working_set: Option<OwnedFd>) {
+    if let (Some(restore), Some(file)) = (&mut config.restore, working_set) {
+        restore.working_set = Some(WORKING_SET.into());
+        config.descriptors.insert(WORKING_SET.into(), next_number(descriptors));
+        descriptors.push(file);
+    }
 }
 
 /// The number that the VMM sees for the descriptor after these.

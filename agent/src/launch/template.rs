@@ -13,8 +13,8 @@ use blixard_vmm_api::template::TEMPLATE_WORD;
 use blixard_vmm_api::{VmConfig, VmId};
 
 use super::{
-    FILE_ROOM_BYTES, Invocation, Jail, KERNEL, LaunchError, Lifetime, SNAPSHOT, first_descriptors,
-    first_names, machine, restore,
+    FILE_ROOM_BYTES, Invocation, Jail, KERNEL, LaunchError, Lifetime, SNAPSHOT, add_working_set,
+    first_descriptors, first_names, machine, restore,
 };
 use crate::jail::JailedProcess;
 use crate::record::Slot;
@@ -53,11 +53,11 @@ impl Guests<'_> {
         let [name, initramfs] = KERNEL;
         let machine = self.machine(KERNEL, TEMPLATE_WORD);
         let config = VmConfig { kernel: name.into(), initramfs: Some(initramfs.into()), ..machine };
-        self.start(&config, kernel, disks)
+        self.start(config, kernel, disks, None)
     }
 
     /// Starts a guest from the state and memory of the template, and tracks which pages it writes. Its first
-    /// two disks must have empty ext4 file systems.
+    /// two disks must have empty ext4 file systems. `working_set` is the result of an earlier trial.
     ///
     /// # Errors
     /// See [`LaunchError`]; no process is left then.
@@ -65,6 +65,7 @@ impl Guests<'_> {
         &self,
         files: [OwnedFd; 2],
         disks: Vec<OwnedFd>,
+        working_set: Option<OwnedFd>,
     ) -> Result<JailedProcess, LaunchError> {
         let root = RootConfig {
             image_disk: disk_id(0),
@@ -93,7 +94,7 @@ impl Guests<'_> {
         let mut config =
             VmConfig { kernel: String::new(), guest: Some(guest), restore: Some(restore(true)), ..machine };
         config.memory.track_writes = true;
-        self.start(&config, files, disks)
+        self.start(config, files, disks, working_set)
     }
 
     /// A machine whose devices are in the same order as those of a VM.
@@ -128,14 +129,16 @@ impl Guests<'_> {
 
     fn start(
         &self,
-        config: &VmConfig,
+        mut config: VmConfig,
         source: [OwnedFd; 2],
         disks: Vec<OwnedFd>,
+        working_set: Option<OwnedFd>,
     ) -> Result<JailedProcess, LaunchError> {
         let mut descriptors = first_descriptors(self.folder, self.folder, source)?;
         descriptors.extend(disks);
+        add_working_set(&mut config, &mut descriptors, working_set);
         let file_bytes_max = (u64::from(self.shape.memory_mib) << 20).saturating_add(FILE_ROOM_BYTES);
-        Invocation::new(config, descriptors, file_bytes_max)?.start(&self.jail, Lifetime::EndsWithThread)
+        Invocation::new(&config, descriptors, file_bytes_max)?.start(&self.jail, Lifetime::EndsWithThread)
     }
 }
 

@@ -1,5 +1,5 @@
 //! Makes a template: boots a guest in a jail like that of a VM, takes a snapshot when its init waits, and
-//! ends it. A trial start follows (`trial.rs`).
+//! ends it. Trial starts follow (`trial.rs`).
 
 use std::fs::File;
 use std::io;
@@ -91,11 +91,8 @@ fn boot_and_run_trial(
     }
     let guests = Guests { guest: (ID, slot), shape, folder: &folder, jail };
     let mut template = Template::new(boot_and_copy(host, &guests)?).map_err(failed("store the template"))?;
-    match trial::working_set(&host.store, &guests, &template) {
-        Ok(working_set) => template.set_working_set(working_set),
-        Err(error) => {
-            tracing::warn!(reason = sentence(&error), "the trial start failed: warm starts take longer");
-        }
+    if let Err(error) = trial::add_working_set(&host.store, &guests, &mut template) {
+        tracing::warn!(reason = sentence(&error), "the trial start failed: warm starts take longer");
     }
     Ok(template)
 }

@@ -1,5 +1,4 @@
-//! The trial start of a new template. It finds the template's working set: the pages that a start reads and
-//! writes.
+//! The trial starts of a new template. They find its working set: the pages that a start reads and writes.
 //!
 //! The VMM of a warm VM copies the written pages before the guest runs, and a spare VMM also maps all of them
 //! into the guest. The trial has only the kernel's modules and empty disks, so no user's data influences the
@@ -24,23 +23,33 @@ use crate::volume::file::make_file_system;
 use crate::volume::new_file;
 use crate::{copy, durable, jail};
 
-/// How long the trial may take. VMs cannot use the template until it has ended.
+/// How long one trial may take. VMs cannot use the template until the trials have ended.
 const TIME_MAX: Duration = Duration::from_secs(180);
 /// Size of each disk in bytes. It is within the VMM's file size limit for every memory size.
 const DISK_BYTES: u64 = 16 << 20;
 
-/// Starts a guest from the template, and returns the working set as a sealed file.
+/// Gives a template its working set. KVM logs either all pages that a guest uses or those that it writes, so
+/// this takes two trials. The second gets the result of the first and completes it.
 ///
 /// # Errors
-/// See [`MakeError`].
-pub fn working_set(store: &Store, guests: &Guests<'_>, template: &Template) -> Result<OwnedFd, MakeError> {
+/// See [`MakeError`]. If the second trial fails, the template keeps the result of the first.
+pub fn add_working_set(store: &Store, guests: &Guests<'_>, template: &mut Template) -> Result<(), MakeError> {
+    for _ in 0..2 {
+        template.set_working_set(working_set(store, guests, template)?);
+    }
+    Ok(())
+}
+
+/// Starts a guest from the template, and returns the working set as a sealed file.
+fn working_set(store: &Store, guests: &Guests<'_>, template: &Template) -> Result<OwnedFd, MakeError> {
     let mut disks = disks(guests.folder, &guests.shape.disks)?;
     if let (Some(modules), Some(last)) = (&guests.shape.modules, disks.last_mut()) {
         *last = store.open_blob(modules)?;
     }
     let path = guests.folder.join("working-set");
     let file = new_file(&path).map_err(failed("create the file for the working set"))?;
-    let vmm = guests.start_trial(template.open().map_err(failed("open the template"))?, disks)?;
+    let files = template.open().map_err(failed("open the template"))?;
+    let vmm = guests.start_trial(files, disks, template.working_set())?;
     when_ready(&vmm, guests.folder, TIME_MAX, "get the working set", |call, deadline| {
         match call.ask(&Request::WorkingSet, &[file.as_fd()], deadline)? {
             Reply::Done => Ok(()),

@@ -12,7 +12,7 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::agent::{Agent, of, plan, removed, vm, with_content};
-use super::vmm::{CRASHES_MIB, HANGS_MIB, NO_TRIAL_MIB, RESETS_MIB};
+use super::vmm::{CRASHES_MIB, HANGS_MIB, NO_TRIAL_MIB, ONE_TRIAL_MIB, RESETS_MIB};
 
 fn with_templates(mut agent: Agent) -> Agent {
     agent.options = vec!["--templates".into(), "2".into()];
@@ -101,7 +101,9 @@ pub fn used() {
 
 pub fn working_set() {
     let agent = with_templates(Agent::new());
-    for (round, memory_mib, set) in [(1, 128, "trial"), (2, NO_TRIAL_MIB, "none ")] {
+    for (round, memory_mib, set) in
+        [(1, 128, "whole"), (2, NO_TRIAL_MIB, "none "), (3, ONE_TRIAL_MIB, "first")]
+    {
         let [first, second] = [(2 * round, "first"), (2 * round + 1, "prefetching")]
             .map(|(number, name): (u8, _)| VmPlan { memory_mib, ..vm(number.into(), name) });
         agent.client.apply(plan((2 * round).into(), &[first])).unwrap();
@@ -109,7 +111,7 @@ pub fn working_set() {
         agent.client.apply(plan((2 * round + 1).into(), std::slice::from_ref(&second))).unwrap();
         agent.until_phase(second.vm, Phase::Running);
         assert_eq!(console(&agent, &second), format!("prefetching runs as template\n{set}"));
-        assert_eq!(whole_log(&agent).contains("the trial start failed"), memory_mib == NO_TRIAL_MIB);
+        assert_eq!(whole_log(&agent).matches("the trial start failed").count(), usize::from(round - 1));
         assert!(!agent.path("run/template").exists());
     }
 }

@@ -62,6 +62,8 @@ pub const RESETS_MIB: u32 = 100;
 pub const CRASHES_MIB: u32 = 101;
 /// Memory in MiB of a template whose trial start fails.
 pub const NO_TRIAL_MIB: u32 = 102;
+/// Memory in MiB of a template whose second trial start fails.
+pub const ONE_TRIAL_MIB: u32 = 103;
 /// What lets the guest `booting` make progress.
 pub const BOOTS_ON: &[u8; 3] = b"on!";
 /// What a guest writes just before it is paused.
@@ -159,6 +161,12 @@ pub fn run(number: RawFd) -> ! {
         "template" if config.memory_mib == RESETS_MIB => end(&config, ExitReason::Reset),
         "template" if config.memory_mib == CRASHES_MIB => exit(9),
         "trial" if config.memory_mib == NO_TRIAL_MIB => end(&config, ExitReason::Reset),
+        "trial"
+            if config.memory_mib == ONE_TRIAL_MIB
+                && config.restore.as_ref().unwrap().working_set.is_some() =>
+        {
+            end(&config, ExitReason::Reset)
+        }
         "spoiled" if config.is_warm() => end(&config, ExitReason::Reset),
         "choosy" if was_spare => end(&config, ExitReason::Reset),
         "unfit" if config.is_warm() => end(&config, ExitReason::BadConfig { detail: "its disk".into() }),
@@ -291,7 +299,9 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
             }
             Request::WorkingSet => {
                 assert!(config.is_warm() && config.memory.track_writes);
-                File::from(files.into_iter().next().unwrap()).write_all(name.as_bytes()).unwrap();
+                let is_second = config.restore.as_ref().unwrap().working_set.is_some();
+                let set = if is_second { b"whole" } else { b"first" };
+                File::from(files.into_iter().next().unwrap()).write_all(set).unwrap();
                 Reply::Done
             }
             Request::Snapshot(_) => {

@@ -152,6 +152,8 @@ pub struct Ram {
     snapshot: Option<Id>,
     since: Pages,
     pre_copy: Option<PreCopy>,
+    /// In the second trial start of a template: the result of the first.
+    pub first_trial: Option<WorkingSet>,
 }
 
 impl Ram {
@@ -185,6 +187,7 @@ impl Ram {
             snapshot: None,
             since: Pages::new(pages),
             pre_copy: None,
+            first_trial: None,
         }
     }
 
@@ -243,6 +246,9 @@ impl Ram {
         let mut pages = self.own.clone();
         // The free blocks that a guest reports to the balloon are recorded like writes.
         pages.remove_whole_blocks();
+        if let Some(first) = &self.first_trial {
+            return Ok(Some(first.with_written(&pages)));
+        }
         WorkingSet::of_trial(&self.memory, &base.memory, &pages).map(Some).map_err(RamError::Compare)
     }
 

@@ -217,7 +217,12 @@ impl Restore {
             Paging::Map => memory::map_private(&full.file, size, self.options)?,
             Paging::Userfault => memory::map_empty(size)?,
         };
-        if self.is_template {
+        let is_second_trial = self.is_template && !self.working_set.touched.is_empty();
+        if is_second_trial {
+            // The other pages stay read-only, so KVM logs them only if the guest writes to them.
+            sparse::unshare(&memory, &self.working_set.loaded);
+            sparse::prefetch(&memory, &self.working_set.touched);
+        } else if self.is_template {
             // KVM maps a page that is writable here as writable for the guest, even on a read fault, and logs
             // it as written (`make_spte` in arch/x86/kvm/mmu/spte.c). So the log gets the read pages too.
             sparse::unshare(&memory, &sparse::data(&full.file, size).map_err(RestoreError::ReadMemory)?);
@@ -247,7 +252,9 @@ impl Restore {
             }
         };
         let base = Base { state: full.state.clone(), memory: full.file.clone(), id: full.memory.id };
-        Ok((Ram::restored(&memory, base, own, self.memory.id, self.options), userfault))
+        let mut ram = Ram::restored(&memory, base, own, self.memory.id, self.options);
+        ram.first_trial = is_second_trial.then(|| self.working_set.clone());
+        Ok((ram, userfault))
     }
 
     /// Memory like that of a VM that boots, with the parts that the template has used mapped over it. So the

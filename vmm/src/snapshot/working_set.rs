@@ -20,7 +20,7 @@ const LOADED: &str = "working-set";
 const TOUCHED: &str = "touched";
 
 /// A recorded working set.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct WorkingSet {
     /// Pages that are loaded before the guest runs. For a template these are the pages that a start writes.
     pub loaded: Vec<Extent>,
@@ -47,6 +47,17 @@ impl WorkingSet {
             }
         }
         Ok(Self { loaded: written.extents(), touched: touched.extents() })
+    }
+
+    /// Adds the pages that a second trial has `written`. Unlike [`Self::of_trial`], it also finds those that
+    /// end with their old content, such as pages with locks or page tables.
+    pub fn with_written(&self, written: &Pages) -> Self {
+        let joined = |extents: &[Extent]| {
+            let mut pages = written.clone();
+            extents.iter().for_each(|extent| pages.add(*extent));
+            pages.extents()
+        };
+        Self { loaded: joined(&self.loaded), touched: joined(&self.touched) }
     }
 
     /// Reads the file, for a memory of this many pages.

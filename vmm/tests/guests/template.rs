@@ -119,6 +119,31 @@ fn pages_that_a_trial_start_has_written_are_copied_ahead_with_the_content_of_the
 }
 
 #[test]
+fn a_second_trial_adds_pages_that_are_written_without_a_change_but_not_those_that_are_read() {
+    if possible() {
+        let template = template();
+        let start = |set: &File, is_trial| {
+            let mut parts = warm(&template, 1);
+            let name = parts.give("working-set", set.try_clone().unwrap());
+            parts.config.restore.as_mut().unwrap().working_set = Some(name);
+            parts.config.memory.track_writes = is_trial;
+            parts.start()
+        };
+        let (first, second) = (working_set(&template), tempfile::tempfile().unwrap());
+        let trial = start(&first, true);
+        (0..100).for_each(|page| assert_eq!(trial.read32(READ_ONLY + page * 4096), 6));
+        (0..30).for_each(|page| trial.write32(READ_ONLY + page * 4096, 6));
+        assert_eq!(trial.0.control().ask_with(&Request::WorkingSet, &[second.as_raw_fd()]).0, Reply::Done);
+        let [before, after] = [first, second].map(|set| {
+            let guest = start(&set, false);
+            assert_eq!(guest.read32(READ_ONLY), 6);
+            copied_kib(&guest, &template)
+        });
+        assert!((before + 100..before + 240).contains(&after), "{before} KiB, then {after} KiB");
+    }
+}
+
+#[test]
 fn the_exit_record_says_that_a_guest_never_got_its_assignment() {
     if possible() {
         let template = template();
