@@ -1,4 +1,4 @@
-//! Delivers message-signalled interrupts through the kernel, with one eventfd and one route per vector in use
+//! Delivers message-signalled interrupts through the kernel, with one eventfd and one route per busy vector
 //! (`KVM_IRQFD`, `KVM_SET_GSI_ROUTING`).
 //!
 //! Each change of the routing table waits for all its readers in the kernel, which can take milliseconds. So

@@ -1,4 +1,4 @@
-//! Launches the guest that becomes a template, and the guest of its trial start.
+//! Launches the guest that becomes a template, and the guests of its trial starts.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -100,9 +100,10 @@ pub fn used() {
 }
 
 pub fn working_set() {
-    let agent = with_templates(Agent::new());
-    for (round, memory_mib, set) in
-        [(1, 128, "whole"), (2, NO_TRIAL_MIB, "none "), (3, ONE_TRIAL_MIB, "first")]
+    let agent = Agent::with_settings("templates = 3");
+    with_content(&agent);
+    for (round, memory_mib, set, failures_so_far) in
+        [(1, 128, "whole", 0), (2, NO_TRIAL_MIB, "none ", 1), (3, ONE_TRIAL_MIB, "first", 2)]
     {
         let [first, second] = [(2 * round, "first"), (2 * round + 1, "prefetching")]
             .map(|(number, name): (u8, _)| VmPlan { memory_mib, ..vm(number.into(), name) });
@@ -111,7 +112,7 @@ pub fn working_set() {
         agent.client.apply(plan((2 * round + 1).into(), std::slice::from_ref(&second))).unwrap();
         agent.until_phase(second.vm, Phase::Running);
         assert_eq!(console(&agent, &second), format!("prefetching runs as template\n{set}"));
-        assert_eq!(whole_log(&agent).matches("the trial start failed").count(), usize::from(round - 1));
+        assert_eq!(whole_log(&agent).matches("the trial start failed").count(), failures_so_far);
         assert!(!agent.path("run/template").exists());
     }
 }

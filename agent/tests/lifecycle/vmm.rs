@@ -60,7 +60,7 @@ pub const HANGS_MIB: u32 = 99;
 pub const RESETS_MIB: u32 = 100;
 /// Memory in MiB of a template whose VMM ends without a record.
 pub const CRASHES_MIB: u32 = 101;
-/// Memory in MiB of a template whose trial start fails.
+/// Memory in MiB of a template whose first trial start fails.
 pub const NO_TRIAL_MIB: u32 = 102;
 /// Memory in MiB of a template whose second trial start fails.
 pub const ONE_TRIAL_MIB: u32 = 103;

@@ -65,8 +65,8 @@ pub fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
     parse_run(words).map_or_else(|| parse_with(Cli::command(), words), Ok)
 }
 
-/// Parses a valid `blixard run …` without building the options of all other commands, which takes longer than
-/// the parsing. Returns `None` for help and errors, because their texts need the other commands.
+/// Parses a valid `blixard run …` alone, because building the options of all commands takes milliseconds.
+/// Returns `None` for other commands, help and errors.
 fn parse_run(words: &[OsString]) -> Option<ArgMatches> {
     words.get(1).filter(|word| *word == "run")?;
     let run = RunOptions::augment_args(clap::Command::new("run"));

@@ -49,7 +49,8 @@ pub struct RestoreConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub userfaultfd: Option<DescriptorName>,
     /// A recorded working set. Its pages are loaded before the guest resumes. For a template, the written
-    /// pages are copied, and a spare also maps the whole set into the guest.
+    /// pages are copied, and a spare also maps the whole set into the guest. A second trial start gets the
+    /// result of the first here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_set: Option<DescriptorName>,
     /// Let the guest's kvmclock include the time since the snapshot. Otherwise it continues from where it

@@ -105,7 +105,7 @@ fn of_engines(root: &Path) -> impl Iterator<Item = &'static str> {
     ENGINES.iter().filter(move |(path, programs)| is_used(path, programs)).map(|(path, _)| *path)
 }
 
-/// The programs of [`ENGINES`] and [`INSTALLERS`] in a folder. This delays every start, and on an overlay one
+/// The programs of [`ENGINES`] and [`INSTALLERS`] in a folder. Every start waits for this. On an overlay, one
 /// listing is faster than a lookup of each name.
 fn known_programs(folder: &Path) -> Vec<&'static str> {
     let known = ENGINES.iter().flat_map(|(_, programs)| *programs).chain(&INSTALLERS);

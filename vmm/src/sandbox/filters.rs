@@ -258,7 +258,7 @@ pub const IO: &[Row] = &[
     unseen(ioctl!(VHOST_GET_VRING_BASE), "net with vhost: where it ended"),
     any(libc::SYS_ftruncate),            // size of a memory file; a full console log starts over
     any(libc::SYS_timerfd_settime), // rate limits, time limits of vsock, statistics of a balloon
-    any(libc::SYS_eventfd2),             // a driver enables a queue or uses a vector for the first time
+    any(libc::SYS_eventfd2),             // a driver enables a queue, or a vector gets its route
     ioctl!(KVM_IOEVENTFD),               // notifications of a queue
     ioctl!(KVM_IRQFD),                   // a vector gets its route
     ioctl!(KVM_SET_GSI_ROUTING),
@@ -281,7 +281,7 @@ pub const IO: &[Row] = &[
 #[rustfmt::skip]
 pub const VCPU: &[Row] = &[
     ioctl!(KVM_RUN),
-    unseen(ioctl!(KVM_SIGNAL_MSI), "a driver enables the serial interrupt when something was typed already"),
+    unseen(ioctl!(KVM_SIGNAL_MSI), "a driver enables or unmasks a pending interrupt that has no route"),
     ioctl!(KVM_IOEVENTFD),               // the guest moves a BAR
     unseen(ioctl!(KVM_IRQFD), MASKED),
     unseen(ioctl!(KVM_SET_GSI_ROUTING), MASKED),

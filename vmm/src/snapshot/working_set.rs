@@ -49,8 +49,8 @@ impl WorkingSet {
         Ok(Self { loaded: written.extents(), touched: touched.extents() })
     }
 
-    /// Adds the pages that a second trial has `written`. Unlike [`Self::of_trial`], it also finds those that
-    /// end with their old content, such as pages with locks or page tables.
+    /// Adds the pages that a second trial has `written` to both lists. [`Self::of_trial`] misses pages that
+    /// are written but end up unchanged, such as those with locks or page tables.
     pub fn with_written(&self, written: &Pages) -> Self {
         let joined = |extents: &[Extent]| {
             let mut pages = written.clone();

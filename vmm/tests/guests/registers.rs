@@ -49,3 +49,18 @@ fn a_delayed_interrupt_is_delivered_once_the_guest_accepts_it() {
         guest.power_off();
     }
 }
+
+#[test]
+fn each_interrupt_arrives_once_before_and_after_its_vector_gets_a_route() {
+    if possible() {
+        let (guest, mut queue) = start();
+        for sent in 0..80 {
+            // The last one is delayed by the mask.
+            queue.device.mask(&guest, 1, sent == 79);
+            is_served(&guest, &mut queue);
+            queue.device.mask(&guest, 1, false);
+            assert_eq!(guest.wait_for_interrupt(queue.interrupt(), sent), sent + 1);
+        }
+        guest.power_off();
+    }
+}

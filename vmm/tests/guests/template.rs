@@ -139,6 +139,7 @@ fn a_second_trial_adds_pages_that_are_written_without_a_change_but_not_those_tha
             assert_eq!(guest.read32(READ_ONLY), 6);
             copied_kib(&guest, &template)
         });
+        // The 30 written pages add 120 KiB. All 100 read pages would add 400.
         assert!((before + 100..before + 240).contains(&after), "{before} KiB, then {after} KiB");
     }
 }
