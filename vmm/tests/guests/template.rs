@@ -131,8 +131,9 @@ fn a_second_trial_adds_pages_that_are_written_without_a_change_but_not_those_tha
         };
         let (first, second) = (working_set(&template), tempfile::tempfile().unwrap());
         let trial = start(&first, true);
-        (0..100).for_each(|page| assert_eq!(trial.read32(READ_ONLY + page * 4096), 6));
         (0..30).for_each(|page| trial.write32(READ_ONLY + page * 4096, 6));
+        // The first read also waits until the guest has made the writes.
+        (0..100).for_each(|page| assert_eq!(trial.read32(READ_ONLY + page * 4096), 6));
         assert_eq!(trial.0.control().ask_with(&Request::WorkingSet, &[second.as_raw_fd()]).0, Reply::Done);
         let [before, after] = [first, second].map(|set| {
             let guest = start(&set, false);
