@@ -58,7 +58,8 @@ impl Spares {
 
     /// Makes the spares that were asked for. `empty` opens an empty file system of a size.
     pub fn refill(&self, empty: impl Fn(u64) -> Option<File>) {
-        loop {
+        // A steady stream of starts must not keep the caller from its other work.
+        for _ in 0..SPARES_MAX {
             let (size_bytes, path) = {
                 let mut state = ignore_poison(self.state.lock());
                 let Some(size_bytes) = state.wanted.pop_front() else { return };
@@ -108,6 +109,22 @@ mod tests {
         spares.refill(|_| File::open(path("empty")).ok());
         let again = Spares::open(path("spares")).unwrap();
         assert!(!again.take(4, &path("later")) && fs::read_dir(path("spares")).unwrap().next().is_none());
+    }
+
+    #[test]
+    fn a_refill_ends_although_starts_keep_asking_for_spares() {
+        let folder = tempfile::tempdir().unwrap();
+        let spares = Spares::open(folder.path().join("spares")).unwrap();
+        let ask = || spares.take(4, &folder.path().join("volume"));
+        let attempts = std::cell::Cell::new(0);
+        ask();
+        spares.refill(|_| {
+            if attempts.replace(attempts.get() + 1) < 100 {
+                ask();
+            }
+            None
+        });
+        assert_eq!(attempts.get(), SPARES_MAX);
     }
 
     #[test]
