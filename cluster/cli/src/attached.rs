@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use blixard_api::client::{LogsQuery, Stream, Wait};
+use blixard_api::client::{ClientError, LogsQuery, Stream, Wait};
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::guest::frame::Frame;
 use blixard_vmm_api::mask::MASK;
@@ -194,6 +194,8 @@ pub async fn has_ended(vm: VmRef<'_>, start: u64) -> Result<bool, CliError> {
         match vm.client.wait_vm(vm.project, vm.name, &wait).await {
             Ok(_) => return Ok(true),
             Err(error) if error.status() == Some(408) => {}
+            // A burst of starts can keep a node from replying. The read below has a longer timeout.
+            Err(ClientError::NoAnswer { .. }) => {}
             Err(error) => return Err(error.into()),
         }
         if vm.client.vm(vm.project, vm.name).await?.start != start {

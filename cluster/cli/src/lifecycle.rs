@@ -14,7 +14,7 @@ use crate::error::{CliError, code};
 use crate::progress::Progress;
 use crate::results::{lines, report_errors};
 use crate::units;
-use crate::wait::{VmRef, ended, exit_code, failed};
+use crate::wait::{VmRef, check_not_cancelled, ended, exit_code, failed};
 
 /// Default for the longest time to wait until a VM has stopped or is removed.
 const DONE_TIME: Duration = Duration::from_secs(60);
@@ -186,7 +186,7 @@ async fn started(
 ) -> Result<(), CliError> {
     if wait == StartWait::Ready {
         let silent = Progress::start(crate::Output { quiet: true, ..context.output }, "");
-        vm.wait_started(timeout, &silent).await?;
+        check_not_cancelled(&vm.wait_started(None, timeout, &silent).await?)?;
     }
     Ok(())
 }

@@ -58,6 +58,10 @@ impl Progress {
         Self { state, task }
     }
 
+    pub fn is_shown(&self) -> bool {
+        self.task.is_some()
+    }
+
     /// Starts the next step.
     pub fn step(&self, name: &str) {
         let mut state = lock(&self.state);

@@ -26,7 +26,7 @@ use crate::pull::{self, PullWhen};
 use crate::settings::{self, Settings};
 use crate::terminal::{RawMode, told_to_end};
 use crate::units::{self, now_ms};
-use crate::wait::{VmRef, ended, exit_code};
+use crate::wait::{VmRef, check_not_cancelled, ended, exit_code};
 use crate::{env_file, folders};
 
 /// Longest time to wait for the removal after `--rm`.
@@ -248,7 +248,8 @@ async fn detached(context: &Context, options: &RunOptions, created: &VmView) -> 
     let mut view = created.clone();
     if options.wait == StartWait::Ready {
         let progress = Progress::start(output, &created.name);
-        view = vm.wait_started(options.timeout, &progress).await?;
+        view = vm.wait_started(Some(view), options.timeout, &progress).await?;
+        check_not_cancelled(&view)?;
         progress.finish(&format!("{} is {}", view.name, if ended(&view) { "finished" } else { "ready" }));
     }
     if output.structured() {

@@ -153,7 +153,7 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
         }
         if options.now && view.desired == Desired::Running {
             let silent = Progress::start(crate::Output { quiet: true, ..output }, "");
-            vm.wait_started(None, &silent).await?;
+            vm.wait_started(None, None, &silent).await?;
         }
         Ok(Some(view.name))
     })

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::client::{Client, ClientError, Wait};
-use blixard_api::vm::{Phase, VmView};
+use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_vmm_api::ExitReason;
 
 use crate::error::{CliError, code};
@@ -13,8 +13,10 @@ use crate::units::show_short;
 
 /// Longest wait of one request. A longer wait takes several requests.
 pub const ONE_WAIT: Duration = Duration::from_secs(300);
-/// Time between two checks of a VM's progress.
+/// Time between two updates of the progress line.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval without a progress line, which only serves to detect a VM that is stuck.
+const QUIET_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval for a queued VM. It is longer because hundreds of queued VMs may each have a client. A phase
 /// change still ends the wait at once.
 const QUEUED_POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -47,6 +49,10 @@ impl VmRef<'_> {
                 Err(error) if error.status() == Some(408) => {
                     return Err(self.late(until, time.unwrap_or(begin.elapsed())).await);
                 }
+                // The node may only be busy. A read has a longer timeout.
+                Err(ClientError::NoAnswer { .. }) if time.is_none() => {
+                    self.client.vm(self.project, self.name).await?;
+                }
                 other => return Ok(other?),
             }
         }
@@ -57,8 +63,21 @@ impl VmRef<'_> {
     ///
     /// Without a `time` it waits for as long as the VM makes progress.
     pub async fn wait_ready(&self, time: Option<Duration>, progress: &Progress) -> Result<VmView, CliError> {
+        self.wait_ready_from(None, time, progress).await
+    }
+
+    async fn wait_ready_from(
+        &self,
+        known: Option<VmView>,
+        time: Option<Duration>,
+        progress: &Progress,
+    ) -> Result<VmView, CliError> {
         let begin = Instant::now();
-        let mut view = self.client.vm(self.project, self.name).await?;
+        let mut view = match known {
+            Some(view) => view,
+            None => self.client.vm(self.project, self.name).await?,
+        };
+        let usual_interval = if progress.is_shown() { POLL_INTERVAL } else { QUIET_POLL_INTERVAL };
         let mut standstill = Standstill::new(&view, begin);
         loop {
             progress.step(activity(&view));
@@ -81,7 +100,7 @@ impl VmRef<'_> {
                 |phase| matches!(phase, Phase::Preparing | Phase::Starting) && !is_queued(&view);
             let awaited = PHASES.iter().filter(|(phase, _)| *phase != view.phase && !is_on_the_way(*phase));
             let until: Vec<String> = awaited.map(|(_, name)| (*name).to_owned()).collect();
-            let interval = if is_queued(&view) { QUEUED_POLL_INTERVAL } else { POLL_INTERVAL };
+            let interval = if is_queued(&view) { QUEUED_POLL_INTERVAL } else { usual_interval };
             let wait = Wait { until, time: left.map_or(interval, |left| left.min(interval)) };
             let due = Instant::now() + wait.time;
             view = match self.client.wait_vm(self.project, self.name, &wait).await {
@@ -100,12 +119,15 @@ impl VmRef<'_> {
 
     /// Like [`Self::wait_ready`], and then waits until the guest has its secrets. The VM runs before that,
     /// because it gets them over an exec stream.
+    ///
+    /// `known` is the VM as the caller has just received it, which saves a request.
     pub async fn wait_started(
         &self,
+        known: Option<VmView>,
         time: Option<Duration>,
         progress: &Progress,
     ) -> Result<VmView, CliError> {
-        let view = self.wait_ready(time, progress).await?;
+        let view = self.wait_ready_from(known, time, progress).await?;
         if view.phase != Phase::Running || view.secrets.is_empty() {
             return Ok(view);
         }
@@ -189,6 +211,20 @@ const PHASES: [(Phase, &str); 9] = [
     (Phase::Stopped, "stopped"),
     (Phase::Failed, "failed"),
 ];
+
+/// Fails if a request to stop or remove the VM has cut its start short. A workload that has reported its exit
+/// did start.
+pub fn check_not_cancelled(view: &VmView) -> Result<(), CliError> {
+    let is_ending = matches!(view.phase, Phase::Stopping | Phase::Stopped);
+    let (what, suggestion) = match view.desired {
+        _ if !is_ending || view.workload.is_some() => return Ok(()),
+        Desired::Running => return Ok(()),
+        Desired::Stopped => ("stopped", format!("blixard events; blixard start {}", view.name)),
+        Desired::Gone => ("removed", "blixard events".into()),
+    };
+    let message = format!("VM {:?} was {what} while it was starting", view.name);
+    Err(CliError::Vm { message, suggestion, code: code::ERROR })
+}
 
 /// The error for a failed VM.
 pub fn failed(view: &VmView) -> CliError {

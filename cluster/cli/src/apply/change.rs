@@ -132,7 +132,7 @@ impl Worker<'_> {
     /// It has failed, or makes no progress.
     pub async fn ready(&self, vm: VmRef<'_>) -> Result<VmView, CliError> {
         let silent = Progress::start(crate::Output { quiet: true, ..self.context.output }, "");
-        vm.wait_started(self.timeout, &silent).await
+        vm.wait_started(None, self.timeout, &silent).await
     }
 
     /// Waits until a VM is ready and its health check has succeeded. Without a check, a VM that was changed

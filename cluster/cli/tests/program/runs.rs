@@ -43,25 +43,57 @@ fn a_waiting_run_prints_the_id_and_then_the_reason_of_a_failure() {
 }
 
 #[test]
-fn a_waiting_run_goes_on_if_a_busy_node_misses_a_reply() {
-    let answers = vec![
-        answer("201 Created", &vm("pending", "")),
-        answer("200 OK", &vm("pending", "")),
-        SILENCE.into(),
-        answer("200 OK", &vm("running", "")),
-    ];
+fn a_waiting_run_in_a_script_takes_one_request_and_one_long_wait() {
+    let answers = vec![answer("201 Created", &vm("pending", "")), answer("200 OK", &vm("running", ""))];
     let ((code, _, err), asked) = with(answers, &["run", "-d", "--wait", "ready", "img"]);
-    assert_eq!((code, asked.len()), (0, 4), "{err}");
+    assert_eq!((code, asked.len()), (0, 2), "{err}");
+    assert!(asked[1].contains("wait=running,") && asked[1].contains("timeout_ms=30000"), "{asked:?}");
+}
+
+#[test]
+fn a_wait_for_a_start_fails_if_the_vm_is_stopped_or_removed_meanwhile() {
+    for command in [&["run", "-d", "--wait", "ready", "img"][..], &["start", "web"], &["restart", "web"]] {
+        let run = |desired: &str, phase: &str, more: &str| {
+            let last = vm(phase, more).replacen("running", desired, 1);
+            with(vec![answer("200 OK", &vm("pending", "")), answer("200 OK", &last)], command).0
+        };
+        for (desired, phase, more, words) in [
+            ("stopped", "stopping", "", "was stopped while"),
+            ("stopped", "stopped", r#","exit":{"kind":"killed"}"#, "blixard start web"),
+            ("gone", "stopping", "", "was removed while"),
+        ] {
+            let (code, _, err) = run(desired, phase, more);
+            assert!(code == 1 && err.contains(words), "{command:?}: {code} {err}");
+        }
+        assert_eq!(run("stopped", "stopped", r#","workload":{"code":0}"#).0, 0, "the workload has run");
+        assert_eq!(run("running", "stopped", r#","exit":{"kind":"power_off"}"#).0, 0, "it ended by itself");
+    }
+}
+
+#[test]
+fn a_waiting_run_goes_on_if_a_busy_node_misses_a_reply() {
+    let answers =
+        vec![answer("201 Created", &vm("pending", "")), SILENCE.into(), answer("200 OK", &vm("running", ""))];
+    let (code, shown) = waiting_run_on_a_terminal(answers, &[]);
+    assert!(code == 0 && shown.contains("web is ready"), "{shown}");
 }
 
 #[test]
 fn a_waiting_run_ends_at_its_timeout_if_the_node_stays_silent() {
-    let pending = |status| answer(status, &vm("pending", ""));
-    let answers = vec![pending("201 Created"), pending("200 OK"), SILENCE.into(), SILENCE.into()];
+    let answers = vec![answer("201 Created", &vm("pending", "")), SILENCE.into(), SILENCE.into()];
     let begin = std::time::Instant::now();
-    let ((code, _, err), _) = with(answers, &["run", "-d", "--wait", "ready", "--timeout", "19s", "img"]);
-    assert!(code != 0 && err.contains("did not reply"), "{err}");
+    let (code, shown) = waiting_run_on_a_terminal(answers, &["--timeout", "19s"]);
+    assert!(code != 0 && shown.contains("did not reply"), "{shown}");
     assert!((19..60).contains(&begin.elapsed().as_secs()), "{:?}", begin.elapsed());
+}
+
+#[test]
+fn a_run_ends_with_the_code_of_its_workload_if_a_busy_node_misses_a_reply() {
+    let exit = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: blixard-stream\r\n\r\n\
+        \u{12}\0\0\0\u{2}\0\0\0\0\u{3}";
+    let mut answers = vec![answer("201 Created", &vm("pending", "")), answer("200 OK", &vm("running", ""))];
+    answers.extend([exit.into(), SILENCE.into(), ended_with(3, ""), ended_with(3, ""), ended_with(3, "")]);
+    assert_eq!(with(answers, &["run", "img"]).0, (3, String::new(), String::new()));
 }
 
 #[test]
@@ -76,12 +108,22 @@ fn a_waiting_run_shows_on_a_terminal_what_the_vm_is_doing() {
         starting(r#""vcpu_start_us":1,"init_start_us":2"#),
         answer("200 OK", &vm("running", "")),
     ];
+    let (code, shown) = waiting_run_on_a_terminal(answers, &[]);
+    for words in ["the kernel is booting", "init is running", "web is ready"] {
+        assert!(code == 0 && shown.contains(words), "{shown}");
+    }
+}
+
+/// Returns the exit code and what the terminal shows.
+fn waiting_run_on_a_terminal(answers: Vec<String>, options: &[&str]) -> (i32, String) {
     let folder = tempfile::tempdir().unwrap();
     let _asked = node(folder.path(), answers);
     let pty = nix::pty::openpty(None, None).unwrap();
     let mut child = Command::new(env!("CARGO_BIN_EXE_blixard"))
         .env("BLIXARD_HOST", folder.path().join("node.sock"))
-        .args(["run", "-d", "--wait", "ready", "img"])
+        .args(["run", "-d", "--wait", "ready"])
+        .args(options)
+        .arg("img")
         .stdout(Stdio::null())
         .stderr(pty.slave)
         .spawn()
@@ -89,11 +131,7 @@ fn a_waiting_run_shows_on_a_terminal_what_the_vm_is_doing() {
     let mut shown = vec![];
     // Reading a terminal ends with EIO.
     let _ = std::fs::File::from(pty.master).read_to_end(&mut shown);
-    let shown = String::from_utf8_lossy(&shown);
-    assert!(child.wait().unwrap().success(), "{shown}");
-    for words in ["the kernel is booting", "init is running", "web is ready"] {
-        assert!(shown.contains(words), "{shown}");
-    }
+    (child.wait().unwrap().code().unwrap(), String::from_utf8_lossy(&shown).into_owned())
 }
 
 #[test]
