@@ -13,7 +13,7 @@ const CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// Runs until the agent ends.
 pub fn run(host: &Host) -> ! {
     let mut was_busy = false;
-    let mut disks_were_last = false;
+    let mut just_prepared_disks = false;
     loop {
         let cpus = usize::try_from(host.cpus()).unwrap_or(usize::MAX);
         let mut core = host.core();
@@ -34,18 +34,15 @@ pub fn run(host: &Host) -> ! {
         let is_busy = core.starting() >= cpus;
         let may_prepare = !is_busy && !was_busy;
         was_busy = is_busy;
-        // Disks and VMMs take turns, because each start asks for disks again.
-        let is_turn_of_vmms = std::mem::take(&mut disks_were_last) || !core.wants_spare_disks;
-        if may_prepare
-            && is_turn_of_vmms
-            && let Some(shape) = core.spares.next_wanted()
-        {
+        // Each start asks for disks again. Without turns, steady starts would leave no time for VMMs.
+        let prefer_vmm = may_prepare && (std::mem::take(&mut just_prepared_disks) || !core.wants_spare_disks);
+        if prefer_vmm && let Some(shape) = core.spares.next_wanted() {
             drop(core);
             spare::provide(host, &shape);
         } else if may_prepare && std::mem::take(&mut core.wants_spare_disks) {
             drop(core);
             host.volumes.prepare();
-            disks_were_last = true;
+            just_prepared_disks = true;
         } else {
             drop(ignore_poison(host.spare_wanted.wait_timeout(core, CHECK_PAUSE)));
         }

@@ -56,7 +56,7 @@ impl Spares {
         spare.is_some_and(|(_, spare)| fs::rename(&spare, path).inspect_err(|_| discard(&spare)).is_ok())
     }
 
-    /// Makes the spares that were asked for. `empty` opens an empty file system of a size.
+    /// Makes up to [`SPARES_MAX`] of the requested spares. `empty` opens an empty file system of a size.
     pub fn refill(&self, empty: impl Fn(u64) -> Option<File>) {
         // A steady stream of starts must not keep the caller from its other work.
         for _ in 0..SPARES_MAX {
