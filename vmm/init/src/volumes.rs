@@ -106,7 +106,8 @@ fn of_engines(root: &Path) -> impl Iterator<Item = &'static str> {
 }
 
 /// The programs of [`ENGINES`] and [`INSTALLERS`] in a folder. Every start waits for this. On an overlay, one
-/// listing is faster than a lookup of each name.
+/// listing is faster than a lookup of each name, unless the kernel enables `xino` and the VM has written to
+/// the folder.
 fn known_programs(folder: &Path) -> Vec<&'static str> {
     let known = ENGINES.iter().flat_map(|(_, programs)| *programs).chain(&INSTALLERS);
     let known: Vec<&str> = known.copied().collect();

@@ -219,7 +219,8 @@ impl Restore {
         };
         let is_second_trial = self.is_template && !self.working_set.touched.is_empty();
         if is_second_trial {
-            // The other pages stay read-only, so KVM logs them only if the guest writes to them.
+            // The other pages stay read-only, so KVM logs them only if the guest writes to them. The
+            // prefetch avoids asynchronous page faults, which KVM always handles as writes.
             sparse::unshare(&memory, &self.working_set.loaded);
             sparse::prefetch(&memory, &self.working_set.touched);
         } else if self.is_template {
