@@ -50,7 +50,7 @@ const RETRY_TIME: Duration = Duration::from_secs(2);
 /// Code of a refusal after which the call may have been executed.
 const OUTCOME_UNKNOWN: &str = "outcome_unknown";
 /// How much longer than the wait itself the client waits for the response.
-const WAIT_SLACK: Duration = Duration::from_secs(15);
+pub const WAIT_SLACK: Duration = Duration::from_secs(15);
 
 /// A client of one node. Cheap to clone.
 #[derive(Debug, Clone)]

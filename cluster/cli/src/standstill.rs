@@ -9,6 +9,8 @@ use blixard_vmm_api::control::BootTimes;
 /// A booting guest makes progress if its memory grows by this much. The memory that the host itself needs for
 /// a VM varies by less.
 const MEMORY_STEP: u64 = 1 << 20;
+/// A node that is not overloaded replies within this time.
+const USUAL_DELAY: Duration = Duration::from_secs(2);
 
 /// The values that change while a VM starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,9 +35,12 @@ impl Standstill {
         Self { last: progress(view, 0), since: now }
     }
 
-    /// Does not count this much time, because the node was too busy to report progress.
-    pub fn exclude(&mut self, time: Duration) {
-        self.since += time;
+    /// Does not count the time in which the node was too busy to report progress. If it replies late to a
+    /// wait, it may have been busy for most of that wait.
+    pub fn exclude_delay(&mut self, wait: Duration, reply_after: Duration) {
+        if reply_after > wait + USUAL_DELAY {
+            self.since += reply_after.saturating_sub(USUAL_DELAY);
+        }
     }
 
     /// Takes the newest report. If there has been no progress for too long, returns for how long.
@@ -132,7 +137,8 @@ mod tests {
     fn the_time_in_which_a_node_does_not_reply_is_not_counted() {
         let (begin, view) = (Instant::now(), starting(BootTimes::default(), 0));
         let mut standstill = Standstill::new(&view, begin);
-        standstill.exclude(Duration::from_secs(70));
+        standstill.exclude_delay(Duration::from_secs(30), Duration::from_secs(31));
+        standstill.exclude_delay(Duration::from_secs(30), Duration::from_secs(72));
         let times_out = |seconds| standstill.too_long(&view, begin + Duration::from_secs(seconds)).is_some();
         assert_eq!([189, 190].map(times_out), [false, true]);
     }

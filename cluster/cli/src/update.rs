@@ -20,7 +20,7 @@ use crate::results::created;
 use crate::run::lacks_only_the_image;
 use crate::settings::Settings;
 use crate::units;
-use crate::wait::VmRef;
+use crate::wait::{VmRef, check_not_cancelled};
 use crate::{Context, env_file};
 
 /// How often a change is made again to a VM that others change at the same time.
@@ -153,7 +153,7 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
         }
         if options.now && view.desired == Desired::Running {
             let silent = Progress::start(crate::Output { quiet: true, ..output }, "");
-            vm.wait_started(None, None, &silent).await?;
+            check_not_cancelled(&vm.wait_started(None, None, &silent).await?)?;
         }
         Ok(Some(view.name))
     })

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_api::client::{Client, ClientError, Wait};
+use blixard_api::client::{Client, ClientError, WAIT_SLACK, Wait};
 use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_vmm_api::ExitReason;
 
@@ -13,9 +13,9 @@ use crate::units::show_short;
 
 /// Longest wait of one request. A longer wait takes several requests.
 pub const ONE_WAIT: Duration = Duration::from_secs(300);
-/// Time between two updates of the progress line.
+/// Time between two checks of a VM while a progress line is shown.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval without a progress line, which only serves to detect a VM that is stuck.
+/// Without a progress line, checks only detect a stuck VM. A ready VM still ends the wait at once.
 const QUIET_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval for a queued VM. It is longer because hundreds of queued VMs may each have a client. A phase
 /// change still ends the wait at once.
@@ -49,8 +49,8 @@ impl VmRef<'_> {
                 Err(error) if error.status() == Some(408) => {
                     return Err(self.late(until, time.unwrap_or(begin.elapsed())).await);
                 }
-                // The node may only be busy. A read has a longer timeout.
-                Err(ClientError::NoAnswer { .. }) if time.is_none() => {
+                // The node may just be busy. If time is left, keep waiting as long as it answers a read.
+                Err(ClientError::NoAnswer { .. }) if left.is_none_or(|l| l > ONE_WAIT + WAIT_SLACK) => {
                     self.client.vm(self.project, self.name).await?;
                 }
                 other => return Ok(other?),
@@ -101,8 +101,10 @@ impl VmRef<'_> {
             let awaited = PHASES.iter().filter(|(phase, _)| *phase != view.phase && !is_on_the_way(*phase));
             let until: Vec<String> = awaited.map(|(_, name)| (*name).to_owned()).collect();
             let interval = if is_queued(&view) { QUEUED_POLL_INTERVAL } else { usual_interval };
-            let wait = Wait { until, time: left.map_or(interval, |left| left.min(interval)) };
-            let due = Instant::now() + wait.time;
+            // Leave time to notice a silent node before the timeout.
+            let longest = left.map(|left| left.saturating_sub(WAIT_SLACK).max(POLL_INTERVAL).min(left));
+            let wait = Wait { until, time: longest.map_or(interval, |longest| longest.min(interval)) };
+            let sent = Instant::now();
             view = match self.client.wait_vm(self.project, self.name, &wait).await {
                 Err(error) if error.status() == Some(408) => self.client.vm(self.project, self.name).await?,
                 // A burst of starts can keep a node from replying for a while. A read has a longer timeout.
@@ -113,7 +115,7 @@ impl VmRef<'_> {
                 }
                 other => other?,
             };
-            standstill.exclude(Instant::now().saturating_duration_since(due));
+            standstill.exclude_delay(wait.time, sent.elapsed());
         }
     }
 
@@ -212,8 +214,8 @@ const PHASES: [(Phase, &str); 9] = [
     (Phase::Failed, "failed"),
 ];
 
-/// Fails if a request to stop or remove the VM has cut its start short. A workload that has reported its exit
-/// did start.
+/// Fails if a request to stop or remove the VM has cut its start short. Succeeds if the workload has reported
+/// an exit, because then the VM did start.
 pub fn check_not_cancelled(view: &VmView) -> Result<(), CliError> {
     let is_ending = matches!(view.phase, Phase::Stopping | Phase::Stopped);
     let (what, suggestion) = match view.desired {
@@ -222,7 +224,7 @@ pub fn check_not_cancelled(view: &VmView) -> Result<(), CliError> {
         Desired::Stopped => ("stopped", format!("blixard events; blixard start {}", view.name)),
         Desired::Gone => ("removed", "blixard events".into()),
     };
-    let message = format!("VM {:?} was {what} while it was starting", view.name);
+    let message = format!("VM {:?} is not ready: another command has {what} it", view.name);
     Err(CliError::Vm { message, suggestion, code: code::ERROR })
 }
 

@@ -54,6 +54,7 @@ fn main() -> std::process::ExitCode {
         ("folders_of_the_user_are_copied_before_the_workload_starts", files::folders),
         ("health_is_shown_and_an_unhealthy_vm_restarts", workload::health),
         ("exit_codes_and_signals_of_a_workload_are_reported", workload::exit_codes),
+        ("a_waiting_run_fails_if_its_vm_is_stopped_during_the_boot", workload::stopped_during_boot),
         ("run_without_a_terminal_works_as_a_pipe_and_records_the_output", workload::run_pipe),
         ("programs_have_the_same_environment_as_in_docker", workload::surroundings),
         ("kernel_modules_are_loaded_on_demand", guest::modules),

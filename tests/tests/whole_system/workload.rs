@@ -1,6 +1,8 @@
 //! Programs in VMs: their streams, health, exit codes and environment.
 
+use std::io::Read;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use blixard_tests::patience::Patience;
@@ -94,6 +96,21 @@ pub fn exit_codes() {
     assert_eq!(answer.code, 127, "{answer:?}");
     let answer = host.blixard(&["run", "--rm", "busybox", "sh", "-c", "kill -TERM $$"]);
     assert_eq!(answer.code, 143, "{answer:?}");
+    assert_no_traces();
+}
+
+pub fn stopped_during_boot() {
+    let host = host();
+    let mut run =
+        host.command(&["run", "-d", "--wait=ready", "--cold", "--name=cut", "busybox", "sleep", "999"]);
+    let mut run = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // The id is printed as soon as the VM exists.
+    run.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    host.blixard(&["stop", "-t", "0", "cut"]).good();
+    let output = run.wait_with_output().unwrap();
+    remove("cut");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("another command has stopped it"), "{output:?}");
     assert_no_traces();
 }
 

@@ -43,24 +43,26 @@ fn a_waiting_run_prints_the_id_and_then_the_reason_of_a_failure() {
 }
 
 #[test]
-fn a_waiting_run_in_a_script_takes_one_request_and_one_long_wait() {
+fn a_waiting_run_in_a_script_sends_only_the_creation_and_one_long_wait() {
     let answers = vec![answer("201 Created", &vm("pending", "")), answer("200 OK", &vm("running", ""))];
     let ((code, _, err), asked) = with(answers, &["run", "-d", "--wait", "ready", "img"]);
     assert_eq!((code, asked.len()), (0, 2), "{err}");
-    assert!(asked[1].contains("wait=running,") && asked[1].contains("timeout_ms=30000"), "{asked:?}");
+    assert!(asked[1].split('&').any(|parameter| parameter == "timeout_ms=30000"), "{asked:?}");
 }
 
 #[test]
 fn a_wait_for_a_start_fails_if_the_vm_is_stopped_or_removed_meanwhile() {
     for command in [&["run", "-d", "--wait", "ready", "img"][..], &["start", "web"], &["restart", "web"]] {
         let run = |desired: &str, phase: &str, more: &str| {
-            let last = vm(phase, more).replacen("running", desired, 1);
-            with(vec![answer("200 OK", &vm("pending", "")), answer("200 OK", &last)], command).0
+            let last =
+                vm(phase, more).replace(r#""desired":"running""#, &format!(r#""desired":"{desired}""#));
+            let pending = || answer("200 OK", &vm("pending", ""));
+            with(vec![pending(), pending(), answer("200 OK", &last)], command).0
         };
         for (desired, phase, more, words) in [
-            ("stopped", "stopping", "", "was stopped while"),
+            ("stopped", "stopping", "", "has stopped it"),
             ("stopped", "stopped", r#","exit":{"kind":"killed"}"#, "blixard start web"),
-            ("gone", "stopping", "", "was removed while"),
+            ("gone", "stopping", "", "has removed it"),
         ] {
             let (code, _, err) = run(desired, phase, more);
             assert!(code == 1 && err.contains(words), "{command:?}: {code} {err}");
@@ -74,7 +76,8 @@ fn a_wait_for_a_start_fails_if_the_vm_is_stopped_or_removed_meanwhile() {
 fn a_waiting_run_goes_on_if_a_busy_node_misses_a_reply() {
     let answers =
         vec![answer("201 Created", &vm("pending", "")), SILENCE.into(), answer("200 OK", &vm("running", ""))];
-    let (code, shown) = waiting_run_on_a_terminal(answers, &[]);
+    // Waits are shorter on a terminal, which makes the test faster.
+    let (code, shown) = waiting_run_on_a_terminal(answers);
     assert!(code == 0 && shown.contains("web is ready"), "{shown}");
 }
 
@@ -82,16 +85,18 @@ fn a_waiting_run_goes_on_if_a_busy_node_misses_a_reply() {
 fn a_waiting_run_ends_at_its_timeout_if_the_node_stays_silent() {
     let answers = vec![answer("201 Created", &vm("pending", "")), SILENCE.into(), SILENCE.into()];
     let begin = std::time::Instant::now();
-    let (code, shown) = waiting_run_on_a_terminal(answers, &["--timeout", "19s"]);
-    assert!(code != 0 && shown.contains("did not reply"), "{shown}");
-    assert!((19..60).contains(&begin.elapsed().as_secs()), "{:?}", begin.elapsed());
+    let ((code, _, err), _) = with(answers, &["run", "-d", "--wait", "ready", "--timeout", "19s", "img"]);
+    assert!(code != 0 && err.contains("did not reply"), "{err}");
+    assert!((19..34).contains(&begin.elapsed().as_secs()), "{:?}", begin.elapsed());
 }
 
 #[test]
 fn a_run_ends_with_the_code_of_its_workload_if_a_busy_node_misses_a_reply() {
+    // The stream has one frame: the exit code 3.
     let exit = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: blixard-stream\r\n\r\n\
         \u{12}\0\0\0\u{2}\0\0\0\0\u{3}";
     let mut answers = vec![answer("201 Created", &vm("pending", "")), answer("200 OK", &vm("running", ""))];
+    // After the silence come a read, the repeated wait, and the wait for the exit code.
     answers.extend([exit.into(), SILENCE.into(), ended_with(3, ""), ended_with(3, ""), ended_with(3, "")]);
     assert_eq!(with(answers, &["run", "img"]).0, (3, String::new(), String::new()));
 }
@@ -108,22 +113,20 @@ fn a_waiting_run_shows_on_a_terminal_what_the_vm_is_doing() {
         starting(r#""vcpu_start_us":1,"init_start_us":2"#),
         answer("200 OK", &vm("running", "")),
     ];
-    let (code, shown) = waiting_run_on_a_terminal(answers, &[]);
+    let (code, shown) = waiting_run_on_a_terminal(answers);
     for words in ["the kernel is booting", "init is running", "web is ready"] {
         assert!(code == 0 && shown.contains(words), "{shown}");
     }
 }
 
 /// Returns the exit code and what the terminal shows.
-fn waiting_run_on_a_terminal(answers: Vec<String>, options: &[&str]) -> (i32, String) {
+fn waiting_run_on_a_terminal(answers: Vec<String>) -> (i32, String) {
     let folder = tempfile::tempdir().unwrap();
     let _asked = node(folder.path(), answers);
     let pty = nix::pty::openpty(None, None).unwrap();
     let mut child = Command::new(env!("CARGO_BIN_EXE_blixard"))
         .env("BLIXARD_HOST", folder.path().join("node.sock"))
-        .args(["run", "-d", "--wait", "ready"])
-        .args(options)
-        .arg("img")
+        .args(["run", "-d", "--wait", "ready", "img"])
         .stdout(Stdio::null())
         .stderr(pty.slave)
         .spawn()
