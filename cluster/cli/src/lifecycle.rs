@@ -178,7 +178,8 @@ pub async fn wait_for_shutdown(vm: VmRef<'_>, grace: Duration) -> Result<(), Cli
     vm.wait(&begun, Some(DONE_TIME + grace)).await.map(drop)
 }
 
-async fn started(
+/// Waits for a requested start, if `wait` asks for that. Shows no progress line.
+pub async fn started(
     context: &Context,
     vm: VmRef<'_>,
     wait: StartWait,

@@ -11,16 +11,15 @@ use blixard_vmm_api::streams::StreamMode;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::args::VmArgs;
+use crate::args::{StartWait, VmArgs};
 use crate::error::CliError;
-use crate::lifecycle::each;
-use crate::progress::Progress;
+use crate::lifecycle::{each, started};
 use crate::pull::{self, PullWhen};
 use crate::results::created;
 use crate::run::lacks_only_the_image;
 use crate::settings::Settings;
 use crate::units;
-use crate::wait::{VmRef, check_not_cancelled};
+use crate::wait::VmRef;
 use crate::{Context, env_file};
 
 /// How often a change is made again to a VM that others change at the same time.
@@ -152,8 +151,7 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
             ));
         }
         if options.now && view.desired == Desired::Running {
-            let silent = Progress::start(crate::Output { quiet: true, ..output }, "");
-            check_not_cancelled(&vm.wait_started(None, None, &silent).await?)?;
+            started(context, vm, StartWait::Ready, None).await?;
         }
         Ok(Some(view.name))
     })
