@@ -74,6 +74,7 @@ print(round((answered - (time.time() - time.monotonic())) * 1e3 - ready / 1e3, 1
         step "the name was answered $late ms after the VM was ready (negative: before)"
         add "name answered after its VM is ready, ms" "ours < 100" 0 "$late"
         # Ten queries each, because /proc/uptime has steps of 10 ms. So their number is the time of one in ms.
+        # shellcheck disable=SC2016 # the guest's shell expands it
         blixard exec asker sh -c '
             ask() {
                 read -r begin _ </proc/uptime
@@ -94,6 +95,7 @@ print(round((answered - (time.time() - time.monotonic())) * 1e3 - ready / 1e3, 1
 # work MIB: the VM `worker` hashes that many zeros. Sets `ms` to the time by the guest's clock, which leaves
 # out the start of `exec`.
 work() {
+    # shellcheck disable=SC2016 # the guest's shell expands it
     ms=$(blixard exec worker sh -ec '
         set -o pipefail
         read -r begin _ </proc/uptime
@@ -182,6 +184,7 @@ volumes() {
     try blixard volume create -s 100G big
     try blixard volume create -s 1G small
     try blixard run -d --wait ready --name writer -v big:/big -v small:/small busybox sleep 1000000
+    # shellcheck disable=SC2016 # the guest's shell expands it
     try blixard exec writer sh -c \
         'for to in /big /small; do dd if=/dev/zero of=$to/file bs=1M count=256 || exit; done; sync'
     copy "$1, in use"

@@ -6,6 +6,7 @@
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 tests=$here/../tests folder=/tmp
+# shellcheck source=../tests/commands.sh
 . "$tests/commands.sh"
 # The memory of each VM in MiB, and the seconds that all of them have after a boot.
 memory=128 patience=${LIMIT:-900}
@@ -149,6 +150,7 @@ if [ "${1:-}" = part ]; then
 fi
 
 [ $# -ge 2 ] || { sed -n 's/^#   /usage: /p' "$0" >&2; exit 2; }
+# shellcheck source=../tests/second-host.sh
 . "$tests/second-host.sh"
 package=$1 images=$2
 shift 2

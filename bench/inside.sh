@@ -2,7 +2,7 @@
 # Imports a kernel and an image, and runs the benchmarks that need a node. The node must be ready
 # (BLIXARD_HOST is set). STATE is its state folder, FIRECRACKER a program to compare with, if any.
 set -eu
-release=$(ls /lib/modules | grep cloud | head -n 1 || true)
+release=$(find /lib/modules/ -maxdepth 1 -name '*cloud*' -printf '%f\n' | sort | head -n 1)
 if [ -n "$release" ]; then
     blixard kernel import --name default --kernel "/boot/vmlinuz-$release" --modules "/lib/modules/$release" >/dev/null
 fi
@@ -17,7 +17,7 @@ blixard-bench --out "${OUT:-target/bench}" kernel --vmm "$(command -v blixard-vm
 missing=
 for program in fio iperf3 busybox mkfs.erofs; do command -v $program >/dev/null || missing="$missing $program"; done
 if [ -z "$release" ] || [ -n "$missing" ]; then
-    echo "skipped: disk and network: this host lacks ${missing:-Debian's cloud kernel}"
+    echo "skipped: disk and network: this host lacks ${missing:-the cloud kernel of Debian}"
     exit 0
 fi
 sh "$(dirname "$0")/io-inside.sh" "$kernel" "$release"

@@ -1,3 +1,4 @@
+# shellcheck shell=sh disable=SC2154 # the caller sets `folder`
 # Functions that take and show the samples of benchmarks. To be sourced. The variable `folder` must name a
 # folder for temporary files.
 

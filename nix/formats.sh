@@ -1,3 +1,4 @@
+# shellcheck shell=sh disable=SC2154 # the caller sets `work` and `out`
 # Functions that build the formats of packages. package.sh and guest-kernel.sh read them, and set `work` (a
 # temporary folder), `out` (the folder for packages) and SOURCE_DATE_EPOCH.
 

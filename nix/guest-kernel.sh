@@ -105,6 +105,7 @@ Description: default kernel for the VMs of Blixard
  Linux $release with its modules, for hosts whose own kernel does not suit
  VMs. The host does not boot it.
 EOF
+    # shellcheck disable=SC2016 # the written script expands it
     printf '#!/bin/sh\nset -e\n[ "$1" = configure ] || exit 0\n%s\n' "$import" >"$root/DEBIAN/postinst"
     build_deb "$root" "${name}_${version}_amd64.deb"
 }

@@ -31,6 +31,7 @@ export SOURCE_DATE_EPOCH
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 tree=$work/tree units=$source/nix/systemd
+# shellcheck source=systemd/files.sh
 . "$units/files.sh"
 make_tree "$programs" "$tree"
 gzip -9n "$tree"/usr/share/man/man1/*

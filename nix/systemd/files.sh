@@ -1,3 +1,5 @@
+# shellcheck shell=sh disable=SC2154 # the caller sets `units`
+# shellcheck disable=SC3013 # dash, bash and busybox have -ef
 # Functions that lay out the files of Blixard. install.sh and package.sh read them.
 
 # The programs that users do not start themselves. systemd may start them there on hosts with SELinux.
@@ -38,7 +40,9 @@ make_tree() {
     share=$2/usr/share
     mkdir -p "$share/bash-completion/completions" "$share/zsh/site-functions" "$share/fish/vendor_completions.d" "$share/man/man1"
     # These stubs generate the completions on first use. The full scripts would take 1 MiB.
+    # shellcheck disable=SC2016 # the user's shell expands it
     echo 'eval "$(blixard completion bash)"' >"$share/bash-completion/completions/blixard"
+    # shellcheck disable=SC2016 # the user's shell expands it
     printf '%s\n' '#compdef blixard' 'eval "$(blixard completion zsh)"' '_blixard "$@"' >"$share/zsh/site-functions/_blixard"
     echo 'blixard completion fish | source' >"$share/fish/vendor_completions.d/blixard.fish"
     "$1/blixard" man-pages "$share/man/man1"

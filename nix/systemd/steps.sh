@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Functions that prepare a host for Blixard, start it and remove it. install.sh and the scripts of the
 # packages contain them.
 

@@ -18,6 +18,7 @@ miri() { cargo +nightly miri test --quiet --target "$host" --target-dir target/m
 # Skipped are tests that need timers, two threads for seconds, 4 GiB of memory or tens of thousands of
 # extents.
 skip="--skip timer --skip restored_empty --skip two_threads --skip 4_gib --skip excess_extents --skip no_chain_or_notification"
+# shellcheck disable=SC2048,SC2086 # lists of words
 miri -p blixard-vmm --lib -- $skip ${*:-memory::pages memory::dirty snapshot::codec snapshot::plain snapshot::sections snapshot::file \
     arch::x86_64::cpuid arch::x86_64::vcpu_state arch::x86_64::capabilities arch::x86_64::registers arch::x86_64::aml \
     virtio::queue_test virtio::rate pci:: mailbox layout devices::ioapic devices::power elf::}
