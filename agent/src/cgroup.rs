@@ -141,6 +141,7 @@ pub struct CgroupTree {
     prefix: &'static str,
     /// The memory of guests may be in the host's swap space.
     swap: bool,
+    has_limits: bool,
 }
 
 fn file_error(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> CgroupError {
@@ -222,6 +223,19 @@ impl CgroupTree {
         Ok(Self::of_others(root))
     }
 
+    /// Prepares `root` for leaves without limits, which need no controller. The kernel still freezes and
+    /// kills their processes, and counts their processor time.
+    ///
+    /// # Errors
+    /// See [`CgroupError`].
+    pub fn open_without_limits(root: &Path) -> Result<Self, CgroupError> {
+        create_folder(root)?;
+        if !root.join("cgroup.controllers").exists() {
+            return Err(CgroupError::NotV2 { path: root.into() });
+        }
+        Ok(Self { has_limits: false, ..Self::of_others(root) })
+    }
+
     /// Sets whether the memory of guests may be in the host's swap space.
     #[must_use]
     pub fn with_swap(self, swap: bool) -> Self {
@@ -230,7 +244,7 @@ impl CgroupTree {
 
     /// The tree below a root that another process prepares.
     pub fn of_others(root: &Path) -> Self {
-        Self { root: root.into(), prefix: PREFIX, swap: false }
+        Self { root: root.into(), prefix: PREFIX, swap: false, has_limits: true }
     }
 
     /// The same tree with leaves for the guests of templates, which are not listed as VMs.
@@ -279,6 +293,9 @@ impl CgroupTree {
     /// # Errors
     /// See [`CgroupError`]; the leaf may no longer exist.
     pub fn limit(&self, vm: VmId, limits: &Limits) -> Result<(), CgroupError> {
+        if !self.has_limits {
+            return Ok(());
+        }
         let path = self.leaf(vm);
         let wrong = |limit| {
             let path = path.clone();
@@ -320,9 +337,11 @@ impl CgroupTree {
     pub fn open_for_spares(&self) -> Result<OwnedFd, CgroupError> {
         let path = self.root.join(SPARES);
         create_folder(&path)?;
-        self.limit_swap(&path)?;
-        // A tenth of a vCPU's weight, so that running VMs come first.
-        write(&path.join("cpu.weight"), "10")?;
+        if self.has_limits {
+            self.limit_swap(&path)?;
+            // A tenth of a vCPU's weight, so that running VMs come first.
+            write(&path.join("cpu.weight"), "10")?;
+        }
         File::open(&path).map(Into::into).map_err(file_error("open", &path))
     }
 

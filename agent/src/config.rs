@@ -69,6 +69,9 @@ pub struct Settings {
     /// For development: run VMs without limits, on a host without cgroup v2
     #[arg(long)]
     pub no_cgroup: bool,
+    /// For development: give each VM a cgroup but no limits, on a host whose cgroup v2 has no controllers
+    #[arg(long)]
+    pub no_limits: bool,
     /// Let VMMs pass the frames of VMs even where the kernel could (/dev/vhost-net): slower, but the kernel
     /// does not read a guest's network queues
     #[arg(long)]
@@ -119,6 +122,8 @@ pub struct Config {
     pub cgroup: Option<PathBuf>,
     /// VMs run without limits.
     pub no_cgroup: bool,
+    /// The cgroups of VMs have no limits.
+    pub no_limits: bool,
     /// VMMs pass the frames of VMs, even where the kernel could.
     pub no_vhost_net: bool,
     /// The memory of VMs may be in the host's swap space.
@@ -194,6 +199,7 @@ impl Config {
             uid_count: uid_count.unwrap_or(reserved_count),
             cgroup: settings.cgroup.or(from_file.cgroup),
             no_cgroup: settings.no_cgroup || from_file.no_cgroup,
+            no_limits: settings.no_limits || from_file.no_limits,
             no_vhost_net: settings.no_vhost_net || from_file.no_vhost_net,
             swap: settings.swap || from_file.swap,
             templates: settings.templates.or(from_file.templates).unwrap_or(8),

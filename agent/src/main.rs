@@ -290,7 +290,7 @@ fn report_problems(host: &Host) {
     let cgroups = match &host.cgroups {
         Err(reason) => Some(format!("VMs cannot start: {reason}")),
         Ok(None) => Some("VMs run without limits (--no-cgroup)".into()),
-        Ok(Some(_)) => None,
+        Ok(Some(_)) => host.config.no_limits.then(|| "VMs run without limits (--no-limits)".into()),
     };
     host.problem("cgroups", cgroups);
     let program = host.program.as_ref().err().map(|reason| format!("VMs cannot start: {reason}"));
@@ -368,7 +368,8 @@ fn open_cgroups(config: &Config) -> Result<Option<CgroupTree>, String> {
         return Ok(None);
     }
     let root = config.cgroup.clone().map_or_else(cgroup::own, Ok).map_err(|e| sentence(&e))?;
-    let tree = CgroupTree::open(&root).map_err(|e| sentence(&e))?;
+    let open = if config.no_limits { CgroupTree::open_without_limits } else { CgroupTree::open };
+    let tree = open(&root).map_err(|e| sentence(&e))?;
     Ok(Some(tree.with_swap(config.swap)))
 }
 

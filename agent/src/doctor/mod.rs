@@ -94,6 +94,10 @@ fn cgroups(config: &Config) -> Finding {
         let found = "this kernel cannot end a whole cgroup, so VMs may not stop";
         return finding(check, FindingState::Warning, found, Some("install Linux 5.14 or newer"));
     }
+    if config.no_limits {
+        let fix = "remove the agent's setting no_limits";
+        return finding(check, FindingState::Warning, "VMs run without limits (--no-limits)", Some(fix));
+    }
     if missing.is_empty() {
         return finding(
             check,

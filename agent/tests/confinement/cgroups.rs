@@ -26,6 +26,22 @@ fn a_root_that_cannot_limit_vms_is_refused_with_what_it_lacks() {
 }
 
 #[test]
+fn a_tree_without_limits_needs_cgroup_v2_but_no_controller() {
+    let Some(stage) = Stage::real() else { return };
+    let refused = CgroupTree::open_without_limits(&stage.at("root"));
+    assert!(matches!(refused, Err(CgroupError::NotV2 { .. })));
+    let root = stage.tree.root().join("root");
+    let tree = CgroupTree::open_without_limits(&root).unwrap();
+    assert!(matches!(CgroupTree::open(&root), Err(CgroupError::NoController { .. })));
+    tree.open_for_spares().unwrap();
+    for tree in [tree.for_templates(), tree] {
+        tree.create(A, &Limits::of(1, 128)).unwrap();
+        tree.freeze(A, true).unwrap();
+        tree.remove(A).unwrap();
+    }
+}
+
+#[test]
 fn the_controller_for_disks_is_enabled_only_where_it_is_offered() {
     let stage = Stage::plain();
     let root = stage.tree.root();
@@ -45,7 +61,7 @@ fn an_agent_that_is_in_its_root_moves_to_a_leaf() {
         let is_below = |own: &Path| own.components().all(|part| part != Component::ParentDir);
         let own = cgroup::own().ok().filter(|own| is_below(own) && Path::new("/sys/fs/cgroup").exists());
         let (Some(own), Ok(())) = (own, unshare(CloneFlags::CLONE_NEWNS)) else {
-            println!("skipped: needs cgroup v2 and a mount namespace");
+            blixard_needs::missing("root and cgroup v2");
             return;
         };
         let none = None::<&str>;

@@ -12,9 +12,10 @@ use super::mask::{HIDDEN, Mask};
 const FILES: [&str; 6] = ["agent.toml", "names.toml", "netd.env", "netd.toml", "node.env", "node.toml"];
 /// Settings whose values are shown, spelled as in their variables.
 const SHOWN: &str = "address agent agent_uid bind cgroup election_timeout forbid init lease listen log_format \
-    log_level metrics_listen name netd network_v4 network_v6 no_cgroup no_vhost_net node node_lease node_uid \
-    node_user parallel_starts pool resolvers run rust_log snapshot_after socket socket_group socket_mode \
-    spare_vmms state swap templates templates_mib traces_sample_ratio traces_timeout_ms uid_base uid_count vmm";
+    log_level metrics_listen name netd network_v4 network_v6 no_cgroup no_limits no_vhost_net node \
+    node_lease node_uid node_user parallel_starts pool resolvers run rust_log snapshot_after socket \
+    socket_group socket_mode spare_vmms state swap templates templates_mib traces_sample_ratio \
+    traces_timeout_ms uid_base uid_count vmm";
 /// Tables whose numbers are shown.
 const NUMBERS: &str = "breaker_ limits_ log_ metrics_ rate_limits_ registries_ retention_ retry_ timeouts_";
 
