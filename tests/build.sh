@@ -1,28 +1,29 @@
 #!/bin/sh
-# Builds the programs for tests and the demo, and copies them to target/programs (or $BLIXARD_PROGRAMS)
-# without symbols and debug information. Those are most of their size, and emulated disks are slow.
+# Builds the programs for tests and the demo, and copies them to target/programs without symbols. Those are
+# half of their size, and emulated disks are slow.
 #   build.sh [OPTION OF CARGO]...      --tests builds the test programs too
 #
-# Always builds the whole workspace: so cargo chooses the features of all packages as `cargo test --workspace`
-# does, and builds nothing twice.
+# Always builds the whole workspace: so cargo chooses the features of all packages as for the tests, and
+# builds nothing twice.
 set -eu
 cd "$(dirname "$0")/.."
-programs=${BLIXARD_PROGRAMS:-target/programs}
-built=$programs/built.json
-mkdir -p "$programs"
-# Only the tests need the simulation.
-case " $* " in *" --tests "*) set -- "$@" --bin simulate ;; esac
-# shellcheck disable=SC2046 # a list of words
-${CARGO:-cargo} build --workspace --message-format=json-render-diagnostics "$@" \
-    $(printf -- '--bin %s ' blixard blixard-agent blixard-init blixard-names blixard-netd blixard-node blixard-rig blixard-vmm blixard-vmm-run) >"$built.new"
-mv "$built.new" "$built"
-sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' "$built" | while read -r program; do
+names="blixard blixard-agent blixard-init blixard-names blixard-netd blixard-node blixard-vmm blixard-vmm-run"
+names="$names blixard-lab blixard-lab-vmm blixard-rig"
+for name in $names; do set -- "$@" --bin "$name"; done
+messages=$(${CARGO:-cargo} build --workspace --message-format=json-render-diagnostics "$@")
+mkdir -p target/programs
+# Other scripts find examples and test programs in this file.
+printf '%s\n' "$messages" >target/programs/built.json
+printf '%s\n' "$messages" | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | while read -r program; do
     name=${program##*/}
     case $name in
-    # The name of a test program ends with a hash.
-    whole_system-* | three_hosts-* | stock_kernels-* | guests-* | thin_pool-* | agent_lifecycle-*) name=${name%-*} ;;
-    blixard | blixard-agent | blixard-init | blixard-names | blixard-netd | blixard-node | blixard-vmm | blixard-vmm-run) ;;
-    *) continue ;;
+    # The rig runs these test programs. Their names end with a hash.
+    stock_kernels-* | guests-* | thin_pool-* | agent_lifecycle-*) name=${name%-*} ;;
+    *) case " $names " in *" $name "*) ;; *) continue ;; esac ;;
     esac
-    [ "$programs/$name" -nt "$program" ] || strip -o "$programs/$name" "$program"
+    copy=target/programs/$name
+    [ ! -e "$copy" ] || [ -n "$(find "$program" -newer "$copy")" ] || continue
+    # The old file may be running.
+    strip -o "$copy.$$" "$program"
+    mv "$copy.$$" "$copy"
 done

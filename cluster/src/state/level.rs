@@ -62,7 +62,7 @@ pub fn feature_level() -> u32 {
 }
 
 /// Returns true in a development build whose program file contains `+1` here, for tests of upgrades
-/// (`tests/all.sh` makes such a file). This build supports one more level, which adds nothing. Release builds
+/// (a scenario makes such a file). This build supports one more level, which adds nothing. Release builds
 /// cannot do this, because a cluster at that level could never run a real version again.
 #[cfg(debug_assertions)]
 fn knows_next_level() -> bool {

@@ -2,7 +2,7 @@
 //!
 //! Each kind of result has a lock file. A process that uses a result holds the lock shared until it has
 //! opened all files that it needs. A process that creates or removes one holds it exclusively. Locks are
-//! taken in the order image, snapshot, guests.
+//! taken in the order of [`Kind`].
 
 use crate::leash::{self, Leash};
 use crate::say::say;
@@ -22,16 +22,19 @@ pub enum Kind {
     Snapshot,
     /// The root file system of the Debian guest.
     Guests,
+    /// The files of the root disk.
+    Unpacked,
 }
 
 impl Kind {
-    const ALL: [Self; 3] = [Self::Image, Self::Snapshot, Self::Guests];
+    const ALL: [Self; 4] = [Self::Image, Self::Snapshot, Self::Guests, Self::Unpacked];
 
     fn name(self) -> &'static str {
         match self {
             Self::Image => "image",
             Self::Snapshot => "snapshot",
             Self::Guests => "guests",
+            Self::Unpacked => "unpacked",
         }
     }
 }

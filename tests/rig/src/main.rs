@@ -19,6 +19,7 @@ mod shell;
 mod snapshot;
 mod ssh;
 mod switch;
+mod unpack;
 mod work;
 
 use blixard_vmm_api::errors::chain;
@@ -26,6 +27,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use leash::Leash;
 use recipe::Suite;
 use std::error::Error;
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -60,6 +62,8 @@ enum Verb {
         #[arg(long)]
         only_busybox: bool,
     },
+    /// Unpack the host image for the lab, and print its folder (needs root)
+    Unpack,
     /// Remove cached snapshots and the results of older recipes
     Clean {
         /// Remove everything, including the images
@@ -159,6 +163,10 @@ fn perform(verb: Verb, suite: Suite, leash: &Leash) -> Result<u8, Box<dyn Error>
         Verb::Build => drop(image::ensure(suite, &cache::Cache::open()?, leash)?),
         Verb::GuestImages { dir, only_busybox } => {
             guests::export(suite, &dir, only_busybox, &cache::Cache::open()?, leash)?
+        }
+        Verb::Unpack => {
+            let folder = unpack::ensure(suite, &cache::Cache::open()?, leash)?;
+            writeln!(std::io::stdout(), "{}", folder.display())?;
         }
         Verb::Clean { all } => {
             let images = Suite::value_variants().iter().copied().map(recipe::image_key);

@@ -2,12 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
-use std::process::Command;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use blixard_tests::patience::Patience;
+use blixard_lab::{Host, assert_no_traces, eventually, guest_kernel};
 
-use crate::{assert_no_traces, host, pid_of, remove};
+use crate::scenario::{Scenario, one_host};
+
+pub const ALL: &[Scenario] = &[
+    one_host!(the_first_vm_boots_and_the_next_one_starts_from_a_template),
+    one_host!(warm_vms_of_different_projects_share_no_identity_and_no_random_numbers).warm(),
+    one_host!(a_spare_vmm_saves_most_page_faults_and_runs_its_vm_in_the_cgroup_of_that_vm)
+        .warm()
+        .only_in_rig(),
+    one_host!(a_vm_boots_if_its_template_is_damaged).warm(),
+];
 
 /// Prints what must differ between two VMs. It is the workload, so it shows the guest at its first moment.
 const IDENTITY: &str = r#"
@@ -26,43 +34,48 @@ const IDENTITY: &str = r#"
     sleep 100000"#;
 
 /// Imports the image `tools`: busybox with the programs that create machine ids and SSH host keys.
-fn import_tools() {
+fn import_tools(host: Host) {
     let script = "set -e; cp /opt/images/busybox.tar /var/tmp/tools.tar
         set -- /usr/bin/systemd-machine-id-setup /usr/bin/ssh-keygen
         ldd \"$@\" | grep -o '/[^ :]*' | sort -u | cut -c2- | tar -rhf /var/tmp/tools.tar -C / -T -";
-    assert!(Command::new("sh").args(["-c", script]).status().unwrap().success());
-    host().blixard(&["image", "import", "/var/tmp/tools.tar", "--name", "tools"]).good();
+    host.sh(script).good();
+    host.blixard(&["image", "import", "/var/tmp/tools.tar", "--name", "tools"]).good();
 }
 
 fn is_warm(vm: &serde_json::Value) -> bool {
     vm["timing"]["steps"].as_array().unwrap().iter().any(|step| step[0] == "template")
 }
 
-/// Whether the agent makes no templates, so that all VMs boot.
-pub fn is_off() -> bool {
-    std::env::var("BLIXARD_AGENT_TEMPLATES").is_ok_and(|count| count == "0")
+/// Starts an idle VM, and returns what `inspect` shows.
+fn started(host: Host, name: &str, options: &[&str]) -> serde_json::Value {
+    host.run_idle(name, options);
+    host.inspect(name)
 }
 
-/// Starts VMs until the host has a template for those with these options of `run`.
-pub fn warm_up(options: &[&str]) {
-    if is_off() {
-        return;
-    }
-    let host = host();
-    for _ in 0..20 {
-        let warm = is_warm(&host.inspect(&host.run("first", options, "busybox", &["sleep", "100000"])));
-        remove("first");
-        if warm {
-            return;
-        }
-    }
-    panic!("no VM starts warm:\n{}", host.log());
+/// Lets the host create the template for VMs of the default size. The first such VM asks for it.
+pub fn warm_up(host: Host) {
+    host.blixard(&["run", "-d", "--name", "first", "busybox", "sleep", "100000"]).good();
+    host.until("pgrep -x blixard-warmup || journalctl -u blixard-agent | grep 'template made'");
+    host.remove("first");
+    host.until("journalctl -u blixard-agent | grep 'template made'");
 }
 
-pub fn identity() {
-    let host = host();
-    import_tools();
-    warm_up(&[]);
+fn the_first_vm_boots_and_the_next_one_starts_from_a_template(host: Host) {
+    host.sh("systemctl unset-environment BLIXARD_AGENT_TEMPLATES && systemctl restart blixard-agent").good();
+    assert!(!is_warm(&started(host, "cold", &[])));
+    host.until("journalctl -u blixard-agent | grep 'template made'");
+    assert!(is_warm(&started(host, "warm", &[])));
+    for (vm, other) in [("cold", "warm"), ("warm", "cold")] {
+        assert_eq!(host.exec(vm, &["uname", "-nr"]), format!("{vm} {}\n", guest_kernel()));
+        let address = host.inspect(other)["addresses"][0].take();
+        host.exec(vm, &["ping", "-c", "1", "-W", "60", address.as_str().unwrap()]);
+    }
+    host.blixard(&["rm", "-f", "cold", "warm"]).good();
+    assert_no_traces();
+}
+
+fn warm_vms_of_different_projects_share_no_identity_and_no_random_numbers(host: Host) {
+    import_tools(host);
     assert!(!host.log().contains("the trial start failed"), "{}", host.log());
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let [one, two] = ["one", "two"].map(|name| {
@@ -70,22 +83,8 @@ pub fn identity() {
         let before = now();
         in_project(&["run", "-d", "--wait", "ready", "--name", name, "tools", "sh", "-c", IDENTITY]).good();
         assert!(is_warm(&in_project(&["inspect", name]).json()[0]));
-        let mut patience = Patience::new(Duration::from_secs(120));
-        let output = loop {
-            let output = in_project(&["logs", name]).good();
-            if output.ends_with("done\n") {
-                break output;
-            }
-            // The times of the lines show whether the guest is slow or has stopped.
-            assert!(
-                !patience.is_over(),
-                "the workload is not done at Unix time {}:\n{output}\n-- with console and times:\n{}\n{}",
-                now(),
-                in_project(&["logs", "--timestamps", "--stream", "all", name]).out,
-                in_project(&["inspect", name]).out
-            );
-            std::thread::sleep(Duration::from_millis(500));
-        };
+        let log = || in_project(&["logs", name]).good();
+        let output = eventually("the workload is done", log, |log| log.ends_with("done\n"));
         in_project(&["rm", "-f", name]).good();
         let pairs = output.lines().filter_map(|line| line.split_once('='));
         let mut seen: BTreeMap<String, String> =
@@ -101,8 +100,8 @@ pub fn identity() {
     for (name, value) in &one {
         assert!(!value.is_empty() && *value != two[name], "both have the {name} {value:?}");
     }
-    assert!(!is_warm(&host.inspect(&host.run("cold", &["--cold"], "busybox", &["sleep", "100000"]))));
-    remove("cold");
+    assert!(!is_warm(&started(host, "cold", &["--cold"])));
+    host.remove("cold");
     host.blixard(&["image", "rm", "tools"]).good();
     assert_no_traces();
 }
@@ -118,24 +117,19 @@ fn page_faults(pid: &str) -> Option<u64> {
     std::fs::read_to_string(vm.path().join("pf_taken")).ok()?.trim().parse().ok()
 }
 
-pub fn spare() {
-    let host = host();
-    let mut patience = Patience::new(Duration::from_secs(120));
+fn a_spare_vmm_saves_most_page_faults_and_runs_its_vm_in_the_cgroup_of_that_vm(host: Host) {
     // Each warm start asks for a spare, and a later one gets it.
-    let (vm, pid, in_advance) = loop {
-        let log = host.log();
-        let ready =
-            pid_of("blixard-spare").into_iter().filter(|pid| log.contains(&format!("ready pid={pid} ")));
-        let spares: BTreeMap<_, _> =
-            ready.filter_map(|pid| Some((pid.clone(), page_faults(&pid)?))).collect();
-        let vm = host.inspect(&host.run("quick", &[], "busybox", &["sleep", "100000"]));
-        if let Some((pid, faults)) = spares.into_iter().find(|(pid, _)| pid_of("blixard-vmm").contains(pid)) {
-            break (vm, pid, faults);
-        }
-        remove("quick");
-        assert!(!patience.is_over(), "no VM takes a spare VMM:\n{}", host.log());
-        std::thread::sleep(Duration::from_secs(4));
+    host.run_idle("asks", &[]);
+    host.remove("asks");
+    let ready = || {
+        let (log, spares) = (host.log(), host.pids("blixard-spare"));
+        let ready = spares.into_iter().filter(|pid| log.contains(&format!("ready pid={pid} ")));
+        ready.filter_map(|pid| Some((pid.clone(), page_faults(&pid)?))).collect::<BTreeMap<_, _>>()
     };
+    let spares = eventually("a spare is ready", ready, |spares| !spares.is_empty());
+    let vm = started(host, "quick", &[]);
+    let pid = host.pids("blixard-vmm").remove(0);
+    let in_advance = spares[&pid];
     let later = page_faults(&pid).unwrap() - in_advance;
     assert!(later < in_advance / 2, "{in_advance} page faults in advance, {later} later");
     assert!(vm["timing"]["steps"].as_array().unwrap().iter().any(|step| step[0] == "spare"), "{vm}");
@@ -146,7 +140,7 @@ pub fn spare() {
     assert!(read(&format!("{}/status", thread_of(&pid, "vcpu0"))).contains("Seccomp_filters:\t2\n"));
     assert_eq!(read("/sys/fs/cgroup/blixard/spares/memory.swap.max"), "0\n");
     assert!(vm["memory_bytes"].as_u64().unwrap() > 6 << 20, "the memory of the spare is missing: {vm}");
-    remove("quick");
+    host.remove("quick");
     assert_no_traces();
 }
 
@@ -158,11 +152,9 @@ fn thread_of(pid: &str, name: &str) -> String {
     threads.map(|thread| thread.path().display().to_string()).find(has_name).unwrap()
 }
 
-pub fn damaged() {
-    let host = host();
-    warm_up(&[]);
+fn a_vm_boots_if_its_template_is_damaged(host: Host) {
     // Overwrite the memory of all templates and keep their times, as a bad disk would.
-    for agent in pid_of("blixard-agent") {
+    for agent in host.pids("blixard-agent") {
         for fd in std::fs::read_dir(format!("/proc/{agent}/fd")).unwrap().flatten().map(|fd| fd.path()) {
             if std::fs::read_link(&fd).is_ok_and(|target| target.ends_with("template.new (deleted)")) {
                 let file = std::fs::File::options().write(true).open(fd).unwrap();
@@ -174,9 +166,9 @@ pub fn damaged() {
             }
         }
     }
-    let vm = host.inspect(&host.run("boots", &[], "busybox", &["sleep", "100000"]));
+    let vm = started(host, "boots", &[]);
     assert!(!is_warm(&vm), "{vm}");
     assert!(host.log().contains("no template"), "the start did not try the template");
-    remove("boots");
+    host.remove("boots");
     assert_no_traces();
 }

@@ -3,15 +3,22 @@
 use std::io::Read;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
-use blixard_tests::patience::Patience;
+use blixard_lab::{Host, assert_no_traces, eventually};
 
-use super::{assert_no_traces, host, remove};
+use crate::scenario::{Scenario, one_host};
 
-pub fn exec_pipe() {
-    let host = host();
-    host.run("pipe", &[], "busybox", &["sleep", "100000"]);
+pub const ALL: &[Scenario] = &[
+    one_host!(one_mebibyte_through_exec_arrives_intact),
+    one_host!(run_without_a_terminal_works_as_a_pipe_and_records_the_output).long(),
+    one_host!(health_is_shown_and_an_unhealthy_vm_restarts),
+    one_host!(exit_codes_and_signals_of_a_workload_are_reported).warm(),
+    one_host!(a_waiting_run_fails_if_its_vm_is_stopped_during_the_boot),
+    one_host!(programs_have_the_same_environment_as_in_docker),
+];
+
+fn one_mebibyte_through_exec_arrives_intact(host: Host) {
+    host.run_idle("pipe", &[]);
     let input: Vec<u8> = (0..1u32 << 18).flat_map(|i| i.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
     assert_eq!(input.len(), 1 << 20);
     let expected = {
@@ -29,11 +36,10 @@ pub fn exec_pipe() {
     assert_eq!(host.blixard(&["exec", "pipe", "no-such-program"]).code, 127);
     let both = host.blixard(&["exec", "pipe", "sh", "-c", "echo out; echo err >&2"]);
     assert_eq!((both.out.trim(), both.err.trim()), ("out", "err"));
-    remove("pipe");
+    host.remove("pipe");
 }
 
-pub fn run_pipe() {
-    let host = host();
+fn run_without_a_terminal_works_as_a_pipe_and_records_the_output(host: Host) {
     let answer =
         host.blixard(&["run", "--rm", "busybox", "sh", "-c", r"printf 'one\0\r\ntwo'; echo wrong >&2"]);
     assert_eq!((answer.out.as_str(), answer.err.as_str()), ("one\0\r\ntwo", "wrong\n"));
@@ -53,12 +59,11 @@ pub fn run_pipe() {
     assert!(answer.out == lines, "{} bytes of {}: {}", answer.out.len(), lines.len(), answer.err);
     assert!(host.blixard(&["logs", "lines"]).good() == lines, "what was recorded");
     assert_eq!(host.blixard(&["logs", "--tail", "2", "lines"]).good(), "999999\n1000000\n");
-    remove("lines");
+    host.remove("lines");
     assert_no_traces();
 }
 
-pub fn health() {
-    let host = host();
+fn health_is_shown_and_an_unhealthy_vm_restarts(host: Host) {
     let options = [
         "--health-cmd",
         "test -e /well",
@@ -74,24 +79,19 @@ pub fn health() {
     let list = host.blixard(&["ps"]).good();
     assert!(list.contains("running (healthy)"), "{list}");
     host.exec("well", &["rm", "/well"]);
-    let mut patience = Patience::new(Duration::from_secs(60));
-    while host.inspect("well")["start"] != 2 {
-        assert!(!patience.is_over(), "not started again: {}", host.inspect("well"));
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    eventually("it is started again", || host.inspect("well"), |vm| vm["start"] == 2);
     host.wait_for("healthy", "well").good();
-    remove("well");
+    host.remove("well");
     assert_no_traces();
 }
 
-pub fn exit_codes() {
-    let host = host();
+fn exit_codes_and_signals_of_a_workload_are_reported(host: Host) {
     let answer = host.blixard(&["run", "--name", "three", "busybox", "sh", "-c", "echo said; exit 3"]);
     assert_eq!(answer.code, 3, "{answer:?}");
     assert!(answer.out.contains("said"), "{answer:?}");
     assert_eq!(host.inspect("three")["phase"], "stopped");
     assert_eq!(host.inspect("three")["workload"]["code"], 3);
-    remove("three");
+    host.remove("three");
     let answer = host.blixard(&["run", "--rm", "busybox", "no-such-program"]);
     assert_eq!(answer.code, 127, "{answer:?}");
     let answer = host.blixard(&["run", "--rm", "busybox", "sh", "-c", "kill -TERM $$"]);
@@ -99,8 +99,7 @@ pub fn exit_codes() {
     assert_no_traces();
 }
 
-pub fn stopped_during_boot() {
-    let host = host();
+fn a_waiting_run_fails_if_its_vm_is_stopped_during_the_boot(host: Host) {
     let mut run =
         host.command(&["run", "-d", "--wait=ready", "--cold", "--name=cut", "busybox", "sleep", "999"]);
     let mut run = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -108,14 +107,14 @@ pub fn stopped_during_boot() {
     run.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     host.blixard(&["stop", "-t", "0", "cut"]).good();
     let output = run.wait_with_output().unwrap();
-    remove("cut");
+    host.remove("cut");
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("another command has stopped it"), "{output:?}");
     assert_no_traces();
 }
 
 /// Imports the busybox image with a configuration of its own, in the format of `docker save`.
-fn import_configured(name: &str, config: &str) {
+fn import_configured(host: Host, name: &str, config: &str) {
     let folder = tempfile::tempdir().unwrap();
     let script = r#"set -e; cp /opt/images/busybox.tar layer.tar; sum=$(sha256sum <layer.tar | cut -d' ' -f1)
         printf '{"architecture":"amd64","os":"linux","config":%s,"rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
@@ -125,14 +124,13 @@ fn import_configured(name: &str, config: &str) {
     let mut command = std::process::Command::new("sh");
     assert!(command.args(["-c", script, "sh", config]).current_dir(&folder).status().unwrap().success());
     let archive = folder.path().join("image.tar").to_string_lossy().into_owned();
-    host().blixard(&["image", "import", &archive, "--name", name]).good();
+    host.blixard(&["image", "import", &archive, "--name", name]).good();
 }
 
-pub fn surroundings() {
-    let host = host();
+fn programs_have_the_same_environment_as_in_docker(host: Host) {
     let config = r#"{"Env":["PATH=/bin","FROM_IMAGE=image"],"WorkingDir":"/srv/app","User":"nobody","StopSignal":"SIGINT",
         "Volumes":{"/etc/data":{}},"Cmd":["sh","-c","trap 'echo got INT >/dev/stdout; exit 0' INT; while :; do sleep 1; done"]}"#;
-    import_configured("configured", config);
+    import_configured(host, "configured", config);
     let options = ["-e", "FROM_RUN=run", "--cmdline", "ipv6.disable=1"];
     host.run("like-docker", &options, "configured", &[]);
     let look = "echo $FROM_IMAGE $FROM_RUN $(pwd) $(id -un) $(ulimit -Sn) $(ulimit -Hn) >/dev/stdout
@@ -149,14 +147,14 @@ pub fn surroundings() {
     host.blixard(&["stop", "-t", "30", "like-docker"]).good();
     assert_eq!(host.inspect("like-docker")["workload"]["code"], 0);
     assert!(host.blixard(&["logs", "like-docker"]).good().contains("got INT"));
-    remove("like-docker");
+    host.remove("like-docker");
 
     host.run("has-init", &[], "busybox", &["/sbin/init"]);
     assert_eq!(host.exec("has-init", &["cat", "/proc/1/comm"]).trim(), "init");
     host.exec("has-init", &["poweroff"]);
     host.wait_for("stopped", "has-init").good();
     assert_eq!(host.inspect("has-init")["workload"]["code"], 0);
-    remove("has-init");
+    host.remove("has-init");
     host.blixard(&["image", "rm", "configured"]).good();
     assert_no_traces();
 }

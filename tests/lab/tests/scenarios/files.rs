@@ -3,7 +3,14 @@
 use std::fs;
 use std::process::Command;
 
-use super::{assert_no_traces, host, remove};
+use blixard_lab::{Host, assert_no_traces};
+
+use crate::scenario::{Scenario, one_host};
+
+pub const ALL: &[Scenario] = &[
+    one_host!(files_can_be_copied_to_and_from_running_and_stopped_vms).long(),
+    one_host!(folders_of_the_user_are_copied_before_the_workload_starts),
+];
 
 /// Compares two folders with everything in them.
 fn assert_equal(one: &str, other: &str) {
@@ -11,8 +18,7 @@ fn assert_equal(one: &str, other: &str) {
     assert!(compared.status.success(), "{}", String::from_utf8_lossy(&compared.stdout));
 }
 
-pub fn copy() {
-    let host = host();
+fn files_can_be_copied_to_and_from_running_and_stopped_vms(host: Host) {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     fs::create_dir_all(folder.path().join("site/deep")).unwrap();
@@ -21,7 +27,7 @@ pub fn copy() {
     for number in 0..1000 {
         fs::write(folder.path().join(format!("site/{number}")), number.to_string()).unwrap();
     }
-    host.run("files", &[], "busybox", &["sleep", "100000"]);
+    host.run_idle("files", &[]);
     // The image needs no programs for it.
     host.exec("files", &["rm", "-f", "/bin/tar", "/usr/bin/tar"]);
     host.blixard(&["cp", &path("site"), "files:/copied"]).good();
@@ -34,12 +40,11 @@ pub fn copy() {
     host.blixard(&["cp", "files:/copied/.", &path("later")]).good();
     assert_equal(&path("site"), &path("later"));
     assert_eq!(host.inspect("files")["phase"], "stopped");
-    remove("files");
+    host.remove("files");
     assert_no_traces();
 }
 
-pub fn folders() {
-    let host = host();
+fn folders_of_the_user_are_copied_before_the_workload_starts(host: Host) {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("greeting"), "hello\n").unwrap();
     let mount = format!("{}:/data:ro", folder.path().display());
@@ -51,6 +56,6 @@ pub fn folders() {
     host.blixard(&["start", "folders"]).good();
     host.wait_for("stopped", "folders").good();
     assert_eq!(host.blixard(&["logs", "folders"]).good(), "hello\nread-only\n".repeat(2));
-    remove("folders");
+    host.remove("folders");
     assert_no_traces();
 }

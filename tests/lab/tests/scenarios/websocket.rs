@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use blixard_lab::Host;
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{Message, client};
 
-use super::host;
-
 /// Opens `VM:ACTION`, sends these messages, and reads until the node closes the stream normally. Returns the
 /// data by channel.
-fn exchange(vm: &str, action: &str, messages: &[&[u8]]) -> BTreeMap<u8, String> {
-    let stream = UnixStream::connect(host().run_folder().join("node.sock")).unwrap();
+fn exchange(host: Host, vm: &str, action: &str, messages: &[&[u8]]) -> BTreeMap<u8, String> {
+    let stream = UnixStream::connect(host.socket()).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
     let url = format!("ws://localhost/v1/projects/default/vms/{vm}:{action}");
     let (mut socket, _) = client(url, stream).unwrap();
@@ -33,12 +32,12 @@ fn exchange(vm: &str, action: &str, messages: &[&[u8]]) -> BTreeMap<u8, String> 
 }
 
 /// Checks input, both outputs and the exit code of a command, and that the log of the VM contains `logged`.
-pub fn exec_and_logs(vm: &str, logged: &str) {
+pub fn exec_and_logs(host: Host, vm: &str, logged: &str) {
     // The script is `cat; echo wrong >&2; exit 3`.
     let exec = "exec?stdin=true&command=sh&command=-c&command=cat%3B+echo+wrong+%3E%262%3B+exit+3";
-    let channels = exchange(vm, exec, &[b"\0input".as_slice(), b"\xff\0".as_slice()]);
+    let channels = exchange(host, vm, exec, &[b"\0input".as_slice(), b"\xff\0".as_slice()]);
     assert_eq!((channels[&1].as_str(), channels[&2].as_str()), ("input", "wrong\n"));
     assert_eq!(serde_json::from_str::<Value>(&channels[&3]).unwrap(), json!({"exit_code": 3}));
-    let log = exchange(vm, "logs", &[]);
+    let log = exchange(host, vm, "logs", &[]);
     assert!(log[&1].contains(logged), "{log:?}");
 }

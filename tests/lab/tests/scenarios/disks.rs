@@ -1,16 +1,21 @@
 //! Disks of VMs: kept across restarts, forked, in a thin pool, and lost.
 
 use std::process::Command;
-use std::time::Duration;
 
-use blixard_tests::host::{Host, PageServer};
-use blixard_tests::patience::Patience;
+use blixard_lab::{Answer, Host, PageServer, STATE, assert_no_traces, eventually};
 
-use super::{assert_no_traces, host, remove, tidy};
+use crate::scenario::{Scenario, one_host};
 
-pub fn debian_root() {
-    let host = host();
-    host.blixard(&["image", "import", "/opt/images/debian.tar", "--name", "debian"]).good();
+pub const ALL: &[Scenario] = &[
+    one_host!(a_debian_image_runs_and_keeps_its_disk_across_a_restart),
+    one_host!(forks_continue_from_a_running_vm_with_their_own_name_address_and_disk).warm(),
+    one_host!(a_lost_volume_is_reported_by_name_and_not_replaced),
+    one_host!(a_thin_pool_keeps_old_disks_and_takes_new_ones).only_in_rig(),
+    one_host!(a_guest_that_fills_a_thin_pool_is_paused_until_there_is_room).only_in_rig(),
+];
+
+fn a_debian_image_runs_and_keeps_its_disk_across_a_restart(host: Host) {
+    host.import("debian");
     host.run("deb", &["--memory", "256M", "--disk", "256M"], "debian", &["sleep", "100000"]);
     assert!(host.exec("deb", &["cat", "/etc/os-release"]).contains("bookworm"));
     assert!(host.exec("deb", &["dpkg", "-l", "bash"]).contains("ii"));
@@ -22,13 +27,12 @@ pub fn debian_root() {
     // The guest can only write to its own disk of 256 MiB.
     let full = host.blixard(&["exec", "deb", "dd", "if=/dev/zero", "of=/root/full", "bs=1M", "count=400"]);
     assert_ne!(full.code, 0, "400 MiB must not fit on a disk of 256 MiB");
-    remove("deb");
+    host.remove("deb");
     host.blixard(&["image", "rm", "debian"]).good();
     assert_no_traces();
 }
 
-pub fn fork() {
-    let host = host();
+fn forks_continue_from_a_running_vm_with_their_own_name_address_and_disk(host: Host) {
     // The secret is only in the memory of one process, and the file mostly in the guest's page cache. Another
     // process writes to the disk all the time. If memory has the checksum of a part, that part was on the
     // disk before.
@@ -85,71 +89,56 @@ pub fn fork() {
     assert_no_traces();
 }
 
-pub fn lost_volume() {
-    let host = host();
+fn a_lost_volume_is_reported_by_name_and_not_replaced(host: Host) {
     // The file is only in the guest's page cache when its VM is removed. The workload keeps changing the
     // block with its inode, so `sync` alone leaves that in the journal, which a read-only mount skips.
     host.run("hasty", &["-v", "cached:/data"], "busybox", &["sh", "-c", "while :; do : >/data/busy; done"]);
     host.exec("hasty", &["sh", "-c", "echo saved >/data/file"]);
-    remove("hasty");
-    host.run("lost", &["-v", "cached:/data:ro"], "busybox", &["sleep", "100000"]);
+    host.remove("hasty");
+    host.run_idle("lost", &["-v", "cached:/data:ro"]);
     assert_eq!(host.exec("lost", &["cat", "/data/file"]).trim(), "saved");
     host.blixard(&["stop", "lost"]).good();
     let id = host.inspect("lost")["id"].as_str().unwrap().to_owned();
-    let volumes = host.state_folder().join("agent/volumes");
-    let file = std::fs::read_dir(&volumes)
-        .unwrap()
-        .flatten()
-        .find(|e| e.file_name().to_string_lossy().contains(&id));
-    std::fs::remove_file(file.unwrap().path()).unwrap();
+    host.sh(&format!("rm {STATE}/agent/volumes/{id}.img")).good();
     host.blixard(&["start", "lost"]);
     let answer = host.wait_for("ready", "lost");
     assert_ne!(answer.code, 0, "{answer:?}");
     let view = host.inspect("lost");
     assert_eq!(view["phase"], "failed", "{view}");
     assert!(view["reason"].as_str().is_some_and(|r| r.contains("volume")), "{view}");
-    remove("lost");
+    host.remove("lost");
     host.blixard(&["volume", "rm", "cached"]).good();
     assert_no_traces();
 }
 
-pub fn pool() {
-    let host = host();
-    host.run("old", &[], "busybox", &["sleep", "100000"]);
+fn a_thin_pool_keeps_old_disks_and_takes_new_ones(host: Host) {
+    host.run_idle("old", &[]);
     host.exec("old", &["sh", "-c", "echo kept >/root/file; sync"]);
+    host.blixard(&["stop", "old"]).good();
     // The rig's second disk is empty.
-    host.start_again(&["--pool", "/dev/vdb"]);
-    let _back = WithoutPool(host);
+    use_pool(host, "/dev/vdb");
     host.blixard(&["start", "--wait", "ready", "old"]).good();
     assert_eq!(host.exec("old", &["cat", "/root/file"]).trim(), "kept");
-    remove("old");
-    fork();
-    host.run("big", &["--disk", "16G"], "busybox", &["sleep", "100000"]);
+    host.remove("old");
+    forks_continue_from_a_running_vm_with_their_own_name_address_and_disk(host);
+    host.run_idle("big", &["--disk", "16G"]);
     let before = pool_mib();
     assert!(before < 64, "an empty disk takes {before} MiB");
     host.exec("big", &["sh", "-c", "dd if=/dev/zero of=/root/file bs=1M count=64 2>/dev/null; sync"]);
     assert!(pool_mib() >= before + 64);
     // Space of files that a guest deletes becomes free in the pool when the guest's kernel discards it.
     host.exec("big", &["sh", "-c", "rm /root/file; sync"]);
-    let mut patience = Patience::new(Duration::from_secs(60));
-    while pool_mib() > before + 4 {
-        assert!(!patience.is_over(), "{} MiB are taken, but there were {before} before", pool_mib());
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    remove("big");
+    eventually("the space is free again", pool_mib, |taken| *taken <= before + 4);
+    host.remove("big");
     assert_no_traces();
-    full_pool();
 }
 
-/// A guest that fills a pool is paused, and continues when another VM is removed. The small pool stays until
-/// the rig ends, like the large one.
-fn full_pool() {
-    let host = host();
+fn a_guest_that_fills_a_thin_pool_is_paused_until_there_is_room(host: Host) {
     let file = tempfile::NamedTempFile::new_in("/var/tmp").unwrap();
     file.as_file().set_len(256 << 20).unwrap();
     let disk = output("losetup", &["--find", "--show", file.path().to_str().unwrap()]);
-    host.start_again(&["--pool", disk.trim()]);
-    host.run("ballast", &["--cold", "--disk", "256M"], "busybox", &["sleep", "100000"]);
+    use_pool(host, disk.trim());
+    host.run_idle("ballast", &["--cold", "--disk", "256M"]);
     host.blixard(&["stop", "-t", "0", "ballast"]).good();
     // NAME (MAJOR:MINOR) of the only volume
     let listed = output("dmsetup", &["ls", "--target", "thin"]);
@@ -169,44 +158,27 @@ fn full_pool() {
     output("dd", &["if=/dev/zero", &to, "bs=1M", &count, "oflag=direct", "conv=nocreat"]);
 
     host.exec("writer", &["touch", "/run/go"]);
-    let shown = |phase: &str| {
-        let mut patience = Patience::new(Duration::from_secs(60));
-        loop {
-            let view = host.inspect("writer");
-            if view["phase"] == phase {
-                return view.to_string();
-            }
-            assert!(!patience.is_over(), "not {phase}: {view}");
-            std::thread::sleep(Duration::from_millis(200));
-        }
-    };
-    let view = shown("paused");
+    let shown = |phase: &str| eventually(phase, || host.inspect("writer"), |vm| vm["phase"] == phase);
+    let view = shown("paused").to_string();
     assert!(view.contains("no room"), "{view}");
-    remove("ballast");
+    host.remove("ballast");
     shown("running");
     let check = "until [ -e /run/done ]; do sleep 1; done; echo 3 >/proc/sys/vm/drop_caches
         for n in $(seq 16); do cat /run/part; done | cmp - /root/file && echo same
         dmesg | grep -iE 'ext4.*error|i/o error'; true";
     assert_eq!(host.exec("writer", &["sh", "-c", check]).trim(), "same");
-    remove("writer");
+    host.remove("writer");
     assert_no_traces();
 }
 
 /// Runs a program of the host, which must succeed.
 fn output(program: &str, args: &[&str]) -> String {
-    let output = Command::new(program).args(args).output().unwrap();
-    assert!(output.status.success(), "{program} {args:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    Answer::of(Command::new(program).args(args)).good()
 }
 
-/// Restarts the host without a pool when dropped, because other tests expect volumes in files.
-struct WithoutPool(&'static Host);
-
-impl Drop for WithoutPool {
-    fn drop(&mut self) {
-        tidy();
-        self.0.start_again(&[]);
-    }
+fn use_pool(host: Host, disk: &str) {
+    host.configure(&format!("BLIXARD_AGENT_POOL={disk}"));
+    host.sh("systemctl restart blixard-agent").good();
 }
 
 /// How much of the thin pool is taken.

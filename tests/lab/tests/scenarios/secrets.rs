@@ -1,22 +1,18 @@
 //! Secrets in a real guest, and nowhere on its host.
 
-use std::time::Duration;
+use std::path::Path;
 
-use blixard_tests::patience::Patience;
+use blixard_lab::{Cluster, Host, STATE, assert_no_traces, eventually, until};
 use blixard_tests::search::{CONTROL, KNOWN, assert_no_secret};
 
-use super::{assert_no_traces, host, remove};
+use crate::scenario::{Scenario, one_host, three_hosts};
 
-fn until(what: &str, so: impl Fn() -> bool) {
-    let mut patience = Patience::new(Duration::from_secs(60));
-    while !so() {
-        assert!(!patience.is_over(), "not in time: {what}\n{}", host().blixard(&["secret", "ls"]).err);
-        std::thread::sleep(Duration::from_millis(200));
-    }
-}
+pub const ALL: &[Scenario] = &[
+    one_host!(secrets_reach_the_guest_and_are_nowhere_on_the_host).warm(),
+    three_hosts!(a_secret_that_crosses_hosts_is_on_no_disk_and_in_no_log),
+];
 
-pub fn secrets() {
-    let host = host();
+fn secrets_reach_the_guest_and_are_nowhere_on_the_host(host: Host) {
     let mark = tempfile::NamedTempFile::new().unwrap();
     let set = |name: &str, end: &str| {
         host.blixard_with_input(&["secret", "set", name], format!("{KNOWN}-{end}").as_bytes()).good();
@@ -52,8 +48,8 @@ pub fn secrets() {
 
     set("key", "three");
     until("the log of the console has the changed value masked", || on_console() == 2);
-    assert_no_secret(&[host.state_folder(), host.run_folder()], mark.path());
-    remove("on-console");
+    assert_no_secret(&[STATE.into(), "/run".into()], mark.path());
+    host.remove("on-console");
     until("the workload gets the signal", || seen() == "one two\nthree two\n");
     let is_masked = || {
         let logs = host.blixard(&["logs", "secrets"]);
@@ -72,13 +68,62 @@ pub fn secrets() {
     until("both are up to date", || up_to_date() == [1, 1]);
 
     host.exec("secrets", &["sync"]);
-    let controls = assert_no_secret(&[host.state_folder(), host.run_folder()], mark.path());
+    let controls = assert_no_secret(&[STATE.into(), "/run".into()], mark.path());
     assert!(!controls.is_empty(), "the search must read the disk of the VM");
     let logs = host.blixard(&["logs", "secrets"]);
     for text in [host.log(), host.inspect("secrets").to_string(), logs.out, logs.err] {
         assert!(!text.contains(KNOWN), "{text}");
     }
-    remove("secrets");
+    host.remove("secrets");
     host.blixard(&["secret", "rm", "key", "password"]).good();
     assert_no_traces();
+}
+
+/// With this argument the test program only searches the files of its host.
+pub const SEARCH: &str = "--search-this-host";
+/// A file on each host that is older than the secret.
+const MARK: &str = "/root/before-the-secret";
+/// Files on each host that the search must find. They are on four file systems.
+const PLANTED: &str = "/var/lib/blixard/planted /usr/lib/planted /run/planted /dev/planted /dev/shm/planted";
+
+/// Fails if a file of this host contains the secret. Prints the files that contain the control text.
+pub fn search_this_host() {
+    let all = std::fs::read_dir("/").unwrap().map(|entry| entry.unwrap().path());
+    // The read-only folders of the machine that runs the test are in /opt.
+    let is_own =
+        |path: &Path| !["/opt", "/proc", "/sys"].map(Path::new).contains(&path) && !path.is_symlink();
+    for file in assert_no_secret(&all.filter(|path| is_own(path)).collect::<Vec<_>>(), Path::new(MARK)) {
+        println!("{}", file.display());
+    }
+}
+
+fn a_secret_that_crosses_hosts_is_on_no_disk_and_in_no_log(cluster: &Cluster) {
+    let [first, leader, last] = cluster.hosts();
+    cluster.make_leader(leader);
+    cluster.on_all(|host| drop(host.sh(&format!("touch {MARK}")).good()));
+    first.blixard_with_input(&["secret", "set", "known"], KNOWN.as_bytes()).good();
+    let options = ["--secret", "known", "--constraint", "node=rig2", "--on-node-loss", "wait"];
+    let script = r#"echo "secret $(cat /run/secrets/known)"; sleep 100000"#;
+    first.run("reader", &options, "busybox", &["sh", "-c", script]);
+    // Services that start again send the value once more.
+    last.sh("systemctl restart blixard-agent blixard-node").good();
+    cluster.until_up(last);
+    let script = format!("echo {CONTROL} >/control; sync; cat /run/secrets/known");
+    assert_eq!(first.retry(&["exec", "reader", "sh", "-c", &script]), KNOWN);
+    eventually("the log has the line", || first.retry(&["logs", "reader"]), |log| log == "secret ***\n");
+    assert!(!first.inspect("reader").to_string().contains(KNOWN));
+
+    let program = std::env::current_exe().unwrap();
+    cluster.on_all(|host| {
+        host.sh(&format!("echo {CONTROL} | tee {PLANTED} | systemd-cat")).good();
+        let found = host.sh(&format!("{} {SEARCH}", program.display())).good();
+        assert!(PLANTED.split(' ').all(|file| found.lines().any(|line| line == file)), "{host:?}: {found}");
+        assert!(
+            host != last || found.contains("/agent/volumes/"),
+            "the search must read the VM's disk: {found}"
+        );
+        // The files of the journal may be compressed, so journalctl reads them.
+        host.until(&format!("journalctl -q -a -o cat | grep -qaF {CONTROL}"));
+        assert_eq!(host.sh(&format!("journalctl -q -a -o cat | grep -aF {KNOWN}")).out, "");
+    });
 }

@@ -2,23 +2,29 @@
 
 use std::time::Duration;
 
-use blixard_tests::host::PageServer;
-use blixard_tests::patience::Patience;
+use blixard_lab::{Host, PageServer, assert_no_traces, eventually, guest_kernel, is_lab, until};
 
-use super::{PROGRAMS, assert_no_traces, cloud_kernel, host, pid_of, remove, websocket};
+use crate::scenario::{Scenario, one_host};
+use crate::websocket;
 
-pub fn first_five_minutes() {
-    let host = host();
+pub const ALL: &[Scenario] = &[
+    one_host!(a_vm_boots_runs_exec_fetches_a_page_and_is_removed_completely),
+    one_host!(doctor_reports_no_errors_on_a_working_host).only_in_rig(),
+    one_host!(twenty_vms_run_at_once).warm().long(),
+    one_host!(invalid_input_is_refused_with_a_reason_and_leaves_nothing_behind),
+    one_host!(a_vm_keeps_running_when_agent_node_and_netd_are_killed),
+    one_host!(a_start_leads_to_one_running_vm_even_if_the_agent_is_killed).warm().long(),
+    one_host!(dev_starts_killed_services_again_and_stops_its_vms_at_the_end),
+];
+
+fn a_vm_boots_runs_exec_fetches_a_page_and_is_removed_completely(host: Host) {
     host.run("first", &[], "busybox", &["sh", "-c", "uname -r; exec sleep 100000"]);
     // The guest may be ready before the command has written anything.
-    let mut patience = Patience::new(Duration::from_secs(20));
-    while host.blixard(&["logs", "first"]).good().trim() != cloud_kernel() {
-        assert!(!patience.is_over(), "the command's output is not in the log");
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    assert_eq!(host.exec("first", &["uname", "-r"]).trim(), cloud_kernel());
+    let log = || host.blixard(&["logs", "first"]).good();
+    eventually("the log has the output", log, |log| log.trim() == guest_kernel());
+    assert_eq!(host.exec("first", &["uname", "-r"]).trim(), guest_kernel());
     assert_eq!(host.exec("first", &["hostname"]).trim(), "first");
-    websocket::exec_and_logs("first", &cloud_kernel());
+    websocket::exec_and_logs(host, "first", &guest_kernel());
     let page = PageServer::start("hello from the host");
     let route = host.exec("first", &["ip", "route"]);
     let gateway =
@@ -36,31 +42,32 @@ pub fn first_five_minutes() {
         .to_owned();
     let url = format!("http://[{gateway6}]:{}/", page.port);
     assert_eq!(host.exec("first", &["wget", "-q", "-O", "-", &url]).trim(), "hello from the host");
-    let count = |what: &str| {
-        let (metrics, labels) = (host.metrics(), [r#"device="net.nic0""#, &format!("what=\"{what}\"")]);
-        let line = metrics.lines().find(|line| labels.iter().all(|label| line.contains(label)));
-        line.map_or(0, |line| line.split(' ').next_back().unwrap().parse::<u64>().unwrap())
-    };
-    // The node reads the counters of VMs at an interval.
-    let mut patience = Patience::new(Duration::from_secs(90));
-    while count("received_bytes") <= 100 || count("sent_bytes") <= 100 {
-        assert!(!patience.is_over(), "frames are also counted when the kernel passes them");
-        std::thread::sleep(Duration::from_millis(500));
+    // In the lab, QEMU serves the nic.
+    if !is_lab() {
+        assert_frames_are_counted(host);
     }
-    assert_eq!(count("kernel_served"), 1, "the host has vhost-net");
     let list = host.blixard(&["ps"]).good();
     assert!(list.contains("first") && list.contains("running"), "{list}");
     let view = host.inspect("first");
     assert_eq!(view["phase"], "running");
     assert!(view["timing"]["boot"]["guest_ready_us"].is_u64(), "{view}");
-    remove("first");
+    host.remove("first");
     assert_eq!(host.blixard(&["inspect", "first"]).code, 3);
     assert_no_traces();
 }
 
-pub fn healthy() {
-    let host = host();
-    let answer = host.blixard(&["doctor", "-o", "json", "--bin-dir", PROGRAMS]);
+fn assert_frames_are_counted(host: Host) {
+    let count = |what: &str| {
+        let (metrics, labels) = (host.metrics(), [r#"device="net.nic0""#, &format!("what=\"{what}\"")]);
+        let line = metrics.lines().find(|line| labels.iter().all(|label| line.contains(label)));
+        line.map_or(0, |line| line.split(' ').next_back().unwrap().parse::<u64>().unwrap())
+    };
+    until("the node has read the counters", || count("received_bytes") > 100 && count("sent_bytes") > 100);
+    assert_eq!(count("kernel_served"), 1, "the host has vhost-net");
+}
+
+fn doctor_reports_no_errors_on_a_working_host(host: Host) {
+    let answer = host.blixard(&["doctor", "-o", "json"]);
     let findings = answer.json();
     let of = |check: &str| findings.as_array().unwrap().iter().find(|f| f["check"] == check).unwrap();
     assert_eq!(of("/dev/kvm")["found"], "runs Linux guests", "{findings:#}");
@@ -69,22 +76,16 @@ pub fn healthy() {
     assert!(of_cluster.as_array().unwrap().iter().all(|f| f["node"].is_string() && f["state"] != "bad"));
 }
 
-pub fn twenty() {
-    let host = host();
+fn twenty_vms_run_at_once(host: Host) {
     let names: Vec<String> = (0..20).map(|i| format!("many-{i}")).collect();
     // Guests that start at the same time share the emulated processors. If all twenty booted at once, none
     // would be ready for minutes, and a guest that hangs could not be told from a slow one.
-    crate::warm::warm_up(&["--memory", "96M"]);
-    let console = |name: &str| host.blixard(&["logs", "--stream", "all", name]).out;
     for group in names.chunks(4) {
         for name in group {
-            host.blixard(&["run", "-d", "--memory", "96M", "--name", name, "busybox", "sleep", "100000"])
-                .good();
+            host.blixard(&["run", "-d", "--name", name, "busybox", "sleep", "100000"]).good();
         }
         for name in group {
-            let answer = host.wait_for("ready", name);
-            let shown = || format!("{}\n{}", host.inspect(name), console(name));
-            assert_eq!(answer.code, 0, "{answer:?}\n{}", shown());
+            host.wait_for("ready", name).good();
         }
     }
     let mut addresses: Vec<String> = names
@@ -94,7 +95,7 @@ pub fn twenty() {
     addresses.sort();
     addresses.dedup();
     assert_eq!(addresses.len(), 20, "each VM has its own address: {addresses:?}");
-    assert_eq!(pid_of("blixard-vmm").len(), 20);
+    assert_eq!(host.pids("blixard-vmm").len(), 20);
     let shown = host.blixard(&["ps", "-o", "json"]).json();
     assert_eq!(shown.as_array().map(Vec::len), Some(20), "{shown}");
     let args: Vec<&str> = ["rm", "-f"].into_iter().chain(names.iter().map(String::as_str)).collect();
@@ -102,15 +103,8 @@ pub fn twenty() {
     assert_no_traces();
 }
 
-pub fn bad_input() {
-    let host = host();
-    let refused = |args: &[&str], code: i32, words: &[&str]| {
-        let answer = host.blixard(args);
-        assert_eq!(answer.code, code, "{args:?}: {answer:?}");
-        for word in words {
-            assert!(answer.err.contains(word), "{args:?}: {word:?} is missing in {answer:?}");
-        }
-    };
+fn invalid_input_is_refused_with_a_reason_and_leaves_nothing_behind(host: Host) {
+    let refused = |args: &[&str], code, words: &[&str]| host.blixard(args).refused(code, words);
     refused(&["run", "-d", "--vcpus", "0", "busybox"], 1, &["vcpus", "32"]);
     refused(&["run", "-d", "--vcpus", "10000", "busybox"], 1, &["vcpus", "32"]);
     refused(&["run", "-d", "--memory", "900G", "busybox"], 5, &["MiB"]);
@@ -121,10 +115,10 @@ pub fn bad_input() {
     refused(&["run", "-d", "--kernel", "nix", "busybox"], 3, &["nix", "kernel"]);
     refused(&["run", "-d", "--name", "Bad Name", "busybox"], 1, &["name"]);
     refused(&["exec", "nobody", "true"], 3, &["nobody"]);
-    host.run("twice", &[], "busybox", &["sleep", "100000"]);
+    host.run_idle("twice", &[]);
     refused(&["run", "-d", "--name", "twice", "busybox"], 4, &["twice"]);
     refused(&["rm", "twice"], 4, &["stop", "-f"]);
-    remove("twice");
+    host.remove("twice");
     let scratch = tempfile::tempdir().unwrap();
     let file = |name: &str, bytes: &[u8]| {
         let path = scratch.path().join(name);
@@ -132,7 +126,7 @@ pub fn bad_input() {
         path.to_string_lossy().into_owned()
     };
     let not_a_kernel = file("vmlinuz", &[7; 100_000]);
-    let modules = format!("/lib/modules/{}", cloud_kernel());
+    let modules = format!("/lib/modules/{}", guest_kernel());
     refused(
         &["kernel", "import", "--name", "bad", "--kernel", &not_a_kernel, "--modules", &modules],
         1,
@@ -144,7 +138,7 @@ pub fn bad_input() {
     assert!(!host.blixard(&["image", "ls"]).good().contains("bad"));
     assert!(!host.blixard(&["kernel", "ls"]).good().contains("bad"));
     // Directly to the API: an unknown field, and a body with a declared length of 2 GiB.
-    let socket = host.run_folder().join("node.sock");
+    let socket = host.socket();
     let curl = |args: &[&str]| {
         let mut command = std::process::Command::new("curl");
         command.args(["-s", "-S", "-m", "20", "--unix-socket"]).arg(&socket).args(args);
@@ -172,59 +166,46 @@ pub fn bad_input() {
     assert_no_traces();
 }
 
-fn kill_and_wait(program: &str) {
-    let before = pid_of(program);
-    assert!(!before.is_empty(), "{program} runs");
-    for pid in &before {
-        std::process::Command::new("kill").args(["-KILL", pid]).status().unwrap();
-    }
-    let mut patience = Patience::new(Duration::from_secs(30));
-    while pid_of(program).is_empty() || pid_of(program).iter().any(|p| before.contains(p)) {
-        assert!(!patience.is_over(), "{program} was not started again");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+/// Kills the processes of a program, and waits until they have been started again.
+fn kill_and_wait(host: Host, program: &str) {
+    let before = host.pids(program);
+    host.sh(&format!("kill -KILL {}", before.join(" "))).good();
+    let are_new = |now: &Vec<String>| !now.is_empty() && now.iter().all(|pid| !before.contains(pid));
+    eventually(&format!("{program} runs again"), || host.pids(program), are_new);
 }
 
-fn uptime(vm: &str) -> f64 {
-    host().exec(vm, &["cat", "/proc/uptime"]).split(' ').next().unwrap().parse().unwrap()
-}
-
-/// Repeats a command until it succeeds: the control plane may need a moment after its death.
-fn eventually(args: &[&str]) -> String {
-    let mut patience = Patience::new(Duration::from_secs(30));
-    loop {
-        let answer = host().blixard(args);
-        if answer.code == 0 {
-            return answer.out;
-        }
-        assert!(!patience.is_over(), "{answer:?}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
-pub fn outlives_control_plane() {
-    let host = host();
-    host.run("alive", &[], "busybox", &["sleep", "100000"]);
-    let (mut before, pid) = (uptime("alive"), host.inspect("alive")["start"].clone());
-    let vmm = pid_of("blixard-vmm");
+fn a_vm_keeps_running_when_agent_node_and_netd_are_killed(host: Host) {
+    host.run_idle("alive", &[]);
+    let life = || {
+        let boot = host.retry(&["exec", "alive", "cat", "/proc/sys/kernel/random/boot_id"]);
+        (boot, host.pids("blixard-vmm"), host.inspect("alive")["start"].take())
+    };
+    let before = life();
     for program in ["blixard-agent", "blixard-node", "blixard-netd"] {
-        kill_and_wait(program);
-        eventually(&["exec", "alive", "true"]);
-        let now = uptime("alive");
-        assert!(
-            now > before,
-            "the guest must keep running after the death of {program}: uptime {now} after {before}"
-        );
-        before = now;
-        assert_eq!(pid_of("blixard-vmm"), vmm, "the same VMM must run after the death of {program}");
+        kill_and_wait(host, program);
+        assert_eq!(life(), before, "the guest must keep running after the death of {program}");
     }
-    assert_eq!(host.inspect("alive")["start"], pid);
-    eventually(&["rm", "-f", "alive"]);
+    host.retry(&["rm", "-f", "alive"]);
     assert_no_traces();
 }
 
-pub fn killed_at_any_moment() {
-    let host = host();
+fn dev_starts_killed_services_again_and_stops_its_vms_at_the_end(host: Host) {
+    host.sh("systemctl stop 'blixard-*' && rm -r /run/blixard").good();
+    let mut dev = host.script("BLIXARD_AGENT_TEMPLATES=0 exec blixard dev --no-kernel").spawn().unwrap();
+    eventually("the node is up", || host.node(host), |node| node["status"] == "up");
+    host.run_idle("alive", &[]);
+    let vmm = host.pids("blixard-vmm");
+    for program in ["blixard-agent", "blixard-node", "blixard-netd"] {
+        kill_and_wait(host, program);
+        host.retry(&["exec", "alive", "true"]);
+    }
+    assert_eq!(host.pids("blixard-vmm"), vmm);
+    host.sh(&format!("kill {}", dev.id())).good();
+    assert!(dev.wait().unwrap().success());
+    host.until("! pgrep blixard");
+}
+
+fn a_start_leads_to_one_running_vm_even_if_the_agent_is_killed(host: Host) {
     for (i, delay_ms) in [0, 20, 50, 100, 200, 400, 800].into_iter().enumerate() {
         let name = format!("moment-{i}");
         // A restarted agent has no templates. Creating one takes a second boot, so only some VMs ask for it.
@@ -233,10 +214,10 @@ pub fn killed_at_any_moment() {
             .good();
         // This test varies the moment at which the agent is killed.
         std::thread::sleep(Duration::from_millis(delay_ms));
-        kill_and_wait("blixard-agent");
+        kill_and_wait(host, "blixard-agent");
         host.wait_for("ready", &name).good();
-        assert_eq!(pid_of("blixard-vmm").len(), 1, "one VMM for one VM");
-        eventually(&["rm", "-f", &name]);
+        assert_eq!(host.pids("blixard-vmm").len(), 1, "one VMM for one VM");
+        host.retry(&["rm", "-f", &name]);
         assert_no_traces();
     }
 }

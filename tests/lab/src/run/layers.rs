@@ -1,0 +1,103 @@
+//! The read-only layers of the hosts' root file system. All labs share them.
+
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use blixard_lab::{PROGRAMS, SOURCE_TREE};
+
+use crate::enclosure::{FOLDER, lock};
+use crate::options::Options;
+use crate::{mounts, output};
+
+const UNDER_TEST: [&str; 6] =
+    ["blixard", "blixard-agent", "blixard-init", "blixard-names", "blixard-netd", "blixard-node"];
+
+pub struct Layers {
+    /// The files of the rig's host image.
+    debian: PathBuf,
+    /// Has the layers `programs` and `installed`. They are copies, so a build does not disturb a lab.
+    blixard: PathBuf,
+    images: PathBuf,
+    _in_use: File,
+}
+
+impl Layers {
+    /// Creates the layers that are missing or out of date.
+    pub fn prepare(options: &Options) -> Result<Self> {
+        let own = std::env::current_exe().context("cannot find this program")?;
+        let (source, rig) = (Path::new(SOURCE_TREE), own.with_file_name("blixard-rig"));
+        let (cache, images) = (source.join("target/lab"), source.join("target/guest-images"));
+        mounts::create_folder(&cache)?;
+        let _others_wait = lock(&cache)?;
+
+        let under_test = options.programs.clone().unwrap_or_else(|| own.with_file_name(""));
+        let mut programs = UNDER_TEST.map(|name| (name, under_test.join(name))).to_vec();
+        programs.extend([("blixard-vmm", own.with_file_name("blixard-lab-vmm")), ("blixard-lab", own)]);
+        let mut hasher = DefaultHasher::new();
+        for path in programs.iter().map(|(_, path)| path).chain([&source.join("nix")]) {
+            hash_times(path, &mut hasher).with_context(|| {
+                format!("cannot read {} (`make lab` builds all programs)", path.display())
+            })?;
+        }
+        let blixard = cache.join(format!("{:016x}", hasher.finish()));
+        if !blixard.exists() {
+            remove_unused(&cache)?;
+            create(&programs, &cache.join("new"))?;
+            fs::rename(cache.join("new"), &blixard).context("cannot rename the new layers")?;
+        }
+        let in_use = File::open(&blixard).and_then(|folder| folder.lock_shared().map(|()| folder));
+
+        let debian = output(Command::new(&rig).arg("unpack"))?.into();
+        if !images.join("debian.tar").exists() {
+            output(Command::new(&rig).arg("guest-images").arg(&images))?;
+        }
+        Ok(Self { debian, blixard, images, _in_use: in_use.context("cannot lock the layers")? })
+    }
+
+    /// Gives each layer a fixed path in [`FOLDER`].
+    pub fn mount(&self) -> Result<()> {
+        let (programs, installed) = (self.blixard.join("programs"), self.blixard.join("installed"));
+        [
+            ("debian", &self.debian),
+            ("programs", &programs),
+            ("installed", &installed),
+            ("images", &self.images),
+        ]
+        .into_iter()
+        .try_for_each(|(name, path)| mounts::bind_read_only(path, &format!("{FOLDER}/{name}")))
+    }
+}
+
+fn hash_times(path: &Path, hasher: &mut DefaultHasher) -> std::io::Result<()> {
+    let data = fs::metadata(path)?;
+    (data.len(), data.modified()?).hash(hasher);
+    if data.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| hash_times(&entry?.path(), hasher))?;
+    }
+    Ok(())
+}
+
+fn remove_unused(cache: &Path) -> Result<()> {
+    for path in fs::read_dir(cache).context("cannot list old layers")?.flatten().map(|entry| entry.path()) {
+        if File::open(&path).is_ok_and(|folder| folder.try_lock().is_ok()) {
+            fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+        }
+    }
+    Ok(())
+}
+
+fn create(programs: &[(&str, PathBuf)], new: &Path) -> Result<()> {
+    let folder = new.join(format!("programs{PROGRAMS}"));
+    for (name, path) in programs {
+        output(Command::new("install").arg("-D").arg(path).arg(folder.join(name)))?;
+    }
+    let mut install = Command::new("sh");
+    install
+        .args(["-ec", r#". "$units/files.sh"; make_tree "$@""#, "sh"])
+        .arg(folder)
+        .arg(new.join("installed"));
+    output(install.env("units", format!("{SOURCE_TREE}/nix/systemd"))).map(drop)
+}

@@ -1,0 +1,57 @@
+//! System tests. Each scenario gets new hosts, in the lab or in the rig: see `tests/lab/README.md`.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
+
+mod cluster;
+mod control_plane;
+mod disks;
+mod emulator;
+mod files;
+mod guest;
+mod mishaps;
+mod partitions;
+mod place;
+mod scenario;
+mod secrets;
+mod upgrade;
+mod warm;
+mod websocket;
+mod workers;
+mod workload;
+
+use std::process::ExitCode;
+
+use libtest_mimic::Arguments;
+
+use place::Place;
+use scenario::Scenario;
+
+const ALL: &[&[Scenario]] = &[
+    cluster::ALL,
+    control_plane::ALL,
+    disks::ALL,
+    files::ALL,
+    guest::ALL,
+    mishaps::ALL,
+    partitions::ALL,
+    secrets::ALL,
+    upgrade::ALL,
+    warm::ALL,
+    workload::ALL,
+];
+
+fn main() -> ExitCode {
+    let mut all = ALL.iter().copied().flatten();
+    let words: Vec<String> = std::env::args().skip(1).collect();
+    match words.as_slice() {
+        [first, name] if first == place::ON_HOST => all.find(|it| it.name() == name).unwrap().play(),
+        [first] if first == secrets::SEARCH => {
+            secrets::search_this_host();
+            ExitCode::SUCCESS
+        }
+        _ => {
+            let place = Place::chosen();
+            let trials = all.filter_map(|scenario| place.trial(scenario)).collect();
+            libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+        }
+    }
+}

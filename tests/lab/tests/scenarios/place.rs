@@ -1,0 +1,86 @@
+//! Starts a lab or a rig for a scenario, and this program on its host 0.
+
+use std::env;
+use std::process::{Command, Stdio};
+
+use blixard_lab::{IMAGES, PROGRAMS, SOURCE, SOURCE_TREE};
+use libtest_mimic::{Failed, Trial};
+
+use crate::scenario::Scenario;
+
+/// With this argument and a name, the program plays that scenario on the host where it runs.
+pub const ON_HOST: &str = "--on-this-host";
+/// The exit code after a fault of the rig's emulator (`tests/rig/README.md`).
+pub const HUNG: u8 = 123;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Place {
+    Lab,
+    Rig,
+}
+
+/// Whether all VMs must boot, also in scenarios that ask for templates.
+pub fn is_cold() -> bool {
+    env::var("COLD").is_ok_and(|value| value == "1")
+}
+
+fn can_run_lab() -> bool {
+    let trial = Command::new("unshare").args(["--mount", "--net", "--pid", "--fork", "true"]).output();
+    blixard_needs::check(trial.is_ok_and(|trial| trial.status.success()), "root with namespaces for the lab")
+        && ["qemu-system-x86_64", "mmdebstrap", "ssh"].into_iter().all(blixard_needs::program)
+}
+
+impl Place {
+    pub fn chosen() -> Self {
+        match env::var("BLIXARD_SCENARIOS_IN").as_deref() {
+            Ok("lab") | Err(_) => Self::Lab,
+            Ok("rig") => Self::Rig,
+            Ok(other) => panic!("BLIXARD_SCENARIOS_IN is {other:?}, but must be lab or rig"),
+        }
+    }
+
+    /// The test for a scenario, if that runs here. Its name begins with `one_host::` or `hosts::`.
+    pub fn trial(self, scenario: &'static Scenario) -> Option<Trial> {
+        let is_off = is_cold() && scenario.name().starts_with("warm::");
+        let name = format!("{}::{}", if scenario.hosts == 1 { "one_host" } else { "hosts" }, scenario.name());
+        (scenario.only_in.is_none_or(|only| only == self) && !is_off)
+            .then(|| Trial::test(name, move || self.run(scenario)).with_ignored_flag(scenario.is_long))
+    }
+
+    fn run(self, scenario: &Scenario) -> Result<(), Failed> {
+        if self == Self::Lab && !can_run_lab() {
+            return Ok(());
+        }
+        let mut command = self.command(scenario);
+        let mut run = || command.status().map_err(|error| format!("run `sh tests/build.sh` first: {error}"));
+        let mut status = run()?;
+        if status.code() == Some(HUNG.into()) {
+            println!("a fault of QEMU has hung a host or a guest: trying once more");
+            status = run()?;
+        }
+        if status.success() { Ok(()) } else { Err(status.into()) }
+    }
+
+    fn command(self, scenario: &Scenario) -> Command {
+        let (tools, own) = (format!("{SOURCE_TREE}/target/programs"), env::current_exe().unwrap());
+        let share = |folder: &str, target: &str| format!("--share={folder}:{target}:ro");
+        let mut command =
+            Command::new(format!("{tools}/blixard-{}", if self == Self::Lab { "lab" } else { "rig" }));
+        match self {
+            Self::Lab => command.args(["--stage=unpacked", "--timeout=1500", "--time"]),
+            Self::Rig => command.args(["run", "--timeout=3600"]).args([
+                // An emulated processor is fastest if it never waits for another one of its host.
+                format!("--cpus={}", env::var("RIG_CPUS").unwrap_or("1".into())),
+                share(&env::var("BLIXARD_PROGRAMS").unwrap_or(tools), PROGRAMS),
+                share(&format!("{SOURCE_TREE}/target/guest-images"), IMAGES),
+                share(SOURCE_TREE, SOURCE),
+            ]),
+        };
+        command.arg(format!("--hosts={}", scenario.hosts));
+        command.arg(share(own.parent().unwrap().to_str().unwrap(), "/opt/scenarios"));
+        let (cold, program) = (u8::from(is_cold()), own.file_name().unwrap().display());
+        let play = format!("cd /root; COLD={cold} /opt/scenarios/{program} {ON_HOST} {}", scenario.name());
+        command.args(["--", &play]).stdin(Stdio::null());
+        command
+    }
+}

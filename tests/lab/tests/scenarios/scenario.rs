@@ -1,0 +1,87 @@
+//! What a scenario needs, and how it runs on host 0.
+
+use std::process::ExitCode;
+
+use blixard_lab::{Cluster, is_lab};
+
+use crate::place::{HUNG, Place, is_cold};
+use crate::{emulator, warm};
+
+/// A story on new hosts. They form a cluster, and have a default kernel and the image `busybox`.
+pub struct Scenario {
+    path: &'static str,
+    story: fn(&Cluster),
+    is_warm: bool,
+    pub hosts: u8,
+    pub only_in: Option<Place>,
+    pub is_long: bool,
+}
+
+/// A scenario from a function that takes a `Host`.
+macro_rules! one_host {
+    ($story:ident) => {
+        Scenario::new(concat!(module_path!(), "::", stringify!($story)), 1, |all| $story(all.hosts::<1>()[0]))
+    };
+}
+
+/// A scenario from a function that takes a `&Cluster`.
+macro_rules! three_hosts {
+    ($story:ident) => {
+        Scenario::new(concat!(module_path!(), "::", stringify!($story)), 3, $story)
+    };
+}
+
+pub(crate) use {one_host, three_hosts};
+
+impl Scenario {
+    pub const fn new(path: &'static str, hosts: u8, story: fn(&Cluster)) -> Self {
+        Self { path, story, hosts, is_warm: false, only_in: None, is_long: false }
+    }
+
+    /// VMs of the default size start from a template. Without this, every VM boots.
+    pub const fn warm(self) -> Self {
+        Self { is_warm: true, ..self }
+    }
+
+    /// It is left out of `make test`.
+    pub const fn long(self) -> Self {
+        Self { is_long: true, ..self }
+    }
+
+    /// It needs KVM, the real VMM, cgroup limits, a block device or the host's clock.
+    pub const fn only_in_rig(self) -> Self {
+        Self { only_in: Some(Place::Rig), ..self }
+    }
+
+    /// It needs development builds of the programs.
+    pub const fn only_in_lab(self) -> Self {
+        Self { only_in: Some(Place::Lab), ..self }
+    }
+
+    /// `MODULE::FUNCTION`
+    pub fn name(&self) -> &'static str {
+        self.path.split_once("::").unwrap().1
+    }
+
+    /// Prepares the hosts and runs the story.
+    pub fn play(&self) -> ExitCode {
+        let result = std::panic::catch_unwind(|| {
+            let cluster = Cluster::here();
+            let is_warm = self.is_warm && !is_cold();
+            if !is_warm {
+                cluster.on_all(|host| host.configure("BLIXARD_AGENT_TEMPLATES=0"));
+            }
+            cluster.form();
+            cluster.import();
+            if is_warm {
+                warm::warm_up(cluster.hosts::<1>()[0]);
+            }
+            (self.story)(&cluster);
+        });
+        match result {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(_) if !is_lab() && emulator::has_hung_a_guest() => HUNG.into(),
+            Err(_) => ExitCode::FAILURE,
+        }
+    }
+}
