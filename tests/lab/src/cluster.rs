@@ -54,8 +54,12 @@ impl Cluster {
         self.on_all(|host| self.until_up(host));
     }
 
-    /// Imports the image `busybox` and a default kernel on host 0, and waits until all hosts have the kernel.
+    /// Imports the image `busybox` and a default kernel on host 0, unless the hosts started with them. Waits
+    /// until all hosts have the kernel.
     pub fn import(&self) {
+        if !FIRST.get("/v1/kernels/default").is_null() {
+            return;
+        }
         FIRST.import("busybox");
         let release = guest_kernel();
         let (kernel, modules) = (format!("/boot/vmlinuz-{release}"), format!("/lib/modules/{release}"));

@@ -91,8 +91,13 @@ fn enter_disk(stage: Stage) -> Result<()> {
     mounts::new("tmpfs", &disk, "size=8G,mode=755")?;
     mounts::create_folder(format!("{disk}/upper"))?;
     mounts::create_folder(format!("{disk}/work"))?;
-    let installed = if stage == Stage::Bare { String::new() } else { format!("{FOLDER}/installed:") };
-    let lower = format!("{installed}{FOLDER}/programs:{FOLDER}/debian");
+    let layers = match stage {
+        Stage::Bare => &["programs"][..],
+        Stage::Unpacked => &["installed", "programs"],
+        Stage::Loaded | Stage::Ready => &["imported", "installed", "programs"],
+    };
+    let layers: Vec<String> = layers.iter().map(|layer| format!("{FOLDER}/blixard/{layer}")).collect();
+    let lower = format!("{}:{FOLDER}/debian", layers.join(":"));
     let root = format!("{FOLDER}/root");
     mounts::new("overlay", &root, &format!("lowerdir={lower},upperdir={disk}/upper,workdir={disk}/work"))?;
     std::env::set_current_dir(root).context("cannot enter the host's root")
@@ -154,7 +159,9 @@ fn configure(options: &Options) -> Result<()> {
     write(LAB_TARGET, TARGET)?;
     // The lab has no name server. Without the route, each query would wait for a timeout.
     let network = "rig-network control; rig-network segment; ip route add unreachable 10.0.2.3";
-    let script = format!("{network}; cd /; rm -rf {}", HIDDEN.join(" "));
+    // The other nodes get their state when they join the first one.
+    let state = if index == 0 { "" } else { "var/lib/blixard/node" };
+    let script = format!("{network}; cd /; rm -rf {} {state}", HIDDEN.join(" "));
     crate::output(Command::new("/bin/sh").args(["-ec", &script]).env_clear()).map(drop)
 }
 

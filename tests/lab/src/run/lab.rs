@@ -30,7 +30,7 @@ pub fn run(options: &Options) -> Result<u8> {
     let kvm = format!("{FOLDER}/kvm");
     nix::unistd::mkfifo(kvm.as_str(), Mode::from_bits_truncate(0o600)).context("cannot create a pipe")?;
     let _open = File::options().read(true).write(true).open(&kvm).context("cannot open the pipe")?;
-    let programs = format!("{FOLDER}/programs{PROGRAMS}");
+    let programs = format!("{FOLDER}/blixard/programs{PROGRAMS}");
     let _server = start(Command::new(format!("{programs}/blixard-vmm")).args(["serve", &kvm]))?;
 
     let mut hosts = Vec::new();

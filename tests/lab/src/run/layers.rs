@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use blixard_lab::{PROGRAMS, SOURCE_TREE};
+use blixard_lab::{PROGRAMS, SOURCE_TREE, STATE};
 
 use crate::enclosure::{FOLDER, lock};
-use crate::options::Options;
+use crate::options::{Options, Stage};
 use crate::{mounts, output};
 
 const UNDER_TEST: [&str; 6] =
@@ -18,7 +18,7 @@ const UNDER_TEST: [&str; 6] =
 pub struct Layers {
     /// The files of the rig's host image.
     debian: PathBuf,
-    /// Has the layers `programs` and `installed`. They are copies, so a build does not disturb a lab.
+    /// Has the layers `programs`, `installed` and `imported`. They are copies, so builds do not disturb labs.
     blixard: PathBuf,
     images: PathBuf,
     _in_use: File,
@@ -31,12 +31,15 @@ impl Layers {
         let (source, rig) = (Path::new(SOURCE_TREE), own.with_file_name("blixard-rig"));
         let (cache, images) = (source.join("target/lab"), source.join("target/guest-images"));
         mounts::create_folder(&cache)?;
-        let _others_wait = lock(&cache)?;
+        let others_wait = lock(&cache)?;
 
         let under_test = options.programs.clone().unwrap_or_else(|| own.with_file_name(""));
         let mut programs = UNDER_TEST.map(|name| (name, under_test.join(name))).to_vec();
-        programs.extend([("blixard-vmm", own.with_file_name("blixard-lab-vmm")), ("blixard-lab", own)]);
+        programs
+            .extend([("blixard-vmm", own.with_file_name("blixard-lab-vmm")), ("blixard-lab", own.clone())]);
+        let debian: PathBuf = output(Command::new(&rig).arg("unpack"))?.into();
         let mut hasher = DefaultHasher::new();
+        debian.hash(&mut hasher);
         for path in programs.iter().map(|(_, path)| path).chain([&source.join("nix")]) {
             hash_times(path, &mut hasher).with_context(|| {
                 format!("cannot read {} (`make lab` builds all programs)", path.display())
@@ -50,24 +53,21 @@ impl Layers {
         }
         let in_use = File::open(&blixard).and_then(|folder| folder.lock_shared().map(|()| folder));
 
-        let debian = output(Command::new(&rig).arg("unpack"))?.into();
         if !images.join("debian.tar").exists() {
             output(Command::new(&rig).arg("guest-images").arg(&images))?;
+        }
+        drop(others_wait);
+        if options.stage >= Stage::Loaded {
+            import(&own, &under_test, &blixard)?;
         }
         Ok(Self { debian, blixard, images, _in_use: in_use.context("cannot lock the layers")? })
     }
 
     /// Gives each layer a fixed path in [`FOLDER`].
     pub fn mount(&self) -> Result<()> {
-        let (programs, installed) = (self.blixard.join("programs"), self.blixard.join("installed"));
-        [
-            ("debian", &self.debian),
-            ("programs", &programs),
-            ("installed", &installed),
-            ("images", &self.images),
-        ]
-        .into_iter()
-        .try_for_each(|(name, path)| mounts::bind_read_only(path, &format!("{FOLDER}/{name}")))
+        [("debian", &self.debian), ("blixard", &self.blixard), ("images", &self.images)]
+            .into_iter()
+            .try_for_each(|(name, path)| mounts::bind_read_only(path, &format!("{FOLDER}/{name}")))
     }
 }
 
@@ -100,4 +100,20 @@ fn create(programs: &[(&str, PathBuf)], new: &Path) -> Result<()> {
         .arg(folder)
         .arg(new.join("installed"));
     output(install.env("units", format!("{SOURCE_TREE}/nix/systemd"))).map(drop)
+}
+
+/// Creates the layer with the state of a host after the imports, in a lab of its own. Unpacking and hashing
+/// a kernel takes several times as long as everything else at the start of a lab.
+fn import(own: &Path, under_test: &Path, layers: &Path) -> Result<()> {
+    let _others_wait = lock(&layers.join("installed"))?;
+    if layers.join("imported").exists() {
+        return Ok(());
+    }
+    let script = format!(
+        "set -e; {PROGRAMS}/blixard-lab --role=operator; systemctl stop blixard-node; rm -rf new; mkdir new
+        cp -a --parents {STATE}/node {STATE}/agent/blobs new; mv new imported"
+    );
+    let mut lab = Command::new(own);
+    lab.args(["--stage=unpacked", "--programs"]).arg(under_test);
+    output(lab.arg(format!("--share={}:/opt/layers", layers.display())).arg(script)).map(drop)
 }

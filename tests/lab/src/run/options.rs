@@ -36,13 +36,15 @@ pub struct Options {
     pub command: Vec<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, ValueEnum)]
 pub enum Stage {
     /// Blixard is not installed, as in the rig
     Bare,
     /// The files of Blixard are in place, but no service runs
     Unpacked,
-    /// The hosts form a cluster, which has a kernel and the image busybox
+    /// The hosts also have the data of an earlier import of a kernel and the image busybox
+    Loaded,
+    /// The services run, and the hosts form a cluster
     Ready,
 }
 

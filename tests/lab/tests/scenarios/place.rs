@@ -66,8 +66,9 @@ impl Place {
         let share = |folder: &str, target: &str| format!("--share={folder}:{target}:ro");
         let mut command =
             Command::new(format!("{tools}/blixard-{}", if self == Self::Lab { "lab" } else { "rig" }));
+        let stage = if scenario.imports { "--stage=unpacked" } else { "--stage=loaded" };
         match self {
-            Self::Lab => command.args(["--stage=unpacked", "--timeout=1500", "--time"]),
+            Self::Lab => command.args([stage, "--timeout=1500", "--time"]),
             Self::Rig => command.args(["run", "--timeout=3600"]).args([
                 // An emulated processor is fastest if it never waits for another one of its host.
                 format!("--cpus={}", env::var("RIG_CPUS").unwrap_or("1".into())),

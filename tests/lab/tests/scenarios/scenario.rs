@@ -15,6 +15,7 @@ pub struct Scenario {
     pub hosts: u8,
     pub only_in: Option<Place>,
     pub is_long: bool,
+    pub imports: bool,
 }
 
 /// A scenario from a function that takes a `Host`.
@@ -35,12 +36,17 @@ pub(crate) use {one_host, three_hosts};
 
 impl Scenario {
     pub const fn new(path: &'static str, hosts: u8, story: fn(&Cluster)) -> Self {
-        Self { path, story, hosts, is_warm: false, only_in: None, is_long: false }
+        Self { path, story, hosts, is_warm: false, only_in: None, is_long: false, imports: false }
     }
 
     /// VMs of the default size start from a template. Without this, every VM boots.
     pub const fn warm(self) -> Self {
         Self { is_warm: true, ..self }
+    }
+
+    /// The lab does not reuse an earlier import of kernel and image. The rig never does.
+    pub const fn importing(self) -> Self {
+        Self { imports: true, ..self }
     }
 
     /// It is left out of `make test`.
