@@ -292,7 +292,7 @@ fn load_initramfs(
 
 /// A newc cpio archive (Linux Documentation/driver-api/early-userspace/buffer-format.rst) with the guest
 /// configuration.
-fn archive(config: &GuestConfig) -> Result<Vec<u8>, BootError> {
+pub fn archive(config: &GuestConfig) -> Result<Vec<u8>, BootError> {
     let content = serde_json::to_vec(config).map_err(BootError::GuestConfig)?;
     let mut bytes = vec![];
     append(&mut bytes, CONFIG_PATH.trim_start_matches('/'), 0o100_400, &content);

@@ -30,6 +30,7 @@ pub struct Routes {
 
 enum Target {
     Kvm(Arc<VmFd>),
+    Direct(Arc<dyn Signal>),
     #[cfg(any(test, feature = "guest-driver"))]
     Test(Mutex<Vec<(u64, u32)>>),
 }
@@ -50,6 +51,11 @@ impl Routes {
         Self { target: Target::Kvm(vm), table: Mutex::default() }
     }
 
+    /// A table that stays empty: each interrupt is a call of `signal`.
+    pub fn direct(signal: Arc<dyn Signal>) -> Self {
+        Self { target: Target::Direct(signal), table: Mutex::default() }
+    }
+
     /// A table that only records the interrupts that were sent.
     #[cfg(any(test, feature = "guest-driver"))]
     pub fn for_test() -> Self {
@@ -60,7 +66,7 @@ impl Routes {
     #[cfg(any(test, feature = "guest-driver"))]
     pub fn sent(&self) -> Vec<(u64, u32)> {
         match &self.target {
-            Target::Kvm(_) => vec![],
+            Target::Kvm(_) | Target::Direct(_) => vec![],
             Target::Test(sent) => ignore_poison(sent.lock()).clone(),
         }
     }
@@ -85,6 +91,7 @@ impl Routes {
     pub fn send_directly(&self, address: u64, data: u32) {
         match &self.target {
             Target::Kvm(vm) => vm.signal(address, data),
+            Target::Direct(target) => target.signal(address, data),
             #[cfg(any(test, feature = "guest-driver"))]
             Target::Test(sent) => ignore_poison(sent.lock()).push((address, data)),
         }
@@ -107,6 +114,7 @@ impl Routes {
                 }
                 Some(event)
             }
+            Target::Direct(_) => return None,
             #[cfg(any(test, feature = "guest-driver"))]
             Target::Test(_) => {
                 table.push((address, data));
@@ -121,6 +129,7 @@ impl Routes {
         *table.get_mut(index)? = (address, data);
         match &self.target {
             Target::Kvm(vm) => set(vm, &table),
+            Target::Direct(_) => None,
             #[cfg(any(test, feature = "guest-driver"))]
             Target::Test(_) => Some(()),
         }

@@ -25,6 +25,7 @@
     )
 )]
 
+pub mod emulated;
 pub mod extras;
 pub mod fd_passing;
 #[cfg(any(test, feature = "guest-driver"))]

@@ -21,6 +21,7 @@ use crate::extras::Extras;
 use crate::machine::{Assembled, Running, StartError};
 use crate::spare::{self, Spare, SpareError};
 use crate::times::{Moment, Times};
+use crate::worker::Processor;
 use crate::{flight, probe, sandbox};
 
 /// Notes when the process started, ignores SIGPIPE, and returns the arguments, the program's name first.
@@ -156,7 +157,7 @@ fn run_spare(config: &VmConfig, mut given: Descriptors) -> Result<End, StartErro
 
 // Out of line, so that its stack is released with that of the start.
 #[inline(never)]
-fn read_config(fd: RawFd) -> Result<VmConfig, String> {
+pub(crate) fn read_config(fd: RawFd) -> Result<VmConfig, String> {
     // SAFETY: no pointers are involved.
     if unsafe { libc::fcntl(fd, libc::F_GETFD) } < 0 {
         return Err(format!("configuration: descriptor {fd}: {}", io::Error::last_os_error()));
@@ -198,10 +199,19 @@ pub fn run(
 fn run_with(
     spare: Option<Box<Spare>>,
     config: VmConfig,
-    mut given: Descriptors,
+    given: Descriptors,
     times: Arc<Times>,
     extras: Option<&Extras>,
     log_only: bool,
+) -> End {
+    run_machine(config, given, |config, given| start(spare, config, given, times, extras, log_only))
+}
+
+/// Runs the machine that `start` builds until it ends.
+pub(crate) fn run_machine<P: Processor>(
+    config: VmConfig,
+    mut given: Descriptors,
+    start: impl FnOnce(&VmConfig, Descriptors) -> Result<Running<P>, StartError>,
 ) -> End {
     if (config.guest.is_none() || config.is_warm()) && has_word(&config.cmdline, TEMPLATE_WORD) {
         // A template and its trial start are not VMs, and must not be counted as such in lists of processes.
@@ -213,7 +223,7 @@ fn run_with(
         sandbox::forbidden::record_in(file.as_fd(), config.vm);
         record_panics(file.as_raw_fd(), config.vm);
     }
-    let started = start(spare, &config, given, times, extras, log_only);
+    let started = start(&config, given);
     let (reason, (workload, guest_problem), events, unassigned) = match started {
         Ok(mut running) => {
             give_back_stack();

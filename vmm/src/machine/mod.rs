@@ -20,7 +20,7 @@ use blixard_vmm_api::guest::Identity;
 use blixard_vmm_api::stats::FlightEvent;
 use blixard_vmm_api::template::Assignment;
 use blixard_vmm_api::{ExitReason, VmConfig};
-use kvm_ioctls::VcpuFd;
+use kvm_ioctls::{VcpuFd, VmFd};
 
 use crate::boot::{self, BootError};
 use crate::bus::Bus;
@@ -29,19 +29,20 @@ use crate::descriptors::{DescriptorError, Descriptors};
 use crate::device_id::DeviceId;
 use crate::devices::console::Console;
 use crate::devices::generation::{self, GenerationError};
-use crate::devices::ioapic::IoApic;
+use crate::devices::ioapic::{IoApic, Signal};
 use crate::devices::serial::Serial;
 use crate::extras::{self, Extras};
 use crate::interrupt::Routes;
-use crate::kvm::{KvmError, Vm};
+use crate::kvm::KvmError;
 use crate::mailbox::Mailbox;
 use crate::memory::MemoryError;
+use crate::memory::ram::Ram;
 use crate::memory::userfault::Userfault;
 use crate::pci::{FUNCTIONS_MAX, Function, Root};
 use crate::poll::Poll;
 use crate::sandbox::{self, SandboxError};
 use crate::snapshot::codec::Invalid;
-use crate::snapshot::restore::RestoreError;
+use crate::snapshot::restore::{Restore, RestoreError};
 use crate::spare::{Spare, SpareError};
 use crate::times::Times;
 use crate::vcpu::{self, Begin, VcpuError, Vcpus};
@@ -56,7 +57,7 @@ use crate::virtio::pmem::PmemError;
 use crate::virtio::rng::{Rng, RngError};
 use crate::virtio::transport::{Transport, first_bar};
 use crate::virtio::vsock::{Vsock, VsockError};
-use crate::worker::{Guest, GuestNotifier, Machine, Slot, Storage, Worker};
+use crate::worker::{Guest, GuestNotifier, Kvm, Machine, Processor, Slot, Storage, Worker};
 pub(crate) use board::{Board, Source};
 
 /// Why a VM does not start.
@@ -192,7 +193,7 @@ pub struct Assembled<'a> {
     vcpus: Vec<VcpuFd>,
     first_thread: Option<WaitingThread>,
     userfault: Option<Userfault>,
-    worker: Worker,
+    worker: Worker<Kvm>,
 }
 
 /// A machine with a kernel in memory.
@@ -200,11 +201,11 @@ pub struct Loaded {
     begin: Begin,
     vcpus: Vec<VcpuFd>,
     first_thread: Option<WaitingThread>,
-    worker: Worker,
+    worker: Worker<Kvm>,
 }
 
 /// A machine whose vCPU threads exist but are held.
-pub struct Running(Worker);
+pub(crate) struct Running<P = Kvm>(pub(crate) Worker<P>);
 
 /// Devices and their ids, in the order in which the guest finds them.
 pub(crate) type NamedDevices = Vec<(DeviceId, Box<dyn Device>)>;
@@ -231,49 +232,12 @@ impl<'a> Assembled<'a> {
             Some(spare) => spare.into_board(config, &from)?,
             None => Board::new(config, &mut given, &from, extras)?,
         };
-        let template = Arc::new(template);
-
-        let mailbox = Arc::new(Mailbox::new().map_err(set("mailbox"))?);
-        let ioapic = Arc::new(IoApic::new(vm.fd().clone()));
-        let serial = Arc::new(Serial::new(ioapic.clone(), mailbox.clone(), times.clone()));
-        let mut poll = Poll::new().map_err(set("epoll"))?;
-        let console = console(config, &mut given, serial.clone(), &mut poll)?;
-        let control = match &config.control {
-            Some(name) => Some(Control::new(given.take(name)?, &mut poll).map_err(set("control socket"))?),
-            None => None,
-        };
-        let guest = Guest::default();
-        let (mut devices, notifier) = devices(config, &mut given, &guest, &console, &times, ram.memory())?;
-        devices.extend(pmems);
-        let devices = from.in_order(devices)?;
-        let slots = slots(devices, &vm, ram.memory(), &mailbox)?;
-        let functions = slots.iter().map(|slot| slot.transport.clone() as Arc<dyn Function>).collect();
-        let pci = Arc::new(Root::new(functions));
-        let boot_timer = from.boot_timer(config);
-        let bus = Arc::new(Bus { serial, ioapic, pci, times, mailbox, boot_timer });
-        let machine = Machine {
-            id: config.vm,
-            kvm: vm,
-            template,
-            vcpus: Vcpus::default(),
-            slots,
-            ram,
-            bus,
-            guest,
-            notifier,
-            used: userfault.as_ref().map(Userfault::used),
-            phase: Phase::Running,
-            exit: None,
-            console_counters: vec![],
-            changed: false,
-            pre_copy_pause_us: 0,
-            storage: Storage::default(),
-        };
-        // Before the first thread starts, because threads inherit the signal mask.
-        let signals = block_signals().map_err(set("signal descriptor"))?;
-        let restored = config.restore.as_ref().map(|restore| restore.paused);
-        let worker = Worker::new(machine, poll, console, control, signals, restored);
-        Ok(Self { config, from, vcpus, first_thread, userfault, worker: worker.map_err(set("I/O loop"))? })
+        let (fd, used) = (vm.fd().clone(), userfault.as_ref().map(Userfault::used));
+        let processor = Kvm { vm, template: Arc::new(template), vcpus: Vcpus::default(), used };
+        let routes = Routes::new(fd.clone());
+        let platform = Platform { processor, ram, pmems, signal: fd.clone(), routes, kernel: Some(fd) };
+        let worker = platform.with_devices(config, given, &from, times)?;
+        Ok(Self { config, from, vcpus, first_thread, userfault, worker })
     }
 
     /// Loads the kernel, the initramfs and boot structures, or restores the state of a snapshot.
@@ -295,18 +259,13 @@ impl<'a> Assembled<'a> {
                 let memory = machine.ram.memory().clone();
                 let (entry, images) = boot::load(&memory, self.config, kernel, initramfs.as_ref())?;
                 machine.ram.keep(images);
-                Begin::Kernel(machine.template.clone(), entry)
+                Begin::Kernel(machine.processor.template.clone(), entry)
             }
             Source::Snapshot(restore) => {
-                machine.template = Arc::new(restore.template(&machine.template)?);
-                restore.vcpus(&machine.kvm, &self.vcpus, &machine.template, self.first_thread.is_some())?;
-                restore.devices(&machine.bus, &mut machine.slots)?;
-                let was_ready = restore.finish()?;
-                if self.config.is_warm() {
-                    machine.guest.expect_waiting();
-                } else {
-                    machine.guest.restore(was_ready);
-                }
+                let kvm = &mut machine.processor;
+                kvm.template = Arc::new(restore.template(&kvm.template)?);
+                restore.vcpus(&kvm.vm, &self.vcpus, &kvm.template, self.first_thread.is_some())?;
+                restore_devices(restore, machine, self.config)?;
                 Begin::Restored
             }
         };
@@ -320,17 +279,18 @@ impl Loaded {
     ///
     /// # Errors
     /// The host refuses threads or filters.
-    pub fn start(self, log_only: bool) -> Result<Running, StartError> {
+    pub(crate) fn start(self, log_only: bool) -> Result<Running, StartError> {
         let Self { begin, vcpus, first_thread, mut worker } = self;
         let machine = &mut worker.machine;
         vcpu::catch_kicks()?;
-        machine.vcpus.start(vcpus, first_thread, &begin, &machine.bus, machine.kvm.rings(), log_only)?;
+        let kvm = &mut machine.processor;
+        kvm.vcpus.start(vcpus, first_thread, &begin, &machine.bus, kvm.vm.rings(), log_only)?;
         sandbox::enter_io(log_only)?;
         Ok(Running(worker))
     }
 }
 
-impl Running {
+impl<P: Processor> Running<P> {
     /// Runs the guest until it ends.
     pub fn run(&mut self) -> ExitReason {
         self.0.run()
@@ -345,6 +305,85 @@ impl Running {
     pub fn guest(&self) -> &Guest {
         &self.0.machine.guest
     }
+}
+
+/// What the devices of a VM are attached to.
+pub(crate) struct Platform<P> {
+    pub processor: P,
+    pub ram: Ram,
+    pub pmems: NamedDevices,
+    /// Delivers the interrupts of the I/O APIC.
+    pub signal: Arc<dyn Signal>,
+    /// Delivers those of PCI functions.
+    pub routes: Routes,
+    /// The VM in KVM, which passes queue kicks on without an exit.
+    pub kernel: Option<Arc<VmFd>>,
+}
+
+impl<P: Processor> Platform<P> {
+    /// Creates the devices, the console, the control socket and the loop that serves them.
+    pub(crate) fn with_devices(
+        self,
+        config: &VmConfig,
+        mut given: Descriptors,
+        from: &Source,
+        times: Arc<Times>,
+    ) -> Result<Worker<P>, StartError> {
+        let Self { processor, ram, pmems, signal, routes, kernel } = self;
+        let mailbox = Arc::new(Mailbox::new().map_err(set("mailbox"))?);
+        let ioapic = Arc::new(IoApic::new(signal));
+        let serial = Arc::new(Serial::new(ioapic.clone(), mailbox.clone(), times.clone()));
+        let mut poll = Poll::new().map_err(set("epoll"))?;
+        let console = console(config, &mut given, serial.clone(), &mut poll)?;
+        let control = match &config.control {
+            Some(name) => Some(Control::new(given.take(name)?, &mut poll).map_err(set("control socket"))?),
+            None => None,
+        };
+        let guest = Guest::default();
+        let (mut devices, notifier) = devices(config, &mut given, &guest, &console, &times, ram.memory())?;
+        devices.extend(pmems);
+        let devices = from.in_order(devices)?;
+        let slots = slots(devices, routes, kernel.as_ref(), ram.memory(), &mailbox)?;
+        let functions = slots.iter().map(|slot| slot.transport.clone() as Arc<dyn Function>).collect();
+        let pci = Arc::new(Root::new(functions));
+        let boot_timer = from.boot_timer(config);
+        let bus = Arc::new(Bus { serial, ioapic, pci, times, mailbox, boot_timer });
+        let machine = Machine {
+            id: config.vm,
+            processor,
+            slots,
+            ram,
+            bus,
+            guest,
+            notifier,
+            phase: Phase::Running,
+            exit: None,
+            console_counters: vec![],
+            changed: false,
+            pre_copy_pause_us: 0,
+            storage: Storage::default(),
+        };
+        // Before the first thread starts, because threads inherit the signal mask.
+        let signals = block_signals().map_err(set("signal descriptor"))?;
+        let restored = config.restore.as_ref().map(|restore| restore.paused);
+        Worker::new(machine, poll, console, control, signals, restored).map_err(set("I/O loop"))
+    }
+}
+
+/// Restores the devices and what init had reported. This is the last step of a restore.
+pub(crate) fn restore_devices<P>(
+    restore: &mut Restore,
+    machine: &mut Machine<P>,
+    config: &VmConfig,
+) -> Result<(), RestoreError> {
+    restore.devices(&machine.bus, &mut machine.slots)?;
+    let was_ready = restore.finish()?;
+    if config.is_warm() {
+        machine.guest.expect_waiting();
+    } else {
+        machine.guest.restore(was_ready);
+    }
+    Ok(())
 }
 
 fn console(
@@ -448,16 +487,17 @@ fn net_parts(nic: &NicConfig, given: &mut Descriptors) -> Result<net::Parts, Sta
 
 fn slots(
     devices: NamedDevices,
-    vm: &Vm,
+    routes: Routes,
+    kernel: Option<&Arc<VmFd>>,
     memory: &GuestMemory,
     mailbox: &Arc<Mailbox>,
 ) -> Result<Vec<Slot>, StartError> {
     if devices.len() > FUNCTIONS_MAX {
         return Err(StartError::TooManyDevices(devices.len()));
     }
-    let routes = Arc::new(Routes::new(vm.fd().clone()));
+    let routes = Arc::new(routes);
     let slot = |(index, (id, device)): (usize, (DeviceId, Box<dyn Device>))| {
-        let kernel = Some(vm.fd().clone());
+        let kernel = kernel.cloned();
         let (bar, mailbox) = (first_bar(index), mailbox.clone());
         let transport = Transport::new(index, device.as_ref(), memory, bar, routes.clone(), mailbox, kernel);
         Slot { name: id.to_string(), id, device, transport: Arc::new(transport), active: false }

@@ -358,7 +358,9 @@ mod tests {
             text.ok()?.trim().parse::<u32>().ok()
         };
         // The kernel may have no huge pages, or may enlarge the pool on demand.
-        let (Some(pages), Some(0)) = (pool("nr_hugepages"), pool("nr_overcommit_hugepages")) else { return };
+        let (Some(pages), Some(0)) = (pool("nr_hugepages"), pool("nr_overcommit_hugepages")) else {
+            return blixard_needs::missing("a pool of huge pages with a fixed size");
+        };
         let options = MemoryConfig { huge_pages: true, ..Default::default() };
         // Another test enlarges the pool a little.
         let error = create_as((pages + 128) * 2, options).unwrap_err().to_string();

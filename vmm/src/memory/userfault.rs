@@ -284,8 +284,7 @@ mod tests {
         let memory = crate::memory::map_empty(16 * MIB).unwrap();
         let device = File::options().read(true).write(true).open("/dev/userfaultfd").map(OwnedFd::from).ok();
         let Ok(pager) = Userfault::new(device.as_ref(), &memory, &file) else {
-            use std::io::Write;
-            let _ = writeln!(io::stderr(), "skipped: this host does not allow userfaultfd");
+            blixard_needs::missing("the right to use userfaultfd");
             return;
         };
         let used = pager.used();

@@ -34,6 +34,7 @@ use crate::memory::pages::{self, Extent, Pages};
 use crate::memory::ram::{Base, Ram};
 use crate::memory::userfault::{Userfault, UserfaultError};
 use crate::memory::{self, MemoryError, sparse};
+use crate::virtio::device::GuestMemory;
 use crate::worker::Slot;
 
 /// Deviation of the time stamp frequency that KVM ignores, in parts per million.
@@ -256,6 +257,23 @@ impl Restore {
         let mut ram = Ram::restored(&memory, base, own, self.memory.id, self.options);
         ram.first_trial = is_second_trial.then(|| self.working_set.clone());
         Ok((ram, userfault))
+    }
+
+    /// Copies the memory of a full snapshot into `memory`, which is zero.
+    ///
+    /// # Errors
+    /// The snapshot is a diff, or cannot be read.
+    pub fn copy_memory(&self, memory: &GuestMemory) -> Result<(), RestoreError> {
+        let [Layer { file, .. }] = self.layers.as_slice() else {
+            return Err(RestoreError::MemoryFile("a diff needs KVM".into()));
+        };
+        let data = sparse::data(file, self.machine.memory);
+        data.and_then(|data| sparse::read(memory, &data, file)).map_err(RestoreError::ReadMemory)
+    }
+
+    /// The sections that are not restored yet.
+    pub fn state(&mut self) -> &mut State {
+        &mut self.state
     }
 
     /// Memory like that of a VM that boots, with the parts that the template has used mapped over it. So the

@@ -5,12 +5,9 @@ use std::fs::File;
 use super::Id;
 use super::codec::Writer;
 use super::file::{FileError, StateWriter};
-use super::plain;
 use super::sections::{Machine, Memory};
-use crate::arch::x86_64::cpuid::Template;
-use crate::arch::x86_64::vcpu_state::VcpuState;
 use crate::bus::Bus;
-use crate::kvm::{KvmError, Vm};
+use crate::kvm::KvmError;
 use crate::memory::ram::{RamError, Written};
 use crate::vcpu::VcpuError;
 use crate::worker::Slot;
@@ -47,14 +44,21 @@ pub enum SaveError {
     },
 }
 
+/// Adds a section with this name and these fields to a state file.
+pub type AddSection<'a> = &'a mut dyn FnMut(&str, &dyn Fn(&mut Writer));
+
+/// The part of a state file that depends on what executes the guest.
+pub struct ProcessorState<'a> {
+    /// Number of vCPUs.
+    pub vcpus: u8,
+    /// Adds their sections.
+    pub sections: &'a dyn Fn(AddSection<'_>),
+}
+
 /// Everything that goes into the state file of a VM.
 pub struct Parts<'a> {
-    /// The VM in the kernel.
-    pub vm: &'a Vm,
-    /// The CPUID that vCPUs were promised.
-    pub template: &'a Template,
-    /// States of all vCPUs.
-    pub vcpus: &'a [VcpuState],
+    /// The vCPUs.
+    pub processor: ProcessorState<'a>,
     /// Devices that vCPU threads access directly.
     pub bus: &'a Bus,
     /// Devices, which must be paused.
@@ -69,7 +73,7 @@ impl Parts<'_> {
     /// Writes the state of snapshot `id`, whose memory is already written. Returns the number of bytes.
     ///
     /// # Errors
-    /// The state of the VM cannot be read, or the file cannot be written.
+    /// The file cannot be written.
     pub fn write(&self, id: Id, memory: &Written, file: &File) -> Result<u64, SaveError> {
         let mut state = StateWriter::default();
         let mut section = |name: &str, save: &dyn Fn(&mut Writer)| {
@@ -78,7 +82,7 @@ impl Parts<'_> {
             state.add(name, fields);
         };
         let machine = Machine {
-            vcpus: u8::try_from(self.vcpus.len()).unwrap_or(u8::MAX),
+            vcpus: self.processor.vcpus,
             boot_timer: self.bus.boot_timer,
             memory: self.memory,
             devices: self.slots.iter().map(|slot| slot.name.clone()).collect(),
@@ -86,12 +90,7 @@ impl Parts<'_> {
         section("machine", &|to| machine.save(to));
         let memory = Memory { id, parent: memory.parent, extents: memory.extents.clone() };
         section("memory", &|to| memory.save(to));
-        section("cpu", &|to| self.template.save(to));
-        let clock = self.vm.clock()?;
-        section("clock", &|to| plain::write(to, &clock));
-        for (index, vcpu) in self.vcpus.iter().enumerate() {
-            section(&format!("vcpu.{index}"), &|to| vcpu.save(to));
-        }
+        (self.processor.sections)(&mut section);
         section("serial", &|to| self.bus.serial.save(to));
         section("ioapic", &|to| self.bus.ioapic.save(to));
         section("pci", &|to| self.bus.pci.save(to));

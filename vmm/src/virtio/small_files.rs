@@ -14,8 +14,7 @@ const CREATE: libc::c_uint = 6;
 pub struct SmallFiles(OwnedFd);
 
 impl SmallFiles {
-    /// Creates one with room for this many bytes. Returns `None` and prints the reason if this process may
-    /// not.
+    /// Creates one with room for this many bytes. Returns `None` if the test is left out.
     pub fn new(bytes: u32) -> Option<Self> {
         let (kind, key, size) = (c"tmpfs", c"size", CString::new(bytes.to_string()).unwrap());
         let null = std::ptr::null::<libc::c_char>();
@@ -46,7 +45,7 @@ impl SmallFiles {
 fn owned(fd: libc::c_long) -> Option<OwnedFd> {
     if fd < 0 {
         let reason = io::Error::last_os_error();
-        let _ = writeln!(io::stderr(), "skipped: a full disk: cannot create a file system ({reason})");
+        blixard_needs::missing(&format!("the right to create a file system: {reason}"));
         return None;
     }
     // SAFETY: the system has just created this descriptor for us.

@@ -1,28 +1,30 @@
 //! The VM as the I/O thread sees it, and the replies to requests of the control socket.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use blixard_vmm_api::control::{Phase, Reply, Request, Status};
+use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
 use blixard_vmm_api::stats::FlightEvent;
 use blixard_vmm_api::{ExitReason, VmId};
 
 use super::guest::{Guest, GuestNotifier};
+use super::kvm::Kvm;
 use super::storage::Storage;
-use crate::arch::x86_64::cpuid::Template;
 use crate::bus::Bus;
 use crate::control::{RequestHandler, Response};
 use crate::device_id::DeviceId;
 use crate::flight::{self, Subject};
-use crate::kvm::Vm;
 use crate::mailbox::Message;
-use crate::memory::dirty::DirtyMap;
 use crate::memory::ram::Ram;
 use crate::poll::{DeviceWatch, Owner, Poll};
+use crate::snapshot::Id;
+use crate::snapshot::save::SaveError;
 use crate::stats::Samples;
 use crate::times::now_us;
-use crate::vcpu::Vcpus;
+use crate::vcpu_stats::VcpuStats;
 use crate::virtio::balloon::Balloon;
 use crate::virtio::block::Block;
 use crate::virtio::device::{Activation, Device};
@@ -48,13 +50,29 @@ pub struct Slot {
     pub active: bool,
 }
 
+/// What executes the guest's instructions.
+pub(crate) trait Processor: Sized {
+    /// Stops all vCPUs and waits for them.
+    fn pause(&self);
+    /// Lets them run.
+    fn resume(&self);
+    /// The counters of each vCPU.
+    fn stats(&self) -> &[Arc<VcpuStats>];
+    /// Writes the state file and the memory file of the paused `machine`.
+    fn save(
+        machine: &mut Machine<Self>,
+        kind: SnapshotKind,
+        id: Id,
+        files: [&File; 2],
+    ) -> Result<SnapshotMade, SaveError>;
+    /// The same machine if it runs on KVM, which logs the pages that a guest writes.
+    fn on_kvm(machine: &mut Machine<Self>) -> Option<&mut Machine<Kvm>>;
+}
+
 /// A VM and what happened to it since its start.
-pub(crate) struct Machine {
+pub(crate) struct Machine<P> {
     pub(crate) id: VmId,
-    pub(crate) kvm: Vm,
-    /// The CPUID that vCPUs were promised.
-    pub(crate) template: Arc<Template>,
-    pub(crate) vcpus: Vcpus,
+    pub(crate) processor: P,
     pub(crate) slots: Vec<Slot>,
     pub(crate) ram: Ram,
     /// Devices that vCPU threads access directly.
@@ -62,8 +80,6 @@ pub(crate) struct Machine {
     pub(crate) guest: Guest,
     /// `None` without a vsock device.
     pub(crate) notifier: Option<GuestNotifier>,
-    /// Pages that were used since a restore, if they are recorded.
-    pub(crate) used: Option<Arc<DirtyMap>>,
     pub(crate) phase: Phase,
     /// Why the VM ends, as soon as it does.
     pub(crate) exit: Option<ExitReason>,
@@ -75,7 +91,7 @@ pub(crate) struct Machine {
     pub(crate) storage: Storage,
 }
 
-impl Machine {
+impl<P: Processor> Machine<P> {
     pub(super) fn on_message(&mut self, message: Message, poll: &mut Poll) {
         match message {
             Message::Activate(index) => self.activate(index, poll),
@@ -162,6 +178,11 @@ impl Machine {
         reply(&DeviceId::Balloon, balloon.map(request))
     }
 
+    fn ask_kvm(&mut self, request: impl FnOnce(&mut Machine<Kvm>) -> Response) -> Response {
+        let refused = || (Reply::Refused { reason: "this request needs KVM".into() }, vec![]);
+        P::on_kvm(self).map_or_else(refused, request)
+    }
+
     fn take_written(&mut self, id: &str) -> Reply {
         let id = DeviceId::Disk(id.to_owned());
         match self.disk(&id).and_then(|(disk, _)| disk.take_written()) {
@@ -177,7 +198,7 @@ impl Machine {
             samples.counters(None, &[("refused_activations", slot.transport.failures())]);
         }
         samples.of("console").counters(None, &self.console_counters);
-        for (index, stats) in self.vcpus.stats().iter().enumerate() {
+        for (index, stats) in self.processor.stats().iter().enumerate() {
             stats.read(samples.of(&format!("vcpu{index}")));
         }
         samples
@@ -196,7 +217,7 @@ impl Machine {
     }
 }
 
-impl RequestHandler for Machine {
+impl<P: Processor> RequestHandler for Machine<P> {
     fn handle(&mut self, request: &Request, mut given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
         flight::note_request(request);
         let reply = match request {
@@ -223,10 +244,10 @@ impl RequestHandler for Machine {
             }
             Request::Stats => Reply::Stats(self.stats()),
             Request::Snapshot(kind) => return self.snapshot(*kind, given, poll),
-            Request::PreCopy => return self.pre_copy(given, poll),
+            Request::PreCopy => return self.ask_kvm(|machine| machine.pre_copy(given, poll)),
             Request::TakeWritten { id } => self.take_written(id),
-            Request::Fork => return self.fork(poll),
-            Request::WorkingSet => return self.working_set(given),
+            Request::Fork => return self.ask_kvm(|machine| machine.fork(poll)),
+            Request::WorkingSet => return self.ask_kvm(|machine| machine.working_set(given)),
             Request::ResizeDisk { id } => self.ask_disk(id, |disk, _| disk.resize()),
             Request::SwapDisk { id } => match given.pop() {
                 Some(backing) => {

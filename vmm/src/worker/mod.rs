@@ -1,6 +1,7 @@
 //! The I/O thread: one epoll loop that serves every device, the console and the control socket.
 
 mod guest;
+mod kvm;
 mod machine;
 mod patience;
 mod pause;
@@ -19,31 +20,32 @@ use crate::flight::{self, Subject};
 use crate::mailbox::Message;
 use crate::poll::{DeviceWatch, Owner, Poll};
 pub use guest::{Guest, GuestNotifier};
-pub(crate) use machine::Machine;
+pub(crate) use kvm::Kvm;
 pub use machine::Slot;
+pub(crate) use machine::{Machine, Processor};
 pub(crate) use storage::Storage;
 
 const IN: u32 = libc::EPOLLIN.cast_unsigned();
 
 /// The loop and everything that it serves.
-pub struct Worker {
+pub(crate) struct Worker<P> {
     poll: Poll,
     console: Console,
     control: Option<Control>,
     signals: OwnedFd,
     /// Set if the VM comes from a snapshot; true if it stays paused at first.
     restored: Option<bool>,
-    pub(crate) machine: Machine,
+    pub(crate) machine: Machine<P>,
 }
 
-impl Worker {
+impl<P: Processor> Worker<P> {
     /// Creates the loop without starting it. `poll` has the descriptors of `console` and `control`. `signals`
     /// is a signalfd: any signal ends the VM.
     ///
     /// # Errors
     /// A descriptor cannot be watched.
     pub(crate) fn new(
-        machine: Machine,
+        machine: Machine<P>,
         mut poll: Poll,
         console: Console,
         control: Option<Control>,
@@ -61,7 +63,7 @@ impl Worker {
         if let Some(paused) = self.restored {
             self.machine.start_restored(&mut self.poll, paused);
         } else {
-            self.machine.vcpus.resume();
+            self.machine.processor.resume();
         }
         let mut ready = vec![];
         let reason = loop {

@@ -1,35 +1,32 @@
-//! Pause and resume, and what is done to a paused VM: snapshot and fork.
+//! Pause and resume, and the snapshot of a paused VM.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::control::{Phase, Reply};
 use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
 
-use super::Machine;
+use super::{Machine, Processor};
 use crate::control::Response;
 use crate::devices::generation;
 use crate::flight::{self, Subject};
 use crate::mailbox::Message;
-use crate::memory::pages::Pages;
-use crate::memory::ram::{RamError, Written};
-use crate::memory::{self, sparse};
+use crate::memory::ram::Written;
+use crate::memory::sparse;
 use crate::poll::{DeviceWatch, Poll};
 use crate::snapshot::Id;
-use crate::snapshot::save::{self, SaveError};
-use crate::snapshot::working_set::WorkingSet;
+use crate::snapshot::save::{self, ProcessorState, SaveError};
 use crate::times::now_us;
 use crate::virtio::block::Block;
 
-impl Machine {
+impl<P: Processor> Machine<P> {
     /// Stops vCPUs, then devices. Afterwards nothing in the VM changes.
     pub(super) fn pause(&mut self, poll: &mut Poll) {
         if self.phase == Phase::Paused {
             return;
         }
-        self.vcpus.pause();
+        self.processor.pause();
         self.take_messages(poll);
         self.notify_devices(true, poll);
         self.set_phase(Phase::Paused);
@@ -53,7 +50,7 @@ impl Machine {
         }
         self.set_phase(Phase::Running);
         self.notify_devices(false, poll);
-        self.vcpus.resume();
+        self.processor.resume();
     }
 
     /// Starts a restored VM, or leaves it paused.
@@ -75,7 +72,7 @@ impl Machine {
         if paused {
             self.set_phase(Phase::Paused);
         } else {
-            self.vcpus.resume();
+            self.processor.resume();
         }
     }
 
@@ -123,64 +120,23 @@ impl Machine {
         }
     }
 
-    /// Copies a piece of memory. Only the first call pauses the VM, for a moment.
-    pub(super) fn pre_copy(&mut self, given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
-        match self.copy_piece(given, poll) {
-            Ok(left_bytes) => (Reply::PreCopied { left_bytes }, vec![]),
-            Err(error) => {
-                self.forget_pre_copy();
-                refused(&error)
-            }
-        }
-    }
-
     pub(super) fn forget_pre_copy(&mut self) {
-        self.ram.forget_pre_copy(&self.kvm);
+        if let Some(machine) = P::on_kvm(self) {
+            machine.ram.forget_pre_copy(&machine.processor.vm);
+        }
         self.pre_copy_pause_us = 0;
         self.slots.iter_mut().filter_map(|slot| slot.device.as_disk()).for_each(Block::forget_written);
     }
 
-    fn copy_piece(&mut self, mut given: Vec<OwnedFd>, poll: &mut Poll) -> Result<u64, SaveError> {
-        let file = given.pop().map(File::from);
-        if file.as_ref().is_some_and(|file| !save::is_regular(file)) {
-            return Err(SaveError::Descriptors("the memory file must be a regular file"));
-        }
-        if file.is_none() && !self.ram.moves_for_fork() {
-            return Ok(0);
-        }
-        if !self.ram.pre_copies_to(file.as_ref())? {
-            let ((), pause_us) =
-                self.while_paused(poll, |machine| Ok(machine.ram.prepare_pre_copy(&machine.kvm)?))?;
-            self.ram.begin_pre_copy(file)?;
-            self.pre_copy_pause_us = pause_us.unwrap_or(0);
-        }
-        Ok(self.ram.pre_copy(&self.kvm)?)
-    }
-
     /// Adds the pause at the beginning of copying ahead to that of the snapshot or fork.
-    fn with_pause(&mut self, (made, pause_us): (SnapshotMade, Option<u64>)) -> SnapshotMade {
+    pub(super) fn with_pause(&mut self, (made, pause_us): (SnapshotMade, Option<u64>)) -> SnapshotMade {
         let before = std::mem::take(&mut self.pre_copy_pause_us);
         SnapshotMade { pause_us: pause_us.map(|pause| pause + before), ..made }
     }
 
-    pub(super) fn fork(&mut self, poll: &mut Poll) -> Response {
-        let mut files = vec![];
-        match self.while_paused(poll, |machine| machine.write_fork(&mut files)) {
-            Ok(made) => (Reply::Forked(self.with_pause(made)), files),
-            Err(error) => {
-                if let SaveError::Ram(RamError::Freeze { .. }) = error {
-                    // Memory may be frozen only in part, so the VM cannot continue.
-                    let detail = crate::chain(&error);
-                    self.exit.get_or_insert(ExitReason::Internal { detail });
-                }
-                refused(&error)
-            }
-        }
-    }
-
     /// Runs `act` on the paused VM and resumes the VM if it was running. Also returns the length of the pause
     /// in microseconds, unless the VM was paused before.
-    fn while_paused<T>(
+    pub(super) fn while_paused<T>(
         &mut self,
         poll: &mut Poll,
         act: impl FnOnce(&mut Self) -> Result<T, SaveError>,
@@ -205,91 +161,39 @@ impl Machine {
             return Err(SaveError::Descriptors("the state file and the memory file must be regular files"));
         }
         let id = Id::random().map_err(system("get random bytes for the snapshot's id"))?;
-        let vcpus = self.vcpus.save(self.kvm.host_state(&self.template)?)?;
-        let written = match kind {
-            SnapshotKind::Full => self.ram.write_full(&self.kvm, &memory, id)?,
-            SnapshotKind::Diff => self.ram.write_diff(&self.kvm, &memory, id)?,
-        };
-        let state_bytes = self.write_state(&vcpus, id, &written, &state)?;
-        Ok(made(id, &written, state_bytes))
+        P::save(self, kind, id, [&state, &memory])
     }
 
-    fn write_fork(&mut self, files: &mut Vec<Arc<File>>) -> Result<SnapshotMade, SaveError> {
-        let id = Id::random().map_err(system("get random bytes for the fork's id"))?;
-        let vcpus = self.vcpus.save(self.kvm.host_state(&self.template)?)?;
-        let state =
-            memory::memfd(c"fork-state", libc::MFD_ALLOW_SEALING).map_err(system("create the state file"))?;
-        let state = Arc::new(state);
-        let frozen = self.ram.freeze(&self.kvm, &state, id)?;
-        let state_bytes = self.write_state(&vcpus, id, &frozen.written, &state)?;
-        // All children get this same file, so none of them may change it.
-        memory::seal(&state).map_err(system("seal the state file"))?;
-        files.extend([state, frozen.memory]);
-        files.extend(frozen.base.into_iter().flat_map(|base| [base.state, base.memory]));
-        Ok(made(id, &frozen.written, state_bytes))
-    }
-
-    fn write_state(
+    /// Writes the state file of snapshot `id`, whose memory is `written`.
+    pub(crate) fn write_state(
         &self,
-        vcpus: &[crate::arch::x86_64::vcpu_state::VcpuState],
+        processor: ProcessorState<'_>,
         id: Id,
         written: &Written,
         file: &File,
-    ) -> Result<u64, SaveError> {
+    ) -> Result<SnapshotMade, SaveError> {
         let parts = save::Parts {
-            vm: &self.kvm,
-            template: &self.template,
-            vcpus,
+            processor,
             bus: &self.bus,
             slots: &self.slots,
             memory: sparse::size(self.ram.memory()),
             guest_ready: self.guest.with(|reports| reports.ready || reports.must_refresh),
         };
-        parts.write(id, written, file)
-    }
-
-    pub(super) fn working_set(&mut self, given: Vec<OwnedFd>) -> Response {
-        match self.write_working_set(given) {
-            Ok(()) => (Reply::Done, vec![]),
-            Err(error) => refused(&error),
-        }
-    }
-
-    fn write_working_set(&mut self, given: Vec<OwnedFd>) -> Result<(), SaveError> {
-        let [file] = <[OwnedFd; 1]>::try_from(given)
-            .map_err(|_| SaveError::Descriptors("one descriptor is needed: the working set file"))?
-            .map(File::from);
-        if !save::is_regular(&file) {
-            return Err(SaveError::Descriptors("the working set file must be a regular file"));
-        }
-        let set = match &self.used {
-            Some(used) => {
-                let mut pages = Pages::new(sparse::size(self.ram.memory()) / 4096);
-                used.copy_into(pages.words_from(0));
-                WorkingSet { loaded: pages.extents(), touched: vec![] }
-            }
-            None => self.ram.working_set(&self.kvm)?.ok_or(SaveError::Descriptors(
-                "no working set was recorded: restore the VM with userfault paging or memory.track_writes",
-            ))?,
-        };
-        Ok(set.write_to(&file)?)
+        let state_bytes = parts.write(id, written, file)?;
+        Ok(SnapshotMade {
+            id: id.to_string(),
+            parent: written.parent.map(|parent| parent.to_string()),
+            memory_bytes: written.bytes,
+            state_bytes,
+            pause_us: None,
+        })
     }
 }
 
-fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> SaveError {
+pub(super) fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> SaveError {
     move |source| SaveError::System { what, source }
 }
 
-fn refused(error: &SaveError) -> Response {
+pub(super) fn refused(error: &SaveError) -> Response {
     (Reply::Refused { reason: crate::chain(error) }, vec![])
-}
-
-fn made(id: Id, written: &Written, state_bytes: u64) -> SnapshotMade {
-    SnapshotMade {
-        id: id.to_string(),
-        parent: written.parent.map(|parent| parent.to_string()),
-        memory_bytes: written.bytes,
-        state_bytes,
-        pause_us: None,
-    }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use blixard_vmm_api::control::Phase;
 
-use super::Machine;
+use super::{Machine, Processor};
 use crate::flight::{self, Subject};
 use crate::poll::{DeviceWatch, Poll};
 use crate::snapshot::save::SaveError;
@@ -35,7 +35,7 @@ impl Storage {
     }
 }
 
-impl Machine {
+impl<P: Processor> Machine<P> {
     /// Stops the vCPUs when a backing is full, and lets them run again when it has room.
     pub(super) fn check_room(&mut self, poll: &mut Poll) {
         let is_due = self.storage.next_try.is_some_and(|at| at <= Instant::now());
@@ -54,10 +54,10 @@ impl Machine {
         }
         if is_full && !was_full {
             flight::note(Subject::Vm, "waits for room");
-            self.vcpus.pause();
+            self.processor.pause();
         } else if was_full && !is_full && self.phase == Phase::Running {
             flight::note(Subject::Vm, "has room again");
-            self.vcpus.resume();
+            self.processor.resume();
         }
     }
 

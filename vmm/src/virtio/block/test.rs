@@ -296,7 +296,7 @@ fn io_uring_is_used_where_the_kernel_has_it() {
     let disk = Disk::new(&pattern(512), false);
     match io_uring::IoUring::new(1) {
         Ok(_) => assert_eq!(disk.count("io_uring"), 1),
-        Err(error) => println!("skipped: io_uring: {error}"),
+        Err(error) => blixard_needs::missing(&format!("io_uring: {error}")),
     }
     assert_eq!(Disk::with(&pattern(512), false, Engine::plain, F_FLUSH).count("io_uring"), 0);
 }

@@ -427,15 +427,15 @@ proptest! {
 const TUNSETIFF: libc::Ioctl = 0x4004_54ca;
 
 /// Creates the queues of a tap in a new network namespace of this thread, with address 10.99.0.1 and up.
-/// Returns `None` and prints the reason where that is not possible.
+/// Returns `None` if the test is left out.
 pub(super) fn real_taps(count: usize) -> Option<Vec<OwnedFd>> {
     let skip = |what: &str| {
-        println!("skipped: real tap: {what}: {}", std::io::Error::last_os_error());
+        blixard_needs::missing(what);
         None
     };
     // SAFETY: affects this thread only, which ends with the test.
     if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
-        return skip("no network namespace");
+        return skip("root with namespaces");
     }
     let request = |fields: &[u8]| {
         let mut request = [0u8; 40];
@@ -457,7 +457,7 @@ pub(super) fn real_taps(count: usize) -> Option<Vec<OwnedFd>> {
         let mut argument = request(&flags.to_ne_bytes());
         // SAFETY: TUNSETIFF reads and writes a struct ifreq of 40 bytes.
         if unsafe { libc::ioctl(tap.as_raw_fd(), TUNSETIFF, argument.as_mut_ptr()) } != 0 {
-            return skip("TUNSETIFF");
+            return skip("the right to create a TAP");
         }
         taps.push(tap);
     }

@@ -159,7 +159,7 @@ pub struct Ready {
 
 impl Transport {
     /// Creates the registers of `device`, which is number `index` of the I/O thread's devices. `vm` is absent
-    /// only in tests.
+    /// without KVM.
     pub fn new(
         index: usize,
         device: &dyn Device,

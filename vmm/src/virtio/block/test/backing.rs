@@ -76,7 +76,7 @@ fn a_backing_without_page_cache_serves_requests_whose_memory_is_not_aligned() {
         file.write_all_at(&vec![0; 4096 + data.len()], 0).unwrap();
         let opened = OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT).open(&path);
         let Ok(direct) = opened else {
-            println!("skipped: O_DIRECT: {opened:?}");
+            blixard_needs::missing("a folder for temporary files that allows O_DIRECT");
             return;
         };
         let device =
@@ -109,7 +109,7 @@ fn after_a_failed_flush_all_later_ones_fail() {
         // SAFETY: the call takes a number only.
         let secret = unsafe { libc::syscall(libc::SYS_memfd_secret, 0) } as i32;
         if secret < 0 {
-            println!("skipped: secret memory: {}", std::io::Error::last_os_error());
+            blixard_needs::missing("a kernel with memfd_secret");
             return;
         }
         // SAFETY: the descriptor was just created and has no other owner.

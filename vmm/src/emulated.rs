@@ -1,0 +1,198 @@
+//! Runs a VM on a processor that the caller supplies instead of KVM, and without the sandbox. `blixard-vmm`
+//! does not call this module, so the linker leaves it out.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{OwnedFd, RawFd};
+use std::sync::Arc;
+
+use blixard_vmm_api::snapshot::{MemoryConfig, SnapshotKind, SnapshotMade};
+use blixard_vmm_api::{ExitReason, VmConfig};
+
+pub use crate::bus::Bus;
+use crate::descriptors::Descriptors;
+pub use crate::devices::ioapic::Signal;
+use crate::interrupt::Routes;
+use crate::machine::{self, Platform, Running, Source, StartError};
+pub use crate::mailbox::Message;
+use crate::memory::ram::{Ram, RamError, Written};
+use crate::memory::{self, MemoryError, sparse};
+pub use crate::pci::Function;
+use crate::process::{self, End};
+use crate::snapshot::Id;
+use crate::snapshot::file::FILE_MAX;
+use crate::snapshot::restore::RestoreError;
+use crate::snapshot::save::{AddSection, ProcessorState, SaveError};
+use crate::times::{Moment, Times};
+use crate::vcpu_stats::VcpuStats;
+use crate::worker::{Kvm, Machine, Processor};
+use crate::{boot, extras};
+
+/// The section of a state file with the result of [`Emulator::save`].
+const SECTION: &str = "emulator";
+
+/// Executes a guest. Its own threads access the registers of the devices, as vCPU threads do, and post
+/// [`Message::Exit`] when the guest ends. The I/O thread calls the methods, so they must not wait for it.
+pub trait Emulator {
+    /// Stops all vCPUs and waits for them.
+    fn pause(&self);
+    /// Lets them run. They are stopped at first.
+    fn resume(&self);
+    /// The state of the stopped emulator, without guest memory.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    fn save(&self) -> io::Result<Vec<u8>>;
+}
+
+/// How the guest begins.
+pub enum Begin {
+    /// It boots.
+    Kernel {
+        /// The kernel.
+        kernel: File,
+        /// The initramfs.
+        initramfs: Option<File>,
+        /// The archive with the guest's configuration, which follows the initramfs at a multiple of 4.
+        archive: Vec<u8>,
+    },
+    /// It continues from this result of [`Emulator::save`]. Memory and devices are restored.
+    Restored(Vec<u8>),
+}
+
+/// What an emulator gets.
+pub struct Parts<'a> {
+    /// The VM's configuration.
+    pub config: &'a VmConfig,
+    /// The descriptor that the configuration names as KVM's.
+    pub kvm: OwnedFd,
+    /// Guest memory, to be mapped as in [`crate::layout`].
+    pub memory: Arc<File>,
+    /// The serial port and the mailbox.
+    pub bus: Arc<Bus>,
+    /// The virtio devices in the order of the bus.
+    pub devices: Vec<Arc<dyn Function>>,
+    /// How the guest begins.
+    pub begin: Begin,
+}
+
+/// Creates an emulator.
+pub type Create<'a> = &'a dyn Fn(Parts<'_>) -> io::Result<Box<dyn Emulator>>;
+
+/// Like `blixard-vmm --config-fd`. `signal` gets the interrupts of all devices.
+///
+/// # Safety
+/// Nothing else in the process owns `config` or the descriptors that it names.
+pub unsafe fn run(config: RawFd, signal: Arc<dyn Signal>, create: Create<'_>) -> End {
+    let times = Arc::new(Times::default());
+    times.note(Moment::ProcessStart);
+    process::set_name();
+    let config = match process::read_config(config) {
+        Ok(config) => config,
+        Err(detail) => return End::refused(ExitReason::BadConfig { detail }),
+    };
+    if config.handover.is_some() || extras::needed_for(&config).is_some() {
+        let detail = "spare VMMs, pmem and memory.write_rings need KVM".into();
+        return End::refused(ExitReason::BadConfig { detail });
+    }
+    // SAFETY: the caller gives them up, and a valid configuration has no number twice.
+    match unsafe { Descriptors::inherit(&config.descriptors) } {
+        Ok(given) => {
+            process::run_machine(config, given, |config, given| start(config, given, times, signal, create))
+        }
+        Err(error) => End::refused(StartError::from(error).exit_reason()),
+    }
+}
+
+fn start(
+    config: &VmConfig,
+    mut given: Descriptors,
+    times: Arc<Times>,
+    signal: Arc<dyn Signal>,
+    create: Create<'_>,
+) -> Result<Running<Emulated>, StartError> {
+    let kvm = given.take(&config.kvm)?;
+    let from = Source::new(config, &mut given)?;
+    let options = MemoryConfig { fork_ready: true, ..MemoryConfig::default() };
+    let (mapped, file) = memory::create_as(config.memory_mib, options)?;
+    let memory = file.ok_or_else(|| MemoryError::Create(io::ErrorKind::NotFound.into()))?;
+    let platform = Platform {
+        processor: Emulated { emulator: None, vcpus: config.vcpus, memory: memory.clone() },
+        ram: Ram::new(&mapped, Some(memory.clone()), options),
+        pmems: vec![],
+        routes: Routes::direct(signal.clone()),
+        signal,
+        kernel: None,
+    };
+    let mut worker = platform.with_devices(config, given, &from, times)?;
+    let machine = &mut worker.machine;
+    let begin = match from {
+        Source::Kernel { kernel, initramfs } => {
+            // The emulator loads the files itself. This refuses the same files and sizes as with KVM.
+            boot::load(&memory::create(config.memory_mib)?, config, &kernel, initramfs.as_ref())?;
+            let archive = config.guest.as_ref().map(boot::archive).transpose()?.unwrap_or_default();
+            Begin::Kernel { kernel, initramfs, archive }
+        }
+        Source::Snapshot(mut restore) => {
+            restore.copy_memory(&mapped)?;
+            let state = restore.state().take(SECTION, |from| from.bytes("state", FILE_MAX).map(Vec::from));
+            let state = state.map_err(RestoreError::from)?;
+            machine::restore_devices(&mut restore, machine, config)?;
+            Begin::Restored(state)
+        }
+    };
+    let devices = machine.slots.iter().map(|slot| slot.transport.clone() as Arc<dyn Function>).collect();
+    let emulator = create(Parts { config, kvm, memory, bus: machine.bus.clone(), devices, begin });
+    machine.processor.emulator =
+        Some(emulator.map_err(|source| StartError::Set { what: "the emulator", source })?);
+    machine.bus.times.note(Moment::VcpuStart);
+    Ok(Running(worker))
+}
+
+struct Emulated {
+    /// Absent until the devices exist.
+    emulator: Option<Box<dyn Emulator>>,
+    vcpus: u8,
+    memory: Arc<File>,
+}
+
+impl Processor for Emulated {
+    fn pause(&self) {
+        self.emulator.iter().for_each(|emulator| emulator.pause());
+    }
+
+    fn resume(&self) {
+        self.emulator.iter().for_each(|emulator| emulator.resume());
+    }
+
+    fn stats(&self) -> &[Arc<VcpuStats>] {
+        &[]
+    }
+
+    fn save(
+        machine: &mut Machine<Self>,
+        kind: SnapshotKind,
+        id: Id,
+        [state, memory]: [&File; 2],
+    ) -> Result<SnapshotMade, SaveError> {
+        let (SnapshotKind::Full, Some(emulator)) = (kind, &machine.processor.emulator) else {
+            return Err(RamError::NotTracked.into());
+        };
+        let saved =
+            emulator.save().map_err(|source| SaveError::System { what: "save the emulator", source })?;
+        let write = || {
+            let size = sparse::size(machine.ram.memory());
+            memory.set_len(0)?;
+            memory.set_len(size)?;
+            let data = sparse::data(&machine.processor.memory, size)?;
+            sparse::write(machine.ram.memory(), data.into_iter(), memory)
+        };
+        let written = Written { parent: None, extents: vec![], bytes: write().map_err(RamError::Write)? };
+        let sections = &|section: AddSection<'_>| section(SECTION, &|to| to.bytes(&saved));
+        machine.write_state(ProcessorState { vcpus: machine.processor.vcpus, sections }, id, &written, state)
+    }
+
+    fn on_kvm(_: &mut Machine<Self>) -> Option<&mut Machine<Kvm>> {
+        None
+    }
+}

@@ -1,0 +1,180 @@
+//! KVM as the processor of a VM, and the requests that need its log of written pages.
+
+use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use blixard_vmm_api::ExitReason;
+use blixard_vmm_api::control::Reply;
+use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
+
+use super::pause::{refused, system};
+use super::{Machine, Processor};
+use crate::arch::x86_64::cpuid::Template;
+use crate::arch::x86_64::vcpu_state::VcpuState;
+use crate::control::Response;
+use crate::kvm::Vm;
+use crate::memory::dirty::DirtyMap;
+use crate::memory::pages::Pages;
+use crate::memory::ram::{RamError, Written};
+use crate::memory::{self, sparse};
+use crate::poll::Poll;
+use crate::snapshot::save::{self, AddSection, ProcessorState, SaveError};
+use crate::snapshot::working_set::WorkingSet;
+use crate::snapshot::{Id, plain};
+use crate::vcpu::Vcpus;
+use crate::vcpu_stats::VcpuStats;
+
+/// The VM in the kernel and its vCPUs.
+pub(crate) struct Kvm {
+    pub(crate) vm: Vm,
+    /// The CPUID that vCPUs were promised.
+    pub(crate) template: Arc<Template>,
+    pub(crate) vcpus: Vcpus,
+    /// Pages that were used since a restore, if they are recorded.
+    pub(crate) used: Option<Arc<DirtyMap>>,
+}
+
+impl Kvm {
+    fn save_vcpus(&self) -> Result<Vec<VcpuState>, SaveError> {
+        Ok(self.vcpus.save(self.vm.host_state(&self.template)?)?)
+    }
+}
+
+impl Processor for Kvm {
+    fn pause(&self) {
+        self.vcpus.pause();
+    }
+
+    fn resume(&self) {
+        self.vcpus.resume();
+    }
+
+    fn stats(&self) -> &[Arc<VcpuStats>] {
+        self.vcpus.stats()
+    }
+
+    fn save(
+        machine: &mut Machine<Self>,
+        kind: SnapshotKind,
+        id: Id,
+        [state, memory]: [&File; 2],
+    ) -> Result<SnapshotMade, SaveError> {
+        let vcpus = machine.processor.save_vcpus()?;
+        let written = match kind {
+            SnapshotKind::Full => machine.ram.write_full(&machine.processor.vm, memory, id)?,
+            SnapshotKind::Diff => machine.ram.write_diff(&machine.processor.vm, memory, id)?,
+        };
+        machine.write_kvm_state(&vcpus, id, &written, state)
+    }
+
+    fn on_kvm(machine: &mut Machine<Self>) -> Option<&mut Machine<Kvm>> {
+        Some(machine)
+    }
+}
+
+impl Machine<Kvm> {
+    fn write_kvm_state(
+        &self,
+        vcpus: &[VcpuState],
+        id: Id,
+        written: &Written,
+        file: &File,
+    ) -> Result<SnapshotMade, SaveError> {
+        let clock = self.processor.vm.clock()?;
+        let sections = &|section: AddSection<'_>| {
+            section("cpu", &|to| self.processor.template.save(to));
+            section("clock", &|to| plain::write(to, &clock));
+            for (index, vcpu) in vcpus.iter().enumerate() {
+                section(&format!("vcpu.{index}"), &|to| vcpu.save(to));
+            }
+        };
+        let vcpus = u8::try_from(vcpus.len()).unwrap_or(u8::MAX);
+        self.write_state(ProcessorState { vcpus, sections }, id, written, file)
+    }
+
+    /// Copies a piece of memory. Only the first call pauses the VM, for a moment.
+    pub(super) fn pre_copy(&mut self, given: Vec<OwnedFd>, poll: &mut Poll) -> Response {
+        match self.copy_piece(given, poll) {
+            Ok(left_bytes) => (Reply::PreCopied { left_bytes }, vec![]),
+            Err(error) => {
+                self.forget_pre_copy();
+                refused(&error)
+            }
+        }
+    }
+
+    fn copy_piece(&mut self, mut given: Vec<OwnedFd>, poll: &mut Poll) -> Result<u64, SaveError> {
+        let file = given.pop().map(File::from);
+        if file.as_ref().is_some_and(|file| !save::is_regular(file)) {
+            return Err(SaveError::Descriptors("the memory file must be a regular file"));
+        }
+        if file.is_none() && !self.ram.moves_for_fork() {
+            return Ok(0);
+        }
+        if !self.ram.pre_copies_to(file.as_ref())? {
+            let ((), pause_us) = self
+                .while_paused(poll, |machine| Ok(machine.ram.prepare_pre_copy(&machine.processor.vm)?))?;
+            self.ram.begin_pre_copy(file)?;
+            self.pre_copy_pause_us = pause_us.unwrap_or(0);
+        }
+        Ok(self.ram.pre_copy(&self.processor.vm)?)
+    }
+
+    pub(super) fn fork(&mut self, poll: &mut Poll) -> Response {
+        let mut files = vec![];
+        match self.while_paused(poll, |machine| machine.write_fork(&mut files)) {
+            Ok(made) => (Reply::Forked(self.with_pause(made)), files),
+            Err(error) => {
+                if let SaveError::Ram(RamError::Freeze { .. }) = error {
+                    // Memory may be frozen only in part, so the VM cannot continue.
+                    let detail = crate::chain(&error);
+                    self.exit.get_or_insert(ExitReason::Internal { detail });
+                }
+                refused(&error)
+            }
+        }
+    }
+
+    fn write_fork(&mut self, files: &mut Vec<Arc<File>>) -> Result<SnapshotMade, SaveError> {
+        let id = Id::random().map_err(system("get random bytes for the fork's id"))?;
+        let vcpus = self.processor.save_vcpus()?;
+        let state =
+            memory::memfd(c"fork-state", libc::MFD_ALLOW_SEALING).map_err(system("create the state file"))?;
+        let state = Arc::new(state);
+        let frozen = self.ram.freeze(&self.processor.vm, &state, id)?;
+        let made = self.write_kvm_state(&vcpus, id, &frozen.written, &state)?;
+        // All children get this same file, so none of them may change it.
+        memory::seal(&state).map_err(system("seal the state file"))?;
+        files.extend([state, frozen.memory]);
+        files.extend(frozen.base.into_iter().flat_map(|base| [base.state, base.memory]));
+        Ok(made)
+    }
+
+    pub(super) fn working_set(&mut self, given: Vec<OwnedFd>) -> Response {
+        match self.write_working_set(given) {
+            Ok(()) => (Reply::Done, vec![]),
+            Err(error) => refused(&error),
+        }
+    }
+
+    fn write_working_set(&mut self, given: Vec<OwnedFd>) -> Result<(), SaveError> {
+        let [file] = <[OwnedFd; 1]>::try_from(given)
+            .map_err(|_| SaveError::Descriptors("one descriptor is needed: the working set file"))?
+            .map(File::from);
+        if !save::is_regular(&file) {
+            return Err(SaveError::Descriptors("the working set file must be a regular file"));
+        }
+        let set = match &self.processor.used {
+            Some(used) => {
+                let mut pages = Pages::new(sparse::size(self.ram.memory()) / 4096);
+                used.copy_into(pages.words_from(0));
+                WorkingSet { loaded: pages.extents(), touched: vec![] }
+            }
+            None => self.ram.working_set(&self.processor.vm)?.ok_or(SaveError::Descriptors(
+                "no working set was recorded: restore the VM with userfault paging or memory.track_writes",
+            ))?,
+        };
+        Ok(set.write_to(&file)?)
+    }
+}
