@@ -43,25 +43,40 @@ demo: prerequisites-build ## show a first VM: it boots, runs a command, fetches 
 quick: ## format, lint and test one crate after a change: make quick CRATE=blixard-agent
 	sh tests/timed.sh $@ sh tests/quick.sh "$(CRATE)"
 
+.PHONY: lab
+lab: prerequisites-build ## open a shell on a cluster of HOSTS=1 in the lab, or run the file SCRIPT there; needs root
+	sh tests/prerequisites.sh rig
+	sh tests/build.sh
+	target/programs/blixard-lab --hosts $(or $(HOSTS),1) \
+	    $(if $(SCRIPT),--share "$$(dirname "$$SCRIPT"):/opt/script" -- bash "$${SCRIPT##*/}")
+
 .PHONY: test
-test: prerequisites-build ## run all tests: unit, property, small guests on /dev/kvm, whole system in the rig
-	sh tests/timed.sh $@ bash tests/all.sh
+test: prerequisites-build ## run the unit and integration tests, and the scenarios in the lab
+	sh tests/timed.sh $@ sh tests/test.sh
 
 .PHONY: test-unit
-test-unit: prerequisites-build ## run only the tests that need no rig; small guests need a /dev/kvm
-	sh tests/timed.sh $@ bash tests/all.sh unit
+test-unit: prerequisites-build ## run only the unit and integration tests
+	sh tests/timed.sh $@ sh tests/test.sh unit
+
+.PHONY: test-lab
+test-lab: prerequisites-build ## run the scenarios in the lab, also the long ones; FILTER=name selects some
+	sh tests/timed.sh $@ sh tests/scenarios.sh lab $(FILTER)
 
 .PHONY: test-rig
-test-rig: prerequisites-build ## run only the whole-system tests in the rig; FILTER=name selects tests
-	sh tests/timed.sh $@ bash tests/all.sh rig $(FILTER)
+test-rig: prerequisites-build ## run the scenarios in the rig, with the real VMM; FILTER=name selects some
+	sh tests/timed.sh $@ sh tests/scenarios.sh rig $(FILTER)
 
 .PHONY: test-hosts
-test-hosts: prerequisites-build ## run only the tests of three hosts as one cluster, in the rig
-	sh tests/timed.sh $@ bash tests/all.sh hosts
+test-hosts: prerequisites-build ## run only the scenarios with three hosts, in the rig
+	sh tests/timed.sh $@ sh tests/scenarios.sh rig hosts::
+
+.PHONY: test-full
+test-full: release ## run all tests that `make test` does not, with release programs; FILTER="suite…" selects suites
+	INSTALLED=$(RELEASE) sh tests/timed.sh $@ bash tests/suites.sh $(or $(FILTER),full)
 
 .PHONY: test-install
-test-install: prerequisites-build ## test the first hour of a user, pulls from a registry, images of common servers, the Debian and rpm packages, `cargo install`, labels of SELinux, Docker and firewalls beside Blixard, and a reboot of a host with VMs, in the rig; FILTER="name…" selects tests
-	sh tests/timed.sh $@ bash tests/all.sh install "$(FILTER)"
+test-install: prerequisites-build ## test packages, other software on a host, reboots and common images; FILTER="suite…" selects suites
+	sh tests/timed.sh $@ bash tests/suites.sh $(or $(FILTER),install)
 
 .PHONY: test-kernels
 test-kernels: prerequisites-build ## test stock kernels (Debian's cloud, generic, backports) under load through snapshot, restore and fork
@@ -73,7 +88,7 @@ test-api: prerequisites-build ## test a node against its OpenAPI document with s
 
 .PHONY: test-operations
 test-operations: prerequisites-build ## run the procedures of the manual and cause each alert, on three hosts in the rig; FILTER="part…" selects parts
-	sh tests/timed.sh $@ bash tests/all.sh operations "$(FILTER)"
+	PARTS="$(FILTER)" sh tests/timed.sh $@ bash tests/suites.sh operations
 
 .PHONY: coverage
 coverage: prerequisites-build ## measure the line coverage of node and agent, without the rig (needs cargo-llvm-cov)

@@ -8,7 +8,6 @@ mkdir -p "$1"
 cd "$1"
 commands=$(sed -n '/^export CC_x86/,/ blixard-init$/p' "$source/README.md")
 [ -n "$commands" ] || { echo "README.md has no commands for cargo install" >&2; exit 1; }
-unset RUSTC_WORKSPACE_WRAPPER
 export CARGO_INSTALL_ROOT="$PWD" CARGO_TARGET_DIR="$PWD/build" URL="file://$source"
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_STRIP=true
+export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_STRIP=true
 sh -ec "$(echo "$commands" | sed 's/--git URL/--debug --git "$URL"/')"

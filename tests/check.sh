@@ -3,14 +3,13 @@
 # their security advisories. tests/tests/dependencies.rs checks licences and sources without cargo-deny.
 set -eu
 cd "$(dirname "$0")/.."
-cargo=${CARGO:-cargo} lints=$PWD/tests/lints.sh
+cargo=${CARGO:-cargo}
 
 $cargo fmt --all --check
-# If all builds use the wrapper, as in CI, the build of the tests is also the check.
-verb=check
-[ "${RUSTC_WORKSPACE_WRAPPER:-}" -ef "$lints" ] && verb=build
-[ $verb = build ] || export RUSTC_WORKSPACE_WRAPPER="$lints"
-$cargo $verb --workspace --lib --bins --tests --examples
+sh tests/prerequisites.sh check
+find . -name target -prune -o \( -name '*.sh' -o -path ./.ci/run \) -print0 | xargs -0 -r shellcheck
+$cargo clippy --workspace --all-targets -- -D warnings
+RUSTDOCFLAGS=-Dwarnings $cargo doc --workspace --no-deps
 
 # Compiling cargo-deny takes longer than these checks, so use the build of conda-forge if that is at hand.
 PATH=$PATH:$PWD/target/cargo-deny/bin

@@ -6,10 +6,7 @@ set -eu
 cd "$(dirname "$0")/.."
 bin=target/x86_64-unknown-linux-musl/debug
 rig=$bin/blixard-rig images=$PWD/target/guest-images
-. tests/one-build.sh
 . tests/processes.sh
-# Optimising the programs would take longer than the demo runs.
-export CARGO_PROFILE_DEV_OPT_LEVEL=0 BLIXARD_PROGRAMS=target/demo
 
 # These two decide where the demo runs and prepare that, while the rest is built.
 ${CARGO:-cargo} build --workspace --bin blixard-rig --bin blixard-vmm
@@ -29,7 +26,7 @@ trap 'exit 143' TERM
 } >"$log" 2>&1 &
 preparation=$!
 if [ $# = 0 ]; then sh tests/build.sh; fi
-programs=$(cd "${1:-$BLIXARD_PROGRAMS}" && pwd)
+programs=$(cd "${1:-target/programs}" && pwd)
 prepared=yes
 wait $preparation || prepared=no
 preparation=""

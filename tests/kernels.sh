@@ -11,7 +11,5 @@ mkdir -p "$backports"
 case " $* " in *" backports "*) sh tests/backports.sh "$backports" ;; esac
 rig=target/x86_64-unknown-linux-musl/debug/blixard-rig
 "$rig" guest-images "$images"
-seconds=86400
-[ -z "${BLIXARD_UNTIL:-}" ] || seconds=$((BLIXARD_UNTIL - $(date +%s)))
-sh tests/in-rig.sh "$rig" --timeout "$seconds" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" --share "$backports:/opt/backports" -- \
+sh tests/in-rig.sh "$rig" --timeout 14400 --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" --share "$backports:/opt/backports" -- \
     "BLIXARD_STOCK_KERNELS='$*' /opt/blixard/stock_kernels --test-threads=1 --nocapture"

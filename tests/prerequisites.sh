@@ -2,13 +2,14 @@
 # Checks that this machine has what building and testing need besides a Rust toolchain.
 #
 #   tests/prerequisites.sh build       a linker, TLS certificates, Rust's library for static programs
+#   tests/prerequisites.sh check       the linter for shell scripts
 #   tests/prerequisites.sh demo        the programs that the demo calls if it runs on this machine
 #   tests/prerequisites.sh unit        programs that tests compare ours with, or that ours call
 #   tests/prerequisites.sh api         the programs that test the API against its OpenAPI document
 #   tests/prerequisites.sh package     the programs that build packages, also for `make test-install`
 #   tests/prerequisites.sh images      the programs with which people build and serve images
 #   tests/prerequisites.sh registry    a registry server, and the programs that set it up
-#   tests/prerequisites.sh rig         the emulated host of tests/rig
+#   tests/prerequisites.sh rig         the rig and the lab
 #   tests/prerequisites.sh build rig   both
 #
 # Prints nothing and exits with 0 if nothing is missing. Otherwise, as root on Debian or Ubuntu, it installs
@@ -41,7 +42,7 @@ rust_target() {
     rustup target add $target >&2
 }
 
-[ $# -gt 0 ] || { echo "usage: $0 build|demo|unit|api|package|images|registry|rig..." >&2; exit 2; }
+[ $# -gt 0 ] || { echo "usage: $0 build|check|demo|unit|api|package|images|registry|rig..." >&2; exit 2; }
 for tier in "$@"; do
     case $tier in
     build)
@@ -53,6 +54,7 @@ for tier in "$@"; do
         file /etc/ssl/certs/ca-certificates.crt ca-certificates
         program pgrep procps
         ;;
+    check) program shellcheck shellcheck ;;
     demo)
         program ip iproute2
         program nft nftables
@@ -109,13 +111,14 @@ for tier in "$@"; do
         program gpg gpg # mmdebstrap needs it to find the key of the archive
         program mkfs.ext4 e2fsprogs
         program mkfs.erofs erofs-utils
+        program ip iproute2
         program ssh openssh-client
         file /usr/share/keyrings/debian-archive-keyring.gpg debian-archive-keyring
         # Without root the image is built in a namespace of sub-uids.
         [ "$(id -u)" = 0 ] || program newuidmap uidmap
         ;;
     *)
-        echo "$0: unknown tier '$tier'; there are: build demo unit api package images registry rig" >&2
+        echo "$0: unknown tier '$tier'; there are: build check demo unit api package images registry rig" >&2
         exit 2
         ;;
     esac

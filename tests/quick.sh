@@ -11,13 +11,6 @@ if ! printf '%s\n' "$crates" | grep -qx -- "${1:-}"; then
 fi
 $cargo fmt -p "$1"
 $cargo clippy -p "$1" --all-targets -- -D warnings
-built=$($cargo test -p "$1" --no-run --message-format json-render-diagnostics)
-# Cargo runs one test program after another, although they mostly wait. This prints an option for each.
-programs() {
-    printf '%s\n' "$built" | grep '"profile":{[^}]*"test":true' |
-        sed -E 's/.*"kind":\["([a-z]+)"[^}]*"name":"([^"]+)".*/--\1=\2/; s/^--lib=.*/--lib --doc/'
-}
-# The output of each program is printed in one piece.
-# shellcheck disable=SC2016,SC2086 # the inner shell expands it; $cargo may have several words
-programs | xargs -r -n 1 -P 4 sh -c 'out=$("$@" 2>&1); code=$?; printf "== %s\n%s\n" "$*" "$out"; exit $code' sh \
-    $cargo test -q -p "$1" || { echo "some tests of $1 have failed, see above" >&2; exit 1; }
+# Scenarios run the programs in target/programs.
+[ "$1" != blixard-lab ] || sh tests/build.sh
+sh tests/nextest.sh -p "$1" --no-tests=pass

@@ -1,0 +1,37 @@
+#!/bin/sh
+# `make test`: unit and integration tests, and the scenarios in the lab. It ends with a list of what this
+# machine or this user cannot run. With BLIXARD_TESTS_STRICT=1, each such test fails instead.
+#   test.sh [unit]      `unit` runs no scenarios
+set -eu
+cd "$(dirname "$0")/.."
+BLIXARD_LEFT_OUT=$(mktemp)
+export BLIXARD_LEFT_OUT
+trap 'rm -f "$BLIXARD_LEFT_OUT"' EXIT
+trap 'exit 130' INT TERM
+
+# Each test finds out for itself whether it has what it needs.
+sh tests/prerequisites.sh unit || :
+sh tests/build.sh --tests
+has_namespaces() { unshare --mount --net --pid --fork true 2>/dev/null; }
+selected='all()' code=0
+if [ "${1:-}" = unit ]; then
+    selected='not binary(scenarios)'
+elif has_namespaces && sh tests/prerequisites.sh rig; then
+    # Otherwise the first scenarios would spend their time limit on this.
+    target/programs/blixard-rig guest-images target/guest-images
+fi
+
+sh tests/nextest.sh --workspace --lib --bins --tests -E "$selected" || code=1
+${CARGO:-cargo} test --quiet --workspace --doc || code=1
+if [ "${BLIXARD_TESTS_STRICT:-}" = 1 ] || { has_namespaces && command -v apt-get >/dev/null; }; then
+    sh tests/versions.sh || code=1
+else
+    printf 'needs apt, and root with namespaces\ttests/versions.sh\n' >>"$BLIXARD_LEFT_OUT"
+fi
+
+sort -u "$BLIXARD_LEFT_OUT" >target/left-out.txt
+if [ -s target/left-out.txt ]; then
+    printf '\nThese tests were left out. target/left-out.txt has their names.\n'
+    cut -f 1 target/left-out.txt | uniq -c
+fi
+exit $code
