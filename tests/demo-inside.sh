@@ -39,8 +39,7 @@ show blixard rm -f --wait hello
 [ -z "$(blixard ps -a -q)" ] || fail "blixard ps still shows a VM"
 ! pgrep -x blixard-vmm >/dev/null || fail "a VMM still runs"
 ! ip -o link | grep -q 'bxv' || fail "a TAP is left"
-# The kernel adds the entries that limit ARP, and removes them when they expire.
-! nft list ruleset | grep -v ' expires ' | grep -q 'bxv[^*]' || fail "a packet filter rule is left"
+! nft list ruleset | grep -q 'bxv[^*]' || fail "a packet filter rule is left"
 [ -z "$(find /sys/fs/cgroup -type d -regextype posix-extended -regex '.*/(vm-)?[0-9A-Z]{26}.*')" ] || fail "a cgroup is left"
 [ -z "$(find "$BLIXARD_STATE" -regextype posix-extended -regex '.*/(vm-)?[0-9A-Z]{26}.*')" ] || fail "a file is left"
 [ -z "$(awk '/^Uid:/ && $2 >= 700000 && $2 < 710000' /proc/[0-9]*/status 2>/dev/null)" ] || fail "a process with the uid of a VM is left"

@@ -16,16 +16,14 @@ use nix::libc::{AF_INET, AF_INET6, MSG_DONTWAIT};
 
 use crate::firewall::{HostPort, Ports};
 use crate::generation::connect;
-use crate::message::{self, FAMILY_HEADER, Message, attribute, messages, request};
+use crate::message::{
+    self, ALL, DATAGRAM_MAX, END, FAMILY_HEADER, Message, NESTED, attribute, error_of, messages, request,
+};
 
 /// Subsystem ctnetlink in the high byte, the message in the low one.
 const ENTRY: u16 = 1 << 8;
 const GET: u16 = 1 << 8 | 1;
 const DELETE: u16 = 1 << 8 | 2;
-/// NLMSG_ERROR and NLMSG_DONE.
-const END: [u16; 2] = [2, 3];
-/// NLM_F_DUMP, for all entries.
-const ALL: u16 = 0x300;
 /// Attributes of an entry: CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, CTA_STATUS, CTA_ID, CTA_ZONE.
 const SENT: u16 = 1;
 const ANSWER: u16 = 2;
@@ -45,13 +43,9 @@ const TRANSPORT: u16 = 2;
 const NUMBER: u16 = 1;
 const FROM_PORT: u16 = 2;
 const TO_PORT: u16 = 3;
-/// NLA_F_NESTED.
-const NESTED: u16 = 1 << 15;
 const UDP: u8 = 17;
 /// IPS_SEEN_REPLY.
 const ANSWERED: u32 = 1 << 1;
-/// Largest datagram of the kernel in bytes.
-const DATAGRAM_MAX: usize = 64 << 10;
 
 /// What one port sends to another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -198,12 +192,6 @@ fn forget_of(family: u8, selection: &[u8], is_old: impl Fn(Flow) -> bool) -> io:
             }
         }
     }
-}
-
-/// The error at the end of a list: a negative number, or zero.
-fn error_of(end: Message<'_>) -> io::Result<()> {
-    let code = end.content.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
-    if code < 0 { Err(io::Error::from_raw_os_error(code.saturating_neg())) } else { Ok(()) }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! * `node`: the networks and nics of this node; `network` and `nic` hold the steps of each
 //! * [`firewall`]: the packet filter as a value, its text for nft, and the parser of nft's listings; [`nft`]
 //!   runs nft, `generation` shows whether that is needed
+//! * `arp`: deletes the entries that the kernel has added to the packet filter for a nic
 //! * [`example`]: a packet filter for trying a host
 //! * `others`: packet filters of other programs, which must let guests pass
 //! * `changes`: the kernel's notifications about changes by other programs; `message` parses netlink
@@ -32,6 +33,7 @@ pub mod privileges;
 pub mod server;
 pub mod tap;
 
+mod arp;
 mod changes;
 mod connections;
 mod damage;

@@ -1,9 +1,23 @@
 //! Parses what the kernel sends by netlink, and writes requests to its packet filter. Pure.
 
+use std::io;
+
 /// Size of `struct nlmsghdr` in bytes.
 pub const HEADER: usize = 16;
 /// Size of `struct nfgenmsg` in bytes. It follows the header in messages of the packet filter.
 pub const FAMILY_HEADER: usize = 4;
+/// Largest datagram of the kernel in bytes.
+pub const DATAGRAM_MAX: usize = 64 << 10;
+/// NLMSG_ERROR and NLMSG_DONE.
+pub const END: [u16; 2] = [2, 3];
+/// NLM_F_DUMP, for all entries.
+pub const ALL: u16 = 0x300;
+/// NLA_F_NESTED.
+pub const NESTED: u16 = 1 << 15;
+/// NFNL_MSG_BATCH_BEGIN and NFNL_MSG_BATCH_END.
+const BATCH: [u16; 2] = [16, 17];
+/// NFNL_SUBSYS_NFTABLES.
+const TABLES: u16 = 10;
 /// NLM_F_REQUEST.
 const REQUEST: u16 = 1;
 /// The bits of an attribute's type that say how its value is written (NLA_F_NESTED, NLA_F_NET_BYTEORDER).
@@ -44,6 +58,18 @@ pub fn request(kind: u16, flags: u16, sequence: u32, family: u8, attributes: &[u
     request
 }
 
+/// A datagram with requests to nf_tables, of which the kernel carries out all or none.
+pub fn transaction(requests: &[u8]) -> Vec<u8> {
+    let [begin, end] = BATCH.map(|kind| {
+        let mut mark = request(kind, 0, 0, 0, &[]);
+        // The last field of `struct nfgenmsg` names the subsystem.
+        mark.truncate(HEADER + 2);
+        mark.extend(TABLES.to_be_bytes());
+        mark
+    });
+    [begin.as_slice(), requests, end.as_slice()].concat()
+}
+
 /// An attribute with this value.
 pub fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(value.len() + 4).unwrap_or(u16::MAX);
@@ -53,15 +79,28 @@ pub fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 /// The value of the first attribute of this type.
-pub fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let length = usize::from(u16::from_ne_bytes(*attributes.first_chunk()?));
-        let kind = u16::from_ne_bytes(*attributes.get(2..)?.first_chunk()?);
-        if kind & !FLAGS == wanted {
-            return attributes.get(4..length);
-        }
-        attributes = attributes.get(length.max(4).next_multiple_of(4)..)?;
-    }
+pub fn attribute(all: &[u8], wanted: u16) -> Option<&[u8]> {
+    attributes(all).find_map(|(kind, value)| (kind == wanted).then_some(value))
+}
+
+/// The types and values of attributes, up to the first one that is cut off.
+pub fn attributes(mut rest: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let length = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
+        let kind = u16::from_ne_bytes(*rest.get(2..)?.first_chunk()?);
+        let value = rest.get(4..length)?;
+        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((kind & !FLAGS, value))
+    })
+}
+
+/// Reads a message of a type in [`END`].
+///
+/// # Errors
+/// The error that it reports as a negative number.
+pub fn error_of(end: Message<'_>) -> io::Result<()> {
+    let code = end.content.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+    if code < 0 { Err(io::Error::from_raw_os_error(code.saturating_neg())) } else { Ok(()) }
 }
 
 #[cfg(test)]

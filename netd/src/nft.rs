@@ -11,9 +11,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use blixard_netd_api::{Obstacle, Subnet};
+use blixard_netd_api::{NicId, Obstacle, Subnet};
 use serde_json::Value;
 
+use crate::arp;
 use crate::example::example;
 use crate::firewall::{Firewall, TABLE};
 use crate::generation::Generations;
@@ -73,6 +74,7 @@ pub enum NftError {
 #[derive(Debug)]
 pub struct Filter {
     generations: Generations,
+    arp: arp::Entries,
     /// Ranges that no guest may reach.
     pub forbidden: Vec<Subnet>,
     /// What was written last.
@@ -95,6 +97,7 @@ impl Filter {
         let generations = Generations::connect().map_err(NftError::Connect)?;
         Ok(Self {
             generations,
+            arp: arp::Entries::connect().map_err(NftError::Connect)?,
             forbidden: Vec::new(),
             written: RefCell::default(),
             written_at: Cell::default(),
@@ -184,6 +187,19 @@ impl Filter {
         result
     }
 
+    /// Deletes the entries that limit the ARP messages of a nic. A failure is only logged, because they also
+    /// expire.
+    pub(crate) fn forget_arp(&self, nic: &NicId) {
+        let before = self.generations.now();
+        match self.arp.delete(nic) {
+            Ok(true) => {
+                self.note_own_change(before);
+            }
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%nic, %error, "cannot delete the entries of a nic in the table arp"),
+        }
+    }
+
     /// Runs commands in one transaction. Returns the generation after it, if no other program has changed the
     /// filter meanwhile.
     fn change(&self, commands: &str) -> Result<Option<u32>, NftError> {
@@ -192,6 +208,11 @@ impl Filter {
         if !output.status.success() {
             return Err(refused("change the packet filter", &output));
         }
+        Ok(self.note_own_change(before))
+    }
+
+    /// Notes a transaction that began at the generation `before`. Returns the same as [`Self::change`].
+    fn note_own_change(&self, before: Option<u32>) -> Option<u32> {
         // Our change adds one to the generation, which skips zero. If it has grown by more, another program
         // has changed the filter too, and its content is unknown.
         let ours = before.map(|generation| generation.checked_add(1).unwrap_or(1));
@@ -201,7 +222,7 @@ impl Filter {
                 known_at.set(after);
             }
         }
-        Ok(after)
+        after
     }
 }
 

@@ -95,8 +95,11 @@ impl Node {
             self.filter.apply(&firewall)?;
             self.redirect_datagrams(&before, &Ports::new())?;
         }
+        self.filter.forget_arp(id);
         if let Some(link) = link {
             self.links.remove(link.index, &link.name)?;
+            // A guest that still runs may have added entries meanwhile.
+            self.filter.forget_arp(id);
         }
         self.nics.borrow_mut().remove(id);
         Ok(())

@@ -178,6 +178,51 @@ fn a_guest_cannot_fill_the_hosts_table_of_neighbours() {
 }
 
 #[test]
+fn a_new_nic_does_not_inherit_the_arp_limit_of_a_removed_one() {
+    let Some(node) = alone() else { return };
+    let specs = [nic(1, "default", &["10.88.0.11"]), nic(2, "default", &["10.88.0.12"])];
+    // There is no table yet.
+    node.remove_nic(&specs[0].id).unwrap();
+    node.ensure_network(&default_network()).unwrap();
+    // With the entries of other nics, the kernel's list takes several datagrams.
+    let others: Vec<String> = (0..2000).map(|n| format!("bxvother{n} . 10.88.0.2")).collect();
+    nft(&format!("add element arp blixard speakers {{ {} }}", others.join(", ")));
+    let ask = |guest: &mut Guest, from| {
+        let question = arp(1, (guest.mac, from), (MacAddr([0; 6]), v4("10.88.0.1")));
+        guest.send(&ethernet(BROADCAST, guest.mac, ARP, &question));
+    };
+    let entries = || {
+        let table = nft("list table arp blixard");
+        [specs[0].id.interface(), specs[1].id.interface(), "bxvother"].map(|name| table.matches(name).count())
+    };
+    let _guests = specs.each_ref().map(|spec| {
+        let mut guest = Guest::ensure(&node, spec);
+        (1..50).for_each(|n| ask(&mut guest, Ipv4Addr::new(10, 88, 100, n)));
+        guest
+    });
+    let [first, second, _] = entries();
+    assert!(first > 10 && second > 10, "{first}, {second}");
+    for _ in 0..2 {
+        node.remove_nic(&specs[0].id).unwrap();
+        assert_eq!(entries(), [0, second, 2000]);
+    }
+    let mut next = Guest::ensure(&node, &specs[0]);
+    ask(&mut next, v4("10.88.0.11"));
+    next.receive(|frame| (frame[12..14] == [8, 6] && frame[21] == 2).then_some(()));
+
+    // netd writes its tables again after a change by another program, but not after its own deletions.
+    node.ensure_network(&default_network()).unwrap();
+    ask(&mut next, v4("10.88.0.11"));
+    assert_eq!(entries(), [2, 0, 0]);
+    let handle = || nft("--handle list table arp blixard").lines().next().unwrap().to_owned();
+    let before = handle();
+    ip(&format!("link delete {}", specs[0].id));
+    specs.iter().for_each(|spec| node.remove_nic(&spec.id).unwrap());
+    node.ensure_network(&default_network()).unwrap();
+    assert_eq!((entries(), handle()), ([0, 0, 0], before));
+}
+
+#[test]
 fn a_guest_cannot_fill_the_hosts_table_of_connections() {
     let Some(node) = alone() else { return };
     let (mut a, mut b) = neighbours(&node);
