@@ -7,7 +7,6 @@ use blixard_api::VmId;
 use blixard_api::client::{self, ClientError};
 use blixard_api::network::CreateNetwork;
 use blixard_api::placement::Constraint;
-use blixard_api::removal::KeepDisk;
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::{CreateVm, StopVm, VmView, grace_default};
 use blixard_api::volume::{CreateVolume, VolumeView};
@@ -338,7 +337,7 @@ impl Worker<'_> {
     /// Removes VMs, and returns the disks that they have left, as far as the user may list them.
     async fn remove_all(&self, views: &[&VmView], keeping: &Keeping) -> Result<Vec<VolumeView>, CliError> {
         let keep = |view: &VmView| keeping.disks.get(&view.id).copied();
-        let removals = futures::stream::iter(views.iter().map(|view| self.remove(view, keep(view))));
+        let removals = futures::stream::iter(views.iter().map(|view| self.remove(view, keeping)));
         let removed = removals.buffer_unordered(REQUESTS_AT_ONCE).try_collect::<Vec<()>>().await;
         // Also after a failure, because some of the VMs may be gone.
         let kept: Vec<_> = views.iter().filter_map(|view| Some((*view, keep(view)?))).collect();
@@ -346,11 +345,12 @@ impl Worker<'_> {
         removed.map(|_| disks)
     }
 
-    async fn remove(&self, view: &VmView, keep: Option<KeepDisk>) -> Result<(), CliError> {
+    async fn remove(&self, view: &VmView, keeping: &Keeping) -> Result<(), CliError> {
         let id = view.id.to_string();
         let (client, project) = (&self.context.client, self.context.project.as_str());
-        // Let the workload end cleanly, as `docker compose down` does.
-        if !ended(view) {
+        let only_stops = keeping.stopped.contains(&view.id);
+        // Let the workload end cleanly, as `docker compose down` does. A VM that stays must not restart.
+        if only_stops || !ended(view) {
             let grace_ms = self.grace_ms(view);
             match client.stop_vm(project, &id, StopVm { grace_ms }).await {
                 // Another user has removed it.
@@ -360,7 +360,10 @@ impl Worker<'_> {
             let time = END_TIME + Duration::from_millis(grace_ms);
             self.context.vm(&id).wait(&["stopped", "failed"], Some(time)).await?;
         }
-        let removed = match keep {
+        if only_stops {
+            return self.say("stopped", &view.name);
+        }
+        let removed = match keeping.disks.get(&view.id).copied() {
             Some(keep) => client.delete_vm_keeping_disk(project, &id, keep).await,
             None => client.delete_vm(project, &id, true).await,
         };

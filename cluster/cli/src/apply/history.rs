@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::load::find_files;
 use super::plan::short;
-use super::wanted::{APP, SERVICE, Service, Wanted};
+use super::wanted::{APP, DiskData, SERVICE, Service, Wanted};
 use crate::Context;
 use crate::error::{CliError, code};
 
@@ -25,6 +25,9 @@ struct Kept {
     /// Digest of the image of each service: its name may refer to another image later.
     #[serde(default)]
     digests: BTreeMap<String, String>,
+    /// The services have [`Service::data_on_disk`]. Older versions drop both when they store a revision.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    records_data: bool,
     /// The wanted state.
     wanted: Wanted,
 }
@@ -44,7 +47,8 @@ pub async fn keep(context: &Context, wanted: &Wanted, complete: bool) -> Result<
         }
     }
     let (together, inactive) = (wanted.together, wanted.inactive.clone());
-    let kept = Kept { together, inactive, digests, wanted: wanted.clone() };
+    let records_data = !wanted.is_data_unknown;
+    let kept = Kept { together, inactive, digests, records_data, wanted: wanted.clone() };
     let content = serde_json::to_string(&kept)
         .map_err(|error| CliError::local("cannot encode what is applied", error.into()))?;
     // An empty revision stands for one that is too large, so that a rollback does not skip it.
@@ -99,6 +103,37 @@ pub async fn newest(context: &Context, name: &str, base: &Path) -> Result<Wanted
     }
 }
 
+/// [`Service::data_on_disk`] by the name of the service, if the newest revision with that service records it.
+///
+/// # Errors
+/// The node does not answer.
+pub async fn recorded_data(
+    context: &Context,
+    name: &str,
+) -> Result<HashMap<String, Option<DiskData>>, CliError> {
+    let revisions = match context.client.application(&context.project, name).await {
+        // An older node keeps nothing.
+        Err(ClientError::Refused(_)) => vec![],
+        known => known?.revisions,
+    };
+    let mut recorded = HashMap::new();
+    for revision in revisions.iter().rev() {
+        let Ok(kept) = serde_json::from_str::<Kept>(&revision.content) else {
+            // It may have changed any service.
+            recorded.clear();
+            continue;
+        };
+        for service in kept.wanted.services {
+            if kept.records_data {
+                recorded.insert(service.name, service.data_on_disk);
+            } else {
+                recorded.remove(&service.name);
+            }
+        }
+    }
+    Ok(recorded)
+}
+
 fn unknown(why: &str) -> CliError {
     CliError::Vm {
         message: format!("{why}, so its file is needed"),
@@ -133,7 +168,8 @@ fn find_again(service: &mut Service, base: &Path) {
 
 /// The wanted state with the images that it had.
 fn restored(kept: Kept, images: &HashMap<String, String>) -> Wanted {
-    let Kept { together, inactive, digests, mut wanted } = kept;
+    let Kept { together, inactive, digests, records_data, mut wanted } = kept;
+    wanted.is_data_unknown = !records_data;
     (wanted.together, wanted.inactive) = (together, inactive);
     for service in &mut wanted.services {
         let image = &mut service.spec.image;
@@ -187,7 +223,13 @@ mod tests {
         let wanted = own::read(&yaml(text).unwrap(), None, &|_| None).unwrap();
         let kept = |digest: &str| {
             let digests = [("app".to_owned(), digest.to_owned())].into();
-            let kept = Kept { together: true, inactive: vec!["x".into()], digests, wanted: wanted.clone() };
+            let kept = Kept {
+                together: true,
+                inactive: vec!["x".into()],
+                digests,
+                records_data: true,
+                wanted: wanted.clone(),
+            };
             serde_json::from_str(&serde_json::to_string(&kept).unwrap()).unwrap()
         };
         let images = |all: &[(&str, &str)]| {

@@ -1,6 +1,6 @@
 //! The disks of VMs that a plan removes: for how long they are kept, and how users get their data back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use blixard_api::VmId;
@@ -11,9 +11,9 @@ use blixard_api::vm::{CreateVm, VmView};
 use blixard_api::volume::VolumeView;
 
 use super::carry_out::Worker;
-use super::note;
 use super::plan::{Action, Plan, short};
 use super::wanted::{DATA, DiskData, FILES, SERVICE, Wanted};
+use super::{history, note};
 use crate::Context;
 use crate::error::{CliError, code};
 
@@ -22,6 +22,8 @@ use crate::error::{CliError, code};
 pub struct Keeping {
     /// The VMs whose disks are kept. The other disks are deleted.
     pub disks: BTreeMap<VmId, KeepDisk>,
+    /// Surplus replicas that are only stopped: their disks may have data, and the cluster cannot keep them.
+    pub stopped: BTreeSet<VmId>,
     /// The cluster cannot keep disks, and its nodes may be unable to check a plan.
     pub is_older_cluster: bool,
 }
@@ -29,7 +31,7 @@ pub struct Keeping {
 /// Decides which disks of a plan are kept. Changes nothing.
 ///
 /// # Errors
-/// A disk has signs of data, and the cluster's feature level is too low to keep it.
+/// A disk may have data, and the cluster's feature level is too low to keep it.
 pub async fn decide(context: &Context, wanted: &Wanted, plan: &Plan<'_>) -> Result<Keeping, CliError> {
     let leaving = plan.leaving();
     if leaving.is_empty() {
@@ -40,10 +42,22 @@ pub async fn decide(context: &Context, wanted: &Wanted, plan: &Plan<'_>) -> Resu
         Err(error) if error.status() == Some(403) => vec![],
         other => other?.items,
     };
-    let mut keeping = Keeping { disks: BTreeMap::new(), is_older_cluster: level < KEEP_DISK_LEVEL };
+    let recorded = if leaving.iter().all(|vm| is_in_file(wanted, vm)) {
+        HashMap::new()
+    } else {
+        history::recorded_data(context, &wanted.name).await?
+    };
+    let mut keeping = Keeping { is_older_cluster: level < KEEP_DISK_LEVEL, ..Keeping::default() };
     let mut names = vec![];
     for vm in leaving {
-        let keep = match data_of(wanted, vm, &images) {
+        let (signs, possible) = (data_of(wanted, vm, &images), possible_data(wanted, vm, &recorded));
+        // Most of these replicas are stateless, so a refusal would needlessly prevent scaling down.
+        let is_surplus = || is_in_file(wanted, vm) && plan.removed.iter().any(|removed| removed.id == vm.id);
+        if keeping.is_older_cluster && signs.is_none() && possible.is_some() && is_surplus() {
+            keeping.stopped.insert(vm.id);
+            continue;
+        }
+        let keep = match signs.max(possible) {
             Some(DiskData::Folder) => KeepDisk::Stays,
             _ if plan.deletes_volumes => continue,
             None if keeping.is_older_cluster => continue,
@@ -59,6 +73,14 @@ pub async fn decide(context: &Context, wanted: &Wanted, plan: &Plan<'_>) -> Resu
     if plan.deletes_volumes && !names.is_empty() {
         let names = names.join(", ");
         note(context, &format!("Kept, because a writable ./folder is not a volume: the disks of {names}"));
+    }
+    if !keeping.stopped.is_empty() {
+        let text = format!(
+            "Surplus replicas are stopped, not removed: an older blixard did not record whether their disks \
+             have data, and keeping disks needs feature level {KEEP_DISK_LEVEL}. To remove them, apply the \
+             file with the new number of replicas."
+        );
+        note(context, &text);
     }
     Ok(keeping)
 }
@@ -82,6 +104,24 @@ fn cannot_keep(project: &str, names: &[&str], level: u32) -> CliError {
 fn is_in_file(wanted: &Wanted, vm: &VmView) -> bool {
     let mut names = wanted.services.iter().map(|service| &service.name).chain(wanted.inactive_data.keys());
     names.any(|name| Some(name) == vm.spec.labels.get(SERVICE))
+}
+
+/// The data that a VM may have although [`data_of`] finds no sign of it. Older versions recorded anonymous
+/// volumes and missing folders neither in labels nor in revisions.
+fn possible_data(
+    wanted: &Wanted,
+    vm: &VmView,
+    recorded: &HashMap<String, Option<DiskData>>,
+) -> Option<DiskData> {
+    // Only a compose file may name a folder that does not exist.
+    let unknown = if wanted.together { DiskData::Folder } else { DiskData::Volume };
+    if vm.spec.labels.contains_key(DATA) {
+        None
+    } else if is_in_file(wanted, vm) {
+        wanted.is_data_unknown.then_some(unknown)
+    } else {
+        vm.spec.labels.get(SERVICE).and_then(|name| recorded.get(name)).copied().unwrap_or(Some(unknown))
+    }
 }
 
 /// The data that a VM may have on its disk, according to its file, its labels and its image.

@@ -61,6 +61,9 @@ pub struct Wanted {
     /// [`Service::data_on_disk`] of the services whose profile is not asked for, by name.
     #[serde(skip)]
     pub inactive_data: HashMap<String, Option<DiskData>>,
+    /// It comes from a revision without [`Service::data_on_disk`], so any service may have such data.
+    #[serde(skip)]
+    pub is_data_unknown: bool,
     /// The services that the command names. If there are none, it is about all.
     #[serde(skip)]
     pub named: Vec<String>,

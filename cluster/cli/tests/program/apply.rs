@@ -33,6 +33,8 @@ struct Node {
     hosts: Vec<&'static str>,
     /// Each VM that was stopped or restarted, with the milliseconds that it got to shut down.
     graces: Vec<String>,
+    /// What each removal of a VM did with its disk.
+    disks: Vec<String>,
 }
 
 impl Node {
@@ -142,6 +144,15 @@ impl Node {
             };
             merge(vm, json!({ "desired": "stopped", "phase": "stopped" }));
             return ("200 OK", vm.clone());
+        }
+        if let Some(id) = name.strip_suffix(":start") {
+            let vm = self.vms.iter_mut().find(|vm| vm["id"] == id).unwrap();
+            merge(vm, json!({ "desired": "running", "phase": "running" }));
+            return ("200 OK", vm.clone());
+        }
+        if method == "DELETE" {
+            let keep = query.split('&').find_map(|part| part.strip_prefix("keep_disk="));
+            self.disks.push(keep.unwrap_or("deleted").to_owned());
         }
         if method != "GET" && !query.contains("dry_run") {
             self.changes
@@ -392,6 +403,82 @@ fn a_cluster_that_cannot_keep_disks_removes_only_vms_without_signs_of_data() {
         assert!(code == 0 && !err.contains("old disk"), "{out}{err}");
     }
     assert_eq!(node.lock().unwrap().vms.iter().map(|vm| &vm["name"]).collect::<Vec<_>>(), ["shop-db-1"]);
+}
+
+const STATELESS: &str = "name: shop\nservices:\n  web: {image: img, scale: 3}\n";
+const STATEFUL: &str = "  db: {image: img, scale: 2, volumes: ['/rows']}\n  \
+                        log: {image: img, scale: 2, volumes: ['./missing:/log']}\n";
+
+/// A node with both kinds of services, without the records of data that an older version did not make.
+fn applied_by_an_older_version(folder: &Path) -> Arc<Mutex<Node>> {
+    let node = Node::start(folder);
+    assert_eq!(run(folder, &format!("{STATELESS}{STATEFUL}"), &["apply"]).0, 0);
+    let mut state = node.lock().unwrap();
+    state.known_images.push(json!({
+        "name": "img", "digest": "sha256:1", "size_bytes": 1, "fs": "erofs", "created_at_ms": 1, "config": {},
+    }));
+    for vm in &mut state.vms {
+        merge(vm, json!({ "spec": { "labels": { "blixard.data": null } } }));
+    }
+    let mut content: Value = serde_json::from_str(state.revisions[0]["content"].as_str().unwrap()).unwrap();
+    merge(&mut content, json!({ "records_data": null }));
+    for service in content["wanted"]["services"].as_array_mut().unwrap() {
+        merge(service, json!({ "data_on_disk": null }));
+    }
+    state.revisions[0]["content"] = json!(content.to_string());
+    drop(state);
+    node
+}
+
+#[test]
+fn disks_stay_if_an_older_version_did_not_record_whether_they_have_data() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = applied_by_an_older_version(folder.path());
+    let disks = |(code, out, err): (i32, String, String)| {
+        assert_eq!(code, 0, "{out}{err}");
+        std::mem::take(&mut node.lock().unwrap().disks)
+    };
+    let scale = |count| disks(code_out_err_of(folder.path(), &["scale", count]));
+    // The revisions that `scale` stores know no more than the first one.
+    for count in ["db=1", "log=1", "web=2"] {
+        assert_eq!(scale(count), ["stays"], "{count}");
+    }
+    assert_eq!(scale("db=2"), [""; 0]);
+    assert_eq!(disks(code_out_err_of(folder.path(), &["apply", "--rollback=shop"])), ["stays"]);
+    assert_eq!(disks(run(folder.path(), STATELESS, &["apply"])), [""; 0]);
+    assert_eq!(scale("web=1"), ["expires"; 2]);
+    let all = run(folder.path(), STATELESS, &["delete", "--volumes", "--prune"]);
+    assert_eq!(disks(all), ["stays", "stays", "deleted"]);
+}
+
+#[test]
+fn a_cluster_that_cannot_keep_disks_stops_replicas_whose_data_is_unknown() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = applied_by_an_older_version(folder.path());
+    node.lock().unwrap().is_older = true;
+    let scale = |count, expected: &str, running: usize| {
+        let (code, out, err) = code_out_err_of(folder.path(), &["scale", count]);
+        assert_eq!((code, out.as_str()), (0, expected), "{err}");
+        assert_eq!(err.contains("stopped, not removed"), out.contains("stopped"), "{err}");
+        assert_eq!(node.lock().unwrap().vms.iter().filter(|vm| vm["desired"] == "running").count(), running);
+    };
+    scale("db=1", "stopped shop-db-2\n", 6);
+    scale("db=1", "stopped shop-db-2\n", 6);
+    scale("log=1", "stopped shop-log-2\n", 5);
+    scale("web=2", "stopped shop-web-3\n", 4);
+    scale("db=2", "started shop-db-2\n", 5);
+    let prune = || {
+        let (code, _, err) = run(folder.path(), STATELESS, &["apply", "--prune"]);
+        assert!(code == 4 && err.contains("shop-db-1") && err.contains("shop-log-2"), "{err}");
+    };
+    prune();
+    assert_eq!(node.lock().unwrap().disks, [""; 0]);
+    // The file shows which services have data. Their VMs still have no label.
+    let file = format!("{STATELESS}{STATEFUL}").replace("scale: 3", "scale: 2");
+    assert_eq!(run(folder.path(), &file, &["apply"]).0, 0);
+    scale("web=1", "removed shop-web-2\n", 5);
+    prune();
+    assert_eq!(node.lock().unwrap().disks, ["deleted"; 2]);
 }
 
 #[test]
