@@ -23,6 +23,7 @@ use crate::snapshot::Id;
 use crate::snapshot::file::FILE_MAX;
 use crate::snapshot::restore::RestoreError;
 use crate::snapshot::save::{AddSection, ProcessorState, SaveError};
+use crate::snapshot::working_set::WorkingSet;
 use crate::times::{Moment, Times};
 use crate::vcpu_stats::VcpuStats;
 use crate::worker::{Kvm, Machine, Processor};
@@ -190,6 +191,11 @@ impl Processor for Emulated {
         let written = Written { parent: None, extents: vec![], bytes: write().map_err(RamError::Write)? };
         let sections = &|section: AddSection<'_>| section(SECTION, &|to| to.bytes(&saved));
         machine.write_state(ProcessorState { vcpus: machine.processor.vcpus, sections }, id, &written, state)
+    }
+
+    fn working_set(_: &mut Machine<Self>) -> Result<WorkingSet, SaveError> {
+        // A restore copies all memory, so no page is left to prepare.
+        Ok(WorkingSet::default())
     }
 
     fn on_kvm(_: &mut Machine<Self>) -> Option<&mut Machine<Kvm>> {

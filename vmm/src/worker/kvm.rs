@@ -68,6 +68,19 @@ impl Processor for Kvm {
         machine.write_kvm_state(&vcpus, id, &written, state)
     }
 
+    fn working_set(machine: &mut Machine<Self>) -> Result<WorkingSet, SaveError> {
+        Ok(match &machine.processor.used {
+            Some(used) => {
+                let mut pages = Pages::new(sparse::size(machine.ram.memory()) / 4096);
+                used.copy_into(pages.words_from(0));
+                WorkingSet { loaded: pages.extents(), touched: vec![] }
+            }
+            None => machine.ram.working_set(&machine.processor.vm)?.ok_or(SaveError::Descriptors(
+                "no working set was recorded: restore the VM with userfault paging or memory.track_writes",
+            ))?,
+        })
+    }
+
     fn on_kvm(machine: &mut Machine<Self>) -> Option<&mut Machine<Kvm>> {
         Some(machine)
     }
@@ -149,32 +162,5 @@ impl Machine<Kvm> {
         files.extend([state, frozen.memory]);
         files.extend(frozen.base.into_iter().flat_map(|base| [base.state, base.memory]));
         Ok(made)
-    }
-
-    pub(super) fn working_set(&mut self, given: Vec<OwnedFd>) -> Response {
-        match self.write_working_set(given) {
-            Ok(()) => (Reply::Done, vec![]),
-            Err(error) => refused(&error),
-        }
-    }
-
-    fn write_working_set(&mut self, given: Vec<OwnedFd>) -> Result<(), SaveError> {
-        let [file] = <[OwnedFd; 1]>::try_from(given)
-            .map_err(|_| SaveError::Descriptors("one descriptor is needed: the working set file"))?
-            .map(File::from);
-        if !save::is_regular(&file) {
-            return Err(SaveError::Descriptors("the working set file must be a regular file"));
-        }
-        let set = match &self.processor.used {
-            Some(used) => {
-                let mut pages = Pages::new(sparse::size(self.ram.memory()) / 4096);
-                used.copy_into(pages.words_from(0));
-                WorkingSet { loaded: pages.extents(), touched: vec![] }
-            }
-            None => self.ram.working_set(&self.processor.vm)?.ok_or(SaveError::Descriptors(
-                "no working set was recorded: restore the VM with userfault paging or memory.track_writes",
-            ))?,
-        };
-        Ok(set.write_to(&file)?)
     }
 }

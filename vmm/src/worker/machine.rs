@@ -22,6 +22,7 @@ use crate::memory::ram::Ram;
 use crate::poll::{DeviceWatch, Owner, Poll};
 use crate::snapshot::Id;
 use crate::snapshot::save::SaveError;
+use crate::snapshot::working_set::WorkingSet;
 use crate::stats::Samples;
 use crate::times::now_us;
 use crate::vcpu_stats::VcpuStats;
@@ -65,6 +66,8 @@ pub(crate) trait Processor: Sized {
         id: Id,
         files: [&File; 2],
     ) -> Result<SnapshotMade, SaveError>;
+    /// The pages that the next restore of the same snapshot should prepare.
+    fn working_set(machine: &mut Machine<Self>) -> Result<WorkingSet, SaveError>;
     /// The same machine if it runs on KVM, which logs the pages that a guest writes.
     fn on_kvm(machine: &mut Machine<Self>) -> Option<&mut Machine<Kvm>>;
 }
@@ -247,7 +250,7 @@ impl<P: Processor> RequestHandler for Machine<P> {
             Request::PreCopy => return self.ask_kvm(|machine| machine.pre_copy(given, poll)),
             Request::TakeWritten { id } => self.take_written(id),
             Request::Fork => return self.ask_kvm(|machine| machine.fork(poll)),
-            Request::WorkingSet => return self.ask_kvm(|machine| machine.working_set(given)),
+            Request::WorkingSet => return self.working_set(given),
             Request::ResizeDisk { id } => self.ask_disk(id, |disk, _| disk.resize()),
             Request::SwapDisk { id } => match given.pop() {
                 Some(backing) => {

@@ -188,6 +188,23 @@ impl<P: Processor> Machine<P> {
             pause_us: None,
         })
     }
+
+    pub(super) fn working_set(&mut self, given: Vec<OwnedFd>) -> Response {
+        match self.write_working_set(given) {
+            Ok(()) => (Reply::Done, vec![]),
+            Err(error) => refused(&error),
+        }
+    }
+
+    fn write_working_set(&mut self, given: Vec<OwnedFd>) -> Result<(), SaveError> {
+        let [file] = <[OwnedFd; 1]>::try_from(given)
+            .map_err(|_| SaveError::Descriptors("one descriptor is needed: the working set file"))?
+            .map(File::from);
+        if !save::is_regular(&file) {
+            return Err(SaveError::Descriptors("the working set file must be a regular file"));
+        }
+        Ok(P::working_set(self)?.write_to(&file)?)
+    }
 }
 
 pub(super) fn system(what: &'static str) -> impl FnOnce(std::io::Error) -> SaveError {
