@@ -1,3 +1,5 @@
+# shellcheck shell=sh disable=SC2034,SC2154 # the files share variables
+# shellcheck disable=SC2016 # Markdown, and scripts for other shells
 # Functions that the parts hardening, troubleshooting and tuning share. To be sourced after common.sh.
 
 # configure HOST FILE BEGINNING [END]: puts lines before and after those that a file in /etc/blixard had at
@@ -109,8 +111,9 @@ stop_server() { on "$1" "systemctl stop operations-server 2>/dev/null || :; rm -
 # crashes with `wget -T`.
 guest_gets() { blixard exec "$1" sh -c "timeout 5 wget -q -O - http://$2:5000/page || echo nothing"; }
 
-# vhost_workers HOST: prints how many nics the host's kernel serves.
-vhost_workers() { on "$1" 'pgrep -c ^vhost- || :'; }
+# vhost_workers HOST: prints how many nics the host's kernel serves. Since Linux 6.4 their workers are threads
+# of the VMMs.
+vhost_workers() { on "$1" 'ps -eLo comm | grep -c "^vhost-[0-9]" || :'; }
 
 # remove_table HOST NAME: removes a packet filter of the test, if it exists.
 remove_table() { on "$1" "nft 'add table inet $2; delete table inet $2'"; }

@@ -1,8 +1,7 @@
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
 # The numbered steps of docs/cloud.md, from the first host on. It needs hosts without Blixard, so it runs
 # after the part `removal`.
 . "$tests/operations/hosts.sh"
-
-steps="the_first_host_creates_a_cluster a_further_host_joins a_host_is_drained_and_removed"
 
 the_first_host_creates_a_cluster() {
     [ ! -e /usr/bin/blixard ] || fail "rig0 has Blixard already: run the part removal first"

@@ -1,7 +1,9 @@
-# Functions that run commands of the manual on the hosts of a rig. To be sourced after commands.sh, whose
+# shellcheck shell=sh disable=SC2034,SC2154 # the files share variables
+# Functions that run commands of the manual on the hosts. To be sourced after commands.sh, whose
 # `try`, `is`, `refused`, `soon`, `has` and `fail` the parts use too.
 manual=/opt/source/docs
 hosts="rig0 rig1 rig2"
+packages=/opt/work/$place
 
 # on HOST SCRIPT: runs a shell script as root, in /root. It ends at the first command that fails.
 on() {
@@ -84,6 +86,9 @@ documented() {
     step "$chosen_host\$ $commands" >&2
     on "$chosen_host" "$commands"
 }
+
+# Prints the release of the kernel for guests. Hosts run another one.
+guest_release() { basename /lib/modules/*cloud*; }
 
 # Whether all hosts are voters and up.
 cluster_is_whole() {

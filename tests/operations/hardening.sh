@@ -1,8 +1,8 @@
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
+# shellcheck disable=SC2016 # Markdown, and scripts for other shells
 # docs/hardening.md. The settings go to rig1. The last steps treat it as an attacker's, and it joins again
 # without them.
 . "$tests/operations/checks.sh"
-steps="healthy_hosts node_settings tokens_and_quotas limits_of_the_node untrusted_vm forbidden_ranges
-    agent_settings_and_kernel firewall audit_log remove_attacked_node replace_keys join_again"
 
 checklist() {
     its_host=$1
@@ -112,16 +112,12 @@ forbidden_ranges() {
 }
 
 agent_settings_and_kernel() {
-    # An earlier attempt may have switched vhost-net off already.
-    on rig1 'test -e /etc/blixard/agent.toml.original' || try test "$(vhost_workers rig1)" -gt 0
     mentions hardening.md '| `templates = 0` |'
-    mentions hardening.md '| `no_vhost_net = true` |'
     configure rig1 agent.toml 'templates = 0
         no_vhost_net = true'
     try on rig1 'systemctl restart blixard-agent'
 
-    # Hosts of the rig have another kernel for guests than the one that they run.
-    release=$(ls /lib/modules | grep cloud | head -n 1)
+    release=$(guest_release)
     blixard kernel inspect renewed >/dev/null 2>&1 || try checklist rig0 'sudo blixard kernel import' \
         "import=import --kernel /boot/vmlinuz-$release --modules /lib/modules/$release --name renewed"
     earlier_start=$(field_of untrusted .start)
@@ -129,8 +125,27 @@ agent_settings_and_kernel() {
     # `update` need not restart the VM, because both kernels have the same content.
     [ "$(field_of untrusted .start)" != "$earlier_start" ] || try blixard restart -t 0 untrusted
     try vm_is untrusted '.spec.kernel == "renewed" and .phase == "running" and (.next_start | length) == 0'
-    is 0 vhost_workers rig1
     try holds "$is_warm | not" on rig1 'blixard inspect untrusted'
+}
+
+without_vhost_net() {
+    # A template would cost another boot.
+    configure rig1 agent.toml 'templates = 0'
+    try on rig1 'systemctl restart blixard-agent'
+    run_vm untrusted rig1 --wait ready busybox sleep 100000
+    is 1 vhost_workers rig1
+
+    mentions hardening.md '| `no_vhost_net = true` |'
+    configure rig1 agent.toml 'templates = 0
+        no_vhost_net = true'
+    try on rig1 'systemctl restart blixard-agent'
+    try blixard restart -t 0 untrusted
+    soon 60 blixard exec untrusted ping -c 1 -W 3 10.77.0.1
+    is 0 vhost_workers rig1
+
+    remove_vms untrusted
+    restore_settings rig1
+    try on rig1 'systemctl restart blixard-agent'
 }
 
 firewall() {

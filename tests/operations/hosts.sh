@@ -1,14 +1,12 @@
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2034,SC2154 # the files share variables
 # Functions that the parts `install`, `recovery`, `removal` and `cloud` share. This file is not a part.
 
 # together FUNCTION...: runs these functions at the same time, and fails if one of them does.
 together() {
     running="" together_failed=""
     for function_name in "$@"; do
-        (
-            folder=$folder/$function_name
-            mkdir -p "$folder"
-            "$function_name"
-        ) &
+        mkdir -p "$folder/$function_name"
+        folder=$folder/$function_name "$function_name" &
         running="$running $!"
     done
     for process in $running; do wait "$process" || together_failed=yes; done
@@ -25,7 +23,7 @@ of_host() (
 
 # install_deb HOST VERSION
 install_deb() {
-    try on "$1" "ln -sf /opt/work/blixard_$2_amd64.deb ."
+    try on "$1" "ln -sf $packages/blixard_$2_amd64.deb ."
     try documented "$1" deployment.md 'sudo apt install ./blixard_VERSION_amd64.deb' "VERSION=$2"
     is "$2" on "$1" "dpkg-query -W -f '\${Version}' blixard"
 }
@@ -33,8 +31,10 @@ install_deb() {
 # user_data HOST ZONE TOKEN: runs the script of docs/cloud.md. The token is replaced last, because it may
 # contain one of the other strings.
 user_data() {
+    # Hosts of the lab have no disk for a pool, so that setting becomes a comment.
+    if [ "$place" = rig ]; then pool=DISK_PATH=/dev/vdb; else pool='"pool="# pool'; fi
     as_written "$1" cloud.md BLIXARD_NODE_JOIN 250=1000 5000=20000 PRIVATE_NETWORK=10.77.0.0/24 "ZONE=$2" \
-        DISK_PATH=/dev/vdb PACKAGE_URL=file:///opt/work/blixard_1.0_amd64.deb "JOIN_TOKEN=$3"
+        "$pool" "PACKAGE_URL=file://$packages/blixard_1.0_amd64.deb" "JOIN_TOKEN=$3"
 }
 
 # holds FILTER ARGUMENT...: whether this filter of jq is true for the output of `blixard ARGUMENT...`.

@@ -1,16 +1,14 @@
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
+# shellcheck disable=SC2016 # Markdown, and scripts for other shells
 # The installation of docs/deployment.md and docs/cloud.md: rig0 from the Debian package, rig1 from the
 # tarball, and rig2 unattended. It leaves three voters without VMs, the kernel `default` and the image
 # `busybox`.
 . "$tests/operations/hosts.sh"
 
-steps="hosts_are_prepared packages_are_installed the_first_host_is_checked a_user_runs_a_first_vm
-    a_second_host_joins a_third_host_joins_unattended three_hosts_vote"
-
 # apt gets the answer that an operator would type. It has no sources, because the hosts reach none.
 hosts_are_prepared() {
     try on_all "printf '%s\n' >/etc/apt/apt.conf.d/90operations 'APT::Get::Assume-Yes \"true\";' \
         'Dir::Etc::SourceList \"/dev/null\";' 'Dir::Etc::SourceParts \"/dev/null\";'"
-    # shellcheck disable=SC2016 # Markdown
     mentions deployment.md 'create `/etc/blixard/node.toml` with'
     for host in rig0 rig1; do
         try on $host "mkdir -p /etc/blixard
@@ -24,7 +22,7 @@ hosts_are_prepared() {
 
 from_the_debian_package() { install_deb rig0 1.0; }
 from_the_tarball() {
-    try on rig1 'ln -sf /opt/work/blixard-1.0-x86_64.tar.gz .'
+    try on rig1 "ln -sf $packages/blixard-1.0-x86_64.tar.gz ."
     try documented rig1 deployment.md \
         'tar -xf blixard-VERSION-x86_64.tar.gz && sudo sh blixard-VERSION-x86_64/install.sh' VERSION=1.0
     soon 120 on rig1 'blixard ps'
@@ -37,13 +35,15 @@ packages_are_installed() {
 the_first_host_is_checked() {
     id anna >/dev/null 2>&1 || try useradd anna
     has blixard id -nG anna >/dev/null || refused sudo -u anna blixard ps
-    # shellcheck disable=SC2016 # the text of the manual
     try as_written rig0 deployment.md 'sudo blixard doctor' '$USER=anna'
     try blixard kernel inspect default
 }
 
-a_user_runs_a_first_vm() {
+a_user_imports_an_image() {
     try sudo -u anna blixard image import - --name busybox </opt/images/busybox.tar
+}
+
+a_user_runs_a_first_vm() {
     is hello timeout 600 sudo -u anna blixard run --rm --memory 96M --disk 64M busybox echo hello
     soon 60 holds 'length == 0' ps -a
 }
@@ -68,8 +68,9 @@ a_third_host_joins_unattended() {
     # A second run, as at the next boot, must not bring the token back.
     try user_data rig2 c "$token"
     try on rig2 '[ ! -e /etc/blixard/node.env ]'
-    soon 120 has 'thin pool on /dev/vdb' on rig2 'blixard doctor'
 }
+
+the_third_host_has_a_pool() { soon 120 has 'thin pool on /dev/vdb' on rig2 'blixard doctor'; }
 
 three_hosts_vote() {
     # Each agent fetches kernel, initramfs, modules and image. That keeps all processors busy.

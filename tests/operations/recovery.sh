@@ -1,12 +1,7 @@
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
 # The procedures of docs/deployment.md for a cluster that runs: upgrade, shutdown, repair, backup and access.
-# It leaves rig0 as the only voter with the VM `steady`, rig1 as its member, and rig2 as a cluster of its own.
+# It leaves rig0 with the VM `steady`, rig1 as a member of its cluster, and rig2 as a cluster of its own.
 . "$tests/operations/hosts.sh"
-
-steps="two_vms_run vms_outlive_an_upgrade the_level_is_raised_and_the_authority_replaced
-    the_kernel_is_imported_again damaged_files_are_replaced vms_return_after_a_shutdown_of_the_cluster
-    one_of_three_voters_continues a_backup_is_restored_and_a_host_released
-    the_dead_node_is_removed_and_another_joins_again socket_access_limits_a_group
-    the_settings_for_registries_are_valid"
 
 node_folder=/var/lib/blixard/node
 
@@ -44,8 +39,9 @@ pooled_runs() { start_vm pooled rig2; }
 two_vms_run() {
     soon 300 cluster_is_whole
     together steady_runs pooled_runs
-    try has blixard- on rig2 'dmsetup ls --target thin'
 }
+
+a_disk_is_in_the_pool() { try has blixard- on rig2 'dmsetup ls --target thin'; }
 
 # rig1 is left out, because there is no newer tarball. Both versions have the same programs.
 vms_outlive_an_upgrade() {
@@ -86,7 +82,6 @@ the_kernel_is_imported_again() {
     soon 400 documented rig0 deployment.md 'sudo blixard kernel import'
     soon 60 holds ".[0].created_at_ms > $imported" kernel inspect default
     soon 60 documented rig0 deployment.md 'blixard update --kernel NAME VM' NAME=default VM=steady
-    soon 60 documented rig0 deployment.md 'blixard update --restart after-boot VM' VM=steady
 }
 
 damaged_files_are_replaced() {
@@ -123,6 +118,7 @@ switch_off_and_on() {
 vms_return_after_a_shutdown_of_the_cluster() {
     try systemctl start blixard-agent blixard-node
     note_boots steady pooled
+    soon 60 documented rig0 deployment.md 'blixard update --restart after-boot VM' VM=steady
     soon 60 documented rig0 deployment.md 'blixard node reboot --for 2h a b c' "a b c=$hosts"
     soon 60 holds 'all(.expected_by_ms)' node ls
     for host in $hosts; do stop_vms_of "$host"; done
@@ -210,17 +206,6 @@ the_pool_is_checked() {
     soon 120 has 'thin pool on /dev/vdb' on rig2 'blixard doctor'
     soon 120 has_the_kept_disk
 }
-
-on_the_voter() {
-    a_backup_is_made
-    the_backup_is_restored
-    newer_disks_are_used_again
-}
-on_the_lost_host() {
-    a_host_without_its_node_folder_is_released
-    the_pool_is_checked
-}
-a_backup_is_restored_and_a_host_released() { together on_the_voter on_the_lost_host; }
 
 the_dead_node_is_removed_and_another_joins_again() {
     if is_listed rig2; then

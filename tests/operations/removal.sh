@@ -1,8 +1,7 @@
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
 # "Removal" of docs/deployment.md, in another way on each host. tests/package.sh checks that VMs return with
 # the package.
 . "$tests/operations/hosts.sh"
-
-steps="a_node_leaves_the_cluster a_cluster_begins_without_an_address blixard_is_removed_from_all_hosts"
 
 a_node_leaves_the_cluster() {
     ! is_listed rig1 || try documented rig0 deployment.md 'blixard node rm NAME' NAME=rig1
@@ -78,5 +77,3 @@ by_hand() {
     try documented rig2 deployment.md 'sudo blkdiscard DEVICE' DEVICE=/dev/vdb
     try on rig2 'cmp -n 16M /dev/vdb /dev/zero'
 }
-
-blixard_is_removed_from_all_hosts() { together with_apt with_the_script by_hand; }

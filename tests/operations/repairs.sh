@@ -1,9 +1,8 @@
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
+# shellcheck disable=SC2016 # Markdown, and scripts for other shells
 # Repairs of one host, from docs/deployment.md and docs/troubleshooting.md. All of them happen on rig0, which
 # has no thin pool otherwise. Each step first undoes what a failed run has left.
 . "$tests/operations/checks.sh"
-steps="templates_take_hidden_space the_limit_of_a_shutdown_is_changed a_vm_is_stopped_after_a_shutdown
-    a_vm_stays_preparing a_missing_folder_is_mounted damaged_metadata_is_repaired a_full_pool_pauses_a_vm
-    disks_are_erased clean_up"
 
 state=/var/lib/blixard/agent
 # Stands for the file system that should be mounted at the state folder.
@@ -69,7 +68,7 @@ create_vm() {
 }
 
 patient_exists() {
-    [ -e "$folder/marked-patient" ] && blixard inspect patient >/dev/null 2>&1 || create_vm patient
+    { [ -e "$folder/marked-patient" ] && blixard inspect patient >/dev/null 2>&1; } || create_vm patient
 }
 patient_runs() {
     patient_exists
@@ -121,7 +120,9 @@ stop_commands() {
 shorten_the_shutdown() {
     block deployment.md TimeoutStopSec= 300=5 320=25 >"$folder/limit.conf"
     mentions deployment.md 'sudo systemctl edit blixard-guests'
-    try on rig0 "script -qec \"sudo SYSTEMD_EDITOR='cp $folder/limit.conf' systemctl edit blixard-guests\" \
+    # Newer versions of systemd pass a line number before the file.
+    echo "shift \$((\$# - 1)); cp $folder/limit.conf \"\$1\"" >"$folder/editor"
+    try on rig0 "script -qec \"sudo SYSTEMD_EDITOR='sh $folder/editor' systemctl edit blixard-guests\" \
         /dev/null"
 }
 
@@ -242,7 +243,9 @@ damaged_metadata_is_repaired() {
     pool_is_writable
 
     damage_metadata --counts
-    try has 'bad checksum' as_written rig0 deployment.md thin_check
+    refused as_written rig0 deployment.md thin_check >"$folder/checked"
+    # thin-provisioning-tools before 1.0 have the first message.
+    try grep -e 'bad checksum' -e 'Fatal errors in data space map' "$folder/checked"
     exits_with 3 systemctl is-active blixard-agent
     try as_written rig0 deployment.md thin_repair
     pool_is_writable

@@ -1,6 +1,7 @@
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
+# shellcheck disable=SC2016 # Markdown, and scripts for other shells
 # docs/deployment.md on what a host gets from its surroundings: an HTTP proxy, and a disk for volumes.
 . "$tests/operations/checks.sh"
-steps="a_pull_needs_the_proxy_of_node_env a_pull_takes_the_proxy_of_node_toml a_pool_grows_below_a_running_vm"
 
 # No server listens there, so only the proxy on rig0 has the image.
 registry=10.77.0.2:5000

@@ -1,8 +1,7 @@
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
+# shellcheck disable=SC2016 # Markdown, and scripts for other shells
 # docs/troubleshooting.md. The VMs run on rig1, so that rig0 keeps a majority when rig1 has a fault.
 . "$tests/operations/checks.sh"
-steps="wrong_settings refusing_hooks missing_keys first_commands refused_tokens no_room limits_and_breakers
-    ended_vm waiting_change unreachable_vm other_firewalls missing_names lost_node pending_vm
-    disk_without_record clean_up"
 
 next_step() {
     its_host=$1

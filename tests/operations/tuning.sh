@@ -1,7 +1,6 @@
-# docs/tuning.md. Settings and VMs go to rig2, which has the thin pool.
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
+# docs/tuning.md. Settings and VMs go to rig2, which has a thin pool in the rig.
 . "$tests/operations/checks.sh"
-steps="host_settings service_settings mirror warm_starts limited_vm cold_starts traced_start fork_in_pool
-    measurements room_of_a_node reloaded_settings announced_restart"
 
 advice() {
     its_host=$1
@@ -190,6 +189,9 @@ announced_restart() {
     soon 60 blixard exec first true
     is "$earlier_start" field_of first '[.node, .epoch, .start] | tojson'
     try blixard node reboot --for 0s rig2
+}
+
+clean_up() {
     remove_vms first
     stop_server rig2
 }

@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Faults of nodes and of the cluster.
 
 elects_again() {

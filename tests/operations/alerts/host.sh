@@ -1,3 +1,4 @@
+# shellcheck shell=sh disable=SC2154 # the files share variables
 # Faults of a host and of its services.
 
 stopped_agent_and_netd() {
@@ -83,6 +84,23 @@ lost_log_lines_and_spans() {
     quiet LogLinesLost
     restore_log_and_traces
     quiet TracesLost
+}
+
+# The disk of rig1 takes no writes for one second in every two.
+slow_disk() {
+    stop_unit rig1 alerts-freezer
+    stop_client rig0
+    try blixard cluster transfer-leader rig0
+    quiet SlowDisk
+    start_client rig0 "$quota" "-X PUT --json '{}'"
+    try on rig1 "systemd-run -q --collect --unit alerts-freezer -p 'ExecStopPost=-/sbin/fsfreeze -u /' \
+        sh -c 'while fsfreeze -f /; do sleep 1; fsfreeze -u /; sleep 1; done'"
+
+    fires SlowDisk rig1
+    stop_unit rig1 alerts-freezer
+    stop_client rig0
+    runbook rig1 'journalctl -k' >/dev/null
+    quiet SlowDisk
 }
 
 disk_filler=/var/lib/alerts-filler

@@ -1,6 +1,9 @@
+# shellcheck shell=sh disable=SC2154 # the files share variables
 # Runs Prometheus on rig0 with the rules of the product, and asks it about alerts.
 rules=/opt/source/nix/monitoring/alerts.yml
 monitoring=$folder/alerts
+# The lab and the rig share this file.
+fired=/opt/work/fired
 prometheus=127.0.0.1:9090
 
 address_of() { echo "10.77.0.$((${1#rig} + 1))"; }
@@ -34,7 +37,7 @@ firing() {
 # fires ALERT [HOST]: waits until the alert fires, and notes that for the last check.
 fires() {
     awaited 120 "$(firing "$@")"
-    echo "Blixard$1" >>"$monitoring/fired"
+    echo "Blixard$1" >>"$fired"
 }
 
 # quiet ALERT...: waits until none of these alerts is pending or firing. Prometheus must reach all nodes,
@@ -66,11 +69,12 @@ start_prometheus() {
     quiet '.*'
 }
 
-all_alerts_have_fired_and_ended() {
+all_alerts_have_ended() { quiet '.*'; }
+
+all_alerts_have_fired() {
     sed -n 's/^ *- alert: //p' "$rules" | sort >"$monitoring/all"
     try test -s "$monitoring/all"
-    sort -u "$monitoring/fired" | diff "$monitoring/all" - || fail "these alerts have not fired"
-    quiet '.*'
+    sort -u "$fired" | diff "$monitoring/all" - || fail "these alerts have not fired"
 }
 
 stop_prometheus() {

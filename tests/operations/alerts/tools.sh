@@ -1,3 +1,4 @@
+# shellcheck shell=sh disable=SC2034,SC2154 # the files share variables
 # What several steps need: commands of the runbooks, settings, requests and VMs.
 node_toml=/etc/blixard/node.toml
 node_socket=/run/blixard/node.sock

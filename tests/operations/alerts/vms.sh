@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Faults whose runbooks are about VMs.
 
 # The kernel does not fit into the memory of these VMs.
@@ -12,26 +13,13 @@ failed_starts() {
     remove_vms
 }
 
-# The disk of rig1 takes no writes for one second in every two. The VM is on rig2, where it boots undisturbed.
-unhealthy_vm_and_slow_disk() {
-    stop_unit rig1 alerts-freezer
-    stop_client rig0
+unhealthy_vm() {
     remove_vms
-    try blixard cluster transfer-leader rig0
     run_vm alerts-web rig2 --wait ready --health-interval 2s --health-retries 1 \
         --health-cmd 'test ! -e /dev/broken' busybox sh -c 'echo serving; exec sleep 100000'
     try blixard wait --for healthy --timeout 120s alerts-web
-    quiet VmsUnhealthy SlowDisk
+    quiet VmsUnhealthy
     try blixard exec alerts-web touch /dev/broken
-    start_client rig0 "$quota" "-X PUT --json '{}'"
-    try on rig1 "systemd-run -q --collect --unit alerts-freezer -p 'ExecStopPost=-/sbin/fsfreeze -u /' \
-        sh -c 'while fsfreeze -f /; do sleep 1; fsfreeze -u /; sleep 1; done'"
-
-    fires SlowDisk rig1
-    stop_unit rig1 alerts-freezer
-    stop_client rig0
-    shows alerts-web rig0 'blixard stats' 'stats=stats --no-stream'
-    runbook rig1 'journalctl -k' >/dev/null
 
     fires VmsUnhealthy
     shows unhealthy rig0 'blixard ps'
@@ -42,7 +30,8 @@ unhealthy_vm_and_slow_disk() {
     try blixard wait --for healthy --timeout 120s alerts-web
     quiet VmsUnhealthy
 
+    # These commands of the runbook for a slow disk need a VM.
+    shows alerts-web rig0 'blixard stats' 'stats=stats --no-stream'
     runbook rig0 'blixard update --now --disk-bps RATE VM' RATE=50MB VM=alerts-web
     remove_vms
-    quiet SlowDisk
 }
