@@ -39,7 +39,7 @@ fi
 if [ -z "${NODE:-}" ]; then
     sh tests/build.sh --example agent
     NODE=target/programs/blixard-node
-    AGENT=$(sed -n 's/.*"executable":"\([^"]*\/examples\/agent\)".*/\1/p' target/programs/built.json)
+    AGENT=target/programs/agent
 fi
 # Both sockets are open at once, so that the ports differ.
 ports=$(python -c 'import socket
@@ -74,6 +74,7 @@ cd "$work"
 cat >examples.sh <<'END'
 curl() { command curl --noproxy '*' --write-out '%{stderr}status %{http_code}\n' "$@" 2>>requests.log; }
 END
+# shellcheck disable=SC2016 # backticks of Markdown
 sed -n '/^```sh$/,/^```$/{/^```/!p;}' "$root/docs/api.md" >>examples.sh
 : >requests.log
 # The simulated agent has no logs (404). The page itself shows a wrong field, an old version and a removed VM.

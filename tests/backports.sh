@@ -18,7 +18,7 @@ options="$options -o Dir::Cache=$work/cache -o APT::Sandbox::User=root -o APT::A
     [ "$(cat "$folder/package" 2>/dev/null)" != "$package" ] || exit 0
     (cd "$work" && apt-get -qq $options download "$package")
 }
-rm -rf "$folder/boot" "$folder/lib" "$folder/usr"
+rm -rf "${folder:?}/boot" "${folder:?}/lib" "${folder:?}/usr"
 dpkg-deb -x "$work"/*.deb "$folder"
 # Newer packages have the modules below /usr.
 [ -e "$folder/lib" ] || ln -s usr/lib "$folder/lib"

@@ -18,7 +18,9 @@ printf '%s\n' "$messages" | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | while
     name=${program##*/}
     case $name in
     # The rig runs these test programs. Their names end with a hash.
-    stock_kernels-* | guests-* | thin_pool-* | agent_lifecycle-*) name=${name%-*} ;;
+    stock_kernels-* | guests-* | syscalls-* | thin_pool-*) name=${name%-*} ;;
+    # The simulation, and the example that is a simulated agent.
+    simulate | agent) ;;
     *) case " $names " in *" $name "*) ;; *) continue ;; esac ;;
     esac
     copy=target/programs/$name

@@ -1,3 +1,4 @@
+# shellcheck shell=sh disable=SC2154 # the caller sets `folder`
 # Functions that show commands as users type them, run them, and compare what they print. To be sourced. The
 # variable `folder` must name a folder for temporary files.
 start_time=$(date +%s)
@@ -66,8 +67,11 @@ has() {
 }
 page() { curl -sS -m 60 "$1"; }
 
+# The release of this host's stock kernel for guests.
+guest_kernel() { basename /lib/modules/*cloud*; }
+
 # Imports this host's stock kernel for guests.
 import_kernel() {
-    release=$(ls /lib/modules | grep cloud | head -n 1)
+    release=$(guest_kernel)
     try blixard kernel import --kernel "/boot/vmlinuz-$release" --modules "/lib/modules/$release" --name default
 }

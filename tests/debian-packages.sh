@@ -1,4 +1,6 @@
-# Functions that install Debian packages on a host of the rig, which cannot download them. To be sourced.
+# shellcheck shell=sh
+# Functions that install Debian packages on a host of the rig or the lab, which cannot download them. To be
+# sourced.
 
 # download_packages RIG FOLDER PACKAGE...: on this machine. It needs apt.
 download_packages() {
@@ -6,7 +8,11 @@ download_packages() {
     mkdir -p "$out/var/lib/apt/lists/partial" "$out/var/cache/apt/archives/partial"
     # With its sources and its list of packages, apt chooses what a host of the rig lacks.
     rm -rf "${out:?}/etc"
-    "$1" run --cpus 1 -- tar -C / -c etc/apt var/lib/dpkg/status | tar -C "$out" -x
+    if [ "$(id -u)" = 0 ]; then
+        host_files=$("$1" unpack) && tar -C "$host_files" -c etc/apt var/lib/dpkg/status
+    else
+        "$1" run --cpus 1 -- tar -C / -c etc/apt var/lib/dpkg/status
+    fi | tar -C "$out" -x
     shift 2
     own_apt update
     own_apt autoclean
@@ -17,7 +23,7 @@ own_apt() {
         -o APT::Install-Recommends=false "$@"
 }
 
-# install_downloaded FOLDER: in the rig, after commands.sh. The packages' services do not start.
+# install_downloaded FOLDER: on the host, after commands.sh. The packages' services do not start.
 install_downloaded() {
     printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
     chmod +x /usr/sbin/policy-rc.d

@@ -21,6 +21,7 @@ trap 'kill $server 2>/dev/null; rm -rf "$page"' EXIT
 
 # The guest's kernel: the cloud kernel when this host has one (its modules are all a guest needs), else the
 # host's own.
+# shellcheck disable=SC2010 # releases of kernels have plain names
 release=$(ls /lib/modules | grep cloud | head -n 1 || true)
 if [ -n "$release" ]; then
     show blixard kernel import --kernel "/boot/vmlinuz-$release" --modules "/lib/modules/$release" --name default
@@ -32,6 +33,7 @@ show blixard ps
 timeout 120 sh -c 'until blixard logs hello | grep -q Linux; do sleep 1; done' || fail "the log stays empty"
 show blixard logs hello
 show blixard exec hello uname -r
+# shellcheck disable=SC2016 # the guest expands it
 show blixard exec hello sh -c 'wget -q -O - "http://$(ip route | sed -n "s/^default via \([^ ]*\).*/\1/p"):8099/"'
 show blixard rm -f --wait hello
 

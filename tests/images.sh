@@ -3,7 +3,6 @@
 #   images.sh build GUEST-IMAGES FOLDER   builds them from the guest images of the rig; needs root and
 #                                         Debian's package sources
 #   images.sh run FOLDER [IMAGE]...       runs them; needs a disposable host with a node that is ready
-#                                         (`blixard dev`)
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 . "$here/commands.sh"
@@ -50,11 +49,11 @@ build() {
     own commit -q "$container" debian >/dev/null
     for image in nginx postgres s6 systemd docker; do
         echo "building $image"
-        own build -q --isolation chroot --network host --format docker -t "$image" "$here/images/$image" >"$folder/log" 2>&1 ||
+        own build -q --pull-never --isolation chroot --network host --format docker -t "$image" "$here/images/$image" >"$folder/log" 2>&1 ||
             { cat "$folder/log"; exit 1; }
     done
     for version in 1 2; do
-        own build -q --isolation chroot --network host --format docker --build-arg VERSION=$version -t shop:$version "$here/images/shop" >"$folder/log" 2>&1 ||
+        own build -q --pull-never --isolation chroot --network host --format docker --build-arg VERSION=$version -t shop:$version "$here/images/shop" >"$folder/log" 2>&1 ||
             { cat "$folder/log"; exit 1; }
         own push -q shop:$version "docker-archive:$out/shop-$version.tar:shop:$version"
     done
@@ -68,6 +67,7 @@ build() {
     # Like Debian's cloud images: a partition with the system and its own kernel. tiny-initramfs only
     # satisfies a dependency of the kernel. systemd-networkd configures a nic only after udev has announced
     # it.
+    # shellcheck disable=SC2016 # the hook expands it
     mmdebstrap -q --variant=minbase --dpkgopt=path-exclude=/usr/share/doc/* \
         --include=systemd-sysv,udev,dbus,sudo,iproute2,netplan.io,cloud-init,openssh-server,tiny-initramfs,linux-image-cloud-amd64 \
         --customize-hook='systemctl --root "$1" enable systemd-networkd' \
@@ -98,7 +98,7 @@ X
         --config.cmd httpd --config.cmd -f --config.cmd -p --config.cmd 80 --config.cmd -h --config.cmd /
     skopeo copy -q "oci:$folder/web:latest" "oci-archive:$out/web.tar:latest"
 
-    # The rig's host has no registry. This program needs only the C library.
+    # The host has no registry. This program needs only the C library.
     mkdir "$out/registry"
     cp "$(command -v docker-registry)" "$out/registry/"
     serve "$out/registry"
@@ -144,7 +144,7 @@ web() {
 
 # The host's kernel with only the modules that a guest needs to start, except EROFS.
 ext4() {
-    release=$(ls /lib/modules | grep cloud | head -n 1)
+    release=$(guest_kernel)
     mkdir "$folder/modules"
     needed='virtio_(pci|blk|net)|vmw_vsock_virtio_transport|crc32c.(generic|intel)|overlay|ext4'
     # Each line of modules.dep has a module and all that it depends on.
@@ -157,6 +157,7 @@ ext4() {
     try blixard exec ext4 sh -c '! grep -w erofs /proc/filesystems'
     # /proc/mounts shows only the overlay, but ext4 lists the disks that it has mounted. The image is the disk
     # with the serial number "root".
+    # shellcheck disable=SC2016 # the guest expands it
     is ro blixard exec ext4 sh -c 'cd /sys/block && disk=$(grep -lx root */serial) && head -n 1 "/proc/fs/ext4/${disk%/*}/options"'
     try blixard rm -f ext4
     try blixard kernel rm no-erofs
@@ -203,6 +204,7 @@ s6() {
     soon 120 has "supervised by 1000" page http://127.0.0.1:8081/
     # Ping without root needs an ICMP datagram socket. The ping of busybox knows only raw sockets, so Perl
     # sends the echo request (type 8) and prints the type of the reply.
+    # shellcheck disable=SC2016 # variables of Perl
     is "user 1000 got type 0" blixard exec s6 perl -MSocket -e '
         alarm 60;
         socket(my $icmp, PF_INET, SOCK_DGRAM, 1) or die "cannot open an ICMP socket: $!";
@@ -219,6 +221,7 @@ s6() {
 
 systemd() {
     # Whether all units have started. If not, shows those that failed, and those that are not ready yet.
+    # shellcheck disable=SC2317 # `soon` calls it
     runs() { blixard exec box sh -c 'systemctl is-system-running || { systemctl --failed; systemctl list-jobs; false; }'; }
     try blixard run -d --wait ready --name box -m 512M -p 8082:80 systemd
     soon 900 runs

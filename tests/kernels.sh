@@ -9,7 +9,7 @@ sh tests/prerequisites.sh rig
 sh tests/build.sh --test stock_kernels
 mkdir -p "$backports"
 case " $* " in *" backports "*) sh tests/backports.sh "$backports" ;; esac
-rig=target/x86_64-unknown-linux-musl/debug/blixard-rig
+rig=$programs/blixard-rig
 "$rig" guest-images "$images"
 sh tests/in-rig.sh "$rig" --timeout 14400 --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" --share "$backports:/opt/backports" -- \
     "BLIXARD_STOCK_KERNELS='$*' /opt/blixard/stock_kernels --test-threads=1 --nocapture"

@@ -10,7 +10,6 @@ here=$(cd "$(dirname "$0")" && pwd)
 
 if [ "$1" = download ]; then
     download_packages "$2" "$3" docker.io ufw firewalld network-manager systemd-resolved
-    # The rig has no room for another shared folder with the manual.
     grep '^sudo iptables-legacy ' "$here/../docs/deployment.md" >"$3/iptables-legacy.sh"
     exit
 fi

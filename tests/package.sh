@@ -1,6 +1,6 @@
 #!/bin/sh
-# Installs, upgrades and removes the Debian or the rpm package on a disposable host (the rig), and runs a VM
-# meanwhile. At the end the host must be as it was before. package/ has the commands for each format.
+# Installs, upgrades and removes the Debian or the rpm package on a disposable host, and runs VMs meanwhile.
+# At the end the host must be as it was before. package/ has the commands for each format.
 #   package.sh PACKAGE NEWER-PACKAGE FOLDER-OF-IMAGES [DEBIAN-PACKAGE-OF-GUEST-KERNEL]
 set -eu
 tests=$(cd "$(dirname "$0")" && pwd)
@@ -8,6 +8,8 @@ tests=$(cd "$(dirname "$0")" && pwd)
 # shellcheck disable=SC1090 # deb.sh or rpm.sh
 . "$tests/package/${1##*.}.sh"
 folder=/tmp
+# A host of the lab has no device mapper, and cannot change global settings of the kernel.
+is_lab() { [ -e /etc/systemd/system/lab.target ]; }
 
 # Everything on the host that a package could leave behind. Left out are what package managers and other
 # services write, and the copies that tools for users make of their files.
@@ -23,8 +25,8 @@ snapshot() {
     systemctl list-unit-files --no-legend 'blixard*' || :
     ip -o link | cut -d: -f2
     nft list ruleset
-    dmsetup ls
-    ps -eo comm | grep blixard || :
+    is_lab || dmsetup ls
+    pgrep -l blixard || :
     ls -d /sys/fs/cgroup/blixard 2>/dev/null || :
 }
 
@@ -51,7 +53,7 @@ done
 range=$(sed -n 's/^blixard-vms:\([0-9]*\):.*/\1/p' /etc/subuid)
 [ "$range" = 720896 ] || fail "the user ids of VMs begin at ${range:-nothing}, not behind those of anna"
 cmp /etc/subuid /etc/subgid || fail "user and group ids differ"
-is 65536 sysctl -n net.ipv4.neigh.default.gc_thresh3
+is_lab || is 65536 sysctl -n net.ipv4.neigh.default.gc_thresh3
 has_manual_page "$1" || fail "no manual page"
 
 soon 300 blixard ps
@@ -59,10 +61,10 @@ soon 300 blixard ps
 try blixard image import "$3/busybox.tar" --name busybox
 import_kernel
 try blixard run -d --wait ready --name in-file busybox sleep 100000
-echo 'pool = "/dev/vdb"' >>/etc/blixard/agent.toml
+is_lab || echo 'pool = "/dev/vdb"' >>/etc/blixard/agent.toml
 try systemctl restart blixard-agent.service
 try blixard run -d --wait ready --name in-pool busybox sleep 100000
-is 1 sh -c 'ls /var/lib/blixard/agent/volumes/*.img | wc -l'
+is_lab || is 1 sh -c 'ls /var/lib/blixard/agent/volumes/*.img | wc -l'
 uid=$(ps -C blixard-vmm -o uid= | tr -d ' ' | head -n 1)
 [ "${uid:-0}" -ge 720896 ] || fail "the VM has the user id ${uid:-of no process}"
 in_both() { timeout 60 blixard exec in-file "$@" && timeout 60 blixard exec in-pool "$@"; }
@@ -82,8 +84,10 @@ soon 300 boot
 is "$boot" boot
 for unit in node names; do
     # Huge pages would add several MiB to the idle memory of each.
+    # shellcheck disable=SC2016 # fields of awk
     is 0 awk '$1 == "AnonHugePages:" { print $2 }' "/proc/$(systemctl show -p MainPID --value blixard-$unit)/smaps_rollup"
 done
+# shellcheck disable=SC2016 # bash expands it
 is doctor bash -c '. /usr/share/bash-completion/completions/blixard
     COMP_WORDS=(blixard doct) COMP_CWORD=1; _blixard blixard doct blixard; echo "${COMPREPLY[*]}"'
 is new blixard run --rm busybox echo new
@@ -98,14 +102,12 @@ if [ $# -ge 4 ]; then
     is "$(cat /usr/lib/blixard-guest-kernel/release)" blixard run --rm busybox uname -r
     try dpkg -P blixard-guest-kernel
     umount /boot
-else
-    step "skipped: no package of a guest kernel was given"
 fi
 
 try in_both sh -c 'echo kept >/marker'
 remove_package
-! dmsetup ls | grep blixard || fail "the thin pool is active after the removal"
-! ps -eo comm | grep blixard || fail "a process runs after the removal"
+is_lab || ! dmsetup ls | grep blixard || fail "the thin pool is active after the removal"
+! pgrep -l blixard || fail "a process runs after the removal"
 ! ip -o link | grep -E 'bx-|bxv' || fail "an interface is left after the removal"
 ! nft list ruleset | grep blixard || fail "a rule is left after the removal"
 [ -d /var/lib/blixard/agent ] || fail "the removal deleted the disks of VMs"

@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Functions that end what a script has started. To be sourced.
 
 # descendants PID...: prints these processes and all that they have started.

@@ -12,11 +12,12 @@ field() { on "blixard inspect $1 | jq -r '.[0].$2'"; }
 has_started_again() { [ "$(field web start)" -gt 1 ]; }
 
 try on sh "$3/install.sh" "$1"
-release=$(ls /lib/modules | grep cloud | head -n 1)
+release=$(guest_kernel)
 soon 300 on blixard ps
 try on blixard kernel import --name default --kernel "/boot/vmlinuz-$release" --modules "/lib/modules/$release"
 try on blixard image import "$2/busybox.tar" --name busybox
 # The guest writes numbered lines and never syncs. It writes the last number only if it has the time to end.
+# shellcheck disable=SC2016 # the guest expands it
 work='[ ! -e /root/end ] || exec sleep 100000
     go=yes n=0; trap "go=" TERM
     while [ -n "$go" ]; do n=$((n + 1)); echo $n >>/root/lines; sleep 1; done

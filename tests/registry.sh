@@ -13,7 +13,7 @@ fi
 here=$(cd "$(dirname "$0")" && pwd)
 . "$here/commands.sh"
 programs=$(realpath "$2") guests=$(realpath "$3")
-agent=${AGENT:-$(sed -n 's/.*"executable":"\([^"]*\/examples\/agent\)".*/\1/p' "$programs/built.json")}
+agent=${AGENT:-$programs/agent}
 [ -x "$agent" ] || { echo "there is no simulated agent: sh tests/build.sh --example agent" >&2; exit 2; }
 folder=$(mktemp -d "${TMPDIR:-/var/tmp}/registry.XXXXXX")
 started="" longest=120

@@ -1,3 +1,4 @@
+# shellcheck shell=sh disable=SC2154 # the caller sets `tests`
 # Functions that run commands on the second host of a rig, and reboot it. To be sourced after commands.sh. The
 # variable `tests` must name this folder. The variable `second` may name another host.
 second=${second:-rig1}

@@ -2,119 +2,214 @@
 # Runs the long tests that `make test` leaves out. A failed suite does not stop the others.
 #   suites.sh full|install|SUITE...
 #
-# tests/README.md lists the suites and the variables.
+# tests/README.md lists the suites and the variables. The function suite_NAME runs a suite. Its output goes to
+# target/suites/NAME.log, and its files to the folder target/suites/NAME.
 set -eu
 cd "$(dirname "$0")/.."
-systemd_units() {
-    rig_images
-    rig --cpus "$cpus" --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" \
-        --share "$PWD/nix/systemd:/opt/units" --share "$PWD/tests:/opt/tests" -- \
-        sh /opt/tests/systemd.sh /opt/blixard /opt/images /opt/units
+export BLIXARD_TESTS_STRICT=1
+programs=$PWD/target/programs images=$PWD/target/guest-images logs=$PWD/target/suites
+installed=$(realpath -m "${INSTALLED:-$programs}")
+
+# Each of these suites uses one processor, so two run at a time. The longest ones come first.
+paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 simulation reboot thin-pool"
+paired+=" selinux rpm api registry"
+# A host with several emulated processors slows down badly if they must wait for real ones.
+alone="lab first-hour web-application images small-guests system-calls rig kernels cargo operations"
+
+# expand NAME...: prints the suites that these names stand for.
+expand() {
+    local name
+    for name; do
+        case $name in
+        # `make test` and `lab` together have the scenarios of `first-hour`.
+        full) echo "$paired ${alone/first-hour /}" ;;
+        install) expand package servers reboot rpm selinux neighbours cargo first-hour registry web-application images ;;
+        # Debian 12 has the oldest supported versions of systemd, nft, firewalld and iptables.
+        package | servers | neighbours) echo "$name-13 $name-12" ;;
+        *)
+            [[ " $paired $alone " = *" $name "* ]] || refuse "there is no suite $name"
+            echo "$name"
+            ;;
+        esac
+    done
 }
 
-host_reboot() {
-    rig --cpus "$cpus" --hosts 2 --share "$installed:/opt/blixard" --share "$images:/opt/images" --share "$PWD/nix/systemd:/opt/units" --share "$PWD/tests:/opt/tests" -- \
-        timeout 3600 sh /opt/tests/reboot.sh /opt/blixard /opt/images /opt/units
+refuse() {
+    echo "$1; choose from: full install package servers neighbours $paired $alone" >&2
+    exit 2
 }
 
-first_hour() {
-    rig --share "$programs:/opt/blixard" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
-        'export PATH=/opt/blixard:$PATH
-         blixard dev --no-kernel --state /var/tmp/state --run /var/tmp/run -- \
-            sh /opt/tests/first-hour.sh /opt/images docker incus compose kubectl extras'
+rig() { sh tests/in-rig.sh "$programs/blixard-rig" --timeout 14400 --cpus "$RIG_CPUS" --share "$PWD:/opt/source" "$@"; }
+# In both, a command begins in the source tree, and finds the folder $work as /opt/work.
+in_rig() { rig --share "$work:/opt/work:ro" --share "$images:/opt/images:ro" "$@"; }
+in_lab() {
+    "$programs/blixard-lab" --timeout 3600 --programs "$installed" \
+        --share "$PWD:/opt/source:ro" --share "$work:/opt/work:ro" "$@"
+}
+
+suite_lab() { BLIXARD_SCENARIOS_IN=lab sh tests/nextest.sh --workspace --test scenarios --run-ignored only; }
+suite_first_hour() { sh tests/scenarios.sh lab first_hour::; }
+suite_rig() { BLIXARD_PROGRAMS=$installed sh tests/scenarios.sh rig; }
+suite_kernels() { sh tests/kernels.sh cloud generic backports; }
+
+# --loss changes at most half of the seeds. The others run exactly as without it.
+suite_simulation() { "$programs/simulate" --seeds "0..${SEEDS:-100}" --loss --jobs $((($(nproc) + 1) / 2)); }
+
+# With a fixed seed, a failure comes from a change of the code. `make test-api` takes a new one.
+suite_api() {
+    sh tests/prerequisites.sh api
+    NODE=$programs/blixard-node AGENT=$programs/agent FUZZ_SEED=1 FUZZ_SECONDS=${FUZZ_SECONDS:-45} sh tests/api.sh
+}
+
+suite_registry() {
+    sh tests/prerequisites.sh registry
+    sh tests/registry.sh "$programs" "$images"
+}
+
+# Test programs look for other programs and for their data where cargo has built them.
+built=$PWD/target/x86_64-unknown-linux-musl/debug golden=$PWD/vmm/tests/golden
+test_in_rig() { rig --share "$programs:$built:ro" --share "$golden:$golden:ro" -- "export BLIXARD_TESTS_STRICT=1; $1"; }
+runs_guests() { [[ $("$programs/blixard-vmm" probe) =~ ^(linux|small)\ guests ]]; }
+
+suite_small_guests() {
+    # This machine may lack vhost-net or huge pages, so the rig runs all tests too.
+    if runs_guests; then BLIXARD_TESTS_STRICT=0 "$programs/guests"; fi
+    # Tests of `live` use more processors than the host has, so no other test runs beside them.
+    RIG_CPUS=2 test_in_rig "$built/guests --test-threads=1 live:: && $built/guests --test-threads=2 --skip live::"
+}
+
+suite_system_calls() {
+    if runs_guests; then
+        sh tests/prerequisites.sh unit
+        sh tests/syscalls.sh "$programs"
+    else
+        RIG_CPUS=2 test_in_rig "RUST_TEST_THREADS=1 sh tests/syscalls.sh $built"
+    fi
+}
+
+suite_thin_pool() { test_in_rig "BLIXARD_POOL_DISK=/dev/vdb $built/thin_pool"; }
+
+# package deb|rpm VERSION [PROGRAMS]: builds it in $work. An emulated host would take long to decompress it.
+package() {
+    DPKG_DEB_COMPRESSOR_TYPE=none RPM_PAYLOAD=w.ufdio sh nix/package.sh --only "$1" --version "$2" "${3:-$installed}" "$work"
+}
+deb=/opt/work/blixard_1.1_amd64.deb
+
+suite_package() {
+    rm -f "$work"/*.deb
+    if [ -n "${OLD_PACKAGE:-}" ]; then cp "$OLD_PACKAGE" "$work/blixard_1.0_amd64.deb"; else package deb 1.0; fi
+    package deb 1.1
+    DPKG_DEB_COMPRESSOR_TYPE=none sh nix/guest-kernel.sh --only deb "$work"
+    in_rig -- "sh tests/package.sh /opt/work/blixard_1.0_amd64.deb $deb /opt/images /opt/work/blixard-guest-kernel_*.deb"
+}
+
+suite_rpm() {
+    sh tests/prerequisites.sh package
+    mkdir -p "$work/programs"
+    ln -sf "$installed"/blixard* "$work/programs/"
+    ln -sf "$programs/blixard-lab-vmm" "$work/programs/blixard-vmm"
+    for version in 1.0 1.1; do package rpm $version "$work/programs"; done
+    . tests/debian-packages.sh
+    download_packages "$programs/blixard-rig" "$work" dnf rpm
+    in_lab --stage bare -- sh tests/package.sh /opt/work/blixard-1.{0,1}.x86_64.rpm /opt/images
+}
+
+suite_servers() {
+    package deb 1.1
+    "$programs/blixard-rig" guest-images --only-busybox "$work"
+    sh tests/servers.sh download "$programs/blixard-rig" "$work"
+    in_rig -- sh tests/servers.sh run $deb /opt/work
+}
+
+suite_neighbours() {
+    package deb 1.1
+    sh tests/neighbours.sh download "$programs/blixard-rig" "$work"
+    in_rig -- sh tests/neighbours.sh run $deb /opt/work /opt/images
+}
+
+suite_selinux() {
+    package deb 1.1
+    sh tests/selinux.sh prepare "$programs/blixard-rig" "$work"
+    in_rig -- sh tests/selinux.sh run $deb /opt/work
+}
+
+suite_reboot() {
+    in_rig --hosts 2 --share "$installed:/opt/blixard:ro" -- \
+        timeout 3600 sh tests/reboot.sh /opt/blixard /opt/images /opt/source/nix/systemd
 }
 
 # The programs are in a folder that only root can enter, as ~/.cargo/bin usually is.
-cargo_install() {
-    sh tests/cargo-install.sh target/cargo-install || return
-    rig --cpus "$cpus" --share "$PWD/target/cargo-install/bin:/opt/installed:ro" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
-        'install -d -m 700 /root/.cargo && cp -r /opt/installed /root/.cargo/bin &&
-         /root/.cargo/bin/blixard dev --no-kernel -- sh -ec "folder=/tmp; . /opt/tests/commands.sh; import_kernel
+suite_cargo() {
+    sh tests/cargo-install.sh "$work"
+    in_rig -- 'install -d -m 700 /root/.cargo && cp -r /opt/work/bin /root/.cargo/bin &&
+        /root/.cargo/bin/blixard dev --no-kernel -- sh -ec "folder=/tmp; . tests/commands.sh; import_kernel
             try blixard image import /opt/images/busybox.tar --name busybox
             is hello blixard run --rm busybox echo hello"'
 }
 
-# Runs on this machine, with simulated agents.
-real_registry() {
-    sh tests/build.sh --example agent || return
-    sh tests/registry.sh "$programs" "$images"
+# Two suites use these images, and neither runs beside the other.
+build_images() {
+    work=$logs/images
+    sh tests/prerequisites.sh images
+    sh tests/images.sh build "$images" "$work"
 }
 
-# Images as people build them.
-build_images() { sh tests/images.sh build "$images" target/built-images; }
-
-built_images() {
-    rig --share "$programs:/opt/blixard" --share "$PWD/target/built-images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
-        'export PATH=/opt/blixard:$PATH
-         blixard dev --no-kernel --state /var/tmp/state --run /var/tmp/run -- sh /opt/tests/images.sh run /opt/images'
+suite_images() {
+    build_images
+    in_lab -- sh tests/images.sh run /opt/work
 }
 
-# The other host reaches the application from outside.
-web_application() {
-    rig --hosts 2 --share "$programs:/opt/blixard" --share "$PWD/target/built-images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
-        'export PATH=/opt/blixard:$PATH
-         blixard dev --no-kernel --state /var/tmp/state --run /var/tmp/run -- sh /opt/tests/web-application.sh /opt/images'
+# The second host is only a client, so the hosts form no cluster.
+suite_web_application() {
+    build_images
+    in_lab --hosts 2 --stage bare -- 'sh nix/systemd/install.sh /opt/blixard && sh tests/web-application.sh /opt/work'
 }
 
-# The same programs as two versions of the package. OLD_PACKAGE=FILE replaces the first one.
-build_packages() {
-    for version in 1.0 1.1; do
-        DPKG_DEB_COMPRESSOR_TYPE=none sh nix/package.sh --version $version --only deb "$installed" target/package-tests || return
-    done
-    if [ -n "${OLD_PACKAGE:-}" ]; then
-        cp "$OLD_PACKAGE" target/package-tests/blixard_1.0_amd64.deb
-    else
-        skip "the upgrade from an earlier release: OLD_PACKAGE is not set"
-    fi
+suite_operations() {
+    sh tests/prerequisites.sh unit
+    sh tests/operations.sh prepare "$installed" "$work"
+    RIG_CPUS=2 rig --hosts 3 --share "$images:/opt/images" --share "$work:/opt/work" -- \
+        "sh tests/operations.sh run ${PARTS:+install $PARTS}"
 }
 
-debian_package() {
-    rm -f target/package-tests/blixard-guest-kernel*
-    DPKG_DEB_COMPRESSOR_TYPE=none sh nix/guest-kernel.sh --only deb target/package-tests || return
-    mv target/package-tests/blixard-guest-kernel_*.deb target/package-tests/blixard-guest-kernel.deb || return
-    rig --cpus "$cpus" --share "$PWD/target/package-tests:/opt/packages" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
-        sh /opt/tests/package.sh /opt/packages/blixard_1.0_amd64.deb /opt/packages/blixard_1.1_amd64.deb /opt/images /opt/packages/blixard-guest-kernel.deb
+# run_one SUITE: runs it, and writes its line of the final list.
+run_one() {
+    local name=${1%-1[23]} code result=passed
+    work=$logs/$1
+    mkdir -p "$work"
+    case $1 in
+    *-13) export BLIXARD_RIG_SUITE=trixie ;;
+    *-12) export BLIXARD_RIG_SUITE=bookworm ;;
+    esac
+    echo "running $1: target/suites/$1.log"
+    # Before `||` or within `if`, the shell would ignore `set -e` in the whole suite.
+    set +e
+    (set -e; "suite_${name//-/_}") </dev/null &>"$logs/$1.log"
+    code=$?
+    [ $code = 0 ] || { result=FAILED; tail -n 40 "$logs/$1.log" | sed "s/^/$1 | /"; }
+    printf '%s %6d s  %s\n' $result $SECONDS "$1" | tee "$logs/$1.result"
 }
 
-rpm_package() {
-    sh tests/prerequisites.sh package || return
-    for version in 1.0 1.1; do
-        RPM_PAYLOAD=w.ufdio sh nix/package.sh --version $version --only rpm "$installed" target/package-tests || return
-    done
-    download_packages "$bin/blixard-rig" target/dnf dnf rpm
-    rig --cpus "$cpus" --share "$PWD:/opt/source" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/dnf:/opt/dnf" --share "$images:/opt/images" -- \
-        sh /opt/source/tests/package.sh /opt/packages/blixard-1.0.x86_64.rpm /opt/packages/blixard-1.1.x86_64.rpm /opt/images
+# chosen LIST: prints those of its suites that the user has named.
+chosen() { tr ' ' '\n' <<<"$1" | grep -xF "${wanted// /$'\n'}" || :; }
+
+main() {
+    [ $# -gt 0 ] || refuse "no suite is named"
+    wanted=$(expand "$@")
+    sh tests/prerequisites.sh rig
+    sh tests/build.sh --bin simulate --example agent --test guests --test syscalls --test thin_pool
+    "$programs/blixard-rig" guest-images "$images"
+    # An emulated processor is fastest if it is the only one of its host, because it never waits for another.
+    case $("$programs/blixard-rig" doctor 2>&1) in
+    *"accelerator: kvm"*) export RIG_CPUS=${RIG_CPUS:-2} ;;
+    *) export RIG_CPUS=${RIG_CPUS:-1} ;;
+    esac
+
+    chosen "$paired" | xargs -r -n 1 -P 2 bash tests/suites.sh --one
+    chosen "$alone" | xargs -r -n 1 bash tests/suites.sh --one
+    results=$(for name in $(chosen "$paired $alone"); do cat "$logs/$name.result"; done)
+    printf '\n%s\ntotal  %6d s\n' "$results" $SECONDS
+    [[ $results != *FAILED* ]]
 }
 
-selinux_labels() {
-    sh tests/selinux.sh prepare "$bin/blixard-rig" target/selinux || return
-    rig --cpus "$cpus" --share "$PWD:/opt/source" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/selinux:/opt/selinux" -- \
-        sh /opt/source/tests/selinux.sh run /opt/packages/blixard_1.1_amd64.deb /opt/selinux
-}
-
-# servers SUITE: the package and common servers on a host of this Debian release.
-servers() {
-    command -v apt-get >/dev/null || { skip "servers on $1: downloading packages needs apt"; return; }
-    export BLIXARD_RIG_SUITE=$1
-    local work=$PWD/target/servers/$1
-    least=$(estimate 1200)
-    "$bin/blixard-rig" guest-images --only-busybox "$work"
-    sh tests/servers.sh download "$bin/blixard-rig" "$work"
-    DPKG_DEB_COMPRESSOR_TYPE=none sh nix/package.sh --version 1.0 --only deb "$installed" "$work"
-    rig --cpus "$cpus" --share "$work:/opt/servers:ro" --share "$PWD/tests:/opt/tests" -- \
-        sh /opt/tests/servers.sh run /opt/servers/blixard_1.0_amd64.deb /opt/servers
-}
-servers_debian_13() { servers trixie; }
-servers_debian_12() { servers bookworm; }
-
-# Other programs that configure the network of a host.
-neighbours() {
-    sh tests/neighbours.sh download "$bin/blixard-rig" target/neighbours || return
-    rig --cpus "$cpus" --share "$PWD/target/package-tests:/opt/packages" --share "$PWD/target/neighbours:/opt/neighbours" --share "$images:/opt/images" --share "$PWD/tests:/opt/tests" -- \
-        sh /opt/tests/neighbours.sh run /opt/packages/blixard_1.1_amd64.deb /opt/neighbours /opt/images
-}
-
-# Debian 12 has the oldest supported versions of systemd, firewalld and iptables.
-debian_package_12() { BLIXARD_RIG_SUITE=bookworm debian_package; }
-neighbours_12() { BLIXARD_RIG_SUITE=bookworm neighbours; }
-
+if [ "${1:-}" = --one ]; then run_one "$2"; else main "$@"; fi

@@ -2,7 +2,7 @@
 # A typical web application from a compose file: proxy, application, PostgreSQL with a volume, and a nightly
 # job. Another host reads its pages while the application gets a new image. Its database goes back to an
 # earlier snapshot. After `rm` of all its VMs, `apply` brings it back with its data.
-# Needs two disposable hosts, the first with a node that is ready (`blixard dev`).
+# Needs two disposable hosts, the first with a node that is ready.
 #   web-application.sh FOLDER-OF-IMAGES      made by `images.sh build`
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)

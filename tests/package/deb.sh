@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # How package.sh installs and removes the Debian package.
 
 prepare_host() { :; }

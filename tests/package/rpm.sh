@@ -1,11 +1,12 @@
+# shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the caller sets `tests`
 # How package.sh installs and removes the rpm package: with Debian's dnf and the commands of the manual. The
-# host shares the source tree as /opt/source, and the packages of dnf as /opt/dnf.
+# host shares the source tree as /opt/source, and the packages of dnf as /opt/work.
 . "$tests/debian-packages.sh"
 . "$tests/operations/common.sh"
 hosts=rig0
 
 prepare_host() {
-    install_downloaded /opt/dnf
+    install_downloaded /opt/work
     # dnf gets the answer that an operator would type.
     echo assumeyes=True >>/etc/dnf/dnf.conf
     # Hosts with rpm have this folder from their package `filesystem`.
