@@ -18,8 +18,11 @@ const KERNEL_WORDS: &[&str] = &[
     "pci=nocrs",
     // These save work that is slow under emulation: switching page tables, patching code and clearing pages.
     "mitigations=off noreplace-smp rodata=off init_on_alloc=0",
-    // These take long and only create files for tracing and debugging.
-    "initcall_blacklist=trace_eval_init,tracer_init_tracefs,slab_sysfs_init",
+    // These take long and only serve tracing, debugging and BPF.
+    "initcall_blacklist=trace_eval_init,tracer_init_tracefs,slab_sysfs_init,ftrace_check_for_weak_functions",
+    "initcall_blacklist=btf_module_init,bpf_tcp_ca_kfunc_init,bpf_dummy_struct_ops_init",
+    // The self-test of jitter entropy and the signatures of modules take a seventh of a boot.
+    "initcall_blacklist=jent_mod_init,load_system_certificate_list",
 ];
 
 /// Unlike SeaBIOS, this firmware does not try to boot from what looks like a disk.
