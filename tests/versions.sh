@@ -7,7 +7,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 PATH=/usr/sbin:/sbin:$PATH
-built=${BLIXARD_PROGRAMS:-target/programs}/built.json
+built=target/programs/built.json
 versions=$PWD/target/versions
 case ${BLIXARD_RIG_MIRROR:-} in
 http*) mirror=$BLIXARD_RIG_MIRROR ;;
@@ -75,8 +75,8 @@ run_tests() {
     [ -s "$work/programs" ] || fail "$built lists no tests of $folder; run tests/build.sh --tests"
     shift 2
     while read -r program; do
-        if ! (cd "$folder" && "$program" --show-output "$@") </dev/null >"$work/output" 2>&1 ||
-            grep -q -e 'skipped: ' -e '^running 0 tests' "$work/output"; then
+        if ! (cd "$folder" && "$program" "$@") </dev/null >"$work/output" 2>&1 ||
+            grep -q '^running 0 tests' "$work/output"; then
             cat "$work/output"
             fail "$suite: tests of ${program##*/} have failed or did not run"
         fi
@@ -94,6 +94,7 @@ load_saved_rulesets() {
 
 if [ "${1:-}" = --inside ]; then
     suite=$2 work=$3
+    export BLIXARD_TESTS_STRICT=1
     replace_programs "$suite"
     echo "$suite: $(nft --version), $(iptables-nft --version), $(mkfs.ext4 -V 2>&1 | head -n 1)"
     load_saved_rulesets

@@ -237,7 +237,7 @@ mod tests {
         let broken = "/proc/self/mem";
         let read = File::open(broken).and_then(|mut file| file.read(&mut [0]));
         if read.err().and_then(|error| error.raw_os_error()) != Some(libc::EIO) {
-            println!("skipped: reading {broken} causes no I/O error");
+            blixard_needs::missing(&format!("an I/O error from reading {broken}"));
             return;
         }
         let folder = tempfile::tempdir().unwrap();

@@ -108,8 +108,8 @@ pub(crate) mod tests {
     /// Runs `test` on a disk of 24 MiB, of which 17 are a reserve.
     pub(crate) fn on_small_disk(test: impl FnOnce(&Path)) {
         // Only this thread sees the mounts below.
-        if let Err(errno) = unshare(CloneFlags::CLONE_NEWNS) {
-            println!("skipped: a full disk: {errno}");
+        if unshare(CloneFlags::CLONE_NEWNS).is_err() {
+            blixard_needs::missing("root with namespaces");
             return;
         }
         let folder = tempfile::tempdir().unwrap();

@@ -187,9 +187,8 @@ mod tests {
         let root =
             Path::new(&mount.unwrap_or_default()).join(format!("blixard-usage-{}", std::process::id()));
         let tree = CgroupTree::of_others(&root);
-        // Skipped without cgroup v2 or the right to use it.
         if fs::create_dir(&root).and_then(|()| fs::create_dir(tree.leaf(vm))).is_err() {
-            return;
+            return blixard_needs::missing("root and cgroup v2");
         }
         let procs = tree.leaf(vm).join("cgroup.procs").display().to_string();
         let script = format!("echo $$ > {procs} && i=0; while [ $i -lt 20000 ]; do i=$((i+1)); done");

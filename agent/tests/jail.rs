@@ -1,12 +1,6 @@
 //! What a program in the jail of a VMM cannot do with its descriptors. This file is also that program. The
-//! jail needs root; without it the test only prints why it was skipped.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::print_stdout,
-    reason = "a failed test is what they are for"
-)]
+//! jail needs root.
+#![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "a failed test is what they are for")]
 
 use std::fs::File;
 use std::io::Write;
@@ -15,18 +9,21 @@ use std::time::{Duration, Instant};
 
 use blixard_agent::jail::{FIRST_DESCRIPTOR, JailCommand, Program, start};
 use blixard_agent::process;
+use libtest_mimic::{Arguments, Trial};
 
 const LIMIT: u64 = 3 << 20;
 
 fn main() {
     if std::env::args().nth(1).as_deref() == Some("fill") {
-        fill();
-    } else if !nix::unistd::geteuid().is_root() {
-        println!("skipped: jail: needs root");
-    } else if std::env::args().all(|word| word != "--list") {
-        a_program_that_writes_without_end_cannot_fill_the_disk();
-        println!("test a_program_that_writes_without_end_cannot_fill_the_disk ... ok");
+        return fill();
     }
+    let trial = Trial::test("a_program_that_writes_without_end_cannot_fill_the_disk", || {
+        if blixard_needs::root() {
+            a_program_that_writes_without_end_cannot_fill_the_disk();
+        }
+        Ok(())
+    });
+    libtest_mimic::run(&Arguments::from_args(), vec![trial]).exit();
 }
 
 fn fill() {

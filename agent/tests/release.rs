@@ -128,8 +128,7 @@ fn begins_with(file: &Path, text: &str) -> bool {
 
 #[test]
 fn all_vms_of_the_last_release_are_there_as_they_were_with_their_volumes() {
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: the agent needs root");
+    if !blixard_needs::root() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();

@@ -4,7 +4,7 @@
 //! This program is the test runner and also a process that changes volumes until it is killed (`--change
 //! STATE SEED`).
 //! Needs root, device mapper, and a disk that may be overwritten (`BLIXARD_POOL_DISK`). The rig has all of
-//! this.
+//! this. Without that variable the cases are ignored. They share the disk, so they run in order.
 #![allow(
     missing_docs,
     clippy::unwrap_used,
@@ -23,7 +23,6 @@ use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
@@ -32,6 +31,7 @@ use blixard_agent::volume::thin::ThinVolumes;
 use blixard_agent::volume::{Saved, VolumeDriver, VolumeError};
 use blixard_tests::patience::Patience;
 use blixard_vmm_api::VmId;
+use libtest_mimic::{Arguments, Trial};
 
 const DISK: &str = "BLIXARD_POOL_DISK";
 const MIB: u64 = 1 << 20;
@@ -43,14 +43,11 @@ type Case = fn(&Path, &Path);
 
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
-    let Some(disk) = std::env::var_os(DISK).map(PathBuf::from) else {
-        println!("skipped: thin pool: runs in the rig (make test-rig)");
-        return ExitCode::SUCCESS;
-    };
+    let disk = std::env::var_os(DISK).map(PathBuf::from);
     if let [change, state, seed] = words.as_slice()
         && change == "--change"
     {
-        change_for_ever(Path::new(state), &disk, seed.parse().unwrap());
+        change_for_ever(Path::new(state), &disk.unwrap(), seed.parse().unwrap());
     }
     let state = tempfile::tempdir().unwrap();
     let cases: [(&str, Case); 14] = [
@@ -70,18 +67,16 @@ fn main() -> ExitCode {
         ("an_export_that_outlives_its_agent_becomes_no_kept_volume", restarts::exported),
         ("a_disk_that_has_something_on_it_stays_as_it_is", foreign),
     ];
-    let mut failed = false;
-    for (name, case) in cases {
-        let begin = Instant::now();
-        let passed = catch_unwind(AssertUnwindSafe(|| case(state.path(), &disk))).is_ok();
-        println!(
-            "test {name} ... {} ({:.1} s)",
-            if passed { "ok" } else { "FAILED" },
-            begin.elapsed().as_secs_f32()
-        );
-        failed |= !passed;
-    }
-    if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    let trials = cases.map(|(name, case)| {
+        let (state, given) = (state.path().to_owned(), disk.clone());
+        let run = move || {
+            case(&state, &given.ok_or("this test runs only in the rig: make test-full")?);
+            Ok(())
+        };
+        Trial::test(name, run).with_ignored_flag(disk.is_none())
+    });
+    let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
+    libtest_mimic::run(&arguments, trials.into()).exit_code()
 }
 
 fn vm(number: u64) -> VmId {

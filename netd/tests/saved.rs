@@ -75,8 +75,8 @@ fn the_listed_ruleset_loads_again_at_once_and_after_a_reboot() {
 fn iptables_saves_and_restores_its_chains_with_the_rules_for_guests() {
     const PROGRAMS: [&str; 2] = ["iptables-nft", "ip6tables-nft"];
     let Some(node) = alone() else { return };
-    if Command::new("iptables-nft").arg("--version").output().is_err() {
-        return println!("skipped: needs iptables-nft (package iptables)");
+    if !blixard_needs::program("iptables-nft") {
+        return;
     }
     for program in PROGRAMS {
         run(program, "-P INPUT DROP");

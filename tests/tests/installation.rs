@@ -42,7 +42,7 @@ fn services_have_few_rights_that_they_do_not_need() {
         let usable =
             output.ok().filter(|output| !output.stderr.ends_with(b"unrecognized option '--offline=yes'\n"));
         let Some(output) = usable else {
-            println!("skipped: rights of services: needs systemd-analyze 250 or newer");
+            blixard_needs::missing("the program systemd-analyze, version 250 or newer");
             return;
         };
         let found = String::from_utf8_lossy(&output.stdout);

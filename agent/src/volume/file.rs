@@ -414,11 +414,7 @@ mod tests {
     }
 
     fn has_mkfs() -> bool {
-        let found = MKFS.iter().any(|path| Path::new(path).exists());
-        if !found {
-            println!("skipped: needs mkfs.ext4 (package e2fsprogs)");
-        }
-        found
+        blixard_needs::check(MKFS.iter().any(|path| Path::new(path).exists()), "the program mkfs.ext4")
     }
 
     #[test]

@@ -14,7 +14,7 @@ use blixard_ipc::Listener;
 use blixard_netd_api::{Obstacle, Reply, Request};
 use nix::sys::resource::{Resource, setrlimit};
 
-use crate::host::{Host, Mounts, Process, is_root, write};
+use crate::host::{Host, Mounts, Process, write};
 
 const RUNS_LINUX: &str = r#"{"guests":"linux_guests"}"#;
 /// With these options doctor looks at neither the cgroups nor the vhost-net of this machine.
@@ -105,7 +105,7 @@ fn a_host_without_io_uring_is_told_the_consequence() {
 
 #[test]
 fn a_missing_capability_is_named_with_its_consequence() {
-    if !is_root() {
+    if !blixard_needs::root() {
         return;
     }
     for (capability, state, found) in [
@@ -207,7 +207,7 @@ fn a_host_with_all_devices_is_warned_only_of_a_kernel_with_a_faulty_vhost_net() 
 #[test]
 fn the_table_has_each_fix_below_its_finding_and_only_a_bad_finding_is_a_failure() {
     if !MKFS.iter().any(|path| Path::new(path).exists()) {
-        return println!("skipped: needs mkfs.ext4 (package e2fsprogs)");
+        return blixard_needs::missing("the program mkfs.ext4");
     }
     let host = Host::new();
     install_vmm(&host, RUNS_LINUX);
@@ -232,7 +232,7 @@ fn the_table_has_each_fix_below_its_finding_and_only_a_bad_finding_is_a_failure(
 
 #[test]
 fn a_running_agent_also_reports_the_space_for_volumes() {
-    if !is_root() {
+    if !blixard_needs::root() {
         return;
     }
     let host = Host::new();

@@ -19,7 +19,7 @@ use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use serde_json::{from_value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::host::{AGENT, Host, Mounts, Process, is_root, until};
+use crate::host::{AGENT, Host, Mounts, Process, until};
 
 const NO_KVM: &str = "cannot open /dev/kvm";
 /// Less than the 30 s for which the agent repeats a step.
@@ -36,7 +36,7 @@ struct Case {
 impl Case {
     /// Runs a test with its own mounts and its own network.
     fn run(test: fn(&mut Self, &Mounts)) {
-        if !is_root() {
+        if !blixard_needs::root() {
             return;
         }
         Mounts::with_devices(&[], |mounts| {
@@ -78,7 +78,7 @@ impl Case {
     fn connect(&mut self) -> Option<Process> {
         let program = Path::new(AGENT).with_file_name("blixard-netd");
         if !program.exists() {
-            println!("skipped: {} is not built", program.display());
+            blixard_needs::missing("blixard-netd (cargo build -p blixard-netd)");
             return None;
         }
         self.plan.networks = vec![NetworkSpec {

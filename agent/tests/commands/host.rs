@@ -17,15 +17,6 @@ use tempfile::{NamedTempFile, TempDir};
 pub const AGENT: &str = env!("CARGO_BIN_EXE_blixard-agent");
 const NONE: Option<&str> = None;
 
-/// Whether the test runs as root. Prints that it is skipped otherwise.
-pub fn is_root() -> bool {
-    let is = nix::unistd::geteuid().is_root();
-    if !is {
-        println!("skipped: needs root");
-    }
-    is
-}
-
 /// Waits until `find` returns something.
 pub fn until<T>(what: impl Fn() -> String, mut find: impl FnMut() -> Option<T>) -> T {
     let mut patience = Patience::new(Duration::from_secs(20));
@@ -140,10 +131,11 @@ pub struct Mounts(());
 
 impl Mounts {
     /// Runs `test` where `/dev` has only `null`, `urandom` and these devices. So the agent can neither create
-    /// a pool nor load a module. Returns `None` if the test is skipped.
+    /// a pool nor load a module. Returns `None` if the test is left out.
     pub fn with_devices<T: Send>(devices: &[&str], test: impl FnOnce(&Self) -> T + Send) -> Option<T> {
         let isolated = || {
-            let entered = Self::enter(devices).inspect_err(|errno| println!("skipped: own devices: {errno}"));
+            let entered =
+                Self::enter(devices).inspect_err(|_| blixard_needs::missing("root with namespaces"));
             entered.ok().map(|mounts| test(&mounts))
         };
         thread::scope(|scope| scope.spawn(isolated).join().unwrap())

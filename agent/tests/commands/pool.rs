@@ -6,7 +6,7 @@ use std::process::Command;
 
 use blixard_agent::volume::index::{Index, METADATA};
 
-use crate::host::{Ended, Host, Mounts, is_root, write};
+use crate::host::{Ended, Host, Mounts, write};
 
 const MIB: u64 = 1 << 20;
 /// The tests put an ordinary file here, which can be opened and refuses all calls.
@@ -27,11 +27,11 @@ impl Disk {
     }
 
     /// Runs the agent on a loop device of the file. `prepare` gets the path of the device, and its result is
-    /// kept meanwhile. Returns `None` if the test is skipped.
+    /// kept meanwhile. Returns `None` if the test is left out.
     fn run_after<T>(&self, prepare: impl FnOnce(&str) -> T + Send) -> Option<Ended> {
         let attached = Command::new("losetup").args(["--find", "--show", &self.host.path("disk")]).output();
         let Some(attached) = attached.ok().filter(|output| output.status.success()) else {
-            println!("skipped: needs root, losetup and a loop device");
+            blixard_needs::missing("root and loop devices");
             return None;
         };
         let device = std::str::from_utf8(&attached.stdout).unwrap().trim();
@@ -67,7 +67,7 @@ impl Disk {
 
 #[test]
 fn a_pool_needs_a_block_device() {
-    if !is_root() {
+    if !blixard_needs::root() {
         return;
     }
     let disk = Disk::new(300 * MIB);

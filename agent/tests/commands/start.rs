@@ -16,7 +16,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 
 use crate::doctor::{assert_found, examine, has};
-use crate::host::{AGENT, Host, Process, is_root};
+use crate::host::{AGENT, Host, Process};
 
 #[test]
 fn checking_the_settings_lists_all_problems_and_creates_nothing() {
@@ -50,7 +50,7 @@ fn the_agent_tells_another_user_that_it_needs_root() {
 
 #[test]
 fn a_second_agent_leaves_the_folders_and_the_cgroup_to_the_first() {
-    if !is_root() {
+    if !blixard_needs::root() {
         return;
     }
     let (first, second) = (Host::new(), Host::new());
@@ -67,7 +67,7 @@ fn a_second_agent_leaves_the_folders_and_the_cgroup_to_the_first() {
 
 #[test]
 fn an_agent_waits_for_a_lock_that_a_child_of_the_previous_one_still_holds() {
-    if !is_root() {
+    if !blixard_needs::root() {
         return;
     }
     let host = Host::new();
@@ -84,7 +84,7 @@ fn an_agent_waits_for_a_lock_that_a_child_of_the_previous_one_still_holds() {
 
 #[test]
 fn an_agent_without_cgroups_vmm_and_reserve_serves_and_says_what_it_lacks() {
-    if !is_root() {
+    if !blixard_needs::root() {
         return;
     }
     let host = Host::new();

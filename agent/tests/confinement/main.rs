@@ -1,5 +1,4 @@
-//! How the agent confines VMMs: cgroups, jails, and freezing at the end of a lease. Tests that need root or
-//! cgroup v2 print why they were skipped on a machine without them.
+//! How the agent confines VMMs: cgroups, jails, and freezing at the end of a lease.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -8,6 +7,8 @@
 )]
 
 mod cgroups;
+#[path = "../lifecycle/devices.rs"]
+mod devices;
 mod leases;
 mod processes;
 mod stage;

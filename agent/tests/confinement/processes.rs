@@ -19,15 +19,8 @@ use blixard_vmm_api::config::MacAddr;
 use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::streams::StreamMode;
 
+use crate::devices::with_null_kvm;
 use crate::stage::{A, B, Sleeper, Stage, cannot, plan, record_launching, text};
-
-fn can_jail() -> bool {
-    let can = nix::unistd::geteuid().is_root() && Path::new("/dev/kvm").exists();
-    if !can {
-        println!("skipped: needs root and /dev/kvm");
-    }
-    can
-}
 
 /// A file that the kernel cannot execute.
 fn no_program(stage: &Stage) -> Program {
@@ -79,7 +72,7 @@ fn a_folder_is_refused_as_the_program_of_the_vmm() {
 
 #[test]
 fn a_jail_that_cannot_be_set_up_names_the_step_that_failed() {
-    if !can_jail() {
+    if !blixard_needs::root() {
         return;
     }
     let stage = Stage::plain();
@@ -97,7 +90,7 @@ fn a_jail_that_cannot_be_set_up_names_the_step_that_failed() {
 
 #[test]
 fn a_jailed_process_starts_in_the_cgroup_of_its_vm() {
-    let Some(stage) = Stage::real().filter(|_| can_jail()) else { return };
+    let Some(stage) = Stage::real().filter(|_| blixard_needs::root()) else { return };
     stage.leaf(A);
     let (leaf, root) = (stage.tree.open_leaf(A).unwrap(), stage.at("run"));
     let program = Program::load(&std::env::current_exe().unwrap()).unwrap();
@@ -112,7 +105,7 @@ fn a_jailed_process_starts_in_the_cgroup_of_its_vm() {
 
 #[test]
 fn a_launch_keeps_the_output_of_earlier_starts_and_fails_if_it_cannot_open_it() {
-    if !can_jail() {
+    if !with_null_kvm() {
         return;
     }
     let stage = Stage::plain();
@@ -131,7 +124,7 @@ fn a_launch_keeps_the_output_of_earlier_starts_and_fails_if_it_cannot_open_it() 
 
 #[test]
 fn a_vm_with_a_nic_is_not_launched_without_its_tap() {
-    if !can_jail() {
+    if !with_null_kvm() {
         return;
     }
     let spec = NicSpec {

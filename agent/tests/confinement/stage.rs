@@ -46,7 +46,7 @@ impl Stage {
         let made = mount.and_then(|mount| tempfile::Builder::new().prefix("blixard-").tempdir_in(mount).ok());
         let stage = made.map(Self::with).filter(|stage| stage.tree.root().join("cgroup.kill").exists());
         if stage.is_none() {
-            println!("skipped: needs the right to create a cgroup v2 that has cgroup.kill");
+            blixard_needs::missing("root and cgroup v2 with cgroup.kill");
         }
         stage
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -16,20 +16,6 @@ use blixard_agent_api::{
 use blixard_tests::patience::Patience;
 use blixard_vmm_api::VmId;
 use sha2::{Digest as _, Sha256};
-
-/// Why the cases cannot run here.
-pub fn cannot_run() -> Option<String> {
-    if !nix::unistd::geteuid().is_root() {
-        return Some("needs root".into());
-    }
-    if !Path::new("/dev/kvm").exists() {
-        return Some("needs /dev/kvm to hand over".into());
-    }
-    if !blixard_agent::volume::file::MKFS.iter().any(|path| Path::new(path).exists()) {
-        return Some("needs mkfs.ext4 (package e2fsprogs)".into());
-    }
-    None
-}
 
 pub struct Agent {
     pub folder: tempfile::TempDir,
@@ -150,7 +136,7 @@ impl Agent {
         let mut patience = Patience::new(Duration::from_secs(20));
         while !self.log().contains(text) {
             assert!(!patience.is_over(), "{text:?} is not in the log:\n{}", self.log());
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 

@@ -133,7 +133,7 @@ fn until_stopped(pid: i32) {
     let is_stopped = || std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap().contains(") T ");
     while !is_stopped() {
         assert!(!patience.is_over(), "the process {pid} still runs");
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(1));
     }
 }
 

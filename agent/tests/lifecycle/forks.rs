@@ -71,7 +71,7 @@ pub fn same_moment() {
     let mut patience = Patience::new(std::time::Duration::from_secs(20));
     while snapshots() > 0 {
         assert!(!patience.is_over(), "a snapshot that no fork needs is still here");
-        std::thread::yield_now();
+        std::thread::sleep(std::time::Duration::from_millis(1));
     }
 
     // A VM that does not run cannot be forked.
@@ -142,7 +142,7 @@ pub fn suspended() {
     let mut patience = Patience::new(std::time::Duration::from_secs(20));
     while std::fs::read_dir(agent.path("state/snapshots/kept")).unwrap().count() > 0 {
         assert!(!patience.is_over(), "the snapshot of a removed VM is kept");
-        std::thread::yield_now();
+        std::thread::sleep(std::time::Duration::from_millis(1));
     }
     drop_kept(&agent);
     assert_eq!(files(&agent), BTreeSet::new());
@@ -201,7 +201,7 @@ pub fn interrupted() {
     let mut patience = Patience::new(std::time::Duration::from_secs(20));
     while !written(&agent) {
         assert!(!patience.is_over(), "no snapshot was begun:\n{}", agent.log());
-        std::thread::yield_now();
+        std::thread::sleep(std::time::Duration::from_millis(1));
     }
     agent.kill();
     // The next agent resumes the VM.

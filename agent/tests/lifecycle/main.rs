@@ -3,7 +3,7 @@
 //!
 //! This program is the test runner and also the VMM, when the agent under test executes it (`--config-fd N`).
 //! This VMM boots no guest. It speaks the control protocol and reports what its jail looks like. Real guests
-//! are tested in the rig. The jails need root; without it the program only prints why it was skipped.
+//! are tested in the lab and in the rig. The jails need root.
 #![allow(
     missing_docs,
     clippy::unwrap_used,
@@ -17,6 +17,7 @@
 mod agent;
 mod cases;
 mod copy_faults;
+mod devices;
 mod forks;
 mod kept;
 mod lost;
@@ -35,8 +36,11 @@ mod templates;
 mod vmm;
 mod volumes;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::process::ExitCode;
+
+use blixard_agent::volume::file::MKFS;
+use libtest_mimic::{Arguments, Failed, Trial};
 
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
@@ -52,27 +56,18 @@ fn main() -> ExitCode {
         }
         _ => {}
     }
-    if let Some(reason) = agent::cannot_run() {
-        println!("skipped: agent lifecycle: {reason}");
-        return ExitCode::SUCCESS;
-    }
-    if words.iter().any(|word| word == "--list") {
-        return ExitCode::SUCCESS;
-    }
-    let wanted = words.iter().find(|word| !word.starts_with('-'));
-    let mut failed = 0;
-    for (name, case) in cases::ALL {
-        if wanted.is_some_and(|wanted| !name.contains(wanted.as_str())) {
-            continue;
+    let trials = cases::ALL.iter().map(|&(name, case)| Trial::test(name, move || run(name, case)));
+    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
+}
+
+/// Runs a case in a new thread, so that its mounts end with it.
+fn run(name: &str, case: fn()) -> Result<(), Failed> {
+    let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
+        let has_mkfs = MKFS.iter().any(|path| Path::new(path).exists());
+        if devices::with_null_kvm() && blixard_needs::check(has_mkfs, "the program mkfs.ext4") {
+            case();
         }
-        let begin = std::time::Instant::now();
-        let passed = catch_unwind(AssertUnwindSafe(case)).is_ok();
-        println!(
-            "test {name} ... {} ({:.1} s)",
-            if passed { "ok" } else { "FAILED" },
-            begin.elapsed().as_secs_f32()
-        );
-        failed += u32::from(!passed);
-    }
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    })?;
+    // The thread has printed its panic.
+    thread.join().map_err(|_| Failed::without_message())
 }

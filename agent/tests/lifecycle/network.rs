@@ -39,7 +39,7 @@ fn run(command: &str) -> String {
 fn with_netd(case: fn(&Path)) {
     let netd = Path::new(env!("CARGO_BIN_EXE_blixard-agent")).with_file_name("blixard-netd");
     if !netd.exists() {
-        println!("skipped: {} is not built", netd.display());
+        blixard_needs::missing("blixard-netd (cargo build -p blixard-netd)");
         return;
     }
     // Only this thread and the processes that it starts are in the new namespace.

@@ -51,7 +51,7 @@ fn until_deleted(agent: &Agent, folder: &Path) {
     let mut patience = Patience::new(Duration::from_secs(20));
     while folder.exists() {
         assert!(!patience.is_over(), "the snapshot is still here:\n{}", agent.log());
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(1));
     }
 }
 

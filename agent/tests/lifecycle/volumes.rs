@@ -439,7 +439,7 @@ pub fn restore_interrupted() {
     let mut patience = Patience::new(Duration::from_secs(20));
     while !agent.vmms().is_empty() {
         assert!(!patience.is_over(), "the VMM does not end");
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(1));
     }
     let ledger = std::fs::read_to_string(agent.path("state/ledger")).unwrap();
     let lines: Vec<&str> = ledger.split_inclusive('\n').collect();

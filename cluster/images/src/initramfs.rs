@@ -138,7 +138,7 @@ mod tests {
             .spawn()
         {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                eprintln!("skipped: cpio is not installed (package cpio)");
+                blixard_needs::missing("the program cpio");
                 return;
             }
             cpio => cpio.unwrap(),

@@ -45,6 +45,9 @@ const SCRIPT: &str = r#"
 
 #[test]
 fn haproxy_uses_ipv4_unless_the_network_has_ipv6_names() {
+    if !blixard_needs::program("/usr/sbin/haproxy") || !blixard_needs::program("curl") {
+        return;
+    }
     let folder = tempfile::tempdir().unwrap();
     let vm = |id: u32, name: &str, addresses: &[&str]| {
         json!({"id": format!("{id:026}"), "project": "shop", "name": name, "network": name,
@@ -64,7 +67,7 @@ fn haproxy_uses_ipv4_unless_the_network_has_ipv6_names() {
         .unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     if errors.contains("unshare failed") {
-        println!("skipped: {errors}");
+        blixard_needs::missing("root with namespaces");
         return;
     }
     let reached = String::from_utf8_lossy(&output.stdout).replace("::ffff:", "");

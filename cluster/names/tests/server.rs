@@ -300,7 +300,7 @@ fn the_resolvers_of_musl_and_glibc_find_vms_with_the_search_domain() {
         .unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     if errors.contains("unshare failed") {
-        println!("skipped: {errors}");
+        blixard_needs::missing("root with namespaces");
         return;
     }
     let said = String::from_utf8_lossy(&output.stdout);

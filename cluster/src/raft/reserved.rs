@@ -119,7 +119,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn on_a_full_disk_vms_can_be_removed_and_the_member_can_restart() {
         let Some(disk) = SmallDisk::mount() else {
-            println!("skipped: a full disk: needs root to mount one");
+            blixard_needs::missing("root");
             return;
         };
         // A reserve that an earlier process has kept.

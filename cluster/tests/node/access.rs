@@ -330,11 +330,9 @@ fn ask_as(node: &Node, [user, groups]: [&str; 2], method: &str, path: &str) -> C
     command
 }
 
-/// Needs root and curl; without them it prints that it is skipped.
 #[test]
 fn users_of_the_host_are_limited_to_the_rights_in_the_settings() {
-    if !nix::unistd::geteuid().is_root() || Command::new("curl").arg("-V").output().is_err() {
-        println!("skipped: requests of other users need root and curl");
+    if !blixard_needs::root() || !blixard_needs::program("curl") {
         return;
     }
     let (mut node, _agent) = Node::with_agent(Manner::Prompt);

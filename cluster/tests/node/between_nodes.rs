@@ -355,11 +355,9 @@ fn a_change_gets_503_if_the_first_node_cannot_get_the_newer_policies() {
     assert_eq!(pair.one.get(QUOTA).text(), quota);
 }
 
-/// Needs root and curl; without them it prints that it is skipped.
 #[test]
 fn the_node_of_a_vm_applies_its_policies_to_a_limited_user_of_the_socket_of_the_first_node() {
-    if !nix::unistd::geteuid().is_root() || Command::new("curl").arg("-V").output().is_err() {
-        println!("skipped: requests of other users need root and curl");
+    if !blixard_needs::root() || !blixard_needs::program("curl") {
         return;
     }
     let settings = NamedTempFile::new().unwrap();

@@ -38,6 +38,9 @@ fn configure(node: &mut Node, settings: &str) -> bool {
 
 #[test]
 fn curl_verifies_each_node_by_address_and_name_also_after_the_authority_is_replaced() {
+    if !blixard_needs::program("curl") {
+        return;
+    }
     let mut one = founder("one");
     assert!(configure(&mut one, "[tls]\nnames = [\"api.example.test\"]\n"));
     let (two, token) = (joined("two", &join_token(&one)), whole_token(&one));
@@ -60,6 +63,9 @@ fn curl_verifies_each_node_by_address_and_name_also_after_the_authority_is_repla
 
 #[test]
 fn an_own_certificate_is_served_and_renewed_without_disturbing_members() {
+    if !blixard_needs::program("curl") {
+        return;
+    }
     let mut one = founder("one");
     let (token, folder) = (whole_token(&one), one.folder.path().to_owned());
     let install = |name: &str| {

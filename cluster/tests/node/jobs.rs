@@ -85,6 +85,9 @@ fn a_schedule_has_a_next_time_until_it_is_paused_and_can_be_replaced() {
 
 #[test]
 fn schedules_follow_the_zone_files_of_the_host_without_a_restart() {
+    if !blixard_needs::program("/usr/sbin/zic") {
+        return;
+    }
     let zones = tempfile::tempdir().unwrap();
     let node = Node::named("one", &["env", &format!("TZDIR={}", zones.path().display())], &[]);
     let _agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();

@@ -135,6 +135,9 @@ fn empty_panels(prometheus: &Prometheus) -> Vec<String> {
 
 #[test]
 fn prometheus_fills_the_dashboard_and_fires_alerts_when_a_cluster_breaks() {
+    if !blixard_needs::program("prometheus") || !blixard_needs::program("curl") {
+        return;
+    }
     let (collector, addresses) = (Collector::start(None), [(); 3].map(|()| free_address()));
     let prometheus = Prometheus::start(&addresses);
     let mut all = three_configured(|at| {
@@ -229,6 +232,9 @@ fn the_dashboard_has_sixty_panels_whose_rates_fit_the_scrape_interval_of_the_man
 
 #[test]
 fn the_alert_rules_pass_their_tests_and_each_has_a_runbook() {
+    if !blixard_needs::program("promtool") {
+        return;
+    }
     for arguments in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts.test.yml"]] {
         let (passed, output) = promtool(&arguments, Stdio::null());
         assert!(passed, "{output}");
@@ -245,6 +251,9 @@ fn the_alert_rules_pass_their_tests_and_each_has_a_runbook() {
 
 #[test]
 fn the_served_metrics_are_valid_and_are_those_that_the_manual_the_dashboard_and_the_alerts_name() {
+    if !blixard_needs::program("promtool") || !blixard_needs::program("curl") {
+        return;
+    }
     let address = free_address();
     let one = configured("one", &format!("[metrics]\nlisten = '{address}'\ninterval-ms = 100"), &[]);
     let (node, _agent) = (&one.node, SimAgent::start(&one.node.agent_socket(), Manner::Prompt).unwrap());
@@ -382,6 +391,9 @@ fn unknown_http_methods_share_one_time_series() {
 
 #[test]
 fn the_address_for_metrics_tells_load_balancers_the_status_without_tls() {
+    if !blixard_needs::program("curl") {
+        return;
+    }
     let address = free_address();
     let one = configured("one", &format!("[metrics]\nlisten = '{address}'"), &[]);
     let probe = || curl(&format!("http://{address}/health/ready"), &["-w", "%{http_code}"]).replace('\n', "");

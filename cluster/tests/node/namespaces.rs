@@ -1,6 +1,6 @@
 //! Three nodes with agents, each in its own network namespace. They form a cluster, and the leader is cut off
 //! under load and comes back. VMs of a host that is cut off run elsewhere, and a drained host becomes empty.
-//! Needs root and `ip`; without them the tests print that they are skipped.
+//! Needs root and `ip`.
 
 use std::fs::Permissions;
 use std::io::{Read, Write};
@@ -122,7 +122,7 @@ fn leader(node: &Node) -> String {
 #[test]
 fn a_cluster_continues_without_an_isolated_node_which_catches_up_when_it_returns() {
     let Some(hosts) = Hosts::new() else {
-        eprintln!("skipped: network namespaces need root and ip");
+        blixard_needs::missing("root with namespaces");
         return;
     };
     let (nodes, agents) = cluster(&hosts);
@@ -193,7 +193,7 @@ fn boottime_ms() -> u64 {
 #[test]
 fn vms_of_an_isolated_host_run_elsewhere_after_its_lease_and_a_drained_host_becomes_empty() {
     let Some(hosts) = Hosts::new() else {
-        eprintln!("skipped: network namespaces need root and ip");
+        blixard_needs::missing("root with namespaces");
         return;
     };
     let (nodes, agents) = cluster(&hosts);
@@ -222,7 +222,7 @@ fn vms_of_an_isolated_host_run_elsewhere_after_its_lease_and_a_drained_host_beco
     assert!(agents[drained].wait_for_plan(|plan| plan.vms.is_empty()).is_some());
 }
 
-/// A build that knows the next feature level, created as in `tests/all.sh`: see `knows_next_level` in
+/// A build that knows the next feature level: see `knows_next_level` in
 /// `src/state/level.rs`. `None` if this is an optimised build, which has no mark.
 fn next_build(folder: &Path) -> Option<PathBuf> {
     const MARK: &[u8] = b"blixard-node-test-feature-level+0";
@@ -238,12 +238,12 @@ fn next_build(folder: &Path) -> Option<PathBuf> {
 #[test]
 fn a_rolling_upgrade_keeps_vms_running_and_can_be_reverted_until_the_level_is_raised() {
     let Some(hosts) = Hosts::new() else {
-        eprintln!("skipped: network namespaces need root and ip");
+        blixard_needs::missing("root with namespaces");
         return;
     };
     let folder = tempfile::tempdir().unwrap();
     let Some(next) = next_build(folder.path()) else {
-        eprintln!("skipped: an optimised build knows no next feature level");
+        blixard_needs::missing("a development build");
         return;
     };
     let old = PathBuf::from(env!("CARGO_BIN_EXE_blixard-node"));

@@ -120,6 +120,9 @@ fn the_probes_for_kubernetes_in_the_manual_pass_and_only_readiness_fails_in_main
 
 #[test]
 fn haproxy_with_the_settings_of_the_manual_avoids_nodes_in_maintenance_and_dead_ones() {
+    if !blixard_needs::program("/usr/sbin/haproxy") || !blixard_needs::program("curl") {
+        return;
+    }
     let (mut nodes, address) = (without_agents(), free_address());
     let page = include_str!("../../../docs/health.md").split_once("HAProxy:\n\n```text\n").unwrap().1;
     let mut settings = page.split_once("```").unwrap().0.replace("bind :7440", &format!("bind {address}"));

@@ -66,7 +66,7 @@ fn the_first_vm_shows_the_import_of_the_default_kernel_and_continues_that_of_a_c
     let script = r#"mount -t overlay overlay -o "lowerdir=$0:/usr/lib" /usr/lib && exec "$@""#;
     let wrapper = ["unshare", "--mount", "sh", "-c", script, lib.path().to_str().unwrap()];
     if !Command::new(wrapper[0]).args(&wrapper[1..]).arg("true").status().is_ok_and(|end| end.success()) {
-        eprintln!("skipped: a mount namespace with an overlay needs root");
+        blixard_needs::missing("root with namespaces");
         return;
     }
     let node = Node::named("one", &wrapper, &[]);

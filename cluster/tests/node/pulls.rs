@@ -199,7 +199,7 @@ fn a_disk_that_fills_up_during_a_pull_ends_it_with_the_reason_and_leaves_nothing
     // Ubuntu's AppArmor rules allow this only to root.
     let tried = std::process::Command::new("unshare").args(["--map-root-user", "--mount", "true"]).output();
     if !tried.unwrap().status.success() {
-        return println!("skipped: needs user namespaces");
+        return blixard_needs::missing("user namespaces");
     }
     let (registry, folder) = (Registry::start(), TempDir::new().unwrap());
     let settings = registry.settings(folder.path());

@@ -8,7 +8,6 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::Command;
-use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use blixard_netd::Node;
@@ -30,8 +29,7 @@ pub const FORBIDDEN: &str = "198.51.100.0/24";
 /// What must not reach its receiver.
 pub const EVIL: &[u8] = b"this must not arrive";
 
-/// Moves the calling thread into its own network namespace. Where that is impossible, prints a line and
-/// returns `None`.
+/// Moves the calling thread into its own network namespace. Returns `None` if the test is left out.
 pub fn alone() -> Option<Node> {
     if !namespace() {
         return None;
@@ -41,27 +39,14 @@ pub fn alone() -> Option<Node> {
 
 /// As [`alone`], without the node.
 pub fn namespace() -> bool {
-    if let Some(reason) = impossible() {
-        static SAID: Once = Once::new();
-        // Not by println: the output of a passing test is hidden, but a skipped test must be visible.
-        let line = format!("skipped: tests in a network namespace ({reason})\n");
-        SAID.call_once(|| std::io::stderr().write_all(line.as_bytes()).unwrap());
-        return false;
+    let entered = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET);
+    let is_possible = blixard_needs::check(entered.is_ok(), "root with namespaces")
+        && ["ip", "nft", "setpriv"].into_iter().all(blixard_needs::program)
+        && blixard_needs::check(File::open("/dev/net/tun").is_ok(), "/dev/net/tun");
+    if is_possible {
+        ip("link set lo up");
     }
-    ip("link set lo up");
-    true
-}
-
-fn impossible() -> Option<String> {
-    for (program, package) in [("ip", "iproute2"), ("nft", "nftables"), ("setpriv", "util-linux")] {
-        if Command::new(program).arg("--version").output().is_err() {
-            return Some(format!("{program} is missing: install {package}"));
-        }
-    }
-    if let Err(error) = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET) {
-        return Some(format!("{error}: run as root"));
-    }
-    File::open("/dev/net/tun").err().map(|error| format!("/dev/net/tun: {error}"))
+    is_possible
 }
 
 /// Runs a command that must succeed, and returns its output.

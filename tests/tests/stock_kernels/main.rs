@@ -1,8 +1,8 @@
 //! Stock kernels with all devices at once, under load, through snapshot, restore and fork. Then the test
 //! checks that disks and memory have the data that was written.
 //!
-//! Needs root, a `/dev/kvm` that runs Linux, fio, iperf3: `make test-rig` (the cloud kernel) and `make
-//! test-kernels` (all) provide that in the rig, and set `BLIXARD_STOCK_KERNELS` to the names of the kernels.
+//! Needs root, a `/dev/kvm` that runs Linux, fio, iperf3: `make test-kernels` provides that in the rig, and
+//! sets `BLIXARD_STOCK_KERNELS` to the names of the kernels. Without that variable the test is ignored.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
 mod guest;
@@ -13,7 +13,7 @@ mod vm;
 use std::path::Path;
 
 use blixard_vmm_api::control::Request;
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Trial};
 
 use guest::{Disks, MEMORY_MIB};
 use host::{Net, run};
@@ -22,21 +22,16 @@ use vm::Vm;
 
 fn main() -> std::process::ExitCode {
     let arguments = Arguments::from_args();
-    let kernels = std::env::var("BLIXARD_STOCK_KERNELS").unwrap_or_default();
-    if kernels.is_empty() && !arguments.list {
-        println!("skipped: stock kernels: run in the rig (make test-kernels)");
-        return std::process::ExitCode::SUCCESS;
-    }
-    let trials = kernels.split_whitespace().map(str::to_owned).map(|kernel| {
+    let kernels = std::env::var("BLIXARD_STOCK_KERNELS").ok().filter(|names| !names.is_empty());
+    let in_rig = kernels.is_some();
+    let trials = kernels.as_deref().unwrap_or("cloud").split_whitespace().map(str::to_owned).map(|kernel| {
         let name = format!("a_{kernel}_kernel_under_load_loses_nothing_through_snapshot_restore_and_fork");
-        Trial::test(name, move || {
-            std::panic::catch_unwind(|| loses_nothing(&kernel)).map_err(|e| {
-                let text = e.downcast_ref::<String>().cloned();
-                Failed::from(
-                    text.or_else(|| e.downcast_ref::<&str>().map(|s| (*s).into())).unwrap_or_default(),
-                )
-            })
-        })
+        let run = move || {
+            assert!(in_rig, "this test runs only in the rig: make test-kernels");
+            loses_nothing(&kernel);
+            Ok(())
+        };
+        Trial::test(name, run).with_ignored_flag(!in_rig)
     });
     libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }

@@ -215,7 +215,7 @@ mod tests {
         let made = Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&image).status();
         let disk = (alone.is_ok() && made.is_ok_and(|made| made.success())).then(|| attach(&image, &[]));
         let Some(disk) = disk.flatten() else {
-            println!("skipped: mounts: needs root, mkfs.ext4 and loop devices");
+            blixard_needs::missing("root, mkfs.ext4 and loop devices");
             return;
         };
         let none = None::<&str>;

@@ -91,7 +91,7 @@ mod tests {
         let _reaper = children();
         let (pid, mut output) = match begin(|| start("echo $$; exec sleep 1000", "", true)) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                println!("skipped: namespaces: needs root");
+                blixard_needs::missing("root with namespaces");
                 return;
             }
             begun => begun.unwrap(),
@@ -114,7 +114,7 @@ mod tests {
         let _reaper = children();
         let folder = tempfile::tempdir().unwrap();
         if statvfs(folder.path()).unwrap().flags().contains(FsFlags::ST_NOSUID) {
-            println!("skipped: setuid programs: the folder for temporary files does not allow them");
+            blixard_needs::missing("a folder for temporary files that allows setuid programs");
             return;
         }
         let program = folder.path().join("id");
@@ -126,7 +126,7 @@ mod tests {
         let script = format!("echo $$ $(id -u) $({} -u)", program.display());
         match begin(|| start(&script, "1000", true)) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                println!("skipped: namespaces: needs root");
+                blixard_needs::missing("root with namespaces");
             }
             begun => assert_eq!(io::read_to_string(begun.unwrap().1).unwrap(), "1 1000 0\n"),
         }

@@ -160,7 +160,7 @@ mod tests {
         };
         match std::thread::scope(|scope| scope.spawn(in_own_network).join().unwrap()) {
             Some(addresses) => assert!(addresses.contains("10.9.8.7"), "{addresses}"),
-            None => println!("skipped: network namespaces: needs root"),
+            None => blixard_needs::missing("root with namespaces"),
         }
     }
 

@@ -473,7 +473,7 @@ mod tests {
         });
         match mounted {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                println!("skipped: the folder of secrets: needs root");
+                blixard_needs::missing("root with namespaces");
             }
             mounted => assert_eq!(mounted.unwrap(), b"a"),
         }

@@ -87,8 +87,11 @@ mod tests {
 
     #[test]
     fn each_guest_link_uses_its_own_reserved_port() {
+        if !blixard_needs::root() {
+            return;
+        }
         let (Ok(first), Ok(second)) = (open(), open()) else {
-            println!("skipped: vsock: this kernel has none");
+            blixard_needs::missing("a kernel with vsock");
             return;
         };
         let port = |socket: &OwnedFd| {

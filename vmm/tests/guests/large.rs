@@ -1,7 +1,5 @@
 //! A kernel as large as real ones, whose segment is mapped from its file, and guest memory in huge pages.
 
-use std::io::{self, Write};
-
 use crate::puppet::Parts;
 use crate::vm::{Ended, Vm, possible};
 use crate::{code, config};
@@ -30,14 +28,14 @@ struct HugePages {
 }
 
 impl HugePages {
-    /// Enlarges the pool. If the host refuses, prints one line and returns `None`.
+    /// Enlarges the pool. Returns `None` if the test is left out.
     fn new(count: u64) -> Option<Self> {
         let size = || std::fs::read_to_string(POOL).map_or(0, |text| text.trim().parse().unwrap());
         let pages = Self { before: size() };
         let wanted = pages.before + count;
         let got = std::fs::write(POOL, wanted.to_string()).is_ok() && size() >= wanted;
         if !got {
-            let _ = writeln!(io::stderr(), "skipped: memory in huge pages: the host provides none");
+            blixard_needs::missing("the right to reserve huge pages");
         }
         got.then_some(pages)
     }

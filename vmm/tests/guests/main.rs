@@ -1,5 +1,6 @@
 //! Whole VMs with hand-made guests on this machine's `/dev/kvm`, with seccomp filters on. They only need
-//! features of KVM that software implementations offer as well. Without KVM they are skipped with one line.
+//! features of KVM that software implementations offer as well. `.config/nextest.toml` lists the tests that
+//! need no KVM.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -36,8 +36,7 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Creates a wire in a new network namespace. If this process may not do that, prints one line and
-    /// returns `None`.
+    /// Creates a wire in a new network namespace. Returns `None` if the test is left out.
     pub fn new() -> Option<Self> {
         // The namespace belongs to this thread. Later the descriptors keep it alive.
         let made = thread::spawn(|| {
@@ -48,7 +47,7 @@ impl Wire {
             let _ = std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1");
             Self::in_this_network()
         });
-        made.join().unwrap().map_err(|error| writeln!(io::stderr(), "skipped: a network card: {error}")).ok()
+        made.join().unwrap().map_err(|error| blixard_needs::missing(&format!("a TAP: {error}"))).ok()
     }
 
     fn in_this_network() -> io::Result<Self> {
@@ -125,10 +124,10 @@ impl Parts {
     }
 }
 
-/// Opens `/dev/vhost-net`. If that fails, prints one line and returns `None`.
+/// Opens `/dev/vhost-net`. Returns `None` if the test is left out.
 fn vhost() -> Option<File> {
     let opened = File::options().read(true).write(true).open("/dev/vhost-net");
-    opened.map_err(|error| writeln!(io::stderr(), "skipped: vhost-net: {error}")).ok()
+    opened.map_err(|error| blixard_needs::missing(&format!("/dev/vhost-net: {error}"))).ok()
 }
 
 /// The driver of a network card, with one buffer for frames to the guest and one for frames from it.

@@ -1,6 +1,5 @@
 //! The CPU features that guests see: only those of their baseline, and only those that the host has.
 
-use std::io::{self, Write};
 use std::process::Command;
 
 use blixard_vmm_api::control::Request;
@@ -24,7 +23,7 @@ fn host() -> Option<(CpuBaseline, u64)> {
     let baseline: CpuBaseline = serde_json::from_slice(&output.stdout).unwrap();
     let capabilities = baseline.arch_capabilities;
     if capabilities.is_none() {
-        let _ = writeln!(io::stderr(), "skipped: this host's guests have no IA32_ARCH_CAPABILITIES");
+        blixard_needs::missing_hardware("guests with IA32_ARCH_CAPABILITIES");
     }
     Some((baseline, capabilities?))
 }
@@ -151,12 +150,15 @@ fn a_guest_has_the_name_of_the_processor() {
 #[test]
 fn a_guest_has_no_legacy_performance_counter() {
     let capability = kvm_bindings::KVM_CAP_PMU_CAPABILITY.into();
-    if possible() && kvm_ioctls::Kvm::new().unwrap().check_extension_raw(capability) > 0 {
+    if !possible() {
+        return;
+    }
+    if kvm_ioctls::Kvm::new().unwrap().check_extension_raw(capability) > 0 {
         // KVM ignores the write. A software implementation may raise a fault instead.
         let end = Vm::run(code::prints_counter(), &[]).end();
         assert!(end.output == "aaaaaaaa" || end.code == Some(5), "{end:?}");
     } else {
-        let _ = writeln!(io::stderr(), "skipped: this host's KVM has no performance counters to turn off");
+        blixard_needs::missing_hardware("a KVM with performance counters");
     }
 }
 

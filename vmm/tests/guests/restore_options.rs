@@ -2,7 +2,7 @@
 
 use std::ffi::{CStr, CString};
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, SystemTime};
@@ -91,7 +91,7 @@ fn a_restored_guest_is_told_that_it_was_stopped() {
     let was_stopped = |snapshot: &Snapshot| time_info(snapshot)[29] & GUEST_STOPPED != 0;
     let snapshot = snapshot_with_a_clock();
     if time_info(&snapshot) == [0; 32] {
-        let _ = writeln!(io::stderr(), "skipped: this host's guests have no kvmclock");
+        blixard_needs::missing_hardware("guests with kvmclock");
         return;
     }
     assert!(!was_stopped(&snapshot));
@@ -132,7 +132,7 @@ fn pages_are_loaded_on_demand_on_a_host_without_the_userfaultfd_device() {
     // The mount namespace belongs to this thread.
     let test = std::thread::spawn(|| {
         if let Err(error) = hide_userfaultfd_device() {
-            let _ = writeln!(io::stderr(), "skipped: userfaultfd without its device: {error}");
+            blixard_needs::missing(&format!("the right to hide /dev/userfaultfd: {error}"));
             return;
         }
         let (snapshot, output) = saved(Vm::run(code::prints_letters(), &["--control", "DIR/control"]));

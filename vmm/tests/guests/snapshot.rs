@@ -361,9 +361,14 @@ fn a_vm_restored_as_paused_waits_until_it_is_resumed() {
     }
 }
 
+fn has_userfaultfd() -> bool {
+    const DEVICE: &str = "/dev/userfaultfd";
+    blixard_needs::check(File::options().read(true).write(true).open(DEVICE).is_ok(), DEVICE)
+}
+
 #[test]
 fn pages_are_loaded_on_demand_after_a_recorded_working_set() {
-    if possible() && File::options().read(true).write(true).open("/dev/userfaultfd").is_ok() {
+    if possible() && has_userfaultfd() {
         let vm = letters(&["--memory", "256"]);
         vm.control().ask(&Request::Pause);
         let (snapshot, _) = Snapshot::take(&vm.control(), SnapshotKind::Full);
@@ -390,7 +395,7 @@ fn pages_are_loaded_on_demand_after_a_recorded_working_set() {
 
 #[test]
 fn a_guest_with_a_paravirtual_clock_continues_with_pages_loaded_on_demand() {
-    if possible() && File::options().read(true).write(true).open("/dev/userfaultfd").is_ok() {
+    if possible() && has_userfaultfd() {
         let vm = Vm::run_file(&code::has_a_clock().elf_of(300_000), &["--control", "DIR/control"]);
         hundred(&vm);
         let (snapshot, _) = Snapshot::take(&vm.control(), SnapshotKind::Full);

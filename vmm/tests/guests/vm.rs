@@ -1,6 +1,6 @@
 //! One VMM process for a test, started as a user or an agent does it, with its seccomp filters on.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -21,24 +21,20 @@ use crate::code::Guest;
 /// Longest life of a VM in a test.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// True if this machine can run small guests. Otherwise prints one line that tests are skipped, and why.
+/// True if this machine can run small guests. Otherwise the test is left out.
 pub fn possible() -> bool {
-    static POSSIBLE: OnceLock<bool> = OnceLock::new();
-    *POSSIBLE.get_or_init(|| match probe::probe() {
-        Answer::NoKvm { reason } => {
-            // Do not use println: the test harness hides it for tests that pass.
-            let _ = writeln!(io::stderr(), "skipped: tests with guests: no kvm ({reason})");
-            false
-        }
-        _ => true,
-    })
+    static ANSWER: OnceLock<Answer> = OnceLock::new();
+    let Answer::NoKvm { reason } = ANSWER.get_or_init(probe::probe) else { return true };
+    blixard_needs::missing(&format!("KVM: {reason}"));
+    false
 }
 
 /// Runs the VMM under strace if `BLIXARD_STRACE` names a folder for the traces (`tests/syscalls.sh`).
 fn traced(command: Command) -> Command {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let Some(folder) = std::env::var_os("BLIXARD_STRACE") else { return command };
-    let file = Path::new(&folder).join(format!("{}.trace", NUMBER.fetch_add(1, Ordering::Relaxed)));
+    let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+    let file = Path::new(&folder).join(format!("{}-{number}.trace", std::process::id()));
     let mut strace = Command::new("strace");
     // With -D the tracer is a grandchild, so that the VMM is still our child.
     strace.args(["-D", "-f", "-n", "-qq", "-e", "raw=!prctl", "-e", "signal=none", "-o"]).arg(file);

@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn the_owners_of_folders_let_only_the_right_processes_create_and_use_sockets() {
-        if !nix::unistd::geteuid().is_root() {
+        if !blixard_needs::root() {
             return;
         }
         let base = tempfile::tempdir().unwrap();

@@ -274,7 +274,7 @@ mod tests {
     #[test]
     fn without_a_terminal_there_is_no_prompt_and_commands_need_yes() {
         if io::stdin().is_terminal() && io::stderr().is_terminal() {
-            return;
+            return blixard_needs::missing("a standard input that is not a terminal");
         }
         let root = host(&[("proc/sys/kernel/pid_max", "32768\n")]);
         let plan =

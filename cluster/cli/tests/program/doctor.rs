@@ -71,8 +71,8 @@ fn doctor_checks_each_node_and_names_those_that_do_not_respond() {
 
 #[test]
 fn another_kernel_is_advised_only_if_the_kernel_refuses_the_packet_filter() {
-    if !nix::unistd::geteuid().is_root() {
-        return println!("skipped: needs root");
+    if !blixard_needs::root() {
+        return;
     }
     let folder = tempfile::tempdir().unwrap();
     install(folder.path(), "blixard-netd", "echo rules");

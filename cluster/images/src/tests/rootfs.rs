@@ -89,7 +89,7 @@ fn the_output_of_pzstd_is_imported() {
     let (plain, file) = (rich(), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(&file, &plain).unwrap();
     let Ok(packed) = std::process::Command::new("pzstd").arg("-c").arg(file.path()).output() else {
-        return println!("skipped: pzstd is missing (tests/prerequisites.sh unit)");
+        return blixard_needs::missing("the program pzstd");
     };
     assert!(packed.stdout.starts_with(b"\x50\x2a\x4d\x18"), "it begins with a skippable frame");
     let imported = |archive: &[u8]| import_with(&Limits::default(), archive).unwrap().0;
@@ -104,7 +104,7 @@ fn the_erofs_tools_accept_the_image() {
     let run = |program: &str, arguments: &[&str]| {
         let output = match Command::new(program).args(arguments).arg(file.path()).output() {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                eprintln!("skipped: {program} is not installed (package erofs-utils)");
+                blixard_needs::missing(&format!("the program {program}"));
                 return None;
             }
             output => output.unwrap(),

@@ -140,8 +140,7 @@ fn linked_files_with_endless_paths_are_refused() {
 
 #[test]
 fn skopeo_finds_both_images_of_an_archive_with_their_settings_and_layers() {
-    if Command::new("skopeo").arg("--version").output().is_err() {
-        eprintln!("skipped: there is no skopeo");
+    if !blixard_needs::program("skopeo") {
         return;
     }
     let (_, _, image) = import_with(&Limits::default(), &everything()).unwrap();

@@ -229,7 +229,7 @@ async fn the_least_recently_used_layers_and_old_ones_are_evicted() {
 #[tokio::test]
 async fn the_cache_gives_way_on_a_small_disk() {
     if !super::has_namespaces() {
-        return println!("skipped: needs user namespaces");
+        return blixard_needs::missing("user namespaces");
     }
     let disk = tempdir().unwrap();
     let script = r#"mount -t tmpfs -o size=800k tmpfs "$0" && TMPDIR=$0 exec "$@""#;

@@ -145,7 +145,7 @@ async fn a_remote_registry_behind_a_redirect_cannot_name_a_token_service_on_this
 #[tokio::test]
 async fn a_pull_through_a_proxy_asks_a_silent_name_server_only_once() {
     if !super::has_namespaces() {
-        return println!("skipped: needs user namespaces");
+        return blixard_needs::missing("user namespaces");
     }
     // The test gets a network and an /etc of its own.
     let script = r#"PATH=$PATH:/usr/sbin:/sbin && ip link set lo up && mount -t tmpfs tmpfs /etc &&

@@ -52,7 +52,7 @@ impl Registry {
             .into_iter()
             .find(|path| path.exists())
         else {
-            println!("skipped: docker-registry is missing (tests/prerequisites.sh unit)");
+            blixard_needs::missing("the program docker-registry");
             return None;
         };
         let folder = tempdir().unwrap();
@@ -225,6 +225,9 @@ fn with_authority(curve: &str, hash: &str) -> Option<Registry> {
 
 #[tokio::test]
 async fn authorities_and_self_signed_certificates_are_trusted_once_they_are_in_the_store_of_the_host() {
+    if !blixard_needs::program("docker-registry") || !blixard_needs::program("openssl") {
+        return;
+    }
     let store = tempfile::NamedTempFile::new().unwrap();
     if !is_wrapped(&["env", "-u", "SSL_CERT_DIR", &format!("SSL_CERT_FILE={}", store.path().display())]) {
         return;
@@ -244,6 +247,9 @@ async fn authorities_and_self_signed_certificates_are_trusted_once_they_are_in_t
 
 #[tokio::test]
 async fn an_unsupported_key_type_is_named_with_those_that_work() {
+    if !blixard_needs::program("docker-registry") || !blixard_needs::program("openssl") {
+        return;
+    }
     for (registry, file, cause) in [
         (with_authority("P-521", "sha256"), "ca.pem", "P-521"),
         (with_authority("P-521", "sha512"), "ca.pem", "P-521"),

@@ -80,7 +80,7 @@ fn invalid_connections_are_refused_and_logged() {
         command.stdin(std::process::Stdio::null()).output().ok()
     };
     let Some(output) = openssl(&["-alpn", "blixard-peer/2"]) else {
-        eprintln!("skipped: no openssl program");
+        blixard_needs::missing("the program openssl");
         return;
     };
     let text = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -1,8 +1,8 @@
 //! A cluster of three nodes.
 
 use std::net::{SocketAddr, TcpListener};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::ops::Range;
+use std::sync::Mutex;
 
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
@@ -12,17 +12,14 @@ use super::Node;
 /// An address on which nothing listens, and which no other test gets. Its port is below Linux's ephemeral
 /// ports, because the kernel could give one of those to another test while the node is not running.
 pub fn free_address() -> SocketAddr {
-    const PORTS: u16 = 2000;
-    // A test process claims a block of ports by listening on the first one.
-    static CLAIM: LazyLock<TcpListener> = LazyLock::new(|| {
-        (5..16_u16).find_map(|block| TcpListener::bind(("127.0.0.1", block * PORTS)).ok()).unwrap()
-    });
-    static NEXT: AtomicU16 = AtomicU16::new(1);
-    let first = CLAIM.local_addr().unwrap();
+    static CLAIMED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut claimed = CLAIMED.lock().unwrap();
     loop {
-        let offset = NEXT.fetch_add(1, Ordering::Relaxed);
-        assert!(offset < PORTS, "the block of ports is used up");
-        let address = SocketAddr::new(first.ip(), first.port() + offset);
+        let Some(port) = claimed.next() else {
+            *claimed = claim_ports();
+            continue;
+        };
+        let address = SocketAddr::from(([127, 0, 0, 1], port));
         // This socket does not listen, because a child of another test may hold a copy until its exec.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.set_reuseaddr(true).unwrap();
@@ -30,6 +27,18 @@ pub fn free_address() -> SocketAddr {
             return address;
         }
     }
+}
+
+/// Claims a block of ports until this process ends, by listening on the port before them.
+fn claim_ports() -> Range<u16> {
+    const PORTS: u16 = 20;
+    let blocks = (10_000..32_000_u16).step_by(PORTS.into());
+    let count = blocks.len();
+    // Each process begins elsewhere, because nodes of a killed test may still call their peers.
+    let mut blocks = blocks.cycle().skip(std::process::id() as usize % count).take(count);
+    let first =
+        blocks.find(|port| TcpListener::bind(("127.0.0.1", *port)).map(std::mem::forget).is_ok()).unwrap();
+    first + 1..first + PORTS
 }
 
 pub fn join_token(node: &Node) -> String {
