@@ -167,9 +167,18 @@ suite_web_application() {
 
 suite_operations() {
     sh tests/prerequisites.sh unit
-    sh tests/operations.sh prepare "$installed" "$work"
-    RIG_CPUS=2 rig --hosts 3 --share "$images:/opt/images" --share "$work:/opt/work" -- \
-        "sh tests/operations.sh run ${PARTS:+install $PARTS}"
+    local places place script="sh /opt/source/tests/operations.sh run ${PARTS:+install $PARTS}"
+    # shellcheck disable=SC2086 # a list of words
+    places=$(sh tests/operations.sh places ${PARTS:-})
+    rm -f "$work/fired"
+    for place in $places; do
+        sh tests/operations.sh prepare "$place" "$installed" "$work"
+        set -- --hosts 3 --share "$work:/opt/work" -- "$script"
+        case $place in
+        lab) "$programs/blixard-lab" --timeout 7200 --programs "$installed" --stage bare "$@" ;;
+        rig) rig --share "$images:/opt/images:ro" "$@" ;;
+        esac
+    done
 }
 
 # run_one SUITE: runs it, and writes its line of the final list.
