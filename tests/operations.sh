@@ -51,7 +51,8 @@ run() {
     [ -e /etc/rig/segment ] || { echo "this is no host of lab or rig: use make test-operations" >&2; exit 2; }
     if [ -e /run/systemd/container ]; then place=lab; else place=rig; fi
     lines=$(listed "$@")
-    folder=/var/tmp/operations
+    # shellcheck disable=SC2034 # the parts use `packages`
+    folder=/var/tmp/operations packages=/opt/work/$place
     mkdir -p "$folder"
     cd "$folder"
     . "$tests/commands.sh"

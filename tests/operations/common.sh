@@ -3,7 +3,6 @@
 # `try`, `is`, `refused`, `soon`, `has` and `fail` the parts use too.
 manual=/opt/source/docs
 hosts="rig0 rig1 rig2"
-packages=/opt/work/$place
 
 # on HOST SCRIPT: runs a shell script as root, in /root. It ends at the first command that fails.
 on() {
