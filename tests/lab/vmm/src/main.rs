@@ -8,6 +8,7 @@ mod machine;
 mod monitor;
 mod qemu;
 mod serial;
+mod state;
 mod sys;
 mod vhost;
 

@@ -9,15 +9,15 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 
 use anyhow::{Context, Result, ensure};
-use blixard_vmm::DeviceKind;
 use blixard_vmm::emulated::{Begin, Bus, Emulator, Function, Message, Parts};
-use blixard_vmm_api::ExitReason;
+use blixard_vmm_api::{ExitReason, VmConfig};
 use serde_json::{Value, json};
 
 use crate::driver::Driver;
 use crate::interrupts::Interrupts;
 use crate::launcher::Invocation;
 use crate::monitor::Monitor;
+use crate::state::{self, Device};
 use crate::vhost::{Backend, Shared};
 use crate::{acpi, machine, serial, sys};
 
@@ -50,8 +50,8 @@ impl Qemu {
         let incoming = invocation.pass(incoming);
         let memory = invocation.pass_file(&shared.memory)?;
         invocation.add(&machine::arguments(config, &memory));
-        let kinds = add_devices(&mut invocation, devices, &bus, &shared)?;
-        add_kernel(&mut invocation, &begin, &config.cmdline)?;
+        let devices = add_devices(&mut invocation, devices, &bus, &shared)?;
+        add_kernel(&mut invocation, &begin, config)?;
 
         let (ours, theirs) = UnixStream::pair()?;
         let socket = invocation.pass(theirs);
@@ -69,16 +69,16 @@ impl Qemu {
         let _request = invocation.request(kvm.into()).context("cannot ask the lab for QEMU")?;
         let qemu = Self { monitor, bus, shared, log, state, state_path };
         qemu.execute("qmp_capabilities", &json!({}))?;
-        match begin {
-            Begin::Restored(state) => qemu.load(&state, to_qemu, incoming)?,
-            Begin::Kernel { .. } => {
-                let mut state = qemu.save()?;
-                machine::set_kinds(&mut state, &kinds)?;
-                qemu.load(&state, to_qemu, incoming)?;
-                // QEMU has not loaded the kernel yet, because it expected memory from a migration.
-                qemu.execute("system_reset", &json!({}))?;
-                qemu.monitor.await_completion();
-            }
+        let (mut saved, boots) = match begin {
+            Begin::Restored(saved) => (saved, false),
+            Begin::Kernel { .. } => (qemu.save()?, true),
+        };
+        state::set_devices(&mut saved, &devices)?;
+        qemu.load(&saved, to_qemu, incoming)?;
+        if boots {
+            // QEMU has not loaded the kernel yet, because it expected memory from a migration.
+            qemu.execute("system_reset", &json!({}))?;
+            qemu.monitor.await_completion();
         }
         qemu.execute("set-action", &json!({ "reboot": "shutdown" }))?;
         Ok(qemu)
@@ -148,25 +148,27 @@ fn add_devices(
     devices: Vec<Arc<dyn Function>>,
     bus: &Arc<Bus>,
     shared: &Arc<Shared>,
-) -> io::Result<Vec<DeviceKind>> {
-    let mut kinds = vec![];
+) -> io::Result<Vec<Device>> {
+    let mut added = vec![];
     for driver in devices.into_iter().zip((0..).step_by(4)).filter_map(|(device, at)| Driver::new(device, at))
     {
         let (ours, theirs) = UnixStream::pair()?;
         let socket = invocation.pass(theirs);
-        invocation.add(&machine::device(kinds.len(), &driver, socket));
-        kinds.push(driver.kind);
+        let Driver { kind, queues, queue_size, .. } = driver;
+        let device = Device { slot: machine::FIRST_SLOT + added.len(), kind, queues, queue_size };
+        invocation.add(&machine::device(&device, socket));
+        added.push(device);
         let backend = Backend::new(driver, shared.clone());
         spawn("vhost-user", bus, move |_| backend.serve(&ours))?;
     }
-    Ok(kinds)
+    Ok(added)
 }
 
-fn add_kernel(invocation: &mut Invocation, begin: &Begin, cmdline: &str) -> io::Result<()> {
+fn add_kernel(invocation: &mut Invocation, begin: &Begin, config: &VmConfig) -> io::Result<()> {
     let Begin::Kernel { kernel, initramfs, archive } = begin else { return Ok(()) };
     let kernel = invocation.pass_file(kernel)?;
     invocation.add(&format!("-kernel {kernel} -append"));
-    invocation.arguments.push(machine::cmdline(cmdline, sys::tsc_khz()));
+    invocation.arguments.push(machine::cmdline(config, sys::tsc_khz()));
     if let Some(initramfs) = initramfs {
         let bytes = acpi::join(&[&acpi::archive(), &sys::content(initramfs)?, archive]);
         let initramfs = invocation.pass_file(&sys::memory_file(&bytes)?)?;

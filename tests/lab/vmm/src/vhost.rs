@@ -203,6 +203,7 @@ impl Backend {
                     self.regions.push(Region { in_guest: long(at)?, size: long(at + 8)?, in_qemu, in_file });
                 }
             }
+            SET_VRING_NUM if short(4)? > self.driver.queue_size => bail!("QEMU has made a queue too large"),
             SET_VRING_NUM => self.queue(body)?.size = short(4)?,
             SET_VRING_ADDR => {
                 let (descriptors, _) = self.locate(long(8)?)?;
