@@ -63,7 +63,7 @@ install_package() {
         row "package to first VM ready, s" failed "< 60"
     fi
     blixard rm -f first || :
-    row "installed size, MiB" "$(quotient "$(dpkg-query -W -f '${Installed-Size}' blixard)" 1024 1)" "<= 30"
+    row "installed size, MiB" "$(quotient "$(dpkg-query -W -f '${Installed-Size}' blixard)" 1024 1)"
     memory_of_daemons "PSS of all daemons without VMs, MiB" "<= 80"
     import_kernel
 

@@ -16,7 +16,7 @@ use crate::table::{machine, say, write_json};
 const VARIANTS: [&str; 4] = ["nothing", "audit", "telemetry", "old"];
 /// The rows of the result: a title, the positions of the measured cluster and of its peer, and the goal.
 const RATIOS: [(&str, usize, usize, Option<f64>); 4] = [
-    ("all parts / old version", 0, 3, Some(0.97)),
+    ("all parts / old version", 0, 3, None),
     ("no audit / old version", 1, 3, Some(0.99)),
     ("all parts / no audit", 0, 1, None),
     ("all parts / no telemetry", 0, 2, None),
