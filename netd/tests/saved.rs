@@ -3,7 +3,6 @@
 
 mod support;
 
-use std::process::Command;
 
 use blixard_netd::Node;
 use blixard_netd::nft::{Filter, obstacles};

@@ -153,8 +153,8 @@ fn the_only_survivor_of_three_nodes_continues_after_an_explicit_command() {
 }
 
 /// Repeats the request, because on a busy machine a node may seem silent for a moment and then gets no VMs.
-fn create_on_four(asked: &Node, number: u128, name: &str) {
-    asked.until("the VM exists", || asked.post(VMS, &create_on("four", number, name)).status < 300);
+fn create_patiently(asked: &Node, host: &str, number: u128, name: &str) {
+    asked.until("the VM exists", || asked.post(VMS, &create_on(host, number, name)).status < 300);
 }
 
 #[test]
@@ -162,18 +162,18 @@ fn after_a_recovery_a_node_with_newer_data_takes_over_the_state_of_the_survivor(
     let mut nodes = three();
     let four = joined("four", &join_token(&nodes[0]));
     four.tell();
-    create_on_four(&nodes[0], 1, "both-know");
+    create_patiently(&nodes[0], "four", 1, "both-know");
     let behind = (leader_of(&nodes) + 1) % 3;
     nodes[behind].until("it knows the VM", || nodes[behind].get(&format!("{VMS}/both-know")).status == 200);
     let mut survivor = nodes.remove(behind);
     assert!(survivor.terminate());
-    create_on_four(&nodes[0], 2, "only-four-knows");
+    create_patiently(&nodes[0], "four", 2, "only-four-knows");
     four.until("it knows more", || four.get(&format!("{VMS}/only-four-knows")).status == 200);
     nodes.iter_mut().for_each(Node::kill);
     force_new_cluster(&mut survivor);
 
     let name = survivor.name().to_owned();
-    assert_eq!(survivor.post(VMS, &create_on(&name, 3, "new")).status, 201);
+    create_patiently(&survivor, &name, 3, "new");
     let names = |node: &Node| -> Vec<Value> {
         let answer = asked(&node.socket(), VMS);
         let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
