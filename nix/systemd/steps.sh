@@ -8,6 +8,16 @@ invoke=${invoke:-systemctl}
 
 booted() { [ -d /run/systemd/system ]; }
 
+# Runs a command that configures the host's network. rpm's plugin `unshare` gives each script of a package an
+# empty network namespace, so systemd must run the command then.
+in_host_network() {
+    if [ "$(readlink /proc/self/ns/net)" = "$(readlink /proc/1/ns/net)" ]; then
+        "$@"
+    else
+        systemd-run --quiet --wait --collect -- "$@"
+    fi
+}
+
 # Units that start by themselves.
 enabled_units() { (cd /usr/lib/systemd/system && grep -l '^\[Install\]' blixard-*); }
 
@@ -20,7 +30,8 @@ prepare_host() {
     systemd-tmpfiles --create blixard.conf
     # Read all sysctl files in their order, so that settings of the operator are kept.
     # shellcheck disable=SC2046 # a list of words
-    /usr/lib/systemd/systemd-sysctl $(sed -n 's/^-*\([a-z][^ =]*\).*/--prefix=\1/p' /usr/lib/sysctl.d/60-blixard.conf | tr . /) || :
+    in_host_network /usr/lib/systemd/systemd-sysctl \
+        $(sed -n 's/^-*\([a-z][^ =]*\).*/--prefix=\1/p' /usr/lib/sysctl.d/60-blixard.conf | tr . /) || :
     reload_others
 }
 
@@ -118,7 +129,7 @@ stop_everything() {
             break
         done
     fi
-    $libexec/blixard-netd --clear || :
+    in_host_network $libexec/blixard-netd --clear || :
     ! command -v dmsetup >/dev/null || deactivate_pools
 }
 
