@@ -43,7 +43,9 @@ const DEVICES: [(&str, u64, u64); 7] = [
     ("net/tun", 10, 200),
 ];
 /// The units that a host starts. Debian's others set up hardware, or repeat what the image already has.
-const TARGET: &str = "[Unit]\nAllowIsolate=yes\nWants=systemd-journald.service dbus.socket ssh.service\n";
+/// Without `tmp.mount`, a later service could start that unit and hide the files of a test.
+const TARGET: &str =
+    "[Unit]\nAllowIsolate=yes\nWants=systemd-journald.service dbus.socket ssh.service tmp.mount\n";
 /// The folders that would start those others.
 const HIDDEN: [&str; 5] = [
     "usr/lib/systemd/system/sysinit.target.wants",
