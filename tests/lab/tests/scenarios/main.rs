@@ -6,12 +6,16 @@ mod control_plane;
 mod disks;
 mod emulator;
 mod files;
+mod first_hour;
 mod guest;
 mod mishaps;
+mod networks;
 mod partitions;
 mod place;
 mod scenario;
 mod secrets;
+mod systemd;
+mod terminal;
 mod upgrade;
 mod warm;
 mod websocket;
@@ -30,10 +34,18 @@ const ALL: &[&[Scenario]] = &[
     control_plane::ALL,
     disks::ALL,
     files::ALL,
+    first_hour::compose::ALL,
+    first_hour::docker::ALL,
+    first_hour::incus::ALL,
+    first_hour::jobs::ALL,
+    first_hour::kubectl::ALL,
+    first_hour::volumes::ALL,
     guest::ALL,
     mishaps::ALL,
+    networks::ALL,
     partitions::ALL,
     secrets::ALL,
+    systemd::ALL,
     upgrade::ALL,
     warm::ALL,
     workload::ALL,
