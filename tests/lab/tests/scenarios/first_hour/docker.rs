@@ -46,7 +46,7 @@ fn another_vm_reaches_a_server_by_name_and_through_its_published_port(host: Host
 
 fn a_published_udp_port_answers(host: Host) {
     // This busybox has no server for UDP.
-    let server = r#"$socket = IO::Socket::INET->new(LocalPort => 7, Proto => "udp") or die "cannot listen: $!";
+    let server = r#"$socket = IO::Socket::INET->new(LocalPort => 7, Proto => "udp") or die $!;
         $socket->send(uc $text) while $socket->recv($text, 100)"#;
     host.import("debian");
     host.run("echo", &["-p", "8007:7/udp"], "debian", &["perl", "-MIO::Socket::INET", "-e", server]);
