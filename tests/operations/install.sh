@@ -14,6 +14,9 @@ hosts_are_prepared() {
         try on $host "mkdir -p /etc/blixard
             printf 'election-timeout = 1000\nlease = 20000\n' >/etc/blixard/node.toml"
     done
+    # The lab sets variables for its agents. `sudo blixard doctor` needs them too.
+    [ "$place" = rig ] || try on_all 'systemctl show-environment | grep ^BLIXARD_ >/etc/lab-environment
+        echo "Defaults env_file=/etc/lab-environment" >/etc/sudoers.d/lab'
     # `kernel import` prefers the files of the package blixard-guest-kernel. These links give it the rig's
     # guest kernel, which has far fewer modules to import than the host's.
     try on rig0 'mkdir -p /usr/lib/blixard-guest-kernel; cd /usr/lib/blixard-guest-kernel

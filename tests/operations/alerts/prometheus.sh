@@ -66,10 +66,14 @@ start_prometheus() {
         "--config.file=$monitoring/prometheus.yml" "--storage.tsdb.path=$monitoring/data" \
         "--web.listen-address=$prometheus"
     soon 120 cluster_is_whole
-    quiet '.*'
+    all_alerts_have_ended
 }
 
-all_alerts_have_ended() { quiet '.*'; }
+# Hosts of the lab always have one problem: their VMs run without limits.
+all_alerts_have_ended() {
+    [ "$place" = lab ] || { quiet '.*'; return; }
+    awaited 120 "count(blixard_host_problems == 1) == 3 unless on () ALERTS{alertname!='BlixardHostProblems'}"
+}
 
 all_alerts_have_fired() {
     sed -n 's/^ *- alert: //p' "$rules" | sort >"$monitoring/all"
