@@ -4,11 +4,7 @@ SHELL := /bin/sh
 CARGO ?= cargo
 TARGET := x86_64-unknown-linux-musl
 RELEASE := target/$(TARGET)/release
-# Links with Rust's own lld, which merges equal functions and strings, and packs relocations.
-SMALL := --config 'build.rustflags=["-Clinker=rust-lld", \
-    "-Clink-args=--icf=all -O2 -zpack-relative-relocs -Tnix/no-unwinding.ld"]'
-# The VMM is built separately, so that its dependencies do not get the features that these programs enable.
-PROGRAMS := -p blixard-bundle -p blixard-agent -p blixard-netd -p blixard-init -p blixard-rig
+LEAN := target/$(TARGET)/lean
 
 .PHONY: help
 help: ## show this text, with the minutes that each target took here the last time
@@ -16,16 +12,23 @@ help: ## show this text, with the minutes that each target took here the last ti
 	    took = ""; if ((getline seconds < ("target/times/" $$1)) > 0) took = sprintf("%.1f min", seconds / 60); \
 	    printf "  make %-14s %9s  %s\n", $$1, took, $$2 }'
 
-.PHONY: release
-release: prerequisites-build ## build all programs for installation, in target/x86_64-unknown-linux-musl/release
-	$(CARGO) build --release $(SMALL) $(PROGRAMS)
-	$(CARGO) build --release $(SMALL) -p blixard-vmm
+.PHONY: packaged-programs
+packaged-programs: prerequisites-build
+	$(CARGO) build --release -p blixard-bundle -p blixard-agent -p blixard-netd
 	sh nix/link-bundle.sh $(RELEASE)
+	$(CARGO) build --profile lean -p blixard-vmm -p blixard-init --bin blixard-vmm --bin blixard-init
+	install $(LEAN)/blixard-vmm $(LEAN)/blixard-init $(RELEASE)
+
+.PHONY: release
+release: packaged-programs ## build all programs for installation, in target/x86_64-unknown-linux-musl/release
+	$(CARGO) build --profile lean -p blixard-vmm -p blixard-init
+	install $(LEAN)/blixard-vmm-run $(RELEASE)
+	$(CARGO) build --release -p blixard-rig
 
 .PHONY: package
 package: ## build a .deb, an .rpm and a tarball for installation, in target/package
 	sh tests/prerequisites.sh package
-	$(MAKE) release
+	$(MAKE) packaged-programs
 	rm -rf target/package
 	sh nix/package.sh $(RELEASE) target/package
 
@@ -110,7 +113,7 @@ fix: ## repair what `make lint` finds, as far as tools can
 
 .PHONY: bench
 bench: release ## run benchmarks: prints tables, writes JSON to target/bench; FIRECRACKER=PATH compares the VMM with it
-	$(CARGO) build --release $(SMALL) -p blixard-bench
+	$(CARGO) build --release -p blixard-bench
 	FIRECRACKER=$(FIRECRACKER) sh bench/all.sh $(RELEASE)
 
 .PHONY: fuzz

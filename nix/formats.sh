@@ -27,8 +27,9 @@ build_deb() {
     chmod 755 "$1"/DEBIAN/p*
     same_time "$1"
     # With several threads xz gives other bytes. Ubuntu's default is a method that Debian 11 cannot read.
+    # The default level takes several times as long as level 1.
     DPKG_DEB_COMPRESSOR_TYPE=${DPKG_DEB_COMPRESSOR_TYPE:-xz} \
-        dpkg-deb --root-owner-group --threads-max=1 -b "$1" "$out/$2" >&2
+        dpkg-deb --root-owner-group --threads-max=1 -z1 -b "$1" "$out/$2" >&2
 }
 
 # build_rpm FILE-NAME ARGUMENT-OF-RPMBUILD...: tests save time with RPM_PAYLOAD=w.ufdio, which does not
@@ -39,7 +40,7 @@ build_rpm() {
     rpmbuild -bb --quiet --target x86_64 \
         -D "_topdir $work/rpmbuild" -D "_rpmdir $out" -D "_rpmfilename $file" \
         -D "_buildhost localhost" -D "use_source_date_epoch_as_buildtime 1" -D "clamp_mtime_to_source_date_epoch 1" \
-        -D "_binary_payload ${RPM_PAYLOAD:-w6.xzdio}" "$@" >&2
+        -D "_binary_payload ${RPM_PAYLOAD:-w1.xzdio}" "$@" >&2
 }
 
 # build_tar FILE-NAME FOLDER ENTRY...
@@ -48,5 +49,5 @@ build_tar() {
     shift 2
     # A pipe would hide a failure of tar.
     tar -C "$folder" --sort=name --owner=0 --group=0 --numeric-owner --format=gnu -cf "$work/tar" "$@"
-    gzip -9n <"$work/tar" >"$out/$file"
+    gzip -n <"$work/tar" >"$out/$file"
 }

@@ -12,7 +12,6 @@ let
     "agent"
     "names"
     "netd"
-    "init"
   ];
 in
 pkgsStatic.rustPlatform.buildRustPackage {
@@ -21,17 +20,15 @@ pkgsStatic.rustPlatform.buildRustPackage {
   src = ../.;
   cargoLock.lockFile = ../Cargo.lock;
 
-  # `.cargo/config.toml` names the compiler of systems that have only one.
+  # `.cargo/config.toml` names the compiler of systems that have only one, and the linker of rustup.
   env = lib.genAttrs [
     "CC_x86_64_unknown_linux_musl"
     "CARGO_TARGET_X86_64_UNKNOWN_LINUX_MUSL_LINKER"
   ] (_: "${pkgsStatic.stdenv.cc.targetPrefix}cc");
-  # The wrapper of `.cargo/config.toml` needs /usr/bin/env, and is only for development builds.
-  preBuild = "export RUSTC_WRAPPER=";
   cargoBuildFlags = lib.concatMap (name: [ "--package=blixard-${name}" ]) programs;
-  # The VMM is built apart, so that its dependencies do not get the features that other programs need.
   postBuild = ''
-    cargo build --offline --target ${target} --release --package blixard-vmm
+    cargo build --offline --target ${target} --profile lean --package blixard-vmm --package blixard-init
+    install target/${target}/lean/blixard-{vmm,init} target/${target}/release
   '';
   # The tests need programs and rights that a build does not have.
   doCheck = false;
