@@ -53,4 +53,4 @@ pub mod watch;
 /// Unit tests use the node's allocator, because musl's makes the model tests slow.
 #[cfg(test)]
 #[global_allocator]
-static ALLOCATOR: blixard_memory::Allocator = blixard_memory::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

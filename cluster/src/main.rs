@@ -1,10 +1,10 @@
 //! `blixard-node`: the node as a standalone binary.
 #![forbid(unsafe_code)]
 
-use blixard_memory::Allocator;
+use mimalloc::MiMalloc;
 
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> std::process::ExitCode {
     blixard_node::program::main()

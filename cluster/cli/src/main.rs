@@ -1,11 +1,11 @@
 //! `blixard`: the command line as a standalone binary.
 #![forbid(unsafe_code)]
 
-use blixard_memory::Allocator;
+use mimalloc::MiMalloc;
 
 /// The allocator of musl maps and unmaps memory more than a hundred times while the options are parsed.
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> std::process::ExitCode {
     blixard_cli::main()

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use blixard_api::rights::{Rights, Role};
 use blixard_policy::{Action, Policies, Principal, Resource, TextError, check, decide};
 
-/// mimalloc, as in the node, but without the node's cache of freed blocks.
+/// mimalloc, as in the node.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

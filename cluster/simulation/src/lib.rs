@@ -35,4 +35,4 @@ mod world;
 
 /// The same allocator as in the node. With musl's own, a run takes 1.5 times as long.
 #[global_allocator]
-static ALLOCATOR: blixard_memory::Allocator = blixard_memory::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
