@@ -195,8 +195,11 @@ fn setup_script(index: u8, shares: &[Share], random: &[u8; 32], now: Duration) -
     for (slot, share) in shares.iter().enumerate() {
         let (target, field) = (shell::quote(&share.target), shell::fstab(&share.target));
         let cache = if share.read_only { "ro,cache=loose" } else { "cache=mmap" };
-        // Use fstab, so that a host mounts them again after a reboot.
-        let line = format!("share{slot} {field} 9p trans=virtio,version=9p2000.L,msize=512000,{cache} 0 0");
+        // Use fstab, so that a host mounts them again after a reboot. A mount fails while `9pnet_virtio`
+        // still looks for its devices.
+        let options =
+            "trans=virtio,version=9p2000.L,msize=512000,x-systemd.after=systemd-modules-load.service";
+        let line = format!("share{slot} {field} 9p {options},{cache} 0 0");
         script.push_str(&format!("echo {} >>/etc/fstab\n", shell::quote(&line)));
         script.push_str(&format!("mkdir -p {target}; mount {target}\n"));
     }
