@@ -3,7 +3,6 @@
 
 mod support;
 
-
 use blixard_netd::Node;
 use blixard_netd::nft::{Filter, obstacles};
 use blixard_netd_api::{NAMES_ADDRESS, PortSpec, Protocol};
