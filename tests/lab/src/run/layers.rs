@@ -111,7 +111,7 @@ fn import(own: &Path, under_test: &Path, layers: &Path) -> Result<()> {
     }
     let script = format!(
         "set -e; {PROGRAMS}/blixard-lab --role=operator; systemctl stop blixard-node; rm -rf new; mkdir new
-        cp -a --parents {STATE}/node {STATE}/agent/blobs new; mv new imported"
+        env -C / cp -a --parents {STATE}/node {STATE}/agent/blobs $PWD/new; mv new imported"
     );
     let mut lab = Command::new(own);
     lab.args(["--stage=unpacked", "--programs"]).arg(under_test);
