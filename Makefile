@@ -90,7 +90,7 @@ test-api: prerequisites-build ## test a node against its OpenAPI document with s
 	sh tests/timed.sh $@ sh tests/api.sh
 
 .PHONY: test-operations
-test-operations: prerequisites-build ## run the procedures of the manual and cause each alert, on three hosts in the rig; FILTER="part…" selects parts
+test-operations: prerequisites-build ## run the procedures of the manual and cause each alert, on three hosts; FILTER="part…" selects parts
 	PARTS="$(FILTER)" sh tests/timed.sh $@ bash tests/suites.sh operations
 
 .PHONY: coverage
