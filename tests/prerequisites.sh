@@ -74,6 +74,8 @@ for tier in "$@"; do
         program curl curl
         program docker-registry docker-registry
         program haproxy haproxy
+        program skopeo skopeo
+        program systemd-analyze systemd
         program prometheus prometheus
         # Newer distributions have a package for it.
         if apt-cache show promtool >/dev/null 2>&1; then program promtool promtool; else program promtool prometheus; fi

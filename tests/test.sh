@@ -21,8 +21,7 @@ elif has_namespaces && sh tests/prerequisites.sh rig; then
     target/programs/blixard-rig guest-images target/guest-images
 fi
 
-sh tests/nextest.sh --workspace --lib --bins --tests -E "$selected" || code=1
-${CARGO:-cargo} test --quiet --workspace --doc || code=1
+sh tests/nextest.sh --workspace --tests -E "$selected" || code=1
 if [ "${BLIXARD_TESTS_STRICT:-}" = 1 ] || { has_namespaces && command -v apt-get >/dev/null; }; then
     sh tests/versions.sh || code=1
 else

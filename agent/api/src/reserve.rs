@@ -144,8 +144,7 @@ mod tests {
     fn a_reserve_becomes_whole_piece_by_piece() {
         let folder = tempfile::tempdir().unwrap();
         if free_bytes(folder.path()).unwrap() < 2 * LEFT {
-            println!("skipped: reserve: too little room in {}", folder.path().display());
-            return;
+            return blixard_needs::missing("more room in the folder for temporary files");
         }
         let length = || folder.path().join(FILE).metadata().unwrap();
         keep(folder.path()).unwrap();

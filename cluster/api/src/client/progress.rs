@@ -44,7 +44,7 @@ impl Client {
                     step = progress.step;
                 }
                 Err(error) if error.retryable() => {}
-                // Older nodes do not know the question.
+                // Older nodes do not have this endpoint.
                 Err(_) => sleep_until(deadline).await,
             }
         }
