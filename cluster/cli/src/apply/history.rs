@@ -84,7 +84,13 @@ pub async fn is_kept(context: &Context, name: &str) -> Result<bool, CliError> {
 pub async fn before(context: &Context, name: &str, base: &Path) -> Result<Wanted, CliError> {
     let known = context.client.application(&context.project, name).await?;
     match (known.revisions.get(1), known.revisions.first()) {
-        (Some(revision), _) => restore(context, revision, base).await,
+        (Some(revision), newest) => {
+            let mut wanted = restore(context, revision, base).await?;
+            // The VMs that a rollback removes come from the newest revision.
+            let newest = newest.and_then(|newest| serde_json::from_str::<Kept>(&newest.content).ok());
+            wanted.is_data_unknown |= !newest.is_some_and(|newest| newest.records_data);
+            Ok(wanted)
+        }
         (None, Some(_)) => Err(unknown(&format!("the application {name:?} has no earlier revision"))),
         (None, None) => Err(unknown(&format!("the cluster has kept nothing of an application {name:?}"))),
     }
@@ -119,7 +125,7 @@ pub async fn recorded_data(
     let mut recorded = HashMap::new();
     for revision in revisions.iter().rev() {
         let Ok(kept) = serde_json::from_str::<Kept>(&revision.content) else {
-            // It may have changed any service.
+            // An unreadable revision may have changed any service.
             recorded.clear();
             continue;
         };

@@ -439,7 +439,7 @@ fn disks_stay_if_an_older_version_did_not_record_whether_they_have_data() {
         std::mem::take(&mut node.lock().unwrap().disks)
     };
     let scale = |count| disks(code_out_err_of(folder.path(), &["scale", count]));
-    // The revisions that `scale` stores know no more than the first one.
+    // The revisions that `scale` stores also lack the record of data.
     for count in ["db=1", "log=1", "web=2"] {
         assert_eq!(scale(count), ["stays"], "{count}");
     }
@@ -449,6 +449,21 @@ fn disks_stay_if_an_older_version_did_not_record_whether_they_have_data() {
     assert_eq!(scale("web=1"), ["expires"; 2]);
     let all = run(folder.path(), STATELESS, &["delete", "--volumes", "--prune"]);
     assert_eq!(disks(all), ["stays", "stays", "deleted"]);
+}
+
+#[test]
+fn a_rollback_keeps_the_disks_of_replicas_that_an_older_version_has_added() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = applied_by_an_older_version(folder.path());
+    let by_older_version = node.lock().unwrap().revisions[0].clone();
+    assert_eq!(run(folder.path(), &format!("{STATELESS}{STATEFUL}"), &["apply"]).0, 0);
+    for count in ["web=1", "web=3"] {
+        assert_eq!(code_out_err_of(folder.path(), &["scale", count]).0, 0);
+    }
+    node.lock().unwrap().revisions[0] = by_older_version;
+    node.lock().unwrap().disks.clear();
+    assert_eq!(code_out_err_of(folder.path(), &["apply", "--rollback=shop"]).0, 0);
+    assert_eq!(node.lock().unwrap().disks, ["stays"; 2]);
 }
 
 #[test]
