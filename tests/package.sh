@@ -8,8 +8,6 @@ tests=$(cd "$(dirname "$0")" && pwd)
 # shellcheck disable=SC1090 # deb.sh or rpm.sh
 . "$tests/package/${1##*.}.sh"
 folder=/tmp
-# A host of the lab has no device mapper, and cannot change global settings of the kernel.
-is_lab() { [ -e /etc/systemd/system/lab.target ]; }
 
 # Everything on the host that a package could leave behind. Left out are what package managers and other
 # services write, and the copies that tools for users make of their files.
@@ -25,7 +23,7 @@ snapshot() {
     systemctl list-unit-files --no-legend 'blixard*' || :
     ip -o link | cut -d: -f2
     nft list ruleset
-    is_lab || dmsetup ls
+    dmsetup ls
     pgrep -l blixard || :
     ls -d /sys/fs/cgroup/blixard 2>/dev/null || :
 }
@@ -53,7 +51,7 @@ done
 range=$(sed -n 's/^blixard-vms:\([0-9]*\):.*/\1/p' /etc/subuid)
 [ "$range" = 720896 ] || fail "the user ids of VMs begin at ${range:-nothing}, not behind those of anna"
 cmp /etc/subuid /etc/subgid || fail "user and group ids differ"
-is_lab || is 65536 sysctl -n net.ipv4.neigh.default.gc_thresh3
+is 65536 sysctl -n net.ipv4.neigh.default.gc_thresh3
 has_manual_page "$1" || fail "no manual page"
 
 soon 300 blixard ps
@@ -61,10 +59,10 @@ soon 300 blixard ps
 try blixard image import "$3/busybox.tar" --name busybox
 import_kernel
 try blixard run -d --wait ready --name in-file busybox sleep 100000
-is_lab || echo 'pool = "/dev/vdb"' >>/etc/blixard/agent.toml
+echo 'pool = "/dev/vdb"' >>/etc/blixard/agent.toml
 try systemctl restart blixard-agent.service
 try blixard run -d --wait ready --name in-pool busybox sleep 100000
-is_lab || is 1 sh -c 'ls /var/lib/blixard/agent/volumes/*.img | wc -l'
+is 1 sh -c 'ls /var/lib/blixard/agent/volumes/*.img | wc -l'
 uid=$(ps -C blixard-vmm -o uid= | tr -d ' ' | head -n 1)
 [ "${uid:-0}" -ge 720896 ] || fail "the VM has the user id ${uid:-of no process}"
 in_both() { timeout 60 blixard exec in-file "$@" && timeout 60 blixard exec in-pool "$@"; }
@@ -106,7 +104,7 @@ fi
 
 try in_both sh -c 'echo kept >/marker'
 remove_package
-is_lab || ! dmsetup ls | grep blixard || fail "the thin pool is active after the removal"
+! dmsetup ls | grep blixard || fail "the thin pool is active after the removal"
 ! pgrep -l blixard || fail "a process runs after the removal"
 ! ip -o link | grep -E 'bx-|bxv' || fail "an interface is left after the removal"
 ! nft list ruleset | grep blixard || fail "a rule is left after the removal"

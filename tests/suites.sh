@@ -47,8 +47,8 @@ in_lab() {
         --share "$PWD:/opt/source:ro" --share "$work:/opt/work:ro" "$@"
 }
 
-suite_lab() { BLIXARD_SCENARIOS_IN=lab sh tests/nextest.sh --workspace --test scenarios --run-ignored only; }
-suite_first_hour() { sh tests/scenarios.sh lab first_hour::; }
+suite_lab() { BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace --test scenarios --run-ignored only; }
+suite_first_hour() { BLIXARD_PROGRAMS=$installed sh tests/scenarios.sh lab first_hour::; }
 suite_rig() { BLIXARD_PROGRAMS=$installed sh tests/scenarios.sh rig; }
 suite_kernels() { sh tests/kernels.sh cloud generic backports; }
 
@@ -89,9 +89,9 @@ suite_system_calls() {
 
 suite_thin_pool() { test_in_rig "BLIXARD_POOL_DISK=/dev/vdb $built/thin_pool"; }
 
-# package deb|rpm VERSION [PROGRAMS]: builds it in $work. An emulated host would take long to decompress it.
+# package deb|rpm VERSION: builds it in $work. An emulated host would take long to decompress it.
 package() {
-    DPKG_DEB_COMPRESSOR_TYPE=none RPM_PAYLOAD=w.ufdio sh nix/package.sh --only "$1" --version "$2" "${3:-$installed}" "$work"
+    DPKG_DEB_COMPRESSOR_TYPE=none RPM_PAYLOAD=w.ufdio sh nix/package.sh --only "$1" --version "$2" "$installed" "$work"
 }
 deb=/opt/work/blixard_1.1_amd64.deb
 
@@ -105,13 +105,10 @@ suite_package() {
 
 suite_rpm() {
     sh tests/prerequisites.sh package
-    mkdir -p "$work/programs"
-    ln -sf "$installed"/blixard* "$work/programs/"
-    ln -sf "$programs/blixard-lab-vmm" "$work/programs/blixard-vmm"
-    for version in 1.0 1.1; do package rpm $version "$work/programs"; done
+    for version in 1.0 1.1; do package rpm $version; done
     . tests/debian-packages.sh
     download_packages "$programs/blixard-rig" "$work" dnf rpm
-    in_lab --stage bare -- sh tests/package.sh /opt/work/blixard-1.{0,1}.x86_64.rpm /opt/images
+    in_rig -- sh tests/package.sh /opt/work/blixard-1.{0,1}.x86_64.rpm /opt/images
 }
 
 suite_servers() {

@@ -14,7 +14,7 @@ in_host_network() {
     if [ "$(readlink /proc/self/ns/net)" = "$(readlink /proc/1/ns/net)" ]; then
         "$@"
     else
-        systemd-run --quiet --wait --collect -- "$@"
+        systemd-run --quiet --wait --collect -- "$@" || echo "blixard: $1 has failed; see journalctl -e" >&2
     fi
 }
 
