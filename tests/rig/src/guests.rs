@@ -46,7 +46,10 @@ pub fn export(
     leash: &Leash,
 ) -> Result<(), Error> {
     let image = image::ensure(suite, cache, leash)?;
-    fs::create_dir_all(folder)
+    // Two runs of tests may write to the same folder.
+    let _locked = fs::create_dir_all(folder)
+        .and_then(|()| File::open(folder))
+        .and_then(|folder| folder.lock().map(|()| folder))
         .map_err(|source| Error::Copy { path: folder.display().to_string(), source })?;
     // A running host may be reading the old file.
     let new = folder.join(format!("{BUSYBOX}.new"));

@@ -1,5 +1,5 @@
 //! The namespaces and the cgroup around a whole lab. When this process ends, the kernel kills all processes
-//! of the lab, and with them go its mounts, files and interfaces.
+//! of the lab, which also removes its mounts, files and interfaces.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

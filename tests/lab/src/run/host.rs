@@ -42,11 +42,11 @@ const DEVICES: [(&str, u64, u64); 7] = [
     ("tty", 5, 0),
     ("net/tun", 10, 200),
 ];
-/// The units that a host starts. Debian's others set up hardware, or repeat what the image already has.
+/// The units that a host starts. Debian's other units set up hardware, or redo setup that the image has.
 /// Without `tmp.mount`, a later service could start that unit and hide the files of a test.
 const TARGET: &str =
     "[Unit]\nAllowIsolate=yes\nWants=systemd-journald.service dbus.socket ssh.service tmp.mount\n";
-/// The folders that would start those others.
+/// The folders that enable Debian's other units.
 const HIDDEN: [&str; 5] = [
     "usr/lib/systemd/system/sysinit.target.wants",
     "usr/lib/systemd/system/sockets.target.wants",

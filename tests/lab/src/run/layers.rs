@@ -38,8 +38,12 @@ impl Layers {
         programs
             .extend([("blixard-vmm", own.with_file_name("blixard-lab-vmm")), ("blixard-lab", own.clone())]);
         let debian: PathBuf = output(Command::new(&rig).arg("unpack"))?.into();
+        if !images.join("debian.tar").exists() {
+            output(Command::new(&rig).arg("guest-images").arg(&images))?;
+        }
+        let busybox = fs::read(images.join("busybox.tar")).context("cannot read the image busybox")?;
         let mut hasher = DefaultHasher::new();
-        debian.hash(&mut hasher);
+        (&debian, busybox).hash(&mut hasher);
         for path in programs.iter().map(|(_, path)| path).chain([&source.join("nix")]) {
             hash_times(path, &mut hasher).with_context(|| {
                 format!("cannot read {} (`make lab` builds all programs)", path.display())
@@ -52,10 +56,6 @@ impl Layers {
             fs::rename(cache.join("new"), &blixard).context("cannot rename the new layers")?;
         }
         let in_use = File::open(&blixard).and_then(|folder| folder.lock_shared().map(|()| folder));
-
-        if !images.join("debian.tar").exists() {
-            output(Command::new(&rig).arg("guest-images").arg(&images))?;
-        }
         drop(others_wait);
         if options.stage >= Stage::Loaded {
             import(&own, &under_test, &blixard)?;
@@ -113,7 +113,8 @@ fn import(own: &Path, under_test: &Path, layers: &Path) -> Result<()> {
         "set -e; {PROGRAMS}/blixard-lab --role=operator; systemctl stop blixard-node; rm -rf new; mkdir new
         env -C / cp -a --parents {STATE}/node {STATE}/agent/blobs $PWD/new; mv new imported"
     );
-    let mut lab = Command::new(own);
-    lab.args(["--stage=unpacked", "--programs"]).arg(under_test);
+    let mut lab = Command::new("setpriv");
+    lab.arg("--pdeathsig=TERM").arg(own);
+    lab.args(["--stage=unpacked", "--timeout=600", "--programs"]).arg(under_test);
     output(lab.arg(format!("--share={}:/opt/layers", layers.display())).arg(script)).map(drop)
 }

@@ -42,10 +42,7 @@ fn a_vm_boots_runs_exec_fetches_a_page_and_is_removed_completely(host: Host) {
         .to_owned();
     let url = format!("http://[{gateway6}]:{}/", page.port);
     assert_eq!(host.exec("first", &["wget", "-q", "-O", "-", &url]).trim(), "hello from the host");
-    // In the lab, QEMU serves the nic.
-    if !is_lab() {
-        assert_frames_are_counted(host);
-    }
+    assert_frames_are_counted(host);
     let list = host.blixard(&["ps"]).good();
     assert!(list.contains("first") && list.contains("running"), "{list}");
     let view = host.inspect("first");
@@ -63,7 +60,7 @@ fn assert_frames_are_counted(host: Host) {
         line.map_or(0, |line| line.split(' ').next_back().unwrap().parse::<u64>().unwrap())
     };
     until("the node has read the counters", || count("received_bytes") > 100 && count("sent_bytes") > 100);
-    assert_eq!(count("kernel_served"), 1, "the host has vhost-net");
+    assert_eq!(count("kernel_served"), u64::from(!is_lab()), "only the rig has vhost-net");
 }
 
 fn doctor_reports_no_errors_on_a_working_host(host: Host) {

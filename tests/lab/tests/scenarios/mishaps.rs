@@ -31,7 +31,7 @@ fn a_vm_keeps_running_while_its_agent_hangs_for_longer_than_a_lease(cluster: &Cl
     host.until(&format!("! {LEASE_IS_OVER}"));
     assert_eq!(cluster.life("web"), life);
     assert_runs_once(cluster, "web");
-    assert_has_disk(host, "web");
+    assert_has_disk(cluster, host, "web");
 }
 
 /// Takes all but about 2 MiB of the host's disk, because a guest in the rig would need an hour for that.
@@ -87,7 +87,7 @@ fn a_guest_that_fills_the_disk_of_its_host_is_paused_and_loses_nothing(cluster: 
     assert_eq!(compared.trim(), "same", "the guest must find its data, and must not see an error");
     assert_eq!(cluster.life("web"), life);
     assert_runs_once(cluster, "web");
-    assert_has_disk(host, "web");
+    assert_has_disk(cluster, host, "web");
 }
 
 /// A script that runs these commands while the node is stopped.
@@ -115,7 +115,7 @@ fn a_node_that_starts_without_its_folder_keeps_all_disks(cluster: &Cluster) {
     assert_eq!(cluster.life("db"), db);
     for (host, vm) in [(host, "db"), (host, "web"), (other, "web")] {
         assert_runs_once(cluster, vm);
-        assert_has_disk(host, vm);
+        assert_has_disk(cluster, host, vm);
     }
 }
 
@@ -134,6 +134,6 @@ fn a_node_that_is_restored_from_a_backup_keeps_newer_vms(cluster: &Cluster) {
     assert_eq!(vms.map(|vm| cluster.life(vm)), lives);
     for vm in vms {
         assert_runs_once(cluster, vm);
-        assert_has_disk(host, vm);
+        assert_has_disk(cluster, host, vm);
     }
 }

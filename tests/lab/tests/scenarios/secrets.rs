@@ -105,9 +105,13 @@ fn a_secret_that_crosses_hosts_is_on_no_disk_and_in_no_log(cluster: &Cluster) {
     let options = ["--secret", "known", "--constraint", "node=rig2", "--on-node-loss", "wait"];
     let script = r#"echo "secret $(cat /run/secrets/known)"; sleep 100000"#;
     first.run("reader", &options, "busybox", &["sh", "-c", script]);
-    // Services that start again send the value once more.
+    // The value is sent once more after each of these faults, and failed requests are logged.
+    last.disconnect();
+    eventually("the host is missed", || first.node(last), |node| node["status"] != "up");
+    last.reconnect();
+    leader.sh("systemctl kill -s KILL blixard-node").good();
     last.sh("systemctl restart blixard-agent blixard-node").good();
-    cluster.until_up(last);
+    cluster.on_all(|host| cluster.until_up(host));
     let script = format!("echo {CONTROL} >/control; sync; cat /run/secrets/known");
     assert_eq!(first.retry(&["exec", "reader", "sh", "-c", &script]), KNOWN);
     eventually("the log has the line", || first.retry(&["logs", "reader"]), |log| log == "secret ***\n");

@@ -58,7 +58,10 @@ pub fn assert_runs_once(cluster: &Cluster, vm: &str) {
     });
 }
 
-/// Checks that a host has the disk of a worker, in use or kept. The agent may be renaming it.
-pub fn assert_has_disk(host: Host, vm: &str) {
-    host.until(&format!("grep -qsF disk-of-{vm} {STATE}/agent/volumes/*.img"));
+/// Checks that a host has the disk of a worker, in use if the worker is placed there, and otherwise kept.
+pub fn assert_has_disk(cluster: &Cluster, host: Host, vm: &str) {
+    let view = cluster.hosts::<1>()[0].vm(vm);
+    let name = if cluster.place(vm) == Some(host) { view["id"].as_str().unwrap() } else { "*" };
+    // The agent may be renaming a kept disk.
+    host.until(&format!("grep -qsF disk-of-{vm} {STATE}/agent/volumes/{name}.img"));
 }

@@ -54,8 +54,7 @@ impl Driver {
     pub fn new(registers: Arc<dyn Function>, address: u64) -> Option<Self> {
         let mut id = [0; 2];
         registers.config_read(DEVICE_ID, &mut id);
-        // QEMU passes only the feature bits on that disks have. A nic's offloads and its control queue need
-        // others.
+        // QEMU forwards only the feature bits of disks. A nic's offloads and its control queue need others.
         let kinds = [
             (DeviceKind::Block, 1, u64::MAX),
             (DeviceKind::Net, 2, COMMON_FEATURES | NET_MAC),

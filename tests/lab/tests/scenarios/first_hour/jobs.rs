@@ -26,7 +26,7 @@ fn a_job_ends_at_its_deadline(host: Host) {
 
 fn a_job_runs_on_its_schedule(host: Host) {
     host.enter("blixard run --name minutely --schedule '* * * * *' busybox echo punctual");
-    // The next minute may begin later than a wait gives up.
+    // Sleep until the next minute, because `soon_shows` may time out before then.
     host.enter("sleep $((60 - EPOCHSECONDS % 60))");
     host.soon_shows("blixard job logs minutely", "punctual");
     host.enter("blixard job rm minutely");
