@@ -94,7 +94,7 @@ test-operations: prerequisites-build ## run the procedures of the manual and cau
 	PARTS="$(FILTER)" sh tests/timed.sh $@ bash tests/suites.sh operations
 
 .PHONY: coverage
-coverage: prerequisites-build ## measure the line coverage of node and agent, without the rig (needs cargo-llvm-cov)
+coverage: prerequisites-build ## measure the line coverage of node and agent, without the scenarios (needs cargo-llvm-cov)
 	sh tests/timed.sh $@ sh tests/coverage.sh
 
 .PHONY: lint

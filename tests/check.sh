@@ -7,7 +7,11 @@ cargo=${CARGO:-cargo}
 
 $cargo fmt --all --check
 sh tests/prerequisites.sh check
-find . -name target -prune -o \( -name '*.sh' -o -path ./.ci/run \) -print0 | xargs -0 -r shellcheck
+{
+    find . -name target -prune -o -name '*.sh' -print0
+    grep -rlIZE --exclude-dir=target --exclude-dir=.git --exclude='*.md' --exclude='*.rs' \
+        '^(#!.*[/ ](ba)?sh$|# shellcheck shell=)' .
+} | sort -zu | xargs -0 -r shellcheck
 $cargo clippy --workspace --all-targets -- -D warnings
 RUSTDOCFLAGS=-Dwarnings $cargo doc --workspace --no-deps
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Measures which lines of cluster/src and agent/src the tests execute, without those that need the rig. Lines of
+# Measures which lines of cluster/src and agent/src the tests execute, without the scenarios. Lines of
 # tests themselves do not count. Fails if one of the two folders is below the goal.
 set -eu
 cd "$(dirname "$0")/.."

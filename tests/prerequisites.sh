@@ -43,8 +43,8 @@ rust_target() {
 }
 
 [ $# -gt 0 ] || { echo "usage: $0 build|check|demo|unit|api|package|images|registry|rig..." >&2; exit 2; }
-for tier in "$@"; do
-    case $tier in
+for group in "$@"; do
+    case $group in
     build)
         rust_target
         program cc gcc
@@ -120,7 +120,7 @@ for tier in "$@"; do
         [ "$(id -u)" = 0 ] || program newuidmap uidmap
         ;;
     *)
-        echo "$0: unknown tier '$tier'; there are: build check demo unit api package images registry rig" >&2
+        echo "$0: unknown group '$group'; there are: build check demo unit api package images registry rig" >&2
         exit 2
         ;;
     esac

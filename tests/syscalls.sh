@@ -5,11 +5,7 @@
 #   syscalls.sh [FOLDER]      takes the test programs `guests` and `syscalls` from there, and builds nothing
 set -eu
 cd "$(dirname "$0")/.."
-if [ ! -w /dev/kvm ]; then
-    printf 'left out: '
-    printf 'needs KVM\ttests/syscalls.sh\n' | tee -a "${BLIXARD_LEFT_OUT:-/dev/null}"
-    exit 0
-fi
+[ -w /dev/kvm ] || { echo "KVM is missing: run tests/suites.sh system-calls, which uses the rig" >&2; exit 3; }
 command -v strace >/dev/null 2>&1 || { echo "strace is missing: run tests/prerequisites.sh unit" >&2; exit 3; }
 [ $# = 1 ] || sh tests/build.sh --test guests --test syscalls
 programs=${1:-target/programs}

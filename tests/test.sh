@@ -13,15 +13,17 @@ trap 'exit 130' INT TERM
 sh tests/prerequisites.sh unit || :
 sh tests/build.sh --tests
 has_namespaces() { unshare --mount --net --pid --fork true 2>/dev/null; }
-selected='all()' code=0
+selected='not binary(guests)' code=0
 if [ "${1:-}" = unit ]; then
-    selected='not binary(scenarios)'
+    selected="$selected and not binary(scenarios)"
 elif has_namespaces && sh tests/prerequisites.sh rig; then
     # Otherwise the first scenarios would spend their time limit on this.
     target/programs/blixard-rig guest-images target/guest-images
 fi
 
 sh tests/nextest.sh --workspace --tests -E "$selected" || code=1
+# CI cannot install KVM or its features. The suite `small-guests` runs these tests in the rig.
+BLIXARD_TESTS_STRICT=0 sh tests/nextest.sh --workspace --test guests --test-threads 2 || code=1
 if [ "${BLIXARD_TESTS_STRICT:-}" = 1 ] || { has_namespaces && command -v apt-get >/dev/null; }; then
     sh tests/versions.sh || code=1
 else

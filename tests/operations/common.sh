@@ -86,9 +86,6 @@ documented() {
     on "$chosen_host" "$commands"
 }
 
-# Prints the release of the kernel for guests. Hosts run another one.
-guest_release() { basename /lib/modules/*cloud*; }
-
 # Whether all hosts are voters and up.
 cluster_is_whole() {
     [ "$(blixard node ls -o json | jq '[.[] | select(.status == "up" and .role != "learner")] | length')" = 3 ]

@@ -117,7 +117,7 @@ agent_settings_and_kernel() {
         no_vhost_net = true'
     try on rig1 'systemctl restart blixard-agent'
 
-    release=$(guest_release)
+    release=$(guest_kernel)
     blixard kernel inspect renewed >/dev/null 2>&1 || try checklist rig0 'sudo blixard kernel import' \
         "import=import --kernel /boot/vmlinuz-$release --modules /lib/modules/$release --name renewed"
     earlier_start=$(field_of untrusted .start)

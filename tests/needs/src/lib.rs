@@ -43,16 +43,16 @@ pub fn check(is_there: bool, what: &str) -> bool {
 pub fn missing(what: &str) {
     let is_strict = env::var_os("BLIXARD_TESTS_STRICT").is_some_and(|value| value == "1");
     assert!(!is_strict, "this test needs {what}, and BLIXARD_TESTS_STRICT=1 does not allow leaving it out");
-    missing_hardware(what);
+    missing_optional(what);
 }
 
-/// Like [`missing`], but the test also passes if tests are strict. This is for features of processors,
-/// because no machine has all of them.
+/// Like [`missing`], but the test also passes if tests are strict. This is for features of processors and
+/// boot options of the kernel, which CI cannot install.
 ///
 /// # Panics
 /// The line cannot be appended.
 #[track_caller]
-pub fn missing_hardware(what: &str) {
+pub fn missing_optional(what: &str) {
     let what = what.split_whitespace().collect::<Vec<_>>().join(" ");
     let line = format!("needs {what}\t{}\n", test_name());
     // The test harness would hide the output of `eprint!`.

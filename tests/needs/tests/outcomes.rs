@@ -9,7 +9,7 @@ const TEST: &str = "a_missing_prerequisite_is_listed_or_fails_a_strict_test";
 #[test]
 fn a_missing_prerequisite_is_listed_or_fails_a_strict_test() {
     if env::var_os("BLIXARD_TEST_CHILD").is_some() {
-        blixard_needs::missing_hardware("another\tprocessor\n");
+        blixard_needs::missing_optional("another\tprocessor\n");
         assert!(blixard_needs::program("sh") && !blixard_needs::program("absent"));
         return;
     }

@@ -78,7 +78,7 @@ fn resumed(vm: Vm) -> Option<Vm> {
     }
     let end = vm.end();
     assert!(PROCESSOR.iter().any(|name| end.problems.contains(name)), "{end:?}");
-    blixard_needs::missing_hardware("a processor that can restore the golden snapshots");
+    blixard_needs::missing_optional("a processor that can restore the golden snapshots");
     None
 }
 

@@ -23,7 +23,7 @@ fn host() -> Option<(CpuBaseline, u64)> {
     let baseline: CpuBaseline = serde_json::from_slice(&output.stdout).unwrap();
     let capabilities = baseline.arch_capabilities;
     if capabilities.is_none() {
-        blixard_needs::missing_hardware("guests with IA32_ARCH_CAPABILITIES");
+        blixard_needs::missing_optional("guests with IA32_ARCH_CAPABILITIES");
     }
     Some((baseline, capabilities?))
 }
@@ -158,7 +158,7 @@ fn a_guest_has_no_legacy_performance_counter() {
         let end = Vm::run(code::prints_counter(), &[]).end();
         assert!(end.output == "aaaaaaaa" || end.code == Some(5), "{end:?}");
     } else {
-        blixard_needs::missing_hardware("a KVM with performance counters");
+        blixard_needs::missing_optional("a KVM with performance counters");
     }
 }
 

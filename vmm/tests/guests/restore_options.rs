@@ -91,7 +91,7 @@ fn a_restored_guest_is_told_that_it_was_stopped() {
     let was_stopped = |snapshot: &Snapshot| time_info(snapshot)[29] & GUEST_STOPPED != 0;
     let snapshot = snapshot_with_a_clock();
     if time_info(&snapshot) == [0; 32] {
-        blixard_needs::missing_hardware("guests with kvmclock");
+        blixard_needs::missing_optional("guests with kvmclock");
         return;
     }
     assert!(!was_stopped(&snapshot));

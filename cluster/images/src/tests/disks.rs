@@ -16,10 +16,17 @@ const ACCESS: &[u8] =
     b"\x02\0\0\0\x01\0\x06\0\xff\xff\xff\xff\x02\0\x04\0\x07\0\0\0\x04\0\x04\0\xff\xff\xff\xff\
     \x10\0\x04\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
 
+fn locate(program: &str) -> Option<std::path::PathBuf> {
+    let paths = ["/usr/sbin", "/sbin", "/usr/bin"].map(|folder| Path::new(folder).join(program));
+    paths.into_iter().find(|path| path.exists())
+}
+
+pub fn has_e2fsprogs() -> bool {
+    blixard_needs::check(locate("mkfs.ext4").is_some(), "the program mkfs.ext4")
+}
+
 pub fn run(program: &str, arguments: &[&str]) {
-    let found = ["/usr/sbin", "/sbin", "/usr/bin"].map(|folder| Path::new(folder).join(program));
-    let path = found.iter().find(|path| path.exists()).expect("package e2fsprogs is installed");
-    let output = Command::new(path).args(arguments).output().unwrap();
+    let output = Command::new(locate(program).unwrap()).args(arguments).output().unwrap();
     assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -136,6 +143,9 @@ fn check(disk: &[u8]) {
 
 #[test]
 fn a_system_is_read_from_every_kind_of_disk() {
+    if !has_e2fsprogs() {
+        return;
+    }
     let disk = partitioned(&system(&[]));
     check(&disk);
     check(&qcow2(&disk));
@@ -144,12 +154,18 @@ fn a_system_is_read_from_every_kind_of_disk() {
 
 #[test]
 fn file_systems_of_other_versions_and_sizes_are_read_too() {
+    if !has_e2fsprogs() {
+        return;
+    }
     check(&system(&["-t", "ext2", "-b", "1024"]));
     check(&system(&["-b", "4096", "-I", "512", "-O", "^metadata_csum,^64bit"]));
 }
 
 #[test]
 fn a_disk_that_cannot_be_imported_is_refused_with_the_next_step() {
+    if !has_e2fsprogs() {
+        return;
+    }
     let disk = qcow2(&partitioned(&[0; 4096]));
     let with = |at: usize, byte: u8| {
         let mut disk = disk.clone();
@@ -173,6 +189,9 @@ fn a_disk_that_cannot_be_imported_is_refused_with_the_next_step() {
 
 #[test]
 fn a_damaged_disk_never_causes_a_panic() {
+    if !has_e2fsprogs() {
+        return;
+    }
     // Without a partition table, the descriptions of files are near the start.
     let whole = system(&["-b", "1024"]);
     let mut random = 1_u64;

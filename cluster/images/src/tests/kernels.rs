@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use super::disks::run;
+use super::disks::{has_e2fsprogs, run};
 use super::{Tar, import_with, whole};
 use crate::Limits;
 use crate::kernel::*;
@@ -143,6 +143,9 @@ fn image_of(source: &[u8]) -> std::fs::File {
 
 #[test]
 fn the_newest_kernel_of_a_disk_is_imported_with_its_modules() {
+    if !has_e2fsprogs() {
+        return;
+    }
     let host = host();
     let expected = read(&bundle(&collect(host.path()).unwrap())).unwrap();
     let root = host.path().join("root");

@@ -109,7 +109,7 @@ fn after_a_failed_flush_all_later_ones_fail() {
         // SAFETY: the call takes a number only.
         let secret = unsafe { libc::syscall(libc::SYS_memfd_secret, 0) } as i32;
         if secret < 0 {
-            blixard_needs::missing("a kernel with memfd_secret");
+            blixard_needs::missing_optional("a kernel with memfd_secret");
             return;
         }
         // SAFETY: the descriptor was just created and has no other owner.
