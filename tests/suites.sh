@@ -49,7 +49,9 @@ in_lab() {
 
 suite_lab() { BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace --test scenarios --run-ignored only; }
 suite_first_hour() { BLIXARD_PROGRAMS=$installed sh tests/scenarios.sh lab first_hour::; }
-suite_rig() { BLIXARD_PROGRAMS=$installed sh tests/scenarios.sh rig; }
+suite_rig() {
+    BLIXARD_PROGRAMS=$installed BLIXARD_SCENARIOS_IN=rig sh tests/nextest.sh --workspace --test scenarios --profile rig
+}
 suite_kernels() { sh tests/kernels.sh cloud generic backports; }
 
 # --loss changes at most half of the seeds. The others run exactly as without it.

@@ -8,7 +8,7 @@ use crate::scenario::{Scenario, one_host};
 use crate::websocket;
 
 pub const ALL: &[Scenario] = &[
-    one_host!(a_vm_boots_runs_exec_fetches_a_page_and_is_removed_completely),
+    one_host!(a_vm_boots_runs_exec_fetches_a_page_and_is_removed_completely).also_in_rig(),
     one_host!(doctor_reports_no_errors_on_a_working_host).only_in_rig(),
     one_host!(twenty_vms_run_at_once).warm().long(),
     one_host!(invalid_input_is_refused_with_a_reason_and_leaves_nothing_behind),

@@ -8,7 +8,7 @@ use crate::scenario::{Scenario, three_hosts};
 use crate::workers::{self, LEASE_IS_OVER};
 
 pub const ALL: &[Scenario] = &[
-    three_hosts!(vms_of_an_isolated_host_freeze_run_elsewhere_and_stop_when_it_returns),
+    three_hosts!(vms_of_an_isolated_host_freeze_run_elsewhere_and_stop_when_it_returns).also_in_rig(),
     three_hosts!(an_isolated_host_without_an_agent_freezes_its_vms_in_time),
 ];
 

@@ -43,8 +43,9 @@ impl Place {
     pub fn trial(self, scenario: &'static Scenario) -> Option<Trial> {
         let is_off = is_cold() && scenario.name().starts_with("warm::");
         let name = format!("{}::{}", if scenario.hosts == 1 { "one_host" } else { "hosts" }, scenario.name());
+        let is_ignored = if self == Self::Lab { scenario.is_long } else { !scenario.tests_real_host };
         (scenario.only_in.is_none_or(|only| only == self) && !is_off)
-            .then(|| Trial::test(name, move || self.run(scenario)).with_ignored_flag(scenario.is_long))
+            .then(|| Trial::test(name, move || self.run(scenario)).with_ignored_flag(is_ignored))
     }
 
     fn run(self, scenario: &Scenario) -> Result<(), Failed> {

@@ -15,6 +15,7 @@ pub struct Scenario {
     pub hosts: u8,
     pub only_in: Option<Place>,
     pub is_long: bool,
+    pub tests_real_host: bool,
     pub imports: bool,
 }
 
@@ -36,7 +37,16 @@ pub(crate) use {one_host, three_hosts};
 
 impl Scenario {
     pub const fn new(path: &'static str, hosts: u8, story: fn(&Cluster)) -> Self {
-        Self { path, story, hosts, is_warm: false, only_in: None, is_long: false, imports: false }
+        Self {
+            path,
+            story,
+            hosts,
+            is_warm: false,
+            only_in: None,
+            is_long: false,
+            tests_real_host: false,
+            imports: false,
+        }
     }
 
     /// VMs of the default size start from a template. Without this, every VM boots.
@@ -54,9 +64,14 @@ impl Scenario {
         Self { is_long: true, ..self }
     }
 
+    /// `make test-full` repeats it in the rig, because KVM, seccomp or cgroups can change its result.
+    pub const fn also_in_rig(self) -> Self {
+        Self { tests_real_host: true, ..self }
+    }
+
     /// It needs KVM, the real VMM, cgroup limits, a block device or the host's clock.
     pub const fn only_in_rig(self) -> Self {
-        Self { only_in: Some(Place::Rig), ..self }
+        Self { only_in: Some(Place::Rig), ..self.also_in_rig() }
     }
 
     /// It needs development builds of the programs.

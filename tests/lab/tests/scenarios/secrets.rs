@@ -8,7 +8,7 @@ use blixard_tests::search::{CONTROL, KNOWN, assert_no_secret};
 use crate::scenario::{Scenario, one_host, three_hosts};
 
 pub const ALL: &[Scenario] = &[
-    one_host!(secrets_reach_the_guest_and_are_nowhere_on_the_host).warm(),
+    one_host!(secrets_reach_the_guest_and_are_nowhere_on_the_host).also_in_rig().warm(),
     three_hosts!(a_secret_that_crosses_hosts_is_on_no_disk_and_in_no_log),
 ];
 

@@ -6,7 +6,7 @@ use crate::scenario::{Scenario, one_host};
 use crate::terminal::Terminal;
 
 pub const ALL: &[Scenario] = &[
-    one_host!(a_vm_outlives_reload_restart_and_death_of_each_service),
+    one_host!(a_vm_outlives_reload_restart_and_death_of_each_service).also_in_rig(),
     one_host!(an_installation_works_with_any_umask_and_only_a_purge_deletes_data).long(),
 ];
 

@@ -10,7 +10,7 @@ use crate::terminal::Terminal;
 
 pub const ALL: &[Scenario] = &[
     one_host!(a_vm_goes_back_to_a_snapshot_and_gets_another_name).warm().long(),
-    one_host!(a_snapshot_with_memory_brings_back_the_running_guest).long(),
+    one_host!(a_snapshot_with_memory_brings_back_the_running_guest).also_in_rig().long(),
     one_host!(an_update_takes_effect_at_once_or_at_the_next_start).warm().long(),
     one_host!(vms_of_different_networks_reach_each_other_only_after_network_allow).long(),
 ];

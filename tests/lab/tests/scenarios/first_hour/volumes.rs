@@ -7,7 +7,7 @@ use crate::terminal::Terminal;
 
 pub const ALL: &[Scenario] = &[
     one_host!(a_volume_passes_data_from_one_vm_to_the_next).long(),
-    one_host!(a_volume_in_use_gets_a_snapshot_and_grows_but_is_not_removed).long(),
+    one_host!(a_volume_in_use_gets_a_snapshot_and_grows_but_is_not_removed).also_in_rig().long(),
     one_host!(a_volume_is_cloned_exported_and_imported).long(),
     one_host!(a_disk_that_is_a_volume_stays_for_the_next_vm_of_the_same_name).long(),
     one_host!(volumes_go_back_with_a_snapshot_of_the_memory).warm().long(),
