@@ -27,7 +27,8 @@ fn the_same_seed_gives_the_same_run() {
 
 #[test]
 fn after_any_failures_acknowledged_writes_remain_no_vm_runs_twice_and_the_cluster_recovers() {
-    for seed in 1000..1020 {
+    // A seed takes many seconds in a development build. `make test-full` runs a hundred more.
+    for seed in 1000..1003 {
         let outcome = simulate(seed);
         assert_eq!(outcome.wrong, None, "seed {seed}: simulate --seed {seed} --print shows all events");
         assert!(outcome.answered > 0, "seed {seed}: no request was answered");
