@@ -24,6 +24,9 @@ use crate::store::StoreError;
 
 /// How long content counts as intact after a check.
 const CHECKED_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Pause before the first check. All content is due when the agent starts, and after a boot the host's VMs need
+/// the disk and the processors first.
+const FIRST_PAUSE: Duration = Duration::from_secs(120);
 /// Pause when there is nothing to check.
 const IDLE_PAUSE: Duration = Duration::from_secs(600);
 /// How long a check that has failed waits for its next try.
@@ -46,6 +49,7 @@ enum Outcome {
 
 /// Checks the content of this host until the agent ends.
 pub fn run(host: &Host) -> ! {
+    thread::sleep(FIRST_PAUSE);
     let mut damaged_at = None;
     loop {
         match check_next(host, Instant::now()) {
