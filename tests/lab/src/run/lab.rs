@@ -91,8 +91,8 @@ fn session(options: &Options) -> Result<Command> {
     }
     script += &match options.command.as_slice() {
         [] => "exec bash -l".into(),
-        [script] => script.clone(),
-        words => shlex::try_join(words.iter().map(String::as_str))?,
+        [script] => without_survivors(script),
+        words => without_survivors(&shlex::try_join(words.iter().map(String::as_str))?),
     };
     let (mut ssh, keys) = (Command::new("ssh"), format!("{FOLDER}/debian/root/.ssh"));
     ssh.args(["-F", &format!("{keys}/config"), "-i", &format!("{keys}/id_ed25519")]);
@@ -100,4 +100,9 @@ fn session(options: &Options) -> Result<Command> {
     ssh.arg(if options.command.is_empty() && std::io::stdin().is_terminal() { "-t" } else { "-T" });
     ssh.arg(format!("root@{}", address(0))).arg(script);
     Ok(ssh)
+}
+
+/// Ends the background processes of a script with it. ssh would wait until they have closed their output.
+fn without_survivors(script: &str) -> String {
+    format!("(:\n{script}\n); code=$?; trap '' TERM; kill 0; exit $code")
 }
