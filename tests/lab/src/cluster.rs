@@ -143,7 +143,7 @@ impl Cluster {
 const REPORT: &str = r#"show() { timeout 20 blixard "$@" 2>&1; }
     show node ls; show ps -a -o wide
     for vm in $(timeout 20 blixard ps -a -o name | head -n 5); do
-        echo "-- the log of $vm"; show logs --stream all --tail 25 "$vm"
+        echo "-- the log of $vm"; show logs --stream all --tail 100 "$vm"
     done"#;
 
 impl Drop for Cluster {

@@ -14,6 +14,9 @@ const KERNEL_WORDS: &[&str] = &[
     "reboot=triple,warm,panic_cold",
     // The table of `crate::acpi` lists no address ranges.
     "pci=nocrs",
+    // In QEMU 7.2, CMPXCHG16B can copy an operand of an earlier comparison into the flags. If an interrupt
+    // follows, the kernel keeps these flags and crashes.
+    "clearcpuid=cx16",
     // These save work that is slow under emulation: switching page tables, patching code and clearing pages.
     "mitigations=off noreplace-smp rodata=off init_on_alloc=0",
     // These take long and only serve tracing, debugging and BPF.
