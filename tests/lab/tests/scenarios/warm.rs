@@ -137,11 +137,20 @@ fn a_spare_vmm_saves_most_page_faults_and_runs_its_vm_in_the_cgroup_of_that_vm(h
     for file in [format!("/proc/{pid}/cgroup"), format!("{}/cgroup", thread_of(&pid, "vcpu0"))] {
         assert_eq!(read(&file), cgroup);
     }
-    assert!(read(&format!("{}/status", thread_of(&pid, "vcpu0"))).contains("Seccomp_filters:\t2\n"));
+    // A VMM inherits the filters of the agent's unit.
+    let agent = host.sh("systemctl show --value -p MainPID blixard-agent").good();
+    let inherited = seccomp_filters(&format!("/proc/{}", agent.trim()));
+    assert_eq!(seccomp_filters(&thread_of(&pid, "vcpu0")), inherited + 2);
     assert_eq!(read("/sys/fs/cgroup/blixard/spares/memory.swap.max"), "0\n");
     assert!(vm["memory_bytes"].as_u64().unwrap() > 6 << 20, "the memory of the spare is missing: {vm}");
     host.remove("quick");
     assert_no_traces();
+}
+
+/// The number of seccomp filters of the thread with this folder in `/proc`.
+fn seccomp_filters(thread: &str) -> u32 {
+    let status = read(&format!("{thread}/status"));
+    status.lines().find_map(|line| line.strip_prefix("Seccomp_filters:\t")).unwrap().parse().unwrap()
 }
 
 /// The folder in `/proc` of a thread with this name.
