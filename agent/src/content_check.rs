@@ -24,8 +24,8 @@ use crate::store::StoreError;
 
 /// How long content counts as intact after a check.
 const CHECKED_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Pause before the first check. All content is due when the agent starts, and after a boot the host's VMs need
-/// the disk and the processors first.
+/// Pause before the first check. All content is due when the agent starts, and after a boot the host's VMs
+/// need the disk and the processors first.
 const FIRST_PAUSE: Duration = Duration::from_secs(120);
 /// Pause when there is nothing to check.
 const IDLE_PAUSE: Duration = Duration::from_secs(600);
