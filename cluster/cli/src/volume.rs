@@ -233,7 +233,7 @@ async fn restore(context: &Context, name: &str, snapshot: String) -> Result<u8, 
 }
 
 /// Waits until the node of a volume has created it.
-async fn until_there(context: &Context, id: &str) -> Result<NamedVolume, CliError> {
+pub async fn until_there(context: &Context, id: &str) -> Result<NamedVolume, CliError> {
     let volume = loop {
         match context.client.wait_volume(&context.project, id, ONE_WAIT).await {
             Err(error) if error.status() == Some(408) => {}

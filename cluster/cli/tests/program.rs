@@ -15,8 +15,12 @@ mod files;
 mod images;
 #[path = "program/jobs.rs"]
 mod jobs;
+#[path = "program/memory_node.rs"]
+mod memory_node;
 #[path = "program/networks.rs"]
 mod networks;
+#[path = "program/removed_disks.rs"]
+mod removed_disks;
 #[path = "program/runs.rs"]
 mod runs;
 #[path = "program/signals.rs"]

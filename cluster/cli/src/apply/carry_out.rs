@@ -16,7 +16,7 @@ use serde_json::json;
 use super::change::stopped;
 use super::kept::Keeping;
 use super::plan::{Action, Plan, Present, Step, labelled};
-use super::wanted::{APP, After, DATA, FILES, SERVICE, Service, Until, Wanted};
+use super::wanted::{APP, After, FILES, SERVICE, Service, Until, Wanted};
 use crate::Context;
 use crate::error::{CliError, code};
 use crate::folders;
@@ -231,9 +231,7 @@ impl Worker<'_> {
             attachments: service.attachments.clone(),
         };
         folders::await_in(&mut request.spec.cmdline, &service.folders);
-        if let Some(data) = service.data_on_disk {
-            request.spec.labels.insert(DATA.into(), data.word().into());
-        }
+        request.spec.labels.extend(self.wanted.data_label(service, None));
         Ok(request)
     }
 
@@ -338,7 +336,9 @@ impl Worker<'_> {
     async fn remove_all(&self, views: &[&VmView], keeping: &Keeping) -> Result<Vec<VolumeView>, CliError> {
         let keep = |view: &VmView| keeping.disks.get(&view.id).copied();
         let removals = futures::stream::iter(views.iter().map(|view| self.remove(view, keeping)));
-        let removed = removals.buffer_unordered(REQUESTS_AT_ONCE).try_collect::<Vec<()>>().await;
+        // A failure must not cancel the other removals, which may have stopped their VMs by then.
+        let results: Vec<_> = removals.buffer_unordered(REQUESTS_AT_ONCE).collect().await;
+        let removed: Result<Vec<()>, _> = results.into_iter().collect();
         // Also after a failure, because some of the VMs may be gone.
         let kept: Vec<_> = views.iter().filter_map(|view| Some((*view, keep(view)?))).collect();
         let disks = self.report_disks(&kept, removed.is_ok()).await;
@@ -348,9 +348,9 @@ impl Worker<'_> {
     async fn remove(&self, view: &VmView, keeping: &Keeping) -> Result<(), CliError> {
         let id = view.id.to_string();
         let (client, project) = (&self.context.client, self.context.project.as_str());
-        let only_stops = keeping.stopped.contains(&view.id);
-        // Let the workload end cleanly, as `docker compose down` does. A VM that stays must not restart.
-        if only_stops || !ended(view) {
+        let needs_snapshot = keeping.snapshots.contains(&view.id);
+        // Let the workload end cleanly, as `docker compose down` does. It must not restart after a snapshot.
+        if needs_snapshot || !ended(view) {
             let grace_ms = self.grace_ms(view);
             match client.stop_vm(project, &id, StopVm { grace_ms }).await {
                 // Another user has removed it.
@@ -360,8 +360,8 @@ impl Worker<'_> {
             let time = END_TIME + Duration::from_millis(grace_ms);
             self.context.vm(&id).wait(&["stopped", "failed"], Some(time)).await?;
         }
-        if only_stops {
-            return self.say("stopped", &view.name);
+        if needs_snapshot {
+            self.save_disk(view).await?;
         }
         let removed = match keeping.disks.get(&view.id).copied() {
             Some(keep) => client.delete_vm_keeping_disk(project, &id, keep).await,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::load::find_files;
 use super::plan::short;
-use super::wanted::{APP, DiskData, SERVICE, Service, Wanted};
+use super::wanted::{APP, SERVICE, Service, Wanted};
 use crate::Context;
 use crate::error::{CliError, code};
 
@@ -84,13 +84,7 @@ pub async fn is_kept(context: &Context, name: &str) -> Result<bool, CliError> {
 pub async fn before(context: &Context, name: &str, base: &Path) -> Result<Wanted, CliError> {
     let known = context.client.application(&context.project, name).await?;
     match (known.revisions.get(1), known.revisions.first()) {
-        (Some(revision), newest) => {
-            let mut wanted = restore(context, revision, base).await?;
-            // The VMs that a rollback removes come from the newest revision.
-            let newest = newest.and_then(|newest| serde_json::from_str::<Kept>(&newest.content).ok());
-            wanted.is_data_unknown |= !newest.is_some_and(|newest| newest.records_data);
-            Ok(wanted)
-        }
+        (Some(revision), _) => restore(context, revision, base).await,
         (None, Some(_)) => Err(unknown(&format!("the application {name:?} has no earlier revision"))),
         (None, None) => Err(unknown(&format!("the cluster has kept nothing of an application {name:?}"))),
     }
@@ -107,37 +101,6 @@ pub async fn newest(context: &Context, name: &str, base: &Path) -> Result<Wanted
         Some(_) => Err(unknown(&format!("the last change of {name:?} was not completed"))),
         None => Err(unknown(&format!("the cluster has kept nothing of an application {name:?}"))),
     }
-}
-
-/// [`Service::data_on_disk`] by the name of the service, if the newest revision with that service records it.
-///
-/// # Errors
-/// The node does not answer.
-pub async fn recorded_data(
-    context: &Context,
-    name: &str,
-) -> Result<HashMap<String, Option<DiskData>>, CliError> {
-    let revisions = match context.client.application(&context.project, name).await {
-        // An older node keeps nothing.
-        Err(ClientError::Refused(_)) => vec![],
-        known => known?.revisions,
-    };
-    let mut recorded = HashMap::new();
-    for revision in revisions.iter().rev() {
-        let Ok(kept) = serde_json::from_str::<Kept>(&revision.content) else {
-            // An unreadable revision may have changed any service.
-            recorded.clear();
-            continue;
-        };
-        for service in kept.wanted.services {
-            if kept.records_data {
-                recorded.insert(service.name, service.data_on_disk);
-            } else {
-                recorded.remove(&service.name);
-            }
-        }
-    }
-    Ok(recorded)
 }
 
 fn unknown(why: &str) -> CliError {

@@ -1,6 +1,6 @@
 //! The disks of VMs that a plan removes: for how long they are kept, and how users get their data back.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use blixard_api::VmId;
@@ -8,22 +8,27 @@ use blixard_api::image::ImageView;
 use blixard_api::placement::Constraint;
 use blixard_api::removal::{KEEP_DISK_LEVEL, KeepDisk};
 use blixard_api::vm::{CreateVm, VmView};
-use blixard_api::volume::VolumeView;
+use blixard_api::volume::{CreateVolume, VolumeSource, VolumeView};
 
 use super::carry_out::Worker;
+use super::note;
 use super::plan::{Action, Plan, short};
 use super::wanted::{DATA, DiskData, FILES, SERVICE, Wanted};
-use super::{history, note};
 use crate::Context;
 use crate::error::{CliError, code};
+use crate::volume::{new_id, until_there};
+use crate::wait::ended;
+
+/// The first feature level with snapshots of disks.
+const SNAPSHOT_LEVEL: u32 = 12;
 
 /// What happens to the disks of a plan.
 #[derive(Debug, Default)]
 pub struct Keeping {
-    /// The VMs whose disks are kept. The other disks are deleted.
+    /// The VMs whose disks are kept.
     pub disks: BTreeMap<VmId, KeepDisk>,
-    /// Surplus replicas that are only stopped: their disks may have data, and the cluster cannot keep them.
-    pub stopped: BTreeSet<VmId>,
+    /// The VMs whose disks are saved as snapshots instead, because the cluster cannot keep disks.
+    pub snapshots: BTreeSet<VmId>,
     /// The cluster cannot keep disks, and its nodes may be unable to check a plan.
     pub is_older_cluster: bool,
 }
@@ -42,45 +47,29 @@ pub async fn decide(context: &Context, wanted: &Wanted, plan: &Plan<'_>) -> Resu
         Err(error) if error.status() == Some(403) => vec![],
         other => other?.items,
     };
-    let recorded = if leaving.iter().all(|vm| is_in_file(wanted, vm)) {
-        HashMap::new()
-    } else {
-        history::recorded_data(context, &wanted.name).await?
-    };
     let mut keeping = Keeping { is_older_cluster: level < KEEP_DISK_LEVEL, ..Keeping::default() };
     let mut names = vec![];
     for vm in leaving {
-        let (signs, possible) = (data_of(wanted, vm, &images), possible_data(wanted, vm, &recorded));
-        // Most of these replicas are stateless, so a refusal would needlessly prevent scaling down.
-        let is_surplus = || is_in_file(wanted, vm) && plan.removed.iter().any(|removed| removed.id == vm.id);
-        if keeping.is_older_cluster && signs.is_none() && possible.is_some() && is_surplus() {
-            keeping.stopped.insert(vm.id);
-            continue;
-        }
-        let keep = match signs.max(possible) {
+        let keep = match data_of(wanted, vm, &images).max(possible_data(wanted, vm)) {
             Some(DiskData::Folder) => KeepDisk::Stays,
             _ if plan.deletes_volumes => continue,
             None if keeping.is_older_cluster => continue,
             None if is_in_file(wanted, vm) => KeepDisk::Expires,
             Some(DiskData::Volume) | None => KeepDisk::Stays,
         };
-        keeping.disks.insert(vm.id, keep);
+        if keeping.is_older_cluster {
+            keeping.snapshots.insert(vm.id);
+        } else {
+            keeping.disks.insert(vm.id, keep);
+        }
         names.push(vm.name.as_str());
     }
-    if keeping.is_older_cluster && !names.is_empty() {
+    if level < SNAPSHOT_LEVEL && !names.is_empty() {
         return Err(cannot_keep(&context.project, &names, level));
     }
     if plan.deletes_volumes && !names.is_empty() {
         let names = names.join(", ");
         note(context, &format!("Kept, because a writable ./folder is not a volume: the disks of {names}"));
-    }
-    if !keeping.stopped.is_empty() {
-        let text = format!(
-            "Surplus replicas are stopped, not removed: an older blixard did not record whether their disks \
-             have data, and keeping disks needs feature level {KEEP_DISK_LEVEL}. To remove them, apply the \
-             file with the new number of replicas."
-        );
-        note(context, &text);
     }
     Ok(keeping)
 }
@@ -89,7 +78,7 @@ fn cannot_keep(project: &str, names: &[&str], level: u32) -> CliError {
     CliError::Vm {
         message: format!(
             "nothing was changed: the disks of {} may have data; keeping them needs feature level \
-             {KEEP_DISK_LEVEL}, and the cluster has {level}",
+             {SNAPSHOT_LEVEL}, and the cluster has {level}",
             names.join(", ")
         ),
         suggestion: format!(
@@ -106,22 +95,11 @@ fn is_in_file(wanted: &Wanted, vm: &VmView) -> bool {
     names.any(|name| Some(name) == vm.spec.labels.get(SERVICE))
 }
 
-/// The data that a VM may have although [`data_of`] finds no sign of it. Older versions recorded anonymous
-/// volumes and missing folders neither in labels nor in revisions.
-fn possible_data(
-    wanted: &Wanted,
-    vm: &VmView,
-    recorded: &HashMap<String, Option<DiskData>>,
-) -> Option<DiskData> {
-    // Only a compose file may name a folder that does not exist.
-    let unknown = if wanted.together { DiskData::Folder } else { DiskData::Volume };
-    if vm.spec.labels.contains_key(DATA) {
-        None
-    } else if is_in_file(wanted, vm) {
-        wanted.is_data_unknown.then_some(unknown)
-    } else {
-        vm.spec.labels.get(SERVICE).and_then(|name| recorded.get(name)).copied().unwrap_or(Some(unknown))
-    }
+/// The data that a VM without the label [`DATA`] may have from an earlier version of its file.
+fn possible_data(wanted: &Wanted, vm: &VmView) -> Option<DiskData> {
+    // Only a compose file may name a folder that does not exist, and that leaves no label for files either.
+    let data = if wanted.together && !is_in_file(wanted, vm) { DiskData::Folder } else { DiskData::Volume };
+    (!vm.spec.labels.contains_key(DATA)).then_some(data)
 }
 
 /// The data that a VM may have on its disk, according to its file, its labels and its image.
@@ -136,8 +114,6 @@ pub fn data_of(wanted: &Wanted, vm: &VmView, images: &[ImageView]) -> Option<Dis
         Some(service) => service.data_on_disk,
         None => wanted.inactive_data.get(name).copied().unwrap_or(unknown_files),
     };
-    let label = vm.spec.labels.get(DATA).map(String::as_str);
-    let by_label = [DiskData::Volume, DiskData::Folder].into_iter().find(|data| Some(data.word()) == label);
     // Outside of compose files, a VM that is not a replica is a machine that may have data anywhere.
     let is_machine = !wanted.together && vm.name == *name;
     let image = images.iter().find(|image| image.digest == vm.image_digest);
@@ -145,10 +121,46 @@ pub fn data_of(wanted: &Wanted, vm: &VmView, images: &[ImageView]) -> Option<Dis
     let is_mounted =
         |path: &String| vm.attachments.mounts.iter().any(|mount| Path::new(path) == Path::new(&mount.path));
     let by_image = image.is_none_or(|image| !image.config.volumes.iter().all(is_mounted));
-    by_file.max(by_label).max((is_machine || by_image).then_some(DiskData::Volume))
+    by_file.max(DiskData::of(vm)).max((is_machine || by_image).then_some(DiskData::Volume))
 }
 
 impl Worker<'_> {
+    /// Saves the disk of a VM as a snapshot. `vm` shows the VM before it was stopped for this.
+    ///
+    /// # Errors
+    /// The snapshot is refused or fails. The VM then runs again if it ran before.
+    pub async fn save_disk(&self, vm: &VmView) -> Result<(), CliError> {
+        let (client, project, name) = (&self.context.client, self.context.project.as_str(), &vm.name);
+        let (id, source) = (new_id()?, VolumeSource::Vm(vm.id.to_string()));
+        let request = CreateVolume::snapshot(id, source, Some(format!("removed-{id}")));
+        let saved = match client.create_volume(project, &request).await {
+            // The VM has never had a disk. Released nodes have no error code for this.
+            Err(error)
+                if error.refusal().is_some_and(|why| why.error.message.ends_with("has no data yet")) =>
+            {
+                return Ok(());
+            }
+            Err(error) => Err(error.into()),
+            Ok(_) => until_there(self.context, &id.to_string()).await,
+        };
+        if saved.is_err() {
+            let other_way = "After blixard cluster raise-level, it needs no snapshot.";
+            note(self.context, &format!("{name} was not removed: its disk could not be saved. {other_way}"));
+            if !ended(vm) {
+                client.start_vm(project, &vm.id.to_string()).await?;
+            }
+        }
+        let snapshot = saved?.name;
+        let restore = format!("blixard restore --stop -p {project} {name} {snapshot}");
+        note(
+            self.context,
+            &format!("The old disk of {name} is kept as a snapshot. A new VM gets an empty disk."),
+        );
+        note(self.context, &format!("  Get the data back, once the VM exists again: {restore}"));
+        note(self.context, &format!("  Delete it: blixard snapshot rm -p {project} {snapshot}"));
+        Ok(())
+    }
+
     /// Prints and returns the disks that these VMs have left. A VM that has never run leaves none.
     pub async fn report_disks(&self, vms: &[(&VmView, KeepDisk)], are_gone: bool) -> Vec<VolumeView> {
         if vms.is_empty() {

@@ -180,7 +180,7 @@ fn action<'a>(
     if flags.renew || (flags.recreate && has_other_files(service, view)) {
         return Some(Action::Replace(view));
     }
-    let patch = patch(service, &wanted.name, view, present);
+    let patch = patch(service, wanted, view, present);
     if patch != json!({}) {
         return Some(Action::Change(view, patch));
     }
@@ -198,13 +198,12 @@ pub fn labelled(service: &Service, app: &str) -> blixard_api::vm::VmSpec {
 }
 
 /// The merge patch that gives a VM its wanted configuration. Empty if it has that.
-fn patch(service: &Service, app: &str, view: &VmView, present: &Present) -> Value {
-    let mut spec = labelled(service, app);
-    // The VM has the files and the data that it was created with.
-    for label in [FILES, DATA] {
-        spec.labels.remove(label);
-        spec.labels.extend(view.spec.labels.get(label).map(|value| (label.to_owned(), value.clone())));
-    }
+fn patch(service: &Service, wanted: &Wanted, view: &VmView, present: &Present) -> Value {
+    let mut spec = labelled(service, &wanted.name);
+    spec.labels.retain(|label, _| label != FILES && label != DATA);
+    // The VM has the files that it was created with.
+    spec.labels.extend(view.spec.labels.get(FILES).map(|digest| (FILES.to_owned(), digest.clone())));
+    spec.labels.extend(wanted.data_label(service, Some(view)));
     let newest = present.images.get(&short(&spec.image)).or_else(|| present.images.get(&spec.image));
     let mut moved = false;
     let is_same = short(&spec.image) == short(&view.spec.image) || spec.image == view.image_digest;

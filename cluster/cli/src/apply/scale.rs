@@ -42,7 +42,6 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
         None => owner_of(context, names.first().copied().unwrap_or_default()).await?,
     };
     let mut wanted = history::newest(context, &app, Path::new(".")).await?;
-    let before: BTreeSet<String> = wanted.services.iter().flat_map(|service| service.vms.clone()).collect();
     let wrong = |message| CliError::Usage { message, suggestion: format!("blixard ps -a -l {APP}={app}") };
     for (name, count) in &options.services {
         wanted.check_names(std::slice::from_ref(name)).map_err(wrong)?;
@@ -55,8 +54,7 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
     let all = plan(&wanted, &present, PlanFlags::default());
     let mut changes = Plan::default();
     for (service, mut steps) in all.services {
-        // An earlier `scale` may have stopped a replica instead of removing it.
-        steps.retain(|step| matches!(step.action, Action::Create) || !before.contains(step.vm));
+        steps.retain(|step| matches!(step.action, Action::Create));
         if names.contains(&service.name.as_str()) && !steps.is_empty() {
             changes.services.push((service, steps));
         }

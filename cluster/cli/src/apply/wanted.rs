@@ -19,7 +19,8 @@ use crate::folders::Folder;
 pub const SERVICE: &str = "blixard.service";
 /// Label with the digest of the files that were copied into the VM.
 pub const FILES: &str = "blixard.files";
-/// Label of a VM that was created with [`Service::data_on_disk`]. It stays when the file changes.
+/// Label with the highest [`Service::data_on_disk`] that a VM has had. Older versions did not set it, so a VM
+/// without it may have any data.
 pub const DATA: &str = "blixard.data";
 
 /// Data that a service has on the VM's own disk. If it has both kinds, the later one counts.
@@ -34,10 +35,20 @@ pub enum DiskData {
 
 impl DiskData {
     /// The value of the label [`DATA`].
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Volume => "volume",
-            Self::Folder => "folder",
+    pub fn word(data: Option<Self>) -> &'static str {
+        match data {
+            None => "none",
+            Some(Self::Volume) => "volume",
+            Some(Self::Folder) => "folder",
+        }
+    }
+
+    /// The data that the label [`DATA`] of a VM names.
+    pub fn of(vm: &VmView) -> Option<Self> {
+        match vm.spec.labels.get(DATA)?.as_str() {
+            "none" => None,
+            "volume" => Some(Self::Volume),
+            _ => Some(Self::Folder),
         }
     }
 }
@@ -206,6 +217,14 @@ impl Service {
 }
 
 impl Wanted {
+    /// The label [`DATA`] for a VM of a service, which is either `old` or a new one.
+    pub fn data_label(&self, service: &Service, old: Option<&VmView>) -> Option<(String, String)> {
+        let data = service.data_on_disk.max(old.and_then(DiskData::of));
+        let has_no_record = old.is_some_and(|vm| !vm.spec.labels.contains_key(DATA));
+        let is_unknown = has_no_record || (data.is_none() && self.is_data_unknown);
+        (!is_unknown).then(|| (DATA.into(), DiskData::word(data).into()))
+    }
+
     /// Seconds that the guest of a VM gets to shut down, if the file says it.
     pub fn stop_grace_seconds(&self, vm: &VmView) -> Option<u32> {
         let name = vm.spec.labels.get(SERVICE);
