@@ -38,6 +38,9 @@ setsid -w unshare --net perl -e '
     my $split = pack("L2 Q12", 121, 0, 24, (0) x 11);
     ioctl($vm, 0x4068AEA3, $split) or exit 1;
     my $processor = ioctl($vm, 0xAE41, 0) or exit 1;
+    # `kvm_has_noapic_vcpu`, used at each entry into a guest: a processor without an interrupt controller.
+    open(my $bare, "+<&=", ioctl($kvm, 0xAE01, 0) || exit 1) or exit 1;
+    ioctl($bare, 0xAE41, 0) or exit 1;
     defined(my $child = fork) or exit 1;
     exit if $child;
     sleep
