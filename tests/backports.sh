@@ -14,12 +14,16 @@ options="$options -o Dir::Cache=$work/cache -o APT::Sandbox::User=root -o APT::A
 # shellcheck disable=SC2086 # a list of words
 {
     apt-get -qq $options update
-    package=$(apt-cache $options depends linux-image-amd64 | sed -n 's/.*Depends: //p' | head -n 1)
-    [ "$(cat "$folder/package" 2>/dev/null)" != "$package" ] || exit 0
-    (cd "$work" && apt-get -qq $options download "$package")
+    # Newer kernels are split into several packages, each with the version in its name.
+    packages=$(apt-cache $options depends --recurse --important linux-image-amd64 | grep '^linux-[a-z]*-[0-9]')
+    [ "$(cat "$folder/package" 2>/dev/null)" != "$packages" ] || exit 0
+    (cd "$work" && apt-get -qq $options download $packages)
 }
 rm -rf "${folder:?}/boot" "${folder:?}/lib" "${folder:?}/usr"
-dpkg-deb -x "$work"/*.deb "$folder"
+for package in "$work"/*.deb; do dpkg-deb -x "$package" "$folder"; done
 # Newer packages have the modules below /usr.
 [ -e "$folder/lib" ] || ln -s usr/lib "$folder/lib"
-echo "$package" >"$folder/package"
+# They also have the kernel beside the modules, and copy it to /boot when they are installed.
+release=$(ls "$folder/lib/modules")
+[ -e "$folder/boot/vmlinuz-$release" ] || install -D "$folder/lib/modules/$release/vmlinuz" "$folder/boot/vmlinuz-$release"
+echo "$packages" >"$folder/package"
