@@ -11,5 +11,10 @@ mkdir -p "$backports"
 case " $* " in *" backports "*) sh tests/backports.sh "$backports" ;; esac
 rig=$programs/blixard-rig
 "$rig" guest-images "$images"
+# See "XSAVE in guests" in rig/README.md.
+case "$("$rig" doctor 2>&1) $(qemu-system-x86_64 --version)" in
+*"accelerator: tcg"*"version 7."*) parameters=noxsave ;;
+*) parameters= ;;
+esac
 sh tests/in-rig.sh "$rig" --timeout 14400 --share "$programs:/opt/blixard:ro" --share "$images:/opt/images" --share "$backports:/opt/backports" -- \
-    "BLIXARD_STOCK_KERNELS='$*' /opt/blixard/stock_kernels --test-threads=1 --nocapture"
+    "BLIXARD_STOCK_KERNELS='$*' BLIXARD_STOCK_PARAMETERS=$parameters /opt/blixard/stock_kernels --test-threads=1 --nocapture"

@@ -66,15 +66,11 @@ fn loses_nothing(kernel: &str) {
         Vm::start(net, folder, name, &words, suffix)
     };
     let (memory, image) = (MEMORY_MIB.to_string(), kernel.kernel.to_str().unwrap());
+    let parameters = std::env::var("BLIXARD_STOCK_PARAMETERS").unwrap_or_default();
+    let cmdline = format!("console=ttyS0 reboot=a panic=-1 quiet {parameters}");
     let mut boot =
         vec!["run", "--kernel", image, "--initramfs", kernel.initramfs.to_str().unwrap(), "--vcpus", "2"];
-    boot.extend([
-        "--memory",
-        &memory,
-        "--track-writes",
-        "--cmdline",
-        "console=ttyS0 reboot=a panic=-1 quiet",
-    ]);
+    boot.extend(["--memory", &memory, "--track-writes", "--cmdline", &cmdline]);
     // KVM can record written pages in two ways. Test one with the cloud kernel and the other with the rest.
     if kernel.release.contains("cloud") {
         boot.push("--write-rings");
