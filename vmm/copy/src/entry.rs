@@ -1,9 +1,6 @@
-//! One file of a tar stream, and the fields of its header that readers and writers share.
+//! One file of a tar stream.
 
-/// Length of a block, of which a tar consists.
-pub const BLOCK: usize = 512;
-/// Longest extended header that is read or written, in bytes.
-pub const EXTRA_MAX: u64 = 1 << 20;
+pub use blixard_tar::pax::Time;
 
 /// What a file is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,15 +22,6 @@ pub enum Kind {
     },
     /// A named pipe.
     Pipe,
-}
-
-/// Seconds since 1970, and nanoseconds after that.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Time {
-    /// Seconds, negative before 1970.
-    pub seconds: i64,
-    /// 0 to 999,999,999.
-    pub nanoseconds: u32,
 }
 
 /// A file without its content.

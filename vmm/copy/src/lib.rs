@@ -4,7 +4,7 @@
 //! * [`pack`] writes a tar, [`unpack`] creates its files; both need little memory
 //! * [`place`]: where files go, by the rules of `docker cp`
 //! * [`program`]: the program in the guest, and its arguments
-//! * `entry`, [`read`], `write`: the format
+//! * `entry`, [`read`], `write`: the stream, whose headers `blixard-tar` encodes and decodes
 #![forbid(unsafe_code)]
 
 mod entry;

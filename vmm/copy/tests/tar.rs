@@ -13,7 +13,9 @@ use std::time::{Duration, SystemTime};
 
 use blixard_copy::pack::{Source, pack};
 use blixard_copy::place::Mode;
+use blixard_copy::read::Reader;
 use blixard_copy::unpack::{Destination, unpack};
+use blixard_tar::write::Head;
 use proptest::prelude::*;
 
 /// Size of the sparse file.
@@ -362,6 +364,23 @@ fn replacing_a_folder_removes_its_old_files() {
     fs::write(there.join("old/file"), "old").unwrap();
     unpack(&replace, packed(&from).as_slice()).unwrap();
     assert_eq!(look(&there), look(&from));
+}
+
+#[test]
+fn a_time_before_1970_is_read_from_a_header_of_gnu_tar() {
+    let stream = tar(&["--format=gnu", "--mtime=@-86400", "-cf", "-", "Cargo.toml"].map(OsStr::new), b"");
+    assert_eq!(Reader::new(stream.as_slice()).next_entry().unwrap().unwrap().time.seconds, -86_400);
+}
+
+#[test]
+fn the_attributes_of_a_file_are_limited_over_all_of_its_extended_headers() {
+    let (name, value) = (b"user.a".to_vec(), vec![b'v'; 400_000]);
+    let head =
+        Head { kind: b'0', path: b"a", ..Head::default() }.encode(vec![], [(&name, &value)].into_iter());
+    let (extended, own) = head.split_at(head.len() - 512);
+    let read = |count| Reader::new([&extended.repeat(count), own].concat().as_slice()).next_entry().map(drop);
+    read(2).unwrap();
+    assert!(read(3).unwrap_err().to_string().contains("extended header"));
 }
 
 proptest! {

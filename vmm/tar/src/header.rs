@@ -1,7 +1,38 @@
 //! Fields of a header block.
 
+use std::ops::Range;
+
 /// Length of a block in bytes.
 pub const BLOCK: usize = 512;
+
+/// The position of a field in a header.
+pub type Field = Range<usize>;
+
+pub(crate) const NAME: Field = 0..100;
+/// Permissions.
+pub const MODE: Field = 100..108;
+/// Number of the owner.
+pub const UID: Field = 108..116;
+/// Number of the group.
+pub const GID: Field = 116..124;
+/// Length of the contents that follow.
+pub const SIZE: Field = 124..136;
+/// Seconds since 1970 of the last change.
+pub const MTIME: Field = 136..148;
+pub(crate) const CHECKSUM: Field = 148..156;
+pub(crate) const KIND: Field = 156..157;
+/// Where a link points to.
+pub const TARGET: Field = 157..257;
+pub(crate) const MAGIC: Field = 257..265;
+/// Major number of a device.
+pub const MAJOR: Field = 329..337;
+/// Minor number of a device.
+pub const MINOR: Field = 337..345;
+const PREFIX: Field = 345..500;
+/// The first parts of a sparse file in GNU's old format, and whether more follow.
+pub const SPARSE_MAP: Field = 386..483;
+/// Length of such a file with its holes.
+pub const SPARSE_SIZE: Field = 483..495;
 
 /// A header block.
 pub struct Header(pub [u8; BLOCK]);
@@ -9,15 +40,15 @@ pub struct Header(pub [u8; BLOCK]);
 impl Header {
     /// True for a block of zeros, which ends an archive.
     pub fn is_empty(&self) -> bool {
-        self.0.iter().all(|byte| *byte == 0)
+        self.0 == [0; BLOCK]
     }
 
     /// Checks the checksum. It counts its own field as spaces. Some old archivers add signed bytes.
     pub fn is_valid(&self) -> bool {
-        let own = self.0.get(148..156).unwrap_or(&[]);
+        let own = self.bytes(CHECKSUM);
         let unsigned = |bytes: &[u8]| bytes.iter().map(|byte| i64::from(*byte)).sum::<i64>();
         let signed = |bytes: &[u8]| bytes.iter().map(|byte| i64::from(byte.cast_signed())).sum::<i64>();
-        let stored = self.number(148, 8).and_then(|stored| i64::try_from(stored).ok());
+        let stored = self.number(CHECKSUM);
         let spaces = 8 * i64::from(b' ');
         stored == Some(unsigned(&self.0) - unsigned(own) + spaces)
             || stored == Some(signed(&self.0) - signed(own) + spaces)
@@ -25,41 +56,50 @@ impl Header {
 
     /// The type flag.
     pub fn kind(&self) -> u8 {
-        self.0.get(156).copied().unwrap_or(0)
+        self.0.get(KIND.start).copied().unwrap_or(0)
+    }
+
+    /// All bytes of a field.
+    pub fn bytes(&self, field: Field) -> &[u8] {
+        self.0.get(field).unwrap_or(&[])
     }
 
     /// A text field without the NUL bytes at its end.
-    pub fn field(&self, at: usize, length: usize) -> &[u8] {
-        until_nul(self.0.get(at..at + length).unwrap_or(&[]))
+    pub fn text(&self, field: Field) -> &[u8] {
+        until_nul(self.bytes(field))
     }
 
-    /// A number field. See [`number`].
-    pub fn number(&self, at: usize, length: usize) -> Option<u64> {
-        number(self.0.get(at..at + length)?)
+    /// A number field without a sign. Returns `None` if it is malformed or does not fit.
+    pub fn number<T: TryFrom<u64>>(&self, field: Field) -> Option<T> {
+        number(self.bytes(field))?.try_into().ok()
     }
 
-    /// A number field of 8 bytes. Returns `u32::MAX` if it is larger.
-    pub fn small(&self, at: usize) -> Option<u32> {
-        self.number(at, 8).map(|n| u32::try_from(n).unwrap_or(u32::MAX))
+    /// [`MTIME`], also if it is before 1970.
+    pub fn signed_mtime(&self) -> Option<i64> {
+        match self.bytes(MTIME) {
+            [0xff, 0xff, 0xff, 0xff, rest @ ..] => rest.try_into().ok().map(i64::from_be_bytes),
+            [b'-', digits @ ..] => 0_i64.checked_sub_unsigned(number(digits)?),
+            _ => self.number(MTIME),
+        }
     }
 
     /// The path of the entry.
     pub fn path(&self) -> Vec<u8> {
-        let name = self.field(0, 100);
+        let name = self.text(NAME);
         // GNU tar has another magic number, and uses the bytes of the prefix for other fields.
-        let is_posix = self.0.get(257..263) == Some(b"ustar\0");
-        let prefix = if is_posix { self.field(345, 155) } else { &[] };
+        let is_posix = self.bytes(MAGIC).starts_with(b"ustar\0");
+        let prefix = if is_posix { self.text(PREFIX) } else { &[] };
         if prefix.is_empty() { name.to_vec() } else { [prefix, b"/", name].concat() }
     }
 }
 
 /// The bytes before the first NUL.
-pub fn until_nul(bytes: &[u8]) -> &[u8] {
+pub(crate) fn until_nul(bytes: &[u8]) -> &[u8] {
     bytes.split(|byte| *byte == 0).next().unwrap_or(&[])
 }
 
 /// Reads a number: octal digits, or big-endian binary if the first bit is set.
-pub fn number(field: &[u8]) -> Option<u64> {
+pub(crate) fn number(field: &[u8]) -> Option<u64> {
     if let [first, rest @ ..] = field
         && first & 0x80 != 0
     {

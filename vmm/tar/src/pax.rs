@@ -1,45 +1,80 @@
-//! Extended headers of the pax format.
+//! Reads extended headers: those of the pax format, and the long names of GNU tar.
 
-use std::collections::BTreeMap;
+use crate::header::{Header, TARGET, until_nul};
+use crate::sparse;
 
-use super::sparse::SparseRecords;
+/// Most bytes of an extended header. That is enough for several attributes of 64 KiB each.
+pub const EXTRA_MAX: u64 = 1 << 20;
+/// Prefix of the records that hold extended attributes. All archivers on Linux have agreed on it.
+pub(crate) const XATTR: &[u8] = b"SCHILY.xattr.";
 
-/// Values from extended headers, which precede the header of their entry.
-#[derive(Default)]
-pub struct Before {
-    pub path: Option<Vec<u8>>,
-    pub target: Option<Vec<u8>>,
-    pub size: Option<u64>,
-    pub uid: Option<u32>,
-    pub gid: Option<u32>,
-    pub mtime: Option<(i64, u32)>,
-    pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
-    pub sparse: SparseRecords,
+/// Seconds since 1970, and nanoseconds after that.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Time {
+    /// Seconds, negative before 1970.
+    pub seconds: i64,
+    /// 0 to 999,999,999.
+    pub nanoseconds: u32,
 }
 
-const WRONG: &str = "an invalid extended header";
+/// Values from extended headers. They replace those in the header that follows.
+#[derive(Default)]
+pub struct Extended {
+    path: Option<Vec<u8>>,
+    target: Option<Vec<u8>>,
+    /// Length of the contents.
+    pub size: Option<u64>,
+    /// Owner.
+    pub uid: Option<u32>,
+    /// Group.
+    pub gid: Option<u32>,
+    /// Time of the last change.
+    pub mtime: Option<Time>,
+    /// Names and values of extended attributes. If a name is repeated, the last value counts.
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    xattr_bytes: u64,
+    /// The records of a sparse file.
+    pub sparse: sparse::Records,
+}
 
-impl Before {
-    /// Reads the records `LENGTH KEY=VALUE\n` of an extended header. Returns what is wrong with them.
-    pub fn read(&mut self, mut records: &[u8]) -> Result<(), &'static str> {
-        while !records.is_empty() {
-            let space = records.iter().position(|byte| *byte == b' ').ok_or(WRONG)?;
-            let length: usize = parse(records.get(..space).unwrap_or(&[])).ok_or(WRONG)?;
-            let record = records.get(space + 1..length).ok_or(WRONG)?;
-            let record = record.strip_suffix(b"\n").ok_or(WRONG)?;
-            let equals = record.iter().position(|byte| *byte == b'=').ok_or(WRONG)?;
-            let (key, value) = record.split_at(equals);
-            self.take(key, value.strip_prefix(b"=").unwrap_or(value)).ok_or(WRONG)?;
-            records = records.get(length..).ok_or(WRONG)?;
+impl Extended {
+    /// Adds the contents of an extended header with the type flag `kind`. Returns `None` if they are invalid.
+    pub fn add(&mut self, kind: u8, contents: &[u8]) -> Option<()> {
+        match kind {
+            b'L' => self.path = Some(until_nul(contents).to_vec()),
+            b'K' => self.target = Some(until_nul(contents).to_vec()),
+            _ => self.add_records(contents)?,
         }
-        Ok(())
+        Some(())
+    }
+
+    /// Takes the path and the link target of the entry with this header.
+    pub fn take_names(&mut self, header: &Header) -> (Vec<u8>, Vec<u8>) {
+        // The path of a sparse file in the header is one for archivers that do not know the format.
+        let path = self.sparse.name.take().or(self.path.take()).unwrap_or_else(|| header.path());
+        (path, self.target.take().unwrap_or_else(|| header.text(TARGET).to_vec()))
+    }
+
+    /// Reads records `LENGTH KEY=VALUE\n`. NUL bytes may follow the last one.
+    fn add_records(&mut self, mut records: &[u8]) -> Option<()> {
+        while records.first().is_some_and(|byte| *byte != 0) {
+            let space = records.iter().position(|byte| *byte == b' ')?;
+            let length: usize = parse(records.get(..space)?)?;
+            let record = records.get(space + 1..length)?.strip_suffix(b"\n")?;
+            let equals = record.iter().position(|byte| *byte == b'=')?;
+            self.take(record.get(..equals)?, record.get(equals + 1..)?)?;
+            records = records.get(length..)?;
+        }
+        records.iter().all(|byte| *byte == 0).then_some(())
     }
 
     /// Returns `None` if the value is invalid.
     fn take(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
-            self.xattrs.insert(name.to_vec(), value.to_vec());
-            return Some(());
+        if let Some(name) = key.strip_prefix(XATTR) {
+            self.xattrs.push((name.to_vec(), value.to_vec()));
+            // An entry can have any number of extended headers, so their length does not bound memory.
+            self.xattr_bytes += (key.len() + value.len()) as u64;
+            return (self.xattr_bytes <= EXTRA_MAX).then_some(());
         }
         if let Some(name) = key.strip_prefix(b"GNU.sparse.") {
             return self.sparse.take(name, value);
@@ -60,19 +95,19 @@ impl Before {
 }
 
 /// Parses a decimal number.
-pub fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
+pub(crate) fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 /// Parses seconds with a fraction, such as `1350244992.023960108`, and rounds down as POSIX requires.
-fn time(text: &[u8]) -> Option<(i64, u32)> {
+fn time(text: &[u8]) -> Option<Time> {
     let text = std::str::from_utf8(text).ok()?;
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let seconds: i64 = whole.parse().ok()?;
     let digits: String = fraction.chars().chain("000000000".chars()).take(9).collect();
     let nanos: u32 = digits.parse().ok().filter(|_| digits.bytes().all(|b| b.is_ascii_digit()))?;
     if whole.starts_with('-') && nanos > 0 {
-        return Some((seconds.checked_sub(1)?, 1_000_000_000 - nanos));
+        return Some(Time { seconds: seconds.checked_sub(1)?, nanoseconds: 1_000_000_000 - nanos });
     }
-    Some((seconds, nanos))
+    Some(Time { seconds, nanoseconds: nanos })
 }

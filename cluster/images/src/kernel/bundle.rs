@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
+use blixard_tar::write::file_head;
+
 use super::elf::{self, ModuleError};
 use super::image::{HEAD, KernelImage, NotAKernel, is_release};
 use super::module_image::{FILES_MAX, ModuleImage};
@@ -13,7 +15,6 @@ use crate::decompress::Decoder;
 use crate::initramfs::{MODULES_MAX, is_module_name};
 use crate::limits::{Budget, LimitReached};
 use crate::spool::{Region, Spool, SpoolError};
-use crate::tar::write::file_head;
 use crate::tar::{Archive, EntryKind, TarError, shown};
 use crate::tree::TreeError;
 

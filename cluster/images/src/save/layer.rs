@@ -3,6 +3,8 @@
 use std::collections::HashMap;
 use std::io::Write;
 
+use blixard_tar::pax::Time;
+use blixard_tar::write::Head;
 use ring::digest::{Context, SHA256};
 
 use super::SaveError;
@@ -10,7 +12,7 @@ use crate::erofs::encode;
 use crate::erofs::image::{ImageError, ImageFile, Inode};
 use crate::hash;
 use crate::limits::{Budget, Limits, length};
-use crate::tar::write::Head;
+use crate::tar::Meta;
 
 /// Contents are copied in pieces of this size.
 const PIECE: usize = 256 << 10;
@@ -129,9 +131,8 @@ pub fn write(image: &mut ImageFile, sink: &mut Sink<'_>) -> Result<(), SaveError
             continue;
         }
         if let Some((first, left)) = linked.get_mut(&nid) {
-            let link =
-                Head { kind: b'1', path: &path, target: first, meta: &inode.meta, size: 0, device: (0, 0) };
-            sink.write(&link.encode())?;
+            let link = Head { kind: b'1', path: &path, target: first, ..Head::default() };
+            sink.write(&encode_head(link, &inode.meta))?;
             *left -= 1;
             if *left == 0 {
                 linked_bytes.give_back(length(first));
@@ -170,5 +171,11 @@ fn head(path: &[u8], inode: &Inode, target: &[u8]) -> Result<Vec<u8>, ImageError
     let (_, kind) = *kind.ok_or(ImageError::Damaged("a file has an unknown type"))?;
     let device = if matches!(kind, b'3' | b'4') { encode::device_parts(inode.place) } else { (0, 0) };
     let size = if kind == b'0' { inode.size } else { 0 };
-    Ok(Head { kind, path, target, meta: &inode.meta, size, device }.encode())
+    Ok(encode_head(Head { kind, path, target, size, device, ..Head::default() }, &inode.meta))
+}
+
+fn encode_head(head: Head<'_>, meta: &Meta) -> Vec<u8> {
+    let time = Time { seconds: meta.mtime, nanoseconds: meta.mtime_nanos };
+    let head = Head { mode: meta.mode.into(), owner: (meta.uid, meta.gid), time, ..head };
+    head.encode(vec![], meta.xattrs.iter())
 }

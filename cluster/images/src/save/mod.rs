@@ -8,11 +8,12 @@ mod layer;
 use std::fs::File;
 use std::io::{self, Write};
 
+use blixard_tar::write::file_head;
+
 use crate::config::ImageConfig;
 use crate::erofs::image::{ImageError, ImageFile};
 use crate::limits::{LimitReached, length};
 use crate::oci::hex;
-use crate::tar::write::file_head;
 use document::Documents;
 
 /// An image to be saved.

@@ -1,25 +1,20 @@
-//! Reads tar archives: POSIX ustar with pax headers (IEEE 1003.1-2017, utility `pax`, "Extended Header" and
-//! "ustar Interchange Format") and what GNU tar adds (its manual, "Basic Tar Format").
+//! Reads tar archives, whose headers `blixard-tar` decodes.
 //!
 //! We have our own reader because archives are hostile, and already are in a file. It checks the length of
 //! names, attributes and headers before reading them. It never reads contents but notes their position. Each
 //! error names its entry.
 
-mod fields;
-mod pax;
 mod sparse;
-pub mod write;
 
 use std::collections::BTreeMap;
 
+use blixard_tar::header::{BLOCK, GID, Header, MAJOR, MINOR, MODE, MTIME, SIZE, UID};
+use blixard_tar::pax::{EXTRA_MAX, Extended, Time};
+
 use crate::spool::{Region, Spool, SpoolError};
-use fields::{BLOCK, Header, until_nul};
-use pax::Before;
 pub use sparse::Parts;
 
 const BLOCK_BYTES: u64 = 512;
-/// Most bytes of a pax header or a GNU long name. That is enough for several attributes of 64 KiB each.
-const EXTRA_MAX: u64 = 1 << 20;
 /// Longest path in bytes (`PATH_MAX` of limits.h).
 const PATH_MAX: usize = 4096;
 /// Headers are read with what follows them, because most files are small.
@@ -164,17 +159,15 @@ impl Archive {
     /// # Errors
     /// This is not an archive, it is truncated, or it needs a feature that is not supported.
     pub fn next(&mut self, spool: &Spool) -> Result<Option<Entry>, TarError> {
-        let mut before = Before::default();
+        let mut before = Extended::default();
         while let Some(header) = self.header(spool)? {
-            let size = header.number(124, 12).ok_or_else(|| self.damaged("an invalid size"))?;
+            let size = header.number(SIZE).ok_or_else(|| self.damaged("an invalid size"))?;
             match header.kind() {
                 // Solaris writes `X`.
-                b'x' | b'X' => {
+                kind @ (b'x' | b'X' | b'L' | b'K') => {
                     let bytes = self.extra(spool, size)?;
-                    before.read(&bytes).map_err(|problem| self.damaged(problem))?;
+                    before.add(kind, &bytes).ok_or_else(|| self.damaged("an invalid extended header"))?;
                 }
-                b'L' => before.path = Some(until_nul(&self.extra(spool, size)?).to_vec()),
-                b'K' => before.target = Some(until_nul(&self.extra(spool, size)?).to_vec()),
                 // Skipped: a pax header for all entries, in which archivers write comments (git: the commit),
                 // and a GNU volume label.
                 b'g' | b'V' => {
@@ -246,11 +239,9 @@ impl Archive {
         header: &Header,
         kind: u8,
         size: u64,
-        mut before: Before,
+        mut before: Extended,
     ) -> Result<Entry, TarError> {
-        // The path of a sparse file in the header is one for archivers that do not know the format.
-        let path = before.sparse.name.take().or(before.path.take()).unwrap_or_else(|| header.path());
-        let target = before.target.take().unwrap_or_else(|| header.field(157, 100).to_vec());
+        let (path, target) = before.take_names(header);
         self.last.clone_from(&path);
         for name in [&path, &target] {
             if name.len() > PATH_MAX {
@@ -281,7 +272,7 @@ impl Archive {
                 let feature = "archives of several volumes";
                 return Err(TarError::Unsupported { entry: shown(&path), feature });
             }
-            _ if before.sparse.is_there() => self.pax_sparse(spool, &before.sparse, size)?,
+            _ if before.sparse.length.is_some() => self.pax_sparse(spool, &before.sparse, size)?,
             // Other kinds count as regular files, as POSIX requires.
             _ => EntryKind::File(self.contents(size)?),
         };
@@ -291,28 +282,28 @@ impl Archive {
     /// Returns major and minor number. The kernel has 12 bits for the first and 20 for the second
     /// (include/linux/kdev_t.h).
     fn device(&self, header: &Header) -> Result<(u32, u32), TarError> {
-        match (header.small(329), header.small(337)) {
+        match (header.number(MAJOR), header.number(MINOR)) {
             (Some(major @ 0..=0xfff), Some(minor @ 0..=0xf_ffff)) => Ok((major, minor)),
             _ => Err(self.damaged("a device number that is out of range")),
         }
     }
 
-    fn meta(&self, header: &Header, before: &mut Before) -> Result<Meta, TarError> {
-        let owner = |extended: Option<u32>, at| {
-            let id = extended.or_else(|| header.small(at)).filter(|id| *id != u32::MAX);
+    fn meta(&self, header: &Header, before: &mut Extended) -> Result<Meta, TarError> {
+        let owner = |extended: Option<u32>, field| {
+            let id = extended.or_else(|| header.number(field)).filter(|id| *id != u32::MAX);
             id.ok_or_else(|| self.damaged("an owner that is out of range"))
         };
-        let mode = header.number(100, 8).ok_or_else(|| self.damaged("invalid permissions"))?;
+        let mode: u64 = header.number(MODE).ok_or_else(|| self.damaged("invalid permissions"))?;
         // Times before 1970 in GNU's binary form count as 1970. They are no reason to refuse an archive.
-        let old = || (header.number(136, 12).and_then(|n| i64::try_from(n).ok()).unwrap_or(0), 0);
-        let (mtime, mtime_nanos) = before.mtime.unwrap_or_else(old);
+        let old = || Time { seconds: header.number(MTIME).unwrap_or(0), nanoseconds: 0 };
+        let Time { seconds: mtime, nanoseconds: mtime_nanos } = before.mtime.unwrap_or_else(old);
         Ok(Meta {
             mode: u16::try_from(mode & 0o7777).unwrap_or(0),
-            uid: owner(before.uid, 108)?,
-            gid: owner(before.gid, 116)?,
+            uid: owner(before.uid, UID)?,
+            gid: owner(before.gid, GID)?,
             mtime,
             mtime_nanos,
-            xattrs: std::mem::take(&mut before.xattrs),
+            xattrs: before.xattrs.drain(..).collect(),
         })
     }
 }

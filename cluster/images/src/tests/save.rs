@@ -169,3 +169,22 @@ fn skopeo_finds_both_images_of_an_archive_with_their_settings_and_layers() {
         std::fs::remove_dir_all(&to).unwrap();
     }
 }
+
+#[test]
+fn tar_headers_have_the_bytes_of_earlier_releases_so_that_layers_keep_their_digests() {
+    let (path, target, name, value) = ([b'p'; 101], [0xff; 101], b"user.a".to_vec(), b"b".to_vec());
+    let time = blixard_tar::pax::Time { seconds: -2, nanoseconds: 5 };
+    let (mode, owner, size, device) = (0o4755, (1 << 21, 7), 1 << 33, (1, 2));
+    let head = blixard_tar::write::Head {
+        kind: b'0',
+        path: &path,
+        target: &target,
+        mode,
+        owner,
+        time,
+        size,
+        device,
+    };
+    let digest = <sha2::Sha256 as sha2::Digest>::digest(head.encode(vec![], [(&name, &value)].into_iter()));
+    assert_eq!(hex(&digest), "219c6e5c1049abb25fc48cc921a6d8e0c22772d8d7916f599f60027983bb8c85");
+}
