@@ -302,7 +302,6 @@ pub mod attachments;
 pub mod audit;
 pub mod client;
 pub mod cluster;
-pub mod collector;
 mod error;
 pub mod event;
 pub mod health;

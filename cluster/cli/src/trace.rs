@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use blixard_api::client::random;
-use blixard_api::collector::Collector;
 use blixard_api::trace;
+use blixard_http_client::collector::Collector;
 use clap::ArgMatches;
 use serde_json::{Value, json};
 

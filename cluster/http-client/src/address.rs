@@ -1,4 +1,4 @@
-//! Which addresses a registry, its token service and redirects may have.
+//! Which addresses a server may have if a user or a redirect has named it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,269 +1,268 @@
-//! Opens connections to registries: finds their addresses, refuses the forbidden ones, and adds TLS.
+//! Opens a connection for each request: finds the addresses, refuses the forbidden ones, and adds TLS.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use rustls::AlertDescription;
-use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
+use hyper::body::Bytes;
+use hyper::{Request, Response, StatusCode};
 use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
 
-use crate::Settings;
 use crate::address::{is_allowed, is_loopback};
 use crate::dial::dial;
-use crate::error::{Kind, RegistryError, Retry};
+use crate::error::Error;
+use crate::exchange::{Body, Stream, exchange};
 use crate::lookup::Lookups;
 use crate::proxy::{Proxies, Proxy};
-use crate::trust::{KEY_TYPES, Trust, unsupported_algorithm};
+use crate::trust::{Trust, is_closed, tls_cause};
 use crate::url::Url;
 
-/// Which connections are possible.
+/// How a client reaches servers. The default has no TLS, no proxy and no time limits.
+#[derive(Default)]
+pub struct Options {
+    /// URLs with `https` need it.
+    pub trust: Option<Trust>,
+    /// The client reads no proxies from the environment.
+    pub proxies: Proxies,
+    /// Servers that the filter allows without TLS.
+    pub plain_http: Vec<Url>,
+    /// A server on this host that has no TLS also gets the requests for `https`.
+    pub local_tls_is_optional: bool,
+    /// Longest wait for one address of a server.
+    pub address_time: Option<Duration>,
+    /// Longest time until a connection is open, with name resolution, proxy and TLS.
+    pub connect_time: Option<Duration>,
+}
+
+/// Which connections the filter allows. It never allows link-local, multicast and metadata addresses.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Reach {
+pub struct Reach {
     /// Connections to this host itself.
     pub local: bool,
     /// Connections to any other host without TLS.
     pub plain: bool,
 }
 
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
-pub(crate) struct Connection {
-    pub stream: Box<dyn Stream>,
+struct Connection {
+    stream: Box<dyn Stream>,
     /// The other end is on this host.
-    pub is_local: bool,
+    is_local: bool,
     /// The other end is a proxy, which forwards single requests.
-    pub proxy: Option<Proxy>,
+    proxy: Option<Proxy>,
 }
 
+/// Sends requests once, and follows no redirect. It ignores the URI in a request, and adds `Host` and
+/// `User-Agent` if they are missing. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Connector {
-    trust: Arc<Trust>,
+pub struct Client {
+    options: Arc<Options>,
     lookups: Arc<Lookups>,
-    /// Hosts that the settings allow without TLS.
-    plain_http: Arc<[Url]>,
-    proxies: Arc<Proxies>,
 }
 
-impl Connector {
-    /// Trusts the certificate authorities of the host and of `settings`.
-    pub fn new(settings: &Settings) -> Result<Self, RegistryError> {
-        let plain_http = settings.plain_http.iter().filter_map(|name| Url::parse(&format!("http://{name}")));
-        Ok(Self {
-            trust: Arc::new(Trust::new(&settings.ca_files)?),
-            lookups: Arc::default(),
-            plain_http: plain_http.collect(),
-            proxies: Arc::new(Proxies::new(settings)?),
-        })
+impl Client {
+    /// Returns a client with these options.
+    pub fn new(options: Options) -> Self {
+        Self { options: Arc::new(options), lookups: Arc::default() }
     }
 
-    /// Returns a connector that remembers no addresses yet.
-    pub fn for_one_pull(&self) -> Self {
+    /// Returns a client whose filter remembers no addresses of servers behind a proxy yet.
+    pub fn fresh(&self) -> Self {
         Self { lookups: Arc::default(), ..self.clone() }
     }
 
-    /// Whether the settings allow this server without TLS.
+    /// Whether the options allow this server without TLS.
     pub fn allows_plain(&self, url: &Url) -> bool {
-        self.plain_http.iter().any(|plain| plain.same_origin(url))
+        self.options.plain_http.iter().any(|plain| plain.same_origin(url))
     }
 
-    pub async fn open(&self, url: &Url, reach: Reach) -> Result<Connection, RegistryError> {
-        let before = self.trust.config();
-        match self.open_once(url, reach).await {
-            // The certificate authorities have changed since.
-            Err(_) if !Arc::ptr_eq(&before, &self.trust.config()) => self.open_once(url, reach).await,
-            result => result,
-        }
+    /// Sends a request to any address. The caller limits the time for the response.
+    pub async fn send(&self, url: &Url, request: Request<Bytes>) -> Result<Response<Body>, Error> {
+        self.open(url, None).await?.send(url, request).await
     }
 
-    async fn open_once(&self, url: &Url, reach: Reach) -> Result<Connection, RegistryError> {
-        if let Some(proxy) = self.proxies.find(url) {
-            return self.open_through(proxy, url, reach).await;
+    /// Sends a request to an address within `reach`, and waits `time` for the response to begin. It narrows
+    /// `reach` to where this server may lead, for example with a redirect.
+    pub async fn send_within(
+        &self,
+        reach: &mut Reach,
+        url: &Url,
+        request: Request<Bytes>,
+        time: Duration,
+    ) -> Result<Response<Body>, Error> {
+        let connection = self.open(url, Some(*reach)).await?;
+        // Only a server on this host may lead to this host.
+        reach.local &= connection.is_local;
+        timeout(time, connection.send(url, request)).await.map_err(|_| Error::Late(time))?
+    }
+
+    async fn open(&self, url: &Url, reach: Option<Reach>) -> Result<Connection, Error> {
+        let before = self.options.trust.as_ref().map(|trust| (trust, trust.config()));
+        let trust_has_changed = || before.iter().any(|(trust, config)| !Arc::ptr_eq(config, &trust.config()));
+        let opening = async {
+            match self.open_once(url, reach).await {
+                Err(_) if trust_has_changed() => self.open_once(url, reach).await,
+                result => result,
+            }
+        };
+        let time = self.options.connect_time.unwrap_or(Duration::MAX);
+        timeout(time, opening).await.map_err(|_| Error::Late(time))?
+    }
+
+    async fn open_once(&self, url: &Url, reach: Option<Reach>) -> Result<Connection, Error> {
+        if let Some(proxy) = self.options.proxies.find(url) {
+            if let Some(reach) = reach {
+                self.check_behind_proxy(url, &self.lookups.find(&url.host).await, reach)?;
+            }
+            return self.open_through(proxy, url).await;
         }
         let (tcp, address) = self.connect(url, reach).await?;
         let is_local = is_loopback(address.ip());
-        let connected = |stream| Connection { stream, is_local, proxy: None };
-        if !url.tls {
-            return Ok(connected(Box::new(tcp)));
-        }
-        match self.trust.connect(certified_name(url)?, tcp).await {
-            Ok(stream) => Ok(connected(Box::new(stream))),
-            // As Docker does, accept a registry without TLS on this host.
-            Err(error) if is_local && speaks_no_tls(&error) => {
-                let tcp = TcpStream::connect(address).await.map_err(|error| unavailable(url, error))?;
-                Ok(connected(Box::new(tcp)))
+        let is_optional = is_local && self.options.local_tls_is_optional;
+        let stream: Box<dyn Stream> = match self.secure(url, Box::new(tcp)).await {
+            Err(Error::Tls(_, error)) if is_optional && speaks_no_tls(&error) => {
+                Box::new(TcpStream::connect(address).await.map_err(Error::Connect)?)
             }
-            Err(error) => Err(tls_failure(url, &error)),
-        }
+            result => result?,
+        };
+        Ok(Connection { stream, is_local, proxy: None })
     }
 
     /// Connects through a proxy. The operator chose it, so it may have any address.
-    async fn open_through(&self, proxy: Proxy, url: &Url, reach: Reach) -> Result<Connection, RegistryError> {
-        let found = self.lookups.find(&url.host).await;
-        self.check_behind_proxy(url, &found, reach)?;
-
-        let server = &proxy.server;
-        let addresses = lookup_host((server.host.as_str(), server.port)).await;
-        let addresses: Vec<SocketAddr> = addresses.map_err(|error| proxy.unreachable(error))?.collect();
-        let (tcp, _) = dial(&addresses).await.map_err(|error| proxy.unreachable(error))?;
-        let stream: Box<dyn Stream> = if server.tls {
-            let connected = self.trust.connect(certified_name(server)?, tcp).await;
-            Box::new(connected.map_err(|error| tls_failure(server, &error))?)
-        } else {
-            Box::new(tcp)
-        };
+    async fn open_through(&self, proxy: Proxy, url: &Url) -> Result<Connection, Error> {
+        let (tcp, _) = self.connect(&proxy.server, None).await.map_err(|error| proxy.unreachable(error))?;
+        let stream = self.secure(&proxy.server, Box::new(tcp)).await?;
         if !url.tls {
             return Ok(Connection { stream, is_local: false, proxy: Some(proxy) });
         }
-        let tunnel = proxy.tunnel(stream, url).await?;
-        let connected = self.trust.connect(certified_name(url)?, tunnel).await;
-        let stream = connected.map_err(|error| tls_failure(url, &error))?;
-        Ok(Connection { stream: Box::new(stream), is_local: false, proxy: None })
+        let stream = self.secure(url, proxy.tunnel(stream, url).await?).await?;
+        Ok(Connection { stream, is_local: false, proxy: None })
     }
 
-    /// Checks a server that only a proxy connects to, with the addresses that this host knows. The proxy may
-    /// choose any of them.
-    fn check_behind_proxy(&self, url: &Url, found: &[SocketAddr], reach: Reach) -> Result<(), RegistryError> {
-        found.iter().try_for_each(|address| self.check(url, *address, reach))?;
-        self.check_plain(url, reach)
+    /// Begins TLS if the URL has `https`.
+    async fn secure(&self, url: &Url, stream: Box<dyn Stream>) -> Result<Box<dyn Stream>, Error> {
+        let secured = match &self.options.trust {
+            _ if !url.tls => Ok(stream),
+            Some(trust) => trust.connect(url, stream).await,
+            None => Err(io::Error::other("the client has no certificate authorities")),
+        };
+        secured.map_err(|error| Error::Tls(url.authority(), error))
     }
 
-    async fn connect(&self, url: &Url, reach: Reach) -> Result<(TcpStream, SocketAddr), RegistryError> {
-        let found = lookup_host((url.host.as_str(), url.port)).await.map_err(|error| {
-            unavailable(url, format!("its name cannot be resolved: {error}"))
-                .suggest("check the name of the registry, and DNS on the node")
-        })?;
+    async fn connect(&self, url: &Url, reach: Option<Reach>) -> Result<(TcpStream, SocketAddr), Error> {
         let (mut allowed, mut refusal) = (Vec::new(), None);
-        for address in found {
-            match self.check(url, address, reach) {
+        for address in lookup_host((url.host.as_str(), url.port)).await.map_err(Error::Resolve)? {
+            match reach.map_or(Ok(()), |reach| self.check(url, address, reach)) {
                 Ok(()) => allowed.push(address),
                 Err(error) => refusal = refusal.or(Some(error)),
             }
         }
+        let time = self.options.address_time.unwrap_or(Duration::MAX);
         match refusal {
             Some(refusal) if allowed.is_empty() => Err(refusal),
-            _ => dial(&allowed).await.map_err(|error| unavailable(url, error)),
+            _ => dial(&allowed, time).await.map_err(Error::Connect),
         }
     }
 
-    fn check(&self, url: &Url, address: SocketAddr, reach: Reach) -> Result<(), RegistryError> {
-        let (host, ip) = (url.authority(), address.ip());
+    /// Checks a server that only a proxy connects to, with the addresses that this host knows. The proxy may
+    /// choose any of them.
+    fn check_behind_proxy(&self, url: &Url, found: &[SocketAddr], reach: Reach) -> Result<(), Error> {
+        found.iter().try_for_each(|address| self.check(url, *address, reach))?;
+        self.check_plain(url, reach)
+    }
+
+    fn check(&self, url: &Url, address: SocketAddr, reach: Reach) -> Result<(), Error> {
+        let ip = address.ip();
         if !is_allowed(ip, reach.local) {
-            let error = if is_loopback(ip) {
-                let message = format!("{host} is an address of the node itself ({ip})");
-                RegistryError::new(Kind::NotAllowed, message)
-                    .suggest("use an address that other hosts reach, or run the command on the node")
-            } else {
-                let message =
-                    format!("{host} has the address {ip}, a link-local, multicast or metadata address");
-                RegistryError::new(Kind::NotAllowed, message)
-            };
-            return Err(error);
+            return Err(if is_loopback(ip) { Error::Local(ip) } else { Error::Forbidden(ip) });
         }
         if is_loopback(ip) { Ok(()) } else { self.check_plain(url, reach) }
     }
 
-    fn check_plain(&self, url: &Url, reach: Reach) -> Result<(), RegistryError> {
-        if !url.tls && !reach.plain && !self.allows_plain(url) {
-            let host = url.authority();
-            let message = format!("a redirect or the token service of the registry uses http:// for {host}");
-            let advice =
-                format!("add {host:?} to `plain-http` in the section [registries] of node.toml on all nodes");
-            return Err(RegistryError::new(Kind::NotAllowed, message).suggest(advice));
-        }
-        Ok(())
+    fn check_plain(&self, url: &Url, reach: Reach) -> Result<(), Error> {
+        if url.tls || reach.plain || self.allows_plain(url) { Ok(()) } else { Err(Error::Plain) }
     }
 }
 
-fn certified_name(url: &Url) -> Result<ServerName<'static>, RegistryError> {
-    ServerName::try_from(url.host.clone())
-        .map_err(|_| unavailable(url, "its name is not valid in a certificate"))
+impl Connection {
+    async fn send(self, url: &Url, mut request: Request<Bytes>) -> Result<Response<Body>, Error> {
+        let host = url.spelled.clone().unwrap_or_else(|| url.authority());
+        let Some(proxy) = self.proxy else { return exchange(self.stream, &host, &url.path, request).await };
+        proxy.authorize(&mut request);
+        // A proxy that forwards requests needs the whole URL (RFC 9112 section 3.2.2).
+        let response = exchange(self.stream, &host, &format!("http://{host}{}", url.path), request).await?;
+        if response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
+            return Err(Error::ProxyRefuses(proxy.server.authority(), response.status()));
+        }
+        Ok(response)
+    }
 }
 
 fn speaks_no_tls(error: &io::Error) -> bool {
-    matches!(inner(error), Some(rustls::Error::InvalidMessage(_))) || is_closed(error)
-}
-
-fn is_closed(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
-}
-
-fn tls_failure(url: &Url, error: &io::Error) -> RegistryError {
-    match inner(error) {
-        Some(rustls::Error::InvalidCertificate(cause)) => {
-            if let Some(algorithm) = unsupported_algorithm(cause) {
-                return unavailable(
-                    url,
-                    format!("its certificate chain uses {algorithm}, which is not supported"),
-                )
-                .suggest(format!("use certificates and authorities with {KEY_TYPES}, or a mirror"));
-            }
-            unavailable(url, format!("its certificate is not trusted ({cause})")).suggest(
-                "add its certificate authority to `ca-files` in the section [registries] of node.toml on all nodes",
-            )
-        }
-        Some(rustls::Error::InvalidMessage(_)) => unavailable(url, "it does not use TLS")
-            .suggest("add it to `plain-http` in the section [registries] of node.toml on all nodes"),
-        Some(rustls::Error::AlertReceived(AlertDescription::HandshakeFailure)) => unavailable(url, error)
-            .suggest(format!("check that it offers TLS 1.2 or 1.3, and a certificate with {KEY_TYPES}")),
-        _ if is_closed(error) => unavailable(url, error).with_retry(Retry::Soon),
-        _ => unavailable(url, error),
-    }
-}
-
-fn inner(error: &io::Error) -> Option<&rustls::Error> {
-    error.get_ref()?.downcast_ref()
-}
-
-fn unavailable(url: &Url, cause: impl std::fmt::Display) -> RegistryError {
-    RegistryError::new(Kind::Unavailable, format!("cannot connect to {}: {cause}", url.authority()))
-        .suggest("check that the registry is running and that the node can reach it")
+    matches!(tls_cause(error), Some(rustls::Error::InvalidMessage(_))) || is_closed(error)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Connector, Reach};
-    use crate::Settings;
-    use crate::error::Kind;
-    use crate::url::Url;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+    use crate::trust::Roots;
+
+    #[tokio::test]
+    async fn a_local_server_without_tls_gets_requests_for_https_only_with_the_option() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Url::configured(&format!("https://{}", listener.local_addr().unwrap())).unwrap();
+        tokio::spawn(async move {
+            while let Ok((mut tcp, _)) = listener.accept().await {
+                assert!(tcp.read(&mut [0; 4096]).await.unwrap() > 0);
+                tcp.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            }
+        });
+        for local_tls_is_optional in [false, true] {
+            let trust = Some(Trust::fixed(Roots::Only(vec![])).unwrap());
+            let client = Client::new(Options { trust, local_tls_is_optional, ..Options::default() });
+            assert_eq!(client.send(&url, Request::default()).await.is_ok(), local_tls_is_optional);
+        }
+    }
 
     #[test]
     fn forbidden_addresses_and_connections_without_tls_are_refused() {
-        let plain_http = vec!["minio.example:9000".into(), "plain.example:80".into()];
-        let connector = Connector::new(&Settings { plain_http, ..Settings::default() }).unwrap();
+        let plain_http = ["http://minio.example:9000", "http://plain.example:80"];
+        let plain_http = plain_http.map(|url| Url::parse(url).unwrap()).into();
+        let client = Client::new(Options { plain_http, ..Options::default() });
         let network = Reach { local: false, plain: false };
         let refused = |url: &str, address: &str, reach: Reach| {
             let url = Url::parse(url).unwrap();
-            connector.check(&url, address.parse().unwrap(), reach).map_err(|error| error.kind())
+            client.check(&url, address.parse().unwrap(), reach).is_err()
         };
-        assert_eq!(refused("https://r.example", "192.0.2.1:443", network), Ok(()));
-        assert_eq!(refused("https://r.example", "127.0.0.1:443", network), Err(Kind::NotAllowed));
-        assert_eq!(refused("https://r.example", "169.254.1.1:443", network), Err(Kind::NotAllowed));
-        assert_eq!(refused("http://r.example", "192.0.2.1:80", network), Err(Kind::NotAllowed));
-        assert_eq!(refused("http://r.example", "192.0.2.1:80", Reach { local: false, plain: true }), Ok(()));
-        assert_eq!(refused("http://localhost", "127.0.0.1:80", Reach { local: true, plain: false }), Ok(()));
+        assert!(!refused("https://r.example", "192.0.2.1:443", network));
+        assert!(refused("https://r.example", "127.0.0.1:443", network));
+        assert!(refused("https://r.example", "169.254.1.1:443", network));
+        assert!(refused("http://r.example", "192.0.2.1:80", network));
+        assert!(!refused("http://r.example", "192.0.2.1:80", Reach { local: false, plain: true }));
+        assert!(!refused("http://localhost", "127.0.0.1:80", Reach { local: true, plain: false }));
         // `plain-http` allows a server without TLS, but no forbidden address.
-        assert_eq!(refused("http://minio.example:9000", "192.0.2.1:9000", network), Ok(()));
-        assert_eq!(refused("http://plain.example", "192.0.2.1:80", network), Ok(()));
-        assert_eq!(refused("http://minio.example", "192.0.2.1:80", network), Err(Kind::NotAllowed));
-        assert_eq!(refused("http://minio.example:9000", "127.0.0.1:9000", network), Err(Kind::NotAllowed));
+        assert!(!refused("http://minio.example:9000", "192.0.2.1:9000", network));
+        assert!(!refused("http://plain.example", "192.0.2.1:80", network));
+        assert!(refused("http://minio.example", "192.0.2.1:80", network));
+        assert!(refused("http://minio.example:9000", "127.0.0.1:9000", network));
     }
 
     #[test]
     fn a_proxy_is_not_used_for_servers_that_may_have_a_forbidden_address() {
-        let connector = Connector::new(&Settings::default()).unwrap();
+        let client = Client::new(Options::default());
         let refused = |url: &str, found: &[&str]| {
             let found: Vec<_> = found.iter().map(|address| address.parse().unwrap()).collect();
             let reach = Reach { local: false, plain: false };
-            let checked = connector.check_behind_proxy(&Url::parse(url).unwrap(), &found, reach);
-            checked.map_err(|error| error.kind())
+            let checked = client.check_behind_proxy(&Url::parse(url).unwrap(), &found, reach);
+            checked.is_err()
         };
-        assert_eq!(refused("https://r.example", &["192.0.2.1:443"]), Ok(()));
-        assert_eq!(refused("https://r.example", &[]), Ok(()), "only the proxy knows its address");
-        assert_eq!(refused("https://r.example", &["192.0.2.1:443", "127.0.0.1:443"]), Err(Kind::NotAllowed));
-        assert_eq!(refused("https://r.example", &["169.254.1.1:443"]), Err(Kind::NotAllowed));
-        assert_eq!(refused("http://r.example", &[]), Err(Kind::NotAllowed));
+        assert!(!refused("https://r.example", &["192.0.2.1:443"]));
+        assert!(!refused("https://r.example", &[]), "only the proxy knows its address");
+        assert!(refused("https://r.example", &["192.0.2.1:443", "127.0.0.1:443"]));
+        assert!(refused("https://r.example", &["169.254.1.1:443"]));
+        assert!(refused("http://r.example", &[]));
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the addresses of servers behind a proxy, once for each server of a pull.
+//! Finds the addresses of servers behind a proxy, once for each server.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,18 +1,34 @@
 //! Addresses of requests, and where redirects lead.
 
-use std::fmt;
+use std::{fmt, io};
 
 use hyper::Uri;
+use rustls::pki_types::ServerName;
 
 /// The URL of a request. Its path can contain a signature, so only the host is shown.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Url {
+pub struct Url {
+    /// The scheme is `https`.
     pub tls: bool,
     /// Host name or IP address, without brackets.
     pub host: String,
+    /// The port, or the default of the scheme.
     pub port: u16,
     /// Path and query.
     pub path: String,
+    /// Host and port as an operator has spelled them, for the `Host` header.
+    pub(crate) spelled: Option<String>,
+}
+
+/// What is wrong with the URL in a setting.
+#[derive(Debug, thiserror::Error)]
+pub enum UrlError {
+    /// It contains credentials, which the client would not send.
+    #[error("has a user name")]
+    User,
+    /// Any other reason.
+    #[error("{0}")]
+    Invalid(&'static str),
 }
 
 impl Url {
@@ -29,8 +45,24 @@ impl Url {
             tls,
             host: host.to_ascii_lowercase(),
             port: uri.port_u16().unwrap_or(default_port(tls)),
-            path: uri.path_and_query().map_or("/", |path| path.as_str()).to_owned(),
+            path: uri.query().map_or_else(|| uri.path().into(), |query| format!("{}?{query}", uri.path())),
+            spelled: None,
         })
+    }
+
+    /// Reads the URL in a setting. Unlike [`Self::parse`], it refuses what the client would ignore.
+    pub fn configured(text: &str) -> Result<Self, UrlError> {
+        let uri: Uri = text.parse().map_err(|_| UrlError::Invalid("is not a URL"))?;
+        let found = Self::parse(text).zip(uri.authority());
+        let (url, authority) = found.ok_or(UrlError::Invalid("is not a URL of HTTP"))?;
+        if authority.as_str().contains('@') {
+            return Err(UrlError::User);
+        }
+        // `Uri` accepts any text as a port, and the request would go to the default one.
+        if authority.as_str() != authority.host() && authority.port().is_none() {
+            return Err(UrlError::Invalid("has no valid port"));
+        }
+        Ok(Self { spelled: Some(authority.to_string()), ..url })
     }
 
     /// The URL that a redirect leads to (RFC 3986 section 5.2, without `..`).
@@ -55,9 +87,9 @@ impl Url {
         if self.port == default_port(self.tls) { host } else { format!("{host}:{}", self.port) }
     }
 
-    /// The repository in the URL of a manifest or a blob.
-    pub fn repository(&self) -> Option<&str> {
-        self.path.split('?').next()?.strip_prefix("/v2/")?.rsplitn(3, '/').nth(2)
+    /// The name that the server's certificate must have. Fails if no certificate can have it.
+    pub fn certified_name(&self) -> io::Result<ServerName<'static>> {
+        ServerName::try_from(self.host.clone()).map_err(io::Error::other)
     }
 
     /// Whether both lead to the same server, which then may see the same credentials.

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_api::retry::Pauses;
+use blixard_http_client::Body;
 use http_body_util::BodyExt;
-use hyper::body::{Bytes, Incoming};
+use hyper::body::Bytes;
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap};
 use hyper::{Response, StatusCode};
 use tokio::sync::mpsc;
@@ -187,7 +188,7 @@ impl Transfer<'_> {
     }
 
     /// Returns how many bytes at the beginning of the body are there already. Some servers ignore ranges.
-    fn check(&self, response: &Response<Incoming>, from: u64) -> Result<u64, RegistryError> {
+    fn check(&self, response: &Response<Body>, from: u64) -> Result<u64, RegistryError> {
         let (skip, whole) = if response.status() == StatusCode::PARTIAL_CONTENT {
             let range = content_range(response.headers());
             if range.is_none_or(|(start, _)| start != from) {
@@ -207,7 +208,7 @@ impl Transfer<'_> {
 
     async fn receive(
         &self,
-        mut body: Incoming,
+        mut body: Body,
         from: u64,
         mut skip: u64,
         moved: &mut Instant,
@@ -267,7 +268,7 @@ impl Transfer<'_> {
 }
 
 /// Waits for at least [`PIECE_BYTES`] or the end.
-async fn next_piece(body: &mut Incoming) -> Result<Vec<Bytes>, hyper::Error> {
+async fn next_piece(body: &mut Body) -> Result<Vec<Bytes>, hyper::Error> {
     let (mut piece, mut length) = (Vec::new(), 0);
     while length < PIECE_BYTES
         && let Some(frame) = body.frame().await

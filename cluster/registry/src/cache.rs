@@ -12,9 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
+use blixard_http_client::Url;
+
 use crate::file::{available_bytes, digest_of};
 use crate::manifest::DOCUMENT_BYTES_MAX;
-use crate::url::Url;
 
 /// Most files. It bounds the time for listing them.
 const FILES_MAX: usize = 4096;

@@ -1,20 +1,21 @@
-//! Sends single HTTP requests, each on its own connection, and follows redirects.
+//! Sends the requests of pulls, and follows redirects.
 
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::{Bytes, Incoming};
-use hyper::header::{self, HeaderMap, HeaderValue};
-use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
+use blixard_http_client::trust::{Trust, TrustError};
+use blixard_http_client::{Body, Error, Options, Reach, Url};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::body::Bytes;
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, LOCATION};
+use hyper::{Method, Request, Response};
 use tokio::time::timeout;
 
-use crate::connector::{Connector, Reach};
+use crate::Settings;
+use crate::advice::explain;
 use crate::error::{Kind, RegistryError, Retry};
-use crate::url::Url;
 
-/// How requests name this client.
-pub(crate) const USER_AGENT: &str = concat!("blixard/", env!("CARGO_PKG_VERSION"));
+/// Longest wait for one address of a server.
+const ADDRESS_TIME: Duration = Duration::from_secs(8);
 /// Most redirects of one request.
 const REDIRECTS_MAX: usize = 5;
 
@@ -29,7 +30,7 @@ pub(crate) struct Patience {
 
 #[derive(Clone)]
 pub(crate) struct Client {
-    pub connector: Connector,
+    pub http: blixard_http_client::Client,
     pub patience: Patience,
 }
 
@@ -47,7 +48,7 @@ pub(crate) struct Call {
 
 /// The response at the end of all redirects.
 pub(crate) struct Answer {
-    pub response: Response<Incoming>,
+    pub response: Response<Body>,
     /// Where it came from.
     pub url: Url,
     /// Where its server may lead next.
@@ -62,6 +63,26 @@ pub(crate) fn authorization_for(all: &[Authorization], url: &Url) -> Option<Head
 }
 
 impl Client {
+    pub fn new(settings: &Settings, patience: Patience) -> Result<Self, RegistryError> {
+        let trust = Trust::like_docker(&settings.ca_files).map_err(|error| match error {
+            TrustError::File(file, cause) => {
+                format!("cannot read certificate authorities of registries from {}: {cause}", file.display())
+            }
+            TrustError::Tls(_) => error.to_string(),
+        });
+        let plain_http = settings.plain_http.iter().filter_map(|name| Url::parse(&format!("http://{name}")));
+        let http = blixard_http_client::Client::new(Options {
+            trust: Some(trust.map_err(|message| RegistryError::new(Kind::Invalid, message))?),
+            proxies: settings.proxies()?,
+            plain_http: plain_http.collect(),
+            // Docker also accepts a registry without TLS on its own host.
+            local_tls_is_optional: true,
+            address_time: Some(ADDRESS_TIME),
+            connect_time: Some(patience.answer),
+        });
+        Ok(Self { http, patience })
+    }
+
     /// Sends a request. A server that a redirect leads to gets its own entry of `tokens`.
     pub async fn send(
         &self,
@@ -71,10 +92,12 @@ impl Client {
     ) -> Result<Answer, RegistryError> {
         let asked = call.url.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let (response, is_local) = self.exchange(&call, reach).await?;
-            // Only a registry on this host may lead to this host.
-            reach.local &= is_local;
-            let location = response.headers().get(header::LOCATION);
+            let mut request = Request::new(call.body.clone());
+            (*request.method_mut(), *request.headers_mut()) = (call.method.clone(), call.headers.clone());
+            request.headers_mut().extend(call.authorization.clone().map(|value| (AUTHORIZATION, value)));
+            let response = self.http.send_within(&mut reach, &call.url, request, call.patience).await;
+            let response = response.map_err(|error| explain(&call.url, &error))?;
+            let location = response.headers().get(LOCATION);
             // The body of another request can contain credentials.
             let follows = response.status().is_redirection() && call.method.is_safe();
             let (true, Some(location)) = (follows, location) else {
@@ -95,51 +118,10 @@ impl Client {
         Err(RegistryError::new(Kind::Unavailable, message))
     }
 
-    async fn exchange(&self, call: &Call, reach: Reach) -> Result<(Response<Incoming>, bool), RegistryError> {
-        let failed = |error: &dyn std::fmt::Display| {
-            let message = format!("cannot send a request to {}: {error}", call.url.authority());
-            RegistryError::new(Kind::Unavailable, message)
-        };
-        let opening = timeout(self.patience.answer, self.connector.open(&call.url, reach)).await;
-        let connection = opening.map_err(|_| no_answer(&call.url, self.patience.answer))??;
-        // A proxy that forwards requests needs the whole URL (RFC 9112 section 3.2.2).
-        let host = connection.proxy.as_ref().map(|_| format!("http://{}", call.url.authority()));
-        let mut request = Request::builder()
-            .method(call.method.clone())
-            .uri(host.unwrap_or_default() + &call.url.path)
-            .header(header::HOST, call.url.authority())
-            .header(header::USER_AGENT, USER_AGENT)
-            .body(Full::new(call.body.clone()))
-            .map_err(|error| failed(&error))?;
-        request.headers_mut().extend(call.headers.clone());
-        if let Some(authorization) = &call.authorization {
-            request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
-        }
-        if let Some(authorization) = connection.proxy.as_ref().and_then(|proxy| proxy.authorization.clone()) {
-            request.headers_mut().insert(header::PROXY_AUTHORIZATION, authorization);
-        }
-        let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(connection.stream))
-            .await
-            .map_err(|error| failed(&error))?;
-        // It ends with the response.
-        tokio::spawn(driver);
-        let response = timeout(call.patience, sender.send_request(request)).await;
-        let response = response.map_err(|_| no_answer(&call.url, call.patience))?;
-        let response = response.map_err(|error| {
-            failed(&error).with_retry(if error.is_parse() { Retry::Never } else { Retry::Soon })
-        })?;
-        match &connection.proxy {
-            Some(proxy) if response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
-                Err(proxy.refuses(&call.url, response.status()))
-            }
-            _ => Ok((response, connection.is_local)),
-        }
-    }
-
     /// Reads a body of at most `max` bytes.
-    pub async fn read(&self, url: &Url, body: Incoming, max: usize) -> Result<Bytes, RegistryError> {
+    pub async fn read(&self, url: &Url, body: Body, max: usize) -> Result<Bytes, RegistryError> {
         let collected = timeout(self.patience.answer, Limited::new(body, max).collect()).await;
-        match collected.map_err(|_| no_answer(url, self.patience.answer))? {
+        match collected.map_err(|_| explain(url, &Error::Late(self.patience.answer)))? {
             Ok(body) => Ok(body.to_bytes()),
             Err(error) if error.is::<LengthLimitError>() => {
                 let message = format!("{} sent a document of more than {max} bytes", url.authority());
@@ -151,9 +133,4 @@ impl Client {
             }
         }
     }
-}
-
-fn no_answer(url: &Url, time: Duration) -> RegistryError {
-    let message = format!("{} did not answer within {} seconds", url.authority(), time.as_secs_f32());
-    RegistryError::new(Kind::Unavailable, message).suggest_more_time("answer-timeout-ms")
 }

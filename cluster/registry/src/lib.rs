@@ -5,18 +5,15 @@
 //! redirects cannot lead to addresses that the caller may not reach.
 #![forbid(unsafe_code)]
 
-mod address;
+mod advice;
 mod blob;
 mod cache;
 mod challenge;
 mod client;
-mod connector;
-mod dial;
 mod download;
 mod error;
 mod file;
 mod login;
-mod lookup;
 mod manifest;
 mod platform;
 mod proxy;
@@ -26,8 +23,6 @@ mod rules;
 mod source;
 #[cfg(test)]
 mod tests;
-mod trust;
-mod url;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,21 +31,19 @@ use std::time::Duration;
 
 use blixard_api::image::Credentials;
 use blixard_api::reference::Reference;
+use blixard_http_client::{Reach, Url};
 use hyper::body::Bytes;
 use serde::Deserialize;
 use tokio::sync::Mutex;
 
 pub use cache::Cache;
 use client::{Client, Patience};
-use connector::{Connector, Reach};
 pub use error::{Kind, RegistryError};
 use manifest::Manifest;
 use platform::Platform;
-pub use refusal::parse_retry_after;
 use rules::DefaultRules;
 pub use rules::{Report, Rules};
 use source::Source;
-use url::Url;
 
 /// What an operator sets about registries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -158,7 +151,7 @@ impl Registries {
             blob: Duration::from_millis(settings.layer_timeout_ms.unwrap_or(LAYER_TIMEOUT_MS).into()),
         };
         Ok(Self {
-            client: Client { connector: Connector::new(settings)?, patience },
+            client: Client::new(settings, patience)?,
             mirrors: Arc::new(mirrors.collect::<Result<_, _>>()?),
             rules: Arc::new(DefaultRules),
             cache: None,
@@ -210,7 +203,7 @@ impl Registries {
         let Reference { registry, repository, .. } = &wanted.reference;
         let host = if registry == "docker.io" { "registry-1.docker.io" } else { registry };
         let url = |scheme| Url::parse(&format!("{scheme}://{host}"));
-        let plain = url("http").filter(|url| self.client.connector.allows_plain(url));
+        let plain = url("http").filter(|url| self.client.http.allows_plain(url));
         let server = plain.or_else(|| url("https")).ok_or_else(|| {
             RegistryError::new(Kind::Invalid, format!("{registry:?} is not the name of a registry"))
         })?;
@@ -240,8 +233,7 @@ impl Registries {
         local: bool,
     ) -> Source {
         let reach = Reach { local, plain: !server.tls };
-        let client =
-            Client { connector: self.client.connector.for_one_pull(), patience: self.client.patience };
+        let client = Client { http: self.client.http.fresh(), patience: self.client.patience };
         let (policy, tries) = (self.rules.policy(), self.rules.tries());
         let (authorizations, cache) = (Mutex::default(), self.cache.clone());
         Source {

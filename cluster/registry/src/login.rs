@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use blixard_api::image::Credentials;
+use blixard_http_client::{Reach, Url};
 use form_urlencoded::Serializer;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -11,10 +12,8 @@ use serde::Deserialize;
 
 use crate::challenge::Challenge;
 use crate::client::{Call, Client};
-use crate::connector::Reach;
 use crate::error::{Kind, RegistryError, login_command};
 use crate::refusal::Refusal;
-use crate::url::Url;
 
 /// Longest response of a token service.
 const TOKEN_BYTES_MAX: usize = 256 << 10;

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use blixard_api::retry::Pauses;
-use hyper::header::RETRY_AFTER;
+use blixard_http_client::retry_after;
 use hyper::{HeaderMap, StatusCode};
 use serde::Deserialize;
 
@@ -43,10 +43,9 @@ impl Refusal {
         let message = message.map(|text| {
             text.chars().take(MESSAGE_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
         });
-        let retry_after = headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
         Self {
             status,
-            retry_after: retry_after.and_then(|value| parse_retry_after(value, SystemTime::now())),
+            retry_after: retry_after(headers, SystemTime::now()),
             message: message.filter(|text: &String| !text.trim().is_empty()),
         }
     }
@@ -79,22 +78,13 @@ impl Retry {
     }
 }
 
-/// Reads the value of `Retry-After`: seconds or a date (RFC 9110 section 10.2.3).
-pub fn parse_retry_after(value: &str, now: SystemTime) -> Option<Duration> {
-    if let Ok(seconds) = value.trim().parse() {
-        return Some(Duration::from_secs(seconds));
-    }
-    let date = httpdate::parse_http_date(value).ok()?;
-    Some(date.duration_since(now).unwrap_or_default())
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, SystemTime};
+    use std::time::Duration;
 
     use hyper::{HeaderMap, StatusCode};
 
-    use super::{Pauses, Refusal, parse_retry_after};
+    use super::{Pauses, Refusal};
 
     #[test]
     fn a_request_is_retried_if_the_registry_allows_it_within_the_time_limit() {
@@ -113,15 +103,6 @@ mod tests {
         assert!(refusal.retry().pause(&mut Pauses::default(), 3, minute) > Some(Duration::ZERO));
         refusal.status = StatusCode::NOT_FOUND;
         assert_eq!(refusal.retry().pause(&mut Pauses::default(), 3, minute), None);
-    }
-
-    #[test]
-    fn the_time_to_wait_is_a_number_or_a_date() {
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(10);
-        assert_eq!(parse_retry_after("7", now), Some(Duration::from_secs(7)));
-        assert_eq!(parse_retry_after("Thu, 01 Jan 1970 00:00:15 GMT", now), Some(Duration::from_secs(5)));
-        assert_eq!(parse_retry_after("Thu, 01 Jan 1970 00:00:05 GMT", now), Some(Duration::ZERO));
-        assert_eq!(parse_retry_after("soon", now), None);
     }
 
     #[test]

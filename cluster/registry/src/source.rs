@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use blixard_api::image::Credentials;
 use blixard_api::retry::{Pauses, Policy};
-use hyper::body::{Bytes, Incoming};
+use blixard_http_client::{Body, Reach, Url};
+use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, Response, StatusCode};
 use tokio::sync::Mutex;
@@ -13,12 +14,10 @@ use tokio::sync::Mutex;
 use crate::cache::{Cache, Entry};
 use crate::challenge::Challenge;
 use crate::client::{Answer, Authorization, Call, Client, authorization_for};
-use crate::connector::Reach;
 use crate::error::{Kind, RegistryError, Retry, login_command};
 use crate::login::{Login, too_many_requests};
 use crate::manifest::DOCUMENT_BYTES_MAX;
 use crate::refusal::Refusal;
-use crate::url::Url;
 
 /// Most bytes of an error response that are read.
 const REFUSAL_BYTES_MAX: usize = 64 << 10;
@@ -56,7 +55,7 @@ pub(crate) enum Item<'a> {
 impl Source {
     /// Returns a successful response. Logs in if the registry asks for it, and repeats the request for at
     /// most `time` after temporary failures.
-    pub async fn get(&self, item: Item<'_>, time: Duration) -> Result<Response<Incoming>, RegistryError> {
+    pub async fn get(&self, item: Item<'_>, time: Duration) -> Result<Response<Body>, RegistryError> {
         Ok(self.repeat(time, || self.get_once(item)).await?.response)
     }
 
@@ -173,7 +172,7 @@ impl Source {
             let credentials = self.credentials.as_ref();
             return Login { client, registry: &self.name, repository: &self.repository, credentials };
         }
-        let repository = url.repository().unwrap_or(&self.repository);
+        let repository = repository_of(url).unwrap_or(&self.repository);
         Login { client, registry: host, repository, credentials: None }
     }
 
@@ -252,6 +251,11 @@ impl Source {
         let mark = if version.contains(':') { '@' } else { ':' };
         format!("{}{mark}{version}", self.repository)
     }
+}
+
+/// The repository in the URL of a manifest or a blob.
+fn repository_of(url: &Url) -> Option<&str> {
+    url.path.split('?').next()?.strip_prefix("/v2/")?.rsplitn(3, '/').nth(2)
 }
 
 impl std::fmt::Debug for Source {

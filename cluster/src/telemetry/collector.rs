@@ -5,23 +5,17 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use async_trait::async_trait;
-use blixard_registry::parse_retry_after;
+use blixard_http_client::{Client, Error, Url, retry_after};
 use blixard_vmm_api::locks::ignore_poison;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Limited};
 use hyper::body::Bytes;
-use hyper::client::conn::http1;
 use hyper::header::{self, HeaderMap, HeaderValue};
-use hyper::{Request, Response, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
+use hyper::{Method, Request, Response, StatusCode};
 use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use opentelemetry_sdk::error::OTelSdkError;
 use prost::Message;
-use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
-use tokio_rustls::TlsConnector;
 
 use super::settings::TraceSettings;
 use crate::tuning::Live;
@@ -37,7 +31,7 @@ pub(super) enum Unsent {
     #[error("cannot connect to the collector")]
     Connect(#[source] io::Error),
     #[error("the connection to the collector failed")]
-    Broken(#[from] io::Error),
+    Broken(#[source] Error),
     #[error("the collector does not answer in time")]
     Late,
     #[error("the collector answers with status {status}")]
@@ -64,8 +58,10 @@ impl Unsent {
 
 /// Sends the requests of one exporter, one at a time.
 pub(super) struct Collector {
-    url: Uri,
-    tls: Option<TlsConnector>,
+    url: Url,
+    /// The name for the log and the breaker. Path and query of the URL may contain a key.
+    pub(super) host: String,
+    client: Client,
     headers: HeaderMap,
     timeout: Duration,
     tuning: Live,
@@ -76,7 +72,7 @@ pub(super) struct Collector {
 
 impl fmt::Debug for Collector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.host())
+        f.write_str(&self.host)
     }
 }
 
@@ -96,15 +92,17 @@ impl HttpClient for Collector {
 }
 
 impl Collector {
-    pub(super) fn new(url: Uri, tls: Option<TlsConnector>, settings: &TraceSettings, tuning: Live) -> Self {
-        let (headers, timeout) = (settings.headers.valid(), Duration::from_millis(settings.timeout_ms));
+    pub(super) fn new(
+        url: Url,
+        host: String,
+        client: Client,
+        settings: &TraceSettings,
+        tuning: Live,
+    ) -> Self {
+        let (mut headers, timeout) = (settings.headers.valid(), Duration::from_millis(settings.timeout_ms));
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
         let (not_before, outcome) = (Mutex::new(Instant::now()), Mutex::new(None));
-        Self { url, tls, headers, timeout, tuning, not_before, outcome }
-    }
-
-    /// The name for the log and the breaker. Path and query of the URL may contain a key.
-    pub(super) fn host(&self) -> &str {
-        self.url.host().unwrap_or_default()
+        Self { url, host, client, headers, timeout, tuning, not_before, outcome }
     }
 
     /// How many spans of the last request the collector has rejected, or why the request has failed. The
@@ -126,35 +124,14 @@ impl Collector {
 
     /// Sends one request. Returns how many of its spans the collector has rejected.
     async fn post(&self, body: Bytes) -> Result<u64, Unsent> {
-        let host = self.host().trim_matches(['[', ']']);
-        let port = self.url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
-        let request = Request::post(self.url.path_and_query().map_or("/", |path| path.as_str()))
-            .header(header::HOST, self.url.authority().map_or(host, |authority| authority.as_str()))
-            .header(header::USER_AGENT, concat!("blixard/", env!("CARGO_PKG_VERSION")));
-        let mut request = request.body(Full::new(body)).map_err(io::Error::other)?;
-        request.headers_mut().extend(self.headers.clone());
-        request
-            .headers_mut()
-            .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
-        let stream = TcpStream::connect((host, port)).await.map_err(Unsent::Connect)?;
-        stream.set_nodelay(true)?;
-        let Some(tls) = &self.tls else { return exchange(stream, request).await };
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        exchange(tls.connect(name, stream).await?, request).await
-    }
-}
-
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: Request<Full<Bytes>>,
-) -> Result<u64, Unsent> {
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    let answered = async {
-        let response = sender.send_request(request).await.map_err(io::Error::other)?;
+        let mut request = Request::new(body);
+        (*request.method_mut(), *request.headers_mut()) = (Method::POST, self.headers.clone());
+        let response = self.client.send(&self.url, request).await.map_err(|error| match error {
+            Error::Resolve(cause) | Error::Connect(cause) => Unsent::Connect(cause),
+            error => Unsent::Broken(error),
+        })?;
         if !response.status().is_success() {
-            let retry_after =
-                response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
-            let retry_after = retry_after.and_then(|value| parse_retry_after(value, SystemTime::now()));
+            let retry_after = retry_after(response.headers(), SystemTime::now());
             // The body is not shown, because it may repeat a key.
             return Err(Unsent::Status { status: response.status(), retry_after });
         }
@@ -162,14 +139,5 @@ async fn exchange(
         let answer = body.and_then(|body| ExportTraceServiceResponse::decode(body.to_bytes()).ok());
         let rejected = answer.and_then(|answer| answer.partial_success).map(|part| part.rejected_spans);
         Ok(rejected.and_then(|count| u64::try_from(count).ok()).unwrap_or(0))
-    };
-    // A connection that fails also fails its request. It is not spawned, so that it ends with a timeout.
-    let driven = async {
-        connection.await.ok();
-        std::future::pending().await
-    };
-    tokio::select! {
-        answer = answered => answer,
-        never = driven => never,
     }
 }

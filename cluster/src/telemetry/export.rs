@@ -4,14 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_http_client::trust::{Roots, Trust, TrustError};
+use blixard_http_client::{Client, Options};
 use opentelemetry_otlp::{
     ExporterBuildError, Protocol, RetryPolicy, SpanExporter, WithExportConfig, WithHttpConfig,
 };
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter as _};
-use rustls::{ClientConfig, RootCertStore};
 use tokio::sync::mpsc;
-use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use super::collector::{Collector, Unsent};
@@ -40,9 +40,9 @@ pub enum ExportError {
         /// What is wrong with it.
         reason: String,
     },
-    /// See [`rustls::Error`].
+    /// See [`TrustError`].
     #[error("cannot set up TLS for the collector of traces")]
-    Tls(#[from] rustls::Error),
+    Tls(#[from] TrustError),
     /// See [`ExporterBuildError`].
     #[error("cannot set up the exporter of traces")]
     Exporter(#[from] ExporterBuildError),
@@ -64,9 +64,11 @@ impl Exporter {
     /// # Errors
     /// See [`ExportError`].
     pub fn begin(settings: &TraceSettings, node: &str, tuning: &Live) -> Result<Option<Self>, ExportError> {
-        let Some(url) = settings.url() else { return Ok(None) };
-        let tls = (url.scheme_str() == Some("https")).then(|| tls(&settings.ca_files)).transpose()?;
-        let collector = Arc::new(Collector::new(url.clone(), tls, settings, tuning.clone()));
+        let Some((url, target)) = settings.url() else { return Ok(None) };
+        let trust = target.tls.then(|| trust(&settings.ca_files)).transpose()?;
+        let client = Client::new(Options { trust, ..Options::default() });
+        let host = url.host().unwrap_or_default().to_owned();
+        let collector = Arc::new(Collector::new(target, host, client, settings, tuning.clone()));
         let otlp = SpanExporter::builder()
             .with_http()
             .with_protocol(Protocol::HttpBinary)
@@ -109,7 +111,7 @@ impl Exporter {
     /// Sends spans, counts them, and logs when the collector begins or ceases to fail.
     async fn export(&mut self, spans: Vec<SpanData>, breakers: &Breakers) {
         let (count, tuning) = (spans.len() as u64, self.tuning.get());
-        let collector = self.collector.host();
+        let collector = self.collector.host.as_str();
         let Ok(attempt) = breakers.admit("collector", collector, tuning.breaker) else {
             return SPANS.add(&["failed"], count);
         };
@@ -146,16 +148,11 @@ fn by_service(batch: Vec<Ended>) -> Vec<(Arc<Resource>, Vec<SpanData>)> {
 }
 
 /// Trusts the certificate authorities of the host and of these files.
-fn tls(files: &[PathBuf]) -> Result<TlsConnector, ExportError> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+fn trust(files: &[PathBuf]) -> Result<Trust, ExportError> {
+    let mut own = vec![];
     for file in files {
         let wrong = |reason: String| ExportError::Authorities { file: file.clone(), reason };
-        roots.add_parsable_certificates(authorities(file).map_err(wrong)?);
+        own.extend(authorities(file).map_err(wrong)?);
     }
-    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(Arc::new(config).into())
+    Ok(Trust::fixed(Roots::HostAnd(own))?)
 }

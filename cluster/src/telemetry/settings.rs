@@ -6,11 +6,12 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use blixard_http_client::Url;
+use blixard_http_client::trust::read_certificates;
 use garde::Validate;
 use hyper::Uri;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde::Deserialize;
 
 use crate::setting_rules::{Ports, has_own_port, require_table, within, wrong};
@@ -115,25 +116,20 @@ fn has_authorities<C>(file: &Path, _: &C) -> garde::Result {
 }
 
 impl TraceSettings {
-    /// The URL that spans are sent to. An endpoint without a path gets the one that OTLP defines.
-    pub(super) fn url(&self) -> Option<Uri> {
-        let url: Uri = self.endpoint.as_ref()?.parse().ok()?;
-        let (scheme, authority) = (url.scheme_str()?, url.authority()?);
-        // `Uri` accepts any text as a port.
-        let has_valid_port = authority.as_str() == authority.host() || authority.port().is_some();
-        if !["http", "https"].contains(&scheme) || authority.as_str().contains('@') || !has_valid_port {
-            return None;
+    /// The URL that spans are sent to, for the exporter and for the client. An endpoint without a path gets
+    /// the one that OTLP defines.
+    pub(super) fn url(&self) -> Option<(Uri, Url)> {
+        let mut url: Uri = self.endpoint.as_ref()?.parse().ok()?;
+        if (url.path(), url.query()) == ("/", None) {
+            url = format!("{url}v1/traces").parse().ok()?;
         }
-        match (url.path(), url.query()) {
-            ("/", None) => format!("{scheme}://{authority}/v1/traces").parse().ok(),
-            _ => Some(url),
-        }
+        Url::configured(&url.to_string()).ok().map(|target| (url, target))
     }
 }
 
 /// Reads a file of `ca-files`.
 pub(super) fn authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    match CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+    match read_certificates(file) {
         Ok(found) if found.is_empty() => Err("has no certificate".into()),
         found => found.map_err(|error| error.to_string()),
     }
@@ -145,7 +141,7 @@ mod tests {
 
     fn url(endpoint: &str) -> Option<String> {
         let settings = TraceSettings { endpoint: Some(endpoint.into()), ..TraceSettings::default() };
-        settings.url().map(|url| url.to_string())
+        settings.url().map(|(url, _)| url.to_string())
     }
 
     #[test]

@@ -109,7 +109,7 @@ fn vendor() -> (Collector, NamedTempFile) {
 #[tokio::test]
 async fn a_client_sends_its_span_over_tls_only_to_a_collector_that_it_trusts() {
     let ((collector, authority), (_other, foreign)) = (vendor(), vendor());
-    let trusting = |file: &NamedTempFile| blixard_api::collector::Collector {
+    let trusting = |file: &NamedTempFile| blixard_http_client::collector::Collector {
         url: format!("https://{}/v1/traces", collector.address),
         headers: vec![("api-key".to_owned(), b"key-1".to_vec())],
         ca_file: Some(file.path().to_owned()),

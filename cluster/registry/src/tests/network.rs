@@ -1,51 +1,16 @@
-//! Addresses, certificates, and what every request carries.
+//! Certificates, and what every request carries.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use tempfile::tempdir;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 use super::server::{Server, reply};
 use super::{Image, registries, wanted};
 use crate::Settings;
-use crate::dial::{alternate, dial};
-
-#[tokio::test]
-async fn addresses_that_do_not_answer_delay_a_connection_only_briefly() {
-    // The system drops further attempts to connect once a listener's queue is full.
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let full = socket.listen(0).unwrap();
-    let silent = full.local_addr().unwrap();
-    let _queued = TcpStream::connect(silent).await.unwrap();
-    let open = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let open = (open.local_addr().unwrap(), open);
-
-    let started = Instant::now();
-    let (_, address) = dial(&[silent, silent, open.0]).await.unwrap();
-    assert_eq!(address, open.0);
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
-}
-
-#[test]
-fn connection_attempts_alternate_between_ipv6_and_ipv4() {
-    let addresses = |text: &str| -> Vec<SocketAddr> {
-        text.split(' ').map(|ip| SocketAddr::new(ip.parse().unwrap(), 443)).collect()
-    };
-    for (found, order) in [
-        ("::a ::b ::c 192.0.2.1 192.0.2.2", "::a 192.0.2.1 ::b 192.0.2.2 ::c"),
-        ("192.0.2.1 192.0.2.2 ::a", "192.0.2.1 ::a 192.0.2.2"),
-        ("::a", "::a"),
-    ] {
-        assert_eq!(alternate(&addresses(found)), addresses(order));
-    }
-}
 
 /// A certificate authority that is also the certificate of a server, as `openssl req -x509` creates it.
 pub fn authority(host: &str) -> (String, TlsAcceptor) {

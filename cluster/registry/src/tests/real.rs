@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use blixard_api::image::Credentials;
+use blixard_http_client::{Reach, Url};
 use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, LOCATION};
 use hyper::{Method, Response};
@@ -13,9 +14,7 @@ use tempfile::{TempDir, tempdir};
 
 use super::{Image, is_wrapped, pull, registries, wanted};
 use crate::client::Call;
-use crate::connector::Reach;
 use crate::file::digest_of;
-use crate::url::Url;
 use crate::{Cache, Kind, Progress, Registries, Settings};
 
 /// `ann` with the password `secret`.

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use blixard_http_client::Stream;
 use futures::stream::{self, StreamExt};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
@@ -16,7 +17,6 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use super::Image;
-use crate::connector::Stream;
 use crate::file::digest_of;
 
 pub type Reply = Response<UnsyncBoxBody<Bytes, io::Error>>;
