@@ -22,6 +22,7 @@ compile_policy() {
     cat >"$root/etc/selinux/semanage.conf" <<EOF
 module-store = direct
 expand-check = 0
+policy-version = 33
 compiler-directory = $root/usr/libexec/selinux/hll
 [setfiles]
 path = $root/sbin/setfiles

@@ -126,7 +126,9 @@ suite_neighbours() {
     in_rig -- sh tests/neighbours.sh run $deb /opt/work /opt/images
 }
 
+# This machine's libraries compile the host's policy. They cannot read the policy of a newer Debian.
 suite_selinux() {
+    export BLIXARD_RIG_SUITE=bookworm
     package deb 1.1
     sh tests/selinux.sh prepare "$programs/blixard-rig" "$work"
     in_rig -- sh tests/selinux.sh run $deb /opt/work
