@@ -1,6 +1,7 @@
 #!/bin/sh
 # Measures which lines of cluster/src and agent/src the tests execute, without the scenarios. Lines of
 # tests themselves do not count. Fails if one of the two folders is below the goal.
+# cluster/state/src counts as a part of cluster/src.
 set -eu
 cd "$(dirname "$0")/.."
 cargo=${CARGO:-cargo} goal=90 lines=target/coverage.lcov
@@ -16,7 +17,7 @@ sh tests/prerequisites.sh unit
 # Tests kill nodes and agents. So counters are kept in mapped files (%c) instead of being written at the exit.
 export RUSTFLAGS="${RUSTFLAGS:-} -Cllvm-args=-runtime-counter-relocation" LLVM_PROFILE_FILE_NAME='blixard-%2m%c.profraw'
 # Tests of the agent start netd.
-packages="-p blixard-node -p blixard-agent -p blixard-simulation -p blixard-netd"
+packages="-p blixard-node -p blixard-state -p blixard-agent -p blixard-simulation -p blixard-netd"
 failed=0
 $cargo llvm-cov clean --profraw-only
 # shellcheck disable=SC2086 # a list of words

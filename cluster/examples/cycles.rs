@@ -17,10 +17,10 @@ use blixard_netd_api::Subnet;
 use blixard_node::clock::Clock;
 use blixard_node::raft::storage::Folder;
 use blixard_node::raft::{Consensus, ELECTION_TIMEOUT_MS, Opening};
-use blixard_node::state::feature_level;
-use blixard_node::state::placement::NodeChange;
-use blixard_node::state::records::LEASE_MS;
-use blixard_node::state::{Capacity, Command, ImageRecord, KernelRecord, NetworkRecord, Proposal};
+use blixard_node::state::{
+    Capacity, Command, ImageRecord, KernelRecord, LEASE_MS, NetworkRecord, NodeChange, Proposal,
+    feature_level,
+};
 
 /// Windows that are reported.
 const PARTS: u64 = 10;

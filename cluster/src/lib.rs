@@ -41,7 +41,6 @@ pub mod program;
 pub mod raft;
 mod resilience;
 mod schedule;
-pub mod scheduler;
 mod setting_rules;
 pub mod state;
 mod subnet;
@@ -49,6 +48,8 @@ mod telemetry;
 mod time_zone;
 mod tuning;
 pub mod watch;
+
+pub use blixard_state::scheduler;
 
 /// Unit tests use the node's allocator, because musl's makes the model tests slow.
 #[cfg(test)]

@@ -223,6 +223,46 @@ fn a_circle_is_found_however_its_imports_are_written() {
     assert_eq!(in_circles(uses).into_keys().collect::<Vec<_>>(), ["a", "b", "c"]);
 }
 
+/// The packages that a crate links outside of tests when it is built alone, as lines of `cargo tree`.
+fn linked_by(package: &str) -> String {
+    let output = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()))
+        .args(["tree", "--offline", "--edges=normal", "--prefix=none", "--format={p} [{f}]", "-p", package])
+        .current_dir(root())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn the_state_links_no_runtime_and_programs_do_not_link_its_test_builders() {
+    let (state, programs) = (linked_by("blixard-state"), linked_by("blixard-bundle"));
+    for package in ["cedar-policy", "getrandom", "hyper", "openraft", "rand", "redb", "tokio", "tracing"] {
+        let links = |tree: &str| tree.lines().any(|line| line.split(' ').next() == Some(package));
+        assert!(links(&programs), "no program links {package}: remove it from this list");
+        assert!(!links(&state), "blixard-state links {package}");
+    }
+    let line = programs.lines().find(|line| line.starts_with("blixard-state ")).unwrap();
+    assert!(line.ends_with("[]"), "programs enable a feature of the state: {line}");
+}
+
+#[test]
+fn the_state_uses_no_clock_and_no_io() {
+    let pure = ["borrow", "cmp", "collections", "fmt", "hint", "iter", "mem", "net", "ops", "slice", "sync"];
+    // `std::net` has the types of addresses, and the crates of the APIs have clients beside their types.
+    let impure = ["TcpListener", "TcpStream", "UdpSocket", "ToSocketAddrs", "AgentClient", "NetdClient"];
+    let mut files = Vec::new();
+    sources(&root().join("cluster/state/src"), &mut files);
+    assert!(files.len() > 20, "too few sources were found");
+    for file in files {
+        let (text, file) = (std::fs::read_to_string(&file).unwrap(), file.display());
+        for module in text.split("std::").skip(1).map(name) {
+            assert!(pure.contains(&module.as_str()), "{file}: `std::{module}` is not known to be pure");
+        }
+        assert_eq!(impure.iter().find(|word| text.contains(*word)), None, "{file}");
+    }
+}
+
 #[test]
 fn every_crate_uses_the_lints_of_the_workspace() {
     for (folder, _) in found().values() {

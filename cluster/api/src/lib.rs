@@ -300,8 +300,10 @@
 pub mod application;
 pub mod attachments;
 pub mod audit;
+#[cfg(feature = "client")]
 pub mod client;
 pub mod cluster;
+#[cfg(feature = "client")]
 pub mod collector;
 mod error;
 pub mod event;
@@ -323,6 +325,7 @@ pub mod secret;
 pub mod server;
 pub mod stats;
 pub mod token;
+#[cfg(feature = "client")]
 pub mod trace;
 pub mod update;
 pub mod vm;
@@ -332,6 +335,7 @@ pub mod websocket;
 
 pub use blixard_vmm_api::VmId;
 pub use blixard_vmm_api::names::{NAMES_DOMAIN, NAMES_PORT};
+#[cfg(feature = "client")]
 pub use client::{Client, ClientError};
 pub use error::{ApiError, Detail};
 

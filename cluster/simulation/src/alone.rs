@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use blixard_node::state::placement::NodeChange;
-use blixard_node::state::{Command, NodeStatus};
+use blixard_node::state::{Command, NodeChange, NodeStatus};
 
 use crate::run::scene;
 

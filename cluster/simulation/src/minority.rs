@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use blixard_api::vm::Desired;
 use blixard_node::scheduler::find;
-use blixard_node::state::records::LEASE_MS;
-use blixard_node::state::{NodeId, Refusal, State, VmRecord, scheduling};
+use blixard_node::state::{LEASE_MS, NodeId, Refusal, State, VmRecord, scheduling};
 use tokio::time::Instant;
 
 use crate::dice::Dice;

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use blixard_node::state::Command;
-use blixard_node::state::placement::NodeChange;
+use blixard_node::state::{Command, NodeChange};
 
 use crate::agentless::keep_running;
 use crate::disk::Mood;

@@ -8,11 +8,9 @@ use std::time::Duration;
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::image::ImageConfig;
 use blixard_netd_api::Subnet;
-use blixard_node::state::feature_level;
-use blixard_node::state::records::LEASE_MS;
 use blixard_node::state::{
-    Answer, Command, ImageRecord, JoinTokenRecord, KernelRecord, MemberCommand, NetworkRecord, NodeFacts,
-    NodeId, Proposal,
+    Answer, Command, ImageRecord, JoinTokenRecord, KernelRecord, LEASE_MS, MemberCommand, NetworkRecord,
+    NodeFacts, NodeId, Proposal, feature_level,
 };
 use blixard_vmm_api::locks::ignore_poison;
 use futures::FutureExt;

@@ -18,6 +18,7 @@ use blixard_api::audit::{Entry, Head};
 use blixard_vmm_api::locks::ignore_poison;
 
 use self::segment::{SEGMENT_BYTES, Segment};
+pub use crate::state::Line;
 use crate::tuning::Retention;
 
 /// Name of the folder, beside log and state.
@@ -34,17 +35,6 @@ fn oldest_ms(retention: Retention, now_ms: u64) -> u64 {
 
 fn bytes_max(retention: Retention) -> u64 {
     u64::from(retention.audit_mib) << 20
-}
-
-/// A line of the audit log.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Line {
-    /// Its number.
-    pub seq: u64,
-    /// Its time in milliseconds of Unix time.
-    pub at_ms: u64,
-    /// Its text, without a line end.
-    pub text: String,
 }
 
 /// Lines that this node lacks.

@@ -15,8 +15,7 @@ use rustls::pki_types::pem::PemObject;
 
 use super::vouch::{self, Endorsement};
 use super::{AuthError, sha256_hex};
-use crate::state::NodeId;
-use crate::state::records::{Authority, TrustRecord};
+use crate::state::{Authority, NodeId, TrustRecord};
 
 /// How long a node's certificate is valid.
 pub const NODE_VALID: Duration = Duration::from_secs(90 * 24 * 60 * 60);

@@ -7,7 +7,7 @@ use std::path::Path;
 use super::AuthError;
 use super::secret_keys::SecretKey;
 use crate::state::level::AUTHORITY_LEVEL;
-use crate::state::records::{Authority, TrustRecord};
+use crate::state::{Authority, TrustRecord};
 
 /// Takes the place of a secret's project in the encryption. No project has this name.
 const NO_PROJECT: &str = "";

@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::auth::authority::{begin, certify_vouched};
 use crate::auth::identity::new_key;
-use crate::state::records::TrustRecord;
+use crate::state::TrustRecord;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 

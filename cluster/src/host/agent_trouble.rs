@@ -14,8 +14,7 @@ use super::Agent;
 use super::local::{Host, Link, Local};
 use crate::liveness::Settings;
 use crate::raft::Consensus;
-use crate::state::placement::{AgentTrouble, NodeChange};
-use crate::state::{Command, Proposal};
+use crate::state::{AgentTrouble, Command, NodeChange, Proposal};
 
 /// Time between two checks while something is wrong.
 const LOOK: Duration = Duration::from_secs(1);

@@ -1,6 +1,6 @@
 //! Communication between this node and its agent: plans go down, reports come up.
 //!
-//! * `plan`: derives the [`HostPlan`] from the state; pure
+//! * `plan`: derives the [`HostPlan`] from the state; a module of `blixard-state`
 //! * `feed`: the stream of this node's plan, from the local replica or later from elsewhere
 //! * [`local`]: what this node knows about its VMs and does not replicate (usage, moments, whether the
 //!   agent answers)
@@ -17,11 +17,12 @@ pub(crate) mod content;
 mod feed;
 pub mod local;
 pub mod names;
-pub(crate) mod plan;
 mod preparations;
 mod replaced;
 pub mod sync;
 pub(crate) mod usage;
+
+pub(crate) use blixard_state::plan;
 
 use std::fs::File;
 use std::os::fd::OwnedFd;

@@ -36,9 +36,10 @@ use super::replaced;
 use crate::errors::chain;
 use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
-use crate::state::apply_node::LACKS_MAX;
-use crate::state::placement::{NodeChange, VmChange};
-use crate::state::{Capacity, Command, Observed, Proposal, State, VmRecord, VolumeCommand, VolumeRecord};
+use crate::state::{
+    Capacity, Command, LACKS_MAX, NodeChange, Observed, Proposal, State, VmChange, VmRecord, VolumeCommand,
+    VolumeRecord,
+};
 
 /// How long one request for a newer report waits.
 const OBSERVE_WAIT_MS: u64 = 30_000;

@@ -22,7 +22,7 @@ use super::blobs::{BlobError, BlobStore};
 use super::pull::Pulls;
 use crate::clock;
 use crate::state::ImageRecord;
-use crate::state::keepers::Needed;
+use crate::state::content::keepers::Needed;
 
 /// Disk space that imports leave free for the log and the state, in bytes.
 pub const FREE_BYTES_MIN: u64 = 256 << 20;

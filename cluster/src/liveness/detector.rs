@@ -15,7 +15,7 @@ pub enum Action {
         /// The nodes that try.
         via: Vec<NodeId>,
     },
-    /// Proposes [`NodeChange::Suspect`](crate::state::placement::NodeChange::Suspect).
+    /// Proposes [`NodeChange::Suspect`](crate::state::NodeChange::Suspect).
     Suspect(NodeId),
     /// Asks these voters for how long they have not answered this node ([`Voter::unanswered_ms`]).
     Ask {
@@ -26,14 +26,14 @@ pub enum Action {
         /// The voters whose answer is missing.
         voters: BTreeSet<NodeId>,
     },
-    /// Proposes [`NodeChange::Down`](crate::state::placement::NodeChange::Down).
+    /// Proposes [`NodeChange::Down`](crate::state::NodeChange::Down).
     Down {
         /// The node whose lease has ended.
         node: NodeId,
         /// Revision of the suspicion.
         suspicion: u64,
     },
-    /// Proposes [`NodeChange::Clear`](crate::state::placement::NodeChange::Clear).
+    /// Proposes [`NodeChange::Clear`](crate::state::NodeChange::Clear).
     Clear(NodeId),
 }
 

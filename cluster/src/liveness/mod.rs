@@ -52,8 +52,7 @@ pub use downs::Downs;
 pub use holder::{Holder, Renewal, Reply};
 pub use voter::Voter;
 
-use crate::state::records::LEASE_MS;
-use crate::state::{NodeId, NodeStatus, State};
+use crate::state::{LEASE_MS, NodeId, NodeStatus, State};
 
 /// Times of failure handling, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -183,5 +182,22 @@ impl Pulse {
     /// The state as a holder.
     pub fn holder(&self) -> MutexGuard<'_, Holder> {
         ignore_poison(self.holder.lock())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Settings;
+    use crate::state::Command;
+    use crate::state::testing::{Cluster, init};
+
+    #[test]
+    fn leases_have_the_length_with_which_the_cluster_was_created() {
+        let (mut cluster, mut command) = (Cluster::default(), init(16));
+        if let Command::InitCluster { lease_ms, .. } = &mut command {
+            *lease_ms = 20_000;
+        }
+        cluster.run(command).unwrap();
+        assert_eq!(Settings::of(&cluster.state).lease_ms, 20_000);
     }
 }

@@ -6,14 +6,11 @@ use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::vm::{Desired, Phase};
 use proptest::prelude::*;
 
-use super::super::ANSWERS_MAX;
-use super::super::records::{ClusterRecord, LEASE_MS, LEASES_MS};
-use super::super::testing::{Cluster, blob, create, id, image, init, kernel, network};
-use super::super::{
-    Answer, Command, Key, NetworkCommand, NewVolume, Observed, Outcome, Proposal, RecordKey, Refusal, State,
-    VolumeCommand, invariants,
+use crate::testing::{Cluster, blob, create, id, image, init, kernel, network};
+use crate::{
+    ANSWERS_MAX, Answer, ClusterRecord, Command, Key, LEASE_MS, LEASES_MS, NetworkCommand, NewVolume,
+    Observed, Outcome, Proposal, RecordKey, Refusal, State, VolumeCommand, invariants,
 };
-use crate::liveness::Settings;
 
 fn told(start: u64, phase: Phase) -> Observed {
     Observed { phase, guest_ready: phase == Phase::Running, ..Observed::nothing(start) }
@@ -48,7 +45,7 @@ fn a_cluster_keeps_its_original_lease_duration_and_older_clusters_have_the_defau
         let record = serde_json::to_string(state.cluster().unwrap()).unwrap();
         let read: ClusterRecord = serde_json::from_str(&record).unwrap();
         assert_eq!(read, **state.cluster().unwrap());
-        (Settings::of(&state).lease_ms, record)
+        (read.lease_ms, record)
     };
     let text = serde_json::to_string(&init(16)).unwrap();
     assert!(!text.contains("lease"), "as older programs write and read it: {text}");
@@ -257,7 +254,7 @@ fn a_change_is_refused_if_agents_would_reject_the_plan() {
     };
     assert_eq!(refused, Refusal::PlanFull);
     assert!(made > 100, "{made}");
-    let plan = crate::host::plan::plan_for(&cluster.state, 1).unwrap();
+    let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
     assert!(serde_json::to_vec(&plan).unwrap().len() < 16 << 20);
 }
 
@@ -289,7 +286,7 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
             }
         ),
         4 => volume_commands().prop_map(Command::Volume),
-        4 => crate::state::apply_job::tests::random().prop_map(Command::Job),
+        4 => crate::job::apply::tests::random().prop_map(Command::Job),
         2 => (number(), "[ab]", "[pq]", number(), any::<bool>()).prop_map(|(n, name, project, of, suspended)| {
             Command::ForkVm { id: id(n), project, name, of: id(of), with: id(n), suspended }
         }),
@@ -395,7 +392,7 @@ fn run_all(commands: &[(Command, Option<u8>)]) -> (State, Vec<Outcome>) {
             }
         }
         assert!(plan_generation(after) >= plan_generation(&before));
-        let plan = |state: &State| crate::host::plan::plan_for(state, 1).unwrap();
+        let plan = |state: &State| crate::plan::plan_for(state, 1).unwrap();
         if plan_generation(after) == plan_generation(&before) {
             assert_eq!(plan(after), plan(&before), "equal generations mean equal plans");
         }

@@ -9,10 +9,10 @@ use blixard_api::project::Quota;
 use blixard_api::watch::{ApplicationChange, Kind};
 use serde::{Deserialize, Serialize};
 
-use super::secret::SecretRecord;
-use super::{
+use crate::secret::SecretRecord;
+use crate::{
     ApiTokenRecord, DownLimit, ImageRecord, JobRecord, JoinTokenRecord, KernelRecord, NetworkRecord,
-    NodeRecord, RecordKey, Resource, State, VmRecord, VolumeRecord,
+    NodeRecord, RecordKey, State, VmRecord, VolumeRecord,
 };
 
 /// One change of one resource.
@@ -147,7 +147,7 @@ impl Tracker {
             {
                 continue;
             }
-            let key = if *key == RecordKey::Trust { RecordKey::Cluster } else { key.clone() };
+            let key = if *key == RecordKey::Trust(()) { RecordKey::Cluster(()) } else { key.clone() };
             let (before, now) = (self.0.remove(&key).unwrap_or_default(), state.items(&key));
             let is_news = |item: &&Item| find(&before, item).is_none_or(|old| !old.looks_like(item));
             present.extend(now.iter().filter(is_news).cloned().map(Changed::Item));
@@ -166,68 +166,4 @@ impl Tracker {
 /// The item in the same place as another one.
 fn find<'a>(sorted: &'a [Item], other: &Item) -> Option<&'a Item> {
     sorted.get(sorted.binary_search_by(|item| item.place().cmp(&other.place())).ok()?)
-}
-
-impl State {
-    /// The items in a record, sorted by their places.
-    fn items(&self, key: &RecordKey) -> Vec<Item> {
-        let item = match key {
-            RecordKey::Volume(id) => {
-                self.volumes.get(id).filter(|volume| volume.removed_since == 0).cloned().map(Item::Volume)
-            }
-            RecordKey::Network(name) => self.networks.get(name).cloned().map(Item::Network),
-            RecordKey::Job(id) => self.job(*id).cloned().map(Item::Job),
-            RecordKey::Secret(project, name) => self.secret(project, name).map(|secret| {
-                let mut secret = secret.as_ref().clone();
-                secret.sealed.data = String::new();
-                Item::Secret(Arc::new(secret))
-            }),
-            RecordKey::Image(name) => self.images.get(name).cloned().map(Item::Image),
-            RecordKey::Kernel(name) => self.kernels.get(name).cloned().map(Item::Kernel),
-            RecordKey::Node(id) => self.nodes.get(id).cloned().map(Item::Node),
-            RecordKey::ApiToken(name) => self.api_tokens.get(name).cloned().map(Item::Token),
-            RecordKey::JoinToken(sha256) => self.join_tokens.get(sha256).cloned().map(Item::JoinToken),
-            RecordKey::Cluster => self.cluster.as_ref().map(|cluster| Item::Cluster {
-                feature_level: cluster.feature_level,
-                down_limit: cluster.down_limit,
-                trust_version: self.trust.as_ref().map_or(0, |trust| trust.version),
-            }),
-            RecordKey::Project(project) => return self.items_of_project(project),
-            RecordKey::Policies(project) => return self.items_of_policies(project),
-            RecordKey::Vm(_)
-            | RecordKey::Answer(_)
-            | RecordKey::Trust
-            | RecordKey::Audit
-            | RecordKey::JobOutput(..)
-            | RecordKey::Version(_) => None,
-        };
-        item.into_iter().collect()
-    }
-
-    fn items_of_project(&self, project: &str) -> Vec<Item> {
-        let Some(record) = self.projects.get(project) else { return Vec::new() };
-        let mut newest = BTreeMap::new();
-        for applied in &record.applied {
-            newest.entry(applied.application.as_str()).or_insert(&applied.revision);
-        }
-        let applications = newest.into_iter().map(|(name, revision)| {
-            let (project, name) = (project.to_owned(), name.to_owned());
-            let version = self.configured_at(&Resource::Application(project.clone(), name.clone()));
-            let (at_ms, complete) = (revision.at_ms, revision.complete);
-            Item::Application(ApplicationChange { project, name, at_ms, complete }, version)
-        });
-        let quota = (record.quota != Quota::default()).then(|| Item::Quota(project.to_owned(), record.quota));
-        applications.chain(quota).collect()
-    }
-
-    fn items_of_policies(&self, project: &str) -> Vec<Item> {
-        let policies = self.policies().get(project).into_iter().flat_map(|record| &record.policies);
-        let views = policies.map(|(name, policy)| PolicyView {
-            name: name.clone(),
-            project: (!project.is_empty()).then(|| project.to_owned()),
-            text: policy.text.clone(),
-            changed_at_ms: Some(policy.changed_at_ms),
-        });
-        views.map(|view| Item::Policy(Arc::new(view))).collect()
-    }
 }

@@ -16,21 +16,15 @@ use blixard_api::removal::KeepDisk;
 use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
 
-use super::access::AccessCommand;
-use super::apply_update::VmUpdate;
-use super::job::JobCommand;
-use super::level::{
-    AGENT_LEVEL, ATTACHMENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL, REBOOT_LEVEL,
-    ZONE_LEVEL,
+use crate::access::AccessCommand;
+use crate::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL};
+use crate::secret::SecretCommand;
+use crate::vm::apply::Place;
+use crate::vm::fork::Forked;
+use crate::{
+    Answer, Expected, ImageRecord, JobCommand, KeptResponse, KernelRecord, MemberCommand, NetworkCommand,
+    NetworkRecord, NodeChange, NodeId, Observed, Outcome, Resource, State, VmChange, VmUpdate, VolumeCommand,
 };
-use super::member::MemberCommand;
-use super::network::NetworkCommand;
-use super::outcome::KeptResponse;
-use super::placement::{NodeChange, VmChange};
-use super::records::{ImageRecord, KernelRecord, NetworkRecord, NodeId, Observed};
-use super::secret::SecretCommand;
-use super::version::{Expected, Resource};
-use super::volume::VolumeCommand;
 
 /// A command in the log, together with the inputs that every replica must see alike.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,10 +66,10 @@ pub enum Command {
         /// Its name.
         node_name: String,
         /// How long a lease lasts, in milliseconds
-        /// ([`ClusterRecord::lease_ms`](super::ClusterRecord::lease_ms)).
+        /// ([`ClusterRecord::lease_ms`](crate::ClusterRecord::lease_ms)).
         #[serde(
-            default = "super::records::default_lease_ms",
-            skip_serializing_if = "super::records::is_default_lease"
+            default = "crate::member::cluster::default_lease_ms",
+            skip_serializing_if = "crate::member::cluster::is_default_lease"
         )]
         lease_ms: u64,
     },
@@ -363,21 +357,22 @@ impl Command {
     /// commands take effect only once, because they name what they create, or the placement, start or token
     /// that they are about.
     pub fn may_be_repeated(&self) -> bool {
-        matches!(
-            self,
+        match self {
             Self::CreateVm { .. }
-                | Self::ForkVm { .. }
-                | Self::ForgetVm { .. }
-                | Self::RecordReport { .. }
-                | Self::Vm { .. }
-                | Self::PutImage(_)
-                | Self::TagImage { .. }
-                | Self::ConvertImage { .. }
-                | Self::PutKernel(_)
-        ) || matches!(self, Self::Member(command) if matches!(**command, MemberCommand::Join { .. } | MemberCommand::Announce { .. }))
-            || matches!(self, Self::Volume(command) if command.may_be_repeated())
-            || matches!(self, Self::Network(command) if command.may_be_repeated())
-            || matches!(self, Self::Job(command) if command.may_be_repeated())
+            | Self::ForkVm { .. }
+            | Self::ForgetVm { .. }
+            | Self::RecordReport { .. }
+            | Self::Vm { .. }
+            | Self::PutImage(_)
+            | Self::TagImage { .. }
+            | Self::ConvertImage { .. }
+            | Self::PutKernel(_) => true,
+            Self::Member(command) => command.may_be_repeated(),
+            Self::Volume(command) => command.may_be_repeated(),
+            Self::Network(command) => command.may_be_repeated(),
+            Self::Job(command) => command.may_be_repeated(),
+            _ => false,
+        }
     }
 
     /// The lowest feature level of the cluster at which the command may be proposed. Below it, a member could
@@ -386,10 +381,10 @@ impl Command {
         match self {
             Self::Member(command) => command.level(),
             Self::If { resource, command, .. } => command.level().max(resource.level()).max(CONTROL_LEVEL),
-            Self::Access(_) | Self::KeepResponse(_) => CONTROL_LEVEL,
-            Self::Node { change: NodeChange::Agent(_), .. } => AGENT_LEVEL,
-            Self::Node { change: NodeChange::Reboot { .. }, .. } => REBOOT_LEVEL,
-            _ if self.has_secrets() => CONTROL_LEVEL,
+            Self::Access(_) | Self::Secret(_) | Self::KeepResponse(_) => CONTROL_LEVEL,
+            Self::Node { change, .. } => change.level(),
+            Self::CreateVm { attachments, .. } if !attachments.secrets.is_empty() => CONTROL_LEVEL,
+            Self::UpdateVm { update, .. } if !update.attachments.secrets.is_empty() => CONTROL_LEVEL,
             Self::CreateVm { attachments, .. } if !attachments.is_empty() => ATTACHMENT_LEVEL,
             Self::UpdateVm { .. }
             | Self::RestartVm { .. }
@@ -400,10 +395,63 @@ impl Command {
             Self::PutKernel(kernel) => kernel.level(),
             Self::DeleteVmKeepingDisk { .. } => KEEP_DISK_LEVEL,
             Self::TagImage { .. } => IMAGE_LEVEL,
-            Self::Job(JobCommand::Move { .. }) => ZONE_LEVEL,
+            Self::Job(command) => command.level(),
             Self::Network(command) => command.level(),
-            Self::Volume(_) | Self::Job(_) | Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
-            _ => FIRST_LEVEL,
+            Self::Volume(_) | Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
+            Self::InitCluster { .. }
+            | Self::RenameNode { .. }
+            | Self::CreateVm { .. }
+            | Self::ForkVm { .. }
+            | Self::StartVm { .. }
+            | Self::StopVm { .. }
+            | Self::DeleteVm { .. }
+            | Self::ForgetVm { .. }
+            | Self::RecordReport { .. }
+            | Self::DeleteImage { .. }
+            | Self::DeleteKernel { .. }
+            | Self::SetQuota { .. }
+            | Self::Vm { .. } => FIRST_LEVEL,
+        }
+    }
+
+    /// The resource without a generation that the command configures or removes. `state` is the state before
+    /// the command.
+    pub(crate) fn configures(&self, state: &State) -> Option<Resource> {
+        match self {
+            Self::PutImage(image) => Some(Resource::Image(image.name.clone())),
+            Self::TagImage { name, .. } => Some(Resource::Image(name.clone())),
+            Self::DeleteImage { name } => Some(Resource::Image(state.image(name)?.name.clone())),
+            Self::PutKernel(kernel) => Some(Resource::Kernel(kernel.name.clone())),
+            Self::SetQuota { project, .. } => Some(Resource::Quota(project.clone())),
+            Self::KeepRevision { project, application, .. } => {
+                Some(Resource::Application(project.clone(), application.clone()))
+            }
+            Self::Member(command) => command.configures(),
+            Self::Access(command) => command.configures(),
+            Self::Node { node, change } => change.configures(*node),
+            Self::Network(command) => command.configures(),
+            Self::Job(command) => command.configures(state),
+            Self::If { command, .. } => command.configures(state),
+            Self::InitCluster { .. }
+            | Self::RenameNode { .. }
+            | Self::CreateVm { .. }
+            | Self::ForkVm { .. }
+            | Self::StartVm { .. }
+            | Self::UpdateVm { .. }
+            | Self::RestartVm { .. }
+            | Self::RescueVm { .. }
+            | Self::RestoreVm { .. }
+            | Self::StopVm { .. }
+            | Self::DeleteVm { .. }
+            | Self::DeleteVmKeepingDisk { .. }
+            | Self::ForgetVm { .. }
+            | Self::RecordReport { .. }
+            | Self::ConvertImage { .. }
+            | Self::DeleteKernel { .. }
+            | Self::Vm { .. }
+            | Self::Volume(_)
+            | Self::Secret(_)
+            | Self::KeepResponse(_) => None,
         }
     }
 }
@@ -411,5 +459,72 @@ impl Command {
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.command.kind())
+    }
+}
+
+impl State {
+    /// Passes a command to the code of its kind.
+    pub(crate) fn run(&mut self, command: &Command, now_ms: u64) -> Outcome {
+        match command {
+            Command::InitCluster { feature_level, network, node, node_name, lease_ms } => {
+                self.init(*feature_level, network, (*node, node_name), *lease_ms, now_ms)
+            }
+            Command::RenameNode { node, name } => self.rename_node(*node, name),
+            Command::CreateVm { id, project, name, spec, node, waits, attachments } => {
+                let place = Place { node: *node, waits: *waits };
+                self.create_vm(*id, project, name, (spec, attachments), place, now_ms)
+            }
+            Command::ForkVm { id, project, name, of, with, suspended } => {
+                let wanted = Forked { of: *of, with: *with, suspended: *suspended };
+                self.fork_vm(*id, project, name, wanted, now_ms)
+            }
+            Command::StartVm { id, if_generation } => self.start_vm(*id, *if_generation),
+            Command::UpdateVm { id, update, if_generation } => {
+                self.update_vm(*id, update, *if_generation, now_ms)
+            }
+            Command::RestartVm { id, grace_ms, if_generation } => {
+                self.restart_by_user(*id, *grace_ms, *if_generation)
+            }
+            Command::RescueVm { id, if_generation } => self.rescue_vm(*id, *if_generation),
+            Command::RestoreVm { id, snapshot, if_generation } => {
+                self.restore_vm(*id, *snapshot, *if_generation, now_ms)
+            }
+            Command::StopVm { id, grace_ms, if_generation } => self.stop_vm(*id, *grace_ms, *if_generation),
+            Command::DeleteVm { id, force, if_generation } => self.delete_vm(*id, *force, *if_generation),
+            Command::DeleteVmKeepingDisk { id, force, keep, if_generation } => {
+                self.begin_removal(*id, *force, Some(*keep), *if_generation)
+            }
+            Command::ForgetVm { id, epoch } => {
+                self.forget_vm(*id, *epoch);
+                Ok(Answer::Done)
+            }
+            Command::RecordReport { id, node, epoch, observed } => {
+                self.record_report(*id, *node, *epoch, observed);
+                Ok(Answer::Done)
+            }
+            Command::PutImage(image) => Ok(self.put_image(image.as_ref().clone())),
+            Command::TagImage { image, name } => self.tag_image(image, name),
+            Command::ConvertImage { digest, ext4 } => Ok(self.convert_image(*digest, *ext4)),
+            Command::DeleteImage { name } => self.delete_image(name),
+            Command::PutKernel(kernel) => Ok(self.put_kernel(kernel.as_ref().clone())),
+            Command::DeleteKernel { name } => self.delete_kernel(name),
+            Command::SetQuota { project, quota } => self.set_quota(project, quota),
+            Command::KeepRevision { project, application, revision } => {
+                self.keep_revision(project, application, revision.as_ref(), now_ms)
+            }
+            Command::Member(command) => self.run_member(command, now_ms),
+            Command::Access(command) => self.run_access(command, now_ms),
+            Command::Node { node, change } => self.change_node(*node, change, now_ms),
+            Command::Vm { id, epoch, change } => self.change_vm(*id, *epoch, change, now_ms),
+            Command::Volume(command) => self.run_volume(command, now_ms),
+            Command::Secret(command) => self.run_secret_command(command, now_ms),
+            Command::Network(command) => self.run_network(command),
+            Command::Job(command) => self.run_job_command(command, now_ms),
+            Command::If { resource, expected, command } => {
+                self.check_version(resource, *expected)?;
+                self.run(command, now_ms)
+            }
+            Command::KeepResponse(response) => Ok(Answer::Response(Arc::clone(response))),
+        }
     }
 }

@@ -11,8 +11,10 @@ use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::HealthState;
 
-use super::placement::{Departure, NodeStatus, VmChange};
-use super::{Command, ImageRecord, NodeId, NodeRecord, Observed, Proposal, RecordKey, State, VmRecord};
+use crate::{
+    Command, Departure, ImageRecord, NodeId, NodeRecord, NodeStatus, Observed, Proposal, RecordKey, State,
+    VmChange, VmRecord,
+};
 
 /// Most characters of a reason.
 const REASON_MAX: usize = 400;
@@ -229,7 +231,7 @@ fn add_report(before: &Observed, now: &Observed, found: &mut Vec<Happening>) {
 }
 
 /// How a VM ended: the exit code of its workload, or why the VMM ended.
-pub(super) fn how_it_ended(observed: &Observed) -> String {
+pub(crate) fn how_it_ended(observed: &Observed) -> String {
     if observed.interrupted {
         return "its host went down".into();
     }

@@ -2,9 +2,9 @@
 
 use blixard_vmm_api::health::Health;
 
-use super::super::placement::Leaving;
-use super::super::testing::{Cluster, create, id, tell};
 use super::*;
+use crate::Leaving;
+use crate::testing::{Cluster, create, id, tell};
 
 /// A cluster whose events are noted.
 struct Story {
@@ -108,10 +108,10 @@ fn the_event_of_an_unhealthy_vm_has_the_output_of_its_check() {
 #[test]
 fn a_node_is_suspected_down_and_up_and_its_vms_move() {
     let mut story = Story::new(3);
-    story.run(Command::Node { node: 1, change: super::super::NodeChange::Leased(true) });
+    story.run(Command::Node { node: 1, change: crate::NodeChange::Leased(true) });
     story.run(create(1, "a"));
     story.runs();
-    use super::super::NodeChange::{Clear, Down, Suspect};
+    use crate::NodeChange::{Clear, Down, Suspect};
     assert_eq!(story.run(Command::Node { node: 1, change: Suspect }), ["one suspected  it does not answer"]);
     let suspicion = story.cluster.state.node(1).unwrap().offer.suspicion;
     let down = Command::Node { node: 1, change: Down { suspicion, settled: 0 } };
@@ -126,7 +126,7 @@ fn events_name_the_reason_why_a_vm_leaves_a_drained_node() {
     let mut story = Story::new(2);
     story.run(create(1, "a"));
     story.runs();
-    let drain = super::super::NodeChange::Drain { grace_ms: 1 };
+    let drain = crate::NodeChange::Drain { grace_ms: 1 };
     assert_eq!(story.run(Command::Node { node: 1, change: drain }), ["one draining  requested"]);
     let evict = VmChange::Evict { why: Departure::Drained, grace_ms: 1 };
     let left = story.run(Command::Vm { id: id(1), epoch: 1, change: evict });

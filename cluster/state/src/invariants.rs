@@ -7,11 +7,12 @@ use blixard_api::placement::Scope;
 use blixard_api::project::Usage;
 use blixard_api::vm::Desired;
 
-use super::address::HostRange;
-use super::apply_network::overlap;
-use super::job::JOBS_MAX;
-use super::{ANSWERS_MAX, State, VMS_MAX, apply_project, apply_volume, scheduling};
+use crate::job::JOBS_MAX;
+use crate::network::address::HostRange;
+use crate::network::apply::overlap;
 use crate::scheduler::Size;
+use crate::volume::apply::disk_usage;
+use crate::{ANSWERS_MAX, State, VMS_MAX, project, scheduling};
 
 /// A property of the state.
 pub struct Invariant {
@@ -60,7 +61,7 @@ pub fn broken(state: &State) -> Vec<&'static str> {
 /// Panics in debug builds if the state is broken. With many VMs it checks only some revisions, because
 /// checking all VMs after each command would take quadratic time.
 #[cfg(debug_assertions)]
-pub(super) fn assert_all(state: &State) {
+pub(crate) fn assert_all(state: &State) {
     if state.vms.len() > 100 && !state.revision.is_multiple_of(997) {
         return;
     }
@@ -78,7 +79,7 @@ fn names_are_unique(state: &State) -> bool {
 fn addresses_are_unique(state: &State) -> bool {
     let mut seen = BTreeSet::new();
     let nics = || state.vms.values().filter_map(|vm| vm.nic.as_ref());
-    nics().flat_map(super::NicRecord::addresses).all(|address| seen.insert(address))
+    nics().flat_map(crate::NicRecord::addresses).all(|address| seen.insert(address))
         && state.hosts.values().map(std::collections::BTreeMap::len).sum::<usize>() == nics().count()
 }
 
@@ -86,11 +87,11 @@ fn quotas_are_kept(state: &State) -> bool {
     let mut usage: BTreeMap<&str, Usage> = BTreeMap::new();
     for vm in state.vms.values() {
         let entry = usage.entry(&vm.project).or_default();
-        *entry = entry.plus(apply_project::usage(&vm.largest()));
+        *entry = entry.plus(project::usage(&vm.largest()));
     }
     for volume in state.volumes.values() {
         let entry = usage.entry(&volume.project).or_default();
-        *entry = entry.plus(apply_volume::disk_usage(volume.size_mib));
+        *entry = entry.plus(disk_usage(volume.size_mib));
     }
     state.usage.len() == usage.len()
         && usage.iter().all(|(project, usage)| state.usage(project) == *usage)
@@ -135,7 +136,7 @@ fn nodes_are_known(state: &State) -> bool {
 
 fn counters_have_begun(state: &State) -> bool {
     // A suspended fork has no start before it is started for the first time.
-    let begun = |vm: &super::VmRecord| vm.start >= 1 || vm.never_forked();
+    let begun = |vm: &crate::VmRecord| vm.start >= 1 || vm.never_forked();
     state.vms.values().all(|vm| begun(vm) && vm.epoch >= 1 && vm.generation >= 1)
 }
 
@@ -149,12 +150,12 @@ fn unlisted_means_gone(state: &State) -> bool {
 
 /// On another node, a fork would begin with an empty disk.
 fn forks_begin_once(state: &State) -> bool {
-    let is_first = |vm: &super::VmRecord| vm.fork.is_none_or(|fork| fork.epoch == vm.epoch);
+    let is_first = |vm: &crate::VmRecord| vm.fork.is_none_or(|fork| fork.epoch == vm.epoch);
     state.vms.values().all(|vm| !vm.never_forked() || is_first(vm))
 }
 
 fn released_means_unlisted(state: &State) -> bool {
-    let released = |vm: &super::VmRecord| vm.upkeep.leaving.is_some_and(|leaving| leaving.released);
+    let released = |vm: &crate::VmRecord| vm.upkeep.leaving.is_some_and(|leaving| leaving.released);
     state.vms.values().all(|vm| !released(vm) || vm.unlisted_since > 0)
 }
 
@@ -175,7 +176,7 @@ fn view_is_the_records(state: &State) -> bool {
 }
 
 /// Whether the sum fits into the node is not checked here, since an operator may reduce the node's room.
-/// `apply_place_test.rs` checks it over time.
+/// `vm/place_test.rs` checks it over time.
 fn sums_are_right(state: &State) -> bool {
     state.view.nodes().all(|node| {
         let sum = node.vms.values().fold(Size::default(), |sum, vm| sum.plus(vm.size));
@@ -227,8 +228,8 @@ fn volumes_have_one_writer(state: &State) -> bool {
 
 fn numbers_are_bounded(state: &State) -> bool {
     state.vms.len() <= VMS_MAX
-        && state.jobs.records.len() <= JOBS_MAX
-        && state.jobs.excess().is_none()
+        && state.jobs.len() <= JOBS_MAX
+        && state.job_index.excess().is_none()
         && state.answers.len() <= ANSWERS_MAX
         && state.answer_ages.len() == state.answers.len()
 }

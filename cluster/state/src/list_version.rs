@@ -5,51 +5,14 @@
 use blixard_api::VmId;
 use sha2::{Digest as _, Sha256};
 
-use super::{Resource, State};
-
-impl State {
-    /// The version of the VMs of a project.
-    pub(super) fn vms_version(&self, project: &str) -> u64 {
-        hash(self.vms_of(project, None).map(|vm| (key(vm.id), vm.generation)))
-    }
-
-    /// The version of the named volumes of a project.
-    pub(super) fn volumes_version(&self, project: &str) -> u64 {
-        hash(self.volumes_of(project, None).map(|volume| (key(volume.id), volume.generation)))
-    }
-
-    /// The version of the networks of a project.
-    pub(super) fn networks_version(&self, project: &str) -> u64 {
-        let names = self.networks_of(project).map(|network| &network.name);
-        hash(names.map(|name| (name, self.configured_at(&Resource::Network(name.clone())))))
-    }
-
-    /// The version of the jobs of a project.
-    pub(super) fn jobs_version(&self, project: &str) -> u64 {
-        hash(self.jobs_of(project, None).map(|job| {
-            (key(job.id), self.configured_at(&Resource::Job(job.project.clone(), job.name.clone())))
-        }))
-    }
-
-    /// The version of the images.
-    pub(super) fn images_version(&self) -> u64 {
-        hash(self.images.keys().map(|name| (name, self.configured_at(&Resource::Image(name.clone())))))
-    }
-
-    /// The version of the join tokens.
-    pub(super) fn join_tokens_version(&self) -> u64 {
-        hash(self.join_tokens.keys().map(|sha256| (sha256, 1)))
-    }
-}
-
-fn key(id: VmId) -> [u8; 16] {
+pub(crate) fn id_key(id: VmId) -> [u8; 16] {
     id.to_u128().to_be_bytes()
 }
 
 /// Takes the SHA-256 of the length of the key, the key and the version of each member, in the order of the
 /// list. Numbers have 8 bytes and are big-endian. The result is 2^52 plus the first 52 bits, so it is never 0
 /// and fits into a number of JavaScript.
-fn hash(members: impl Iterator<Item = (impl AsRef<[u8]>, u64)>) -> u64 {
+pub(crate) fn hash(members: impl Iterator<Item = (impl AsRef<[u8]>, u64)>) -> u64 {
     let mut sha256 = Sha256::new();
     for (key, version) in members {
         let key: &[u8] = key.as_ref();
@@ -66,9 +29,9 @@ mod tests {
     use blixard_api::vm::Phase;
 
     use super::*;
-    use crate::state::level::LIST_LEVEL;
-    use crate::state::testing::{Cluster, create, id, network};
-    use crate::state::{Command, Expected, Observed, Refusal};
+    use crate::level::LIST_LEVEL;
+    use crate::testing::{Cluster, create, id, network};
+    use crate::{Command, Expected, Observed, Refusal, Resource};
 
     fn vms() -> Resource {
         Resource::Vms("default".into())
@@ -79,8 +42,8 @@ mod tests {
         let mut cluster = Cluster::new(16);
         assert_eq!(cluster.state.version(&vms()), 8_509_173_170_540_481);
         let vm = cluster.vm(create(1, "a"));
-        assert_eq!(cluster.state.version(&vms()), hash([(key(vm.id), 1)].into_iter()));
-        assert_eq!(hash([(key(VmId::from_u128(1)), 2)].into_iter()), 4_913_345_056_208_761);
+        assert_eq!(cluster.state.version(&vms()), hash([(id_key(vm.id), 1)].into_iter()));
+        assert_eq!(hash([(id_key(VmId::from_u128(1)), 2)].into_iter()), 4_913_345_056_208_761);
         assert_eq!(cluster.state.version(&Resource::Networks("default".into())), 6_797_667_273_111_730);
     }
 

@@ -8,13 +8,12 @@ use std::sync::Arc;
 use blixard_api::VmId;
 use serde::{Deserialize, Serialize};
 
-use super::access::AccessRefusal;
-use super::apply_update::UpdateRefusal;
-use super::job::{JobRecord, JobRefusal};
-use super::network::NetworkRefusal;
-use super::records::{ImageRecord, KernelRecord, NetworkRecord, NodeId, NodeRecord, VmRecord};
-use super::secret::SecretRefusal;
-use super::volume::{VolumeRecord, VolumeRefusal};
+use crate::access::AccessRefusal;
+use crate::secret::SecretRefusal;
+use crate::{
+    ImageRecord, JobRecord, JobRefusal, KernelRecord, NetworkRecord, NetworkRefusal, NodeId, NodeRecord,
+    UpdateRefusal, VmRecord, VolumeRecord, VolumeRefusal,
+};
 
 /// What applying a command returns.
 pub type Outcome = Result<Answer, Refusal>;
@@ -249,24 +248,6 @@ pub enum Refusal {
     /// It is not possible for this job.
     #[error("{0}")]
     Job(JobRefusal),
-}
-
-impl From<JobRefusal> for Refusal {
-    fn from(refusal: JobRefusal) -> Self {
-        Self::Job(refusal)
-    }
-}
-
-impl From<NetworkRefusal> for Refusal {
-    fn from(refusal: NetworkRefusal) -> Self {
-        Self::Network(refusal)
-    }
-}
-
-impl From<VolumeRefusal> for Refusal {
-    fn from(refusal: VolumeRefusal) -> Self {
-        Self::Volume(refusal)
-    }
 }
 
 fn version(now: u64) -> String {

@@ -8,7 +8,8 @@ use blixard_agent_api::{
     Epoch, ForkPlan, Generation, HostPlan, HostReport, LimitsPlan, MountPlan, NamedVolumePlan, Run, Start,
     VmPlan, VolumePlan,
 };
-use blixard_api::attachments::{self, HostAddress, Mount, Port};
+use blixard_api::attachments;
+use blixard_api::attachments::{HostAddress, Mount, Port};
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::{Desired, grace_default};
@@ -18,8 +19,10 @@ use blixard_vmm_api::guest::secret::SECRETS_WORD;
 use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::process_1::needs_process_1;
 
-use crate::state::apply::DEFAULT_NETWORK;
-use crate::state::{NetworkRecord, NicRecord, NodeId, State, VmRecord, VolumeRecord};
+use crate::{DEFAULT_NETWORK, NetworkRecord, NicRecord, NodeId, State, VmRecord, VolumeRecord};
+
+/// Maximum size of a plan in bytes: what an agent accepts in one message, less room for networks and content.
+pub const PLAN_BYTES_MAX: u64 = 15 << 20;
 
 /// The plan of a node; `None` while the node is unknown.
 ///

@@ -7,8 +7,10 @@ use blixard_agent_api::Digest;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::{Desired, VmSpec};
 
-use super::{Capacity, MountNeeds, NodeId, NodePolicy, NodeRecord, NodeStatus, VmRecord, VolumeRecord};
 use crate::scheduler::{Data, NodeInfo, Placed, Request, Size, View};
+use crate::{
+    Capacity, MountNeeds, NodeId, NodePolicy, NodeRecord, NodeStatus, State, VmRecord, VolumeRecord,
+};
 
 /// The room that a VM takes while it runs.
 pub fn size(spec: &VmSpec) -> Size {
@@ -138,5 +140,26 @@ pub fn new_request<'a>(
         image,
         data: volumes.node.as_ref().map_or(Data::Anywhere, |node| Data::Only(std::slice::from_ref(node))),
         avoid: &[],
+    }
+}
+
+impl State {
+    /// The scheduler's view of the nodes and their free room. A clone is a snapshot to plan with.
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
+    /// Rebuilds the scheduler's view from all records.
+    pub fn loaded(&mut self) {
+        self.view = View::default();
+        for node in self.nodes.values() {
+            self.view.set_node(node_info(node));
+        }
+        for vm in self.vms.values() {
+            put(&mut self.view, vm);
+        }
+        for (node, placed) in self.volumes.values().filter_map(|volume| placed_volume(volume)) {
+            self.view.put(node, placed);
+        }
     }
 }

@@ -1,81 +1,167 @@
-//! The stored form of the state: records as JSON, each with its key.
+//! Tables of records: how they note changes, and how they are stored, loaded and compared.
 
+use std::borrow::Borrow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use blixard_api::VmId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::version::{Resource, VersionRecord};
-use super::{
-    ApiTokenRecord, ImageRecord, JoinTokenRecord, KeptAnswer, KernelRecord, NetworkRecord, NodeId,
-    NodeRecord, ProjectRecord, State, VmRecord, VolumeRecord,
-};
+use crate::changes::Item;
+use crate::{RecordKey, State};
 
-/// The key of a record.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RecordKey {
-    /// The cluster.
-    Cluster,
-    /// A node.
-    Node(NodeId),
-    /// A network by name.
-    Network(String),
-    /// An image by name.
-    Image(String),
-    /// A kernel by name.
-    Kernel(String),
-    /// A VM.
-    Vm(VmId),
-    /// A kept answer by idempotency key.
-    Answer(String),
-    /// The authorities that nodes trust.
-    Trust,
-    /// A join token by the digest of its secret.
-    JoinToken(String),
-    /// An API token by name.
-    ApiToken(String),
-    /// The policies of a project, or of the cluster.
-    Policies(String),
-    /// The newest line of the audit log.
-    Audit,
-    /// A project by name.
-    Project(String),
-    /// A named volume.
-    Volume(VmId),
-    /// A secret by project and name.
-    Secret(String, String),
-    /// A job.
-    Job(VmId),
-    /// The output of a run by job and number.
-    JobOutput(VmId, u64),
-    /// The version of a resource.
-    Version(Resource),
+/// For how many marks a table keeps memory between commands, so that usual commands allocate none.
+const MARKS_KEPT: usize = 64;
+
+/// A kind of record. Records are stored as JSON: fields may only be added, and need a default.
+pub(crate) trait Record: Clone + PartialEq + Serialize + DeserializeOwned {
+    /// Identifies a record in its table. It is `()` if the cluster has only one.
+    type Key: Ord + Clone + StoredKey;
+
+    /// Its key, which must not change while the record is in its table.
+    fn key(&self) -> Self::Key;
+
+    /// What watchers see of it, sorted by [`Item::place`].
+    fn items(self: &Arc<Self>, state: &State) -> Vec<Item>;
+
+    /// Adds it to the indexes. Records are loaded in any order, so this must not read other tables.
+    fn index(self: &Arc<Self>, _state: &mut State) {}
 }
 
-impl fmt::Display for RecordKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Cluster => f.write_str("cluster"),
-            Self::Node(id) => write!(f, "node/{id}"),
-            Self::Network(name) => write!(f, "network/{name}"),
-            Self::Image(name) => write!(f, "image/{name}"),
-            Self::Kernel(name) => write!(f, "kernel/{name}"),
-            Self::Vm(id) => write!(f, "vm/{id}"),
-            Self::Answer(key) => write!(f, "answer/{key}"),
-            Self::Trust => f.write_str("trust"),
-            Self::JoinToken(sha256) => write!(f, "join-token/{sha256}"),
-            Self::ApiToken(name) => write!(f, "api-token/{name}"),
-            Self::Policies(project) => write!(f, "policies/{project}"),
-            Self::Audit => f.write_str("audit"),
-            Self::Project(name) => write!(f, "project/{name}"),
-            Self::Volume(id) => write!(f, "volume/{id}"),
-            Self::Secret(project, name) => write!(f, "secret/{project}/{name}"),
-            Self::Job(id) => write!(f, "job/{id}"),
-            Self::JobOutput(job, run) => write!(f, "job-output/{job}/{run}"),
-            Self::Version(resource) => write!(f, "version/{resource}"),
+/// The key of a table.
+pub(crate) trait StoredKey {
+    /// Writes what follows the table's prefix in the stored key.
+    fn write(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result;
+}
+
+/// A value that stored keys contain as it is displayed.
+pub(crate) trait KeyPart: fmt::Display {}
+
+impl KeyPart for String {}
+impl KeyPart for u64 {}
+impl KeyPart for VmId {}
+
+impl StoredKey for () {
+    fn write(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Ok(())
+    }
+}
+
+impl<A: KeyPart> StoredKey for A {
+    fn write(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "/{self}")
+    }
+}
+
+impl<A: KeyPart, B: KeyPart> StoredKey for (A, B) {
+    fn write(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "/{}/{}", self.0, self.1)
+    }
+}
+
+/// The records of one kind. Code reads them as a map. It can change them only by methods that mark the key.
+#[derive(Debug, Clone)]
+pub(crate) struct Table<R: Record> {
+    records: BTreeMap<R::Key, Arc<R>>,
+    /// Keys of the records that changed since [`State::take_changed`]. A key can occur more than once.
+    marks: Vec<R::Key>,
+}
+
+impl<R: Record> Table<R> {
+    /// Adds a record, or replaces the one with its key.
+    pub(crate) fn put(&mut self, record: R) -> Arc<R> {
+        self.mark(record.key());
+        self.insert(record)
+    }
+
+    /// Removes a record.
+    pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<Arc<R>>
+    where
+        R::Key: Borrow<Q>,
+    {
+        let (key, record) = self.records.remove_entry(key)?;
+        self.mark(key);
+        Some(record)
+    }
+
+    /// A record to change in place. It is copied only if a reader still holds it.
+    pub(crate) fn edit(&mut self, key: R::Key) -> Option<&mut R> {
+        let record = self.records.get_mut(&key)?;
+        self.marks.push(key);
+        Some(Arc::make_mut(record))
+    }
+
+    /// Like [`Self::edit`], if the record meets a condition.
+    pub(crate) fn edit_if(&mut self, key: &R::Key, condition: impl FnOnce(&R) -> bool) -> Option<&mut R> {
+        let record = self.records.get_mut(key).filter(|record| condition(record))?;
+        self.marks.push(key.clone());
+        Some(Arc::make_mut(record))
+    }
+
+    /// Like [`Self::edit`], for all records that meet a condition.
+    pub(crate) fn edit_where(&mut self, condition: impl Fn(&R) -> bool) -> impl Iterator<Item = &mut R> {
+        self.records.iter_mut().filter(move |(_, record)| condition(record)).map(|(key, record)| {
+            self.marks.push(key.clone());
+            Arc::make_mut(record)
+        })
+    }
+
+    /// Reports a record as changed.
+    pub(crate) fn mark(&mut self, key: R::Key) {
+        self.marks.push(key);
+    }
+
+    fn insert(&mut self, record: R) -> Arc<R> {
+        let record = Arc::new(record);
+        self.records.insert(record.key(), Arc::clone(&record));
+        record
+    }
+
+    /// Moves the marked keys to `changed`.
+    pub(crate) fn take_marks(
+        &mut self,
+        changed: &mut BTreeSet<RecordKey>,
+        wrap: impl Fn(R::Key) -> RecordKey,
+    ) {
+        if !self.marks.is_empty() {
+            changed.extend(self.marks.drain(..).map(wrap));
+            self.marks.shrink_to(MARKS_KEPT);
         }
+    }
+
+    /// A record in its stored form.
+    pub(crate) fn encode(&self, key: &R::Key) -> serde_json::Result<Option<Vec<u8>>> {
+        self.records.get(key).map(serde_json::to_vec).transpose()
+    }
+
+    /// Adds a stored record without marking it.
+    pub(crate) fn load(&mut self, key: &str, value: &[u8]) -> Result<Arc<R>, RecordError> {
+        let record = serde_json::from_slice(value);
+        Ok(self.insert(record.map_err(|source| RecordError::Value { key: key.to_owned(), source })?))
+    }
+}
+
+impl<R: Record<Key = ()>> Table<R> {
+    /// The only record.
+    pub(crate) fn one(&self) -> Option<&Arc<R>> {
+        self.records.get(&())
+    }
+}
+
+impl<R: Record> Default for Table<R> {
+    fn default() -> Self {
+        Self { records: BTreeMap::new(), marks: Vec::new() }
+    }
+}
+
+impl<R: Record> Deref for Table<R> {
+    type Target = BTreeMap<R::Key, Arc<R>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.records
     }
 }
 
@@ -105,56 +191,103 @@ pub enum RecordError {
     },
 }
 
-impl State {
-    /// The record with this key in its stored form; `None` if there is none (any more).
-    ///
-    /// # Errors
-    /// [`RecordError::Encode`].
-    pub fn record(&self, key: &RecordKey) -> Result<Option<Vec<u8>>, RecordError> {
-        match key {
-            RecordKey::Cluster => encode(key, self.cluster.as_ref()),
-            RecordKey::Node(id) => encode(key, self.nodes.get(id)),
-            RecordKey::Network(name) => encode(key, self.networks.get(name)),
-            RecordKey::Image(name) => encode(key, self.images.get(name)),
-            RecordKey::Kernel(name) => encode(key, self.kernels.get(name)),
-            RecordKey::Vm(id) => encode(key, self.vms.get(id)),
-            RecordKey::Answer(text) => encode(key, self.answers.get(text)),
-            RecordKey::Trust => encode(key, self.trust.as_ref()),
-            RecordKey::JoinToken(sha256) => encode(key, self.join_tokens.get(sha256)),
-            RecordKey::ApiToken(name) => encode(key, self.api_tokens.get(name)),
-            RecordKey::Policies(project) => encode(key, self.access.policies.get(project)),
-            RecordKey::Audit => encode(key, self.access.head.as_ref()),
-            RecordKey::Project(name) => encode(key, self.projects.get(name)),
-            RecordKey::Volume(id) => encode(key, self.volumes.get(id)),
-            RecordKey::Secret(project, name) => encode(key, self.secret(project, name)),
-            RecordKey::Job(id) => encode(key, self.jobs.records.get(id)),
-            RecordKey::JobOutput(job, run) => encode(key, self.jobs.outputs.get(&(*job, *run))),
-            RecordKey::Version(resource) => encode(key, self.versions.get(resource)),
+/// Defines [`State`], [`RecordKey`] and every function that must cover all tables, from one list.
+macro_rules! define_state {
+    (
+        tables { $($(#[$doc:meta])* $variant:ident($key:ty) = $prefix:literal in $table:ident: $record:ty,)* }
+        compared { $($(#[$compared_doc:meta])* $compared:ident: $compared_type:ty,)* }
+        not_compared { $($(#[$other_doc:meta])* $other:ident: $other_type:ty,)* }
+    ) => {
+        /// The replicated state.
+        #[derive(Debug, Clone, Default)]
+        pub struct State {
+            $($table: table::Table<$record>,)*
+            $($(#[$compared_doc])* $compared: $compared_type,)*
+            $($(#[$other_doc])* $other: $other_type,)*
         }
-    }
 
-    /// The keys of all records.
-    pub fn keys(&self) -> Vec<RecordKey> {
-        let mut keys = Vec::new();
-        keys.extend(self.cluster.iter().map(|_| RecordKey::Cluster));
-        keys.extend(self.nodes.keys().map(|id| RecordKey::Node(*id)));
-        keys.extend(self.networks.keys().cloned().map(RecordKey::Network));
-        keys.extend(self.images.keys().cloned().map(RecordKey::Image));
-        keys.extend(self.kernels.keys().cloned().map(RecordKey::Kernel));
-        keys.extend(self.vms.keys().map(|id| RecordKey::Vm(*id)));
-        keys.extend(self.answers.keys().cloned().map(RecordKey::Answer));
-        keys.extend(self.trust.iter().map(|_| RecordKey::Trust));
-        keys.extend(self.join_tokens.keys().cloned().map(RecordKey::JoinToken));
-        keys.extend(self.api_tokens.keys().cloned().map(RecordKey::ApiToken));
-        keys.extend(self.access.keys());
-        keys.extend(self.projects.keys().cloned().map(RecordKey::Project));
-        keys.extend(self.volumes.keys().copied().map(RecordKey::Volume));
-        keys.extend(self.secrets.keys().cloned().map(|(project, name)| RecordKey::Secret(project, name)));
-        keys.extend(self.job_keys());
-        keys.extend(self.versions.keys().cloned().map(RecordKey::Version));
-        keys
-    }
+        impl PartialEq for State {
+            /// Compares records and indexes. Ignores which changes are stored, and the scheduler's view.
+            fn eq(&self, other: &Self) -> bool {
+                $(self.$compared == other.$compared)&&* && $(*self.$table == *other.$table)&&*
+            }
+        }
 
+        /// The key of a record. It is stored as it is displayed.
+        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum RecordKey {
+            $($(#[$doc])* $variant($key),)*
+        }
+
+        impl std::fmt::Display for RecordKey {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                match self {
+                    $(Self::$variant(key) => {
+                        f.write_str($prefix)?;
+                        table::StoredKey::write(key, f)
+                    })*
+                }
+            }
+        }
+
+        /// The prefixes of all tables.
+        #[cfg(test)]
+        const PREFIXES: &[&str] = &[$($prefix),*];
+
+        impl State {
+            /// The keys of all records, in order.
+            pub fn keys(&self) -> Vec<RecordKey> {
+                let mut keys = Vec::new();
+                $(keys.extend(self.$table.keys().cloned().map(RecordKey::$variant));)*
+                keys
+            }
+
+            /// The keys of the records that changed since the last call. The state collects them until then,
+            /// so a store calls this after each command.
+            pub fn take_changed(&mut self) -> BTreeSet<RecordKey> {
+                let mut changed = BTreeSet::new();
+                $(self.$table.take_marks(&mut changed, RecordKey::$variant);)*
+                changed
+            }
+
+            /// The record with this key in its stored form; `None` if there is none (any more).
+            ///
+            /// # Errors
+            /// [`RecordError::Encode`].
+            pub fn record(&self, key: &RecordKey) -> Result<Option<Vec<u8>>, RecordError> {
+                let encoded = match key {
+                    $(RecordKey::$variant(key) => self.$table.encode(key),)*
+                };
+                encoded.map_err(|source| RecordError::Encode { key: key.to_string(), source })
+            }
+
+            /// Adds a stored record. Call [`Self::loaded`] after the last one.
+            ///
+            /// # Errors
+            /// See [`RecordError`].
+            #[deny(unreachable_patterns, reason = "two tables must not have the same prefix")]
+            pub fn load(&mut self, key: &str, value: &[u8]) -> Result<(), RecordError> {
+                match key.split_once('/').map_or(key, |(prefix, _)| prefix) {
+                    $($prefix => table::Record::index(&self.$table.load(key, value)?, self),)*
+                    _ => return Err(RecordError::Key(key.to_owned())),
+                }
+                Ok(())
+            }
+
+            /// What watchers see of the record with this key.
+            fn items(&self, key: &RecordKey) -> Vec<changes::Item> {
+                match key {
+                    $(RecordKey::$variant(key) => {
+                        self.$table.get(key).map_or_else(Vec::new, |one| table::Record::items(one, self))
+                    })*
+                }
+            }
+        }
+    };
+}
+pub(crate) use define_state;
+
+impl State {
     /// Rebuilds the state from stored records.
     ///
     /// # Errors
@@ -175,81 +308,14 @@ impl State {
     pub fn begin(revision: u64) -> Self {
         Self { revision, ..Self::default() }
     }
-
-    /// Adds a stored record.
-    ///
-    /// # Errors
-    /// See [`RecordError`].
-    pub fn load(&mut self, key: &str, value: &[u8]) -> Result<(), RecordError> {
-        let kind = key.split_once('/').map_or(key, |(kind, _)| kind);
-        match kind {
-            "cluster" => self.cluster = Some(decode(key, value)?),
-            "node" => {
-                let node: Arc<NodeRecord> = decode(key, value)?;
-                self.nodes.insert(node.id, node);
-            }
-            "network" => {
-                let network: Arc<NetworkRecord> = decode(key, value)?;
-                self.networks.insert(network.name.clone(), network);
-            }
-            "image" => {
-                let image: Arc<ImageRecord> = decode(key, value)?;
-                self.images.insert(image.name.clone(), image);
-            }
-            "kernel" => {
-                let kernel: Arc<KernelRecord> = decode(key, value)?;
-                self.kernels.insert(kernel.name.clone(), kernel);
-            }
-            "vm" => {
-                let vm: Arc<VmRecord> = decode(key, value)?;
-                self.index(&vm);
-                self.vms.insert(vm.id, vm);
-            }
-            "answer" => {
-                let kept: Arc<KeptAnswer> = decode(key, value)?;
-                self.answer_ages.insert(kept.revision, kept.key.clone());
-                self.answers.insert(kept.key.clone(), kept);
-            }
-            "trust" => self.trust = Some(decode(key, value)?),
-            "join-token" => {
-                let token: Arc<JoinTokenRecord> = decode(key, value)?;
-                self.join_tokens.insert(token.sha256.clone(), token);
-            }
-            "api-token" => {
-                let token: Arc<ApiTokenRecord> = decode(key, value)?;
-                self.api_tokens.insert(token.name.clone(), token);
-            }
-            "policies" => self.access.load(decode(key, value)?),
-            "audit" => self.access.head = Some(decode(key, value)?),
-            "project" => {
-                let project: Arc<ProjectRecord> = decode(key, value)?;
-                self.projects.insert(project.name.clone(), project);
-            }
-            "volume" => {
-                let volume: Arc<VolumeRecord> = decode(key, value)?;
-                self.index_volume(&volume);
-                self.volumes.insert(volume.id, volume);
-            }
-            "secret" => self.add_secret(decode(key, value)?),
-            "job" => self.jobs.add(decode(key, value)?),
-            "job-output" => self.jobs.add_output(decode(key, value)?),
-            "version" => {
-                let version: Arc<VersionRecord> = decode(key, value)?;
-                self.versions.insert(version.resource.clone(), version);
-            }
-            _ => return Err(RecordError::Key(key.to_owned())),
-        }
-        Ok(())
-    }
 }
 
-fn encode<T: Serialize>(key: &RecordKey, record: Option<&Arc<T>>) -> Result<Option<Vec<u8>>, RecordError> {
-    let Some(record) = record else { return Ok(None) };
-    let bytes = serde_json::to_vec(record.as_ref());
-    bytes.map(Some).map_err(|source| RecordError::Encode { key: key.to_string(), source })
+/// For `skip_serializing_if`.
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
+pub(crate) fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
-fn decode<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<Arc<T>, RecordError> {
-    let record = serde_json::from_slice(value);
-    record.map(Arc::new).map_err(|source| RecordError::Value { key: key.to_owned(), source })
-}
+#[cfg(test)]
+#[path = "table_test.rs"]
+mod tests;

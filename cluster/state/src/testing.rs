@@ -1,6 +1,5 @@
-//! A small cluster for tests.
-
-use std::sync::Arc;
+//! A small cluster for tests. Other crates get it with the feature `testing`.
+#![expect(clippy::unwrap_used, clippy::panic, reason = "only tests call this")]
 
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::VmId;
@@ -8,8 +7,10 @@ use blixard_api::attachments::Mount;
 use blixard_api::image::ImageConfig;
 use blixard_netd_api::Subnet;
 
-use super::placement::{Capacity, NodeChange};
-use super::{Answer, Command, ImageRecord, KernelRecord, NetworkRecord, Outcome, Proposal, State, VmRecord};
+use crate::{
+    Answer, Authority, Capacity, Command, ImageRecord, KernelRecord, NetworkRecord, NodeChange, Outcome,
+    Proposal, State, TrustRecord, VmRecord,
+};
 
 /// A reference to content that does not exist.
 pub fn blob(number: u8) -> BlobRef {
@@ -46,6 +47,18 @@ pub fn kernel(name: &str) -> KernelRecord {
     }
 }
 
+/// The first authority of the cluster `c`. The state does not read certificates and keys.
+pub fn trust() -> TrustRecord {
+    let authority = Authority {
+        certificate_pem: "certificate".into(),
+        sha256: "digest".into(),
+        created_at_ms: 1,
+        key_pem: "key".to_owned().into(),
+        sealed: None,
+    };
+    TrustRecord { cluster: "c".into(), version: 1, authorities: vec![authority], signer: 0 }
+}
+
 /// The command that creates the cluster, with a network of this prefix length.
 pub fn init(prefix: u8) -> Command {
     let network = NetworkRecord {
@@ -60,11 +73,11 @@ pub fn init(prefix: u8) -> Command {
         allowed: Default::default(),
     };
     Command::InitCluster {
-        feature_level: crate::state::feature_level(),
+        feature_level: crate::feature_level(),
         network,
         node: 1,
         node_name: "one".into(),
-        lease_ms: super::records::LEASE_MS,
+        lease_ms: crate::LEASE_MS,
     }
 }
 
@@ -72,7 +85,7 @@ pub fn init(prefix: u8) -> Command {
 pub fn network(project: &str) -> Command {
     let number = project.bytes().fold(0_u8, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte));
     let gateway = |text: String| text.parse().unwrap();
-    Command::Network(super::NetworkCommand::Create {
+    Command::Network(crate::NetworkCommand::Create {
         name: format!("{project}/default"),
         v4: Subnet { gateway: gateway(format!("10.64.{number}.1")), prefix: 29 },
         v6: Subnet { gateway: gateway(format!("fd01:{number}::1")), prefix: 64 },
@@ -81,7 +94,7 @@ pub fn network(project: &str) -> Command {
 }
 
 /// The command by which a node reports enough capacity for any VM that a test creates.
-pub fn tell(node: super::NodeId) -> Command {
+pub fn tell(node: crate::NodeId) -> Command {
     let capacity =
         Capacity { cpus: 1 << 24, memory_mib: 1 << 40, disk_mib: 1 << 40, arch: Default::default() };
     Command::Node { node, change: NodeChange::Capacity(capacity) }
@@ -132,7 +145,7 @@ pub struct Cluster {
 impl Cluster {
     /// A cluster with an image, a kernel and a network of this prefix length.
     pub fn new(prefix: u8) -> Self {
-        Self::at_level(prefix, crate::state::feature_level())
+        Self::at_level(prefix, crate::feature_level())
     }
 
     /// The same with this feature level.
@@ -153,10 +166,9 @@ impl Cluster {
     pub fn with_nodes(prefix: u8, nodes: u64) -> Self {
         let mut cluster = Self::new(prefix);
         for id in 2..=nodes {
-            let mut record = super::NodeRecord::new(id, &format!("n{id}"));
+            let mut record = crate::NodeRecord::new(id, &format!("n{id}"));
             record.plan_generation = 1;
-            cluster.state.nodes.insert(id, Arc::new(record));
-            cluster.state.changed.insert(super::RecordKey::Node(id));
+            cluster.state.nodes.put(record);
         }
         cluster.state.loaded();
         cluster
@@ -167,8 +179,8 @@ impl Cluster {
     pub fn crowded(nodes: u64, each: u64, capacity: Capacity, edit: impl Fn(&mut VmRecord)) -> Self {
         let mut cluster = Self::with_nodes(16, nodes);
         let state = &mut cluster.state;
-        for node in state.nodes.values_mut() {
-            Arc::make_mut(node).offer.capacity = Some(capacity);
+        for node in state.nodes.edit_where(|_| true) {
+            node.offer.capacity = Some(capacity);
         }
         let model = vm();
         for number in 0..nodes * each {
@@ -176,14 +188,14 @@ impl Cluster {
             let mut record = VmRecord { id: id(number.into()), name, node, nic: None, ..model.clone() };
             edit(&mut record);
             state.index(&record);
-            state.vms.insert(record.id, Arc::new(record));
+            state.vms.put(record);
         }
         state.loaded();
         cluster
     }
 
     /// Suspects a node and, if that is possible, declares it down.
-    pub fn lose(&mut self, node: super::NodeId) -> Outcome {
+    pub fn lose(&mut self, node: crate::NodeId) -> Outcome {
         self.run(Command::Node { node, change: NodeChange::Suspect })?;
         let suspicion = self.state.node(node).unwrap().offer.suspicion;
         let settled = self.settled;
@@ -196,7 +208,7 @@ impl Cluster {
     }
 
     /// Applies a command with an idempotency key.
-    pub fn propose(&mut self, command: Command, key: Option<super::Key>) -> Outcome {
+    pub fn propose(&mut self, command: Command, key: Option<crate::Key>) -> Outcome {
         self.revision += 1;
         self.state.apply(self.revision, &Proposal { now_ms: self.now_ms, key, by: None, command })
     }

@@ -5,7 +5,6 @@
 //! such a record has the version 1. What nodes report about a resource does not change its version.
 //! `list_version.rs` computes the versions of lists.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -13,11 +12,10 @@ use blixard_api::VmId;
 use blixard_api::project::Quota;
 use serde::{Deserialize, Serialize};
 
-use super::access::AccessCommand;
-use super::level::{CONTROL_LEVEL, FIRST_LEVEL, LIST_LEVEL};
-use super::{
-    Command, JobCommand, MemberCommand, NetworkCommand, NodeChange, NodeId, RecordKey, Refusal, State,
-};
+use crate::changes::Item;
+use crate::level::{CONTROL_LEVEL, FIRST_LEVEL, LIST_LEVEL};
+use crate::table::{KeyPart, Record};
+use crate::{NodeId, Refusal, State};
 
 /// Something that users read and change as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -76,7 +74,18 @@ impl Resource {
             | Self::Jobs(_)
             | Self::Images
             | Self::JoinTokens => LIST_LEVEL,
-            _ => CONTROL_LEVEL,
+            Self::Cluster
+            | Self::Node(_)
+            | Self::Network(_)
+            | Self::Job(..)
+            | Self::Secret(..)
+            | Self::Application(..)
+            | Self::Quota(_)
+            | Self::Policy(..)
+            | Self::Image(_)
+            | Self::Kernel(_)
+            | Self::ApiToken(_)
+            | Self::JoinToken(_) => CONTROL_LEVEL,
         }
     }
 }
@@ -108,6 +117,8 @@ impl fmt::Display for Resource {
     }
 }
 
+impl KeyPart for Resource {}
+
 /// What a client expects of a resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -127,8 +138,17 @@ pub struct VersionRecord {
     pub revision: u64,
 }
 
-/// The records by resource.
-pub(super) type Versions = BTreeMap<Resource, Arc<VersionRecord>>;
+impl Record for VersionRecord {
+    type Key = Resource;
+
+    fn key(&self) -> Resource {
+        self.resource.clone()
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        Vec::new()
+    }
+}
 
 impl State {
     /// Whether the cluster records versions of resources without a generation.
@@ -140,10 +160,7 @@ impl State {
     pub fn version(&self, resource: &Resource) -> u64 {
         let exists = match resource {
             Resource::Vm(id) => return self.vm(*id).map_or(0, |vm| vm.generation),
-            Resource::Volume(id) => {
-                let volume = self.volumes.get(id).filter(|volume| volume.removed_since == 0);
-                return volume.map_or(0, |volume| volume.generation);
-            }
+            Resource::Volume(id) => return self.volume_version(*id),
             Resource::Secret(project, name) => {
                 return self.secret(project, name).map_or(0, |secret| secret.generation);
             }
@@ -153,7 +170,7 @@ impl State {
             Resource::Jobs(project) => return self.jobs_version(project),
             Resource::Images => return self.images_version(),
             Resource::JoinTokens => return self.join_tokens_version(),
-            Resource::Cluster => self.cluster.is_some(),
+            Resource::Cluster => self.cluster.one().is_some(),
             Resource::Node(id) => self.nodes.contains_key(id),
             Resource::Network(name) => self.networks.contains_key(name),
             Resource::Job(project, name) => self.job_named(project, name).is_some(),
@@ -173,7 +190,7 @@ impl State {
     }
 
     /// The version of a resource that exists and has no generation.
-    pub(super) fn configured_at(&self, resource: &Resource) -> u64 {
+    pub(crate) fn configured_at(&self, resource: &Resource) -> u64 {
         self.versions.get(resource).map_or(1, |record| record.revision)
     }
 
@@ -190,71 +207,19 @@ impl State {
         if holds { Ok(()) } else { Err(Refusal::Version { now }) }
     }
 
-    /// The resource without a generation that a command configures or removes. Call it before the command is
-    /// applied.
-    pub(super) fn configured_by(&self, command: &Command) -> Option<Resource> {
-        Some(match command.unconditional() {
-            Command::PutImage(image) => Resource::Image(image.name.clone()),
-            Command::TagImage { name, .. } => Resource::Image(name.clone()),
-            Command::DeleteImage { name } => Resource::Image(self.image(name)?.name.clone()),
-            Command::PutKernel(kernel) => Resource::Kernel(kernel.name.clone()),
-            Command::SetQuota { project, .. } => Resource::Quota(project.clone()),
-            Command::KeepRevision { project, application, .. } => {
-                Resource::Application(project.clone(), application.clone())
-            }
-            Command::Network(
-                NetworkCommand::Create { name, .. }
-                | NetworkCommand::Update { name, .. }
-                | NetworkCommand::Delete { name }
-                | NetworkCommand::Allow { name, .. },
-            ) => Resource::Network(name.clone()),
-            Command::Job(JobCommand::Put(job)) => Resource::Job(job.project.clone(), job.name.clone()),
-            Command::Job(JobCommand::Pause { id, .. } | JobCommand::Run { id }) => {
-                let job = self.job(*id)?;
-                Resource::Job(job.project.clone(), job.name.clone())
-            }
-            Command::Access(
-                AccessCommand::PutPolicy { project, name, .. }
-                | AccessCommand::DeletePolicy { project, name },
-            ) => Resource::Policy(project.clone(), name.clone()),
-            Command::Node {
-                node,
-                change:
-                    NodeChange::Policy(_)
-                    | NodeChange::Drain { .. }
-                    | NodeChange::Reboot { .. }
-                    | NodeChange::ForceDown,
-            } => Resource::Node(*node),
-            Command::Member(command) => match command.as_ref() {
-                MemberCommand::Cordon { node, .. } | MemberCommand::Remove { node } => Resource::Node(*node),
-                MemberCommand::SetTrust(_)
-                | MemberCommand::RaiseLevel { .. }
-                | MemberCommand::LimitDown(_) => Resource::Cluster,
-                MemberCommand::PutApiToken(token) => Resource::ApiToken(token.name.clone()),
-                MemberCommand::DeleteApiToken { name } => Resource::ApiToken(name.clone()),
-                _ => return None,
-            },
-            _ => return None,
-        })
-    }
-
     /// Records that the command of this revision has configured or removed a resource.
-    pub(super) fn note_version(&mut self, resource: Resource) {
+    pub(crate) fn note_version(&mut self, resource: Resource) {
         if self.version(&resource) == 0 {
             self.forget_version(resource);
         } else if self.has_versions() {
-            self.changed.insert(RecordKey::Version(resource.clone()));
-            let record = VersionRecord { resource: resource.clone(), revision: self.revision };
-            self.versions.insert(resource, Arc::new(record));
+            self.versions.put(VersionRecord { resource, revision: self.revision });
         }
     }
 
     /// Removes the version of a resource that is gone. Kernels, jobs and applications are also removed by
     /// commands about something else, so the code that removes them calls this.
-    pub(super) fn forget_version(&mut self, resource: Resource) {
-        if self.versions.remove(&resource).is_some() {
-            self.changed.insert(RecordKey::Version(resource));
-        }
+    pub(crate) fn forget_version(&mut self, resource: Resource) {
+        self.versions.remove(&resource);
     }
 }
 
@@ -263,8 +228,8 @@ mod tests {
     use blixard_api::application::KeepRevision;
 
     use super::*;
-    use crate::state::KernelRecord;
-    use crate::state::testing::{Cluster, blob, create, image, kernel, network};
+    use crate::testing::{Cluster, blob, create, image, kernel, network};
+    use crate::{Command, KernelRecord, NetworkCommand, RecordKey};
 
     fn versions(state: &State) -> Vec<String> {
         let keys = state.keys().into_iter().filter(|key| matches!(key, RecordKey::Version(_)));

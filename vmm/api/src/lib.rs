@@ -2,7 +2,7 @@
 //! randomness.
 //!
 //! * [`id`]: the identity of a VM
-//! * [`config`]: the configuration of one VMM process
+//! * [`config`]: the configuration of one VMM process; [`cmdline`]: the words of a kernel's command line
 //! * [`cpu`]: the CPU features that guests may use; [`snapshot`]: snapshots, forks and restored VMs
 //! * [`control`]: requests to a running VMM, its replies, and the events it sends
 //! * [`exit`]: why a VM ended, as a value and as a process exit code
@@ -18,6 +18,7 @@
 #![forbid(unsafe_code)]
 
 pub mod cloud_init;
+pub mod cmdline;
 pub mod config;
 pub mod control;
 pub mod cpu;

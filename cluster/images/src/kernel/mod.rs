@@ -38,5 +38,5 @@ pub use folder::collect_modules;
 pub use image::{KernelImage, NotAKernel};
 pub use installed::{installed_kernel, packaged_kernel};
 pub use module_image::ModuleImage;
-pub use parameters::{PARAMETERS_LABEL, parameters_not_in, usable_parameters};
+pub use parameters::{PARAMETERS_LABEL, usable_parameters};
 pub use stored::{KERNEL_LABEL, StoredFile, collect_stored_kernel};

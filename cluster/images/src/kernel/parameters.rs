@@ -1,5 +1,7 @@
 //! Chooses the kernel parameters of a disk's boot loader that apply in a VM.
 
+use blixard_vmm_api::cmdline::{for_kernel, name};
+
 /// The label of an image with the usable parameters of the default entry of its disk's boot loader.
 pub const PARAMETERS_LABEL: &str = "blixard.kernel-parameters";
 /// Most bytes of all parameters, with a blank for each. The command line has 2047. Users may take half of
@@ -45,18 +47,6 @@ pub fn usable_parameters<'a>(words: impl IntoIterator<Item = &'a str>) -> Vec<St
     usable
 }
 
-/// Returns the `parameters` whose names are not in `cmdline`. The order alone would not let `cmdline` win,
-/// because the kernel uses all values of some parameters, and the first one of others.
-pub fn parameters_not_in(parameters: &[String], cmdline: &str) -> Vec<String> {
-    let is_given = |own: &str| for_kernel(cmdline.split(' ')).any(|word| name(word) == name(own));
-    parameters.iter().filter(|own| !is_given(own)).cloned().collect()
-}
-
-/// The words after `--` are arguments of init.
-fn for_kernel<'a>(words: impl IntoIterator<Item = &'a str>) -> impl Iterator<Item = &'a str> {
-    words.into_iter().take_while(|word| *word != "--")
-}
-
 /// Whether the kernel would get this word as it is from GRUB, and reads it as one parameter.
 fn is_plain(word: &str) -> bool {
     word.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -67,11 +57,6 @@ fn is_left_out(word: &str) -> bool {
     let name = name(word);
     let mut patterns = LEFT_OUT.iter().flat_map(|group| group.split(' '));
     patterns.any(|pattern| pattern.strip_suffix('*').map_or(pattern == name, |start| name.starts_with(start)))
-}
-
-/// The name of a parameter. For the kernel `-` is the same as `_`, and in a sysctl `/` is the same as `.`.
-fn name(word: &str) -> String {
-    word.split_once('=').map_or(word, |(name, _)| name).replace('-', "_").replace('/', ".")
 }
 
 #[cfg(test)]
@@ -117,11 +102,5 @@ mod tests {
         let long = "a".repeat(300);
         assert_eq!(usable(&format!("{long} {long} b")), format!("{long} b"));
         assert_eq!(usable_parameters(["a"; 100]).len(), COUNT_MAX);
-    }
-
-    #[test]
-    fn a_parameter_of_the_user_replaces_all_of_its_name() {
-        let own = usable_parameters(["a_b=1", "c", "a_b=2", "d=1"]);
-        assert_eq!(parameters_not_in(&own, "a-b=3 cc -- d=2"), ["c", "d=1"]);
     }
 }

@@ -1,19 +1,18 @@
-//! Policies, the last use of tokens, and the chain of the audit log.
+//! Policies, and the last use of tokens.
 //!
-//! The state stores policies as text and never evaluates them, because versions of Cedar may differ. For the
-//! same reason it does not describe commands: the proposer does, and all replicas copy its text into the
-//! chain.
+//! The state stores policies as text and never evaluates them, because versions of Cedar may differ.
+
+pub(crate) mod audit;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use blixard_api::audit::Head;
-use blixard_api::policy::{POLICIES_MAX, PROJECT_BYTES_MAX};
+use blixard_api::policy::{POLICIES_MAX, PROJECT_BYTES_MAX, PolicyView};
 use serde::{Deserialize, Serialize};
 
-use super::level::CONTROL_LEVEL;
-use super::{Answer, Outcome, Proposal, RecordKey, Refusal, State};
-use crate::audit::Line;
+use crate::changes::Item;
+use crate::table::Record;
+use crate::{Answer, ApiTokenRecord, Outcome, Refusal, Resource, State};
 
 /// Maximum size of the policies of all projects together, in bytes. Those of the cluster do not count, so
 /// that projects cannot take their room.
@@ -35,6 +34,28 @@ pub struct PoliciesRecord {
     pub project: String,
     /// The policies by name.
     pub policies: BTreeMap<String, PolicyRecord>,
+}
+
+impl Record for PoliciesRecord {
+    type Key = String;
+
+    fn key(&self) -> String {
+        self.project.clone()
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        let views = self.policies.iter().map(|(name, policy)| PolicyView {
+            name: name.clone(),
+            project: (!self.project.is_empty()).then(|| self.project.clone()),
+            text: policy.text.clone(),
+            changed_at_ms: Some(policy.changed_at_ms),
+        });
+        views.map(|view| Item::Policy(Arc::new(view))).collect()
+    }
+
+    fn index(self: &Arc<Self>, state: &mut State) {
+        Arc::make_mut(&mut state.shared_policies).insert(self.key(), Arc::clone(self));
+    }
 }
 
 impl PoliciesRecord {
@@ -96,6 +117,16 @@ impl AccessCommand {
             Self::Note { .. } => "note",
         }
     }
+
+    /// See [`Command::configures`](crate::Command::configures).
+    pub(crate) fn configures(&self) -> Option<Resource> {
+        match self {
+            Self::PutPolicy { project, name, .. } | Self::DeletePolicy { project, name } => {
+                Some(Resource::Policy(project.clone(), name.clone()))
+            }
+            Self::Note { .. } => None,
+        }
+    }
 }
 
 /// Why a change of policies was refused.
@@ -115,71 +146,13 @@ pub enum AccessRefusal {
     ProjectTooLarge(usize),
 }
 
-/// This part of the state.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Access {
-    pub(super) policies: AllPolicies,
-    pub(super) head: Option<Arc<Head>>,
-    /// The lines that were added since [`State::take_audit_lines`] was called.
-    lines: Vec<Line>,
-}
-
-impl PartialEq for Access {
-    fn eq(&self, other: &Self) -> bool {
-        self.policies == other.policies && self.head == other.head
-    }
-}
-
-impl Access {
-    pub(super) fn load(&mut self, record: Arc<PoliciesRecord>) {
-        Arc::make_mut(&mut self.policies).insert(record.project.clone(), record);
-    }
-
-    pub(super) fn keys(&self) -> impl Iterator<Item = RecordKey> {
-        let policies = self.policies.keys().cloned().map(RecordKey::Policies);
-        policies.chain(self.head.iter().map(|_| RecordKey::Audit))
-    }
-}
-
 impl State {
     /// The policies of the cluster and of all projects.
     pub fn policies(&self) -> &AllPolicies {
-        &self.access.policies
+        &self.shared_policies
     }
 
-    /// Whether the cluster has an audit log.
-    pub fn audits(&self) -> bool {
-        self.feature_level() >= CONTROL_LEVEL
-    }
-
-    /// The newest line of the audit log.
-    pub fn audit_head(&self) -> Head {
-        self.access.head.as_deref().cloned().unwrap_or_default()
-    }
-
-    /// The lines of the audit log that were added since the last call.
-    pub fn take_audit_lines(&mut self) -> impl Iterator<Item = Line> {
-        self.access.lines.drain(..)
-    }
-
-    /// Adds a command that a user has asked for to the audit log.
-    pub(super) fn audit(&mut self, proposal: &Proposal, outcome: &Outcome) {
-        if let Some(activity) = &proposal.by {
-            self.add_line(proposal.now_ms, if outcome.is_ok() { "done" } else { "failed" }, activity);
-        }
-    }
-
-    fn add_line(&mut self, at_ms: u64, outcome: &str, activity: &str) {
-        if !self.audits() {
-            return;
-        }
-        let head = Arc::make_mut(self.access.head.get_or_insert_default());
-        let text = head.append(self.revision, at_ms, outcome, activity);
-        self.access.lines.push(Line { seq: head.seq, at_ms, text });
-        self.changed.insert(RecordKey::Audit);
-    }
-
-    pub(super) fn run_access(&mut self, command: &AccessCommand, now_ms: u64) -> Outcome {
+    pub(crate) fn run_access(&mut self, command: &AccessCommand, now_ms: u64) -> Outcome {
         match command {
             AccessCommand::PutPolicy { project, name, text } => {
                 let mut record = self.policies_of(project);
@@ -205,10 +178,11 @@ impl State {
                 }
                 for (name, at_ms) in used {
                     // A token that was created later has replaced the one that was used.
-                    let token = self.api_tokens.get_mut(name).filter(|token| token.created_at_ms <= *at_ms);
-                    if let Some(token) = token.filter(|token| token.last_used_ms < Some(*at_ms)) {
-                        Arc::make_mut(token).last_used_ms = Some(*at_ms);
-                        self.changed.insert(RecordKey::ApiToken(name.clone()));
+                    let is_news = |token: &ApiTokenRecord| {
+                        token.created_at_ms <= *at_ms && token.last_used_ms < Some(*at_ms)
+                    };
+                    if let Some(token) = self.api_tokens.edit_if(name, is_news) {
+                        token.last_used_ms = Some(*at_ms);
                     }
                 }
             }
@@ -217,7 +191,7 @@ impl State {
     }
 
     fn policies_of(&self, project: &str) -> PoliciesRecord {
-        let known = self.access.policies.get(project).map(|record| record.as_ref().clone());
+        let known = self.policies.get(project).map(|record| record.as_ref().clone());
         known.unwrap_or_else(|| PoliciesRecord { project: project.to_owned(), policies: BTreeMap::new() })
     }
 
@@ -228,7 +202,7 @@ impl State {
         if !record.project.is_empty() && record.bytes() > PROJECT_BYTES_MAX {
             return Err(AccessRefusal::ProjectTooLarge(record.bytes()));
         }
-        let others = self.access.policies.values().filter(|other| other.project != record.project);
+        let others = self.policies.values().filter(|other| other.project != record.project);
         let of_projects = others.map(Arc::as_ref).chain([record]).filter(|each| !each.project.is_empty());
         let bytes: usize = of_projects.map(PoliciesRecord::bytes).sum();
         if bytes > PROJECT_POLICIES_BYTES_MAX {
@@ -238,11 +212,11 @@ impl State {
     }
 
     fn set_policies(&mut self, record: PoliciesRecord) {
-        self.changed.insert(RecordKey::Policies(record.project.clone()));
         if record.policies.is_empty() {
-            Arc::make_mut(&mut self.access.policies).remove(&record.project);
+            self.policies.remove(&record.project);
+            Arc::make_mut(&mut self.shared_policies).remove(&record.project);
         } else {
-            self.access.load(Arc::new(record));
+            self.policies.put(record).index(self);
         }
     }
 }
@@ -250,8 +224,9 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Command;
-    use crate::state::testing::{Cluster, create};
+    use crate::level::CONTROL_LEVEL;
+    use crate::testing::{Cluster, create};
+    use crate::{Command, Line, Proposal, RecordKey};
 
     fn put(project: &str, name: &str, bytes: usize) -> Command {
         let (project, name, text) = (project.into(), name.into(), "x".repeat(bytes));
@@ -281,7 +256,7 @@ mod tests {
     fn below_its_feature_level_there_is_no_chain() {
         let mut state = Cluster::at_level(16, CONTROL_LEVEL - 1).state;
         assert_eq!(by_user(&mut state, create(1, "a")), []);
-        assert!(!state.keys().contains(&RecordKey::Audit));
+        assert!(!state.keys().contains(&RecordKey::Audit(())));
     }
 
     #[test]

@@ -1,13 +1,13 @@
 //! What was applied of each application, so that its users can go back.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::application::{KeepRevision, Revision};
+use blixard_api::watch::ApplicationChange;
 use serde::{Deserialize, Serialize};
 
-use super::apply_project::ProjectRecord;
-use super::outcome::{Outcome, Refusal};
-use super::{Resource, State};
+use crate::changes::Item;
+use crate::{Outcome, ProjectRecord, Refusal, Resource, State};
 
 /// Most revisions of one application.
 const REVISIONS_MAX: usize = 5;
@@ -42,7 +42,7 @@ impl State {
     }
 
     /// Adds a revision to an application, or removes all of them.
-    pub(super) fn keep_revision(
+    pub(crate) fn keep_revision(
         &mut self,
         project: &str,
         application: &str,
@@ -83,6 +83,20 @@ impl State {
         }
         Ok(done)
     }
+
+    /// The applications of a project as watchers see them, in order of name.
+    pub(crate) fn application_items(&self, record: &ProjectRecord) -> impl Iterator<Item = Item> {
+        let mut newest = BTreeMap::new();
+        for applied in &record.applied {
+            newest.entry(applied.application.as_str()).or_insert(&applied.revision);
+        }
+        newest.into_iter().map(|(name, revision)| {
+            let (project, name) = (record.name.clone(), name.to_owned());
+            let version = self.configured_at(&Resource::Application(project.clone(), name.clone()));
+            let (at_ms, complete) = (revision.at_ms, revision.complete);
+            Item::Application(ApplicationChange { project, name, at_ms, complete }, version)
+        })
+    }
 }
 
 #[cfg(test)]
@@ -90,8 +104,8 @@ mod tests {
     use blixard_api::project::Quota;
 
     use super::*;
-    use crate::state::testing::Cluster;
-    use crate::state::{Command, RecordKey};
+    use crate::testing::Cluster;
+    use crate::{Command, RecordKey};
 
     fn keep(application: &str, content: &str, complete: bool) -> Command {
         let revision = Some(KeepRevision { complete, content: content.into() });

@@ -1,26 +1,23 @@
-//! Images and kernels.
+//! Applies commands about images and kernels.
 
 use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::vm::VmSpec;
 
-use super::apply::DEFAULT_KERNEL;
-use super::level::{ATTACHMENT_LEVEL, IMAGE_LEVEL};
-use super::outcome::{Answer, Outcome, Refusal};
-use super::{ImageRecord, KernelRecord, RecordKey, Resource, State, VmRecord};
+use crate::level::{ATTACHMENT_LEVEL, IMAGE_LEVEL};
+use crate::{Answer, DEFAULT_KERNEL, ImageRecord, KernelRecord, Outcome, Refusal, Resource, State, VmRecord};
 
 /// Maximum number of names that a refusal lists.
 const NAMED_MAX: usize = 5;
 
 impl State {
-    pub(super) fn put_image(&mut self, mut image: ImageRecord) -> Answer {
+    pub(crate) fn put_image(&mut self, mut image: ImageRecord) -> Answer {
         if image.ext4.is_none() {
             image.ext4 = self.images.values().find(|o| o.blob == image.blob).and_then(|other| other.ext4);
         }
-        let image = Arc::new(image);
-        let old = self.images.insert(image.name.clone(), Arc::clone(&image));
-        self.changed.insert(RecordKey::Image(image.name.clone()));
+        let old = self.images.get(&image.name).cloned();
+        let image = self.images.put(image);
         if let Some(old) = &old {
             self.keep_replaced(old);
         }
@@ -46,28 +43,26 @@ impl State {
         };
         if is_known && !self.images.values().any(|other| other.blob == old.blob) && is_used() {
             let name = old.blob.digest.to_string();
-            self.changed.insert(RecordKey::Image(name.clone()));
-            self.images.insert(name.clone(), Arc::new(ImageRecord { name, ..old.clone() }));
+            self.images.put(ImageRecord { name, ..old.clone() });
         }
     }
 
     /// Adds the same files as ext4 to all images with this content.
-    pub(super) fn convert_image(&mut self, digest: Digest, ext4: BlobRef) -> Answer {
-        for image in self.images.values_mut().filter(|image| image.blob.digest == digest) {
-            Arc::make_mut(image).ext4 = Some(ext4);
-            self.changed.insert(RecordKey::Image(image.name.clone()));
+    pub(crate) fn convert_image(&mut self, digest: Digest, ext4: BlobRef) -> Answer {
+        for image in self.images.edit_where(|image| image.blob.digest == digest) {
+            image.ext4 = Some(ext4);
         }
         self.touch_keepers(ext4.digest);
         Answer::Done
     }
 
-    pub(super) fn tag_image(&mut self, image: &str, name: &str) -> Outcome {
+    pub(crate) fn tag_image(&mut self, image: &str, name: &str) -> Outcome {
         let found = self.image(image).ok_or_else(|| Refusal::NoImage(image.to_owned()))?;
         let tagged = ImageRecord { name: name.to_owned(), ..found.as_ref().clone() };
         Ok(self.put_image(tagged))
     }
 
-    pub(super) fn delete_image(&mut self, name: &str) -> Outcome {
+    pub(crate) fn delete_image(&mut self, name: &str) -> Outcome {
         let image = self.image(name).cloned().ok_or_else(|| Refusal::NoImage(name.to_owned()))?;
         let has_tags = self.feature_level() >= IMAGE_LEVEL;
         let mut others = self.images.values().filter(|other| other.name != image.name);
@@ -78,7 +73,6 @@ impl State {
         let is_it = |spec: &VmSpec| self.image(&spec.image).is_some_and(|found| found.blob == image.blob);
         self.check_no_job(|spec| spec.image == image.name || (is_last && is_it(spec)))?;
         self.images.remove(&image.name);
-        self.changed.insert(RecordKey::Image(image.name.clone()));
         image.blobs().for_each(|blob| self.touch_keepers(blob.digest));
         self.delete_kernels_of(&image);
         Ok(Answer::Image(image))
@@ -111,21 +105,18 @@ impl State {
         }
     }
 
-    pub(super) fn put_kernel(&mut self, kernel: KernelRecord) -> Answer {
-        let kernel = Arc::new(kernel);
-        self.kernels.insert(kernel.name.clone(), Arc::clone(&kernel));
-        self.changed.insert(RecordKey::Kernel(kernel.name.clone()));
+    pub(crate) fn put_kernel(&mut self, kernel: KernelRecord) -> Answer {
+        let kernel = self.kernels.put(kernel);
         self.touch_all_plans();
         Answer::Kernel(kernel)
     }
 
-    pub(super) fn delete_kernel(&mut self, name: &str) -> Outcome {
+    pub(crate) fn delete_kernel(&mut self, name: &str) -> Outcome {
         let kernel = self.kernels.get(name).cloned().ok_or_else(|| Refusal::NoKernel(name.to_owned()))?;
         self.check_unused(|vm| vm.all_pins().any(|pins| pins.initramfs.digest == kernel.initramfs.digest))?;
         self.check_no_job(|spec| self.kernel_for(&spec.image, spec.kernel.as_deref()) == name)?;
         self.kernels.remove(name);
         self.forget_version(Resource::Kernel(name.to_owned()));
-        self.changed.insert(RecordKey::Kernel(name.to_owned()));
         self.touch_all_plans();
         Ok(Answer::Kernel(kernel))
     }
@@ -141,9 +132,9 @@ impl State {
 mod tests {
     use blixard_agent_api::BlobRef;
 
-    use crate::state::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, PARAMETER_LEVEL};
-    use crate::state::testing::{Cluster, blob, create, image, kernel};
-    use crate::state::{Command, ImageRecord, KernelRecord, Refusal};
+    use crate::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, PARAMETER_LEVEL};
+    use crate::testing::{Cluster, blob, create, image, kernel};
+    use crate::{Command, ImageRecord, KernelRecord, Refusal};
 
     fn delete(name: &str) -> Command {
         Command::DeleteImage { name: name.into() }
@@ -184,7 +175,7 @@ mod tests {
         let put =
             |module_image| Command::PutKernel(Box::new(KernelRecord { module_image, ..kernel("default") }));
         assert_eq!((put(None).level(), put(Some(blob(9))).level()), (FIRST_LEVEL, CONTENT_LEVEL));
-        let counted = |vm| crate::state::vm_plan_bytes(&vm);
+        let counted = |vm| crate::vm::indexes::vm_plan_bytes(&vm);
         let without = counted(cluster.vm(create(1, "a")));
         let large = BlobRef { size_bytes: u64::MAX, ..blob(9) };
         cluster.run(put(Some(large))).unwrap();
@@ -206,10 +197,10 @@ mod tests {
         let put = Command::PutKernel(Box::new(new.at_level(PARAMETER_LEVEL)));
         assert_eq!(put.level(), PARAMETER_LEVEL);
         let mut cluster = Cluster::new(16);
-        let without = crate::state::vm_plan_bytes(&cluster.vm(create(1, "a")));
+        let without = crate::vm::indexes::vm_plan_bytes(&cluster.vm(create(1, "a")));
         cluster.run(put).unwrap();
-        assert_eq!(crate::state::vm_plan_bytes(&cluster.vm(create(2, "b"))), without + 8);
-        let plan = crate::host::plan::plan_for(&cluster.state, 1).unwrap();
+        assert_eq!(crate::vm::indexes::vm_plan_bytes(&cluster.vm(create(2, "b"))), without + 8);
+        let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
         assert_eq!([plan.vms[0].cmdline.as_str(), plan.vms[1].cmdline.as_str()], ["", "audit=1"]);
     }
 

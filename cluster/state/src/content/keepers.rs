@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use blixard_agent_api::{BlobRef, Digest};
 
-use super::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL};
-use super::{Command, NodeId, State};
+use crate::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL};
+use crate::{Command, NodeId, State};
 
 /// Number of nodes that keep an image.
 pub const KEEPERS: usize = 3;
@@ -35,7 +35,7 @@ fn rank(digest: Digest, node: NodeId) -> (u64, NodeId) {
 impl State {
     /// Whether only [`KEEPERS`] nodes keep an image. Below [`CONTENT_LEVEL`] all do, because older members
     /// look for content on any node.
-    pub(super) fn has_keepers(&self) -> bool {
+    pub(crate) fn has_keepers(&self) -> bool {
         self.feature_level() >= CONTENT_LEVEL
     }
 
@@ -129,7 +129,7 @@ impl State {
     }
 
     /// Gives new generations to the plans that name the image with this content.
-    pub(super) fn touch_keepers(&mut self, digest: Digest) {
+    pub(crate) fn touch_keepers(&mut self, digest: Digest) {
         for node in self.keepers(digest) {
             self.touch_plan(node);
         }
@@ -137,7 +137,7 @@ impl State {
 
     /// Gives new generations to all plans, because other nodes keep images now: a node has joined or left, or
     /// the feature level has risen.
-    pub(super) fn change_keepers(&mut self) {
+    pub(crate) fn change_keepers(&mut self) {
         if self.has_keepers() {
             self.touch_all_plans();
         }
@@ -149,9 +149,9 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::host::plan::plan_for;
-    use crate::state::testing::{Cluster, blob, create, image};
-    use crate::state::{Command, ImageRecord, MemberCommand};
+    use crate::plan::plan_for;
+    use crate::testing::{Cluster, blob, create, image};
+    use crate::{Command, ImageRecord, MemberCommand};
 
     fn digests() -> impl Iterator<Item = Digest> {
         (0..1000u32).map(|number| {
@@ -216,9 +216,9 @@ mod tests {
     #[test]
     fn at_the_feature_level_of_the_last_release_all_nodes_keep_all_images() {
         let mut cluster = Cluster::with_nodes(16, 10);
-        let mut record = cluster.state.cluster.as_ref().unwrap().as_ref().clone();
+        let mut record = cluster.state.cluster.one().unwrap().as_ref().clone();
         record.feature_level = CONTENT_LEVEL - 1;
-        cluster.state.cluster = Some(record.into());
+        cluster.state.cluster.put(record);
         assert_eq!(cluster.state.keepers(blob(1).digest).len(), 10);
         assert!((1..=10).all(|node| cluster.state.needed_on(node).elsewhere.is_empty()));
     }

@@ -1,10 +1,17 @@
 //! The record of a guest kernel, and the content that a VM keeps of its kernel and its image.
 
+use std::sync::Arc;
+
 use blixard_agent_api::{BlobRef, Digest};
 use serde::{Deserialize, Serialize};
 
-use super::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, PARAMETER_LEVEL};
-use super::records::ImageRecord;
+use crate::changes::Item;
+use crate::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, PARAMETER_LEVEL};
+use crate::table::Record;
+use crate::{ImageRecord, State};
+
+/// Name of the kernel for VMs whose spec names none.
+pub const DEFAULT_KERNEL: &str = "default";
 
 /// A guest kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +43,18 @@ pub struct KernelRecord {
     /// Its parameters from the boot loader of that image. Recorded from feature level 15 on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parameters: Vec<String>,
+}
+
+impl Record for KernelRecord {
+    type Key = String;
+
+    fn key(&self) -> String {
+        self.name.clone()
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        vec![Item::Kernel(Arc::clone(self))]
+    }
 }
 
 impl KernelRecord {
@@ -105,5 +124,17 @@ impl Pins {
             lacks_erofs: kernel.lacks_erofs,
             parameters: kernel.parameters.clone(),
         }
+    }
+}
+
+impl State {
+    /// Kernels in order of name.
+    pub fn kernels(&self) -> impl Iterator<Item = &Arc<KernelRecord>> {
+        self.kernels.values()
+    }
+
+    /// A kernel by name.
+    pub fn kernel(&self, name: &str) -> Option<&Arc<KernelRecord>> {
+        self.kernels.get(name)
     }
 }

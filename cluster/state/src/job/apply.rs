@@ -7,14 +7,11 @@ use blixard_api::job::{JOB_LABEL, JobRun, Overlap, RUN_LABEL, RunPhase};
 use blixard_api::vm::{Desired, Phase, VmSpec, grace_default};
 use blixard_vmm_api::ExitReason;
 
-use super::apply::Place;
-use super::events::how_it_ended;
-use super::job::{
-    ACTIVE_RUNS_MAX, JOBS_MAX, JobCommand, JobRecord, JobRefusal, NewJob, OutputRecord, PROJECT_JOBS_MAX,
-    RunRecord, WAIT_MS_MAX, waits,
-};
-use super::outcome::{Answer, Outcome, Refusal};
-use super::{RecordKey, Resource, State, VmRecord};
+use crate::events::how_it_ended;
+use crate::job::{ACTIVE_RUNS_MAX, JOBS_MAX, OutputRecord, PROJECT_JOBS_MAX, RunRecord, WAIT_MS_MAX, waits};
+use crate::table::Record;
+use crate::vm::apply::Place;
+use crate::{Answer, JobCommand, JobRecord, JobRefusal, NewJob, Outcome, Refusal, Resource, State, VmRecord};
 
 /// Pause before the second attempt of a run, in milliseconds. It doubles with each further one.
 const RETRY_MS: u64 = 10_000;
@@ -33,7 +30,7 @@ struct End {
 }
 
 impl State {
-    pub(super) fn run_job_command(&mut self, command: &JobCommand, now_ms: u64) -> Outcome {
+    pub(crate) fn run_job_command(&mut self, command: &JobCommand, now_ms: u64) -> Outcome {
         match command {
             JobCommand::Put(new) => self.put_new_job(new, now_ms),
             JobCommand::Delete { id } => self.delete_job(*id),
@@ -84,14 +81,14 @@ impl State {
     }
 
     /// Checks whether content can be removed: jobs create more VMs from it.
-    pub(super) fn check_no_job(&self, uses: impl Fn(&VmSpec) -> bool) -> Result<(), Refusal> {
+    pub(crate) fn check_no_job(&self, uses: impl Fn(&VmSpec) -> bool) -> Result<(), Refusal> {
         let mut users = self.jobs().filter(|job| job.creates_vms() && uses(&job.spec));
         let Some(first) = users.next() else { return Ok(()) };
         Err(Refusal::InUse { vms: vec![format!("the job {}", first.name)], more: users.count() })
     }
 
     fn known_job(&self, id: VmId) -> Result<JobRecord, Refusal> {
-        let job = self.jobs.records.get(&id).ok_or(JobRefusal::Unknown)?;
+        let job = self.jobs.get(&id).ok_or(JobRefusal::Unknown)?;
         Ok(job.as_ref().clone())
     }
 
@@ -121,7 +118,7 @@ impl State {
             self.forget_runs(&mut job);
             return Ok(self.put_job(job));
         }
-        if self.jobs.records.contains_key(&new.id) {
+        if self.jobs.contains_key(&new.id) {
             return Err(JobRefusal::IdTaken(new.id).into());
         }
         self.make_room_for_job(&new.project)?;
@@ -153,7 +150,7 @@ impl State {
         let of_project = self.jobs_of(project, None).count();
         let most = if of_project >= PROJECT_JOBS_MAX {
             PROJECT_JOBS_MAX
-        } else if self.jobs.records.len() >= JOBS_MAX {
+        } else if self.jobs.len() >= JOBS_MAX {
             JOBS_MAX
         } else {
             return Ok(());
@@ -183,15 +180,14 @@ impl State {
         for run in &job.runs {
             self.forget_output(job.id, run.run.number);
         }
-        self.jobs.remove(job);
+        self.jobs.remove(&job.id);
+        self.job_index.remove(job);
         self.forget_version(Resource::Job(job.project.clone(), job.name.clone()));
-        self.changed.insert(RecordKey::Job(job.id));
     }
 
     fn put_job(&mut self, job: JobRecord) -> Answer {
-        let job = Arc::new(job);
-        self.changed.insert(RecordKey::Job(job.id));
-        self.jobs.add(Arc::clone(&job));
+        let job = self.jobs.put(job);
+        job.index(self);
         Answer::Job(job)
     }
 
@@ -274,7 +270,7 @@ impl State {
     }
 
     fn begin_run(&mut self, id: VmId, (number, attempt): (u64, u32), place: Place, now_ms: u64) -> Answer {
-        let Some(mut job) = self.jobs.records.get(&id).map(|job| job.as_ref().clone()) else {
+        let Some(mut job) = self.jobs.get(&id).map(|job| job.as_ref().clone()) else {
             return Answer::Done;
         };
         let is_next = |run: &&RunRecord| waits(run) && run.run.attempts.saturating_add(1) == attempt;
@@ -391,16 +387,15 @@ impl State {
     }
 
     fn keep_output(&mut self, output: OutputRecord) {
-        self.changed.insert(RecordKey::JobOutput(output.job, output.run));
-        self.jobs.add_output(Arc::new(output));
-        while let Some((job, run)) = self.jobs.excess() {
+        self.job_outputs.put(output).index(self);
+        while let Some((job, run)) = self.job_index.excess() {
             self.forget_output(job, run);
         }
     }
 
     fn forget_output(&mut self, job: VmId, run: u64) {
-        if self.jobs.remove_output(job, run) {
-            self.changed.insert(RecordKey::JobOutput(job, run));
+        if let Some(output) = self.job_outputs.remove(&(job, run)) {
+            self.job_index.remove_output(&output);
         }
     }
 }
@@ -443,5 +438,5 @@ fn how(vm: &VmRecord) -> End {
 }
 
 #[cfg(test)]
-#[path = "apply_job_test.rs"]
-pub(super) mod tests;
+#[path = "apply_test.rs"]
+pub(crate) mod tests;

@@ -6,8 +6,8 @@ use blixard_vmm_api::guest::WorkloadExit;
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::testing::{Cluster, blob, create, create_with_volume, id, image, network};
-use crate::state::{Command, ImageRecord, Observed, VolumeCommand, VolumeRefusal};
+use crate::testing::{Cluster, blob, create, create_with_volume, id, image, network};
+use crate::{Command, ImageRecord, Observed, VolumeCommand, VolumeRefusal};
 
 /// Random commands about a few jobs, for the test of the whole state.
 pub fn random() -> impl Strategy<Value = JobCommand> {
@@ -44,7 +44,7 @@ pub fn random() -> impl Strategy<Value = JobCommand> {
 }
 
 /// A job that runs each hour, next in an hour.
-fn job(edit: impl FnOnce(&mut JobSettings)) -> NewJob {
+pub fn job(edit: impl FnOnce(&mut JobSettings)) -> NewJob {
     let Command::CreateVm { spec, .. } = create(1, "x") else { panic!() };
     let mut settings = JobSettings { schedule: Some("@hourly".into()), ..JobSettings::default() };
     edit(&mut settings);
@@ -245,12 +245,13 @@ fn a_job_keeps_the_newest_results_until_it_is_deleted_with_its_vm() {
     }
     let kept = cluster.state.job(id(100)).unwrap();
     assert_eq!(kept.runs.iter().map(|run| run.run.number).collect::<Vec<_>>(), [3, 4]);
-    assert_eq!((kept.succeeded, cluster.state.jobs.outputs.len()), (4, 2));
+    assert_eq!((kept.succeeded, cluster.state.job_outputs.len()), (4, 2));
     run(&mut cluster, plan(5000, 6000));
     run(&mut cluster, begin(5, 1));
     cluster.run(Command::Job(JobCommand::Delete { id: id(100) })).unwrap();
     assert_eq!(cluster.state.vm_named("default", "backup-5").unwrap().desired, Desired::Gone);
-    assert_eq!(cluster.state.jobs, Default::default());
+    assert!(cluster.state.jobs.is_empty() && cluster.state.job_outputs.is_empty());
+    assert_eq!(cluster.state.job_index, Default::default());
 }
 
 #[test]
@@ -302,7 +303,7 @@ fn a_project_with_too_many_jobs_drops_the_oldest_completed_one() {
 fn the_total_size_of_output_is_limited() {
     let mut cluster = Cluster::new(16);
     put(&mut cluster, job(|settings| settings.keep_runs = 100));
-    let text = "x".repeat(crate::state::job::OUTPUTS_MAX / 4);
+    let text = "x".repeat(crate::job::OUTPUTS_MAX / 4);
     for number in 1..=6 {
         run(&mut cluster, plan(number * 1000, (number + 1) * 1000));
         run(&mut cluster, begin(number, 1));
@@ -312,7 +313,7 @@ fn the_total_size_of_output_is_limited() {
             JobCommand::End { id: id(100), run: number, attempt: 1, output: Some(text.clone()) },
         );
     }
-    let kept: Vec<u64> = cluster.state.jobs.outputs.keys().map(|(_, run)| *run).collect();
+    let kept: Vec<u64> = cluster.state.job_outputs.keys().map(|(_, run)| *run).collect();
     assert_eq!(kept, [3, 4, 5, 6], "the oldest goes first");
 }
 

@@ -5,6 +5,8 @@
 //! planned time or the attempt that it is about. So a leader that repeats the work of another one changes
 //! nothing.
 
+pub(crate) mod apply;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -15,7 +17,10 @@ use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{NodeId, RecordKey, State};
+use crate::changes::Item;
+use crate::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL, ZONE_LEVEL};
+use crate::table::Record;
+use crate::{NodeId, Refusal, Resource, State, list_version};
 
 /// How long a run waits for a VM that cannot be created, in milliseconds. After that it has failed.
 pub const WAIT_MS_MAX: u64 = 3_600_000;
@@ -72,6 +77,22 @@ pub struct JobRecord {
     pub runs: Vec<RunRecord>,
 }
 
+impl Record for JobRecord {
+    type Key = VmId;
+
+    fn key(&self) -> VmId {
+        self.id
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        vec![Item::Job(Arc::clone(self))]
+    }
+
+    fn index(self: &Arc<Self>, state: &mut State) {
+        state.job_index.names.insert((self.project.clone(), self.name.clone()), self.id);
+    }
+}
+
 /// A run of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRecord {
@@ -115,12 +136,12 @@ impl JobRecord {
         self.runs.iter().find(|run| run.run.number == number)
     }
 
-    pub(super) fn run_mut(&mut self, number: u64) -> Option<&mut RunRecord> {
+    pub(crate) fn run_mut(&mut self, number: u64) -> Option<&mut RunRecord> {
         self.runs.iter_mut().find(|run| run.run.number == number)
     }
 
     /// The id of the VM for an attempt. All members derive the same one.
-    pub(super) fn vm_id(&self, run: &JobRun, attempt: u32) -> VmId {
+    pub(crate) fn vm_id(&self, run: &JobRun, attempt: u32) -> VmId {
         let mut hash = Sha256::new();
         hash.update(self.id.to_u128().to_be_bytes());
         hash.update(run.planned_ms.to_be_bytes());
@@ -131,7 +152,7 @@ impl JobRecord {
     }
 
     /// The name of the VM for an attempt.
-    pub(super) fn vm_name(&self, run: u64, attempt: u32) -> String {
+    pub(crate) fn vm_name(&self, run: u64, attempt: u32) -> String {
         if attempt == 1 { format!("{}-{run}", self.name) } else { format!("{}-{run}-{attempt}", self.name) }
     }
 }
@@ -147,6 +168,24 @@ pub struct OutputRecord {
     pub revision: u64,
     /// The text.
     pub text: String,
+}
+
+impl Record for OutputRecord {
+    type Key = (VmId, u64);
+
+    fn key(&self) -> (VmId, u64) {
+        (self.job, self.run)
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        Vec::new()
+    }
+
+    fn index(self: &Arc<Self>, state: &mut State) {
+        let index = &mut state.job_index;
+        index.output_bytes = index.output_bytes.saturating_add(self.text.len());
+        index.ages.insert((self.revision, self.job, self.run));
+    }
 }
 
 /// A new job, or a new configuration of one.
@@ -277,9 +316,29 @@ impl JobCommand {
         }
     }
 
-    /// See [`Command::may_be_repeated`](super::Command::may_be_repeated).
+    /// See [`Command::may_be_repeated`](crate::Command::may_be_repeated).
     pub fn may_be_repeated(&self) -> bool {
         !matches!(self, Self::Delete { .. } | Self::Run { .. })
+    }
+
+    /// See [`Command::level`](crate::Command::level).
+    pub(crate) fn level(&self) -> u32 {
+        match self {
+            Self::Put(job) if !job.attachments.secrets.is_empty() => CONTROL_LEVEL,
+            Self::Move { .. } => ZONE_LEVEL,
+            _ => ATTACHMENT_LEVEL,
+        }
+    }
+
+    /// See [`Command::configures`](crate::Command::configures).
+    pub(crate) fn configures(&self, state: &State) -> Option<Resource> {
+        match self {
+            Self::Put(job) => Some(Resource::Job(job.project.clone(), job.name.clone())),
+            Self::Pause { id, .. } | Self::Run { id } => {
+                state.job(*id).map(|job| Resource::Job(job.project.clone(), job.name.clone()))
+            }
+            _ => None,
+        }
     }
 }
 
@@ -308,46 +367,35 @@ pub enum JobRefusal {
     },
 }
 
-/// All jobs, with indexes that are derived from them.
+impl From<JobRefusal> for Refusal {
+    fn from(refusal: JobRefusal) -> Self {
+        Self::Job(refusal)
+    }
+}
+
+/// What the state derives from jobs and their output.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Jobs {
-    pub(super) records: BTreeMap<VmId, Arc<JobRecord>>,
+pub(crate) struct JobIndex {
     /// Jobs by project and name.
     names: BTreeMap<(String, String), VmId>,
-    /// Output by job and run.
-    pub(super) outputs: BTreeMap<(VmId, u64), Arc<OutputRecord>>,
-    /// The same, the oldest first.
+    /// Revision, job and run of each output, the oldest first.
     ages: BTreeSet<(u64, VmId, u64)>,
     /// Bytes of all output.
     output_bytes: usize,
 }
 
-impl Jobs {
-    pub(super) fn add(&mut self, job: Arc<JobRecord>) {
-        self.names.insert((job.project.clone(), job.name.clone()), job.id);
-        self.records.insert(job.id, job);
-    }
-
-    pub(super) fn remove(&mut self, job: &JobRecord) {
+impl JobIndex {
+    fn remove(&mut self, job: &JobRecord) {
         self.names.remove(&(job.project.clone(), job.name.clone()));
-        self.records.remove(&job.id);
     }
 
-    pub(super) fn add_output(&mut self, output: Arc<OutputRecord>) {
-        self.output_bytes = self.output_bytes.saturating_add(output.text.len());
-        self.ages.insert((output.revision, output.job, output.run));
-        self.outputs.insert((output.job, output.run), output);
-    }
-
-    /// Returns whether there was one.
-    pub(super) fn remove_output(&mut self, job: VmId, run: u64) -> bool {
-        let Some(output) = self.outputs.remove(&(job, run)) else { return false };
+    fn remove_output(&mut self, output: &OutputRecord) {
         self.output_bytes = self.output_bytes.saturating_sub(output.text.len());
-        self.ages.remove(&(output.revision, job, run))
+        self.ages.remove(&(output.revision, output.job, output.run));
     }
 
     /// The oldest output, if all together has more than [`OUTPUTS_MAX`] bytes.
-    pub(super) fn excess(&self) -> Option<(VmId, u64)> {
+    pub(crate) fn excess(&self) -> Option<(VmId, u64)> {
         let (_, job, run) = self.ages.first().filter(|_| self.output_bytes > OUTPUTS_MAX)?;
         Some((*job, *run))
     }
@@ -356,18 +404,18 @@ impl Jobs {
 impl State {
     /// Jobs in order of id.
     pub fn jobs(&self) -> impl Iterator<Item = &Arc<JobRecord>> {
-        self.jobs.records.values()
+        self.jobs.values()
     }
 
     /// A job.
     pub fn job(&self, id: VmId) -> Option<&Arc<JobRecord>> {
-        self.jobs.records.get(&id)
+        self.jobs.get(&id)
     }
 
     /// A job by its project and name.
     pub fn job_named(&self, project: &str, name: &str) -> Option<&Arc<JobRecord>> {
-        let id = self.jobs.names.get(&(project.to_owned(), name.to_owned()))?;
-        self.jobs.records.get(id)
+        let id = self.job_index.names.get(&(project.to_owned(), name.to_owned()))?;
+        self.jobs.get(id)
     }
 
     /// Jobs of a project in order of name, beginning after `after`.
@@ -379,23 +427,28 @@ impl State {
         use std::ops::Bound;
         let name = after.map_or_else(String::new, str::to_owned);
         let begin = Bound::Excluded((project.to_owned(), name));
-        let names = self.jobs.names.range((begin, Bound::Unbounded));
-        names.take_while(move |((of, _), _)| of == project).filter_map(|(_, id)| self.jobs.records.get(id))
+        let names = self.job_index.names.range((begin, Bound::Unbounded));
+        names.take_while(move |((of, _), _)| of == project).filter_map(|(_, id)| self.jobs.get(id))
     }
 
     /// The last output of a run; without a number, that of the newest run that has some.
     pub fn job_output(&self, job: VmId, run: Option<u64>) -> Option<&Arc<OutputRecord>> {
         let (first, last) = run.map_or((0, u64::MAX), |run| (run, run));
-        self.jobs.outputs.range((job, first)..=(job, last)).next_back().map(|(_, output)| output)
+        self.job_outputs.range((job, first)..=(job, last)).next_back().map(|(_, output)| output)
     }
 
-    pub(super) fn job_keys(&self) -> impl Iterator<Item = RecordKey> {
-        let jobs = self.jobs.records.keys().map(|id| RecordKey::Job(*id));
-        jobs.chain(self.jobs.outputs.keys().map(|(job, run)| RecordKey::JobOutput(*job, *run)))
+    /// The version of the jobs of a project.
+    pub(crate) fn jobs_version(&self, project: &str) -> u64 {
+        list_version::hash(self.jobs_of(project, None).map(|job| {
+            (
+                list_version::id_key(job.id),
+                self.configured_at(&Resource::Job(job.project.clone(), job.name.clone())),
+            )
+        }))
     }
 }
 
 /// Whether this phase shows that a run waits for its next attempt.
-pub(super) fn waits(run: &RunRecord) -> bool {
+pub(crate) fn waits(run: &RunRecord) -> bool {
     run.run.phase == RunPhase::Waiting
 }

@@ -4,20 +4,19 @@ use std::sync::Arc;
 
 use blixard_api::vm::Desired;
 
-use super::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL};
-use super::member::{
-    ApiTokenRecord, JoinTokenRecord, MemberCommand, NODES_MAX, NodeFacts, TOKENS_MAX, TrustRecord,
+use crate::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL};
+use crate::member::{NODES_MAX, TOKENS_MAX};
+use crate::{
+    Answer, ApiTokenRecord, JoinTokenRecord, MemberCommand, NodeFacts, NodeId, NodeRecord, Outcome, Refusal,
+    State, TrustRecord,
 };
-use super::outcome::{Answer, Outcome, Refusal};
-use super::records::{NodeId, NodeRecord};
-use super::{RecordKey, State, scheduling};
 
 /// Maximum number of names that a refusal lists.
 const NAMED_MAX: usize = 5;
 
 impl State {
     /// Applies a command about the cluster itself.
-    pub(super) fn run_member(&mut self, command: &MemberCommand, now_ms: u64) -> Outcome {
+    pub(crate) fn run_member(&mut self, command: &MemberCommand, now_ms: u64) -> Outcome {
         match command {
             MemberCommand::SetTrust(trust) => self.set_trust(trust),
             MemberCommand::PutJoinToken(token) => self.put_join_token(token, now_ms),
@@ -27,7 +26,7 @@ impl State {
                     (Some(key), None) => key.clone(),
                     _ => return Err(Refusal::NoToken),
                 };
-                self.forget_join_token(&key);
+                self.join_tokens.remove(&key);
                 Ok(Answer::Done)
             }
             MemberCommand::Join { token, facts } => self.join(token, facts, now_ms),
@@ -43,28 +42,25 @@ impl State {
             MemberCommand::Remove { node } => self.remove_node(*node),
             MemberCommand::RaiseLevel { level, node, knows } => self.raise_level(*level, *node, *knows),
             MemberCommand::LimitDown(limit) => {
-                let cluster = self.cluster.as_mut().ok_or_else(|| Refusal::Changed("the cluster".into()))?;
-                Arc::make_mut(cluster).down_limit = Some(*limit);
-                self.changed.insert(RecordKey::Cluster);
+                let cluster = self.cluster.edit(()).ok_or_else(|| Refusal::Changed("the cluster".into()))?;
+                cluster.down_limit = Some(*limit);
                 Ok(Answer::Done)
             }
             MemberCommand::PutApiToken(token) => self.put_api_token(token),
             MemberCommand::DeleteApiToken { name } => {
                 self.api_tokens.remove(name).ok_or(Refusal::NoToken)?;
-                self.changed.insert(RecordKey::ApiToken(name.clone()));
                 Ok(Answer::Done)
             }
         }
     }
 
     fn set_trust(&mut self, trust: &TrustRecord) -> Outcome {
-        let present = self.trust.as_ref().map_or(0, |trust| trust.version);
-        let same = self.trust.as_ref().is_none_or(|known| known.cluster == trust.cluster);
+        let present = self.trust.one().map_or(0, |trust| trust.version);
+        let same = self.trust.one().is_none_or(|known| known.cluster == trust.cluster);
         if trust.version != present.saturating_add(1) || !same || trust.signer().is_none() {
             return Err(Refusal::Changed("the set of trusted authorities".into()));
         }
-        self.trust = Some(Arc::new(trust.clone()));
-        self.changed.insert(RecordKey::Trust);
+        self.trust.put(trust.clone());
         Ok(Answer::Done)
     }
 
@@ -75,18 +71,14 @@ impl State {
             .filter(|known| known.expires_at_ms <= now_ms)
             .map(|known| known.sha256.clone())
             .collect();
-        over.iter().for_each(|sha256| self.forget_join_token(sha256));
+        for sha256 in &over {
+            self.join_tokens.remove(sha256);
+        }
         if self.join_tokens.len() >= TOKENS_MAX {
             return Err(Refusal::TooManyTokens(TOKENS_MAX));
         }
-        self.join_tokens.insert(token.sha256.clone(), Arc::new(token.clone()));
-        self.changed.insert(RecordKey::JoinToken(token.sha256.clone()));
+        self.join_tokens.put(token.clone());
         Ok(Answer::Done)
-    }
-
-    fn forget_join_token(&mut self, sha256: &str) {
-        self.join_tokens.remove(sha256);
-        self.changed.insert(RecordKey::JoinToken(sha256.to_owned()));
     }
 
     /// The node that joined with this token, to repeat the answer; `None` if the token can still be used.
@@ -120,19 +112,18 @@ impl State {
         if self.nodes.len() >= NODES_MAX {
             return Err(Refusal::TooManyNodes(NODES_MAX));
         }
-        let cluster = self.cluster.as_mut().ok_or(Refusal::NoToken)?;
+        let cluster = self.cluster.one().ok_or(Refusal::NoToken)?;
         if facts.feature_level < cluster.feature_level {
             return Err(Refusal::Level { needs: cluster.feature_level, has: facts.feature_level });
         }
         let (id, removed_plans) = (cluster.next_node, cluster.removed_plans);
-        Arc::make_mut(cluster).next_node = id.saturating_add(1);
-        self.changed.insert(RecordKey::Cluster);
-        self.forget_join_token(token);
+        self.cluster.edit(()).ok_or(Refusal::NoToken)?.next_node = id.saturating_add(1);
+        self.join_tokens.remove(token);
         let mut node = NodeRecord::new(id, &facts.name);
         node.joined_with = Some(token.to_owned());
         node.joined_at_ms = now_ms;
         // The clock may be behind the one of an earlier join of the same host.
-        node.plan_base = now_ms.saturating_mul(super::apply::REVISIONS_PER_MS).max(removed_plans);
+        node.plan_base = now_ms.saturating_mul(crate::member::cluster::REVISIONS_PER_MS).max(removed_plans);
         node.learn(facts);
         self.put_node(node);
         self.change_keepers();
@@ -161,10 +152,9 @@ impl State {
             return Err(Refusal::InUse { vms, more: placed.count() });
         }
         self.check_volumes_left(node)?;
-        let cluster = self.cluster.as_mut().filter(|cluster| cluster.feature_level >= ATTACHMENT_LEVEL);
-        if let Some(cluster) = cluster.map(Arc::make_mut) {
+        if let Some(cluster) = self.cluster.edit_if(&(), |cluster| cluster.feature_level >= ATTACHMENT_LEVEL)
+        {
             cluster.removed_plans = cluster.removed_plans.max(record.plan_generation);
-            self.changed.insert(RecordKey::Cluster);
         }
         self.forget_volumes_on(node);
         let leaving: Vec<_> = self.vms_on(node).cloned().collect();
@@ -173,7 +163,6 @@ impl State {
         }
         self.nodes.remove(&node);
         self.view.remove_node(node);
-        self.changed.insert(RecordKey::Node(node));
         self.change_keepers();
         Ok(Answer::Node(Arc::new(record)))
     }
@@ -181,9 +170,8 @@ impl State {
     fn raise_level(&mut self, level: u32, node: NodeId, knows: u32) -> Outcome {
         // What the node supports is recorded even if the command is refused, as in all released versions:
         // replicas that differ in this would diverge.
-        if let Some(record) = self.nodes.get_mut(&node).filter(|record| record.feature_level != knows) {
-            Arc::make_mut(record).feature_level = knows;
-            self.changed.insert(RecordKey::Node(node));
+        if let Some(record) = self.nodes.edit_if(&node, |record| record.feature_level != knows) {
+            record.feature_level = knows;
         }
         if let Some(behind) = self.nodes.values().find(|node| node.feature_level < level) {
             return Err(Refusal::NodeBehind {
@@ -192,11 +180,11 @@ impl State {
                 wanted: level,
             });
         }
-        let cluster = self.cluster.as_mut().ok_or(Refusal::NoNode(node))?;
-        if cluster.feature_level < level {
-            let before = cluster.feature_level;
-            Arc::make_mut(cluster).feature_level = level;
-            self.changed.insert(RecordKey::Cluster);
+        let before = self.cluster.one().ok_or(Refusal::NoNode(node))?.feature_level;
+        if before < level
+            && let Some(cluster) = self.cluster.edit(())
+        {
+            cluster.feature_level = level;
             if before < AGENT_LEVEL && level >= AGENT_LEVEL {
                 self.begin_to_track_agents();
             }
@@ -211,24 +199,15 @@ impl State {
         if !self.api_tokens.contains_key(&token.name) && self.api_tokens.len() >= TOKENS_MAX {
             return Err(Refusal::TooManyTokens(TOKENS_MAX));
         }
-        self.api_tokens.insert(token.name.clone(), Arc::new(token.clone()));
-        self.changed.insert(RecordKey::ApiToken(token.name.clone()));
+        self.api_tokens.put(token.clone());
         Ok(Answer::Done)
     }
 
     fn known_node(&self, node: NodeId) -> Result<NodeRecord, Refusal> {
         self.nodes.get(&node).map(|record| record.as_ref().clone()).ok_or(Refusal::NoNode(node))
     }
-
-    pub(super) fn put_node(&mut self, record: NodeRecord) -> Arc<NodeRecord> {
-        self.view.set_node(scheduling::node_info(&record));
-        let record = Arc::new(record);
-        self.changed.insert(RecordKey::Node(record.id));
-        self.nodes.insert(record.id, Arc::clone(&record));
-        record
-    }
 }
 
 #[cfg(test)]
-#[path = "apply_member_test.rs"]
+#[path = "apply_test.rs"]
 mod tests;

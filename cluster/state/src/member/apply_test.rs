@@ -3,9 +3,9 @@
 use blixard_api::rights::{Rights, Role};
 
 use super::*;
-use crate::state::Command;
-use crate::state::level::IPV4_NAMES_LEVEL as LEVEL;
-use crate::state::testing::{Cluster, create, id, tell};
+use crate::Command;
+use crate::level::IPV4_NAMES_LEVEL as LEVEL;
+use crate::testing::{Cluster, create, id, tell};
 
 /// A feature level that this version does not support.
 const HIGHER: u32 = LEVEL + 1;
@@ -135,7 +135,7 @@ fn the_feature_level_rises_once_every_node_knows_it() {
 #[test]
 fn trust_settings_change_one_step_at_a_time_and_only_for_their_cluster() {
     let mut cluster = Cluster::new(16);
-    let trust = crate::auth::authority::begin("c", cluster.now_ms).unwrap();
+    let trust = crate::testing::trust();
     let set = |trust: &TrustRecord| member(MemberCommand::SetTrust(Box::new(trust.clone())));
     cluster.run(set(&trust)).unwrap();
     let changed = Err(Refusal::Changed("the set of trusted authorities".into()));
@@ -150,7 +150,7 @@ fn trust_settings_change_one_step_at_a_time_and_only_for_their_cluster() {
 #[test]
 fn the_cluster_record_survives_storage() {
     let mut cluster = two();
-    let trust = crate::auth::authority::begin("c", 1).unwrap();
+    let trust = crate::testing::trust();
     cluster.run(member(MemberCommand::SetTrust(Box::new(trust)))).unwrap();
     cluster.run(token("u", u64::MAX)).unwrap();
     let rights = Rights { role: Role::User, projects: vec!["a".into()] };

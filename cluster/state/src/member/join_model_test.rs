@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::testing::init;
-use super::{Answer, Command, JoinTokenRecord, MemberCommand, NodeFacts, NodeId, Proposal, State};
+use crate::testing::init;
+use crate::{Answer, Command, JoinTokenRecord, MemberCommand, NodeFacts, NodeId, Proposal, State};
 
 const FIRST: &str = "first";
 const SECOND: &str = "second";
@@ -62,7 +62,7 @@ fn join(token: &str, key: &str) -> Command {
         public_key: Some(key.into()),
         labels: BTreeMap::new(),
         version: "1".into(),
-        feature_level: crate::state::feature_level(),
+        feature_level: crate::feature_level(),
         trust_version: 0,
     };
     member(MemberCommand::Join { token: token.into(), facts: Box::new(facts) })

@@ -1,16 +1,24 @@
 //! Commands and records about the cluster itself: nodes, trusted authorities, tokens, feature level.
 
+mod apply;
+pub(crate) mod cluster;
+#[cfg(test)]
+mod join_model_test;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use blixard_api::cluster::DownLimit;
 use blixard_api::rights::{Rights, Role};
 use serde::{Deserialize, Serialize};
 
-use super::level::{ACCESS_LEVEL, AUTHORITY_LEVEL, CONTROL_LEVEL, FIRST_LEVEL};
-use super::records::NodeId;
-use super::secret::Sealed;
+use crate::changes::Item;
+use crate::level::{ACCESS_LEVEL, AUTHORITY_LEVEL, CONTROL_LEVEL, FIRST_LEVEL};
+use crate::secret::Sealed;
+use crate::table::Record;
+use crate::{NodeId, Resource, State, list_version};
 
 /// Maximum number of join tokens, and of API tokens.
 pub const TOKENS_MAX: usize = 1000;
@@ -52,7 +60,7 @@ pub struct Authority {
     pub created_at_ms: u64,
     /// Its key, PKCS#8 PEM. Empty if the key is encrypted.
     pub key_pem: Secret,
-    /// Its encrypted key (`auth/sealing.rs`). Absent if it was created below feature level 16.
+    /// Its encrypted key (`cluster/src/auth/sealing.rs`). Absent if it was created below feature level 16.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealed: Option<Sealed>,
 }
@@ -76,6 +84,17 @@ pub struct TrustRecord {
     pub authorities: Vec<Authority>,
     /// Index of the one that signs.
     pub signer: usize,
+}
+
+impl Record for TrustRecord {
+    type Key = ();
+
+    fn key(&self) {}
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        // Its version is a part of the item of the cluster.
+        Vec::new()
+    }
 }
 
 impl TrustRecord {
@@ -128,6 +147,18 @@ pub struct JoinTokenRecord {
     pub expires_at_ms: u64,
 }
 
+impl Record for JoinTokenRecord {
+    type Key = String;
+
+    fn key(&self) -> String {
+        self.sha256.clone()
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        vec![Item::JoinToken(Arc::clone(self))]
+    }
+}
+
 /// An API token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiTokenRecord {
@@ -146,6 +177,18 @@ pub struct ApiTokenRecord {
     /// When it was last used, in milliseconds of Unix time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_used_ms: Option<u64>,
+}
+
+impl Record for ApiTokenRecord {
+    type Key = String;
+
+    fn key(&self) -> String {
+        self.name.clone()
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        vec![Item::Token(Arc::clone(self))]
+    }
 }
 
 /// What a node reports about itself.
@@ -259,6 +302,44 @@ impl MemberCommand {
             Self::PutApiToken(token) if !token.rights.is_all() => ACCESS_LEVEL,
             _ => FIRST_LEVEL,
         }
+    }
+
+    /// See [`Command::may_be_repeated`](crate::Command::may_be_repeated).
+    pub(crate) fn may_be_repeated(&self) -> bool {
+        matches!(self, Self::Join { .. } | Self::Announce { .. })
+    }
+
+    /// See [`Command::configures`](crate::Command::configures).
+    pub(crate) fn configures(&self) -> Option<Resource> {
+        match self {
+            Self::Cordon { node, .. } | Self::Remove { node } => Some(Resource::Node(*node)),
+            Self::SetTrust(_) | Self::RaiseLevel { .. } | Self::LimitDown(_) => Some(Resource::Cluster),
+            Self::PutApiToken(token) => Some(Resource::ApiToken(token.name.clone())),
+            Self::DeleteApiToken { name } => Some(Resource::ApiToken(name.clone())),
+            _ => None,
+        }
+    }
+}
+
+impl State {
+    /// The authorities that nodes trust, once other nodes can join.
+    pub fn trust(&self) -> Option<&Arc<TrustRecord>> {
+        self.trust.one()
+    }
+
+    /// Unused join tokens.
+    pub fn join_tokens(&self) -> impl Iterator<Item = &Arc<JoinTokenRecord>> {
+        self.join_tokens.values()
+    }
+
+    /// API tokens in order of name.
+    pub fn api_tokens(&self) -> impl Iterator<Item = &Arc<ApiTokenRecord>> {
+        self.api_tokens.values()
+    }
+
+    /// The version of the join tokens.
+    pub(crate) fn join_tokens_version(&self) -> u64 {
+        list_version::hash(self.join_tokens.keys().map(|sha256| (sha256, 1)))
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::records::{NetworkRecord, NicRecord};
+use crate::{NetworkRecord, NicRecord};
 
 /// The host numbers that VMs may get: all but the network's own (0), broadcast (all ones) and the gateways.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

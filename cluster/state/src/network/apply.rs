@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use blixard_netd_api::{NetworkSpec, Subnet};
 
-use super::address::{HostRange, nic};
-use super::apply::{DEFAULT_NETWORK, NO_NETWORK};
-use super::network::{NETWORKS_MAX, NetworkCommand, NetworkRefusal, Owner, PROJECT_NETWORKS_MAX, short_name};
-use super::outcome::{Answer, Outcome, Refusal};
-use super::records::{NetworkRecord, NicRecord, VmRecord};
-use super::{NodeId, RecordKey, Resource, State};
+use crate::network::address::{HostRange, nic};
+use crate::network::{NETWORKS_MAX, Owner, PROJECT_NETWORKS_MAX, short_name};
+use crate::{
+    Answer, DEFAULT_NETWORK, NO_NETWORK, NetworkCommand, NetworkRecord, NetworkRefusal, NicRecord, NodeId,
+    Outcome, Refusal, Resource, State, VmRecord,
+};
 
 /// Largest packet of networks in bytes.
 pub const MTU: u16 = 1500;
@@ -23,7 +23,7 @@ const ALLOWED_MAX: usize = 64;
 const NAMED_MAX: usize = 5;
 
 impl State {
-    pub(super) fn run_network(&mut self, command: &NetworkCommand) -> Outcome {
+    pub(crate) fn run_network(&mut self, command: &NetworkCommand) -> Outcome {
         match command {
             NetworkCommand::Create { name, v4, v6, ipv4_names_only } => {
                 self.create_network(name, *v4, *v6, *ipv4_names_only)
@@ -84,7 +84,7 @@ impl State {
         }
         // The views of its VMs show the setting, and name servers watch only those.
         let vms = self.hosts.get(name).into_iter().flat_map(std::collections::BTreeMap::values);
-        self.changed.extend(vms.copied().map(RecordKey::Vm));
+        vms.for_each(|id| self.vms.mark(*id));
         self.touch_plans_with(name);
         Ok(Answer::Network(self.put_network(NetworkRecord { ipv4_names_only, ..known.as_ref().clone() })))
     }
@@ -101,7 +101,6 @@ impl State {
             return Err(Refusal::InUse { vms, more });
         }
         self.networks.remove(name);
-        self.changed.insert(RecordKey::Network(name.to_owned()));
         let open: Vec<Arc<NetworkRecord>> =
             self.networks().filter(|other| other.allowed.contains(name)).cloned().collect();
         for other in open {
@@ -141,10 +140,7 @@ impl State {
     }
 
     fn put_network(&mut self, network: NetworkRecord) -> Arc<NetworkRecord> {
-        let network = Arc::new(network);
-        self.changed.insert(RecordKey::Network(network.name.clone()));
-        self.networks.insert(network.name.clone(), Arc::clone(&network));
-        network
+        self.networks.put(network)
     }
 
     /// Changes all plans that list this network: those of nodes with VMs in it, or in one that it may reach.
@@ -159,7 +155,7 @@ impl State {
     }
 
     /// Gives a VM its addresses: the one that it asks for, or the next free one. `None` if it has no network.
-    pub(super) fn attach(&mut self, vm: &VmRecord) -> Result<Option<NicRecord>, Refusal> {
+    pub(crate) fn attach(&mut self, vm: &VmRecord) -> Result<Option<NicRecord>, Refusal> {
         let Some(name) = self.network_for(vm) else { return Ok(None) };
         let network = self.networks.get(&name).ok_or_else(|| Refusal::NoNetwork(name.clone()))?;
         let full = || Refusal::NetworkFull(name.clone());
@@ -178,10 +174,9 @@ impl State {
             .free(network.next_host, |host| taken.is_some_and(|t| t.contains_key(&host)))
             .ok_or_else(full)?;
         let attached = nic(network, host).ok_or_else(full)?;
-        if let Some(network) = self.networks.get_mut(&name) {
-            Arc::make_mut(network).next_host = host.saturating_add(1);
+        if let Some(network) = self.networks.edit(name) {
+            network.next_host = host.saturating_add(1);
         }
-        self.changed.insert(RecordKey::Network(name));
         Ok(Some(attached))
     }
 
@@ -252,5 +247,5 @@ pub fn show(subnet: Subnet) -> String {
 }
 
 #[cfg(test)]
-#[path = "apply_network_test.rs"]
+#[path = "apply_test.rs"]
 mod tests;

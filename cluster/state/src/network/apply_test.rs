@@ -4,9 +4,9 @@ use blixard_api::VmId;
 use blixard_netd_api::Subnet;
 
 use super::*;
-use crate::state::level::ATTACHMENT_LEVEL;
-use crate::state::testing::{Cluster, create, id, network};
-use crate::state::{Answer, Command, VmRecord, invariants};
+use crate::level::ATTACHMENT_LEVEL;
+use crate::testing::{Cluster, create, id, network};
+use crate::{Answer, Command, VmRecord, invariants};
 
 fn subnet(text: &str) -> Subnet {
     let (gateway, prefix) = text.split_once('/').unwrap();
@@ -79,7 +79,7 @@ fn below_the_feature_level_all_projects_share_a_network_and_their_vms_stay_in_it
     assert_eq!(nic(&vm).0, "default");
     let mut level = cluster.state.cluster().unwrap().as_ref().clone();
     level.feature_level = ATTACHMENT_LEVEL;
-    cluster.state.cluster = Some(Arc::new(level));
+    cluster.state.cluster.put(level);
     cluster.run(network("shop")).unwrap();
     assert_eq!(nic(cluster.state.vm(id(1)).unwrap()).0, "default");
     assert_eq!(nic(&cluster.vm(create_in(2, "shop", None))).0, "shop/default");
@@ -199,7 +199,7 @@ fn the_name_of_a_nic_stays_taken_until_all_vms_that_share_it_are_gone() {
     cluster.run(Command::ForgetVm { id: similar(1), epoch: 1 }).unwrap();
     let mut level = cluster.state.cluster().unwrap().as_ref().clone();
     level.feature_level = ATTACHMENT_LEVEL;
-    cluster.state.cluster = Some(Arc::new(level));
+    cluster.state.cluster.put(level);
     assert_eq!(cluster.run(create(2, "c")), Err(Refusal::IdTaken(similar(2))));
 }
 
@@ -224,14 +224,14 @@ fn a_fork_is_in_the_network_of_its_parent_with_its_own_address_and_no_ports() {
     cluster.run(create_in(1, "shop", None)).unwrap();
     let mut level = cluster.state.cluster().unwrap().as_ref().clone();
     level.feature_level = ATTACHMENT_LEVEL;
-    cluster.state.cluster = Some(Arc::new(level));
+    cluster.state.cluster.put(level);
     let mut fixed = create_at(2, "10.88.0.9");
     if let Command::CreateVm { attachments, .. } = &mut fixed {
         attachments.ports = vec!["8080:80".parse().unwrap()];
     }
     cluster.run(fixed).unwrap();
     for (number, project, of) in [(11, "shop", 1), (12, "default", 2)] {
-        let mut observed = crate::state::Observed::nothing(1);
+        let mut observed = crate::Observed::nothing(1);
         (observed.phase, observed.guest_ready) = (blixard_api::vm::Phase::Running, true);
         let report = Command::RecordReport { id: id(of), node: 1, epoch: 1, observed: Box::new(observed) };
         cluster.run(report).unwrap();
@@ -272,6 +272,6 @@ fn the_invariants_hold_for_networks_and_detect_overlaps() {
     assert_eq!(invariants::broken(&cluster.state), [""; 0]);
     let Answer::Network(made) = cluster.run(network("b")).unwrap() else { panic!() };
     let wrong = NetworkRecord { v4: subnet("10.88.3.1/24"), ..made.as_ref().clone() };
-    cluster.state.networks.insert("b/default".into(), Arc::new(wrong));
+    cluster.state.networks.put(wrong);
     assert_eq!(invariants::broken(&cluster.state), ["no two networks share an address"]);
 }

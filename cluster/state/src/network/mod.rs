@@ -1,19 +1,28 @@
-//! Commands about networks, and why networks and ports are refused.
+//! Networks: their records, the commands that change them, and why networks and ports are refused.
 //!
 //! The record of a network has its full name ([`blixard_api::network::full_name`]): `shop/db` is the network
 //! `db` of the project `shop`, and `db` that of the project `default`.
 
-use std::net::IpAddr;
+pub(crate) mod address;
+pub(crate) mod apply;
+pub(crate) mod ports;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use blixard_api::network::{full_name, split_name};
 use blixard_api::{DEFAULT_PROJECT, port};
 use blixard_netd_api::Subnet;
+use blixard_vmm_api::config::MacAddr;
 use serde::{Deserialize, Serialize};
 
-use super::apply::DEFAULT_NETWORK;
-use super::level::{ATTACHMENT_LEVEL, IPV4_NAMES_LEVEL};
-use super::records::{NetworkRecord, VmRecord};
-use super::{NodeId, State};
+use crate::changes::Item;
+use crate::level::{ATTACHMENT_LEVEL, IPV4_NAMES_LEVEL};
+use crate::table::Record;
+use crate::{NodeId, Refusal, Resource, State, VmRecord, list_version};
+
+pub use apply::{FIRST_HOST, MTU, overlap, show};
 
 /// Maximum number of networks in the cluster: as many as one plan may list.
 pub const NETWORKS_MAX: usize = 1000;
@@ -21,6 +30,78 @@ pub const NETWORKS_MAX: usize = 1000;
 pub const PROJECT_NETWORKS_MAX: usize = 32;
 /// Most characters of a network's name in a plan.
 const SHORT_NAME_MAX: usize = 12;
+
+/// Name of the network for VMs whose spec names none.
+pub const DEFAULT_NETWORK: &str = "default";
+
+/// The network name in the spec of a VM without a nic.
+pub const NO_NETWORK: &str = "none";
+
+/// A network with its addresses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkRecord {
+    /// Name. In other projects than `default` it begins with the project: `shop/db`.
+    pub name: String,
+    /// Gateway and prefix of IPv4.
+    pub v4: Subnet,
+    /// Gateway and prefix of IPv6.
+    pub v6: Subnet,
+    /// Whether nics can reach, by NAT, what the node reaches.
+    pub nat: bool,
+    /// Largest packet in bytes.
+    pub mtu: u16,
+    /// Host number after the one assigned last. Numbers are assigned in order, so that each is reused as late
+    /// as possible.
+    pub next_host: u32,
+    /// Its name in plans, if that differs.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub short_name: String,
+    /// Names of other networks whose VMs may reach those of this one.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub allowed: BTreeSet<String>,
+    /// The names of its VMs do not resolve to their IPv6 addresses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ipv4_names_only: bool,
+}
+
+impl Record for NetworkRecord {
+    type Key = String;
+
+    fn key(&self) -> String {
+        self.name.clone()
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        vec![Item::Network(Arc::clone(self))]
+    }
+}
+
+/// A VM's attachment to a network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NicRecord {
+    /// Name of the network.
+    pub network: String,
+    /// Its number in the network: the host part of its addresses.
+    pub host: u32,
+    /// IPv4 address.
+    pub v4: Ipv4Addr,
+    /// IPv6 address.
+    pub v6: Ipv6Addr,
+}
+
+impl NicRecord {
+    /// The addresses, IPv4 first.
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        vec![self.v4.into(), self.v6.into()]
+    }
+
+    /// Hardware address: locally administered and derived from the host number. So it is unique in its
+    /// network, and a reused IP address keeps its hardware address, so that neighbours' caches stay valid.
+    pub fn mac(&self) -> MacAddr {
+        let [a, b, c, d] = self.host.to_be_bytes();
+        MacAddr([0x02, 0x62, a, b, c, d])
+    }
+}
 
 /// Changes networks. They have their full names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +154,7 @@ impl NetworkCommand {
         }
     }
 
-    /// See [`Command::level`](super::Command::level).
+    /// See [`Command::level`](crate::Command::level).
     pub fn level(&self) -> u32 {
         match self {
             Self::Create { ipv4_names_only: true, .. } | Self::Update { .. } => IPV4_NAMES_LEVEL,
@@ -81,9 +162,18 @@ impl NetworkCommand {
         }
     }
 
-    /// See [`Command::may_be_repeated`](super::Command::may_be_repeated).
+    /// See [`Command::may_be_repeated`](crate::Command::may_be_repeated).
     pub fn may_be_repeated(&self) -> bool {
         matches!(self, Self::Create { .. })
+    }
+
+    /// See [`Command::configures`](crate::Command::configures).
+    pub(crate) fn configures(&self) -> Option<Resource> {
+        let (Self::Create { name, .. }
+        | Self::Update { name, .. }
+        | Self::Delete { name }
+        | Self::Allow { name, .. }) = self;
+        Some(Resource::Network(name.clone()))
     }
 }
 
@@ -99,7 +189,7 @@ pub struct Owner {
 
 impl Owner {
     /// The owner as a VM of `project` sees it.
-    pub(super) fn seen_from(project: &str, vm: &VmRecord) -> Self {
+    pub(crate) fn seen_from(project: &str, vm: &VmRecord) -> Self {
         let other = (vm.project != project).then(|| vm.project.clone());
         Self { vm: Some(vm.name.clone()), project: other }
     }
@@ -189,6 +279,12 @@ pub enum NetworkRefusal {
     },
 }
 
+impl From<NetworkRefusal> for Refusal {
+    fn from(refusal: NetworkRefusal) -> Self {
+        Self::Network(refusal)
+    }
+}
+
 impl NetworkRefusal {
     /// The VM that has the port or the address, if that is the reason.
     pub fn owner_mut(&mut self) -> Option<&mut Owner> {
@@ -217,7 +313,7 @@ impl NetworkRecord {
 }
 
 /// A name for plans. The revision in it makes it unique, the rest is for operators who see it on a host.
-pub(super) fn short_name(name: &str, revision: u64) -> String {
+pub(crate) fn short_name(name: &str, revision: u64) -> String {
     let (project, own) = split_name(DEFAULT_PROJECT, name);
     let (mut rest, mut code) = (revision, String::new());
     while rest > 0 || code.is_empty() {
@@ -236,7 +332,7 @@ pub(super) fn short_name(name: &str, revision: u64) -> String {
 }
 
 /// The port as people name it: `8080/tcp`, or `127.0.0.1:8080/tcp`.
-pub(super) fn show_port(wanted: &blixard_api::attachments::Port, first: u16, last: u16) -> String {
+pub(crate) fn show_port(wanted: &blixard_api::attachments::Port, first: u16, last: u16) -> String {
     let ports = port::range(first, last);
     match wanted.address {
         None => format!("{ports}/{}", wanted.protocol),
@@ -281,5 +377,21 @@ impl State {
             names.iter().filter_map(|name| self.networks.get(*name)).map(AsRef::as_ref).collect();
         names.extend(own.iter().flat_map(|network| &network.allowed).map(String::as_str));
         names.into_iter().filter_map(|name| self.networks.get(name)).map(AsRef::as_ref).collect()
+    }
+
+    /// Networks in order of name.
+    pub fn networks(&self) -> impl Iterator<Item = &Arc<NetworkRecord>> {
+        self.networks.values()
+    }
+
+    /// A network.
+    pub fn network(&self, name: &str) -> Option<&Arc<NetworkRecord>> {
+        self.networks.get(name)
+    }
+
+    /// The version of the networks of a project.
+    pub(crate) fn networks_version(&self, project: &str) -> u64 {
+        let names = self.networks_of(project).map(|network| &network.name);
+        list_version::hash(names.map(|name| (name, self.configured_at(&Resource::Network(name.clone())))))
     }
 }

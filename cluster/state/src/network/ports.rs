@@ -10,10 +10,8 @@ use std::sync::Arc;
 use blixard_api::VmId;
 use blixard_api::attachments::{Attachments, Port, Protocol};
 
-use super::State;
-use super::network::{NetworkRefusal, Owner, show_port};
-use super::outcome::Refusal;
-use super::records::VmRecord;
+use crate::network::{Owner, show_port};
+use crate::{NetworkRefusal, Refusal, State, VmRecord};
 
 /// First and last port from which the cluster chooses. Linux uses 32768 to 60999 for outgoing connections.
 pub const CHOICE: (u16, u16) = (30_000, 32_767);
@@ -64,7 +62,7 @@ pub struct PortIndex {
 }
 
 impl PortIndex {
-    pub(super) fn add(&mut self, vm: &VmRecord) {
+    pub(crate) fn add(&mut self, vm: &VmRecord) {
         for port in &vm.attachments.ports {
             let ranges = self.ranges.entry((port.protocol, port.address)).or_default();
             ranges.insert(port.host, (port.last_host(), vm.id));
@@ -75,7 +73,7 @@ impl PortIndex {
         }
     }
 
-    pub(super) fn remove(&mut self, vm: &VmRecord) {
+    pub(crate) fn remove(&mut self, vm: &VmRecord) {
         for port in &vm.attachments.ports {
             let key = (port.protocol, port.address);
             let Some(ranges) = self.ranges.get_mut(&key) else { continue };
@@ -124,7 +122,7 @@ impl PortIndex {
     }
 
     /// The number of ranges.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ranges.values().map(BTreeMap::len).sum()
     }
 }
@@ -146,7 +144,7 @@ fn overlap(one: &Port, other: &Port) -> bool {
 
 /// Whether a VM with the attachments `has` is what a request for `wanted` creates: apart from the ports that
 /// the cluster has chosen, they are equal.
-pub(super) fn fulfils(has: &Attachments, wanted: &Attachments) -> bool {
+pub(crate) fn fulfils(has: &Attachments, wanted: &Attachments) -> bool {
     let (mut ports, mut asked) = (has.ports.iter(), wanted.ports.iter());
     let others = Attachments { ports: wanted.ports.clone(), ..has.clone() } == *wanted;
     others
@@ -165,7 +163,7 @@ impl State {
     ///
     /// # Errors
     /// [`Refusal::Network`] if another VM has a port, none is free, or the project has too many.
-    pub(super) fn give_ports(&self, vm: &mut VmRecord, exposed: &[String]) -> Result<(), Refusal> {
+    pub(crate) fn give_ports(&self, vm: &mut VmRecord, exposed: &[String]) -> Result<(), Refusal> {
         let mut wanted = vm.attachments.ports.clone();
         if vm.attachments.publish_exposed {
             // The protocol SCTP cannot be published.

@@ -4,8 +4,8 @@ use blixard_api::image::ImageConfig;
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::testing::{Cluster, create, id, image, network};
-use crate::state::{Command, ImageRecord, Outcome, invariants};
+use crate::testing::{Cluster, create, id, image, network};
+use crate::{Command, ImageRecord, Outcome, invariants};
 
 /// Creates a VM with these published ports.
 fn with_ports(number: u128, ports: &[&str]) -> Command {

@@ -4,11 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::level::AGENT_LEVEL;
-use super::placement::NodeStatus;
-use super::records::{NodeId, NodeRecord, VmRecord};
-use super::{RecordKey, State, scheduling};
-use crate::scheduler;
+use crate::level::AGENT_LEVEL;
+use crate::{NodeId, NodeRecord, NodeStatus, State, VmRecord, scheduler, scheduling};
 
 impl State {
     /// Whether every member supports these records. Otherwise members would apply the same entry differently.
@@ -24,23 +21,22 @@ impl State {
 
     /// Begins these records, now that all members support them. VMs that have run are noted as having a
     /// volume, and leases keep requiring the plan that was the newest until now.
-    pub(super) fn begin_to_track_agents(&mut self) {
+    pub(crate) fn begin_to_track_agents(&mut self) {
         let nodes: Vec<_> = self.nodes.values().map(|node| (node.id, node.plan_generation)).collect();
         for (node, generation) in nodes {
             self.give_away(node, generation);
         }
         let ran: Vec<_> = self.vms.values().filter(|vm| vm.has_run()).map(|vm| vm.id).collect();
         for id in ran {
-            if let Some(vm) = self.vms.get_mut(&id) {
-                Arc::make_mut(vm).has_volume = true;
-                self.changed.insert(RecordKey::Vm(id));
+            if let Some(vm) = self.vms.edit(id) {
+                vm.has_volume = true;
             }
         }
         self.touch_all_plans();
     }
 
     /// Like [`State::touch_plan`], for changes that plans show only from this feature level on.
-    pub(super) fn touch_plan_of_agent(&mut self, node: NodeId) {
+    pub(crate) fn touch_plan_of_agent(&mut self, node: NodeId) {
         if self.tracks_agents() {
             self.touch_plan(node);
         }
@@ -48,18 +44,16 @@ impl State {
 
     /// Raises the plan that a lease of this node requires to `generation`. VMs from older plans may run
     /// elsewhere by now, or their names and addresses may belong to others. See [`NodeRecord::lease_from`].
-    pub(super) fn give_away(&mut self, node: NodeId, generation: u64) {
+    pub(crate) fn give_away(&mut self, node: NodeId, generation: u64) {
         let tracks = self.tracks_agents();
-        let known = self.nodes.get_mut(&node).filter(|node| tracks && node.lease_generation < generation);
-        if let Some(record) = known {
-            Arc::make_mut(record).lease_generation = generation;
-            self.changed.insert(RecordKey::Node(node));
+        if let Some(record) = self.nodes.edit_if(&node, |node| tracks && node.lease_generation < generation) {
+            record.lease_generation = generation;
         }
     }
 
     /// Records that a VM has a volume, if a report shows that it has run. Once the plan says so, the agent
     /// does not replace a missing volume with an empty one.
-    pub(super) fn note_volume(&mut self, vm: &mut VmRecord) {
+    pub(crate) fn note_volume(&mut self, vm: &mut VmRecord) {
         if self.tracks_agents() && !vm.has_volume && vm.has_run() {
             vm.has_volume = true;
             self.touch_plan(vm.node);
@@ -69,7 +63,7 @@ impl State {
     /// Nodes that count as down although they answer, because their agent has not worked for too long. Giving
     /// up a node freezes VMs that may run well. So it is done only if they can be started elsewhere at once:
     /// other nodes must have room for all of them, and no more nodes are given up than may be declared down
-    /// now. For `settled` see [`NodeChange::Down`](super::placement::NodeChange::Down).
+    /// now. For `settled` see [`NodeChange::Down`](crate::NodeChange::Down).
     pub fn given_up(&self, settled: u64) -> BTreeSet<NodeId> {
         let lost = |node: &&Arc<NodeRecord>| node.offer.agent.as_ref().is_some_and(|agent| agent.lost);
         let with = |status| self.nodes.values().filter(lost).filter(move |node| node.offer.status == status);
@@ -131,5 +125,5 @@ impl NodeRecord {
 }
 
 #[cfg(test)]
-#[path = "apply_agent_test.rs"]
+#[path = "agent_test.rs"]
 mod tests;

@@ -4,15 +4,14 @@ use blixard_api::VmId;
 use blixard_api::vm::Phase;
 
 use super::*;
-use crate::host::plan::plan_for;
-use crate::state::placement::{AgentTrouble, Capacity, Departure, NodeChange, VmChange};
-use crate::state::testing::{Cluster, create, id, image};
-use crate::state::{Command, MemberCommand, Observed};
+use crate::plan::plan_for;
+use crate::testing::{Cluster, create, id, image};
+use crate::{AgentTrouble, Capacity, Command, Departure, MemberCommand, NodeChange, Observed, VmChange};
 
 fn cluster(nodes: u64) -> Cluster {
     let mut cluster = Cluster::with_nodes(16, nodes);
     for node in 1..=nodes {
-        cluster.run(crate::state::testing::tell(node)).unwrap();
+        cluster.run(crate::testing::tell(node)).unwrap();
         cluster.run(Command::Node { node, change: NodeChange::Leased(true) }).unwrap();
     }
     cluster

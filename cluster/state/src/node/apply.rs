@@ -2,10 +2,7 @@
 
 use blixard_api::cluster::DownLimit;
 
-use super::State;
-use super::outcome::{Answer, Outcome, Refusal};
-use super::placement::{NodeChange, NodeOffer, NodeStatus};
-use super::records::NodeId;
+use crate::{Answer, NodeChange, NodeId, NodeOffer, NodeStatus, Outcome, Refusal, State, scheduling};
 
 /// Default time window in milliseconds in which at most a third of all nodes, but always one, may be declared
 /// down without an operator. Operators can set another limit ([`DownLimit`]).
@@ -14,7 +11,7 @@ const DOWN_WINDOW_MS: u64 = 60_000;
 pub const LACKS_MAX: usize = 1000;
 
 impl State {
-    pub(super) fn change_node(&mut self, id: NodeId, change: &NodeChange, now_ms: u64) -> Outcome {
+    pub(crate) fn change_node(&mut self, id: NodeId, change: &NodeChange, now_ms: u64) -> Outcome {
         let before = self.nodes.get(&id).ok_or(Refusal::NoNode(id))?;
         let mut node = before.as_ref().clone();
         let offer = &mut node.offer;
@@ -59,7 +56,7 @@ impl State {
     }
 
     fn down_limit(&self) -> Option<DownLimit> {
-        self.cluster.as_ref().and_then(|cluster| cluster.down_limit)
+        self.cluster.one().and_then(|cluster| cluster.down_limit)
     }
 
     /// The time window, in milliseconds, in which nodes declared down are counted together.
@@ -68,7 +65,7 @@ impl State {
     }
 
     /// How many nodes may be declared down in this window without an operator.
-    pub(super) fn most_down(&self) -> usize {
+    pub(crate) fn most_down(&self) -> usize {
         let all = self.nodes.len();
         match self.down_limit() {
             None => (all / 3).max(1),
@@ -87,7 +84,7 @@ impl State {
     }
 
     /// How many nodes were declared down after the revision `settled`.
-    pub(super) fn recently_down(&self, settled: u64) -> usize {
+    pub(crate) fn recently_down(&self, settled: u64) -> usize {
         self.nodes.values().filter(|node| node.offer.down_revision > settled).count()
     }
 
@@ -109,5 +106,16 @@ impl State {
         let recent = self.recently_down(settled);
         let most = self.most_down();
         if recent >= most { Err(Refusal::TooManyDown { recent, most }) } else { Ok(()) }
+    }
+
+    pub(crate) fn rename_node(&mut self, id: NodeId, name: &str) -> Outcome {
+        let known = self.nodes.get(&id).ok_or(Refusal::NoNode(id))?;
+        if known.name != name
+            && let Some(record) = self.nodes.edit(id)
+        {
+            name.clone_into(&mut record.name);
+            self.view.set_node(scheduling::node_info(record));
+        }
+        Ok(Answer::Done)
     }
 }

@@ -6,9 +6,10 @@ use blixard_api::project::{Quota, Usage};
 use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
 
-use super::apply_application::Applied;
-use super::outcome::{Answer, Outcome, Refusal};
-use super::{RecordKey, State};
+use crate::application::Applied;
+use crate::changes::Item;
+use crate::table::Record;
+use crate::{Answer, Outcome, Refusal, State};
 
 /// Maximum number of projects with quotas or applications.
 const PROJECTS_MAX: usize = 10_000;
@@ -25,8 +26,21 @@ pub struct ProjectRecord {
     pub applied: Vec<Applied>,
 }
 
+impl Record for ProjectRecord {
+    type Key = String;
+
+    fn key(&self) -> String {
+        self.name.clone()
+    }
+
+    fn items(self: &Arc<Self>, state: &State) -> Vec<Item> {
+        let quota = (self.quota != Quota::default()).then(|| Item::Quota(self.name.clone(), self.quota));
+        state.application_items(self).chain(quota).collect()
+    }
+}
+
 /// What a VM uses of its project's quota, as long as its record exists.
-pub(super) fn usage(spec: &VmSpec) -> Usage {
+pub(crate) fn usage(spec: &VmSpec) -> Usage {
     Usage {
         vms: 1,
         vcpus: u64::from(spec.vcpus),
@@ -63,7 +77,7 @@ impl State {
     }
 
     /// Checks whether the project's quota allows this in addition.
-    pub(super) fn check_usage(&self, project: &str, more: Usage) -> Result<(), Refusal> {
+    pub(crate) fn check_usage(&self, project: &str, more: Usage) -> Result<(), Refusal> {
         let together = self.usage(project).plus(more);
         match self.quota(project).passed_by(&together) {
             Some(excess) => Err(Refusal::OverQuota {
@@ -77,7 +91,7 @@ impl State {
     }
 
     /// Sets a quota. One below the current use is refused, so that no project ever exceeds its quota.
-    pub(super) fn set_quota(&mut self, project: &str, quota: &Quota) -> Outcome {
+    pub(crate) fn set_quota(&mut self, project: &str, quota: &Quota) -> Outcome {
         if let Some(excess) = quota.passed_by(&self.usage(project)) {
             return Err(Refusal::QuotaBelowUse {
                 project: project.to_owned(),
@@ -91,21 +105,19 @@ impl State {
     }
 
     /// Stores the record of a project, or removes it if there is nothing to remember.
-    pub(super) fn put_project(&mut self, record: ProjectRecord) -> Outcome {
-        let name = record.name.clone();
+    pub(crate) fn put_project(&mut self, record: ProjectRecord) -> Outcome {
         if record.quota == Quota::default() && record.applied.is_empty() {
-            self.projects.remove(&name);
-        } else if self.projects.len() >= PROJECTS_MAX && !self.projects.contains_key(&name) {
+            self.projects.remove(&record.name);
+        } else if self.projects.len() >= PROJECTS_MAX && !self.projects.contains_key(&record.name) {
             return Err(Refusal::TooManyProjects(PROJECTS_MAX));
         } else {
-            self.projects.insert(name.clone(), Arc::new(record));
+            self.projects.put(record);
         }
-        self.changed.insert(RecordKey::Project(name));
         Ok(Answer::Done)
     }
 
     /// Adds what a VM uses to the total of its project, or subtracts it.
-    pub(super) fn count_usage(
+    pub(crate) fn count_usage(
         &mut self,
         project: &str,
         spec: &VmSpec,
@@ -115,7 +127,7 @@ impl State {
     }
 
     /// Adds to the total of a project, or subtracts from it.
-    pub(super) fn count_use(&mut self, project: &str, used: Usage, count: impl Fn(Usage, Usage) -> Usage) {
+    pub(crate) fn count_use(&mut self, project: &str, used: Usage, count: impl Fn(Usage, Usage) -> Usage) {
         let together = count(self.usage(project), used);
         if together == Usage::default() {
             self.usage.remove(project);
@@ -126,5 +138,4 @@ impl State {
 }
 
 #[cfg(test)]
-#[path = "apply_project_test.rs"]
 mod tests;

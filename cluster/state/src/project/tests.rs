@@ -7,8 +7,8 @@ use blixard_api::vm::Desired;
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::testing::{Cluster, create, id, network};
-use crate::state::{Command, DownLimit, Key, MemberCommand, invariants};
+use crate::testing::{Cluster, create, id, network};
+use crate::{Command, DownLimit, Key, MemberCommand, RecordKey, invariants};
 
 fn set(project: &str, quota: Quota) -> Command {
     Command::SetQuota { project: project.into(), quota }

@@ -1,6 +1,7 @@
-//! Secrets of projects. The state has only their encrypted values, and never a key (`auth/secret_keys.rs`).
+//! Secrets of projects. The state has only their encrypted values. The keys stay with the nodes
+//! (`cluster/src/auth/secret_keys.rs`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -9,10 +10,9 @@ use blixard_api::secret::SecretUse;
 use blixard_api::vm::Desired;
 use serde::{Deserialize, Serialize};
 
-use super::command::Command;
-use super::job::NewJob;
-use super::outcome::{Answer, Outcome, Refusal};
-use super::{JobCommand, RecordKey, State, VmRecord};
+use crate::changes::Item;
+use crate::table::Record;
+use crate::{Answer, NewJob, Outcome, Refusal, State, VmRecord};
 
 /// Maximum number of secrets of one project.
 const PROJECT_SECRETS_MAX: usize = 1000;
@@ -24,9 +24,6 @@ const BYTES_MAX: usize = 64 << 20;
 const OVERHEAD: usize = 512;
 /// How many users of a secret a refusal names.
 const USERS_NAMED: usize = 5;
-
-/// Secrets by project and name.
-pub(super) type Secrets = BTreeMap<(String, String), Arc<SecretRecord>>;
 
 /// An encrypted value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +51,20 @@ pub struct SecretRecord {
     pub updated_at_ms: u64,
     /// Its value.
     pub sealed: Sealed,
+}
+
+impl Record for SecretRecord {
+    type Key = (String, String);
+
+    fn key(&self) -> (String, String) {
+        (self.project.clone(), self.name.clone())
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        let mut secret = self.as_ref().clone();
+        secret.sealed.data = String::new();
+        vec![Item::Secret(Arc::new(secret))]
+    }
 }
 
 /// Changes one secret.
@@ -126,19 +137,6 @@ impl From<SecretRefusal> for Refusal {
     }
 }
 
-impl Command {
-    /// Whether it changes a secret, or gives one to a VM or a job.
-    pub(super) fn has_secrets(&self) -> bool {
-        match self {
-            Self::Secret(_) => true,
-            Self::CreateVm { attachments, .. } => !attachments.secrets.is_empty(),
-            Self::UpdateVm { update, .. } => !update.attachments.secrets.is_empty(),
-            Self::Job(JobCommand::Put(job)) => !job.attachments.secrets.is_empty(),
-            _ => false,
-        }
-    }
-}
-
 impl VmRecord {
     /// The secrets that the workload of its newest start gets.
     pub fn secrets(&self) -> &[SecretUse] {
@@ -179,7 +177,7 @@ impl State {
         self.secrets().map(|secret| secret.sealed.key.as_str()).collect()
     }
 
-    pub(super) fn run_secret_command(&mut self, command: &SecretCommand, now_ms: u64) -> Outcome {
+    pub(crate) fn run_secret_command(&mut self, command: &SecretCommand, now_ms: u64) -> Outcome {
         let SecretCommand { project, name, if_generation, change } = command;
         let known = self.secret(project, name).cloned();
         let generation = known.as_ref().map_or(0, |known| known.generation);
@@ -212,16 +210,11 @@ impl State {
             }
         };
         match record {
-            Some(record) => self.add_secret(Arc::new(record)),
+            Some(record) => drop(self.secrets.put(record)),
             None => drop(self.secrets.remove(&(project.clone(), name.clone()))),
         }
-        self.changed.insert(RecordKey::Secret(project.clone(), name.clone()));
         // Answers are kept for idempotency keys. One with the record would keep the value after its removal.
         Ok(Answer::Done)
-    }
-
-    pub(super) fn add_secret(&mut self, secret: Arc<SecretRecord>) {
-        self.secrets.insert((secret.project.clone(), secret.name.clone()), secret);
     }
 
     fn check_room_for_secret(&self, project: &str, name: &str, sealed: &Sealed) -> Result<(), SecretRefusal> {
@@ -262,7 +255,7 @@ impl State {
     }
 
     /// Checks whether the VMs of a job can get its secrets, so that it does not fail only when it is due.
-    pub(super) fn check_secrets_of_job(&self, job: &NewJob) -> Result<(), SecretRefusal> {
+    pub(crate) fn check_secrets_of_job(&self, job: &NewJob) -> Result<(), SecretRefusal> {
         if job.attachments.secrets.is_empty() {
             return Ok(());
         }
@@ -275,7 +268,7 @@ impl State {
     }
 
     /// Checks whether a new or changed VM can get its secrets.
-    pub(super) fn check_secrets(
+    pub(crate) fn check_secrets(
         &self,
         before: Option<&VmRecord>,
         vm: &VmRecord,
@@ -294,5 +287,4 @@ impl State {
 }
 
 #[cfg(test)]
-#[path = "secret_test.rs"]
 mod tests;

@@ -4,10 +4,10 @@ use blixard_api::job::JobSettings;
 use blixard_vmm_api::guest::secret::SECRETS_WORD;
 
 use super::*;
-use crate::host::plan::plan_for;
-use crate::state::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL};
-use crate::state::testing::{Cluster, blob, create, id, kernel};
-use crate::state::{KernelRecord, VmUpdate};
+use crate::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL};
+use crate::plan::plan_for;
+use crate::testing::{Cluster, blob, create, id, kernel};
+use crate::{Command, JobCommand, KernelRecord, VmUpdate};
 
 fn sealed(key: &str, data: &str) -> Sealed {
     Sealed { key: key.into(), data: data.into() }
@@ -128,7 +128,7 @@ fn secrets_are_stored_and_limited_for_each_project() {
 
 #[test]
 fn nothing_about_secrets_reaches_members_of_the_release() {
-    let vm = crate::state::testing::vm();
+    let vm = crate::testing::vm();
     let kernel = Command::PutKernel(Box::new(new_kernel()));
     for command in
         [change("a", SecretChange::Delete), create_with("a"), update(&vm, uses("a"), false), kernel]

@@ -10,30 +10,27 @@
 //! until a VMM has run.
 //!
 //! A suspended fork is also a snapshot with memory: its parent can be restored from it repeatedly.
-//! `saved_volumes.rs` has what that means for named volumes.
+//! `volume/saved.rs` has what that means for named volumes.
 
 use blixard_api::VmId;
 use blixard_api::application::OWNER_LABELS;
 use blixard_api::attachments::Attachments;
 use blixard_api::vm::{Desired, Phase, VmSpec};
 
-use super::State;
-use super::apply::{Content, repeated};
-use super::apply_update::UpdateRefusal;
-use super::outcome::{Outcome, Refusal};
-use super::records::{Fork, VmRecord};
-use super::secret::SecretRefusal;
+use crate::secret::SecretRefusal;
+use crate::vm::apply::{Content, repeated};
+use crate::{Fork, Outcome, Refusal, State, UpdateRefusal, VmRecord};
 
 /// A request to fork a VM.
-pub(super) struct Forked {
-    pub(super) of: VmId,
+pub(crate) struct Forked {
+    pub(crate) of: VmId,
     /// The sibling fork whose snapshot it shares, or its own id for a new snapshot.
-    pub(super) with: VmId,
-    pub(super) suspended: bool,
+    pub(crate) with: VmId,
+    pub(crate) suspended: bool,
 }
 
 impl State {
-    pub(super) fn fork_vm(
+    pub(crate) fn fork_vm(
         &mut self,
         id: VmId,
         project: &str,
@@ -98,7 +95,7 @@ impl State {
 impl State {
     /// Has a VM continue from a suspended fork of it. This is a new placement on the same node, so that the
     /// agent keeps the present disk of the VM.
-    pub(super) fn restore_vm(
+    pub(crate) fn restore_vm(
         &mut self,
         id: VmId,
         snapshot: VmId,
@@ -165,7 +162,7 @@ impl State {
 
 /// Records the start in which the guest of a fork has continued: it is ready, or has reported how its
 /// workload ended.
-pub(super) fn note_begin(vm: &mut VmRecord) {
+pub(crate) fn note_begin(vm: &mut VmRecord) {
     let lives = vm.observed.guest_ready || vm.observed.workload.is_some();
     let start = vm.observed.start;
     if let Some(fork) = vm.fork.as_mut().filter(|_| lives) {
@@ -194,5 +191,5 @@ impl VmRecord {
 }
 
 #[cfg(test)]
-#[path = "apply_fork_test.rs"]
+#[path = "fork_test.rs"]
 mod tests;

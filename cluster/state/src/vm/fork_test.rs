@@ -5,11 +5,10 @@ use blixard_api::limits::Limits;
 use blixard_api::placement::RestartWhen;
 
 use super::*;
-use crate::state::level::ATTACHMENT_LEVEL;
-use crate::state::placement::{Capacity, Departure, NodeChange, VmChange};
-use crate::state::scheduling::placed_whole;
-use crate::state::testing::{Cluster, blob, create, id, image};
-use crate::state::{Answer, Command, Observed, VmUpdate};
+use crate::level::ATTACHMENT_LEVEL;
+use crate::scheduling::placed_whole;
+use crate::testing::{Cluster, blob, create, id, image};
+use crate::{Answer, Capacity, Command, Departure, NodeChange, Observed, VmChange, VmUpdate};
 
 fn fork(number: u128, name: &str, of: u128) -> Command {
     Command::ForkVm {
@@ -37,7 +36,7 @@ fn stop(number: u128) -> Command {
 
 /// The fork in the agent's plan.
 fn planned(cluster: &Cluster, number: u128) -> Option<ForkPlan> {
-    let plan = crate::host::plan::plan_for(&cluster.state, 1).unwrap();
+    let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
     plan.vms.iter().find(|vm| vm.vm == id(number)).unwrap().fork
 }
 
@@ -198,7 +197,7 @@ fn a_fork_whose_host_went_down_before_it_was_seen_running_keeps_its_disk_and_can
 
     // With the same placement the agent keeps the disk, and boots from it if a VMM has used it.
     let in_plan = |cluster: &Cluster| {
-        let plan = crate::host::plan::plan_for(&cluster.state, 1).unwrap();
+        let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
         assert!(plan.removed.is_empty());
         let vm = plan.vms.iter().find(|vm| vm.vm == id(3)).unwrap();
         (vm.epoch.0, vm.start.0)
@@ -233,7 +232,7 @@ fn a_suspended_fork_waits_on_disk_and_is_forked_and_started_once() {
     let told = Command::RecordReport { id: id(2), node: 1, epoch: 1, observed: Box::new(observed) };
     cluster.run(told).unwrap();
     assert_eq!(placed_whole(cluster.state.vm(id(2)).unwrap()).size.memory_mib, 256);
-    let taken = crate::state::scheduling::placed(cluster.state.vm(id(2)).unwrap()).unwrap().size;
+    let taken = crate::scheduling::placed(cluster.state.vm(id(2)).unwrap()).unwrap().size;
     assert_eq!((taken.cpu_milli, taken.memory_mib), (0, 0), "disk only");
 
     // Others continue from the same snapshot, even after the first VM is gone.
@@ -276,7 +275,7 @@ fn a_stopped_vm_can_be_restored_repeatedly_from_a_suspended_fork() {
     assert!(matches!(cluster.run(restore(1)), Err(Refusal::Update(UpdateRefusal::NoSnapshot { .. }))));
 
     // What was changed since is wanted for the start after that.
-    let mut update = crate::state::VmUpdate {
+    let mut update = crate::VmUpdate {
         name: "a".into(),
         spec: stopped.spec.as_ref().clone(),
         attachments: Default::default(),
@@ -286,8 +285,7 @@ fn a_stopped_vm_can_be_restored_repeatedly_from_a_suspended_fork() {
     };
     update.spec.memory_mib = 512;
     cluster.run(Command::UpdateVm { id: id(1), update: Box::new(update), if_generation: None }).unwrap();
-    let memory =
-        |cluster: &Cluster| crate::host::plan::plan_for(&cluster.state, 1).unwrap().vms[0].memory_mib;
+    let memory = |cluster: &Cluster| crate::plan::plan_for(&cluster.state, 1).unwrap().vms[0].memory_mib;
     for epoch in 2..4 {
         let back = cluster.vm(restore(2));
         assert_eq!((back.epoch, back.desired, back.has_volume), (epoch, Desired::Running, false));
@@ -338,7 +336,7 @@ fn a_fork_that_has_started_can_be_moved_like_any_vm() {
     cluster.lose(1).unwrap();
     let moved = cluster.vm(Command::Vm { id: id(2), epoch: 1, change: VmChange::Place { node: 2 } });
     assert_eq!((moved.node, moved.epoch, moved.start), (2, 2, 2));
-    let plan = crate::host::plan::plan_for(&cluster.state, 2).unwrap();
+    let plan = crate::plan::plan_for(&cluster.state, 2).unwrap();
     assert_eq!(plan.vms[0].fork, None);
 }
 
@@ -379,11 +377,12 @@ fn a_fork_is_no_larger_in_the_plan_than_estimated() {
     let mut cluster = running();
     let forked = cluster.vm(fork(2, &"b".repeat(63), 1));
     let servers = vec!["fd00:1111:2222:3333:4444:5555:6666:7777".parse().unwrap(); 3];
-    let mut plan = crate::host::plan::plan_for(&cluster.state, 1).unwrap();
-    crate::host::names::Names { servers, ..Default::default() }.add_to(&mut plan);
+    let mut plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
+    // The node adds the name servers of its host.
+    plan.vms.iter_mut().for_each(|vm| vm.resolvers.clone_from(&servers));
     let plan = plan.vms.iter().find(|vm| vm.vm == id(2)).unwrap();
     let bytes = u64::try_from(serde_json::to_vec(plan).unwrap().len()).unwrap();
-    assert!(bytes <= crate::state::vm_plan_bytes(&forked), "{bytes}");
+    assert!(bytes <= crate::vm::indexes::vm_plan_bytes(&forked), "{bytes}");
 }
 
 #[test]

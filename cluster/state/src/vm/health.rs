@@ -1,6 +1,6 @@
 //! Restarts VMs whose workload is unhealthy, by their restart policy, and moves them if that does not help.
 //!
-//! VMs that have ended are restarted by the same policy and after the same pauses (`apply_place.rs`). If a VM
+//! VMs that have ended are restarted by the same policy and after the same pauses (`vm/place.rs`). If a VM
 //! has been restarted [`RESTARTS_HERE_MAX`] times on one node without becoming healthy, the node is treated
 //! as if it had refused the VM.
 
@@ -8,17 +8,14 @@ use blixard_api::placement::RestartWhen;
 use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::health::HealthState;
 
-use super::State;
-use super::outcome::Outcome;
-use super::placement::{Departure, Leaving};
-use super::records::VmRecord;
+use crate::{Departure, Leaving, Outcome, State, VmRecord};
 
 /// How often a VM is restarted on one node without becoming healthy, before it is moved.
 pub const RESTARTS_HERE_MAX: u64 = 3;
 
 impl State {
     /// Restarts an unhealthy VM whose pause is over.
-    pub(super) fn unhealthy(&mut self, mut vm: VmRecord, start: u64, now_ms: u64) -> Outcome {
+    pub(crate) fn unhealthy(&mut self, mut vm: VmRecord, start: u64, now_ms: u64) -> Outcome {
         if vm.start != start || !vm.restarts_for_health() {
             return Self::unchanged(vm);
         }
@@ -30,11 +27,11 @@ impl State {
     }
 
     /// Begins to move a VM that has not become healthy on its node.
-    pub(super) fn evict_unhealthy(&mut self, mut vm: VmRecord, grace_ms: u64) -> Outcome {
+    pub(crate) fn evict_unhealthy(&mut self, mut vm: VmRecord, grace_ms: u64) -> Outcome {
         if !vm.leaves_for_health() {
             return Self::unchanged(vm);
         }
-        super::apply_place::avoid(&mut vm);
+        crate::vm::place::avoid(&mut vm);
         vm.upkeep.unhealthy_starts = 0;
         vm.upkeep.leaving = Some(Leaving { why: Departure::Unhealthy, grace_ms, released: false });
         self.touch_plan(vm.node);
@@ -64,5 +61,5 @@ impl VmRecord {
 }
 
 #[cfg(test)]
-#[path = "apply_health_test.rs"]
+#[path = "health_test.rs"]
 mod tests;

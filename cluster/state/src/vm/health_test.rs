@@ -5,10 +5,9 @@ use std::sync::Arc;
 use blixard_api::health::Health;
 use blixard_api::placement::{OnNodeLoss, Restart};
 
-use super::super::placement::VmChange;
-use super::super::testing::{Cluster, create, id};
-use super::super::{Command, Observed};
 use super::*;
+use crate::testing::{Cluster, create, id};
+use crate::{Command, Observed, VmChange};
 
 fn with_check(when: RestartWhen, edit: impl FnOnce(&mut VmRecord)) -> Cluster {
     let mut cluster = Cluster::with_nodes(16, 2);
@@ -20,8 +19,7 @@ fn with_check(when: RestartWhen, edit: impl FnOnce(&mut VmRecord)) -> Cluster {
     let mut probe = cluster.vm(Command::CreateVm { id, project, name, spec, node, waits, attachments });
     assert_eq!(probe.health.as_ref().map(|check| check.retries), Some(3));
     edit(&mut probe);
-    let restored = std::sync::Arc::new(probe);
-    cluster.state.vms.insert(id, restored);
+    cluster.state.vms.put(probe);
     cluster.state.loaded();
     cluster
 }

@@ -3,7 +3,8 @@
 use blixard_api::VmId;
 use blixard_api::project::Usage;
 
-use super::{State, VmRecord, running};
+use crate::vm::running;
+use crate::{State, VmRecord};
 
 /// Most bytes that a VM adds to a plan, not counting its command lines, environment, health check and
 /// modules.
@@ -13,7 +14,7 @@ const VM_PLAN_BYTES: u64 = 1200;
 const MODULE_IMAGE_BYTES: u64 = 140;
 
 impl State {
-    pub(super) fn index(&mut self, vm: &VmRecord) {
+    pub(crate) fn index(&mut self, vm: &VmRecord) {
         self.names.entry(vm.project.clone()).or_default().insert(vm.name.clone(), vm.id);
         if let Some(nic) = &vm.nic {
             self.hosts.entry(nic.network.clone()).or_default().insert(nic.host, vm.id);
@@ -27,7 +28,7 @@ impl State {
         self.node_vms.entry(vm.node).or_default().insert(vm.id);
     }
 
-    pub(super) fn unindex(&mut self, vm: &VmRecord) {
+    pub(crate) fn unindex(&mut self, vm: &VmRecord) {
         self.view.take(vm.node, vm.id);
         self.count_usage(&vm.project, &vm.largest(), Usage::minus);
         self.nics.remove(&(nic_part(vm.id), vm.id));
@@ -61,12 +62,12 @@ impl State {
 }
 
 /// The part of an id that is in [`NicId`](blixard_netd_api::NicId).
-pub(super) fn nic_part(vm: VmId) -> u128 {
+pub(crate) fn nic_part(vm: VmId) -> u128 {
     vm.to_u128() & ((1 << 50) - 1)
 }
 
 /// Upper bound of the bytes that a VM adds to its node's plan, now or after its next start.
-pub(super) fn vm_plan_bytes(vm: &VmRecord) -> u64 {
+pub(crate) fn vm_plan_bytes(vm: &VmRecord) -> u64 {
     let running = vm.running.as_deref().map_or(0, |running| config_bytes(running.config()));
     let modules = vm.pins.module_image.map_or(0, |_| MODULE_IMAGE_BYTES);
     let bytes = u64::try_from(config_bytes(vm.wanted()).max(running)).unwrap_or(u64::MAX);

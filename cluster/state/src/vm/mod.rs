@@ -1,346 +1,39 @@
-//! The records that make up the replicated state. They are stored as JSON: fields may only be added, and need
-//! a default.
+//! VMs: their records, and how they are found.
+
+pub(crate) mod apply;
+pub(crate) mod fork;
+mod health;
+pub(crate) mod indexes;
+mod place;
+mod reboot;
+pub mod running;
+pub(crate) mod update;
+pub(crate) mod upkeep;
+pub mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::VmId;
 use blixard_api::attachments::Attachments;
-use blixard_api::cluster::DownLimit;
-use blixard_api::image::{ImageConfig, ImageSource};
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::{Desired, Phase, VmSpec};
-use blixard_netd_api::Subnet;
 use blixard_vmm_api::ExitReason;
-use blixard_vmm_api::config::MacAddr;
 use blixard_vmm_api::guest::{Command as Workload, WorkloadExit};
 use blixard_vmm_api::health::{Health, HealthCheck};
 use serde::{Deserialize, Serialize};
 
-pub use super::kernel::{KernelRecord, Pins};
-use super::level::{ATTACHMENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL};
-use super::member::NodeFacts;
-pub use super::member::{Authority, TrustRecord};
-use super::placement::{NodeOffer, Upkeep};
-use super::running::{Running, SpecialStart};
-use super::saved_volumes::SavedVolume;
-pub use crate::scheduler::NodeId;
+use crate::changes::Item;
+use crate::table::Record;
+use crate::vm::running::{Running, SpecialStart};
+use crate::volume::saved::SavedVolume;
+use crate::{NicRecord, NodeId, Pins, State, Upkeep, list_version};
 
-/// The cluster as a whole.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterRecord {
-    /// The feature level that every member supports. An operator raises it.
-    pub feature_level: u32,
-    /// When the cluster was created, or re-created from the data of one member, in milliseconds of Unix time.
-    /// Members belong together if they have the same value.
-    pub created_at_ms: u64,
-    /// Added to revisions to get generations of plans. A new cluster on the same hosts thus begins above the
-    /// old one, so that agents do not take its plans for outdated ones.
-    pub plan_base: u64,
-    /// Number of the next node. Numbers are never reused.
-    pub next_node: NodeId,
-    /// How long a lease lasts, in milliseconds. It is the same for all nodes and never changes, because nodes
-    /// that grant a lease and nodes that wait for its end must agree on it.
-    #[serde(default = "default_lease_ms", skip_serializing_if = "is_default_lease")]
-    pub lease_ms: u64,
-    /// How many nodes may be declared down without an operator. If absent, a third within a minute.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub down_limit: Option<DownLimit>,
-    /// Generation of the newest plan of all removed nodes; 0 below feature level 12. The host of such a node
-    /// can join again as a new one, whose plans must be newer.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub removed_plans: u64,
-}
+/// Maximum number of VMs in the cluster.
+pub const VMS_MAX: usize = 200_000;
 
-/// Default length of a lease in milliseconds.
-pub const LEASE_MS: u64 = 5_000;
-/// Allowed lengths of a lease in milliseconds. Heartbeats, which renew it, come every half second. Agents
-/// refuse more than ten minutes as a mistake.
-pub const LEASES_MS: std::ops::RangeInclusive<u64> = 5_000..=300_000;
-
-/// The length of leases in records that leave it out.
-pub(super) fn default_lease_ms() -> u64 {
-    LEASE_MS
-}
-
-/// Whether the length of leases is left out of the record, because it is the default.
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
-pub(super) fn is_default_lease(lease_ms: &u64) -> bool {
-    *lease_ms == LEASE_MS
-}
-
-/// A node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeRecord {
-    /// Number.
-    pub id: NodeId,
-    /// Human-readable name.
-    pub name: String,
-    /// Generation of its newest plan.
-    pub plan_generation: u64,
-    /// Address at which other nodes and users reach it, if they can.
-    #[serde(default)]
-    pub address: Option<SocketAddr>,
-    /// Its public key (Ed25519), hexadecimal.
-    #[serde(default)]
-    pub public_key: Option<String>,
-    /// Labels that describe its location and kind, such as `zone` and `rack`.
-    #[serde(default)]
-    pub labels: BTreeMap<String, String>,
-    /// Version of its program.
-    #[serde(default)]
-    pub version: String,
-    /// Highest feature level that its program supports.
-    pub feature_level: u32,
-    /// Version of the [`TrustRecord`] that its certificate is based on.
-    #[serde(default)]
-    pub trust_version: u64,
-    /// It gets no new VMs.
-    #[serde(default)]
-    pub cordoned: bool,
-    /// Digest of the join token that it joined with.
-    #[serde(default)]
-    pub joined_with: Option<String>,
-    /// When it joined, in milliseconds of Unix time.
-    #[serde(default)]
-    pub joined_at_ms: u64,
-    /// Used instead of the cluster's `plan_base` if it is higher. Generations of this node's plans thus begin
-    /// above those that its agent may know from a cluster that the node left.
-    #[serde(default)]
-    pub plan_base: u64,
-    /// Generation of the oldest plan with which its agent may have a lease ([`NodeRecord::lease_from`]); 0
-    /// below feature level 9.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub lease_generation: u64,
-    /// What it offers, and its status.
-    #[serde(default, skip_serializing_if = "NodeOffer::is_default")]
-    pub offer: NodeOffer,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
-}
-
-impl NodeRecord {
-    /// A node of which only number and name are known.
-    pub fn new(id: NodeId, name: &str) -> Self {
-        Self {
-            id,
-            name: name.to_owned(),
-            plan_generation: 0,
-            address: None,
-            public_key: None,
-            labels: BTreeMap::new(),
-            version: String::new(),
-            feature_level: FIRST_LEVEL,
-            trust_version: 0,
-            cordoned: false,
-            joined_with: None,
-            joined_at_ms: 0,
-            plan_base: 0,
-            lease_generation: 0,
-            offer: NodeOffer::default(),
-        }
-    }
-
-    /// Generation of the oldest plan with which this node's agent may have a lease. A VM from an older plan
-    /// may run elsewhere by now, or its name and addresses may belong to another VM. All other changes in
-    /// newer plans concern only this node, so an agent that cannot apply them keeps its lease.
-    ///
-    /// A VM leaves a node in three ways, and each raises this generation (`State::give_away`):
-    /// * The node is down, and the VM is placed elsewhere without the agent's confirmation: raised to the
-    ///   plan that no longer lists the VM.
-    /// * The agent has confirmed that nothing of the VM is left, and the VM is placed again: raised to the
-    ///   plan that the agent confirmed. The agent has that plan already, unless its folder is restored from a
-    ///   backup.
-    /// * A user deleted the VM, and it is forgotten after the agent's confirmation: raised as in the second
-    ///   case.
-    ///
-    /// A VM that was asked to stop or to be deleted may still run, because the agent does not know yet. Until
-    /// the agent confirms, the VM is not placed elsewhere and keeps its name and addresses. For a node that
-    /// joins, the first plan counts, since its agent may know VMs from an earlier membership.
-    ///
-    /// Below feature level 9 this is not recorded, and the newest plan counts.
-    pub fn lease_from(&self) -> u64 {
-        if self.lease_generation == 0 { self.plan_generation } else { self.lease_generation }
-    }
-
-    /// Whether the records differ at most in `plan_generation`, which each change of a VM raises. `Tracker`
-    /// and `Chronicle` keep the older record then, so that the state can change its own without a copy.
-    /// Neither watchers nor events show that field.
-    pub fn is_same_but_for_plan(&self, other: &Self) -> bool {
-        fn rest(node: &NodeRecord) -> impl PartialEq {
-            let NodeRecord {
-                plan_generation: _,
-                id,
-                name,
-                address,
-                public_key,
-                labels,
-                version,
-                feature_level,
-                trust_version,
-                cordoned,
-                joined_with,
-                joined_at_ms,
-                plan_base,
-                lease_generation,
-                offer,
-            } = node;
-            let facts = (id, name, address, public_key, labels, version, feature_level, trust_version);
-            (facts, cordoned, joined_with, joined_at_ms, plan_base, lease_generation, offer)
-        }
-        rest(self) == rest(other)
-    }
-
-    /// Takes over what the node reports about itself.
-    pub fn learn(&mut self, facts: &NodeFacts) {
-        self.name.clone_from(&facts.name);
-        self.address = facts.address;
-        self.public_key.clone_from(&facts.public_key);
-        self.labels.clone_from(&facts.labels);
-        self.version.clone_from(&facts.version);
-        self.feature_level = facts.feature_level;
-        self.trust_version = facts.trust_version;
-    }
-
-    /// Its labels. Those set by the operator override those that the node was started with.
-    pub fn all_labels(&self) -> BTreeMap<String, String> {
-        let mut labels = self.labels.clone();
-        labels.extend(self.offer.policy.labels.clone());
-        labels
-    }
-
-    /// What it last reported about itself.
-    pub fn facts(&self) -> NodeFacts {
-        NodeFacts {
-            name: self.name.clone(),
-            address: self.address,
-            public_key: self.public_key.clone(),
-            labels: self.labels.clone(),
-            version: self.version.clone(),
-            feature_level: self.feature_level,
-            trust_version: self.trust_version,
-        }
-    }
-}
-
-/// A network with its addresses.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NetworkRecord {
-    /// Name. In other projects than `default` it begins with the project: `shop/db`.
-    pub name: String,
-    /// Gateway and prefix of IPv4.
-    pub v4: Subnet,
-    /// Gateway and prefix of IPv6.
-    pub v6: Subnet,
-    /// Whether nics can reach, by NAT, what the node reaches.
-    pub nat: bool,
-    /// Largest packet in bytes.
-    pub mtu: u16,
-    /// Host number after the one assigned last. Numbers are assigned in order, so that each is reused as late
-    /// as possible.
-    pub next_host: u32,
-    /// Its name in plans, if that differs.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub short_name: String,
-    /// Names of other networks whose VMs may reach those of this one.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub allowed: BTreeSet<String>,
-    /// The names of its VMs do not resolve to their IPv6 addresses.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub ipv4_names_only: bool,
-}
-
-/// An image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageRecord {
-    /// Name.
-    pub name: String,
-    /// The file system image.
-    pub blob: BlobRef,
-    /// File system: `erofs`.
-    pub fs: String,
-    /// When it was imported, in milliseconds of Unix time.
-    pub created_at_ms: u64,
-    /// What to run from it.
-    pub config: ImageConfig,
-    /// Where it was pulled from.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub source: Option<ImageSource>,
-    /// The same files as ext4, for kernels without EROFS, once a VM has needed it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ext4: Option<BlobRef>,
-}
-
-impl ImageRecord {
-    /// Removes what members do not store below this feature level.
-    #[must_use]
-    pub fn at_level(mut self, level: u32) -> Self {
-        if level < IMAGE_LEVEL {
-            self.source = None;
-            self.config.stop_signal.clear();
-            self.config.volumes.clear();
-            self.config.exposed_ports.clear();
-        }
-        self.ext4 = self.ext4.filter(|_| level >= ATTACHMENT_LEVEL);
-        self
-    }
-
-    /// Its content.
-    pub fn blobs(&self) -> impl Iterator<Item = BlobRef> + use<> {
-        [self.blob].into_iter().chain(self.ext4)
-    }
-
-    /// The content and its file system for guests with or without EROFS.
-    pub fn for_guest(&self, lacks_erofs: bool) -> (BlobRef, String) {
-        match self.ext4 {
-            Some(ext4) if lacks_erofs => (ext4, "ext4".into()),
-            _ => (self.blob, self.fs.clone()),
-        }
-    }
-
-    /// The lowest feature level at which all members store the whole record.
-    pub fn level(&self) -> u32 {
-        if self.ext4.is_some() {
-            return ATTACHMENT_LEVEL;
-        }
-        let ImageConfig { stop_signal, volumes, exposed_ports, .. } = &self.config;
-        let is_old =
-            self.source.is_none() && stop_signal.is_empty() && volumes.is_empty() && exposed_ports.is_empty();
-        if is_old { FIRST_LEVEL } else { IMAGE_LEVEL }
-    }
-}
-
-/// A VM's attachment to a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NicRecord {
-    /// Name of the network.
-    pub network: String,
-    /// Its number in the network: the host part of its addresses.
-    pub host: u32,
-    /// IPv4 address.
-    pub v4: Ipv4Addr,
-    /// IPv6 address.
-    pub v6: Ipv6Addr,
-}
-
-impl NicRecord {
-    /// The addresses, IPv4 first.
-    pub fn addresses(&self) -> Vec<IpAddr> {
-        vec![self.v4.into(), self.v6.into()]
-    }
-
-    /// Hardware address: locally administered and derived from the host number. So it is unique in its
-    /// network, and a reused IP address keeps its hardware address, so that neighbours' caches stay valid.
-    pub fn mac(&self) -> MacAddr {
-        let [a, b, c, d] = self.host.to_be_bytes();
-        MacAddr([0x02, 0x62, a, b, c, d])
-    }
-}
+/// Maximum number of VMs on one node: as many as one plan may list.
+pub const NODE_VMS_MAX: usize = blixard_agent_api::plan::VMS_MAX;
 
 /// What a node reported about a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -460,6 +153,23 @@ pub struct VmRecord {
     pub saved_volumes: Vec<SavedVolume>,
 }
 
+impl Record for VmRecord {
+    type Key = VmId;
+
+    fn key(&self) -> VmId {
+        self.id
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        // Watchers get every change of a VM, so the tracker needs no items to compare.
+        Vec::new()
+    }
+
+    fn index(self: &Arc<Self>, state: &mut State) {
+        state.index(self);
+    }
+}
+
 /// The origin of a fork.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
@@ -521,22 +231,78 @@ impl VmRecord {
     }
 }
 
-/// The kept answer to a request with an idempotency key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptAnswer {
-    /// The key.
-    pub key: String,
-    /// Digest of the request. The same key with another request is an error of the client.
-    pub fingerprint: Digest,
-    /// When it was answered, in milliseconds of Unix time.
-    pub at_ms: u64,
-    /// Revision at which it was answered.
-    pub revision: u64,
-    /// The answer.
-    pub answer: super::outcome::Answer,
-}
-
 /// Whether `labels` has every label of `wanted`, with the same value.
 pub fn labels_match(labels: &BTreeMap<String, String>, wanted: &[(String, String)]) -> bool {
     wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
+}
+
+impl State {
+    /// VMs in order of id.
+    pub fn vms(&self) -> impl Iterator<Item = &Arc<VmRecord>> {
+        self.vms.values()
+    }
+
+    /// Number of VMs.
+    pub fn vm_count(&self) -> usize {
+        self.vms.len()
+    }
+
+    /// A VM.
+    pub fn vm(&self, id: VmId) -> Option<&Arc<VmRecord>> {
+        self.vms.get(&id)
+    }
+
+    /// A VM by its project and name.
+    pub fn vm_named(&self, project: &str, name: &str) -> Option<&Arc<VmRecord>> {
+        self.vms.get(self.names.get(project)?.get(name)?)
+    }
+
+    /// VMs of a project in order of name, beginning after `after`.
+    pub fn vms_of<'a>(
+        &'a self,
+        project: &str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = &'a Arc<VmRecord>> + use<'a> {
+        use std::ops::Bound;
+        let begin = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.to_owned()));
+        let names = self.names.get(project);
+        names
+            .into_iter()
+            .flat_map(move |names| names.range((begin.clone(), Bound::Unbounded)))
+            .filter_map(|(_, id)| self.vms.get(id))
+    }
+
+    /// VMs of a node in order of id.
+    pub fn vms_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<VmRecord>> {
+        self.node_vms.get(&node).into_iter().flatten().filter_map(|id| self.vms.get(id))
+    }
+
+    /// How many VMs a node has.
+    pub fn vm_count_on(&self, node: NodeId) -> usize {
+        self.node_vms.get(&node).map_or(0, BTreeSet::len)
+    }
+
+    /// VMs whose ids begin with this text, in order of id.
+    pub fn vms_by_id(&self, beginning: &str) -> impl Iterator<Item = &Arc<VmRecord>> {
+        let wanted = beginning.to_ascii_uppercase();
+        // The lowest and the highest id of 26 characters with this prefix.
+        let ends: (Result<VmId, _>, Result<VmId, _>) =
+            (format!("{wanted:0<26}").parse(), format!("{wanted:Z<26}").parse());
+        let range = match ends {
+            (Ok(first), Ok(last)) if first <= last => Some(self.vms.range::<VmId, _>(first..=last)),
+            _ => None,
+        };
+        let vms = range.into_iter().flatten().map(|(_, vm)| vm);
+        vms.filter(move |vm| vm.id.to_string().starts_with(&wanted))
+    }
+
+    /// The last records of the VMs that were removed since the last call.
+    pub fn take_removed(&mut self) -> Vec<Arc<VmRecord>> {
+        std::mem::take(&mut self.removed)
+    }
+
+    /// The version of the VMs of a project.
+    pub(crate) fn vms_version(&self, project: &str) -> u64 {
+        list_version::hash(self.vms_of(project, None).map(|vm| (list_version::id_key(vm.id), vm.generation)))
+    }
 }

@@ -7,17 +7,17 @@ use blixard_api::VmId;
 use blixard_api::placement::{OnNodeLoss, RestartWhen};
 use blixard_api::vm::{Desired, Phase};
 
-use super::outcome::{Answer, Outcome, Refusal};
-use super::placement::{Departure, Leaving, NodeStatus, VmChange};
-use super::records::{NodeId, Observed, VmRecord};
-use super::{NODE_VMS_MAX, PLAN_BYTES_MAX, State, scheduling};
-use crate::scheduler::{self, Reason};
+use crate::scheduler::Reason;
+use crate::{
+    Answer, Departure, Leaving, NODE_VMS_MAX, NodeId, NodeStatus, Observed, Outcome, PLAN_BYTES_MAX, Refusal,
+    State, VmChange, VmRecord, scheduler, scheduling,
+};
 
 /// Maximum number of nodes that a VM avoids. Beyond that, the oldest may be tried again.
 const AVOID_MAX: usize = 64;
 
 impl State {
-    pub(super) fn change_vm(&mut self, id: VmId, epoch: u64, change: &VmChange, now_ms: u64) -> Outcome {
+    pub(crate) fn change_vm(&mut self, id: VmId, epoch: u64, change: &VmChange, now_ms: u64) -> Outcome {
         let vm = self.vms.get(&id).ok_or(Refusal::NoVm)?;
         if vm.epoch != epoch {
             return Err(Refusal::Epoch { now: vm.epoch });
@@ -34,11 +34,11 @@ impl State {
         }
     }
 
-    pub(super) fn unchanged(vm: VmRecord) -> Outcome {
+    pub(crate) fn unchanged(vm: VmRecord) -> Outcome {
         Ok(Answer::Vm { vm: Arc::new(vm), created: false })
     }
 
-    pub(super) fn changed_vm(&mut self, vm: VmRecord) -> Outcome {
+    pub(crate) fn changed_vm(&mut self, vm: VmRecord) -> Outcome {
         Ok(Answer::Vm { vm: self.put_vm(vm), created: false })
     }
 
@@ -142,7 +142,7 @@ impl State {
     }
 
     /// Checks whether the node can take this VM. This is the final check, whatever was planned before.
-    pub(super) fn has_room(&self, vm: &VmRecord, node: NodeId) -> Result<(), Refusal> {
+    pub(crate) fn has_room(&self, vm: &VmRecord, node: NodeId) -> Result<(), Refusal> {
         let record = self.nodes.get(&node).ok_or(Refusal::NoNode(node))?;
         if let Some(reason) = scheduler::refuses(&self.view, &scheduling::request(vm), node) {
             let why = scheduler::Explanation::words(reason, &vm.spec.placement);
@@ -152,14 +152,14 @@ impl State {
             return Err(Refusal::TooMany(NODE_VMS_MAX));
         }
         let bytes = self.plan_bytes.get(&node).copied().unwrap_or(0);
-        if bytes.saturating_add(super::vm_plan_bytes(vm)) > PLAN_BYTES_MAX {
+        if bytes.saturating_add(crate::vm::indexes::vm_plan_bytes(vm)) > PLAN_BYTES_MAX {
             return Err(Refusal::PlanFull);
         }
         Ok(())
     }
 
     /// Checks whether its node has room to start a VM again that has ended.
-    pub(super) fn has_room_again(&self, vm: &VmRecord) -> Result<(), Refusal> {
+    pub(crate) fn has_room_again(&self, vm: &VmRecord) -> Result<(), Refusal> {
         let Some(node) = self.view.node(vm.node) else { return Ok(()) };
         let own = node.vms.get(&vm.id).map(|placed| placed.size).unwrap_or_default();
         let short = node.short_of(scheduling::size(&vm.largest()), own).map(Reason::Room);
@@ -183,12 +183,12 @@ impl State {
         self.restart_vm(vm)
     }
 
-    pub(super) fn restart_vm(&mut self, mut vm: VmRecord) -> Outcome {
+    pub(crate) fn restart_vm(&mut self, mut vm: VmRecord) -> Outcome {
         self.begin_next_start(&mut vm);
         self.changed_vm(vm)
     }
 
-    pub(super) fn begin_next_start(&mut self, vm: &mut VmRecord) {
+    pub(crate) fn begin_next_start(&mut self, vm: &mut VmRecord) {
         vm.start = self.next_start(vm);
         vm.observed = Observed::nothing(vm.observed.start);
         self.touch_plan(vm.node);
@@ -196,7 +196,7 @@ impl State {
 
     /// Takes a VM that leaves its node off the plan, once a report shows that it has ended. If it is to run,
     /// it is shown as pending and not as ended.
-    pub(super) fn note_departure(&mut self, vm: &mut VmRecord) {
+    pub(crate) fn note_departure(&mut self, vm: &mut VmRecord) {
         if vm.upkeep.leaving.is_none() || vm.unlisted_since > 0 || !vm.has_ended() {
             return;
         }
@@ -206,24 +206,10 @@ impl State {
             vm.observed = Observed { reason, ..Observed::nothing(vm.observed.start) };
         }
     }
-
-    /// Rebuilds the scheduler's view from all records.
-    pub fn loaded(&mut self) {
-        self.view = scheduler::View::default();
-        for node in self.nodes.values() {
-            self.view.set_node(scheduling::node_info(node));
-        }
-        for vm in self.vms.values() {
-            scheduling::put(&mut self.view, vm);
-        }
-        for (node, placed) in self.volumes.values().filter_map(|volume| scheduling::placed_volume(volume)) {
-            self.view.put(node, placed);
-        }
-    }
 }
 
 /// Keeps the VM from being placed on its current node again.
-pub(super) fn avoid(vm: &mut VmRecord) {
+pub(crate) fn avoid(vm: &mut VmRecord) {
     let node = vm.node;
     vm.upkeep.avoid.retain(|known| *known != node);
     vm.upkeep.avoid.push(node);
@@ -278,5 +264,5 @@ impl VmRecord {
 }
 
 #[cfg(test)]
-#[path = "apply_place_test.rs"]
+#[path = "place_test.rs"]
 mod tests;

@@ -7,10 +7,9 @@ use blixard_api::placement::{AntiAffinity, Restart, Scope};
 use blixard_api::vm::VmSpec;
 use proptest::prelude::*;
 
-use super::super::placement::{Capacity, NodeChange, NodePolicy};
-use super::super::testing::{Cluster, create, create_with_volume, id};
-use super::super::{Command, invariants};
 use super::*;
+use crate::testing::{Cluster, create, create_with_volume, id};
+use crate::{Capacity, Command, NodeChange, NodePolicy, invariants};
 
 /// A cluster of this many nodes, each with 8 processors and 1024 MiB, with numbers from 1.
 fn cluster(nodes: u64) -> Cluster {
@@ -46,7 +45,7 @@ fn report(number: u128, node: NodeId, epoch: u64, start: u64, phase: Phase) -> C
 }
 
 fn listed(cluster: &Cluster, node: NodeId) -> Vec<VmId> {
-    let plan = crate::host::plan::plan_for(&cluster.state, node).unwrap();
+    let plan = crate::plan::plan_for(&cluster.state, node).unwrap();
     plan.vms.iter().map(|vm| vm.vm).collect()
 }
 
@@ -381,7 +380,7 @@ proptest! {
             }
             for node in 1..=4 {
                 if after.node(node).unwrap().plan_generation == before.node(node).unwrap().plan_generation {
-                    let plan = |state: &State| crate::host::plan::plan_for(state, node).unwrap();
+                    let plan = |state: &State| crate::plan::plan_for(state, node).unwrap();
                     prop_assert_eq!(plan(after), plan(&before), "equal generations mean equal plans");
                 }
             }

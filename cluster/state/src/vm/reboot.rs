@@ -6,9 +6,8 @@ use blixard_api::placement::RestartWhen;
 use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::ExitReason;
 
-use super::State;
-use super::level::REBOOT_LEVEL;
-use super::records::VmRecord;
+use crate::level::REBOOT_LEVEL;
+use crate::{State, VmRecord};
 
 impl State {
     /// Whether every member starts such VMs again. Otherwise members would apply the same report differently.
@@ -19,7 +18,7 @@ impl State {
     /// Begins the next start of a VM if a report has just shown that its newest start has ended, but not for
     /// good. A VM whose guest reboots again and again, and one that could not start after a boot, first pause
     /// like VMs that have failed. The leader starts them afterwards.
-    pub(super) fn start_interrupted(&mut self, vm: &mut VmRecord) {
+    pub(crate) fn start_interrupted(&mut self, vm: &mut VmRecord) {
         if !self.starts_interrupted() || !vm.has_ended_unasked() {
             return;
         }
@@ -82,5 +81,5 @@ impl VmRecord {
 }
 
 #[cfg(test)]
-#[path = "apply_reboot_test.rs"]
+#[path = "reboot_test.rs"]
 mod tests;

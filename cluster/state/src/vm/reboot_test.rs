@@ -4,12 +4,10 @@ use std::sync::Arc;
 
 use blixard_api::placement::{OnNodeLoss, Restart};
 
-use super::super::level::{CONTENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL};
-use super::super::placement::{Capacity, NodeChange, VmChange};
-use super::super::records::{KernelRecord, Observed};
-use super::super::testing::{Cluster, blob, create, create_with_volume, id, kernel};
-use super::super::{Command, Refusal};
 use super::*;
+use crate::level::{CONTENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL};
+use crate::testing::{Cluster, blob, create, create_with_volume, id, kernel};
+use crate::{Capacity, Command, KernelRecord, NodeChange, Observed, Refusal, VmChange};
 
 fn policy(when: RestartWhen) -> Restart {
     Restart { when, ..Restart::default() }

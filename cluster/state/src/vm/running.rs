@@ -10,13 +10,12 @@ use std::borrow::Cow;
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{OnNodeLoss, Placement};
 use blixard_api::vm::{Desired, VmSpec};
-use blixard_images::kernel::parameters_not_in;
+use blixard_vmm_api::cmdline::parameters_not_in;
 use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::health::HealthCheck;
 use serde::{Deserialize, Serialize};
 
-use super::State;
-use super::records::{Pins, VmRecord};
+use crate::{Pins, State, VmRecord};
 
 /// The configuration of the newest start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,7 +165,7 @@ impl VmRecord {
 
     /// Keeps what the newest start of the VM `before` runs with, as far as that differs from this record.
     /// Changes that take effect at once are applied to the running configuration too.
-    pub(super) fn keep_running(&mut self, before: &Self) {
+    pub(crate) fn keep_running(&mut self, before: &Self) {
         let config = before.config();
         let earlier = before.running.as_deref();
         let running = Running {
@@ -216,7 +215,7 @@ fn taken_over(running: &VmSpec, wanted: &VmSpec) -> VmSpec {
 
 impl State {
     /// Drops what a record keeps about starts that have ended. Called for each record that is stored.
-    pub(super) fn forget_ended(&mut self, vm: &mut VmRecord) {
+    pub(crate) fn forget_ended(&mut self, vm: &mut VmRecord) {
         vm.special = vm.special();
         if vm.running.is_none() {
             return;

@@ -9,12 +9,12 @@ use blixard_api::attachments::Attachments;
 use blixard_api::vm::{Desired, VmSpec};
 use serde::{Deserialize, Serialize};
 
-use super::apply::with_attachments;
-use super::outcome::{Outcome, Refusal};
-use super::records::{Pins, VmRecord};
-use super::running::SpecialStart;
-use super::{PLAN_BYTES_MAX, State, apply_project, scheduling, vm_plan_bytes, workload};
 use crate::scheduler::{Explanation, Reason, Size};
+use crate::vm::apply::with_attachments;
+use crate::vm::indexes::vm_plan_bytes;
+use crate::vm::running::SpecialStart;
+use crate::vm::workload;
+use crate::{Outcome, PLAN_BYTES_MAX, Pins, Refusal, State, VmRecord, project, scheduling};
 
 /// The wanted configuration of a VM that exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +106,7 @@ impl From<UpdateRefusal> for Refusal {
 }
 
 impl State {
-    pub(super) fn update_vm(
+    pub(crate) fn update_vm(
         &mut self,
         id: VmId,
         update: &VmUpdate,
@@ -232,8 +232,8 @@ impl State {
     }
 
     /// Checks whether quota, plan and node have room for what a changed VM uses in addition.
-    pub(super) fn has_room_to_change(&self, before: &VmRecord, vm: &VmRecord) -> Result<(), Refusal> {
-        let usage = |vm: &VmRecord| apply_project::usage(&vm.largest());
+    pub(crate) fn has_room_to_change(&self, before: &VmRecord, vm: &VmRecord) -> Result<(), Refusal> {
+        let usage = |vm: &VmRecord| project::usage(&vm.largest());
         self.check_usage(&vm.project, usage(vm).minus(usage(before)))?;
         let more = vm_plan_bytes(vm).saturating_sub(vm_plan_bytes(before));
         let bytes = self.plan_bytes.get(&vm.node).copied().unwrap_or(0);
@@ -276,7 +276,7 @@ impl State {
     }
 
     /// Stops a VM cleanly and starts it again. A VM that does not run is only started.
-    pub(super) fn restart_by_user(&mut self, id: VmId, grace_ms: u64, if_generation: Option<u64>) -> Outcome {
+    pub(crate) fn restart_by_user(&mut self, id: VmId, grace_ms: u64, if_generation: Option<u64>) -> Outcome {
         let vm = self.changeable(id, if_generation)?;
         if vm.desired != Desired::Running || vm.has_ended() {
             return self.start_vm(id, if_generation);
@@ -299,7 +299,7 @@ impl State {
     }
 
     /// Starts a VM without its workload and its health check.
-    pub(super) fn rescue_vm(&mut self, id: VmId, if_generation: Option<u64>) -> Outcome {
+    pub(crate) fn rescue_vm(&mut self, id: VmId, if_generation: Option<u64>) -> Outcome {
         let vm = self.changeable(id, if_generation)?;
         if vm.is_rescue() && vm.desired == Desired::Running && !vm.has_ended() {
             return Self::unchanged(vm);
@@ -324,5 +324,5 @@ fn has_other_nic(before: &VmRecord, vm: &VmRecord) -> bool {
 }
 
 #[cfg(test)]
-#[path = "apply_update_test.rs"]
+#[path = "update_test.rs"]
 mod tests;

@@ -11,9 +11,10 @@ use blixard_api::vm::Phase;
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::placement::{Capacity, Departure, NodeChange, VmChange};
-use crate::state::testing::{Cluster, blob, create, id, image, kernel};
-use crate::state::{Command, ImageRecord, KernelRecord, Observed, invariants};
+use crate::testing::{Cluster, blob, create, id, image, kernel};
+use crate::{
+    Capacity, Command, Departure, ImageRecord, KernelRecord, NodeChange, Observed, VmChange, invariants,
+};
 
 /// A cluster whose node has room for 1 GiB, with the VM `a`, which runs with 256 MiB.
 fn running() -> Cluster {
@@ -84,7 +85,7 @@ fn update(cluster: &Cluster, number: u128, change: impl FnOnce(&mut VmUpdate)) -
 }
 
 fn planned(cluster: &Cluster, number: u128) -> VmPlan {
-    let plan = crate::host::plan::plan_for(&cluster.state, 1).unwrap();
+    let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
     plan.vms.into_iter().find(|vm| vm.vm == id(number)).unwrap()
 }
 
@@ -355,7 +356,7 @@ fn a_fork_continues_from_its_snapshot_before_it_changes() {
 fn a_new_loss_policy_applies_only_once_the_vm_has_started_with_it() {
     let mut cluster = Cluster::with_nodes(16, 3);
     for node in 1..=3 {
-        cluster.run(crate::state::testing::tell(node)).unwrap();
+        cluster.run(crate::testing::tell(node)).unwrap();
         cluster.run(Command::Node { node, change: NodeChange::Leased(true) }).unwrap();
     }
     let policy =
@@ -387,7 +388,7 @@ fn changes_of_a_pending_vm_take_effect_at_once() {
 fn older_members_see_neither_the_commands_nor_the_records() {
     let cluster = running();
     for command in [restart(1), rescue(1), update(&cluster, 1, |_| {})] {
-        assert_eq!(command.level(), crate::state::level::ATTACHMENT_LEVEL);
+        assert_eq!(command.level(), crate::level::ATTACHMENT_LEVEL);
     }
     let record = serde_json::to_string(cluster.state.vm(id(1)).unwrap().as_ref()).unwrap();
     assert!(!record.contains("\"running\":{") && !record.contains("special"), "{record}");

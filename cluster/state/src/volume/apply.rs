@@ -10,14 +10,12 @@ use blixard_api::project::Usage;
 use blixard_api::vm::Desired;
 use blixard_api::volume::VOLUME_MIB;
 
-use super::outcome::{Answer, Outcome, Refusal};
-use super::records::{NodeId, VmRecord};
-use super::volume::{
-    NODE_VOLUMES_MAX, NewVolume, Original, VOLUME_PLAN_BYTES, VOLUMES_MAX, VolumeCommand, VolumeRecord,
-    VolumeRefusal,
-};
-use super::{JobRecord, PLAN_BYTES_MAX, RecordKey, State, scheduling};
 use crate::scheduler::{Explanation, Reason, Size};
+use crate::volume::{NODE_VOLUMES_MAX, Original, VOLUME_PLAN_BYTES, VOLUMES_MAX};
+use crate::{
+    Answer, JobRecord, NewVolume, NodeId, Outcome, PLAN_BYTES_MAX, Refusal, State, VmRecord, VolumeCommand,
+    VolumeRecord, VolumeRefusal, scheduling,
+};
 
 /// What a copy is made from.
 struct Found {
@@ -27,48 +25,7 @@ struct Found {
 }
 
 impl State {
-    /// A named volume. It may be deleted already and wait for its node.
-    pub fn volume(&self, id: VmId) -> Option<&Arc<VolumeRecord>> {
-        self.volumes.get(&id)
-    }
-
-    /// A volume by project and name.
-    pub fn volume_named(&self, project: &str, name: &str) -> Option<&Arc<VolumeRecord>> {
-        self.volumes.get(self.volume_index.names.get(project)?.get(name)?)
-    }
-
-    /// Volumes of a project in order of name, beginning after `after`.
-    pub fn volumes_of<'a>(
-        &'a self,
-        project: &str,
-        after: Option<&str>,
-    ) -> impl Iterator<Item = &'a Arc<VolumeRecord>> + use<'a> {
-        use std::ops::Bound;
-        let begin = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.to_owned()));
-        let names = self.volume_index.names.get(project);
-        names
-            .into_iter()
-            .flat_map(move |names| names.range((begin.clone(), Bound::Unbounded)))
-            .filter_map(|(_, id)| self.volumes.get(id))
-    }
-
-    /// Volumes of a node, also deleted ones, in order of id.
-    pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
-        let ids = self.volume_index.by_node.get(&node);
-        ids.into_iter().flatten().filter_map(|id| self.volumes.get(id))
-    }
-
-    /// VMs that mount the volume with this name, in order of id.
-    pub fn users_of<'a>(
-        &'a self,
-        project: &str,
-        volume: &str,
-    ) -> impl Iterator<Item = &'a Arc<VmRecord>> + use<'a> {
-        let ids = self.volume_index.users.get(&(project.to_owned(), volume.to_owned()));
-        ids.into_iter().flatten().filter_map(|id| self.vms.get(id))
-    }
-
-    pub(super) fn run_volume(&mut self, command: &VolumeCommand, now_ms: u64) -> Outcome {
+    pub(crate) fn run_volume(&mut self, command: &VolumeCommand, now_ms: u64) -> Outcome {
         match command {
             VolumeCommand::Create(new) => self.create_volume(new, now_ms),
             VolumeCommand::Grow { id, size_mib, if_generation } => {
@@ -202,7 +159,7 @@ impl State {
 
     /// Checks that no copy of a volume is under way. From feature level 14 on that includes failing copies:
     /// the agent tries them again, and would then copy the volume that has replaced this one.
-    pub(super) fn check_not_copied(&self, old: &VolumeRecord) -> Result<(), VolumeRefusal> {
+    pub(crate) fn check_not_copied(&self, old: &VolumeRecord) -> Result<(), VolumeRefusal> {
         let is_unfinished = |copy: &VolumeRecord| {
             !copy.exists && copy.removed_since == 0 && copy.copy_of.as_ref().is_some_and(|of| of.id == old.id)
         };
@@ -217,7 +174,7 @@ impl State {
 
     /// Forgets a volume that another one replaces. It is not in the list of removed volumes, so its node
     /// keeps it. Its snapshots belong to the new one from now on.
-    pub(super) fn set_aside(&mut self, old: &VolumeRecord, new: VmId) {
+    pub(crate) fn set_aside(&mut self, old: &VolumeRecord, new: VmId) {
         self.forget_volume(old);
         let is_of = |volume: &&Arc<VolumeRecord>| volume.copy_of.as_ref().is_some_and(|of| of.id == old.id);
         let snapshots: Vec<_> = self.volumes_of(&old.project, None).filter(is_of).cloned().collect();
@@ -288,7 +245,7 @@ impl State {
     }
 
     /// Checks whether a VM can be deleted with its disk: a snapshot or another copy of it may be under way.
-    pub(super) fn check_copied(&self, vm: &VmRecord) -> Result<(), Refusal> {
+    pub(crate) fn check_copied(&self, vm: &VmRecord) -> Result<(), Refusal> {
         match self.volumes_on(vm.node).find(|copy| copy.copies() == Some(vm.id)) {
             Some(copy) => {
                 Err(VolumeRefusal::Copied { volume: vm.name.clone(), copy: copy.name.clone() }.into())
@@ -356,14 +313,13 @@ impl State {
     fn forget_volume(&mut self, volume: &VolumeRecord) {
         self.unindex_volume(volume);
         self.volumes.remove(&volume.id);
-        self.changed.insert(RecordKey::Volume(volume.id));
         if let Some(node) = volume.node {
             self.touch_plan(node);
         }
     }
 
     /// Checks whether a node can be removed: its volumes would be lost.
-    pub(super) fn check_volumes_left(&self, node: NodeId) -> Result<(), Refusal> {
+    pub(crate) fn check_volumes_left(&self, node: NodeId) -> Result<(), Refusal> {
         let mut left = self.volumes_on(node).filter(|volume| volume.removed_since == 0);
         match left.next() {
             Some(first) => {
@@ -375,28 +331,25 @@ impl State {
     }
 
     /// Forgets the deleted volumes of a node that is removed.
-    pub(super) fn forget_volumes_on(&mut self, node: NodeId) {
+    pub(crate) fn forget_volumes_on(&mut self, node: NodeId) {
         let volumes: Vec<_> = self.volumes_on(node).cloned().collect();
         for volume in volumes {
             self.forget_volume(&volume);
         }
     }
 
-    pub(super) fn put_volume(&mut self, volume: VolumeRecord) -> Arc<VolumeRecord> {
+    pub(crate) fn put_volume(&mut self, volume: VolumeRecord) -> Arc<VolumeRecord> {
         if let Some(before) = self.volumes.get(&volume.id).cloned() {
             self.unindex_volume(&before);
         }
-        let volume = Arc::new(volume);
         self.index_volume(&volume);
         if let Some((node, placed)) = scheduling::placed_volume(&volume) {
             self.view.put(node, placed);
         }
-        self.changed.insert(RecordKey::Volume(volume.id));
-        self.volumes.insert(volume.id, Arc::clone(&volume));
-        volume
+        self.volumes.put(volume)
     }
 
-    pub(super) fn index_volume(&mut self, volume: &VolumeRecord) {
+    pub(crate) fn index_volume(&mut self, volume: &VolumeRecord) {
         self.volume_index.add(volume);
         self.count_use(&volume.project, disk_usage(volume.size_mib), Usage::plus);
         if let Some(node) = volume.node {
@@ -417,7 +370,7 @@ impl State {
         }
     }
 
-    pub(super) fn check_count(&self, node: NodeId, more: usize) -> Result<(), Refusal> {
+    pub(crate) fn check_count(&self, node: NodeId, more: usize) -> Result<(), Refusal> {
         // Without volumes a VM is created as by older members, which do not check this.
         if more == 0 {
             return Ok(());
@@ -432,7 +385,7 @@ impl State {
     }
 
     /// Checks whether a node has room for volumes, beside the `taken` MiB that a new VM needs there.
-    pub(super) fn check_disk(&self, node: NodeId, volumes_mib: u64, taken_mib: u64) -> Result<(), Refusal> {
+    pub(crate) fn check_disk(&self, node: NodeId, volumes_mib: u64, taken_mib: u64) -> Result<(), Refusal> {
         if volumes_mib == 0 {
             return Ok(());
         }
@@ -447,16 +400,16 @@ impl State {
         }
     }
 
-    pub(super) fn node_name(&self, node: NodeId) -> String {
+    pub(crate) fn node_name(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| format!("number {node}"), |record| record.name.clone())
     }
 }
 
 /// What a volume uses of its project's quota.
-pub(super) fn disk_usage(size_mib: u64) -> Usage {
+pub(crate) fn disk_usage(size_mib: u64) -> Usage {
     Usage { disk_mib: size_mib, ..Usage::default() }
 }
 
 #[cfg(test)]
-#[path = "apply_volume_test.rs"]
+#[path = "apply_test.rs"]
 mod tests;

@@ -5,11 +5,12 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::project::Quota;
 use blixard_api::vm::Phase;
 
-use super::super::placement::{Departure, NodeChange, VmChange};
-use super::super::testing::{Cluster, create, id, tell};
-use super::super::{Answer, Command, NodeId, Observed, Outcome, Refusal, VmRecord, VmUpdate};
 use super::*;
-use crate::host::plan::plan_for;
+use crate::plan::plan_for;
+use crate::testing::{Cluster, create, id, tell};
+use crate::{
+    Answer, Command, Departure, NodeChange, NodeId, Observed, Outcome, Refusal, VmChange, VmRecord, VmUpdate,
+};
 
 /// A VM on this node that mounts `volumes`, given as in `name:ro`.
 fn vm_with(number: u128, name: &str, node: NodeId, volumes: &[&str]) -> Command {
@@ -173,7 +174,7 @@ fn only_a_request_deletes_a_volume_and_its_name_is_free_at_once() {
     assert_eq!(plan.removed_projects[&id(11)], "default");
     let older =
         blixard_agent_api::HostReport { keeps_volumes: true, has_projects: true, ..Default::default() };
-    let seen = crate::host::plan::Understood::by(&older).part_of(plan.clone());
+    let seen = crate::plan::Understood::by(&older).part_of(plan.clone());
     assert!(seen.removed_projects.is_empty(), "an older agent would refuse the plan");
     assert_eq!((plan.volumes.len(), plan.removed), (0, vec![id(11)]));
     assert_eq!(cluster.state.usage("default").disk_mib, VOLUME_MIB, "until its node has deleted it");
@@ -213,7 +214,7 @@ fn snapshots_stay_when_their_volume_is_deleted_unless_they_are_asked_for_too() {
         cluster.state.volumes_of("default", None).map(|v| v.name.as_str()).collect::<Vec<_>>(),
         ["data@a"]
     );
-    let proposal = super::super::Proposal { now_ms: 1, key: None, by: None, command: remove(11, true) };
+    let proposal = crate::Proposal { now_ms: 1, key: None, by: None, command: remove(11, true) };
     both.apply(1000, &proposal).unwrap();
     assert_eq!(both.volumes_of("default", None).count(), 0);
 }
@@ -255,7 +256,7 @@ fn volumes_count_for_the_quota_and_for_the_disk_of_their_node() {
 fn a_node_with_volumes_cannot_be_removed_and_a_vm_with_volumes_cannot_be_forked() {
     let mut cluster = three_nodes();
     cluster.run(make(NewVolume { node: Some(2), ..new(11, "data") })).unwrap();
-    let away = || Command::Member(Box::new(super::super::MemberCommand::Remove { node: 2 }));
+    let away = || Command::Member(Box::new(crate::MemberCommand::Remove { node: 2 }));
     assert!(matches!(refusal(cluster.run(away())), VolumeRefusal::OnNode { .. }));
     cluster.run(remove(11, false)).unwrap();
     cluster.run(away()).unwrap();
@@ -329,7 +330,7 @@ fn a_lost_node_can_be_removed_once_its_vms_and_volumes_are_deleted() {
     cluster.run(Command::DeleteVm { id: id(1), force: true, if_generation: None }).unwrap();
     cluster.run(remove).unwrap();
     cluster.run(vm_with(2, "new", 1, &["data"])).unwrap();
-    cluster.run(Command::Member(Box::new(super::super::MemberCommand::Remove { node: 2 }))).unwrap();
+    cluster.run(Command::Member(Box::new(crate::MemberCommand::Remove { node: 2 }))).unwrap();
 }
 
 #[test]
@@ -344,7 +345,7 @@ fn a_vm_is_not_deleted_while_its_disk_is_copied() {
     let problem = VolumeCommand::Report { id: id(11), node: 1, exists: false, problem: Some("full".into()) };
     let mut failed = cluster.state.clone();
     let run = |state: &mut State, revision, command| {
-        state.apply(revision, &super::super::Proposal { now_ms: 1, key: None, by: None, command })
+        state.apply(revision, &crate::Proposal { now_ms: 1, key: None, by: None, command })
     };
     run(&mut failed, 1000, Command::Volume(problem)).unwrap();
     run(&mut failed, 1001, delete.clone()).unwrap();

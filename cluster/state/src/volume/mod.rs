@@ -1,20 +1,27 @@
 //! Named volumes: their records, the commands that change them, and why those are refused.
 
+pub(crate) mod apply;
+pub(crate) mod mounts;
+pub mod saved;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use blixard_agent_api::SavedPlan;
 use blixard_api::VmId;
 use blixard_api::vm::{Desired, Phase};
 use serde::{Deserialize, Serialize};
 
-use super::records::{NodeId, VmRecord};
+use crate::changes::Item;
+use crate::table::{Record, is_zero};
+use crate::{NodeId, Refusal, State, VmRecord, list_version};
 
 /// Maximum number of volumes in the cluster.
 pub const VOLUMES_MAX: usize = 200_000;
 /// Maximum number of volumes on one node: as many as one plan may list.
 pub const NODE_VOLUMES_MAX: usize = blixard_agent_api::plan::VOLUMES_MAX;
 /// Most bytes that a volume adds to a plan.
-pub(super) const VOLUME_PLAN_BYTES: u64 = 600;
+pub(crate) const VOLUME_PLAN_BYTES: u64 = 600;
 
 /// A named volume. Snapshots and clones are volumes too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,18 +65,29 @@ pub struct VolumeRecord {
     pub removed_since: u64,
 }
 
-impl VolumeRecord {
-    /// The volume or VM that is now being copied to this volume. A copy that has a problem does not count,
-    /// because it may never be complete.
-    pub(super) fn copies(&self) -> Option<VmId> {
-        let is_under_way = !self.exists && self.problem.is_none() && self.removed_since == 0;
-        self.copy_of.as_ref().filter(|_| is_under_way).map(|of| of.id)
+impl Record for VolumeRecord {
+    type Key = VmId;
+
+    fn key(&self) -> VmId {
+        self.id
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        if self.removed_since == 0 { vec![Item::Volume(Arc::clone(self))] } else { Vec::new() }
+    }
+
+    fn index(self: &Arc<Self>, state: &mut State) {
+        state.index_volume(self);
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
+impl VolumeRecord {
+    /// The volume or VM that is now being copied to this volume. A copy that has a problem does not count,
+    /// because it may never be complete.
+    pub(crate) fn copies(&self) -> Option<VmId> {
+        let is_under_way = !self.exists && self.problem.is_none() && self.removed_since == 0;
+        self.copy_of.as_ref().filter(|_| is_under_way).map(|of| of.id)
+    }
 }
 
 /// What a volume was copied from. It may be gone by now.
@@ -182,7 +200,7 @@ impl VolumeCommand {
         }
     }
 
-    /// See [`Command::may_be_repeated`](super::Command::may_be_repeated).
+    /// See [`Command::may_be_repeated`](crate::Command::may_be_repeated).
     pub fn may_be_repeated(&self) -> bool {
         matches!(self, Self::Create(_) | Self::Forget { .. } | Self::Report { .. })
     }
@@ -327,19 +345,25 @@ pub enum VolumeRefusal {
     },
 }
 
+impl From<VolumeRefusal> for Refusal {
+    fn from(refusal: VolumeRefusal) -> Self {
+        Self::Volume(refusal)
+    }
+}
+
 /// Indexes of volumes, derived from the records of volumes and VMs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct VolumeIndex {
+pub(crate) struct VolumeIndex {
     /// Volumes that are not deleted, by project and name.
-    pub(super) names: BTreeMap<String, BTreeMap<String, VmId>>,
+    pub(crate) names: BTreeMap<String, BTreeMap<String, VmId>>,
     /// VMs that mount a volume, by its project and name.
-    pub(super) users: BTreeMap<(String, String), BTreeSet<VmId>>,
+    pub(crate) users: BTreeMap<(String, String), BTreeSet<VmId>>,
     /// Volumes by node, also deleted ones.
-    pub(super) by_node: BTreeMap<NodeId, BTreeSet<VmId>>,
+    pub(crate) by_node: BTreeMap<NodeId, BTreeSet<VmId>>,
 }
 
 impl VolumeIndex {
-    pub(super) fn add(&mut self, volume: &VolumeRecord) {
+    pub(crate) fn add(&mut self, volume: &VolumeRecord) {
         if volume.removed_since == 0 {
             self.names.entry(volume.project.clone()).or_default().insert(volume.name.clone(), volume.id);
         }
@@ -348,7 +372,7 @@ impl VolumeIndex {
         }
     }
 
-    pub(super) fn remove(&mut self, volume: &VolumeRecord) {
+    pub(crate) fn remove(&mut self, volume: &VolumeRecord) {
         if volume.removed_since == 0
             && let Some(names) = self.names.get_mut(&volume.project)
         {
@@ -367,13 +391,13 @@ impl VolumeIndex {
         }
     }
 
-    pub(super) fn add_user(&mut self, vm: &VmRecord) {
+    pub(crate) fn add_user(&mut self, vm: &VmRecord) {
         for mount in &vm.attachments.mounts {
             self.users.entry((vm.project.clone(), mount.volume.clone())).or_default().insert(vm.id);
         }
     }
 
-    pub(super) fn remove_user(&mut self, vm: &VmRecord) {
+    pub(crate) fn remove_user(&mut self, vm: &VmRecord) {
         for mount in &vm.attachments.mounts {
             let key = (vm.project.clone(), mount.volume.clone());
             if let Some(users) = self.users.get_mut(&key) {
@@ -394,5 +418,61 @@ impl VmRecord {
         // A restored guest that has not run yet also has them mounted.
         let continues = self.never_forked() && self.fork.is_some_and(|fork| fork.with_volumes);
         !ended || self.restarts_by_itself() || (continues && self.desired != Desired::Gone)
+    }
+}
+
+impl State {
+    /// A named volume. It may be deleted already and wait for its node.
+    pub fn volume(&self, id: VmId) -> Option<&Arc<VolumeRecord>> {
+        self.volumes.get(&id)
+    }
+
+    /// A volume by project and name.
+    pub fn volume_named(&self, project: &str, name: &str) -> Option<&Arc<VolumeRecord>> {
+        self.volumes.get(self.volume_index.names.get(project)?.get(name)?)
+    }
+
+    /// Volumes of a project in order of name, beginning after `after`.
+    pub fn volumes_of<'a>(
+        &'a self,
+        project: &str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = &'a Arc<VolumeRecord>> + use<'a> {
+        use std::ops::Bound;
+        let begin = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.to_owned()));
+        let names = self.volume_index.names.get(project);
+        names
+            .into_iter()
+            .flat_map(move |names| names.range((begin.clone(), Bound::Unbounded)))
+            .filter_map(|(_, id)| self.volumes.get(id))
+    }
+
+    /// Volumes of a node, also deleted ones, in order of id.
+    pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<VolumeRecord>> {
+        let ids = self.volume_index.by_node.get(&node);
+        ids.into_iter().flatten().filter_map(|id| self.volumes.get(id))
+    }
+
+    /// VMs that mount the volume with this name, in order of id.
+    pub fn users_of<'a>(
+        &'a self,
+        project: &str,
+        volume: &str,
+    ) -> impl Iterator<Item = &'a Arc<VmRecord>> + use<'a> {
+        let ids = self.volume_index.users.get(&(project.to_owned(), volume.to_owned()));
+        ids.into_iter().flatten().filter_map(|id| self.vms.get(id))
+    }
+
+    /// The version of the named volumes of a project.
+    pub(crate) fn volumes_version(&self, project: &str) -> u64 {
+        list_version::hash(
+            self.volumes_of(project, None).map(|volume| (list_version::id_key(volume.id), volume.generation)),
+        )
+    }
+
+    /// The version of a volume; 0 once it is deleted.
+    pub(crate) fn volume_version(&self, id: VmId) -> u64 {
+        let volume = self.volumes.get(&id).filter(|volume| volume.removed_since == 0);
+        volume.map_or(0, |volume| volume.generation)
     }
 }

@@ -7,13 +7,10 @@ use blixard_api::application::{APP_LABEL, JOB_APP_LABEL};
 use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::project::Usage;
 
-use super::State;
-use super::apply_project::usage;
-use super::apply_volume::disk_usage;
-use super::outcome::Refusal;
-use super::records::{NodeId, VmRecord};
-use super::volume::{VolumeRecord, VolumeRefusal};
+use crate::project::usage;
 use crate::scheduler::{Explanation, Reason};
+use crate::volume::apply::disk_usage;
+use crate::{NodeId, Refusal, State, VmRecord, VolumeRecord, VolumeRefusal};
 
 /// What the volumes of a new VM require.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -85,7 +82,7 @@ impl State {
     }
 
     /// Checks whether a VM may start with these volumes: one VM writes to a volume, or several read it.
-    pub(super) fn check_free(&self, vm: VmId, project: &str, mounts: &[Mount]) -> Result<(), Refusal> {
+    pub(crate) fn check_free(&self, vm: VmId, project: &str, mounts: &[Mount]) -> Result<(), Refusal> {
         for mount in mounts {
             let writes = |user: &VmRecord| {
                 user.attachments
@@ -105,7 +102,7 @@ impl State {
     }
 
     /// Checks whether a new VM can have its volumes on this node.
-    pub(super) fn check_mounts(
+    pub(crate) fn check_mounts(
         &self,
         vm: &VmRecord,
         node: NodeId,
@@ -119,7 +116,7 @@ impl State {
     }
 
     /// Checks whether a stopped VM can have other volumes than `before`, beside what else it gets.
-    pub(super) fn check_other_mounts(&self, before: &VmRecord, vm: &VmRecord) -> Result<MountNeeds, Refusal> {
+    pub(crate) fn check_other_mounts(&self, before: &VmRecord, vm: &VmRecord) -> Result<MountNeeds, Refusal> {
         let more = usage(&vm.largest()).minus(usage(&before.largest()));
         let needs = self.check_mounts_on(vm, vm.node, more)?;
         self.check_disk(vm.node, needs.disk_mib, more.disk_mib)?;
@@ -139,7 +136,7 @@ impl State {
     }
 
     /// Gives a VM its volumes: creates those that do not exist, and places those without a node.
-    pub(super) fn give_volumes(&mut self, vm: &VmRecord, needs: MountNeeds, now_ms: u64) {
+    pub(crate) fn give_volumes(&mut self, vm: &VmRecord, needs: MountNeeds, now_ms: u64) {
         for id in needs.unplaced {
             if let Some(volume) = self.volumes.get(&id).cloned() {
                 self.put_volume(VolumeRecord { node: Some(vm.node), ..volume.as_ref().clone() });

@@ -16,13 +16,11 @@ use blixard_api::VmId;
 use blixard_api::attachments::Mount;
 use serde::{Deserialize, Serialize};
 
-use super::State;
-use super::apply_project::usage;
-use super::apply_volume::disk_usage;
-use super::level::SAVED_VOLUME_LEVEL;
-use super::outcome::Refusal;
-use super::records::VmRecord;
-use super::volume::{Original, VolumeRecord, VolumeRefusal};
+use crate::level::SAVED_VOLUME_LEVEL;
+use crate::project::usage;
+use crate::volume::Original;
+use crate::volume::apply::disk_usage;
+use crate::{Refusal, State, VmRecord, VolumeRecord, VolumeRefusal};
 
 /// A named volume of which a snapshot has a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +35,7 @@ pub struct SavedVolume {
 
 impl VmRecord {
     /// Size in MiB of the copies of named volumes that it has as a snapshot.
-    pub(super) fn saved_mib(&self) -> u64 {
+    pub(crate) fn saved_mib(&self) -> u64 {
         self.saved_volumes.iter().fold(0, |sum, saved| sum.saturating_add(saved.size_mib))
     }
 }
@@ -48,12 +46,12 @@ fn as_written(mount: &Mount) -> String {
 }
 
 impl State {
-    pub(super) fn saves_volumes(&self) -> bool {
+    pub(crate) fn saves_volumes(&self) -> bool {
         self.feature_level() >= SAVED_VOLUME_LEVEL
     }
 
     /// The volumes that a fork of this VM saves, in the order of its mounts.
-    pub(super) fn volumes_to_save(
+    pub(crate) fn volumes_to_save(
         &self,
         of: &VmRecord,
         suspended: bool,
@@ -69,7 +67,7 @@ impl State {
     }
 
     /// Checks whether quota and node have room for a new snapshot with its copies of volumes.
-    pub(super) fn has_room_to_save(&self, snapshot: &VmRecord) -> Result<(), Refusal> {
+    pub(crate) fn has_room_to_save(&self, snapshot: &VmRecord) -> Result<(), Refusal> {
         if snapshot.saved_volumes.is_empty() {
             return Ok(());
         }
@@ -78,7 +76,7 @@ impl State {
     }
 
     /// Checks that a VM to be started or forked is not a snapshot with volumes.
-    pub(super) fn check_no_saved_volumes(&self, vm: &VmRecord) -> Result<(), Refusal> {
+    pub(crate) fn check_no_saved_volumes(&self, vm: &VmRecord) -> Result<(), Refusal> {
         if vm.saved_volumes.is_empty() {
             return Ok(());
         }
@@ -88,7 +86,7 @@ impl State {
 
     /// Checks that a guest can tell these volumes apart. A volume that was replaced and is recovered from its
     /// kept disk has the same serial number as the new one.
-    pub(super) fn check_serials(&self, project: &str, mounts: &[Mount]) -> Result<(), Refusal> {
+    pub(crate) fn check_serials(&self, project: &str, mounts: &[Mount]) -> Result<(), Refusal> {
         if !self.saves_volumes() {
             return Ok(());
         }
@@ -105,7 +103,7 @@ impl State {
 
     /// Replaces the volumes of a VM with those of the suspended fork `from`. The VM changes from `before` to
     /// `vm` in the same command. A refusal changes nothing.
-    pub(super) fn restore_volumes(
+    pub(crate) fn restore_volumes(
         &mut self,
         before: &VmRecord,
         vm: &VmRecord,
@@ -177,7 +175,7 @@ impl State {
     fn id_with_serial_of(&self, id: VmId) -> VmId {
         // Only the lowest 27 bits fit, and those of the revision repeat after a recovery from a backup. A
         // recovered cluster has another time of creation.
-        let created_at_ms = self.cluster.as_ref().map_or(0, |cluster| cluster.created_at_ms);
+        let created_at_ms = self.cluster.one().map_or(0, |cluster| cluster.created_at_ms);
         let first = self.revision.wrapping_add(created_at_ms);
         let with = |number: u64| {
             VmId::from_u128(
@@ -191,5 +189,5 @@ impl State {
 }
 
 #[cfg(test)]
-#[path = "saved_volumes_test.rs"]
+#[path = "saved_test.rs"]
 mod tests;

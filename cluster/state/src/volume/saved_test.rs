@@ -6,9 +6,9 @@ use blixard_api::project::Quota;
 use blixard_api::vm::Phase;
 
 use super::*;
-use crate::host::plan::{Understood, plan_for};
-use crate::state::testing::{Cluster, create, id};
-use crate::state::{Command, NewVolume, Observed, Outcome, Proposal, VmUpdate, VolumeCommand};
+use crate::plan::{Understood, plan_for};
+use crate::testing::{Cluster, create, id};
+use crate::{Command, NewVolume, Observed, Outcome, Proposal, VmUpdate, VolumeCommand};
 
 /// Mounts given as in `name:ro`. New volumes have 100 MiB.
 fn mounts(volumes: &[&str]) -> Attachments {

@@ -1,0 +1,220 @@
+//! Nodes: their records, and the generations of their plans.
+
+mod agent;
+pub(crate) mod apply;
+pub(crate) mod offer;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::changes::Item;
+use crate::level::FIRST_LEVEL;
+use crate::table::{Record, is_zero};
+use crate::{NodeFacts, NodeId, NodeOffer, State, scheduling};
+
+/// A node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRecord {
+    /// Number.
+    pub id: NodeId,
+    /// Human-readable name.
+    pub name: String,
+    /// Generation of its newest plan.
+    pub plan_generation: u64,
+    /// Address at which other nodes and users reach it, if they can.
+    #[serde(default)]
+    pub address: Option<SocketAddr>,
+    /// Its public key (Ed25519), hexadecimal.
+    #[serde(default)]
+    pub public_key: Option<String>,
+    /// Labels that describe its location and kind, such as `zone` and `rack`.
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+    /// Version of its program.
+    #[serde(default)]
+    pub version: String,
+    /// Highest feature level that its program supports.
+    pub feature_level: u32,
+    /// Version of the [`TrustRecord`](crate::TrustRecord) that its certificate is based on.
+    #[serde(default)]
+    pub trust_version: u64,
+    /// It gets no new VMs.
+    #[serde(default)]
+    pub cordoned: bool,
+    /// Digest of the join token that it joined with.
+    #[serde(default)]
+    pub joined_with: Option<String>,
+    /// When it joined, in milliseconds of Unix time.
+    #[serde(default)]
+    pub joined_at_ms: u64,
+    /// Used instead of the cluster's `plan_base` if it is higher. Generations of this node's plans thus begin
+    /// above those that its agent may know from a cluster that the node left.
+    #[serde(default)]
+    pub plan_base: u64,
+    /// Generation of the oldest plan with which its agent may have a lease ([`NodeRecord::lease_from`]); 0
+    /// below feature level 9.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub lease_generation: u64,
+    /// What it offers, and its status.
+    #[serde(default, skip_serializing_if = "NodeOffer::is_default")]
+    pub offer: NodeOffer,
+}
+
+impl Record for NodeRecord {
+    type Key = NodeId;
+
+    fn key(&self) -> NodeId {
+        self.id
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        vec![Item::Node(Arc::clone(self))]
+    }
+}
+
+impl NodeRecord {
+    /// A node of which only number and name are known.
+    pub fn new(id: NodeId, name: &str) -> Self {
+        Self {
+            id,
+            name: name.to_owned(),
+            plan_generation: 0,
+            address: None,
+            public_key: None,
+            labels: BTreeMap::new(),
+            version: String::new(),
+            feature_level: FIRST_LEVEL,
+            trust_version: 0,
+            cordoned: false,
+            joined_with: None,
+            joined_at_ms: 0,
+            plan_base: 0,
+            lease_generation: 0,
+            offer: NodeOffer::default(),
+        }
+    }
+
+    /// Generation of the oldest plan with which this node's agent may have a lease. A VM from an older plan
+    /// may run elsewhere by now, or its name and addresses may belong to another VM. All other changes in
+    /// newer plans concern only this node, so an agent that cannot apply them keeps its lease.
+    ///
+    /// A VM leaves a node in three ways, and each raises this generation (`State::give_away`):
+    /// * The node is down, and the VM is placed elsewhere without the agent's confirmation: raised to the
+    ///   plan that no longer lists the VM.
+    /// * The agent has confirmed that nothing of the VM is left, and the VM is placed again: raised to the
+    ///   plan that the agent confirmed. The agent has that plan already, unless its folder is restored from a
+    ///   backup.
+    /// * A user deleted the VM, and it is forgotten after the agent's confirmation: raised as in the second
+    ///   case.
+    ///
+    /// A VM that was asked to stop or to be deleted may still run, because the agent does not know yet. Until
+    /// the agent confirms, the VM is not placed elsewhere and keeps its name and addresses. For a node that
+    /// joins, the first plan counts, since its agent may know VMs from an earlier membership.
+    ///
+    /// Below feature level 9 this is not recorded, and the newest plan counts.
+    pub fn lease_from(&self) -> u64 {
+        if self.lease_generation == 0 { self.plan_generation } else { self.lease_generation }
+    }
+
+    /// Whether the records differ at most in `plan_generation`, which each change of a VM raises. `Tracker`
+    /// and `Chronicle` keep the older record then, so that the state can change its own without a copy.
+    /// Neither watchers nor events show that field.
+    pub fn is_same_but_for_plan(&self, other: &Self) -> bool {
+        fn rest(node: &NodeRecord) -> impl PartialEq {
+            let NodeRecord {
+                plan_generation: _,
+                id,
+                name,
+                address,
+                public_key,
+                labels,
+                version,
+                feature_level,
+                trust_version,
+                cordoned,
+                joined_with,
+                joined_at_ms,
+                plan_base,
+                lease_generation,
+                offer,
+            } = node;
+            let facts = (id, name, address, public_key, labels, version, feature_level, trust_version);
+            (facts, cordoned, joined_with, joined_at_ms, plan_base, lease_generation, offer)
+        }
+        rest(self) == rest(other)
+    }
+
+    /// Takes over what the node reports about itself.
+    pub fn learn(&mut self, facts: &NodeFacts) {
+        self.name.clone_from(&facts.name);
+        self.address = facts.address;
+        self.public_key.clone_from(&facts.public_key);
+        self.labels.clone_from(&facts.labels);
+        self.version.clone_from(&facts.version);
+        self.feature_level = facts.feature_level;
+        self.trust_version = facts.trust_version;
+    }
+
+    /// Its labels. Those set by the operator override those that the node was started with.
+    pub fn all_labels(&self) -> BTreeMap<String, String> {
+        let mut labels = self.labels.clone();
+        labels.extend(self.offer.policy.labels.clone());
+        labels
+    }
+
+    /// What it last reported about itself.
+    pub fn facts(&self) -> NodeFacts {
+        NodeFacts {
+            name: self.name.clone(),
+            address: self.address,
+            public_key: self.public_key.clone(),
+            labels: self.labels.clone(),
+            version: self.version.clone(),
+            feature_level: self.feature_level,
+            trust_version: self.trust_version,
+        }
+    }
+}
+
+impl State {
+    /// A node.
+    pub fn node(&self, id: NodeId) -> Option<&Arc<NodeRecord>> {
+        self.nodes.get(&id)
+    }
+
+    /// Nodes in order of number.
+    pub fn nodes(&self) -> impl Iterator<Item = &Arc<NodeRecord>> {
+        self.nodes.values()
+    }
+
+    /// A node by name.
+    pub fn node_named(&self, name: &str) -> Option<&Arc<NodeRecord>> {
+        self.nodes.values().find(|node| node.name == name)
+    }
+
+    pub(crate) fn put_node(&mut self, record: NodeRecord) -> Arc<NodeRecord> {
+        self.view.set_node(scheduling::node_info(&record));
+        self.nodes.put(record)
+    }
+
+    /// Gives this node's plan a new generation for this revision, and returns it.
+    pub(crate) fn touch_plan(&mut self, node: NodeId) -> u64 {
+        let own = self.nodes.get(&node).map_or(0, |record| record.plan_base);
+        let base = self.cluster.one().map_or(0, |cluster| cluster.plan_base).max(own);
+        let generation = base.saturating_add(self.revision);
+        if let Some(record) = self.nodes.edit(node) {
+            record.plan_generation = generation;
+        }
+        generation
+    }
+
+    pub(crate) fn touch_all_plans(&mut self) {
+        let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
+        for node in nodes {
+            self.touch_plan(node);
+        }
+    }
+}

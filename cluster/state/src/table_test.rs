@@ -1,0 +1,112 @@
+//! Tests the stored keys of all tables, and which records count as changed.
+
+use std::collections::BTreeSet;
+
+use blixard_api::project::Quota;
+use blixard_api::rights::Rights;
+
+use crate::access::AccessCommand;
+use crate::job::apply::tests::job;
+use crate::secret::{Sealed, SecretChange, SecretCommand};
+use crate::testing::{Cluster, blob, create_with_volume, id, image, trust};
+use crate::{
+    ApiTokenRecord, Command, ImageRecord, JobCommand, JoinTokenRecord, Key, MemberCommand, PREFIXES,
+    Proposal, RecordKey, State,
+};
+
+/// A state with records in every table.
+fn filled() -> State {
+    let mut cluster = Cluster::new(16);
+    let member = |command| Command::Member(Box::new(command));
+    let join_token = JoinTokenRecord { sha256: "ab".into(), created_at_ms: 1, expires_at_ms: u64::MAX };
+    let api_token = ApiTokenRecord {
+        name: "ci".into(),
+        sha256: "cd".into(),
+        created_at_ms: 1,
+        expires_at_ms: None,
+        rights: Rights::default(),
+        last_used_ms: None,
+    };
+    let change = SecretChange::Set(Sealed { key: "k".into(), data: "d".into() });
+    let secret = SecretCommand { project: "shop".into(), name: "db".into(), if_generation: None, change };
+    for command in [
+        member(MemberCommand::SetTrust(Box::new(trust()))),
+        member(MemberCommand::PutJoinToken(join_token)),
+        member(MemberCommand::PutApiToken(api_token)),
+        Command::Access(AccessCommand::PutPolicy { project: "".into(), name: "p".into(), text: "t".into() }),
+        Command::SetQuota { project: "shop".into(), quota: Quota { vms: Some(1), ..Quota::default() } },
+        Command::Secret(Box::new(secret)),
+        Command::Job(JobCommand::Put(Box::new(job(|settings| settings.schedule = None)))),
+        Command::Job(JobCommand::Begin { id: id(100), run: 1, attempt: 1, node: 1, waits: false }),
+    ] {
+        cluster.run(command).unwrap();
+    }
+    let of_job = cluster.state.vms().next().unwrap().id;
+    for command in [
+        Command::DeleteVm { id: of_job, force: true, if_generation: None },
+        Command::ForgetVm { id: of_job, epoch: 1 },
+        Command::Job(JobCommand::End { id: id(100), run: 1, attempt: 1, output: Some("done".into()) }),
+    ] {
+        cluster.run(command).unwrap();
+    }
+    let key = Some(Key { text: "a/b".into(), fingerprint: blob(1).digest });
+    let by = Some(r#"{"by":"user:a"}"#.into());
+    cluster.state.apply(100, &Proposal { now_ms: 1, key, by, command: create_with_volume(1, "a") }).unwrap();
+    cluster.state
+}
+
+fn loaded<'a>(state: &State, keys: impl Iterator<Item = &'a RecordKey>) -> State {
+    let records = keys.filter_map(|key| Some((key.to_string(), state.record(key).unwrap()?)));
+    State::from_records(state.revision(), records).unwrap()
+}
+
+#[test]
+fn stored_keys_and_their_order_are_those_of_the_releases() {
+    let state = filled();
+    let (vm, job, volume) = (id(1), id(100), state.volume_named("default", "data").unwrap().id);
+    let expected = format!(
+        "cluster node/1 network/default image/img kernel/default vm/{vm} answer/a/b trust join-token/ab \
+         api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \
+         job-output/{job}/1 version/cluster version/job/default/backup version/quota/shop version/policy//p \
+         version/image/img version/kernel/default version/api-token/ci"
+    );
+    let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
+    assert_eq!(keys.join(" "), expected);
+    let mut prefixes: Vec<&str> = keys.iter().map(|key| key.split('/').next().unwrap()).collect();
+    prefixes.dedup();
+    assert_eq!(prefixes, PREFIXES, "`filled` must create a record in each table");
+}
+
+#[test]
+fn the_changed_records_restore_the_state_in_any_order_and_none_may_be_missing() {
+    let mut state = filled();
+    let changed = state.take_changed();
+    assert_eq!(loaded(&state, changed.iter()), state);
+    assert_eq!(loaded(&state, changed.iter().rev()), state);
+    assert_eq!(loaded(&state, changed.iter()).take_changed(), BTreeSet::new());
+    for missing in state.keys() {
+        assert!(loaded(&state, changed.iter().filter(|key| **key != missing)) != state, "{missing}");
+    }
+}
+
+#[test]
+fn only_the_records_that_a_command_changes_are_marked() {
+    let mut state = filled();
+    let mut changed_by = |command| {
+        state.take_changed();
+        state.apply(state.revision() + 1, &Proposal { now_ms: 1, key: None, by: None, command }).ok();
+        state.take_changed().iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    };
+    let used = Command::Access(AccessCommand::Note { notes: vec![], used: [("ci".into(), 5)].into() });
+    let revoke = Command::Member(Box::new(MemberCommand::DeleteApiToken { name: "ci".into() }));
+    let rename = Command::RenameNode { node: 1, name: "first".into() };
+    for (command, keys) in
+        [(used, "api-token/ci"), (revoke, "api-token/ci version/api-token/ci"), (rename, "node/1")]
+    {
+        assert_eq!(changed_by(command.clone()), keys);
+        assert_eq!(changed_by(command), "", "the repetition changes nothing");
+    }
+    changed_by(Command::PutImage(Box::new(ImageRecord { blob: blob(7), ..image("other") })));
+    let convert = Command::ConvertImage { digest: blob(7).digest, ext4: blob(8) };
+    assert_eq!(changed_by(convert), "node/1 image/other");
+}

@@ -1,0 +1,99 @@
+//! What moves and automatic restarts add to the record of a VM, and the changes that the leader proposes.
+
+use serde::{Deserialize, Serialize};
+
+use crate::NodeId;
+use crate::table::is_zero;
+
+/// What the cluster itself does with a VM, besides what users ask for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Upkeep {
+    /// Set while it leaves its node, and until it is placed again.
+    pub leaving: Option<Leaving>,
+    /// How often in a row it was restarted automatically.
+    pub restarts: u32,
+    /// The last start that ended although the VM had not: its guest rebooted, or its host went down. If it is
+    /// the newest start, the next one begins after a pause.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub unfinished: u64,
+    /// Nodes that refused it, or where it did not become healthy.
+    pub avoid: Vec<NodeId>,
+    /// How often it was restarted on its current node without having become healthy since.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub unhealthy_starts: u64,
+}
+
+impl Upkeep {
+    /// Whether nothing has happened.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A VM that leaves its node: it is stopped, taken off the plan, and placed again once its node has confirmed
+/// that nothing of it is left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leaving {
+    /// The reason.
+    pub why: Departure,
+    /// Time that the guest has to shut down, in milliseconds.
+    pub grace_ms: u64,
+    /// Its node has confirmed that nothing of it is left, so it may be placed.
+    #[serde(default)]
+    pub released: bool,
+}
+
+/// Why a VM leaves its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Departure {
+    /// The node is drained.
+    Drained,
+    /// A VM of higher priority needs its room.
+    Preempted,
+    /// The node refused it.
+    Refused,
+    /// It waits for its first node.
+    Waiting,
+    /// It did not become healthy there.
+    Unhealthy,
+}
+
+/// What the cluster itself does with a VM, besides what users ask for. Legal only for the current placement.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VmChange {
+    /// It must leave its node. Has no effect if it is leaving already, does not run, is set to wait for its
+    /// node, or is a fork that has not begun.
+    Evict {
+        /// The reason.
+        why: Departure,
+        /// Time that the guest has to shut down, in milliseconds.
+        grace_ms: u64,
+    },
+    /// Its node refuses to run it. It leaves without being stopped, and does not come back there. Has no
+    /// effect if this start is not the newest, or if no other node is left to try.
+    Refused {
+        /// The start that failed.
+        start: u64,
+    },
+    /// Its node has confirmed that nothing of it is left. No effect unless it is leaving and off the plan.
+    Released,
+    /// It is placed on this node. Legal if its old node has released it. If that node is down, it is enough
+    /// that it enforced leases or that an operator vouches for it.
+    Place {
+        /// The node.
+        node: NodeId,
+    },
+    /// It has ended, and its restart policy starts it again. Has no effect if this start is not the newest.
+    Restart {
+        /// The start that has ended.
+        start: u64,
+    },
+    /// It is unhealthy, and its restart policy starts it again. No effect if this start is not the newest.
+    Unhealthy {
+        /// The start that is unhealthy.
+        start: u64,
+    },
+}
