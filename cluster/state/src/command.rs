@@ -1,0 +1,530 @@
+//! All commands that can change the replicated state.
+//!
+//! A command is a request. Whether it is legal is decided when it is applied, by the same rules on every
+//! replica. Commands are stored as JSON in the log, so variants and fields may only be added. A new variant
+//! is proposed only once the cluster's feature level shows that every member supports it.
+
+use std::fmt;
+use std::sync::Arc;
+
+use blixard_agent_api::{BlobRef, Digest};
+use blixard_api::VmId;
+use blixard_api::application::KeepRevision;
+use blixard_api::attachments::Attachments;
+use blixard_api::project::Quota;
+use blixard_api::removal::KeepDisk;
+use blixard_api::vm::VmSpec;
+use serde::{Deserialize, Serialize};
+
+use crate::access::AccessCommand;
+use crate::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL};
+use crate::secret::SecretCommand;
+use crate::vm::apply::Place;
+use crate::vm::fork::Forked;
+use crate::{
+    Answer, Expected, ImageRecord, JobCommand, KeptResponse, KernelRecord, MemberCommand, NetworkCommand,
+    NetworkRecord, NodeChange, NodeId, Observed, Outcome, Resource, State, VmChange, VmUpdate, VolumeCommand,
+};
+
+/// A command in the log, together with the inputs that every replica must see alike.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proposal {
+    /// The proposer's clock, in milliseconds of Unix time: applying reads no clock.
+    pub now_ms: u64,
+    /// Idempotency key of the client, if any.
+    #[serde(default)]
+    pub key: Option<Key>,
+    /// Who has asked for it, for the audit log: a [`blixard_api::audit::Activity`] as JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
+    /// The command.
+    pub command: Command,
+}
+
+/// An idempotency key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Key {
+    /// The client's text, at most 128 characters.
+    pub text: String,
+    /// Digest of the request.
+    pub fingerprint: Digest,
+}
+
+/// Everything that can change the replicated state. A command about a VM changes only that VM, so that its
+/// revision is one event.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Command {
+    /// Creates the cluster, its default network and its first node. Legal once.
+    InitCluster {
+        /// Initial feature level.
+        feature_level: u32,
+        /// The default network.
+        network: NetworkRecord,
+        /// Number of the first node.
+        node: NodeId,
+        /// Its name.
+        node_name: String,
+        /// How long a lease lasts, in milliseconds
+        /// ([`ClusterRecord::lease_ms`](crate::ClusterRecord::lease_ms)).
+        #[serde(
+            default = "crate::member::cluster::default_lease_ms",
+            skip_serializing_if = "crate::member::cluster::is_default_lease"
+        )]
+        lease_ms: u64,
+    },
+    /// Renames a node. Legal for a known node.
+    RenameNode {
+        /// The node.
+        node: NodeId,
+        /// The name.
+        name: String,
+    },
+    /// Creates a VM, assigns its addresses and places it on a node. Legal if id and name are free, and image,
+    /// kernel, network and node are known. Repeating it with the same id, name and spec returns that VM.
+    CreateVm {
+        /// Identity.
+        id: VmId,
+        /// Project.
+        project: String,
+        /// Name.
+        name: String,
+        /// Its specification, checked by the proposer.
+        spec: Box<VmSpec>,
+        /// The node on which it is placed.
+        node: NodeId,
+        /// There is no room for it yet, so it waits and is placed later.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        waits: bool,
+        /// Ports, names and volumes, checked by the proposer.
+        #[serde(default, skip_serializing_if = "Attachments::is_empty")]
+        attachments: Box<Attachments>,
+    },
+    /// Creates a VM that continues from the current state of another one, on the same node. Legal if id and
+    /// name are free, the other VM is in the same project and runs or is suspended, and its node has room.
+    /// Repeating it with the same id, name and `of` returns the existing VM.
+    ForkVm {
+        /// Identity.
+        id: VmId,
+        /// Project of both VMs.
+        project: String,
+        /// Name.
+        name: String,
+        /// The parent VM.
+        of: VmId,
+        /// Use the snapshot of this sibling fork; the VM's own id takes a new one. Ignored if the parent is
+        /// suspended, since it has only one snapshot.
+        with: VmId,
+        /// It stays suspended until it is started.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        suspended: bool,
+    },
+    /// Asks a VM to run. Legal unless it is being deleted. Begins a new start if the newest one has ended or
+    /// a stop was requested; otherwise it changes nothing.
+    StartVm {
+        /// The VM.
+        id: VmId,
+        /// Refuse the command if the VM has another generation.
+        #[serde(default)]
+        if_generation: Option<u64>,
+    },
+    /// Changes name, specification and attachments of a VM. Legal unless it is being deleted. Labels, disk,
+    /// restart policy, placement and ports change at once. Everything else takes effect at the next start.
+    UpdateVm {
+        /// The VM.
+        id: VmId,
+        /// What is wanted from now on.
+        update: Box<VmUpdate>,
+        /// Refuse the command if the VM has another generation.
+        #[serde(default)]
+        if_generation: Option<u64>,
+    },
+    /// Asks a VM to stop cleanly and to start again. Like [`Self::StartVm`] if it does not run.
+    RestartVm {
+        /// The VM.
+        id: VmId,
+        /// Time that the guest has to shut down, in milliseconds.
+        grace_ms: u64,
+        /// Refuse the command if the VM has another generation.
+        #[serde(default)]
+        if_generation: Option<u64>,
+    },
+    /// Starts a VM without its workload and its health check. Legal if it has a disk and does not run.
+    RescueVm {
+        /// The VM.
+        id: VmId,
+        /// Refuse the command if the VM has another generation.
+        #[serde(default)]
+        if_generation: Option<u64>,
+    },
+    /// Has a VM continue from a snapshot with its memory: a suspended fork of it, which stays as it is. Legal
+    /// if the VM does not run, is on the node of the snapshot, and has the same mounts as then. Its disk and
+    /// its named volumes become kept volumes.
+    RestoreVm {
+        /// The VM.
+        id: VmId,
+        /// The suspended fork.
+        snapshot: VmId,
+        /// Refuse the command if the VM has another generation.
+        #[serde(default)]
+        if_generation: Option<u64>,
+    },
+    /// Asks a VM to stop. Legal unless it is being deleted. Repeating it can change the grace time.
+    StopVm {
+        /// The VM.
+        id: VmId,
+        /// Time that the guest has to shut down, in milliseconds.
+        grace_ms: u64,
+        /// Refuse the command if the VM has another generation.
+        #[serde(default)]
+        if_generation: Option<u64>,
+    },
+    /// Asks for a VM to be deleted. Legal if it does not run, or with `force`. Repeating it changes nothing.
+    DeleteVm {
+        /// The VM.
+        id: VmId,
+        /// Delete the VM even if it is running.
+        force: bool,
+        /// Refuse the command if the VM has another generation.
+        #[serde(default)]
+        if_generation: Option<u64>,
+    },
+    /// Like [`Self::DeleteVm`], but the VM's node keeps its disk. The first removal of a VM decides that.
+    DeleteVmKeepingDisk {
+        /// The VM.
+        id: VmId,
+        /// Delete the VM even if it is running.
+        force: bool,
+        /// For how long the disk is kept.
+        keep: KeepDisk,
+        /// Refuse the command if the VM has another generation.
+        #[serde(default)]
+        if_generation: Option<u64>,
+    },
+    /// Removes the record of a VM whose node confirmed that nothing of it is left, and frees its addresses
+    /// and name. Has no effect if the VM is unknown, is not being deleted, or has been placed again since.
+    ForgetVm {
+        /// The VM.
+        id: VmId,
+        /// The placement of which nothing is left.
+        epoch: u64,
+    },
+    /// Records what a node reports about a VM. Has no effect if the report is about another placement or an
+    /// older start.
+    RecordReport {
+        /// The VM.
+        id: VmId,
+        /// The reporting node.
+        node: NodeId,
+        /// The placement that the report is about.
+        epoch: u64,
+        /// The report.
+        observed: Box<Observed>,
+    },
+    /// Registers an image by name. An existing name refers to the new content from then on.
+    PutImage(Box<ImageRecord>),
+    /// Gives an image a further name. An existing name refers to this content from then on.
+    TagImage {
+        /// Name or digest of the image.
+        image: String,
+        /// The further name.
+        name: String,
+    },
+    /// Records the same files as ext4 for all images with this content.
+    ConvertImage {
+        /// Digest of the content.
+        digest: Digest,
+        /// The ext4 file system.
+        ext4: BlobRef,
+    },
+    /// Removes an image by name or digest. Legal if no VM was created from it, or, from feature level 10 on,
+    /// if its content has another name.
+    DeleteImage {
+        /// Name or digest.
+        name: String,
+    },
+    /// Registers a kernel by name. An existing name refers to the new content from then on.
+    PutKernel(Box<KernelRecord>),
+    /// Removes a kernel by name. Legal if no VM was created with it.
+    DeleteKernel {
+        /// Name.
+        name: String,
+    },
+    /// Sets how much the VMs of a project may use together. Legal if they do not use more already.
+    SetQuota {
+        /// The project.
+        project: String,
+        /// The limits. Without any, the project has no quota.
+        quota: Quota,
+    },
+    /// Keeps what was applied of an application, so that its users can go back.
+    KeepRevision {
+        /// The project.
+        project: String,
+        /// Name of the application.
+        application: String,
+        /// The revision. Without one, all revisions of the application are removed.
+        revision: Option<KeepRevision>,
+    },
+    /// Changes the cluster itself.
+    Member(Box<MemberCommand>),
+    /// Changes policies, or records requests.
+    Access(AccessCommand),
+    /// Changes what a node offers, or its status. Legal for a known node; see [`NodeChange`].
+    Node {
+        /// The node.
+        node: NodeId,
+        /// The change.
+        change: NodeChange,
+    },
+    /// Moves or restarts a VM. Legal only for its current placement; see [`VmChange`].
+    Vm {
+        /// The VM.
+        id: VmId,
+        /// The placement that the command is about.
+        epoch: u64,
+        /// The change.
+        change: VmChange,
+    },
+    /// Changes named volumes.
+    Volume(VolumeCommand),
+    /// Changes a secret.
+    Secret(Box<SecretCommand>),
+    /// Changes networks.
+    Network(NetworkCommand),
+    /// Changes jobs.
+    Job(JobCommand),
+    /// Applies another command if a resource is as the client expects it.
+    If {
+        /// The resource.
+        resource: Resource,
+        /// What the client expects.
+        expected: Expected,
+        /// The other command.
+        command: Box<Command>,
+    },
+    /// Changes nothing and returns this response, so that it is kept for the proposal's idempotency key.
+    KeepResponse(Arc<KeptResponse>),
+}
+
+impl Command {
+    /// The command without its condition.
+    pub fn unconditional(&self) -> &Self {
+        match self {
+            Self::If { command, .. } => command.unconditional(),
+            other => other,
+        }
+    }
+
+    /// Name of the variant, for logs and metrics.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::InitCluster { .. } => "init_cluster",
+            Self::RenameNode { .. } => "rename_node",
+            Self::CreateVm { .. } => "create_vm",
+            Self::ForkVm { .. } => "fork_vm",
+            Self::StartVm { .. } => "start_vm",
+            Self::UpdateVm { .. } => "update_vm",
+            Self::RestartVm { .. } => "restart_vm",
+            Self::RescueVm { .. } => "rescue_vm",
+            Self::RestoreVm { .. } => "restore_vm",
+            Self::StopVm { .. } => "stop_vm",
+            Self::DeleteVm { .. } | Self::DeleteVmKeepingDisk { .. } => "delete_vm",
+            Self::ForgetVm { .. } => "forget_vm",
+            Self::RecordReport { .. } => "record_report",
+            Self::PutImage(_) => "put_image",
+            Self::TagImage { .. } => "tag_image",
+            Self::ConvertImage { .. } => "convert_image",
+            Self::DeleteImage { .. } => "delete_image",
+            Self::PutKernel(_) => "put_kernel",
+            Self::DeleteKernel { .. } => "delete_kernel",
+            Self::SetQuota { .. } => "set_quota",
+            Self::KeepRevision { .. } => "keep_revision",
+            Self::Node { .. } => "node",
+            Self::Vm { .. } => "vm",
+            Self::Member(command) => command.kind(),
+            Self::Access(command) => command.kind(),
+            Self::Volume(command) => command.kind(),
+            Self::Secret(command) => command.kind(),
+            Self::Network(command) => command.kind(),
+            Self::Job(command) => command.kind(),
+            Self::If { command, .. } => command.kind(),
+            Self::KeepResponse(_) => "keep_response",
+        }
+    }
+
+    /// Whether the command may be proposed again when it is unknown if the first proposal was applied. These
+    /// commands take effect only once, because they name what they create, or the placement, start or token
+    /// that they are about.
+    pub fn may_be_repeated(&self) -> bool {
+        match self {
+            Self::CreateVm { .. }
+            | Self::ForkVm { .. }
+            | Self::ForgetVm { .. }
+            | Self::RecordReport { .. }
+            | Self::Vm { .. }
+            | Self::PutImage(_)
+            | Self::TagImage { .. }
+            | Self::ConvertImage { .. }
+            | Self::PutKernel(_) => true,
+            Self::Member(command) => command.may_be_repeated(),
+            Self::Volume(command) => command.may_be_repeated(),
+            Self::Network(command) => command.may_be_repeated(),
+            Self::Job(command) => command.may_be_repeated(),
+            _ => false,
+        }
+    }
+
+    /// The lowest feature level of the cluster at which the command may be proposed. Below it, a member could
+    /// receive a command that it does not know.
+    pub fn level(&self) -> u32 {
+        match self {
+            Self::Member(command) => command.level(),
+            Self::If { resource, command, .. } => command.level().max(resource.level()).max(CONTROL_LEVEL),
+            Self::Access(_) | Self::Secret(_) | Self::KeepResponse(_) => CONTROL_LEVEL,
+            Self::Node { change, .. } => change.level(),
+            Self::CreateVm { attachments, .. } if !attachments.secrets.is_empty() => CONTROL_LEVEL,
+            Self::UpdateVm { update, .. } if !update.attachments.secrets.is_empty() => CONTROL_LEVEL,
+            Self::CreateVm { attachments, .. } if !attachments.is_empty() => ATTACHMENT_LEVEL,
+            Self::UpdateVm { .. }
+            | Self::RestartVm { .. }
+            | Self::RescueVm { .. }
+            | Self::RestoreVm { .. }
+            | Self::ConvertImage { .. } => ATTACHMENT_LEVEL,
+            Self::PutImage(image) => image.level(),
+            Self::PutKernel(kernel) => kernel.level(),
+            Self::DeleteVmKeepingDisk { .. } => KEEP_DISK_LEVEL,
+            Self::TagImage { .. } => IMAGE_LEVEL,
+            Self::Job(command) => command.level(),
+            Self::Network(command) => command.level(),
+            Self::Volume(_) | Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
+            Self::InitCluster { .. }
+            | Self::RenameNode { .. }
+            | Self::CreateVm { .. }
+            | Self::ForkVm { .. }
+            | Self::StartVm { .. }
+            | Self::StopVm { .. }
+            | Self::DeleteVm { .. }
+            | Self::ForgetVm { .. }
+            | Self::RecordReport { .. }
+            | Self::DeleteImage { .. }
+            | Self::DeleteKernel { .. }
+            | Self::SetQuota { .. }
+            | Self::Vm { .. } => FIRST_LEVEL,
+        }
+    }
+
+    /// The resource without a generation that the command configures or removes. `state` is the state before
+    /// the command.
+    pub(crate) fn configures(&self, state: &State) -> Option<Resource> {
+        match self {
+            Self::PutImage(image) => Some(Resource::Image(image.name.clone())),
+            Self::TagImage { name, .. } => Some(Resource::Image(name.clone())),
+            Self::DeleteImage { name } => Some(Resource::Image(state.image(name)?.name.clone())),
+            Self::PutKernel(kernel) => Some(Resource::Kernel(kernel.name.clone())),
+            Self::SetQuota { project, .. } => Some(Resource::Quota(project.clone())),
+            Self::KeepRevision { project, application, .. } => {
+                Some(Resource::Application(project.clone(), application.clone()))
+            }
+            Self::Member(command) => command.configures(),
+            Self::Access(command) => command.configures(),
+            Self::Node { node, change } => change.configures(*node),
+            Self::Network(command) => command.configures(),
+            Self::Job(command) => command.configures(state),
+            Self::If { command, .. } => command.configures(state),
+            Self::InitCluster { .. }
+            | Self::RenameNode { .. }
+            | Self::CreateVm { .. }
+            | Self::ForkVm { .. }
+            | Self::StartVm { .. }
+            | Self::UpdateVm { .. }
+            | Self::RestartVm { .. }
+            | Self::RescueVm { .. }
+            | Self::RestoreVm { .. }
+            | Self::StopVm { .. }
+            | Self::DeleteVm { .. }
+            | Self::DeleteVmKeepingDisk { .. }
+            | Self::ForgetVm { .. }
+            | Self::RecordReport { .. }
+            | Self::ConvertImage { .. }
+            | Self::DeleteKernel { .. }
+            | Self::Vm { .. }
+            | Self::Volume(_)
+            | Self::Secret(_)
+            | Self::KeepResponse(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.command.kind())
+    }
+}
+
+impl State {
+    /// Passes a command to the code of its kind.
+    pub(crate) fn run(&mut self, command: &Command, now_ms: u64) -> Outcome {
+        match command {
+            Command::InitCluster { feature_level, network, node, node_name, lease_ms } => {
+                self.init(*feature_level, network, (*node, node_name), *lease_ms, now_ms)
+            }
+            Command::RenameNode { node, name } => self.rename_node(*node, name),
+            Command::CreateVm { id, project, name, spec, node, waits, attachments } => {
+                let place = Place { node: *node, waits: *waits };
+                self.create_vm(*id, project, name, (spec, attachments), place, now_ms)
+            }
+            Command::ForkVm { id, project, name, of, with, suspended } => {
+                let wanted = Forked { of: *of, with: *with, suspended: *suspended };
+                self.fork_vm(*id, project, name, wanted, now_ms)
+            }
+            Command::StartVm { id, if_generation } => self.start_vm(*id, *if_generation),
+            Command::UpdateVm { id, update, if_generation } => {
+                self.update_vm(*id, update, *if_generation, now_ms)
+            }
+            Command::RestartVm { id, grace_ms, if_generation } => {
+                self.restart_by_user(*id, *grace_ms, *if_generation)
+            }
+            Command::RescueVm { id, if_generation } => self.rescue_vm(*id, *if_generation),
+            Command::RestoreVm { id, snapshot, if_generation } => {
+                self.restore_vm(*id, *snapshot, *if_generation, now_ms)
+            }
+            Command::StopVm { id, grace_ms, if_generation } => self.stop_vm(*id, *grace_ms, *if_generation),
+            Command::DeleteVm { id, force, if_generation } => self.delete_vm(*id, *force, *if_generation),
+            Command::DeleteVmKeepingDisk { id, force, keep, if_generation } => {
+                self.begin_removal(*id, *force, Some(*keep), *if_generation)
+            }
+            Command::ForgetVm { id, epoch } => {
+                self.forget_vm(*id, *epoch);
+                Ok(Answer::Done)
+            }
+            Command::RecordReport { id, node, epoch, observed } => {
+                self.record_report(*id, *node, *epoch, observed);
+                Ok(Answer::Done)
+            }
+            Command::PutImage(image) => Ok(self.put_image(image.as_ref().clone())),
+            Command::TagImage { image, name } => self.tag_image(image, name),
+            Command::ConvertImage { digest, ext4 } => Ok(self.convert_image(*digest, *ext4)),
+            Command::DeleteImage { name } => self.delete_image(name),
+            Command::PutKernel(kernel) => Ok(self.put_kernel(kernel.as_ref().clone())),
+            Command::DeleteKernel { name } => self.delete_kernel(name),
+            Command::SetQuota { project, quota } => self.set_quota(project, quota),
+            Command::KeepRevision { project, application, revision } => {
+                self.keep_revision(project, application, revision.as_ref(), now_ms)
+            }
+            Command::Member(command) => self.run_member(command, now_ms),
+            Command::Access(command) => self.run_access(command, now_ms),
+            Command::Node { node, change } => self.change_node(*node, change, now_ms),
+            Command::Vm { id, epoch, change } => self.change_vm(*id, *epoch, change, now_ms),
+            Command::Volume(command) => self.run_volume(command, now_ms),
+            Command::Secret(command) => self.run_secret_command(command, now_ms),
+            Command::Network(command) => self.run_network(command),
+            Command::Job(command) => self.run_job_command(command, now_ms),
+            Command::If { resource, expected, command } => {
+                self.check_version(resource, *expected)?;
+                self.run(command, now_ms)
+            }
+            Command::KeepResponse(response) => Ok(Answer::Response(Arc::clone(response))),
+        }
+    }
+}

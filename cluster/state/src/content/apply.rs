@@ -1,0 +1,260 @@
+//! Applies commands about images and kernels.
+
+use std::sync::Arc;
+
+use blixard_agent_api::{BlobRef, Digest};
+use blixard_api::vm::VmSpec;
+
+use crate::level::{ATTACHMENT_LEVEL, IMAGE_LEVEL};
+use crate::{Answer, DEFAULT_KERNEL, ImageRecord, KernelRecord, Outcome, Refusal, Resource, State, VmRecord};
+
+/// Maximum number of names that a refusal lists.
+const NAMED_MAX: usize = 5;
+
+impl State {
+    pub(crate) fn put_image(&mut self, mut image: ImageRecord) -> Answer {
+        if image.ext4.is_none() {
+            image.ext4 = self.images.values().find(|o| o.blob == image.blob).and_then(|other| other.ext4);
+        }
+        let old = self.images.get(&image.name).cloned();
+        let image = self.images.put(image);
+        if let Some(old) = &old {
+            self.keep_replaced(old);
+        }
+        for blob in old.iter().flat_map(|old| old.blobs()).chain(image.blobs()) {
+            self.touch_keepers(blob.digest);
+        }
+        if let Some(old) = old {
+            self.delete_kernels_of(&old);
+        }
+        Answer::Image(image)
+    }
+
+    /// Keeps an image that has lost its name under its digest while VMs use it, so that they can be changed
+    /// and can go back to it. Jobs may have the digest instead of a name. `image prune` removes it later.
+    fn keep_replaced(&mut self, old: &ImageRecord) {
+        let is_known = self.feature_level() >= ATTACHMENT_LEVEL;
+        let is_used = || {
+            self.vms.values().any(|vm| vm.all_pins().any(|pins| old.blobs().any(|blob| blob == pins.image)))
+                || self.jobs().any(|job| {
+                    let has = |digest: Digest| digest == old.blob.digest;
+                    job.creates_vms() && job.spec.image.parse().is_ok_and(has)
+                })
+        };
+        if is_known && !self.images.values().any(|other| other.blob == old.blob) && is_used() {
+            let name = old.blob.digest.to_string();
+            self.images.put(ImageRecord { name, ..old.clone() });
+        }
+    }
+
+    /// Adds the same files as ext4 to all images with this content.
+    pub(crate) fn convert_image(&mut self, digest: Digest, ext4: BlobRef) -> Answer {
+        for image in self.images.edit_where(|image| image.blob.digest == digest) {
+            image.ext4 = Some(ext4);
+        }
+        self.touch_keepers(ext4.digest);
+        Answer::Done
+    }
+
+    pub(crate) fn tag_image(&mut self, image: &str, name: &str) -> Outcome {
+        let found = self.image(image).ok_or_else(|| Refusal::NoImage(image.to_owned()))?;
+        let tagged = ImageRecord { name: name.to_owned(), ..found.as_ref().clone() };
+        Ok(self.put_image(tagged))
+    }
+
+    pub(crate) fn delete_image(&mut self, name: &str) -> Outcome {
+        let image = self.image(name).cloned().ok_or_else(|| Refusal::NoImage(name.to_owned()))?;
+        let has_tags = self.feature_level() >= IMAGE_LEVEL;
+        let mut others = self.images.values().filter(|other| other.name != image.name);
+        let is_last = !(has_tags && others.any(|other| other.blob == image.blob));
+        if is_last {
+            self.check_unused(|vm| vm.all_pins().any(|pins| image.blobs().any(|blob| blob == pins.image)))?;
+        }
+        let is_it = |spec: &VmSpec| self.image(&spec.image).is_some_and(|found| found.blob == image.blob);
+        self.check_no_job(|spec| spec.image == image.name || (is_last && is_it(spec)))?;
+        self.images.remove(&image.name);
+        image.blobs().for_each(|blob| self.touch_keepers(blob.digest));
+        self.delete_kernels_of(&image);
+        Ok(Answer::Image(image))
+    }
+
+    /// The kernel with which a VM of this image starts. `named` is the one that it asks for.
+    pub fn kernel_for<'a>(&'a self, image: &str, named: Option<&'a str>) -> &'a str {
+        named.unwrap_or_else(|| {
+            let own = self.image(image).and_then(|image| self.kernel_of(image.blob.digest));
+            own.map_or(DEFAULT_KERNEL, |kernel| &kernel.name)
+        })
+    }
+
+    /// The kernel that was found in this image; the newest one if the image had several names.
+    pub fn kernel_of(&self, image: Digest) -> Option<&Arc<KernelRecord>> {
+        let own = self.kernels.values().filter(|kernel| kernel.image == Some(image));
+        own.max_by_key(|kernel| kernel.created_at_ms)
+    }
+
+    /// Removes the kernels that were found in an image without a name, except those that are in use.
+    fn delete_kernels_of(&mut self, image: &ImageRecord) {
+        if self.images.values().any(|other| other.blob == image.blob) {
+            return;
+        }
+        let own = self.kernels.values().filter(|kernel| kernel.image == Some(image.blob.digest));
+        let names: Vec<String> = own.map(|kernel| kernel.name.clone()).collect();
+        for name in names {
+            // A refusal means that it is in use.
+            self.delete_kernel(&name).ok();
+        }
+    }
+
+    pub(crate) fn put_kernel(&mut self, kernel: KernelRecord) -> Answer {
+        let kernel = self.kernels.put(kernel);
+        self.touch_all_plans();
+        Answer::Kernel(kernel)
+    }
+
+    pub(crate) fn delete_kernel(&mut self, name: &str) -> Outcome {
+        let kernel = self.kernels.get(name).cloned().ok_or_else(|| Refusal::NoKernel(name.to_owned()))?;
+        self.check_unused(|vm| vm.all_pins().any(|pins| pins.initramfs.digest == kernel.initramfs.digest))?;
+        self.check_no_job(|spec| self.kernel_for(&spec.image, spec.kernel.as_deref()) == name)?;
+        self.kernels.remove(name);
+        self.forget_version(Resource::Kernel(name.to_owned()));
+        self.touch_all_plans();
+        Ok(Answer::Kernel(kernel))
+    }
+
+    fn check_unused(&self, uses: impl Fn(&VmRecord) -> bool) -> Result<(), Refusal> {
+        let mut users = self.vms.values().filter(|vm| uses(vm));
+        let vms: Vec<String> = users.by_ref().take(NAMED_MAX).map(|vm| vm.name.clone()).collect();
+        if vms.is_empty() { Ok(()) } else { Err(Refusal::InUse { vms, more: users.count() }) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_agent_api::BlobRef;
+
+    use crate::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, PARAMETER_LEVEL};
+    use crate::testing::{Cluster, blob, create, image, kernel};
+    use crate::{Command, ImageRecord, KernelRecord, Refusal};
+
+    fn delete(name: &str) -> Command {
+        Command::DeleteImage { name: name.into() }
+    }
+
+    #[test]
+    fn the_last_name_of_an_image_in_use_cannot_be_removed() {
+        let mut cluster = Cluster::new(16);
+        let tag = |image: &str| Command::TagImage { image: image.into(), name: "other".into() };
+        assert_eq!(cluster.run(tag("none")), Err(Refusal::NoImage("none".into())));
+        cluster.run(tag("img")).unwrap();
+        cluster.vm(create(1, "a"));
+        cluster.run(delete("img")).unwrap();
+        assert!(matches!(cluster.run(delete("other")), Err(Refusal::InUse { .. })));
+        assert_eq!(cluster.state.image("other").unwrap().blob, image("img").blob);
+    }
+
+    #[test]
+    fn at_the_feature_level_of_the_last_release_no_name_of_an_image_in_use_can_be_removed() {
+        let mut cluster = Cluster::at_level(16, IMAGE_LEVEL - 1);
+        cluster.run(Command::PutImage(Box::new(image("other")))).unwrap();
+        cluster.vm(create(1, "a"));
+        assert!(matches!(cluster.run(delete("img")), Err(Refusal::InUse { .. })));
+    }
+
+    #[test]
+    fn records_that_the_last_release_does_not_store_need_the_next_feature_level() {
+        let mut new = image("img");
+        new.config.volumes.push("/data".into());
+        assert_eq!(new.level(), IMAGE_LEVEL);
+        assert_eq!(new.at_level(IMAGE_LEVEL - 1), image("img"));
+        assert_eq!(image("img").level(), FIRST_LEVEL);
+    }
+
+    #[test]
+    fn a_vm_gets_all_modules_of_its_kernel_and_keeps_their_content() {
+        let mut cluster = Cluster::new(16);
+        let put =
+            |module_image| Command::PutKernel(Box::new(KernelRecord { module_image, ..kernel("default") }));
+        assert_eq!((put(None).level(), put(Some(blob(9))).level()), (FIRST_LEVEL, CONTENT_LEVEL));
+        let counted = |vm| crate::vm::indexes::vm_plan_bytes(&vm);
+        let without = counted(cluster.vm(create(1, "a")));
+        let large = BlobRef { size_bytes: u64::MAX, ..blob(9) };
+        cluster.run(put(Some(large))).unwrap();
+        let more = counted(cluster.vm(create(2, "b"))) - without;
+        let field = format!(r#""module_image":{},"#, serde_json::to_string(&large).unwrap());
+        assert!(more >= u64::try_from(field.len()).unwrap(), "{more}: {field}");
+        cluster.run(put(Some(blob(9)))).unwrap();
+        assert_eq!(cluster.vm(create(3, "c")).pins.module_image, Some(blob(9)));
+        cluster.run(put(None)).unwrap();
+        assert!(cluster.state.needed_on(1).here.contains(&blob(9).digest));
+        let new = KernelRecord { module_image: Some(blob(9)), ..kernel("default") };
+        assert_eq!(new.at_level(CONTENT_LEVEL - 1), kernel("default"));
+    }
+
+    #[test]
+    fn parameters_of_a_kernel_need_their_feature_level_and_count_for_the_size_of_plans() {
+        let new = KernelRecord { parameters: vec!["audit=1".into()], ..kernel("default") };
+        assert_eq!(new.clone().at_level(PARAMETER_LEVEL - 1), kernel("default"));
+        let put = Command::PutKernel(Box::new(new.at_level(PARAMETER_LEVEL)));
+        assert_eq!(put.level(), PARAMETER_LEVEL);
+        let mut cluster = Cluster::new(16);
+        let without = crate::vm::indexes::vm_plan_bytes(&cluster.vm(create(1, "a")));
+        cluster.run(put).unwrap();
+        assert_eq!(crate::vm::indexes::vm_plan_bytes(&cluster.vm(create(2, "b"))), without + 8);
+        let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
+        assert_eq!([plan.vms[0].cmdline.as_str(), plan.vms[1].cmdline.as_str()], ["", "audit=1"]);
+    }
+
+    /// A kernel that was found in the image `img`.
+    fn own_kernel() -> Command {
+        let image = Some(image("img").blob.digest);
+        Command::PutKernel(Box::new(KernelRecord { kernel: blob(8), image, ..kernel("img") }))
+    }
+
+    #[test]
+    fn vms_start_with_the_kernel_of_their_image_unless_they_name_another_one() {
+        let mut cluster = Cluster::new(16);
+        assert_eq!(own_kernel().level(), ATTACHMENT_LEVEL);
+        cluster.run(own_kernel()).unwrap();
+        assert_eq!(cluster.vm(create(1, "a")).pins.kernel, blob(8));
+        let mut named = create(2, "b");
+        if let Command::CreateVm { spec, .. } = &mut named {
+            spec.kernel = Some("default".into());
+        }
+        assert_eq!(cluster.vm(named).pins.kernel, kernel("default").kernel);
+        let newer = ImageRecord { blob: blob(7), ..image("img") };
+        cluster.run(Command::PutImage(Box::new(newer))).unwrap();
+        assert_eq!(cluster.vm(create(3, "c")).pins.kernel, kernel("default").kernel);
+        assert!(cluster.state.kernel("img").is_some(), "a VM uses it");
+    }
+
+    #[test]
+    fn the_kernel_of_an_image_is_removed_with_its_last_name() {
+        let mut cluster = Cluster::new(16);
+        cluster.run(own_kernel()).unwrap();
+        cluster.run(Command::TagImage { image: "img".into(), name: "other".into() }).unwrap();
+        cluster.run(delete("img")).unwrap();
+        assert!(cluster.state.kernel("img").is_some());
+        cluster.run(delete("other")).unwrap();
+        assert!(cluster.state.kernel("img").is_none() && cluster.state.kernel("default").is_some());
+    }
+
+    #[test]
+    fn an_image_is_found_by_every_name_that_docker_has_for_it() {
+        let mut cluster = Cluster::new(16);
+        for name in ["nginx", "app:latest", "ghcr.io/a/b:1.2"] {
+            cluster.run(Command::PutImage(Box::new(image(name)))).unwrap();
+        }
+        let called = |name: &str| cluster.state.image_called(name).map(|image| image.name.clone());
+        for (name, found) in [
+            ("nginx:latest", Some("nginx")),
+            ("docker.io/library/nginx", Some("nginx")),
+            ("app", Some("app:latest")),
+            ("ghcr.io/a/b:1.2", Some("ghcr.io/a/b:1.2")),
+            ("ghcr.io/a/b", None),
+            ("nginx:1", None),
+            ("no name", None),
+        ] {
+            assert_eq!(called(name).as_deref(), found, "{name}");
+        }
+    }
+}

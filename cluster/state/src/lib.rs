@@ -1,0 +1,150 @@
+//! The replicated state of a cluster: records in tables, and indexes that are derived from them.
+//!
+//! [`State::apply`] is the only way to change it. It is total: it returns an answer or a refusal, and never
+//! fails halfway. It depends on nothing but the state and the command: no clock, no randomness, no I/O. Every
+//! replica that has applied the same commands holds the same records.
+//!
+//! A table marks the key of each record that changes. The store takes the marked keys
+//! ([`State::take_changed`]) and writes those records. [`State::from_records`] rebuilds the state from them.
+//! `README.md` has a map of the folders, and the steps for adding a kind.
+#![forbid(unsafe_code)]
+
+pub mod access;
+pub mod application;
+mod apply;
+pub mod changes;
+mod command;
+pub mod content;
+pub mod events;
+pub mod invariants;
+pub mod job;
+pub mod level;
+mod list_version;
+pub mod member;
+pub mod network;
+mod node;
+mod outcome;
+pub mod plan;
+mod project;
+pub mod scheduler;
+pub mod scheduling;
+pub mod secret;
+mod table;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod version;
+pub mod vm;
+pub mod volume;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use blixard_api::VmId;
+use blixard_api::project::Usage;
+
+pub use access::audit::Line;
+pub use apply::{ANSWERS_MAX, KeptAnswer};
+pub use blixard_api::cluster::DownLimit;
+pub use blixard_api::placement::NodePolicy;
+pub use command::{Command, Key, Proposal};
+pub use content::image::ImageRecord;
+pub use content::kernel::{DEFAULT_KERNEL, KernelRecord, Pins};
+pub use job::{JobCommand, JobRecord, JobRefusal, NewJob};
+pub use level::feature_level;
+pub use member::cluster::{ClusterRecord, LEASE_MS, LEASES_MS};
+pub use member::{ApiTokenRecord, Authority, JoinTokenRecord, MemberCommand, NodeFacts, TrustRecord};
+pub use network::{DEFAULT_NETWORK, NO_NETWORK, NetworkCommand, NetworkRecord, NetworkRefusal, NicRecord};
+pub use node::NodeRecord;
+pub use node::apply::LACKS_MAX;
+pub use node::offer::{AgentTrouble, Capacity, NodeChange, NodeOffer, NodeStatus};
+pub use outcome::{Answer, KeptResponse, Outcome, Refusal};
+pub use plan::PLAN_BYTES_MAX;
+pub use project::ProjectRecord;
+pub use scheduler::NodeId;
+pub use table::RecordError;
+pub use version::{Expected, Resource};
+pub use vm::update::{UpdateRefusal, VmUpdate};
+pub use vm::upkeep::{Departure, Leaving, Upkeep, VmChange};
+pub use vm::{Fork, NODE_VMS_MAX, Observed, VMS_MAX, VmRecord, labels_match};
+pub use volume::mounts::MountNeeds;
+pub use volume::{NewVolume, VolumeCommand, VolumeRecord, VolumeRefusal};
+
+table::define_state! {
+    // A line has the variant of `RecordKey`, the prefix of the stored keys, the field, and the record.
+    // Snapshots and the changes of one revision have this order, so a new table goes at the end.
+    tables {
+        /// The cluster.
+        Cluster(()) = "cluster" in cluster: ClusterRecord,
+        /// A node.
+        Node(NodeId) = "node" in nodes: NodeRecord,
+        /// A network by name.
+        Network(String) = "network" in networks: NetworkRecord,
+        /// An image by name.
+        Image(String) = "image" in images: ImageRecord,
+        /// A kernel by name.
+        Kernel(String) = "kernel" in kernels: KernelRecord,
+        /// A VM.
+        Vm(VmId) = "vm" in vms: VmRecord,
+        /// A kept answer by idempotency key.
+        Answer(String) = "answer" in answers: KeptAnswer,
+        /// The authorities that nodes trust.
+        Trust(()) = "trust" in trust: TrustRecord,
+        /// A join token by the digest of its secret.
+        JoinToken(String) = "join-token" in join_tokens: JoinTokenRecord,
+        /// An API token by name.
+        ApiToken(String) = "api-token" in api_tokens: ApiTokenRecord,
+        /// The policies of a project, or of the cluster.
+        Policies(String) = "policies" in policies: access::PoliciesRecord,
+        /// The newest line of the audit log.
+        Audit(()) = "audit" in audit: blixard_api::audit::Head,
+        /// A project by name.
+        Project(String) = "project" in projects: ProjectRecord,
+        /// A named volume.
+        Volume(VmId) = "volume" in volumes: VolumeRecord,
+        /// A secret by project and name.
+        Secret((String, String)) = "secret" in secrets: secret::SecretRecord,
+        /// A job.
+        Job(VmId) = "job" in jobs: JobRecord,
+        /// The output of a run by job and number.
+        JobOutput((VmId, u64)) = "job-output" in job_outputs: job::OutputRecord,
+        /// The version of a resource.
+        Version(Resource) = "version" in versions: version::VersionRecord,
+    }
+    compared {
+        /// Index of the newest applied log entry.
+        revision: u64,
+        /// VMs by project and name.
+        names: BTreeMap<String, BTreeMap<String, VmId>>,
+        /// VMs by network and host number.
+        hosts: BTreeMap<String, BTreeMap<u32, VmId>>,
+        /// The part of each VM's id that is in the name of its nic, and the VM.
+        nics: BTreeSet<(u128, VmId)>,
+        /// Published ports.
+        ports: network::ports::PortIndex,
+        /// What the VMs of each project use together.
+        usage: BTreeMap<String, Usage>,
+        /// Idempotency keys of the kept answers by revision, oldest first.
+        answer_ages: BTreeMap<u64, String>,
+        /// Upper bound of the size of each node's plan, in bytes.
+        plan_bytes: BTreeMap<NodeId, u64>,
+        /// VMs by node.
+        node_vms: BTreeMap<NodeId, BTreeSet<VmId>>,
+        volume_index: volume::VolumeIndex,
+        job_index: job::JobIndex,
+        /// The records of `policies` in a map that requests can keep after they have unlocked the state.
+        shared_policies: access::AllPolicies,
+    }
+    not_compared {
+        /// The scheduler's view of the nodes and their free room.
+        view: scheduler::View,
+        /// The last records of the VMs that were removed since [`Self::take_removed`] was called.
+        removed: Vec<Arc<VmRecord>>,
+        /// The lines that were added since [`Self::take_audit_lines`] was called.
+        audit_lines: Vec<Line>,
+    }
+}
+
+/// Unit tests use the node's allocator, because musl's makes the model tests slow.
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

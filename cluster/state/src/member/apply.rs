@@ -1,0 +1,213 @@
+//! Applies commands about the cluster itself: what each changes, or why it is refused.
+
+use std::sync::Arc;
+
+use blixard_api::vm::Desired;
+
+use crate::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL};
+use crate::member::{NODES_MAX, TOKENS_MAX};
+use crate::{
+    Answer, ApiTokenRecord, JoinTokenRecord, MemberCommand, NodeFacts, NodeId, NodeRecord, Outcome, Refusal,
+    State, TrustRecord,
+};
+
+/// Maximum number of names that a refusal lists.
+const NAMED_MAX: usize = 5;
+
+impl State {
+    /// Applies a command about the cluster itself.
+    pub(crate) fn run_member(&mut self, command: &MemberCommand, now_ms: u64) -> Outcome {
+        match command {
+            MemberCommand::SetTrust(trust) => self.set_trust(trust),
+            MemberCommand::PutJoinToken(token) => self.put_join_token(token, now_ms),
+            MemberCommand::DeleteJoinToken { sha256 } => {
+                let mut found = self.join_tokens.keys().filter(|key| key.starts_with(sha256.as_str()));
+                let key = match (found.next(), found.next()) {
+                    (Some(key), None) => key.clone(),
+                    _ => return Err(Refusal::NoToken),
+                };
+                self.join_tokens.remove(&key);
+                Ok(Answer::Done)
+            }
+            MemberCommand::Join { token, facts } => self.join(token, facts, now_ms),
+            MemberCommand::Announce { node, facts } => self.announce(*node, facts),
+            MemberCommand::Cordon { node, cordoned } => {
+                let mut record = self.known_node(*node)?;
+                record.cordoned = *cordoned;
+                if !cordoned {
+                    record.offer.drain_grace_ms = None;
+                }
+                Ok(Answer::Node(self.put_node(record)))
+            }
+            MemberCommand::Remove { node } => self.remove_node(*node),
+            MemberCommand::RaiseLevel { level, node, knows } => self.raise_level(*level, *node, *knows),
+            MemberCommand::LimitDown(limit) => {
+                let cluster = self.cluster.edit(()).ok_or_else(|| Refusal::Changed("the cluster".into()))?;
+                cluster.down_limit = Some(*limit);
+                Ok(Answer::Done)
+            }
+            MemberCommand::PutApiToken(token) => self.put_api_token(token),
+            MemberCommand::DeleteApiToken { name } => {
+                self.api_tokens.remove(name).ok_or(Refusal::NoToken)?;
+                Ok(Answer::Done)
+            }
+        }
+    }
+
+    fn set_trust(&mut self, trust: &TrustRecord) -> Outcome {
+        let present = self.trust.one().map_or(0, |trust| trust.version);
+        let same = self.trust.one().is_none_or(|known| known.cluster == trust.cluster);
+        if trust.version != present.saturating_add(1) || !same || trust.signer().is_none() {
+            return Err(Refusal::Changed("the set of trusted authorities".into()));
+        }
+        self.trust.put(trust.clone());
+        Ok(Answer::Done)
+    }
+
+    fn put_join_token(&mut self, token: &JoinTokenRecord, now_ms: u64) -> Outcome {
+        let over: Vec<String> = self
+            .join_tokens
+            .values()
+            .filter(|known| known.expires_at_ms <= now_ms)
+            .map(|known| known.sha256.clone())
+            .collect();
+        for sha256 in &over {
+            self.join_tokens.remove(sha256);
+        }
+        if self.join_tokens.len() >= TOKENS_MAX {
+            return Err(Refusal::TooManyTokens(TOKENS_MAX));
+        }
+        self.join_tokens.put(token.clone());
+        Ok(Answer::Done)
+    }
+
+    /// The node that joined with this token, to repeat the answer; `None` if the token can still be used.
+    ///
+    /// # Errors
+    /// [`Refusal::NoToken`], [`Refusal::TokenExpired`].
+    pub fn check_join(
+        &self,
+        token: &str,
+        public_key: Option<&str>,
+        now_ms: u64,
+    ) -> Result<Option<&Arc<NodeRecord>>, Refusal> {
+        let again = self.nodes.values().find(|node| node.joined_with.as_deref() == Some(token));
+        if let Some(node) = again {
+            // The answer may have been lost, so the same node may ask again. Another node with the same
+            // token has another key.
+            let same = node.public_key.is_some() && node.public_key.as_deref() == public_key;
+            return if same { Ok(Some(node)) } else { Err(Refusal::NoToken) };
+        }
+        let known = self.join_tokens.get(token).ok_or(Refusal::NoToken)?;
+        if known.expires_at_ms <= now_ms { Err(Refusal::TokenExpired) } else { Ok(None) }
+    }
+
+    fn join(&mut self, token: &str, facts: &NodeFacts, now_ms: u64) -> Outcome {
+        if let Some(node) = self.check_join(token, facts.public_key.as_deref(), now_ms)? {
+            return Ok(Answer::Node(Arc::clone(node)));
+        }
+        if let Some(other) = self.nodes.values().find(|node| node.name == facts.name) {
+            return Err(Refusal::NodeNameTaken(other.name.clone()));
+        }
+        if self.nodes.len() >= NODES_MAX {
+            return Err(Refusal::TooManyNodes(NODES_MAX));
+        }
+        let cluster = self.cluster.one().ok_or(Refusal::NoToken)?;
+        if facts.feature_level < cluster.feature_level {
+            return Err(Refusal::Level { needs: cluster.feature_level, has: facts.feature_level });
+        }
+        let (id, removed_plans) = (cluster.next_node, cluster.removed_plans);
+        self.cluster.edit(()).ok_or(Refusal::NoToken)?.next_node = id.saturating_add(1);
+        self.join_tokens.remove(token);
+        let mut node = NodeRecord::new(id, &facts.name);
+        node.joined_with = Some(token.to_owned());
+        node.joined_at_ms = now_ms;
+        // The clock may be behind the one of an earlier join of the same host.
+        node.plan_base = now_ms.saturating_mul(crate::member::cluster::REVISIONS_PER_MS).max(removed_plans);
+        node.learn(facts);
+        self.put_node(node);
+        self.change_keepers();
+        let first = self.touch_plan(id);
+        self.give_away(id, first);
+        self.nodes.get(&id).cloned().map(Answer::Node).ok_or(Refusal::NoNode(id))
+    }
+
+    fn announce(&mut self, node: NodeId, facts: &NodeFacts) -> Outcome {
+        let mut record = self.known_node(node)?;
+        if self.nodes.values().any(|other| other.id != node && other.name == facts.name) {
+            return Err(Refusal::NodeNameTaken(facts.name.clone()));
+        }
+        record.learn(facts);
+        Ok(Answer::Node(self.put_node(record)))
+    }
+
+    fn remove_node(&mut self, node: NodeId) -> Outcome {
+        let record = self.known_node(node)?;
+        if self.nodes.len() == 1 {
+            return Err(Refusal::LastNode);
+        }
+        let mut placed = self.vms.values().filter(|vm| vm.node == node && vm.desired != Desired::Gone);
+        let vms: Vec<String> = placed.by_ref().take(NAMED_MAX).map(|vm| vm.name.clone()).collect();
+        if !vms.is_empty() {
+            return Err(Refusal::InUse { vms, more: placed.count() });
+        }
+        self.check_volumes_left(node)?;
+        if let Some(cluster) = self.cluster.edit_if(&(), |cluster| cluster.feature_level >= ATTACHMENT_LEVEL)
+        {
+            cluster.removed_plans = cluster.removed_plans.max(record.plan_generation);
+        }
+        self.forget_volumes_on(node);
+        let leaving: Vec<_> = self.vms_on(node).cloned().collect();
+        for vm in leaving {
+            self.remove_vm(vm);
+        }
+        self.nodes.remove(&node);
+        self.view.remove_node(node);
+        self.change_keepers();
+        Ok(Answer::Node(Arc::new(record)))
+    }
+
+    fn raise_level(&mut self, level: u32, node: NodeId, knows: u32) -> Outcome {
+        // What the node supports is recorded even if the command is refused, as in all released versions:
+        // replicas that differ in this would diverge.
+        if let Some(record) = self.nodes.edit_if(&node, |record| record.feature_level != knows) {
+            record.feature_level = knows;
+        }
+        if let Some(behind) = self.nodes.values().find(|node| node.feature_level < level) {
+            return Err(Refusal::NodeBehind {
+                name: behind.name.clone(),
+                knows: behind.feature_level,
+                wanted: level,
+            });
+        }
+        let before = self.cluster.one().ok_or(Refusal::NoNode(node))?.feature_level;
+        if before < level
+            && let Some(cluster) = self.cluster.edit(())
+        {
+            cluster.feature_level = level;
+            if before < AGENT_LEVEL && level >= AGENT_LEVEL {
+                self.begin_to_track_agents();
+            }
+            if before < CONTENT_LEVEL {
+                self.change_keepers();
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    fn put_api_token(&mut self, token: &ApiTokenRecord) -> Outcome {
+        if !self.api_tokens.contains_key(&token.name) && self.api_tokens.len() >= TOKENS_MAX {
+            return Err(Refusal::TooManyTokens(TOKENS_MAX));
+        }
+        self.api_tokens.put(token.clone());
+        Ok(Answer::Done)
+    }
+
+    fn known_node(&self, node: NodeId) -> Result<NodeRecord, Refusal> {
+        self.nodes.get(&node).map(|record| record.as_ref().clone()).ok_or(Refusal::NoNode(node))
+    }
+}
+
+#[cfg(test)]
+#[path = "apply_test.rs"]
+mod tests;

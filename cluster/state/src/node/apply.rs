@@ -1,0 +1,121 @@
+//! Applies commands about nodes: what they offer, their status, and drains.
+
+use blixard_api::cluster::DownLimit;
+
+use crate::{Answer, NodeChange, NodeId, NodeOffer, NodeStatus, Outcome, Refusal, State, scheduling};
+
+/// Default time window in milliseconds in which at most a third of all nodes, but always one, may be declared
+/// down without an operator. Operators can set another limit ([`DownLimit`]).
+const DOWN_WINDOW_MS: u64 = 60_000;
+/// Maximum number of missing images that are recorded for a node: one that lacks so many has hardly any.
+pub const LACKS_MAX: usize = 1000;
+
+impl State {
+    pub(crate) fn change_node(&mut self, id: NodeId, change: &NodeChange, now_ms: u64) -> Outcome {
+        let before = self.nodes.get(&id).ok_or(Refusal::NoNode(id))?;
+        let mut node = before.as_ref().clone();
+        let offer = &mut node.offer;
+        match change {
+            NodeChange::Policy(policy) => offer.policy = policy.as_ref().clone(),
+            NodeChange::Capacity(capacity) => offer.capacity = Some(*capacity),
+            NodeChange::Drain { grace_ms } => {
+                node.cordoned = true;
+                offer.drain_grace_ms = Some(*grace_ms);
+            }
+            NodeChange::Suspect if offer.status == NodeStatus::Up => {
+                offer.status = NodeStatus::Suspected;
+                offer.suspicion = self.revision;
+            }
+            NodeChange::Suspect => {}
+            NodeChange::Clear => {
+                offer.status = NodeStatus::Up;
+                offer.suspicion = 0;
+                offer.vouched = false;
+            }
+            NodeChange::Reboot { for_ms: 0 } => offer.expected_by_ms = 0,
+            NodeChange::Reboot { for_ms } => offer.expected_by_ms = now_ms.saturating_add(*for_ms),
+            NodeChange::Down { suspicion, settled } => {
+                self.check_down(id, *suspicion, *settled, now_ms)?;
+                self.is_down(offer, now_ms);
+            }
+            NodeChange::ForceDown => {
+                offer.vouched = true;
+                self.is_down(offer, now_ms);
+            }
+            NodeChange::Leased(leased) => offer.leased = *leased,
+            NodeChange::Lacks(images) => offer.lacks = images.iter().take(LACKS_MAX).copied().collect(),
+            NodeChange::Agent(trouble) => offer.agent.clone_from(trouble),
+        }
+        if self.nodes.get(&id).is_none_or(|before| **before != node) {
+            self.put_node(node);
+            if matches!(change, NodeChange::Leased(_)) {
+                self.touch_plan_of_agent(id);
+            }
+        }
+        Ok(Answer::Done)
+    }
+
+    fn down_limit(&self) -> Option<DownLimit> {
+        self.cluster.one().and_then(|cluster| cluster.down_limit)
+    }
+
+    /// The time window, in milliseconds, in which nodes declared down are counted together.
+    pub fn down_window_ms(&self) -> u64 {
+        self.down_limit().map_or(DOWN_WINDOW_MS, |limit| limit.within_ms)
+    }
+
+    /// How many nodes may be declared down in this window without an operator.
+    pub(crate) fn most_down(&self) -> usize {
+        let all = self.nodes.len();
+        match self.down_limit() {
+            None => (all / 3).max(1),
+            Some(DownLimit { percent: 0, .. }) => 0,
+            Some(limit) => (all.saturating_mul(usize::from(limit.percent)) / 100).max(1),
+        }
+    }
+
+    fn is_down(&self, offer: &mut NodeOffer, now_ms: u64) {
+        if offer.status == NodeStatus::Down {
+            return;
+        }
+        offer.status = NodeStatus::Down;
+        offer.down_at_ms = now_ms.max(1);
+        offer.down_revision = self.revision;
+    }
+
+    /// How many nodes were declared down after the revision `settled`.
+    pub(crate) fn recently_down(&self, settled: u64) -> usize {
+        self.nodes.values().filter(|node| node.offer.down_revision > settled).count()
+    }
+
+    /// Checks whether this node may be declared down now because of this suspicion. For `settled` see
+    /// [`NodeChange::Down`].
+    ///
+    /// # Errors
+    /// If the node has no such suspicion, its host reboots, or too many nodes were declared down recently.
+    pub fn check_down(&self, id: NodeId, suspicion: u64, settled: u64, now_ms: u64) -> Result<(), Refusal> {
+        let offer = &self.nodes.get(&id).ok_or(Refusal::NoNode(id))?.offer;
+        match offer.status {
+            NodeStatus::Down => return Ok(()),
+            NodeStatus::Suspected if offer.suspicion == suspicion => {}
+            NodeStatus::Suspected | NodeStatus::Up => return Err(Refusal::NotSuspected(id)),
+        }
+        if offer.expected_by_ms > now_ms {
+            return Err(Refusal::Reboots(id));
+        }
+        let recent = self.recently_down(settled);
+        let most = self.most_down();
+        if recent >= most { Err(Refusal::TooManyDown { recent, most }) } else { Ok(()) }
+    }
+
+    pub(crate) fn rename_node(&mut self, id: NodeId, name: &str) -> Outcome {
+        let known = self.nodes.get(&id).ok_or(Refusal::NoNode(id))?;
+        if known.name != name
+            && let Some(record) = self.nodes.edit(id)
+        {
+            name.clone_into(&mut record.name);
+            self.view.set_node(scheduling::node_info(record));
+        }
+        Ok(Answer::Done)
+    }
+}

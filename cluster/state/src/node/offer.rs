@@ -1,0 +1,154 @@
+//! What a node offers, its status, and the changes of both.
+
+use blixard_agent_api::Digest;
+use blixard_api::placement::{Arch, NodePolicy};
+use serde::{Deserialize, Serialize};
+
+use crate::level::{AGENT_LEVEL, FIRST_LEVEL, REBOOT_LEVEL};
+use crate::table::is_zero;
+use crate::{NodeId, Resource};
+
+/// What a node offers, and its status.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeOffer {
+    /// The operator's policy for it.
+    pub policy: NodePolicy,
+    /// Its capacity, once it has reported it.
+    pub capacity: Option<Capacity>,
+    /// Images of the cluster that it does not have yet.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lacks: Vec<Digest>,
+    /// Set while its VMs are being moved away: the time that each has for a clean shutdown, in milliseconds.
+    pub drain_grace_ms: Option<u64>,
+    /// Its status.
+    pub status: NodeStatus,
+    /// Revision at which it was suspected; 0 while it is up.
+    pub suspicion: u64,
+    /// When it was last declared down, in milliseconds of Unix time. Only for people who read the records.
+    pub down_at_ms: u64,
+    /// Revision at which it was last declared down; 0 if that was never.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub down_revision: u64,
+    /// Whether its agent freezes restartable VMs when its lease ends. Without that, its VMs are started
+    /// elsewhere only after it has released them, or an operator has vouched for it.
+    pub leased: bool,
+    /// An operator declared it down and vouches that nothing runs there any more.
+    pub vouched: bool,
+    /// An operator has announced that its host reboots. Until this moment, in milliseconds of Unix time, the
+    /// node is not declared down for its silence, so its VMs stay placed there. This holds even if it answers
+    /// in between: it may have been silent for a moment before the reboot.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub expected_by_ms: u64,
+    /// What is wrong with its agent, if that has lasted for a while. The node then gets no new VMs as long as
+    /// another node can take them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub agent: Option<AgentTrouble>,
+}
+
+/// What is wrong with the agent of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentTrouble {
+    /// The agent has not replied, or could not store anything, for so long that the node may count as down
+    /// and its VMs may be started elsewhere.
+    pub lost: bool,
+    /// Its VMs do not run: no agent has run since the host was booted, or a lease has ended without an agent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stands_still: bool,
+    /// What is wrong, in words.
+    pub reason: String,
+}
+
+impl NodeOffer {
+    /// Whether nothing has been set or reported.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The resources of a node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Capacity {
+    /// Processors.
+    pub cpus: u32,
+    /// Memory in MiB.
+    pub memory_mib: u64,
+    /// Disk for volumes in MiB.
+    pub disk_mib: u64,
+    /// Processor architecture.
+    #[serde(default)]
+    pub arch: Arch,
+}
+
+/// The status of a node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeStatus {
+    /// It answers.
+    #[default]
+    Up,
+    /// It may have failed or be cut off. Once this status is applied, no voter renews the node's lease.
+    Suspected,
+    /// It has failed or is cut off, and its lease has ended.
+    Down,
+}
+
+/// A change of a node's offer or status.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeChange {
+    /// The operator sets this policy.
+    Policy(Box<NodePolicy>),
+    /// The node reports its capacity.
+    Capacity(Capacity),
+    /// The node is drained: it takes no new VMs, and those that may run elsewhere are moved.
+    Drain {
+        /// Time that each VM has for a clean shutdown, in milliseconds.
+        grace_ms: u64,
+    },
+    /// The node is suspected: no voter renews its lease from now on. Has no effect if it is down.
+    Suspect,
+    /// The node answers again. Always legal; a node that was down is up again.
+    Clear,
+    /// The node is declared down, because its lease has certainly ended. Legal while it is suspected by this
+    /// very suspicion. Refused if too many nodes were declared down recently.
+    Down {
+        /// Revision of the suspicion that the voters were asked about.
+        suspicion: u64,
+        /// Nodes that were declared down up to this revision do not count as recent any more. The leader
+        /// finds it by its own clock (`liveness::downs`).
+        settled: u64,
+    },
+    /// An operator vouches that nothing runs there any more. This needs no suspicion before, works for any
+    /// number of nodes, and does not depend on enforced leases.
+    ForceDown,
+    /// An operator announces that its host reboots, and how long that may take; 0 withdraws it.
+    Reboot {
+        /// The time from now on, in milliseconds.
+        for_ms: u64,
+    },
+    /// The node reports whether its agent enforces leases.
+    Leased(bool),
+    /// The node reports which images of the cluster it does not have yet, in order.
+    Lacks(Vec<Digest>),
+    /// The node reports what is wrong with its agent, or that nothing is.
+    Agent(Option<AgentTrouble>),
+}
+
+impl NodeChange {
+    /// See [`Command::level`](crate::Command::level).
+    pub(crate) fn level(&self) -> u32 {
+        match self {
+            Self::Agent(_) => AGENT_LEVEL,
+            Self::Reboot { .. } => REBOOT_LEVEL,
+            _ => FIRST_LEVEL,
+        }
+    }
+
+    /// See [`Command::configures`](crate::Command::configures).
+    pub(crate) fn configures(&self, node: NodeId) -> Option<Resource> {
+        let by_operator =
+            matches!(self, Self::Policy(_) | Self::Drain { .. } | Self::Reboot { .. } | Self::ForceDown);
+        by_operator.then_some(Resource::Node(node))
+    }
+}

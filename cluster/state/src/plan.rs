@@ -1,0 +1,340 @@
+//! Derives from the replicated state everything that one node must run. Pure.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use blixard_agent_api::plan::{KeepPlan, NicPlan, OnLeaseEnd, VOLUME_BYTES_MIN};
+use blixard_agent_api::{
+    Epoch, ForkPlan, Generation, HostPlan, HostReport, LimitsPlan, MountPlan, NamedVolumePlan, Run, Start,
+    VmPlan, VolumePlan,
+};
+use blixard_api::attachments;
+use blixard_api::attachments::{HostAddress, Mount, Port};
+use blixard_api::placement::OnNodeLoss;
+use blixard_api::removal::KeepDisk;
+use blixard_api::vm::{Desired, grace_default};
+use blixard_netd_api::{NetworkSpec, NicId, NicSpec, PortSpec, Protocol};
+use blixard_vmm_api::guest::RESCUE_WORD;
+use blixard_vmm_api::guest::secret::SECRETS_WORD;
+use blixard_vmm_api::names::NameOptions;
+use blixard_vmm_api::process_1::needs_process_1;
+
+use crate::{DEFAULT_NETWORK, NetworkRecord, NicRecord, NodeId, State, VmRecord, VolumeRecord};
+
+/// Maximum size of a plan in bytes: what an agent accepts in one message, less room for networks and content.
+pub const PLAN_BYTES_MAX: u64 = 15 << 20;
+
+/// The plan of a node; `None` while the node is unknown.
+///
+/// Equal generations mean equal plans: every command that changes what is read here also changes the
+/// generation. Below feature level 9 there is one exception: a removed VM disappears from `removed` once the
+/// agent has confirmed the removal.
+pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
+    let record = state.node(node)?;
+    let listed = || state.vms_on(node).filter(|vm| vm.unlisted_since == 0);
+    // A list that grows step by step would need twice the memory.
+    let mut vms = Vec::with_capacity(listed().count());
+    vms.extend(listed().map(|vm| vm_plan(state, vm)));
+    // List the content that this node keeps, so that it is sent before the first VM needs it and a start does
+    // not wait for a copy.
+    let mut blobs = state.planned_on(node);
+    // What a changed VM needs next is copied now, so that its restart does not wait for that.
+    let changed = listed().filter(|vm| vm.running.is_some());
+    blobs.extend(changed.flat_map(|vm| {
+        let pins = &vm.pins;
+        [pins.image, pins.kernel, pins.initramfs].into_iter().chain(pins.module_image)
+    }));
+    let removed_vms = state.vms_on(node).filter(|vm| vm.desired == Desired::Gone && vm.keep_disk.is_none());
+    let keep = state.vms_on(node).filter_map(|vm| {
+        Some((vm.id, KeepPlan { project: vm.project.clone(), stays: vm.keep_disk? == KeepDisk::Stays }))
+    });
+    let removed_volumes = state.volumes_on(node).filter(|volume| volume.removed_since > 0);
+    let removed: Vec<_> = removed_vms
+        .map(|vm| (vm.id, vm.project.clone()))
+        .chain(removed_volumes.map(|volume| (volume.id, volume.project.clone())))
+        .collect();
+    Some(HostPlan {
+        generation: Generation(record.plan_generation),
+        networks: networks(state, node),
+        vms,
+        blobs: blobs.into_iter().collect(),
+        // Derived from the time at which the cluster was created, and never changed.
+        cluster: state.cluster().map_or(0, |cluster| cluster.plan_base),
+        removed: removed.iter().map(|(id, _)| *id).collect(),
+        removed_projects: removed.into_iter().collect(),
+        keep: keep.collect(),
+        // VMs are started elsewhere without the agent's confirmation only where this is recorded.
+        leased: state.tracks_agents() && record.offer.leased,
+        name_options: NameOptions::default(),
+        volumes: state
+            .volumes_on(node)
+            .filter(|volume| volume.removed_since == 0)
+            .map(|volume| volume_plan(volume))
+            .collect(),
+    })
+}
+
+/// The networks that a node needs. The default network is always there: a host takes seconds to load the
+/// kernel modules for its first one, which the first VM would have to wait for.
+fn networks(state: &State, node: NodeId) -> Vec<NetworkSpec> {
+    let needed = state.networks_on(node);
+    let first = state.network(DEFAULT_NETWORK).filter(|_| !needed.iter().any(|n| n.name == DEFAULT_NETWORK));
+    let unused = first.map(|network| NetworkSpec { allowed: Vec::new(), ..network_spec(state, network) });
+    unused.into_iter().chain(needed.into_iter().map(|network| network_spec(state, network))).collect()
+}
+
+/// Which of the newer fields of a plan an agent understands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Understood {
+    volumes: bool,
+    module_images: bool,
+    name_options: bool,
+    attachments: bool,
+    saved_volumes: bool,
+    projects: bool,
+    removed_projects: bool,
+    ipv4_names: bool,
+    keep: bool,
+}
+
+impl Understood {
+    /// What the agent with this report understands.
+    pub fn by(agent: &HostReport) -> Self {
+        Self {
+            volumes: agent.keeps_volumes,
+            module_images: agent.has_module_images,
+            name_options: agent.has_name_options,
+            attachments: agent.has_attachments,
+            saved_volumes: agent.has_saved_volumes,
+            projects: agent.has_projects,
+            removed_projects: agent.has_removed_projects,
+            ipv4_names: agent.has_ipv4_names,
+            keep: agent.has_keep,
+        }
+    }
+
+    /// The oldest agents delete the disk of every VM that leaves the plan. For them, a removed VM whose disk
+    /// must be kept stays planned as stopped, until the agent is upgraded.
+    pub fn hold_removals(self, state: &State, plan: &mut HostPlan) {
+        if !self.volumes {
+            let held = plan.keep.keys().filter_map(|id| state.vm(*id));
+            plan.vms.extend(held.map(|vm| VmPlan { nic: None, ..vm_plan(state, vm) }));
+        }
+    }
+
+    /// The plan without the other fields, because an agent refuses those that it does not know.
+    pub fn part_of(self, mut plan: HostPlan) -> HostPlan {
+        if !self.volumes {
+            (plan.cluster, plan.leased) = (0, false);
+            plan.removed.clear();
+        }
+        if !self.name_options {
+            plan.name_options = NameOptions::default();
+        }
+        if !self.attachments {
+            plan.volumes.clear();
+            plan.networks.iter_mut().for_each(|network| network.allowed.clear());
+        }
+        if !self.saved_volumes {
+            plan.volumes = plan.volumes.iter().map(NamedVolumePlan::without_saved).collect();
+        }
+        if !self.projects {
+            plan.vms.iter_mut().for_each(|vm| vm.project.clear());
+            plan.volumes.iter_mut().for_each(|volume| volume.project.clear());
+        }
+        if !self.keep {
+            // The agent keeps the disk of a VM that is merely missing in the plan.
+            plan.keep.clear();
+        }
+        if !self.removed_projects {
+            plan.removed_projects.clear();
+        }
+        let networks = &plan.networks;
+        for vm in &mut plan.vms {
+            vm.has_volume &= self.volumes;
+            vm.ipv4_names_only &= self.ipv4_names;
+            vm.module_image = vm.module_image.filter(|_| self.module_images);
+            if !self.saved_volumes && vm.fork.is_some() && !vm.mounts.is_empty() {
+                // Such an agent would refuse the whole plan. A VM that has not continued from its snapshot
+                // yet waits for a newer agent.
+                vm.fork = None;
+                if !vm.has_volume && vm.run == Run::Running {
+                    vm.run = Run::Stopped { grace_ms: grace_default() };
+                }
+            }
+            if !self.attachments {
+                vm.hostname.clear();
+                vm.replace_grace_ms = None;
+                vm.hosts.clear();
+                // Without its volumes a VM would write its data elsewhere, and without its limits it could
+                // slow others down. It waits for a newer agent. It stays in the plan, because the agent would
+                // soon delete the disk of a VM that it no longer lists.
+                if vm.needs_attachments() && vm.run == Run::Running {
+                    vm.run = Run::Stopped { grace_ms: grace_default() };
+                }
+                vm.mounts.clear();
+                vm.limits = LimitsPlan::default();
+                // Such an agent cannot enlarge a disk, and starts no VM whose disk is smaller than planned.
+                if vm.has_volume {
+                    vm.volume.size_bytes = VOLUME_BYTES_MIN;
+                }
+                if let Some(nic) = &mut vm.nic {
+                    nic.spec.ports.clear();
+                    connect_neighbours(nic, networks);
+                }
+            }
+        }
+        plan
+    }
+}
+
+fn network_spec(state: &State, network: &NetworkRecord) -> NetworkSpec {
+    let allowed = network.allowed.iter().filter_map(|name| state.network(name));
+    NetworkSpec {
+        name: network.plan_name().to_owned(),
+        subnets: vec![network.v4, network.v6],
+        nat: network.nat,
+        mtu: network.mtu,
+        allowed: allowed.map(|other| other.plan_name().to_owned()).collect(),
+    }
+}
+
+fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
+    let nic = vm.nic.as_ref().and_then(|nic| Some(nic_plan(vm, nic, state.network(&nic.network)?)));
+    // The configuration of a start never changes: the agent may be about to begin it.
+    let config = vm.config();
+    let is_rescue = vm.is_rescue();
+    let mut words = config.kernel_parameters();
+    words.extend((!config.spec.cmdline.is_empty()).then(|| config.spec.cmdline.clone()));
+    let cmdline = words.join(" ");
+    VmPlan {
+        vm: vm.id,
+        name: vm.name.clone(),
+        project: vm.project.clone(),
+        epoch: Epoch(vm.epoch),
+        run: match vm.desired {
+            Desired::Running => match vm.upkeep.leaving {
+                Some(leaving) => Run::Stopped { grace_ms: leaving.grace_ms },
+                None => Run::Running,
+            },
+            Desired::Stopped | Desired::Gone => Run::Stopped { grace_ms: vm.grace_ms },
+        },
+        start: Start(vm.start),
+        vcpus: config.spec.vcpus,
+        memory_mib: config.spec.memory_mib,
+        kernel: config.pins.kernel,
+        initramfs: config.pins.initramfs,
+        module_image: config.pins.module_image,
+        cmdline: if is_rescue {
+            format!("{cmdline} {RESCUE_WORD}").trim_start().to_owned()
+        } else if !vm.secrets().is_empty() {
+            format!("{cmdline} {SECRETS_WORD}").trim_start().to_owned()
+        } else {
+            cmdline
+        },
+        image: config.pins.image,
+        image_fs: config.pins.image_fs.clone(),
+        volume: VolumePlan { size_bytes: config.spec.disk_mib.saturating_mul(1 << 20) },
+        // Other VMs get those of their host: see `names`.
+        resolvers: config.attachments.dns.clone(),
+        nic,
+        workload: config.workload.filter(|_| !is_rescue).cloned(),
+        health: config.health.filter(|_| !is_rescue).cloned(),
+        on_lease_end: match config.spec.placement.on_node_loss {
+            OnNodeLoss::Restart => OnLeaseEnd::Freeze,
+            OnNodeLoss::Wait => OnLeaseEnd::RunOn,
+        },
+        // After its first run a fork boots from its own disk, like any other VM. Only then it can get
+        // volumes, and agents refuse a fork with volumes that are not from its snapshot.
+        fork: vm
+            .fork
+            .filter(|fork| vm.epoch == fork.epoch && fork.begun.is_none_or(|start| vm.start <= start))
+            .filter(|fork| fork.with_volumes || vm.attachments.mounts.is_empty())
+            .map(|fork| ForkPlan { of: fork.of, start: Start(fork.start), snapshot: fork.snapshot }),
+        has_volume: vm.has_volume,
+        replace_grace_ms: vm.special().and_then(|special| special.grace_ms),
+        hostname: config.attachments.hostname.clone().unwrap_or_default(),
+        hosts: hosts(state, vm),
+        ipv4_names_only: state.has_ipv4_names_only(vm),
+        mounts: vm.attachments.mounts.iter().filter_map(|mount| mount_plan(state, vm, mount)).collect(),
+        limits: LimitsPlan {
+            disk_bps: config.attachments.limits.disk_bps,
+            disk_iops: config.attachments.limits.disk_iops,
+            nic_bps: config.attachments.limits.net_bps,
+        },
+    }
+}
+
+fn volume_plan(volume: &VolumeRecord) -> NamedVolumePlan {
+    let original = volume.copy_of.as_ref().filter(|_| !volume.exists);
+    NamedVolumePlan {
+        id: volume.id,
+        name: volume.name.clone(),
+        project: volume.project.clone(),
+        size_bytes: volume.size_mib.saturating_mul(1 << 20),
+        copy_of: original.filter(|of| of.saved.is_none()).map(|of| of.id),
+        import: volume.import && !volume.exists,
+        exists: volume.exists,
+        saved: original.and_then(|of| of.saved),
+    }
+}
+
+/// The state keeps a volume as long as a VM mounts it.
+fn mount_plan(state: &State, vm: &VmRecord, mount: &Mount) -> Option<MountPlan> {
+    let volume = state.volume_named(&vm.project, &mount.volume)?;
+    Some(MountPlan { volume: volume.id, path: mount.path.clone(), read_only: mount.read_only })
+}
+
+/// Names for the guest's `/etc/hosts`. A VM without a network has no gateway.
+fn hosts(state: &State, vm: &VmRecord) -> BTreeMap<String, IpAddr> {
+    let gateway = || Some(state.network(&vm.nic.as_ref()?.network)?.v4.gateway);
+    let address = |address: &HostAddress| match address {
+        HostAddress::Address(address) => Some(*address),
+        HostAddress::Gateway => gateway(),
+    };
+    let hosts = vm.config().attachments.hosts.iter();
+    hosts.filter_map(|(name, to)| Some((name.clone(), address(to)?))).collect()
+}
+
+fn nic_plan(vm: &VmRecord, nic: &NicRecord, network: &NetworkRecord) -> NicPlan {
+    // Many network services, such as those that cloud-init of Debian 12 configures, need a gateway inside the
+    // subnet. There the host answers for the neighbours.
+    let has_own_init = vm.config().workload.is_some_and(|workload| needs_process_1(&workload.args));
+    let (v4, v6) = if has_own_init { (network.v4.prefix, network.v6.prefix) } else { (32, 128) };
+    NicPlan {
+        spec: NicSpec {
+            id: NicId::new(vm.id, 0),
+            network: network.plan_name().to_owned(),
+            mac: nic.mac(),
+            addresses: nic.addresses(),
+            ports: vm.attachments.ports.iter().map(port_spec).collect(),
+        },
+        addresses: vec![(nic.v4.into(), v4), (nic.v6.into(), v6)],
+        gateways: vec![network.v4.gateway, network.v6.gateway],
+    }
+}
+
+/// A published port for netd.
+pub fn port_spec(port: &Port) -> PortSpec {
+    PortSpec {
+        protocol: match port.protocol {
+            attachments::Protocol::Tcp => Protocol::Tcp,
+            attachments::Protocol::Udp => Protocol::Udp,
+        },
+        address: port.address,
+        host: port.host,
+        nic: port.vm,
+        count: port.count,
+    }
+}
+
+/// Tells the guest that its neighbours are on the link. Agents that do not route nics connect them by a
+/// bridge.
+fn connect_neighbours(nic: &mut NicPlan, networks: &[NetworkSpec]) {
+    let Some(network) = networks.iter().find(|network| network.name == nic.spec.network) else { return };
+    for (address, prefix) in &mut nic.addresses {
+        if let Some(subnet) = network.subnets.iter().find(|subnet| subnet.contains(*address)) {
+            *prefix = subnet.prefix;
+        }
+    }
+}

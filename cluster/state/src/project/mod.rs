@@ -1,0 +1,141 @@
+//! Projects: how much their VMs use together, and how much they may use.
+
+use std::sync::Arc;
+
+use blixard_api::project::{Quota, Usage};
+use blixard_api::vm::VmSpec;
+use serde::{Deserialize, Serialize};
+
+use crate::application::Applied;
+use crate::changes::Item;
+use crate::table::Record;
+use crate::{Answer, Outcome, Refusal, State};
+
+/// Maximum number of projects with quotas or applications.
+const PROJECTS_MAX: usize = 10_000;
+
+/// A project with a quota or with applications.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProjectRecord {
+    /// Name.
+    pub name: String,
+    /// How much its VMs may use together.
+    pub quota: Quota,
+    /// What was applied of its applications, the newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub applied: Vec<Applied>,
+}
+
+impl Record for ProjectRecord {
+    type Key = String;
+
+    fn key(&self) -> String {
+        self.name.clone()
+    }
+
+    fn items(self: &Arc<Self>, state: &State) -> Vec<Item> {
+        let quota = (self.quota != Quota::default()).then(|| Item::Quota(self.name.clone(), self.quota));
+        state.application_items(self).chain(quota).collect()
+    }
+}
+
+/// What a VM uses of its project's quota, as long as its record exists.
+pub(crate) fn usage(spec: &VmSpec) -> Usage {
+    Usage {
+        vms: 1,
+        vcpus: u64::from(spec.vcpus),
+        memory_mib: u64::from(spec.memory_mib),
+        disk_mib: spec.disk_mib,
+    }
+}
+
+impl State {
+    /// How much the VMs of a project may use together.
+    pub fn quota(&self, project: &str) -> Quota {
+        self.projects.get(project).map(|record| record.quota).unwrap_or_default()
+    }
+
+    /// How much the VMs of a project use together.
+    pub fn usage(&self, project: &str) -> Usage {
+        self.usage.get(project).copied().unwrap_or_default()
+    }
+
+    /// Names of projects that have VMs or limits, in order.
+    pub fn projects(&self) -> Vec<&str> {
+        let limited = self.projects.values().filter(|record| record.quota != Quota::default());
+        let names: std::collections::BTreeSet<&str> =
+            limited.map(|record| &record.name).chain(self.usage.keys()).map(String::as_str).collect();
+        names.into_iter().collect()
+    }
+
+    /// Checks whether the project's quota allows another VM with this spec.
+    ///
+    /// # Errors
+    /// [`Refusal::OverQuota`].
+    pub fn check_quota(&self, project: &str, spec: &VmSpec) -> Result<(), Refusal> {
+        self.check_usage(project, usage(spec))
+    }
+
+    /// Checks whether the project's quota allows this in addition.
+    pub(crate) fn check_usage(&self, project: &str, more: Usage) -> Result<(), Refusal> {
+        let together = self.usage(project).plus(more);
+        match self.quota(project).passed_by(&together) {
+            Some(excess) => Err(Refusal::OverQuota {
+                project: project.to_owned(),
+                what: excess.what.to_owned(),
+                limit: excess.limit,
+                total: excess.total,
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Sets a quota. One below the current use is refused, so that no project ever exceeds its quota.
+    pub(crate) fn set_quota(&mut self, project: &str, quota: &Quota) -> Outcome {
+        if let Some(excess) = quota.passed_by(&self.usage(project)) {
+            return Err(Refusal::QuotaBelowUse {
+                project: project.to_owned(),
+                what: excess.what.to_owned(),
+                limit: excess.limit,
+                total: excess.total,
+            });
+        }
+        let applied = self.projects.get(project).map(|record| record.applied.clone()).unwrap_or_default();
+        self.put_project(ProjectRecord { name: project.to_owned(), quota: *quota, applied })
+    }
+
+    /// Stores the record of a project, or removes it if there is nothing to remember.
+    pub(crate) fn put_project(&mut self, record: ProjectRecord) -> Outcome {
+        if record.quota == Quota::default() && record.applied.is_empty() {
+            self.projects.remove(&record.name);
+        } else if self.projects.len() >= PROJECTS_MAX && !self.projects.contains_key(&record.name) {
+            return Err(Refusal::TooManyProjects(PROJECTS_MAX));
+        } else {
+            self.projects.put(record);
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Adds what a VM uses to the total of its project, or subtracts it.
+    pub(crate) fn count_usage(
+        &mut self,
+        project: &str,
+        spec: &VmSpec,
+        count: impl Fn(Usage, Usage) -> Usage,
+    ) {
+        self.count_use(project, usage(spec), count);
+    }
+
+    /// Adds to the total of a project, or subtracts from it.
+    pub(crate) fn count_use(&mut self, project: &str, used: Usage, count: impl Fn(Usage, Usage) -> Usage) {
+        let together = count(self.usage(project), used);
+        if together == Usage::default() {
+            self.usage.remove(project);
+        } else {
+            self.usage.insert(project.to_owned(), together);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

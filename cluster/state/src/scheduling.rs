@@ -1,0 +1,165 @@
+//! Translates replicated records into the scheduler's model.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use blixard_agent_api::Digest;
+use blixard_api::placement::OnNodeLoss;
+use blixard_api::vm::{Desired, VmSpec};
+
+use crate::scheduler::{Data, NodeInfo, Placed, Request, Size, View};
+use crate::{
+    Capacity, MountNeeds, NodeId, NodePolicy, NodeRecord, NodeStatus, State, VmRecord, VolumeRecord,
+};
+
+/// The room that a VM takes while it runs.
+pub fn size(spec: &VmSpec) -> Size {
+    Size {
+        cpu_milli: u64::from(spec.vcpus).saturating_mul(1000),
+        memory_mib: u64::from(spec.memory_mib),
+        disk_mib: spec.disk_mib,
+    }
+}
+
+/// A node as the scheduler sees it. A suspected node keeps its VMs and takes no new ones.
+pub fn node_info(node: &NodeRecord) -> NodeInfo {
+    let offer = &node.offer;
+    let policy = &offer.policy;
+    NodeInfo {
+        id: node.id,
+        name: node.name.clone(),
+        arch: offer.capacity.map(|capacity| capacity.arch).unwrap_or_default(),
+        room: offer.capacity.map(|capacity| room(&capacity, policy)),
+        accelerators: policy.accelerators.clone(),
+        labels: node.all_labels(),
+        taints: policy.taints.clone(),
+        up: offer.status == NodeStatus::Up,
+        cordoned: node.cordoned,
+        agentless: offer.agent.is_some(),
+        cost: policy.cost,
+        lacks: Arc::new(offer.lacks.iter().copied().collect()),
+    }
+}
+
+/// The room for VMs: the capacity without the reserve, times the overcommit.
+fn room(capacity: &Capacity, policy: &NodePolicy) -> Size {
+    let share = |there: u64, percent: u32| there.saturating_mul(u64::from(percent)) / 100;
+    let cpu_milli = u64::from(capacity.cpus).saturating_mul(1000).saturating_sub(policy.reserve_cpu_milli);
+    let memory_mib = capacity.memory_mib.saturating_sub(policy.reserve_memory_mib);
+    Size {
+        cpu_milli: share(cpu_milli, policy.cpu_percent),
+        memory_mib: share(memory_mib, policy.memory_percent),
+        disk_mib: share(capacity.disk_mib, policy.disk_percent),
+    }
+}
+
+/// The room that a placed VM takes now; `None` if nothing of it is left on its node. A VM that has ended
+/// takes only disk. One that its restart policy will start again keeps all its room, and cannot be preempted
+/// meanwhile.
+pub fn placed(vm: &VmRecord) -> Option<Placed> {
+    if vm.upkeep.leaving.is_some_and(|leaving| leaving.released) {
+        return None;
+    }
+    let whole = placed_whole(vm);
+    let off_plan = vm.unlisted_since > 0 && vm.desired != Desired::Gone;
+    let runs = !vm.has_ended() && !off_plan;
+    if runs {
+        return Some(whole);
+    }
+    if !off_plan && vm.restarts_by_itself() {
+        return Some(Placed { stays: true, ..whole });
+    }
+    let size = Size { disk_mib: whole.size.disk_mib, ..Size::default() };
+    Some(Placed { size, accelerators: BTreeMap::new(), stays: true, ..whole })
+}
+
+/// A VM with all the room that it takes while it runs.
+pub fn placed_whole(vm: &VmRecord) -> Placed {
+    let placement = &vm.spec.placement;
+    Placed {
+        id: vm.id,
+        project: vm.project.clone(),
+        size: size(&vm.largest()),
+        accelerators: placement.accelerators.clone(),
+        groups: placement.anti_affinity.clone(),
+        priority: placement.priority,
+        stays: placement.on_node_loss == OnNodeLoss::Wait || vm.never_forked() || vm.is_rescue(),
+    }
+}
+
+/// The room that a named volume takes, whether a VM uses it or not; `None` if it has no node yet.
+pub fn placed_volume(volume: &VolumeRecord) -> Option<(NodeId, Placed)> {
+    let placed = Placed {
+        id: volume.id,
+        project: volume.project.clone(),
+        size: Size { disk_mib: volume.size_mib, ..Size::default() },
+        accelerators: BTreeMap::new(),
+        groups: Vec::new(),
+        priority: 0,
+        stays: true,
+    };
+    Some((volume.node?, placed))
+}
+
+/// Updates a VM in the view; see [`placed`].
+pub fn put(view: &mut View, vm: &VmRecord) {
+    match placed(vm) {
+        Some(placed) => view.put(vm.node, placed),
+        None => drop(view.take(vm.node, vm.id)),
+    }
+}
+
+/// The request for a node for this VM.
+pub fn request(vm: &VmRecord) -> Request<'_> {
+    Request {
+        project: &vm.project,
+        size: size(&vm.spec),
+        placement: &vm.spec.placement,
+        image: Some(vm.pins.image.digest),
+        // All volumes of a VM are on its node.
+        data: if vm.attachments.mounts.is_empty() {
+            Data::Anywhere
+        } else {
+            Data::Only(std::slice::from_ref(&vm.node))
+        },
+        avoid: &vm.upkeep.avoid,
+    }
+}
+
+/// The request for a node for a new VM with these volumes.
+pub fn new_request<'a>(
+    project: &'a str,
+    spec: &'a VmSpec,
+    image: Option<Digest>,
+    volumes: &'a MountNeeds,
+) -> Request<'a> {
+    Request {
+        project,
+        size: size(spec).plus(Size { disk_mib: volumes.disk_mib, ..Size::default() }),
+        placement: &spec.placement,
+        image,
+        data: volumes.node.as_ref().map_or(Data::Anywhere, |node| Data::Only(std::slice::from_ref(node))),
+        avoid: &[],
+    }
+}
+
+impl State {
+    /// The scheduler's view of the nodes and their free room. A clone is a snapshot to plan with.
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
+    /// Rebuilds the scheduler's view from all records.
+    pub fn loaded(&mut self) {
+        self.view = View::default();
+        for node in self.nodes.values() {
+            self.view.set_node(node_info(node));
+        }
+        for vm in self.vms.values() {
+            put(&mut self.view, vm);
+        }
+        for (node, placed) in self.volumes.values().filter_map(|volume| placed_volume(volume)) {
+            self.view.put(node, placed);
+        }
+    }
+}

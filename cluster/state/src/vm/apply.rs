@@ -1,0 +1,311 @@
+//! Creates, starts, stops and removes VMs, and records what their nodes report.
+
+use std::sync::Arc;
+
+use blixard_api::VmId;
+use blixard_api::attachments::Attachments;
+use blixard_api::placement::OnNodeLoss;
+use blixard_api::removal::KeepDisk;
+use blixard_api::vm::{Desired, Phase, VmSpec, grace_default};
+use blixard_vmm_api::guest::Command as Workload;
+use blixard_vmm_api::health::{HealthCheck, HealthState};
+
+use crate::network::ports;
+use crate::vm::fork::note_begin;
+use crate::vm::workload;
+use crate::{
+    Answer, Departure, Leaving, NodeId, Observed, Outcome, Pins, Refusal, State, Upkeep, VMS_MAX, VmRecord,
+    scheduling,
+};
+
+impl State {
+    pub(crate) fn create_vm(
+        &mut self,
+        id: VmId,
+        project: &str,
+        name: &str,
+        (spec, attachments): (&VmSpec, &Attachments),
+        place: Place,
+        now_ms: u64,
+    ) -> Outcome {
+        let Place { node, waits } = place;
+        let spec = &with_attachments(spec, attachments);
+        if let Some(vm) = self.vms.get(&id) {
+            let same = *vm.spec == *spec && ports::fulfils(&vm.attachments, attachments) && vm.fork.is_none();
+            return repeated(vm, project, name, same);
+        }
+        self.check_new(project, name, spec)?;
+        if !self.nodes.contains_key(&node) {
+            return Err(Refusal::NoNode(node));
+        }
+        let image = self.image(&spec.image).cloned().ok_or_else(|| Refusal::NoImage(spec.image.clone()))?;
+        let kernel_name = self.kernel_for(&spec.image, spec.kernel.as_deref());
+        let kernel = self
+            .kernels
+            .get(kernel_name)
+            .cloned()
+            .ok_or_else(|| Refusal::NoKernel(kernel_name.to_owned()))?;
+        let content = Content {
+            spec: spec.clone(),
+            pins: Pins::new(&image, &kernel),
+            workload: workload::effective(&image.config, spec),
+            health: workload::health(&image.config, spec),
+        };
+        let mut vm = content.vm(id, project, name, node, now_ms);
+        vm.attachments = attachments.clone().into();
+        self.check_secrets(None, &vm)?;
+        self.give_ports(&mut vm, &image.config.exposed_ports)?;
+        let volumes = self.check_mounts(&vm, node, waits)?;
+        if waits {
+            let leaving = Leaving { why: Departure::Waiting, grace_ms: 0, released: true };
+            vm.upkeep.leaving = Some(leaving);
+            vm.unlisted_since = 1;
+        } else {
+            self.has_room(&vm, node)?;
+        }
+        let created = self.add_vm(vm)?;
+        if let Answer::Vm { vm, .. } = &created {
+            self.give_volumes(vm, volumes, now_ms);
+        }
+        Ok(created)
+    }
+
+    /// Checks whether the project may have another VM, with this name and spec.
+    pub(crate) fn check_new(&self, project: &str, name: &str, spec: &VmSpec) -> Result<(), Refusal> {
+        if let Some(vm) = self.vm_named(project, name) {
+            return Err(Refusal::NameTaken { name: name.to_owned(), id: vm.id });
+        }
+        if self.vms.len() >= VMS_MAX {
+            return Err(Refusal::TooMany(VMS_MAX));
+        }
+        self.check_quota(project, spec)
+    }
+
+    /// The last step of creating a VM: assigns its addresses and adds it to the state.
+    pub(crate) fn add_vm(&mut self, mut vm: VmRecord) -> Outcome {
+        // Agents refuse a whole plan in which a VM and a volume have the same id.
+        let is_volume = self.volumes.contains_key(&vm.id);
+        // Clients choose ids, and a part of the id names the nic. With the same part, a VM would take over
+        // the nic of another one.
+        let nic = crate::vm::indexes::nic_part(vm.id);
+        let is_taken =
+            self.nics.range((nic, VmId::from_u128(0))..).next().is_some_and(|(other, _)| *other == nic);
+        if is_volume || (is_taken && self.has_project_networks()) {
+            return Err(Refusal::IdTaken(vm.id));
+        }
+        vm.nic = self.attach(&vm)?;
+        self.index(&vm);
+        self.touch_plan(vm.node);
+        Ok(Answer::Vm { vm: self.put_vm(vm), created: true })
+    }
+
+    /// The VM, if it has the generation that the client expects.
+    pub(crate) fn changeable(&self, id: VmId, if_generation: Option<u64>) -> Result<VmRecord, Refusal> {
+        let vm = self.vms.get(&id).ok_or(Refusal::NoVm)?;
+        match if_generation {
+            Some(wanted) if wanted != vm.generation => Err(Refusal::Generation { now: vm.generation }),
+            _ => Ok(vm.as_ref().clone()),
+        }
+    }
+
+    pub(crate) fn start_vm(&mut self, id: VmId, if_generation: Option<u64>) -> Outcome {
+        let mut vm = self.changeable(id, if_generation)?;
+        if vm.desired == Desired::Gone {
+            return Err(Refusal::Leaving(vm.name));
+        }
+        self.check_no_saved_volumes(&vm)?;
+        if vm.desired == Desired::Stopped || vm.has_ended() {
+            if vm.has_ended() && vm.unlisted_since == 0 {
+                self.has_room_again(&vm)?;
+            }
+            self.check_free(vm.id, &vm.project, &vm.attachments.mounts)?;
+            self.begin_by_user(&mut vm);
+            self.touch_plan(vm.node);
+            return Ok(Answer::Vm { vm: self.put_vm(vm), created: false });
+        }
+        Ok(Answer::Vm { vm: Arc::new(vm), created: false })
+    }
+
+    /// Begins a start that a user asked for.
+    pub(crate) fn begin_by_user(&self, vm: &mut VmRecord) {
+        vm.upkeep.restarts = 0;
+        vm.upkeep.unfinished = 0;
+        vm.upkeep.avoid.clear();
+        vm.upkeep.unhealthy_starts = 0;
+        vm.desired = Desired::Running;
+        vm.start = self.next_start(vm);
+        vm.generation = vm.generation.saturating_add(1);
+        vm.observed = Observed::nothing(vm.observed.start);
+    }
+
+    pub(crate) fn stop_vm(&mut self, id: VmId, grace_ms: u64, if_generation: Option<u64>) -> Outcome {
+        let mut vm = self.changeable(id, if_generation)?;
+        if vm.desired == Desired::Gone {
+            return Err(Refusal::Leaving(vm.name));
+        }
+        // Only a VM that is not stopped or suspended yet can use another grace time.
+        let ends = vm.start > 0 && !vm.has_ended();
+        if vm.desired != Desired::Stopped || (vm.grace_ms != grace_ms && ends) {
+            vm.desired = Desired::Stopped;
+            vm.grace_ms = grace_ms;
+            if vm.unlisted_since > 0 {
+                // It has no node on which it could stop.
+                vm.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(vm.start) };
+            }
+            vm.generation = vm.generation.saturating_add(1);
+            self.touch_plan(vm.node);
+            return Ok(Answer::Vm { vm: self.put_vm(vm), created: false });
+        }
+        Ok(Answer::Vm { vm: Arc::new(vm), created: false })
+    }
+
+    pub(crate) fn delete_vm(&mut self, id: VmId, force: bool, if_generation: Option<u64>) -> Outcome {
+        self.begin_removal(id, force, None, if_generation)
+    }
+
+    pub(crate) fn begin_removal(
+        &mut self,
+        id: VmId,
+        force: bool,
+        keep: Option<KeepDisk>,
+        if_generation: Option<u64>,
+    ) -> Outcome {
+        let mut vm = self.changeable(id, if_generation)?;
+        if vm.desired == Desired::Gone {
+            return Ok(Answer::Vm { vm: Arc::new(vm), created: false });
+        }
+        if !force && !vm.has_ended() {
+            return Err(Refusal::Runs(vm.name));
+        }
+        self.check_copied(&vm)?;
+        if vm.unlisted_since > 0 {
+            // It was off the plan already, so nothing of it runs.
+            vm.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(vm.start) };
+        }
+        vm.desired = Desired::Gone;
+        vm.keep_disk = keep;
+        vm.generation = vm.generation.saturating_add(1);
+        vm.unlisted_since = self.touch_plan(vm.node);
+        Ok(Answer::Vm { vm: self.put_vm(vm), created: false })
+    }
+
+    pub(crate) fn forget_vm(&mut self, id: VmId, epoch: u64) {
+        let known = self.vms.get(&id).filter(|vm| vm.desired == Desired::Gone && vm.epoch == epoch);
+        if let Some(vm) = known.cloned() {
+            let (node, unlisted_since) = (vm.node, vm.unlisted_since);
+            self.remove_vm(vm);
+            self.give_away(node, unlisted_since);
+            self.touch_plan_of_agent(node);
+        }
+    }
+
+    pub(crate) fn record_report(&mut self, id: VmId, node: NodeId, epoch: u64, observed: &Observed) {
+        let Some(vm) = self.vms.get(&id) else { return };
+        let off_plan = vm.unlisted_since > 0 && vm.desired != Desired::Gone;
+        // A VM that has ended does not run again in the same start. A report that says otherwise is late, and
+        // the VM's room may belong to another one by now.
+        let late =
+            vm.has_ended() && !matches!(observed.phase, Phase::Stopped | Phase::Suspended | Phase::Failed);
+        let other = vm.node != node || vm.epoch != epoch || off_plan || late;
+        if other || vm.observed == *observed || !vm.is_news(observed) {
+            return;
+        }
+        let mut vm = vm.as_ref().clone();
+        vm.observed = observed.clone();
+        if observed.health.as_ref().is_some_and(|health| health.state == HealthState::Healthy) {
+            vm.upkeep.unhealthy_starts = 0;
+        }
+        note_begin(&mut vm);
+        self.note_volume(&mut vm);
+        self.note_departure(&mut vm);
+        self.start_interrupted(&mut vm);
+        self.put_vm(vm);
+    }
+
+    pub(crate) fn put_vm(&mut self, mut vm: VmRecord) -> Arc<VmRecord> {
+        self.forget_ended(&mut vm);
+        scheduling::put(&mut self.view, &vm);
+        self.vms.put(vm)
+    }
+
+    /// Removes the record of a VM of which nothing is left.
+    pub(crate) fn remove_vm(&mut self, vm: Arc<VmRecord>) {
+        self.unindex(&vm);
+        self.vms.remove(&vm.id);
+        self.removed.push(vm);
+    }
+
+    /// The number of the next start. After a restore from a backup the agent may know later starts than this
+    /// state, and would take a lower number for a start that is already done.
+    pub(crate) fn next_start(&self, vm: &VmRecord) -> u64 {
+        let known = if self.tracks_agents() { vm.start.max(vm.observed.start) } else { vm.start };
+        known.saturating_add(1)
+    }
+}
+
+/// The specification of a VM with these attachments. A VM with volumes waits for its node, because no other
+/// node has their data.
+pub(crate) fn with_attachments(spec: &VmSpec, attachments: &Attachments) -> VmSpec {
+    let mut spec = spec.clone();
+    if !attachments.mounts.is_empty() {
+        spec.placement.on_node_loss = OnNodeLoss::Wait;
+    }
+    spec
+}
+
+/// The outcome of creating a VM whose id exists: the existing VM if it is the `same`, otherwise a refusal.
+pub(crate) fn repeated(vm: &Arc<VmRecord>, project: &str, name: &str, same: bool) -> Outcome {
+    if same && vm.project == project && vm.name == name && vm.desired != Desired::Gone {
+        Ok(Answer::Vm { vm: Arc::clone(vm), created: false })
+    } else {
+        Err(Refusal::IdTaken(vm.id))
+    }
+}
+
+/// What defines a VM, apart from its name and its node.
+pub(crate) struct Content {
+    pub(crate) spec: VmSpec,
+    pub(crate) pins: Pins,
+    pub(crate) workload: Option<Workload>,
+    pub(crate) health: Option<HealthCheck>,
+}
+
+impl Content {
+    /// A new VM with this content, which is to start for the first time and has no addresses yet.
+    pub(crate) fn vm(self, id: VmId, project: &str, name: &str, node: NodeId, now_ms: u64) -> VmRecord {
+        VmRecord {
+            id,
+            project: project.to_owned(),
+            name: name.to_owned(),
+            spec: self.spec.into(),
+            attachments: Arc::default(),
+            pins: self.pins.into(),
+            workload: self.workload,
+            health: self.health,
+            nic: None,
+            generation: 1,
+            created_at_ms: now_ms,
+            desired: Desired::Running,
+            grace_ms: grace_default(),
+            start: 1,
+            node,
+            epoch: 1,
+            unlisted_since: 0,
+            observed: Observed::nothing(0),
+            has_volume: false,
+            keep_disk: None,
+            upkeep: Upkeep::default(),
+            fork: None,
+            running: None,
+            special: None,
+            saved_volumes: Vec::new(),
+        }
+    }
+}
+
+/// Where a new VM goes.
+#[derive(Clone, Copy)]
+pub(crate) struct Place {
+    pub(crate) node: NodeId,
+    pub(crate) waits: bool,
+}

@@ -1,0 +1,195 @@
+//! Forks: VMs that continue from a snapshot of another VM instead of booting.
+//!
+//! The agent copies the parent's memory and disk in the first start of the fork. For a suspended fork it
+//! copies them before: that fork then waits on disk until it is started, and any number of others can be
+//! forked from it.
+//!
+//! Once its guest has run, a fork is a VM like any other: it has its own disk and boots from it. Until
+//! then it can only begin on its present node. Elsewhere it would be an empty VM with a familiar name, so it
+//! is never moved. A start that fails can be repeated, because the agent continues from the same snapshot
+//! until a VMM has run.
+//!
+//! A suspended fork is also a snapshot with memory: its parent can be restored from it repeatedly.
+//! `volume/saved.rs` has what that means for named volumes.
+
+use blixard_api::VmId;
+use blixard_api::application::OWNER_LABELS;
+use blixard_api::attachments::Attachments;
+use blixard_api::vm::{Desired, Phase, VmSpec};
+
+use crate::secret::SecretRefusal;
+use crate::vm::apply::{Content, repeated};
+use crate::{Fork, Outcome, Refusal, State, UpdateRefusal, VmRecord};
+
+/// A request to fork a VM.
+pub(crate) struct Forked {
+    pub(crate) of: VmId,
+    /// The sibling fork whose snapshot it shares, or its own id for a new snapshot.
+    pub(crate) with: VmId,
+    pub(crate) suspended: bool,
+}
+
+impl State {
+    pub(crate) fn fork_vm(
+        &mut self,
+        id: VmId,
+        project: &str,
+        name: &str,
+        Forked { of, with, suspended }: Forked,
+        now_ms: u64,
+    ) -> Outcome {
+        if let Some(vm) = self.vms.get(&id) {
+            return repeated(vm, project, name, vm.fork.is_some_and(|fork| fork.of == of));
+        }
+        let of = self.vms.get(&of).filter(|vm| vm.project == project).ok_or(Refusal::NoVm)?;
+        let snapshot = match of.fork {
+            Some(fork) if of.is_suspended() => fork.snapshot,
+            _ if !of.can_be_forked() => return Err(Refusal::NotRunning(of.name.clone())),
+            // The client cannot choose the id of a snapshot, because a snapshot contains the memory of a VM.
+            _ if with == id => VmId::from_parts(now_ms, self.revision.into()),
+            _ => {
+                let first = self.vms.get(&with).and_then(|vm| vm.fork);
+                let same = first.filter(|fork| fork.of == of.id && fork.start == of.start);
+                same.ok_or_else(|| Refusal::Changed(format!("the fork {with}")))?.snapshot
+            }
+        };
+        self.check_no_saved_volumes(of)?;
+        let saved_volumes = self.volumes_to_save(of, suspended)?;
+        if !of.config().attachments.secrets.is_empty() {
+            return Err(SecretRefusal::Fork(of.name.clone()).into());
+        }
+        // The fork has the configuration with which its parent runs, even if the parent was changed since, or
+        // the names of image and kernel refer to other content by now.
+        let parent = of.config();
+        let mut spec = parent.spec.clone();
+        // What looks after the parent would otherwise change or remove its forks too. Members of older
+        // versions keep these labels, and all have to do the same.
+        if self.has_project_networks() {
+            spec.labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
+        }
+        self.check_new(project, name, &spec)?;
+        let content = Content {
+            spec,
+            pins: parent.pins.clone(),
+            workload: parent.workload.cloned(),
+            health: parent.health.cloned(),
+        };
+        let node = of.node;
+        let fork = Fork { of: of.id, start: of.start, snapshot, begun: None, epoch: 1, with_volumes: false };
+        let attachments = Attachments { limits: parent.attachments.limits, ..Attachments::default() };
+        let mut vm = VmRecord {
+            fork: Some(fork),
+            attachments: attachments.into(),
+            saved_volumes,
+            ..content.vm(id, project, name, node, now_ms)
+        };
+        if suspended {
+            (vm.start, vm.desired) = (0, Desired::Stopped);
+        }
+        self.has_room(&vm, node)?;
+        self.has_room_to_save(&vm)?;
+        self.add_vm(vm)
+    }
+}
+
+impl State {
+    /// Has a VM continue from a suspended fork of it. This is a new placement on the same node, so that the
+    /// agent keeps the present disk of the VM.
+    pub(crate) fn restore_vm(
+        &mut self,
+        id: VmId,
+        snapshot: VmId,
+        if_generation: Option<u64>,
+        now_ms: u64,
+    ) -> Outcome {
+        let before = self.changeable(id, if_generation)?;
+        if before.desired == Desired::Gone {
+            return Err(Refusal::Leaving(before.name));
+        }
+        let found = self.vms.get(&snapshot).filter(|vm| vm.project == before.project).cloned();
+        let fork = found.as_ref().and_then(|vm| vm.fork.filter(|fork| fork.of == id && vm.is_suspended()));
+        let (Some(from), Some(fork)) = (&found, fork) else {
+            let snapshot = found.as_ref().map_or_else(|| snapshot.to_string(), |vm| vm.name.clone());
+            return Err(UpdateRefusal::NoSnapshot { name: before.name, snapshot }.into());
+        };
+        if !before.has_ended() || before.restarts_by_itself() {
+            return Err(Refusal::Runs(before.name));
+        }
+        let (name, snapshot) = (before.name.clone(), from.name.clone());
+        if before.node != from.node || before.unlisted_since > 0 {
+            let node = self.node_name(from.node);
+            return Err(UpdateRefusal::SnapshotElsewhere { name, snapshot, node }.into());
+        }
+        let with_volumes = !from.saved_volumes.is_empty();
+        for (has_changed, what) in [
+            (!with_volumes && !before.attachments.mounts.is_empty(), "volumes"),
+            (!before.attachments.secrets.is_empty(), "secrets"),
+            (before.nic.is_some() != from.nic.is_some(), "networks"),
+        ] {
+            if has_changed {
+                return Err(UpdateRefusal::OtherDevices { name, snapshot, what: what.into() }.into());
+            }
+        }
+        let mut vm = VmRecord {
+            epoch: before.epoch.saturating_add(1),
+            has_volume: false,
+            special: None,
+            running: None,
+            ..before.clone()
+        };
+        vm.fork = Some(Fork { begun: None, epoch: vm.epoch, with_volumes, ..fork });
+        self.begin_by_user(&mut vm);
+        // The guest continues with the configuration that it had. What was changed since stays wanted for the
+        // next start.
+        let then = from.config();
+        vm.keep_running(&VmRecord {
+            spec: VmSpec { placement: before.spec.placement.clone(), ..then.spec.clone() }.into(),
+            pins: then.pins.clone().into(),
+            workload: then.workload.cloned(),
+            health: then.health.cloned(),
+            ..vm.clone()
+        });
+        self.has_room_to_change(&before, &vm)?;
+        if with_volumes {
+            self.restore_volumes(&before, &vm, from, fork.snapshot, now_ms)?;
+        }
+        self.unindex(&before);
+        self.index(&vm);
+        self.touch_plan(vm.node);
+        self.changed_vm(vm)
+    }
+}
+
+/// Records the start in which the guest of a fork has continued: it is ready, or has reported how its
+/// workload ended.
+pub(crate) fn note_begin(vm: &mut VmRecord) {
+    let lives = vm.observed.guest_ready || vm.observed.workload.is_some();
+    let start = vm.observed.start;
+    if let Some(fork) = vm.fork.as_mut().filter(|_| lives) {
+        fork.begun.get_or_insert(start);
+    }
+}
+
+impl VmRecord {
+    /// Whether it runs, its guest is ready, and it is neither to stop nor to leave its node.
+    fn can_be_forked(&self) -> bool {
+        let stays =
+            self.desired == Desired::Running && self.unlisted_since == 0 && self.upkeep.leaving.is_none();
+        stays && self.observed.phase == Phase::Running && self.observed.guest_ready
+    }
+
+    /// Whether it is a suspended fork that waits on disk for its first start.
+    fn is_suspended(&self) -> bool {
+        let here = self.unlisted_since == 0 && self.desired == Desired::Stopped;
+        here && self.start == 0 && self.observed.phase == Phase::Suspended
+    }
+
+    /// Whether it is a fork whose guest has not continued from the snapshot yet.
+    pub fn never_forked(&self) -> bool {
+        self.fork.is_some_and(|fork| fork.begun.is_none())
+    }
+}
+
+#[cfg(test)]
+#[path = "fork_test.rs"]
+mod tests;
