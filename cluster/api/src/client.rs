@@ -16,6 +16,7 @@ mod job;
 mod network;
 mod progress;
 mod removal;
+mod request;
 mod secret;
 mod stream;
 mod tls;
@@ -27,9 +28,6 @@ mod watching;
 use std::io::Read;
 use std::time::Duration;
 
-use hyper::Method;
-use serde::de::DeserializeOwned;
-
 pub use access::{AuditLines, AuditQuery};
 pub use error::{ClientError, Refusal};
 pub use host::{DEFAULT_HOST, Host, NotAHost};
@@ -38,6 +36,8 @@ pub use transport::Stream;
 pub use upload::Upload;
 pub use watching::{Events, EventsQuery, LogsQuery};
 
+use self::request::to;
+use crate::endpoint::{self, escape};
 use crate::image::KernelView;
 use crate::placement::PlacementView;
 use crate::retry::Pauses;
@@ -93,7 +93,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn version(&self) -> Result<Version, ClientError> {
-        self.get("/v1/version".into()).await
+        self.ask(to(endpoint::GetVersion, [])).await
     }
 
     /// Returns the health of the node, even if it does not serve.
@@ -101,10 +101,9 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn health(&self) -> Result<Health, ClientError> {
-        let mut call = Call::new(Method::GET, "/v1/health".into());
-        call.or_503 = true;
-        let response = self.send(&mut call).await?;
-        transport::json(&self.host, response).await
+        let mut request = to(endpoint::GetHealth, []);
+        request.call.or_503 = true;
+        self.ask(request).await
     }
 
     /// Returns what the node and its agent found on their host.
@@ -112,7 +111,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn doctor(&self) -> Result<Vec<Finding>, ClientError> {
-        self.get("/v1/doctor".into()).await
+        self.ask(to(endpoint::CheckHost, [])).await
     }
 
     /// Returns what another node and its agent found on their host, or that it does not answer.
@@ -120,7 +119,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404 if there is no such node.
     pub async fn doctor_of(&self, node: &str) -> Result<Vec<Finding>, ClientError> {
-        self.get(format!("/v1/nodes/{}/doctor", escape(node))).await
+        self.ask(to(endpoint::CheckNode, [node])).await
     }
 
     /// Creates a VM.
@@ -128,7 +127,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409 if the name is taken, 422 if a field is invalid, 507 without capacity.
     pub async fn create_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
-        self.mutate(Call::new(Method::POST, vms(project)).json(vm)?.slow()?).await
+        self.mutate(to(endpoint::CreateVm, [project]).for_real().json(vm)?.slow()?).await
     }
 
     /// Returns where a VM would be placed, and why not elsewhere.
@@ -136,7 +135,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 422 if a field is invalid.
     pub async fn explain_vm(&self, project: &str, vm: &CreateVm) -> Result<PlacementView, ClientError> {
-        self.mutate(Call::new(Method::POST, format!("{}?dry_run=true", vms(project))).json(vm)?).await
+        self.mutate(to(endpoint::CreateVm, [project]).dry_run().json(vm)?).await
     }
 
     /// Lists the VMs of a project that have all of `labels` (`key=value`), sorted by name.
@@ -144,8 +143,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn list_vms(&self, project: &str, labels: &[String]) -> Result<Page<VmView>, ClientError> {
-        let query: Vec<String> = labels.iter().map(|l| format!("label={}", escape(l))).collect();
-        self.list(vms(project), query).await
+        self.list(to(endpoint::ListVms, [project]).query("label", labels)).await
     }
 
     /// Returns one VM.
@@ -153,7 +151,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn vm(&self, project: &str, name: &str) -> Result<VmView, ClientError> {
-        self.get(vm(project, name)).await
+        self.ask(to(endpoint::GetVm, [project, name])).await
     }
 
     /// Returns one VM as soon as it reaches one of the states in `wait`.
@@ -163,11 +161,8 @@ impl Client {
     pub async fn wait_vm(&self, project: &str, name: &str, wait: &Wait) -> Result<VmView, ClientError> {
         let ms = u64::try_from(wait.time.as_millis()).unwrap_or(WAIT_MS_MAX).min(WAIT_MS_MAX);
         let until: Vec<String> = wait.until.iter().map(|u| escape(u)).collect();
-        let path = format!("{}?wait={}&timeout_ms={ms}", vm(project, name), until.join(","));
-        let mut call = Call::new(Method::GET, path);
-        call.time = Some(Duration::from_millis(ms) + WAIT_SLACK);
-        let response = self.send(&mut call).await?;
-        transport::json(&self.host, response).await
+        let request = to(endpoint::GetVm, [project, name]).encoded("wait", &until.join(","));
+        self.ask(request.query("timeout_ms", [ms]).within(Duration::from_millis(ms) + WAIT_SLACK)).await
     }
 
     /// Removes a VM, also a running one with `force`. Returns before the VM is gone.
@@ -175,8 +170,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if it runs and `force` is false.
     pub async fn delete_vm(&self, project: &str, name: &str, force: bool) -> Result<VmView, ClientError> {
-        let force = if force { "?force=true" } else { "" };
-        self.mutate(Call::new(Method::DELETE, format!("{}{force}", vm(project, name)))).await
+        self.mutate(to(endpoint::DeleteVm, [project, name]).flag("force", force)).await
     }
 
     /// Starts a VM. Returns before the VM runs.
@@ -184,7 +178,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn start_vm(&self, project: &str, name: &str) -> Result<VmView, ClientError> {
-        self.mutate(Call::new(Method::POST, format!("{}:start", vm(project, name)))).await
+        self.mutate(to(endpoint::StartVm, [project, name])).await
     }
 
     /// Starts a VM without its workload and health check, so that `exec` can repair it or copy files. Returns
@@ -193,8 +187,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM runs or has never continued from its snapshot.
     pub async fn rescue_vm(&self, project: &str, name: &str) -> Result<VmView, ClientError> {
-        let call = Call::new(Method::POST, format!("{}:start", vm(project, name)));
-        self.mutate(call.json(&StartVm { rescue: true })?).await
+        self.mutate(to(endpoint::StartVm, [project, name]).json(&StartVm { rescue: true })?).await
     }
 
     /// Stops a VM and starts it again, in one request. Returns before the VM runs.
@@ -202,7 +195,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 507 if its node has no room.
     pub async fn restart_vm(&self, project: &str, name: &str, stop: StopVm) -> Result<VmView, ClientError> {
-        self.mutate(Call::new(Method::POST, format!("{}:restart", vm(project, name))).json(&stop)?).await
+        self.mutate(to(endpoint::RestartVm, [project, name]).json(&stop)?).await
     }
 
     /// Changes a VM by a merge patch of its `name`, `spec` and `attachments`
@@ -219,11 +212,11 @@ impl Client {
         patch: &serde_json::Value,
         options: UpdateOptions,
     ) -> Result<VmView, ClientError> {
-        let restart = options.restart_grace_ms.map(|ms| format!("?restart=true&grace_ms={ms}"));
-        let path = format!("{}{}", vm(project, name), restart.unwrap_or_default());
-        let mut call = Call::new(Method::PATCH, path).json(patch)?.slow()?;
-        call.if_generation = options.if_generation;
-        self.mutate(call).await
+        let mut request = to(endpoint::UpdateVm, [project, name])
+            .flag("restart", options.restart_grace_ms.is_some())
+            .query("grace_ms", options.restart_grace_ms);
+        request.call.if_generation = options.if_generation;
+        self.mutate(request.for_real().json(patch)?.slow()?).await
     }
 
     /// Returns what [`update_vm`](Self::update_vm) would change.
@@ -236,8 +229,7 @@ impl Client {
         name: &str,
         patch: &serde_json::Value,
     ) -> Result<UpdatePlan, ClientError> {
-        let path = format!("{}?dry_run=true", vm(project, name));
-        self.mutate(Call::new(Method::PATCH, path).json(patch)?).await
+        self.mutate(to(endpoint::UpdateVm, [project, name]).dry_run().json(patch)?).await
     }
 
     /// Stops a VM. Returns before the VM has ended.
@@ -245,7 +237,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn stop_vm(&self, project: &str, name: &str, stop: StopVm) -> Result<VmView, ClientError> {
-        self.mutate(Call::new(Method::POST, format!("{}:stop", vm(project, name))).json(&stop)?).await
+        self.mutate(to(endpoint::StopVm, [project, name]).json(&stop)?).await
     }
 
     /// Forks a VM: creates a new VM that continues from the present state of this one.
@@ -254,7 +246,7 @@ impl Client {
     /// See [`ClientError`]; 404, 409 if the VM is neither running nor suspended or the name is taken, 422 if
     /// a field is invalid, 507 if its node has no room.
     pub async fn fork_vm(&self, project: &str, name: &str, fork: &ForkVm) -> Result<VmView, ClientError> {
-        self.mutate(Call::new(Method::POST, format!("{}:fork", vm(project, name))).json(fork)?).await
+        self.mutate(to(endpoint::ForkVm, [project, name]).json(fork)?).await
     }
 
     /// Has a stopped VM continue from a snapshot with its memory: a suspended fork of it.
@@ -263,7 +255,7 @@ impl Client {
     /// See [`ClientError`]; 404, 409 if the VM is not stopped or is on another node, 507 if that has no room.
     pub async fn restore_vm(&self, project: &str, name: &str, snapshot: &str) -> Result<VmView, ClientError> {
         let wanted = RestoreVm { snapshot: snapshot.to_owned() };
-        self.mutate(Call::new(Method::POST, format!("{}:restore", vm(project, name))).json(&wanted)?).await
+        self.mutate(to(endpoint::RestoreVm, [project, name]).json(&wanted)?).await
     }
 
     /// Opens a stream of exec frames (`blixard_vmm_api::guest::frame`) to the guest's init.
@@ -271,7 +263,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM does not run.
     pub async fn exec(&self, project: &str, name: &str) -> Result<Stream, ClientError> {
-        self.upgrade(format!("{}:exec", vm(project, name))).await
+        self.upgrade(to(endpoint::ExecVmRaw, [project, name])).await
     }
 
     /// Opens the serial console as a stream of bytes in both directions.
@@ -279,7 +271,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM does not run.
     pub async fn console(&self, project: &str, name: &str) -> Result<Stream, ClientError> {
-        self.upgrade(format!("{}:console", vm(project, name))).await
+        self.upgrade(to(endpoint::OpenVmConsoleRaw, [project, name])).await
     }
 
     /// Imports a kernel bundle.
@@ -287,7 +279,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409, 413, 422.
     pub async fn import_kernel(&self, name: &str, upload: Upload) -> Result<KernelView, ClientError> {
-        self.upload(format!("/v1/kernels?name={}", escape(name)), upload).await
+        self.ask(to(endpoint::ImportKernel, []).query("name", [name]).upload(within_limit(upload)?)).await
     }
 
     /// Lists all kernels, sorted by name.
@@ -295,7 +287,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn list_kernels(&self) -> Result<Page<KernelView>, ClientError> {
-        self.list("/v1/kernels".into(), vec![]).await
+        self.list(to(endpoint::ListKernels, [])).await
     }
 
     /// Returns one kernel.
@@ -303,7 +295,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn kernel(&self, name: &str) -> Result<KernelView, ClientError> {
-        self.get(format!("/v1/kernels/{}", escape(name))).await
+        self.ask(to(endpoint::GetKernel, [name])).await
     }
 
     /// Removes a kernel.
@@ -311,7 +303,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if a VM needs it.
     pub async fn delete_kernel(&self, name: &str) -> Result<(), ClientError> {
-        self.delete(format!("/v1/kernels/{}", escape(name))).await
+        self.delete(to(endpoint::DeleteKernel, [name])).await
     }
 
     /// Watches changes of VMs after revision `after`. The first [`Watch::next`] connects.
@@ -340,69 +332,6 @@ impl Client {
             }
         }
     }
-
-    async fn get<T: DeserializeOwned>(&self, path: String) -> Result<T, ClientError> {
-        let response = self.send(&mut Call::new(Method::GET, path)).await?;
-        transport::json(&self.host, response).await
-    }
-
-    /// Sends a change for which the cluster keeps the reply by idempotency key.
-    async fn mutate<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
-        let response = self.send(&mut call.with_key()?).await?;
-        transport::json(&self.host, response).await
-    }
-
-    async fn delete(&self, path: String) -> Result<(), ClientError> {
-        self.send(&mut Call::new(Method::DELETE, path).with_key()?).await.map(drop)
-    }
-
-    async fn upgrade(&self, path: String) -> Result<Stream, ClientError> {
-        let mut call = Call::new(Method::POST, path);
-        call.upgrade = true;
-        let response = self.send(&mut call).await?;
-        transport::upgraded(&self.host, response).await
-    }
-
-    async fn upload<T: DeserializeOwned>(&self, path: String, upload: Upload) -> Result<T, ClientError> {
-        if let Some(length) = upload.length().filter(|l| *l > UPLOAD_BYTES_MAX) {
-            let why = format!("{length} bytes are more than the limit of {UPLOAD_BYTES_MAX}");
-            return Err(ClientError::BadRequest(why));
-        }
-        let mut call = Call::new(Method::POST, path);
-        call.upload = Some(Box::new(upload));
-        call.time = None;
-        let response = self.send(&mut call).await?;
-        transport::json(&self.host, response).await
-    }
-
-    /// Returns all pages of a list as one. Its revision is that of the first page, so a watch from
-    /// there misses nothing.
-    async fn list<T: DeserializeOwned>(
-        &self,
-        path: String,
-        mut query: Vec<String>,
-    ) -> Result<Page<T>, ClientError> {
-        let fixed = query.len();
-        let mut all: Option<Page<T>> = None;
-        loop {
-            let mark = if query.is_empty() { "" } else { "?" };
-            let page: Page<T> = self.get(format!("{path}{mark}{}", query.join("&"))).await?;
-            query.truncate(fixed);
-            query.extend(page.cursor.iter().map(|c| format!("cursor={}", escape(c))));
-            let more = page.cursor.is_some() && !page.items.is_empty();
-            let list = match all {
-                Some(mut list) => {
-                    list.items.extend(page.items);
-                    list
-                }
-                None => page,
-            };
-            if !more {
-                return Ok(Page { cursor: None, ..list });
-            }
-            all = Some(list);
-        }
-    }
 }
 
 /// Returns 128 random bits from the operating system.
@@ -417,25 +346,13 @@ pub fn random() -> Result<u128, ClientError> {
     Ok(u128::from_ne_bytes(bytes))
 }
 
-fn vms(project: &str) -> String {
-    format!("/v1/projects/{}/vms", escape(project))
-}
-
-fn vm(project: &str, name: &str) -> String {
-    format!("{}/{}", vms(project), escape(name))
-}
-
-/// Percent-encodes everything but unreserved characters (RFC 3986 section 2.3).
-fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            escaped.push(char::from(byte));
-        } else {
-            escaped.push_str(&format!("%{byte:02X}"));
-        }
+/// Refuses an image or a kernel that no node would accept.
+fn within_limit(upload: Upload) -> Result<Upload, ClientError> {
+    if let Some(length) = upload.length().filter(|l| *l > UPLOAD_BYTES_MAX) {
+        let why = format!("{length} bytes are more than the limit of {UPLOAD_BYTES_MAX}");
+        return Err(ClientError::BadRequest(why));
     }
-    escaped
+    Ok(upload)
 }
 
 #[cfg(test)]

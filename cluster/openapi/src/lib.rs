@@ -1,19 +1,19 @@
 //! Generates `docs/openapi.json`, the OpenAPI document of the REST API. No installed program links this
 //! crate: the node serves the committed file.
 //!
-//! * `operations`: all operations, one file for each group
-//! * `operation`, `parameters`, `errors`: how operations are declared, and what they share
+//! * `operation`, `bodies`: describe the endpoints that [`blixard_api::endpoint`] declares
+//! * `parameters`, `errors`: what they share
 //! * `schemas`, `variants`, `patch`, `prose`: the schemas that `utoipa` derives, adapted for generators
 //! * `layout`: the text of the file
 //! * [`contract`], [`compatibility`]: what clients rely on, and which changes break them
 #![forbid(unsafe_code)]
 
+mod bodies;
 pub mod compatibility;
 pub mod contract;
 mod errors;
 mod layout;
 mod operation;
-mod operations;
 mod parameters;
 mod patch;
 mod prose;
@@ -22,6 +22,7 @@ mod variants;
 
 use std::collections::BTreeMap;
 
+use blixard_api::endpoint::Declaration;
 use blixard_api::websocket::{ExecStatus, TerminalSize};
 use serde_json::{Value, json};
 
@@ -34,19 +35,19 @@ const DESCRIPTION: &str = "The REST API of a Blixard cluster. A client may send 
 
 /// The OpenAPI document.
 pub fn document() -> Value {
-    let mut paths: BTreeMap<String, BTreeMap<&str, Value>> = BTreeMap::new();
+    let mut paths: BTreeMap<String, BTreeMap<String, Value>> = BTreeMap::new();
     let (mut tags, mut schemas) = (Vec::new(), schemas::Schemas::default());
     let responses = errors::responses(&mut schemas);
     // OpenAPI cannot describe the messages of a WebSocket, but clients can use their types.
     schemas::one::<ExecStatus>(&mut schemas);
     schemas::one::<TerminalSize>(&mut schemas);
-    for (tag, description, operations) in operations::groups() {
-        tags.push(json!({ "name": tag, "description": description }));
-        for operation in operations {
-            let methods = paths.entry(operation.path.clone()).or_default();
-            methods.insert(operation.method, operation.describe(tag, &mut schemas));
-        }
+    for operation in operation::all() {
+        let Declaration { group, method, path, .. } = operation.declaration;
+        tags.push(json!({ "name": group.name, "description": group.description }));
+        let methods = paths.entry((*path).to_owned()).or_default();
+        methods.insert(method.as_str().to_lowercase(), operation.describe(&mut schemas));
     }
+    tags.dedup();
     let responses_of_operations =
         paths.values().flat_map(BTreeMap::values).filter_map(|o| o.get("responses"));
     let schemas = schemas.finish(responses_of_operations.chain([&responses]));

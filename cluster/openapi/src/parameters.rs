@@ -1,37 +1,42 @@
 //! Parameters and headers that many operations have.
 
+use blixard_api::endpoint::Form;
 use blixard_api::{PAGE_ITEMS_MAX, WAIT_MS_MAX};
 use serde_json::{Value, json};
 
-/// Parameters of a read of the replicated state.
-pub const CONSISTENT: &[&str] = &["linearizable", "min_revision", "timeout_ms"];
-/// Parameters of a list with pages.
-pub const PAGED: &[&str] = &["limit", "cursor"];
-/// Parameters that select lines by their time, and continue with new ones.
-pub const TIMED: &[&str] = &["follow", "since_ms", "until_ms"];
+/// The schema of a parameter.
+pub fn schema(form: Form) -> Value {
+    match form {
+        Form::Flag => flag(),
+        Form::Text => string(),
+        Form::Word(words) => json!({ "type": "string", "enum": words }),
+        Form::Number(least) => number(least),
+        Form::Range(least, most) => range(least, most),
+        Form::Texts(None) => json!({ "type": "array", "items": string(), "minItems": 1 }),
+        Form::Texts(Some(most)) => {
+            json!({ "type": "array", "items": string(), "minItems": 1, "maxItems": most })
+        }
+        Form::Pairs => json!({ "type": "array", "items": { "type": "string", "pattern": "=" } }),
+    }
+}
 
 /// The schema of `true` or `false`.
-pub fn flag() -> Value {
+fn flag() -> Value {
     json!({ "type": "boolean" })
 }
 
 /// The schema of any text.
-pub fn string() -> Value {
+fn string() -> Value {
     json!({ "type": "string" })
 }
 
-/// The schema of one of these words.
-pub fn word(words: &[&str]) -> Value {
-    json!({ "type": "string", "enum": words })
-}
-
 /// The schema of a number of at least `least`.
-pub fn number(least: u64) -> Value {
+fn number(least: u64) -> Value {
     json!({ "type": "integer", "format": "uint64", "minimum": least })
 }
 
 /// The schema of a number from `least` to `most`.
-pub fn range(least: u32, most: impl Into<Value>) -> Value {
+fn range(least: u32, most: impl Into<Value>) -> Value {
     json!({ "type": "integer", "minimum": least, "maximum": most.into() })
 }
 
@@ -52,11 +57,7 @@ pub fn shared() -> Value {
         query("timeout_ms", range(0, WAIT_MS_MAX), "How long to wait, in milliseconds."),
         query("limit", range(1, PAGE_ITEMS_MAX), "Most items of the page."),
         query("cursor", string(), "The `cursor` of the previous page."),
-        query(
-            "label",
-            json!({ "type": "array", "items": { "type": "string", "pattern": "=" } }),
-            "Only items with all of these labels, each as `key=value`.",
-        ),
+        query("label", schema(Form::Pairs), "Only items with all of these labels, each as `key=value`."),
         query("follow", flag(), "Continue with new lines."),
         query("since_ms", number(0), "Only lines from this time on, in milliseconds of Unix time."),
         query("until_ms", number(0), "Only lines up to this time, in milliseconds of Unix time."),

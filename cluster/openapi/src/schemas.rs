@@ -10,9 +10,6 @@ use crate::{prose, variants};
 
 const PREFIX: &str = "#/components/schemas/";
 
-/// Adds the schemas that a body needs, and returns the schema of the body.
-pub type Shape = fn(&mut Schemas) -> Value;
-
 /// The named schemas of the document.
 #[derive(Default)]
 pub struct Schemas(BTreeMap<String, Value>);
@@ -72,12 +69,12 @@ pub fn empty(schemas: &mut Schemas) -> Value {
 }
 
 /// Bytes.
-pub fn binary(_: &mut Schemas) -> Value {
+pub fn binary() -> Value {
     json!({ "type": "string", "format": "binary" })
 }
 
 /// Text.
-pub fn plain(_: &mut Schemas) -> Value {
+pub fn plain() -> Value {
     json!({ "type": "string" })
 }
 

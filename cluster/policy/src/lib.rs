@@ -8,15 +8,15 @@
 //! Nothing here reads the state of a cluster, a clock or a file.
 #![forbid(unsafe_code)]
 
-mod action;
 mod decision;
 mod entities;
+mod schema;
 mod text;
 
 #[cfg(test)]
 mod tests;
 
-pub use action::{Action, Group, Kind};
+pub use blixard_api::action::{Action, Group, Kind};
 pub use decision::{Decision, Policies, decide};
 pub use entities::{Principal, Resource};
 pub use text::{ROLES, ROLES_NAME, TextError, check};

@@ -7,7 +7,7 @@ use blixard_api::policy::{STATEMENTS_MAX, TEXT_BYTES_MAX};
 use cedar_policy::{Policy, PolicyId, PolicySet, Schema, ValidationMode, Validator};
 use miette::Diagnostic;
 
-use crate::action::schema;
+use crate::schema::schema;
 
 /// The built-in roles.
 pub const ROLES: &str = include_str!("roles.cedar");

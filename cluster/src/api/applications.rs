@@ -1,10 +1,8 @@
 //! What was applied of applications.
 
-use axum::Router;
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use axum::routing::get;
 use blixard_api::application::{Application, CONTENT_BYTES_MAX, KeepRevision};
 use blixard_api::check_name;
 use serde_json::json;
@@ -14,20 +12,14 @@ use super::query::Parameters;
 use super::{Api, Shared, body, conditions, items, mutate};
 use crate::state::{Command, Key, Resource, State as ClusterState};
 
-/// The routes for users.
-pub fn routes() -> Router<Shared> {
-    let read = get(|api, path, request| items::read(api, path, request, find, None));
-    Router::new().route("/v1/projects/{project}/applications/{name}", read.put(keep).delete(forget))
-}
-
-fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<Application> {
+pub(super) fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<Application> {
     check(project, name)?;
     let revisions = state.applied(project, name).cloned().collect();
     let version = conditions::tag(state, &Resource::Application(project.to_owned(), name.to_owned()));
     Ok((Application { name: name.to_owned(), revisions }, version))
 }
 
-async fn keep(
+pub(super) async fn keep(
     State(api): State<Shared>,
     Path((project, application)): Path<(String, String)>,
     request: Request,
@@ -45,7 +37,7 @@ async fn keep(
     change(&api, &parts.headers, key, project, application, Some(revision)).await
 }
 
-async fn forget(
+pub(super) async fn forget(
     State(api): State<Shared>,
     Path((project, application)): Path<(String, String)>,
     request: Request,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::Response;
 use blixard_api::check_name;
@@ -64,28 +64,10 @@ pub async fn authorities(State(api): State<Shared>, request: Request) -> Result<
     Ok(answer(StatusCode::OK, state.revision(), &Authorities { certificates_pem: trust.authorities_pem() }))
 }
 
-/// `POST /v1/cluster:{verb}`
-pub async fn act(
-    State(api): State<Shared>,
-    Path(verb): Path<String>,
-    request: Request,
-) -> Result<Response, Failure> {
-    match verb.as_str() {
-        "init" => init(&api, request).await,
-        "join" => admit(&api, request).await,
-        "transfer-leader" => transfer(&api, request).await,
-        "rotate-authority" => rotate(&api, request).await,
-        "rotate-secret-key" => {
-            let (parts, content) = request.into_parts();
-            let key = mutate::key(&parts, &[])?;
-            api.remembered(key, super::secret_keys::rotate(&api, Request::from_parts(parts, content))).await
-        }
-        "raise-level" => raise(&api, request).await,
-        "limit-down" => limit_down(&api, request).await,
-        other => Err(Failure::not_found(format!("there is no action {other:?} for the cluster")).suggest(
-            ":init :join :transfer-leader :rotate-authority :rotate-secret-key :raise-level :limit-down",
-        )),
-    }
+pub(super) async fn rotate_secret_key(api: &Api, request: Request) -> Result<Response, Failure> {
+    let (parts, content) = request.into_parts();
+    let key = mutate::key(&parts, &[])?;
+    api.remembered(key, super::secret_keys::rotate(api, Request::from_parts(parts, content))).await
 }
 
 async fn json<T: serde::de::DeserializeOwned>(request: Request) -> Result<T, Failure> {
@@ -116,7 +98,7 @@ fn changed(api: &Api, revision: u64) -> Response {
     conditions::change_answer(&state, &Resource::Cluster, StatusCode::OK, revision, &status)
 }
 
-async fn init(api: &Shared, request: Request) -> Result<Response, Failure> {
+pub(super) async fn init(api: &Shared, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let (wanted, key, _) = mutate::begin(api, &parts, content, parse::<InitCluster>).await?;
     let expected = conditions::expected(&parts.headers)?;
@@ -164,7 +146,7 @@ async fn check_address(address: std::net::SocketAddr, bind: std::net::SocketAddr
 }
 
 /// Handles the request of a node that wants to join.
-async fn admit(api: &Api, request: Request) -> Result<Response, Failure> {
+pub(super) async fn admit(api: &Api, request: Request) -> Result<Response, Failure> {
     let said = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let secret = said.and_then(bearer).map(str::to_owned);
     let secret = secret.ok_or_else(|| Failure::unauthenticated("the secret of a join token is needed"))?;
@@ -235,7 +217,7 @@ async fn admit(api: &Api, request: Request) -> Result<Response, Failure> {
     Ok(answer(StatusCode::OK, revision, &admission))
 }
 
-async fn transfer(api: &Api, request: Request) -> Result<Response, Failure> {
+pub(super) async fn transfer(api: &Api, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let (wanted, key, _) = mutate::begin(api, &parts, content, parse::<TransferLeader>).await?;
     let expected = conditions::expected(&parts.headers)?;
@@ -268,7 +250,7 @@ async fn hand_over(
     Ok(answer(StatusCode::OK, revision, &api.status()))
 }
 
-async fn rotate(api: &Api, request: Request) -> Result<Response, Failure> {
+pub(super) async fn rotate(api: &Api, request: Request) -> Result<Response, Failure> {
     let (parts, _) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let key = mutate::key(&parts, &[])?;
@@ -283,7 +265,7 @@ async fn rotate(api: &Api, request: Request) -> Result<Response, Failure> {
     change(api, &parts.headers, key, MemberCommand::SetTrust(Box::new(next))).await
 }
 
-async fn limit_down(api: &Api, request: Request) -> Result<Response, Failure> {
+pub(super) async fn limit_down(api: &Api, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let (limit, key, _) = mutate::begin(api, &parts, content, parse::<DownLimit>).await?;
     if limit.percent > 100 {
@@ -296,7 +278,7 @@ async fn limit_down(api: &Api, request: Request) -> Result<Response, Failure> {
     change(api, &parts.headers, key, MemberCommand::LimitDown(limit)).await
 }
 
-async fn raise(api: &Api, request: Request) -> Result<Response, Failure> {
+pub(super) async fn raise(api: &Api, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let (wanted, key, _) = mutate::begin(api, &parts, content, parse::<RaiseLevel>).await?;
     let level = wanted.level.unwrap_or(feature_level());
@@ -308,19 +290,11 @@ async fn raise(api: &Api, request: Request) -> Result<Response, Failure> {
     change(api, &parts.headers, key, command).await
 }
 
-/// `POST /v1/node:{verb}`
-pub async fn act_on_this(
-    State(api): State<Shared>,
-    Path(verb): Path<String>,
-    request: Request,
-) -> Result<Response, Failure> {
-    if verb != "join" {
-        return Err(Failure::not_found(format!("there is no action {verb:?} for this node")).suggest(":join"));
-    }
+pub(super) async fn join_cluster(api: &Api, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
-    let (wanted, key, _) = mutate::begin(&api, &parts, content, parse::<JoinCluster>).await?;
+    let (wanted, key, _) = mutate::begin(api, &parts, content, parse::<JoinCluster>).await?;
     let expected = conditions::expected(&parts.headers)?;
-    api.change_identity(key, join_other(&api, wanted, expected)).await
+    api.change_identity(key, join_other(api, wanted, expected)).await
 }
 
 async fn join_other(

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::sync::Arc;
 
-use axum::Extension;
-use axum::extract::{Path, Request, State};
+use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use blixard_api::image::{ImageView, PruneImages, TagImage};
@@ -14,9 +13,8 @@ use blixard_api::{Page, check_name};
 
 use super::content::{Content, content_answer, sweep_after};
 use super::error::Failure;
-use super::permit::Grant;
 use super::query::Parameters;
-use super::{Api, Shared, answer, body, conditions, kernels, mutate, pull};
+use super::{Api, Shared, answer, body, conditions, mutate};
 use crate::images::{Import, ImportFailure};
 use crate::state::{Command, Expected, ImageRecord, Key, Refusal, Resource, State as ClusterState};
 
@@ -84,36 +82,7 @@ impl Content for ImageRecord {
     }
 }
 
-/// `POST /v1/images:{verb}`
-pub async fn act(
-    State(api): State<Shared>,
-    Path(verb): Path<String>,
-    Extension(caller): Extension<Grant>,
-    request: Request,
-) -> Result<Response, Failure> {
-    match verb.as_str() {
-        "pull" => pull::pull(api, &caller, request).await,
-        "prune" => prune(&api, request).await,
-        other => Err(Failure::not_found(format!("there is no action {other:?} for all images"))
-            .suggest("POST /v1/images:pull, /v1/images:prune")),
-    }
-}
-
-/// `POST /v1/images/{name}:{verb}`
-pub async fn act_on_one(
-    State(api): State<Shared>,
-    Path(name): Path<String>,
-    request: Request,
-) -> Result<Response, Failure> {
-    match name.rsplit_once(':') {
-        Some((name, "tag")) => tag(&api, name, request).await,
-        Some((name, "kernel")) => kernels::import_from(&api, name, request).await,
-        _ => Err(Failure::not_found(format!("{name:?} names no action for an image"))
-            .suggest("POST /v1/images/NAME:tag, /v1/images/NAME:kernel")),
-    }
-}
-
-async fn tag(api: &Shared, image: &str, request: Request) -> Result<Response, Failure> {
+pub(super) async fn tag(api: &Shared, image: &str, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let bytes = body::read(&parts.headers, content).await?;
@@ -136,7 +105,7 @@ async fn tag(api: &Shared, image: &str, request: Request) -> Result<Response, Fa
 }
 
 /// Removes the images that no VM uses, and the cached layers.
-async fn prune(api: &Shared, request: Request) -> Result<Response, Failure> {
+pub(super) async fn prune(api: &Shared, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let bytes = body::read(&parts.headers, content).await?;

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::extract::{Path, Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use axum::routing::get;
-use axum::{Extension, Router};
 use blixard_api::Page;
 use blixard_api::job::{CreateJob, JOB_NAME_MAX, JobOutput, JobSettings, JobView};
 use blixard_api::placement::Restart;
@@ -34,20 +33,12 @@ const KEEP_RUNS_MAX: u32 = 100;
 /// Shortest and longest deadline in milliseconds (a second and a year).
 const DEADLINE_MS: std::ops::RangeInclusive<u64> = 1_000..=365 * 24 * 60 * 60 * 1000;
 
-/// The routes for users.
-pub fn routes() -> Router<Shared> {
-    let list = get(|api, project, request| items::list(api, project, request, false, Resource::Jobs, page));
-    Router::new()
-        .route("/v1/projects/{project}/jobs", list.post(create))
-        .route("/v1/projects/{project}/jobs/{name}", get(read).put(replace).post(act).delete(delete))
-}
-
-fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<JobView> {
+pub(super) fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<JobView> {
     let views = state.jobs_of(project, listing.after.as_deref()).map(|job| view(job));
     vms::page(views, listing.limit, state.revision(), |job| &job.name)
 }
 
-fn find_view(state: &ClusterState, project: &str, name: &str) -> items::Found<JobView> {
+pub(super) fn find_view(state: &ClusterState, project: &str, name: &str) -> items::Found<JobView> {
     find(state, project, name).map(|job| (view(&job), conditions::tag(state, &resource(&job))))
 }
 
@@ -55,21 +46,7 @@ fn resource(job: &JobRecord) -> Resource {
     Resource::Job(job.project.clone(), job.name.clone())
 }
 
-async fn read(
-    State(api): State<Shared>,
-    Path((project, name)): Path<(String, String)>,
-    request: Request,
-) -> Result<Response, Failure> {
-    match name.split_once(':').unwrap_or((&name, "")) {
-        (name, "") => {
-            items::read(State(api), Path((project, name.to_owned())), request, find_view, None).await
-        }
-        (name, "logs") => logs(&api, &project, name, request.uri()).await,
-        (_, other) => Err(no_verb("GET", other)),
-    }
-}
-
-async fn logs(api: &Api, project: &str, name: &str, uri: &Uri) -> Result<Response, Failure> {
+pub(super) async fn logs(api: &Api, project: &str, name: &str, uri: &Uri) -> Result<Response, Failure> {
     let parameters = Parameters::of(uri, &["linearizable", "min_revision", "timeout_ms", "run"])?;
     api.at_least(&parameters).await?;
     let job = api.find_job(project, name).await?;
@@ -97,7 +74,7 @@ fn no_output(job: &JobRecord, run: Option<u64>) -> Failure {
     if known.vm.is_empty() { failure } else { failure.suggest(format!("blixard logs -f {}", known.vm)) }
 }
 
-async fn create(
+pub(super) async fn create(
     State(api): State<Shared>,
     Path(project): Path<String>,
     Extension(caller): Extension<Grant>,
@@ -106,7 +83,7 @@ async fn create(
     put(&api, &caller, &project, None, request).await
 }
 
-async fn replace(
+pub(super) async fn replace(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     Extension(caller): Extension<Grant>,
@@ -160,23 +137,17 @@ async fn put(
     job_answer(api, status, revision, done)
 }
 
-async fn act(
+pub(super) async fn act(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     request: Request,
+    command: fn(&JobRecord, u64) -> Result<JobCommand, Failure>,
 ) -> Result<Response, Failure> {
     let (parts, _) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
-    let (name, verb) = name.split_once(':').unwrap_or((&name, ""));
-    let command: fn(&JobRecord, u64) -> Result<JobCommand, Failure> = match verb {
-        "run" => |job, _| Ok(JobCommand::Run { id: job.id }),
-        "pause" => |job, _| pause(job, None),
-        "resume" => |job, now_ms| pause(job, Some(now_ms)),
-        other => return Err(no_verb("POST", other)),
-    };
     let expected = conditions::expected(&parts.headers)?;
     let (revision, done) = mutate::once(&api, &parts, async |key, _| {
-        let job = api.find_job(&project, name).await?;
+        let job = api.find_job(&project, &name).await?;
         let command = command(&job, api.consensus.clock().now_ms())?;
         api.propose(key, conditions::only_if(expected, resource(&job), Command::Job(command))).await
     })
@@ -185,7 +156,7 @@ async fn act(
 }
 
 /// Suspends the schedule of a job, or lets it continue from a moment on.
-fn pause(job: &JobRecord, from_ms: Option<u64>) -> Result<JobCommand, Failure> {
+pub(super) fn pause(job: &JobRecord, from_ms: Option<u64>) -> Result<JobCommand, Failure> {
     if job.settings.schedule.is_none() {
         let text = format!("the job {:?} has no schedule", job.name);
         return Err(Failure::conflict(text).suggest(format!("blixard job run {}", job.name)));
@@ -194,7 +165,7 @@ fn pause(job: &JobRecord, from_ms: Option<u64>) -> Result<JobCommand, Failure> {
     Ok(JobCommand::Pause { id: job.id, paused: from_ms.is_none(), next_ms })
 }
 
-async fn delete(
+pub(super) async fn delete(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     request: Request,
@@ -211,11 +182,6 @@ async fn delete(
     })
     .await?;
     job_answer(&api, StatusCode::OK, revision, done)
-}
-
-fn no_verb(method: &str, verb: &str) -> Failure {
-    Failure::not_found(format!("there is no action {method} {verb:?} for jobs"))
-        .suggest("POST :run :pause :resume, GET :logs")
 }
 
 fn find(state: &ClusterState, project: &str, name: &str) -> Result<Arc<JobRecord>, Failure> {

@@ -1,6 +1,7 @@
 //! The REST API: routes, limits, and the headers that every answer carries.
 //!
 //! * `serve`: sockets and connections
+//! * `routes`, `adapter`, `undeclared`: from a request to the handler of its endpoint
 //! * `body`, `query`, `error`, `mutate`, `overlap`, `intent`, `conditions`: what requests share
 //! * `vms`, `update`, `validate`, `guest_names`, `vm_network`, `view`, `wait`: VMs
 //! * `quotas`, `networks`, `applications`: what belongs to projects; `items`: how it is listed and read
@@ -28,6 +29,7 @@
 //! * [`metrics`], `node_metrics`, `vm_metrics`: metrics of the node and of its VMs for Prometheus
 //! * `observed`, `starts`: metrics and spans of requests, and the starts of VMs that belong to their traces
 
+mod adapter;
 mod applications;
 pub(crate) mod audit;
 mod authority_key;
@@ -76,6 +78,7 @@ mod query;
 mod quotas;
 mod rates;
 mod request_log;
+mod routes;
 mod save;
 pub(crate) mod secret_delivery;
 mod secret_keys;
@@ -87,6 +90,7 @@ mod stall;
 pub(crate) mod starts;
 mod stats;
 pub(crate) mod streams;
+mod undeclared;
 mod update;
 mod uploads;
 mod validate;
@@ -106,28 +110,29 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use axum::Router;
-use axum::extract::{MatchedPath, Request, State};
+use axum::extract::{MatchedPath, RawPathParams, Request, State};
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, get, post};
+use axum::routing::{MethodFilter, MethodRouter};
+use axum::{RequestExt, Router};
 use blixard_api::{ApiError, IDEMPOTENCY_HEADER, REVISION_HEADER};
 use serde::Serialize;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
+use self::adapter::Permitted;
 use self::error::Failure;
 use self::metrics::Metrics;
 use self::permit::Caller;
+use self::routes::{Found, Route};
 use crate::auth::local::Entry;
 use crate::auth::tls::Tls;
 use crate::host::Agent;
 use crate::host::local::Local;
 use crate::images::Importer;
 use crate::raft::Consensus;
-use crate::state::{ImageRecord, KernelRecord};
 
 /// Header of each answer: the id of the request, also in the node's log.
 const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("blixard-request-id");
@@ -197,85 +202,59 @@ fn routes(api: Shared, caller: Option<Caller>) -> Router {
         }
         finish(api, matched, request, next)
     };
-    Router::new()
-        .route("/v1/version", get(server::version))
-        .route("/v1/openapi.json", get(server::openapi))
-        .route("/v1/health", get(server::health))
-        .route("/v1/progress/{id}", get(progress::get))
-        .route("/v1/config:reload", post(controls::reload))
-        .route("/v1/doctor", get(doctor::here))
-        .route("/v1/watch", get(watch::watch))
-        .route("/v1/events", get(events::events))
-        .route("/v1/stats", get(stats::list))
-        .route("/v1/projects/{project}/vms", get(vms::list).post(vms::create))
-        .route("/v1/projects/{project}/vms:check", post(vm_steps::check))
-        .route(
-            "/v1/projects/{project}/vms/{name}",
-            get(vms::get).post(vms::act).patch(update::patch).delete(vms::delete),
-        )
-        .route("/v1/projects/{project}/quota", get(quotas::get).put(quotas::set))
-        .route("/v1/quotas", get(quotas::list))
-        .route("/v1/images", get(content::list::<ImageRecord>).post(content::upload::<ImageRecord>))
-        .route("/v1/images:{verb}", get(save::read).post(images::act))
-        .route(
-            "/v1/images/{*name}",
-            get(content::get::<ImageRecord>).post(images::act_on_one).delete(content::delete::<ImageRecord>),
-        )
-        .route("/v1/kernels", get(content::list::<KernelRecord>).post(content::upload::<KernelRecord>))
-        .route(
-            "/v1/kernels/{name}",
-            get(content::get::<KernelRecord>).delete(content::delete::<KernelRecord>),
-        )
-        .route("/v1/cluster", get(cluster::status))
-        .route("/v1/cluster/ca", get(cluster::authorities))
-        .route("/v1/cluster:{verb}", post(cluster::act))
-        .route("/v1/node:{verb}", post(cluster::act_on_this))
-        .route("/v1/nodes", get(nodes::list))
-        .route("/v1/nodes/{name}", get(nodes::get).post(nodes::act).delete(nodes::delete))
-        .route("/v1/join-tokens", get(nodes::list_join_tokens).post(nodes::create_join_token))
-        .route("/v1/join-tokens/{name}", delete(nodes::delete_join_token))
-        .route("/v1/tokens", get(nodes::list_api_tokens).post(nodes::create_api_token))
-        .route("/v1/tokens/{name}", get(nodes::get_api_token).delete(nodes::delete_api_token))
-        .route("/v1/nodes/{name}/doctor", get(doctor::of_node))
-        .route("/v1/nodes/{name}/policy", get(placement::policy).put(placement::set_policy))
-        .route("/metrics", get(metrics::scrape))
-        .merge(policies::routes())
-        .merge(audit::routes())
-        .merge(volumes::routes())
-        .merge(named_volumes::routes())
-        .merge(networks::routes())
-        .merge(jobs::routes())
-        .merge(secrets::routes())
-        .merge(applications::routes())
-        .method_not_allowed_fallback(wrong_method)
+    routes::all()
+        .fold(Router::new(), mount)
         .fallback(wrong_path)
-        .layer(from_fn_with_state(Arc::clone(&api), admit))
         .merge(probes::routes())
         .layer(from_fn_with_state(Arc::clone(&api), first))
         .with_state(api)
 }
 
-async fn wrong_path(request: Request) -> Failure {
-    Failure::not_found(format!("there is nothing at {}", request.uri().path()))
-        .suggest("the paths are listed in the API reference; they begin with /v1/")
+fn mount(router: Router<Shared>, route: Route) -> Router<Shared> {
+    let route = Arc::new(route);
+    let shared = Arc::clone(&route);
+    let handler = move |State(api): State<Shared>, request: Request| admit(api, Arc::clone(&shared), request);
+    // axum lists the methods that it knows in the `Allow` header of the fallback's answer.
+    let (mut methods, mut known) = (MethodRouter::new().fallback(handler.clone()), Vec::new());
+    for entry in &route.entries {
+        if let Ok(method) = MethodFilter::try_from(entry.declaration.method.clone())
+            && !known.contains(&method)
+        {
+            known.push(method);
+            methods = methods.on(method, handler.clone());
+        }
+    }
+    router.route(&route.pattern, methods)
 }
 
-async fn wrong_method(request: Request) -> Failure {
-    Failure::method_not_allowed(format!("{} is not allowed at {}", request.method(), request.uri().path()))
+async fn wrong_path(State(api): State<Shared>, request: Request) -> Failure {
+    rates::limit(&api, &request, "").err().unwrap_or_else(|| undeclared::path(&request))
 }
 
-/// The layer around all handlers: checks access rights, and then rate limits. These are not layers of their
-/// own, because axum copies all inner layers at each layer of each request.
-async fn admit(
-    State(api): State<Shared>,
-    matched: Option<MatchedPath>,
-    request: Request,
-    next: Next,
-) -> Response {
+/// Checks access rights and then rate limits, and runs the handler of the request's endpoint.
+async fn admit(api: Shared, route: Arc<Route>, mut request: Request) -> Response {
+    // Parameters that cannot be decoded count as empty, and no project has that name.
+    let parameters = request.extract_parts::<RawPathParams>().await;
+    let (asked, found) = route.find(request.method(), |wanted| {
+        parameters.iter().flatten().find(|(name, _)| *name == wanted).map(|(_, value)| value)
+    });
     let stop = request.headers().contains_key(IDEMPOTENCY_HEADER).then(|| api.stop.clone());
     let work = Box::pin(progress::ID.scope(progress::id_of(request.headers()), async move {
-        let handler = |request| rates::limit(&api, request, next);
-        permit::permit(&api, matched, request, handler).await.into_response()
+        let ((project, name), shared) = (asked.object(), Arc::clone(&api));
+        let handler = |request, grant| async move {
+            if let Err(failure) = rates::limit(&shared, &request, &project) {
+                return failure.into_response();
+            }
+            match (found, parameters) {
+                (Found::NoMethod, _) => undeclared::method(request).await.into_response(),
+                (_, Err(wrong)) => (wrong.status(), format!("Invalid URL: {wrong}")).into_response(),
+                (Found::NoVerb(failure), _) => failure.into_response(),
+                (Found::Endpoint(handler), _) => {
+                    handler(Permitted { api: shared, grant, project, name, request }).await.into_response()
+                }
+            }
+        };
+        permit::permit(&api, asked, request, handler).await.into_response()
     }));
     match stop {
         Some(stop) => overlap::complete(work, stop).await,

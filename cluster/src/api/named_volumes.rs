@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use axum::routing::get;
 use blixard_api::volume::{
     CreateVolume, GrowVolume, NamedVolume, VOLUME_MIB, VolumeSource, VolumeUser, check_volume_name,
 };
@@ -15,7 +13,7 @@ use blixard_api::{Page, VmId, moment};
 use super::error::{Failure, detail};
 use super::query::Parameters;
 use super::vms::Listing;
-use super::{Api, Shared, answer, body, conditions, items, mutate, validate, vms, volume_content};
+use super::{Api, Shared, answer, body, conditions, items, mutate, validate, vms};
 use crate::scheduler::{self, Data, Decision, Size};
 use crate::state::records::labels_match;
 use crate::state::{
@@ -23,16 +21,7 @@ use crate::state::{
     VolumeRecord, VolumeRefusal,
 };
 
-/// The routes for users.
-pub fn routes() -> Router<Shared> {
-    let list = get(|api, project, request| items::list(api, project, request, true, Resource::Volumes, page));
-    let read = get(|api, path, request| items::read(api, path, request, find_view, Some(missing)));
-    Router::new()
-        .route("/v1/projects/{project}/volumes", list.post(create))
-        .route("/v1/projects/{project}/volumes/{name}", read.post(act).delete(delete))
-}
-
-async fn create(
+pub(super) async fn create(
     State(api): State<Shared>,
     Path(project): Path<String>,
     request: Request,
@@ -98,39 +87,28 @@ fn check(project: &str, wanted: &CreateVolume, found: &mut Vec<blixard_api::Deta
     validate::labels(&wanted.labels, &mut wrong);
 }
 
-fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NamedVolume> {
+pub(super) fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NamedVolume> {
     let volumes = state.volumes_of(project, listing.after.as_deref());
     let matching = volumes.filter(|volume| labels_match(&volume.labels, &listing.labels));
     let views = matching.map(|volume| view(state, volume));
     vms::page(views, listing.limit, state.revision(), |volume| &volume.name)
 }
 
-fn find_view(state: &ClusterState, project: &str, name: &str) -> items::Found<NamedVolume> {
+pub(super) fn find_view(state: &ClusterState, project: &str, name: &str) -> items::Found<NamedVolume> {
     find(state, project, name).map(|volume| (view(state, &volume), Some(volume.generation)))
 }
 
-fn missing(volume: &NamedVolume) -> Option<String> {
+pub(super) fn missing(volume: &NamedVolume) -> Option<String> {
     let waits = !volume.exists && volume.problem.is_none();
     waits.then(|| format!("the volume {:?} does not exist yet", volume.name))
 }
 
-async fn act(
-    State(api): State<Shared>,
-    Path((project, name)): Path<(String, String)>,
+pub(super) async fn grow(
+    api: &Api,
+    project: &str,
+    name: &str,
     request: Request,
 ) -> Result<Response, Failure> {
-    match name.split_once(':') {
-        Some((name, "grow")) => grow(&api, &project, name, request).await,
-        Some((name, verb @ ("export" | "import" | "restore"))) => {
-            volume_content::act(&api, &project, name, verb, request).await
-        }
-        Some((_, verb)) => Err(Failure::not_found(format!("there is no action {verb:?} for volumes"))
-            .suggest("POST :grow :export :import :restore")),
-        None => Err(Failure::method_not_allowed("volumes are created by POST to …/volumes")),
-    }
-}
-
-async fn grow(api: &Api, project: &str, name: &str, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let read = |bytes: &[u8]| {
         let mut parsed = body::parse::<GrowVolume>(bytes)?;
@@ -151,7 +129,7 @@ async fn grow(api: &Api, project: &str, name: &str, request: Request) -> Result<
     api.volume_answer(StatusCode::OK, revision, done)
 }
 
-async fn delete(
+pub(super) async fn delete(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     request: Request,

@@ -34,16 +34,6 @@ const PREFIXES: std::ops::RangeInclusive<u8> = 8..=30;
 /// How often another subnet is chosen, if another node takes the same one at that moment.
 const TRIES_MAX: usize = 8;
 
-/// The routes for users.
-pub fn routes() -> Router<Shared> {
-    let list =
-        get(|api, project, request| items::list(api, project, request, false, Resource::Networks, page));
-    let read = get(|api, path, request| items::read(api, path, request, find, None));
-    Router::new()
-        .route("/v1/projects/{project}/networks", list.post(create))
-        .route("/v1/projects/{project}/networks/{name}", read.post(act).patch(update).delete(delete))
-}
-
 /// The routes for other members: only what this host uses.
 pub fn of_this_host() -> Router<Shared> {
     Router::new().route("/v1/subnets", get(subnets_here))
@@ -53,20 +43,20 @@ async fn subnets_here() -> Response {
     json(StatusCode::OK, &subnet::foreign())
 }
 
-fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NetworkView> {
+pub(super) fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NetworkView> {
     let follows = |name: &str| listing.after.as_deref().is_none_or(|after| name > after);
     let networks = state.networks_of(project).filter(|network| follows(network.own_name()));
     let views = networks.map(|network| view(state, network));
     vms::page(views, listing.limit, state.revision(), |network| &network.name)
 }
 
-fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<NetworkView> {
+pub(super) fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<NetworkView> {
     let name = full_name(project, name);
     let network = state.network(&name).ok_or_else(|| no_network(&name))?;
     Ok((view(state, network), conditions::tag(state, &Resource::Network(name))))
 }
 
-async fn create(
+pub(super) async fn create(
     State(api): State<Shared>,
     Path(project): Path<String>,
     Extension(caller): Extension<Grant>,
@@ -103,7 +93,7 @@ async fn create(
     api.network_answer(StatusCode::CREATED, revision, done)
 }
 
-async fn update(
+pub(super) async fn update(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     request: Request,
@@ -119,7 +109,7 @@ async fn update(
     api.change_network(key, conditions::guarded(&parts.headers, Resource::Network(name), command)?).await
 }
 
-async fn delete(
+pub(super) async fn delete(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     request: Request,
@@ -132,22 +122,16 @@ async fn delete(
     api.change_network(key, conditions::guarded(&parts.headers, Resource::Network(name), command)?).await
 }
 
-async fn act(
+pub(super) async fn set_access(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     Extension(caller): Extension<Grant>,
     request: Request,
+    allowed: bool,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
-    let (name, allowed) = match name.split_once(':') {
-        Some((name, "allow")) => (name, true),
-        Some((name, "deny")) => (name, false),
-        _ => {
-            return Err(Failure::not_found(format!("there is no action {name:?} for networks"))
-                .suggest("POST :allow :deny"));
-        }
-    };
+    let name = name.as_str();
     let bytes = body::read(&parts.headers, content).await?;
     let NetworkAccess { from } = body::parse(&bytes)?.complete()?;
     let (other, from) = split_name(&project, &from);

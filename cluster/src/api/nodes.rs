@@ -51,21 +51,15 @@ pub async fn get(State(api): State<Shared>, Path(name): Path<String>, uri: Uri) 
     Ok(conditions::read_answer(&state, &Resource::Node(node.id), &roles.view(&state, node)))
 }
 
-/// `POST /v1/nodes/{name}:{verb}`
-pub async fn act(
-    State(api): State<Shared>,
-    Path(word): Path<String>,
+pub(super) async fn cordon(
+    api: &Api,
+    name: &str,
     request: Request,
+    cordoned: bool,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let bytes = body::read(&parts.headers, content).await?;
-    let (name, verb) = word.split_once(':').unwrap_or((word.as_str(), ""));
-    let cordoned = match verb {
-        "cordon" => true,
-        "uncordon" => false,
-        other => return super::placement::operate(&api, name, other, &parts, &bytes).await,
-    };
     let key = mutate::key(&parts, &bytes)?;
     let node = api.node_id(name).await?;
     let command = Command::Member(Box::new(MemberCommand::Cordon { node, cordoned }));

@@ -1,17 +1,17 @@
 //! Access rights. Each listener adds the [`Caller`] to its requests. Each request is checked here, once its
 //! route is known and before its handler runs. Handlers get a [`Grant`], with which they filter answers.
 //!
-//! * `routes`: the action of each route
+//! * `asked`: the action and the object of a request
 //! * `rules`: the policies of the state
 //! * `grant`: decisions about a caller with limited rights
 //! * `refusal`: what the caller is told
 //! * `behalf`, `claim`: the second check, by the node that serves a request or by the leader
 
+mod asked;
 pub(super) mod behalf;
 mod claim;
 mod grant;
 pub(crate) mod refusal;
-mod routes;
 mod rules;
 
 use std::collections::HashMap;
@@ -19,9 +19,8 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-use axum::RequestExt;
 use axum::body::{Body, Bytes};
-use axum::extract::{MatchedPath, RawPathParams, Request, State};
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
@@ -33,10 +32,10 @@ use blixard_vmm_api::locks::ignore_poison;
 use futures::{StreamExt, TryStreamExt, stream};
 use hyper::body::Body as _;
 
+pub use self::asked::Asked;
 use self::behalf::Behalf;
 use self::claim::Refused;
 pub use self::grant::{Grant, Target};
-use self::routes::Asked;
 use self::rules::RulesCache;
 use super::audit::notes::Notes;
 use super::audit::witness::{self, Witness};
@@ -206,7 +205,7 @@ impl Sender {
 }
 
 /// Refuses what the caller may not do. Refusals of callers that are known go into the audit log.
-async fn decide(api: &Api, sender: &Sender, route: &str, asked: &mut Asked) -> Result<Grant, Failure> {
+async fn decide(api: &Api, sender: &Sender, asked: &mut Asked) -> Result<Grant, Failure> {
     let token = match &sender.caller {
         Caller::Host => return Ok(Grant::ALL),
         Caller::Holder(token) => Some(Arc::clone(token)),
@@ -216,7 +215,7 @@ async fn decide(api: &Api, sender: &Sender, route: &str, asked: &mut Asked) -> R
         api.guard.notes.used(api, token);
     }
     // The handler checks the join token.
-    if (route, asked.action) == ("/v1/cluster:{verb}", Action::NodeJoin) {
+    if asked.takes_join_token() {
         return Ok(Grant::NONE);
     }
     let Some(principal) = sender.principal(api).await? else {
@@ -242,25 +241,18 @@ async fn decide(api: &Api, sender: &Sender, route: &str, asked: &mut Asked) -> R
 /// 403, 503 from a strict audit log, or those of looking up the caller.
 pub async fn permit<F: Future<Output = Response>>(
     api: &Api,
-    matched: Option<MatchedPath>,
+    mut asked: Asked,
     mut request: Request,
-    handler: impl FnOnce(Request) -> F,
+    handler: impl FnOnce(Request, Grant) -> F,
 ) -> Result<Response, Failure> {
-    // Other paths have no handler.
-    let Some(route) = matched else { return Ok(handler(request).await) };
     let sender = Sender::of(&request);
-    // Parameters that cannot be decoded count as empty, and no project has that name.
-    let parameters = request.extract_parts::<RawPathParams>().await.ok();
-    let mut asked = routes::asked(request.method(), route.as_str(), |wanted| {
-        parameters.iter().flatten().find(|(name, _)| *name == wanted).map_or("", |(_, value)| value)
-    });
-    let grant = decide(api, &sender, route.as_str(), &mut asked).await?;
+    let grant = decide(api, &sender, &mut asked).await?;
     request.extensions_mut().insert(grant.clone());
     let is_limited = grant.principal().is_some();
     let is_recorded = matches!(asked.action, Action::ImageSave | Action::VmExec | Action::VmConsole);
-    let only_reads = request.method().is_safe() && !is_recorded;
+    let only_reads = asked.is_safe && !is_recorded;
     let behalf = Behalf::of(&grant);
-    let handler = |request: Request| behalf::scope(behalf.clone(), handler(request));
+    let handler = |request: Request| behalf::scope(behalf.clone(), handler(request, grant.clone()));
     let refused_elsewhere = || behalf.as_ref().and_then(|behalf| behalf.refusal());
     let response = if only_reads && is_limited {
         // A read may wait for minutes before it responds.

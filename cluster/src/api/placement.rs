@@ -295,42 +295,36 @@ pub async fn policy(State(api): State<Shared>, Path(name): Path<String>) -> Resu
     Ok(conditions::read_answer(&state, &Resource::Node(node.id), &node.offer.policy))
 }
 
-/// `POST /v1/nodes/{name}:drain`, `:reboot` and `:down`; see [`super::nodes::act`].
-pub(super) async fn operate(
-    api: &Api,
-    name: &str,
-    verb: &str,
-    parts: &axum::http::request::Parts,
-    bytes: &[u8],
-) -> Result<Response, Failure> {
-    let wanted = match verb {
-        "down" => {
-            refuse_only_node(api, name).await?;
-            NodeChange::ForceDown
-        }
-        "drain" => {
-            let drain =
-                if bytes.is_empty() { DrainNode::default() } else { body::parse(bytes)?.complete()? };
-            if drain.grace_ms > GRACE_MS_MAX {
-                let text = format!("0 to {GRACE_MS_MAX} milliseconds are allowed");
-                return Err(Failure::field("grace_ms", "out_of_range", text));
-            }
-            NodeChange::Drain { grace_ms: drain.grace_ms }
-        }
-        "reboot" => {
-            let RebootNode { for_ms } = body::parse(bytes)?.complete()?;
-            if for_ms > REBOOT_MS_MAX {
-                let text = format!("0 to {REBOOT_MS_MAX} milliseconds are allowed");
-                return Err(Failure::field("for_ms", "out_of_range", text));
-            }
-            NodeChange::Reboot { for_ms }
-        }
-        other => {
-            return Err(Failure::not_found(format!("there is no action {other:?} for nodes"))
-                .suggest(":cordon :uncordon :drain :reboot :down"));
-        }
-    };
-    change(api, name, parts, bytes, wanted).await
+pub(super) async fn down(api: &Api, name: &str, request: Request) -> Result<Response, Failure> {
+    let (parts, content) = request.into_parts();
+    Parameters::of(&parts.uri, &[])?;
+    let bytes = &body::read(&parts.headers, content).await?;
+    refuse_only_node(api, name).await?;
+    change(api, name, &parts, bytes, NodeChange::ForceDown).await
+}
+
+pub(super) async fn drain(api: &Api, name: &str, request: Request) -> Result<Response, Failure> {
+    let (parts, content) = request.into_parts();
+    Parameters::of(&parts.uri, &[])?;
+    let bytes = &body::read(&parts.headers, content).await?;
+    let drain = if bytes.is_empty() { DrainNode::default() } else { body::parse(bytes)?.complete()? };
+    if drain.grace_ms > GRACE_MS_MAX {
+        let text = format!("0 to {GRACE_MS_MAX} milliseconds are allowed");
+        return Err(Failure::field("grace_ms", "out_of_range", text));
+    }
+    change(api, name, &parts, bytes, NodeChange::Drain { grace_ms: drain.grace_ms }).await
+}
+
+pub(super) async fn reboot(api: &Api, name: &str, request: Request) -> Result<Response, Failure> {
+    let (parts, content) = request.into_parts();
+    Parameters::of(&parts.uri, &[])?;
+    let bytes = &body::read(&parts.headers, content).await?;
+    let RebootNode { for_ms } = body::parse(bytes)?.complete()?;
+    if for_ms > REBOOT_MS_MAX {
+        let text = format!("0 to {REBOOT_MS_MAX} milliseconds are allowed");
+        return Err(Failure::field("for_ms", "out_of_range", text));
+    }
+    change(api, name, &parts, bytes, NodeChange::Reboot { for_ms }).await
 }
 
 /// The only node serves this request, so it is not dead. Its VMs would lose their disks and have no host.

@@ -1,14 +1,12 @@
 //! Requests about the policies of the cluster and of projects.
 
-use axum::Router;
 use axum::extract::{Extension, Path, Request, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
-use axum::routing::{get, post};
 use blixard_api::policy::{PolicyView, PutPolicy, TestPolicies, Verdict};
 use blixard_api::{Page, check_name};
 use blixard_policy::{Action, Kind, Principal, ROLES, ROLES_NAME, Resource};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::error::{Failure, detail};
@@ -22,24 +20,10 @@ use crate::state::{Command, Key, Resource as Versioned, State as ClusterState};
 static CHECKING: Semaphore = Semaphore::const_new(2);
 const READ: &[&str] = &["linearizable", "min_revision", "timeout_ms"];
 
-/// The routes.
-pub fn routes() -> Router<Shared> {
-    Router::new()
-        .route("/v1/policies", get(list))
-        .route("/v1/policies:{verb}", post(test))
-        .route("/v1/policies/{name}", get(read).put(put).delete(delete))
-        .route("/v1/projects/{project}/policies", get(list))
-        .route("/v1/projects/{project}/policies:{verb}", post(test))
-        .route("/v1/projects/{project}/policies/{name}", get(read).put(put).delete(delete))
-}
-
 /// The parameters of a path. Those that it does not have are empty.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Place {
-    project: String,
-    name: String,
-    verb: String,
+pub(super) struct Place {
+    pub project: String,
+    pub name: String,
 }
 
 impl From<AccessRefusal> for Failure {
@@ -72,14 +56,22 @@ fn views(state: &ClusterState, project: &str) -> Vec<PolicyView> {
     [view("", ROLES_NAME, ROLES, None)].into_iter().chain(own).collect()
 }
 
-async fn list(State(api): State<Shared>, Path(place): Path<Place>, uri: Uri) -> Result<Response, Failure> {
+pub(super) async fn list(
+    State(api): State<Shared>,
+    Path(place): Path<Place>,
+    uri: Uri,
+) -> Result<Response, Failure> {
     api.at_least(&Parameters::of(&uri, READ)?).await?;
     let state = api.consensus.replica().state();
     let page = Page { items: views(&state, &place.project), cursor: None, revision: state.revision() };
     Ok(answer(StatusCode::OK, page.revision, &page))
 }
 
-async fn read(State(api): State<Shared>, Path(place): Path<Place>, uri: Uri) -> Result<Response, Failure> {
+pub(super) async fn read(
+    State(api): State<Shared>,
+    Path(place): Path<Place>,
+    uri: Uri,
+) -> Result<Response, Failure> {
     api.at_least(&Parameters::of(&uri, READ)?).await?;
     let find = |state: &ClusterState| {
         let found = views(state, &place.project).into_iter().find(|policy| policy.name == place.name);
@@ -120,7 +112,7 @@ async fn check_text(field: &'static str, name: &str, text: &str) -> Result<(), F
     })
 }
 
-async fn put(
+pub(super) async fn put(
     State(api): State<Shared>,
     Path(Place { project, name, .. }): Path<Place>,
     Extension(grant): Extension<Grant>,
@@ -174,7 +166,7 @@ fn refuse_lockout(
         .suggest("add an exception for yourself with `unless`, or store it as root on a node"))
 }
 
-async fn delete(
+pub(super) async fn delete(
     State(api): State<Shared>,
     Path(Place { project, name, .. }): Path<Place>,
     request: Request,
@@ -187,15 +179,11 @@ async fn delete(
     change(&api, &parts.headers, key, resource, command, serde_json::json!({})).await
 }
 
-async fn test(
+pub(super) async fn test(
     State(api): State<Shared>,
     Path(place): Path<Place>,
     request: Request,
 ) -> Result<Response, Failure> {
-    if place.verb != "test" {
-        let text = format!("there is no action {:?} for policies", place.verb);
-        return Err(Failure::not_found(text).suggest("POST :test"));
-    }
     let (parts, content) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let wanted: TestPolicies = body::parse(&body::read(&parts.headers, content).await?)?.complete()?;

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::{Method, StatusCode, header};
+use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use blixard_api::ApiError;
+use blixard_api::endpoint::{AdmitNode, Endpoint};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -158,7 +159,8 @@ async fn authenticate(State(api): State<Shared>, mut request: Request, next: Nex
         Some(said) => access::bearer(said),
         None => super::websocket::offered_token(request.headers()),
     };
-    let caller = if request.method() == Method::POST && path == "/v1/cluster:join" {
+    let join = AdmitNode::DECLARATION;
+    let caller = if request.method() == join.method && path == join.path {
         Some(Caller::Applicant)
     } else {
         let state = api.consensus.replica().state();

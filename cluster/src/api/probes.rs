@@ -14,6 +14,7 @@ use axum::extract::State;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::server::{Checks, ConsensusCheck, PeersCheck, Probe, ProbeStatus, StorageCheck, UpOrDown};
 use blixard_vmm_api::locks::ignore_poison;
 use tokio::sync::watch;
@@ -38,10 +39,10 @@ enum Question {
 }
 
 const PATHS: [(&str, Question); 4] = [
-    ("/health", Question::Ready),
-    ("/health/live", Question::Live),
-    ("/health/ready", Question::Ready),
-    ("/health/startup", Question::Startup),
+    (endpoint::ProbeHealth::DECLARATION.path, Question::Ready),
+    (endpoint::ProbeLive::DECLARATION.path, Question::Live),
+    (endpoint::ProbeReady::DECLARATION.path, Question::Ready),
+    (endpoint::ProbeStartup::DECLARATION.path, Question::Startup),
 ];
 
 /// When a write began, and its result once it has ended.
@@ -107,13 +108,14 @@ pub(super) fn routes() -> Router<Shared> {
             let checks = api.checks().await;
             respond(api.probe(question, Some(&checks)), Some(checks))
         };
-        router.route(path, get(ask).fallback(super::wrong_method))
+        router.route(path, get(ask).fallback(super::undeclared::method))
     })
 }
 
 /// The only probe that succeeds while a node replaces damaged files. A watchdog must not end that.
 pub(crate) fn live() -> Router {
-    Router::new().route("/health/live", get(|| async { respond(ProbeStatus::Alive, None) }))
+    Router::new()
+        .route(endpoint::ProbeLive::DECLARATION.path, get(|| async { respond(ProbeStatus::Alive, None) }))
 }
 
 /// The answer to a request without a valid token, if it is a probe.

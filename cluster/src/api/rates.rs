@@ -8,10 +8,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use axum::RequestExt;
-use axum::extract::{RawPathParams, Request};
-use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::extract::Request;
+
 use blixard_vmm_api::locks::ignore_poison;
 use tokio::time::Instant;
 
@@ -88,25 +86,18 @@ impl Rates {
     }
 }
 
-/// The project as the permission check has seen it: decoded, and none for a path without a route.
-async fn checked_project(request: &mut Request) -> Option<String> {
-    let parameters = request.extract_parts::<RawPathParams>().await.ok()?;
-    let (_, project) = parameters.iter().find(|(name, _)| *name == "project")?;
-    blixard_api::check_name(project, false).is_ok().then(|| project.to_owned())
-}
-
-/// Refuses a request beyond a limit with 429, and passes others on.
-pub(super) async fn limit(api: &Api, mut request: Request, next: Next) -> Response {
+/// Refuses a request beyond a limit with 429. `project` is the one that the permission check has seen.
+pub(super) fn limit(api: &Api, request: &Request, project: &str) -> Result<(), Failure> {
     let limits = api.controls.tuning.get().rate_limits;
     let is_free = matches!(request.extensions().get::<Caller>(), Some(Caller::Host | Caller::Applicant));
     if is_free || (limits.per_token == 0 && limits.per_project == 0) {
-        return next.run(request).await;
+        return Ok(());
     }
-    let project = checked_project(&mut request).await;
+    let project = blixard_api::check_name(project, false).is_ok().then_some(project);
     let user = user_of(request.extensions());
     let user = user.as_str();
-    let Err((scope, wait)) = api.controls.rates.take(limits, user, project.as_deref(), Instant::now()) else {
-        return next.run(request).await;
+    let Err((scope, wait)) = api.controls.rates.take(limits, user, project, Instant::now()) else {
+        return Ok(());
     };
     let (who, rate, setting) = match scope {
         Scope::Token => (user.to_owned(), limits.per_token, "per-token"),
@@ -115,10 +106,9 @@ pub(super) async fn limit(api: &Api, mut request: Request, next: Next) -> Respon
         }
     };
     let seconds = u32::try_from(wait.as_millis().div_ceil(1000)).unwrap_or(u32::MAX).max(1);
-    Failure::too_many_requests(format!("the limit of {rate} requests per second for {who} is reached"))
+    Err(Failure::too_many_requests(format!("the limit of {rate} requests per second for {who} is reached"))
         .suggest(format!("try again in {seconds} s, or ask an operator to raise rate-limits.{setting}"))
-        .retry_after(seconds)
-        .into_response()
+        .retry_after(seconds))
 }
 
 #[cfg(test)]

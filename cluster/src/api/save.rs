@@ -4,16 +4,15 @@ use std::io;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Path, Request, State};
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
 use blixard_agent_api::BlobRef;
 use futures::stream;
 
+use super::Api;
 use super::error::Failure;
 use super::progress::Step;
 use super::query::Parameters;
-use super::{Api, Shared};
 use crate::errors::chain;
 use crate::images::save::{Save, SaveFailure};
 use crate::state::{ImageRecord, Refusal};
@@ -25,20 +24,7 @@ const PLACE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Seconds after which a client may ask again.
 const RETRY_AFTER_S: u32 = 10;
 
-/// `GET /v1/images:{verb}`
-pub async fn read(
-    State(api): State<Shared>,
-    Path(verb): Path<String>,
-    request: Request,
-) -> Result<Response, Failure> {
-    match verb.as_str() {
-        "save" => save(&api, request.uri()).await,
-        other => Err(Failure::not_found(format!("nothing can be read at /v1/images:{other}"))
-            .suggest("GET /v1/images:save?name=IMAGE")),
-    }
-}
-
-async fn save(api: &Api, uri: &Uri) -> Result<Response, Failure> {
+pub(super) async fn save(api: &Api, uri: &Uri) -> Result<Response, Failure> {
     let parameters = Parameters::of(uri, &["name"])?;
     let names: Vec<&str> = parameters.all("name").collect();
     if names.is_empty() || names.len() > NAMES_MAX {

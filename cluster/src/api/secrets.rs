@@ -28,13 +28,6 @@ use crate::state::{Command, Expected, NodeId, Resource, State as ClusterState, V
 /// Nodes that are asked at once which of their VMs have the secrets.
 const NODES_AT_ONCE: usize = 64;
 
-/// The routes for users.
-pub fn routes() -> Router<Shared> {
-    Router::new()
-        .route("/v1/projects/{project}/secrets", get(list))
-        .route("/v1/projects/{project}/secrets/{name}", get(read).put(set).delete(delete))
-}
-
 /// The routes for other members.
 pub fn of_this_host() -> Router<Shared> {
     Router::new().route("/v1/projects/{project}/secrets", get(asked))
@@ -137,7 +130,11 @@ async fn full_views(api: &Api, project: &str, secrets: &[Arc<SecretRecord>]) -> 
     views
 }
 
-async fn list(State(api): State<Shared>, Path(project): Path<String>, uri: Uri) -> Result<Response, Failure> {
+pub(super) async fn list(
+    State(api): State<Shared>,
+    Path(project): Path<String>,
+    uri: Uri,
+) -> Result<Response, Failure> {
     let listing = api.listing(&uri, false).await?;
     let (secrets, revision) = {
         let state = api.consensus.replica().state();
@@ -153,7 +150,7 @@ fn find(state: &ClusterState, project: &str, name: &str) -> Result<Arc<SecretRec
     state.secret(project, name).cloned().ok_or_else(|| SecretRefusal::Unknown(name.to_owned()).into())
 }
 
-async fn read(
+pub(super) async fn read(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     uri: Uri,
@@ -165,7 +162,7 @@ async fn read(
     Ok(conditions::tagged(super::json(StatusCode::OK, &views.first()), version))
 }
 
-async fn set(
+pub(super) async fn set(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     request: Request,
@@ -204,7 +201,7 @@ async fn set(
     Ok(conditions::tagged(answer(StatusCode::OK, revision, &views.first()), version))
 }
 
-async fn delete(
+pub(super) async fn delete(
     State(api): State<Shared>,
     Path((project, name)): Path<(String, String)>,
     request: Request,

@@ -18,10 +18,7 @@ use super::mutate::begin;
 use super::permit::Grant;
 use super::query::Parameters;
 use super::view::view;
-use super::{
-    Api, Shared, answer, body, conditions, guest_names, logs, mutate, streams, update, validate, vm_network,
-    wait, websocket,
-};
+use super::{Api, Shared, answer, body, conditions, guest_names, mutate, validate, vm_network, wait};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::state::apply::NO_NETWORK;
@@ -176,27 +173,7 @@ pub fn page<T>(
     Page { items, cursor, revision }
 }
 
-/// `GET /v1/projects/{project}/vms/{name}` and `…/{name}:{verb}`
-pub async fn get(
-    State(api): State<Shared>,
-    Path((project, name)): Path<(String, String)>,
-    request: Request,
-) -> Result<Response, Failure> {
-    match name.split_once(':') {
-        None => read(&api, &project, &name, request.uri()).await,
-        Some((name, "exec")) => websocket::open(api, &project, name, request, streams::Kind::Exec).await,
-        Some((name, "console")) => {
-            websocket::open(api, &project, name, request, streams::Kind::Console).await
-        }
-        Some((name, "logs")) if websocket::is_wanted(request.headers()) => {
-            websocket::logs(api, &project, name, request).await
-        }
-        Some((name, "logs")) => logs::logs(api, &project, name, request).await,
-        Some((_, verb)) => Err(no_verb("GET", verb)),
-    }
-}
-
-async fn read(api: &Api, project: &str, name: &str, uri: &Uri) -> Result<Response, Failure> {
+pub(super) async fn read(api: &Api, project: &str, name: &str, uri: &Uri) -> Result<Response, Failure> {
     let parameters = Parameters::of(uri, &["wait", "linearizable", "timeout_ms", "min_revision"])?;
     let wanted = wait::wanted(&parameters)?;
     api.at_least(&parameters).await?;
@@ -211,34 +188,12 @@ async fn read(api: &Api, project: &str, name: &str, uri: &Uri) -> Result<Respons
     Ok(conditions::tagged(response, Some(vm.generation)))
 }
 
-/// `POST /v1/projects/{project}/vms/{name}:{verb}`
-pub async fn act(
-    State(api): State<Shared>,
-    Path((project, name)): Path<(String, String)>,
+pub(super) async fn start(
+    api: &Api,
+    project: &str,
+    name: &str,
     request: Request,
 ) -> Result<Response, Failure> {
-    let (name, verb) = name.split_once(':').ok_or_else(|| {
-        Failure::method_not_allowed("VMs are created by POST to …/vms")
-            .suggest("did you mean …/vms/NAME:start?")
-    })?;
-    match verb {
-        "start" => start(&api, &project, name, request).await,
-        "stop" => stop(&api, &project, name, request).await,
-        "restart" => update::restart(&api, &project, name, request).await,
-        "fork" => fork(&api, &project, name, request).await,
-        "restore" => restore(&api, &project, name, request).await,
-        "exec" => streams::open(api, &project, name, request, streams::Kind::Exec).await,
-        "console" => streams::open(api, &project, name, request, streams::Kind::Console).await,
-        other => Err(no_verb("POST", other)),
-    }
-}
-
-fn no_verb(method: &str, verb: &str) -> Failure {
-    Failure::not_found(format!("there is no action {method} {verb:?} for VMs"))
-        .suggest("POST :start :stop :restart :fork :restore :exec :console, GET :logs :exec :console")
-}
-
-async fn start(api: &Api, project: &str, name: &str, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let (wanted, key, kept) = begin(api, &parts, content, optional::<StartVm>).await?;
     let request_us = api.consensus.clock().monotonic_us();
@@ -264,7 +219,12 @@ async fn start(api: &Api, project: &str, name: &str, request: Request) -> Result
     api.vm_answer(revision, done)
 }
 
-async fn stop(api: &Api, project: &str, name: &str, request: Request) -> Result<Response, Failure> {
+pub(super) async fn stop(
+    api: &Api,
+    project: &str,
+    name: &str,
+    request: Request,
+) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let (wanted, key, kept) = api.begin_stop(&parts, content).await?;
     if let Some((revision, kept)) = kept {
@@ -277,7 +237,12 @@ async fn stop(api: &Api, project: &str, name: &str, request: Request) -> Result<
     api.vm_answer(revision, done)
 }
 
-async fn fork(api: &Api, project: &str, name: &str, request: Request) -> Result<Response, Failure> {
+pub(super) async fn fork(
+    api: &Api,
+    project: &str,
+    name: &str,
+    request: Request,
+) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let read = |bytes: &[u8]| {
         let mut parsed = body::parse::<ForkVm>(bytes)?;
@@ -313,7 +278,12 @@ async fn fork(api: &Api, project: &str, name: &str, request: Request) -> Result<
     api.vm_answer(revision, done)
 }
 
-async fn restore(api: &Api, project: &str, name: &str, request: Request) -> Result<Response, Failure> {
+pub(super) async fn restore(
+    api: &Api,
+    project: &str,
+    name: &str,
+    request: Request,
+) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let read = |bytes: &[u8]| body::parse::<RestoreVm>(bytes)?.complete();
     let (wanted, key, kept) = begin(api, &parts, content, read).await?;

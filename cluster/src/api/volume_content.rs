@@ -65,53 +65,64 @@ async fn asked(
     }
 }
 
-/// `POST /v1/projects/{project}/volumes/{name}:export`, `:import` and `:restore`
-pub(super) async fn act(
+pub(super) async fn import(
     api: &Api,
     project: &str,
     name: &str,
-    verb: &str,
     request: Request,
 ) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let _step = api.controls.progress.enter(Step::CopyDisk);
-    match verb {
-        "import" => {
-            let import = async {
-                let (volume, node) =
-                    located(api, project, name, conditions::expected(&parts.headers)?).await?;
-                check_import(&volume, uploads::announced(&parts.headers))?;
-                if node == api.consensus.node() {
-                    return import_here(api, &volume, content).await;
-                }
-                forward(api, node, &path(&volume, verb), content).await
-            };
-            api.remembered(mutate::key(&parts, &[])?, import).await
+    let import = async {
+        let (volume, node) = located(api, project, name, conditions::expected(&parts.headers)?).await?;
+        check_import(&volume, uploads::announced(&parts.headers))?;
+        if node == api.consensus.node() {
+            return import_here(api, &volume, content).await;
         }
-        "restore" => {
-            let bytes = body::read(&parts.headers, content).await?;
-            let key = mutate::key(&parts, &bytes)?;
-            let restore = async {
-                let (volume, node) =
-                    located(api, project, name, conditions::expected(&parts.headers)?).await?;
-                let RestoreSnapshot { vm } = body::parse(&bytes)?.complete()?;
-                let vm = api.find_newest(project, &vm).await?;
-                check_not_run_since(api.earlier_intent(key.as_ref()), &vm)?;
-                check_restore(api, &vm, &volume)?;
-                api.keep_intent(key.as_ref(), &(vm.id, vm.start)).await?;
-                if node == api.consensus.node() {
-                    return restore_here(api, volume.id, vm.id).await;
-                }
-                forward(api, node, &format!("{}?vm={}", path(&volume, verb), vm.id), Body::empty()).await
-            };
-            api.remembered(key.clone(), restore).await
+        forward(api, node, &path(&volume, "import"), content).await
+    };
+    api.remembered(mutate::key(&parts, &[])?, import).await
+}
+
+pub(super) async fn restore(
+    api: &Api,
+    project: &str,
+    name: &str,
+    request: Request,
+) -> Result<Response, Failure> {
+    let (parts, content) = request.into_parts();
+    Parameters::of(&parts.uri, &[])?;
+    let _step = api.controls.progress.enter(Step::CopyDisk);
+    let bytes = body::read(&parts.headers, content).await?;
+    let key = mutate::key(&parts, &bytes)?;
+    let restore = async {
+        let (volume, node) = located(api, project, name, conditions::expected(&parts.headers)?).await?;
+        let RestoreSnapshot { vm } = body::parse(&bytes)?.complete()?;
+        let vm = api.find_newest(project, &vm).await?;
+        check_not_run_since(api.earlier_intent(key.as_ref()), &vm)?;
+        check_restore(api, &vm, &volume)?;
+        api.keep_intent(key.as_ref(), &(vm.id, vm.start)).await?;
+        if node == api.consensus.node() {
+            return restore_here(api, volume.id, vm.id).await;
         }
-        _ => match located(api, project, name, None).await? {
-            (volume, _) if !volume.exists => Err(VolumeRefusal::Empty(volume.name.clone()).into()),
-            (volume, node) if node == api.consensus.node() => export_here(api, &volume).await,
-            (volume, node) => forward(api, node, &path(&volume, verb), Body::empty()).await,
-        },
+        forward(api, node, &format!("{}?vm={}", path(&volume, "restore"), vm.id), Body::empty()).await
+    };
+    api.remembered(key.clone(), restore).await
+}
+
+pub(super) async fn export(
+    api: &Api,
+    project: &str,
+    name: &str,
+    request: Request,
+) -> Result<Response, Failure> {
+    Parameters::of(request.uri(), &[])?;
+    let _step = api.controls.progress.enter(Step::CopyDisk);
+    match located(api, project, name, None).await? {
+        (volume, _) if !volume.exists => Err(VolumeRefusal::Empty(volume.name.clone()).into()),
+        (volume, node) if node == api.consensus.node() => export_here(api, &volume).await,
+        (volume, node) => forward(api, node, &path(&volume, "export"), Body::empty()).await,
     }
 }
 

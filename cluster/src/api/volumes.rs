@@ -35,11 +35,6 @@ const KEPT_VERSION: u64 = 1;
 /// Time between two questions to the nodes while a request waits for a change of the list.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
 
-/// The routes for users.
-pub fn routes() -> Router<Shared> {
-    Router::new().route("/v1/volumes", get(list)).route("/v1/volumes/{id}", delete(remove).post(act))
-}
-
 /// The routes for other members: only volumes of this host.
 pub fn of_this_host() -> Router<Shared> {
     Router::new()
@@ -47,7 +42,7 @@ pub fn of_this_host() -> Router<Shared> {
         .route("/v1/volumes/{id}", delete(remove_here).post(act_here))
 }
 
-async fn list(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
+pub(super) async fn list(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
     let parameters = Parameters::of(&uri, &["node", "after", "timeout_ms"])?;
     let after = parameters.text("after")?.map(|tag| tag.trim_matches('"'));
     let timeout = parameters.number("timeout_ms", 0, WAIT_MS_MAX)?.unwrap_or(WAIT_MS);
@@ -79,7 +74,7 @@ async fn list_here(State(api): State<Shared>) -> Response {
     json(StatusCode::OK, &VolumeList { items: api.kept_here(), unanswered: Vec::new() })
 }
 
-async fn remove(
+pub(super) async fn remove(
     State(api): State<Shared>,
     Path(id): Path<String>,
     request: Request,
@@ -112,21 +107,8 @@ async fn remove_here(State(api): State<Shared>, Path(id): Path<VmId>) -> Result<
     api.drop_here(id).await
 }
 
-async fn act(
-    State(api): State<Shared>,
-    Path(word): Path<String>,
-    request: Request,
-) -> Result<Response, Failure> {
-    match word.split_once(':') {
-        Some((id, "attach")) => attach(&api, id, request).await,
-        Some((id, "adopt")) => adopt(&api, id, request).await,
-        _ => Err(Failure::not_found(format!("there is no action {word:?} for volumes"))
-            .suggest("POST /v1/volumes/ID:attach and :adopt")),
-    }
-}
-
 /// Gives a kept volume its record again. The agent then finds the volume by its former id.
-async fn adopt(api: &Api, id: &str, request: Request) -> Result<Response, Failure> {
+pub(super) async fn adopt(api: &Api, id: &str, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     let read = |bytes: &[u8]| {
         let mut parsed = body::parse::<AdoptVolume>(bytes)?;
@@ -211,7 +193,7 @@ async fn assign(api: &Api, node: NodeId, id: VmId, project: &str) -> Result<Resp
     api.pass_on_about("the volume is on", node, question(Method::POST, &path, Body::empty())?).await
 }
 
-async fn attach(api: &Api, id: &str, request: Request) -> Result<Response, Failure> {
+pub(super) async fn attach(api: &Api, id: &str, request: Request) -> Result<Response, Failure> {
     let (parts, content) = request.into_parts();
     Parameters::of(&parts.uri, &[])?;
     let bytes = body::read(&parts.headers, content).await?;

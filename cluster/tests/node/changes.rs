@@ -12,8 +12,9 @@ use crate::common::three::{founder_with_agent, join_token, joined, without_agent
 use crate::common::{Answer, Node, VMS, create, id, kernel, read_head};
 use crate::images::image_with_kernel;
 use crate::named_volumes::disk;
+use crate::openapi::declared;
 use crate::release::restored;
-use crate::rights::{fits, reference};
+use crate::rights::fits;
 
 /// Requests that change nothing, and those that `repetitions.rs`, `pulls.rs` and `conditions.rs` send.
 const NOT_HERE: &[&str] = &[
@@ -22,6 +23,7 @@ const NOT_HERE: &[&str] = &[
     "POST P/volumes/data:export",
     "POST P/vms:check",
     "POST /v1/policies:test",
+    "POST P/policies:test",
     "POST /v1/images:pull",
     "POST /v1/config:reload",
     "POST /v1/cluster:init",
@@ -222,8 +224,8 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
 
     let requests = || changes.done.iter().map(String::as_str).chain(NOT_HERE.iter().copied());
     let is_missing =
-        |route: &&str| !route.starts_with("GET") && !requests().any(|request| fits(route, request));
-    assert_eq!(reference().into_iter().filter(is_missing).collect::<Vec<_>>(), [""; 0]);
+        |route: &String| !route.starts_with("GET") && !requests().any(|request| fits(route, request));
+    assert_eq!(declared().into_iter().filter(is_missing).collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use blixard_tests::sim_agent::Manner;
 use serde_json::Value;
 
 use crate::common::Node;
-use crate::rights::{TABLE, fits, reference};
+use crate::rights::{TABLE, fits};
 
 /// Each operation with its request, such as `GET /v1/nodes/{name}`.
 fn operations(document: &Value) -> Vec<(String, &Value)> {
@@ -17,6 +17,13 @@ fn operations(document: &Value) -> Vec<(String, &Value)> {
         }
     }
     all
+}
+
+/// Method and path of each endpoint. `P/` stands for the path of a project.
+pub fn declared() -> Vec<String> {
+    let document: Value = serde_json::from_str(include_str!("../../../docs/openapi.json")).unwrap();
+    let short = |(route, _): (String, &Value)| route.replace("/v1/projects/{project}/", "P/");
+    operations(&document).into_iter().map(short).collect()
 }
 
 fn query_parameters<'a>(document: &'a Value, operation: &'a Value) -> BTreeSet<&'a str> {
@@ -57,16 +64,32 @@ fn each_documented_operation_exists_and_has_the_documented_parameters() {
 }
 
 #[test]
-fn each_route_of_the_reference_and_of_the_table_of_rights_is_documented() {
-    let document: Value = serde_json::from_str(include_str!("../../../docs/openapi.json")).unwrap();
-    let short = |(route, _): (String, &Value)| route.replace("/v1/projects/{project}/", "P/");
-    let routes: Vec<String> = operations(&document).into_iter().map(short).collect();
+fn the_table_of_rights_has_exactly_the_declared_endpoints() {
+    let routes = declared();
     let of_table =
         TABLE.iter().flat_map(|(_, all)| all.iter().copied()).filter(|one| !one.contains("new-verb"));
-    let missing: Vec<String> = of_table
-        .chain(reference())
-        .map(|request| request.replace("/v1/projects/{p}/", "P/").replace("…/", "P/"))
-        .filter(|request| !routes.iter().any(|route| fits(route, request)))
-        .collect();
-    assert!(missing.is_empty(), "{missing:#?}");
+    let unknown: Vec<_> =
+        of_table.clone().filter(|request| !routes.iter().any(|route| fits(route, request))).collect();
+    assert!(unknown.is_empty(), "not declared: {unknown:#?}");
+    let missing: Vec<_> =
+        routes.iter().filter(|route| !of_table.clone().any(|request| fits(route, request))).collect();
+    assert!(missing.is_empty(), "not in the table: {missing:#?}");
+}
+
+#[test]
+fn the_answer_to_an_unknown_verb_names_each_declared_one() {
+    let node = Node::alone();
+    let mut compared = 0;
+    for (request, _) in operations(&node.get("/v1/openapi.json").json()) {
+        let request = request.replace(['{', '}'], "");
+        let (method, path) = request.split_once(' ').unwrap();
+        let Some((object, verb)) = path.split_once(':') else { continue };
+        let answer = node.ask(method, &format!("{object}:unknown"), &[], b"");
+        assert_eq!(answer.status, 404, "{request}");
+        if !answer.text().contains("there is nothing at") {
+            assert!(answer.json()["suggestion"].as_str().unwrap().contains(&format!(":{verb}")), "{request}");
+            compared += 1;
+        }
+    }
+    assert!(compared > 35, "{compared}");
 }

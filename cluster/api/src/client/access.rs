@@ -3,16 +3,14 @@
 
 use std::collections::VecDeque;
 
-use hyper::Method;
-
 use super::host::Host;
+use super::request::to;
 use super::stream::{ByteStream, LINE_BYTES_MAX, SILENCE};
-use super::transport::Call;
-use super::watching::add;
-use super::{Client, ClientError, escape};
+use super::{Client, ClientError};
 use crate::Page;
 use crate::audit::Chains;
 use crate::cluster::Authorities;
+use crate::endpoint;
 use crate::policy::{PolicyView, PutPolicy, TestPolicies, Verdict};
 
 /// Which lines of the audit log to read.
@@ -38,24 +36,17 @@ pub struct AuditQuery<'a> {
     pub outcome: Option<&'a str>,
 }
 
-fn path(project: Option<&str>, rest: &str) -> String {
-    match project {
-        Some(project) => format!("/v1/projects/{}/{rest}", escape(project)),
-        None => format!("/v1/{rest}"),
-    }
-}
-
-fn policy(project: Option<&str>, name: &str) -> String {
-    path(project, &format!("policies/{}", escape(name)))
-}
-
 impl Client {
     /// Lists policies in order of name.
     ///
     /// # Errors
     /// See [`ClientError`].
     pub async fn list_policies(&self, project: Option<&str>) -> Result<Page<PolicyView>, ClientError> {
-        self.get(path(project, "policies")).await
+        let request = match project {
+            Some(project) => to(endpoint::ListProjectPolicies, [project]),
+            None => to(endpoint::ListClusterPolicies, []),
+        };
+        self.ask(request).await
     }
 
     /// Returns a policy.
@@ -63,7 +54,11 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn policy(&self, project: Option<&str>, name: &str) -> Result<PolicyView, ClientError> {
-        self.get(policy(project, name)).await
+        let request = match project {
+            Some(project) => to(endpoint::GetProjectPolicy, [project, name]),
+            None => to(endpoint::GetClusterPolicy, [name]),
+        };
+        self.ask(request).await
     }
 
     /// Stores a policy, in place of one with the same name.
@@ -76,7 +71,11 @@ impl Client {
         name: &str,
         wanted: &PutPolicy,
     ) -> Result<PolicyView, ClientError> {
-        self.mutate(Call::new(Method::PUT, policy(project, name)).json(wanted)?).await
+        let request = match project {
+            Some(project) => to(endpoint::PutProjectPolicy, [project, name]),
+            None => to(endpoint::PutClusterPolicy, [name]),
+        };
+        self.mutate(request.json(wanted)?).await
     }
 
     /// Removes a policy.
@@ -84,7 +83,11 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn delete_policy(&self, project: Option<&str>, name: &str) -> Result<(), ClientError> {
-        self.delete(policy(project, name)).await
+        let request = match project {
+            Some(project) => to(endpoint::DeleteProjectPolicy, [project, name]),
+            None => to(endpoint::DeleteClusterPolicy, [name]),
+        };
+        self.delete(request).await
     }
 
     /// Asks how a request would be decided.
@@ -96,7 +99,11 @@ impl Client {
         project: Option<&str>,
         test: &TestPolicies,
     ) -> Result<Verdict, ClientError> {
-        self.once(Call::new(Method::POST, path(project, "policies:test")).json(test)?.repeatable()).await
+        let request = match project {
+            Some(project) => to(endpoint::TestProjectPolicies, [project]),
+            None => to(endpoint::TestClusterPolicies, []),
+        };
+        self.ask(request.json(test)?.repeatable()).await
     }
 
     /// Returns the certificates of the cluster's authorities.
@@ -104,7 +111,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409 if there is none yet.
     pub async fn authorities(&self) -> Result<Authorities, ClientError> {
-        self.get("/v1/cluster/ca".into()).await
+        self.ask(to(endpoint::GetAuthorities, [])).await
     }
 
     /// Returns the newest line of the audit log of each node.
@@ -112,7 +119,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn audit_chains(&self) -> Result<Chains, ClientError> {
-        self.get("/v1/audit/chains".into()).await
+        self.ask(to(endpoint::GetAuditChains, [])).await
     }
 
     /// Returns lines of the audit log, oldest first.
@@ -121,15 +128,20 @@ impl Client {
     /// See [`ClientError`].
     pub async fn audit(&self, query: &AuditQuery<'_>) -> Result<AuditLines, ClientError> {
         let AuditQuery { project, follow, after, since_ms, until_ms, by, action, name, outcome } = *query;
-        let mut path = path(project, &format!("audit?follow={follow}"));
-        for (key, value) in [("after", after), ("since_ms", since_ms), ("until_ms", until_ms)] {
-            add(&mut path, key, value);
-        }
-        for (key, value) in [("by", by), ("action", action), ("name", name), ("outcome", outcome)] {
-            add(&mut path, key, value);
-        }
-        let response = self.send(&mut Call::new(Method::GET, path)).await?;
-        let stream = ByteStream::new(self.host.clone(), response.into_body());
+        let request = match project {
+            Some(project) => to(endpoint::ReadProjectAudit, [project]),
+            None => to(endpoint::ReadClusterAudit, []),
+        };
+        let request = request
+            .query("follow", [follow])
+            .query("after", after)
+            .query("since_ms", since_ms)
+            .query("until_ms", until_ms)
+            .query("by", by)
+            .query("action", action)
+            .query("name", name)
+            .query("outcome", outcome);
+        let stream = self.download(request).await?;
         Ok(AuditLines { host: self.host.clone(), stream, partial: Vec::new(), whole: VecDeque::new() })
     }
 }

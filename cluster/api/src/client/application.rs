@@ -1,11 +1,9 @@
 //! Calls about applications.
 
-use hyper::Method;
-use serde_json::Value;
-
-use super::transport::Call;
-use super::{Client, ClientError, escape};
+use super::request::to;
+use super::{Client, ClientError};
 use crate::application::{Application, KeepRevision};
+use crate::endpoint;
 
 impl Client {
     /// Returns what was applied of an application. There are no revisions if it is not known.
@@ -13,7 +11,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 422 if the name is not possible.
     pub async fn application(&self, project: &str, name: &str) -> Result<Application, ClientError> {
-        self.get(application(project, name)).await
+        self.ask(to(endpoint::GetApplication, [project, name])).await
     }
 
     /// Adds a revision to an application.
@@ -26,8 +24,7 @@ impl Client {
         name: &str,
         revision: &KeepRevision,
     ) -> Result<(), ClientError> {
-        let call = Call::new(Method::PUT, application(project, name)).json(revision)?;
-        self.mutate::<Value>(call).await.map(drop)
+        self.mutate(to(endpoint::PutApplication, [project, name]).json(revision)?).await.map(drop)
     }
 
     /// Removes all revisions of an application.
@@ -35,10 +32,6 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn forget_application(&self, project: &str, name: &str) -> Result<(), ClientError> {
-        self.delete(application(project, name)).await
+        self.delete(to(endpoint::DeleteApplication, [project, name])).await
     }
-}
-
-fn application(project: &str, name: &str) -> String {
-    format!("/v1/projects/{}/applications/{}", escape(project), escape(name))
 }

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use hyper::Method;
-
+use super::request::to;
 use super::stream::{ByteStream, Lines};
-use super::transport::{self, Call};
-use super::{Client, ClientError, Refusal, Upload, escape};
+use super::{Client, ClientError, Refusal, Upload, within_limit};
 use crate::Page;
+use crate::endpoint;
 use crate::image::{ImageView, KernelView, PruneImages, PullEvent, PullImage, PullProgress, TagImage};
 
 /// A pull that sends no line for this long is broken: nodes send one at least every 10 s.
@@ -24,7 +23,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409, 413, 422.
     pub async fn import_image(&self, name: &str, upload: Upload) -> Result<ImageView, ClientError> {
-        self.upload(format!("/v1/images?name={}", escape(name)), upload).await
+        self.ask(to(endpoint::ImportImage, []).query("name", [name]).upload(within_limit(upload)?)).await
     }
 
     /// Lists all images, sorted by name.
@@ -32,7 +31,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn list_images(&self) -> Result<Page<ImageView>, ClientError> {
-        self.list("/v1/images".into(), vec![]).await
+        self.list(to(endpoint::ListImages, [])).await
     }
 
     /// Returns one image.
@@ -40,7 +39,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn image(&self, name: &str) -> Result<ImageView, ClientError> {
-        self.get(format!("/v1/images/{}", escape(name))).await
+        self.ask(to(endpoint::GetImage, [name])).await
     }
 
     /// Removes an image.
@@ -48,7 +47,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if a VM needs it.
     pub async fn delete_image(&self, name: &str) -> Result<(), ClientError> {
-        self.delete(format!("/v1/images/{}", escape(name))).await
+        self.delete(to(endpoint::DeleteImage, [name])).await
     }
 
     /// Lets the cluster pull an image from a registry, and returns the image once it is there. Calls
@@ -64,9 +63,8 @@ impl Client {
         pull: &PullImage,
         mut progress: impl FnMut(PullProgress),
     ) -> Result<ImageView, ClientError> {
-        let mut call = Call::new(Method::POST, "/v1/images:pull".into()).json(pull)?.repeatable();
-        let response = self.send(&mut call).await?;
-        let mut lines = Lines::new(ByteStream::new(self.host.clone(), response.into_body()));
+        let request = to(endpoint::PullImage, []).json(pull)?.repeatable();
+        let mut lines = Lines::new(self.download(request).await?);
         loop {
             let line = tokio::time::timeout(SILENCE, lines.next(&self.host)).await;
             match line.map_err(|_| ClientError::NoAnswer { host: self.host.clone(), time: SILENCE })?? {
@@ -84,11 +82,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn save_images(&self, names: &[String]) -> Result<ByteStream, ClientError> {
-        let names: Vec<String> = names.iter().map(|name| format!("name={}", escape(name))).collect();
-        let mut call = Call::new(Method::GET, format!("/v1/images:save?{}", names.join("&")));
-        call.time = Some(SAVE_TIME);
-        let response = self.send(&mut call.slow()?).await?;
-        Ok(ByteStream::new(self.host.clone(), response.into_body()))
+        self.download(to(endpoint::SaveImages, []).query("name", names).within(SAVE_TIME).slow()?).await
     }
 
     /// Gives an image a further name.
@@ -96,8 +90,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 422 if the name has the wrong form.
     pub async fn tag_image(&self, image: &str, name: &str) -> Result<ImageView, ClientError> {
-        let path = format!("/v1/images/{}:tag", escape(image));
-        self.mutate(Call::new(Method::POST, path).json(&TagImage { name: name.to_owned() })?).await
+        self.mutate(to(endpoint::TagImage, [image]).json(&TagImage { name: name.to_owned() })?).await
     }
 
     /// Imports the kernel that is installed in an image, so that its VMs start with it.
@@ -106,10 +99,7 @@ impl Client {
     /// See [`ClientError`]; 404, 409 if the image is called `default` or the feature level is too low, 422 if
     /// it has no kernel that can be used.
     pub async fn import_kernel_of(&self, image: &str) -> Result<KernelView, ClientError> {
-        let mut call = Call::new(Method::POST, format!("/v1/images/{}:kernel", escape(image))).with_key()?;
-        call.time = Some(KERNEL_TIME);
-        let response = self.send(&mut call.slow()?).await?;
-        transport::json(&self.host, response).await
+        self.mutate(to(endpoint::ImportImageKernel, [image]).within(KERNEL_TIME).slow()?).await
     }
 
     /// Removes the images that no VM uses, and returns them. With `dry_run` they stay.
@@ -133,6 +123,6 @@ impl Client {
     }
 
     async fn prune(&self, wanted: PruneImages) -> Result<Page<ImageView>, ClientError> {
-        self.mutate(Call::new(Method::POST, "/v1/images:prune".into()).json(&wanted)?).await
+        self.mutate(to(endpoint::PruneImages, []).json(&wanted)?).await
     }
 }

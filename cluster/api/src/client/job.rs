@@ -1,10 +1,9 @@
 //! Calls about jobs.
 
-use hyper::Method;
-
-use super::transport::Call;
-use super::{Client, ClientError, escape};
+use super::request::to;
+use super::{Client, ClientError};
 use crate::Page;
+use crate::endpoint;
 use crate::job::{CreateJob, JobOutput, JobView};
 
 impl Client {
@@ -13,7 +12,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409 if the name is taken, 422 if a field is invalid.
     pub async fn create_job(&self, project: &str, job: &CreateJob) -> Result<JobView, ClientError> {
-        self.mutate(Call::new(Method::POST, jobs(project)).json(job)?.slow()?).await
+        self.mutate(to(endpoint::CreateJob, [project]).json(job)?.slow()?).await
     }
 
     /// Gives the job `name` this configuration, and creates it if there is none. Runs that have begun
@@ -22,7 +21,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 422 if a field is invalid.
     pub async fn put_job(&self, project: &str, name: &str, new: &CreateJob) -> Result<JobView, ClientError> {
-        self.mutate(Call::new(Method::PUT, job(project, name)).json(new)?.slow()?).await
+        self.mutate(to(endpoint::PutJob, [project, name]).json(new)?.slow()?).await
     }
 
     /// Lists the jobs of a project, sorted by name.
@@ -30,7 +29,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn list_jobs(&self, project: &str) -> Result<Page<JobView>, ClientError> {
-        self.list(jobs(project), vec![]).await
+        self.list(to(endpoint::ListJobs, [project])).await
     }
 
     /// Returns one job.
@@ -38,7 +37,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn job(&self, project: &str, name: &str) -> Result<JobView, ClientError> {
-        self.get(job(project, name)).await
+        self.ask(to(endpoint::GetJob, [project, name])).await
     }
 
     /// Removes a job with its results. VMs of its runs are removed too.
@@ -46,7 +45,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn delete_job(&self, project: &str, name: &str) -> Result<JobView, ClientError> {
-        self.mutate(Call::new(Method::DELETE, job(project, name))).await
+        self.mutate(to(endpoint::DeleteJob, [project, name])).await
     }
 
     /// Starts a run of a job now.
@@ -54,7 +53,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if an earlier run has not ended and the job skips others meanwhile.
     pub async fn run_job(&self, project: &str, name: &str) -> Result<JobView, ClientError> {
-        self.mutate(Call::new(Method::POST, format!("{}:run", job(project, name)))).await
+        self.mutate(to(endpoint::RunJob, [project, name])).await
     }
 
     /// Suspends the schedule of a job, or lets it continue.
@@ -62,8 +61,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn pause_job(&self, project: &str, name: &str, paused: bool) -> Result<JobView, ClientError> {
-        let verb = if paused { "pause" } else { "resume" };
-        self.mutate(Call::new(Method::POST, format!("{}:{verb}", job(project, name)))).await
+        let job = [project, name];
+        self.mutate(if paused { to(endpoint::PauseJob, job) } else { to(endpoint::ResumeJob, job) }).await
     }
 
     /// Returns the last output of an ended run; without a number, that of the newest run that has some.
@@ -76,15 +75,6 @@ impl Client {
         name: &str,
         run: Option<u64>,
     ) -> Result<JobOutput, ClientError> {
-        let query = run.map(|run| format!("?run={run}")).unwrap_or_default();
-        self.get(format!("{}:logs{query}", job(project, name))).await
+        self.ask(to(endpoint::GetJobLogs, [project, name]).query("run", run)).await
     }
-}
-
-fn jobs(project: &str) -> String {
-    format!("/v1/projects/{}/jobs", escape(project))
-}
-
-fn job(project: &str, name: &str) -> String {
-    format!("{}/{}", jobs(project), escape(name))
 }

@@ -1,10 +1,9 @@
 //! Calls about networks.
 
-use hyper::Method;
-
-use super::transport::Call;
-use super::{Client, ClientError, escape};
+use super::request::to;
+use super::{Client, ClientError};
 use crate::Page;
+use crate::endpoint;
 use crate::network::{CreateNetwork, NetworkAccess, NetworkView, UpdateNetwork};
 
 impl Client {
@@ -17,7 +16,7 @@ impl Client {
         project: &str,
         network: &CreateNetwork,
     ) -> Result<NetworkView, ClientError> {
-        let call = |network: &CreateNetwork| Call::new(Method::POST, networks(project)).json(network);
+        let call = |network: &CreateNetwork| to(endpoint::CreateNetwork, [project]).json(network);
         match self.mutate(call(network)?).await {
             // An older node refuses the field, but all its networks have IPv6 names.
             Err(ClientError::Refused(refusal))
@@ -40,7 +39,7 @@ impl Client {
         name: &str,
         update: &UpdateNetwork,
     ) -> Result<NetworkView, ClientError> {
-        self.mutate(Call::new(Method::PATCH, network(project, name)).json(update)?).await
+        self.mutate(to(endpoint::UpdateNetwork, [project, name]).json(update)?).await
     }
 
     /// Lists the networks of a project, sorted by name.
@@ -48,7 +47,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn list_networks(&self, project: &str) -> Result<Page<NetworkView>, ClientError> {
-        self.list(networks(project), vec![]).await
+        self.list(to(endpoint::ListNetworks, [project])).await
     }
 
     /// Returns one network.
@@ -56,7 +55,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn network(&self, project: &str, name: &str) -> Result<NetworkView, ClientError> {
-        self.get(network(project, name)).await
+        self.ask(to(endpoint::GetNetwork, [project, name])).await
     }
 
     /// Removes a network.
@@ -64,7 +63,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if it has VMs.
     pub async fn delete_network(&self, project: &str, name: &str) -> Result<(), ClientError> {
-        self.delete(network(project, name)).await
+        self.delete(to(endpoint::DeleteNetwork, [project, name])).await
     }
 
     /// Lets the VMs of the network `access.from` reach those of this network. Repeating it has no effect.
@@ -77,8 +76,7 @@ impl Client {
         name: &str,
         access: &NetworkAccess,
     ) -> Result<NetworkView, ClientError> {
-        let path = format!("{}:allow", network(project, name));
-        self.mutate(Call::new(Method::POST, path).json(access)?).await
+        self.mutate(to(endpoint::AllowNetwork, [project, name]).json(access)?).await
     }
 
     /// Ends what [`Self::allow_network`] began. Repeating it has no effect.
@@ -91,15 +89,6 @@ impl Client {
         name: &str,
         access: &NetworkAccess,
     ) -> Result<NetworkView, ClientError> {
-        let path = format!("{}:deny", network(project, name));
-        self.mutate(Call::new(Method::POST, path).json(access)?).await
+        self.mutate(to(endpoint::DenyNetwork, [project, name]).json(access)?).await
     }
-}
-
-fn networks(project: &str) -> String {
-    format!("/v1/projects/{}/networks", escape(project))
-}
-
-fn network(project: &str, name: &str) -> String {
-    format!("{}/{}", networks(project), escape(name))
 }

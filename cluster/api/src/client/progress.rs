@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use hyper::Response;
 use hyper::body::Incoming;
-use hyper::{Method, Response};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::request::to;
 use super::transport::{self, Call};
 use super::{Client, ClientError};
+use crate::endpoint;
 use crate::server::RequestProgress;
 
 /// Time until the first question. Later pauses are longer, because a busy node may have hundreds of clients.
@@ -57,7 +59,7 @@ impl Client {
 
     async fn progress_after(&self, pause: Duration, id: &str) -> Result<RequestProgress, ClientError> {
         sleep(pause).await;
-        let mut call = Call::new(Method::GET, format!("/v1/progress/{id}"));
+        let mut call = to(endpoint::GetProgress, [id]).call;
         transport::json(&self.host, transport::send(&self.host, &mut call).await?).await
     }
 }

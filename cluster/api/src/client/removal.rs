@@ -1,10 +1,8 @@
 //! Calls that remove VMs without losing data.
 
-use hyper::Method;
-use serde::de::IgnoredAny;
-
-use super::transport::Call;
-use super::{Client, ClientError, vm, vms};
+use super::request::to;
+use super::{Client, ClientError};
+use crate::endpoint;
 use crate::removal::{CheckSteps, KeepDisk};
 use crate::vm::VmView;
 
@@ -19,8 +17,8 @@ impl Client {
         name: &str,
         keep: KeepDisk,
     ) -> Result<VmView, ClientError> {
-        let path = format!("{}?force=true&keep_disk={}", vm(project, name), keep.word());
-        self.mutate(Call::new(Method::DELETE, path)).await
+        let request = to(endpoint::DeleteVm, [project, name]).flag("force", true);
+        self.mutate(request.query("keep_disk", [keep.word()])).await
     }
 
     /// Asks whether the cluster would accept a sequence of changes.
@@ -28,7 +26,6 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; the refusal of the first step that is not possible.
     pub async fn check_steps(&self, project: &str, steps: &CheckSteps) -> Result<(), ClientError> {
-        let call = Call::new(Method::POST, format!("{}:check", vms(project))).json(steps)?;
-        self.mutate(call).await.map(|_: IgnoredAny| ())
+        self.mutate(to(endpoint::CheckVmSteps, [project]).json(steps)?).await.map(drop)
     }
 }

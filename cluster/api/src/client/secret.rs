@@ -1,10 +1,9 @@
 //! Calls about secrets.
 
-use hyper::Method;
-
-use super::transport::Call;
-use super::{Client, ClientError, escape};
+use super::request::to;
+use super::{Client, ClientError};
 use crate::Page;
+use crate::endpoint;
 use crate::secret::{RotatedKey, SecretView};
 
 impl Client {
@@ -18,7 +17,7 @@ impl Client {
         name: &str,
         value: Vec<u8>,
     ) -> Result<SecretView, ClientError> {
-        self.mutate(Call::new(Method::PUT, secret(project, name)).bytes(value)).await
+        self.mutate(to(endpoint::PutSecret, [project, name]).bytes(value)).await
     }
 
     /// Lists the secrets of a project, sorted by name.
@@ -26,7 +25,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn list_secrets(&self, project: &str) -> Result<Page<SecretView>, ClientError> {
-        self.list(secrets(project), vec![]).await
+        self.list(to(endpoint::ListSecrets, [project])).await
     }
 
     /// Removes a secret.
@@ -34,7 +33,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if VMs or jobs use it.
     pub async fn delete_secret(&self, project: &str, name: &str) -> Result<(), ClientError> {
-        self.delete(secret(project, name)).await
+        self.delete(to(endpoint::DeleteSecret, [project, name])).await
     }
 
     /// Encrypts the secrets of all projects with a new key.
@@ -42,14 +41,6 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409 if there are no secrets, or some keep another key.
     pub async fn rotate_secret_key(&self) -> Result<RotatedKey, ClientError> {
-        self.mutate(Call::new(Method::POST, "/v1/cluster:rotate-secret-key".into())).await
+        self.mutate(to(endpoint::RotateSecretKey, [])).await
     }
-}
-
-fn secrets(project: &str) -> String {
-    format!("/v1/projects/{}/secrets", escape(project))
-}
-
-fn secret(project: &str, name: &str) -> String {
-    format!("{}/{}", secrets(project), escape(name))
 }

@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use http_body_util::BodyExt;
-use hyper::Method;
 use hyper::body::{Body, Bytes, Incoming};
 use serde::de::DeserializeOwned;
 
 use super::error::ClientError;
 use super::host::Host;
-use super::transport::{self, Call};
+use super::request::to;
+use super::transport;
+use crate::endpoint;
 use crate::retry::Pauses;
 use crate::watch::{Change, Event, Kind};
 
@@ -117,9 +118,8 @@ impl Watch {
 
     async fn step(&mut self) -> Result<Event, ClientError> {
         if self.lines.is_none() {
-            let mut path = format!("/v1/watch?after={}", self.after);
-            super::watching::add(&mut path, "kinds", self.kinds.as_deref());
-            let mut call = Call::new(Method::GET, path);
+            let mut call =
+                to(endpoint::Watch, []).query("after", [self.after]).query("kinds", &self.kinds).call;
             let response = transport::send(&self.host, &mut call).await?;
             let stream = ByteStream::new(self.host.clone(), response.into_body());
             self.lines = Some(Lines::new(stream));

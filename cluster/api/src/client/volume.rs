@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use hyper::Method;
-
+use super::request::to;
 use super::stream::ByteStream;
-use super::transport::{self, Call};
-use super::{Client, ClientError, Upload, WAIT_SLACK, escape};
+use super::{Client, ClientError, Upload, WAIT_SLACK};
+use crate::endpoint;
 use crate::volume::{
     AdoptVolume, AttachVolume, CreateVolume, GrowVolume, NamedVolume, RestoreSnapshot, VolumeList,
 };
@@ -21,8 +20,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404 if there is no such node.
     pub async fn list_volumes(&self, node: Option<&str>) -> Result<VolumeList, ClientError> {
-        let of = node.map(|node| format!("?node={}", escape(node))).unwrap_or_default();
-        self.get(format!("/v1/volumes{of}")).await
+        self.ask(to(endpoint::ListKeptVolumes, []).query("node", node)).await
     }
 
     /// Deletes a kept volume.
@@ -30,24 +28,23 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn delete_volume(&self, id: &str) -> Result<(), ClientError> {
-        self.delete(format!("/v1/volumes/{}", escape(id))).await
+        self.delete(to(endpoint::DeleteKeptVolume, [id])).await
     }
 
     /// Attaches a kept volume to a VM.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM is not stopped or is on another node.
-    pub async fn attach_volume(&self, id: &str, to: &AttachVolume) -> Result<(), ClientError> {
-        let call = Call::new(Method::POST, format!("/v1/volumes/{}:attach", escape(id))).json(to)?;
-        self.mutate::<serde::de::IgnoredAny>(call).await.map(drop)
+    pub async fn attach_volume(&self, id: &str, wanted: &AttachVolume) -> Result<(), ClientError> {
+        self.mutate(to(endpoint::AttachKeptVolume, [id]).json(wanted)?).await.map(drop)
     }
 
     /// Makes a kept volume a named volume again.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if it was the disk of a VM or the name is taken.
-    pub async fn adopt_volume(&self, id: &str, to: &AdoptVolume) -> Result<NamedVolume, ClientError> {
-        self.mutate(Call::new(Method::POST, format!("/v1/volumes/{}:adopt", escape(id))).json(to)?).await
+    pub async fn adopt_volume(&self, id: &str, wanted: &AdoptVolume) -> Result<NamedVolume, ClientError> {
+        self.mutate(to(endpoint::AdoptKeptVolume, [id]).json(wanted)?).await
     }
 
     /// Creates a named volume, a clone or a snapshot. Returns before its node has made it.
@@ -60,7 +57,7 @@ impl Client {
         project: &str,
         volume: &CreateVolume,
     ) -> Result<NamedVolume, ClientError> {
-        self.mutate(Call::new(Method::POST, volumes(project)).json(volume)?).await
+        self.mutate(to(endpoint::CreateVolume, [project]).json(volume)?).await
     }
 
     /// Lists the named volumes of a project that have all of `labels` (`key=value`), sorted by name.
@@ -72,8 +69,7 @@ impl Client {
         project: &str,
         labels: &[String],
     ) -> Result<Page<NamedVolume>, ClientError> {
-        let query: Vec<String> = labels.iter().map(|l| format!("label={}", escape(l))).collect();
-        self.list(volumes(project), query).await
+        self.list(to(endpoint::ListVolumes, [project]).query("label", labels)).await
     }
 
     /// Returns one named volume.
@@ -81,7 +77,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404.
     pub async fn named_volume(&self, project: &str, name: &str) -> Result<NamedVolume, ClientError> {
-        self.get(volume(project, name)).await
+        self.ask(to(endpoint::GetVolume, [project, name])).await
     }
 
     /// Returns a named volume once its node has created it, or has a problem with that.
@@ -95,11 +91,8 @@ impl Client {
         time: Duration,
     ) -> Result<NamedVolume, ClientError> {
         let ms = u64::try_from(time.as_millis()).unwrap_or(WAIT_MS_MAX).min(WAIT_MS_MAX);
-        let path = format!("{}?wait=exists&timeout_ms={ms}", volume(project, name));
-        let mut call = Call::new(Method::GET, path);
-        call.time = Some(Duration::from_millis(ms) + WAIT_SLACK);
-        let response = self.send(&mut call).await?;
-        transport::json(&self.host, response).await
+        let request = to(endpoint::GetVolume, [project, name]).query("wait", ["exists"]);
+        self.ask(request.query("timeout_ms", [ms]).within(Duration::from_millis(ms) + WAIT_SLACK)).await
     }
 
     /// Deletes a named volume with all data on it, and with `snapshots` also its snapshots.
@@ -112,8 +105,7 @@ impl Client {
         name: &str,
         snapshots: bool,
     ) -> Result<(), ClientError> {
-        let snapshots = if snapshots { "?snapshots=true" } else { "" };
-        self.delete(format!("{}{snapshots}", volume(project, name))).await
+        self.delete(to(endpoint::DeleteVolume, [project, name]).flag("snapshots", snapshots)).await
     }
 
     /// Grows a named volume. A VM that mounts it has the room after its next start.
@@ -126,8 +118,7 @@ impl Client {
         name: &str,
         size_mib: u64,
     ) -> Result<NamedVolume, ClientError> {
-        let path = format!("{}:grow", volume(project, name));
-        self.mutate(Call::new(Method::POST, path).json(&GrowVolume { size_mib })?).await
+        self.mutate(to(endpoint::GrowVolume, [project, name]).json(&GrowVolume { size_mib })?).await
     }
 
     /// Returns the content of a named volume or snapshot: a raw disk.
@@ -135,10 +126,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if it has no content yet.
     pub async fn export_volume(&self, project: &str, name: &str) -> Result<ByteStream, ClientError> {
-        let mut call = Call::new(Method::POST, format!("{}:export", volume(project, name))).repeatable();
-        call.time = Some(COPY_TIME);
-        let response = self.send(&mut call.slow()?).await?;
-        Ok(ByteStream::new(self.host.clone(), response.into_body()))
+        self.download(to(endpoint::ExportVolume, [project, name]).repeatable().within(COPY_TIME).slow()?)
+            .await
     }
 
     /// Fills a named volume that was created for an import. `disk` is a raw disk with an ext4 file system, at
@@ -152,11 +141,7 @@ impl Client {
         name: &str,
         disk: Upload,
     ) -> Result<NamedVolume, ClientError> {
-        let mut call = Call::new(Method::POST, format!("{}:import", volume(project, name)));
-        call.upload = Some(Box::new(disk));
-        call.time = None;
-        let response = self.send(&mut call).await?;
-        transport::json(&self.host, response).await
+        self.ask(to(endpoint::ImportVolume, [project, name]).upload(disk)).await
     }
 
     /// Puts a copy of a snapshot in the place of the disk of a stopped VM. Its previous disk becomes a
@@ -165,17 +150,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM is not stopped or is on another node.
     pub async fn restore_snapshot(&self, project: &str, name: &str, vm: &str) -> Result<(), ClientError> {
-        let path = format!("{}:restore", volume(project, name));
-        let mut call = Call::new(Method::POST, path).json(&RestoreSnapshot { vm: vm.to_owned() })?;
-        call.time = Some(COPY_TIME);
-        self.send(&mut call.slow()?).await.map(drop)
+        let request =
+            to(endpoint::RestoreSnapshot, [project, name]).json(&RestoreSnapshot { vm: vm.to_owned() })?;
+        self.send(&mut request.within(COPY_TIME).slow()?.call).await.map(drop)
     }
-}
-
-fn volumes(project: &str) -> String {
-    format!("/v1/projects/{}/volumes", escape(project))
-}
-
-fn volume(project: &str, name: &str) -> String {
-    format!("{}/{}", volumes(project), escape(name))
 }

@@ -1,11 +1,10 @@
 //! Calls that show what VMs and hosts do: use, events and logs.
 
-use hyper::Method;
-
 use super::host::Host;
+use super::request::to;
 use super::stream::{ByteStream, Lines, SILENCE};
-use super::transport::Call;
-use super::{Client, ClientError, escape, vm};
+use super::{Client, ClientError};
+use crate::endpoint;
 use crate::event::Event;
 use crate::stats::StatsList;
 
@@ -53,15 +52,15 @@ impl Client {
         name: &str,
         query: &LogsQuery<'_>,
     ) -> Result<ByteStream, ClientError> {
-        let LogsQuery { follow, tail, stream, since_ms, until_ms, timestamps } = query;
-        let mut path = format!("{}:logs?follow={follow}", vm(project, name));
-        add(&mut path, "tail", *tail);
-        add(&mut path, "stream", *stream);
-        add(&mut path, "since_ms", *since_ms);
-        add(&mut path, "until_ms", *until_ms);
-        add(&mut path, "timestamps", timestamps.then_some(true));
-        let response = self.send(&mut Call::new(Method::GET, path)).await?;
-        Ok(ByteStream::new(self.host.clone(), response.into_body()))
+        let LogsQuery { follow, tail, stream, since_ms, until_ms, timestamps } = *query;
+        let request = to(endpoint::GetVmLogs, [project, name])
+            .query("follow", [follow])
+            .query("tail", tail)
+            .query("stream", stream)
+            .query("since_ms", since_ms)
+            .query("until_ms", until_ms)
+            .flag("timestamps", timestamps);
+        self.download(request).await
     }
 
     /// Returns what hosts and running VMs use: of all nodes and projects, or of one.
@@ -69,10 +68,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404 if there is no such node.
     pub async fn stats(&self, project: Option<&str>, node: Option<&str>) -> Result<StatsList, ClientError> {
-        let mut path = "/v1/stats".to_owned();
-        add(&mut path, "project", project);
-        add(&mut path, "node", node);
-        self.get(path).await
+        self.ask(to(endpoint::GetStats, []).query("project", project).query("node", node)).await
     }
 
     /// Like [`Client::stats`] for all nodes, but they may return only processor time.
@@ -80,9 +76,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn cpu_stats(&self, project: Option<&str>) -> Result<StatsList, ClientError> {
-        let mut path = "/v1/stats?cpu_only=true".to_owned();
-        add(&mut path, "project", project);
-        match self.get(path).await {
+        match self.ask(to(endpoint::GetStats, []).flag("cpu_only", true).query("project", project)).await {
             // Older nodes do not know the parameter.
             Err(error) if error.status() == Some(422) => self.stats(project, None).await,
             result => result,
@@ -94,23 +88,14 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn events(&self, query: &EventsQuery<'_>) -> Result<Events, ClientError> {
-        let EventsQuery { follow, after, since_ms, until_ms, project } = query;
-        let mut path = format!("/v1/events?follow={follow}");
-        add(&mut path, "after", *after);
-        add(&mut path, "since_ms", *since_ms);
-        add(&mut path, "until_ms", *until_ms);
-        add(&mut path, "project", *project);
-        let response = self.send(&mut Call::new(Method::GET, path)).await?;
-        let stream = ByteStream::new(self.host.clone(), response.into_body());
-        Ok(Events { host: self.host.clone(), lines: Lines::new(stream) })
-    }
-}
-
-/// Adds a query parameter, if it has a value.
-pub(super) fn add(path: &mut String, name: &str, value: Option<impl ToString>) {
-    if let Some(value) = value {
-        let mark = if path.contains('?') { '&' } else { '?' };
-        path.push_str(&format!("{mark}{name}={}", escape(&value.to_string())));
+        let EventsQuery { follow, after, since_ms, until_ms, project } = *query;
+        let request = to(endpoint::ListEvents, [])
+            .query("follow", [follow])
+            .query("after", after)
+            .query("since_ms", since_ms)
+            .query("until_ms", until_ms)
+            .query("project", project);
+        Ok(Events { host: self.host.clone(), lines: Lines::new(self.download(request).await?) })
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, Bytes};
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -35,17 +35,6 @@ const BEAT: Duration = Duration::from_secs(10);
 /// How often a client that follows looks for new lines.
 const LOOK: Duration = Duration::from_millis(250);
 const OUTCOMES: [&str; 4] = ["done", "failed", "allowed", "denied"];
-
-/// The routes for users.
-pub fn routes() -> Router<Shared> {
-    Router::new()
-        .route("/v1/audit", get(|api, uri| read(api, None, uri)))
-        .route(
-            "/v1/projects/{project}/audit",
-            get(|api, Path(project): Path<String>, uri| read(api, Some(project), uri)),
-        )
-        .route("/v1/audit/chains", get(chains))
-}
 
 /// The routes for other members.
 pub fn of_this_host() -> Router<Shared> {
@@ -105,7 +94,7 @@ fn own_chain(api: &Api) -> NodeChain {
     NodeChain { node: api.node_name.clone(), head: api.consensus.replica().state().audit_head() }
 }
 
-async fn chains(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
+pub(super) async fn chains(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
     Parameters::of(&uri, &[])?;
     check_level(&api)?;
     let (mut nodes, unanswered) = api.ask_others(None, "/v1/audit/chain").await;
@@ -157,7 +146,11 @@ impl Filter {
     }
 }
 
-async fn read(State(api): State<Shared>, project: Option<String>, uri: Uri) -> Result<Response, Failure> {
+pub(super) async fn read(
+    State(api): State<Shared>,
+    project: Option<String>,
+    uri: Uri,
+) -> Result<Response, Failure> {
     let possible = ["follow", "after", "since_ms", "until_ms", "by", "action", "name", "outcome"];
     let parameters = Parameters::of(&uri, &possible)?;
     let text = |name| parameters.text(name).map(|text| text.map(str::to_owned));

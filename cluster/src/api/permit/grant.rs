@@ -10,9 +10,9 @@ use blixard_api::rights::Role;
 use blixard_policy::{Action, Decision, Kind, Principal, Resource};
 use blixard_vmm_api::locks::ignore_poison;
 
+use super::Asked;
 use super::claim::{Claim, Refused};
 use super::refusal::refusal;
-use super::routes::Asked;
 use super::rules::{Rules, RulesCache};
 use crate::api::error::Failure;
 use crate::api::{Api, named_volumes, vms};

@@ -1,4 +1,4 @@
-//! The actions of the API, and the Cedar schema that follows from them.
+//! The actions that roles and policies permit. Each [endpoint](crate::endpoint) has one.
 
 use std::fmt;
 
@@ -18,7 +18,8 @@ pub enum Group {
 }
 
 impl Group {
-    const ALL: [Self; 5] = [Self::Public, Self::Read, Self::Write, Self::Manage, Self::Administer];
+    /// All groups.
+    pub const ALL: [Self; 5] = [Self::Public, Self::Read, Self::Write, Self::Manage, Self::Administer];
 
     /// Its name in policies.
     pub fn name(self) -> &'static str {
@@ -56,8 +57,8 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Its entity types in the schema.
-    pub(crate) fn types(self) -> &'static str {
+    /// Its entity types in the schema of policies.
+    pub fn types(self) -> &'static str {
         match self {
             Self::Cluster => "Cluster",
             Self::Project => "Project",
@@ -214,29 +215,4 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
-}
-
-const ENTITIES: &str = "
-entity Role;
-entity Token, User in [Role] {
-    name: String, viewerOf: Set<String>, operatorOf: Set<String>, adminOf: Set<String>
-};
-entity Cluster, Project { project: String, name: String } tags String;
-entity Vm, Volume, Network, Job, Application, Secret in [Project] {
-    project: String, name: String
-} tags String;
-";
-
-/// The schema against which policies are validated.
-pub(crate) fn schema() -> String {
-    let groups = Group::ALL.map(|group| format!("action \"{}\";\n", group.name()));
-    let actions = Action::ALL.iter().map(|action| {
-        format!(
-            "action \"{action}\" in [\"{}\"] appliesTo {{ principal: [Token, User], resource: [{}], \
-             context: {{ address?: ipaddr }} }};\n",
-            action.group().name(),
-            action.kind().types(),
-        )
-    });
-    [ENTITIES.to_owned()].into_iter().chain(groups).chain(actions).collect()
 }

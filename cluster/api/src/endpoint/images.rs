@@ -1,0 +1,66 @@
+//! The endpoints for images.
+//!
+//! * The tar of an image holds a root file system, a docker archive or an OCI layout. An upload has at most
+//!   [`crate::UPLOAD_BYTES_MAX`] bytes.
+//! * An image that is named as in a registry is found by each form of that name: `nginx`, `nginx:latest` and
+//!   `docker.io/library/nginx` are the same. In a path, write `/` as `%2F`.
+//! * `:pull` fails with an ordinary error response before the first line, and afterwards with a last line
+//!   [`crate::image::PullEvent::Failed`]. It ends soon after the last client that waits for it has gone.
+//! * `:kernel` imports a kernel under the name of the image, whose VMs then start with it.
+
+use super::prelude::*;
+use crate::image;
+
+const GROUP: Group =
+    Group { name: "images", description: "Root file systems. In a path, write the `/` of a name as `%2F`." };
+
+endpoints! {
+    /// List the images
+    ListImages: GET "/v1/images", ImageRead,
+        NoBody => PageOf<image::ImageView>, [Paged, Consistent, Tagged];
+
+    /// Upload an image
+    ImportImage: POST "/v1/images", ImageImport,
+        Upload => Json<image::ImageView>, [
+            Note("The body is a tar with a root file system, a docker archive or an OCI layout."),
+            NeedsQuery("name", Text, "The name that it gets."),
+            Keyed, Conditional, Tagged, Created, Fails(&[507]),
+        ];
+
+    /// Read an image
+    GetImage: GET "/v1/images/{name}", ImageRead,
+        NoBody => Json<image::ImageView>, [Consistent, Tagged];
+
+    /// Give an image a further name
+    TagImage: POST "/v1/images/{name}:tag", ImageTag,
+        Json<image::TagImage> => Json<image::ImageView>, [Keyed, Conditional, Tagged];
+
+    /// Import the kernel in an image
+    ImportImageKernel: POST "/v1/images/{name}:kernel", KernelImport,
+        NoBody => Json<image::KernelView>, [Slow, Keyed, Conditional, Tagged, Created, Fails(&[413, 507])];
+
+    /// Remove an image
+    DeleteImage: DELETE "/v1/images/{name}", ImageDelete,
+        NoBody => Json<image::ImageView>, [Keyed, Conditional, Tagged];
+
+    /// Download images
+    SaveImages: GET "/v1/images:save", ImageSave,
+        NoBody => Archive, [
+            Slow,
+            NeedsQuery("name", Texts(Some(100)), "The names of the images."),
+            Status(200, "A docker archive."),
+            Fails(&[404, 409, 507]),
+        ];
+
+    /// Download an image from a registry
+    PullImage: POST "/v1/images:pull", ImagePull,
+        Json<image::PullImage> => Lines<image::PullEvent>, [
+            Keyed, Conditional,
+            Status(200, "One event on each line. The last one is `done` or `failed`."),
+            Fails(&[404, 507]),
+        ];
+
+    /// Remove the images that nothing uses, and list them
+    PruneImages: POST "/v1/images:prune", ImagePrune,
+        Json<image::PruneImages> => PageOf<image::ImageView>, [Keyed, Conditional];
+}

@@ -1,0 +1,144 @@
+//! All endpoints of the API. The router of a node, its check of rights, the client and the OpenAPI document
+//! follow from these declarations. `cluster/README.md` has the steps for adding one.
+//!
+//! Each endpoint is a type, so that the compiler compares its bodies with those of the node and the client.
+
+/// Makes the type `(A, (B, ()))` of `A, B`. Another crate visits such a list by implementing a trait for `()`
+/// and for pairs, and can so require something of each endpoint.
+macro_rules! list {
+    () => { () };
+    ($first:ty $(, $rest:ty)* $(,)?) => { ($first, list!($($rest),*)) };
+}
+
+/// Declares the endpoints of the `GROUP` of a file. The comment is the summary in the OpenAPI document.
+macro_rules! endpoints {
+    ($(
+        #[doc = $summary:literal]
+        $name:ident: $method:ident $path:literal, $action:ident,
+            $request:ty => $response:ty, $properties:expr;
+    )*) => {
+        $(
+            #[doc = concat!($summary, ": `", stringify!($method), " ", $path, "`")]
+            #[derive(Debug, Clone, Copy)]
+            pub struct $name;
+
+            impl super::Endpoint for $name {
+                type Request = $request;
+                type Response = $response;
+                const DECLARATION: &'static super::Declaration = &super::Declaration {
+                    name: stringify!($name),
+                    group: GROUP,
+                    summary: $summary.trim_ascii(),
+                    method: hyper::Method::$method,
+                    path: $path,
+                    action: crate::action::Action::$action,
+                    properties: &$properties,
+                };
+            }
+        )*
+        pub(super) type List = list!($(super::One<$name>),*);
+    };
+}
+
+pub mod body;
+mod declaration;
+
+mod cluster;
+mod history;
+mod images;
+mod jobs;
+mod kept_disks;
+mod kernels;
+mod networks;
+mod nodes;
+mod policies;
+mod probes;
+mod projects;
+mod secrets;
+mod server;
+mod streams;
+mod tokens;
+mod vms;
+mod volumes;
+
+/// What declarations are written with.
+mod prelude {
+    pub use super::Form::*;
+    pub use super::Group;
+    pub use super::Property::{self, *};
+    pub use super::body::*;
+}
+
+pub use self::cluster::*;
+pub use self::declaration::{Declaration, Form, Group, Property};
+pub use self::history::*;
+pub use self::images::*;
+pub use self::jobs::*;
+pub use self::kept_disks::*;
+pub use self::kernels::*;
+pub use self::networks::*;
+pub use self::nodes::*;
+pub use self::policies::*;
+pub use self::probes::*;
+pub use self::projects::*;
+pub use self::secrets::*;
+pub use self::server::*;
+pub use self::streams::*;
+pub use self::tokens::*;
+pub use self::vms::*;
+pub use self::volumes::*;
+
+/// The list of all endpoints that need a right, in the order of the OpenAPI document's tags.
+pub type Guarded = list!(
+    vms::List,
+    streams::List,
+    networks::List,
+    jobs::List,
+    volumes::List,
+    kept_disks::List,
+    images::List,
+    kernels::List,
+    secrets::List,
+    projects::List,
+    nodes::List,
+    cluster::List,
+    tokens::List,
+    policies::List,
+    history::List,
+    server::List,
+);
+
+/// The list of all endpoints.
+pub type All = (Guarded, probes::List);
+
+/// An endpoint in a list. All other elements of a list are lists.
+pub struct One<E>(pub E);
+
+/// A method of a path.
+pub trait Endpoint: Copy + Send + Sync + 'static {
+    /// The [`body`] of the request.
+    type Request;
+    /// The [`body`] of a successful response.
+    type Response;
+    /// Everything else.
+    const DECLARATION: &'static Declaration;
+
+    /// The path with these values for its parameters.
+    fn path<const N: usize>(self, values: [&str; N]) -> String {
+        const { assert!(N == Self::DECLARATION.parameters(), "each parameter of the path needs one value") };
+        Self::DECLARATION.path_with(&values)
+    }
+}
+
+/// Percent-encodes everything but unreserved characters (RFC 3986 section 2.3).
+pub(crate) fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            escaped.push(char::from(byte));
+        } else {
+            escaped.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    escaped
+}

@@ -1,0 +1,58 @@
+//! The endpoints for nodes.
+
+use super::prelude::*;
+use crate::{cluster, placement, server};
+
+const GROUP: Group = Group { name: "nodes", description: "The members of the cluster." };
+
+endpoints! {
+    /// List the nodes
+    ListNodes: GET "/v1/nodes", NodeRead,
+        NoBody => PageOf<cluster::NodeView>, [Consistent];
+
+    /// Read a node
+    GetNode: GET "/v1/nodes/{name}", NodeRead,
+        NoBody => Json<cluster::NodeView>, [Consistent, Tagged];
+
+    /// Place no more VMs on a node
+    CordonNode: POST "/v1/nodes/{name}:cordon", NodeCordon,
+        IgnoredBody => Json<cluster::NodeView>, [Keyed, Conditional, Tagged];
+
+    /// Place VMs on a node again, and end a drain
+    UncordonNode: POST "/v1/nodes/{name}:uncordon", NodeUncordon,
+        IgnoredBody => Json<cluster::NodeView>, [Keyed, Conditional, Tagged];
+
+    /// Move the VMs of a node away
+    DrainNode: POST "/v1/nodes/{name}:drain", NodeDrain,
+        OptionalJson<placement::DrainNode> => Json<cluster::NodeView>, [Keyed, Conditional, Tagged];
+
+    /// Announce that the host of a node reboots
+    AnnounceNodeReboot: POST "/v1/nodes/{name}:reboot", NodeReboot,
+        Json<placement::RebootNode> => Json<cluster::NodeView>, [
+            Note("Its VMs are not started elsewhere in that time. The operator reboots the host."),
+            Keyed, Conditional, Tagged,
+        ];
+
+    /// Declare that nothing runs on a node any more
+    DeclareNodeDown: POST "/v1/nodes/{name}:down", NodeDown,
+        IgnoredBody => Json<cluster::NodeView>, [
+            Note("The cluster does not verify this. The only node of a cluster cannot be declared down."),
+            Keyed, Conditional, Tagged,
+        ];
+
+    /// Remove a node from the cluster
+    DeleteNode: DELETE "/v1/nodes/{name}", NodeDelete,
+        NoBody => Json<cluster::NodeView>, [Keyed, Conditional, Tagged];
+
+    /// Check the host of a node
+    CheckNode: GET "/v1/nodes/{name}/doctor", NodeRead,
+        NoBody => ArrayOf<server::Finding>, [];
+
+    /// Read what a node offers to the scheduler
+    GetNodePolicy: GET "/v1/nodes/{name}/policy", NodeRead,
+        NoBody => Json<placement::NodePolicy>, [Tagged];
+
+    /// Set what a node offers to the scheduler
+    PutNodePolicy: PUT "/v1/nodes/{name}/policy", NodeConfigure,
+        Json<placement::NodePolicy> => Json<cluster::NodeView>, [Keyed, Conditional, Tagged];
+}

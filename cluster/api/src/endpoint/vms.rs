@@ -1,0 +1,96 @@
+//! The endpoints for VMs.
+//!
+//! * The `{name}` of a VM is its name, its id, or an unambiguous prefix of its id of at least 4 characters.
+//! * `PATCH` takes a JSON merge patch (RFC 7396): what it does not name stays, and `null` removes a value.
+//!   Some fields take effect at the next start; the view lists them in `next_start`. With `?restart=true` the
+//!   VM is restarted if there are any, and has `&grace_ms=N` to shut down. `?dry_run=true` changes nothing
+//!   and returns an [`crate::update::UpdatePlan`].
+//! * `?wait=ready,stopped&timeout_ms=N` on the `GET` of a VM returns when the VM reaches one of these states,
+//!   or 408 after the timeout. Possible are `ready`, `healthy`, `unhealthy`, `gone` and each
+//!   [`crate::vm::Phase`]. A VM is `ready` when it is `running` and its guest has its secrets.
+
+use super::prelude::*;
+use crate::{placement, removal, update, vm};
+
+const GROUP: Group = Group {
+    name: "vms",
+    description: "Virtual machines. The `name` of a VM may also be its id, or a prefix of that.",
+};
+
+endpoints! {
+    /// List the VMs of a project
+    ListVms: GET "/v1/projects/{project}/vms", VmList,
+        NoBody => PageOf<vm::VmView>, [Paged, Consistent, Labelled, Tagged];
+
+    /// Create and start a VM
+    CreateVm: POST "/v1/projects/{project}/vms", VmCreate,
+        Json<vm::CreateVm> => OrDryRun<vm::VmView, placement::PlacementView>, [
+            Slow,
+            Query("dry_run", Flag, "Create nothing, and return where the VM would run."),
+            Keyed, Conditional, Tagged,
+            Status(200, "The VM exists already, or this is a dry run."),
+            Created, Fails(&[404, 507]),
+        ];
+
+    /// Check a sequence of changes without making them
+    CheckVmSteps: POST "/v1/projects/{project}/vms:check", VmCreate,
+        Json<removal::CheckSteps> => Empty, [
+            Note("The error is that of the first step that the cluster would refuse. Hooks are not asked."),
+            Fails(&[404, 409, 507]),
+        ];
+
+    /// Read a VM, or wait for a state
+    GetVm: GET "/v1/projects/{project}/vms/{name}", VmRead,
+        NoBody => Json<vm::VmView>, [
+            Query("wait", Text, "Return when the VM is in one of these states, separated by commas: \
+                `ready`, `healthy`, `unhealthy`, `gone`, or a phase. The response is 404 once the VM is \
+                gone, and 408 after `timeout_ms`."),
+            Consistent, Tagged,
+        ];
+
+    /// Start a VM
+    StartVm: POST "/v1/projects/{project}/vms/{name}:start", VmStart,
+        OptionalJson<vm::StartVm> => Json<vm::VmView>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Stop a VM
+    StopVm: POST "/v1/projects/{project}/vms/{name}:stop", VmStop,
+        OptionalJson<vm::StopVm> => Json<vm::VmView>, [Keyed, Conditional, Tagged];
+
+    /// Restart a VM
+    RestartVm: POST "/v1/projects/{project}/vms/{name}:restart", VmRestart,
+        OptionalJson<vm::StopVm> => Json<vm::VmView>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Create a VM that continues from the state of this one
+    ForkVm: POST "/v1/projects/{project}/vms/{name}:fork", VmFork,
+        Json<vm::ForkVm> => Json<vm::VmView>, [
+            Keyed, Conditional, Tagged,
+            Status(200, "The fork exists already."),
+            Created, Fails(&[507]),
+        ];
+
+    /// Take a VM back to a snapshot with memory
+    RestoreVm: POST "/v1/projects/{project}/vms/{name}:restore", VmRestore,
+        Json<vm::RestoreVm> => Json<vm::VmView>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Change a VM
+    UpdateVm: PATCH "/v1/projects/{project}/vms/{name}", VmUpdate,
+        VmPatch => OrDryRun<vm::VmView, update::UpdatePlan>, [
+            Note("Some fields take effect at the next start. The response lists them in `next_start`."),
+            Slow,
+            Query("dry_run", Flag, "Change nothing, and return what would change."),
+            Query("restart", Flag, "Restart the VM if a change needs that."),
+            Query("grace_ms", Range(0, 86_400_000), "Time for the shutdown of that restart."),
+            Keyed, Conditional, Tagged,
+            Status(200, "The VM, or the plan of a dry run."),
+            Fails(&[507]),
+        ];
+
+    /// Remove a VM
+    DeleteVm: DELETE "/v1/projects/{project}/vms/{name}", VmDelete,
+        NoBody => Json<vm::VmView>, [
+            Query("force", Flag, "Also remove a VM that runs."),
+            Query("keep_disk", Word(&["stays", "expires"]), "Leave a kept disk. Needs feature level 18."),
+            Keyed, Conditional, Tagged,
+            Status(202, "The VM is being removed. `wait=gone` waits for the end."),
+        ];
+}

@@ -1,0 +1,58 @@
+//! The endpoints for named volumes.
+//!
+//! * The `{name}` of a volume is its name or its id. That of a snapshot is `SOURCE@NAME`.
+//! * A raw disk contains an ext4 file system without a partition table. `:import` is for volumes that were
+//!   created with `import`.
+
+use super::prelude::*;
+use crate::volume;
+
+const GROUP: Group = Group {
+    name: "volumes",
+    description: "Named volumes and snapshots. The `name` of a snapshot is `SOURCE@NAME`.",
+};
+
+endpoints! {
+    /// List the volumes of a project
+    ListVolumes: GET "/v1/projects/{project}/volumes", VolumeList,
+        NoBody => PageOf<volume::NamedVolume>, [Paged, Consistent, Labelled, Tagged];
+
+    /// Create a volume, a clone or a snapshot
+    CreateVolume: POST "/v1/projects/{project}/volumes", VolumeCreate,
+        Json<volume::CreateVolume> => Json<volume::NamedVolume>, [
+            Keyed, Conditional, Tagged, Created, Fails(&[404, 507]),
+        ];
+
+    /// Read a volume
+    GetVolume: GET "/v1/projects/{project}/volumes/{name}", VolumeRead,
+        NoBody => Json<volume::NamedVolume>, [
+            Query("wait", Word(&["exists"]), "Return when its node has created it, or has a problem."),
+            Consistent, Tagged,
+        ];
+
+    /// Enlarge a volume
+    GrowVolume: POST "/v1/projects/{project}/volumes/{name}:grow", VolumeGrow,
+        Json<volume::GrowVolume> => Json<volume::NamedVolume>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Download a volume
+    ExportVolume: POST "/v1/projects/{project}/volumes/{name}:export", VolumeExport,
+        NoBody => Disk, [Slow, Status(200, "A raw disk with an ext4 file system."), Fails(&[409])];
+
+    /// Upload the content of a volume
+    ImportVolume: POST "/v1/projects/{project}/volumes/{name}:import", VolumeImport,
+        Upload => Json<volume::NamedVolume>, [
+            Note("The volume must have been created with `import`. The body is a raw disk with ext4."),
+            Keyed, Conditional, Tagged, Fails(&[507]),
+        ];
+
+    /// Replace the disk of a VM with a snapshot
+    RestoreSnapshot: POST "/v1/projects/{project}/volumes/{name}:restore", VolumeRestore,
+        Json<volume::RestoreSnapshot> => Empty, [Keyed, Conditional, Slow, Tagged, Fails(&[507])];
+
+    /// Remove a volume
+    DeleteVolume: DELETE "/v1/projects/{project}/volumes/{name}", VolumeDelete,
+        NoBody => Json<volume::NamedVolume>, [
+            Query("snapshots", Flag, "Also remove its snapshots."),
+            Keyed, Conditional, Tagged,
+        ];
+}
