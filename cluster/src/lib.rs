@@ -2,7 +2,8 @@
 //!
 //! | part | does | woken by |
 //! |---|---|---|
-//! | [`api`] | serves users: checks requests, proposes commands, waits, streams | requests |
+//! | [`http`] | listens, and turns requests into calls of services | requests |
+//! | [`service`] | checks rights and arguments, proposes commands, waits, streams | calls |
 //! | [`raft`] | replicates commands, makes them durable, and applies them | proposals |
 //! | [`state`] | the replicated records, and how commands change them: pure | applied entries |
 //! | `audit` | keeps the lines of the audit log in files | applied entries |
@@ -23,10 +24,10 @@
 #![forbid(unsafe_code)]
 
 mod admission;
-pub mod api;
 mod audit;
 pub mod auth;
 pub mod background;
+pub mod byte_stream;
 pub mod clock;
 mod comparison;
 pub mod errors;
@@ -34,14 +35,17 @@ pub mod errors;
 mod growth;
 mod hooks;
 pub mod host;
+pub mod http;
 pub mod images;
 mod liveness;
+mod member_client;
 pub mod node;
 pub mod program;
 pub mod raft;
 mod resilience;
 mod schedule;
 pub mod scheduler;
+pub mod service;
 mod setting_rules;
 pub mod state;
 mod subnet;

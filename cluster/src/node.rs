@@ -19,10 +19,6 @@ use self::damaged::{member_addresses, rebuild_state, remove_folder};
 pub use self::error::NodeError;
 use self::first_start::{JOIN_KEY, begin, join_at_start};
 use crate::admission::create_authority;
-use crate::api::controls::{Controls, Reload};
-use crate::api::members::{self, Members};
-use crate::api::metrics::Metrics;
-use crate::api::{self, Api, port, serve};
 use crate::auth::identity::Keys;
 use crate::auth::local::warn_of_unknown;
 use crate::auth::tls::Tls;
@@ -43,6 +39,9 @@ use crate::host::content::AgentStore;
 use crate::host::local::Local;
 use crate::host::names::NameService;
 use crate::host::sync::HostSync;
+use crate::http::internal::{self, Members};
+use crate::http::metrics::TelemetryError;
+use crate::http::{self, port, serve};
 use crate::images::Importer;
 use crate::images::blobs::BlobStore;
 use crate::images::pull::Pulls;
@@ -52,6 +51,10 @@ use crate::raft::peer::server::PeerServer;
 use crate::raft::rebuild::MemberAddresses;
 use crate::raft::storage::{Folder, Storage};
 use crate::raft::{Consensus, ConsensusError, Opening, recover};
+use crate::service::Api;
+use crate::service::authz::Guard;
+use crate::service::controls::{Controls, Reload};
+use crate::service::metrics::Metrics;
 use crate::state::NodeId;
 use crate::telemetry::process;
 use crate::watch;
@@ -116,8 +119,8 @@ async fn start<S: Storage>(
     // The sockets come first, so that a second node on the same folder fails here, before it
     // changes anything.
     let unix = serve::unix(&config.socket, config.socket_mode, config.socket_group.as_deref())?;
-    let for_names = api::names::folder(&config.socket).join("node.sock");
-    let for_names = serve::unix(&for_names, api::names::SOCKET_MODE, None)?;
+    let for_names = http::names::folder(&config.socket).join("node.sock");
+    let for_names = serve::unix(&for_names, http::names::SOCKET_MODE, None)?;
     let tcp = match config.listen {
         Some(address) => Some(serve::tcp(address).await?),
         None => None,
@@ -197,7 +200,7 @@ async fn start<S: Storage>(
     let mut looks = Looks::new(
         PathBuf::from("/"),
         config.tuning.get().resolvers.clone(),
-        api::names::folder(&config.socket),
+        http::names::folder(&config.socket),
     );
     let names = watch::Sender::new(looks.look().0);
     let sync = HostSync {
@@ -231,7 +234,7 @@ async fn start<S: Storage>(
         default_kernel: tokio::sync::Mutex::default(),
         join_look: tokio::sync::Mutex::default(),
         metrics: Metrics::new(&config.name, &config.agent)?,
-        guard: api::permit::Guard::default(),
+        guard: Guard::default(),
         node_name: config.name.clone(),
         tls: tls.clone(),
         folder: config.state.clone(),
@@ -240,7 +243,13 @@ async fn start<S: Storage>(
         stop: parts.clone(),
     });
     let mut driver = Driver::new(parts.clone());
-    telemetry::start(&api, &config.metrics, &config.traces, &mut driver).await?;
+    telemetry::start(&api, &config.metrics, &config.traces, &mut driver).map_err(TelemetryError::Export)?;
+    let for_metrics = config.metrics.borrow().listen;
+    if let Some(address) = for_metrics {
+        let (listener, router) =
+            http::metrics::listen(&api, address).await.map_err(TelemetryError::Listen)?;
+        driver.start("metrics port", |stop| serve::tuned(listener, router, config.tuning.clone(), stop));
+    }
     let replica = Arc::clone(consensus.replica());
     driver.start("event retention", |stop| events::retain(replica, &config.tuning, stop));
     driver.start("audit upkeep", |stop| audit::run(Arc::clone(&api), stop));
@@ -248,14 +257,14 @@ async fn start<S: Storage>(
     let mut last = Driver::new(CancellationToken::new());
     last.start("audit notes", |stop| audit_notes::run(Arc::clone(&api), stop));
     warn_of_unknown(&config.socket_access);
-    let router = api::router(Arc::clone(&api), Arc::clone(&config.socket_access));
+    let router = http::router(Arc::clone(&api), Arc::clone(&config.socket_access));
     if let Some(tls) = &tls {
         let identity = tls.identity();
         let issuer = Issuer::begin(Arc::clone(&api), tls.clone(), config.tls.clone()).await;
         let issuer = issuer.map_err(NodeError::Tls)?;
         driver.start("API certificate", |stop| issuer.run(stop));
         let listener = port::listen(identity.bind).await?;
-        let (requests, members) = mpsc::channel(members::WAITING_MAX);
+        let (requests, members) = mpsc::channel(internal::WAITING_MAX);
         let peers = PeerServer::new(
             consensus.clone(),
             identity.cluster,
@@ -264,7 +273,7 @@ async fn start<S: Storage>(
             requests,
             parts.clone(),
         );
-        let of_members = members::router(Arc::clone(&api));
+        let of_members = internal::router(Arc::clone(&api));
         driver.start("requests of members", |stop| serve::serve(Members::new(members), of_members, stop));
         let users =
             port::open(listener, tls.clone(), peers, consensus.clone(), config.tuning.clone(), parts.clone());
@@ -296,7 +305,7 @@ async fn start<S: Storage>(
         labels: config.labels.clone(),
     };
     driver.start("socket for names", |stop| {
-        serve::serve(for_names, api::names::router(Arc::clone(&api)), stop)
+        serve::serve(for_names, http::names::router(Arc::clone(&api)), stop)
     });
     driver.start("API socket", |stop| serve::tuned(unix, router, config.tuning.clone(), stop));
     driver.start("hooks", |stop| hooks::follow::run(hooks, consensus.clone(), &config.state, stop));

@@ -176,6 +176,36 @@ fn no_module_uses_one_of_a_higher_layer() {
     }
 }
 
+/// The files in a folder of the node whose code has one of these texts.
+fn node_files_with(folder: &str, texts: &[&str]) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    sources(&root().join("cluster/src").join(folder), &mut files);
+    files.retain(|file| {
+        let code = std::fs::read_to_string(file).unwrap();
+        let mut lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
+        lines.any(|line| texts.iter().any(|text| line.contains(text)))
+    });
+    files
+}
+
+#[test]
+fn services_and_background_tasks_use_no_http_library() {
+    let libraries = ["axum", "hyper::", "hyper_util", "http_body", "tungstenite"];
+    assert!(!node_files_with("http", &libraries).is_empty());
+    for folder in ["service", "background"] {
+        let found = node_files_with(folder, &libraries);
+        assert!(found.is_empty(), "{found:#?}");
+    }
+}
+
+#[test]
+fn the_http_layer_leaves_commands_the_agent_and_policies_to_the_services() {
+    let shortcuts = [".propose", ".ask_agent", "api.agent", "blixard_policy", "impl Operation"];
+    assert!(!node_files_with("service", &shortcuts).is_empty());
+    let found = node_files_with("http", &shortcuts);
+    assert!(found.is_empty(), "{found:#?}");
+}
+
 /// The modules that are in a circle, or on the way from one circle to another.
 fn in_circles(mut left: Uses) -> Uses {
     // A module that uses none of the others, or that none of them uses, is in no circle.

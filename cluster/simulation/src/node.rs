@@ -8,8 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use blixard_node::api::metrics::Metrics;
-use blixard_node::api::{self, Api};
 use blixard_node::background::lease::Renewer;
 use blixard_node::background::{heartbeats, lease_file, membership, upkeep};
 use blixard_node::clock::{Clock, Time};
@@ -22,6 +20,8 @@ use blixard_node::images::blobs::BlobStore;
 use blixard_node::raft::peer::server::PeerServer;
 use blixard_node::raft::rebuild;
 use blixard_node::raft::{Consensus, ConsensusError, ELECTION_TIMEOUT_MS, Opening};
+use blixard_node::service::metrics::Metrics;
+use blixard_node::service::{self, Api};
 use blixard_node::state::NodeId;
 use blixard_node::watch;
 use tokio_util::sync::CancellationToken;
@@ -141,7 +141,7 @@ impl Node {
         let metrics = Metrics::new("simulated", &folder.join("agent.sock"));
         let metrics = metrics.map_err(|error| unusable("count", &error))?;
         let api = Api {
-            controls: api::controls::Controls::default(),
+            controls: service::controls::Controls::default(),
             consensus: consensus.clone(),
             local: Arc::clone(&local),
             agent: Arc::clone(&agent),
@@ -151,7 +151,7 @@ impl Node {
             default_kernel: tokio::sync::Mutex::default(),
             join_look: tokio::sync::Mutex::default(),
             metrics,
-            guard: api::permit::Guard::default(),
+            guard: service::authz::Guard::default(),
             node_name: format!("n{node}"),
             tls: None,
             folder: folder.to_owned(),
@@ -161,7 +161,7 @@ impl Node {
             stop: stop.clone(),
         };
         let shared = Arc::new(api);
-        let api = api::router(Arc::clone(&shared), Arc::default());
+        let api = blixard_node::http::router(Arc::clone(&shared), Arc::default());
         let (host, runs) = (Arc::clone(&machine.host), Arc::clone(&alive));
         let hold = move |lease| {
             if runs.load(Ordering::SeqCst) {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::api::Shared;
 use crate::auth::api_certificate::{self, Settings};
 use crate::auth::authority::{NODE_VALID, RENEW_BEFORE, certify_api};
 use crate::auth::sealing;
 use crate::auth::tls::Tls;
 use crate::clock;
 use crate::errors::chain;
+use crate::service::Shared;
 
 /// Time between two rounds.
 const LOOK: Duration = Duration::from_secs(2);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::audit::with_log;
-use crate::api::{Api, Shared};
 use crate::audit::Gap;
+use crate::service::audit::with_log;
+use crate::service::{Api, Shared};
 use crate::state::{NodeId, NodeStatus};
 use crate::tuning::Retention;
 

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use blixard_api::job::RunPhase;
+use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
 use super::jobs::needs_conversion;
-use crate::api::{Api, Shared};
+use crate::service::{Api, Shared};
 use crate::state::{Command, JobCommand, JobRecord};
 
 /// Time between two rounds.

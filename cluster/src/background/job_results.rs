@@ -5,15 +5,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::{StatusCode, Uri};
-use axum::response::Response;
 use blixard_api::VmId;
 use blixard_api::job::RunPhase;
 use futures::StreamExt;
+use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::error::Failure;
-use crate::api::{Shared, logs};
+use crate::byte_stream::ByteStream;
+use crate::service::options::ReadLog;
+use crate::service::vms::logs;
+use crate::service::{Failure, Shared};
 use crate::state::job::OUTPUT_MAX;
 use crate::state::{Command, JobCommand, NodeId, State, VmRecord};
 
@@ -25,8 +26,8 @@ const LOOK_PAUSE: Duration = Duration::from_millis(50);
 const READ_TIME_MAX: Duration = Duration::from_secs(10);
 /// VMs whose output is read at once.
 const AT_ONCE: usize = 8;
-/// The last lines, as a request for logs names them.
-const LAST_LINES: &str = "/?tail=10000";
+/// How many of the last lines are read.
+const LAST_LINES: u64 = 10_000;
 
 /// An attempt whose VM has ended.
 struct Ended {
@@ -72,9 +73,10 @@ pub async fn run(api: Shared, stop: CancellationToken) {
 
 async fn record(api: &Shared, Ended { job, run, attempt, vm: ended }: Ended) {
     let vm = ended.id;
-    let output = match logs::here(Shared::clone(api), vm, &Uri::from_static(LAST_LINES)).await {
-        Ok(response) => {
-            let (bytes, is_cut) = last(response).await;
+    let options = ReadLog { tail: Some(LAST_LINES), ..ReadLog::default() };
+    let output = match logs::here(Shared::clone(api), vm, options).await {
+        Ok(log) => {
+            let (bytes, is_cut) = last(log).await;
             Some(text(&api.mask_job_output(&ended, bytes).await, is_cut))
         }
         // It has none.
@@ -90,9 +92,8 @@ async fn record(api: &Shared, Ended { job, run, attempt, vm: ended }: Ended) {
     }
 }
 
-/// The last output of a response, as far as it arrives in time, and whether its beginning is cut off.
-async fn last(response: Response) -> (Vec<u8>, bool) {
-    let mut parts = response.into_body().into_data_stream();
+/// The last output of a log, as far as it arrives in time, and whether its beginning is cut off.
+async fn last(mut parts: ByteStream) -> (Vec<u8>, bool) {
     let (mut kept, mut is_cut) = (VecDeque::new(), false);
     let reading = async {
         while let Some(Ok(part)) = parts.next().await {
@@ -121,15 +122,13 @@ fn text(bytes: &[u8], is_cut: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use axum::body::Body;
-    use axum::response::IntoResponse;
 
     use super::*;
 
     #[tokio::test]
     async fn only_the_last_whole_lines_of_output_are_kept() {
         let output = async |all: String| {
-            let (bytes, is_cut) = last(Body::from(all).into_response()).await;
+            let (bytes, is_cut) = last(ByteStream::Whole(all.into())).await;
             text(&bytes, is_cut)
         };
         assert_eq!(output("a\nb".into()).await, "a\nb");

@@ -17,10 +17,10 @@ use tokio::net::UnixStream;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::secret_delivery::{PAUSE, Version, Wanted, start};
-use crate::api::streams::Kind;
-use crate::api::{Api, Shared};
 use crate::host::local::Seen;
+use crate::service::secrets::delivery::{PAUSE, Version, Wanted, start};
+use crate::service::vms::streams::Kind;
+use crate::service::{Api, Shared};
 use crate::state::workload::signal;
 use crate::state::{NodeId, State, VmRecord};
 

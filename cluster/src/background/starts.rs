@@ -7,19 +7,19 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::extract::Request;
 use blixard_agent_api::{Phase, VmReport};
 use blixard_api::VmId;
 use blixard_vmm_api::ExitReason;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use http::Method;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::starts::{TRACED_MAX, Traced};
-use crate::api::{Api, Shared};
 use crate::clock;
 use crate::host::local::Seen;
+use crate::member_client::Question;
+use crate::service::metrics::starts::{TRACED_MAX, Traced};
+use crate::service::{Api, Shared};
 use crate::telemetry::meters::{AGENT_RESTARTS, START_TIME, STARTS, STEP_TIME, VMM_FAILURES};
 use crate::telemetry::text::from_us;
 use crate::telemetry::trace::{AGENT, NETD, NODE, Span, TraceContext, VMM};
@@ -34,8 +34,8 @@ const TOLD_AT_ONCE: usize = 32;
 
 /// Tells the node of a VM about its traced start. If that fails, the trace lacks the start.
 async fn tell(api: &Api, Traced { vm, start, node, parent, .. }: Traced) {
-    let Ok(request) = Request::post(format!("/v1/starts/{vm}/{start}")).body(Body::empty()) else { return };
-    parent.around(api.pass_on(node, request)).await.ok();
+    let question = Question::new(Method::POST, format!("/v1/starts/{vm}/{start}"));
+    parent.around(api.exchange("the VM is on", node, question)).await.ok();
 }
 
 /// Follows the agent's reports until `stop`.

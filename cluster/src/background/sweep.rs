@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::api::Api;
 use crate::images::FREE_BYTES_MIN;
+use crate::service::Api;
 
 /// Time between two sweeps of content that is no longer needed.
 const SWEEP_PAUSE: Duration = Duration::from_secs(10 * 60);

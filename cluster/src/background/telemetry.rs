@@ -6,10 +6,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::driver::Driver;
 use super::{starts, vm_metrics};
-use crate::api::metrics::{TelemetryError, listen};
-use crate::api::{Shared, serve};
 use crate::errors::chain;
-use crate::telemetry::export::Exporter;
+use crate::service::Shared;
+use crate::telemetry::export::{ExportError, Exporter};
 use crate::telemetry::process;
 use crate::telemetry::settings::{MetricsSettings, TraceSettings};
 use crate::watch;
@@ -17,20 +16,15 @@ use crate::watch;
 /// Counts this run of the node, and starts the tasks.
 ///
 /// # Errors
-/// See [`TelemetryError`].
-pub async fn start(
+/// See [`ExportError`].
+pub fn start(
     api: &Shared,
     metrics: &watch::Sender<MetricsSettings>,
     traces: &watch::Sender<TraceSettings>,
     driver: &mut Driver,
-) -> Result<(), TelemetryError> {
+) -> Result<(), ExportError> {
     process::began(&api.folder);
     let tuning = &api.controls.tuning;
-    let address = metrics.borrow().listen;
-    if let Some(address) = address {
-        let (listener, router) = listen(api, address).await.map_err(TelemetryError::Listen)?;
-        driver.start("metrics port", |stop| serve::tuned(listener, router, tuning.clone(), stop));
-    }
     let settings = TraceSettings::clone(&traces.borrow());
     let exporter = Exporter::begin(&settings, &api.node_name, tuning)?;
     driver

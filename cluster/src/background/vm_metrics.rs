@@ -1,4 +1,4 @@
-//! Reads the metrics of this host and its VMs at an interval, for `api/vm_metrics.rs`.
+//! Reads the metrics of this host and its VMs at an interval, for `service/metrics/vm_metrics.rs`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,8 +10,8 @@ use blixard_api::VmId;
 use blixard_vmm_api::locks::ignore_poison;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::vm_metrics::Devices;
-use crate::api::{Api, Shared};
+use crate::service::metrics::vm_metrics::Devices;
+use crate::service::{Api, Shared};
 use crate::telemetry::settings::MetricsSettings;
 use crate::watch;
 

@@ -5,11 +5,11 @@ use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Bytes;
 use blixard_api::health::HealthSpec;
 use blixard_api::image::ImageConfig;
 use blixard_api::reference::Reference;
 use blixard_images::save::{Archive, SaveError, SavedImage};
+use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 

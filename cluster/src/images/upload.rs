@@ -3,10 +3,12 @@
 use std::io::{self, Read};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
-use http_body_util::BodyExt;
+use bytes::Bytes;
+use futures::StreamExt;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+
+use crate::byte_stream::ByteStream;
 
 /// Most parts of the body that wait to be read. This limits the memory of an upload.
 const PARTS_WAITING: usize = 16;
@@ -59,15 +61,15 @@ pub struct Upload {
 
 /// Returns a blocking reader of `body`, and the future that moves the bytes to it. The future ends with the
 /// body, or when the reader is dropped.
-pub fn upload(body: Body) -> (Upload, impl Future<Output = ()> + Send) {
+pub fn upload(body: ByteStream) -> (Upload, impl Future<Output = ()> + Send) {
     let (sender, parts) = mpsc::channel(PARTS_WAITING);
     (Upload { parts, part: Bytes::new() }, pump(body, sender))
 }
 
-async fn pump(mut body: Body, parts: mpsc::Sender<io::Result<Bytes>>) {
+async fn pump(mut body: ByteStream, parts: mpsc::Sender<io::Result<Bytes>>) {
     let mut patience = Patience::new(PAUSE_MAX);
     loop {
-        let frame = patience.wait(body.frame()).await;
+        let frame = patience.wait(body.next()).await;
         let frame = match frame {
             None => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
@@ -75,13 +77,11 @@ async fn pump(mut body: Body, parts: mpsc::Sender<io::Result<Bytes>>) {
             )),
             Some(None) => return,
             Some(Some(Err(error))) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, error)),
-            Some(Some(Ok(frame))) => match frame.into_data() {
-                Ok(data) if !data.is_empty() => {
-                    patience.count(data.len());
-                    Ok(data)
-                }
-                _ => continue,
-            },
+            Some(Some(Ok(data))) if data.is_empty() => continue,
+            Some(Some(Ok(data))) => {
+                patience.count(data.len());
+                Ok(data)
+            }
         };
         let last = frame.is_err();
         if parts.send(frame).await.is_err() || last {
@@ -109,15 +109,13 @@ impl Read for Upload {
 
 #[cfg(test)]
 mod tests {
-    use futures::StreamExt;
-
     use super::*;
 
     #[tokio::test]
     async fn all_bytes_arrive_in_order() {
         let chunks: Vec<Bytes> = (0..100u8).map(|n| Bytes::from(vec![n; usize::from(n)])).collect();
         let expected: Vec<u8> = chunks.iter().flatten().copied().collect();
-        let body = Body::from_stream(futures::stream::iter(chunks.into_iter().map(io::Result::Ok)));
+        let body = ByteStream::new(futures::stream::iter(chunks.into_iter().map(io::Result::Ok)));
         let (mut source, moved) = upload(body);
         let reader = tokio::task::spawn_blocking(move || {
             let mut all = Vec::new();
@@ -130,7 +128,7 @@ mod tests {
     #[tokio::test]
     async fn an_interrupted_body_is_an_error() {
         let parts = vec![Ok(Bytes::from_static(b"half")), Err(io::Error::other("gone"))];
-        let (mut source, moved) = upload(Body::from_stream(futures::stream::iter(parts)));
+        let (mut source, moved) = upload(ByteStream::new(futures::stream::iter(parts)));
         let reader = tokio::task::spawn_blocking(move || source.read_to_end(&mut Vec::new()));
         moved.await;
         assert_eq!(reader.await.unwrap().unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
@@ -143,7 +141,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_secs(10)).await;
                 io::Result::Ok(Bytes::from(vec![0; bytes]))
             });
-            let (mut source, moved) = upload(Body::from_stream(parts));
+            let (mut source, moved) = upload(ByteStream::new(parts));
             let reader = std::thread::spawn(move || io::copy(&mut source, &mut io::sink()));
             async move {
                 moved.await;
@@ -163,7 +161,7 @@ mod tests {
     #[tokio::test]
     async fn a_reader_that_gives_up_ends_the_transfer() {
         let endless = futures::stream::repeat_with(|| io::Result::Ok(Bytes::from_static(&[0; 1000])));
-        let (source, moved) = upload(Body::from_stream(endless));
+        let (source, moved) = upload(ByteStream::new(endless));
         drop(source);
         moved.await;
     }

@@ -8,14 +8,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::Config;
 use super::{NodeError, RestartReason};
-use crate::api::error::Failure;
-use crate::api::{self, serve};
 use crate::auth::identity::Identity;
 use crate::auth::tls::Tls;
 use crate::errors::chain;
+use crate::http::{self, serve};
 use crate::raft::ConsensusError;
 use crate::raft::rebuild::{self, MemberAddresses};
 use crate::raft::storage::Folder;
+use crate::service::Failure;
 
 /// Pause before this node asks the other members again for their state.
 const FORGET_PAUSE: Duration = Duration::from_secs(1);
@@ -53,10 +53,10 @@ pub(super) async fn rebuild_state(
     );
     let refuse = move || {
         let refusal = Failure::unavailable(message.clone()).retryable();
-        async { api::refused(refusal.suggest("use another node, or try again later")) }
+        async { http::refused(refusal.suggest("use another node, or try again later")) }
     };
     let serving = stop.child_token();
-    let refusing = tokio::spawn(serve::serve(unix, api::probes::live().fallback(refuse), serving.clone()));
+    let refusing = tokio::spawn(serve::serve(unix, http::probes::live().fallback(refuse), serving.clone()));
     let (raft, next) = (config.state.join("raft"), config.state.join("raft.new"));
     remove_folder(&next).map_err(NodeError::Aside)?;
     let fetched = stop.run_until_cancelled(async {

@@ -4,9 +4,9 @@ use blixard_api::client::ClientError;
 use blixard_registry::RegistryError;
 
 use crate::admission::AuthorityError;
-use crate::api::metrics::TelemetryError;
-use crate::api::serve::ServeError;
 use crate::auth::AuthError;
+use crate::http::metrics::TelemetryError;
+use crate::http::serve::ServeError;
 use crate::images::blobs::BlobError;
 use crate::raft::writes::WRITE_MAX;
 use crate::raft::{ConsensusError, ProposeError};

@@ -43,6 +43,7 @@ mod rights;
 mod rights_of_changes;
 mod secret_masks;
 mod secrets;
+mod services;
 mod settings;
 mod streams;
 mod traces;

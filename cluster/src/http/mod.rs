@@ -1,0 +1,34 @@
+//! HTTP in front of the [services](crate::service).
+//!
+//! * `serve`, `port`: sockets and the TLS port; `connection_limits`, `write_timeout`: their limits
+//! * `rest`, `routes`, `undeclared`: the router for users, which follows from the declared endpoints
+//! * `adapter`: turns a request into the call of an operation, with `options`, `query`, `body` and `respond`
+//! * `upgrade`, `websocket`: connections that become streams
+//! * `internal`: the routes for other members
+//! * `names`, `metrics`, `probes`: the routes for the name server, Prometheus and load balancers
+//! * `finish`, `observed`, `request_log`: the id, metrics, span and log line of each request
+
+mod adapter;
+mod body;
+mod connection_limits;
+mod finish;
+pub(crate) mod internal;
+pub(crate) mod metrics;
+pub(crate) mod names;
+mod observed;
+mod options;
+pub(crate) mod port;
+pub(crate) mod probes;
+mod query;
+mod request_log;
+mod respond;
+mod rest;
+mod routes;
+pub(crate) mod serve;
+mod undeclared;
+mod upgrade;
+mod websocket;
+mod write_timeout;
+
+pub(crate) use self::finish::refused;
+pub use self::rest::router;

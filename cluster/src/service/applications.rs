@@ -1,0 +1,67 @@
+//! What was applied of applications.
+
+use blixard_api::application::{Application, CONTENT_BYTES_MAX, KeepRevision};
+use blixard_api::endpoint::body::Empty;
+use blixard_api::{check_name, endpoint};
+use http::StatusCode;
+
+use super::options::Freshness;
+use super::{Call, Context, Failure, Input, Operation, Replied, conditions, items};
+use crate::state::{Command, Key, Resource, State as ClusterState};
+
+impl Operation for endpoint::GetApplication {
+    type Options = Freshness;
+
+    async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<Application> {
+        items::read(cx, freshness, find).await
+    }
+}
+
+fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<Application> {
+    check(project, name)?;
+    let revisions = state.applied(project, name).cloned().collect();
+    let version = conditions::tag(state, &Resource::Application(project.to_owned(), name.to_owned()));
+    Ok((Application { name: name.to_owned(), revisions }, version))
+}
+
+impl Operation for endpoint::PutApplication {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<KeepRevision>) -> Replied<Empty> {
+        check(&cx.project, &cx.name)?;
+        let revision: KeepRevision = body.value()?;
+        if revision.content.len() > CONTENT_BYTES_MAX {
+            let text = format!("{} bytes, at most {CONTENT_BYTES_MAX} are allowed", revision.content.len());
+            return Err(Failure::field("content", "out_of_range", text));
+        }
+        let key = cx.key(body.bytes())?;
+        change(cx, key, Some(revision)).await
+    }
+}
+
+impl Operation for endpoint::DeleteApplication {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Empty> {
+        check(&cx.project, &cx.name)?;
+        let key = cx.key(&[])?;
+        change(cx, key, None).await
+    }
+}
+
+async fn change(cx: &Context, key: Option<Key>, revision: Option<KeepRevision>) -> Replied<Empty> {
+    let (project, application) = (cx.project.clone(), cx.name.clone());
+    let resource = Resource::Application(project.clone(), application.clone());
+    let command = Command::KeepRevision { project, application, revision };
+    let command = cx.guarded(resource.clone(), command)?;
+    let (revision, _) = cx.api.propose(key, command).await?;
+    let state = cx.api.consensus.replica().state();
+    Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, Empty {}))
+}
+
+fn check(project: &str, application: &str) -> Result<(), Failure> {
+    for (field, name) in [("project", project), ("name", application)] {
+        check_name(name, false).map_err(|form| Failure::field(field, "bad_format", form))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! Describes requests for the audit log.
+//!
+//! A description consists of names and numbers that are chosen here one by one. Nothing is taken from the
+//! serialised form of a command, so a new command or field cannot bring a secret into the log.
+
+use std::sync::{Arc, Mutex};
+
+use blixard_api::audit::Activity;
+use blixard_api::check_name;
+use blixard_api::network::split_name;
+use blixard_policy::Action;
+use blixard_vmm_api::locks::ignore_poison;
+use http::StatusCode;
+
+use crate::auth::sha256_hex;
+use crate::service::Api;
+use crate::state::access::AccessCommand;
+use crate::state::{Command, JobCommand, MemberCommand, NetworkCommand, State, VolumeCommand};
+
+/// Longest name or detail in characters.
+const TEXT_MAX: usize = 512;
+/// Initial capacity for the description of a request. Most descriptions fit.
+const USUAL_BYTES: usize = 256;
+/// Length of the beginning of a digest that names a join token or the text of a policy.
+const DIGEST_SHOWN: usize = 12;
+
+tokio::task_local! {
+    /// The request that the present task serves.
+    static ACTIVITY: Arc<Mutex<Activity>>;
+}
+
+/// A name from the path of a request. What is not a name may be a secret that was pasted by mistake.
+pub fn shown(action: Action, name: &str) -> String {
+    let is_name = |part: &str| {
+        check_name(part, false).is_ok()
+            || check_name(&part.to_ascii_lowercase().replace(['_', '.'], "-"), false).is_ok()
+    };
+    let is_of_image = matches!(action, Action::ImageTag | Action::ImageDelete | Action::KernelImport);
+    match action {
+        Action::JoinTokenDelete => plain(name.to_owned()).chars().take(DIGEST_SHOWN).collect(),
+        _ if name.is_empty() || name.splitn(2, '@').all(is_name) => name.to_owned(),
+        _ if is_of_image && check_name(name, true).is_ok() => name.to_owned(),
+        _ => "(invalid)".to_owned(),
+    }
+}
+
+/// Lines are printed on terminals as they are, because their hashes cover their bytes.
+fn plain(text: String) -> String {
+    let is_plain = |c: char| c.is_ascii_graphic() || c == ' ';
+    if text.len() <= TEXT_MAX && text.chars().all(is_plain) {
+        return text;
+    }
+    text.chars().take(TEXT_MAX).map(|c| if is_plain(c) { c } else { '?' }).collect()
+}
+
+/// An activity as it stands in the log.
+pub fn text(mut activity: Activity) -> Option<String> {
+    for text in [&mut activity.by, &mut activity.node, &mut activity.name, &mut activity.detail] {
+        *text = plain(std::mem::take(text));
+    }
+    let mut json = Vec::with_capacity(USUAL_BYTES);
+    serde_json::to_writer(&mut json, &activity).ok()?;
+    String::from_utf8(json).ok()
+}
+
+/// Names the object of the present request, if only its body has it.
+pub fn about(name: &str) {
+    ACTIVITY.try_with(|activity| name.clone_into(&mut ignore_poison(activity.lock()).name)).ok();
+}
+
+/// Describes a command that the present request proposes. Returns `None` for the node's own commands.
+pub fn describe(api: &Api, command: &Command) -> Option<String> {
+    // The request whose response is kept has its own lines.
+    if matches!(command, Command::KeepResponse(_)) {
+        return None;
+    }
+    let mut activity = ACTIVITY.try_with(|activity| ignore_poison(activity.lock()).clone()).ok()?;
+    let state = api.consensus.replica().state();
+    // The members of an older cluster would not all keep the description.
+    if !state.audits() {
+        return None;
+    }
+    command.kind().clone_into(&mut activity.command);
+    add_particulars(&state, command.unconditional(), &mut activity);
+    drop(state);
+    text(activity)
+}
+
+/// Adds what the path of the request does not say. Other commands have only the object of the path.
+fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
+    let short = |digest: &str| digest.chars().take(DIGEST_SHOWN).collect::<String>();
+    let own = |name: &str| split_name("", name).1.to_owned();
+    let (name, detail) = match command {
+        Command::CreateVm { id, name, spec, .. } => {
+            (Some(name.clone()), format!("id {id}, image {}", spec.image))
+        }
+        Command::ForkVm { id, name, .. } => (None, format!("as {name}, id {id}")),
+        Command::UpdateVm { id, update, .. } => {
+            let Some(vm) = state.vm(*id) else { return };
+            let (old, new) = (&vm.spec, &update.spec);
+            let changes = [
+                (vm.name != update.name).then(|| format!("name {}", update.name)),
+                (old.image != new.image).then(|| format!("image {}", new.image)),
+                (old.env != new.env).then(|| "environment".to_owned()),
+                (old.command != new.command || old.entrypoint != new.entrypoint)
+                    .then(|| "command".to_owned()),
+                (old.labels != new.labels).then(|| "labels".to_owned()),
+                (*vm.attachments != update.attachments).then(|| "attachments".to_owned()),
+            ];
+            (None, changes.into_iter().flatten().collect::<Vec<_>>().join(", "))
+        }
+        Command::DeleteVm { force: true, .. } => (None, "forced".to_owned()),
+        Command::DeleteVmKeepingDisk { force, keep, .. } => {
+            (None, format!("{}kept disk {}", if *force { "forced, " } else { "" }, keep.word()))
+        }
+        Command::PutImage(image) => (Some(image.name.clone()), image.blob.digest.to_string()),
+        Command::TagImage { image, name } => (Some(image.clone()), format!("as {name}")),
+        Command::PutKernel(kernel) => (Some(kernel.name.clone()), kernel.kernel.digest.to_string()),
+        Command::DeleteImage { name } | Command::DeleteKernel { name } => (Some(name.clone()), String::new()),
+        Command::Volume(VolumeCommand::Create(volume)) => {
+            activity.project.clone_from(&volume.project);
+            (Some(volume.name.clone()), volume.copy_of.map(|id| format!("copy of {id}")).unwrap_or_default())
+        }
+        Command::Volume(VolumeCommand::Grow { size_mib, .. }) => (None, format!("to {size_mib} MiB")),
+        Command::Network(NetworkCommand::Create { name, v4, .. }) => (Some(own(name)), v4.to_string()),
+        Command::Network(NetworkCommand::Update { ipv4_names_only, .. }) => {
+            (None, format!("ipv6_names {}", !ipv4_names_only))
+        }
+        Command::Network(NetworkCommand::Allow { from, .. }) => (None, format!("from {from}")),
+        Command::Job(JobCommand::Put(job)) => (Some(job.name.clone()), format!("image {}", job.spec.image)),
+        Command::Access(AccessCommand::PutPolicy { text, .. }) => {
+            (None, format!("sha256 {}", short(&sha256_hex(text.as_bytes()))))
+        }
+        Command::Secret(secret) => {
+            activity.project.clone_from(&secret.project);
+            (Some(secret.name.clone()), String::new())
+        }
+        Command::Member(command) => match command.as_ref() {
+            MemberCommand::PutApiToken(token) => (Some(token.name.clone()), token.rights.to_string()),
+            MemberCommand::PutJoinToken(token) => (Some(short(&token.sha256)), String::new()),
+            MemberCommand::Join { token, facts } => {
+                (Some(facts.name.clone()), format!("join token {}", short(token)))
+            }
+            MemberCommand::RaiseLevel { level, .. } => (None, format!("to {level}")),
+            _ => return,
+        },
+        _ => return,
+    };
+    activity.name = name.unwrap_or_else(|| std::mem::take(&mut activity.name));
+    activity.detail = detail;
+}
+
+/// Follows one request that may change something.
+pub struct Witness<'a> {
+    api: &'a Api,
+    activity: Arc<Mutex<Activity>>,
+    /// Whether the request gets a line of its own. That is also so if the client leaves before the answer.
+    is_noted: bool,
+}
+
+impl<'a> Witness<'a> {
+    /// Begins to follow a request.
+    pub fn new(api: &'a Api, action: Action, activity: Activity) -> Self {
+        // These matter, although their handlers propose no command.
+        let is_noted = matches!(
+            action,
+            Action::VmExec
+                | Action::VmConsole
+                | Action::VolumeExport
+                | Action::VolumeImport
+                | Action::VolumeRestore
+                | Action::KeptVolumeAttach
+                | Action::KeptVolumeDelete
+                | Action::ImagePull
+                | Action::ImageSave
+                | Action::ClusterInit
+                | Action::ClusterTransferLeader
+                | Action::ConfigReload
+                | Action::Other
+        );
+        Self { api, activity: Arc::new(Mutex::new(activity)), is_noted }
+    }
+
+    /// Runs the handler. The commands that it proposes name the request.
+    pub fn watch<F: Future>(&self, handler: F) -> impl Future<Output = F::Output> + use<F> {
+        ACTIVITY.scope(Arc::clone(&self.activity), handler)
+    }
+
+    /// The request.
+    pub fn activity(&self) -> Activity {
+        ignore_poison(self.activity.lock()).clone()
+    }
+
+    /// The request has an answer.
+    pub fn end(mut self, status: StatusCode) {
+        self.is_noted &= !status.is_client_error();
+    }
+}
+
+impl Drop for Witness<'_> {
+    fn drop(&mut self) {
+        if self.is_noted {
+            self.api.guard.notes.allowed(self.api, self.activity());
+        }
+    }
+}

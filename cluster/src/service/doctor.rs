@@ -1,0 +1,167 @@
+//! Requests for the checks of this node's host, and for those of other nodes' hosts, which it forwards.
+
+use std::time::Duration;
+
+use blixard_agent_api::request::FindingState;
+use blixard_api::endpoint;
+use blixard_api::server::Finding;
+use blixard_doctor::{BAD, OK, WARNING, finding, tools};
+use http::{Method, StatusCode};
+use tokio::sync::Semaphore;
+
+use super::{Api, Call, Failure, Operation, Replied, Reply, audit};
+use crate::host::local::Host;
+use crate::member_client::Question;
+use crate::state::NodeId;
+use crate::state::level::DOCTOR_LEVEL;
+
+/// Longest wait for the checks of another node.
+const CHECKS_MAX: Duration = Duration::from_secs(20);
+/// Timeout for each program that a check runs.
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of another node's findings.
+const BYTES_MAX: usize = 256 << 10;
+
+/// Limits how many requests run programs at once.
+static PROGRAM_PERMITS: Semaphore = Semaphore::const_new(4);
+
+impl Operation for endpoint::CheckHost {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Vec<Finding>> {
+        let findings = cx.api.examine().await;
+        Ok(Reply::new(findings))
+    }
+}
+
+impl Operation for endpoint::CheckNode {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Vec<Finding>> {
+        let api = &cx.api;
+        let node = api.node_id(&cx.name).await?;
+        let findings =
+            if node == api.consensus.node() { api.examine().await } else { api.examined(node).await };
+        Ok(Reply::new(findings))
+    }
+}
+
+impl Api {
+    /// The checks of this host.
+    pub(crate) async fn examine(&self) -> Vec<Finding> {
+        let root = std::path::Path::new("/");
+        let own = tokio::task::spawn_blocking(move || {
+            let mut findings = blixard_doctor::examine(root);
+            // The node is not allowed to use netlink, so it only checks that nft is installed.
+            findings.extend(tools::find_nft(root).err());
+            findings
+        });
+        let agent = self.ask_agent(|agent| agent.doctor());
+        let chain = audit::comparison::differences(self);
+        let (own, tool_findings, agent, trust, ahead, chain) =
+            tokio::join!(own, examine_tools(root), agent, self.signing_trust(), self.identity_ahead(), chain);
+        let mut findings = own.unwrap_or_default();
+        findings.extend(tool_findings);
+        match agent {
+            Ok(found) => {
+                findings.extend(found.into_iter().map(|f| Finding {
+                    check: f.check,
+                    state: state_name(f.state).into(),
+                    found: f.found,
+                    fix: f.fix,
+                }));
+                let problems = problems_of_agent(self.local.host(), &findings);
+                findings.extend(problems);
+            }
+            Err(failure) => findings.push(failed("agent", failure)),
+        }
+        findings.push(self.space_for_images());
+        // A lost sealing key comes second: a rotation repairs it, and a node that is ahead cannot finish one.
+        let authority = ahead.map(|identity| self.ahead_failure(&identity)).or(trust.err());
+        findings.extend(authority.map(|failure| failed("authority", failure)));
+        findings.extend(audit::obstacle(self).map(|failure| failed("audit files", failure)));
+        findings.extend(chain);
+        findings
+    }
+
+    fn space_for_images(&self) -> Finding {
+        let (bytes, free) = (self.importer.blobs().bytes(), self.importer.blobs().free_bytes());
+        let low = free.is_some_and(|free| free < crate::images::FREE_BYTES_MIN);
+        let found = free.map_or_else(
+            || format!("{} MiB used, free space unknown", bytes >> 20),
+            |free| format!("{} MiB used, {} MiB free", bytes >> 20, free >> 20),
+        );
+        let fix = low.then_some("remove images that are no longer needed: blixard image rm NAME");
+        finding("space for images", if low { BAD } else { OK }, found, fix)
+    }
+
+    /// The checks of another node's host. If there is no answer, the only finding says why.
+    async fn examined(&self, node: NodeId) -> Vec<Finding> {
+        let level = self.consensus.replica().state().node(node).map(|node| node.feature_level);
+        if level.is_some_and(|level| level < DOCTOR_LEVEL) {
+            let found = "its version of Blixard does not answer this";
+            return vec![finding("node", WARNING, found, Some("upgrade Blixard on this node"))];
+        }
+        let asked = tokio::time::timeout(CHECKS_MAX, self.ask_member(node)).await;
+        let late = || Failure::timeout(format!("no answer within {} s", CHECKS_MAX.as_secs()));
+        asked.unwrap_or_else(|_| Err(late())).unwrap_or_else(|failure| vec![failed("node", failure)])
+    }
+
+    async fn ask_member(&self, node: NodeId) -> Result<Vec<Finding>, Failure> {
+        let confused = |error: String| Failure::unavailable(format!("its answer cannot be read: {error}"));
+        let question = Question::new(Method::GET, "/v1/doctor");
+        let response = self.exchange("this is about", node, question).await?;
+        let status = response.status();
+        if status != StatusCode::OK {
+            return Err(confused(status.to_string()));
+        }
+        let bytes = response.bytes(BYTES_MAX).await.map_err(|error| confused(error.to_string()))?;
+        serde_json::from_slice(&bytes).map_err(|error| confused(error.to_string()))
+    }
+}
+
+/// The checks that run programs.
+async fn examine_tools(root: &std::path::Path) -> Vec<Finding> {
+    let Ok(_permit) = tokio::time::timeout(PROGRAM_TIMEOUT / 2, PROGRAM_PERMITS.acquire()).await else {
+        let found = "not checked: the node is busy with other checks";
+        return vec![finding("clock and SELinux", WARNING, found, Some("try again"))];
+    };
+    tools::examine(root, PROGRAM_TIMEOUT).await
+}
+
+/// The problems of the agent that `/v1/health` lists, without those that `known` has already. They are
+/// warnings, because some of them appear for a moment while the services start.
+fn problems_of_agent(host: Host, known: &[Finding]) -> Vec<Finding> {
+    let reported = host.seen.map(|seen| seen.report.problems.clone()).unwrap_or_default();
+    let (of_netd, others): (Vec<String>, Vec<String>) = reported
+        .into_iter()
+        .filter(|problem| !known.iter().any(|f| f.found == *problem))
+        .partition(|problem| problem.contains("netd cannot be reached"));
+    let of_plan: Vec<String> = host.trouble.map(|trouble| trouble.reason).into_iter().collect();
+    let of_lease: Vec<String> = host.no_lease.into_iter().collect();
+    let read_logs = "follow the advice in the message, or read journalctl -u blixard-agent -u blixard-node";
+    // The command line shows one finding for each check, so the problems of a check share one.
+    let checks = [
+        ("plan of the agent", of_plan, read_logs),
+        ("lease of the agent", of_lease, read_logs),
+        ("connection to netd", of_netd, "sudo systemctl start blixard-netd.socket"),
+        ("problems of the agent", others, read_logs),
+    ];
+    checks
+        .into_iter()
+        .filter(|(_, problems, _)| !problems.is_empty())
+        .map(|(check, problems, fix)| finding(check, WARNING, problems.join("; "), Some(fix)))
+        .collect()
+}
+
+fn failed(check: &str, failure: Failure) -> Finding {
+    finding(check, BAD, failure.body.message, failure.body.suggestion.as_deref())
+}
+
+fn state_name(state: FindingState) -> &'static str {
+    match state {
+        FindingState::Ok => OK,
+        FindingState::Warning => WARNING,
+        FindingState::Bad => BAD,
+    }
+}

@@ -1,0 +1,389 @@
+//! Pulls of images. The leader pulls for all nodes, so that a registry sees one pull per cluster.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::endpoint::{self, Endpoint};
+use blixard_api::image::{ImageSource, ImageView, PullEvent, PullImage, PullProgress};
+use blixard_api::reference::Reference;
+use blixard_api::{IDEMPOTENCY_HEADER, check_name, is_loopback};
+use blixard_registry::{Kind, RegistryError, Wanted};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream;
+use http::Method;
+use tokio::time::Instant;
+
+use super::content::sweep_after;
+use super::uploads;
+use crate::byte_stream::ByteStream;
+use crate::errors::chain;
+use crate::images::pull::PullFailure;
+use crate::images::{FREE_BYTES_MIN, ImportFailure};
+use crate::member_client::Question;
+use crate::service::audit::witness;
+use crate::service::authz::delegation;
+use crate::service::{
+    Api, Call, Conditions, Failure, Input, Operation, Replied, Reply, Shared, conditions, images,
+};
+use crate::state::level::IMAGE_LEVEL;
+use crate::state::{Answer, Command, Expected, ImageRecord, Key, NodeId, Refusal, Resource};
+use crate::watch;
+
+/// Shortest time between two lines.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Longest time between two lines, and until the first one.
+const BEAT: Duration = Duration::from_secs(10);
+
+impl Operation for endpoint::PullImage {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<PullImage>) -> Replied<ByteStream> {
+        let api = &cx.api;
+        let wanted = parse(&body)?;
+        if let Ok(reference) = reference(&wanted) {
+            witness::about(&reference.name());
+        }
+        let key = key(&cx.conditions, &wanted)?;
+        if key.is_some() {
+            // The first attempt may have ended at another node. A known image needs no majority.
+            api.catch_up().await.ok();
+        }
+        let expected = cx.expected()?;
+        api.recall_or_check(key.as_ref(), expected, Resource::Images).await?;
+        if let Some(first) = api.recall_pull(key.as_ref())? {
+            return Ok(Reply::new(ByteStream::Whole(line(&done(first)))));
+        }
+        if !wanted.always
+            && let Some(name) = api.name_of::<ImageRecord>(&wanted.reference).await?
+        {
+            let known = api.consensus.replica().state().image(&name).cloned();
+            if let Some(image) = known {
+                let image = api.keep_pull(key, &image).await?;
+                return Ok(Reply::new(ByteStream::Whole(line(&done(image)))));
+            }
+        }
+        let reference = reference(&wanted)?;
+        match api.puller(&reference) {
+            Some(leader) => {
+                let question = Question::new(Method::POST, Self.path([]))
+                    .header(IDEMPOTENCY_HEADER, key.map(|key| key.text))
+                    .header("if-match", expected.map(conditions::text))
+                    .body(ByteStream::Whole(Bytes::copy_from_slice(body.bytes())));
+                api.forward_stream("images are pulled by", leader, question).await
+            }
+            None => {
+                // In a cluster of several nodes, only names such as `localhost` mean a registry on this host.
+                // Names that resolve to a loopback address do not: usually another node pulls the image.
+                let is_here =
+                    is_loopback(&reference.registry) || api.consensus.replica().state().nodes().count() == 1;
+                pull_here(Arc::clone(api), key, expected, wanted, reference, is_here && cx.caller.is_host())
+                    .await
+            }
+        }
+    }
+}
+
+/// A pull that another member has passed on. This node does it even if it does not lead any more: then the
+/// worst case is a second download.
+pub(crate) async fn for_member(
+    api: Shared,
+    conditions: Conditions,
+    body: Input<PullImage>,
+) -> Replied<ByteStream> {
+    let wanted = parse(&body)?;
+    let reference = reference(&wanted)?;
+    let key = key(&conditions, &wanted)?;
+    let expected = conditions.expected.transpose()?;
+    pull_here(api, key, expected, wanted, reference, false).await
+}
+
+/// The idempotency key. Its fingerprint omits the credentials, because all nodes store it, and a password
+/// could be guessed from it.
+fn key(conditions: &Conditions, wanted: &PullImage) -> Result<Option<Key>, Failure> {
+    let asked = serde_json::json!([wanted.reference, wanted.always, wanted.platform]);
+    conditions.key_for(asked.to_string().as_bytes())
+}
+
+fn parse(body: &Input<PullImage>) -> Result<PullImage, Failure> {
+    let mut parsed = body.parse()?;
+    // The usual message quotes the value, and messages are logged.
+    for detail in parsed.details.iter_mut().filter(|detail| detail.field.starts_with("credentials")) {
+        detail.message =
+            "must be {\"password\": {\"username\": …, \"password\": …}} or {\"identity_token\": …}".into();
+    }
+    parsed.complete()
+}
+
+fn reference(wanted: &PullImage) -> Result<Reference, Failure> {
+    let wrong = |text: String| Failure::field("reference", "bad_format", text);
+    let reference: Reference = wanted.reference.parse().map_err(|error| wrong(chain(&error)))?;
+    check_name(&reference.name(), true).map_err(wrong)?;
+    Ok(reference)
+}
+
+async fn pull_here(
+    api: Shared,
+    key: Option<Key>,
+    expected: Option<Expected>,
+    wanted: PullImage,
+    reference: Reference,
+    local: bool,
+) -> Replied<ByteStream> {
+    let wanted = Wanted {
+        reference,
+        platform: wanted.platform,
+        credentials: wanted.credentials,
+        local,
+        free_bytes: FREE_BYTES_MIN,
+    };
+    let progress = watch::Sender::new(PullProgress::default());
+    let seen = progress.subscribe();
+    // After the first line, the body of the response drives the work.
+    let work = Box::pin(delegation::carry(Arc::clone(&api).pulled_once(key, expected, wanted, progress)));
+    let mut pull = Pull { api, work, progress: seen, last: Instant::now() };
+    let first = pull.next().await?;
+    let lines = stream::unfold((Some(first), Some(pull)), |(ready, pull)| async move {
+        let mut pull = pull?;
+        let event = match ready {
+            Some(event) => event,
+            None => pull.next().await.unwrap_or_else(failed),
+        };
+        let rest = matches!(event, PullEvent::Progress(_)).then_some(pull);
+        Some((Ok::<Bytes, io::Error>(line(&event)), (None, rest)))
+    });
+    Ok(Reply::new(ByteStream::new(lines)))
+}
+
+fn line(event: &PullEvent) -> Bytes {
+    let mut text = serde_json::to_vec(event).unwrap_or_default();
+    text.push(b'\n');
+    text.into()
+}
+
+fn done(image: ImageView) -> PullEvent {
+    PullEvent::Done(Box::new(image))
+}
+
+fn failed(failure: Failure) -> PullEvent {
+    PullEvent::Failed { status: failure.status.as_u16(), error: *failure.body }
+}
+
+/// A pull for one client. Dropping it ends the pull, unless others wait for the same image.
+struct Pull {
+    api: Shared,
+    work: BoxFuture<'static, Result<ImageView, Failure>>,
+    progress: watch::Receiver<PullProgress>,
+    /// When the last line was sent.
+    last: Instant,
+}
+
+impl Pull {
+    async fn next(&mut self) -> Result<PullEvent, Failure> {
+        let mut due = self.last + BEAT;
+        loop {
+            tokio::select! {
+                biased;
+                ended = &mut self.work => return ended.map(done),
+                () = self.api.stop.cancelled() => {
+                    return Err(Failure::unavailable("the node that pulls the image is stopping").suggest("try again"));
+                }
+                Ok(()) = self.progress.changed() => due = due.min(self.last + PAUSE),
+                () = tokio::time::sleep_until(due) => {
+                    self.last = Instant::now();
+                    return Ok(PullEvent::Progress(*self.progress.borrow()));
+                }
+            }
+        }
+    }
+}
+
+impl Api {
+    /// The other node that pulls this image, if this one does not. A registry on a loopback address is
+    /// another one on each host, and a leader that still runs an older version cannot pull.
+    fn puller(&self, reference: &Reference) -> Option<NodeId> {
+        let leader = self.consensus.leader_id().filter(|leader| *leader != self.consensus.node())?;
+        let can = self.consensus.replica().state().node(leader)?.feature_level >= IMAGE_LEVEL;
+        (can && !is_loopback(&reference.registry)).then_some(leader)
+    }
+
+    /// The result of an earlier pull with this key.
+    fn recall_pull(&self, key: Option<&Key>) -> Result<Option<ImageView>, Failure> {
+        Ok(match self.recall(key)? {
+            Some((_, Answer::Image(image))) => Some(images::view(&image)),
+            Some((_, Answer::Response(kept))) => serde_json::from_str(&kept.body).ok(),
+            _ => None,
+        })
+    }
+
+    /// Keeps the result of a pull that has changed nothing, so that a repetition changes nothing either.
+    /// Returns the first result for the key.
+    async fn keep_pull(&self, key: Option<Key>, image: &ImageRecord) -> Result<ImageView, Failure> {
+        let view = images::view(image);
+        if self.recall(key.as_ref())?.is_none() {
+            self.keep_value(key.clone(), &view).await.ok();
+        }
+        Ok(self.recall_pull(key.as_ref())?.unwrap_or(view))
+    }
+
+    /// Pulls an image. Of several attempts with one key, all return the result of the first that ends.
+    async fn pulled_once(
+        self: Arc<Self>,
+        key: Option<Key>,
+        expected: Option<Expected>,
+        wanted: Wanted,
+        progress: watch::Sender<PullProgress>,
+    ) -> Result<ImageView, Failure> {
+        let pulled = Arc::clone(&self).pulled(key.clone(), expected, wanted, progress).await;
+        match pulled {
+            Ok(image) => self.keep_pull(key, &image).await,
+            Err(failure) => self.recall_pull(key.as_ref())?.ok_or(failure),
+        }
+    }
+
+    /// Pulls an image and records it. The record and the key are one entry of the log.
+    async fn pulled(
+        self: Arc<Self>,
+        key: Option<Key>,
+        expected: Option<Expected>,
+        wanted: Wanted,
+        progress: watch::Sender<PullProgress>,
+    ) -> Result<Arc<ImageRecord>, Failure> {
+        let pulls = self.importer.pulls().ok_or_else(|| Failure::internal("this node pulls no images"))?;
+        // Held to the end, so that later requests for this name get the same image.
+        let mut question = pulls.resolve(&self.importer, &wanted);
+        let resolved = ended(question.end(|_| ()).await)?;
+        let source = ImageSource { reference: wanted.reference.canonical(), digest: resolved.digest.clone() };
+        let name = self.name_for(&source.reference);
+        let one = pulls.recording.lock().await;
+        if let Some(known) = self.known(key.clone(), expected, &name, &source).await? {
+            return Ok(known);
+        }
+        drop(one);
+        self.check_below_image_limit::<ImageRecord>(&name).await?;
+        let mut content = pulls.fetch(&self.importer, wanted, resolved);
+        let pulled = ended(content.end(|now| progress.send_replace(now)).await)?;
+        let image = ImageRecord { name, source: Some(source), ..pulled.image.clone() };
+        let image = image.at_level(self.feature_level());
+        let one = pulls.recording.lock().await;
+        let same = |known: &&Arc<ImageRecord>| ImageRecord { ext4: known.ext4, ..image.clone() } == ***known;
+        let known = self.consensus.replica().state().image(&image.name).filter(same).cloned();
+        let image = match known {
+            Some(known) => known,
+            None => {
+                let put = Command::PutImage(Box::new(image.clone()));
+                let held = self.check_image_limit(&put, (content, pulled)).await?;
+                let recorded = self.record(key, expected, image).await;
+                self.discard_if_outdated(recorded, &put, held).await?
+            }
+        };
+        // Other pulls need not wait for this.
+        drop(one);
+        self.prepare_new(&image.name).await;
+        Ok(image)
+    }
+
+    /// The image, if the cluster has the content of this source already.
+    async fn known(
+        self: &Arc<Self>,
+        key: Option<Key>,
+        expected: Option<Expected>,
+        name: &str,
+        source: &ImageSource,
+    ) -> Result<Option<Arc<ImageRecord>>, Failure> {
+        let same = |image: &&Arc<ImageRecord>| {
+            image.source.as_ref().is_some_and(|known| known.digest == source.digest)
+        };
+        let (named, other) = {
+            let state = self.consensus.replica().state();
+            (state.image(name).filter(same).cloned(), state.images().find(same).cloned())
+        };
+        // A node that was lost may have had the only copy of the content.
+        let blobs = self.importer.blobs();
+        if let Some(named) = named
+            && self.consensus.has_content(named.blob.digest, blobs).await
+        {
+            return Ok(Some(named));
+        }
+        let Some(other) = other else { return Ok(None) };
+        if !self.consensus.has_content(other.blob.digest, blobs).await {
+            return Ok(None);
+        }
+        // Once the content has this name too, it stays when the other name is removed.
+        let tag = Command::TagImage { image: other.name.clone(), name: name.to_owned() };
+        match self.propose_raw(None, conditions::only_if(expected, Resource::Images, tag)).await? {
+            (_, Ok(Answer::Image(tagged))) => {
+                let image = ImageRecord { source: Some(source.clone()), ..tagged.as_ref().clone() };
+                self.record(key, None, image).await.map(Some)
+            }
+            (_, Err(refusal @ Refusal::Version { .. })) => Err(refusal.into()),
+            _ => Ok(None),
+        }
+    }
+
+    async fn record(
+        self: &Arc<Self>,
+        key: Option<Key>,
+        expected: Option<Expected>,
+        image: ImageRecord,
+    ) -> Result<Arc<ImageRecord>, Failure> {
+        let put = conditions::only_if(expected, Resource::Images, Command::PutImage(Box::new(image)));
+        let (_, done) = self.propose(key, put).await?;
+        sweep_after(self, &done);
+        let Answer::Image(image) = done else {
+            return Err(Failure::internal("the state answered with something else than an image"));
+        };
+        tracing::info!(name = image.name, digest = %image.blob.digest, "image pulled");
+        Ok(image)
+    }
+}
+
+fn ended<T>(end: Option<Result<T, Arc<PullFailure>>>) -> Result<T, Failure> {
+    let end = end.ok_or_else(|| Failure::unavailable("the pull was interrupted").suggest("try again"))?;
+    end.map_err(|failure| refused(&failure))
+}
+
+fn refused(failure: &PullFailure) -> Failure {
+    match failure {
+        PullFailure::Registry(error) => refused_by_registry(error),
+        PullFailure::Import(cause @ ImportFailure::Image(_)) if !cause.is_full_disk() => {
+            Failure::unprocessable(chain(cause))
+        }
+        PullFailure::Import(cause) => uploads::refused(cause),
+        // Another node would ask this one.
+        PullFailure::Busy => uploads::busy("try again when one of them has ended"),
+        PullFailure::Unexpected(_) => Failure::internal(failure.to_string()),
+    }
+}
+
+fn refused_by_registry(error: &RegistryError) -> Failure {
+    let text = error.to_string();
+    let mut failure = match error.kind() {
+        Kind::NotFound => Failure::not_found(text),
+        Kind::TooManyRequests { retry_after_s } => {
+            Failure { retry_after_s, ..Failure::too_many_requests(text) }
+        }
+        Kind::Unavailable | Kind::Damaged => Failure::unavailable(text),
+        Kind::NoSpace => Failure::no_capacity(text),
+        Kind::TooLarge => Failure::too_large(text),
+        // Not 401 or 403: those are about the user's rights in the cluster.
+        Kind::Invalid | Kind::Denied | Kind::NoPlatform | Kind::NotAllowed => Failure::unprocessable(text),
+    };
+    // The node has repeated its requests already, and clients repeat retryable ones at once.
+    failure.body.retryable = false;
+    error.suggestion().into_iter().fold(failure, Failure::suggest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_about_credentials_does_not_contain_them() {
+        let body = r#"{"reference":"a","credentials":"secret"}"#;
+        let failure = parse(&Input::from_json(body.into())).unwrap_err();
+        assert_eq!(failure.body.details[0].field, "credentials");
+        assert!(!format!("{:?}", failure.body).contains("secret"), "{:?}", failure.body);
+    }
+}

@@ -1,0 +1,60 @@
+//! What the name server for guests may ask, on a socket of its own. It reads bytes that guests send, so it
+//! can change nothing here and learns no secret.
+
+use std::collections::BTreeMap;
+
+use blixard_api::Page;
+use blixard_api::attachments::Attachments;
+use blixard_api::project::QuotaView;
+use blixard_api::vm::{VmSpec, VmView};
+
+use super::authz::Grant;
+use super::options::{Freshness, WatchChanges};
+use super::vms::view::view;
+use super::{Api, Replied, Reply, Shared, items, quotas, watch};
+use crate::byte_stream::ByteStream;
+
+/// The changes of all VMs.
+pub async fn changes(api: &Shared, after: Option<u64>) -> Replied<ByteStream> {
+    watch::follow(api, Grant::NAMES, WatchChanges { after, kinds: [blixard_api::watch::Kind::Vm].into() })
+        .await
+}
+
+/// The projects.
+pub async fn projects(api: &Api, freshness: Freshness) -> Replied<Page<QuotaView>> {
+    quotas::list(api, &Grant::NAMES, freshness).await
+}
+
+/// A page of the VMs of a project.
+pub fn vms(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply<Page<VmView>> {
+    let host = api.local.host();
+    let state = api.consensus.replica().state();
+    let views = state.vms_of(project, after).map(|vm| without_secrets(view(api, &state, &host, vm)));
+    let page = items::page(views, limit, state.revision(), |vm: &VmView| &vm.name);
+    Reply::at(page.revision, page)
+}
+
+/// The view without what users give their workloads.
+pub fn without_secrets(view: VmView) -> VmView {
+    let spec = VmSpec {
+        entrypoint: None,
+        command: None,
+        env: BTreeMap::new(),
+        cmdline: String::new(),
+        labels: BTreeMap::new(),
+        health: None,
+        ..view.spec
+    };
+    let attachments = Attachments { aliases: view.attachments.aliases, ..Attachments::default() };
+    let health = view.health.map(|health| blixard_api::health::Health { output: String::new(), ..health });
+    VmView {
+        spec,
+        attachments,
+        secrets: Vec::new(),
+        kernel_parameters: Vec::new(),
+        health,
+        running: None,
+        reason: None,
+        ..view
+    }
+}

@@ -1,0 +1,353 @@
+//! Networks of projects. `vms/vm_network.rs` checks what VMs ask of them.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use blixard_api::network::{CreateNetwork, NetworkAccess, NetworkView, UpdateNetwork, full_name, split_name};
+use blixard_api::vm::VmSpec;
+use blixard_api::{DEFAULT_PROJECT, Page, check_name, endpoint};
+use blixard_netd_api::Subnet;
+use blixard_policy::Action;
+use http::StatusCode;
+
+use super::error::detail;
+use super::options::{Freshness, Listing};
+use super::vms::validate;
+use super::{Api, Call, Context, Failure, Input, Operation, Replied, conditions, items};
+use crate::state::apply::{DEFAULT_NETWORK, NO_NETWORK};
+use crate::state::apply_network::{overlap, show};
+use crate::state::level::IPV4_NAMES_LEVEL;
+use crate::state::{
+    Answer, Command, Expected, Key, NetworkCommand, NetworkRecord, NetworkRefusal, Refusal, Resource,
+    State as ClusterState,
+};
+use crate::subnet;
+
+/// Length of the IPv4 prefix of networks for which users choose none.
+const PREFIX: u8 = 20;
+/// Possible lengths of IPv4 prefixes.
+const PREFIXES: std::ops::RangeInclusive<u8> = 8..=30;
+/// How often another subnet is chosen, if another node takes the same one at that moment.
+const TRIES_MAX: usize = 8;
+
+impl Operation for endpoint::ListNetworks {
+    type Options = Listing;
+
+    async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<NetworkView>> {
+        let next = |listing: &Listing| page(&cx.api.consensus.replica().state(), &cx.project, listing);
+        items::list(cx, listing, Resource::Networks, next).await
+    }
+}
+
+fn page(state: &ClusterState, project: &str, listing: &Listing) -> Page<NetworkView> {
+    let follows = |name: &str| listing.after.as_deref().is_none_or(|after| name > after);
+    let networks = state.networks_of(project).filter(|network| follows(network.own_name()));
+    let views = networks.map(|network| view(state, network));
+    items::page(views, listing.limit, state.revision(), |network| &network.name)
+}
+
+impl Operation for endpoint::GetNetwork {
+    type Options = Freshness;
+
+    async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<NetworkView> {
+        items::read(cx, freshness, find).await
+    }
+}
+
+fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<NetworkView> {
+    let name = full_name(project, name);
+    let network = state.network(&name).ok_or_else(|| no_network(&name))?;
+    Ok((view(state, network), conditions::tag(state, &Resource::Network(name))))
+}
+
+impl Operation for endpoint::CreateNetwork {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<CreateNetwork>) -> Replied<NetworkView> {
+        let api = &cx.api;
+        let expected = cx.expected()?;
+        let mut parsed = body.parse()?;
+        let mut wanted = Wanted::Size(PREFIX);
+        if let Some(CreateNetwork { name, subnet, .. }) = &parsed.value {
+            validate::names(&cx.project, Some(name), &mut parsed.details);
+            if name == NO_NETWORK {
+                let text = format!("{NO_NETWORK:?} stands for VMs without a network");
+                parsed.details.push(detail("name", "bad_format", text));
+            }
+            match subnet.as_deref().map_or(Ok(Wanted::Size(PREFIX)), read_subnet) {
+                Ok(read) => wanted = read,
+                Err(problem) => parsed.details.push(detail("subnet", "bad_format", problem)),
+            }
+        }
+        let network = parsed.complete()?;
+        let (key, kept) = cx.recall(body.bytes())?;
+        if let Some((revision, kept)) = kept {
+            return api.network_answer(StatusCode::CREATED, revision, kept);
+        }
+        // Hosts route these addresses to VMs, and all projects share the free ones.
+        if !matches!(wanted, Wanted::Size(PREFIX..)) {
+            cx.caller.need(Action::NetworkChooseAddresses)?;
+        }
+        let name = full_name(&cx.project, &network.name);
+        let (revision, done) = api.new_network(key, expected, &name, wanted, network.ipv6_names).await?;
+        api.network_answer(StatusCode::CREATED, revision, done)
+    }
+}
+
+impl Operation for endpoint::UpdateNetwork {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<UpdateNetwork>) -> Replied<NetworkView> {
+        let UpdateNetwork { ipv6_names } = body.value()?;
+        let key = cx.key(body.bytes())?;
+        let name = full_name(&cx.project, &cx.name);
+        let command =
+            Command::Network(NetworkCommand::Update { name: name.clone(), ipv4_names_only: !ipv6_names });
+        cx.api.change_network(key, cx.guarded(Resource::Network(name), command)?).await
+    }
+}
+
+impl Operation for endpoint::DeleteNetwork {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<NetworkView> {
+        let key = cx.key(&[])?;
+        let name = full_name(&cx.project, &cx.name);
+        let command = Command::Network(NetworkCommand::Delete { name: name.clone() });
+        cx.api.change_network(key, cx.guarded(Resource::Network(name), command)?).await
+    }
+}
+
+impl Operation for endpoint::AllowNetwork {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<NetworkAccess>) -> Replied<NetworkView> {
+        set_access(cx, body, true).await
+    }
+}
+
+impl Operation for endpoint::DenyNetwork {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<NetworkAccess>) -> Replied<NetworkView> {
+        set_access(cx, body, false).await
+    }
+}
+
+async fn set_access(cx: &Context, body: Input<NetworkAccess>, allowed: bool) -> Replied<NetworkView> {
+    let project = &cx.project;
+    let NetworkAccess { from } = body.value()?;
+    let (other, from) = split_name(project, &from);
+    if [other, from].into_iter().any(|name| check_name(name, false).is_err()) {
+        return Err(Failure::field("from", "bad_format", "NAME or PROJECT/NAME is needed"));
+    }
+    // Access can be ended without rights in the other project.
+    if allowed && !cx.caller.sees(other) {
+        return Err(Failure::denied(format!("the token gives no rights in the project {other:?}")));
+    }
+    let key = cx.key(body.bytes())?;
+    let (name, from) = (full_name(project, &cx.name), full_name(other, from));
+    let command = Command::Network(NetworkCommand::Allow { name: name.clone(), from, allowed });
+    cx.api.change_network(key, cx.guarded(Resource::Network(name), command)?).await
+}
+
+fn no_network(name: &str) -> Failure {
+    Failure::not_found(format!("there is no network {name:?}")).suggest("blixard network ls")
+}
+
+pub(super) fn view(state: &ClusterState, network: &NetworkRecord) -> NetworkView {
+    let project = network.project();
+    let named = |name: &String| match split_name(DEFAULT_PROJECT, name) {
+        (own, name) if own == project => name.to_owned(),
+        (other, name) => format!("{other}/{name}"),
+    };
+    NetworkView {
+        name: network.own_name().to_owned(),
+        project: project.to_owned(),
+        subnets: vec![show(network.v4), show(network.v6)],
+        gateways: vec![network.v4.gateway, network.v6.gateway],
+        mtu: network.mtu,
+        vms: u64::try_from(state.vms_in(&network.name)).unwrap_or(u64::MAX),
+        allowed: network.allowed.iter().map(named).collect(),
+        ipv6_names: !network.ipv4_names_only,
+    }
+}
+
+/// The IPv4 subnet of a new network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Wanted {
+    /// Any free one with this length of prefix.
+    Size(u8),
+    /// This one.
+    Subnet(Subnet),
+}
+
+/// Reads `10.64.0.0/20`, `10.64.0.1/20` with the address of the gateway, or `/20`.
+fn read_subnet(text: &str) -> Result<Wanted, String> {
+    let form = || format!("{text:?}: a subnet such as 10.64.0.0/20, or only a size such as /16, is needed");
+    let (address, prefix) = text.split_once('/').ok_or_else(form)?;
+    let prefix: u8 = prefix.parse().map_err(|_| form())?;
+    if address.parse().is_ok_and(|address: IpAddr| address.is_ipv6()) {
+        return Err("the IPv4 subnet can be chosen; the IPv6 one is random".into());
+    }
+    if !PREFIXES.contains(&prefix) {
+        return Err(format!("/{prefix}: {} to {} bits are allowed", PREFIXES.start(), PREFIXES.end()));
+    }
+    if address.is_empty() {
+        return Ok(Wanted::Size(prefix));
+    }
+    let address: Ipv4Addr = address.parse().map_err(|_| form())?;
+    let hosts = u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
+    // The first address is that of the network itself.
+    let gateway = if address.to_bits() & hosts == 0 { address.to_bits() | 1 } else { address.to_bits() };
+    Ok(Wanted::Subnet(Subnet { gateway: Ipv4Addr::from_bits(gateway).into(), prefix }))
+}
+
+impl Api {
+    fn network_answer(&self, status: StatusCode, revision: u64, done: Answer) -> Replied<NetworkView> {
+        let Answer::Network(network) = done else {
+            return Err(Failure::internal("the state returned something other than a network"));
+        };
+        let (state, resource) = (self.consensus.replica().state(), Resource::Network(network.name.clone()));
+        Ok(conditions::change_answer(&state, &resource, status, revision, view(&state, &network)))
+    }
+
+    async fn change_network(&self, key: Option<Key>, command: Command) -> Replied<NetworkView> {
+        match self.propose_raw(key, command).await? {
+            (_, Err(Refusal::NoNetwork(name))) => Err(no_network(&name)),
+            (revision, outcome) => self.network_answer(StatusCode::OK, revision, outcome?),
+        }
+    }
+
+    /// Creates the network `default` of a project, if a VM with this spec needs it.
+    ///
+    /// # Errors
+    /// See [`Self::propose`]; 507 if all subnets are taken.
+    pub(super) async fn ensure_network(&self, project: &str, spec: &VmSpec) -> Result<(), Failure> {
+        if spec.network.as_deref().unwrap_or(DEFAULT_NETWORK) != DEFAULT_NETWORK {
+            return Ok(());
+        }
+        let name = full_name(project, DEFAULT_NETWORK);
+        let is_missing = || {
+            let state = self.consensus.replica().state();
+            state.has_project_networks() && state.network(&name).is_none()
+        };
+        if !is_missing() {
+            return Ok(());
+        }
+        self.catch_up().await?;
+        if !is_missing() {
+            return Ok(());
+        }
+        match self.new_network(None, None, &name, Wanted::Size(PREFIX), None).await {
+            // Another request has just created it.
+            Err(_) if !is_missing() => Ok(()),
+            done => done.map(drop),
+        }
+    }
+
+    /// Creates a network with a subnet that no host uses for something else.
+    async fn new_network(
+        &self,
+        key: Option<Key>,
+        expected: Option<Expected>,
+        name: &str,
+        wanted: Wanted,
+        ipv6_names: Option<bool>,
+    ) -> Result<(u64, Answer), Failure> {
+        // On a host that does not answer, netd refuses a network that overlaps with others.
+        let (others, _) = self.ask_others::<Vec<Subnet>>(None, "/v1/subnets").await;
+        let mut used = subnet::foreign();
+        used.extend(others.into_iter().flatten());
+        let ipv4_names_only = !ipv6_names.unwrap_or(self.feature_level() < IPV4_NAMES_LEVEL);
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let v4 = match wanted {
+                Wanted::Size(prefix) => {
+                    let networks: Vec<Subnet> =
+                        self.consensus.replica().state().networks().map(|network| network.v4).collect();
+                    let used: Vec<Subnet> = used.iter().copied().chain(networks).collect();
+                    subnet::free(&used, prefix).ok_or_else(|| no_subnet(prefix))?
+                }
+                Wanted::Subnet(subnet) => {
+                    refuse_used(subnet, &used)?;
+                    subnet
+                }
+            };
+            let command = NetworkCommand::Create {
+                name: name.to_owned(),
+                v4,
+                v6: subnet::random_v6(),
+                ipv4_names_only,
+            };
+            let list = Resource::Networks(split_name(DEFAULT_PROJECT, name).0.to_owned());
+            let command = conditions::only_if(expected, list, Command::Network(command));
+            match self.propose_raw(key.clone(), command).await? {
+                // Another node has chosen the same subnet. This one knows that by now.
+                (_, Err(Refusal::Network(NetworkRefusal::Overlap { .. })))
+                    if matches!(wanted, Wanted::Size(_)) && tries < TRIES_MAX => {}
+                (revision, outcome) => return Ok((revision, outcome?)),
+            }
+        }
+    }
+}
+
+fn no_subnet(prefix: u8) -> Failure {
+    Failure::no_capacity(format!("no subnet with a prefix of {prefix} bits is free"))
+        .suggest("remove networks, or name a subnet: blixard network create --subnet 10.20.0.0/20 NAME")
+}
+
+/// Refuses a subnet in which hosts have addresses or reach others. A network inside a wider route, such as
+/// that of a VPN, is possible: the host prefers the longer prefix.
+fn refuse_used(wanted: Subnet, used: &[Subnet]) -> Result<(), Failure> {
+    match used.iter().find(|used| used.prefix >= wanted.prefix && overlap(**used, wanted)) {
+        None => Ok(()),
+        Some(used) => {
+            let (wanted, used) = (show(wanted), show(*used));
+            let text = format!("a host has the address or route {used}, which lies in {wanted}");
+            Err(Failure::conflict(text)
+                .suggest("name another subnet, or none: the cluster chooses a free one"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subnet_is_read_with_or_without_its_gateway_or_as_a_size() {
+        let read = |text: &str| match read_subnet(text) {
+            Ok(Wanted::Subnet(subnet)) => subnet.to_string(),
+            Ok(Wanted::Size(prefix)) => format!("any /{prefix}"),
+            Err(problem) => problem,
+        };
+        assert_eq!(read("10.64.0.0/20"), "10.64.0.1/20");
+        assert_eq!(read("10.64.15.254/20"), "10.64.15.254/20");
+        assert_eq!(read("/16"), "any /16");
+        for (wrong, reason) in [
+            ("10.64.0.0", "such as 10.64.0.0/20"),
+            ("10.64.0/20", "such as 10.64.0.0/20"),
+            ("20", "or only a size such as /16"),
+            ("/", "or only a size"),
+            ("10.0.0.0/31", "8 to 30 bits"),
+            ("/7", "8 to 30 bits"),
+            ("fd00::/64", "the IPv6 one is random"),
+        ] {
+            assert!(read(wrong).contains(reason), "{wrong}: {}", read(wrong));
+        }
+    }
+
+    #[test]
+    fn a_subnet_may_lie_in_a_wider_route_but_not_contain_addresses_of_hosts() {
+        let subnet = |text: &str| match read_subnet(text) {
+            Ok(Wanted::Subnet(subnet)) => subnet,
+            other => panic!("{other:?}"),
+        };
+        let used = [subnet("10.0.0.0/8"), subnet("192.168.1.0/24")];
+        assert!(refuse_used(subnet("10.5.0.0/16"), &used).is_ok());
+        for wrong in ["192.168.0.0/16", "192.168.1.0/24", "10.0.0.0/8"] {
+            assert!(refuse_used(subnet(wrong), &used).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! What users see of a node: its record, and its role in Raft.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use blixard_api::Page;
+use blixard_api::cluster::{NodeRole, NodeRoom, NodeState, NodeView};
+use blixard_api::vm::Desired;
+
+use crate::raft::Consensus;
+use crate::scheduler::Size;
+use crate::state::{NodeId, NodeRecord, NodeStatus, State, VmRecord};
+
+/// Most VMs that are named when a node is drained.
+const STAYING_MAX: usize = 10;
+
+/// What Raft knows about the members at one moment.
+#[derive(Debug)]
+pub(in crate::service) struct Roles {
+    leader: Option<NodeId>,
+    voters: BTreeSet<NodeId>,
+    /// Milliseconds since each member last answered the leader.
+    heard: BTreeMap<NodeId, u64>,
+    now_ms: u64,
+}
+
+impl Roles {
+    /// Call this once for a request, before the state is locked. On the leader it visits every member.
+    pub(in crate::service) fn of(consensus: &Consensus) -> Self {
+        let (voters, heard) = consensus.standing();
+        Self { leader: consensus.leader_id(), voters, heard, now_ms: consensus.clock().now_ms() }
+    }
+
+    /// The views of all nodes.
+    pub(in crate::service) fn page(&self, state: &State) -> Page<NodeView> {
+        let items = state.nodes().map(|node| self.view(state, node)).collect();
+        Page { items, cursor: None, revision: state.revision() }
+    }
+
+    /// The view of one node.
+    pub(in crate::service) fn view(&self, state: &State, node: &NodeRecord) -> NodeView {
+        let seen = state.view().node(node.id);
+        NodeView {
+            name: node.name.clone(),
+            id: node.id,
+            role: if self.leader == Some(node.id) {
+                NodeRole::Leader
+            } else if self.voters.contains(&node.id) {
+                NodeRole::Voter
+            } else {
+                NodeRole::Learner
+            },
+            address: node.address,
+            labels: node.all_labels(),
+            cordoned: node.cordoned,
+            draining: node.offer.drain_grace_ms.is_some(),
+            staying: if node.offer.drain_grace_ms.is_some() { staying(state, node.id) } else { Vec::new() },
+            expected_by_ms: Some(node.offer.expected_by_ms).filter(|until| *until > self.now_ms),
+            leased: node.offer.leased,
+            status: match node.offer.status {
+                NodeStatus::Up => NodeState::Up,
+                NodeStatus::Suspected => NodeState::Suspected,
+                NodeStatus::Down => NodeState::Down,
+            },
+            agent_trouble: node.offer.agent.as_ref().map(|trouble| trouble.reason.clone()),
+            version: node.version.clone(),
+            feature_level: node.feature_level,
+            lacks: node.offer.lacks.len(),
+            vms: state.vm_count_on(node.id),
+            used: seen.map(|seen| room(seen.used)).unwrap_or_default(),
+            room: seen.and_then(|seen| seen.info.room).map(room),
+            heard_ms_ago: self.heard.get(&node.id).copied(),
+        }
+    }
+}
+
+/// Some of the VMs that a drain of their node leaves running.
+fn staying(state: &State, node: NodeId) -> Vec<String> {
+    let stays = |vm: &&Arc<VmRecord>| {
+        vm.desired == Desired::Running && !vm.has_ended() && vm.upkeep.leaving.is_none() && !vm.can_be_moved()
+    };
+    state
+        .vms_on(node)
+        .filter(stays)
+        .take(STAYING_MAX)
+        .map(|vm| format!("{}/{}", vm.project, vm.name))
+        .collect()
+}
+
+fn room(size: Size) -> NodeRoom {
+    NodeRoom { cpu_milli: size.cpu_milli, memory_mib: size.memory_mib, disk_mib: size.disk_mib }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::growth::assert_linear;
+    use crate::state::placement::Capacity;
+    use crate::state::testing::Cluster;
+
+    #[test]
+    fn a_list_of_thousands_of_nodes_with_vms_takes_time_in_proportion_to_their_number() {
+        let capacity = Capacity { cpus: 8, memory_mib: 8192, disk_mib: 100_000, arch: Default::default() };
+        let build = |nodes: u64| {
+            let heard = (1..=nodes).map(|node| (node, node)).collect();
+            let roles = Roles { leader: Some(1), voters: [1, 2, 3].into(), heard, now_ms: 0 };
+            let state = Cluster::crowded(nodes, 8, capacity, |_| ()).state;
+            let items = roles.page(&state).items;
+            assert_eq!(items.len() as u64, nodes);
+            assert!(items.iter().all(|node| node.vms == 8 && node.heard_ms_ago == Some(node.id)));
+            (roles, state)
+        };
+        assert_linear(build, |(roles, state)| roles.page(state));
+    }
+}

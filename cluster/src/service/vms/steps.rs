@@ -1,0 +1,138 @@
+//! Checks a sequence of changes of VMs by applying their commands to a copy of the state. A dry run of a
+//! single request cannot do that: a new VM may need the name, ports, volumes or room of one that goes first.
+
+use std::sync::Arc;
+
+use blixard_api::endpoint::body::Empty;
+use blixard_api::removal::{CheckSteps, VmAction, VmStep};
+use blixard_api::vm::{Desired, Phase};
+use blixard_api::{VmId, endpoint};
+use blixard_policy::Action;
+use serde_json::{Map, Value, json};
+use tokio::sync::Semaphore;
+
+use super::{placement, vm_network};
+use crate::service::authz::Grant;
+use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, vms};
+use crate::state::{Command, Observed, Proposal, Refusal, State as ClusterState, VmRecord};
+
+/// Limits the number of copies of the state.
+static COPIES: Semaphore = Semaphore::const_new(2);
+/// Largest size of all new and changed VMs of a request in bytes. Steps can repeat a large configuration.
+const CONFIG_BYTES_MAX: usize = 64 << 20;
+
+impl Operation for endpoint::CheckVmSteps {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<CheckSteps>) -> Replied<Empty> {
+        let api = &cx.api;
+        let CheckSteps { steps } = body.value()?;
+        api.catch_up().await?;
+        let _copy = COPIES.acquire().await;
+        let state = ClusterState::clone(&api.consensus.replica().state());
+        let revision = state.revision();
+        let mut trial =
+            Trial { api, caller: &cx.caller, project: &cx.project, state, created: Map::new(), bytes: 0 };
+        for step in steps {
+            trial.step(step)?;
+            tokio::task::yield_now().await;
+        }
+        Ok(Reply::at(revision, Empty {}))
+    }
+}
+
+struct Trial<'a> {
+    api: &'a Api,
+    caller: &'a Grant,
+    project: &'a str,
+    state: ClusterState,
+    /// The request for the newest VM.
+    created: Map<String, Value>,
+    /// Size of the new and changed VMs so far.
+    bytes: usize,
+}
+
+impl Trial<'_> {
+    fn step(&mut self, VmStep { action, id, config }: VmStep) -> Result<(), Failure> {
+        let known = self.state.vm(id).filter(|vm| vm.project == self.project);
+        let known = known
+            .filter(|vm| self.caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels))
+            .cloned();
+        let name = known.as_ref().map(|vm| vm.name.as_str()).or_else(|| config.get("name")?.as_str());
+        let name = name.map_or_else(|| id.to_string(), str::to_owned);
+        let command = match (action, known) {
+            (VmAction::Create, _) => self.creation(id, config),
+            (VmAction::Stop | VmAction::Remove, None) => return Ok(()),
+            (VmAction::Update | VmAction::Start, None) => Err(Refusal::NoVm.into()),
+            (VmAction::Update, Some(vm)) => self.update(&vm, config),
+            (VmAction::Start, Some(_)) => Ok(Command::StartVm { id, if_generation: None }),
+            (VmAction::Stop, Some(_)) => Ok(Command::StopVm { id, grace_ms: 0, if_generation: None }),
+            (VmAction::Remove, Some(_)) => Ok(Command::DeleteVm { id, force: true, if_generation: None }),
+        };
+        command.and_then(|command| self.apply(command)).and_then(|()| self.complete(id)).map_err(
+            |mut failure| {
+                failure.body.message = format!("VM {name:?}: {}", failure.body.message);
+                failure
+            },
+        )
+    }
+
+    fn creation(&mut self, id: VmId, config: Map<String, Value>) -> Result<Command, Failure> {
+        self.created.extend(config);
+        self.created.insert("id".into(), json!(id));
+        let text = json!(self.created).to_string();
+        self.count(&text)?;
+        let wanted = self.api.check(self.project, input::parse(text.as_bytes())?)?;
+        vm_network::refuse_administration(self.caller, &self.state, &wanted.attachments.ports, &[])?;
+        let (node, waits) = placement::place_in(&self.state, self.project, &wanted)?;
+        Ok(Command::CreateVm {
+            id,
+            project: self.project.to_owned(),
+            name: wanted.name.unwrap_or_else(|| vms::default_name("vm", id)),
+            spec: Box::new(wanted.spec),
+            node,
+            waits,
+            attachments: Box::new(wanted.attachments),
+        })
+    }
+
+    fn update(&mut self, vm: &Arc<VmRecord>, patch: Map<String, Value>) -> Result<Command, Failure> {
+        let mut update = self.api.patched(vm, Value::Object(patch))?;
+        self.count(&json!(update).to_string())?;
+        update.restart_grace_ms = Some(0);
+        let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
+        vm_network::refuse_administration(self.caller, &self.state, ports, before)?;
+        Ok(Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: None })
+    }
+
+    fn count(&mut self, config: &str) -> Result<(), Failure> {
+        self.bytes = self.bytes.saturating_add(config.len());
+        if self.bytes > CONFIG_BYTES_MAX {
+            let text = format!("the VMs of these steps have more than {CONFIG_BYTES_MAX} bytes");
+            return Err(Failure::too_large(text).suggest("change fewer VMs at a time"));
+        }
+        Ok(())
+    }
+
+    /// Applies what the VM's node would report after a step, which frees room, ports and volumes.
+    fn complete(&mut self, id: VmId) -> Result<(), Failure> {
+        let Some(vm) = self.state.vm(id) else { return Ok(()) };
+        let (node, epoch, start) = (vm.node, vm.epoch, vm.start);
+        let phase = match vm.desired {
+            Desired::Gone => return self.apply(Command::ForgetVm { id, epoch }),
+            Desired::Stopped => Phase::Stopped,
+            Desired::Running => Phase::Running,
+        };
+        let observed = Box::new(Observed { phase, ..Observed::nothing(start) });
+        self.apply(Command::RecordReport { id, node, epoch, observed })
+    }
+
+    fn apply(&mut self, command: Command) -> Result<(), Failure> {
+        let proposal = Proposal { now_ms: self.api.consensus.clock().now_ms(), key: None, by: None, command };
+        match self.state.apply(self.state.revision().saturating_add(1), &proposal) {
+            // The real request creates the default kernel and network. `Api::check` has refused other names.
+            Ok(_) | Err(Refusal::NoKernel(_) | Refusal::NoNetwork(_)) => Ok(()),
+            Err(refusal) => Err(vm_network::shown_to(self.caller, refusal).into()),
+        }
+    }
+}

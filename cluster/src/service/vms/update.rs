@@ -1,0 +1,222 @@
+//! Changes VMs in place, and restarts them.
+
+use std::sync::Arc;
+
+use blixard_api::endpoint;
+use blixard_api::endpoint::body::OrDryRun;
+use blixard_api::update::{RunningConfig, UpdatePlan, merge};
+use blixard_api::vm::{StopVm, VmView};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::vm_network;
+use crate::hooks::notice::Subject;
+use crate::hooks::settings::Event;
+use crate::service::error::detail;
+use crate::service::options::PatchVm;
+use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input};
+use crate::state::{Answer, Command, Refusal, VmRecord, VmUpdate};
+
+/// How often a patch is applied again to a VM that others change at the same time.
+const TRIES_MAX: usize = 8;
+
+impl Operation for endpoint::UpdateVm {
+    type Options = PatchVm;
+
+    async fn run(
+        cx: &Call<Self>,
+        PatchVm { dry_run, restart_grace_ms }: PatchVm,
+        body: Input<Value>,
+    ) -> Replied<OrDryRun<VmView, UpdatePlan>> {
+        let (api, caller, project) = (&cx.api, &cx.caller, &cx.project);
+        restart_grace_ms.map_or(Ok(()), super::check_grace)?;
+        let patch: Value = serde_json::from_slice(body.bytes())
+            .map_err(|error| Failure::malformed(format!("the body is not valid JSON: {error}")))?;
+        if !patch.is_object() {
+            return Err(Failure::malformed("the merge patch is not a JSON object"));
+        }
+        // What the hooks are asked depends on the present configuration of the VM.
+        let mut caught_up = api.hooks.any(Event::BeforeCreate, project);
+        if caught_up {
+            api.catch_up().await?;
+        }
+        let key = cx.key(body.bytes())?;
+        if let Some((revision, kept)) = api.recall(key.as_ref())? {
+            return Ok(api.vm_answer(revision, kept)?.map(OrDryRun::Done));
+        }
+        let if_generation = cx.if_generation()?;
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let vm = api.find_newest(project, &cx.name).await?;
+            let update = match api.patched(&vm, patch.clone()) {
+                Ok(update) => VmUpdate { restart_grace_ms, ..update },
+                // An image may just have been added through another node.
+                Err(failure) if !caught_up && failure.body.details.iter().any(|d| d.code == "not_found") => {
+                    api.catch_up().await?;
+                    caught_up = true;
+                    continue;
+                }
+                Err(failure) => return Err(failure),
+            };
+            let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
+            vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, before)?;
+            let generation = Some(if_generation.unwrap_or(vm.generation));
+            if dry_run {
+                let state = api.consensus.replica().state();
+                let changed = state.updated(vm.id, &update, generation);
+                let changed = changed.map_err(|refusal| vm_network::shown_to(caller, refusal))?;
+                return Ok(Reply::at(state.revision(), OrDryRun::DryRun(plan(&vm, &changed))));
+            }
+            api.before_update(&vm, &update, generation).await?;
+            if restart_grace_ms.is_some() && api.hooks.any(Event::BeforeStop, project) {
+                // If the state refuses the update here, it may accept it once image and kernel are prepared.
+                let changed = api.consensus.replica().state().updated(vm.id, &update, generation);
+                if !vm.has_ended() && changed.ok().is_none_or(|changed| changed.needs_start()) {
+                    api.hooks.before(Event::BeforeStop, || Subject::vm(&vm), project).await?;
+                }
+            }
+            if update.renew_kernel {
+                api.ensure_kernel(&update.spec).await?;
+            }
+            if update.renew_kernel || update.renew_image {
+                let present = vm.pins.image.digest.to_string();
+                let image = if update.renew_image { &update.spec.image } else { &present };
+                api.ensure_readable(image, update.spec.kernel.as_deref()).await?;
+            }
+            api.ensure_network(project, &update.spec).await?;
+            let command =
+                Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: generation };
+            match api.propose_raw(key.clone(), command).await? {
+                // This node has applied the refused command, so it knows the newer VM by now.
+                (_, Err(Refusal::Generation { .. })) if if_generation.is_none() && tries < TRIES_MAX => {}
+                (revision, outcome) => {
+                    let done = outcome.map_err(|refusal| vm_network::shown_to(caller, refusal))?;
+                    return Ok(api.vm_answer(revision, done)?.map(OrDryRun::Done));
+                }
+            }
+        }
+    }
+}
+
+impl Operation for endpoint::RestartVm {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<StopVm>) -> Replied<VmView> {
+        let (api, name) = (&cx.api, &cx.name);
+        let StopVm { grace_ms } = body.or_default()?;
+        let (key, kept) = cx.recall(body.bytes())?;
+        super::check_grace(grace_ms)?;
+        let request_us = api.consensus.clock().monotonic_us();
+        if let Some((revision, kept)) = kept {
+            return api.vm_answer(revision, kept);
+        }
+        let if_generation = cx.if_generation()?;
+        let name = &api.before_change(Event::BeforeStop, key.as_ref(), &cx.project, name).await?;
+        let command = |vm: &VmRecord| Command::RestartVm { id: vm.id, grace_ms, if_generation };
+        let (revision, done) = api.change_vm(key, &cx.project, name, command).await?;
+        if let Answer::Vm { vm, .. } = &done {
+            api.local.requested(vm.id, vm.start, request_us);
+        }
+        api.vm_answer(revision, done)
+    }
+}
+
+impl Api {
+    /// The wanted configuration of a VM after a merge patch.
+    pub(in crate::service) fn patched(&self, vm: &Arc<VmRecord>, patch: Value) -> Result<VmUpdate, Failure> {
+        if patch.get("id").is_some() {
+            return Err(Failure::field("id", "unknown", "the id of a VM never changes"));
+        }
+        let names = |pointer: &str| patch.pointer(pointer).is_some();
+        let (renew_image, renew_kernel) = (names("/spec/image"), names("/spec/kernel"));
+        let mut spec = vm.spec.as_ref().clone();
+        // The name may have been removed, while other names still refer to the image of the VM.
+        if self.consensus.replica().state().image(&spec.image).is_none() {
+            spec.image = vm.pins.image.digest.to_string();
+        }
+        let mut wanted = json!({ "name": vm.name, "spec": spec, "attachments": vm.attachments });
+        merge(&mut wanted, patch);
+        if let Some(members) = wanted.as_object_mut() {
+            members.insert("id".into(), json!(vm.id));
+        }
+        let mut parsed = input::parse(wanted.to_string().as_bytes())?;
+        if wanted.get("name").is_none() {
+            parsed.details.push(detail("name", "required", "is required"));
+        }
+        let wanted = self.check(&vm.project, parsed)?;
+        // A kernel that was found in an image starts only VMs of that image.
+        let state = self.consensus.replica().state();
+        let has_kernel = |image: &str| {
+            state.image(image).is_some_and(|found| state.kernel_of(found.blob.digest).is_some())
+        };
+        let is_other = || has_kernel(&vm.pins.image.digest.to_string()) || has_kernel(&wanted.spec.image);
+        let renew_kernel = renew_kernel || (renew_image && wanted.spec.kernel.is_none() && is_other());
+        drop(state);
+        Ok(VmUpdate {
+            name: wanted.name.unwrap_or_else(|| vm.name.clone()),
+            spec: wanted.spec,
+            attachments: wanted.attachments,
+            renew_image,
+            renew_kernel,
+            restart_grace_ms: None,
+        })
+    }
+}
+
+/// What an update changes.
+fn plan(before: &VmRecord, after: &VmRecord) -> UpdatePlan {
+    let mut changed = Vec::new();
+    if after.name != before.name {
+        changed.push("name".to_owned());
+    }
+    changed.extend(differences("spec", &before.spec, &after.spec));
+    if after.pins.image != before.pins.image && after.spec.image == before.spec.image {
+        changed.push("spec.image".into());
+    }
+    changed.extend(differences("attachments", &before.attachments, &after.attachments));
+    UpdatePlan { changed, next_start: next_start(after) }
+}
+
+/// The fields that take effect at the next start.
+pub fn next_start(vm: &VmRecord) -> Vec<String> {
+    let running = vm.config();
+    if running == vm.wanted() {
+        return Vec::new();
+    }
+    let mut fields = differences("spec", running.spec, &vm.spec);
+    for (differs, field) in [
+        (running.pins.image != vm.pins.image, "spec.image"),
+        (running.pins.initramfs != vm.pins.initramfs, "spec.kernel"),
+        (running.pins.parameters != vm.pins.parameters, "spec.kernel"),
+    ] {
+        if differs && !fields.iter().any(|known| known == field) {
+            fields.push(field.into());
+        }
+    }
+    fields.extend(differences("attachments", running.attachments, &vm.attachments));
+    fields
+}
+
+/// What a VM runs with, if that differs from what is wanted.
+pub fn running(vm: &VmRecord) -> Option<Box<RunningConfig>> {
+    vm.needs_start().then(|| {
+        let config = vm.config();
+        Box::new(RunningConfig {
+            spec: config.spec.clone(),
+            attachments: config.attachments.without_secrets(),
+            image_digest: config.pins.image.digest.to_string(),
+        })
+    })
+}
+
+/// The paths of the members in which two objects differ.
+fn differences(prefix: &str, from: &impl Serialize, to: &impl Serialize) -> Vec<String> {
+    let (Ok(from), Ok(to)) = (serde_json::to_value(from), serde_json::to_value(to)) else {
+        return Vec::new();
+    };
+    match blixard_api::update::difference(&from, &to) {
+        Value::Object(members) => members.keys().map(|name| format!("{prefix}.{name}")).collect(),
+        _ => Vec::new(),
+    }
+}

@@ -1,0 +1,204 @@
+//! Checks all fields of a new VM, and reports all wrong ones at once.
+
+use std::collections::BTreeMap;
+
+use blixard_agent_api::plan::{MOUNT_PATH_MAX, MOUNTS_MAX};
+use blixard_api::attachments::Mount;
+use blixard_api::image::ImageConfig;
+use blixard_api::limits::{DISK_BPS_MIN, DISK_IOPS_MIN, Limits, NET_BPS_MIN};
+use blixard_api::vm::VmSpec;
+use blixard_api::volume::check_volume_name;
+use blixard_api::{Detail, check_name};
+use blixard_vmm_api::config::{CMDLINE_MAX, MEMORY_MIB_MAX, VCPUS_MAX};
+use blixard_vmm_api::guest::Command as Workload;
+
+use super::placement;
+use crate::service::error::detail;
+use crate::state::apply::DEFAULT_KERNEL;
+use crate::state::{State, workload};
+
+/// Minimum memory in MiB: a stock kernel with its initramfs needs about that much.
+pub const MEMORY_MIB_MIN: u32 = 32;
+/// Smallest and largest disk in MiB.
+pub const DISK_MIB: (u64, u64) = (16, 16 << 20);
+/// Maximum number of labels.
+const LABELS_MAX: usize = 64;
+/// Longest key or value of a label in characters.
+const LABEL_CHARS_MAX: usize = 128;
+/// Longest text that users may add to the kernel's command line; the parameters of Blixard need the rest.
+const CMDLINE_USER_MAX: usize = CMDLINE_MAX / 2;
+/// Longest path: Linux's `PATH_MAX` without the final NUL.
+const PATH_MAX: usize = 4095;
+/// Where the guest's kernel shows its own files.
+const SYSTEM_PATHS: [&str; 3] = ["/dev", "/proc", "/sys"];
+/// Longest `user:group`.
+const USER_MAX: usize = 128;
+
+/// Checks the path and the name of a new VM.
+pub fn names(project: &str, name: Option<&str>, found: &mut Vec<Detail>) {
+    for (field, text) in [("project", Some(project)), ("name", name)] {
+        if let Some(Err(form)) = text.map(|text| check_name(text, false)) {
+            found.push(detail(field, "bad_format", form));
+        }
+    }
+}
+
+/// Checks a spec against the limits and the state. `without` lists fields that are already known to be wrong.
+pub fn spec(state: &State, spec: &VmSpec, without: &[String], found: &mut Vec<Detail>) {
+    let mut wrong = |field: &str, code: &str, message: String| {
+        let field = format!("spec.{field}");
+        if !without.contains(&field) {
+            found.push(detail(field, code, message));
+        }
+    };
+    if !(1..=VCPUS_MAX).contains(&spec.vcpus) {
+        wrong("vcpus", "out_of_range", format!("{} asked for, 1 to {VCPUS_MAX} are allowed", spec.vcpus));
+    }
+    if !(MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(&spec.memory_mib) {
+        let asked = spec.memory_mib;
+        let text = format!("{asked} MiB asked for, {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX} are allowed");
+        wrong("memory_mib", "out_of_range", text);
+    }
+    disk_size(Some(spec.disk_mib), "disk_mib", &mut wrong);
+    let image = state.image(&spec.image);
+    if image.is_none() {
+        wrong("image", "not_found", format!("there is no image {:?}", spec.image));
+    }
+    let kernel = spec.kernel.as_deref().unwrap_or(DEFAULT_KERNEL);
+    if kernel != DEFAULT_KERNEL && state.kernel(kernel).is_none() {
+        wrong("kernel", "not_found", format!("there is no kernel {kernel:?}"));
+    }
+    if spec.cmdline.len() > CMDLINE_USER_MAX || !spec.cmdline.bytes().all(|b| (0x20..0x7f).contains(&b)) {
+        let form = format!("at most {CMDLINE_USER_MAX} printable ASCII characters are allowed");
+        wrong("cmdline", "bad_format", form);
+    }
+    let absolute = |cwd: &String| cwd.is_empty() || (cwd.starts_with('/') && cwd.len() <= PATH_MAX);
+    if !spec.cwd.as_ref().is_none_or(absolute) {
+        wrong("cwd", "bad_format", format!("an absolute path of at most {PATH_MAX} bytes is needed"));
+    }
+    if spec.user.as_ref().is_some_and(|user| user.len() > USER_MAX || user.contains(char::is_whitespace)) {
+        wrong("user", "bad_format", format!("user or user:group of at most {USER_MAX} characters is needed"));
+    }
+    let config = image.map(|image| image.config.clone()).unwrap_or_default();
+    // Without a program the guest runs its own shell. The other settings are checked anyway.
+    let shell = || Workload { args: vec!["sh".into()], env: spec.env.clone(), ..Workload::default() };
+    let workload = workload::effective(&config, spec).unwrap_or_else(shell);
+    if let Err(error) = workload.validate("command") {
+        let field = if error.field == "command.env" { "env" } else { "command" };
+        wrong(field, "bad_format", error.problem);
+    }
+    health(&config, spec, &mut wrong);
+    labels(&spec.labels, &mut wrong);
+    placement::check(spec, &mut wrong);
+}
+
+fn health(image: &ImageConfig, spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
+    let wanted = spec.health.as_ref();
+    match workload::health(image, spec) {
+        Some(check) => {
+            if let Err(error) = check.validate("health") {
+                // User, directory and environment are those of the workload, where they are checked already.
+                let field =
+                    if error.field.starts_with("health.command") { "health.command" } else { &error.field };
+                wrong(field, "out_of_range", error.problem);
+            }
+        }
+        None if wanted.is_some_and(|health| health.command.is_none()) => {
+            wrong("health.command", "missing", "is required, since the image has no health check".into());
+        }
+        None => {}
+    }
+}
+
+/// Checks the size of a disk or volume, if there is one.
+pub(in crate::service) fn disk_size(
+    mib: Option<u64>,
+    field: &str,
+    wrong: &mut impl FnMut(&str, &str, String),
+) {
+    let (least, most) = DISK_MIB;
+    if let Some(mib) = mib.filter(|mib| !(least..=most).contains(mib)) {
+        wrong(field, "out_of_range", format!("{mib} MiB asked for, {least} to {most} are allowed"));
+    }
+}
+
+/// Checks the volumes of a new VM.
+pub(in crate::service) fn mounts(mounts: &[Mount], found: &mut Vec<Detail>) {
+    let mut wrong = |code: &str, text: String| found.push(detail("attachments.mounts", code, text));
+    if mounts.len() > MOUNTS_MAX {
+        wrong("out_of_range", format!("{} volumes, at most {MOUNTS_MAX} are allowed", mounts.len()));
+    }
+    for (number, mount) in mounts.iter().enumerate() {
+        let Mount { volume, path, read_only, size_mib } = mount;
+        // The state refuses snapshots with a better reason.
+        if let Err(form) = check_volume_name(volume).or_else(|form| {
+            if volume.contains('@') {
+                volume.splitn(2, '@').try_for_each(check_volume_name)
+            } else {
+                Err(form)
+            }
+        }) {
+            wrong("bad_format", format!("the name of the volume {volume:?} {form}"));
+        }
+        let is_path = path.starts_with('/')
+            && path.len() <= MOUNT_PATH_MAX
+            && !path.contains(char::is_control)
+            && (path == "/" || path.split('/').skip(1).all(|part| !matches!(part, "" | "." | "..")));
+        if !is_path {
+            let text =
+                format!("{path:?} is not an absolute path in the guest without . and .. and / at the end");
+            wrong("bad_format", text);
+        }
+        let system = SYSTEM_PATHS.iter().find(|system| {
+            path.strip_prefix(**system).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        });
+        if let Some(system) = system {
+            wrong(
+                "bad_format",
+                format!("a volume cannot be at {path:?}: the guest's kernel serves {system}"),
+            );
+        }
+        if path == "/" && *read_only {
+            wrong("bad_format", "a volume at / cannot be read-only".into());
+        }
+        let before = mounts.iter().take(number);
+        if before.clone().any(|other| other.path == *path) {
+            wrong("bad_format", format!("two volumes are at {path:?}"));
+        }
+        if before.clone().any(|other| other.volume == *volume) {
+            wrong("bad_format", format!("the volume {volume:?} is named twice, and a VM mounts it once"));
+        }
+        disk_size(*size_mib, "size_mib", &mut |_, code, text| wrong(code, text));
+    }
+}
+
+/// Checks the limits for disk and network traffic.
+pub(in crate::service) fn limits(limits: Limits, found: &mut Vec<Detail>) {
+    let boot = "the VM could not boot in a useful time with less";
+    let connect = "connections would break with less";
+    for (field, value, least, unit, why) in [
+        ("disk_bps", limits.disk_bps, DISK_BPS_MIN, "bytes", boot),
+        ("disk_iops", limits.disk_iops, DISK_IOPS_MIN, "operations", boot),
+        ("net_bps", limits.net_bps, NET_BPS_MIN, "bytes", connect),
+    ] {
+        let Some(value) = value.filter(|value| *value < least) else { continue };
+        let text = format!("{value} {unit} per second asked for, {least} or more are allowed: {why}");
+        found.push(detail(format!("attachments.limits.{field}"), "out_of_range", text));
+    }
+}
+
+pub(in crate::service) fn labels(
+    labels: &BTreeMap<String, String>,
+    wrong: &mut impl FnMut(&str, &str, String),
+) {
+    if labels.len() > LABELS_MAX {
+        wrong("labels", "out_of_range", format!("{} labels, at most {LABELS_MAX} are allowed", labels.len()));
+    }
+    let good = |text: &str| text.chars().count() <= LABEL_CHARS_MAX && !text.contains(char::is_control);
+    if labels.iter().any(|(key, value)| key.is_empty() || !good(key) || !good(value)) {
+        let form = format!(
+            "keys need 1 to {LABEL_CHARS_MAX} characters, values at most as many, both without control characters"
+        );
+        wrong("labels", "bad_format", form);
+    }
+}

@@ -1,0 +1,87 @@
+//! What users see of a VM: its record, and what this node knows from its own host.
+
+use blixard_agent_api::VmReport;
+use blixard_api::attachments::Mount;
+use blixard_api::vm::{Phase, Timing, VmView};
+
+use super::update;
+use crate::host::local::{Host, Link};
+use crate::service::Api;
+use crate::state::{State, VmRecord};
+
+/// The view of a VM from this node. `host` is this node's host, which has no data about VMs of other nodes.
+pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
+    let here = vm.node == api.consensus.node();
+    let report = host.seen.as_ref().filter(|_| here).and_then(|seen| seen.vm(vm.id));
+    let current = report.filter(|t| t.epoch.0 == vm.epoch && t.start.0 == vm.observed.start);
+    let fresh = vm.observed.start == vm.start;
+    let observed = &vm.observed;
+    VmView {
+        id: vm.id,
+        name: vm.name.clone(),
+        project: vm.project.clone(),
+        spec: vm.spec.as_ref().clone(),
+        attachments: vm.attachments.without_secrets(),
+        secrets: vm.attachments.secrets.clone(),
+        next_start: update::next_start(vm),
+        running: update::running(vm),
+        rescue: vm.is_rescue(),
+        generation: vm.generation,
+        created_at_ms: vm.created_at_ms,
+        desired: vm.desired,
+        phase: observed.phase,
+        reason: reason(host, here, vm, current).or_else(|| api.secrets.problem(vm)),
+        node: state
+            .node(vm.node)
+            .filter(|_| vm.upkeep.leaving.is_none_or(|leaving| !leaving.released))
+            .map(|node| node.name.clone()),
+        epoch: vm.epoch,
+        start: vm.start,
+        image_digest: vm.pins.image.digest.to_string(),
+        kernel_parameters: vm.config().kernel_parameters(),
+        forked_from: vm.fork.map(|fork| fork.of).filter(|of| *of != vm.id),
+        saved_volumes: vm
+            .saved_volumes
+            .iter()
+            .map(|saved| Mount { size_mib: Some(saved.size_mib), ..saved.mount.clone() })
+            .collect(),
+        addresses: vm.nic.as_ref().map(crate::state::NicRecord::addresses).unwrap_or_default(),
+        ipv4_names_only: state.has_ipv4_names_only(vm),
+        started_at_ms: observed.started_at_ms.filter(|_| fresh),
+        ended_at_ms: observed.ended_at_ms.filter(|_| fresh),
+        exit: observed.exit.clone().filter(|_| fresh),
+        workload: observed.workload.filter(|_| fresh),
+        health: observed.health.clone().filter(|_| fresh),
+        timing: here.then(|| timing(api, vm, report)),
+        memory_bytes: current.and_then(|t| t.memory_bytes),
+        observed_age_ms: report.and(host.seen.as_ref()).map(crate::host::local::Seen::age_ms),
+    }
+}
+
+fn reason(host: &Host, here: bool, vm: &VmRecord, report: Option<&VmReport>) -> Option<String> {
+    let moving =
+        matches!(vm.observed.phase, Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Stopping);
+    if here && moving {
+        if let Link::Down { reason } = &host.link {
+            return Some(format!("agent unreachable: {reason}"));
+        }
+        if let Some(trouble) = &host.trouble {
+            return Some(trouble.reason.clone());
+        }
+    }
+    report.and_then(|t| t.reason.clone()).or_else(|| vm.observed.reason.clone())
+}
+
+fn timing(api: &Api, vm: &VmRecord, report: Option<&VmReport>) -> Timing {
+    let moments = api.local.moments(vm.id, vm.start);
+    let report = report.filter(|t| t.start.0 == vm.start);
+    Timing {
+        request_us: moments.request_us,
+        applied_us: api.consensus.replica().applied_us(vm.id, vm.start),
+        planned_us: moments.planned_us,
+        steps: report
+            .map(|t| t.steps.iter().map(|s| (s.step.clone(), s.begin_us, s.end_us)).collect())
+            .unwrap_or_default(),
+        boot: report.map(|t| t.boot).unwrap_or_default(),
+    }
+}

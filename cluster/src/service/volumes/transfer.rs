@@ -1,0 +1,297 @@
+//! The content of named volumes: export, import, and restoring the disk of a VM from a snapshot. The node of
+//! the volume does this; others forward the request.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::VmId;
+use blixard_api::endpoint::body::Empty;
+use blixard_api::endpoint::{self, Endpoint};
+use blixard_api::volume::{NamedVolume, RestoreSnapshot};
+use blixard_images::sparse::SparseWriter;
+use blixard_images::{Reserve, ext4_bytes};
+use http::Method;
+
+use crate::byte_stream::ByteStream;
+use crate::errors::chain;
+use crate::images::upload::upload;
+use crate::images::{FREE_BYTES_MIN, save};
+use crate::member_client::Question;
+use crate::service::kept_disks::{check_stopped, next_step};
+use crate::service::progress::Step;
+use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, volumes};
+use crate::state::{Expected, NodeId, Resource, VmRecord, VolumeRecord, VolumeRefusal};
+
+/// Longest time until another node answers. It may have to copy a whole disk first.
+const ANSWER_MAX: Duration = Duration::from_secs(6 * 60 * 60);
+/// Longest wait for the report about an imported volume.
+const REPORT_MAX: Duration = Duration::from_secs(30);
+/// Seconds after which a client may retry an export or import that found no free place.
+const RETRY_AFTER_S: u32 = 10;
+/// How many bytes of an import are written between two looks at the free space.
+const STEP: u64 = 1 << 20;
+
+/// The volume about which another member asks this node.
+pub(crate) async fn find_here(api: &Api, project: &str, name: &str) -> Result<Arc<VolumeRecord>, Failure> {
+    let volume = api.find_volume(project, name).await?;
+    if volume.node != Some(api.consensus.node()) {
+        return Err(Failure::conflict(format!("the volume {name:?} is not on this node")).retryable());
+    }
+    Ok(volume)
+}
+
+impl Operation for endpoint::ImportVolume {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: ByteStream) -> Replied<NamedVolume> {
+        let api = &cx.api;
+        let _step = api.controls.progress.enter(Step::CopyDisk);
+        let import = async {
+            let (volume, node) = located(api, &cx.project, &cx.name, cx.expected()?).await?;
+            check_import(&volume, body.length().unwrap_or(0))?;
+            if node == api.consensus.node() {
+                return import_here(api, &volume, body).await;
+            }
+            let path = Self.path([&cx.project, &volume.id.to_string()]);
+            api.forward_json("the volume is on", node, question(path).body(body)).await
+        };
+        api.remembered(cx.key(&[])?, import).await
+    }
+}
+
+impl Operation for endpoint::RestoreSnapshot {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<RestoreSnapshot>) -> Replied<Empty> {
+        let (api, project) = (&cx.api, &cx.project);
+        let _step = api.controls.progress.enter(Step::CopyDisk);
+        let key = cx.key(body.bytes())?;
+        let restore = async {
+            let (volume, node) = located(api, project, &cx.name, cx.expected()?).await?;
+            let RestoreSnapshot { vm } = body.value()?;
+            let vm = api.find_newest(project, &vm).await?;
+            check_not_run_since(api.earlier_intent(key.as_ref()), &vm)?;
+            check_restore(api, &vm, &volume)?;
+            api.keep_intent(key.as_ref(), &(vm.id, vm.start)).await?;
+            if node == api.consensus.node() {
+                return restore_here(api, volume.id, vm.id).await;
+            }
+            let path = format!("{}?vm={}", Self.path([project, &volume.id.to_string()]), vm.id);
+            api.forward_json("the volume is on", node, question(path)).await
+        };
+        api.remembered(key.clone(), restore).await
+    }
+}
+
+impl Operation for endpoint::ExportVolume {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<ByteStream> {
+        let api = &cx.api;
+        let _step = api.controls.progress.enter(Step::CopyDisk);
+        match located(api, &cx.project, &cx.name, None).await? {
+            (volume, _) if !volume.exists => Err(VolumeRefusal::Empty(volume.name.clone()).into()),
+            (volume, node) if node == api.consensus.node() => export_here(api, &volume).await,
+            (volume, node) => {
+                let path = Self.path([&cx.project, &volume.id.to_string()]);
+                api.forward_stream("the volume is on", node, question(path)).await
+            }
+        }
+    }
+}
+
+/// A volume and its node. The agent does the work without a command, so a condition is checked before.
+async fn located(
+    api: &Api,
+    project: &str,
+    name: &str,
+    expected: Option<Expected>,
+) -> Result<(Arc<VolumeRecord>, NodeId), Failure> {
+    let volume = api.find_volume(project, name).await?;
+    api.check_now(expected, Resource::Volume(volume.id)).await?;
+    let node = volume.node.ok_or_else(|| VolumeRefusal::Empty(volume.name.clone()))?;
+    Ok((volume, node))
+}
+
+fn question(path: String) -> Question {
+    Question::new(Method::POST, path).within(ANSWER_MAX)
+}
+
+fn check_import(volume: &VolumeRecord, length: u64) -> Result<(), Failure> {
+    let name = &volume.name;
+    if !volume.import || volume.exists {
+        return Err(Failure::conflict(format!("the volume {name:?} has content already"))
+            .suggest("import it under another name: blixard volume import NEW-NAME FILE"));
+    }
+    if length > volume.size_mib.saturating_mul(1 << 20) {
+        return Err(too_large(volume));
+    }
+    Ok(())
+}
+
+fn too_large(volume: &VolumeRecord) -> Failure {
+    Failure::too_large(format!("the disk is larger than the volume, which has {} MiB", volume.size_mib))
+        .suggest("blixard volume import --size SIZE NEW-NAME FILE")
+}
+
+/// Refuses the repetition of a restore that may have been made, if it would replace what the VM has written
+/// since. `first` is the VM of the first attempt, with the number of its newest start.
+fn check_not_run_since(first: Option<(VmId, u64)>, vm: &VmRecord) -> Result<(), Failure> {
+    if first.is_none_or(|first| first == (vm.id, vm.start)) {
+        return Ok(());
+    }
+    let text = format!("the VM {:?} was started after an earlier request with this idempotency key", vm.name);
+    Err(Failure::conflict(text).suggest("check its disk; to restore it again, use a new key"))
+}
+
+/// Checks whether this VM can get the content of the snapshot, as far as the state shows. The agent checks
+/// again.
+fn check_restore(api: &Api, vm: &VmRecord, volume: &VolumeRecord) -> Result<(), Failure> {
+    let (name, from) = (&vm.name, &volume.name);
+    if !volume.exists {
+        return Err(VolumeRefusal::Empty(from.clone()).into());
+    }
+    if let Some(root) = vm.attachments.mounts.iter().find(|mount| mount.path == "/") {
+        let text = format!("the VM {name:?} has its files on the volume {:?}", root.volume);
+        return Err(Failure::conflict(text)
+            .suggest(format!("blixard volume clone {from} NEW-NAME, and create a VM with -v NEW-NAME:/")));
+    }
+    if volume.node != Some(vm.node) || vm.unlisted_since > 0 {
+        let state = api.consensus.replica().state();
+        let of = |node| state.node(node).map_or("another node", |node| node.name.as_str());
+        let there = volume.node.map_or("no node", of);
+        let text = format!("{from:?} is on {there}, and the VM {name:?} on {}", of(vm.node));
+        return Err(Failure::conflict(text)
+            .suggest(format!("create a VM there with its content: blixard volume clone {from} NEW-NAME")));
+    }
+    check_stopped(vm)
+}
+
+pub(crate) async fn export_here(api: &Api, volume: &VolumeRecord) -> Replied<ByteStream> {
+    let id = volume.id;
+    let place = api.importer.begin_export().ok_or_else(|| {
+        Failure::unavailable("the node of the volume already exports as many volumes as it can")
+            .suggest("try again when one of them has ended")
+            .retry_after(RETRY_AFTER_S)
+    })?;
+    let disk = api.ask_agent(move |agent| agent.export_volume(id)).await?;
+    let mut disk = File::from(disk);
+    let cannot = |error: io::Error| Failure::internal(format!("cannot read the volume: {error}"));
+    // This also tells the size of a block device.
+    let bytes = disk.seek(SeekFrom::End(0)).map_err(cannot)?;
+    disk.rewind().map_err(cannot)?;
+    // The agent's copy takes room until the file is closed, so the export ends if the client stops reading.
+    let mut parts = save::send("the export of a volume", move |out| {
+        let written = io::copy(&mut disk.take(bytes), out).map(drop);
+        drop(place);
+        written
+    });
+    let parts = futures::stream::poll_fn(move |context| parts.poll_recv(context));
+    Ok(Reply::new(ByteStream::sized(parts, Some(bytes))))
+}
+
+pub(crate) async fn import_here(
+    api: &Api,
+    volume: &VolumeRecord,
+    content: ByteStream,
+) -> Replied<NamedVolume> {
+    check_import(volume, 0)?;
+    let place = api.importer.begin_disk().await.ok_or_else(|| {
+        Failure::unavailable("the node of the volume already imports as many volumes as it can")
+            .suggest("try again when one of them has ended")
+            .retry_after(RETRY_AFTER_S)
+    })?;
+    let most = volume.size_mib.saturating_mul(1 << 20);
+    let (source, moved) = upload(content);
+    let folder = api.folder.clone();
+    let received = tokio::task::spawn_blocking(move || {
+        let disk = receive(source, Reserve::new(&folder, FREE_BYTES_MIN), &folder, most);
+        drop(place);
+        disk
+    });
+    let (received, ()) = tokio::join!(received, moved);
+    let received = received.map_err(|error| Failure::internal(format!("cannot receive a disk: {error}")))?;
+    let disk = received.map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => too_large(volume),
+        io::ErrorKind::StorageFull => Failure::no_capacity(format!("cannot store the disk: {error}"))
+            .suggest("remove images and volumes that are no longer needed"),
+        io::ErrorKind::TimedOut => Failure::timeout(error.to_string()),
+        io::ErrorKind::InvalidData => Failure::field("body", "bad_format", error.to_string())
+            .suggest("make one: mkfs.ext4 -d FOLDER FILE SIZE"),
+        io::ErrorKind::UnexpectedEof => Failure::malformed(format!("the disk is not complete: {error}")),
+        _ => Failure::internal(format!("cannot store the disk: {}", chain(&error))),
+    })?;
+    let id = volume.id;
+    api.ask_agent(move |agent| agent.import_volume(id, &disk)).await?;
+    // The volume is on disk. The state learns it from the next report, and VMs can use it from then on. If
+    // that takes long, the import has succeeded anyway.
+    let reported = api.wait_until(REPORT_MAX, |state| {
+        state.volume(id).is_some_and(|volume| !volume.exists).then(|| "the import is not reported".into())
+    });
+    reported.await.ok();
+    let state = api.consensus.replica().state();
+    let volume = state.volume(id).map_or(volume, |volume| volume.as_ref());
+    let response = Reply::at(state.revision(), volumes::view(&state, volume));
+    Ok(response.tagged(Some(volume.generation)))
+}
+
+/// Stores a disk in a file without a name, which disappears with its last descriptor. The log of the cluster
+/// is on the same file system, so `reserve` stays free.
+fn receive(mut source: impl Read, mut reserve: Reserve, folder: &Path, most: u64) -> io::Result<File> {
+    let mut start = vec![];
+    source.by_ref().take(4096).read_to_end(&mut start)?;
+    match ext4_bytes(&start) {
+        None => {
+            let text = "the disk has no ext4 file system at its beginning (partitions are not possible)";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        Some(bytes) if bytes > most => return Err(io::ErrorKind::FileTooLarge.into()),
+        Some(_) => {}
+    }
+    let mut source = io::Cursor::new(start).chain(source).take(most.saturating_add(1));
+    let mut disk = SparseWriter::new(tempfile::tempfile_in(folder)?);
+    let mut length = 0;
+    loop {
+        reserve.take(STEP)?;
+        match io::copy(&mut source.by_ref().take(STEP), &mut disk)? {
+            0 => break,
+            more => length += more,
+        }
+    }
+    if length > most {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    disk.flush()?;
+    let mut disk = disk.finish()?;
+    disk.rewind()?;
+    Ok(disk)
+}
+
+pub(crate) async fn restore_here(api: &Api, volume: VmId, vm: VmId) -> Replied<Empty> {
+    let restored = api.ask_agent(move |agent| agent.restore_volume(volume, vm)).await;
+    restored.map_err(|failure| next_step(failure, "stop the VM first: blixard stop VM"))?;
+    Ok(Reply::new(Empty {}))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_import_leaves_part_of_the_disk_free() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut disk = vec![1; 4 << 20];
+        disk[1024 + 4..1024 + 8].copy_from_slice(&4096_u32.to_le_bytes());
+        disk[1024 + 24..1024 + 28].fill(0);
+        disk[1024 + 0x38..1024 + 0x3a].copy_from_slice(&[0x53, 0xef]);
+        let receive = |free_bytes| {
+            let reserve = Reserve::new(folder.path(), free_bytes);
+            super::receive(disk.as_slice(), reserve, folder.path(), 4 << 20).map_err(|error| error.kind())
+        };
+        assert_eq!(receive(1).unwrap().metadata().unwrap().len(), 4 << 20);
+        assert_eq!(receive(u64::MAX).unwrap_err(), io::ErrorKind::StorageFull);
+    }
+}

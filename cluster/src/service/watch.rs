@@ -1,0 +1,215 @@
+//! Changes as they happen, one JSON text per line.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::endpoint;
+use blixard_api::project::QuotaView;
+use blixard_api::watch::{self, Event, Kind};
+use blixard_policy::Action;
+use bytes::Bytes;
+use futures::stream;
+use tokio::time::Instant;
+
+use super::authz::Grant;
+use super::names::without_secrets;
+use super::nodes::view::Roles;
+use super::options::WatchChanges;
+use super::vms::view::view;
+use super::{
+    Api, Call, Failure, Operation, Replied, Reply, Shared, images, jobs, kernels, networks, secrets, tokens,
+    volumes,
+};
+use crate::byte_stream::ByteStream;
+use crate::raft::replica::Compacted;
+use crate::state::changes::{Change, Changed, Item};
+use crate::watch::Receiver;
+
+/// Time after which an idle connection gets a heartbeat: less than the 15 s that the API promises.
+const BEAT: Duration = Duration::from_secs(10);
+/// Changes that are taken from the history at once; more if one revision has more.
+const BATCH: usize = 256;
+
+impl Operation for endpoint::Watch {
+    type Options = WatchChanges;
+
+    async fn run(cx: &Call<Self>, options: WatchChanges, (): ()) -> Replied<ByteStream> {
+        follow(&cx.api, cx.caller.clone(), options).await
+    }
+}
+
+/// The changes that the caller may read.
+pub(super) async fn follow(
+    api: &Shared,
+    caller: Grant,
+    WatchChanges { after, kinds }: WatchChanges,
+) -> Replied<ByteStream> {
+    let revisions = api.consensus.replica().revisions();
+    let mut now = *revisions.borrow();
+    let after = after.unwrap_or(now);
+    if after > now {
+        // The client may come from a node that is ahead of this one.
+        api.catch_up().await?;
+        now = *revisions.borrow();
+    }
+    let gone = |text: String| {
+        Failure::compacted(text).suggest("list the resources, then watch from the revision of that list")
+    };
+    if after > now {
+        // The revision is from before a restore, or from another cluster.
+        return Err(gone(format!("the cluster has reached revision {now}, not {after}")));
+    }
+    api.consensus.replica().changes_after(after, 1).map_err(|Compacted { forgotten }| {
+        gone(format!("some changes after revision {after} are no longer kept; those after {forgotten} are"))
+    })?;
+    let (ready, beat) = (VecDeque::new(), Instant::now() + BEAT);
+    let watcher = Watcher { api: Arc::clone(api), caller, kinds, revisions, after, ready, beat };
+    let lines = stream::unfold(watcher, |mut watcher| async move {
+        let line = watcher.next().await?;
+        Some((Ok::<Bytes, std::io::Error>(line), watcher))
+    });
+    Ok(Reply::at(after, ByteStream::new(lines)))
+}
+
+struct Watcher {
+    api: Shared,
+    /// It gets only changes of resources that it may read.
+    caller: Grant,
+    kinds: BTreeSet<Kind>,
+    revisions: Receiver<u64>,
+    /// The changes up to this revision are sent or in `ready`.
+    after: u64,
+    ready: VecDeque<Change>,
+    /// When the next heartbeat is due.
+    beat: Instant,
+}
+
+impl Watcher {
+    /// The next line. `None` ends the answer: the node stops, or the client was too slow and must restart.
+    async fn next(&mut self) -> Option<Bytes> {
+        loop {
+            if let Some(Change { revision, what }) = self.ready.pop_front() {
+                // A client that is interrupted here continues after this revision, and must get the rest.
+                let has_more = self.ready.front().is_some_and(|next| next.revision == revision);
+                let revision = revision.saturating_sub(u64::from(has_more));
+                let change = self.shown(&what)?;
+                return self.line(revision, change);
+            }
+            let known = *self.revisions.borrow_and_update();
+            let mut changes = self.api.consensus.replica().changes_after(self.after, BATCH).ok()?;
+            if let Some(last) = changes.last() {
+                self.after = last.revision;
+                self.caller.renew();
+                self.caller.retain(&mut changes, |change| self.is_wanted(&change.what)).await;
+                if changes.is_empty() && Instant::now() >= self.beat {
+                    return self.line(self.after, watch::Change::Beat);
+                }
+                self.ready.extend(changes);
+                continue;
+            }
+            tokio::select! {
+                () = self.api.stop.cancelled() => return None,
+                changed = self.revisions.changed() => changed.ok()?,
+                () = tokio::time::sleep_until(self.beat) => {
+                    self.after = self.after.max(known);
+                    return self.line(self.after, watch::Change::Beat);
+                }
+            }
+        }
+    }
+
+    fn line(&mut self, revision: u64, change: watch::Change) -> Option<Bytes> {
+        self.beat = Instant::now() + BEAT;
+        let mut text = serde_json::to_vec(&Event { revision, change }).ok()?;
+        text.push(b'\n');
+        Some(text.into())
+    }
+
+    fn is_wanted(&self, what: &Changed) -> bool {
+        match what {
+            Changed::Vm(vm) | Changed::VmGone(vm) => {
+                self.kinds.contains(&Kind::Vm)
+                    && self.caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels)
+            }
+            Changed::Item(item) | Changed::ItemGone(item) => {
+                self.kinds.contains(&item.place().0) && may_read(&self.caller, item)
+            }
+        }
+    }
+
+    fn shown(&self, what: &Changed) -> Option<watch::Change> {
+        Some(match what {
+            Changed::Vm(vm) => {
+                let host = self.api.local.host();
+                let state = self.api.consensus.replica().state();
+                let view = view(&self.api, &state, &host, vm);
+                let is_names = self.caller.is_names();
+                watch::Change::Vm(Box::new(if is_names { without_secrets(view) } else { view }))
+            }
+            Changed::VmGone(vm) => {
+                watch::Change::VmGone { project: vm.project.clone(), name: vm.name.clone(), id: vm.id }
+            }
+            Changed::Item(item) => item_view(&self.api, item)?,
+            Changed::ItemGone(item) => {
+                let (kind, project, name) = item.place();
+                let name = match item {
+                    Item::JoinToken(token) => tokens::join_token_view(token).name,
+                    _ => name.to_owned(),
+                };
+                watch::Change::Gone { kind, project: project.to_owned(), name }
+            }
+        })
+    }
+}
+
+/// Whether the caller could read the item with a `GET`.
+fn may_read(caller: &Grant, item: &Item) -> bool {
+    let (_, project, name) = item.place();
+    let reads = |action| caller.reads(action, project, name, &BTreeMap::new());
+    // `Grant::reads` is only for actions that viewers, and no others, may take.
+    let may = |action| caller.may(action, project, name);
+    match item {
+        Item::Volume(volume) => caller.reads(Action::VolumeRead, project, name, &volume.labels),
+        Item::Job(job) => caller.reads(Action::JobRead, project, name, &job.spec.labels),
+        Item::Network(_) => reads(Action::NetworkRead),
+        Item::Secret(_) => reads(Action::SecretRead),
+        Item::Application(..) => reads(Action::ApplicationRead),
+        Item::Quota(..) => reads(Action::QuotaRead),
+        Item::Node(_) => reads(Action::NodeRead),
+        Item::Cluster { .. } => reads(Action::ClusterRead),
+        Item::Image(_) => may(Action::ImageRead),
+        Item::Kernel(_) => may(Action::KernelRead),
+        Item::Policy(_) => may(Action::PolicyRead),
+        Item::Token(_) => may(Action::TokenList),
+        Item::JoinToken(_) => may(Action::JoinTokenList),
+    }
+}
+
+fn item_view(api: &Api, item: &Item) -> Option<watch::Change> {
+    let state = || api.consensus.replica().state();
+    Some(match item {
+        Item::Volume(volume) => watch::Change::Volume(Box::new(volumes::view(&state(), volume))),
+        Item::Network(network) => watch::Change::Network(Box::new(networks::view(&state(), network))),
+        Item::Job(job) => watch::Change::Job(Box::new(jobs::view(job))),
+        Item::Secret(secret) => {
+            let (mut views, _) = secrets::views(&state(), &secret.project, std::slice::from_ref(secret));
+            watch::Change::Secret(Box::new(views.pop()?))
+        }
+        Item::Application(application, _) => watch::Change::Application(Box::new(application.clone())),
+        Item::Quota(project, quota) => {
+            let used = state().usage(project);
+            watch::Change::Quota(Box::new(QuotaView { project: project.clone(), quota: *quota, used }))
+        }
+        Item::Image(image) => watch::Change::Image(Box::new(images::view(image))),
+        Item::Kernel(kernel) => watch::Change::Kernel(Box::new(kernels::view(kernel))),
+        Item::Node(node) => {
+            let roles = Roles::of(&api.consensus);
+            watch::Change::Node(Box::new(roles.view(&state(), node)))
+        }
+        Item::Policy(policy) => watch::Change::Policy(Box::new(policy.as_ref().clone())),
+        Item::Token(token) => watch::Change::Token(Box::new(tokens::api_token_view(token))),
+        Item::JoinToken(token) => watch::Change::JoinToken(Box::new(tokens::join_token_view(token))),
+        Item::Cluster { .. } => watch::Change::Cluster(Box::new(api.status())),
+    })
+}
