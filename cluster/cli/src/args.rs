@@ -60,6 +60,11 @@ pub struct Cli {
     pub command: Command,
 }
 
+/// All commands with their options and help. `docs/reference/cli/` is generated from them.
+pub fn definition() -> clap::Command {
+    Cli::command()
+}
+
 /// Parses a command line. The first word is the name of the program.
 pub fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
     parse_run(words).map_or_else(|| parse_with(Cli::command(), words), Ok)
@@ -83,13 +88,19 @@ fn parse_with(program: clap::Command, words: &[OsString]) -> Result<ArgMatches, 
 #[command(next_help_heading = "Global options")]
 pub struct Global {
     /// Address of the node: unix:///PATH, https://HOST:PORT with a token, or http://HOST:PORT
+    ///
+    /// A path alone means the same as unix:///PATH.
     #[arg(short = 'H', long, global = true, env = "BLIXARD_HOST", value_name = "URL",
         default_value = blixard_api::client::DEFAULT_HOST)]
     pub host: String,
     /// API token for https:// (created by: blixard token create NAME)
+    ///
+    /// Prefer the variable: other users of the host can see command lines, but not variables.
     #[arg(long, global = true, env = "BLIXARD_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// Project [env: BLIXARD_PROJECT] [default: default]
+    ///
+    /// Names are looked up in this project.
     // Clap does not fill in the default: `token create` has the same option, and without it the token is
     // valid for all projects.
     #[arg(short, long, global = true, value_name = "NAME")]
@@ -299,6 +310,8 @@ pub struct WaitOptions {
     #[arg(long)]
     pub no_wait: bool,
     /// Longest time to wait until it is done [default: 60s, for new VMs as long as they make progress]
+    ///
+    /// For `stop`, it counts from the end of the time to shut down.
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     pub timeout: Option<Duration>,
 }

@@ -21,9 +21,13 @@ pub struct AuditOptions {
     #[arg(short, long)]
     pub follow: bool,
     /// Print only lines from this moment on: 10m (ago), 2026-01-31T14:00:00Z or Unix time
+    ///
+    /// A date and time without `Z` is in the time zone of this computer.
     #[arg(long, value_name = "TIME", value_parser = parse_moment)]
     pub since: Option<u64>,
     /// Print only lines before this moment
+    ///
+    /// It has the same forms as --since.
     #[arg(long, value_name = "TIME", value_parser = parse_moment)]
     pub until: Option<u64>,
     /// Print only lines after the one with this number
@@ -42,6 +46,8 @@ pub struct AuditOptions {
     #[arg(long, value_parser = ["done", "failed", "allowed", "denied"])]
     pub outcome: Option<String>,
     /// Check the hashes of all lines, and that all nodes have the same chain
+    ///
+    /// It checks the lines of the whole cluster.
     #[arg(long, conflicts_with_all = ["follow", "since", "until", "after", "by", "action", "name", "outcome"])]
     pub verify: bool,
 }

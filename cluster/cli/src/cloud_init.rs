@@ -31,12 +31,19 @@ const KEYS: [&str; 3] = ["ssh-", "ecdsa-", "sk-"];
 #[command(next_help_heading = "Cloud images")]
 pub struct CloudInitOptions {
     /// File with user data for cloud-init, such as a script or #cloud-config, or - for standard input
+    ///
+    /// It can have up to 56 KiB, or 40 KiB with --cloud-user.
     #[arg(long, visible_alias = "cloud-init", value_name = "FILE")]
     pub user_data: Option<PathBuf>,
     /// Public SSH key for the default user of an image with cloud-init, or a file with keys
+    ///
+    /// Can be repeated.
     #[arg(long, value_name = "KEY")]
     pub ssh_key: Vec<String>,
     /// Name for the default user of an image with cloud-init, who has sudo and gets the SSH keys
+    ///
+    /// It has 1 to 32 lower-case letters, digits, `_` and `-`, begins with a letter or `_`, and is not
+    /// `root`. The default is that of the image, such as `debian`.
     #[arg(long, visible_alias = "ciuser", value_name = "NAME", value_parser = parse_user)]
     pub cloud_user: Option<String>,
 }

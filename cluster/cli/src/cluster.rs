@@ -32,6 +32,8 @@ pub enum ClusterCommand {
         #[arg(long)]
         no_wait: bool,
         /// Longest time to wait until it is done
+        ///
+        /// It is done when all nodes use the new authority.
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::parse_duration)]
         timeout: Duration,
     },
@@ -43,6 +45,8 @@ pub enum ClusterCommand {
     /// Limit how many nodes are declared down automatically; if more fall silent, an operator decides
     LimitDown {
         /// Percentage of the nodes; one node is always allowed, unless this is 0
+        ///
+        /// 0 to 100 are allowed.
         #[arg(long, value_parser = clap::value_parser!(u8).range(0..=100))]
         percent: u8,
         /// Period in which these nodes are counted

@@ -34,6 +34,8 @@ const STOP_TIME: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub struct CopyOptions {
     /// Keep user and group of the files, by number
+    ///
+    /// Otherwise the files belong to root in a VM, and to you on this computer.
     #[arg(short, long)]
     pub archive: bool,
     /// If SOURCE is a symbolic link, copy what it leads to

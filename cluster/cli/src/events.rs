@@ -19,12 +19,19 @@ pub struct EventsOptions {
     #[arg(short, long)]
     pub follow: bool,
     /// Print only events from this moment on: 10m (ago), 2026-01-31T14:00:00Z or Unix time
+    ///
+    /// A date and time without `Z` is in the time zone of this computer.
     #[arg(long, value_name = "TIME", value_parser = parse_moment)]
     pub since: Option<u64>,
     /// Print only events before this moment
+    ///
+    /// It has the same forms as --since.
     #[arg(long, value_name = "TIME", value_parser = parse_moment)]
     pub until: Option<u64>,
     /// Print only events with this value: type, event, vm, node or image
+    ///
+    /// The types are `vm`, `node` and `image`. Several values of one key mean any of them, different keys
+    /// must all match, and `!=` excludes a value. A comma separates filters: `type=vm,node!=a`.
     #[arg(long, value_name = "KEY=VALUE")]
     pub filter: Vec<Filters<EventKey>>,
     /// Include the VMs of all projects

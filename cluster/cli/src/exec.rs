@@ -41,15 +41,25 @@ pub struct ExecOptions {
     #[arg(short, long)]
     pub tty: bool,
     /// Environment variable; a bare NAME takes its value from the environment of this command
+    ///
+    /// A bare NAME that is not set there is left out.
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = units::parse_optional_env)]
     pub env: Vec<units::Variable>,
     /// File with environment variables, one NAME=VALUE in each line; -e wins
+    ///
+    /// A value is everything after `=`, with quotes and spaces. A bare NAME takes its value from the
+    /// environment of this command, and is left out if it is not set there. Empty lines and lines that begin
+    /// with `#` are ignored. Can be repeated.
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
     /// Working directory
+    ///
+    /// The default is that of the workload.
     #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
     pub workdir: String,
     /// User and optionally group, by name or number: USER or USER:GROUP
+    ///
+    /// The default is the user of the workload.
     #[arg(short, long, default_value = "", hide_default_value = true)]
     pub user: String,
     #[command(flatten)]

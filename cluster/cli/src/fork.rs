@@ -17,6 +17,8 @@ use crate::{Context, Output};
 #[derive(Debug, Args)]
 pub struct ForkOptions {
     /// Keep the new VMs on disk until they are started; they can be forked as well
+    ///
+    /// They use no memory until `blixard start`.
     #[arg(long)]
     pub suspended: bool,
     /// Number of VMs to create [default: one per name, or one]

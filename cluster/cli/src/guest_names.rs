@@ -21,6 +21,8 @@ pub struct NameOptions {
     #[arg(long, value_name = "ADDRESS")]
     pub dns: Vec<IpAddr>,
     /// Name for the VM's /etc/hosts; the address `host-gateway` is that of its host
+    ///
+    /// NAME=ADDRESS works too.
     #[arg(long, value_name = "NAME:ADDRESS", value_parser = parse_host)]
     pub add_host: Vec<(String, HostAddress)>,
 }

@@ -12,12 +12,16 @@ use crate::units;
 #[command(next_help_heading = "Health check")]
 pub struct HealthOptions {
     /// Shell command that runs in the guest at intervals; exit code 0 means healthy
+    ///
+    /// It has the user, the directory and the environment of the workload.
     #[arg(long, value_name = "LINE")]
     pub health_cmd: Option<String>,
     /// Pause before the first check and between checks [default: that of the image, or 30s]
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     pub health_interval: Option<Duration>,
     /// Longest time of a check [default: that of the image, or 30s]
+    ///
+    /// A check that takes longer is killed, and has failed.
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     pub health_timeout: Option<Duration>,
     /// Failures in a row that make the VM unhealthy [default: that of the image, or 3]

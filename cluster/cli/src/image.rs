@@ -30,9 +30,13 @@ pub enum ImageCommand {
     /// stdin
     Import {
         /// Name of the image [default: derived from the file name]
+        ///
+        /// For example, `busybox.tar.gz` becomes `busybox`.
         #[arg(long)]
         name: Option<String>,
         /// Import its kernel too, and start VMs of the image with that
+        ///
+        /// This does the same as `blixard kernel import --from-image`.
         #[arg(long)]
         with_kernel: bool,
         /// File, folder or -
@@ -117,6 +121,8 @@ pub struct TagOptions {
 #[derive(Debug, Args)]
 pub struct PruneOptions {
     /// Remove them without asking
+    ///
+    /// Scripts need this option.
     #[arg(short, long)]
     pub force: bool,
     /// Only list them

@@ -65,9 +65,13 @@ pub struct JobArgs {
 #[derive(Debug, Args)]
 pub struct JobLogsOptions {
     /// Keep printing new output until the run has ended
+    ///
+    /// The command then returns the exit code of the run.
     #[arg(short, long)]
     pub follow: bool,
     /// Do not remove terminal control sequences from the output
+    ///
+    /// Without this option, a terminal gets only text and colours. Files and pipes always get all bytes.
     #[arg(long)]
     pub raw: bool,
     /// Name

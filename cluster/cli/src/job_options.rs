@@ -12,21 +12,29 @@ use crate::units;
 #[command(next_help_heading = "Jobs")]
 pub struct JobOptions {
     /// Create a job that runs at these times: "0 3 * * *" as in cron, or @hourly, @daily, @weekly, @monthly
+    ///
+    /// @yearly is allowed too. A job without a schedule runs once, now.
     #[arg(long, value_name = "TIMES")]
     pub schedule: Option<String>,
     /// Time zone of the schedule, for example Europe/Berlin [default: UTC]
     #[arg(long, value_name = "ZONE", requires = "schedule")]
     pub timezone: Option<String>,
     /// Create a job, and try a run that fails up to N times more
+    ///
+    /// The default is 0.
     #[arg(long, value_name = "N")]
     pub retries: Option<u32>,
     /// Create a job, and stop a run that takes longer with all its attempts
+    ///
+    /// Such a run has failed.
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     pub deadline: Option<Duration>,
     /// What happens when a run is due while an earlier one has not ended [default: skip]
     #[arg(long, value_enum, value_name = "WHAT", requires = "schedule")]
     pub overlap: Option<OverlapOption>,
     /// How many results are kept [default: 10]
+    ///
+    /// 1 to 100 are allowed.
     #[arg(long, value_name = "N", requires = "schedule")]
     pub keep_runs: Option<u32>,
 }

@@ -36,6 +36,9 @@ pub struct HostAddresses {
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub bind: Option<SocketAddr>,
     /// Longest time to wait until it is done
+    ///
+    /// `cluster init` is done when the node serves at its address. `join` is done when the node has the state
+    /// of the cluster.
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::parse_duration)]
     pub timeout: Duration,
 }

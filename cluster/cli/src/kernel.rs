@@ -25,6 +25,8 @@ pub enum KernelCommand {
     /// Import a guest kernel with its modules, by default that of blixard-guest-kernel, or else this host's
     Import {
         /// Kernel file (bzImage or ELF vmlinux)
+        ///
+        /// It needs --modules.
         #[arg(long, value_name = "FILE", requires = "modules", conflicts_with = "release")]
         kernel: Option<PathBuf>,
         /// Its modules, for example /lib/modules/6.1.0-1-amd64

@@ -33,8 +33,6 @@ mod kernel;
 mod lifecycle;
 mod limit_options;
 mod logs;
-#[cfg(test)]
-mod manual;
 mod memory;
 mod moments;
 mod mounts;
@@ -81,6 +79,7 @@ use blixard_api::token::{ApiToken, NotAToken};
 use clap::{CommandFactory, FromArgMatches};
 
 use args::{Cli, Command, Format};
+pub use args::{definition, parse};
 use error::{CliError, code};
 use output::Output;
 use trace::CommandSpan;

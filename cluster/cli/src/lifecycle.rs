@@ -42,9 +42,13 @@ pub struct RestartOptions {
     #[arg(short, long, value_name = "SECONDS", default_value = "10", value_parser = units::parse_seconds)]
     pub time: u32,
     /// What to wait for before returning
+    ///
+    /// `ready` fails if another command stops or removes the VM first.
     #[arg(long, value_enum, value_name = "MOMENT", default_value = "ready")]
     pub wait: StartWait,
     /// Longest time to wait for that [default: as long as the VM makes progress]
+    ///
+    /// The time to shut down is added to it.
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     pub timeout: Option<Duration>,
     #[command(flatten)]
@@ -55,9 +59,13 @@ pub struct RestartOptions {
 #[derive(Debug, Args)]
 pub struct StartOptions {
     /// Boot without the workload, to repair the VM with `exec`; ends with `stop`
+    ///
+    /// The health check does not run either.
     #[arg(long)]
     pub rescue: bool,
     /// What to wait for before returning
+    ///
+    /// `ready` fails if another command stops or removes the VM first.
     #[arg(long, value_enum, value_name = "MOMENT", default_value = "ready")]
     pub wait: StartWait,
     /// Longest time to wait for that [default: as long as the VM makes progress]
@@ -83,6 +91,8 @@ pub struct RemoveOptions {
 #[derive(Debug, Args)]
 pub struct WaitForOptions {
     /// What to wait for
+    ///
+    /// `stopped` prints the exit codes of the workloads. `healthy` fails if the VM has no health check.
     #[arg(long = "for", value_enum, value_name = "MOMENT", default_value = "stopped")]
     pub target: WaitTarget,
     /// Longest time to wait [default: no limit]

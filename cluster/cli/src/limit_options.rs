@@ -14,12 +14,20 @@ pub struct Limit(pub Option<u64>);
 #[derive(Debug, Args)]
 pub struct LimitOptions {
     /// Most that each disk reads and writes per second, for example 50MB, or `none`
+    ///
+    /// A rate is in bytes (50MB, with powers of 1024) or in bits (100Mbit, with powers of 1000). The lowest
+    /// limit is 1MB. New VMs have none.
     #[arg(long, value_name = "RATE", value_parser = parse_rate, help_heading = "Machine")]
     pub disk_bps: Option<Limit>,
     /// Most reads and writes of each disk per second, for example 500, or `none`
+    ///
+    /// The lowest limit is 100. New VMs have none.
     #[arg(long, value_name = "N", value_parser = parse_count, help_heading = "Machine")]
     pub disk_iops: Option<Limit>,
     /// Most that the VM sends, and most that it receives, per second, for example 100Mbit, or `none`
+    ///
+    /// A rate is in bytes (50MB, with powers of 1024) or in bits (100Mbit, with powers of 1000). The lowest
+    /// limit is 1Mbit. New VMs have none.
     #[arg(long, value_name = "RATE", value_parser = parse_rate, help_heading = "Network")]
     pub net_bps: Option<Limit>,
 }

@@ -35,12 +35,18 @@ pub struct LogsOptions {
     #[arg(short = 'n', long, value_name = "LINES")]
     pub tail: Option<u64>,
     /// Print only lines from this moment on: 10m (ago), 2026-01-31T14:00:00Z or Unix time
+    ///
+    /// A date and time without `Z` is in the time zone of this computer.
     #[arg(long, value_name = "TIME", value_parser = moments::parse_moment)]
     pub since: Option<u64>,
     /// Print only lines before this moment
+    ///
+    /// It has the same forms as --since.
     #[arg(long, value_name = "TIME", value_parser = moments::parse_moment)]
     pub until: Option<u64>,
     /// Print the time of each line
+    ///
+    /// Times are in UTC.
     #[arg(short, long)]
     pub timestamps: bool,
     /// Print the logs of all VMs with this label
@@ -50,6 +56,8 @@ pub struct LogsOptions {
     #[arg(long, alias = "no-log-prefix")]
     pub no_prefix: bool,
     /// Do not remove terminal control sequences from the output
+    ///
+    /// Without this option, a terminal gets only text and colours. Files and pipes always get all bytes.
     #[arg(long)]
     pub raw: bool,
     /// Print only this stream, or all with the serial console first [default: the output of the workload]

@@ -14,6 +14,9 @@ use crate::units::parse_mib;
 pub struct MountOptions {
     /// Volume, which is created if it does not exist, or a folder of this computer to copy; size=20G sets the
     /// size of a new volume
+    ///
+    /// The forms are `NAME:/PATH`, `NAME:/PATH:size=20G` and `./FOLDER:/PATH`. With `:ro` the VM cannot write
+    /// there.
     #[arg(short = 'v', long = "volume", value_name = "SOURCE:/PATH[:ro]", value_parser = parse_volume)]
     pub volumes: Vec<Source>,
     /// The same in the other form of Docker: type=volume,src=NAME,dst=/PATH,readonly

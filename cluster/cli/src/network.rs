@@ -14,9 +14,13 @@ pub enum NetworkCommand {
     /// Create a network in the project
     Create {
         /// IPv4 subnet, such as 10.20.0.0/16, or only its size, such as /16 [default: a free /20]
+        ///
+        /// A /20 has 4093 addresses for VMs.
         #[arg(long, value_name = "SUBNET")]
         subnet: Option<String>,
         /// Let the names of its VMs also resolve to their IPv6 addresses [default: false]
+        ///
+        /// The option alone means `true`. Below feature level 18 the default is `true`.
         #[arg(long, alias = "ipv6", value_name = "BOOL")]
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         ipv6_names: Option<bool>,
@@ -26,6 +30,8 @@ pub enum NetworkCommand {
     /// Change networks
     Update {
         /// Let the names of their VMs also resolve to their IPv6 addresses
+        ///
+        /// The option alone means `true`.
         #[arg(long, alias = "ipv6", value_name = "BOOL", required = true, action = ArgAction::Set)]
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         ipv6_names: bool,

@@ -11,6 +11,9 @@ use clap::Args;
 pub struct NetworkOptions {
     /// Publish a port of the VM on its host, also as -p PORT: 8080:80, 127.0.0.1:53:53/udp,
     /// 8000-8010:8000-8010, or 80 for a free port of the host. -p with any other value names the project
+    ///
+    /// An IPv6 address needs brackets: `[::1]:8080:80`. `8000-8010:80` takes the first of these ports that no
+    /// other VM has. Free ports are from 30000 to 32767. Can be repeated.
     #[arg(long, value_name = "PORT")]
     pub publish: Vec<Port>,
     /// Publish all ports that the image exposes, on free ports of the host

@@ -38,6 +38,8 @@ pub enum NodeCommand {
     /// elsewhere. Then reboot each host itself, for example with `systemctl reboot`
     Reboot {
         /// Longest time until a node responds again; 0s withdraws the announcement
+        ///
+        /// At most a day is allowed. After this time the VMs of the node are started elsewhere.
         #[arg(long = "for", value_name = "TIME", default_value = "5m", value_parser = units::parse_duration)]
         duration: Duration,
         #[command(flatten)]
@@ -71,18 +73,26 @@ pub struct NodeSetOptions {
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = units::parse_label)]
     pub label: Vec<(String, String)>,
     /// Taint: key[=value]:no-schedule or :prefer-no-schedule
+    ///
+    /// It keeps away VMs that do not tolerate it.
     #[arg(long, value_name = "TAINT")]
     pub taint: Vec<Taint>,
     /// Remove the taints with this key
     #[arg(long, value_name = "KEY")]
     pub untaint: Vec<String>,
     /// vCPUs of VMs per 100 processors of the host
+    ///
+    /// A new node has 10000.
     #[arg(long, value_name = "PERCENT")]
     pub overcommit_cpu: Option<u32>,
     /// MiB of VM memory per 100 MiB of the host
+    ///
+    /// A new node has 100.
     #[arg(long, value_name = "PERCENT")]
     pub overcommit_memory: Option<u32>,
     /// MiB of VM disks per 100 MiB of the host
+    ///
+    /// A new node has 1000.
     #[arg(long, value_name = "PERCENT")]
     pub overcommit_disk: Option<u32>,
     /// Memory that is reserved for the host

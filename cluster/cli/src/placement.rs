@@ -20,6 +20,8 @@ use crate::units;
 #[command(next_help_heading = "Placement and restarts")]
 pub struct PlacementOptions {
     /// Condition that a label of the node must meet: key=value, key!=value, "key in (a,b)" or key
+    ///
+    /// The label `node` is the name of the node. All conditions must be met.
     #[arg(long = "constraint", value_name = "CONDITION")]
     pub constraints: Vec<Constraint>,
     /// Taint that the VM tolerates: key or key=value
@@ -27,15 +29,21 @@ pub struct PlacementOptions {
     pub tolerations: Vec<Toleration>,
     /// Group whose VMs are kept apart: GROUP, then :node, :rack, :zone or :datacenter, then :soft if it is
     /// only a preference
+    ///
+    /// For example, `web:zone` keeps the VMs of the group `web` in different zones.
     #[arg(long, value_name = "GROUP")]
     pub anti_affinity: Vec<AntiAffinity>,
     /// Devices that the node must have left. They are only counted: VMs cannot use devices of the host
+    ///
+    /// `blixard node set --accelerator` sets how many a node has.
     #[arg(long = "accelerator", value_name = "KIND=COUNT", value_parser = units::parse_accelerator)]
     pub accelerators: Vec<(String, u32)>,
     /// Priority, 0 to 1000; VMs with a higher one get room first [new VMs: 500]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(0..=1000))]
     pub priority: Option<u16>,
     /// Which VMs of lower priority may be stopped to make room [new VMs: never]
+    ///
+    /// They are started again where there is room.
     #[arg(long, value_enum, value_name = "WHICH")]
     pub preempt: Option<PreemptOption>,
     /// Time that those VMs get to shut down [new VMs: 30s]
@@ -51,6 +59,8 @@ pub struct PlacementOptions {
     pub on_node_loss: Option<NodeLossOption>,
     /// When to start the VM again after it has ended, besides reboots of its guest. on-failure:N gives up
     /// after N restarts in a row [new VMs: after-boot with `run --detach`, otherwise no]
+    ///
+    /// `never` is the same as `no`, and `unless-stopped` is the same as `always`.
     #[arg(long, value_name = "WHEN", value_parser = RestartParser)]
     pub restart: Option<Restart>,
 }
@@ -60,9 +70,13 @@ pub struct PlacementOptions {
 #[command(next_help_heading = "Placement and restarts")]
 pub struct ExplainOptions {
     /// Only print the node on which the VM would be placed
+    ///
+    /// The exit code is 5 if there is none.
     #[arg(long)]
     pub dry_run: bool,
     /// Print how many nodes each constraint rules out; starts nothing
+    ///
+    /// It also prints the node, and has the same exit code as --dry-run.
     #[arg(long)]
     pub explain: bool,
 }

@@ -51,6 +51,8 @@ pub enum PolicyCommand {
         #[arg(long, value_name = "FILE")]
         with: Option<PathBuf>,
         /// Address from which the request would come
+        ///
+        /// By default the request has no address.
         #[arg(long, value_name = "IP")]
         from: Option<IpAddr>,
     },

@@ -36,9 +36,15 @@ pub struct PsOptions {
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = units::parse_label)]
     pub label: Vec<(String, String)>,
     /// Show only VMs with this value: name, status, label, node, image, health or id
+    ///
+    /// Several values of one key mean any of them, different keys must all match, and `!=` excludes a value.
+    /// A comma separates filters: `status=running,node!=a`.
     #[arg(short, long, value_name = "KEY=VALUE")]
     pub filter: Vec<Filters<VmKey>>,
     /// Sort by this column; `-` in front of it reverses the order
+    ///
+    /// The columns are `name`, `created`, `memory`, `vcpus`, `disk`, `status`, `node` and `image`. The order
+    /// is from A to Z, or begins with the newest or largest.
     #[arg(
         long,
         alias = "sort-by",
@@ -51,6 +57,8 @@ pub struct PsOptions {
     #[arg(short = 'A', long)]
     pub all_projects: bool,
     /// Keep running and print each change
+    ///
+    /// With `-o json` it prints one value per line.
     #[arg(short, long)]
     pub watch: bool,
 }

@@ -26,6 +26,8 @@ const STALL: Duration = Duration::from_secs(4);
 #[derive(Debug, Args)]
 pub struct PullOptions {
     /// Platform: linux/amd64, or a variant of it such as linux/amd64/v3
+    ///
+    /// The default is linux/amd64.
     #[arg(long)]
     pub platform: Option<String>,
     /// Image, named as in Docker: nginx, nginx:1.27, ghcr.io/org/app or app@sha256:…

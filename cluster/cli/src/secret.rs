@@ -43,9 +43,13 @@ pub enum SecretCommand {
 pub struct SecretOptions {
     /// Secret of the project, as the file /run/secrets/NAME or in the variable named VARIABLE; `none` for
     /// none
+    ///
+    /// In `update`, `none` removes all secrets from the VM. Can be repeated.
     #[arg(long, value_name = "NAME[=VARIABLE]", value_parser = parse_use)]
     pub secret: Vec<SecretUse>,
     /// Signal that the workload gets when one of these files has changed, for example HUP
+    ///
+    /// It needs a secret that is a file.
     #[arg(long, value_name = "SIGNAL", requires = "secret")]
     pub secret_signal: Option<String>,
 }

@@ -22,6 +22,8 @@ use crate::units;
 #[derive(Debug, Args)]
 pub struct Settings {
     /// Number of vCPUs [new VMs: 1]
+    ///
+    /// 1 to 32 are allowed.
     #[arg(long, visible_alias = "cpus", value_name = "N", value_parser = units::parse_vcpus, help_heading = "Machine")]
     pub vcpus: Option<u32>,
     /// Memory, for example 256M or 1G [new VMs: 256M]
@@ -31,21 +33,31 @@ pub struct Settings {
     #[arg(long, value_name = "SIZE", value_parser = units::parse_mib, help_heading = "Machine")]
     pub disk: Option<u64>,
     /// Working directory
+    ///
+    /// New VMs use that of the image.
     #[arg(short, long, value_name = "DIR")]
     pub workdir: Option<String>,
     /// User and optionally group, by name or number: USER or USER:GROUP
+    ///
+    /// New VMs use the user of the image.
     #[arg(short, long)]
     pub user: Option<String>,
     /// Program to run instead of the image's entry point
+    ///
+    /// The arguments that the image has for its entry point are left out too.
     #[arg(long, value_name = "PROGRAM")]
     pub entrypoint: Option<String>,
     /// Guest kernel [new VMs: default]
+    ///
+    /// If a kernel was imported from the image, new VMs use that one instead of `default`.
     #[arg(long, value_name = "NAME", help_heading = "Machine")]
     pub kernel: Option<String>,
     /// Parameters to add to the kernel's command line
     #[arg(long, value_name = "WORDS", help_heading = "Machine")]
     pub cmdline: Option<String>,
     /// Boot a kernel for each start, instead of continuing from a template; --cold=false undoes it
+    ///
+    /// --cold alone means `true`, and a value needs `=`. New VMs have `false`.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL",
         hide_possible_values = true, help_heading = "Machine")]
     pub cold: Option<bool>,

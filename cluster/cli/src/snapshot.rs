@@ -27,6 +27,8 @@ pub struct SnapshotOptions {
 #[derive(Debug, Args)]
 pub struct TakeOptions {
     /// Save memory, processes and volumes too: the VM later continues from there instead of booting
+    ///
+    /// Such a snapshot is called VM-NAME instead of VM@NAME.
     #[arg(long, alias = "stateful")]
     memory: bool,
     /// Name, id or unambiguous prefix of an id

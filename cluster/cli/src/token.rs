@@ -28,6 +28,9 @@ pub enum TokenCommand {
         #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
         ttl: Option<Duration>,
         /// Limit the token to this project, without rights over the cluster as a whole; can be repeated
+        ///
+        /// The holder also sees images and kernels, but cannot change them or see anything else of the
+        /// cluster, whatever the role. Without this option the token is valid for all projects.
         // Replaces the global option `--project`, because it has the same id.
         #[arg(id = "project", short, long, value_name = "NAME")]
         projects: Vec<String>,

@@ -38,6 +38,8 @@ pub struct UpdateOptions {
     #[arg(short, long, value_name = "SECONDS", default_value = "10", value_parser = units::parse_seconds)]
     pub time: u32,
     /// Only print what would change
+    ///
+    /// It also prints when each change would take effect.
     #[arg(long, conflicts_with = "now")]
     pub dry_run: bool,
     /// Run another image, or a newer version of the same one; the VM keeps its disk
@@ -47,12 +49,16 @@ pub struct UpdateOptions {
     #[arg(long, value_enum, value_name = "WHEN", default_value = "missing")]
     pub pull: PullWhen,
     /// Platform of an image that is pulled
+    ///
+    /// The default is linux/amd64.
     #[arg(long)]
     pub platform: Option<String>,
     /// Environment variable to add or replace; NAME- removes it
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = parse_env_change)]
     pub env: Vec<Change>,
     /// File with environment variables to add or replace, one NAME=VALUE in each line; -e wins
+    ///
+    /// The file has the same form as for `blixard run --env-file`.
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
     /// Environment variable to remove

@@ -27,6 +27,8 @@ pub enum VolumeCommand {
         #[arg(long, value_name = "NAME")]
         node: Option<String>,
         /// Show only volumes with this label
+        ///
+        /// Can be repeated.
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
         label: Vec<(String, String)>,
         /// Show only kept disks
@@ -106,6 +108,8 @@ pub enum VolumeCommand {
 #[derive(Debug, Args)]
 pub struct NewVolume {
     /// Size, for example 20G [default: 1G, or that of an imported disk]
+    ///
+    /// An import needs it only for a volume that is larger than the disk.
     #[arg(short, long, value_name = "SIZE", value_parser = parse_mib)]
     size: Option<u64>,
     /// Node [default: that of the first VM that uses the volume, or one with room for an imported disk]

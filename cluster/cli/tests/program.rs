@@ -9,6 +9,8 @@ mod apply;
 mod config;
 #[path = "program/doctor.rs"]
 mod doctor;
+#[path = "program/examples.rs"]
+mod examples;
 #[path = "program/files.rs"]
 mod files;
 #[path = "program/images.rs"]
@@ -19,6 +21,8 @@ mod jobs;
 mod memory_node;
 #[path = "program/networks.rs"]
 mod networks;
+#[path = "program/reference.rs"]
+mod reference;
 #[path = "program/removed_disks.rs"]
 mod removed_disks;
 #[path = "program/runs.rs"]

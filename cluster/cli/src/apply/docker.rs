@@ -34,12 +34,19 @@ const STOP_SECONDS: u32 = 10;
 pub struct ComposeOptions {
     /// Compose file; later ones override earlier ones [default: compose.yaml or docker-compose.yml,
     /// here or in a folder above, with compose.override.yaml]
+    ///
+    /// The variable `COMPOSE_FILE` works too.
     #[arg(short, long, value_name = "FILE")]
     pub file: Vec<PathBuf>,
     /// Name of the application, also as -p NAME [default: the name in the file, or of its folder]
+    ///
+    /// -p has this meaning only between `compose` and its command. The variable `COMPOSE_PROJECT_NAME` works
+    /// too.
     #[arg(long, value_name = "NAME")]
     pub project_name: Option<String>,
     /// Include the services of this profile
+    ///
+    /// The variable `COMPOSE_PROFILES` works too. Can be repeated.
     #[arg(long, value_name = "NAME")]
     pub profile: Vec<String>,
     /// File with variables [default: .env beside the compose file]
@@ -80,6 +87,8 @@ pub enum ComposeCommand {
 #[derive(Debug, Args)]
 pub struct UpOptions {
     /// Return when all VMs are ready, instead of printing their output
+    ///
+    /// While the output is printed, Ctrl-C stops the VMs.
     #[arg(short, long)]
     pub detach: bool,
     /// Return when all VMs are healthy, or ready if they have no health check
@@ -158,9 +167,13 @@ pub struct ComposeLogsOptions {
     #[arg(short = 'n', long, value_name = "LINES")]
     pub tail: Option<u64>,
     /// Print only lines from this moment on: 10m (ago), 2026-01-31T14:00:00Z or Unix time
+    ///
+    /// A date and time without `Z` is in the time zone of this computer.
     #[arg(long, value_name = "TIME", value_parser = moments::parse_moment)]
     pub since: Option<u64>,
     /// Print the time of each line
+    ///
+    /// Times are in UTC.
     #[arg(short, long)]
     pub timestamps: bool,
     /// Do not print the names of VMs in front of lines

@@ -59,6 +59,8 @@ pub struct ApplyOptions {
     #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     pub rollback: Option<String>,
     /// Only print what would change; the exit code is 1 if something would
+    ///
+    /// This is the same as `blixard diff`.
     #[arg(long)]
     pub dry_run: bool,
     /// Remove VMs that are no longer in the file

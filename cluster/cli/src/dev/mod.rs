@@ -43,12 +43,16 @@ pub struct DevOptions {
     #[arg(long, value_name = "DIR", default_value = "/var/lib/blixard")]
     pub state: PathBuf,
     /// Folder for sockets
+    ///
+    /// Its path can have at most 60 characters.
     #[arg(long, value_name = "DIR", default_value = "/run/blixard")]
     pub run: PathBuf,
     /// Dedicated disk for volumes (see `blixard-agent --help`) [default: volumes are files]
     #[arg(long, value_name = "DEVICE")]
     pub pool: Option<PathBuf>,
     /// Leave VMs running when this command ends
+    ///
+    /// The next `blixard dev` with the same folders finds them.
     #[arg(long)]
     pub keep: bool,
     /// Do not import a kernel if there is none named `default`

@@ -33,6 +33,9 @@ use crate::output::{Table, printable};
 #[derive(Debug, Args)]
 pub struct DoctorOptions {
     /// Check the hosts of all nodes of the cluster instead of this one
+    ///
+    /// It shows what needs attention, or everything with `-o wide`. A node that does not answer is `bad`. An
+    /// API token needs the role `viewer` in all projects.
     #[arg(long, conflicts_with_all = ["fix", "bin_dir", "trial", "report"])]
     pub cluster: bool,
     /// Also run real VMs on the node: cold and warm start, volume, network, names and fork
@@ -42,6 +45,8 @@ pub struct DoctorOptions {
     #[arg(long)]
     pub report: bool,
     /// Show how to repair settings of this host, ask (on a terminal), and change them for good (needs root)
+    ///
+    /// Without a terminal it makes the changes without asking.
     #[arg(long)]
     pub fix: bool,
     /// With --fix: apply all repairs without asking, also those to services such as firewalld
