@@ -1,6 +1,9 @@
 //! Checks that the crate graph is the one in `ARCHITECTURE.md`, and that the source tree follows its rules.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
+#[path = "architecture/cli.rs"]
+mod cli;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,75 +1,20 @@
-//! `blixard`: the command line of the cloud.
+//! `blixard`: the command line of the cloud. `README.md` describes the layers.
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
 
-mod apply;
+mod application;
 mod args;
-mod attached;
-mod audit;
-mod cloud_init;
-mod cluster;
-mod config;
-mod console;
-mod cp;
-mod credentials;
-mod dev;
-mod disk;
-mod doctor;
-mod env_file;
+mod commands;
 mod error;
-mod events;
-mod exec;
-mod filter;
-mod folders;
-mod fork;
-mod guest_names;
-mod health;
-mod hints;
-mod image;
-mod job;
-mod job_options;
-mod join;
-mod kernel;
-mod lifecycle;
-mod limit_options;
-mod logs;
-mod memory;
-mod moments;
-mod mounts;
-mod network;
-mod network_options;
-mod node;
+mod exit;
+mod local;
+mod manifest;
+mod options;
 mod output;
-mod placement;
-mod policy;
-mod port;
-mod programs;
-mod progress;
-mod ps;
-mod publish;
-mod pull;
-mod pump;
-mod quota;
-mod results;
-mod run;
-mod save;
-mod screen;
-mod secret;
-mod settings;
-mod snapshot;
-mod standstill;
-mod stats;
-mod terminal;
-mod token;
-mod top;
+mod remote;
+mod rollout;
 mod trace;
-mod transfer;
 mod units;
-mod update;
-mod upload;
-mod usage;
-mod volume;
-mod wait;
 
 use std::process::ExitCode;
 
@@ -78,29 +23,20 @@ use blixard_api::client::{ClientError, Host};
 use blixard_api::token::{ApiToken, NotAToken};
 use clap::{CommandFactory, FromArgMatches};
 
-use args::{Cli, Command, Format};
+use args::cli::{Cli, Command};
+use args::hints;
 pub use args::{definition, parse};
+use commands::application::{apply, compose, scale};
+use commands::image::{self, pull};
+use commands::storage::{snapshot, volume};
+use commands::{
+    audit, cluster, config, console, cp, dev, doctor, events, exec, fork, job, join, kernel, lifecycle, logs,
+    network, node, policy, port, ps, quota, run, secret, stats, token, top, update, version,
+};
 use error::{CliError, code};
-use output::Output;
+use output::{Format, Output, progress};
+use remote::context::Context;
 use trace::CommandSpan;
-use wait::VmRef;
-
-/// What every command needs.
-pub(crate) struct Context {
-    /// The node that gets the requests.
-    pub client: Client,
-    /// The project in which names are looked up.
-    pub project: String,
-    /// Where results are printed, and in which format.
-    pub output: Output,
-}
-
-impl Context {
-    /// The VM with this name or id in the current project.
-    pub fn vm<'a>(&'a self, name: &'a str) -> VmRef<'a> {
-        VmRef { client: &self.client, project: &self.project, name }
-    }
-}
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
@@ -181,8 +117,8 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Apply(options) => apply::apply(&context, &options).await,
         Command::Diff(options) => apply::diff(&context, &options).await,
         Command::Delete(options) => apply::delete(&context, &options).await,
-        Command::Compose(options) => apply::docker::compose(&context, *options).await,
-        Command::Scale(options) => apply::scale::scale(&context, &options).await,
+        Command::Compose(options) => compose::compose(&context, *options).await,
+        Command::Scale(options) => scale::scale(&context, &options).await,
         Command::Pull(options) => pull::pull(&context, options).await,
         Command::Image(command) => image::image(&context, command).await,
         Command::Docker(command) => image::image(&context, command.into()).await,
@@ -204,7 +140,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Audit(options) => audit::audit(&context, named.as_deref(), &options).await,
         Command::Doctor(options) => doctor::doctor(&context, &options).await,
         Command::Dev(options) => dev::dev(output, options).await,
-        Command::Version => version(&context).await,
+        Command::Version => version::version(&context).await,
         Command::Completion { shell } => {
             let mut script = vec![];
             clap_complete::generate(shell, &mut Cli::command(), "blixard", &mut script);
@@ -244,28 +180,4 @@ fn usage(error: &clap::Error) -> u8 {
         let _ = error.print();
     }
     code::USAGE
-}
-
-/// Prints the version of this program and, if it is reachable, of the node.
-async fn version(context: &Context) -> Result<u8, CliError> {
-    let client = env!("CARGO_PKG_VERSION");
-    let (node, problem) = match context.client.version().await {
-        Ok(version) => (Some(version), None),
-        Err(error) => (None, Some(error)),
-    };
-    if context.output.structured() {
-        context.output.value(&serde_json::json!({ "client": client, "node": node }))?;
-        return Ok(0);
-    }
-    context.output.line(&format!("blixard {client}"))?;
-    match (node, problem) {
-        (Some(v), _) => {
-            context
-                .output
-                .line(&format!("node {} {} (feature level {})", v.node, v.version, v.feature_level))?;
-        }
-        (None, Some(error)) => context.output.note(&output::printable(&format!("node: {error}"))),
-        (None, None) => {}
-    }
-    Ok(0)
 }

@@ -14,8 +14,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::wanted::{APP, DATA, FILES, Network, SERVICE, Service, Volume, Wanted};
+use crate::exit::{ended, exit_code};
 use crate::units::show_bytes;
-use crate::wait::{ended, exit_code};
 
 /// What exists.
 #[derive(Debug, Default)]
@@ -348,6 +348,11 @@ fn plain(value: &Value) -> String {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     }
+}
+
+/// Whether a patch changes what a VM can only get while it does not run.
+pub fn must_stop(patch: &Value) -> bool {
+    patch.pointer("/spec/network").is_some() || patch.pointer("/attachments/mounts").is_some()
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Plans for VMs that exist.
 
 use super::*;
-use crate::apply::kept::data_of;
-use crate::apply::own;
-use crate::apply::tree::yaml;
+use crate::application::disks::data_of;
+use crate::manifest::own;
+use crate::manifest::tree::yaml;
 
 const FILE: &str = "name: shop\nvms:\n  app:\n    image: shop:1\n    replicas: 2\n    ports: ['80']\n    env: {KEY: a}\n  \
                     db: {image: postgres, volumes: ['data:/data']}\nvolumes: {data: 2G}\nnetworks: [back]";
@@ -125,7 +125,7 @@ fn changed_files_recreate_a_vm_only_if_the_user_asks_for_it() {
 
 #[test]
 fn file_and_image_show_which_data_a_disk_has() {
-    use crate::apply::wanted::DiskData::{Folder, Volume};
+    use crate::application::wanted::DiskData::{Folder, Volume};
     for (fields, of_image, expected) in [
         ("replicas: 1", None, None),
         ("vcpus: 1", None, Some(Volume)),

@@ -52,7 +52,7 @@ mod tests {
     use clap::{CommandFactory, Parser};
 
     use super::*;
-    use crate::args::{Cli, Command as Verb};
+    use crate::args::cli::{Cli, Command as Verb};
 
     #[test]
     fn the_option_p_means_the_application_after_compose_and_the_project_elsewhere() {

@@ -99,7 +99,7 @@ mod tests {
     use clap::{CommandFactory, Parser};
 
     use super::*;
-    use crate::args::{Cli, Command as Verb};
+    use crate::args::cli::{Cli, Command as Verb};
 
     /// The project and the published ports of `run`.
     fn read(words: &str) -> (Option<String>, String) {

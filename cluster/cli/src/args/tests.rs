@@ -1,6 +1,10 @@
 //! What users type.
 
+use clap::Parser;
+
+use super::cli::Command;
 use super::*;
+use crate::commands::token::TokenCommand;
 
 fn parse(words: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(std::iter::once("blixard").chain(words.split_whitespace()))

@@ -6,10 +6,10 @@ use blixard_api::moment;
 use clap::Args;
 use serde::Serialize;
 
-use crate::Context;
-use crate::args::Format;
 use crate::error::{CliError, code};
-use crate::moments::parse_moment;
+use crate::options::moments::parse_moment;
+use crate::output::Format;
+use crate::remote::context::Context;
 
 /// Most problems that a verification lists.
 const PROBLEMS_MAX: usize = 100;

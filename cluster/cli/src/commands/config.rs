@@ -2,9 +2,9 @@
 
 use clap::Subcommand;
 
-use crate::Context;
 use crate::error::{CliError, code};
 use crate::output::printable;
+use crate::remote::context::Context;
 
 /// `config …`
 #[derive(Debug, Subcommand)]

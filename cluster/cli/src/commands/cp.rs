@@ -14,16 +14,16 @@ use blixard_copy::program::Request;
 use blixard_copy::unpack::Destination;
 use clap::Args;
 use tokio::io::AsyncWriteExt;
-use tokio::signal::unix::{SignalKind, signal};
 
-use crate::Context;
-use crate::args::parse_vm;
 use crate::error::{CliError, code};
-use crate::exec::open;
-use crate::progress::Progress;
-use crate::transfer::{self, Count};
+use crate::local::signals::interrupted;
+use crate::options::vm::parse_vm;
+use crate::output::progress::Progress;
+use crate::remote::context::Context;
+use crate::remote::exec::open;
+use crate::remote::transfer::{self, Count};
+use crate::remote::wait::VmRef;
 use crate::units::show_bytes;
-use crate::wait::VmRef;
 
 /// Bytes between two VMs that may wait until they are written.
 const BETWEEN: usize = 1 << 20;
@@ -238,19 +238,6 @@ async fn stop(vm: VmRef<'_>) -> Result<(), CliError> {
     vm.client.stop_vm(vm.project, vm.name, StopVm::default()).await?;
     vm.wait(&["stopped", "failed"], Some(STOP_TIME)).await?;
     Ok(())
-}
-
-/// Returns at Ctrl-C or SIGTERM.
-pub async fn interrupted() {
-    let (Ok(mut interrupt), Ok(mut terminate)) =
-        (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
-    else {
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
 }
 
 #[cfg(test)]

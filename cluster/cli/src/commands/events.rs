@@ -6,10 +6,10 @@ use blixard_api::moment;
 use blixard_api::retry::Pauses;
 use clap::Args;
 
-use crate::Context;
 use crate::error::CliError;
-use crate::filter::{Filters, Key, fits, is_image, passes};
-use crate::moments::parse_moment;
+use crate::options::filter::{Filters, Key, fits, is_image, passes};
+use crate::options::moments::parse_moment;
+use crate::remote::context::Context;
 use crate::units::now_ms;
 
 /// Options of `events`.

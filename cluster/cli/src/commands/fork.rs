@@ -5,13 +5,14 @@ use blixard_api::{VmId, client};
 use clap::Args;
 use futures::StreamExt;
 
-use crate::args::{Format, VmArg, WaitOptions};
 use crate::error::CliError;
-use crate::lifecycle::REQUESTS_AT_ONCE;
-use crate::progress::Progress;
-use crate::results::report_errors;
+use crate::options::vm::VmArg;
+use crate::options::wait::WaitOptions;
+use crate::output::progress::Progress;
+use crate::output::results::report_errors;
+use crate::output::{Format, Output};
+use crate::remote::context::{Context, REQUESTS_AT_ONCE};
 use crate::units::now_ms;
-use crate::{Context, Output};
 
 /// Options of `fork`.
 #[derive(Debug, Args)]
@@ -51,7 +52,7 @@ pub async fn fork(context: &Context, options: &ForkOptions) -> Result<u8, CliErr
             futures::stream::iter(requests.map(&ask)).buffered(REQUESTS_AT_ONCE).collect::<Vec<_>>().await,
         );
     }
-    let (mut views, refused) = report_errors(context, made);
+    let (mut views, refused) = report_errors(context.output, made);
     // Print the ids first, so that the user can find the VMs even if the wait fails.
     for view in &views {
         match output.format {
@@ -70,7 +71,7 @@ pub async fn fork(context: &Context, options: &ForkOptions) -> Result<u8, CliErr
         });
         let ready = futures::stream::iter(waits).buffered(REQUESTS_AT_ONCE).collect().await;
         drop(progress);
-        (views, late) = report_errors(context, ready);
+        (views, late) = report_errors(context.output, ready);
     }
     if output.structured() {
         output.value(&views)?;
@@ -104,7 +105,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::args::cli::{Cli, Command};
 
     fn asked(words: &str) -> Result<Vec<ForkVm>, CliError> {
         let cli = Cli::try_parse_from(["blixard", "fork"].into_iter().chain(words.split(' '))).unwrap();

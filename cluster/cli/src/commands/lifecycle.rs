@@ -1,27 +1,22 @@
 //! `stop`, `start`, `restart`, `rm`, `wait`: work on several VMs at once, with results in the order of the
 //! command line.
 
-use std::future::Future;
 use std::time::Duration;
 
 use blixard_api::vm::{StopVm, VmView};
 use clap::{Args, ValueEnum};
-use futures::StreamExt;
 
-use crate::Context;
-use crate::args::{StartWait, VmArgs, WaitOptions};
 use crate::error::{CliError, code};
-use crate::progress::Progress;
-use crate::results::{lines, report_errors};
+use crate::exit::{ended, exit_code, failed};
+use crate::options::vm::VmArgs;
+use crate::options::wait::{StartWait, WaitOptions};
+use crate::remote::context::Context;
+use crate::remote::lifecycle::{DONE_TIME, each, started, wait_for_shutdown};
+use crate::remote::wait::VmRef;
 use crate::units;
-use crate::wait::{VmRef, check_not_cancelled, ended, exit_code, failed};
 
-/// Default for the longest time to wait until a VM has stopped or is removed.
-const DONE_TIME: Duration = Duration::from_secs(60);
 /// A shutdown that takes longer could be mistaken for a start that makes no progress.
 const LONG_GRACE: Duration = Duration::from_secs(30);
-/// Requests in flight at once.
-pub const REQUESTS_AT_ONCE: usize = 16;
 
 /// Options of `stop`.
 #[derive(Debug, Args)]
@@ -182,26 +177,6 @@ pub async fn restart_each(
     .await
 }
 
-/// Waits until the old guest of a restarted VM has shut down. The VM shows no progress until then.
-pub async fn wait_for_shutdown(vm: VmRef<'_>, grace: Duration) -> Result<(), CliError> {
-    let begun = ["preparing", "starting", "running", "paused", "stopped", "failed"];
-    vm.wait(&begun, Some(DONE_TIME + grace)).await.map(drop)
-}
-
-/// Waits for a requested start, if `wait` asks for that. Shows no progress line.
-pub async fn started(
-    context: &Context,
-    vm: VmRef<'_>,
-    wait: StartWait,
-    timeout: Option<Duration>,
-) -> Result<(), CliError> {
-    if wait == StartWait::Ready {
-        let silent = Progress::start(crate::Output { quiet: true, ..context.output }, "");
-        check_not_cancelled(&vm.wait_started(None, timeout, &silent).await?)?;
-    }
-    Ok(())
-}
-
 /// `rm`.
 pub async fn remove(context: &Context, options: &RemoveOptions) -> Result<u8, CliError> {
     each(context, "removing", &options.vms.vms, async |vm: VmRef<'_>| {
@@ -263,27 +238,4 @@ pub async fn wait(context: &Context, options: &WaitForOptions) -> Result<u8, Cli
         }
     })
     .await
-}
-
-/// Runs `work` for each VM and prints its line or its error. Returns the exit code of the first error.
-pub async fn each<'a, W>(
-    context: &'a Context,
-    what: &str,
-    names: &'a [String],
-    work: impl Fn(VmRef<'a>) -> W,
-) -> Result<u8, CliError>
-where
-    W: Future<Output = Result<Option<String>, CliError>>,
-{
-    let label = match names {
-        [one] => format!("{what} {one}"),
-        many => format!("{what} {} VMs", many.len()),
-    };
-    let progress = Progress::start(context.output, &label);
-    let vms = names.iter().map(|name| context.vm(name));
-    let results: Vec<_> = futures::stream::iter(vms.map(work)).buffered(REQUESTS_AT_ONCE).collect().await;
-    drop(progress);
-    let (printed, code) = report_errors(context, results);
-    lines(context, &printed.into_iter().flatten().collect::<Vec<_>>())?;
-    Ok(code)
 }

@@ -8,14 +8,13 @@ use clap::{Args, ValueEnum};
 use futures::StreamExt;
 use tokio::io::AsyncWriteExt;
 
-use crate::Context;
-use crate::args::parse_vm;
-use crate::console::{copy, leave};
 use crate::error::CliError;
-use crate::lifecycle::REQUESTS_AT_ONCE;
-use crate::moments;
-use crate::results::report_errors;
-use crate::screen::Screen;
+use crate::options::moments;
+use crate::options::vm::parse_vm;
+use crate::output::results::report_errors;
+use crate::output::screen::Screen;
+use crate::remote::console::{copy, leave};
+use crate::remote::context::{Context, REQUESTS_AT_ONCE};
 use crate::units;
 
 /// Most VMs whose logs are read at once. Each takes a connection.
@@ -119,14 +118,14 @@ pub async fn logs(context: &Context, options: &LogsOptions) -> Result<u8, CliErr
         }
     });
     let opened: Vec<_> = futures::stream::iter(opened).buffered(REQUESTS_AT_ONCE).collect().await;
-    let (logs, code) = report_errors(context, opened);
+    let (logs, code) = report_errors(context.output, opened);
     let logs: Vec<Log> = logs.into_iter().flatten().collect();
     let width = logs.iter().map(|log| log.name.chars().count()).max().unwrap_or(0);
     let has_names = (names.len() > 1 || by_label) && !options.no_prefix;
     let printer =
         Printer { width: has_names.then_some(width), timestamps: options.timestamps, raw: options.raw };
     let printed = if options.follow { printer.as_they_come(logs).await } else { printer.by_time(logs).await };
-    let (_, later) = report_errors(context, printed?.into_iter().map(Err::<(), _>).collect());
+    let (_, later) = report_errors(context.output, printed?.into_iter().map(Err::<(), _>).collect());
     Ok(if code == 0 { later } else { code })
 }
 

@@ -3,10 +3,10 @@
 use blixard_api::network::{CreateNetwork, NetworkAccess, NetworkView, UpdateNetwork, split_name};
 use clap::{ArgAction, Args, Subcommand};
 
-use crate::Context;
 use crate::error::CliError;
 use crate::output::Table;
-use crate::results::{change_each, created, inspect_each, list};
+use crate::output::results::{change_each, created, inspect_each, list};
+use crate::remote::context::Context;
 
 /// `network …`
 #[derive(Debug, Subcommand)]
@@ -76,7 +76,7 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
     match command {
         NetworkCommand::Create { subnet, ipv6_names, name } => {
             let view = client.create_network(project, &CreateNetwork { name, subnet, ipv6_names }).await?;
-            created(context, &view, &view.name)
+            created(context.output, &view, &view.name)
         }
         NetworkCommand::Update { ipv6_names, names } => {
             let update = async |name: String| {
@@ -84,11 +84,11 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
                 client.update_network(project, own, &UpdateNetwork { ipv6_names }).await?;
                 Ok(name)
             };
-            change_each(context, &names, update).await
+            change_each(context.output, &names, update).await
         }
         NetworkCommand::Ls => {
             let networks = client.list_networks(project).await?.items;
-            list(context, &networks, |network| network.name.clone(), |wide| table(&networks, wide))?;
+            list(context.output, &networks, |network| network.name.clone(), |wide| table(&networks, wide))?;
             Ok(0)
         }
         NetworkCommand::Rm { names } => {
@@ -97,24 +97,24 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
                 client.delete_network(project, own).await?;
                 Ok(name)
             };
-            change_each(context, &names, remove).await
+            change_each(context.output, &names, remove).await
         }
         NetworkCommand::Inspect { names } => {
             let get = async |name: String| {
                 let (project, own) = split_name(project, &name);
                 Ok(client.network(project, own).await?)
             };
-            inspect_each(context, &names, get).await
+            inspect_each(context.output, &names, get).await
         }
         NetworkCommand::Allow(options) => {
             let (to, name, access) = access(project, &options);
             let view = client.allow_network(to, name, &access).await?;
-            created(context, &view, &options.to)
+            created(context.output, &view, &options.to)
         }
         NetworkCommand::Deny(options) => {
             let (to, name, access) = access(project, &options);
             let view = client.deny_network(to, name, &access).await?;
-            created(context, &view, &options.to)
+            created(context.output, &view, &options.to)
         }
     }
 }

@@ -6,10 +6,10 @@ use blixard_api::cluster::{NodeRole, NodeRoom, NodeState, NodeView};
 use blixard_api::placement::Taint;
 use clap::{Args, Subcommand};
 
-use crate::Context;
 use crate::error::CliError;
 use crate::output::Table;
-use crate::results::list;
+use crate::output::results::list;
+use crate::remote::context::Context;
 use crate::units::{self, milliseconds};
 
 /// `node …`
@@ -114,7 +114,7 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
     match command {
         NodeCommand::Ls => {
             let nodes = client.list_nodes().await?.items;
-            list(context, &nodes, |node| node.name.clone(), |wide| table(&nodes, wide))?;
+            list(context.output, &nodes, |node| node.name.clone(), |wide| table(&nodes, wide))?;
             if !output.structured() && !output.names_only() {
                 for node in &nodes {
                     if node.expected_by_ms.is_some() && node.status != NodeState::Up {

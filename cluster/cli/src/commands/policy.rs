@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use blixard_api::policy::{Draft, PolicyView, PutPolicy, TEXT_BYTES_MAX, TestPolicies};
 use clap::Subcommand;
 
-use crate::Context;
 use crate::error::{CliError, code};
 use crate::output::Table;
-use crate::results::{created, list};
+use crate::output::results::{created, list};
+use crate::remote::context::Context;
 use crate::units::{now_ms, show_age};
 
 /// `policy …`
@@ -68,11 +68,15 @@ pub async fn policy(
     match command {
         PolicyCommand::Put { file, name } => {
             let Draft { name, text } = read(&file, name)?;
-            return created(context, &client.put_policy(project, &name, &PutPolicy { text }).await?, &name);
+            return created(
+                context.output,
+                &client.put_policy(project, &name, &PutPolicy { text }).await?,
+                &name,
+            );
         }
         PolicyCommand::Ls => {
             let policies = client.list_policies(project).await?.items;
-            list(context, &policies, |policy| policy.name.clone(), |_| table(&policies))?;
+            list(context.output, &policies, |policy| policy.name.clone(), |_| table(&policies))?;
         }
         PolicyCommand::Show { name } => {
             let policy = client.policy(project, &name).await?;

@@ -1,11 +1,11 @@
 //! `port`: which ports of the host lead to a VM.
 
 use blixard_api::attachments::{Port, Protocol};
-use blixard_api::port::range;
 use clap::Args;
 
-use crate::Context;
 use crate::error::{CliError, code};
+use crate::output::results;
+use crate::remote::context::Context;
 
 /// Options of `port`.
 #[derive(Debug, Args)]
@@ -46,7 +46,7 @@ pub async fn port(context: &Context, options: &PortOptions) -> Result<u8, CliErr
             code: code::ERROR,
         });
     }
-    crate::results::lines(context, &places)?;
+    results::lines(context.output, &places)?;
     Ok(0)
 }
 
@@ -81,23 +81,10 @@ fn places_of(ports: &[Port], wanted: u16, protocol: Protocol) -> Vec<String> {
     places.collect()
 }
 
-/// The ports of a VM for a table: `8080->80/tcp, 127.0.0.1:53->53/udp`.
-pub fn show(ports: &[Port]) -> String {
-    let one = |port: &Port| {
-        let host = range(port.host, port.last_host());
-        let host = match port.address {
-            None => host,
-            Some(std::net::IpAddr::V4(address)) => format!("{address}:{host}"),
-            Some(std::net::IpAddr::V6(address)) => format!("[{address}]:{host}"),
-        };
-        format!("{host}->{}/{}", range(port.vm, port.last_vm()), port.protocol)
-    };
-    ports.iter().map(one).collect::<Vec<_>>().join(", ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::output::ports::show;
 
     fn ports(texts: &[&str]) -> Vec<Port> {
         texts.iter().map(|text| text.parse().unwrap()).collect()

@@ -8,13 +8,11 @@ use blixard_api::watch::Change;
 use clap::Args;
 use serde_json::json;
 
-use crate::Context;
-use crate::args::Format;
 use crate::error::CliError;
-use crate::filter::{Filters, VmKey, mentions, passes, vm_has};
-use crate::output::Table;
-use crate::port;
-use crate::results::{inspect_each, list};
+use crate::options::filter::{Filters, VmKey, mentions, passes, vm_has};
+use crate::output::results::{inspect_each, list};
+use crate::output::{Format, Table, ports};
+use crate::remote::context::Context;
 use crate::units::{self, now_ms, show_age, show_bytes};
 
 const HEAD: [&str; 9] = ["NAME", "ID", "IMAGE", "PHASE", "NODE", "ADDRESS", "VCPUS", "MEMORY", "AGE"];
@@ -159,7 +157,7 @@ pub async fn ps(context: &Context, options: &PsOptions) -> Result<u8, CliError> 
         }
     } else {
         list(
-            context,
+            context.output,
             &views,
             |view| name_or_id(context, view),
             |wide| table(&views, wide, options.all_projects, now_ms()),
@@ -256,7 +254,7 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
             row.push(view.reason.clone().unwrap_or_default());
         }
         if has_ports {
-            row.push(port::show(&view.attachments.ports));
+            row.push(ports::show(&view.attachments.ports));
         }
         if has_projects {
             row.insert(0, view.project.clone());
@@ -279,7 +277,7 @@ fn status(view: &VmView) -> String {
 /// `inspect`: all details of VMs, as an array.
 pub async fn inspect(context: &Context, names: &[String]) -> Result<u8, CliError> {
     let get = async |name: String| Ok(context.client.vm(&context.project, &name).await?);
-    inspect_each(context, names, get).await
+    inspect_each(context.output, names, get).await
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 use blixard_api::project::{Quota, QuotaView};
 use clap::{Args, Subcommand};
 
-use crate::Context;
 use crate::error::CliError;
 use crate::output::Table;
-use crate::results::list;
+use crate::output::results::list;
+use crate::remote::context::Context;
 use crate::units;
 
 /// `quota …`
@@ -94,7 +94,7 @@ pub async fn quota(context: &Context, command: QuotaCommand) -> Result<u8, CliEr
 }
 
 fn show(context: &Context, views: &[QuotaView]) -> Result<(), CliError> {
-    list(context, views, |view| view.project.clone(), |_| table(views))
+    list(context.output, views, |view| view.project.clone(), |_| table(views))
 }
 
 fn table(views: &[QuotaView]) -> String {

@@ -1,16 +1,16 @@
-//! `secret`: values that only the workloads of VMs can read, and the options that give them to a VM.
+//! `secret`: values that only the workloads of VMs can read.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
-use blixard_api::secret::{SecretUse, SecretView, VALUE_BYTES_MAX, check_secret_name};
-use clap::{Args, Subcommand};
+use blixard_api::secret::{SecretView, VALUE_BYTES_MAX, check_secret_name};
+use clap::Subcommand;
 
-use crate::Context;
 use crate::error::CliError;
+use crate::output::results::{change_each, created, list};
 use crate::output::{Table, printable};
-use crate::results::{change_each, created, list};
+use crate::remote::context::Context;
 use crate::units::{now_ms, show_age};
 
 /// `secret …`
@@ -38,62 +38,6 @@ pub enum SecretCommand {
     RotateKey,
 }
 
-/// Options of `run` and `update` that give a VM secrets.
-#[derive(Debug, Args)]
-pub struct SecretOptions {
-    /// Secret of the project, as the file /run/secrets/NAME or in the variable named VARIABLE; `none` for
-    /// none
-    ///
-    /// In `update`, `none` removes all secrets from the VM. Can be repeated.
-    #[arg(long, value_name = "NAME[=VARIABLE]", value_parser = parse_use)]
-    pub secret: Vec<SecretUse>,
-    /// Signal that the workload gets when one of these files has changed, for example HUP
-    ///
-    /// It needs a secret that is a file.
-    #[arg(long, value_name = "SIGNAL", requires = "secret")]
-    pub secret_signal: Option<String>,
-}
-
-/// Reads `NAME` or `NAME=VARIABLE`.
-///
-/// # Errors
-/// The name has another form.
-pub fn parse_use(text: &str) -> Result<SecretUse, String> {
-    let (name, env) = text.split_once('=').map_or((text, None), |(name, env)| (name, Some(env.to_owned())));
-    check_secret_name(name).map_err(|form| format!("the name of a secret {form}"))?;
-    Ok(SecretUse { name: name.to_owned(), env, ..SecretUse::default() })
-}
-
-impl SecretOptions {
-    /// Whether the VM is to have no secrets.
-    pub fn is_none(&self) -> bool {
-        matches!(self.secret.as_slice(), [only] if only.name == "none" && only.env.is_none())
-    }
-
-    /// Checks that the signal has a file to which it belongs.
-    ///
-    /// # Errors
-    /// No secret is passed as a file.
-    pub fn check(&self) -> Result<(), CliError> {
-        if self.secret_signal.is_none() || self.uses().iter().any(|used| used.env.is_none()) {
-            return Ok(());
-        }
-        Err(CliError::Usage {
-            message: "--secret-signal needs a secret that is a file: variables change only at a start".into(),
-            suggestion: "pass the secret as --secret NAME, or leave out --secret-signal".into(),
-        })
-    }
-
-    /// The secrets that are given.
-    pub fn uses(&self) -> Vec<SecretUse> {
-        let with_signal = |used: &SecretUse| {
-            let signal = self.secret_signal.clone().filter(|_| used.env.is_none());
-            SecretUse { signal, ..used.clone() }
-        };
-        self.secret.iter().filter(|_| !self.is_none()).map(with_signal).collect()
-    }
-}
-
 /// `secret`.
 pub async fn secret(context: &Context, command: SecretCommand) -> Result<u8, CliError> {
     let (client, project) = (&context.client, context.project.as_str());
@@ -101,11 +45,16 @@ pub async fn secret(context: &Context, command: SecretCommand) -> Result<u8, Cli
         SecretCommand::Set { name, file } => {
             check_new_name(&name)?;
             let view = client.set_secret(project, &name, read_value(&name, file.as_deref())?).await?;
-            created(context, &view, &view.name)
+            created(context.output, &view, &view.name)
         }
         SecretCommand::Ls => {
             let secrets = client.list_secrets(project).await?.items;
-            list(context, &secrets, |secret| secret.name.clone(), |wide| table(&secrets, wide, now_ms()))?;
+            list(
+                context.output,
+                &secrets,
+                |secret| secret.name.clone(),
+                |wide| table(&secrets, wide, now_ms()),
+            )?;
             for secret in &secrets {
                 if let Some(problem) = &secret.problem {
                     context.output.note(&printable(&format!("{}: {problem}", secret.name)));
@@ -118,12 +67,12 @@ pub async fn secret(context: &Context, command: SecretCommand) -> Result<u8, Cli
                 client.delete_secret(project, &name).await?;
                 Ok(name)
             };
-            change_each(context, &names, remove).await
+            change_each(context.output, &names, remove).await
         }
         SecretCommand::RotateKey => {
             let rotated = client.rotate_secret_key().await?;
             context.output.note("Keep a copy of the new key: it is in the folder secret-keys of each node.");
-            created(context, &rotated, &rotated.key)
+            created(context.output, &rotated, &rotated.key)
         }
     }
 }
@@ -199,31 +148,6 @@ fn table(secrets: &[SecretView], wide: bool, now_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_secret_is_a_file_with_the_signal_or_a_variable() {
-        let uses = |texts: &[&str]| {
-            let secret = texts.iter().map(|text| parse_use(text).unwrap()).collect();
-            serde_json::to_string(&SecretOptions { secret, secret_signal: Some("HUP".into()) }.uses())
-                .unwrap()
-        };
-        assert_eq!(
-            uses(&["tls.key", "db=PW"]),
-            r#"[{"name":"tls.key","signal":"HUP"},{"name":"db","env":"PW"}]"#
-        );
-        assert_eq!(uses(&["none"]), "[]");
-        assert!(parse_use("../db").is_err());
-    }
-
-    #[test]
-    fn a_signal_without_a_file_is_refused() {
-        let check = |text: &str| {
-            SecretOptions { secret: vec![parse_use(text).unwrap()], secret_signal: Some("HUP".into()) }
-                .check()
-        };
-        assert!(check("db").is_ok());
-        assert!(check("db=PW").is_err() && check("none").is_err());
-    }
 
     #[test]
     fn a_name_with_a_value_is_refused_and_not_repeated() {

@@ -9,12 +9,12 @@ use blixard_api::stats::{StatsList, VmStats};
 use clap::Args;
 use tokio::time::{Instant, sleep_until};
 
-use crate::Context;
 use crate::error::CliError;
+use crate::output::rates::{self, VmUse, show_pair, show_percent};
+use crate::output::results::list;
 use crate::output::{Table, printable};
-use crate::results::list;
+use crate::remote::context::Context;
 use crate::units::show_bytes;
-use crate::usage::{self, VmUse, show_pair, show_percent};
 
 /// Time between two looks.
 const LOOK: Duration = Duration::from_secs(1);
@@ -67,8 +67,8 @@ pub async fn stats(context: &Context, options: &StatsOptions) -> Result<u8, CliE
                 break;
             }
         }
-        let vms = selected(usage::vms(&before, &now), &options.vms);
-        list(context, &vms, |vm| vm.stats.name.clone(), |wide| table(&vms, wide))?;
+        let vms = selected(rates::vms(&before, &now), &options.vms);
+        list(context.output, &vms, |vm| vm.stats.name.clone(), |wide| table(&vms, wide))?;
         return Ok(0);
     }
     let in_place = std::io::stdout().is_terminal() && !context.output.structured();
@@ -76,7 +76,7 @@ pub async fn stats(context: &Context, options: &StatsOptions) -> Result<u8, CliE
     loop {
         tokio::time::sleep(pause).await;
         let now = look().await?;
-        print(context, &selected(usage::vms(&before, &now), &options.vms), in_place)?;
+        print(context, &selected(rates::vms(&before, &now), &options.vms), in_place)?;
         (before, pause) = (now, LOOK);
     }
 }
@@ -179,13 +179,13 @@ fn table(vms: &[VmUse], wide: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::usage::tests::{list, vm};
+    use crate::output::rates::tests::{list, vm};
 
     #[test]
     fn the_table_is_that_of_docker_stats_and_shows_only_named_vms() {
         let (before, now) =
             (vec![vm("web", 0, 0), vm("db", 0, 0)], vec![vm("web", 1_000_000, 123_000), vm("db", 1, 0)]);
-        let used = usage::vms(&list(before), &list(now));
+        let used = rates::vms(&list(before), &list(now));
         assert_eq!(
             table(&selected(used.clone(), &["web".into()]), false),
             "NAME   NODE   CPU %   MEM USAGE / LIMIT   MEM %   NET I/O         BLOCK I/O\n\

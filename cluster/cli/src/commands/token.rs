@@ -6,10 +6,10 @@ use blixard_api::cluster::{CreateToken, TokenView};
 use blixard_api::rights::{Rights, Role};
 use clap::{Subcommand, ValueEnum};
 
-use crate::Context;
 use crate::error::CliError;
 use crate::output::Table;
-use crate::results::{created, list};
+use crate::output::results::{created, list};
+use crate::remote::context::Context;
 use crate::units::{self, milliseconds, now_ms, show_age};
 
 /// API path of tokens for users.
@@ -118,13 +118,13 @@ pub async fn token(context: &Context, command: TokenCommand) -> Result<u8, CliEr
 
 /// Prints only the token to standard output, so that scripts can use it.
 fn show_new(context: &Context, token: &TokenView) -> Result<u8, CliError> {
-    created(context, token, token.token.as_deref().unwrap_or_default())
+    created(context.output, token, token.token.as_deref().unwrap_or_default())
 }
 
 async fn list_tokens(context: &Context, kind: &str) -> Result<u8, CliError> {
     let tokens = context.client.list_tokens(kind).await?.items;
     let table = |_| table(&tokens, kind == API_TOKENS, now_ms());
-    list(context, &tokens, |token| token.name.clone(), table)?;
+    list(context.output, &tokens, |token| token.name.clone(), table)?;
     Ok(0)
 }
 

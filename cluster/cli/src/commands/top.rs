@@ -8,12 +8,13 @@ use clap::{Args, ValueEnum};
 use tokio::io::AsyncReadExt;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::Context;
 use crate::error::CliError;
+use crate::local::signals;
+use crate::output::rates::{self, NodeUse, VmUse, show_pair, show_percent};
+use crate::output::terminal::{self, RawMode};
 use crate::output::{Table, printable};
-use crate::terminal::{self, RawMode};
+use crate::remote::context::Context;
 use crate::units::{parse_duration, show_bytes};
-use crate::usage::{self, NodeUse, VmUse, show_pair, show_percent};
 
 /// Time until the second look, so that rates are there at once.
 const FIRST_LOOK: Duration = Duration::from_millis(200);
@@ -159,13 +160,13 @@ pub async fn top(context: &Context, options: &TopOptions) -> Result<u8, CliError
     let mut before = look().await?;
     let failed = |error| CliError::local("cannot wait for signals", error);
     let mut signals = Vec::new();
-    for kind in terminal::ending() {
+    for kind in signals::ending() {
         signals.push(signal(kind).map_err(failed)?);
     }
     let mut resized = signal(SignalKind::window_change()).map_err(failed)?;
     let mut view = View { sort: options.sort, reverse: false, hosts: true, skip: 0 };
     let (mut input, mut typed) = (tokio::io::stdin(), [0; 16]);
-    let (mut nodes, mut vms) = (usage::nodes(&before, &before), usage::vms(&before, &before));
+    let (mut nodes, mut vms) = (rates::nodes(&before, &before), rates::vms(&before, &before));
     let mut next = Instant::now() + FIRST_LOOK;
     let _screen = WholeScreen::enter()?;
     loop {
@@ -189,7 +190,7 @@ pub async fn top(context: &Context, options: &TopOptions) -> Result<u8, CliError
             }
             () = tokio::time::sleep_until(next.into()) => {
                 let now = look().await?;
-                (nodes, vms) = (usage::nodes(&before, &now), usage::vms(&before, &now));
+                (nodes, vms) = (rates::nodes(&before, &now), rates::vms(&before, &now));
                 before = now;
                 next = Instant::now() + options.interval.max(LOOK_MIN);
             }
@@ -291,7 +292,7 @@ mod tests {
     use blixard_api::stats::NodeStats;
 
     use super::*;
-    use crate::usage::tests::{list, vm};
+    use crate::output::rates::tests::{list, vm};
 
     const VIEW: View = View { sort: Column::Cpu, reverse: false, hosts: true, skip: 0 };
 
@@ -299,7 +300,7 @@ mod tests {
         let at = |at_us, used: [u64; 3]| {
             list(vec![vm("a", at_us, used[0]), vm("bb", at_us, used[1]), vm("ccc", at_us, used[2])])
         };
-        usage::vms(&at(0, [0; 3]), &at(1_000_000, [10_000, 900_000, 50_000]))
+        rates::vms(&at(0, [0; 3]), &at(1_000_000, [10_000, 900_000, 50_000]))
     }
 
     fn names(view: View) -> Vec<String> {
@@ -324,7 +325,7 @@ mod tests {
     #[test]
     fn the_screen_is_filled_and_never_overflows() {
         let node = NodeStats { node: "one\x1b[2J".into(), cpus: Some(4), ..NodeStats::default() };
-        let nodes = usage::nodes(&list(vec![]), &StatsList { nodes: vec![node], ..StatsList::default() });
+        let nodes = rates::nodes(&list(vec![]), &StatsList { nodes: vec![node], ..StatsList::default() });
         for (columns, rows) in [(80, 24), (20, 9), (300, 4), (1, 1)] {
             let (text, _) = draw(VIEW, &nodes, &used(), &list(vec![]), (columns, rows));
             assert_eq!(text.matches("\r\n").count(), rows - 1, "{columns}x{rows}");

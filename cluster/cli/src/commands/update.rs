@@ -11,16 +11,18 @@ use blixard_vmm_api::streams::StreamMode;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::args::{StartWait, VmArgs};
 use crate::error::CliError;
-use crate::lifecycle::{each, started};
-use crate::pull::{self, PullWhen};
-use crate::results::created;
-use crate::run::lacks_only_the_image;
-use crate::settings::Settings;
+use crate::local::env_file;
+use crate::options::pull::PullWhen;
+use crate::options::settings::Settings;
+use crate::options::vm::VmArgs;
+use crate::options::wait::StartWait;
+use crate::output::results::created;
+use crate::remote::context::Context;
+use crate::remote::lifecycle::{each, started};
+use crate::remote::pull::{self, lacks_only_the_image};
+use crate::remote::wait::VmRef;
 use crate::units;
-use crate::wait::VmRef;
-use crate::{Context, env_file};
 
 /// How often a change is made again to a VM that others change at the same time.
 const TRIES_MAX: usize = 8;
@@ -278,7 +280,7 @@ pub async fn rename(context: &Context, options: &RenameOptions) -> Result<u8, Cl
     let how = update::UpdateOptions::default();
     let patch = json!({ "name": options.name });
     let view = context.client.update_vm(&context.project, &options.vm, &patch, how).await?;
-    created(context, &view, &view.name)
+    created(context.output, &view, &view.name)
 }
 
 #[cfg(test)]
@@ -287,7 +289,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::args::cli::{Cli, Command};
 
     fn patch_of(words: &str, view: &VmView) -> Value {
         let words = ["blixard", "update"].into_iter().chain(words.split_whitespace());

@@ -7,15 +7,16 @@ use std::collections::{BTreeMap, HashMap};
 
 use blixard_api::check_name;
 
-use super::build::usual_image;
-use super::fields::{map, mib, text, truth};
-use super::jobs;
+use super::fields::{self, map, mib, text, truth};
 use super::merge::merge_services;
+use super::names::{plain, usual_image};
 use super::notes::Notes;
+use super::order::sort;
 use super::service::{Draft, Format, Reader, Source};
 use super::tree::{Entry, Node, Problem, Value, problem};
-use super::variables;
-use super::wanted::{Network, Service, Volume, Wanted, sort};
+use super::{jobs, variables};
+use crate::application::wanted::{Network, Service, Volume, Wanted};
+use crate::local::folder;
 
 /// Size of a volume if the file does not say it. Docker has no limit. Unused space takes none on the disk.
 const VOLUME_MIB: u64 = 8 << 10;
@@ -136,16 +137,6 @@ pub fn read(mut document: Node, surroundings: &Surroundings<'_>) -> Result<Wante
     Ok(wanted)
 }
 
-/// A name in the form that names of projects, networks and VMs have here.
-pub fn plain(name: &str) -> String {
-    let letter = |c: char| match c.to_ascii_lowercase() {
-        c if c.is_ascii_lowercase() || c.is_ascii_digit() => Some(c),
-        '-' | '_' | '.' | ' ' => Some('-'),
-        _ => None,
-    };
-    name.chars().filter_map(letter).collect::<String>().trim_matches('-').to_owned()
-}
-
 /// The network of a service, and whether another user created it. `None`: it has none.
 fn network(
     draft: &Draft,
@@ -255,7 +246,7 @@ fn shared(
                     }
                 }
                 "ipam" => {
-                    let config = node.get("config").map(super::fields::items).unwrap_or_default();
+                    let config = node.get("config").map(fields::items).unwrap_or_default();
                     let subnet = config.into_iter().find_map(|config| config.get("subnet"));
                     one.subnet =
                         subnet.map(|subnet| text(subnet, "subnet").map(str::to_owned)).transpose()?;
@@ -293,7 +284,7 @@ fn sources(document: &Node) -> Result<BTreeMap<String, Source>, Problem> {
         for entry in map(node, kind)? {
             if let Some(file) = entry.node.get("file") {
                 let file = text(file, "file")?;
-                let is_path = crate::folders::is_path(file);
+                let is_path = folder::is_path(file);
                 let file = if is_path { file.to_owned() } else { format!("./{file}") };
                 all.insert(entry.key.clone(), Source::File(file));
             } else if let Some(external) = entry.node.get("external").filter(|_| kind == "secrets") {

@@ -6,7 +6,7 @@ use super::fields::{items, map, pairs, parsed, text, texts, truth, vcpus};
 use super::service::{Draft, Reader, Source};
 use super::tree::{Entry, Node, Problem, Value, problem};
 use super::values::{memory, replicas, restart};
-use super::wanted::{Files, Service};
+use crate::application::wanted::{Files, Service};
 
 /// Fields that are ignored: VMs behave that way anyway, or only other tools read them.
 const MEANINGLESS: [&str; 16] = [

@@ -4,8 +4,8 @@ use blixard_api::limits::Limits;
 use blixard_api::placement::RestartWhen;
 
 use super::*;
-use crate::apply::tree::yaml;
-use crate::apply::wanted::Until;
+use crate::application::wanted::Until;
+use crate::manifest::tree::yaml;
 
 const WEB: &str = r#"
 version: "3.8"

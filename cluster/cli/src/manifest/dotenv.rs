@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::variables::expanded;
-use crate::env_file;
 use crate::error::CliError;
+use crate::local::env_file;
 
 /// Reads a file. Values may have quotes, comments and other variables, which `known` or earlier lines set.
 ///

@@ -151,7 +151,7 @@ pub fn unknown(name: &str, place: &str, known: &[&str]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apply::tree::yaml;
+    use crate::manifest::tree::yaml;
 
     fn node(text: &str) -> Node {
         yaml(text).unwrap().remove(0)

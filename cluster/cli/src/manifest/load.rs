@@ -6,15 +6,12 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 
-use super::build::Recipe;
 use super::compose::{self, Surroundings};
-use super::documents;
-use super::dotenv;
-use super::own;
-use super::wanted::{FILES, Files, Service, Wanted};
-use crate::env_file;
+use super::{documents, dotenv, names, own};
+use crate::application::wanted::{FILES, Files, Recipe, Service, Wanted};
 use crate::error::CliError;
-use crate::folders::Folder;
+use crate::local::env_file;
+use crate::local::folder::Folder;
 
 /// The names of compose files, as in Docker.
 const COMPOSE: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
@@ -127,7 +124,7 @@ pub fn load(paths: &[PathBuf], choice: &Choice) -> Result<Loaded, CliError> {
 /// The name of an application whose file does not name it. Files of different people are often called alike,
 /// and a folder may have several files.
 fn usual_name(folder: &str, stem: &str) -> String {
-    let (folder, stem) = (compose::plain(folder), compose::plain(stem));
+    let (folder, stem) = (names::plain(folder), names::plain(stem));
     if folder.is_empty() || folder == stem { stem } else { format!("{folder}-{stem}") }
 }
 
@@ -238,9 +235,21 @@ fn add(path: &Path, hasher: &mut Sha256, follow: bool) -> io::Result<()> {
     Ok(())
 }
 
+/// Finds the files that a service was applied with. Others of the same name do not count: this may be another
+/// folder. VMs that exist have their copies.
+pub fn find_again(service: &mut Service, base: &Path) {
+    let labels = service.spec.labels.clone();
+    let is_found = find_files(service, base).is_ok();
+    if !is_found || service.spec.labels != labels {
+        service.spec.labels = labels;
+        service.folders.clear();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::manifest::tree::yaml;
 
     #[test]
     fn files_of_the_same_name_in_different_folders_are_different_applications() {
@@ -282,9 +291,31 @@ mod tests {
             "{:?}",
             without_folder.warnings
         );
-        let data_on_disk = Some(crate::apply::wanted::DiskData::Folder);
+        let data_on_disk = Some(crate::application::wanted::DiskData::Folder);
         assert_eq!(without_folder.services, [Service { data_on_disk, ..first.services[0].clone() }]);
         write("site.conf", "two");
         assert_ne!(read().services[0].spec.labels[FILES], spec.labels[FILES]);
+    }
+
+    #[test]
+    fn only_the_files_that_were_applied_are_copied_into_new_vms() {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |text: &str| std::fs::write(folder.path().join("site.conf"), text).unwrap();
+        let text = "name: shop\nvms: {web: {image: nginx, volumes: ['./site.conf:/etc/site.conf']}}";
+        let mut service = own::read(&yaml(text).unwrap(), None, &|_| None).unwrap().services.remove(0);
+        write("one");
+        find_files(&mut service, folder.path()).unwrap();
+        service.folders.clear();
+        let found = |service: &Service| {
+            let mut again = service.clone();
+            find_again(&mut again, folder.path());
+            assert_eq!(again.spec.labels, service.spec.labels);
+            again.folders.len()
+        };
+        assert_eq!(found(&service), 1);
+        write("two");
+        assert_eq!(found(&service), 0);
+        std::fs::remove_file(folder.path().join("site.conf")).unwrap();
+        assert_eq!(found(&service), 0);
     }
 }

@@ -114,8 +114,8 @@ fn as_map(key: &str, node: Node) -> Node {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apply::fields::{pairs, texts};
-    use crate::apply::tree::yaml;
+    use crate::manifest::fields::{pairs, texts};
+    use crate::manifest::tree::yaml;
 
     fn merged(base: &str, top: &str) -> Node {
         let read = |text: &str| yaml(text).unwrap().remove(0);
@@ -161,8 +161,8 @@ mod tests {
     #[test]
     fn conditions_of_dependencies_survive_a_list() {
         let node = merged("depends_on: {db: {condition: service_healthy}}", "depends_on: [db, cache]");
-        let after = crate::apply::values::after(node.get("depends_on").unwrap()).unwrap();
+        let after = crate::manifest::values::after(node.get("depends_on").unwrap()).unwrap();
         assert_eq!(after.len(), 2);
-        assert_eq!(after[0].until, crate::apply::wanted::Until::Healthy);
+        assert_eq!(after[0].until, crate::application::wanted::Until::Healthy);
     }
 }

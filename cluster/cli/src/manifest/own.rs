@@ -6,9 +6,10 @@ use blixard_api::project::Quota;
 use super::fields::{items, map, mib, parsed, text, truth, unknown};
 use super::jobs;
 use super::notes::Notes;
+use super::order::sort;
 use super::service::{Format, Reader};
 use super::tree::{Node, Problem, Value, problem};
-use super::wanted::{Network, Service, Volume, Wanted, sort};
+use crate::application::wanted::{Network, Service, Volume, Wanted};
 
 const TOP: [&str; 5] = ["name", "vms", "volumes", "networks", "quota"];
 
@@ -186,7 +187,7 @@ fn quota(node: &Node) -> Result<Quota, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apply::tree::{toml, yaml};
+    use crate::manifest::tree::{toml, yaml};
 
     /// The file that the manual refers to.
     const EXAMPLE: &str = include_str!("../../../../docs/examples/shop.yaml");

@@ -14,11 +14,11 @@ use super::jobs;
 use super::notes::Notes;
 use super::tree::{Entry, Node, Problem, Value, problem};
 use super::values::{after, hosts, limit, memory, port, replicas, restart};
-use super::wanted::{DiskData, Files, Service};
-use crate::folders::is_path;
-use crate::mounts::parse_volume;
-use crate::placement::RestartOption;
-use crate::settings;
+use crate::application::wanted::{DiskData, Files, Service};
+use crate::local::folder::is_path;
+use crate::options::mounts::parse_volume;
+use crate::options::placement::RestartOption;
+use crate::options::{secrets, settings};
 use crate::units::parse_seconds;
 
 /// Longest time to shut down that the API accepts (a day).
@@ -225,7 +225,7 @@ impl Reader<'_> {
             }
             "secrets" if self.format == Format::Own => {
                 for item in items(node) {
-                    attachments.secrets.push(parsed(item, key, crate::secret::parse_use)?);
+                    attachments.secrets.push(parsed(item, key, secrets::parse_use)?);
                 }
             }
             "network" => draft.networks = Some(texts(node, key)?),

@@ -6,10 +6,10 @@ use blixard_api::placement::Restart;
 
 use super::fields::{items, mib, parsed, text, texts};
 use super::tree::{Entry, Node, Problem, Value, problem};
-use super::wanted::{After, Until};
-use crate::guest_names::parse_host;
-use crate::limit_options::{parse_count, parse_rate};
-use crate::placement::parse_restart;
+use crate::application::wanted::{After, Until};
+use crate::options::guest_names::parse_host;
+use crate::options::limits::{parse_count, parse_rate};
+use crate::options::placement::parse_restart;
 
 /// Memory in MiB.
 ///

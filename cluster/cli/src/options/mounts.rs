@@ -5,7 +5,7 @@ use blixard_api::volume::check_volume_name;
 use clap::Args;
 
 use crate::error::CliError;
-use crate::folders::{Folder, is_path};
+use crate::local::folder::{Folder, is_path};
 use crate::units::parse_mib;
 
 /// Volumes of a new VM.

@@ -1,4 +1,4 @@
-//! Placement options of `run` and `update`, and `run --dry-run`.
+//! Placement options of `run` and `update`.
 
 use std::ffi::OsStr;
 use std::time::Duration;
@@ -7,12 +7,9 @@ use blixard_api::placement::{
     AntiAffinity, Constraint, OnNodeLoss, Placement, Preemption, PreemptionPolicy, Restart, RestartWhen,
     Strategy, Toleration,
 };
-use blixard_api::vm::CreateVm;
 use clap::builder::{PossibleValue, TypedValueParser};
 use clap::{Arg, Args, Command, ValueEnum};
 
-use crate::Context;
-use crate::error::{CliError, code};
 use crate::units;
 
 /// Where a VM may run, and when it is started again.
@@ -63,22 +60,6 @@ pub struct PlacementOptions {
     /// `never` is the same as `no`, and `unless-stopped` is the same as `always`.
     #[arg(long, value_name = "WHEN", value_parser = RestartParser)]
     pub restart: Option<Restart>,
-}
-
-/// Options of `run` that start nothing.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Placement and restarts")]
-pub struct ExplainOptions {
-    /// Only print the node on which the VM would be placed
-    ///
-    /// The exit code is 5 if there is none.
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Print how many nodes each constraint rules out; starts nothing
-    ///
-    /// It also prints the node, and has the same exit code as --dry-run.
-    #[arg(long)]
-    pub explain: bool,
 }
 
 /// See [`PreemptionPolicy`].
@@ -205,32 +186,4 @@ impl TypedValueParser for RestartParser {
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
         Some(Box::new(RestartOption::value_variants().iter().filter_map(ValueEnum::to_possible_value)))
     }
-}
-
-/// Prints on which node a VM would be placed; with `--explain` also why other nodes are ruled out.
-pub async fn explain(
-    context: &Context,
-    request: &CreateVm,
-    options: &ExplainOptions,
-) -> Result<u8, CliError> {
-    let view = context.client.explain_vm(&context.project, request).await?;
-    let output = context.output;
-    if output.structured() {
-        output.value(&view)?;
-    } else {
-        match &view.node {
-            Some(node) if view.victims.is_empty() => output.line(node)?,
-            Some(node) => {
-                output.line(&format!("{node}, once these are stopped: {}", view.victims.join(", ")))?
-            }
-            None => output.line("no node")?,
-        }
-        if options.explain {
-            output.line(&format!("{} of {} nodes are possible", view.possible, view.nodes))?;
-            for by in &view.refused {
-                output.line(&format!("{:>6} refused by: {}", by.nodes, by.constraint))?;
-            }
-        }
-    }
-    Ok(if view.node.is_some() { 0 } else { code::NO_CAPACITY })
 }

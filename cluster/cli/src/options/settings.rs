@@ -8,14 +8,14 @@ use blixard_api::vm::VmSpec;
 use blixard_vmm_api::template::{COLD_WORD, has_word};
 use clap::Args;
 
+use super::guest_names::NameOptions;
+use super::health::HealthOptions;
+use super::limits::LimitOptions;
+use super::mounts::MountOptions;
+use super::network::NetworkOptions;
+use super::placement::PlacementOptions;
+use super::secrets::SecretOptions;
 use crate::error::CliError;
-use crate::guest_names::NameOptions;
-use crate::health::HealthOptions;
-use crate::limit_options::LimitOptions;
-use crate::mounts::MountOptions;
-use crate::network_options::NetworkOptions;
-use crate::placement::PlacementOptions;
-use crate::secret::SecretOptions;
 use crate::units;
 
 /// The options of `run` and `update` with the same meaning in both.

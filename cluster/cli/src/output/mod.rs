@@ -1,14 +1,22 @@
 //! Printing to standard output and standard error: tables, JSON, YAML, names. Text from other users or guests
 //! cannot control the terminal.
 
+pub mod cluster;
+pub mod ports;
+pub mod progress;
+pub mod rates;
+pub mod results;
+pub mod screen;
+pub mod terminal;
+
 use std::io::{self, IsTerminal, Write};
 
+use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::args::Format;
 use crate::error::CliError;
-use crate::screen::is_control;
+use screen::is_control;
 
 /// Where a command writes its results, and in which format.
 #[derive(Debug, Clone, Copy)]
@@ -200,6 +208,21 @@ fn yaml_scalar(value: &Value) -> String {
         && !["null", "true", "false", "yes", "no", "on", "off", "y", "n"]
             .contains(&word.to_ascii_lowercase().as_str());
     if plain { word.clone() } else { value.to_string() }
+}
+
+/// Output format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// Table
+    Table,
+    /// Table with more columns
+    Wide,
+    /// JSON, also for errors
+    Json,
+    /// YAML
+    Yaml,
+    /// Names, one per line
+    Name,
 }
 
 #[cfg(test)]

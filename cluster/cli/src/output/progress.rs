@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use blixard_vmm_api::locks::ignore_poison;
 
-use crate::output::{Output, printable};
+use super::{Output, printable};
 use crate::units::{show_bytes, show_short};
 
 const TICK: Duration = Duration::from_millis(100);

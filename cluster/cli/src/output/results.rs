@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::Context;
+use super::Output;
 use crate::error::{CliError, code};
 
 /// Characters of a digest that a table shows.
@@ -10,12 +10,11 @@ const SHORT_DIGEST: usize = 19;
 
 /// Prints a list in the requested format. `table` gets whether the table is wide.
 pub fn list<T: Serialize>(
-    context: &Context,
+    output: Output,
     items: &[T],
     name: impl Fn(&T) -> String,
     table: impl FnOnce(bool) -> String,
 ) -> Result<(), CliError> {
-    let output = context.output;
     if output.structured() {
         output.value(&items)
     } else if output.names_only() {
@@ -26,11 +25,11 @@ pub fn list<T: Serialize>(
 }
 
 /// Prints an object that was created: its name, or all details as JSON or YAML.
-pub fn created(context: &Context, view: &impl Serialize, name: &str) -> Result<u8, CliError> {
-    if context.output.structured() {
-        context.output.value(view)?;
+pub fn created(output: Output, view: &impl Serialize, name: &str) -> Result<u8, CliError> {
+    if output.structured() {
+        output.value(view)?;
     } else {
-        context.output.line(name)?;
+        output.line(name)?;
     }
     Ok(0)
 }
@@ -38,7 +37,7 @@ pub fn created(context: &Context, view: &impl Serialize, name: &str) -> Result<u
 /// Runs `change` for one name after the other and prints the names that it returns. Returns the exit code of
 /// the first error.
 pub async fn change_each(
-    context: &Context,
+    output: Output,
     names: &[String],
     change: impl AsyncFn(String) -> Result<String, CliError>,
 ) -> Result<u8, CliError> {
@@ -46,14 +45,14 @@ pub async fn change_each(
     for name in names {
         results.push(change(name.clone()).await);
     }
-    let (changed, code) = report_errors(context, results);
-    lines(context, &changed)?;
+    let (changed, code) = report_errors(output, results);
+    lines(output, &changed)?;
     Ok(code)
 }
 
 /// Prints all details of each name, as an array. Returns the exit code of the first error.
 pub async fn inspect_each<T: Serialize>(
-    context: &Context,
+    output: Output,
     names: &[String],
     get: impl AsyncFn(String) -> Result<T, CliError>,
 ) -> Result<u8, CliError> {
@@ -61,29 +60,29 @@ pub async fn inspect_each<T: Serialize>(
     for name in names {
         results.push(get(name.clone()).await);
     }
-    let (views, code) = report_errors(context, results);
-    context.output.value(&views)?;
+    let (views, code) = report_errors(output, results);
+    output.value(&views)?;
     Ok(code)
 }
 
 /// Prints lines, or an array of them as JSON or YAML.
-pub fn lines(context: &Context, lines: &[String]) -> Result<(), CliError> {
-    if context.output.structured() {
-        context.output.value(&lines)
+pub fn lines(output: Output, lines: &[String]) -> Result<(), CliError> {
+    if output.structured() {
+        output.value(&lines)
     } else {
-        lines.iter().try_for_each(|line| context.output.line(line))
+        lines.iter().try_for_each(|line| output.line(line))
     }
 }
 
 /// Prints the errors. Returns the other results, and the exit code of the first error or 0.
-pub fn report_errors<T>(context: &Context, results: Vec<Result<T, CliError>>) -> (Vec<T>, u8) {
+pub fn report_errors<T>(output: Output, results: Vec<Result<T, CliError>>) -> (Vec<T>, u8) {
     let mut first = 0;
     let mut rest = vec![];
     for result in results {
         match result {
             Ok(value) => rest.push(value),
             Err(error) => {
-                context.output.error(&error);
+                output.error(&error);
                 first = if first == 0 { error.code().max(code::ERROR) } else { first };
             }
         }

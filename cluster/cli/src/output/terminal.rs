@@ -3,10 +3,9 @@
 use std::io::{self, IsTerminal, Write};
 
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
-use tokio::signal::unix::{SignalKind, signal};
 
+use super::printable;
 use crate::error::CliError;
-use crate::output::printable;
 
 /// Raw mode of standard input. Dropping this restores the terminal.
 pub struct RawMode {
@@ -36,27 +35,6 @@ impl Drop for RawMode {
         // If this fails, the terminal is gone and nothing can be restored.
         let _ = tcsetattr(io::stdin(), SetArg::TCSADRAIN, &self.before);
     }
-}
-
-/// Waits for a signal that asks this process to end, and returns the exit code for it. Without this, the
-/// signal would end the process at once and leave the terminal in raw mode, in which users do not see what
-/// they type.
-pub async fn told_to_end<const N: usize>(kinds: [SignalKind; N]) -> u8 {
-    let waits = kinds.map(|kind| {
-        Box::pin(async move {
-            match signal(kind) {
-                Ok(mut signals) => signals.recv().await,
-                Err(_) => std::future::pending().await,
-            };
-            u8::try_from(kind.as_raw_value()).unwrap_or(0).saturating_add(128)
-        })
-    });
-    futures::future::select_all(waits).await.0
-}
-
-/// The signals that usually end a program.
-pub fn ending() -> [SignalKind; 4] {
-    [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt(), SignalKind::quit()]
 }
 
 /// Asks a yes-or-no question. `instead` is the command for scripts, which does not ask.

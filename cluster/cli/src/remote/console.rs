@@ -1,16 +1,15 @@
-//! The log of a VM as it grows, and `console`: output of a VM, and input to its serial console.
+//! The log of a VM as it grows, and its serial console.
 
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use blixard_api::client::{ByteStream, ClientError, LogsQuery, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::Context;
+use super::wait::VmRef;
 use crate::error::CliError;
-use crate::screen::Screen;
-use crate::terminal::{DetachKeys, RawMode, ending, told_to_end};
-use crate::wait::{VmRef, ended};
+use crate::exit::ended;
+use crate::output::screen::Screen;
+use crate::output::terminal::DetachKeys;
 
 /// Pause before a log stream that ended before its VM is opened again.
 const AGAIN: Duration = Duration::from_millis(200);
@@ -101,29 +100,6 @@ pub async fn copy(mut stream: ByteStream, skip: usize, screen: &mut Screen) -> (
             return (seen, Err(CliError::Output(error)));
         }
     }
-}
-
-/// `console`.
-pub async fn console(context: &Context, name: &str) -> Result<u8, CliError> {
-    let stream = context.client.console(&context.project, name).await?;
-    let terminal = std::io::stdin().is_terminal();
-    if terminal && !context.output.quiet {
-        context.output.note("Connected to the console; ctrl-p ctrl-q detaches, Enter may show a prompt.");
-    }
-    let raw = terminal.then(RawMode::enter).transpose()?;
-    let end = tokio::select! {
-        end = attach(stream, terminal) => end,
-        code = told_to_end(ending()), if terminal => return Ok(code),
-    };
-    drop(raw);
-    let end = end?;
-    if terminal && !context.output.quiet {
-        context.output.note(match end {
-            ConsoleEnd::Closed => "\nThe VM closed its console.",
-            ConsoleEnd::Detached => "\nDetached; the VM keeps running.",
-        });
-    }
-    Ok(0)
 }
 
 /// Copies bytes both ways until the VM closes the console or, with `keys`, the user detaches.

@@ -1,4 +1,4 @@
-//! `image save`, and what other commands that write a file share with it.
+//! Writes a download from the node to a file or to standard output.
 
 use std::fs;
 use std::io::{self, IsTerminal, Write};
@@ -8,38 +8,12 @@ use std::task::{self, Poll};
 
 use blixard_api::client::ByteStream;
 use blixard_images::sparse::SparseWriter;
-use clap::Args;
-use clap::builder::{PathBufValueParser, TypedValueParser};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-use crate::Context;
-use crate::args::Target;
 use crate::error::CliError;
-use crate::progress::Progress;
+use crate::options::global::Target;
+use crate::output::progress::Progress;
 use crate::units::show_bytes;
-
-/// Options of `image save`.
-#[derive(Debug, Args)]
-pub struct SaveOptions {
-    /// Names
-    #[arg(required = true, value_name = "IMAGE")]
-    pub names: Vec<String>,
-    /// File to write [default: standard output]
-    // Replaces the global option for the output format, because it has the same id. A format that precedes
-    // the command arrives here too.
-    #[arg(id = "output", short, long, value_name = "FILE",
-        value_parser = PathBufValueParser::new().map(Target::File))]
-    pub target: Option<Target>,
-}
-
-/// `image save`.
-pub async fn save(context: &Context, options: SaveOptions) -> Result<u8, CliError> {
-    let path = target(options.target, || format!("blixard image save {} -o FILE", options.names.join(" ")))?;
-    let what = options.names.join(", ");
-    let progress = Progress::start(context.output, &format!("saving {what}"));
-    let archive = context.client.save_images(&options.names).await?;
-    write(archive, path.as_deref(), &format!("saved {what}"), progress).await
-}
 
 /// The file that is to be written, or `None` for standard output. `instead` is what to type on a terminal.
 pub fn target(target: Option<Target>, instead: impl FnOnce() -> String) -> Result<Option<PathBuf>, CliError> {

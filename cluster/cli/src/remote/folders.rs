@@ -1,7 +1,5 @@
 //! `run -v ./folder:/path`: files of this computer that a new VM gets a copy of before its workload starts.
 
-use std::path::{Component, Path, PathBuf};
-
 use blixard_api::client::Stream;
 use blixard_api::vm::VmView;
 use blixard_copy::pack::{Source, pack};
@@ -11,62 +9,16 @@ use blixard_vmm_api::guest::FILES_WORD;
 use blixard_vmm_api::guest::frame::Frame;
 use tokio::sync::mpsc;
 
-use crate::Context;
-use crate::cp::interrupted;
+use super::context::Context;
+use super::exec::{self, open};
+use super::pump::{PumpError, converse};
+use super::transfer::{self, Count};
+use super::wait::VmRef;
 use crate::error::CliError;
-use crate::exec::open;
-use crate::progress::Progress;
-use crate::pump::{PumpError, converse};
-use crate::transfer::{self, Count};
+use crate::local::folder::Folder;
+use crate::local::signals::interrupted;
+use crate::output::progress::Progress;
 use crate::units::show_bytes;
-use crate::wait::VmRef;
-
-/// A folder or file of this computer, and where the guest gets its copy.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Folder {
-    /// Here.
-    pub from: PathBuf,
-    /// Absolute path in the guest.
-    pub to: String,
-    /// The guest cannot write to it.
-    pub read_only: bool,
-}
-
-/// Whether the first part of a `-v` names a path of this computer and not a volume.
-pub fn is_path(source: &str) -> bool {
-    source.starts_with(['/', '.', '~'])
-}
-
-impl Folder {
-    /// Checks both paths.
-    ///
-    /// # Errors
-    /// There is nothing at `from`, or `to` is not the absolute path of something below `/`.
-    pub fn new(from: &str, to: &str, read_only: bool) -> Result<Self, CliError> {
-        let mut names = Path::new(to).components().skip(1).peekable();
-        let is_below = names.peek().is_some() && names.all(|name| matches!(name, Component::Normal(_)));
-        if !to.starts_with('/') || !is_below {
-            return Err(CliError::Usage {
-                message: format!("{to:?} is not the absolute path of a folder in the VM"),
-                suggestion: "-v ./FOLDER:/PATH".into(),
-            });
-        }
-        // A shell replaces `~` only at the beginning of a word.
-        let home = std::env::var_os("HOME").filter(|_| from == "~" || from.starts_with("~/"));
-        let from = match home {
-            Some(home) => Path::new(&home).join(from.trim_start_matches(['~', '/'])),
-            None => PathBuf::from(from),
-        };
-        match std::fs::metadata(&from) {
-            Ok(_) => Ok(Self { from, to: to.into(), read_only }),
-            Err(source) => Err(CliError::Local {
-                what: format!("cannot copy {} into the VM", from.display()),
-                source,
-                suggestion: Some("create it, or name a volume: -v NAME:/PATH".into()),
-            }),
-        }
-    }
-}
 
 /// Lets the workload wait for these folders, with a word of the kernel's command line.
 pub fn await_in(cmdline: &mut String, folders: &[Folder]) {
@@ -131,32 +83,13 @@ async fn begin(vm: VmRef<'_>, stream: Stream, read_only: Vec<String>) -> Result<
     match converse(stream, &first, None::<tokio::io::Empty>, events, nothing).await {
         Ok(_) => Ok(()),
         Err(PumpError::Refused(_)) => Err(transfer::older(vm)),
-        Err(error) => Err(crate::exec::lost(vm, error).await),
+        Err(error) => Err(exec::lost(vm, error).await),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn paths_are_not_mistaken_for_volumes() {
-        for path in ["./src", ".", "../x", "/srv", "~/site"] {
-            assert!(is_path(path), "{path}");
-        }
-        assert!(!is_path("data") && !is_path("my.volume"));
-    }
-
-    #[test]
-    fn a_folder_needs_a_source_that_exists_and_a_place_below_the_root() {
-        let folder = Folder::new("/tmp", "/srv/app/", true).unwrap();
-        assert_eq!((folder.from.as_path(), folder.read_only), (Path::new("/tmp"), true));
-        for to in ["srv", "/", "", "/srv/../etc"] {
-            assert_eq!(Folder::new("/tmp", to, false).unwrap_err().code(), 2, "{to:?}");
-        }
-        let missing = Folder::new("./does-not-exist", "/srv", false).unwrap_err();
-        assert!(missing.code() == 3 && missing.to_text().contains("-v NAME:/PATH"), "{}", missing.to_text());
-    }
 
     #[test]
     fn a_workload_waits_for_files_only_if_it_has_folders() {

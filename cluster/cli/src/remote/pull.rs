@@ -1,4 +1,4 @@
-//! `pull`: the cluster downloads an image from its registry.
+//! Lets the cluster download an image from its registry, also for a request that needs the image.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,51 +7,20 @@ use blixard_api::client::{ClientError, Host};
 use blixard_api::image::{Credentials, ImageView, PullImage, PullProgress};
 use blixard_api::is_loopback;
 use blixard_api::reference::{BadReference, Reference};
-use clap::{Args, ValueEnum};
+use blixard_api::vm::{CreateVm, VmView};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::Context;
-use crate::credentials::{self, Places};
+use super::context::Context;
 use crate::error::{CliError, code};
+use crate::local::credentials::{self, Places};
+use crate::options::pull::PullWhen;
 use crate::output::printable;
-use crate::progress::Progress;
-use crate::results::created;
+use crate::output::progress::Progress;
 use crate::units::show_bytes;
 
 /// How long a pull may stand still before the user is told.
 const STALL: Duration = Duration::from_secs(4);
-
-/// Options of `pull`.
-#[derive(Debug, Args)]
-pub struct PullOptions {
-    /// Platform: linux/amd64, or a variant of it such as linux/amd64/v3
-    ///
-    /// The default is linux/amd64.
-    #[arg(long)]
-    pub platform: Option<String>,
-    /// Image, named as in Docker: nginx, nginx:1.27, ghcr.io/org/app or app@sha256:…
-    pub image: String,
-}
-
-/// When `run` pulls its image.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum PullWhen {
-    /// Each time: the registry may have a newer version
-    Always,
-    /// If the cluster does not have it
-    Missing,
-    /// Never
-    Never,
-}
-
-/// `pull`.
-pub async fn pull(context: &Context, options: PullOptions) -> Result<u8, CliError> {
-    let pull =
-        PullImage { reference: options.image, always: true, platform: options.platform, credentials: None };
-    let view = download(context, pull).await?;
-    created(context, &view, &view.name)
-}
 
 /// Lets the cluster download an image, with the user's credentials for its registry.
 pub async fn download(context: &Context, mut pull: PullImage) -> Result<ImageView, CliError> {
@@ -167,6 +136,47 @@ fn not_a_reference(name: &str, error: &BadReference) -> CliError {
         "name it as in Docker, for example nginx, nginx:1.27 or ghcr.io/org/app".into()
     };
     CliError::Usage { message: error.to_string(), suggestion }
+}
+
+/// Creates a VM, and pulls its image first if necessary. If the cluster has the image, this is one request.
+pub async fn create(
+    context: &Context,
+    when: PullWhen,
+    platform: Option<String>,
+    request: CreateVm,
+) -> Result<VmView, CliError> {
+    let submit = async |image: String| {
+        let mut request = request.clone();
+        request.spec.image = image;
+        context.client.create_vm(&context.project, &request).await
+    };
+    with_image(context, when, platform, &request.spec.image, submit).await
+}
+
+/// Submits a request with the name of its image, which is pulled first if necessary.
+pub async fn with_image<T>(
+    context: &Context,
+    when: PullWhen,
+    platform: Option<String>,
+    image: &str,
+    submit: impl AsyncFn(String) -> Result<T, ClientError>,
+) -> Result<T, CliError> {
+    if when == PullWhen::Always {
+        let pull = PullImage { reference: image.to_owned(), always: true, platform, credentials: None };
+        return Ok(submit(download(context, pull).await?.name).await?);
+    }
+    match submit(image.to_owned()).await {
+        Err(error) if when == PullWhen::Missing && lacks_only_the_image(&error) => {
+            Ok(submit(missing(context, image, platform).await?.name).await?)
+        }
+        other => Ok(other?),
+    }
+}
+
+/// Whether the node refused a VM only because the cluster does not have its image.
+pub fn lacks_only_the_image(error: &ClientError) -> bool {
+    let details = error.refusal().map(|refusal| refusal.error.details.as_slice());
+    matches!(details, Some([only]) if only.field == "spec.image" && only.code == "not_found")
 }
 
 #[cfg(test)]

@@ -16,12 +16,13 @@ use blixard_vmm_api::output::OutputStream;
 use tokio::io::AsyncRead;
 use tokio::sync::{mpsc, oneshot};
 
+use super::exec;
+use super::pump::{PumpError, converse};
+use super::wait::VmRef;
 use crate::error::{CliError, code};
+use crate::local::upload;
 use crate::output::printable;
-use crate::progress::{Counter, Progress};
-use crate::pump::{PumpError, converse};
-use crate::upload;
-use crate::wait::VmRef;
+use crate::output::progress::{Counter, Progress};
 
 /// Pieces of a stream that may wait until they are written.
 const PIECES: usize = 8;
@@ -89,7 +90,7 @@ pub async fn run(
         Ok(exit) if exit.shell_code() == UNKNOWN => Err(older(vm)),
         Ok(exit) => Err(in_guest(vm, &String::from_utf8_lossy(&message), exit.shell_code())),
         Err(PumpError::Output(error)) => Err(CliError::Output(error)),
-        Err(error) => match crate::exec::lost(vm, error).await {
+        Err(error) => match exec::lost(vm, error).await {
             CliError::Vm { message, suggestion, .. } => {
                 Err(CliError::Vm { message, suggestion, code: code::ERROR })
             }

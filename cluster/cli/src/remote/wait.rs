@@ -1,14 +1,14 @@
-//! Waiting for a VM to reach a state, and its exit code when it has ended.
+//! Waits for a VM to reach a state.
 
 use std::time::{Duration, Instant};
 
 use blixard_api::client::{Client, ClientError, WAIT_SLACK, Wait};
 use blixard_api::vm::{Desired, Phase, VmView};
-use blixard_vmm_api::ExitReason;
 
+use super::standstill::{Standstill, activity, is_queued};
 use crate::error::{CliError, code};
-use crate::progress::Progress;
-use crate::standstill::{Standstill, activity, is_queued};
+use crate::exit::{ended, exit_code, failed};
+use crate::output::progress::Progress;
 use crate::units::show_short;
 
 /// Longest wait of one request. A longer wait takes several requests.
@@ -29,11 +29,6 @@ pub struct VmRef<'a> {
     pub client: &'a Client,
     pub project: &'a str,
     pub name: &'a str,
-}
-
-/// Whether the VM has ended or will never start.
-pub fn ended(view: &VmView) -> bool {
-    matches!(view.phase, Phase::Stopped | Phase::Failed)
 }
 
 impl VmRef<'_> {
@@ -232,27 +227,4 @@ pub fn check_not_cancelled(view: &VmView) -> Result<(), CliError> {
     };
     let message = format!("VM {:?} is not ready: another command has {what} it", view.name);
     Err(CliError::Vm { message, suggestion, code: code::ERROR })
-}
-
-/// The error for a failed VM.
-pub fn failed(view: &VmView) -> CliError {
-    let exit = view.exit.as_ref().map(ToString::to_string);
-    let reason = view.reason.clone().or(exit).unwrap_or_else(|| "the reason is unknown".into());
-    CliError::Vm {
-        message: format!("VM {:?} failed: {reason}", view.name),
-        suggestion: format!("blixard logs {0}; blixard inspect {0}", view.name),
-        code: code::ERROR,
-    }
-}
-
-/// The exit code of a VM that has ended: that of its workload, as a shell would report it.
-pub fn exit_code(view: &VmView) -> Result<u8, CliError> {
-    match (&view.workload, view.phase, &view.exit) {
-        (Some(workload), ..) => Ok(workload.shell_code()),
-        (None, Phase::Failed, _) => Err(CliError::Own(Box::new(failed(view)))),
-        (None, _, Some(ExitReason::PowerOff) | None) => Ok(0),
-        // 128 + SIGKILL, as a shell reports a killed program.
-        (None, _, Some(ExitReason::Killed)) => Ok(137),
-        (None, _, Some(_)) => Err(CliError::Own(Box::new(failed(view)))),
-    }
 }

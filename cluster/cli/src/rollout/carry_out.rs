@@ -15,65 +15,19 @@ use serde_json::json;
 
 use super::change::stopped;
 use super::kept::Keeping;
-use super::plan::{Action, Plan, Present, Step, labelled};
-use super::wanted::{APP, After, FILES, SERVICE, Service, Until, Wanted};
-use crate::Context;
+use super::worker::{END_TIME, Worker};
+use crate::application::plan::{Action, Plan, Step, labelled};
+use crate::application::wanted::{APP, After, FILES, SERVICE, Service, Until};
 use crate::error::{CliError, code};
-use crate::folders;
-use crate::lifecycle::REQUESTS_AT_ONCE;
-use crate::pull::PullWhen;
-use crate::run::create;
+use crate::exit::{ended, exit_code, failed};
+use crate::options::pull::PullWhen;
+use crate::remote::context::{REQUESTS_AT_ONCE, new_id};
+use crate::remote::folders;
+use crate::remote::pull::create;
 use crate::units::now_ms;
-use crate::volume::new_id;
-use crate::wait::{ended, exit_code, failed};
 
-/// Longest time that a VM may take to vanish, or to stop after its grace time.
-pub const END_TIME: Duration = Duration::from_secs(60);
 /// Stands for the digest of files that have not been copied completely.
 const INCOMPLETE: &str = "incomplete";
-
-/// Asks the cluster what exists. Each kind takes one request.
-///
-/// # Errors
-/// The node does not answer, or refuses.
-pub async fn present(context: &Context, wanted: &Wanted) -> Result<Present, CliError> {
-    let (client, project) = (&context.client, context.project.as_str());
-    let label = [format!("{APP}={}", wanted.name)];
-    let networks = async {
-        if wanted.networks.is_empty() {
-            Ok(vec![])
-        } else {
-            client.list_networks(project).await.map(|page| page.items)
-        }
-    };
-    let volumes = async {
-        if wanted.unmounted.is_empty() && wanted.volumes.iter().all(|volume| volume.size_mib.is_none()) {
-            return Ok(vec![]);
-        }
-        client.list_named_volumes(project, &[]).await.map(|page| page.items)
-    };
-    let quota =
-        async { if wanted.quota.is_none() { Ok(None) } else { client.quota(project).await.map(Some) } };
-    let (vms, images, networks, volumes, quota) =
-        futures::try_join!(client.list_vms(project, &label), client.list_images(), networks, volumes, quota)?;
-    Ok(Present {
-        vms: vms.items,
-        images: images.items.into_iter().map(|image| (image.name, image.digest)).collect(),
-        networks: networks.into_iter().map(|network| (network.name, network.ipv6_names)).collect(),
-        volumes: volumes.into_iter().map(|volume| (volume.name, volume.size_mib)).collect(),
-        quota: quota.map(|view| view.quota).unwrap_or_default(),
-    })
-}
-
-/// Carries out plans.
-pub struct Worker<'a> {
-    /// Client and output.
-    pub context: &'a Context,
-    /// The file.
-    pub wanted: &'a Wanted,
-    /// Longest time to wait for a VM. Absent: as long as it makes progress.
-    pub timeout: Option<Duration>,
-}
 
 impl Worker<'_> {
     /// Carries out a plan. If it is interrupted or fails, the next plan has what is left.

@@ -8,15 +8,16 @@ use blixard_api::update::{UpdateOptions, UpdatePlan};
 use blixard_api::vm::{Desired, StopVm, VmView};
 use serde_json::{Value, json};
 
-use super::carry_out::{END_TIME, Worker};
-use super::plan::short;
-use super::reverse::reverse;
+use super::worker::{END_TIME, Worker};
+use crate::application::plan::{must_stop, short};
+use crate::application::reverse::reverse;
 use crate::error::{CliError, code};
-use crate::lifecycle::wait_for_shutdown;
-use crate::progress::Progress;
-use crate::pull;
-use crate::run::lacks_only_the_image;
-use crate::wait::{VmRef, ended, exit_code, failed};
+use crate::exit::{ended, exit_code, failed};
+use crate::output::Output;
+use crate::output::progress::Progress;
+use crate::remote::lifecycle::wait_for_shutdown;
+use crate::remote::pull::{self, lacks_only_the_image};
+use crate::remote::wait::VmRef;
 
 /// A VM without a health check must have run for this long after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -131,7 +132,7 @@ impl Worker<'_> {
     /// # Errors
     /// It has failed, or makes no progress.
     pub async fn ready(&self, vm: VmRef<'_>) -> Result<VmView, CliError> {
-        let silent = Progress::start(crate::Output { quiet: true, ..self.context.output }, "");
+        let silent = Progress::start(Output { quiet: true, ..self.context.output }, "");
         vm.wait_started(None, self.timeout, &silent).await
     }
 
@@ -164,11 +165,6 @@ impl Worker<'_> {
             _ => Ok(view),
         }
     }
-}
-
-/// Whether a patch changes what a VM can only get while it does not run.
-pub fn must_stop(patch: &Value) -> bool {
-    patch.pointer("/spec/network").is_some() || patch.pointer("/attachments/mounts").is_some()
 }
 
 /// The error for a VM that does not work after a change.

@@ -5,15 +5,13 @@ use blixard_api::removal::{CheckSteps, VmAction, VmStep};
 use blixard_api::vm::VmView;
 use serde_json::{Value, json};
 
-use super::carry_out::Worker;
-use super::change::must_stop;
 use super::kept::Keeping;
-use super::note;
-use super::plan::{Action, Plan, Step};
-use super::wanted::{APP, Service, Until};
+use super::worker::{Worker, note};
+use crate::application::plan::{Action, Plan, Step, must_stop};
+use crate::application::wanted::{APP, Service, Until};
 use crate::error::CliError;
-use crate::pull::PullWhen;
-use crate::run::{lacks_only_the_image, with_image};
+use crate::options::pull::PullWhen;
+use crate::remote::pull::{lacks_only_the_image, with_image};
 
 fn step(action: VmAction, id: VmId, config: &Value) -> VmStep {
     VmStep { action, id, config: config.as_object().cloned().unwrap_or_default() }

@@ -1,36 +1,14 @@
 //! What was applied before. The cluster keeps it, so that `apply --rollback` works on any computer.
 
-use std::collections::{BTreeMap, HashMap};
-use std::path::Path;
+use std::collections::BTreeMap;
 
 use blixard_api::application::{CONTENT_BYTES_MAX, KeepRevision, Revision};
 use blixard_api::client::ClientError;
-use serde::{Deserialize, Serialize};
 
-use super::load::find_files;
-use super::plan::short;
-use super::wanted::{APP, SERVICE, Service, Wanted};
-use crate::Context;
+use crate::application::revision::{Kept, restored};
+use crate::application::wanted::{APP, SERVICE, Wanted};
 use crate::error::{CliError, code};
-
-/// What is kept of a file.
-#[derive(Debug, Serialize, Deserialize)]
-struct Kept {
-    /// See [`Wanted::together`].
-    #[serde(default)]
-    together: bool,
-    /// See [`Wanted::inactive`].
-    #[serde(default)]
-    inactive: Vec<String>,
-    /// Digest of the image of each service: its name may refer to another image later.
-    #[serde(default)]
-    digests: BTreeMap<String, String>,
-    /// The services have [`Service::data_on_disk`]. Older versions drop both when they store a revision.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    records_data: bool,
-    /// The wanted state.
-    wanted: Wanted,
-}
+use crate::remote::context::Context;
 
 /// Stores what is being applied as the newest revision. Until it is complete, a rollback uses the revision
 /// before it.
@@ -77,27 +55,27 @@ pub async fn is_kept(context: &Context, name: &str) -> Result<bool, CliError> {
     }
 }
 
-/// What was applied before the present state. Files of this computer are looked up from `base`.
+/// What was applied before the present state.
 ///
 /// # Errors
 /// It is not known.
-pub async fn before(context: &Context, name: &str, base: &Path) -> Result<Wanted, CliError> {
+pub async fn before(context: &Context, name: &str) -> Result<Wanted, CliError> {
     let known = context.client.application(&context.project, name).await?;
     match (known.revisions.get(1), known.revisions.first()) {
-        (Some(revision), _) => restore(context, revision, base).await,
+        (Some(revision), _) => restore(context, revision).await,
         (None, Some(_)) => Err(unknown(&format!("the application {name:?} has no earlier revision"))),
         (None, None) => Err(unknown(&format!("the cluster has kept nothing of an application {name:?}"))),
     }
 }
 
-/// What was applied last. Files of this computer are looked up from `base`.
+/// What was applied last.
 ///
 /// # Errors
 /// It is not known, or was not completed.
-pub async fn newest(context: &Context, name: &str, base: &Path) -> Result<Wanted, CliError> {
+pub async fn newest(context: &Context, name: &str) -> Result<Wanted, CliError> {
     let known = context.client.application(&context.project, name).await?;
     match known.revisions.first() {
-        Some(revision) if revision.complete => restore(context, revision, base).await,
+        Some(revision) if revision.complete => restore(context, revision).await,
         Some(_) => Err(unknown(&format!("the last change of {name:?} was not completed"))),
         None => Err(unknown(&format!("the cluster has kept nothing of an application {name:?}"))),
     }
@@ -111,7 +89,7 @@ fn unknown(why: &str) -> CliError {
     }
 }
 
-async fn restore(context: &Context, revision: &Revision, base: &Path) -> Result<Wanted, CliError> {
+async fn restore(context: &Context, revision: &Revision) -> Result<Wanted, CliError> {
     if revision.content.is_empty() {
         return Err(unknown("what was applied then was too large to be kept"));
     }
@@ -119,100 +97,5 @@ async fn restore(context: &Context, revision: &Revision, base: &Path) -> Result<
         .map_err(|_| unknown("another version of blixard has applied what is kept"))?;
     let images = context.client.list_images().await?.items;
     let images = images.into_iter().map(|image| (image.name, image.digest)).collect();
-    let mut wanted = restored(kept, &images);
-    wanted.services.iter_mut().for_each(|service| find_again(service, base));
-    Ok(wanted)
-}
-
-/// Finds the files that a service was applied with. Others of the same name do not count: this may be another
-/// folder. VMs that exist have their copies.
-fn find_again(service: &mut Service, base: &Path) {
-    let labels = service.spec.labels.clone();
-    let is_found = find_files(service, base).is_ok();
-    if !is_found || service.spec.labels != labels {
-        service.spec.labels = labels;
-        service.folders.clear();
-    }
-}
-
-/// The wanted state with the images that it had.
-fn restored(kept: Kept, images: &HashMap<String, String>) -> Wanted {
-    let Kept { together, inactive, digests, records_data, mut wanted } = kept;
-    wanted.is_data_unknown = !records_data;
-    (wanted.together, wanted.inactive) = (together, inactive);
-    for service in &mut wanted.services {
-        let image = &mut service.spec.image;
-        let Some(digest) = digests.get(&service.name) else { continue };
-        match images.get(&short(image)) {
-            Some(now) if now == digest => {}
-            _ if images.values().any(|known| known == digest) => image.clone_from(digest),
-            Some(_) => wanted.warnings.push(format!(
-                "{image} refers to a newer image by now, which {} keeps: the cluster no longer has the earlier one",
-                service.name
-            )),
-            // It is pulled again.
-            None => {}
-        }
-    }
-    wanted
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::apply::own;
-    use crate::apply::tree::yaml;
-
-    #[test]
-    fn only_the_files_that_were_applied_are_copied_into_new_vms() {
-        let folder = tempfile::tempdir().unwrap();
-        let write = |text: &str| std::fs::write(folder.path().join("site.conf"), text).unwrap();
-        let text = "name: shop\nvms: {web: {image: nginx, volumes: ['./site.conf:/etc/site.conf']}}";
-        let mut service = own::read(&yaml(text).unwrap(), None, &|_| None).unwrap().services.remove(0);
-        write("one");
-        find_files(&mut service, folder.path()).unwrap();
-        service.folders.clear();
-        let found = |service: &Service| {
-            let mut again = service.clone();
-            find_again(&mut again, folder.path());
-            assert_eq!(again.spec.labels, service.spec.labels);
-            again.folders.len()
-        };
-        assert_eq!(found(&service), 1);
-        write("two");
-        assert_eq!(found(&service), 0);
-        std::fs::remove_file(folder.path().join("site.conf")).unwrap();
-        assert_eq!(found(&service), 0);
-    }
-
-    #[test]
-    fn a_rollback_restores_the_image_that_a_name_referred_to() {
-        let text =
-            "name: shop\nvms:\n  app: {image: 'shop:latest', volumes: ['./a:/a']}\n  db: {image: postgres}";
-        let wanted = own::read(&yaml(text).unwrap(), None, &|_| None).unwrap();
-        let kept = |digest: &str| {
-            let digests = [("app".to_owned(), digest.to_owned())].into();
-            let kept = Kept {
-                together: true,
-                inactive: vec!["x".into()],
-                digests,
-                records_data: true,
-                wanted: wanted.clone(),
-            };
-            serde_json::from_str(&serde_json::to_string(&kept).unwrap()).unwrap()
-        };
-        let images = |all: &[(&str, &str)]| {
-            all.iter().map(|(name, digest)| ((*name).to_owned(), (*digest).to_owned())).collect()
-        };
-        let image = |digest: &str, all: &[(&str, &str)]| {
-            let restored = restored(kept(digest), &images(all));
-            assert!(restored.together && restored.inactive == ["x"]);
-            let app = restored.services.iter().find(|service| service.name == "app").unwrap();
-            (app.spec.image.clone(), restored.warnings.len())
-        };
-        assert_eq!(image("sha256:1", &[("shop", "sha256:1")]), ("shop:latest".into(), 0));
-        assert_eq!(image("sha256:1", &[("shop", "sha256:2"), ("old", "sha256:1")]), ("sha256:1".into(), 0));
-        assert_eq!(image("sha256:1", &[("shop", "sha256:2")]), ("shop:latest".into(), 1));
-        assert_eq!(image("sha256:1", &[]), ("shop:latest".into(), 0));
-    }
+    Ok(restored(kept, &images))
 }

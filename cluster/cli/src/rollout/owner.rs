@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use blixard_api::vm::VmView;
 use futures::{StreamExt, TryStreamExt};
 
-use super::plan::Present;
-use super::wanted::{APP, Wanted};
-use crate::Context;
+use crate::application::plan::Present;
+use crate::application::wanted::{APP, Wanted};
 use crate::error::{CliError, code};
-use crate::lifecycle::REQUESTS_AT_ONCE;
+use crate::remote::context::{Context, REQUESTS_AT_ONCE};
 
 /// Most owners that an error names.
 const NAMED_MAX: usize = 3;

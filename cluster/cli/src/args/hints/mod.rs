@@ -5,7 +5,7 @@ mod table;
 use clap::CommandFactory;
 use clap::error::{ContextKind, ErrorKind};
 
-use crate::args::Cli;
+use crate::args::cli::Cli;
 use crate::error::CliError;
 use table::HINTS;
 

@@ -3,27 +3,18 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use super::plan::short;
-use super::wanted::{Service, Wanted};
+use crate::application::plan::short;
+use crate::application::wanted::{Service, Wanted};
 use crate::error::{CliError, code};
-use crate::{Context, image, upload};
+use crate::local::upload;
+use crate::manifest::names::usual_image;
+use crate::remote::context::Context;
+use crate::remote::images;
 
 /// Programs that build images, the first choice first.
 const PROGRAMS: [&str; 2] = ["docker", "podman"];
-
-/// What such a program needs to find the services of a compose file.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Recipe {
-    /// The compose files.
-    pub files: Vec<PathBuf>,
-    /// File with variables, if the user named one.
-    pub env_file: Option<PathBuf>,
-    /// Profiles that take part.
-    pub profiles: Vec<String>,
-}
 
 /// Builds the images that the cluster lacks, or with `all` every image that can be built. Adds their digests
 /// to `images`.
@@ -98,15 +89,10 @@ pub async fn build(
         let archive = saved(program, service.spec.image.clone()).await;
         let archive =
             archive.map_err(|error| CliError::local(format!("cannot read the image {name}"), error))?;
-        let view = image::import_upload(context, &name, archive).await?;
+        let view = images::import_upload(context, &name, archive).await?;
         built.push((name, view.digest));
     }
     Ok(built)
-}
-
-/// The name that `docker compose build` gives an image that has none.
-pub fn usual_image(app: &str, service: &str) -> String {
-    format!("{app}-{service}")
 }
 
 fn program() -> Option<&'static str> {

@@ -8,21 +8,28 @@ use std::time::Duration;
 use blixard_api::image::PullImage;
 use clap::{Args, Subcommand};
 
-use super::carry_out::Worker;
-use super::load::{Choice, Loaded, find_compose, load};
-use super::plan::PlanFlags;
+use super::apply::{deploy, warn};
+use super::build;
 use super::scale::parse_scale;
-use super::wanted::{APP, SERVICE, Service, Wanted};
-use super::{build, reconcile, remove, warn};
-use crate::args::{StartWait, VmArg, VmArgs};
-use crate::cp::interrupted;
+use crate::application::plan::PlanFlags;
+use crate::application::wanted::{APP, SERVICE, Service, Wanted};
+use crate::commands::exec::{self, ExecOptions};
+use crate::commands::lifecycle::{self, StartOptions};
+use crate::commands::logs::{self, LogsOptions};
+use crate::commands::ps::{self, PsOptions};
 use crate::error::{CliError, code};
-use crate::exec::{self, ExecOptions};
-use crate::lifecycle::{self, StartOptions};
-use crate::logs::{self, LogsOptions};
-use crate::ps::{self, PsOptions};
-use crate::results::change_each;
-use crate::{Context, moments, pull, units};
+use crate::local::signals::interrupted;
+use crate::manifest::load::{Choice, Loaded, find_compose, load};
+use crate::options::moments;
+use crate::options::vm::{VmArg, VmArgs};
+use crate::options::wait::{StartWait, WaitOptions};
+use crate::output::results::change_each;
+use crate::output::{Format, Output};
+use crate::remote::context::Context;
+use crate::remote::pull;
+use crate::rollout::remove::remove;
+use crate::rollout::worker::Worker;
+use crate::units;
 
 /// The option that removes VMs that are not in the file.
 const PRUNE: &str = "--remove-orphans";
@@ -295,9 +302,8 @@ pub async fn compose(context: &Context, options: ComposeOptions) -> Result<u8, C
         ComposeCommand::Config => {
             let wanted = loaded.complete()?;
             warn(context, &wanted);
-            let format =
-                if context.output.structured() { context.output.format } else { crate::args::Format::Yaml };
-            crate::Output { format, ..context.output }.value(&wanted)?;
+            let format = if context.output.structured() { context.output.format } else { Format::Yaml };
+            Output { format, ..context.output }.value(&wanted)?;
             Ok(0)
         }
     }
@@ -325,7 +331,7 @@ async fn up(
         take_over: options.take_over,
         build: options.build,
     };
-    let done = reconcile(context, &wanted, flags, options.timeout, PRUNE).await?;
+    let done = deploy(context, &wanted, flags, options.timeout, PRUNE).await?;
     if options.wait {
         Worker { context, wanted: &wanted, timeout: options.timeout }.all_healthy().await?;
     }
@@ -349,7 +355,7 @@ async fn stop(
     vms: Vec<String>,
     timeout: Option<u32>,
 ) -> Result<u8, CliError> {
-    let waiting = crate::args::WaitOptions { wait: true, no_wait: false, timeout: None };
+    let waiting = WaitOptions { wait: true, no_wait: false, timeout: None };
     let times = stop_times(context, wanted).await?;
     let seconds = |vm: &str| timeout.or(times.get(vm).copied()).unwrap_or(STOP_SECONDS);
     lifecycle::stop_each(context, &vms, &waiting, &seconds).await
@@ -366,7 +372,7 @@ async fn pull_images(context: &Context, services: &[&Service]) -> Result<u8, Cli
     let pulled = services.iter().filter(|service| !service.builds);
     let images: BTreeSet<String> = pulled.map(|service| service.spec.image.clone()).collect();
     let images: Vec<String> = images.into_iter().collect();
-    change_each(context, &images, async |reference| {
+    change_each(context.output, &images, async |reference| {
         let pull = PullImage { reference, always: true, platform: None, credentials: None };
         Ok(pull::download(context, pull).await?.name)
     })

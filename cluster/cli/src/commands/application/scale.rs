@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::carry_out::{Worker, present};
-use super::plan::{Action, Plan, PlanFlags, plan};
-use super::wanted::{APP, SERVICE};
-use super::{history, kept, owner, values};
-use crate::Context;
+use crate::application::wanted::{APP, SERVICE};
 use crate::error::{CliError, code};
+use crate::manifest::load::find_again;
+use crate::manifest::values;
+use crate::remote::context::Context;
+use crate::rollout::history;
+use crate::rollout::reconcile::resize;
 use crate::units;
 
 /// Options of `scale`.
@@ -41,7 +42,8 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
         Some(app) => app.clone(),
         None => owner_of(context, names.first().copied().unwrap_or_default()).await?,
     };
-    let mut wanted = history::newest(context, &app, Path::new(".")).await?;
+    let mut wanted = history::newest(context, &app).await?;
+    wanted.services.iter_mut().for_each(|service| find_again(service, Path::new(".")));
     let wrong = |message| CliError::Usage { message, suggestion: format!("blixard ps -a -l {APP}={app}") };
     for (name, count) in &options.services {
         wanted.check_names(std::slice::from_ref(name)).map_err(wrong)?;
@@ -49,30 +51,7 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
             service.scale(*count).map_err(wrong)?;
         }
     }
-    let mut present = present(context, &wanted).await?;
-    owner::check(context, &wanted, &mut present, false).await?;
-    let all = plan(&wanted, &present, PlanFlags::default());
-    let mut changes = Plan::default();
-    for (service, mut steps) in all.services {
-        steps.retain(|step| matches!(step.action, Action::Create));
-        if names.contains(&service.name.as_str()) && !steps.is_empty() {
-            changes.services.push((service, steps));
-        }
-    }
-    let is_meant = |service: &String| names.contains(&service.as_str());
-    changes.removed =
-        all.removed.into_iter().filter(|vm| vm.spec.labels.get(SERVICE).is_some_and(is_meant)).collect();
-    if changes.is_empty() {
-        context.output.note("There is nothing to change.");
-        return Ok(0);
-    }
-    let keeping = kept::decide(context, &wanted, &changes).await?;
-    history::keep(context, &wanted, false).await?;
-    let worker = Worker { context, wanted: &wanted, timeout: options.timeout };
-    worker.carry_out(&changes, &keeping).await?;
-    history::keep(context, &wanted, true).await?;
-    worker.warn_if_apart().await?;
-    Ok(0)
+    resize(context, &wanted, &names, options.timeout).await
 }
 
 /// The application that has a service with this name.

@@ -1,8 +1,7 @@
 //! The cgroup that `dev` creates for the agent's VMs.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use crate::output::Output;
 

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
+use super::cgroup;
 use crate::error::{CliError, code};
 
 /// First user id to try if the users of an installed Blixard do not exist.
@@ -45,7 +46,7 @@ impl Folders {
         folder(&state, None, 0o755)?;
         let lock = lock(&state)?;
         check_agent(&state.join("agent/lock"))?;
-        check_agent(&super::cgroup::ours())?;
+        check_agent(&cgroup::ours())?;
         folder(&run, None, 0o755)?;
         // Keep the owner of existing state, so that the node can still read what it wrote.
         let earlier = fs::metadata(state.join("node")).ok().filter(|m| m.uid() != 0);

@@ -20,11 +20,11 @@ use blixard_api::vm::{Phase, StopVm};
 use clap::Args;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::args::Format;
 use crate::error::{CliError, code};
-use crate::output::Output;
-use crate::wait::VmRef;
-use crate::{kernel, programs};
+use crate::local::programs;
+use crate::output::{Format, Output};
+use crate::remote::kernels;
+use crate::remote::wait::VmRef;
 use folders::Folders;
 use service::{Identity, Service};
 
@@ -181,13 +181,13 @@ async fn command(words: &[String], host: &str, signals: &mut Signals) -> Result<
 
 /// Imports the packaged kernel, or else this host's, when there is no default one.
 async fn default_kernel(output: Output, client: &Client) -> Result<(), CliError> {
-    match client.kernel(kernel::DEFAULT).await {
+    match client.kernel(kernels::DEFAULT).await {
         Ok(_) => return Ok(()),
         Err(error) if error.status() == Some(404) => {}
         Err(error) => return Err(error.into()),
     }
     let begin = Instant::now();
-    let view = kernel::import(client, output, kernel::DEFAULT, kernel::Source::Host).await?;
+    let view = kernels::import(client, output, kernels::DEFAULT, kernels::Source::Host).await?;
     let time = crate::units::show_short(begin.elapsed());
     output.note(&format!("dev   | imported the kernel {} as {} in {time}", view.release, view.name));
     Ok(())

@@ -222,7 +222,7 @@ pub fn exit_code(status: ExitStatus) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Format;
+    use crate::output::Format;
 
     const QUIET: Output = Output { format: Format::Table, quiet: true };
 

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
 
-use crate::programs;
+use crate::local::programs;
 
 /// Longest time of one program.
 pub const TIME_MAX: Duration = Duration::from_secs(30);

@@ -54,7 +54,7 @@ fn is_erofs(path: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::tests::host;
+    use crate::commands::doctor::tests::host;
 
     #[test]
     fn a_kernel_without_erofs_can_be_used() {

@@ -5,6 +5,7 @@
 //!
 //! * `devices`, `kernel`: devices of this host, and its kernel for guests
 //! * `commands`: what other programs find out: the agent, the VMM, nft, restorecon and the time service
+//! * `findings`: their table and exit code
 //! * `repair`: `--fix`
 //! * `nodes`: `--cluster`
 //! * `trial`: `--try`
@@ -12,6 +13,7 @@
 
 mod commands;
 mod devices;
+mod findings;
 mod kernel;
 mod nodes;
 mod repair;
@@ -25,9 +27,9 @@ use blixard_api::server::Finding;
 use blixard_doctor::{BAD, OK, WARNING, finding};
 use clap::Args;
 
-use crate::Context;
 use crate::error::{CliError, code};
-use crate::output::{Table, printable};
+use crate::remote::context::Context;
+use findings::{exit_code, text};
 
 /// Options of `doctor`.
 #[derive(Debug, Args)]
@@ -46,7 +48,7 @@ pub struct DoctorOptions {
     pub report: bool,
     /// Show how to repair settings of this host, ask (on a terminal), and change them for good (needs root)
     ///
-    /// Without a terminal it makes the changes without asking.
+    /// Without a terminal it does not ask.
     #[arg(long)]
     pub fix: bool,
     /// With --fix: apply all repairs without asking, also those to services such as firewalld
@@ -81,10 +83,6 @@ pub async fn doctor(context: &Context, options: &DoctorOptions) -> Result<u8, Cl
         context.output.text(&text(&findings))?;
     }
     Ok(code)
-}
-
-fn exit_code<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> u8 {
-    if findings.into_iter().any(|f| f.state == BAD) { code::ERROR } else { 0 }
 }
 
 /// All checks that need no node.
@@ -137,22 +135,6 @@ async fn node(context: &Context) -> Vec<Finding> {
         }
         Err(error) => vec![finding("node", BAD, error.to_string(), error.suggestion().as_deref())],
     }
-}
-
-fn text(findings: &[Finding]) -> String {
-    let mut table = Table::new(&["CHECK", "STATE", "FOUND"]);
-    for f in findings {
-        table.row(vec![f.check.clone(), f.state.clone(), f.found.clone()]);
-    }
-    let fixes = findings.iter().filter(|f| f.state != OK);
-    let fixes = fixes.filter_map(|f| Some((f.check.clone(), f.fix.as_ref()?)));
-    table.render() + &what_to_do(fixes)
-}
-
-fn what_to_do<'a>(fixes: impl Iterator<Item = (String, &'a String)>) -> String {
-    let fixes: Vec<String> =
-        fixes.map(|(check, fix)| format!("  {}: {}\n", printable(&check), printable(fix))).collect();
-    if fixes.is_empty() { String::new() } else { format!("\nWhat to do:\n{}", fixes.concat()) }
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@ use blixard_doctor::{BAD, OK, finding};
 use futures::StreamExt;
 use serde::Serialize;
 
-use super::{exit_code, what_to_do};
-use crate::Context;
+use super::findings::{exit_code, what_to_do};
 use crate::error::CliError;
 use crate::output::Table;
+use crate::remote::context::Context;
 
 /// Most nodes that are asked at once.
 const NODES_AT_ONCE: usize = 16;

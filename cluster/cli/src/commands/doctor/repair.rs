@@ -13,7 +13,7 @@ use blixard_doctor::{OK, read, setting_file};
 
 use crate::error::{CliError, code};
 use crate::output::Output;
-use crate::terminal::confirm;
+use crate::output::terminal::confirm;
 
 /// Settings for each boot. The name sorts after `99-sysctl.conf`, through which many distributions read
 /// `/etc/sysctl.conf`.
@@ -212,10 +212,12 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use blixard_doctor::finding;
+
     use super::*;
-    use crate::args::Format;
-    use crate::doctor::tests::host;
-    use crate::doctor::{finding, own};
+    use crate::commands::doctor::own;
+    use crate::commands::doctor::tests::host;
+    use crate::output::Format;
 
     #[test]
     fn low_limits_are_raised_at_once_and_persistently_without_changing_other_lines() {

@@ -8,9 +8,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use blixard_api::client::Stream;
 use blixard_api::vm::Phase;
-use blixard_vmm_api::errors::chain;
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
 use blixard_vmm_api::guest::{Command, WorkloadExit};
 use blixard_vmm_api::output::OutputStream;
@@ -18,15 +16,16 @@ use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::Context;
-use crate::args::VmArg;
-use crate::env_file;
 use crate::error::CliError;
-use crate::progress::Progress;
-use crate::pump::{PumpError, converse, show};
-use crate::terminal::{self, RawMode};
+use crate::local::env_file;
+use crate::local::signals::{ending, told_to_end};
+use crate::options::vm::VmArg;
+use crate::output::terminal::{self, RawMode};
+use crate::remote::context::Context;
+use crate::remote::exec::{lost, open};
+use crate::remote::pump::{PumpError, converse, show};
+use crate::remote::wait::VmRef;
 use crate::units;
-use crate::wait::VmRef;
 
 /// How long a command may be silent before the user is told that its VM is paused.
 const SILENCE: Duration = Duration::from_secs(3);
@@ -117,7 +116,7 @@ pub async fn exec(context: &Context, options: ExecOptions) -> Result<u8, CliErro
     let result = tokio::select! {
         result = converse(stream, &first, input, events, shown) => result,
         // The guest ends what runs on a terminal whose connection is closed.
-        code = terminal::told_to_end(terminal::ending()), if options.tty => return Ok(code),
+        code = told_to_end(ending()), if options.tty => return Ok(code),
         never = explain_silence(context, vm, &output) => match never {},
         signal = unanswered => {
             context.output.note(&format!(
@@ -146,39 +145,6 @@ async fn explain_silence(context: &Context, vm: VmRef<'_>, output: &Cell<Option<
         context.output.note(&format!("The command waits, because {} is paused{why}", view.name));
     }
     std::future::pending().await
-}
-
-/// Opens the stream. If the VM is still starting, waits until it is ready.
-pub async fn open(context: &Context, vm: VmRef<'_>) -> Result<Stream, CliError> {
-    let error = match vm.client.exec(vm.project, vm.name).await {
-        Ok(stream) => return Ok(stream),
-        Err(error) => error,
-    };
-    if !matches!(error.status(), Some(409 | 503)) {
-        return Err(error.into());
-    }
-    let view = vm.client.vm(vm.project, vm.name).await?;
-    if !matches!(view.phase, Phase::Pending | Phase::Preparing | Phase::Starting) {
-        return Err(error.into());
-    }
-    let progress = Progress::start(context.output, &format!("waiting for {}", view.name));
-    vm.wait_ready(None, &progress).await?;
-    drop(progress);
-    Ok(vm.client.exec(vm.project, vm.name).await?)
-}
-
-/// The error for a stream that ended without an exit code, with the VM's phase if it is known.
-pub async fn lost(vm: VmRef<'_>, error: PumpError) -> CliError {
-    let cause = chain(&error);
-    let now = match vm.client.vm(vm.project, vm.name).await {
-        Ok(view) => format!(" (the VM is {})", view.phase),
-        Err(_) => String::new(),
-    };
-    CliError::Vm {
-        message: format!("{cause}{now}"),
-        suggestion: format!("blixard logs {0}; blixard inspect {0}", vm.name),
-        code: crate::error::code::OWN,
-    }
 }
 
 /// Sends each new size of the terminal to the guest.

@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::run::ONE_SIGNAL;
+use crate::local::signals::ONE_SIGNAL;
 
 /// How long a command may take to end after a signal.
 const PATIENCE: Duration = Duration::from_secs(10);

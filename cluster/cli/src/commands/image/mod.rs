@@ -1,22 +1,24 @@
 //! `image`: root file systems of the cluster.
 
+pub mod pull;
+mod save;
+
 use std::path::{Path, PathBuf};
 
-use blixard_api::client::Upload;
 use blixard_api::image::{ImageSource, ImageView};
 use clap::{Args, Subcommand};
 
-use crate::Context;
 use crate::error::CliError;
-use crate::kernel;
+use crate::local::upload::{self, check_name};
 use crate::output::Table;
-use crate::progress::Progress;
-use crate::pull::{self, PullOptions};
-use crate::results::{change_each, created, inspect_each, lines, list, short_digest};
-use crate::save::{self, SaveOptions};
-use crate::terminal::confirm;
+use crate::output::results::{change_each, created, inspect_each, lines, list, short_digest};
+use crate::output::terminal::confirm;
+use crate::remote::context::Context;
+use crate::remote::images::import_upload;
+use crate::remote::kernels;
 use crate::units::{now_ms, show_age, show_bytes};
-use crate::upload::{self, check_name};
+use pull::PullOptions;
+use save::SaveOptions;
 
 /// Longest list of names in a question.
 const ASKED_NAMES_MAX: usize = 10;
@@ -147,18 +149,19 @@ pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliEr
         }
         ImageCommand::Tag(TagOptions { source, new }) => {
             let view = context.client.tag_image(&source, &new).await?;
-            created(context, &view, &view.name)
+            created(context.output, &view, &view.name)
         }
         ImageCommand::Prune(options) => prune(context, &options).await,
         ImageCommand::Rm { names } => {
-            change_each(context, &names, async |name: String| {
+            change_each(context.output, &names, async |name: String| {
                 context.client.delete_image(&name).await?;
                 Ok(name)
             })
             .await
         }
         ImageCommand::Inspect { names } => {
-            inspect_each(context, &names, async |name: String| Ok(context.client.image(&name).await?)).await
+            inspect_each(context.output, &names, async |name: String| Ok(context.client.image(&name).await?))
+                .await
         }
     }
 }
@@ -176,24 +179,11 @@ async fn import(
     check_name(&name)?;
     let view = import_upload(context, &name, upload::open(source).await?).await?;
     // Before the kernel: the image can be used even if it has none.
-    let code = created(context, &view, &view.name)?;
+    let code = created(context.output, &view, &view.name)?;
     if with_kernel {
-        kernel::import_from(context, &view.name).await?;
+        kernels::import_from(context, &view.name).await?;
     }
     Ok(code)
-}
-
-/// Imports an image, and shows how far that is.
-///
-/// # Errors
-/// The source cannot be read, or the node refuses it.
-pub async fn import_upload(context: &Context, name: &str, upload: Upload) -> Result<ImageView, CliError> {
-    let progress = Progress::start(context.output, &format!("importing {name}"));
-    let counter = progress.counter(upload.length());
-    let upload = upload.with_progress(move |bytes| counter.set(bytes));
-    let view = context.client.import_image(name, upload).await?;
-    progress.finish(&format!("imported {} ({})", view.name, show_bytes(view.size_bytes)));
-    Ok(view)
 }
 
 async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError> {
@@ -211,7 +201,7 @@ async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError
                 if context.output.progress() {
                     context.output.note("There are no unused images.");
                 }
-                return lines(context, &[]).map(|()| 0);
+                return lines(context.output, &[]).map(|()| 0);
             }
             [name] => format!("Remove the image {name}, which no VM uses?"),
             names if names.len() > ASKED_NAMES_MAX => {
@@ -224,12 +214,12 @@ async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError
         }
     }
     let removed = client.prune_images(false).await?.items;
-    lines(context, &removed.into_iter().map(|image| image.name).collect::<Vec<_>>())?;
+    lines(context.output, &removed.into_iter().map(|image| image.name).collect::<Vec<_>>())?;
     Ok(0)
 }
 
 fn show(context: &Context, images: &[ImageView]) -> Result<(), CliError> {
-    list(context, images, |image| image.name.clone(), |wide| table(images, wide, now_ms()))
+    list(context.output, images, |image| image.name.clone(), |wide| table(images, wide, now_ms()))
 }
 
 fn table(images: &[ImageView], wide: bool, now_ms: u64) -> String {

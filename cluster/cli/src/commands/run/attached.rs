@@ -11,12 +11,13 @@ use blixard_vmm_api::output::OutputStream;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
-use crate::console;
 use crate::error::{CliError, code};
-use crate::exec::lost;
-use crate::pump::{PumpError, converse};
-use crate::screen::Screen;
-use crate::wait::{VmRef, ended};
+use crate::exit::ended;
+use crate::output::screen::Screen;
+use crate::remote::console;
+use crate::remote::exec::lost;
+use crate::remote::pump::{PumpError, converse};
+use crate::remote::wait::VmRef;
 
 /// Phases in which the guest accepts streams, or no longer does.
 const BEGUN: [&str; 5] = ["running", "paused", "stopping", "stopped", "failed"];

@@ -1,121 +1,39 @@
 //! `run`: creates a VM from an image and connects its workload until it has ended.
 
+mod attached;
+mod dry_run;
+mod job;
+pub mod options;
+
 use std::io::IsTerminal;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use blixard_api::client::ClientError;
-use blixard_api::image::PullImage;
+use blixard_api::VmId;
+use blixard_api::client::{self, ClientError};
 use blixard_api::vm::{CreateVm, StopVm, VmSpec, VmView};
-use blixard_api::{VmId, client};
 use blixard_vmm_api::streams::StreamMode;
-use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::Context;
-use crate::args::{Format, StartWait};
-use crate::attached;
-use crate::cloud_init::CloudInitOptions;
-use crate::console::{self, ConsoleEnd};
 use crate::error::{CliError, code};
-use crate::job;
-use crate::job_options::JobOptions;
-use crate::placement::{self, ExplainOptions, RestartOption};
-use crate::progress::Progress;
-use crate::pull::{self, PullWhen};
-use crate::settings::{self, Settings};
-use crate::terminal::{RawMode, told_to_end};
-use crate::units::{self, now_ms};
-use crate::wait::{VmRef, check_not_cancelled, ended, exit_code};
-use crate::{env_file, folders};
+use crate::exit::{ended, exit_code};
+use crate::local::env_file;
+use crate::local::signals::{ONE_SIGNAL, told_to_end};
+use crate::options::placement::RestartOption;
+use crate::options::settings;
+use crate::options::wait::StartWait;
+use crate::output::Format;
+use crate::output::progress::Progress;
+use crate::output::terminal::RawMode;
+use crate::remote::console::{self, ConsoleEnd};
+use crate::remote::context::Context;
+use crate::remote::folders;
+use crate::remote::pull::create;
+use crate::remote::wait::{VmRef, check_not_cancelled};
+use crate::units::now_ms;
+use options::RunOptions;
 
 /// Longest time to wait for the removal after `--rm`.
 const REMOVE_TIME: Duration = Duration::from_secs(60);
-
-/// Signals within this time count as one: `timeout` and terminals signal both the process and its group.
-pub const ONE_SIGNAL: Duration = Duration::from_millis(300);
-
-/// Options of `run`.
-#[derive(Debug, Args)]
-pub struct RunOptions {
-    /// Print the id and return, instead of showing the output until the VM has ended
-    ///
-    /// With `-o name` it prints the name.
-    #[arg(short, long)]
-    pub detach: bool,
-    /// Remove the VM when it has ended
-    ///
-    /// It cannot be combined with --detach.
-    #[arg(long, conflicts_with = "detach")]
-    pub rm: bool,
-    /// Connect standard input
-    #[arg(short, long)]
-    pub interactive: bool,
-    /// Run the command on the VM's console, connected to this terminal (detach: ctrl-p ctrl-q)
-    ///
-    /// With --detach, `blixard attach` connects to the console later.
-    #[arg(short, long)]
-    pub tty: bool,
-    /// Do not remove terminal control sequences from the output
-    ///
-    /// Without this option, a terminal gets only text and colours. Files and pipes always get all bytes.
-    #[arg(long, conflicts_with = "detach")]
-    pub raw: bool,
-    /// Name, unique in the project [default: derived from the id]
-    ///
-    /// It has 1 to 63 lower-case letters, digits and hyphens. The default is `vm-` and the end of the id.
-    #[arg(long)]
-    pub name: Option<String>,
-    /// Environment variable; a bare NAME takes its value from the environment of this command
-    ///
-    /// A bare NAME that is not set there is left out.
-    #[arg(short, long, value_name = "NAME=VALUE", value_parser = units::parse_optional_env)]
-    pub env: Vec<units::Variable>,
-    /// File with environment variables, one NAME=VALUE in each line; -e wins
-    ///
-    /// A value is everything after `=`, with quotes and spaces. A bare NAME takes its value from the
-    /// environment of this command, and is left out if it is not set there. Empty lines and lines that begin
-    /// with `#` are ignored. Can be repeated.
-    #[arg(long, value_name = "FILE")]
-    pub env_file: Vec<PathBuf>,
-    /// When to pull the image from its registry
-    #[arg(long, value_enum, value_name = "WHEN", default_value = "missing")]
-    pub pull: PullWhen,
-    /// Platform of an image that is pulled: linux/amd64, or a variant of it such as linux/amd64/v3
-    ///
-    /// The default is linux/amd64.
-    #[arg(long)]
-    pub platform: Option<String>,
-    /// Label
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = units::parse_label)]
-    pub label: Vec<(String, String)>,
-    /// With --detach: what to wait for before returning
-    ///
-    /// With `none` the exit code is 0 even if the start fails later. `ready` fails if another command stops
-    /// or removes the VM first.
-    #[arg(long, value_enum, value_name = "MOMENT", default_value = "none")]
-    pub wait: StartWait,
-    /// Longest time to wait for that [default: as long as the VM makes progress]
-    ///
-    /// The time counts from the creation of the VM, and the VM keeps running after it. Without this option,
-    /// the wait may fail if the node does not reply for over a minute.
-    #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
-    pub timeout: Option<Duration>,
-    /// Image, named as in Docker: nginx, nginx:1.27, ghcr.io/org/app or app@sha256:…
-    pub image: String,
-    /// Command and arguments, instead of those of the image
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
-    pub command: Vec<String>,
-    // The headings of these begin here, and would also apply to what follows them.
-    #[command(flatten)]
-    pub settings: Settings,
-    #[command(flatten)]
-    pub explain: ExplainOptions,
-    #[command(flatten)]
-    pub cloud_init: CloudInitOptions,
-    #[command(flatten)]
-    pub job: JobOptions,
-}
 
 /// `run`.
 pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError> {
@@ -133,9 +51,7 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
     }
     folders::await_in(&mut request.spec.cmdline, &folders);
     if options.explain.dry_run || options.explain.explain {
-        return placement::explain(context, &request, &options.explain)
-            .await
-            .map_err(|e| advise(e, &options));
+        return dry_run::explain(context, &request, &options.explain).await.map_err(|e| advise(e, &options));
     }
     let created = create(context, options.pull, options.platform.clone(), request);
     let created = created.await.map_err(|e| advise(e, &options))?;
@@ -203,47 +119,6 @@ fn cmdline(options: &RunOptions, own: &str) -> String {
     };
     let separator = if own.is_empty() { "" } else { " " };
     format!("{own}{separator}{}", mode.word())
-}
-
-/// Creates a VM, and pulls its image first if necessary. If the cluster has the image, this is one request.
-pub async fn create(
-    context: &Context,
-    when: PullWhen,
-    platform: Option<String>,
-    request: CreateVm,
-) -> Result<VmView, CliError> {
-    let submit = async |image: String| {
-        let mut request = request.clone();
-        request.spec.image = image;
-        context.client.create_vm(&context.project, &request).await
-    };
-    with_image(context, when, platform, &request.spec.image, submit).await
-}
-
-/// Submits a request with the name of its image, which is pulled first if necessary.
-pub async fn with_image<T>(
-    context: &Context,
-    when: PullWhen,
-    platform: Option<String>,
-    image: &str,
-    submit: impl AsyncFn(String) -> Result<T, ClientError>,
-) -> Result<T, CliError> {
-    if when == PullWhen::Always {
-        let pull = PullImage { reference: image.to_owned(), always: true, platform, credentials: None };
-        return Ok(submit(pull::download(context, pull).await?.name).await?);
-    }
-    match submit(image.to_owned()).await {
-        Err(error) if when == PullWhen::Missing && lacks_only_the_image(&error) => {
-            Ok(submit(pull::missing(context, image, platform).await?.name).await?)
-        }
-        other => Ok(other?),
-    }
-}
-
-/// Whether the node refused a VM only because the cluster does not have its image.
-pub fn lacks_only_the_image(error: &ClientError) -> bool {
-    let details = error.refusal().map(|refusal| refusal.error.details.as_slice());
-    matches!(details, Some([only]) if only.field == "spec.image" && only.code == "not_found")
 }
 
 /// Adds a suggestion to a refusal because of an unknown image or kernel.
@@ -364,7 +239,7 @@ mod tests {
     use serde::Deserialize;
 
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::args::cli::{Cli, Command};
 
     /// The restart policy in the last release, which refuses unknown fields and values.
     #[derive(Debug, PartialEq, Deserialize)]

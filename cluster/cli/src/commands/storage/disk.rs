@@ -10,14 +10,14 @@ use blixard_images::{Decoder, ext4_bytes};
 use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 
-use crate::Context;
-use crate::args::Target;
+use super::new_volume::NewVolume;
 use crate::error::CliError;
-use crate::progress::Progress;
-use crate::results::created;
-use crate::save;
-use crate::upload::piped;
-use crate::volume::NewVolume;
+use crate::local::upload::piped;
+use crate::options::global::Target;
+use crate::output::progress::Progress;
+use crate::output::results::created;
+use crate::remote::context::Context;
+use crate::remote::download;
 
 /// How much of a disk is read to find out its size.
 const HEAD: u64 = 4096;
@@ -46,10 +46,10 @@ pub struct ImportOptions {
 /// `volume export`.
 pub async fn export(context: &Context, options: ExportOptions) -> Result<u8, CliError> {
     let name = &options.volume;
-    let path = save::target(options.target, || format!("blixard volume export {name} -o {name}.img"))?;
+    let path = download::target(options.target, || format!("blixard volume export {name} -o {name}.img"))?;
     let progress = Progress::start(context.output, &format!("exporting {name}"));
     let disk = context.client.export_volume(&context.project, name).await?;
-    save::write(disk, path.as_deref(), &format!("exported {name}"), progress).await
+    download::write(disk, path.as_deref(), &format!("exported {name}"), progress).await
 }
 
 /// `volume import`.
@@ -85,7 +85,7 @@ pub async fn import(context: &Context, options: ImportOptions) -> Result<u8, Cli
     };
     drop(progress);
     match imported {
-        Ok(volume) => created(context, &volume, &volume.name),
+        Ok(volume) => created(context.output, &volume, &volume.name),
         Err(error) => {
             // A volume without content is useless. If this fails too, `volume ls` shows it.
             let _ = context.client.delete_named_volume(&context.project, &id, false).await;

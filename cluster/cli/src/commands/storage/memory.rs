@@ -9,12 +9,11 @@ use blixard_api::vm::{ForkVm, VmView};
 use blixard_api::volume::{NamedVolume, VolumeSource};
 use serde_json::json;
 
-use crate::Context;
 use crate::error::{CliError, code};
-use crate::progress::Progress;
-use crate::results::created;
+use crate::output::progress::Progress;
+use crate::output::results::created;
+use crate::remote::context::{Context, new_id};
 use crate::units::now_ms;
-use crate::volume::new_id;
 
 /// All VMs of the project, of which some are snapshots.
 pub struct MemorySnapshots {
@@ -125,7 +124,7 @@ pub async fn take(context: &Context, vm: &VmView, name: Option<String>) -> Resul
     }
     let kept = context.vm(&id).wait_ready(None, &progress).await?;
     drop(progress);
-    created(context, &kept, &kept.name)
+    created(context.output, &kept, &kept.name)
 }
 
 #[cfg(test)]

@@ -5,13 +5,14 @@ use blixard_api::vm::{StopVm, VmView};
 use blixard_api::volume::{NamedVolume, VolumeSource};
 use clap::{Args, Subcommand};
 
-use crate::Context;
+use super::memory::{self, MemorySnapshots};
+use super::volume::{copy, snapshots};
 use crate::error::{CliError, code};
-use crate::memory::{self, MemorySnapshots};
-use crate::progress::Progress;
-use crate::results::change_each;
-use crate::volume::{copy, named, snapshots};
-use crate::wait::ended;
+use crate::exit::ended;
+use crate::output::progress::Progress;
+use crate::output::results::change_each;
+use crate::remote::context::Context;
+use crate::remote::volumes::named;
 
 /// `snapshot VM [NAME]`, or another command.
 #[derive(Debug, Args)]
@@ -94,7 +95,7 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
             Ok(0)
         }
         Some(SnapshotCommand::Rm { snapshots }) => {
-            change_each(context, &snapshots, async |name| {
+            change_each(context.output, &snapshots, async |name| {
                 let found = match context.client.named_volume(&context.project, &name).await {
                     Err(error) if error.status() == Some(404) => {
                         // One with memory is a VM.

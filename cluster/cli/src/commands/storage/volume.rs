@@ -1,19 +1,18 @@
 //! `volume`: named volumes, and disks that stayed on a node when their VM left it.
 
-use blixard_api::VmId;
-use blixard_api::client::{self, ClientError};
 use blixard_api::volume::{AdoptVolume, AttachVolume, CreateVolume, NamedVolume, VolumeSource, VolumeView};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde::Serialize;
 
-use crate::Context;
-use crate::disk::{self, ExportOptions, ImportOptions};
-use crate::error::{CliError, code};
+use super::disk::{self, ExportOptions, ImportOptions};
+use super::new_volume::NewVolume;
+use crate::error::CliError;
 use crate::output::Table;
-use crate::progress::Progress;
-use crate::results::{change_each, created, inspect_each, list};
+use crate::output::progress::Progress;
+use crate::output::results::{change_each, created, inspect_each, list};
+use crate::remote::context::{Context, new_id};
+use crate::remote::volumes::{named, until_there};
 use crate::units::{self, now_ms, parse_label, parse_mib};
-use crate::wait::ONE_WAIT;
 
 /// `volume …`
 #[derive(Debug, Subcommand)]
@@ -104,50 +103,23 @@ pub enum VolumeCommand {
     },
 }
 
-/// A volume to create.
-#[derive(Debug, Args)]
-pub struct NewVolume {
-    /// Size, for example 20G [default: 1G, or that of an imported disk]
-    ///
-    /// An import needs it only for a volume that is larger than the disk.
-    #[arg(short, long, value_name = "SIZE", value_parser = parse_mib)]
-    size: Option<u64>,
-    /// Node [default: that of the first VM that uses the volume, or one with room for an imported disk]
-    #[arg(long, value_name = "NAME")]
-    node: Option<String>,
-    /// Label
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
-    label: Vec<(String, String)>,
-    /// Name of the new volume, unique in the project
-    name: String,
-}
-
-impl NewVolume {
-    /// The request that creates it.
-    pub fn request(self) -> Result<CreateVolume, CliError> {
-        Ok(CreateVolume {
-            size_mib: self.size,
-            node: self.node,
-            labels: self.label.into_iter().collect(),
-            ..CreateVolume::new(new_id()?, self.name)
-        })
-    }
-}
-
 /// `volume`.
 pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, CliError> {
     let (client, output, project) = (&context.client, context.output, &context.project);
     match command {
         VolumeCommand::Create(wanted) => {
             let volume = client.create_volume(project, &wanted.request()?).await?;
-            created(context, &volume, &volume.name)
+            created(context.output, &volume, &volume.name)
         }
         VolumeCommand::Ls { node, label, kept } => ls(context, node.as_deref(), &label, kept).await,
         VolumeCommand::Inspect { volumes } => {
-            inspect_each(context, &volumes, async |name| Ok(client.named_volume(project, &name).await?)).await
+            inspect_each(context.output, &volumes, async |name| {
+                Ok(client.named_volume(project, &name).await?)
+            })
+            .await
         }
         VolumeCommand::Rm { snapshots, volumes } => {
-            change_each(context, &volumes, async |name| {
+            change_each(context.output, &volumes, async |name| {
                 match client.delete_named_volume(project, &name, snapshots).await {
                     // Kept disks have ids and no names.
                     Err(error)
@@ -172,7 +144,7 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
                 None => parse_mib(&size).map_err(wrong)?,
             };
             let volume = client.grow_volume(project, &volume, size_mib).await?;
-            created(context, &volume, &volume.name)
+            created(context.output, &volume, &volume.name)
         }
         VolumeCommand::Snapshot { volume, name } => {
             copy(context, VolumeSource::Volume(volume), name, true).await
@@ -195,14 +167,9 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
         }
         VolumeCommand::Adopt { id, name } => {
             let volume = client.adopt_volume(&id, &AdoptVolume { project: project.clone(), name }).await?;
-            created(context, &volume, &volume.name)
+            created(context.output, &volume, &volume.name)
         }
     }
-}
-
-/// An id for a new volume.
-pub fn new_id() -> Result<VmId, CliError> {
-    Ok(VmId::from_parts(now_ms(), client::random()?))
 }
 
 /// Creates a snapshot or a clone, and waits until it is there.
@@ -218,7 +185,7 @@ pub async fn copy(
     let copy = context.client.create_volume(&context.project, &wanted).await?;
     let copy = until_there(context, &copy.id.to_string()).await?;
     drop(progress);
-    created(context, &copy, &copy.name)
+    created(context.output, &copy, &copy.name)
 }
 
 async fn restore(context: &Context, name: &str, snapshot: String) -> Result<u8, CliError> {
@@ -233,28 +200,7 @@ async fn restore(context: &Context, name: &str, snapshot: String) -> Result<u8, 
     // The old volume is a kept disk by now, even if the copy has failed.
     context.output.note("the old volume is kept for up to 7 days: blixard volume ls --kept");
     let new = new?;
-    created(context, &new, &new.name)
-}
-
-/// Waits until the node of a volume has created it.
-pub async fn until_there(context: &Context, id: &str) -> Result<NamedVolume, CliError> {
-    let volume = loop {
-        match context.client.wait_volume(&context.project, id, ONE_WAIT).await {
-            Err(error) if error.status() == Some(408) => {}
-            other => break other?,
-        }
-    };
-    match &volume.problem {
-        Some(problem) if !volume.exists => Err(CliError::Vm {
-            message: format!("{} cannot be made now: {problem}", volume.name),
-            suggestion: format!(
-                "its node tries again; blixard volume inspect {0} shows the result, blixard volume rm {0} gives up",
-                volume.name
-            ),
-            code: code::ERROR,
-        }),
-        _ => Ok(volume),
-    }
+    created(context.output, &new, &new.name)
 }
 
 /// An entry of the list. Kept disks have the fields that they had before there were others.
@@ -296,14 +242,6 @@ impl Listed {
     }
 }
 
-/// The named volumes of the project. Older nodes have none.
-pub async fn named(context: &Context, labels: &[(String, String)]) -> Result<Vec<NamedVolume>, ClientError> {
-    match context.client.list_named_volumes(&context.project, &units::show_labels(labels)).await {
-        Err(error) if error.status() == Some(404) => Ok(Vec::new()),
-        page => Ok(page?.items),
-    }
-}
-
 async fn ls(
     context: &Context,
     node: Option<&str>,
@@ -329,7 +267,7 @@ async fn ls(
             Err(error) => return Err(error.into()),
         }
     }
-    list(context, &all, Listed::name, |_| table(&all, now_ms()))?;
+    list(context.output, &all, Listed::name, |_| table(&all, now_ms()))?;
     Ok(0)
 }
 
@@ -394,11 +332,13 @@ pub fn snapshots(
 ) -> Result<(), CliError> {
     let with_memory = with_memory.into_iter().map(|snapshot| Listed::Memory(Sized::of(snapshot)));
     let all: Vec<Listed> = of_disks.into_iter().map(Listed::of).chain(with_memory).collect();
-    list(context, &all, Listed::name, |_| table(&all, now_ms()))
+    list(context.output, &all, Listed::name, |_| table(&all, now_ms()))
 }
 
 #[cfg(test)]
 mod tests {
+    use blixard_api::VmId;
+
     use super::*;
 
     fn volume(value: serde_json::Value) -> Listed {

@@ -4,8 +4,6 @@
 //! Warnings never quote a configuration, because any part of it may be a password.
 
 mod helper;
-#[cfg(test)]
-mod tests;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -212,3 +210,6 @@ fn registry_of(key: &str) -> Option<&str> {
     let host = if DOCKER_HUB_HOSTS.contains(&host) { DOCKER_HUB.0 } else { host };
     matches!(path.trim_end_matches('/'), "" | "v1" | "v2").then_some(host)
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,9 +1,8 @@
 //! The pump connected to a simulated guest by a pipe in memory.
 
-use tokio::io::{DuplexStream, duplex};
-
 use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::frame::ExecRequest;
+use tokio::io::{DuplexStream, duplex};
 
 use super::*;
 

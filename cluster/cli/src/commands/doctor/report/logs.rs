@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Map, Value};
 
 use super::mask::HIDDEN;
-use super::{Sections, output_of};
+use super::sections::{Sections, output_of};
 
 const SERVICES: [&str; 5] =
     ["blixard-agent", "blixard-guard", "blixard-names", "blixard-netd", "blixard-node"];

@@ -2,10 +2,12 @@
 //!
 //! * `system`: versions and hardware
 //! * `settings`, `logs`: those parts that a list allows
+//! * `sections`: what these share
 //! * `mask`: a second defence for the free text of errors
 
 mod logs;
 mod mask;
+mod sections;
 mod settings;
 mod system;
 
@@ -13,18 +15,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use blixard_api::server::Finding;
-use blixard_doctor::program::{find_system_program, run};
 use serde::Serialize;
-use tokio::process::Command;
 
-use super::commands::TIME_MAX;
-use crate::Context;
+use crate::commands::doctor::findings;
 use crate::error::CliError;
 use crate::output::printable;
+use crate::remote::context::Context;
 use mask::Mask;
-
-/// Lines by the name of their file or service.
-type Sections = BTreeMap<String, Vec<String>>;
+use sections::Sections;
 
 #[derive(Serialize)]
 struct Report {
@@ -62,7 +60,7 @@ impl Report {
         let line = |text: &str| printable(text) + "\n";
         let mut text = "## System\n".to_owned();
         text.extend(self.system.iter().map(|(name, value)| line(&format!("{name}: {value}"))));
-        text += &format!("\n## Checks\n{}", super::text(&self.checks));
+        text += &format!("\n## Checks\n{}", findings::text(&self.checks));
         for (kind, sections) in [("Settings in", &self.settings), ("Log of", &self.logs)] {
             for (name, lines) in sections {
                 text += &format!("\n## {kind} {name}\n");
@@ -71,16 +69,4 @@ impl Report {
         }
         text
     }
-}
-
-/// What a program prints, or why it prints nothing. A relative `program` is searched.
-async fn output_of(program: &Path, arguments: &[&str]) -> Result<String, String> {
-    let name = program.to_string_lossy();
-    let path = find_system_program(&name).ok_or_else(|| format!("{name} is not installed"))?;
-    let answer = run(Command::new(path).args(arguments), &[], TIME_MAX).await;
-    let answer = answer.map_err(|error| format!("cannot run {name}: {error}"))?;
-    if answer.out.is_empty() {
-        return Err(format!("{name} prints nothing ({})", answer.status));
-    }
-    Ok(answer.out)
 }

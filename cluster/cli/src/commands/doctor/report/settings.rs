@@ -6,8 +6,8 @@ use std::path::Path;
 use blixard_doctor::read;
 use toml::{Table, Value};
 
-use super::Sections;
 use super::mask::{HIDDEN, Mask};
+use super::sections::Sections;
 
 const FILES: [&str; 6] = ["agent.toml", "names.toml", "netd.env", "netd.toml", "node.env", "node.toml"];
 /// Settings whose values are shown, spelled as in their variables.
@@ -88,7 +88,7 @@ fn hide(value: &Value, mask: &mut Mask) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::tests::host;
+    use crate::commands::doctor::tests::host;
 
     #[test]
     fn planted_secrets_are_hidden_in_the_settings_and_in_texts_that_quote_them() {

@@ -5,8 +5,10 @@ use std::path::Path;
 
 use blixard_doctor::read;
 
-use super::{TIME_MAX, output_of};
-use crate::{Context, programs};
+use super::sections::output_of;
+use crate::commands::doctor::commands::TIME_MAX;
+use crate::local::programs;
+use crate::remote::context::Context;
 
 const OWN: [&str; 4] = ["blixard-agent", "blixard-names", "blixard-netd", "blixard-node"];
 const OTHERS: [(&str, &str); 3] = [("nft", "nft"), ("iptables", "iptables"), ("systemd", "systemctl")];

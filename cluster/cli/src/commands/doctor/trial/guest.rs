@@ -5,23 +5,25 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use blixard_api::client::{LogsQuery, Upload};
+use blixard_api::VmId;
+use blixard_api::client::{self, LogsQuery, Upload};
 use blixard_api::placement::Placement;
 use blixard_api::vm::{CreateVm, VmSpec, VmView};
-use blixard_api::{VmId, client};
 use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
 use blixard_vmm_api::streams::StreamMode;
 
 use super::name::{LABEL, LIFETIME};
-use super::{Trial, cause, failure};
+use super::state::{Trial, cause, failure};
 use crate::error::CliError;
+use crate::exit::{ended, exit_code};
+use crate::local::{programs, upload};
+use crate::options::settings;
 use crate::output::Output;
-use crate::progress::Progress;
-use crate::pump::converse;
+use crate::output::progress::Progress;
+use crate::remote::exec;
+use crate::remote::pump::converse;
 use crate::units::{now_ms, show_short};
-use crate::wait::{ended, exit_code};
-use crate::{programs, settings, upload};
 
 const PROGRAM: &str = "/blixard-trial";
 const PORT: &str = "7000";
@@ -127,7 +129,7 @@ impl Trial<'_> {
             let (_events, events) = tokio::sync::mpsc::channel(1);
             match converse(stream, &start, None::<tokio::io::Empty>, events, keep).await {
                 Ok(exit) => Ok(exit.shell_code()),
-                Err(error) => Err(crate::exec::lost(self.context.vm(&vm.name), error).await),
+                Err(error) => Err(exec::lost(self.context.vm(&vm.name), error).await),
             }
         };
         let result = tokio::time::timeout(COMMAND_TIME, run).await;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use blixard_api::client::ClientError;
 
 use super::name::LABEL;
-use crate::Context;
 use crate::error::CliError;
+use crate::remote::context::Context;
 use crate::units::now_ms;
 
 /// Longest wait for the removal of a VM.

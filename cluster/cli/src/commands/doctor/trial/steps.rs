@@ -11,9 +11,11 @@ use blixard_doctor::{BAD, WARNING};
 use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_DOMAIN};
 
 use super::guest::{self, DISK_MIB, new_id};
-use super::{Trial, failure, name, removal, warm};
+use super::state::{Trial, failure};
+use super::{name, removal, warm};
 use crate::error::CliError;
-use crate::{Context, settings};
+use crate::options::settings;
+use crate::remote::context::Context;
 
 /// Where the guest mounts the volume.
 const MOUNT_PATH: &str = "/volume";

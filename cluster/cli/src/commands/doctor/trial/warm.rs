@@ -9,9 +9,9 @@ use blixard_doctor::{BAD, OK, WARNING};
 use blixard_vmm_api::template::finding::{BUSY, CHECK, FULL, OFF};
 use blixard_vmm_api::template::{TEMPLATE_WORD, has_word};
 
-use super::{READ_LOGS, Trial};
-use crate::Context;
+use super::state::{READ_LOGS, Trial};
 use crate::error::CliError;
+use crate::remote::context::Context;
 
 /// Most restarts. The second one is for a template that was late or had to be made again.
 const RESTARTS: usize = 2;

@@ -1,0 +1,176 @@
+//! All commands. The options of one command are in its file.
+
+use std::path::PathBuf;
+
+use clap::{Parser, Subcommand};
+
+use crate::commands::application::apply::{ApplyOptions, DeleteOptions, DiffOptions};
+use crate::commands::application::compose::ComposeOptions;
+use crate::commands::application::scale::ScaleOptions;
+use crate::commands::audit::AuditOptions;
+use crate::commands::cluster::ClusterCommand;
+use crate::commands::config::ConfigCommand;
+use crate::commands::cp::CopyOptions;
+use crate::commands::dev::DevOptions;
+use crate::commands::doctor::DoctorOptions;
+use crate::commands::events::EventsOptions;
+use crate::commands::exec::ExecOptions;
+use crate::commands::fork::ForkOptions;
+use crate::commands::image::pull::PullOptions;
+use crate::commands::image::{DockerCommand, ImageCommand};
+use crate::commands::job::JobCommand;
+use crate::commands::join::JoinOptions;
+use crate::commands::kernel::KernelCommand;
+use crate::commands::lifecycle::{RemoveOptions, RestartOptions, StartOptions, StopOptions, WaitForOptions};
+use crate::commands::logs::LogsOptions;
+use crate::commands::network::NetworkCommand;
+use crate::commands::node::NodeCommand;
+use crate::commands::policy::PolicyCommand;
+use crate::commands::port::PortOptions;
+use crate::commands::ps::PsOptions;
+use crate::commands::quota::QuotaCommand;
+use crate::commands::run::options::RunOptions;
+use crate::commands::secret::SecretCommand;
+use crate::commands::stats::StatsOptions;
+use crate::commands::storage::snapshot::{RestoreOptions, SnapshotOptions};
+use crate::commands::storage::volume::VolumeCommand;
+use crate::commands::token::TokenCommand;
+use crate::commands::top::TopOptions;
+use crate::commands::update::{RenameOptions, UpdateOptions};
+use crate::options::global::Global;
+use crate::options::vm::{VmArg, VmArgs};
+
+/// Private microVM cloud: `blixard run IMAGE` starts a virtual machine with its own kernel.
+#[derive(Debug, Parser)]
+#[command(name = "blixard", version, propagate_version = false, max_term_width = 110)]
+#[command(
+    after_help = "Exit codes: 0 ok, 1 error, 2 usage, 3 not found, 4 conflict, 5 no capacity, 6 timeout, \
+    7 denied. exec and run return the exit code of the command, or 125 if the VM or the connection \
+    fails meanwhile, 126 if the command is not executable, 127 if it does not exist."
+)]
+pub struct Cli {
+    #[command(flatten)]
+    pub global: Global,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// All commands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Create a VM from an image and start it
+    Run(Box<RunOptions>),
+    /// Create VMs that continue from the current memory, disk and processes of another one
+    Fork(ForkOptions),
+    /// List VMs
+    #[command(visible_alias = "ls")]
+    Ps(PsOptions),
+    /// Show the output of VMs
+    Logs(LogsOptions),
+    /// Show what VMs use: processor, memory, network, disks
+    Stats(StatsOptions),
+    /// Show hosts and VMs on the whole screen, with what they use
+    Top(TopOptions),
+    /// Show what happened to VMs, nodes and images, and why
+    Events(EventsOptions),
+    /// Run a command inside a VM
+    Exec(ExecOptions),
+    /// Copy files and folders between this computer and VMs
+    Cp(CopyOptions),
+    /// Use the serial console of a VM (detach: ctrl-p ctrl-q)
+    #[command(visible_alias = "attach")]
+    Console(VmArg),
+    /// Stop VMs gracefully
+    Stop(StopOptions),
+    /// Start stopped VMs
+    Start(StartOptions),
+    /// Stop VMs gracefully and start them again
+    Restart(RestartOptions),
+    /// Change VMs that exist: size, image, environment, command, labels, ports, policies
+    Update(Box<UpdateOptions>),
+    /// Give a VM another name
+    Rename(RenameOptions),
+    /// Remove VMs
+    Rm(RemoveOptions),
+    /// Show all details of VMs as a JSON array
+    Inspect(VmArgs),
+    /// Show which ports of the host lead to a VM
+    Port(PortOptions),
+    /// Wait for VMs to stop and print their exit codes, or wait for another state
+    Wait(WaitForOptions),
+    /// Create or change the VMs, networks, volumes and quota that a file describes
+    Apply(ApplyOptions),
+    /// Show what `apply` would change
+    Diff(DiffOptions),
+    /// Remove what a file describes; `rm` removes VMs by name
+    Delete(DeleteOptions),
+    /// Run the services of a compose file in VMs
+    Compose(Box<ComposeOptions>),
+    /// Change the number of VMs of a service whose file was applied
+    Scale(ScaleOptions),
+    /// Download an image, or a newer version of it, from a registry
+    Pull(PullOptions),
+    /// Images: pull, import, save, list, tag, remove
+    #[command(subcommand)]
+    Image(ImageCommand),
+    #[command(flatten)]
+    Docker(DockerCommand),
+    /// Guest kernels: import, list, remove
+    #[command(subcommand)]
+    Kernel(KernelCommand),
+    /// The cluster: let other nodes join, show status, transfer leadership, manage join tokens
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
+    /// Join another cluster; this node must have no VMs, and it forgets its images and kernels
+    Join(JoinOptions),
+    /// Nodes: list, show, cordon, drain, configure, remove
+    #[command(subcommand)]
+    Node(NodeCommand),
+    /// Quotas of projects: list, show, set, remove
+    #[command(subcommand)]
+    Quota(QuotaCommand),
+    /// Networks of a project: create, list, remove, and let their VMs reach each other
+    #[command(subcommand)]
+    Network(NetworkCommand),
+    /// Jobs, which `run --schedule` creates: list, show results and output, run now, pause, remove
+    #[command(subcommand)]
+    Job(JobCommand),
+    /// Secrets, which only the workloads of VMs can read: set, list, remove
+    #[command(subcommand)]
+    Secret(SecretCommand),
+    /// Volumes, which outlive their VMs: create, list, grow, copy, export, import, delete
+    #[command(subcommand)]
+    Volume(VolumeCommand),
+    /// Take a snapshot of a VM, or list and delete snapshots
+    Snapshot(SnapshotOptions),
+    /// Restore a VM from a snapshot
+    Restore(RestoreOptions),
+    /// Tokens for the API over TLS: create, list, revoke
+    #[command(subcommand)]
+    Token(TokenCommand),
+    /// Settings of the node: reload
+    #[command(subcommand)]
+    Config(ConfigCommand),
+    /// Policies, which permit or forbid more than roles: store, list, show, test, remove
+    #[command(subcommand)]
+    Policy(PolicyCommand),
+    /// Show who did what, in the cluster or with -p in a project
+    Audit(AuditOptions),
+    /// Check whether this host can run VMs, and suggest fixes
+    Doctor(DoctorOptions),
+    /// Run a whole one-node cluster in the foreground (needs root)
+    Dev(DevOptions),
+    /// Show the versions of this program and of the node
+    Version,
+    /// Print a completion script for a shell
+    Completion {
+        /// bash, zsh, fish, elvish or powershell
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual pages of all commands into a folder, for packages
+    #[command(hide = true)]
+    ManPages {
+        /// An existing folder
+        folder: PathBuf,
+    },
+}

@@ -1,0 +1,7 @@
+//! `apply`, `diff`, `delete`, `compose` and `scale`: they read files with `manifest`, and pass the result to
+//! `rollout`.
+
+pub mod apply;
+mod build;
+pub mod compose;
+pub mod scale;

@@ -1,0 +1,32 @@
+//! `console`: connects this terminal to the serial console of a VM.
+
+use std::io::IsTerminal;
+
+use crate::error::CliError;
+use crate::local::signals::{ending, told_to_end};
+use crate::output::terminal::RawMode;
+use crate::remote::console::{ConsoleEnd, attach};
+use crate::remote::context::Context;
+
+/// `console`.
+pub async fn console(context: &Context, name: &str) -> Result<u8, CliError> {
+    let stream = context.client.console(&context.project, name).await?;
+    let terminal = std::io::stdin().is_terminal();
+    if terminal && !context.output.quiet {
+        context.output.note("Connected to the console; ctrl-p ctrl-q detaches, Enter may show a prompt.");
+    }
+    let raw = terminal.then(RawMode::enter).transpose()?;
+    let end = tokio::select! {
+        end = attach(stream, terminal) => end,
+        code = told_to_end(ending()), if terminal => return Ok(code),
+    };
+    drop(raw);
+    let end = end?;
+    if terminal && !context.output.quiet {
+        context.output.note(match end {
+            ConsoleEnd::Closed => "\nThe VM closed its console.",
+            ConsoleEnd::Detached => "\nDetached; the VM keeps running.",
+        });
+    }
+    Ok(0)
+}

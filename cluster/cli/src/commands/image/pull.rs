@@ -1,0 +1,29 @@
+//! `pull` and `image pull`.
+
+use blixard_api::image::PullImage;
+use clap::Args;
+
+use crate::error::CliError;
+use crate::output::results::created;
+use crate::remote::context::Context;
+use crate::remote::pull::download;
+
+/// Options of `pull`.
+#[derive(Debug, Args)]
+pub struct PullOptions {
+    /// Platform: linux/amd64, or a variant of it such as linux/amd64/v3
+    ///
+    /// The default is linux/amd64.
+    #[arg(long)]
+    pub platform: Option<String>,
+    /// Image, named as in Docker: nginx, nginx:1.27, ghcr.io/org/app or app@sha256:…
+    pub image: String,
+}
+
+/// `pull`.
+pub async fn pull(context: &Context, options: PullOptions) -> Result<u8, CliError> {
+    let pull =
+        PullImage { reference: options.image, always: true, platform: options.platform, credentials: None };
+    let view = download(context, pull).await?;
+    created(context.output, &view, &view.name)
+}

@@ -1,0 +1,33 @@
+//! The commands, each with its own options and tables. What several of them need is in a lower layer.
+
+pub mod application;
+pub mod audit;
+pub mod cluster;
+pub mod config;
+pub mod console;
+pub mod cp;
+pub mod dev;
+pub mod doctor;
+pub mod events;
+pub mod exec;
+pub mod fork;
+pub mod image;
+pub mod job;
+pub mod join;
+pub mod kernel;
+pub mod lifecycle;
+pub mod logs;
+pub mod network;
+pub mod node;
+pub mod policy;
+pub mod port;
+pub mod ps;
+pub mod quota;
+pub mod run;
+pub mod secret;
+pub mod stats;
+pub mod storage;
+pub mod token;
+pub mod top;
+pub mod update;
+pub mod version;

@@ -1,0 +1,96 @@
+//! The options of `run`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+
+use super::dry_run::ExplainOptions;
+use crate::options::cloud_init::CloudInitOptions;
+use crate::options::job::JobOptions;
+use crate::options::pull::PullWhen;
+use crate::options::settings::Settings;
+use crate::options::wait::StartWait;
+use crate::units;
+
+/// Options of `run`.
+#[derive(Debug, Args)]
+pub struct RunOptions {
+    /// Print the id and return, instead of showing the output until the VM has ended
+    ///
+    /// With `-o name` it prints the name.
+    #[arg(short, long)]
+    pub detach: bool,
+    /// Remove the VM when it has ended
+    ///
+    /// It cannot be combined with --detach.
+    #[arg(long, conflicts_with = "detach")]
+    pub rm: bool,
+    /// Connect standard input
+    #[arg(short, long)]
+    pub interactive: bool,
+    /// Run the command on the VM's console, connected to this terminal (detach: ctrl-p ctrl-q)
+    ///
+    /// With --detach, `blixard attach` connects to the console later.
+    #[arg(short, long)]
+    pub tty: bool,
+    /// Do not remove terminal control sequences from the output
+    ///
+    /// Without this option, a terminal gets only text and colours. Files and pipes always get all bytes.
+    #[arg(long, conflicts_with = "detach")]
+    pub raw: bool,
+    /// Name, unique in the project [default: derived from the id]
+    ///
+    /// It has 1 to 63 lower-case letters, digits and hyphens. A derived name is `vm-` and the end of the id.
+    #[arg(long)]
+    pub name: Option<String>,
+    /// Environment variable; a bare NAME takes its value from the environment of this command
+    ///
+    /// A bare NAME that is not set there is left out.
+    #[arg(short, long, value_name = "NAME=VALUE", value_parser = units::parse_optional_env)]
+    pub env: Vec<units::Variable>,
+    /// File with environment variables, one NAME=VALUE in each line; -e wins
+    ///
+    /// A value is everything after `=`, with quotes and spaces. A bare NAME takes its value from the
+    /// environment of this command, and is left out if it is not set there. Empty lines and lines that begin
+    /// with `#` are ignored. Can be repeated.
+    #[arg(long, value_name = "FILE")]
+    pub env_file: Vec<PathBuf>,
+    /// When to pull the image from its registry
+    #[arg(long, value_enum, value_name = "WHEN", default_value = "missing")]
+    pub pull: PullWhen,
+    /// Platform of an image that is pulled: linux/amd64, or a variant of it such as linux/amd64/v3
+    ///
+    /// The default is linux/amd64.
+    #[arg(long)]
+    pub platform: Option<String>,
+    /// Label
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = units::parse_label)]
+    pub label: Vec<(String, String)>,
+    /// With --detach: what to wait for before returning
+    ///
+    /// With `none` the exit code is 0 even if the start fails later. `ready` fails if another command stops
+    /// or removes the VM first.
+    #[arg(long, value_enum, value_name = "MOMENT", default_value = "none")]
+    pub wait: StartWait,
+    /// Longest time to wait for that [default: as long as the VM makes progress]
+    ///
+    /// The time counts from the creation of the VM, and the VM keeps running after it. Without this option,
+    /// the wait may fail if the node does not reply for over a minute.
+    #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
+    pub timeout: Option<Duration>,
+    /// Image, named as in Docker: nginx, nginx:1.27, ghcr.io/org/app or app@sha256:…
+    pub image: String,
+    /// Command and arguments, instead of those of the image
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    pub command: Vec<String>,
+    // The headings of these begin here, and would also apply to what follows them.
+    #[command(flatten)]
+    pub settings: Settings,
+    #[command(flatten)]
+    pub explain: ExplainOptions,
+    #[command(flatten)]
+    pub cloud_init: CloudInitOptions,
+    #[command(flatten)]
+    pub job: JobOptions,
+}

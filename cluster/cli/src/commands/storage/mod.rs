@@ -1,0 +1,7 @@
+//! `volume`, `snapshot` and `restore`.
+
+mod disk;
+mod memory;
+mod new_volume;
+pub mod snapshot;
+pub mod volume;

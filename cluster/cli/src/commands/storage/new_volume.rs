@@ -1,0 +1,38 @@
+//! Options of `volume create` and `volume import`.
+
+use blixard_api::volume::CreateVolume;
+use clap::Args;
+
+use crate::error::CliError;
+use crate::remote::context::new_id;
+use crate::units::{parse_label, parse_mib};
+
+/// A volume to create.
+#[derive(Debug, Args)]
+pub struct NewVolume {
+    /// Size, for example 20G [default: 1G, or that of an imported disk]
+    ///
+    /// An import needs it only for a volume that is larger than the disk.
+    #[arg(short, long, value_name = "SIZE", value_parser = parse_mib)]
+    size: Option<u64>,
+    /// Node [default: that of the first VM that uses the volume, or one with room for an imported disk]
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
+    /// Label
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
+    label: Vec<(String, String)>,
+    /// Name of the new volume, unique in the project
+    name: String,
+}
+
+impl NewVolume {
+    /// The request that creates it.
+    pub fn request(self) -> Result<CreateVolume, CliError> {
+        Ok(CreateVolume {
+            size_mib: self.size,
+            node: self.node,
+            labels: self.label.into_iter().collect(),
+            ..CreateVolume::new(new_id()?, self.name)
+        })
+    }
+}

@@ -1,0 +1,8 @@
+//! Files, programs, credentials and signals of this computer.
+
+pub mod credentials;
+pub mod env_file;
+pub mod folder;
+pub mod programs;
+pub mod signals;
+pub mod upload;

@@ -1,0 +1,19 @@
+//! Reads application files and compose files, and the local files that they name. It makes no requests.
+//! `load` is the entry point.
+
+mod compose;
+mod compose_service;
+mod documents;
+mod dotenv;
+pub mod fields;
+mod jobs;
+pub mod load;
+mod merge;
+pub mod names;
+mod notes;
+mod order;
+pub mod own;
+mod service;
+pub mod tree;
+pub mod values;
+mod variables;

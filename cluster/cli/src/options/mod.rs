@@ -1,0 +1,19 @@
+//! Options that several commands share, and the parsers of their values.
+
+pub mod addresses;
+pub mod cloud_init;
+pub mod filter;
+pub mod global;
+pub mod guest_names;
+mod health;
+pub mod job;
+pub mod limits;
+pub mod moments;
+pub mod mounts;
+mod network;
+pub mod placement;
+pub mod pull;
+pub mod secrets;
+pub mod settings;
+pub mod vm;
+pub mod wait;

@@ -1,0 +1,33 @@
+//! The node and the project of a command, and what all its requests share.
+
+use blixard_api::{Client, VmId, client};
+
+use super::wait::VmRef;
+use crate::error::CliError;
+use crate::output::Output;
+use crate::units::now_ms;
+
+/// Requests in flight at once.
+pub const REQUESTS_AT_ONCE: usize = 16;
+
+/// What every command needs.
+pub struct Context {
+    /// The node that gets the requests.
+    pub client: Client,
+    /// The project in which names are looked up.
+    pub project: String,
+    /// Where results are printed, and in which format.
+    pub output: Output,
+}
+
+impl Context {
+    /// The VM with this name or id in the current project.
+    pub fn vm<'a>(&'a self, name: &'a str) -> VmRef<'a> {
+        VmRef { client: &self.client, project: &self.project, name }
+    }
+}
+
+/// An id for a new volume or snapshot.
+pub fn new_id() -> Result<VmId, CliError> {
+    Ok(VmId::from_parts(now_ms(), client::random()?))
+}

@@ -1,0 +1,44 @@
+//! Opens the stream for a command in a VM, and explains why it broke.
+
+use blixard_api::client::Stream;
+use blixard_api::vm::Phase;
+use blixard_vmm_api::errors::chain;
+
+use super::context::Context;
+use super::pump::PumpError;
+use super::wait::VmRef;
+use crate::error::CliError;
+use crate::output::progress::Progress;
+
+/// Opens the stream. If the VM is still starting, waits until it is ready.
+pub async fn open(context: &Context, vm: VmRef<'_>) -> Result<Stream, CliError> {
+    let error = match vm.client.exec(vm.project, vm.name).await {
+        Ok(stream) => return Ok(stream),
+        Err(error) => error,
+    };
+    if !matches!(error.status(), Some(409 | 503)) {
+        return Err(error.into());
+    }
+    let view = vm.client.vm(vm.project, vm.name).await?;
+    if !matches!(view.phase, Phase::Pending | Phase::Preparing | Phase::Starting) {
+        return Err(error.into());
+    }
+    let progress = Progress::start(context.output, &format!("waiting for {}", view.name));
+    vm.wait_ready(None, &progress).await?;
+    drop(progress);
+    Ok(vm.client.exec(vm.project, vm.name).await?)
+}
+
+/// The error for a stream that ended without an exit code, with the VM's phase if it is known.
+pub async fn lost(vm: VmRef<'_>, error: PumpError) -> CliError {
+    let cause = chain(&error);
+    let now = match vm.client.vm(vm.project, vm.name).await {
+        Ok(view) => format!(" (the VM is {})", view.phase),
+        Err(_) => String::new(),
+    };
+    CliError::Vm {
+        message: format!("{cause}{now}"),
+        suggestion: format!("blixard logs {0}; blixard inspect {0}", vm.name),
+        code: crate::error::code::OWN,
+    }
+}

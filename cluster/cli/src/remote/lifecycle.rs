@@ -1,0 +1,60 @@
+//! Works on several VMs at once, and waits for their starts.
+
+use std::future::Future;
+use std::time::Duration;
+
+use futures::StreamExt;
+
+use super::context::{Context, REQUESTS_AT_ONCE};
+use super::wait::{VmRef, check_not_cancelled};
+use crate::error::CliError;
+use crate::options::wait::StartWait;
+use crate::output::Output;
+use crate::output::progress::Progress;
+use crate::output::results::{lines, report_errors};
+
+/// Default for the longest time to wait until a VM has stopped or is removed.
+pub const DONE_TIME: Duration = Duration::from_secs(60);
+
+/// Waits until the old guest of a restarted VM has shut down. The VM shows no progress until then.
+pub async fn wait_for_shutdown(vm: VmRef<'_>, grace: Duration) -> Result<(), CliError> {
+    let begun = ["preparing", "starting", "running", "paused", "stopped", "failed"];
+    vm.wait(&begun, Some(DONE_TIME + grace)).await.map(drop)
+}
+
+/// Waits for a requested start, if `wait` asks for that. Shows no progress line.
+pub async fn started(
+    context: &Context,
+    vm: VmRef<'_>,
+    wait: StartWait,
+    timeout: Option<Duration>,
+) -> Result<(), CliError> {
+    if wait == StartWait::Ready {
+        let silent = Progress::start(Output { quiet: true, ..context.output }, "");
+        check_not_cancelled(&vm.wait_started(None, timeout, &silent).await?)?;
+    }
+    Ok(())
+}
+
+/// Runs `work` for each VM and prints its line or its error. Returns the exit code of the first error.
+pub async fn each<'a, W>(
+    context: &'a Context,
+    what: &str,
+    names: &'a [String],
+    work: impl Fn(VmRef<'a>) -> W,
+) -> Result<u8, CliError>
+where
+    W: Future<Output = Result<Option<String>, CliError>>,
+{
+    let label = match names {
+        [one] => format!("{what} {one}"),
+        many => format!("{what} {} VMs", many.len()),
+    };
+    let progress = Progress::start(context.output, &label);
+    let vms = names.iter().map(|name| context.vm(name));
+    let results: Vec<_> = futures::stream::iter(vms.map(work)).buffered(REQUESTS_AT_ONCE).collect().await;
+    drop(progress);
+    let (printed, code) = report_errors(context.output, results);
+    lines(context.output, &printed.into_iter().flatten().collect::<Vec<_>>())?;
+    Ok(code)
+}

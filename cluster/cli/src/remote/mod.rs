@@ -1,0 +1,18 @@
+//! Requests to the node and streams to guests that several commands need.
+
+pub mod console;
+pub mod context;
+pub mod download;
+pub mod exec;
+pub mod folders;
+pub mod images;
+pub mod job_runs;
+pub mod kernels;
+pub mod lifecycle;
+pub mod poll;
+pub mod pull;
+pub mod pump;
+mod standstill;
+pub mod transfer;
+pub mod volumes;
+pub mod wait;
