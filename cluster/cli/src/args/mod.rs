@@ -1,0 +1,42 @@
+//! Parses the command line.
+
+pub mod cli;
+pub mod hints;
+mod project_name;
+mod publish;
+
+use std::ffi::OsString;
+
+use clap::{ArgMatches, Args, CommandFactory};
+
+use crate::commands::run::options::RunOptions;
+use crate::options::global::Global;
+use cli::Cli;
+use project_name::with_names;
+use publish::with_ports;
+
+/// All commands with their options and help. `docs/reference/cli/` is generated from them.
+pub fn definition() -> clap::Command {
+    Cli::command()
+}
+
+/// Parses a command line. The first word is the name of the program.
+pub fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    parse_run(words).map_or_else(|| parse_with(Cli::command(), words), Ok)
+}
+
+/// Parses a valid `blixard run …` alone, because building the options of all commands takes milliseconds.
+/// Returns `None` for other commands, help and errors.
+fn parse_run(words: &[OsString]) -> Option<ArgMatches> {
+    words.get(1).filter(|word| *word == "run")?;
+    let run = RunOptions::augment_args(clap::Command::new("run"));
+    parse_with(Global::augment_args(clap::Command::new("blixard")).subcommand(run), words).ok()
+}
+
+fn parse_with(program: clap::Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let words = with_ports(with_names(words.iter().cloned(), &program), &program);
+    program.try_get_matches_from(words)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,110 @@
+//! `cluster`: commands for the cluster as a whole.
+
+use std::time::Duration;
+
+use blixard_api::cluster::{Authorities, DownLimit, InitCluster, RaiseLevel, TransferLeader};
+use clap::Subcommand;
+
+use super::token::{self, JoinTokenCommand};
+use crate::error::CliError;
+use crate::options::addresses::{HostAddresses, OUTSIDE};
+use crate::output::cluster::show_status;
+use crate::remote::context::Context;
+use crate::remote::poll::until;
+use crate::units::{self, milliseconds};
+
+/// `cluster …`
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Let other nodes join this one; creates the cluster's certificate authority
+    Init(HostAddresses),
+    /// Show leader, voters, feature level
+    Status,
+    /// Print the certificate of the cluster's authority, with which curl and other clients verify nodes
+    Ca,
+    /// Transfer leadership to another node
+    TransferLeader {
+        /// Name of the new leader [default: any other voter]
+        #[arg(value_name = "NODE")]
+        to: Option<String>,
+    },
+    /// Replace the cluster's certificate authority; all nodes switch to the new one by themselves
+    RotateAuthority {
+        /// Return at once, without waiting for the nodes
+        #[arg(long)]
+        no_wait: bool,
+        /// Longest time to wait until it is done
+        ///
+        /// It is done when all nodes use the new authority.
+        #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::parse_duration)]
+        timeout: Duration,
+    },
+    /// Raise the feature level once all nodes run the new version; the old version cannot be used after that
+    RaiseLevel {
+        /// New feature level [default: the highest that the node supports]
+        level: Option<u32>,
+    },
+    /// Limit how many nodes are declared down automatically; if more fall silent, an operator decides
+    LimitDown {
+        /// Percentage of the nodes; one node is always allowed, unless this is 0
+        ///
+        /// 0 to 100 are allowed.
+        #[arg(long, value_parser = clap::value_parser!(u8).range(0..=100))]
+        percent: u8,
+        /// Period in which these nodes are counted
+        #[arg(long, value_name = "TIME", default_value = "1m", value_parser = units::parse_duration)]
+        within: Duration,
+    },
+    /// Join tokens: create, list, revoke
+    #[command(subcommand)]
+    Token(JoinTokenCommand),
+}
+
+/// `cluster`.
+pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, CliError> {
+    let client = &context.client;
+    let status = match command {
+        ClusterCommand::Init(addresses) => {
+            let address = addresses.address(OUTSIDE)?;
+            client.init_cluster(&InitCluster { address, bind: addresses.bind }).await?;
+            until(addresses.timeout, "the node does not serve at its address yet", async || {
+                let nodes = client.list_nodes().await.ok()?;
+                nodes.items.iter().find(|node| node.address == Some(address))?;
+                // A node that replaces its identity has this address before its restart too.
+                client.cluster().await.ok()
+            })
+            .await?
+        }
+        ClusterCommand::Status => client.cluster().await?,
+        ClusterCommand::Ca => {
+            let authorities = client.authorities().await?;
+            return show_authorities(context, &authorities).map(|()| 0);
+        }
+        ClusterCommand::TransferLeader { to } => client.transfer_leader(&TransferLeader { to }).await?,
+        ClusterCommand::RotateAuthority { no_wait, timeout } => {
+            let begun = client.rotate_authority().await?;
+            if no_wait {
+                begun
+            } else {
+                until(timeout, "some node still uses the old authority: blixard node ls", async || {
+                    client.cluster().await.ok().filter(|status| !status.rotating)
+                })
+                .await?
+            }
+        }
+        ClusterCommand::RaiseLevel { level } => client.raise_level(&RaiseLevel { level }).await?,
+        ClusterCommand::LimitDown { percent, within } => {
+            client.limit_down(&DownLimit { percent, within_ms: milliseconds(within) }).await?
+        }
+        ClusterCommand::Token(command) => return token::join_token(context, command).await,
+    };
+    show_status(context.output, &status)?;
+    Ok(0)
+}
+
+fn show_authorities(context: &Context, authorities: &Authorities) -> Result<(), CliError> {
+    if context.output.structured() {
+        return context.output.value(authorities);
+    }
+    authorities.certificates_pem.lines().try_for_each(|line| context.output.line(line))
+}

@@ -1,0 +1,278 @@
+//! `image`: root file systems of the cluster.
+
+pub mod pull;
+mod save;
+
+use std::path::{Path, PathBuf};
+
+use blixard_api::image::{ImageSource, ImageView};
+use clap::{Args, Subcommand};
+
+use crate::error::CliError;
+use crate::local::upload::{self, check_name};
+use crate::output::Table;
+use crate::output::results::{change_each, created, inspect_each, lines, list, short_digest};
+use crate::output::terminal::confirm;
+use crate::remote::context::Context;
+use crate::remote::images::import_upload;
+use crate::remote::kernels;
+use crate::units::{now_ms, show_age, show_bytes};
+use pull::PullOptions;
+use save::SaveOptions;
+
+/// Longest list of names in a question.
+const ASKED_NAMES_MAX: usize = 10;
+
+/// Commands of `image`.
+#[derive(Debug, Subcommand)]
+pub enum ImageCommand {
+    /// Download an image, or a newer version of it, from a registry
+    Pull(PullOptions),
+    /// Import a root file system: tar file, docker archive, disk (raw or qcow2), OCI layout folder, or - for
+    /// stdin
+    Import {
+        /// Name of the image [default: derived from the file name]
+        ///
+        /// For example, `busybox.tar.gz` becomes `busybox`.
+        #[arg(long)]
+        name: Option<String>,
+        /// Import its kernel too, and start VMs of the image with that
+        ///
+        /// This does the same as `blixard kernel import --from-image`.
+        #[arg(long)]
+        with_kernel: bool,
+        /// File, folder or -
+        source: PathBuf,
+    },
+    /// Write images into an archive, which `docker load`, `podman load` and `image import` read
+    Save(SaveOptions),
+    /// List images
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Give an image a further name
+    Tag(TagOptions),
+    /// Remove images
+    Rm {
+        /// Names
+        #[arg(required = true, value_name = "IMAGE")]
+        names: Vec<String>,
+    },
+    /// Remove all images that no VM uses
+    Prune(PruneOptions),
+    /// Show all details of images as a JSON array
+    Inspect {
+        /// Names
+        #[arg(required = true, value_name = "IMAGE")]
+        names: Vec<String>,
+    },
+}
+
+/// Commands of Docker that are commands of `image` here.
+#[derive(Debug, Subcommand)]
+pub enum DockerCommand {
+    /// List images: image ls
+    #[command(hide = true)]
+    Images,
+    /// Remove images: image rm
+    #[command(hide = true)]
+    Rmi {
+        /// Names
+        #[arg(required = true, value_name = "IMAGE")]
+        names: Vec<String>,
+    },
+    /// Give an image a further name: image tag
+    #[command(hide = true)]
+    Tag(TagOptions),
+    /// Write images into an archive: image save
+    #[command(hide = true)]
+    Save(SaveOptions),
+    /// Import an archive of `docker save`: image import
+    #[command(hide = true)]
+    Load {
+        /// Name of the image [default: derived from the file name]
+        #[arg(long)]
+        name: Option<String>,
+        /// Archive, or - for standard input
+        #[arg(short, long, value_name = "FILE", default_value = "-")]
+        input: PathBuf,
+    },
+}
+
+impl From<DockerCommand> for ImageCommand {
+    fn from(command: DockerCommand) -> Self {
+        match command {
+            DockerCommand::Images => Self::Ls,
+            DockerCommand::Rmi { names } => Self::Rm { names },
+            DockerCommand::Tag(options) => Self::Tag(options),
+            DockerCommand::Save(options) => Self::Save(options),
+            DockerCommand::Load { name, input } => Self::Import { name, with_kernel: false, source: input },
+        }
+    }
+}
+
+/// Options of `image tag`.
+#[derive(Debug, Args)]
+pub struct TagOptions {
+    /// Image
+    pub source: String,
+    /// Further name
+    pub new: String,
+}
+
+/// Options of `image prune`.
+#[derive(Debug, Args)]
+pub struct PruneOptions {
+    /// Remove them without asking
+    ///
+    /// Scripts need this option.
+    #[arg(short, long)]
+    pub force: bool,
+    /// Only list them
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Docker needs this for images with a name.
+    #[arg(short, long, hide = true)]
+    pub all: bool,
+}
+
+/// `image`.
+pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliError> {
+    match command {
+        ImageCommand::Pull(options) => pull::pull(context, options).await,
+        ImageCommand::Save(options) => save::save(context, options).await,
+        ImageCommand::Import { name, with_kernel, source } => {
+            import(context, name, with_kernel, &source).await
+        }
+        ImageCommand::Ls => {
+            show(context, &context.client.list_images().await?.items)?;
+            Ok(0)
+        }
+        ImageCommand::Tag(TagOptions { source, new }) => {
+            let view = context.client.tag_image(&source, &new).await?;
+            created(context.output, &view, &view.name)
+        }
+        ImageCommand::Prune(options) => prune(context, &options).await,
+        ImageCommand::Rm { names } => {
+            change_each(context.output, &names, async |name: String| {
+                context.client.delete_image(&name).await?;
+                Ok(name)
+            })
+            .await
+        }
+        ImageCommand::Inspect { names } => {
+            inspect_each(context.output, &names, async |name: String| Ok(context.client.image(&name).await?))
+                .await
+        }
+    }
+}
+
+async fn import(
+    context: &Context,
+    name: Option<String>,
+    with_kernel: bool,
+    source: &Path,
+) -> Result<u8, CliError> {
+    let name = name.or_else(|| upload::name_from(source)).ok_or_else(|| CliError::Usage {
+        message: format!("cannot derive an image name from {:?}", source.display().to_string()),
+        suggestion: "give one with --name".into(),
+    })?;
+    check_name(&name)?;
+    let view = import_upload(context, &name, upload::open(source).await?).await?;
+    // Before the kernel: the image can be used even if it has none.
+    let code = created(context.output, &view, &view.name)?;
+    if with_kernel {
+        kernels::import_from(context, &view.name).await?;
+    }
+    Ok(code)
+}
+
+async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError> {
+    let client = &context.client;
+    if options.dry_run {
+        show(context, &client.prune_images(true).await?.items)?;
+        return Ok(0);
+    }
+    if !options.force {
+        let unused = client.prune_images(true).await?.items;
+        let names: Vec<&str> = unused.iter().map(|image| image.name.as_str()).collect();
+        let question = match names.as_slice() {
+            [] => {
+                client.prune_layers().await?;
+                if context.output.progress() {
+                    context.output.note("There are no unused images.");
+                }
+                return lines(context.output, &[]).map(|()| 0);
+            }
+            [name] => format!("Remove the image {name}, which no VM uses?"),
+            names if names.len() > ASKED_NAMES_MAX => {
+                format!("Remove {} images that no VM uses (--dry-run lists them)?", names.len())
+            }
+            names => format!("Remove {} images that no VM uses ({})?", names.len(), names.join(", ")),
+        };
+        if !confirm(&question, "blixard image prune --force")? {
+            return Ok(0);
+        }
+    }
+    let removed = client.prune_images(false).await?.items;
+    lines(context.output, &removed.into_iter().map(|image| image.name).collect::<Vec<_>>())?;
+    Ok(0)
+}
+
+fn show(context: &Context, images: &[ImageView]) -> Result<(), CliError> {
+    list(context.output, images, |image| image.name.clone(), |wide| table(images, wide, now_ms()))
+}
+
+fn table(images: &[ImageView], wide: bool, now_ms: u64) -> String {
+    let mut table = Table::new(&["NAME", "DIGEST", "SIZE", "RUNS", "AGE", "SOURCE"]);
+    for image in images {
+        let config = &image.config;
+        let runs: Vec<&str> = config.entrypoint.iter().chain(&config.command).map(String::as_str).collect();
+        table.row(vec![
+            image.name.clone(),
+            short_digest(&image.digest, wide),
+            show_bytes(image.size_bytes),
+            runs.join(" ").chars().take(if wide { 200 } else { 40 }).collect(),
+            show_age(now_ms.saturating_sub(image.created_at_ms)),
+            image.source.as_ref().map(|source| show_source(source, wide)).unwrap_or_default(),
+        ]);
+    }
+    table.render()
+}
+
+/// Name and digest in the registry, shortened as in Docker unless the table is wide.
+fn show_source(source: &ImageSource, wide: bool) -> String {
+    let reference = source.reference.split('@').next().unwrap_or_default();
+    let short = reference.strip_prefix("docker.io/").unwrap_or(reference);
+    let short = short.strip_prefix("library/").unwrap_or(short);
+    format!("{}@{}", if wide { reference } else { short }, short_digest(&source.digest, wide))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_shows_the_command_and_the_source_of_an_image() {
+        let image = |value| serde_json::from_value::<ImageView>(value).unwrap();
+        let images = [
+            image(serde_json::json!({
+                "name": "busybox", "digest": "sha256:0123456789abcdef0123", "size_bytes": 2_000_000,
+                "fs": "erofs", "created_at_ms": 0,
+                "config": { "entrypoint": ["/bin/sh"], "command": ["-c", "true"] }
+            })),
+            image(serde_json::json!({
+                "name": "web", "digest": "sha256:1123456789abcdef0123", "size_bytes": 2_000_000,
+                "fs": "erofs", "created_at_ms": 0, "config": {},
+                "source": { "reference": "docker.io/library/nginx:latest", "digest": "sha256:2123456789abcdef0123" }
+            })),
+        ];
+        assert_eq!(
+            table(&images, false, 7_200_000),
+            "NAME      DIGEST                SIZE      RUNS              AGE   SOURCE\n\
+             busybox   sha256:0123456789ab   1.9 MiB   /bin/sh -c true   2h    -\n\
+             web       sha256:1123456789ab   1.9 MiB   -                 2h    nginx:latest@sha256:2123456789ab\n"
+        );
+        let wide = table(&images, true, 7_200_000);
+        assert!(wide.contains("docker.io/library/nginx:latest@sha256:2123456789abcdef0123\n"), "{wide}");
+    }
+}

@@ -1,0 +1,56 @@
+//! `join`: this node joins another cluster.
+
+use std::io::Read;
+
+use blixard_api::cluster::JoinCluster;
+use blixard_api::token::JoinToken;
+use clap::Args;
+
+use crate::error::CliError;
+use crate::options::addresses::{HostAddresses, OUTSIDE};
+use crate::output::cluster::show_status;
+use crate::remote::context::Context;
+use crate::remote::poll::until;
+
+/// Longest token that is read, in bytes.
+const TOKEN_BYTES_MAX: u64 = 8192;
+
+/// Options of `join`.
+#[derive(Debug, Args)]
+pub struct JoinOptions {
+    /// Token from `blixard cluster token create`; - reads it from standard input, which hides it from other
+    /// users of this host
+    // Its own id, because clap would take it for the global option `--token`.
+    #[arg(id = "join_token", value_name = "TOKEN", env = "BLIXARD_JOIN_TOKEN", hide_env_values = true)]
+    pub token: String,
+    #[command(flatten)]
+    pub addresses: HostAddresses,
+}
+
+/// `join`.
+pub async fn join(context: &Context, options: JoinOptions) -> Result<u8, CliError> {
+    let text = if options.token == "-" { typed_token()? } else { options.token };
+    let token: JoinToken = text.trim().parse().map_err(|error| CliError::Usage {
+        message: format!("{error}"),
+        suggestion: "blixard cluster token create, on a node of the cluster".into(),
+    })?;
+    let address = options.addresses.address(token.addresses.first().copied().unwrap_or(OUTSIDE))?;
+    let HostAddresses { bind, timeout, .. } = options.addresses;
+    let client = &context.client;
+    let admission = client.join_cluster(&JoinCluster { token: token.to_string(), address, bind }).await?;
+    until(timeout, "the node has joined, but has not received the state of the cluster yet", async || {
+        let nodes = client.list_nodes().await.ok()?;
+        nodes.items.into_iter().find(|node| node.id == admission.node && node.address == Some(address))
+    })
+    .await?;
+    show_status(context.output, &client.cluster().await?)?;
+    Ok(0)
+}
+
+/// Reads the token from standard input, up to a length that no valid token has.
+fn typed_token() -> Result<String, CliError> {
+    let mut text = String::new();
+    let read = std::io::stdin().take(TOKEN_BYTES_MAX).read_to_string(&mut text);
+    read.map_err(|source| CliError::local("cannot read the token from standard input", source))?;
+    Ok(text)
+}

@@ -1,0 +1,241 @@
+//! `stop`, `start`, `restart`, `rm`, `wait`: work on several VMs at once, with results in the order of the
+//! command line.
+
+use std::time::Duration;
+
+use blixard_api::vm::{StopVm, VmView};
+use clap::{Args, ValueEnum};
+
+use crate::error::{CliError, code};
+use crate::exit::{ended, exit_code, failed};
+use crate::options::vm::VmArgs;
+use crate::options::wait::{StartWait, WaitOptions};
+use crate::remote::context::Context;
+use crate::remote::lifecycle::{DONE_TIME, each, started, wait_for_shutdown};
+use crate::remote::wait::VmRef;
+use crate::units;
+
+/// A shutdown that takes longer could be mistaken for a start that makes no progress.
+const LONG_GRACE: Duration = Duration::from_secs(30);
+
+/// Options of `stop`.
+#[derive(Debug, Args)]
+pub struct StopOptions {
+    /// Seconds that the guest gets to shut down before the VM is killed (0: kill it at once)
+    #[arg(short, long, value_name = "SECONDS", default_value = "10", value_parser = units::parse_seconds)]
+    pub time: u32,
+    #[command(flatten)]
+    pub waiting: WaitOptions,
+    #[command(flatten)]
+    pub vms: VmArgs,
+}
+
+/// Options of `restart`.
+#[derive(Debug, Args)]
+pub struct RestartOptions {
+    /// Seconds that the guest gets to shut down before the VM is killed (0: kill it at once)
+    #[arg(short, long, value_name = "SECONDS", default_value = "10", value_parser = units::parse_seconds)]
+    pub time: u32,
+    /// What to wait for before returning
+    ///
+    /// `ready` fails if another command stops or removes the VM first.
+    #[arg(long, value_enum, value_name = "MOMENT", default_value = "ready")]
+    pub wait: StartWait,
+    /// Longest time to wait for that [default: as long as the VM makes progress]
+    ///
+    /// The time to shut down is added to it.
+    #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
+    pub timeout: Option<Duration>,
+    #[command(flatten)]
+    pub vms: VmArgs,
+}
+
+/// Options of `start`.
+#[derive(Debug, Args)]
+pub struct StartOptions {
+    /// Boot without the workload, to repair the VM with `exec`; ends with `stop`
+    ///
+    /// The health check does not run either.
+    #[arg(long)]
+    pub rescue: bool,
+    /// What to wait for before returning
+    ///
+    /// `ready` fails if another command stops or removes the VM first.
+    #[arg(long, value_enum, value_name = "MOMENT", default_value = "ready")]
+    pub wait: StartWait,
+    /// Longest time to wait for that [default: as long as the VM makes progress]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
+    pub timeout: Option<Duration>,
+    #[command(flatten)]
+    pub vms: VmArgs,
+}
+
+/// Options of `rm`.
+#[derive(Debug, Args)]
+pub struct RemoveOptions {
+    /// Remove VMs even if they are running
+    #[arg(short, long)]
+    pub force: bool,
+    #[command(flatten)]
+    pub waiting: WaitOptions,
+    #[command(flatten)]
+    pub vms: VmArgs,
+}
+
+/// Options of `wait`.
+#[derive(Debug, Args)]
+pub struct WaitForOptions {
+    /// What to wait for
+    ///
+    /// `stopped` prints the exit codes of the workloads. `healthy` fails if the VM has no health check.
+    #[arg(long = "for", value_enum, value_name = "MOMENT", default_value = "stopped")]
+    pub target: WaitTarget,
+    /// Longest time to wait [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
+    pub timeout: Option<Duration>,
+    #[command(flatten)]
+    pub vms: VmArgs,
+}
+
+/// A state of a VM that can be waited for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum WaitTarget {
+    /// The guest accepts `exec` and has its secrets
+    #[value(aliases = ["condition=ready", "condition=Ready"])]
+    Ready,
+    /// Its health check has succeeded
+    Healthy,
+    /// It has ended
+    Stopped,
+    /// It is removed
+    #[value(alias = "delete")]
+    Gone,
+}
+
+/// `stop`.
+pub async fn stop(context: &Context, options: &StopOptions) -> Result<u8, CliError> {
+    stop_each(context, &options.vms.vms, &options.waiting, &|_| options.time).await
+}
+
+/// Stops VMs. `seconds` returns the time to shut down for the name of a VM.
+pub async fn stop_each(
+    context: &Context,
+    vms: &[String],
+    waiting: &WaitOptions,
+    seconds: &(dyn Fn(&str) -> u32 + Sync),
+) -> Result<u8, CliError> {
+    each(context, "stopping", vms, async |vm: VmRef<'_>| {
+        let grace = Duration::from_secs(seconds(vm.name).into());
+        let request = StopVm { grace_ms: units::milliseconds(grace) };
+        let mut view = vm.client.stop_vm(vm.project, vm.name, request).await?;
+        if !waiting.no_wait && !ended(&view) {
+            view =
+                vm.wait(&["stopped", "failed"], Some(waiting.timeout.unwrap_or(DONE_TIME) + grace)).await?;
+        }
+        Ok(Some(view.name))
+    })
+    .await
+}
+
+/// `start`.
+pub async fn start(context: &Context, options: &StartOptions) -> Result<u8, CliError> {
+    each(context, "starting", &options.vms.vms, async |vm: VmRef<'_>| {
+        let view = if options.rescue {
+            vm.client.rescue_vm(vm.project, vm.name).await?
+        } else {
+            vm.client.start_vm(vm.project, vm.name).await?
+        };
+        started(context, vm, options.wait, options.timeout).await?;
+        Ok(Some(view.name))
+    })
+    .await
+}
+
+/// `restart`.
+pub async fn restart(context: &Context, options: &RestartOptions) -> Result<u8, CliError> {
+    restart_each(context, &options.vms.vms, options.wait, options.timeout, &|_| options.time).await
+}
+
+/// Restarts VMs. `seconds` returns the time to shut down for the name of a VM.
+pub async fn restart_each(
+    context: &Context,
+    vms: &[String],
+    wait: StartWait,
+    timeout: Option<Duration>,
+    seconds: &(dyn Fn(&str) -> u32 + Sync),
+) -> Result<u8, CliError> {
+    each(context, "restarting", vms, async |vm: VmRef<'_>| {
+        let grace = Duration::from_secs(seconds(vm.name).into());
+        let request = StopVm { grace_ms: units::milliseconds(grace) };
+        let view = vm.client.restart_vm(vm.project, vm.name, request).await?;
+        if wait == StartWait::Ready && timeout.is_none() && grace > LONG_GRACE {
+            wait_for_shutdown(vm, grace).await?;
+        }
+        started(context, vm, wait, timeout.map(|time| time + grace)).await?;
+        Ok(Some(view.name))
+    })
+    .await
+}
+
+/// `rm`.
+pub async fn remove(context: &Context, options: &RemoveOptions) -> Result<u8, CliError> {
+    each(context, "removing", &options.vms.vms, async |vm: VmRef<'_>| {
+        let view = vm.client.delete_vm(vm.project, vm.name, options.force).await?;
+        if !options.waiting.no_wait {
+            // Use the id: another VM may already have the name.
+            let id = view.id.to_string();
+            VmRef { name: &id, ..vm }.wait_gone(options.waiting.timeout.unwrap_or(DONE_TIME)).await?;
+        }
+        Ok(Some(view.name))
+    })
+    .await
+}
+
+/// The error for a VM that ended before it reached the state that was waited for.
+fn never(view: &VmView, what: &str) -> CliError {
+    let mut error = failed(view);
+    if let (CliError::Vm { message, .. }, false) = (&mut error, view.phase == blixard_api::vm::Phase::Failed)
+    {
+        *message = format!("VM {:?} has stopped, so it will not become {what}", view.name);
+    }
+    error
+}
+
+/// `wait`: prints exit codes if it waits for VMs to stop.
+pub async fn wait(context: &Context, options: &WaitForOptions) -> Result<u8, CliError> {
+    let time = options.timeout;
+    each(context, "waiting", &options.vms.vms, async |vm: VmRef<'_>| match options.target {
+        WaitTarget::Ready => {
+            let view = vm.wait(&["ready", "stopped", "failed"], time).await?;
+            if ended(&view) { Err(never(&view, "ready")) } else { Ok(None) }
+        }
+        WaitTarget::Healthy => {
+            let begin = std::time::Instant::now();
+            let view = vm.wait(&["ready", "stopped", "failed"], time).await?;
+            // A guest reports its health check before it reports that it is ready, so this one has none.
+            if !ended(&view) && view.health.is_none() {
+                return Err(CliError::Vm {
+                    message: format!("VM {:?} has no health check", view.name),
+                    suggestion: format!("blixard update --now --health-cmd LINE {}", view.name),
+                    code: code::ERROR,
+                });
+            }
+            let left = time.map(|time| time.saturating_sub(begin.elapsed()));
+            let view = vm.wait(&["healthy", "stopped", "failed"], left).await?;
+            if ended(&view) { Err(never(&view, "healthy")) } else { Ok(None) }
+        }
+        WaitTarget::Stopped => {
+            let view = vm.wait(&["stopped", "failed"], time).await?;
+            match exit_code(&view) {
+                Ok(code) => Ok(Some(code.to_string())),
+                Err(CliError::Own(error)) => Err(*error),
+                Err(error) => Err(error),
+            }
+        }
+        WaitTarget::Gone => {
+            vm.wait_gone(time.unwrap_or(Duration::MAX)).await?;
+            Ok(None)
+        }
+    })
+    .await
+}

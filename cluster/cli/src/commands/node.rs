@@ -1,0 +1,307 @@
+//! `node`: the nodes of the cluster.
+
+use std::time::Duration;
+
+use blixard_api::cluster::{NodeRole, NodeRoom, NodeState, NodeView};
+use blixard_api::placement::Taint;
+use clap::{Args, Subcommand};
+
+use crate::error::CliError;
+use crate::output::Table;
+use crate::output::results::list;
+use crate::remote::context::Context;
+use crate::units::{self, milliseconds};
+
+/// `node …`
+#[derive(Debug, Subcommand)]
+pub enum NodeCommand {
+    /// List nodes
+    Ls,
+    /// Show all details of nodes as a JSON array
+    Show(NodeNames),
+    /// Place no new VMs on nodes
+    Cordon(NodeNames),
+    /// Allow new VMs on nodes again
+    Uncordon(NodeNames),
+    /// Remove nodes permanently, even dead ones; a node must have no VMs
+    Rm(NodeNames),
+    /// Start moving VMs away from nodes, and return at once: each VM is shut down and started elsewhere with
+    /// an empty disk, except those that wait for their node. `node ls` shows how many are left
+    Drain {
+        /// Time that each VM gets to shut down
+        #[arg(long, value_name = "TIME", default_value = "30s", value_parser = units::parse_duration)]
+        grace: Duration,
+        #[command(flatten)]
+        nodes: NodeNames,
+    },
+    /// Announce that the hosts of nodes reboot: meanwhile their VMs stay placed there and are not started
+    /// elsewhere. Then reboot each host itself, for example with `systemctl reboot`
+    Reboot {
+        /// Longest time until a node responds again; 0s withdraws the announcement
+        ///
+        /// At most a day is allowed. After this time the VMs of the node are started elsewhere.
+        #[arg(long = "for", value_name = "TIME", default_value = "5m", value_parser = units::parse_duration)]
+        duration: Duration,
+        #[command(flatten)]
+        nodes: NodeNames,
+    },
+    /// Declare dead nodes down, even beyond the limit for automatic detection
+    Down {
+        /// Required: nothing checks that the nodes are dead, and VMs of a node that still runs would run
+        /// twice
+        #[arg(long, required = true)]
+        force: bool,
+        #[command(flatten)]
+        nodes: NodeNames,
+    },
+    /// Show or change the settings of a node, such as labels, taints and overcommit
+    Set(Box<NodeSetOptions>),
+}
+
+/// Some nodes.
+#[derive(Debug, Args)]
+pub struct NodeNames {
+    /// Names
+    #[arg(required = true, value_name = "NODE")]
+    pub names: Vec<String>,
+}
+
+/// Options of `node set`.
+#[derive(Debug, Args)]
+pub struct NodeSetOptions {
+    /// Label; `key=` removes it
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = units::parse_label)]
+    pub label: Vec<(String, String)>,
+    /// Taint: key[=value]:no-schedule or :prefer-no-schedule
+    ///
+    /// It keeps away VMs that do not tolerate it.
+    #[arg(long, value_name = "TAINT")]
+    pub taint: Vec<Taint>,
+    /// Remove the taints with this key
+    #[arg(long, value_name = "KEY")]
+    pub untaint: Vec<String>,
+    /// vCPUs of VMs per 100 processors of the host
+    ///
+    /// A new node has 10000.
+    #[arg(long, value_name = "PERCENT")]
+    pub overcommit_cpu: Option<u32>,
+    /// MiB of VM memory per 100 MiB of the host
+    ///
+    /// A new node has 100.
+    #[arg(long, value_name = "PERCENT")]
+    pub overcommit_memory: Option<u32>,
+    /// MiB of VM disks per 100 MiB of the host
+    ///
+    /// A new node has 1000.
+    #[arg(long, value_name = "PERCENT")]
+    pub overcommit_disk: Option<u32>,
+    /// Memory that is reserved for the host
+    #[arg(long, value_name = "SIZE", value_parser = units::parse_mib)]
+    pub reserve_memory: Option<u64>,
+    /// Cost of the node, in any unit that all nodes share
+    #[arg(long, value_name = "N")]
+    pub cost: Option<u32>,
+    /// Number of devices, for `run --accelerator`
+    #[arg(long = "accelerator", value_name = "KIND=COUNT", value_parser = units::parse_accelerator)]
+    pub accelerators: Vec<(String, u32)>,
+    /// Name
+    pub node: String,
+}
+
+/// `node`.
+pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliError> {
+    let (client, output) = (&context.client, context.output);
+    match command {
+        NodeCommand::Ls => {
+            let nodes = client.list_nodes().await?.items;
+            list(context.output, &nodes, |node| node.name.clone(), |wide| table(&nodes, wide))?;
+            if !output.structured() && !output.names_only() {
+                for node in &nodes {
+                    if node.expected_by_ms.is_some() && node.status != NodeState::Up {
+                        output.note(&format!("{} reboots; its VMs wait for it", node.name));
+                    }
+                    if let Some(trouble) = &node.agent_trouble {
+                        let name = &node.name;
+                        output.note(&format!(
+                            "{name} gets no new VMs while other nodes can take them: {trouble}"
+                        ));
+                    }
+                }
+            }
+        }
+        NodeCommand::Show(nodes) => {
+            let mut views = Vec::new();
+            for name in &nodes.names {
+                views.push(client.node(name).await?);
+            }
+            output.value(&views)?;
+        }
+        NodeCommand::Cordon(nodes) => {
+            for name in &nodes.names {
+                output.line(&client.cordon(name, true).await?.name)?;
+            }
+        }
+        NodeCommand::Uncordon(nodes) => {
+            for name in &nodes.names {
+                output.line(&client.cordon(name, false).await?.name)?;
+            }
+        }
+        NodeCommand::Drain { grace, nodes } => {
+            for name in &nodes.names {
+                let node = client.drain(name, milliseconds(grace)).await?;
+                output.line(&node.name)?;
+                if !node.staying.is_empty() {
+                    output.note(&format!(
+                        "VMs whose disks or volumes are only there stay until you stop them, such as {}",
+                        node.staying.join(", ")
+                    ));
+                }
+            }
+        }
+        NodeCommand::Reboot { duration, nodes } => {
+            for name in &nodes.names {
+                output.line(&client.announce_reboot(name, milliseconds(duration)).await?.name)?;
+            }
+            if !duration.is_zero() && !output.quiet {
+                output.note(&format!(
+                    "Announced for {}. Now reboot the host itself: sudo systemctl reboot",
+                    units::show_short(duration)
+                ));
+            }
+        }
+        NodeCommand::Down { nodes, .. } => {
+            for name in &nodes.names {
+                output.line(&client.declare_down(name).await?.name)?;
+            }
+        }
+        NodeCommand::Set(options) => return set(context, *options).await,
+        NodeCommand::Rm(nodes) => {
+            for name in &nodes.names {
+                let removed = client.remove_node(name).await?;
+                output.line(&removed.name)?;
+                if removed.role != NodeRole::Learner {
+                    output.note(&format!(
+                        "{name} still votes, because too few other nodes respond to vote in its place: keep it running until \
+                         `blixard cluster status` no longer lists it as a voter"
+                    ));
+                }
+            }
+        }
+    }
+    Ok(0)
+}
+
+async fn set(context: &Context, options: NodeSetOptions) -> Result<u8, CliError> {
+    let before = context.client.node_policy(&options.node).await?;
+    let mut policy = before.clone();
+    for (key, value) in options.label {
+        if value.is_empty() {
+            policy.labels.remove(&key);
+        } else {
+            policy.labels.insert(key, value);
+        }
+    }
+    policy.taints.retain(|taint| !options.untaint.contains(&taint.key) && !options.taint.contains(taint));
+    policy.taints.extend(options.taint);
+    policy.cpu_percent = options.overcommit_cpu.unwrap_or(policy.cpu_percent);
+    policy.memory_percent = options.overcommit_memory.unwrap_or(policy.memory_percent);
+    policy.disk_percent = options.overcommit_disk.unwrap_or(policy.disk_percent);
+    policy.reserve_memory_mib = options.reserve_memory.unwrap_or(policy.reserve_memory_mib);
+    policy.cost = options.cost.unwrap_or(policy.cost);
+    policy.accelerators.extend(options.accelerators);
+    if policy != before {
+        context.client.set_node_policy(&options.node, &policy).await?;
+    }
+    context.output.value(&policy)?;
+    Ok(0)
+}
+
+fn table(nodes: &[NodeView], wide: bool) -> String {
+    let mut head = vec!["NAME", "ROLE", "ADDRESS", "STATUS", "VMS", "SCHEDULES", "VERSION"];
+    if wide {
+        head.extend(["ID", "LEVEL", "CPUS", "MEMORY", "DISK", "LABELS", "HEARD"]);
+    }
+    let mut table = Table::new(&head);
+    for node in nodes {
+        let mut row = vec![
+            node.name.clone(),
+            node.role.to_string(),
+            node.address.map(|address| address.to_string()).unwrap_or_default(),
+            node.status.to_string(),
+            node.vms.to_string(),
+            if node.draining {
+                "draining".into()
+            } else if node.cordoned || node.agent_trouble.is_some() {
+                "no".into()
+            } else {
+                "yes".into()
+            },
+            node.version.clone(),
+        ];
+        if wide {
+            let labels: Vec<String> = node.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
+            let heard = node.heard_ms_ago.map(|ms| format!("{ms} ms ago")).unwrap_or_default();
+            row.extend([node.id.to_string(), node.feature_level.to_string()]);
+            row.extend(fill(&node.used, node.room.as_ref()));
+            row.extend([labels.join(","), heard]);
+        }
+        table.row(row);
+    }
+    table.render()
+}
+
+/// Processors, memory and disk as `used/total`; the total is `?` while it is unknown.
+fn fill(used: &NodeRoom, room: Option<&NodeRoom>) -> [String; 3] {
+    // One decimal is enough.
+    let cpus = |milli: u64| match milli % 1000 / 100 {
+        0 => (milli / 1000).to_string(),
+        tenths => format!("{}.{tenths}", milli / 1000),
+    };
+    let of = |used: String, room: Option<String>| format!("{used}/{}", room.as_deref().unwrap_or("?"));
+    [
+        of(cpus(used.cpu_milli), room.map(|room| cpus(room.cpu_milli))),
+        of(used.memory_mib.to_string(), room.map(|room| format!("{} MiB", room.memory_mib))),
+        of(used.disk_mib.to_string(), room.map(|room| format!("{} MiB", room.disk_mib))),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_shows_the_leader_and_which_nodes_accept_vms() {
+        let node = NodeView {
+            name: "a".into(),
+            id: 1,
+            role: NodeRole::Leader,
+            address: Some("192.0.2.1:7440".parse().unwrap()),
+            labels: [("zone".to_owned(), "z".to_owned())].into(),
+            cordoned: true,
+            draining: false,
+            staying: vec![],
+            status: NodeState::Suspected,
+            expected_by_ms: None,
+            leased: true,
+            agent_trouble: None,
+            version: "0.1.0".into(),
+            feature_level: 2,
+            lacks: 0,
+            vms: 3,
+            used: NodeRoom { cpu_milli: 1500, memory_mib: 384, disk_mib: 0 },
+            room: Some(NodeRoom { cpu_milli: 200_000, memory_mib: 7680, disk_mib: 102_400 }),
+            heard_ms_ago: None,
+        };
+        let text = table(std::slice::from_ref(&node), false);
+        assert!(
+            text.contains("a      leader   192.0.2.1:7440   suspected   3     no          0.1.0"),
+            "{text}"
+        );
+        let wide = table(std::slice::from_ref(&node), true);
+        assert!(wide.contains("1.5/200   384/7680 MiB   0/102400 MiB   zone=z"), "{wide}");
+        let agentless = NodeView { cordoned: false, agent_trouble: Some("it hangs".into()), ..node.clone() };
+        assert!(table(&[agentless], false).contains("3     no          0.1.0"));
+        let untold = table(&[NodeView { room: None, ..node }], true);
+        assert!(untold.contains("1.5/?   384/?    0/?"), "{untold}");
+    }
+}

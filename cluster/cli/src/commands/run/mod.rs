@@ -1,0 +1,336 @@
+//! `run`: creates a VM from an image and connects its workload until it has ended.
+
+mod attached;
+mod dry_run;
+mod job;
+pub mod options;
+
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use blixard_api::VmId;
+use blixard_api::client::{self, ClientError};
+use blixard_api::vm::{CreateVm, StopVm, VmSpec, VmView};
+use blixard_vmm_api::streams::StreamMode;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::error::{CliError, code};
+use crate::exit::{ended, exit_code};
+use crate::local::env_file;
+use crate::local::signals::{ONE_SIGNAL, told_to_end};
+use crate::options::placement::RestartOption;
+use crate::options::settings;
+use crate::options::wait::StartWait;
+use crate::output::Format;
+use crate::output::progress::Progress;
+use crate::output::terminal::RawMode;
+use crate::remote::console::{self, ConsoleEnd};
+use crate::remote::context::Context;
+use crate::remote::folders;
+use crate::remote::pull::create;
+use crate::remote::wait::{VmRef, check_not_cancelled};
+use crate::units::now_ms;
+use options::RunOptions;
+
+/// Longest time to wait for the removal after `--rm`.
+const REMOVE_TIME: Duration = Duration::from_secs(60);
+
+/// `run`.
+pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError> {
+    let folders = options.settings.mounts.folders()?;
+    let mut request = CreateVm {
+        id: VmId::from_parts(now_ms(), client::random()?),
+        name: options.name.clone(),
+        spec: spec(&options)?,
+        attachments: options.settings.attachments()?,
+    };
+    if let Some(settings) =
+        options.job.settings().filter(|_| !options.explain.explain && !options.explain.dry_run)
+    {
+        return job::create(context, &options, request, settings).await.map_err(|e| advise(e, &options));
+    }
+    folders::await_in(&mut request.spec.cmdline, &folders);
+    if options.explain.dry_run || options.explain.explain {
+        return dry_run::explain(context, &request, &options.explain).await.map_err(|e| advise(e, &options));
+    }
+    let created = create(context, options.pull, options.platform.clone(), request);
+    let created = created.await.map_err(|e| advise(e, &options))?;
+    if !folders::provide(context, &created, folders).await? {
+        return Ok(code::INTERRUPTED);
+    }
+    if options.detach {
+        return detached(context, &options, &created).await;
+    }
+    // Use the id: another VM may get the same name later.
+    let id = created.id.to_string();
+    let vm = context.vm(&id);
+    let own = |error| match error {
+        CliError::Own(_) => error,
+        other => CliError::Own(Box::new(other)),
+    };
+    let followed = foreground(context, &options, vm).await.map_err(own);
+    let Ok(Some((view, is_masked))) = followed else {
+        return followed.map(|_| code::INTERRUPTED);
+    };
+    let result = match exit_code(&view) {
+        Ok(0) if is_masked => Err(attached::masked_output()),
+        other => other,
+    };
+    if options.rm {
+        context.client.delete_vm(&context.project, &id, true).await.map_err(CliError::from).map_err(own)?;
+        vm.wait_gone(REMOVE_TIME).await.map_err(own)?;
+    }
+    result
+}
+
+fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
+    let variables = env_file::read_all(&options.env_file)?;
+    let restart = usual_restart(options.detach).policy();
+    let mut spec = VmSpec { restart, ..settings::of_image(&options.image) };
+    options.settings.change(&options.command, &mut spec)?;
+    Ok(VmSpec {
+        env: variables
+            .into_iter()
+            .chain(options.env.iter().flatten().cloned())
+            .chain(options.cloud_init.variables()?)
+            .collect(),
+        cmdline: cmdline(options, &spec.cmdline),
+        labels: options.label.iter().cloned().collect(),
+        ..spec
+    })
+}
+
+/// A detached VM starts again after a boot of its host. One in the foreground does not, because its client
+/// has ended by then.
+fn usual_restart(detached: bool) -> RestartOption {
+    if detached { RestartOption::AfterBoot } else { RestartOption::No }
+}
+
+/// The words for the kernel's command line, with the one that says where the streams of the workload lead.
+fn cmdline(options: &RunOptions, own: &str) -> String {
+    // The workload of a job runs without a connected client.
+    let detached = options.detach || options.job.settings().is_some();
+    let mode = match (detached, options.tty, options.interactive) {
+        // The workload has the console as its terminal. `attach` connects to it.
+        (_, true, _) | (true, _, true) => return own.to_owned(),
+        (true, ..) => StreamMode::Recorded,
+        (_, _, true) => StreamMode::Connected,
+        _ => StreamMode::Followed,
+    };
+    let separator = if own.is_empty() { "" } else { " " };
+    format!("{own}{separator}{}", mode.word())
+}
+
+/// Adds a suggestion to a refusal because of an unknown image or kernel.
+fn advise(error: CliError, options: &RunOptions) -> CliError {
+    let CliError::Client(ClientError::Refused(mut refusal)) = error else { return error };
+    let about =
+        |field: &str| refusal.error.details.iter().any(|d| d.field.ends_with(field) && d.code == "not_found");
+    if about("image") {
+        refusal.error.suggestion = Some(format!("blixard pull {}; blixard image ls", options.image));
+    } else if about("kernel") && refusal.error.suggestion.is_none() {
+        refusal.error.suggestion = Some("blixard kernel ls; sudo blixard kernel import --name NAME".into());
+    }
+    ClientError::Refused(refusal).into()
+}
+
+async fn detached(context: &Context, options: &RunOptions, created: &VmView) -> Result<u8, CliError> {
+    let output = context.output;
+    // Print the id first, so that the user can find the VM even if the wait fails.
+    match output.format {
+        Format::Json | Format::Yaml => {}
+        Format::Name => output.line(&created.name)?,
+        Format::Table | Format::Wide => output.line(&created.id.to_string())?,
+    }
+    let id = created.id.to_string();
+    let vm = context.vm(&id);
+    let mut view = created.clone();
+    if options.wait == StartWait::Ready {
+        let progress = Progress::start(output, &created.name);
+        view = vm.wait_started(Some(view), options.timeout, &progress).await?;
+        check_not_cancelled(&view)?;
+        progress.finish(&format!("{} is {}", view.name, if ended(&view) { "finished" } else { "ready" }));
+    }
+    if output.structured() {
+        output.value(&view)?;
+    }
+    Ok(0)
+}
+
+/// Shows the VM's output until it has ended. Returns the VM and whether the output had masked secrets, or
+/// `None` if the user left before that.
+async fn foreground(
+    context: &Context,
+    options: &RunOptions,
+    vm: VmRef<'_>,
+) -> Result<Option<(VmView, bool)>, CliError> {
+    let mut is_masked = false;
+    let shown = async {
+        if !options.tty {
+            is_masked = attached::follow(vm, options.interactive, options.raw).await?;
+            return Ok(true);
+        }
+        loop {
+            let Some(stream) = console::open_early(vm).await? else { return Ok(true) };
+            let start = vm.client.vm(vm.project, vm.name).await?.start;
+            let raw = RawMode::enter()?;
+            let end = tokio::select! {
+                end = console::attach(stream, true) => end,
+                // `interrupted` handles the other signals.
+                _ = told_to_end([SignalKind::hangup()]) => Ok(ConsoleEnd::Detached),
+            };
+            drop(raw);
+            // After a reboot of the guest, its console is opened again.
+            if end? != ConsoleEnd::Closed {
+                return Ok::<bool, CliError>(false);
+            }
+            if attached::has_ended(vm, start).await? {
+                return Ok(true);
+            }
+        }
+    };
+    tokio::select! {
+        shown = shown => {
+            if !shown? {
+                return Ok(None);
+            }
+        }
+        () = interrupted(context, vm) => return Ok(None),
+    }
+    tokio::select! {
+        view = vm.wait(&["stopped", "failed"], None) => view.map(|view| Some((view, is_masked))),
+        () = interrupted(context, vm) => Ok(None),
+    }
+}
+
+/// Stops the VM at the first Ctrl-C or SIGTERM. Returns at the second.
+async fn interrupted(context: &Context, vm: VmRef<'_>) {
+    let (Ok(mut interrupt), Ok(mut terminate)) =
+        (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
+    else {
+        return std::future::pending().await;
+    };
+    let mut next = async || {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    };
+    next().await;
+    let first = Instant::now();
+    if std::io::stderr().is_terminal() && !context.output.quiet {
+        context.output.note("\nStopping the VM; press Ctrl-C again to return without waiting.");
+    }
+    if let Err(error) = vm.client.stop_vm(vm.project, vm.name, StopVm::default()).await {
+        context.output.error(&error.into());
+    }
+    loop {
+        next().await;
+        if first.elapsed() > ONE_SIGNAL {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_api::placement::Restart;
+    use clap::Parser;
+    use serde::Deserialize;
+
+    use super::*;
+    use crate::args::cli::{Cli, Command};
+
+    /// The restart policy in the last release, which refuses unknown fields and values.
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct OldRestart {
+        when: OldWhen,
+        backoff_ms: u64,
+        backoff_max_ms: u64,
+        limit: Option<u32>,
+    }
+
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    enum OldWhen {
+        Never,
+        OnFailure,
+        Always,
+    }
+
+    #[test]
+    fn programs_of_the_last_release_can_read_every_restart_policy() {
+        let restart = |words: &str| spec(&parsed(words)).unwrap().restart;
+        let read = |words: &str| -> OldRestart {
+            serde_json::from_str(&serde_json::to_string(&restart(words)).unwrap()).unwrap()
+        };
+        let old = |when, limit| OldRestart { when, backoff_ms: 1_000, backoff_max_ms: 300_000, limit };
+        assert_eq!(read("-d img"), old(OldWhen::OnFailure, Some(0)), "it starts no VM again by this");
+        assert_eq!(read("-d --restart no img"), old(OldWhen::Never, None));
+        assert_eq!(read("--restart on-failure img"), old(OldWhen::OnFailure, None));
+        assert_eq!(read("--restart always img"), old(OldWhen::Always, None));
+        assert_eq!(restart("img"), Restart::default());
+        assert!(restart("-d img").is_only_after_boot());
+        assert!(!restart("--restart on-failure img").is_only_after_boot());
+    }
+
+    fn parsed(words: &str) -> RunOptions {
+        let cli = Cli::try_parse_from(["blixard", "run"].into_iter().chain(words.split(' '))).unwrap();
+        let Command::Run(run) = cli.command else { panic!("not run") };
+        *run
+    }
+
+    #[test]
+    fn options_after_the_image_belong_to_the_command() {
+        let options =
+            parsed("-d --name web --cpus 2 -m 1G --disk 2G -e A=b -l k=v -w /srv -u 1:2 img sh -c -d --name");
+        let spec = spec(&options).unwrap();
+        assert_eq!((spec.vcpus, spec.memory_mib, spec.disk_mib), (2, 1024, 2048));
+        assert_eq!(spec.command, Some(vec!["sh".into(), "-c".into(), "-d".into(), "--name".into()]));
+        assert_eq!(spec.env.get("A").map(String::as_str), Some("b"));
+        assert_eq!(spec.labels.get("k").map(String::as_str), Some("v"));
+        assert_eq!((spec.cwd.as_deref(), spec.user.as_deref()), (Some("/srv"), Some("1:2")));
+        assert_eq!((options.name.as_deref(), options.image.as_str()), (Some("web"), "img"));
+    }
+
+    #[test]
+    fn the_command_of_the_image_is_the_default_except_with_another_entry_point() {
+        let plain = spec(&parsed("img")).unwrap();
+        assert_eq!((plain.entrypoint, plain.command), (None, None));
+        let other = spec(&parsed("--entrypoint /bin/sh img")).unwrap();
+        assert_eq!((other.entrypoint, other.command), (Some(vec!["/bin/sh".into()]), Some(vec![])));
+    }
+
+    #[test]
+    fn a_health_check_is_a_shell_line_with_times_and_can_be_switched_off() {
+        let health = |words: &str| spec(&parsed(words)).unwrap().health;
+        assert_eq!(health("img"), None);
+        let some = health("--health-cmd /check --health-interval 2s --health-retries 1 img").unwrap();
+        assert_eq!(some.command, Some(["/bin/sh", "-c", "/check"].map(str::to_owned).into()));
+        assert_eq!((some.interval_ms, some.retries, some.timeout_ms), (Some(2000), Some(1), None));
+        assert_eq!(health("--no-healthcheck img").unwrap().command, Some(vec![]));
+        let both = ["blixard", "run", "--no-healthcheck", "--health-cmd", "x", "img"];
+        assert!(Cli::try_parse_from(both).is_err());
+    }
+
+    #[test]
+    fn without_a_terminal_the_mode_of_the_streams_is_on_the_kernel_command_line() {
+        let cmdline = |words: &str| spec(&parsed(words)).unwrap().cmdline;
+        assert_eq!(cmdline("img"), "blixard.streams=followed");
+        assert_eq!(cmdline("-i --cmdline quiet img"), "quiet blixard.streams=connected");
+        assert_eq!(cmdline("--cold img"), "blixard.cold blixard.streams=followed");
+        assert_eq!(cmdline("--cold=false img"), "blixard.streams=followed");
+        assert_eq!(cmdline("-d img"), "blixard.streams=recorded");
+        assert_eq!(cmdline("--retries 2 img"), "blixard.streams=recorded");
+        for terminal in ["-t", "-it", "-dit", "-di"] {
+            assert_eq!(cmdline(&format!("{terminal} img")), "", "{terminal}");
+        }
+    }
+
+    #[test]
+    fn vcpus_out_of_range_are_refused_with_the_field_and_the_range() {
+        let text = spec(&parsed("--vcpus 10000 img")).unwrap_err().to_text();
+        assert!(text.contains("spec.vcpus: 1 to 32"), "{text}");
+    }
+}

@@ -1,0 +1,189 @@
+//! Placement options of `run` and `update`.
+
+use std::ffi::OsStr;
+use std::time::Duration;
+
+use blixard_api::placement::{
+    AntiAffinity, Constraint, OnNodeLoss, Placement, Preemption, PreemptionPolicy, Restart, RestartWhen,
+    Strategy, Toleration,
+};
+use clap::builder::{PossibleValue, TypedValueParser};
+use clap::{Arg, Args, Command, ValueEnum};
+
+use crate::units;
+
+/// Where a VM may run, and when it is started again.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Placement and restarts")]
+pub struct PlacementOptions {
+    /// Condition that a label of the node must meet: key=value, key!=value, "key in (a,b)" or key
+    ///
+    /// The label `node` is the name of the node. All conditions must be met.
+    #[arg(long = "constraint", value_name = "CONDITION")]
+    pub constraints: Vec<Constraint>,
+    /// Taint that the VM tolerates: key or key=value
+    #[arg(long = "toleration", value_name = "TAINT")]
+    pub tolerations: Vec<Toleration>,
+    /// Group whose VMs are kept apart: GROUP, then :node, :rack, :zone or :datacenter, then :soft if it is
+    /// only a preference
+    ///
+    /// For example, `web:zone` keeps the VMs of the group `web` in different zones.
+    #[arg(long, value_name = "GROUP")]
+    pub anti_affinity: Vec<AntiAffinity>,
+    /// Devices that the node must have left. They are only counted: VMs cannot use devices of the host
+    ///
+    /// `blixard node set --accelerator` sets how many a node has.
+    #[arg(long = "accelerator", value_name = "KIND=COUNT", value_parser = units::parse_accelerator)]
+    pub accelerators: Vec<(String, u32)>,
+    /// Priority, 0 to 1000; VMs with a higher one get room first [new VMs: 500]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(0..=1000))]
+    pub priority: Option<u16>,
+    /// Which VMs of lower priority may be stopped to make room [new VMs: never]
+    ///
+    /// They are started again where there is room.
+    #[arg(long, value_enum, value_name = "WHICH")]
+    pub preempt: Option<PreemptOption>,
+    /// Time that those VMs get to shut down [new VMs: 30s]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
+    pub preempt_grace: Option<Duration>,
+    /// Which of the possible nodes is preferred [new VMs: spread]
+    #[arg(long, value_enum, value_name = "WHICH")]
+    pub strategy: Option<StrategyOption>,
+    /// What to do when the VM's node is lost: restart the VM elsewhere with a new, empty disk (the old one
+    /// stays on its node for a while, see `blixard volume`), or wait for the node and its disk [new VMs:
+    /// restart]
+    #[arg(long, value_enum, value_name = "WHAT")]
+    pub on_node_loss: Option<NodeLossOption>,
+    /// When to start the VM again after it has ended, besides reboots of its guest. on-failure:N gives up
+    /// after N restarts in a row [new VMs: after-boot with `run --detach`, otherwise no]
+    ///
+    /// `never` is the same as `no`, and `unless-stopped` is the same as `always`.
+    #[arg(long, value_name = "WHEN", value_parser = RestartParser)]
+    pub restart: Option<Restart>,
+}
+
+/// See [`PreemptionPolicy`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum PreemptOption {
+    /// None
+    Never,
+    /// Those with the lowest priority, as few as possible
+    LowerPriority,
+    /// Those with the least total size, weighted by priority
+    CostAware,
+}
+
+/// See [`Strategy`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum StrategyOption {
+    /// The emptiest node
+    Spread,
+    /// The fullest node
+    Pack,
+}
+
+/// See [`OnNodeLoss`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum NodeLossOption {
+    /// Start it elsewhere, with a new disk
+    Restart,
+    /// Never start it elsewhere; it may still run on its node
+    Wait,
+}
+
+/// See [`Restart`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum RestartOption {
+    /// Only by `blixard start`
+    #[value(alias = "never")]
+    No,
+    /// When its host runs again, if the VM ran until the host went down
+    AfterBoot,
+    /// In that case too, and after a fault or an exit code other than 0
+    OnFailure,
+    /// However it ended, unless a user stopped it
+    #[value(alias = "unless-stopped")]
+    Always,
+}
+
+impl PlacementOptions {
+    /// Changes a placement in the API's format.
+    pub fn change(&self, placement: &mut Placement) {
+        fn replace<T: Clone>(list: &[T], known: &mut Vec<T>) {
+            if !list.is_empty() {
+                *known = list.to_vec();
+            }
+        }
+        replace(&self.constraints, &mut placement.constraints);
+        replace(&self.tolerations, &mut placement.tolerations);
+        replace(&self.anti_affinity, &mut placement.anti_affinity);
+        if !self.accelerators.is_empty() {
+            placement.accelerators = self.accelerators.iter().cloned().collect();
+        }
+        let Preemption { policy, grace_ms } = placement.preemption;
+        placement.priority = self.priority.unwrap_or(placement.priority);
+        placement.preemption = Preemption {
+            policy: self.preempt.map_or(policy, |which| match which {
+                PreemptOption::Never => PreemptionPolicy::Never,
+                PreemptOption::LowerPriority => PreemptionPolicy::LowerPriority,
+                PreemptOption::CostAware => PreemptionPolicy::CostAware,
+            }),
+            grace_ms: self.preempt_grace.map_or(grace_ms, units::milliseconds),
+        };
+        placement.strategy = self.strategy.map_or(placement.strategy, |which| match which {
+            StrategyOption::Spread => Strategy::Spread,
+            StrategyOption::Pack => Strategy::Pack,
+        });
+        placement.on_node_loss = self.on_node_loss.map_or(placement.on_node_loss, |what| match what {
+            NodeLossOption::Restart => OnNodeLoss::Restart,
+            NodeLossOption::Wait => OnNodeLoss::Wait,
+        });
+    }
+}
+
+impl RestartOption {
+    /// The restart policy in the API's format.
+    pub fn policy(self) -> Restart {
+        let when = match self {
+            Self::AfterBoot => return Restart::after_boot(),
+            Self::No => RestartWhen::Never,
+            Self::OnFailure => RestartWhen::OnFailure,
+            Self::Always => RestartWhen::Always,
+        };
+        Restart { when, ..Restart::default() }
+    }
+}
+
+/// Reads a restart policy as Docker writes it, such as `on-failure:3`.
+///
+/// # Errors
+/// There is no such policy, or it has no number of restarts.
+pub fn parse_restart(text: &str) -> Result<Restart, String> {
+    let (when, limit) = text.split_once(':').map_or((text, None), |(when, limit)| (when, Some(limit)));
+    let option = RestartOption::from_str(when, true)
+        .map_err(|_| "no, after-boot, on-failure, on-failure:N, always and unless-stopped are allowed")?;
+    let policy = option.policy();
+    let Some(limit) = limit else { return Ok(policy) };
+    if option != RestartOption::OnFailure {
+        return Err(format!("only on-failure has a number of restarts; {when} has no limit"));
+    }
+    let limit: u32 = limit.parse().map_err(|_| "a number of restarts is needed, such as on-failure:3")?;
+    // As in Docker, 0 is no limit.
+    Ok(Restart { limit: (limit > 0).then_some(limit), ..policy })
+}
+
+/// [`parse_restart`] for clap, which shows the possible values in the help.
+#[derive(Clone)]
+struct RestartParser;
+
+impl TypedValueParser for RestartParser {
+    type Value = Restart;
+
+    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<Restart, clap::Error> {
+        parse_restart.parse_ref(command, arg, value)
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(RestartOption::value_variants().iter().filter_map(ValueEnum::to_possible_value)))
+    }
+}
