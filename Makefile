@@ -38,6 +38,10 @@ package-kernel: ## build the package blixard-guest-kernel from Debian's cloud ke
 	rm -rf target/package-kernel
 	sh nix/guest-kernel.sh target/package-kernel
 
+.PHONY: manual
+manual: ## build the manual as a searchable book, in target/manual
+	sh tests/manual.sh
+
 .PHONY: demo
 demo: prerequisites-build ## show a first VM: it boots, runs a command, fetches a page and is removed without trace
 	sh tests/timed.sh $@ sh tests/demo.sh

@@ -36,7 +36,8 @@ tree=$work/tree units=$source/nix/systemd
 make_tree "$programs" "$tree"
 gzip -9n "$tree"/usr/share/man/man1/*
 mkdir -p "$tree/usr/share/doc/blixard"
-cp "$source/README.md" "$source/LICENSE" "$source"/docs/*.md "$tree/usr/share/doc/blixard/"
+cp -R --no-preserve=mode "$source/LICENSE" "$source"/docs/* "$tree/usr/share/doc/blixard/"
+rm "$tree/usr/share/doc/blixard/book.toml"
 size=$(du -sk --apparent-size "$tree" | cut -f1)
 
 deb() {
@@ -79,9 +80,10 @@ rpm() {
     mkdir -p "$root/usr/lib/systemd/system-preset"
     printf 'enable blixard-*\n' >"$root/usr/lib/systemd/system-preset/80-blixard.preset"
     same_time "$root"
-    find "$root" \( -type f -o -type l \) -printf '/%P\n' | sort |
+    find "$root" \( -type f -o -type l \) -printf '/%P\n' \
+        -o -path '*/usr/share/doc/blixard*' -printf '%%dir /%P\n' | sort |
         sed 's|^/usr/share/doc/blixard/LICENSE$|%license &|' >"$work/files"
-    printf '%%dir %s\n' $libexec /usr/share/blixard /usr/share/blixard/settings /usr/share/blixard/monitoring /usr/share/doc/blixard >>"$work/files"
+    printf '%%dir %s\n' $libexec /usr/share/blixard /usr/share/blixard/settings /usr/share/blixard/monitoring >>"$work/files"
     # The programs that read these folders may be missing. rpm removes only folders that a package owns.
     printf '%%dir /usr/%s\n' lib/NetworkManager lib/NetworkManager/conf.d lib/firewalld lib/firewalld/zones \
         share/bash-completion share/bash-completion/completions share/fish share/fish/vendor_completions.d \

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Tests the API against its OpenAPI document: a client that is generated from the document takes a VM through
 # its life, and schemathesis sends requests that it derives from the document. The shell examples of
-# docs/api.md run too.
+# docs/how-to/use-the-api.md run too.
 #   api.sh              starts a node on loopback, with a simulated agent
 #   api.sh --tools      only installs the Python packages
 #   api.sh URL IMAGE    runs only the client, against a running node that has this image. An https:// URL
@@ -75,17 +75,17 @@ cat >examples.sh <<'END'
 curl() { command curl --noproxy '*' --write-out '%{stderr}status %{http_code}\n' "$@" 2>>requests.log; }
 END
 # shellcheck disable=SC2016 # backticks of Markdown
-sed -n '/^```sh$/,/^```$/{/^```/!p;}' "$root/docs/api.md" >>examples.sh
+sed -n '/^```sh$/,/^```$/{/^```/!p;}' "$root/docs/how-to/use-the-api.md" >>examples.sh
 : >requests.log
 # The simulated agent has no logs (404). The page itself shows a wrong field, an old version and a removed VM.
 expected='404 422 412 404'
 if ! SOCKET=$work/node.sock IMAGE=img sh -eux examples.sh >examples.log 2>&1 ||
     [ "$(sed -n '/^status 2/d; s/^status //p' requests.log | xargs)" != "$expected" ]; then
     cat examples.log requests.log >&2
-    echo "the examples of docs/api.md failed; the only statuses other than 2xx must be: $expected" >&2
+    echo "docs/how-to/use-the-api.md failed; the only statuses other than 2xx must be: $expected" >&2
     exit 1
 fi
-echo "the examples of docs/api.md work"
+echo "the examples of docs/how-to/use-the-api.md work"
 
 schemathesis --config-file "$root/tests/api/schemathesis.toml" run "$root/docs/openapi.json" --url "$url" \
     ${FUZZ_SEED:+--seed "$FUZZ_SEED"} --max-time "${FUZZ_SECONDS:-180}" --phases coverage,fuzzing,stateful --max-examples 20 \

@@ -12,6 +12,7 @@ sh tests/prerequisites.sh check
     grep -rlIZE --exclude-dir=target --exclude-dir=.git --exclude='*.md' --exclude='*.rs' \
         '^(#!.*[/ ](ba)?sh$|# shellcheck shell=)' .
 } | sort -zu | xargs -0 -r shellcheck
+sh tests/manual.sh check
 $cargo clippy --workspace --all-targets -- -D warnings
 RUSTDOCFLAGS=-Dwarnings $cargo doc --workspace --no-deps
 

@@ -10,7 +10,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 
 if [ "$1" = download ]; then
     download_packages "$2" "$3" docker.io ufw firewalld network-manager systemd-resolved
-    grep '^sudo iptables-legacy ' "$here/../docs/deployment.md" >"$3/iptables-legacy.sh"
+    grep '^sudo iptables-legacy ' "$here/../docs/how-to/configure-host-network.md" >"$3/iptables-legacy.sh"
     exit
 fi
 [ "$1" = run ]

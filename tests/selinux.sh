@@ -67,7 +67,7 @@ restorecon -R $programs"
     soon 120 has "$warning" finding --cluster
 }
 is_repaired() {
-    try documented rig0 deployment.md "sudo restorecon -R $programs"
+    try documented rig0 how-to/install.md "sudo restorecon -R $programs"
     is system_u:object_r:bin_t:s0 stat -c %C $programs/blixard-agent
     is "ok
 the programs have the labels of the policy" finding

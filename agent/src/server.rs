@@ -404,7 +404,7 @@ impl Server {
         let state = self.host.config.state.display();
         let program = std::env::args().next().unwrap_or_else(|| "blixard-agent".into());
         format!(
-            "this host has VMs of another cluster, which keep running. If the node has lost its state folder, restore that from a backup (see docs/deployment.md). If the old \
+            "this host has VMs of another cluster, which keep running. If the node has lost its state folder, restore that from a backup (see docs/how-to/back-up.md). If the old \
              cluster no longer exists, stop the agent, run `{program} --state {state} release`, and start it again: these VMs are then ended \
              and their disks kept until you remove them"
         )

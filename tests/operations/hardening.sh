@@ -1,35 +1,36 @@
 # shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
 # shellcheck disable=SC2016 # Markdown, and scripts for other shells
-# docs/hardening.md. The settings go to rig1. The last steps treat it as an attacker's, and it joins again
+# docs/how-to/harden.md. The settings go to rig1. The last steps treat it as an attacker's, and it joins again
 # without them.
 . "$tests/operations/checks.sh"
 
 checklist() {
     its_host=$1
     shift
-    documented "$its_host" hardening.md "$@"
+    documented "$its_host" how-to/harden.md "$@"
 }
 create_ci_token() { checklist rig0 'blixard token create --role user --project web --ttl 720h ci'; }
 
 healthy_hosts() {
-    mentions hardening.md '`sudo blixard doctor` reports nothing `bad` on any host'
+    mentions how-to/harden.md '`sudo blixard doctor` reports nothing `bad` on any host'
     try on_all 'sudo blixard doctor'
 }
 
 node_settings() {
     start_server rig0
     try on rig1 'groupadd -f web-team; id ann 2>/dev/null || useradd -G blixard,web-team ann'
-    access=$(block deployment.md '[[socket-access]]')
-    for setting in metrics.listen socket-access limits.images-mib; do
-        mentions hardening.md "\`$setting\`"
-    done
+    access=$(block how-to/grant-access.md '[[socket-access]]')
+    mentions how-to/harden.md '`metrics.listen`'
+    mentions how-to/harden.md '`socket-access`'
+    mentions how-to/harden.md '`limits.images-mib`'
     configure rig1 node.toml 'metrics.listen = "10.77.0.2:9440"
         limits.images-mib = 1
         rate-limits.per-token = 1
         rate-limits.burst-seconds = 3' "$access"
-    variables=$(block traces.md BLIXARD_NODE_TRACES_HEADERS https://otlp.vendor.example=http://10.77.0.1:5000)
+    variables=$(block how-to/trace-requests.md \
+        BLIXARD_NODE_TRACES_HEADERS https://otlp.vendor.example=http://10.77.0.1:5000)
     configure rig1 node.env "$variables"
-    documented rig1 deployment.md 'sudo chmod 600 /etc/blixard/node.env'
+    documented rig1 how-to/configure-registries.md 'sudo chmod 600 /etc/blixard/node.env'
     restart_node rig1
 
     try has 'Permission denied' on rig1 'runuser -u ann cat /etc/blixard/node.env'
@@ -39,7 +40,7 @@ node_settings() {
     try has 'cannot connect' on rig1 'runuser -u nobody -- blixard ps'
     # The collector gets the header that only node.env has.
     soon 60 grep -qa '^/otlp/v1/traces Basic ' "$requests"
-    mentions hardening.md 'setting `listen` is not set'
+    mentions how-to/harden.md 'setting `listen` is not set'
     try has socket-access on rig1 '! /usr/libexec/blixard/blixard-node --config /etc/blixard/node.toml \
         --listen 127.0.0.1:7441 --check-config'
 }
@@ -76,16 +77,16 @@ limits_of_the_node() {
     try lacks 'status 429' ten_requests 10.77.0.1 "$token"
     try has limits.images-mib on rig1 'blixard image import --name another /opt/images/busybox.tar'
 
-    mentions hardening.md '`registries.plain-http`'
+    mentions how-to/harden.md '`registries.plain-http`'
     try has 'it does not use TLS' blixard pull 10.77.0.1:5000/app
 }
 
 untrusted_vm() {
-    mentions hardening.md '`--constraint` and `--toleration`'
+    mentions how-to/harden.md '`--constraint` and `--toleration`'
     try blixard node set --taint untrusted:no-schedule rig1
     exits_with 5 blixard run --dry-run --constraint node=rig1 busybox true
     printf %s first-password | try blixard secret set password
-    mentions hardening.md '`-p 127.0.0.1:8080:80`'
+    mentions how-to/harden.md '`-p 127.0.0.1:8080:80`'
     run_vm untrusted rig1 --wait ready --toleration untrusted -p 127.0.0.1:8080:80 \
         --secret password=PASSWORD -e VISIBLE=plain-value --disk-bps 50MB --disk-iops 500 \
         busybox httpd -f -h /etc
@@ -106,13 +107,14 @@ forbidden_ranges() {
     try on rig1 'systemctl restart blixard-netd'
     soon 120 has 'a page' guest_gets untrusted 10.77.0.1
     forbid=BLIXARD_NETD_FORBID=10.0.0.0/8,fd00::/8
-    mentions deployment.md "put \`$forbid\` into \`/etc/blixard/netd.env\` and restart \`blixard-netd\`"
+    mentions how-to/configure-host-network.md \
+        "put \`$forbid\` into \`/etc/blixard/netd.env\` and restart \`blixard-netd\`"
     configure rig1 netd.env "$forbid"
     try on rig1 'systemctl restart blixard-netd'
 }
 
 agent_settings_and_kernel() {
-    mentions hardening.md '| `templates = 0` |'
+    mentions how-to/harden.md '| `templates = 0` |'
     configure rig1 agent.toml 'templates = 0
         no_vhost_net = true'
     try on rig1 'systemctl restart blixard-agent'
@@ -135,7 +137,7 @@ without_vhost_net() {
     run_vm untrusted rig1 --wait ready busybox sleep 100000
     is 1 vhost_workers rig1
 
-    mentions hardening.md '| `no_vhost_net = true` |'
+    mentions how-to/harden.md '| `no_vhost_net = true` |'
     configure rig1 agent.toml 'templates = 0
         no_vhost_net = true'
     try on rig1 'systemctl restart blixard-agent'
@@ -153,7 +155,7 @@ firewall() {
     start_server rig1
     gateway=$(blixard exec untrusted ip -4 route | awk '$1 == "default" { print $3 }')
     soon 120 has nothing guest_gets untrusted 10.77.0.1
-    mentions hardening.md "does not apply to the gateway's address"
+    mentions how-to/harden.md "does not apply to the gateway's address"
     is 'a page' guest_gets untrusted "$gateway"
 
     # rig0 is Prometheus. Its second address stands for a computer that is neither a node nor a user's.
@@ -180,7 +182,7 @@ firewall() {
 audit_log() {
     soon 60 has 'same chain on' checklist rig0 'blixard audit --verify'
     soon 60 checklist rig0 'blixard audit --verify'
-    mentions audit.md 'blixard audit -o json --follow --after SEQ'
+    mentions reference/audit.md 'blixard audit -o json --follow --after SEQ'
     # The command does not end by itself.
     exits_with 124 timeout 6 sh -c "exec blixard audit -o json --follow --after 0 >$folder/audit.json"
     try jq -es 'any(.by == "token:ci" and .outcome == "denied")' "$folder/audit.json"
@@ -214,7 +216,7 @@ replace_keys() {
     try has 'ci ' checklist rig0 'blixard token ls'
     try checklist rig0 'blixard cluster token ls'
     try has roles checklist rig0 'blixard policy ls'
-    mentions hardening.md 'the last one also with `-p` for each project'
+    mentions how-to/harden.md 'the last one also with `-p` for each project'
     try has foreign blixard policy ls -p web
     try blixard policy rm -p web foreign
 
@@ -239,8 +241,8 @@ join_again() {
             systemctl restart blixard-netd
             systemctl start blixard-guard blixard-agent blixard-names blixard-node'
         soon 120 on rig1 'blixard ps'
-        token=$(documented rig0 deployment.md 'sudo blixard cluster token create')
-        try documented rig1 deployment.md 'sudo blixard join TOKEN' "TOKEN=$token"
+        token=$(documented rig0 how-to/add-and-remove-hosts.md 'sudo blixard cluster token create')
+        try documented rig1 how-to/add-and-remove-hosts.md 'sudo blixard join TOKEN' "TOKEN=$token"
     fi
     soon 180 cluster_is_whole
     # The taint has gone with the old node.

@@ -24,16 +24,17 @@ of_host() (
 # install_deb HOST VERSION
 install_deb() {
     try on "$1" "ln -sf $packages/blixard_$2_amd64.deb ."
-    try documented "$1" deployment.md 'sudo apt install ./blixard_VERSION_amd64.deb' "VERSION=$2"
+    try documented "$1" how-to/install.md 'sudo apt install ./blixard_VERSION_amd64.deb' "VERSION=$2"
     is "$2" on "$1" "dpkg-query -W -f '\${Version}' blixard"
 }
 
-# user_data HOST ZONE TOKEN: runs the script of docs/cloud.md. The token is replaced last, because it may
-# contain one of the other strings.
+# user_data HOST ZONE TOKEN: runs the script of docs/how-to/install-in-a-cloud.md. The token is replaced last,
+# because it may contain one of the other strings.
 user_data() {
     # Hosts of the lab have no disk for a pool, so that setting becomes a comment.
     if [ "$place" = rig ]; then pool=DISK_PATH=/dev/vdb; else pool='"pool="# pool'; fi
-    as_written "$1" cloud.md BLIXARD_NODE_JOIN 250=1000 5000=20000 PRIVATE_NETWORK=10.77.0.0/24 "ZONE=$2" \
+    as_written "$1" how-to/install-in-a-cloud.md BLIXARD_NODE_JOIN 250=1000 5000=20000 \
+        PRIVATE_NETWORK=10.77.0.0/24 "ZONE=$2" \
         "$pool" "PACKAGE_URL=file://$packages/blixard_1.0_amd64.deb" "JOIN_TOKEN=$3"
 }
 
@@ -53,4 +54,6 @@ new_join_token() {
     soon 120 save_join_token
     token=$(cat "$folder/token")
 }
-save_join_token() { documented rig0 deployment.md 'sudo blixard cluster token create' >"$folder/token"; }
+save_join_token() {
+    documented rig0 how-to/add-and-remove-hosts.md 'sudo blixard cluster token create' >"$folder/token"
+}

@@ -1,6 +1,6 @@
 # shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
 # shellcheck disable=SC2016 # Markdown, and scripts for other shells
-# The installation of docs/deployment.md and docs/cloud.md: rig0 from the Debian package, rig1 from the
+# The installation of the manual: rig0 from the Debian package, rig1 from the
 # tarball, and rig2 unattended. It leaves three voters without VMs, the kernel `default` and the image
 # `busybox`.
 . "$tests/operations/hosts.sh"
@@ -9,7 +9,7 @@
 hosts_are_prepared() {
     try on_all "printf '%s\n' >/etc/apt/apt.conf.d/90operations 'APT::Get::Assume-Yes \"true\";' \
         'Dir::Etc::SourceList \"/dev/null\";' 'Dir::Etc::SourceParts \"/dev/null\";'"
-    mentions deployment.md 'create `/etc/blixard/node.toml` with'
+    mentions how-to/install.md 'create `/etc/blixard/node.toml` with'
     for host in rig0 rig1; do
         try on $host "mkdir -p /etc/blixard
             printf 'election-timeout = 1000\nlease = 20000\n' >/etc/blixard/node.toml"
@@ -26,7 +26,7 @@ hosts_are_prepared() {
 from_the_debian_package() { install_deb rig0 1.0; }
 from_the_tarball() {
     try on rig1 "ln -sf $packages/blixard-1.0-x86_64.tar.gz ."
-    try documented rig1 deployment.md \
+    try documented rig1 how-to/install.md \
         'tar -xf blixard-VERSION-x86_64.tar.gz && sudo sh blixard-VERSION-x86_64/install.sh' VERSION=1.0
     soon 120 on rig1 'blixard ps'
 }
@@ -38,7 +38,7 @@ packages_are_installed() {
 the_first_host_is_checked() {
     id anna >/dev/null 2>&1 || try useradd anna
     has blixard id -nG anna >/dev/null || refused sudo -u anna blixard ps
-    try as_written rig0 deployment.md 'sudo blixard doctor' '$USER=anna'
+    try as_written rig0 how-to/install.md 'sudo blixard doctor' '$USER=anna'
     try blixard kernel inspect default
 }
 
@@ -54,11 +54,12 @@ a_user_runs_a_first_vm() {
 a_second_host_joins() {
     # The default route of the rig's hosts does not lead to the others.
     holds .cluster cluster status >/dev/null ||
-        try documented rig0 deployment.md 'sudo blixard cluster init --address ADDRESS:PORT' \
+        try documented rig0 how-to/add-and-remove-hosts.md \
+            'sudo blixard cluster init --address ADDRESS:PORT' \
             ADDRESS=10.77.0.1 PORT=7440
     if ! is_listed rig1; then
         new_join_token
-        try documented rig1 deployment.md 'sudo blixard join TOKEN' "TOKEN=$token"
+        try documented rig1 how-to/add-and-remove-hosts.md 'sudo blixard join TOKEN' "TOKEN=$token"
     fi
     soon 120 on rig1 'blixard image inspect busybox'
 }
@@ -82,7 +83,8 @@ three_hosts_vote() {
     done
     soon 300 cluster_is_whole
     soon 120 holds 'all(.leased) and (map(.address) | sort) == [range(1; 4) | "10.77.0.\(.):7440"]' node ls
-    soon 120 has '"ready"' documented rig0 cloud.md 'curl -k https://ADDRESS:7440/health/ready' \
+    soon 120 has '"ready"' documented rig0 how-to/install-in-a-cloud.md \
+        'curl -k https://ADDRESS:7440/health/ready' \
         ADDRESS=10.77.0.3
-    soon 120 documented rig0 cloud.md 'sudo blixard doctor --cluster'
+    soon 120 documented rig0 how-to/install-in-a-cloud.md 'sudo blixard doctor --cluster'
 }

@@ -1,5 +1,5 @@
 # shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
-# The procedures of docs/deployment.md for a cluster that runs: upgrade, shutdown, repair, backup and access.
+# The procedures of the manual for a cluster that runs: upgrade, shutdown, repair, backup and access.
 # It leaves rig0 with the VM `steady`, rig1 as a member of its cluster, and rig2 as a cluster of its own.
 . "$tests/operations/hosts.sh"
 
@@ -54,7 +54,7 @@ vms_outlive_an_upgrade() {
 }
 
 save_api_token() {
-    documented rig0 deployment.md 'blixard token create NAME --role user --project web' "NAME=$1" \
+    documented rig0 how-to/grant-access.md 'blixard token create NAME --role user --project web' "NAME=$1" \
         >"$folder/$1"
 }
 # with_token NAME ARGUMENT...
@@ -64,12 +64,13 @@ with_token() {
     blixard -H https://10.77.0.1:7440 --token "$api_token" "$@"
 }
 the_level_is_raised_and_the_authority_replaced() {
-    soon 120 documented rig0 deployment.md 'blixard cluster raise-level'
+    soon 120 documented rig0 how-to/upgrade.md 'blixard cluster raise-level'
     soon 60 holds '.feature_level == .feature_level_known' cluster status
     soon 60 save_api_token before-rotation
     soon 60 with_token before-rotation -p web ps
     # Emulated hosts may need longer than the command waits, which is exit code 6.
-    documented rig0 deployment.md 'blixard cluster rotate-authority' || [ $? = 6 ] || fail "rotate-authority"
+    documented rig0 reference/releases.md \
+        'blixard cluster rotate-authority' || [ $? = 6 ] || fail "rotate-authority"
     soon 300 holds '.rotating == false' cluster status
     soon 60 save_api_token after-rotation
     soon 60 with_token after-rotation -p web ps
@@ -79,9 +80,9 @@ the_level_is_raised_and_the_authority_replaced() {
 
 the_kernel_is_imported_again() {
     imported=$(blixard kernel inspect default | jq '.[0].created_at_ms')
-    soon 400 documented rig0 deployment.md 'sudo blixard kernel import'
+    soon 400 documented rig0 how-to/upgrade.md 'sudo blixard kernel import'
     soon 60 holds ".[0].created_at_ms > $imported" kernel inspect default
-    soon 60 documented rig0 deployment.md 'blixard update --kernel NAME VM' NAME=default VM=steady
+    soon 60 documented rig0 how-to/upgrade.md 'blixard update --kernel NAME VM' NAME=default VM=steady
 }
 
 damaged_files_are_replaced() {
@@ -89,7 +90,7 @@ damaged_files_are_replaced() {
     try on rig1 "systemctl stop blixard-node
         rm -rf $node_folder/raft.damaged $node_folder/raft/log.journal
         systemctl start --no-block blixard-node"
-    mentions deployment.md $node_folder/raft.damaged
+    mentions how-to/repair.md $node_folder/raft.damaged
     soon 300 on rig1 "[ -d $node_folder/raft.damaged ]"
     try logged rig1 node 'what this node has stored is damaged'
     soon 300 on rig1 'blixard inspect steady'
@@ -97,7 +98,7 @@ damaged_files_are_replaced() {
 }
 
 stop_vms_of() {
-    try documented "$1" deployment.md \
+    try documented "$1" how-to/reboot-hosts.md \
         'sudo /usr/libexec/blixard/blixard-agent --config /etc/blixard/agent.toml shutdown'
     try runs_no_vms "$1"
 }
@@ -108,7 +109,8 @@ switch_off_and_on() {
         of_host "$host" prepare_reboots
         of_host "$host" boot_id >"$folder/last-boot-$host" || fail "ssh $host: exit code $?"
         # The host may be off before ssh has the exit code.
-        documented "$host" deployment.md 'sudo systemctl poweroff' || [ $? = 255 ] || fail "poweroff of $host"
+        documented "$host" how-to/reboot-hosts.md \
+            'sudo systemctl poweroff' || [ $? = 255 ] || fail "poweroff of $host"
     done
     for host in "$@"; do soon 1200 is_off "$host"; done
     for host in "$@"; do echo "rig-switch-on $host" >/dev/ttyS0; done
@@ -118,8 +120,8 @@ switch_off_and_on() {
 vms_return_after_a_shutdown_of_the_cluster() {
     try systemctl start blixard-agent blixard-node
     note_boots steady pooled
-    soon 60 documented rig0 deployment.md 'blixard update --restart after-boot VM' VM=steady
-    soon 60 documented rig0 deployment.md 'blixard node reboot --for 2h a b c' "a b c=$hosts"
+    soon 60 documented rig0 reference/releases.md 'blixard update --restart after-boot VM' VM=steady
+    soon 60 documented rig0 how-to/reboot-hosts.md 'blixard node reboot --for 2h a b c' "a b c=$hosts"
     soon 60 holds 'all(.expected_by_ms)' node ls
     for host in $hosts; do stop_vms_of "$host"; done
     try systemctl stop blixard-node blixard-agent
@@ -135,7 +137,7 @@ vms_return_after_a_shutdown_of_the_cluster() {
 one_of_three_voters_continues() {
     note_boots steady
     for host in rig1 rig2; do try on $host 'systemctl stop blixard-node'; done
-    try as_written rig0 deployment.md --force-new-cluster
+    try as_written rig0 how-to/repair.md --force-new-cluster
     soon 120 holds '.voters == ["rig0"] and .leader == "rig0"' cluster status
     # rig2 stays listed, because it has a VM.
     try holds '(map(.name) | sort) == ["rig0", "rig2"]' node ls
@@ -144,7 +146,7 @@ one_of_three_voters_continues() {
 }
 
 a_backup_is_made() {
-    try as_written rig0 deployment.md '-czf node.tar.gz'
+    try as_written rig0 how-to/back-up.md '-czf node.tar.gz'
     is 600 stat -c %a /root/node.tar.gz
     tar -tzf /root/node.tar.gz >"$folder/backup"
     try grep -q '^node/identity/.' "$folder/backup"
@@ -157,7 +159,7 @@ the_backup_is_restored() {
     try blixard exec newer sh -c 'echo fresh >/data/marker && sync'
     note_boots steady
     rm -rf $node_folder/raft.old
-    try as_written rig0 deployment.md '-xzf node.tar.gz'
+    try as_written rig0 how-to/back-up.md '-xzf node.tar.gz'
     kept_running steady
     refused blixard inspect newer
     try test -d $node_folder/raft.old/audit
@@ -173,7 +175,7 @@ newer_disks_are_used_again() {
     soon 300 kept_disk newer
     if ! blixard volume inspect fresh >/dev/null 2>&1; then
         soon 300 kept_disk fresh
-        try documented rig0 deployment.md 'blixard volume adopt ID' "ID=$(kept_disk fresh)"
+        try documented rig0 how-to/back-up.md 'blixard volume adopt ID' "ID=$(kept_disk fresh)"
     fi
     disk=$(kept_disk newer)
     try logged rig0 agent "blixard volume attach $disk VM"
@@ -191,18 +193,18 @@ a_host_without_its_node_folder_is_released() {
     if runs_vms rig2; then
         try on rig2 "systemctl stop blixard-node; rm -rf $node_folder; systemctl start blixard-node"
         soon 120 logged rig2 node 'VMs of another cluster'
-        soon 120 has 'another cluster' documented rig2 deployment.md \
+        soon 120 has 'another cluster' documented rig2 how-to/repair.md \
             'sudo curl --unix-socket /run/blixard/node.sock http://node/v1/health'
         try runs_vms rig2
     fi
-    try as_written rig2 deployment.md 'agent.toml release'
+    try as_written rig2 how-to/repair.md 'agent.toml release'
     soon 300 has_the_kept_disk
     soon 60 runs_no_vms rig2
 }
 
 # The metadata is intact here. The part `repairs` runs the commands on damaged metadata.
 the_pool_is_checked() {
-    try as_written rig2 deployment.md thin_check
+    try as_written rig2 how-to/use-a-thin-pool.md thin_check
     soon 120 has 'thin pool on /dev/vdb' on rig2 'blixard doctor'
     soon 120 has_the_kept_disk
 }
@@ -210,12 +212,12 @@ the_pool_is_checked() {
 the_dead_node_is_removed_and_another_joins_again() {
     if is_listed rig2; then
         try blixard rm -f --no-wait pooled
-        try documented rig0 deployment.md 'blixard node rm NAME' NAME=rig2
+        try documented rig0 how-to/add-and-remove-hosts.md 'blixard node rm NAME' NAME=rig2
     fi
     if ! is_listed rig1; then
         try on rig1 "rm -rf $node_folder.old"
         new_join_token
-        try as_written rig1 deployment.md node.old "TOKEN=$token"
+        try as_written rig1 how-to/repair.md node.old "TOKEN=$token"
     fi
     soon 120 holds '(map(.name) | sort) == ["rig0", "rig1"] and all(.status == "up")' node ls
     soon 120 on rig1 'blixard inspect steady'
@@ -224,7 +226,7 @@ the_dead_node_is_removed_and_another_joins_again() {
 socket_access_limits_a_group() {
     try groupadd -f web-team
     id ben >/dev/null 2>&1 || try useradd -G blixard,web-team ben
-    entry=$(block deployment.md '[[socket-access]]')
+    entry=$(block how-to/grant-access.md '[[socket-access]]')
     grep -q web-team /etc/blixard/node.toml || printf '%s\n' "$entry" >>/etc/blixard/node.toml
     try systemctl restart blixard-node
     soon 60 sudo -u ben blixard -p web ps
@@ -235,7 +237,8 @@ socket_access_limits_a_group() {
 
 the_settings_for_registries_are_valid() {
     blixard cluster ca >"$folder/registry-ca.pem"
-    block deployment.md '[registries]' "/etc/blixard/registry-ca.pem=$folder/registry-ca.pem" \
+    block how-to/configure-registries.md \
+        '[registries]' "/etc/blixard/registry-ca.pem=$folder/registry-ca.pem" \
         >"$folder/registries.toml"
     try /usr/libexec/blixard/blixard-node --config "$folder/registries.toml" --check-config
 }

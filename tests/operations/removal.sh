@@ -1,10 +1,10 @@
 # shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
-# "Removal" of docs/deployment.md, in another way on each host. tests/package.sh checks that VMs return with
+# The removal of the manual, in another way on each host. tests/package.sh checks that VMs return with
 # the package.
 . "$tests/operations/hosts.sh"
 
 a_node_leaves_the_cluster() {
-    ! is_listed rig1 || try documented rig0 deployment.md 'blixard node rm NAME' NAME=rig1
+    ! is_listed rig1 || try documented rig0 how-to/add-and-remove-hosts.md 'blixard node rm NAME' NAME=rig1
     try holds 'all(.name != "rig1")' node ls
 }
 
@@ -16,7 +16,7 @@ a_cluster_begins_without_an_address() {
     soon 120 on rig1 'blixard ps'
     try on rig1 'ip route replace default via 10.77.0.1 dev eth1'
     # shellcheck disable=SC2016 # the prompt in the manual
-    try documented rig1 deployment.md 'a$ sudo blixard cluster init' 'a$ ='
+    try documented rig1 how-to/add-and-remove-hosts.md 'a$ sudo blixard cluster init' 'a$ ='
     try on rig1 'ip route replace default via 10.0.2.2 dev eth0'
     is 10.77.0.2:7440 on rig1 "blixard node ls -o json | jq -r '.[].address'"
     soon 120 curl -fsSk -m 20 https://10.77.0.2:7440/health/live
@@ -44,10 +44,10 @@ has_data() { on "$1" '[ -d /var/lib/blixard ]'; }
 with_apt() {
     if has_data rig0; then
         disks=$(ls /var/lib/blixard/agent/volumes)
-        try documented rig0 deployment.md 'apt remove blixard'
+        try documented rig0 how-to/install.md 'apt remove blixard'
         is_removed rig0
         for disk in $disks; do try test -e "/var/lib/blixard/agent/volumes/$disk"; done
-        try documented rig0 deployment.md 'apt purge blixard'
+        try documented rig0 how-to/install.md 'apt purge blixard'
     fi
     is_purged rig0
 }
@@ -55,10 +55,10 @@ with_apt() {
 with_the_script() {
     script='install.sh=sh blixard-1.0-x86_64/install.sh'
     if has_data rig1; then
-        try documented rig1 deployment.md 'install.sh --remove' "$script"
+        try documented rig1 how-to/install.md 'install.sh --remove' "$script"
         is_removed rig1
     fi
-    try documented rig1 deployment.md 'install.sh --purge' "$script"
+    try documented rig1 how-to/install.md 'install.sh --purge' "$script"
     is_purged rig1
 }
 
@@ -67,13 +67,13 @@ with_the_script() {
 by_hand() {
     if has_data rig2; then
         try on rig2 'id anna || useradd -G blixard anna'
-        try documented rig2 deployment.md 'apt remove blixard'
+        try documented rig2 how-to/install.md 'apt remove blixard'
         is_removed rig2
-        try as_written rig2 deployment.md userdel
+        try as_written rig2 how-to/install.md userdel
         # The pool stays on its device.
         refused on rig2 'cmp -n 16M /dev/vdb /dev/zero'
     fi
     is_purged rig2
-    try documented rig2 deployment.md 'sudo blkdiscard DEVICE' DEVICE=/dev/vdb
+    try documented rig2 how-to/install.md 'sudo blkdiscard DEVICE' DEVICE=/dev/vdb
     try on rig2 'cmp -n 16M /dev/vdb /dev/zero'
 }

@@ -1,6 +1,6 @@
 # shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
 # shellcheck disable=SC2016 # Markdown, and scripts for other shells
-# Repairs of one host, from docs/deployment.md and docs/troubleshooting.md. All of them happen on rig0, which
+# Repairs of one host, from several pages of the manual. All of them happen on rig0, which
 # has no thin pool otherwise. Each step first undoes what a failed run has left.
 . "$tests/operations/checks.sh"
 
@@ -12,7 +12,7 @@ disk=/var/tmp/repairs-pool
 # No template fits into this. Each one would cost another boot.
 no_templates='templates_mib = 64'
 
-next_step() { documented rig0 troubleshooting.md "$@"; }
+next_step_here() { documented rig0 how-to/troubleshoot.md "$@"; }
 agent_works() { soon 120 has 'MiB are free' blixard doctor; }
 
 # restart_agent SETTINGS
@@ -93,7 +93,7 @@ hidden_space_has_grown() {
 }
 
 templates_take_hidden_space() {
-    mentions troubleshooting.md '`df` shows more use than `du`'
+    mentions how-to/troubleshoot.md '`df` shows more use than `du`'
     undo_faults
     remove_vms patient
     restart_agent ''
@@ -102,7 +102,7 @@ templates_take_hidden_space() {
     soon 180 has 'template made' log_of rig0 blixard-agent
     soon 30 hidden_space_has_grown -ge 20
 
-    mentions troubleshooting.md '`templates_mib` limits them'
+    mentions how-to/troubleshoot.md '`templates_mib` limits them'
     patient_is_stopped
     restart_agent "$no_templates"
     patient_runs
@@ -118,8 +118,8 @@ stop_commands() {
 
 # `systemctl edit` needs a terminal, which `script` provides.
 shorten_the_shutdown() {
-    block deployment.md TimeoutStopSec= 300=5 320=25 >"$folder/limit.conf"
-    mentions deployment.md 'sudo systemctl edit blixard-guests'
+    block how-to/reboot-hosts.md TimeoutStopSec= 300=5 320=25 >"$folder/limit.conf"
+    mentions how-to/reboot-hosts.md 'sudo systemctl edit blixard-guests'
     # Newer versions of systemd pass a line number before the file.
     echo "shift \$((\$# - 1)); cp $folder/limit.conf \"\$1\"" >"$folder/editor"
     try on rig0 "script -qec \"sudo SYSTEMD_EDITOR='sh $folder/editor' systemctl edit blixard-guests\" \
@@ -146,7 +146,7 @@ as_after_a_reboot() {
 }
 
 a_vm_is_stopped_after_a_shutdown() {
-    mentions troubleshooting.md 'it is stopped after a reboot of its host'
+    mentions how-to/troubleshoot.md 'it is stopped after a reboot of its host'
     undo_faults
     patient_runs
     try blixard update --restart no patient
@@ -158,8 +158,8 @@ a_vm_is_stopped_after_a_shutdown() {
     sleep 3
     is "$start" field_of patient .start
 
-    try next_step 'blixard update --restart after-boot VM' VM=patient
-    try next_step 'blixard start VM' VM=patient
+    try next_step_here 'blixard update --restart after-boot VM' VM=patient
+    try next_step_here 'blixard start VM' VM=patient
     has_its_disk patient
     start=$(field_of patient .start)
     as_after_a_reboot
@@ -167,7 +167,7 @@ a_vm_is_stopped_after_a_shutdown() {
 }
 
 a_vm_stays_preparing() {
-    mentions troubleshooting.md 'it stays `preparing`'
+    mentions how-to/troubleshoot.md 'it stays `preparing`'
     undo_faults
     patient_is_stopped
     # An agent looks for netd when it starts, and then once a minute.
@@ -176,9 +176,9 @@ a_vm_stays_preparing() {
     soon 60 has 'netd cannot be reached' blixard doctor
     try blixard start --wait none patient
     soon 60 holds '.[0] | .phase == "preparing" and (.reason // "" | contains("netd cannot be reached"))' \
-        next_step 'blixard inspect VM' VM=patient
+        next_step_here 'blixard inspect VM' VM=patient
     remedy='sudo systemctl start blixard-netd.socket'
-    try has "$remedy" next_step 'sudo blixard doctor'
+    try has "$remedy" next_step_here 'sudo blixard doctor'
     try on rig0 "$remedy"
     soon 120 vm_is patient '.phase == "starting" or .phase == "running"'
 }
@@ -194,12 +194,12 @@ a_missing_folder_is_mounted() {
     try blixard start --wait none patient
     soon 120 vm_is patient '.phase == "failed" and (.reason // "" | contains("state folder mounted?"))'
 
-    mentions deployment.md 'Stop the service, mount the folder, and start the service again.'
+    mentions how-to/repair.md 'Stop the service, mount the folder, and start the service again.'
     try systemctl stop blixard-agent
     try mount --bind $unmounted $state
     try systemctl start blixard-agent
     agent_works
-    try documented rig0 deployment.md 'blixard start VM' VM=patient
+    try documented rig0 how-to/repair.md 'blixard start VM' VM=patient
     has_its_disk patient
     remove_vms patient
 }
@@ -210,7 +210,7 @@ new_disk() {
     truncate -s 256M $disk
     device=$(losetup --find --show $disk)
     pool_settings="$no_templates
-        $(block deployment.md 'pool = ' "/dev/disk/by-id/nvme-…=$device")"
+        $(block how-to/use-a-thin-pool.md 'pool = ' "/dev/disk/by-id/nvme-…=$device")"
 }
 
 vm_in_new_pool() {
@@ -239,15 +239,15 @@ damaged_metadata_is_repaired() {
     vm_in_new_pool
     try blixard stop -t 0 in-pool
     damage_metadata
-    try as_written rig0 deployment.md thin_check
+    try as_written rig0 how-to/use-a-thin-pool.md thin_check
     pool_is_writable
 
     damage_metadata --counts
-    refused as_written rig0 deployment.md thin_check >"$folder/checked"
+    refused as_written rig0 how-to/use-a-thin-pool.md thin_check >"$folder/checked"
     # thin-provisioning-tools before 1.0 have the first message.
     try grep -e 'bad checksum' -e 'Fatal errors in data space map' "$folder/checked"
     exits_with 3 systemctl is-active blixard-agent
-    try as_written rig0 deployment.md thin_repair
+    try as_written rig0 how-to/use-a-thin-pool.md thin_repair
     pool_is_writable
     try blixard start --wait none in-pool
     has_its_disk in-pool
@@ -258,7 +258,7 @@ damaged_metadata_is_repaired() {
 
 # A volume of the host fills the pool, because a guest would need minutes for that.
 a_full_pool_pauses_a_vm() {
-    mentions troubleshooting.md 'it is `paused`'
+    mentions how-to/troubleshoot.md 'it is `paused`'
     vm_in_new_pool
     pool=$(dmsetup ls --target thin-pool | grep -o '^blixard-[0-9a-f]*-pool')
     try dmsetup message "$pool" 0 'create_thin 60000'
@@ -268,10 +268,10 @@ a_full_pool_pauses_a_vm() {
     blixard exec in-pool dd if=/dev/urandom of=/file bs=1M count=2 conv=fsync >/dev/null 2>&1 &
     writer=$!
     soon 60 holds '.[0] | .phase == "paused" and (.reason // "" | contains("no room"))' \
-        next_step 'blixard inspect VM' VM=in-pool
+        next_step_here 'blixard inspect VM' VM=in-pool
     try has 'cannot be written, because it is full' blixard doctor
 
-    mentions deployment.md 'enlarge the partition or logical volume and restart the agent'
+    mentions how-to/use-a-thin-pool.md 'enlarge the partition or logical volume and restart the agent'
     try truncate -s 512M $disk
     try losetup --set-capacity "$device"
     restart_agent "$pool_settings"
@@ -285,7 +285,7 @@ refusal_of_agent() { journalctl -q -o cat -u blixard-agent --since "@$since" | g
 
 disks_are_erased() {
     new_disk
-    mentions deployment.md 'the agent refuses it and says how to empty it'
+    mentions how-to/use-a-thin-pool.md 'the agent refuses it and says how to empty it'
     try mkfs.ext4 -q "$device"
     configure rig0 agent.toml "$pool_settings"
     since=$(date +%s)
@@ -298,12 +298,12 @@ disks_are_erased() {
     try has blixard- dmsetup ls --target thin-pool
 
     # The manual asks for a reboot because the devices of the pool keep the disk busy.
-    mentions deployment.md 'with `--zeroout` if the device cannot discard'
+    mentions how-to/install.md 'with `--zeroout` if the device cannot discard'
     restart_agent "$no_templates"
-    try has busy documented rig0 deployment.md 'sudo blkdiscard DEVICE' "DEVICE=--zeroout $device"
+    try has busy documented rig0 how-to/install.md 'sudo blkdiscard DEVICE' "DEVICE=--zeroout $device"
     remove_devices thin thin-pool linear
     exits_with 1 cmp -s -n 256M "$device" /dev/zero
-    try documented rig0 deployment.md 'sudo blkdiscard DEVICE' "DEVICE=--zeroout $device"
+    try documented rig0 how-to/install.md 'sudo blkdiscard DEVICE' "DEVICE=--zeroout $device"
     try cmp -n 256M "$device" /dev/zero
 }
 

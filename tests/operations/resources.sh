@@ -1,6 +1,6 @@
 # shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
 # shellcheck disable=SC2016 # Markdown, and scripts for other shells
-# docs/deployment.md on what a host gets from its surroundings: an HTTP proxy, and a disk for volumes.
+# The manual on what a host gets from its surroundings: an HTTP proxy, and a disk for volumes.
 . "$tests/operations/checks.sh"
 
 # No server listens there, so only the proxy on rig0 has the image.
@@ -29,10 +29,10 @@ a_pull_needs_the_proxy_of_node_env() {
 
     # The registry has no TLS, so the variable is HTTP_PROXY.
     example=HTTPS_PROXY=http://USER:PASSWORD@proxy.example:3128
-    mentions deployment.md "$example"
+    mentions how-to/configure-registries.md "$example"
     variable=$(filled "$example" HTTPS=HTTP USER=user PASSWORD=pass proxy.example:3128=127.0.0.1:5000)
     configure rig0 node.env "$variable"
-    try documented rig0 deployment.md 'sudo chmod 600 /etc/blixard/node.env'
+    try documented rig0 how-to/configure-registries.md 'sudo chmod 600 /etc/blixard/node.env'
     rig0_leads_with_new_settings
     pulled_through_proxy "Basic $(printf user:pass | base64)"
     restore_settings rig0
@@ -41,7 +41,7 @@ a_pull_needs_the_proxy_of_node_env() {
 a_pull_takes_the_proxy_of_node_toml() {
     blixard cluster ca >/etc/blixard/registry-ca.pem
     chmod 644 /etc/blixard/registry-ca.pem
-    section=$(block deployment.md '[registries]' proxy.example:3128=127.0.0.1:5000 \
+    section=$(block how-to/configure-registries.md '[registries]' proxy.example:3128=127.0.0.1:5000 \
         "registry.example:5000=$registry" 10.0.0.0/8=192.0.2.0/24)
     configure rig0 node.toml '' "$section"
     rig0_leads_with_new_settings
@@ -65,7 +65,7 @@ a_pool_grows_below_a_running_vm() {
     remove_vms growing
     disk=$(on rig1 'mktemp /var/tmp/pool.XXXXXX')
     device=$(on rig1 "truncate -s 512M $disk; losetup --find --show $disk")
-    setting=$(block deployment.md 'pool = ' "/dev/disk/by-id/nvme-…=$device")
+    setting=$(block how-to/use-a-thin-pool.md 'pool = ' "/dev/disk/by-id/nvme-…=$device")
     configure rig1 agent.toml "$setting"
     try on rig1 'systemctl restart blixard-agent'
     soon 120 pool_has 256 512
@@ -73,7 +73,8 @@ a_pool_grows_below_a_running_vm() {
     try has blixard- on rig1 'dmsetup ls --target thin'
     try blixard exec growing sh -c 'echo in memory >/run/state; echo before >/file; sync'
 
-    mentions deployment.md 'enlarge the partition or logical volume and restart the agent. VMs keep running.'
+    mentions how-to/use-a-thin-pool.md \
+        'enlarge the partition or logical volume and restart the agent. VMs keep running.'
     try on rig1 "truncate -s 1G $disk; losetup --set-capacity $device; systemctl restart blixard-agent"
     soon 120 pool_has 512 1024
     soon 120 blixard exec growing true

@@ -1,17 +1,17 @@
 # shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
 # shellcheck disable=SC2016 # Markdown, and scripts for other shells
-# docs/troubleshooting.md. The VMs run on rig1, so that rig0 keeps a majority when rig1 has a fault.
+# docs/how-to/troubleshoot.md. The VMs run on rig1, so that rig0 keeps a majority when rig1 has a fault.
 . "$tests/operations/checks.sh"
 
 next_step() {
     its_host=$1
     shift
-    documented "$its_host" troubleshooting.md "$@"
+    documented "$its_host" how-to/troubleshoot.md "$@"
 }
 
 # says MESSAGE COMMAND...: whether a command prints a message that the page quotes. `…` stands for any text.
 says() {
-    mentions troubleshooting.md "\`$1\`"
+    mentions how-to/troubleshoot.md "\`$1\`"
     pattern=$(printf '%s\n' "$1" | sed 's/…/*/g')
     shift
     said=$("$@" 2>&1) || :
@@ -46,9 +46,9 @@ wrong_settings() {
     try says 'cannot connect to the node at …' on rig1 'blixard ps'
     exits_with 3 next_step rig1 'systemctl status blixard-node'
     check='/usr/libexec/blixard/blixard-node --config /etc/blixard/node.toml --check-config'
-    try has 'limits.connections = "0"' documented rig1 configuration.md "$check"
+    try has 'limits.connections = "0"' documented rig1 how-to/change-settings.md "$check"
     configure rig1 node.toml '' "$hooks"
-    try documented rig1 configuration.md "$check"
+    try documented rig1 how-to/change-settings.md "$check"
     restart_node rig1
     try says 'cannot connect to the node at …' runuser -u nobody -- blixard ps
 
@@ -82,7 +82,7 @@ missing_keys() {
 }
 
 first_commands() {
-    try as_written rig1 troubleshooting.md 'blixard events --since 10m' VM=web >/dev/null
+    try as_written rig1 how-to/troubleshoot.md 'blixard events --since 10m' VM=web >/dev/null
     try holds '.[0].timing.steps | length > 0' next_step rig1 'blixard inspect VM' VM=web
     # The port of the VM is on its host only.
     refused curl -sS -m 5 http://10.77.0.1:8080/os-release
@@ -128,7 +128,7 @@ no_room() {
 }
 
 limits_and_breakers() {
-    mentions troubleshooting.md 'set `log.burst` to 0, or raise `log.buffer`'
+    mentions how-to/troubleshoot.md 'set `log.burst` to 0, or raise `log.buffer`'
     configure rig0 node.toml 'rate-limits.per-token = 1
         breaker.failures = 2
         breaker.open-ms = 5000

@@ -1,14 +1,14 @@
 # shellcheck shell=sh source-path=SCRIPTDIR/.. disable=SC2154 # the files share variables
-# docs/tuning.md. Settings and VMs go to rig2, which has a thin pool in the rig.
+# docs/how-to/tune.md. Settings and VMs go to rig2, which has a thin pool in the rig.
 . "$tests/operations/checks.sh"
 
 advice() {
     its_host=$1
     shift
-    documented "$its_host" tuning.md "$@"
+    documented "$its_host" how-to/tune.md "$@"
 }
 # names TEXT...: fails unless the page has each of these as code.
-names() { for code in "$@"; do mentions tuning.md "\`$code\`"; done; }
+names() { for code in "$@"; do mentions how-to/tune.md "\`$code\`"; done; }
 metrics() { on rig2 'curl -sSf --unix-socket /run/blixard/node.sock http://node/metrics'; }
 
 host_settings() {
@@ -89,7 +89,7 @@ cold_starts() {
 
 # No other start is traced, because the sample ratio is 0.
 traced_start() {
-    mentions tuning.md 'or a [trace](traces.md)'
+    mentions how-to/tune.md 'or a [trace](trace-requests.md)'
     remove_vms cold
     try on rig2 'TRACEPARENT=00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01 blixard run -d \
         --wait ready --cold --name cold --constraint node=rig2 -m 128M --disk 64M busybox sleep 100000'

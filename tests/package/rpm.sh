@@ -40,7 +40,7 @@ version_of() { dpkg-query -W -f '${source:Upstream-Version}' "$1"; }
 # with_dnf COMMAND [PLACEHOLDER=VALUE]...: dnf succeeds even if a script of the package has failed.
 with_dnf() {
     dnf_code=0
-    (documented rig0 deployment.md "$@") >/tmp/dnf 2>&1 || dnf_code=$?
+    (documented rig0 how-to/install.md "$@") >/tmp/dnf 2>&1 || dnf_code=$?
     cat /tmp/dnf
     [ "$dnf_code" = 0 ] || fail "$1: exit code $dnf_code"
     ! grep -i -e 'scriptlet failed' -e 'error in .* scriptlet' /tmp/dnf || fail "$1: a script has failed"
@@ -60,5 +60,5 @@ has_manual_page() { [ -s /usr/share/man/man1/blixard-run.1.gz ]; }
 
 purge_package() {
     remove_package
-    try as_written rig0 deployment.md userdel
+    try as_written rig0 how-to/install.md userdel
 }

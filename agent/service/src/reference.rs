@@ -104,10 +104,13 @@ fn page_about(key: &str, docs: &Path) -> io::Result<String> {
     let forms =
         [format!("\n[{table}"), format!("\n[[{table}"), format!("\n{table} = "), format!("`[{table}]`")];
     let mut pages = Vec::new();
-    for entry in std::fs::read_dir(docs)? {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if entry.file_type()?.is_file() && name != "settings.md" {
+    for folder in ["how-to", "reference"] {
+        for entry in std::fs::read_dir(docs.join(folder))? {
+            let entry = entry?;
+            if !entry.file_type()?.is_file() {
+                continue;
+            }
+            let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
             let text = std::fs::read_to_string(entry.path())?;
             pages.push((forms.iter().map(|form| text.matches(form).count()).sum::<usize>(), name));
         }

@@ -77,7 +77,7 @@ impl Filled {
         if self.needs_check {
             return Some(format!(
                 "the metadata of the thin pool on {disk} needs a check. Until then the pool can be neither written nor enlarged. The steps are \
-                 in docs/deployment.md, \"A disk for volumes\""
+                 in docs/how-to/use-a-thin-pool.md"
             ));
         }
         if !self.writable {

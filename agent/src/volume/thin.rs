@@ -581,7 +581,7 @@ impl VolumeDriver for ThinVolumes {
         let damaged = self.index().damaged();
         let Some(filled) = self.filled() else {
             return Some(format!(
-                "the thin pool on {disk} has failed: see `dmesg` for the reason, and for a check the steps in docs/deployment.md, \"A disk for volumes\""
+                "the thin pool on {disk} has failed: see `dmesg` for the reason, and for a check the steps in docs/how-to/use-a-thin-pool.md"
             ));
         };
         let unknown = || format!("the index on {disk} is damaged: the VMs of {damaged} volumes are unknown");

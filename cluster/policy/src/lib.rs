@@ -1,4 +1,4 @@
-//! Decides with Cedar policies who may do what. `docs/access.md` describes this for users.
+//! Decides with Cedar policies who may do what. `docs/reference/policies.md` describes this for users.
 //!
 //! * [`Action`]: what can be done, and the schema that follows from it
 //! * [`Principal`], [`Resource`]: who does it, and to what

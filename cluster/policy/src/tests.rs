@@ -26,7 +26,7 @@ fn the_built_in_roles_fit_the_schema() {
 
 #[test]
 fn the_manual_names_every_action() {
-    let page = include_str!("../../../docs/access.md");
+    let page = include_str!("../../../docs/reference/policies.md");
     let missing: Vec<_> =
         Action::ALL.iter().filter(|action| !page.contains(&format!("`{action}`"))).collect();
     assert!(missing.is_empty(), "{missing:?}");

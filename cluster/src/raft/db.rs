@@ -47,7 +47,7 @@ impl Closed {
     }
 }
 
-/// Layout of redb's file header, as far as it is needed here (see "Super-header" in redb's `docs/design.md`).
+/// Layout of redb's file header, as far as it is needed here (see "Super-header" in redb's `design.md`).
 /// A magic number of 9 bytes is followed by a byte of flags. Its first bit says which commit slot is the
 /// primary one. Its third bit says that the commit was flushed before its slot became the primary one. The
 /// slots have 128 bytes, begin at 64 and 192, and end with a checksum of 16 bytes.

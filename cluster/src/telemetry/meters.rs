@@ -1,4 +1,4 @@
-//! All counters and histograms that grow with events. `docs/metrics.md` lists them for users.
+//! All counters and histograms that grow with events. `docs/reference/metrics.md` lists them for users.
 
 use prometheus::Registry;
 

@@ -221,7 +221,7 @@ fn the_dashboard_has_sixty_panels_whose_rates_fit_the_scrape_interval_of_the_man
     let panels = dashboard["panels"].as_array().unwrap();
     let queries: Vec<&Vec<Value>> = panels.iter().filter_map(|panel| panel["targets"].as_array()).collect();
     assert!(queries.len() >= 60);
-    let manual = read("docs/metrics.md");
+    let manual = read("docs/how-to/monitor.md");
     let scrape = manual.lines().find_map(|line| line.trim().strip_prefix("scrape_interval: ")).unwrap();
     // Otherwise Grafana assumes 15 s, and one late scrape leaves a gap in a rate.
     for query in queries.into_iter().flatten() {
@@ -265,7 +265,7 @@ fn the_served_metrics_are_valid_and_are_those_that_the_manual_the_dashboard_and_
     let text = curl(&format!("http://{address}/metrics"), &[]);
     let served = families(&text);
     assert!(served.len() >= 60);
-    assert_eq!(served, named_metrics(&read("docs/metrics.md")));
+    assert_eq!(served, named_metrics(&read("docs/reference/metrics.md")));
     for path in ["nix/monitoring/dashboard.json", "nix/monitoring/alerts.yml", "docs/runbooks.md"] {
         assert_eq!(named_metrics(&read(path)).difference(&served).next(), None, "{path}");
     }

@@ -99,7 +99,7 @@ fn a_leader_that_is_cut_off_from_the_majority_is_not_ready() {
 #[test]
 fn the_probes_for_kubernetes_in_the_manual_pass_and_only_readiness_fails_in_maintenance() {
     let node = founder("one");
-    let probes: Vec<(&str, &str)> = include_str!("../../../docs/health.md")
+    let probes: Vec<(&str, &str)> = include_str!("../../../docs/how-to/balance-load.md")
         .lines()
         .collect::<Vec<_>>()
         .windows(2)
@@ -124,7 +124,8 @@ fn haproxy_with_the_settings_of_the_manual_avoids_nodes_in_maintenance_and_dead_
         return;
     }
     let (mut nodes, address) = (without_agents(), free_address());
-    let page = include_str!("../../../docs/health.md").split_once("HAProxy:\n\n```text\n").unwrap().1;
+    let page =
+        include_str!("../../../docs/how-to/balance-load.md").split_once("HAProxy:\n\n```text\n").unwrap().1;
     let mut settings = page.split_once("```").unwrap().0.replace("bind :7440", &format!("bind {address}"));
     for (number, node) in (1..).zip(&nodes) {
         settings = settings.replace(&format!("192.0.2.{number}:7440"), &Port::of(node).address.to_string());

@@ -43,7 +43,9 @@ restore_log_and_traces() {
 log_alert() { firing LogLinesLost rig2 | sed "s/}\$/,program='$1'}/"; }
 
 # At the level `info`, netd logs a line for each reload.
-reload_netd() { documented rig2 configuration.md 'sudo systemctl reload SERVICE' SERVICE=blixard-netd; }
+reload_netd() {
+    documented rig2 how-to/change-settings.md 'sudo systemctl reload SERVICE' SERVICE=blixard-netd
+}
 netd_loses_lines() { reload_netd && holds "$(log_alert netd)"; }
 netd_loses_no_lines() { reload_netd && holds "count(up == 1) == 3 unless on () $(log_alert netd)"; }
 

@@ -51,7 +51,7 @@ start_prometheus() {
     rm -rf "$monitoring"
     mkdir "$monitoring"
     for host in $hosts; do
-        settings=$(block metrics.md '[metrics]' "192.0.2.1=$(address_of "$host")")
+        settings=$(block how-to/monitor.md '[metrics]' "192.0.2.1=$(address_of "$host")")
         add_settings "$host" metrics "$settings" 'interval-ms = 2000'
     done
     try on_all 'systemctl restart blixard-node'
@@ -60,7 +60,7 @@ start_prometheus() {
     sed -E -e 's/for: [0-9]+[ms]$/for: 3s/' -e 's/\[5m\]/[20s]/g' -e '/dropped_lines/s/\[15m\]/[20s]/' \
         -e 's/\[(15|30)m\]/[1m]/g' "$rules" >"$monitoring/alerts.yml"
     echo 'global: {evaluation_interval: 2s}' >"$monitoring/prometheus.yml"
-    block metrics.md rule_files "/usr/share/blixard/monitoring=$monitoring" 30s=3s 192.0.2.=10.77.0. \
+    block how-to/monitor.md rule_files "/usr/share/blixard/monitoring=$monitoring" 30s=3s 192.0.2.=10.77.0. \
         >>"$monitoring/prometheus.yml"
     try systemd-run -q --collect --unit alerts-prometheus /opt/work/bin/prometheus \
         "--config.file=$monitoring/prometheus.yml" "--storage.tsdb.path=$monitoring/data" \

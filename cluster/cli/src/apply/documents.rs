@@ -42,7 +42,7 @@ pub fn read(path: &Path) -> Result<Vec<Node>, CliError> {
 pub fn wrong(path: &Path, error: &Problem) -> CliError {
     CliError::Usage {
         message: format!("{}, {error}", path.display()),
-        suggestion: "docs/cli.md describes the format".into(),
+        suggestion: "docs/reference/application-file.md describes the format".into(),
     }
 }
 

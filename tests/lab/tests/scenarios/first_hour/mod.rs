@@ -1,4 +1,4 @@
-//! The commands of `docs/cli.md` that users of Docker, Incus, compose files or kubectl try first.
+//! The commands of the manual that users of Docker, Incus, compose files or kubectl try first.
 
 pub mod compose;
 pub mod docker;
