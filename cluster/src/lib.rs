@@ -46,14 +46,13 @@ mod resilience;
 mod schedule;
 pub mod service;
 mod setting_rules;
-pub mod state;
 mod subnet;
 mod telemetry;
 mod time_zone;
 mod tuning;
 pub mod watch;
 
-pub use blixard_state::scheduler;
+pub use blixard_state::{self as state, scheduler};
 
 /// Unit tests use the node's allocator, because musl's makes the model tests slow.
 #[cfg(test)]

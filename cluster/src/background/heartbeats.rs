@@ -12,8 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::liveness::detector::Unanswered;
 use crate::liveness::{Action, Detector, Downs, Settings, Standing};
 use crate::raft::Consensus;
-use crate::state::placement::NodeChange;
-use crate::state::{Command, NodeId, NodeStatus, Proposal, Refusal};
+use crate::state::{Command, NodeChange, NodeId, NodeStatus, Proposal, Refusal};
 
 /// Time between two checks of the leader.
 const LOOK: Duration = Duration::from_millis(100);

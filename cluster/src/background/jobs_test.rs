@@ -96,7 +96,7 @@ fn a_run_that_ended_in_time_has_succeeded_even_if_that_is_recorded_after_its_dea
 #[test]
 fn a_run_without_free_capacity_gets_a_pending_vm() {
     let mut cluster = cluster(JobSettings::default(), None);
-    let policy = crate::state::placement::NodeChange::Drain { grace_ms: 0 };
+    let policy = crate::state::NodeChange::Drain { grace_ms: 0 };
     cluster.run(Command::Node { node: 1, change: policy }).unwrap();
     assert_eq!(work(&mut cluster, &mut Memory::default(), 0), ["begin_run"]);
     let vm = cluster.state.vm_named("default", "work-1").unwrap();

@@ -20,8 +20,7 @@ use crate::host::Agent;
 use crate::host::local::{Link, Local, Seen};
 use crate::liveness::Renewal;
 use crate::raft::Consensus;
-use crate::state::placement::NodeChange;
-use crate::state::{Command, Proposal, State};
+use crate::state::{Command, NodeChange, Proposal, State};
 
 /// Longest time between two checks, a small part of a lease. Some of the things that a lease waits for change
 /// without a signal.

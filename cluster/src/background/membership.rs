@@ -112,9 +112,8 @@ fn voters(nodes: &BTreeMap<NodeId, &NodeRecord>, members: &Members) -> BTreeSet<
 mod tests {
     use super::*;
     use crate::state::member::{JoinTokenRecord, MemberCommand, NodeFacts};
-    use crate::state::placement::NodeChange;
     use crate::state::testing::Cluster;
-    use crate::state::{Command, NodePolicy, Proposal};
+    use crate::state::{Command, NodeChange, NodePolicy, Proposal};
 
     /// A state with nodes 1.. in these zones.
     fn state(zones: &[&str]) -> State {

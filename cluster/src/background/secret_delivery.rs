@@ -21,7 +21,7 @@ use crate::host::local::Seen;
 use crate::service::secrets::delivery::{PAUSE, Version, Wanted, start};
 use crate::service::vms::streams::Kind;
 use crate::service::{Api, Shared};
-use crate::state::workload::signal;
+use crate::state::vm::workload::signal;
 use crate::state::{NodeId, State, VmRecord};
 
 /// Guests that get their secrets at once.

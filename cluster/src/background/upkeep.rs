@@ -14,8 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::lead;
 use crate::raft::Consensus;
 use crate::scheduler::{Request, View, find};
-use crate::state::placement::{Departure, VmChange};
-use crate::state::{Command, NodeId, NodeStatus, State, VmRecord, scheduling};
+use crate::state::{Command, Departure, NodeId, NodeStatus, State, VmChange, VmRecord, scheduling};
 
 /// Most VMs that leave a drained node at the same time.
 const LEAVING_MAX: usize = 16;

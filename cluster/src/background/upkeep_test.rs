@@ -6,9 +6,8 @@ use blixard_api::vm::{Phase, VmSpec};
 
 use super::*;
 use crate::growth::assert_linear;
-use crate::state::placement::{Capacity, Leaving, NodeChange};
 use crate::state::testing::{Cluster, create, id};
-use crate::state::{NewVolume, Observed, Outcome, VolumeCommand};
+use crate::state::{Capacity, Leaving, NewVolume, NodeChange, Observed, Outcome, VolumeCommand};
 
 fn capacity() -> Capacity {
     Capacity { cpus: 8, memory_mib: 1024, disk_mib: 100_000, arch: Default::default() }

@@ -23,7 +23,7 @@ use crate::hooks::settings::{self as hooks, Event, HookSettings};
 use crate::raft::ELECTION_TIMEOUT_MS;
 use crate::resilience::{BreakerSettings, Retry};
 use crate::setting_rules::{has_own_port, is_name, within};
-use crate::state::records::{LEASE_MS, LEASES_MS};
+use crate::state::{LEASE_MS, LEASES_MS};
 use crate::telemetry::settings::{MetricsSettings, TraceSettings};
 use crate::tuning::{Limits, Live, RateLimits, Retention, Timeouts, Tuning};
 use crate::watch;

@@ -10,9 +10,8 @@ use super::config::Config;
 use crate::admission::{admitted, join};
 use crate::auth::identity::{Keys, new_key, public_key};
 use crate::raft::Consensus;
-use crate::state::apply::DEFAULT_NETWORK;
-use crate::state::apply_network::{FIRST_HOST, MTU};
-use crate::state::{Command, NetworkRecord, Proposal, feature_level};
+use crate::state::network::{FIRST_HOST, MTU};
+use crate::state::{Command, DEFAULT_NETWORK, NetworkRecord, Proposal, feature_level};
 use crate::{clock, subnet};
 
 /// File with the key of a node that asks to join, until it has joined.

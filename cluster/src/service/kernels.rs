@@ -17,9 +17,8 @@ use crate::byte_stream::ByteStream;
 use crate::errors::chain;
 use crate::images::{Import, ImportFailure};
 use crate::raft::ProposeError;
-use crate::state::apply::DEFAULT_KERNEL;
 use crate::state::level::ATTACHMENT_LEVEL;
-use crate::state::{Answer, Command, ImageRecord, KernelRecord, Refusal, Resource, State};
+use crate::state::{Answer, Command, DEFAULT_KERNEL, ImageRecord, KernelRecord, Refusal, Resource, State};
 
 /// An import of the host's own kernel.
 pub type HostImport = Work<(Result<KernelRecord, ImportFailure>, Import)>;

@@ -13,12 +13,11 @@ use super::error::detail;
 use super::options::{Freshness, Listing};
 use super::vms::validate;
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, conditions, items};
-use crate::state::apply::{DEFAULT_NETWORK, NO_NETWORK};
-use crate::state::apply_network::{overlap, show};
 use crate::state::level::IPV4_NAMES_LEVEL;
+use crate::state::network::{overlap, show};
 use crate::state::{
-    Answer, Command, Expected, Key, NetworkCommand, NetworkRecord, NetworkRefusal, Refusal, Resource,
-    State as ClusterState,
+    Answer, Command, DEFAULT_NETWORK, Expected, Key, NO_NETWORK, NetworkCommand, NetworkRecord,
+    NetworkRefusal, Refusal, Resource, State as ClusterState,
 };
 use crate::subnet;
 

@@ -7,7 +7,7 @@ use crate::auth::{AuthError, authority, sealing};
 use crate::clock;
 use crate::errors::chain;
 use crate::service::{Api, Failure};
-use crate::state::records::{Authority, TrustRecord};
+use crate::state::{Authority, TrustRecord};
 
 /// Most authorities that nodes trust at once. Each loss of a key during a change adds one.
 const AUTHORITIES_MAX: usize = 8;

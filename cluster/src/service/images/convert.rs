@@ -11,8 +11,7 @@ use crate::errors::chain;
 use crate::images::ImportFailure;
 use crate::service::progress::{Step, Work};
 use crate::service::{Api, Failure};
-use crate::state::apply::DEFAULT_KERNEL;
-use crate::state::{Command, ImageRecord};
+use crate::state::{Command, DEFAULT_KERNEL, ImageRecord};
 
 impl Api {
     /// Converts an image if guests with this kernel cannot read it.

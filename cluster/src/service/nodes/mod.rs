@@ -13,8 +13,7 @@ use self::view::Roles;
 use super::options::{Freshness, IgnoredOptions};
 use super::vms::GRACE_MS_MAX;
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions};
-use crate::state::placement::NodeChange;
-use crate::state::{Answer, Command, MemberCommand, NodeId, NodePolicy, Resource};
+use crate::state::{Answer, Command, MemberCommand, NodeChange, NodeId, NodePolicy, Resource};
 
 /// Longest wait until a removed node no longer votes.
 const VOTES_MAX: Duration = Duration::from_secs(5);

@@ -95,7 +95,7 @@ fn room(size: Size) -> NodeRoom {
 mod tests {
     use super::*;
     use crate::growth::assert_linear;
-    use crate::state::placement::Capacity;
+    use crate::state::Capacity;
     use crate::state::testing::Cluster;
 
     #[test]

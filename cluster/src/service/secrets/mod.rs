@@ -21,7 +21,7 @@ use super::options::{Freshness, Listing};
 use super::{Api, Call, Failure, Operation, Replied, Reply, conditions, items};
 use crate::state::level::CONTROL_LEVEL;
 use crate::state::secret::{SecretChange, SecretCommand, SecretRecord, SecretRefusal};
-use crate::state::workload::signal;
+use crate::state::vm::workload::signal;
 use crate::state::{Command, Expected, NodeId, Resource, State as ClusterState, VmRecord};
 
 /// Nodes that are asked at once which of their VMs have the secrets.

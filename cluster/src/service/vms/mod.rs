@@ -28,10 +28,8 @@ use super::options::{DryRun, Labelled, Listing, ReadVm, RemoveVm};
 use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, secrets};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
-use crate::state::apply::NO_NETWORK;
 use crate::state::level::CONTROL_LEVEL;
-use crate::state::records::labels_match;
-use crate::state::{Answer, Command, Key, Refusal, Resource, VmRecord};
+use crate::state::{Answer, Command, Key, NO_NETWORK, Refusal, Resource, VmRecord, labels_match};
 
 /// Shortest prefix of an id that names a VM.
 const PREFIX_MIN: usize = 4;

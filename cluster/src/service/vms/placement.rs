@@ -13,8 +13,9 @@ use super::vm_network;
 use crate::scheduler::{self, Decision, Explanation, Reason, View};
 use crate::service::authz::Grant;
 use crate::service::{Api, Failure, conditions};
-use crate::state::placement::{Departure, VmChange};
-use crate::state::{Answer, Command, Expected, Key, MountNeeds, NodeId, Refusal, Resource, scheduling};
+use crate::state::{
+    Answer, Command, Departure, Expected, Key, MountNeeds, NodeId, Refusal, Resource, VmChange, scheduling,
+};
 use crate::telemetry::meters::{DECISION_TIME, DECISIONS};
 
 /// Longest wait for nodes that have not reported their capacity.

@@ -13,8 +13,7 @@ use crate::host::plan::port_spec;
 use crate::service::Failure;
 use crate::service::authz::Grant;
 use crate::service::error::detail;
-use crate::state::apply::{DEFAULT_NETWORK, NO_NETWORK};
-use crate::state::{NetworkRecord, Refusal, State as ClusterState};
+use crate::state::{DEFAULT_NETWORK, NO_NETWORK, NetworkRecord, Refusal, State as ClusterState};
 
 /// Most entries in the list of published ports.
 const PORT_RANGES_MAX: usize = 256;

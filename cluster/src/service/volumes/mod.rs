@@ -16,10 +16,9 @@ use super::options::{Labelled, Listing, ReadVolume, WithSnapshots};
 use super::vms::validate;
 use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items};
 use crate::scheduler::{self, Data, Decision, Size};
-use crate::state::records::labels_match;
 use crate::state::{
     Answer, Command, NewVolume, NodeId, NodeStatus, Resource, State as ClusterState, VolumeCommand,
-    VolumeRecord, VolumeRefusal,
+    VolumeRecord, VolumeRefusal, labels_match,
 };
 
 impl Operation for endpoint::CreateVolume {
