@@ -1,7 +1,7 @@
 //! Errors as text for logs and reports, and as replies.
 
 use blixard_agent_api::{Problem, ProblemKind};
-pub use blixard_vmm_api::errors::chain as sentence;
+pub use blixard_util::errors::chain as sentence;
 
 /// The reply to a request that is refused.
 pub fn refused(kind: ProblemKind, message: impl Into<String>) -> Problem {

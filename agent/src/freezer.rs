@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_agent_api::{Generation, HostPlan, VmPlan};
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
 use nix::errno::Errno;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use serde::{Deserialize, Serialize};

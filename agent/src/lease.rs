@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use blixard_agent_api::client::LEASE_FILE;
 use blixard_agent_api::{Generation, Problem, ProblemKind, Start, VmPlan};
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
 
 use crate::error::{refused, sentence};
 use crate::host::{Core, Host};

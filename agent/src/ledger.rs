@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use blixard_agent_api::reserve;
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
 
 /// Maximum number of waiting requests.
 const ALL_MAX: usize = 32;

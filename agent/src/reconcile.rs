@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use blixard_agent_api::{HostPlan, VmPlan};
 use blixard_netd_api::{Inventory, NetdError, NetworkSpec, NicId, NicSpec, ProblemKind};
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
 
 use crate::error::sentence;
 use crate::execute;

@@ -13,8 +13,8 @@ use blixard_agent_api::usage::Scope;
 use blixard_agent_api::{BlobRef, HostPlan, Problem, ProblemKind, Reply, Request, VmPlan};
 use blixard_ipc::{Connection, IpcError, Listener, MESSAGE_BYTES_MAX, Message};
 use blixard_netd_api::NicId;
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
 
 use crate::error::{refused, sentence};
 use crate::freezer::Terms;

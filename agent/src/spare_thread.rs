@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 
 use crate::host::Host;
 use crate::template::spare;

@@ -15,7 +15,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::{BlobRef, Digest, VmPlan};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use crate::{copy, durable};

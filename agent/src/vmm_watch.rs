@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{FromVmm, MESSAGE_BYTES_MAX, Request};
-use blixard_vmm_api::locks::ignore_poison;
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, UnixAddr, connect, recv, send, socket};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
-use blixard_vmm_api::errors::chain;
+use blixard_util::errors::chain;
 use serde::Serialize;
 
 /// Why results cannot be written.

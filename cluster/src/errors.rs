@@ -1,3 +1,3 @@
 //! Errors as text for logs and users.
 
-pub use blixard_vmm_api::errors::chain;
+pub use blixard_util::errors::chain;

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 
 use crate::firewall::NetworkRules;
 use crate::link::{Address, Link};

@@ -93,7 +93,7 @@ fn is_forbidden(error: &io::Error) -> bool {
 
 impl From<ChangeError> for Problem {
     fn from(error: ChangeError) -> Self {
-        Self { kind: error.kind(), message: blixard_vmm_api::errors::chain(&error) }
+        Self { kind: error.kind(), message: blixard_util::errors::chain(&error) }
     }
 }
 

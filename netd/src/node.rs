@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use blixard_netd_api::spec::{INTERFACE_PREFIX, bridge_name};
 use blixard_netd_api::{Inventory, NicId, Subnet};
-use blixard_vmm_api::errors::chain;
+use blixard_util::errors::chain;
 
 use crate::changes::{Changes, Seen};
 use crate::damage;

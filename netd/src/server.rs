@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use blixard_ipc::{Connection, IpcError, Listener};
 use blixard_netd_api::request::DAMAGE_WAIT_MAX;
 use blixard_netd_api::{Problem, ProblemKind, Reply, Request};
-use blixard_vmm_api::errors::chain;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::errors::chain;
+use blixard_util::locks::ignore_poison;
 use tracing::{debug, info, warn};
 
 use crate::changes;

@@ -19,7 +19,7 @@ use blixard_agent_api::{
     Reply, Request, Run, VmPlan, VmReport, VolumeReport,
 };
 use blixard_ipc::{Connection, IpcError, Listener, MESSAGE_BYTES_MAX};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::{ExitReason, VmId};
 
 use crate::sim_guest::{self, Received};

@@ -6,11 +6,11 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::guest::frame::{Frame, HEADER, decode_header};
 use blixard_vmm_api::guest::secret::Secret;
-use blixard_vmm_api::locks::ignore_poison;
 
 /// All bytes that were sent to guests over streams.
 pub(crate) type Received = Arc<Mutex<BTreeMap<VmId, Vec<u8>>>>;

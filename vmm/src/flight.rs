@@ -7,8 +7,8 @@
 
 use std::sync::Mutex;
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::control::Request;
-use blixard_vmm_api::locks::ignore_poison;
 use blixard_vmm_api::stats::{EVENTS_MAX, FlightEvent};
 
 use crate::times::now_us;

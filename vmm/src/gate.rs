@@ -9,7 +9,7 @@
 //! A kick that comes before the thread runs the guest must end that run as well. So the thread clears the
 //! kick before it checks `held?`, never after. `loom_test.rs` tries all interleavings.
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 
 use crate::sync::{Arc, AtomicBool, Condvar, Mutex, MutexGuard, Ordering};
 

@@ -68,7 +68,7 @@ mod vcpu_thread;
 mod virtio;
 mod worker;
 
-pub use blixard_vmm_api::errors::chain;
+pub use blixard_util::errors::chain;
 pub use descriptors::Descriptors;
 pub use kvm::host_baseline;
 pub use machine::StartError;

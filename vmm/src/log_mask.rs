@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::mask::{Pieces, StreamMask, list};
 
 /// The last line in the log of a VM whose list is too long.

@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::ExitReason;
-use blixard_vmm_api::locks::ignore_poison;
 use vmm_sys_util::eventfd::{EFD_CLOEXEC, EFD_NONBLOCK, EventFd};
 
 use crate::sync::Mutex;

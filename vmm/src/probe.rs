@@ -10,7 +10,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Mutex;
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use kvm_bindings::{Msrs, kvm_msr_entry};
 use kvm_ioctls::VcpuExit;
 use serde::Serialize;

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, JoinHandle};
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 
 /// Stack of a vCPU thread in bytes; only what is used takes memory.
 const STACK: usize = 128 << 10;

@@ -30,7 +30,7 @@ impl Digest {
 
     /// The 64 hexadecimal digits, which are a safe file name.
     pub fn hex(&self) -> String {
-        blixard_vmm_api::hex::of(&self.0)
+        blixard_util::hex::of(&self.0)
     }
 
     /// The first 12 digits, for people.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 use blixard_agent_api::{Epoch, KeptVolume, Problem, ProblemKind};
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
 
 use super::named::NAMED_EPOCH;
 use crate::error::refused;

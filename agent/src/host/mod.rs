@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use blixard_agent_api::report::Capacity;
 use blixard_agent_api::{BlobRef, Digest, HostPlan, HostReport, VmPlan};
 use blixard_netd_api::NetdClient;
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
 
 use crate::cgroup::CgroupTree;
 use crate::config::Config;

@@ -30,8 +30,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
 use nix::errno::Errno;
 use nix::sys::stat::{major, minor};
 

@@ -91,7 +91,7 @@ impl Default for Head {
 
 /// SHA-256 in hexadecimal.
 fn hash(text: &str) -> String {
-    blixard_vmm_api::hex::of(&Sha256::digest(text))
+    blixard_util::hex::of(&Sha256::digest(text))
 }
 
 impl Head {

@@ -5,7 +5,7 @@ use std::io;
 use blixard_api::client::ClientError;
 use blixard_api::{ApiError, Detail};
 use blixard_images::kernel::CollectError;
-use blixard_vmm_api::errors::chain;
+use blixard_util::errors::chain;
 
 /// Exit codes. `exec` and `run` also return those of the command in the VM.
 pub mod code {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::{RwLock, RwLockReadGuard};
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use tokio::sync::Notify;
 
 use crate::table::Table;

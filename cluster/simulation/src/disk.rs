@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use blixard_node::raft::log_store::Writer;
 use blixard_node::raft::storage::{self, Storage};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use redb::{Database, StorageBackend};
 
 use crate::dice::Dice;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use blixard_api::VmId;
 use blixard_api::vm::Desired;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 
 use crate::linear::{Call, Model, is_linearizable};
 

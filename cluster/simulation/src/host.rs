@@ -23,9 +23,9 @@ use blixard_agent_api::{
 use blixard_node::host::Agent;
 use blixard_node::state::NodeId;
 use blixard_node::watch;
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::{Health, HealthState};
-use blixard_vmm_api::locks::ignore_poison;
 use blixard_vmm_api::{ExitReason, VmId};
 use tokio::time::Instant;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use blixard_node::raft::peer::{Connect, Connected};
 use blixard_node::state::NodeId;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use tokio::time::Instant;
 
 #[derive(Debug)]

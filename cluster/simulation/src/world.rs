@@ -12,7 +12,7 @@ use blixard_node::state::{
     Answer, Command, ImageRecord, JoinTokenRecord, KernelRecord, LEASE_MS, MemberCommand, NetworkRecord,
     NodeFacts, NodeId, Proposal, feature_level,
 };
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use futures::FutureExt;
 use tokio::time::Instant;
 

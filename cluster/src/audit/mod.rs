@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use blixard_api::audit::{Entry, Head};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 
 use self::segment::{SEGMENT_BYTES, Segment};
 pub use crate::state::Line;

@@ -31,7 +31,7 @@ mod rotation_model_test;
 
 use std::path::PathBuf;
 
-pub use blixard_vmm_api::hex::of as hex;
+pub use blixard_util::hex::of as hex;
 use sha2::{Digest, Sha256};
 
 /// What can go wrong with keys and certificates.

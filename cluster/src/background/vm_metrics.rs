@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use blixard_agent_api::Phase;
 use blixard_agent_api::usage::Scope;
 use blixard_api::VmId;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use tokio_util::sync::CancellationToken;
 
 use crate::service::metrics::vm_metrics::Devices;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use blixard_agent_api::{BlobRef, Digest};
 use blixard_registry::Cache;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use ring::digest::{Context, SHA256};
 
 use super::tasks::Tasks;

@@ -13,8 +13,8 @@ use blixard_api::UPLOAD_BYTES_MAX;
 use blixard_api::health::HealthSpec;
 use blixard_api::image::ImageConfig;
 use blixard_images::{ImageSource, ImportError, ImportedImage, Limits};
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::health::{RETRIES_MAX, TIME_MS_MAX, TIME_MS_MIN};
-use blixard_vmm_api::locks::ignore_poison;
 use tempfile::NamedTempFile;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -8,7 +8,7 @@ use blixard_api::image::{Credentials, PullProgress};
 use blixard_api::reference::Reference;
 use blixard_api::retry::Policy;
 use blixard_registry::{Progress, RegistryError, Report, Resolved, Rules, Wanted};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 use tokio::runtime::Handle;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use blixard_registry::{Cache, Registries, RegistryError, Settings};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 
 use crate::tuning::{Live, Tuning};
 

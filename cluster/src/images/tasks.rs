@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use blixard_api::image::PullProgress;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use tokio::task::AbortHandle;
 
 use crate::watch;

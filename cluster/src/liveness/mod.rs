@@ -44,7 +44,7 @@ mod lease_model_test;
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use tokio::sync::Notify;
 
 pub use detector::{Action, Detector};

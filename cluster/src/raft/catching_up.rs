@@ -8,7 +8,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use openraft::raft::AppendEntriesRequest;
 use openraft::type_config::async_runtime::watch::WatchReceiver;
 use openraft::{EntryPayload, Raft};

@@ -7,7 +7,7 @@ use std::ops::{Bound, Deref, Range};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use redb::{BackendError, Database, DatabaseError, StorageBackend};
 use tokio::sync::oneshot;
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blixard_api::server::{Checks, ConsensusCheck, PeersCheck, ProbeStatus, StorageCheck, UpOrDown};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_api::endpoint;
 use blixard_api::server::RequestProgress;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use nix::time::ClockId;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;

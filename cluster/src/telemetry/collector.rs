@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use async_trait::async_trait;
 use blixard_http_client::{Client, Error, Url, retry_after};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderValue};

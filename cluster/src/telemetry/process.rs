@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
 use blixard_service::runs::after_panic;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use serde::{Deserialize, Serialize};
 
 use super::text::{Text, from_ms};

@@ -92,7 +92,7 @@ fn lends(cpuinfo: &str, modules: &Path) -> Result<(), String> {
 /// Starts a machine with only its firmware. The firmware must run, and the machine must have the extensions
 /// too.
 fn try_kvm(leash: &Leash) -> Result<(), String> {
-    trial(leash).map_err(|error| blixard_vmm_api::errors::chain(&error))
+    trial(leash).map_err(|error| blixard_util::errors::chain(&error))
 }
 
 #[derive(Debug, thiserror::Error)]

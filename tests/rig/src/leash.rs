@@ -5,7 +5,7 @@
 //! watching thread, which kills the children. The main thread then sees an error from whatever it was waiting
 //! for, and its ordinary clean-up runs.
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl::set_pdeathsig;

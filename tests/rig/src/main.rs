@@ -22,7 +22,7 @@ mod switch;
 mod unpack;
 mod work;
 
-use blixard_vmm_api::errors::chain;
+use blixard_util::errors::chain;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use leash::Leash;
 use recipe::Suite;

@@ -13,7 +13,6 @@
 //! * [`health`]: health checks of the workload; [`mask`]: hides secrets in output that is stored
 //! * [`streams`]: where the streams of a workload lead; [`output`]: the file that records its output
 //! * [`rate`]: rate limits of devices
-//! * [`errors`], [`hex`]: errors and bytes as text; [`locks`]: locks whose holder may have panicked
 //! * [`stats`]: counters of a VMM, and the events of its flight recorder
 #![forbid(unsafe_code)]
 
@@ -22,14 +21,11 @@ pub mod cmdline;
 pub mod config;
 pub mod control;
 pub mod cpu;
-pub mod errors;
 pub mod exit;
 pub mod guest;
 pub mod health;
-pub mod hex;
 pub mod id;
 pub mod identity;
-pub mod locks;
 pub mod mask;
 pub mod names;
 pub mod output;

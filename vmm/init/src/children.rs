@@ -10,8 +10,8 @@ use std::process::Command;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::WorkloadExit;
-use blixard_vmm_api::locks::ignore_poison;
 
 use crate::namespace::Namespaces;
 use crate::sys;

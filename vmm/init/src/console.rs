@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 
-pub use blixard_vmm_api::errors::chain;
+pub use blixard_util::errors::chain;
 
 /// Writes one line to the console. It does not block, so that a stopped console (Ctrl-S) cannot stop init.
 /// Without a console the line is lost.

@@ -11,9 +11,9 @@ use std::process::Stdio;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, mpsc};
 use std::time::{Duration, Instant};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::{Health, HealthCheck, HealthState, OUTPUT_MAX};
-use blixard_vmm_api::locks::ignore_poison;
 use libc::{POLLHUP, POLLIN};
 
 use crate::children::Children;

@@ -7,8 +7,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::{GuestConfig, Identity};
-use blixard_vmm_api::locks::ignore_poison;
 
 use crate::network::Nics;
 use crate::{console, names, sys};

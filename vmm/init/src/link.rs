@@ -11,9 +11,9 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::config::CONFIG_BYTES_MAX;
 use blixard_vmm_api::guest::{HostTime, Identity, LinkRecord};
-use blixard_vmm_api::locks::ignore_poison;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 

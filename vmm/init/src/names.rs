@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::GuestConfig;
-use blixard_vmm_api::locks::ignore_poison;
 
 /// Most bytes of a configuration file that are read.
 const CONTENT_MAX: u64 = 64 << 10;

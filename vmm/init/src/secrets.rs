@@ -11,9 +11,9 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::GuestConfig;
 use blixard_vmm_api::guest::secret::{FOLDER, SECRETS_WORD, Secret};
-use blixard_vmm_api::locks::ignore_poison;
 use blixard_vmm_api::mask::{Pieces, list, mask};
 use nix::mount::{MsFlags, mount};
 

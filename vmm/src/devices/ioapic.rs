@@ -7,7 +7,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use kvm_bindings::kvm_msi;
 use kvm_ioctls::VmFd;
 

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::{Identity, LinkRecord, WorkloadExit};
 use blixard_vmm_api::health::Health;
-use blixard_vmm_api::locks::ignore_poison;
 
 use super::patience::Patience;
 use crate::times::{self, Moment, Times};

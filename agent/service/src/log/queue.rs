@@ -7,7 +7,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
 
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 
 /// The threads only copy bytes and format one line. The guard locks all of its memory, so this is small.
 const STACK_BYTES: usize = 128 << 10;

@@ -34,7 +34,7 @@ impl Pinned {
             }
             _ => None,
         })?;
-        Some(blixard_vmm_api::hex::of(suite.hash(certificate).as_ref()))
+        Some(blixard_util::hex::of(suite.hash(certificate).as_ref()))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use blixard_api::client::Stream;
 use blixard_api::vm::Phase;
-use blixard_vmm_api::errors::chain;
+use blixard_util::errors::chain;
 
 use super::context::Context;
 use super::pump::PumpError;

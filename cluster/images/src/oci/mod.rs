@@ -20,7 +20,7 @@ use crate::layer::apply_layer;
 use crate::limits::{Budget, Limits};
 use crate::spool::{Spool, SpoolError};
 use crate::tree::Tree;
-pub use blixard_vmm_api::hex::of as hex;
+pub use blixard_util::hex::of as hex;
 use docker::{DockerImage, Repositories};
 use document::{LayoutFile, parse_digest};
 pub use error::OciError;

@@ -64,7 +64,7 @@ fn refusal_with(limits: &Limits, archive: &[u8]) -> String {
 
 /// Returns the text of an error with its causes.
 fn with_causes(error: &ImportError) -> String {
-    blixard_vmm_api::errors::chain(error)
+    blixard_util::errors::chain(error)
 }
 
 /// Builds archives entry by entry.

@@ -9,7 +9,7 @@ use blixard_api::audit::Activity;
 use blixard_api::check_name;
 use blixard_api::network::split_name;
 use blixard_policy::Action;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use http::StatusCode;
 
 use crate::auth::sha256_hex;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_api::VmId;
 use blixard_api::rights::Role;
 use blixard_policy::{Action, Decision, Kind, Principal, Resource};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 
 use super::Asked;
 use super::claim::{Claim, Refused};

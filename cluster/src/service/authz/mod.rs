@@ -23,7 +23,7 @@ use blixard_api::audit::Activity;
 use blixard_api::check_name;
 use blixard_api::rights::{PROJECTS_MAX, Rights};
 use blixard_policy::{Action, Principal};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use futures::{StreamExt, stream};
 use http::StatusCode;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 
 use blixard_policy::{Action, Decision, Policies, Principal, Resource};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 
 use crate::auth::access::policies_in;
 use crate::state::access::{AllPolicies, PoliciesRecord, PolicyRecord};

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use blixard_api::VmId;
 use blixard_api::stats::{NodeStats, StatsList, VmStats};
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::stats::{Histogram, Sample, Value};
 
 use crate::service::Api;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_api::VmId;
 use blixard_api::secret::SecretUse;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

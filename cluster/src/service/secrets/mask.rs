@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use blixard_api::VmId;
 use blixard_api::secret::SECRETS_MAX;
-use blixard_vmm_api::locks::ignore_poison;
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::mask::mask;
 use futures::future::BoxFuture;
 

@@ -5,8 +5,8 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Mutex;
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm::emulated::Signal;
-use blixard_vmm_api::locks::ignore_poison;
 use nix::sys::eventfd::EventFd;
 
 /// The eventfd for each address and data of a message.

@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::frame::Frame;
-use blixard_vmm_api::locks::ignore_poison;
 
 use crate::children::Children;
 use crate::secrets::Secrets;

@@ -20,9 +20,9 @@ use std::process::Stdio;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::guest::frame::Frame;
-use blixard_vmm_api::locks::ignore_poison;
 use blixard_vmm_api::output::OutputStream;
 use blixard_vmm_api::streams::StreamMode;
 use libc::POLLIN;

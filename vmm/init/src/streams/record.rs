@@ -5,8 +5,8 @@ use std::io::{self, ErrorKind, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::Duration;
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::frame::HEADER;
-use blixard_vmm_api::locks::ignore_poison;
 use libc::POLLIN;
 use nix::sys::socket::Shutdown;
 

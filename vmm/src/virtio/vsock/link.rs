@@ -5,8 +5,8 @@ use std::mem::discriminant;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::{HostTime, Identity, LinkRecord, NotALinkRecord};
-use blixard_vmm_api::locks::ignore_poison;
 
 use crate::virtio::turn::Turn;
 

@@ -47,8 +47,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::LinkRecord;
-use blixard_vmm_api::locks::ignore_poison;
 use vmm_sys_util::epoll::EventSet;
 use vmm_sys_util::timerfd::TimerFd;
 

@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::frame::{HEADER, NotAFrame, decode_header};
-use blixard_vmm_api::locks::ignore_poison;
 use blixard_vmm_api::output::{OutputStream, OutputWriter};
 
 /// The file that records the output.
