@@ -240,7 +240,8 @@ loads() {
     module=$1
     shift
     try blixard exec builder "$@"
-    try blixard exec builder grep "^$module " /proc/modules
+    # /proc/modules would lack a driver that is built into the kernel, as fuse is in Debian 13.
+    try blixard exec builder test -d "/sys/module/$module"
 }
 
 docker() {
