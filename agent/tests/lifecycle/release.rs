@@ -1,4 +1,4 @@
-//! Writes what an agent stores, for `tests/release.rs`.
+//! Writes what an agent stores, for `tests/release/main.rs`.
 //!
 //! To do this for another release, put this test program and the release's `blixard-agent` and `blixard-netd`
 //! into a folder, and run them in the rig. `BIN` stands for the full path of

@@ -1,9 +1,11 @@
-//! An agent can open everything that the last release has stored.
+//! An agent can open everything that a release has stored.
 //!
 //! `release.tar.gz` contains the state folder of a killed agent of commit 4288c88, and the disk of a pool.
 //! `release.json` is the last report of that agent. `lifecycle/release.rs` wrote both, and says how to do it
 //! for another release.
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, clippy::print_stderr))]
+
+mod dc91829f;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -55,6 +57,17 @@ fn serve_as_netd(listener: &Listener, requests: &Mutex<Vec<Request>>) {
             let _ = connection.send(&reply, &[], Instant::now() + Duration::from_secs(10));
         }
     }
+}
+
+/// Returns the requests that the agent of this folder sends to netd.
+fn start_netd(folder: &Path) -> Arc<Mutex<Vec<Request>>> {
+    std::fs::create_dir(folder.join("run")).unwrap();
+    let listener = Listener::bind(&folder.join("run/netd.sock"), 0o600).unwrap();
+    let requests = Arc::new(Mutex::new(vec![]));
+    let noted = Arc::clone(&requests);
+    // Ends with the test's process.
+    thread::spawn(move || serve_as_netd(&listener, &noted));
+    requests
 }
 
 struct Agent {
@@ -127,18 +140,13 @@ fn begins_with(file: &Path, text: &str) -> bool {
 }
 
 #[test]
-fn all_vms_of_the_last_release_are_there_as_they_were_with_their_volumes() {
+fn all_vms_of_the_first_release_are_there_as_they_were_with_their_volumes() {
     if !blixard_needs::root() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
     unpack(folder.path(), "state");
-    std::fs::create_dir(folder.path().join("run")).unwrap();
-    let listener = Listener::bind(&folder.path().join("run/netd.sock"), 0o600).unwrap();
-    let requests = Arc::new(Mutex::new(vec![]));
-    let noted = Arc::clone(&requests);
-    // Ends with the test's process.
-    thread::spawn(move || serve_as_netd(&listener, &noted));
+    let requests = start_netd(folder.path());
     let before: HostReport = serde_json::from_slice(&std::fs::read(data("release.json")).unwrap()).unwrap();
     let state = folder.path().join("state");
 
@@ -219,7 +227,7 @@ fn all_vms_of_the_last_release_are_there_as_they_were_with_their_volumes() {
 }
 
 #[test]
-fn the_index_of_a_pool_of_the_last_release_names_the_same_volumes() {
+fn the_index_of_a_pool_of_the_first_release_names_the_same_volumes() {
     let folder = tempfile::tempdir().unwrap();
     unpack(folder.path(), "pool");
     let open = || {

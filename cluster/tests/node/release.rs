@@ -1,9 +1,11 @@
-//! A node can open everything that the last release has stored.
+//! A node can open everything that a release has stored.
 //!
 //! `release.tar.gz` contains the state folder of a killed node of commit 4288c88, and `release.json` what its
 //! API had returned. `release-cluster.tar.gz` contains the folder of such a node after `cluster init`, and a
 //! token. Its keys belong to no real cluster. To create these files for another release, run these tests with
 //! the path of its `blixard-node` in `BLIXARD_RELEASE_NODE`.
+
+mod dc91829f;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -63,8 +65,8 @@ fn stored(node: &Node) -> Value {
 }
 
 /// A node that does not run and has no state folder.
-fn empty() -> Node {
-    let mut node = Node::alone();
+fn empty(name: &str) -> Node {
+    let mut node = Node::named(name, &[], &[]);
     node.kill();
     std::fs::remove_dir_all(node.folder.path().join("state")).unwrap();
     node
@@ -82,14 +84,18 @@ fn pack(node: &Node, archive: &str, files: &[&str]) {
 
 /// A node that does not run yet, with the files of an archive.
 fn unpacked(archive: &str) -> Node {
-    let node = empty();
+    unpacked_as("one", archive)
+}
+
+fn unpacked_as(name: &str, archive: &str) -> Node {
+    let node = empty(name);
     run(Command::new("tar").arg("-xzf").arg(data(archive)).arg("-C").arg(node.folder.path()));
     node
 }
 
 /// Lets the node of a release store objects of all kinds, kills it, and saves its files.
 fn make(program: &Path) {
-    let mut node = empty();
+    let mut node = empty("one");
     node.install(program);
     node.start();
     let agent = SimAgent::start(&node.agent_socket(), Manner::Prompt).unwrap();
@@ -118,7 +124,7 @@ fn make(program: &Path) {
 
 /// Lets the node of a release create a cluster and a token, kills it, and saves its files with the token.
 fn make_cluster(program: &Path) {
-    let mut node = empty();
+    let mut node = empty("one");
     node.install(program);
     node.start();
     // The test uses 127.0.0.1, so the node always announces a new address there.
@@ -141,7 +147,7 @@ pub fn restored() -> Node {
 }
 
 #[test]
-fn data_of_the_last_release_can_be_opened() {
+fn data_of_the_first_release_can_be_opened() {
     if let Some(program) = std::env::var_os("BLIXARD_RELEASE_NODE") {
         make(Path::new(&program));
     }
@@ -157,7 +163,7 @@ fn data_of_the_last_release_can_be_opened() {
 }
 
 #[test]
-fn a_cluster_of_the_last_release_opens_and_its_tokens_keep_their_rights() {
+fn a_cluster_of_the_first_release_opens_and_its_tokens_keep_their_rights() {
     if let Some(program) = std::env::var_os("BLIXARD_RELEASE_NODE") {
         make_cluster(Path::new(&program));
     }

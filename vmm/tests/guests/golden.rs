@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use blixard_vmm::DeviceKind;
 use blixard_vmm::snapshot::file::VERSION;
 use blixard_vmm_api::control::Request;
+use blixard_vmm_api::guest::LINK_PORT;
 use blixard_vmm_api::snapshot::SnapshotKind;
 
 use crate::code;
@@ -16,12 +17,17 @@ use crate::every::{ALONE, Backings, Driver};
 use crate::network::{Nic, Wire};
 use crate::puppet::{Parts, Puppet};
 use crate::snapshot::{Snapshot, hundred, kill, next, restore};
-use crate::streams::{Door, Streams};
+use crate::streams::{Door, REQUEST, RESET, RESPONSE, Streams};
 use crate::vm::{Control, Vm, possible};
 
 /// Sections about the processor of the host that wrote the snapshot. Another host may refuse them. All other
 /// sections must always be accepted.
 const PROCESSOR: [&str; 4] = ["section cpu", "section vcpu.0", "section vcpu.1", "section clock"];
+
+/// Each version of the file, and each release that has written other sections within a version.
+fn names() -> impl Iterator<Item = String> {
+    (1..=VERSION).map(|version| version.to_string()).chain(["dc91829f".into()])
+}
 
 /// The folder of a golden snapshot.
 fn golden(name: &str) -> PathBuf {
@@ -85,8 +91,8 @@ fn resumed(vm: Vm) -> Option<Vm> {
 #[test]
 fn a_golden_snapshot_of_each_version_can_be_restored_on_a_compatible_processor() {
     if possible() {
-        for version in 1..=VERSION {
-            let snapshot = read(&version.to_string(), 16);
+        for name in names() {
+            let snapshot = read(&name, 16);
             if let Some(vm) = resumed(restore(&snapshot, &[], &["--rng", "--paused"])) {
                 hundred(&vm);
                 let output = kill(vm).output;
@@ -110,12 +116,12 @@ fn devices_continue_from_a_golden_snapshot_of_each_version() {
     if possible()
         && let Some(wire) = Wire::new()
     {
-        for version in 1..=VERSION {
-            let snapshot = read(&format!("{version}-devices"), 32);
+        for name in names() {
+            let snapshot = read(&format!("{name}-devices"), 32);
             let mut parts = Parts::going_on(&snapshot.open());
             parts.config.restore.as_mut().unwrap().paused = true;
             let (vm, _door) = every(parts, &wire);
-            let Some(vm) = resumed(vm) else { return };
+            let Some(vm) = resumed(vm) else { continue };
             let guest = Puppet(vm);
             guest.wait_for_processors(1, &guest.wait_for_processors(1, &[]));
             for kind in ALONE {
@@ -127,19 +133,27 @@ fn devices_continue_from_a_golden_snapshot_of_each_version() {
             wire.expect("from then");
             wire.send("to then");
             nic.expect(&guest, "to then");
-            Streams::as_it_is(&guest).is_refused(&guest);
+            let mut streams = Streams::as_it_is(&guest);
+            streams.is_refused(&guest);
+            // The first snapshot lacks the section that limits the guest link to reserved ports.
+            if name != "1" {
+                streams.send(&guest, (5001, LINK_PORT), REQUEST, 0, "");
+                streams.expect(&guest, 5001, RESET, 0, "");
+            }
             kill(guest.0);
         }
     }
 }
 
-/// Writes the golden snapshots of the current version. Run it once per version.
+/// Writes the golden snapshots of the current version. Run it once per version. `tests/release/record.sh`
+/// runs it with the VMM and the name of a release.
 #[test]
 #[ignore = "writes into the source tree"]
 fn write_golden() {
+    let name = std::env::var("BLIXARD_GOLDEN_NAME").unwrap_or_else(|_| VERSION.to_string());
     let vm = Vm::run(code::prints_letters(), &["--control", "DIR/control", "--rng", "--memory", "16"]);
     hundred(&vm);
-    write(&VERSION.to_string(), &vm.control());
+    write(&name, &vm.control());
     kill(vm);
 
     let wire = Wire::new().unwrap();
@@ -147,9 +161,15 @@ fn write_golden() {
     let guest = Puppet(vm);
     guest.start_processors();
     guest.wait_for_processors(1, &[]);
-    for kind in ALONE.into_iter().chain([DeviceKind::Net, DeviceKind::Vsock]) {
+    for kind in ALONE.into_iter().chain([DeviceKind::Net]) {
         Driver::start(&guest, kind, Device::find(&guest, kind)).is_served(&guest);
     }
-    write(&format!("{VERSION}-devices"), &guest.0.control());
+    // A guest link from a reserved port adds the section `new.vsock`.
+    let mut streams = Streams::start(&guest);
+    streams.send(&guest, (1000, LINK_PORT), REQUEST, 0, "");
+    streams.expect(&guest, 1000, RESPONSE, 0, "");
+    streams.send(&guest, (1000, LINK_PORT), RESET, 0, "");
+    streams.is_refused(&guest);
+    write(&format!("{name}-devices"), &guest.0.control());
     kill(guest.0);
 }
