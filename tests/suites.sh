@@ -14,7 +14,7 @@ installed=$(realpath -m "${INSTALLED:-$programs}")
 paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 simulation reboot thin-pool"
 paired+=" selinux rpm api registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
-alone="lab first-hour web-application images small-guests system-calls rig kernels cargo operations"
+alone="lab first-hour release web-application images small-guests system-calls rig kernels cargo operations"
 
 # expand NAME...: prints the suites that these names stand for.
 expand() {
@@ -47,7 +47,15 @@ in_lab() {
         --share "$PWD:/opt/source:ro" --share "$work:/opt/work:ro" "$@"
 }
 
-suite_lab() { BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace --test scenarios --run-ignored only; }
+long_scenarios() {
+    BLIXARD_PROGRAMS=$installed sh tests/nextest.sh --workspace --test scenarios --run-ignored only -E "$1"
+}
+suite_lab() { long_scenarios 'not test(::release::)'; }
+suite_release() {
+    local release
+    release=$(sh tests/release/build.sh)
+    BLIXARD_RELEASE_PROGRAMS=$release long_scenarios 'test(::release::)'
+}
 suite_first_hour() { BLIXARD_PROGRAMS=$installed sh tests/scenarios.sh lab first_hour::; }
 suite_rig() {
     BLIXARD_PROGRAMS=$installed BLIXARD_SCENARIOS_IN=rig sh tests/nextest.sh --workspace --test scenarios --profile rig

@@ -12,6 +12,7 @@ mod mishaps;
 mod networks;
 mod partitions;
 mod place;
+mod release;
 mod scenario;
 mod secrets;
 mod systemd;
@@ -44,6 +45,7 @@ const ALL: &[&[Scenario]] = &[
     mishaps::ALL,
     networks::ALL,
     partitions::ALL,
+    release::ALL,
     secrets::ALL,
     systemd::ALL,
     upgrade::ALL,

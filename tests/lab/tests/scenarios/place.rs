@@ -12,6 +12,8 @@ use crate::scenario::Scenario;
 pub const ON_HOST: &str = "--on-this-host";
 /// The exit code after a fault of the rig's emulator (`tests/rig/README.md`).
 pub const HUNG: u8 = 123;
+/// The programs of the last release, on each host of a scenario that needs them.
+pub const RELEASE: &str = "/opt/release";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Place {
@@ -22,6 +24,11 @@ pub enum Place {
 /// Whether all VMs must boot, also in scenarios that ask for templates.
 pub fn is_cold() -> bool {
     env::var("COLD").is_ok_and(|value| value == "1")
+}
+
+/// The folder of this machine with the programs of the last release.
+fn release() -> Option<String> {
+    env::var("BLIXARD_RELEASE_PROGRAMS").ok().filter(|folder| !folder.is_empty())
 }
 
 fn can_run_lab() -> bool {
@@ -41,7 +48,8 @@ impl Place {
 
     /// The test for a scenario, if that runs here. Its name begins with `one_host::` or `hosts::`.
     pub fn trial(self, scenario: &'static Scenario) -> Option<Trial> {
-        let is_off = is_cold() && scenario.name().starts_with("warm::");
+        let is_off = (is_cold() && scenario.name().starts_with("warm::"))
+            || (scenario.needs_release && release().is_none());
         let name = format!("{}::{}", if scenario.hosts == 1 { "one_host" } else { "hosts" }, scenario.name());
         let is_ignored = if self == Self::Lab { scenario.is_long } else { !scenario.tests_real_host };
         (scenario.only_in.is_none_or(|only| only == self) && !is_off)
@@ -80,6 +88,10 @@ impl Place {
         };
         command.arg(format!("--hosts={}", scenario.hosts));
         command.arg(share(own.parent().unwrap().to_str().unwrap(), "/opt/scenarios"));
+        if let Some(folder) = release().filter(|_| scenario.needs_release) {
+            // The released netd does not work with the nft of Debian 13.
+            command.arg(share(&folder, RELEASE)).env("BLIXARD_RIG_SUITE", "bookworm");
+        }
         let (cold, program) = (u8::from(is_cold()), own.file_name().unwrap().display());
         let play = format!("cd /root; COLD={cold} /opt/scenarios/{program} {ON_HOST} {}", scenario.name());
         command.args(["--", &play]).stdin(Stdio::null());

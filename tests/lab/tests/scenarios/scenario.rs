@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use blixard_lab::{Cluster, is_lab};
+use blixard_lab::{Cluster, SOURCE, is_lab};
 
 use crate::place::{HUNG, Place, is_cold};
 use crate::{emulator, warm};
@@ -12,11 +12,13 @@ pub struct Scenario {
     path: &'static str,
     story: fn(&Cluster),
     is_warm: bool,
+    runs_release: bool,
     pub hosts: u8,
     pub only_in: Option<Place>,
     pub is_long: bool,
     pub tests_real_host: bool,
     pub imports: bool,
+    pub needs_release: bool,
 }
 
 /// A scenario from a function that takes a `Host`.
@@ -46,6 +48,8 @@ impl Scenario {
             is_long: false,
             tests_real_host: false,
             imports: false,
+            needs_release: false,
+            runs_release: false,
         }
     }
 
@@ -79,6 +83,16 @@ impl Scenario {
         Self { only_in: Some(Place::Lab), ..self }
     }
 
+    /// It uses programs of the last release, and belongs to the suite `release`.
+    pub const fn with_release(self) -> Self {
+        Self { needs_release: true, ..self.long().only_in_lab() }
+    }
+
+    /// The hosts begin with the programs of the last release.
+    pub const fn on_release(self) -> Self {
+        Self { runs_release: true, ..self.with_release().importing() }
+    }
+
     /// `MODULE::FUNCTION`
     pub fn name(&self) -> &'static str {
         self.path.split_once("::").unwrap().1
@@ -91,6 +105,9 @@ impl Scenario {
             let is_warm = self.is_warm && !is_cold();
             if !is_warm {
                 cluster.on_all(|host| host.configure("BLIXARD_AGENT_TEMPLATES=0"));
+            }
+            if self.runs_release {
+                cluster.on_all(|host| drop(host.sh(&format!("sh {SOURCE}/tests/release/unpack.sh")).good()));
             }
             cluster.form();
             cluster.import();

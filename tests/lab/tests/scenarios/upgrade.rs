@@ -19,7 +19,7 @@ const MAKE_NEXT: &str = r"cp -rs /opt/blixard /root/next &&
     ! cmp -s /root/next/blixard-node /opt/blixard/blixard-node";
 
 /// The cluster's feature level, and the highest one that this host's node supports.
-fn levels(host: Host) -> [u64; 2] {
+pub fn levels(host: Host) -> [u64; 2] {
     let status = host.get("/v1/cluster");
     ["feature_level", "feature_level_known"].map(|key| status[key].as_u64().unwrap_or_default())
 }

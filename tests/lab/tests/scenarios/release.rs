@@ -1,0 +1,274 @@
+//! The programs of the last release work together with today's. See `tests/release/README.md`.
+
+use std::cell::Cell;
+use std::process::Command;
+
+use blixard_lab::{Answer, Cluster, Host, PROGRAMS, SOURCE, eventually};
+use serde_json::Value;
+
+use crate::place::RELEASE;
+use crate::scenario::{Scenario, one_host, three_hosts};
+use crate::terminal::Terminal;
+use crate::upgrade::levels;
+use crate::workers;
+
+pub const ALL: &[Scenario] = &[
+    one_host!(the_released_command_line_manages_all_kinds_of_resources).with_release(),
+    one_host!(compose_down_saves_a_disk_as_a_snapshot_on_a_released_node).on_release(),
+    three_hosts!(a_cluster_of_both_versions_works_at_each_step_of_an_upgrade).on_release(),
+];
+
+const RELEASED_LEVEL: u64 = 17;
+/// The released programs with the lab's VMM, from `unpack.sh`.
+const RELEASED_HOST: &str = "/root/release";
+
+/// Commands that read what `fill.sh` has created, each with a text of its output.
+const READS: &[(&str, &str)] = &[
+    ("ps -a", "sleeper"),
+    ("ps -a -p team", "once"),
+    ("inspect web base sleeper app-1", "10.99.0.9"),
+    ("port web", "8080"),
+    ("stats --no-stream", "web"),
+    ("events -A", "twin"),
+    ("image ls", "stable"),
+    ("image inspect tiny:1 127.0.0.1:5000/tiny:2", "SIGQUIT"),
+    ("kernel ls", "cloud"),
+    ("kernel inspect default", "cloud"),
+    ("cluster status", "rig0"),
+    ("cluster ca", "BEGIN CERTIFICATE"),
+    ("node ls", "rig0"),
+    ("node show rig0", "zone"),
+    ("quota ls", "team"),
+    ("quota show", "30"),
+    ("network ls", "front"),
+    ("network inspect front", "10.99.0."),
+    ("job ls", "nightly"),
+    ("job inspect nightly cloud", "Europe/Berlin"),
+    ("job logs nightly", "output of the job"),
+    ("secret ls", "password"),
+    ("volume ls", "data@monday"),
+    ("volume ls --kept", "base"),
+    ("volume inspect data", "rows"),
+    ("snapshot ls", "before"),
+    ("token ls", "viewer"),
+    ("policy ls", "private"),
+    ("policy show private", "hasTag"),
+    ("audit", "vm:exec"),
+];
+
+const REMOVALS: &[&str] = &[
+    "delete -f shop.yaml",
+    "job rm nightly cloud",
+    "snapshot rm store-saved base@before",
+    "rm -f web store base sleeper",
+    "rm -p team once",
+    "volume rm --snapshots data copy unused imported",
+    "network deny default front",
+    "network rm front",
+    "secret rm password key",
+    "policy rm private",
+    "token rm admin viewer expired",
+    "cluster token rm $(blixard cluster token ls -q)",
+    "quota rm",
+    "image prune -f",
+    "kernel rm default",
+];
+
+fn the_released_command_line_manages_all_kinds_of_resources(host: Host) {
+    host.enter(&format!("install {RELEASE}/blixard /usr/bin"));
+    assert!(levels(host)[0] > RELEASED_LEVEL);
+    host.enter("blixard cluster init --address 10.77.0.1:7440");
+    host.enter(&format!("bash {SOURCE}/tests/release/fill.sh"));
+
+    for (command, text) in READS {
+        for form in ["table", "json"] {
+            host.shows(&format!("blixard {command} -o {form}"), text);
+        }
+    }
+    host.shows("blixard logs web", "serving");
+    host.shows("blixard audit --verify", "intact");
+    assert_eq!(host.enter("blixard exec web cat /run/secrets/password"), "first\nvalue");
+    assert_eq!(host.enter("blixard cp web:/data/file copied && cat copied"), "rows-of-data");
+    host.enter("blixard volume export copy -o disk && blixard volume import imported disk");
+    host.shows("blixard image save tiny:1 | tar -t", "manifest.json");
+    host.enter("blixard config reload && blixard version");
+
+    // Scripts tell errors apart by their exit codes.
+    let viewer = "blixard -H https://10.77.0.1:7440 --token $(cat viewer.token)";
+    host.shows(&format!("{viewer} ps"), "web");
+    host.sh(&format!("{viewer} stop web")).refused(7, &["vm:stop"]);
+    host.sh("blixard inspect nothing").refused(3, &["nothing"]);
+    host.sh("blixard volume rm data").refused(4, &["web"]);
+    host.sh("blixard wait --timeout 1s web").refused(6, &["web"]);
+    host.sh("blixard exec web sh -c 'exit 42'").refused(42, &[]);
+
+    both_command_lines_change_the_same_resources(host);
+
+    for command in REMOVALS {
+        host.enter(&format!("blixard {command}"));
+    }
+    for list in ["ps -a", "job ls", "snapshot ls", "secret ls", "token ls", "image ls", "kernel ls"] {
+        assert_eq!(host.enter(&format!("blixard {list} -q")), "", "{list}");
+    }
+}
+
+fn both_command_lines_change_the_same_resources(host: Host) {
+    // An update leaves all other fields as they are.
+    let configuration = || ["spec", "attachments", "secrets"].map(|key| host.vm("web")[key].take());
+    host.enter(&format!("{PROGRAMS}/blixard update web -l by=today"));
+    let mut expected = configuration();
+    expected[0]["labels"]["by"] = "release".into();
+    host.enter("blixard update web -l by=release");
+    assert_eq!(configuration(), expected);
+
+    // `diff` fails if it finds a difference.
+    let both_agree = format!("blixard diff -f shop.yaml && {PROGRAMS}/blixard diff -f shop.yaml");
+    let edition = || host.vm("app-1")["spec"]["labels"]["edition"].take();
+    host.enter(&both_agree);
+    host.enter(&format!("sed -i s/second/third/ shop.yaml && {PROGRAMS}/blixard apply -f shop.yaml"));
+    assert_eq!(edition(), "third");
+    host.enter(&both_agree);
+    host.enter("blixard apply --rollback=shop");
+    assert_eq!(edition(), "second");
+
+    // The release has neither this kind of kept disk nor this change of a network.
+    host.enter(&format!("{PROGRAMS}/blixard scale app=0"));
+    host.enter(&format!("{PROGRAMS}/blixard network update front --ipv6-names"));
+    host.soon_shows("blixard volume ls --kept", "app-1");
+    host.enter("blixard network inspect front && blixard events && blixard audit --verify");
+}
+
+fn compose_down_saves_a_disk_as_a_snapshot_on_a_released_node(host: Host) {
+    assert_eq!(levels(host), [RELEASED_LEVEL; 2]);
+    let write_file = |more: &str| {
+        let service = format!("image: busybox, command: sleep 9999, stop_grace_period: 1s{more}");
+        std::fs::write("compose.yaml", format!("name: shop\nservices: {{db: {{{service}}}}}")).unwrap();
+    };
+    let today = |command: &str| host.sh(&format!("{PROGRAMS}/blixard {command}"));
+    write_file(", volumes: [/rows]");
+    host.enter("blixard compose up -d --wait");
+    host.exec("shop-db-1", &["sh", "-c", "mkdir -p /rows; echo precious >/rows/a"]);
+    today("diff -f compose.yaml").good();
+
+    // Now neither the file nor the VM shows that the disk has data.
+    write_file("");
+    let down = today("compose down");
+    assert_eq!(down.code, 0, "{down:?}");
+    let printed = |before: &str| {
+        let command = down.err.lines().find_map(|line| line.split_once(before));
+        command.unwrap_or_else(|| panic!("{before:?} is missing: {down:?}")).1
+    };
+    assert_eq!(host.enter("blixard ps -aq"), "");
+    today("compose up -d --wait").good();
+    host.fails("blixard exec shop-db-1 cat /rows/a", "No such file");
+
+    host.enter(printed("exists again: "));
+    host.enter("blixard compose up -d --wait");
+    assert_eq!(host.exec("shop-db-1", &["cat", "/rows/a"]), "precious\n");
+    host.shows("blixard snapshot ls", "removed-");
+    host.enter(printed("Delete it: "));
+    assert_eq!(host.enter("blixard snapshot ls -q"), "");
+}
+
+/// Creates resources in a new project, with the command line in the folder `programs`.
+fn write_through(host: Host, programs: &str, project: &str) {
+    let socket = host.socket();
+    let script = format!(
+        "set -e; export PATH={programs}:$PATH BLIXARD_HOST=unix://{socket} BLIXARD_PROJECT={project}
+        blixard quota set --vms 2
+        blixard network create back
+        blixard volume create data --size 16M
+        echo value | blixard secret set key
+        blixard run --name job --schedule '0 0 29 2 *' --secret key --network back busybox true
+        blixard token create {project} --role viewer -p {project}
+        blixard update -p default early -l writer={project}"
+    );
+    Answer::of(Command::new("bash").args(["-c", &script])).good();
+}
+
+/// The resources of a project on a node. The released command line drops the fields that it does not know.
+fn read_through(host: Host, project: &str) -> Vec<Value> {
+    host.catch_up();
+    assert_eq!(host.vm("early")["spec"]["labels"]["writer"], project);
+    let read = |command: &&str| {
+        let mut blixard = Command::new(format!("{RELEASE}/blixard"));
+        blixard.args(command.split(' ')).args(["-o", "json", "-p", project]);
+        Answer::of(blixard.env("BLIXARD_HOST", format!("unix://{}", host.socket()))).json()
+    };
+    ["quota show", "network inspect back", "volume inspect data", "secret ls", "job inspect job"]
+        .iter()
+        .map(read)
+        .collect()
+}
+
+fn a_cluster_of_both_versions_works_at_each_step_of_an_upgrade(cluster: &Cluster) {
+    let hosts @ [first, second, last] = cluster.hosts();
+    assert_eq!(hosts.map(levels), [[RELEASED_LEVEL; 2]; 3]);
+    first.enter("printf begin | blixard secret set round");
+    let run = |through: Host, on: Host, vm: &str| {
+        let place = format!("--constraint=node={}", on.name());
+        workers::run(through, vm, &[&place, "--on-node-loss=wait", "--secret=round"]);
+    };
+    let install = |host: Host, programs: &str| {
+        host.install(programs).good();
+        cluster.until_up(host);
+        let known = levels(host)[1];
+        assert_eq!(known > RELEASED_LEVEL, programs == PROGRAMS);
+        eventually("the cluster knows its level", || first.node(host), |it| it["feature_level"] == known);
+    };
+    let boots = |host: Host| {
+        ["early", "late"].map(|vm| host.retry(&["exec", vm, "cat", "/proc/sys/kernel/random/boot_id"]))
+    };
+
+    run(first, second, "early");
+    install(second, PROGRAMS);
+    cluster.make_leader(second);
+    run(second, last, "late");
+    let (before, round) = (boots(first), Cell::new(0));
+    let works_under = |leader: Host| {
+        cluster.make_leader(leader);
+        let round = round.replace(round.get() + 1);
+        // For most of the story, these two have different versions.
+        for (host, programs) in [(first, PROGRAMS), (second, if round % 2 == 0 { RELEASE } else { PROGRAMS })]
+        {
+            let project = format!("{}-{round}", host.name());
+            write_through(host, programs, &project);
+            let [one, two, three] = hosts.map(|host| read_through(host, &project));
+            assert_eq!([&one, &one], [&two, &three]);
+            assert_eq!(boots(host), before);
+            host.blixard_with_input(&["secret", "set", "round"], project.as_bytes()).good();
+            for vm in ["early", "late"] {
+                first.soon_shows(&format!("blixard exec {vm} cat /run/secrets/round"), &project);
+            }
+        }
+        leader.retry(&["audit", "--verify"]);
+    };
+    works_under(second);
+    works_under(first);
+    second.blixard(&["cluster", "raise-level"]).refused(4, &["rig0", "up to feature level 17"]);
+
+    // The release opens what today's programs have stored.
+    install(last, PROGRAMS);
+    install(second, RELEASED_HOST);
+    works_under(second);
+    install(second, PROGRAMS);
+    works_under(last);
+
+    install(first, PROGRAMS);
+    let [level, newest] = levels(first);
+    assert_eq!(level, RELEASED_LEVEL);
+    first.enter(&format!("{RELEASE}/blixard cluster raise-level"));
+    eventually("the level is raised", || hosts.map(levels), |all| *all == [[newest; 2]; 3]);
+    works_under(first);
+
+    // The disk, the image and the kernel with its init are those of the release.
+    first.exec("early", &["sh", "-c", "echo kept >/file"]);
+    first.enter("blixard restart early");
+    assert_eq!(first.retry(&["exec", "early", "cat", "/file"]), "kept\n");
+    assert_ne!(boots(first)[0], before[0]);
+
+    assert_ne!(last.install(RELEASED_HOST).code, 0, "the released node must not start");
+    assert!(last.log().contains(&format!("the cluster has feature level {newest}, ")));
+    install(last, PROGRAMS);
+    assert_eq!(boots(last)[1], before[1]);
+}
