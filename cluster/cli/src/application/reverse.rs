@@ -3,6 +3,8 @@
 use blixard_api::vm::VmView;
 use serde_json::{Map, Value, json};
 
+use super::wanted::DATA;
+
 /// The merge patch that gives a VM its earlier configuration again. `changed` is the VM just after the
 /// change, and `image` what refers to its earlier image. Fields that differ from `changed` by now stay as
 /// they are.
@@ -12,6 +14,10 @@ pub fn reverse(old: &VmView, changed: &VmView, now: &VmView, image: &str) -> Val
     let images = |view: &VmView| (view.spec.image.clone(), view.image_digest.clone());
     if let Some(spec) = patch.pointer_mut("/spec").and_then(Value::as_object_mut) {
         spec.remove("image");
+    }
+    // The VM may have written data since the change.
+    if let Some(labels) = patch.pointer_mut("/spec/labels").and_then(Value::as_object_mut) {
+        labels.remove(DATA);
     }
     if images(old) != images(changed) && images(now) == images(changed) {
         blixard_api::update::merge(&mut patch, json!({ "spec": { "image": image } }));

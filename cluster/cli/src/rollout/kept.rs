@@ -98,11 +98,21 @@ impl Worker<'_> {
         let (id, source) = (new_id()?, VolumeSource::Vm(vm.id.to_string()));
         let request = CreateVolume::snapshot(id, source, Some(format!("removed-{id}")));
         let saved = match client.create_volume(project, &request).await {
-            // The VM has never had a disk. Released nodes have no error code for this.
+            // Released nodes have no error code for a VM that has never had a disk.
             Err(error)
                 if error.refusal().is_some_and(|why| why.error.message.ends_with("has no data yet")) =>
             {
-                return Ok(());
+                // They give the same answer while a VM leaves its node, where it may have a disk.
+                if client.vm(project, &vm.id.to_string()).await?.node.is_some() {
+                    return Ok(());
+                }
+                Err(CliError::Vm {
+                    message: format!("the disk of {name} cannot be saved while the VM has no node"),
+                    suggestion: format!(
+                        "try again later, or delete VM and disk: blixard rm -f -p {project} {name}"
+                    ),
+                    code: code::CONFLICT,
+                })
             }
             Err(error) => Err(error.into()),
             Ok(_) => until_there(self.context, &id.to_string()).await,

@@ -117,6 +117,20 @@ fn an_older_cluster_removes_a_vm_only_after_a_snapshot_of_its_disk() {
     assert_eq!(node.lock().unwrap().vms.iter().filter(|vm| vm["desired"] == "running").count(), 6);
 
     node.lock().unwrap().refuses_volumes = Some("the VM has no data yet");
+    let (code, _, err) = run(folder.path(), STATELESS, &["apply", "--prune"]);
+    assert!(code == 4 && err.contains("has no node"), "{err}");
+    node.lock().unwrap().vms.iter_mut().for_each(|vm| vm["node"] = json!("a"));
     assert_eq!(run(folder.path(), STATELESS, &["apply", "--prune"]).0, 0);
     assert_eq!(node.lock().unwrap().vms.len(), 3);
+}
+
+#[test]
+fn a_failed_change_that_added_a_volume_leaves_the_label_for_data() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::start(folder.path());
+    assert_eq!(run(folder.path(), STATELESS, &["apply"]).0, 0);
+    let broken = STATELESS.replace("img", "'shop:broken', volumes: [/rows]");
+    let (code, _, err) = run(folder.path(), &broken, &["apply"]);
+    assert!(code == 1 && err.contains("earlier configuration again"), "{err}");
+    assert_eq!(node.lock().unwrap().vms[0]["spec"]["labels"]["blixard.data"], "volume");
 }
