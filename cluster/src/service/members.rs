@@ -140,8 +140,10 @@ impl Api {
     async fn failure_of(&self, answer: MemberResponse) -> Failure {
         let (status, revision) = (answer.status(), revision_of(&answer));
         let retry_after_s = answer.header("retry-after").and_then(|seconds| seconds.parse().ok());
-        let body = self.text_of(answer).await.ok().and_then(|text| serde_json::from_str(&text).ok());
-        body.map_or_else(|| broken_off(status), |body| Failure { status, body, retry_after_s, revision })
+        let Ok(text) = self.text_of(answer).await else { return broken_off(status) };
+        // A node that lacks the route sends no body.
+        let plain = |_| Failure::malformed(format!("another node answered {status}")).body;
+        Failure { status, body: serde_json::from_str(&text).unwrap_or_else(plain), retry_after_s, revision }
     }
 
     /// Sends a request to another node in the name of the current caller. `relation` begins error messages,
