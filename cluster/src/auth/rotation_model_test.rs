@@ -97,7 +97,7 @@ struct Explorer {
     /// The state after a command, and whether it was applied.
     applied: HashMap<(usize, Step), Option<usize>>,
     /// The authority that the change leads to.
-    new: super::super::state::records::Authority,
+    new: crate::state::Authority,
     old: String,
     now_ms: u64,
 }

@@ -14,7 +14,8 @@ use blixard_vmm_api::guest::Command as Workload;
 
 use super::placement;
 use crate::service::error::detail;
-use crate::state::{DEFAULT_KERNEL, State, workload};
+use crate::state::vm::workload;
+use crate::state::{DEFAULT_KERNEL, State};
 
 /// Minimum memory in MiB: a stock kernel with its initramfs needs about that much.
 pub const MEMORY_MIB_MIN: u32 = 32;
