@@ -15,6 +15,7 @@ pub mod authz;
 mod bodies;
 pub(crate) mod call;
 mod cluster;
+pub mod compat;
 pub(crate) mod conditions;
 pub mod controls;
 mod doctor;

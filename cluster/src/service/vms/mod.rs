@@ -111,7 +111,7 @@ impl Operation for endpoint::ListVms {
             let matching = state
                 .vms_of(&cx.project, after.as_deref())
                 .filter(|vm| labels_match(&vm.spec.labels, labels));
-            let views = matching.map(|vm| view(api, &state, &host, vm));
+            let views = matching.map(|vm| cx.conditions.client.listed(view(api, &state, &host, vm)));
             items::page(views, *limit, state.revision(), |vm: &VmView| &vm.name)
         };
         items::list(cx, listing, Resource::Vms, next).await
