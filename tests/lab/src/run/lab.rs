@@ -106,3 +106,17 @@ fn session(options: &Options) -> Result<Command> {
 fn without_survivors(script: &str) -> String {
     format!("(:\n{script}\n); code=$?; trap '' TERM; kill 0; exit $code")
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::CommandExt;
+
+    use super::*;
+
+    #[test]
+    fn the_output_of_a_script_ends_although_it_leaves_a_background_process() {
+        let script = without_survivors("(sleep 30; echo survived) & exit 3");
+        let output = Command::new("bash").args(["-c", &script]).process_group(0).output().unwrap();
+        assert_eq!((output.status.code(), output.stdout), (Some(3), vec![]));
+    }
+}
