@@ -100,10 +100,9 @@ pub async fn run(upgrade: OnUpgrade, ends: Ends, cut: impl Future<Output = Close
     };
     let Ok(socket) = messages.reunite(sink) else { return };
     let time_is_up = async {
-        if is_cut {
+        // A revocation ends a log and completes `cut` at the same moment. The close frame must still be sent.
+        if is_cut || tokio::time::timeout(CLOSE_MAX, cut).await.is_ok() {
             tokio::time::sleep(CUT_MAX).await;
-        } else {
-            tokio::time::timeout(CLOSE_MAX, cut).await.ok();
         }
     };
     tokio::select! {
