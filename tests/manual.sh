@@ -32,6 +32,7 @@ if grep -n '](\.\./' docs/*.md || grep -n '](\.\./\.\./' docs/*/*.md; then
 fi
 
 # Messages, comments, alert rules and settings name a page by its path in the source or on a host.
+mkdir -p target
 folders='(docs|share/doc/blixard)'
 grep -rIoE --exclude-dir=target --exclude-dir=.git "\b$folders/[A-Za-z0-9/-]+\.(md|json|yaml)(#[a-z0-9_-]+)?" . |
     sed -E "s,^([^:]*):$folders/(.*),- [\1](../docs/\3)," >target/named-pages.md

@@ -9,13 +9,13 @@ use std::process::Command;
 fn check_passes(code: u8) -> bool {
     let folder = tempfile::tempdir().unwrap();
     let script = format!("#!/bin/sh\n[ \"$*\" != 'deny check advisories' ] || exit {code}\n");
-    for name in ["cargo", "cargo-deny", "shellcheck"] {
+    for name in ["cargo", "cargo-deny", "lychee", "mdbook", "shellcheck"] {
         let program = folder.path().join(name);
         std::fs::write(&program, &script).unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
     // In the source tree, make would record the time of this run as that of the real checks.
-    for name in ["Makefile", "tests"] {
+    for name in ["Makefile", "docs", "tests"] {
         symlink(format!("{}/../{name}", env!("CARGO_MANIFEST_DIR")), folder.path().join(name)).unwrap();
     }
     let mut make = Command::new("make");
