@@ -56,7 +56,7 @@ pub enum NodeError {
     /// Two metrics have the same name.
     #[error("cannot register the metrics")]
     Metrics(#[from] prometheus::Error),
-    /// The export of traces cannot be set up.
+    /// Metrics or traces cannot be set up.
     #[error(transparent)]
     Telemetry(#[from] TelemetryError),
     /// The id of the present boot cannot be read.
