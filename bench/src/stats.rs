@@ -86,7 +86,7 @@ impl Node {
         // No template can be made of this guest.
         let spec = json!({
             "image": NAME, "kernel": NAME, "memory_mib": 32, "disk_mib": 16, "network": network,
-            "cmdline": "blixard.cold",
+            "cold": true,
         });
         let body = json!({"id": ulid(number.into()), "name": format!("{NAME}-{number}"), "spec": spec});
         self.ask("POST", VMS, body.to_string().as_bytes()).map(drop)

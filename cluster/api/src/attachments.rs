@@ -1,7 +1,4 @@
 //! What a VM is connected to: ports, names and volumes, and how much traffic it may have there.
-//!
-//! These fields are not in [`VmSpec`](crate::vm::VmSpec), because clients of earlier versions refuse a
-//! specification with fields that they do not know.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::Limits;
 use crate::secret::SecretUse;
+use crate::tolerant::{UnknownName, open_enum};
 
 /// Ports, names, volumes and limits of a VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,7 +156,7 @@ fn is_zero(count: &u16) -> bool {
 
 /// Protocol of a published port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Protocol {
     /// TCP.
@@ -166,13 +164,18 @@ pub enum Protocol {
     Tcp,
     /// UDP.
     Udp,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(Protocol);
 
 impl std::fmt::Display for Protocol {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Tcp => "tcp",
             Self::Udp => "udp",
+            Self::Unknown(name) => name.as_str(),
         })
     }
 }

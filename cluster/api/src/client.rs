@@ -22,6 +22,7 @@ mod stream;
 mod tls;
 mod transport;
 mod upload;
+mod versions;
 mod volume;
 mod watching;
 
@@ -37,6 +38,7 @@ pub use upload::Upload;
 pub use watching::{Events, EventsQuery, LogsQuery};
 
 use self::request::to;
+use self::versions::{advise, stored};
 use crate::endpoint::{self, escape};
 use crate::image::KernelView;
 use crate::placement::PlacementView;
@@ -127,7 +129,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409 if the name is taken, 422 if a field is invalid, 507 without capacity.
     pub async fn create_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
-        self.mutate(to(endpoint::CreateVm, [project]).for_real().json(vm)?.slow()?).await
+        let vm = &stored(vm, |vm| &mut vm.spec);
+        self.mutate(to(endpoint::CreateVm, [project]).for_real().json(vm)?.slow()?).await.map_err(advise)
     }
 
     /// Returns where a VM would be placed, and why not elsewhere.
@@ -135,7 +138,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 422 if a field is invalid.
     pub async fn explain_vm(&self, project: &str, vm: &CreateVm) -> Result<PlacementView, ClientError> {
-        self.mutate(to(endpoint::CreateVm, [project]).dry_run().json(vm)?).await
+        let vm = &stored(vm, |vm| &mut vm.spec);
+        self.mutate(to(endpoint::CreateVm, [project]).dry_run().json(vm)?).await.map_err(advise)
     }
 
     /// Lists the VMs of a project that have all of `labels` (`key=value`), sorted by name.
@@ -212,11 +216,14 @@ impl Client {
         patch: &serde_json::Value,
         options: UpdateOptions,
     ) -> Result<VmView, ClientError> {
-        let mut request = to(endpoint::UpdateVm, [project, name])
-            .flag("restart", options.restart_grace_ms.is_some())
-            .query("grace_ms", options.restart_grace_ms);
-        request.call.if_generation = options.if_generation;
-        self.mutate(request.for_real().json(patch)?.slow()?).await
+        let request = || {
+            to(endpoint::UpdateVm, [project, name])
+                .flag("restart", options.restart_grace_ms.is_some())
+                .query("grace_ms", options.restart_grace_ms)
+                .for_real()
+                .slow()
+        };
+        self.patch_vm([project, name], patch, options.if_generation, request).await
     }
 
     /// Returns what [`update_vm`](Self::update_vm) would change.
@@ -229,7 +236,8 @@ impl Client {
         name: &str,
         patch: &serde_json::Value,
     ) -> Result<UpdatePlan, ClientError> {
-        self.mutate(to(endpoint::UpdateVm, [project, name]).dry_run().json(patch)?).await
+        let request = || Ok(to(endpoint::UpdateVm, [project, name]).dry_run());
+        self.patch_vm([project, name], patch, None, request).await
     }
 
     /// Stops a VM. Returns before the VM has ended.

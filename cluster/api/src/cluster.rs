@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::rights::Rights;
+use crate::tolerant::{UnknownName, open_enum};
 
 /// Body of a request that lets other nodes join this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,7 +164,7 @@ pub struct ClusterStatus {
 
 /// Role of a node in Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum NodeRole {
     /// The leader.
@@ -172,7 +173,11 @@ pub enum NodeRole {
     Voter,
     /// Receives the log but does not vote.
     Learner,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(NodeRole);
 
 impl std::fmt::Display for NodeRole {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -180,13 +185,14 @@ impl std::fmt::Display for NodeRole {
             Self::Leader => "leader",
             Self::Voter => "voter",
             Self::Learner => "learner",
+            Self::Unknown(name) => name.as_str(),
         })
     }
 }
 
 /// Whether a node responds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(remote = "Self", rename_all = "lowercase")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum NodeState {
     /// It responds.
@@ -196,7 +202,11 @@ pub enum NodeState {
     Suspected,
     /// It does not respond and its lease has ended. Its VMs are started elsewhere.
     Down,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(NodeState);
 
 impl std::fmt::Display for NodeState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -204,6 +214,7 @@ impl std::fmt::Display for NodeState {
             Self::Up => "up",
             Self::Suspected => "suspected",
             Self::Down => "down",
+            Self::Unknown(name) => name.as_str(),
         })
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::health::HealthSpec;
+use crate::tolerant::open_enum;
 
 /// An image: a read-only root file system, identified by its digest, and what to run from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +87,7 @@ impl std::fmt::Debug for Credentials {
 
 /// One line of the response to a [`PullImage`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum PullEvent {
     /// Progress of the pull.
@@ -100,7 +101,11 @@ pub enum PullEvent {
         /// The error.
         error: crate::ApiError,
     },
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(serde_json::Value),
 }
+open_enum!(PullEvent);
 
 /// Progress of a pull.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::attachments::Attachments;
 use crate::secret::SecretUse;
+use crate::tolerant::{UnknownName, open_enum};
 use crate::vm::VmSpec;
 
 /// Label of a VM with the name of its job.
@@ -54,7 +55,7 @@ impl Default for JobSettings {
 
 /// What happens when a run is due while an earlier one has not ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Overlap {
     /// The new run is left out.
@@ -64,7 +65,11 @@ pub enum Overlap {
     Allow,
     /// The earlier run is stopped and has failed.
     Replace,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(Overlap);
 
 /// Body of a request that creates or replaces a job. Repeating it with the same id has no further effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +103,7 @@ pub struct JobView {
     /// Its project.
     pub project: String,
     /// Configuration of its VMs.
+    #[serde(with = "crate::compat::in_view")]
     pub spec: VmSpec,
     /// Ports, names and volumes of its VMs.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
@@ -168,7 +174,7 @@ pub struct JobOutput {
 
 /// The phase of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RunPhase {
     /// Its next attempt has not begun.
@@ -179,7 +185,11 @@ pub enum RunPhase {
     Succeeded,
     /// It has ended in any other way, and is not tried again.
     Failed,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(RunPhase);
 
 impl RunPhase {
     /// Whether the run has ended.
@@ -195,6 +205,7 @@ impl fmt::Display for RunPhase {
             Self::Running => "running",
             Self::Succeeded => "succeeded",
             Self::Failed => "failed",
+            Self::Unknown(name) => name.as_str(),
         })
     }
 }

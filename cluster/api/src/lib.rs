@@ -59,6 +59,7 @@ pub mod audit;
 #[cfg(feature = "client")]
 pub mod client;
 pub mod cluster;
+pub mod compat;
 #[cfg(feature = "client")]
 pub mod endpoint;
 mod error;
@@ -81,6 +82,7 @@ pub mod secret;
 pub mod server;
 pub mod stats;
 pub mod token;
+pub mod tolerant;
 #[cfg(feature = "client")]
 pub mod trace;
 pub mod update;

@@ -6,6 +6,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::tolerant::{UnknownName, open_enum};
+
+/// Default time to shut down for a drain or a preemption, in milliseconds.
+pub const EVICTION_GRACE_MS: u64 = 30_000;
 /// Highest priority.
 pub const PRIORITY_MAX: u16 = 1000;
 /// Most entries of each list of a placement.
@@ -64,7 +68,7 @@ impl Placement {
 
 /// Processor architecture.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Arch {
     /// Intel and AMD, 64 bits.
@@ -73,7 +77,11 @@ pub enum Arch {
     X86_64,
     /// Arm, 64 bits.
     Aarch64,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(Arch);
 
 /// A condition on one label of a node. As text: `zone=a`, `zone!=a`, `zone in (a,b)`, `ssd`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +96,7 @@ pub struct Constraint {
 
 /// Condition on a label.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", tag = "op", content = "value")]
+#[serde(remote = "Self", rename_all = "snake_case", tag = "op", content = "value")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Condition {
     /// The label exists with this value.
@@ -99,7 +107,11 @@ pub enum Condition {
     In(Vec<String>),
     /// The label exists.
     Exists,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(serde_json::Value),
 }
+open_enum!(Condition);
 
 impl Constraint {
     /// Returns true if the constraint holds for a node whose label has this value, or which has
@@ -110,6 +122,7 @@ impl Constraint {
             Condition::NotEqual(unwanted) => value != Some(unwanted),
             Condition::In(wanted) => value.is_some_and(|value| wanted.iter().any(|w| w == value)),
             Condition::Exists => value.is_some(),
+            Condition::Unknown(_) => false,
         }
     }
 }
@@ -121,6 +134,7 @@ impl fmt::Display for Constraint {
             Condition::NotEqual(value) => write!(f, "{}!={value}", self.key),
             Condition::In(values) => write!(f, "{} in ({})", self.key, values.join(",")),
             Condition::Exists => f.write_str(&self.key),
+            Condition::Unknown(condition) => write!(f, "{} {condition}", self.key),
         }
     }
 }
@@ -178,14 +192,18 @@ pub struct Taint {
 
 /// How strictly a taint keeps VMs away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum TaintEffect {
     /// No VM without a toleration is placed there. VMs that are already there stay.
     NoSchedule,
     /// Other nodes are preferred.
     PreferNoSchedule,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(TaintEffect);
 
 impl fmt::Display for Taint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -196,6 +214,7 @@ impl fmt::Display for Taint {
         f.write_str(match self.effect {
             TaintEffect::NoSchedule => ":no-schedule",
             TaintEffect::PreferNoSchedule => ":prefer-no-schedule",
+            TaintEffect::Unknown(name) => return write!(f, ":{}", name.as_str()),
         })
     }
 }
@@ -291,7 +310,7 @@ impl FromStr for AntiAffinity {
 /// A kind of failure domain. Racks, zones and datacenters are labels of nodes with these keys. Nodes without
 /// such a label share one domain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Scope {
     /// One node.
@@ -303,7 +322,11 @@ pub enum Scope {
     Zone,
     /// Label `datacenter`.
     Datacenter,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(Scope);
 
 impl Scope {
     /// All scopes from small to large.
@@ -316,6 +339,7 @@ impl Scope {
             Self::Rack => "rack",
             Self::Zone => "zone",
             Self::Datacenter => "datacenter",
+            Self::Unknown(name) => name.as_str(),
         }
     }
 }
@@ -327,19 +351,27 @@ impl Scope {
 pub struct Preemption {
     /// Which VMs may be stopped.
     pub policy: PreemptionPolicy,
-    /// Time that each of them has to shut down, in milliseconds.
+    /// Time that each of them has to shut down, in milliseconds. With the default, a VM with
+    /// `stop_grace_ms` has that time instead.
     pub grace_ms: u64,
+}
+
+impl Preemption {
+    /// Time that a preempted VM with this `stop_grace_ms` has to shut down, in milliseconds.
+    pub fn grace_ms_for(&self, own_ms: Option<u64>) -> u64 {
+        own_ms.filter(|_| self.grace_ms == EVICTION_GRACE_MS).unwrap_or(self.grace_ms)
+    }
 }
 
 impl Default for Preemption {
     fn default() -> Self {
-        Self { policy: PreemptionPolicy::Never, grace_ms: 30_000 }
+        Self { policy: PreemptionPolicy::Never, grace_ms: EVICTION_GRACE_MS }
     }
 }
 
 /// Which VMs may be stopped to make room.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum PreemptionPolicy {
     /// None.
@@ -349,11 +381,15 @@ pub enum PreemptionPolicy {
     LowerPriority,
     /// VMs of lower priority: those with the least total size, weighted by priority.
     CostAware,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(PreemptionPolicy);
 
 /// Which of the possible nodes is preferred.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Strategy {
     /// The emptiest node.
@@ -361,11 +397,15 @@ pub enum Strategy {
     Spread,
     /// The fullest node.
     Pack,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(Strategy);
 
 /// What happens to a VM when its node is lost.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum OnNodeLoss {
     /// It is started on another node with a new volume. The lost node freezes it when its lease ends.
@@ -373,7 +413,11 @@ pub enum OnNodeLoss {
     Restart,
     /// It stays on its node, even while the cluster cannot reach that node, and is never started elsewhere.
     Wait,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(OnNodeLoss);
 
 /// What happens when a VM ends although it should run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -390,26 +434,33 @@ pub struct Restart {
     /// Most restarts in a row, not counting those after a boot of the host. Absent: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<u32>,
+    /// Start it again after a boot of its host, if it ran until the host went down. This matters only with
+    /// `never`, because the other values of `when` include it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub after_boot: bool,
 }
 
 impl Default for Restart {
     fn default() -> Self {
-        Self { when: RestartWhen::Never, backoff_ms: 1_000, backoff_max_ms: 300_000, limit: None }
+        Self {
+            when: RestartWhen::Never,
+            backoff_ms: 1_000,
+            backoff_max_ms: 300_000,
+            limit: None,
+            after_boot: false,
+        }
     }
 }
 
 impl Restart {
     /// A VM with this policy starts again when its host runs again, if it ran until the host went down.
-    ///
-    /// Older nodes and clients refuse unknown fields and values, so this policy consists of known ones. Below
-    /// feature level 11 it starts no VM again.
     pub fn after_boot() -> Self {
-        Self { when: RestartWhen::OnFailure, limit: Some(0), ..Self::default() }
+        Self { after_boot: true, ..Self::default() }
     }
 
     /// Returns true if a VM with this policy starts again only after a boot of its host.
     pub fn is_only_after_boot(&self) -> bool {
-        self.when != RestartWhen::Never && self.limit == Some(0)
+        if self.when == RestartWhen::Never { self.after_boot } else { self.limit == Some(0) }
     }
 
     /// Returns true if all fields have their default values.
@@ -426,7 +477,7 @@ impl Restart {
 
 /// When a VM that ended is started again. A VM whose guest has rebooted always is, from feature level 11 on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum RestartWhen {
     /// Only when a user starts it.
@@ -437,7 +488,11 @@ pub enum RestartWhen {
     OnFailure,
     /// However it ended.
     Always,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(RestartWhen);
 
 /// Settings of a node that an operator controls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -481,18 +536,13 @@ impl Default for NodePolicy {
 }
 
 /// Body of a drain request; it may be empty.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrainNode {
-    /// Time that each VM has to shut down, in milliseconds.
-    pub grace_ms: u64,
-}
-
-impl Default for DrainNode {
-    fn default() -> Self {
-        Self { grace_ms: 30_000 }
-    }
+    /// Time that each VM has to shut down, in milliseconds. Absent: its `stop_grace_ms`, or else 30 s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grace_ms: Option<u64>,
 }
 
 /// Longest time for which a reboot can be announced, in milliseconds (a day).

@@ -4,12 +4,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::tolerant::{UnknownName, open_enum};
+
 /// Most projects that the rights of a token can name.
 pub const PROJECTS_MAX: usize = 64;
 
 /// What the holder of a token may do. Each role includes the rights of the roles before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(remote = "Self", rename_all = "lowercase")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Role {
     /// Read everything, including logs and the environment variables of VMs.
@@ -21,7 +23,11 @@ pub enum Role {
     Operator,
     /// In projects also change their policies and read their audit log. In the whole cluster everything.
     Admin,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(Role);
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -30,6 +36,7 @@ impl fmt::Display for Role {
             Self::User => "user",
             Self::Operator => "operator",
             Self::Admin => "admin",
+            Self::Unknown(name) => name.as_str(),
         })
     }
 }

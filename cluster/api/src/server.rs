@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::tolerant::{UnknownName, open_enum};
+
 /// The program that responds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -68,7 +70,7 @@ pub struct Probe {
 
 /// The result of a health probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ProbeStatus {
     /// The process answers.
@@ -83,7 +85,11 @@ pub enum ProbeStatus {
     NotReady,
     /// The node is cordoned or drained.
     Maintenance,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(ProbeStatus);
 
 /// What a node needs to be ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,14 +105,18 @@ pub struct Checks {
 
 /// The result of one check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum UpOrDown {
     /// It works.
     Up,
     /// It does not.
     Down,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(UpOrDown);
 
 impl From<bool> for UpOrDown {
     fn from(is_up: bool) -> Self {

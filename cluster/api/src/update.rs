@@ -1,7 +1,7 @@
 //! Changing a VM in place: the JSON merge patch (RFC 7396) of its name, specification and attachments.
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::attachments::Attachments;
 use crate::vm::VmSpec;
@@ -31,6 +31,7 @@ pub struct UpdatePlan {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RunningConfig {
     /// The specification.
+    #[serde(with = "crate::compat::in_view")]
     pub spec: VmSpec,
     /// Ports, names and volumes.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
@@ -72,10 +73,20 @@ pub fn difference(from: &Value, to: &Value) -> Value {
     Value::Object(patch)
 }
 
+/// The merge patch between two specifications. It names single fields even if a whole object returns to its
+/// default, because that object may have fields that this version does not know.
+pub fn spec_difference(from: &VmSpec, to: &VmSpec) -> Value {
+    let complete = |spec: &VmSpec| {
+        let VmSpec { placement, restart, cloud_init, .. } = spec;
+        let mut value = json!({ "placement": placement, "restart": restart, "cloud_init": cloud_init });
+        merge(&mut value, json!(spec));
+        value
+    };
+    difference(&complete(from), &complete(to))
+}
+
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -12,6 +12,7 @@ use crate::attachments::{Attachments, Mount};
 use crate::health::{Health, HealthSpec};
 use crate::placement::{Placement, Restart};
 use crate::secret::SecretUse;
+use crate::tolerant::{UnknownName, open_enum};
 use crate::update::RunningConfig;
 
 /// Body of a create request. Repeating it with the same id and spec has no further effect.
@@ -103,6 +104,23 @@ pub struct VmSpec {
     /// Words added to the kernel's command line.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub cmdline: String,
+    /// Where the standard streams of the workload lead. Absent: `console`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stdio: Stdio,
+    /// Boot a kernel for each start, instead of continuing from a template.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cold: bool,
+    /// On a new disk, the workload waits until a client has copied files into the VM.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub awaits_files: bool,
+    /// Data for an image with cloud-init.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cloud_init: CloudInit,
+    /// Time that the guest has to shut down if a request names none, in milliseconds. Absent: 10 s, or 30 s
+    /// for a drain or a preemption.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
+    pub stop_grace_ms: Option<u64>,
     /// Labels for selection: at most 64, keys and values up to 128 characters.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
@@ -115,6 +133,77 @@ pub struct VmSpec {
     /// Health check. Absent: that of the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthSpec>,
+}
+
+impl VmSpec {
+    /// The specification of a request that names only the image.
+    pub fn of_image(image: &str) -> Self {
+        Self {
+            image: image.to_owned(),
+            kernel: None,
+            vcpus: vcpus_default(),
+            memory_mib: memory_default(),
+            disk_mib: disk_default(),
+            entrypoint: None,
+            command: None,
+            env: BTreeMap::new(),
+            cwd: None,
+            user: None,
+            network: None,
+            cmdline: String::new(),
+            stdio: Stdio::default(),
+            cold: false,
+            awaits_files: false,
+            cloud_init: CloudInit::default(),
+            stop_grace_ms: None,
+            labels: BTreeMap::new(),
+            placement: Placement::default(),
+            restart: Restart::default(),
+            health: None,
+        }
+    }
+
+    /// Time that the guest has to shut down, in milliseconds. `requested` is the time in the request.
+    pub fn grace_ms(&self, requested: Option<u64>) -> u64 {
+        requested.or(self.stop_grace_ms).unwrap_or_else(grace_default)
+    }
+}
+
+/// Where the standard streams of a workload lead.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self", rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum Stdio {
+    /// The serial console is its terminal.
+    #[default]
+    Console,
+    /// The host records the output. Standard input is empty.
+    Recorded,
+    /// A client also reads the output from its beginning.
+    Followed,
+    /// This client also provides standard input.
+    Connected,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
+}
+open_enum!(Stdio);
+
+/// Data for cloud-init, which configures a cloud image at its first boot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CloudInit {
+    /// A script, or a text that begins with `#cloud-config`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user_data: Option<String>,
+    /// Public SSH keys for the default user, one per line.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ssh_keys: Option<String>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 fn vcpus_default() -> u8 {
@@ -142,25 +231,20 @@ pub struct StartVm {
 }
 
 /// Body of a stop or restart request; it may be empty.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StopVm {
-    /// Time that the guest has to shut down, in milliseconds. 0 ends the VM immediately.
-    #[serde(default = "grace_default")]
-    #[cfg_attr(feature = "openapi", schema(default = grace_default, maximum = 86400000))]
-    pub grace_ms: u64,
+    /// Time that the guest has to shut down, in milliseconds. 0 ends the VM immediately. Absent:
+    /// `stop_grace_ms` of the VM, or else 10 s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
+    pub grace_ms: Option<u64>,
 }
 
 /// Default grace time of a stop request in milliseconds (as in Docker).
 pub fn grace_default() -> u64 {
     10_000
-}
-
-impl Default for StopVm {
-    fn default() -> Self {
-        Self { grace_ms: grace_default() }
-    }
 }
 
 /// A VM as the API reports it.
@@ -174,6 +258,7 @@ pub struct VmView {
     /// Its project.
     pub project: String,
     /// The wanted configuration.
+    #[serde(with = "crate::compat::in_view")]
     pub spec: VmSpec,
     /// Ports, names and volumes. Ports that the cluster chose are filled in.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
@@ -201,6 +286,9 @@ pub struct VmView {
     /// Why the VM is in this phase, if there is a particular reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// The reason for programs. Not every reason has a code.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason_code: Option<ReasonCode>,
     /// Name of its node. Absent while the VM waits for one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
@@ -235,12 +323,15 @@ pub struct VmView {
     pub ended_at_ms: Option<u64>,
     /// Why the VMM ended, if the newest start has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::tolerant::guest::read")]
     pub exit: Option<ExitReason>,
     /// How the workload ended, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::tolerant::guest::read")]
     pub workload: Option<WorkloadExit>,
     /// Result of the health check, if there is one and the VM runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::tolerant::guest::read")]
     pub health: Option<Health>,
     /// When the newest start reached each step, if this node knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -253,9 +344,35 @@ pub struct VmView {
     pub observed_age_ms: Option<u64>,
 }
 
+impl VmView {
+    /// Whether the VM is in its phase for this reason. This also works with nodes that send no codes.
+    pub fn has_reason(&self, code: ReasonCode) -> bool {
+        self.reason_code.or_else(|| crate::compat::reason_code(self.reason.as_deref()?)) == Some(code)
+    }
+}
+
+/// Why a VM is in its phase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self", rename_all = "snake_case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum ReasonCode {
+    /// It waits in the start queue of its host.
+    Queued,
+    /// Its node cannot reach the agent.
+    AgentUnreachable,
+    /// The agent of its host does not follow the plan.
+    AgentTrouble,
+    /// Its node cannot deliver its secrets.
+    SecretsUndelivered,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
+}
+open_enum!(ReasonCode);
+
 /// The wanted state of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Desired {
     /// The VM should run.
@@ -264,11 +381,15 @@ pub enum Desired {
     Stopped,
     /// The VM should be removed.
     Gone,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(Desired);
 
 /// The phases in the life of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Phase {
     /// The cluster has accepted the VM. Its node has not begun to prepare it.
@@ -289,7 +410,11 @@ pub enum Phase {
     Stopped,
     /// The VM could not be started, or ended with an error.
     Failed,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(UnknownName),
 }
+open_enum!(Phase);
 
 impl std::fmt::Display for Phase {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -303,6 +428,7 @@ impl std::fmt::Display for Phase {
             Self::Stopping => "stopping",
             Self::Stopped => "stopped",
             Self::Failed => "failed",
+            Self::Unknown(name) => name.as_str(),
         })
     }
 }

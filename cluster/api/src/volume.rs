@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::tolerant::open_enum;
 use crate::{DEFAULT_PROJECT, VmId};
 
 /// A kept volume. Its node keeps it in case a user needs the data.
@@ -120,20 +121,26 @@ pub struct NamedVolume {
 
 /// What a volume is copied from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum VolumeSource {
     /// The disk of the VM with this name.
     Vm(String),
     /// The volume or snapshot with this name.
     Volume(String),
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(serde_json::Value),
 }
+open_enum!(VolumeSource);
 
 impl VolumeSource {
     /// Its name.
     pub fn name(&self) -> &str {
-        let (Self::Vm(name) | Self::Volume(name)) = self;
-        name
+        match self {
+            Self::Vm(name) | Self::Volume(name) => name,
+            Self::Unknown(_) => "",
+        }
     }
 }
 

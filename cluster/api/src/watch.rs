@@ -9,6 +9,7 @@ use crate::network::NetworkView;
 use crate::policy::PolicyView;
 use crate::project::QuotaView;
 use crate::secret::SecretView;
+use crate::tolerant::open_enum;
 use crate::vm::VmView;
 use crate::volume::NamedVolume;
 
@@ -29,7 +30,7 @@ pub struct Event {
 /// that follow from other resources, such as the number of VMs of a node, have their present values and cause
 /// no event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(remote = "Self", rename_all = "snake_case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Change {
     /// A VM was created or changed. This is its new state.
@@ -82,7 +83,11 @@ pub enum Change {
     },
     /// Nothing happened. Sent at least every 15 s to show that the connection works.
     Beat,
+    /// A value in the response of a later version.
+    #[serde(skip)]
+    Unknown(serde_json::Value),
 }
+open_enum!(Change);
 
 /// The newest revision of an application, without its content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -103,6 +103,11 @@ pub fn parse_seconds(text: &str) -> Result<u32, String> {
     u32::try_from(seconds).map_err(|_| "the time is too long".into())
 }
 
+/// Converts seconds to milliseconds.
+pub fn seconds_in_ms(seconds: u32) -> u64 {
+    u64::from(seconds) * 1000
+}
+
 /// Parses a number of vCPUs. Parts of one, which containers can have, are rounded up.
 pub fn parse_vcpus(text: &str) -> Result<u32, String> {
     let (whole, part) = text.split_once('.').unwrap_or((text, "0"));

@@ -35,6 +35,8 @@ mod snapshots;
 mod traces;
 #[path = "program/updates.rs"]
 mod updates;
+#[path = "program/versions.rs"]
+mod versions;
 #[path = "program/watching.rs"]
 mod watching;
 

@@ -173,6 +173,7 @@ fn tidy(schema: &mut Value) {
         key != "default" || value.is_string() || value.is_number() || value.is_boolean()
     });
     integer(object);
+    words(object);
     // Generators refuse the `items: false` that ends a tuple.
     if let Some(length) = object.get("prefixItems").and_then(Value::as_array).map(Vec::len) {
         object.remove("items");
@@ -185,6 +186,16 @@ fn tidy(schema: &mut Value) {
             ("items" | "additionalProperties", inner) => tidy(inner),
             _ => {}
         }
+    }
+}
+
+/// Joins the variants of an enumeration of words. `utoipa` lists them one by one if a skipped one has data.
+fn words(schema: &mut Map<String, Value>) {
+    let Some(choices) = schema.get("oneOf").and_then(Value::as_array) else { return };
+    let words: Option<Vec<Value>> = choices.iter().map(|choice| choice.pointer("/enum/0").cloned()).collect();
+    if let Some(words) = words {
+        schema.remove("oneOf");
+        schema.extend([("type".into(), "string".into()), ("enum".into(), words.into())]);
     }
 }
 

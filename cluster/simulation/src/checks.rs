@@ -215,7 +215,7 @@ pub fn missing(world: &World) -> Option<String> {
                         && vm.observed.start == vm.start)
             }
             Desired::Stopped => vm.has_ended(),
-            Desired::Gone => false,
+            Desired::Gone | Desired::Unknown(_) => false,
         };
         if !fits {
             let (desired, leaving) = (vm.desired, vm.upkeep.leaving);

@@ -54,7 +54,7 @@ impl Seen {
         match desired {
             Desired::Running => Self::Running(generation),
             Desired::Stopped => Self::Stopped(generation),
-            Desired::Gone => Self::Gone(generation),
+            Desired::Gone | Desired::Unknown(_) => Self::Gone(generation),
         }
     }
 }

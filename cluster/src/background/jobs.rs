@@ -23,7 +23,7 @@ use crate::state::{Command, JobCommand, JobRecord, NodeId, State, scheduling};
 const COMMANDS_MAX: usize = 256;
 /// How long the node of a VM that has ended has to record its output, in milliseconds.
 const RESULT_MS_MAX: u64 = 30_000;
-/// How long a VM that was asked to stop may take, in milliseconds. After that it is removed.
+/// How long a VM may take to stop beyond its `stop_grace_ms`, in milliseconds. After that it is removed.
 const STOP_MS_MAX: u64 = 60_000;
 /// How many jobs are compared with the rules of their time zones at once. Each takes a read of a small file.
 const ZONE_CHECKS_MAX: usize = 32;
@@ -143,7 +143,8 @@ fn of_run(
     if vm.is_over() {
         return (since(vm.id, true) >= RESULT_MS_MAX).then_some(end);
     }
-    let hangs = run.stopped.is_some() && since(vm.id, false) >= STOP_MS_MAX;
+    let longest_ms = STOP_MS_MAX.saturating_add(vm.spec.stop_grace_ms.unwrap_or(0));
+    let hangs = run.stopped.is_some() && since(vm.id, false) >= longest_ms;
     hangs.then_some(Command::DeleteVm { id: vm.id, force: true, if_generation: None })
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_api::VmId;
-use blixard_api::vm::{Desired, grace_default};
+use blixard_api::vm::Desired;
 use tokio_util::sync::CancellationToken;
 
 use super::lead;
@@ -116,16 +116,15 @@ impl Waiting {
             if newest(vm.id).is_none_or(|now| !Arc::ptr_eq(&now, vm)) {
                 continue;
             }
-            let grace_ms = vm.spec.placement.preemption.grace_ms;
+            let preemption = &vm.spec.placement.preemption;
             for id in victims {
                 // VMs that follow see this victim as gone, and need not stop it again.
                 view.take(node, id);
                 let victim = newest(id).filter(|vm| vm.node == node && vm.upkeep.leaving.is_none());
-                commands.extend(
-                    victim.map(|victim| {
-                        change(&victim, VmChange::Evict { why: Departure::Preempted, grace_ms })
-                    }),
-                );
+                commands.extend(victim.map(|victim| {
+                    let grace_ms = preemption.grace_ms_for(victim.spec.stop_grace_ms);
+                    change(&victim, VmChange::Evict { why: Departure::Preempted, grace_ms })
+                }));
             }
             view.put(node, scheduling::placed_whole(vm));
             hopeless.clear();
@@ -143,10 +142,10 @@ fn are_alike(a: &VmRecord, b: &VmRecord) -> bool {
 
 /// Moves VMs away from drained nodes, a few at a time.
 fn drains(state: &State) -> Vec<Command> {
-    let draining: BTreeMap<NodeId, u64> = state
+    let draining: BTreeMap<NodeId, (u64, bool)> = state
         .nodes()
         .filter(|node| node.offer.status == NodeStatus::Up)
-        .filter_map(|node| Some((node.id, node.offer.drain_grace_ms?)))
+        .filter_map(|node| Some((node.id, (node.offer.drain_grace_ms?, node.offer.drain_grace_is_default))))
         .collect();
     if draining.is_empty() {
         return Vec::new();
@@ -162,9 +161,10 @@ fn drains(state: &State) -> Vec<Command> {
     let mut commands = Vec::new();
     for vm in here().filter(|vm| vm.can_be_moved() && !copied.contains(&vm.id)) {
         let under_way = leaving.entry(vm.node).or_default();
-        if let Some(grace_ms) = draining.get(&vm.node).filter(|_| *under_way < LEAVING_MAX) {
+        if let Some((grace_ms, is_default)) = draining.get(&vm.node).filter(|_| *under_way < LEAVING_MAX) {
             *under_way += 1;
-            commands.push(change(vm, VmChange::Evict { why: Departure::Drained, grace_ms: *grace_ms }));
+            let grace_ms = vm.spec.stop_grace_ms.filter(|_| *is_default).unwrap_or(*grace_ms);
+            commands.push(change(vm, VmChange::Evict { why: Departure::Drained, grace_ms }));
         }
     }
     commands
@@ -203,7 +203,7 @@ fn handle_unhealthy(state: &State, vm: &VmRecord) -> VmChange {
         let mut view = state.view().clone();
         view.take(vm.node, vm.id);
         if find(&view, &elsewhere).is_some_and(|(_, victims)| victims.is_empty()) {
-            return VmChange::Evict { why: Departure::Unhealthy, grace_ms: grace_default() };
+            return VmChange::Evict { why: Departure::Unhealthy, grace_ms: vm.spec.grace_ms(None) };
         }
     }
     VmChange::Unhealthy { start: vm.start }

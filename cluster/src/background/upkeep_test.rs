@@ -1,7 +1,7 @@
 //! Tests of the leader's own work, which run it until nothing is left to do.
 
 use blixard_api::health::{Health, HealthState};
-use blixard_api::placement::{OnNodeLoss, PreemptionPolicy, Restart, RestartWhen};
+use blixard_api::placement::{OnNodeLoss, Preemption, PreemptionPolicy, Restart, RestartWhen};
 use blixard_api::vm::{Phase, VmSpec};
 
 use super::*;
@@ -99,6 +99,38 @@ fn a_drained_node_keeps_only_vms_that_wait_for_it() {
     assert!(after[..3].iter().all(|(node, phase)| *node != 1 && *phase == Phase::Running), "{after:?}");
     assert_eq!(after[3], (1, Phase::Running));
     assert!(cluster.state.vms().take(3).all(|vm| (vm.epoch, vm.start) == (2, 2)));
+}
+
+#[test]
+fn an_evicted_vm_has_its_own_grace_time_unless_another_one_is_named() {
+    let grace_after = |cause: &dyn Fn(&mut Cluster) -> Outcome| {
+        let mut cluster = cluster(1);
+        let memory_mib = cluster.state.node(1).unwrap().offer.capacity.unwrap().memory_mib * 2 / 3;
+        let large = |spec: &mut VmSpec| {
+            (spec.memory_mib, spec.stop_grace_ms) = (memory_mib.try_into().unwrap(), Some(7))
+        };
+        make(&mut cluster, 1, 1, false, large).unwrap();
+        settle(&mut cluster);
+        cause(&mut cluster).unwrap();
+        match due(&cluster.state, &mut Memory::default(), 0).as_slice() {
+            [Command::Vm { change: VmChange::Evict { grace_ms, .. }, .. }] => *grace_ms,
+            other => panic!("{other:?}"),
+        }
+    };
+    let drain =
+        |change: NodeChange| grace_after(&|it| it.run(Command::Node { node: 1, change: change.clone() }));
+    assert_eq!(drain(NodeChange::DrainWithDefault { grace_ms: 5 }), 7);
+    assert_eq!(drain(NodeChange::Drain { grace_ms: 5 }), 5);
+    let preempt = |grace_ms| {
+        grace_after(&|cluster| {
+            let memory_mib = cluster.state.vm(id(1)).unwrap().spec.memory_mib;
+            make(cluster, 2, 1, true, |spec| {
+                (spec.memory_mib, spec.placement.priority) = (memory_mib, 900);
+                spec.placement.preemption = Preemption { policy: PreemptionPolicy::LowerPriority, grace_ms };
+            })
+        })
+    };
+    assert_eq!([Preemption::default().grace_ms, 5].map(preempt), [7, 5]);
 }
 
 #[test]

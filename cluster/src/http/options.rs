@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::http::header;
 use axum::http::request::Parts;
-use blixard_api::vm::grace_default;
+use blixard_api::vm::StopVm;
 use blixard_api::watch::Kind;
 use blixard_api::{PAGE_ITEMS_MAX, WAIT_MS_MAX};
 use blixard_vmm_api::guest::Command;
@@ -87,9 +87,9 @@ impl FromHead for ReadVm {
 impl FromHead for PatchVm {
     fn read(head: &Parts) -> Result<Self, Failure> {
         let parameters = Parameters::of(&head.uri, &["dry_run", "restart", "grace_ms"])?;
-        let grace_ms = parameters.number("grace_ms", 0, GRACE_MS_MAX)?.unwrap_or(grace_default());
+        let grace_ms = parameters.number("grace_ms", 0, GRACE_MS_MAX)?;
         Ok(Self {
-            restart_grace_ms: parameters.flag("restart")?.then_some(grace_ms),
+            restart: parameters.flag("restart")?.then_some(StopVm { grace_ms }),
             dry_run: parameters.flag("dry_run")?,
         })
     }

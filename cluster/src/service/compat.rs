@@ -1,6 +1,13 @@
-//! Adapts replies to the command lines of earlier releases.
+//! Adapts calls to the command lines of earlier releases. [`blixard_api::compat`] knows their fields.
 
-use blixard_api::vm::VmView;
+use blixard_api::compat;
+use blixard_api::job::CreateJob;
+use blixard_api::vm::{VmSpec, VmView};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::{Context, Failure, Input, Reply};
+use crate::state::VmRecord;
 
 /// The program that makes a call, as far as replies depend on it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,5 +32,48 @@ impl Client {
             vm.spec.labels.remove("blixard.data");
         }
         vm
+    }
+
+    /// The JSON of a reply or an event, if this client needs another one than others.
+    pub(super) fn json(self, value: &impl Serialize) -> Option<String> {
+        if self == Self::Current {
+            return None;
+        }
+        let mut value = serde_json::to_value(value).ok()?;
+        compat::hide_newer_fields(&mut value);
+        Some(value.to_string())
+    }
+
+    /// Name, specification and attachments of a VM with `spec` after a merge patch from this client.
+    pub(super) fn merged(self, vm: &VmRecord, spec: VmSpec, patch: &Value) -> Value {
+        let spec = if self == Self::V0_1 { spec } else { compat::patch_base(&spec, patch) };
+        let before = json!({ "name": vm.name, "spec": spec, "attachments": vm.attachments });
+        let mut wanted = before.clone();
+        blixard_api::update::merge(&mut wanted, patch.clone());
+        if self == Self::V0_1 {
+            compat::keep_newer_fields(&before, &mut wanted);
+        }
+        wanted
+    }
+}
+
+impl Context {
+    /// A reply as the caller can read it.
+    pub(crate) fn adapted<T: Serialize>(&self, reply: Reply<T>) -> Reply<T> {
+        Reply { json: self.conditions.client.json(&reply.value).or(reply.json), ..reply }
+    }
+
+    /// Adds the fields that the caller cannot see to a request that replaces a job.
+    pub(super) async fn whole_job(&self, body: Input<CreateJob>) -> Result<Input<CreateJob>, Failure> {
+        if self.conditions.client == Client::Current {
+            return Ok(body);
+        }
+        self.api.catch_up().await?;
+        let job = self.api.consensus.replica().state().job_named(&self.project, &self.name).cloned();
+        let (Some(job), Ok(mut wanted)) = (job, serde_json::from_slice::<Value>(body.bytes())) else {
+            return Ok(body);
+        };
+        compat::keep_newer_fields(&json!(job), &mut wanted);
+        Ok(Input::from_json(wanted.to_string().into_bytes()))
     }
 }

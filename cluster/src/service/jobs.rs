@@ -126,6 +126,7 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
     if let Some((revision, kept)) = api.recall_or_check(key.as_ref(), expected, target.clone()).await? {
         return job_answer(api, status, revision, kept);
     }
+    let body = if name.is_some() { cx.whole_job(body).await? } else { body };
     let mut new = match api.check_job(project, name.as_deref(), &body) {
         // The image may just have been added through another node.
         Err(failure) if failure.body.details.iter().any(|detail| detail.code == "not_found") => {
@@ -311,7 +312,12 @@ impl Api {
             None
         });
         let vm = CreateVm { id, name: Some(name.clone()), spec, attachments };
-        let CreateVm { spec, attachments, .. } = self.check(project, Parsed { value: Some(vm), details })?;
+        let CreateVm { mut spec, attachments, .. } =
+            self.check(project, Parsed { value: Some(vm), details })?;
+        if let Some(job) = self.consensus.replica().state().job_named(project, &name) {
+            // A job without a schedule runs again after any change.
+            blixard_api::compat::keep_word_order(&mut spec, &[&job.spec], None);
+        }
         let (project, replace) = (project.to_owned(), replaces.is_some());
         Ok(NewJob { id, project, name, spec, attachments, settings, next_ms, replace })
     }

@@ -1,14 +1,13 @@
 //! What the name server for guests may ask, on a socket of its own. It reads bytes that guests send, so it
 //! can change nothing here and learns no secret.
 
-use std::collections::BTreeMap;
-
 use blixard_api::Page;
 use blixard_api::attachments::Attachments;
 use blixard_api::project::QuotaView;
 use blixard_api::vm::{VmSpec, VmView};
 
 use super::authz::Grant;
+use super::compat::Client;
 use super::options::{Freshness, WatchChanges};
 use super::vms::view::view;
 use super::{Api, Replied, Reply, Shared, items, quotas, watch};
@@ -16,8 +15,8 @@ use crate::byte_stream::ByteStream;
 
 /// The changes of all VMs.
 pub async fn changes(api: &Shared, after: Option<u64>) -> Replied<ByteStream> {
-    watch::follow(api, Grant::NAMES, WatchChanges { after, kinds: [blixard_api::watch::Kind::Vm].into() })
-        .await
+    let options = WatchChanges { after, kinds: [blixard_api::watch::Kind::Vm].into() };
+    watch::follow(api, Grant::NAMES, Client::Current, options).await
 }
 
 /// The projects.
@@ -36,15 +35,8 @@ pub fn vms(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply
 
 /// The view without what users give their workloads.
 pub fn without_secrets(view: VmView) -> VmView {
-    let spec = VmSpec {
-        entrypoint: None,
-        command: None,
-        env: BTreeMap::new(),
-        cmdline: String::new(),
-        labels: BTreeMap::new(),
-        health: None,
-        ..view.spec
-    };
+    // A new field must not get here: it may be secret, and a name server of 0.1.0 would refuse it.
+    let spec = VmSpec { network: view.spec.network, ..VmSpec::of_image(&view.spec.image) };
     let attachments = Attachments { aliases: view.attachments.aliases, ..Attachments::default() };
     let health = view.health.map(|health| blixard_api::health::Health { output: String::new(), ..health });
     VmView {

@@ -65,7 +65,7 @@ pub struct PatchVm {
     /// Only say what would change.
     pub dry_run: bool,
     /// Restart the VM with this grace time, if a change needs that.
-    pub restart_grace_ms: Option<u64>,
+    pub restart: Option<blixard_api::vm::StopVm>,
 }
 
 /// For removing a VM.

@@ -13,6 +13,7 @@ use futures::stream;
 use tokio::time::Instant;
 
 use super::authz::Grant;
+use super::compat::Client;
 use super::names::without_secrets;
 use super::nodes::view::Roles;
 use super::options::WatchChanges;
@@ -35,7 +36,7 @@ impl Operation for endpoint::Watch {
     type Options = WatchChanges;
 
     async fn run(cx: &Call<Self>, options: WatchChanges, (): ()) -> Replied<ByteStream> {
-        follow(&cx.api, cx.caller.clone(), options).await
+        follow(&cx.api, cx.caller.clone(), cx.conditions.client, options).await
     }
 }
 
@@ -43,6 +44,7 @@ impl Operation for endpoint::Watch {
 pub(super) async fn follow(
     api: &Shared,
     caller: Grant,
+    client: Client,
     WatchChanges { after, kinds }: WatchChanges,
 ) -> Replied<ByteStream> {
     let revisions = api.consensus.replica().revisions();
@@ -64,7 +66,7 @@ pub(super) async fn follow(
         gone(format!("some changes after revision {after} are no longer kept; those after {forgotten} are"))
     })?;
     let (ready, beat) = (VecDeque::new(), Instant::now() + BEAT);
-    let watcher = Watcher { api: Arc::clone(api), caller, kinds, revisions, after, ready, beat };
+    let watcher = Watcher { api: Arc::clone(api), caller, client, kinds, revisions, after, ready, beat };
     let lines = stream::unfold(watcher, |mut watcher| async move {
         let line = watcher.next().await?;
         Some((Ok::<Bytes, std::io::Error>(line), watcher))
@@ -76,6 +78,7 @@ struct Watcher {
     api: Shared,
     /// It gets only changes of resources that it may read.
     caller: Grant,
+    client: Client,
     kinds: BTreeSet<Kind>,
     revisions: Receiver<u64>,
     /// The changes up to this revision are sent or in `ready`.
@@ -121,8 +124,9 @@ impl Watcher {
 
     fn line(&mut self, revision: u64, change: watch::Change) -> Option<Bytes> {
         self.beat = Instant::now() + BEAT;
-        let mut text = serde_json::to_vec(&Event { revision, change }).ok()?;
-        text.push(b'\n');
+        let event = Event { revision, change };
+        let mut text = self.client.json(&event).or_else(|| serde_json::to_string(&event).ok())?;
+        text.push('\n');
         Some(text.into())
     }
 

@@ -15,6 +15,7 @@ use blixard_api::project::Quota;
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::access::AccessCommand;
 use crate::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL};
@@ -378,6 +379,16 @@ impl Command {
     /// The lowest feature level of the cluster at which the command may be proposed. Below it, a member could
     /// receive a command that it does not know.
     pub fn level(&self) -> u32 {
+        let config = match self {
+            Self::CreateVm { spec, attachments, .. } => json!({ "spec": spec, "attachments": attachments }),
+            Self::UpdateVm { update, .. } => json!(update),
+            Self::Job(JobCommand::Put(job)) => json!(job),
+            _ => return self.level_of_kind(),
+        };
+        self.level_of_kind().max(crate::level::of_fields(config))
+    }
+
+    fn level_of_kind(&self) -> u32 {
         match self {
             Self::Member(command) => command.level(),
             Self::If { resource, command, .. } => command.level().max(resource.level()).max(CONTROL_LEVEL),

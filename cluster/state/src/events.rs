@@ -134,7 +134,7 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
         desired if desired == before.desired => {}
         Desired::Stopped => found.push(("stopping", "requested".into())),
         Desired::Gone => found.push(("removing", "requested".into())),
-        Desired::Running => {}
+        Desired::Running | Desired::Unknown(_) => {}
     }
     if let (None, Some(leaving)) = (before.upkeep.leaving, vm.upkeep.leaving) {
         let reason = before.observed.reason.as_ref().filter(|_| leaving.why == Departure::Refused);

@@ -56,9 +56,27 @@ pub const ZONE_LEVEL: u32 = 18;
 /// First feature level at which the removal of a VM can keep its disk.
 pub const KEEP_DISK_LEVEL: u32 = blixard_api::removal::KEEP_DISK_LEVEL;
 
+/// First feature level at which a VM has its own time to shut down.
+pub const STOP_GRACE_LEVEL: u32 = 18;
+
+/// The highest feature level of this version.
+const NEWEST_LEVEL: u32 = 18;
+
+/// The levels of the fields that VMs and jobs have got since version 0.1.0. A field that is missing here
+/// needs the newest level, so it cannot reach a member that would refuse it.
+const FIELD_LEVELS: &[(&str, u32)] = &[("spec.stop_grace_ms", STOP_GRACE_LEVEL)];
+
+/// The level that those fields need in an object with `spec`, `attachments` or `settings`.
+pub(crate) fn of_fields(config: serde_json::Value) -> u32 {
+    let level = |field: &String| {
+        FIELD_LEVELS.iter().find(|(known, _)| known == field).map_or(NEWEST_LEVEL, |(_, level)| *level)
+    };
+    blixard_api::compat::newer_fields(config).iter().map(level).max().unwrap_or(FIRST_LEVEL)
+}
+
 /// Returns the highest feature level that this program supports.
 pub fn feature_level() -> u32 {
-    IPV4_NAMES_LEVEL + u32::from(knows_next_level())
+    NEWEST_LEVEL + u32::from(knows_next_level())
 }
 
 /// Returns true in a development build whose program file contains `+1` here, for tests of upgrades

@@ -217,7 +217,7 @@ fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
                 Some(leaving) => Run::Stopped { grace_ms: leaving.grace_ms },
                 None => Run::Running,
             },
-            Desired::Stopped | Desired::Gone => Run::Stopped { grace_ms: vm.grace_ms },
+            Desired::Stopped | Desired::Gone | Desired::Unknown(_) => Run::Stopped { grace_ms: vm.grace_ms },
         },
         start: Start(vm.start),
         vcpus: config.spec.vcpus,
@@ -241,7 +241,7 @@ fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         workload: config.workload.filter(|_| !is_rescue).cloned(),
         health: config.health.filter(|_| !is_rescue).cloned(),
         on_lease_end: match config.spec.placement.on_node_loss {
-            OnNodeLoss::Restart => OnLeaseEnd::Freeze,
+            OnNodeLoss::Restart | OnNodeLoss::Unknown(_) => OnLeaseEnd::Freeze,
             OnNodeLoss::Wait => OnLeaseEnd::RunOn,
         },
         // After its first run a fork boots from its own disk, like any other VM. Only then it can get
@@ -252,7 +252,7 @@ fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
             .filter(|fork| fork.with_volumes || vm.attachments.mounts.is_empty())
             .map(|fork| ForkPlan { of: fork.of, start: Start(fork.start), snapshot: fork.snapshot }),
         has_volume: vm.has_volume,
-        replace_grace_ms: vm.special().and_then(|special| special.grace_ms),
+        replace_grace_ms: vm.special().and_then(|special| special.grace_ms).or(vm.spec.stop_grace_ms),
         hostname: config.attachments.hostname.clone().unwrap_or_default(),
         hosts: hosts(state, vm),
         ipv4_names_only: state.has_ipv4_names_only(vm),
@@ -318,7 +318,7 @@ fn nic_plan(vm: &VmRecord, nic: &NicRecord, network: &NetworkRecord) -> NicPlan 
 pub fn port_spec(port: &Port) -> PortSpec {
     PortSpec {
         protocol: match port.protocol {
-            attachments::Protocol::Tcp => Protocol::Tcp,
+            attachments::Protocol::Tcp | attachments::Protocol::Unknown(_) => Protocol::Tcp,
             attachments::Protocol::Udp => Protocol::Udp,
         },
         address: port.address,

@@ -48,6 +48,7 @@ mod settings;
 mod streams;
 mod traces;
 mod updates;
+mod versions;
 mod vms;
 mod volumes;
 mod watch_kinds;

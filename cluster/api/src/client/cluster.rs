@@ -103,6 +103,20 @@ impl Client {
         self.mutate(to(endpoint::PutQuota, [project]).json(quota)?).await
     }
 
+    /// Changes the quota of a project. Limits that this version does not know stay.
+    ///
+    /// # Errors
+    /// As [`Self::set_quota`].
+    pub async fn change_quota(
+        &self,
+        project: &str,
+        change: impl FnOnce(Quota) -> Quota,
+    ) -> Result<QuotaView, ClientError> {
+        let mut quota = self.edit(to(endpoint::GetQuota, [project]), "/quota").await?;
+        quota.value = change(quota.value);
+        self.mutate(quota.put(to(endpoint::PutQuota, [project]))?).await
+    }
+
     /// Raises the feature level.
     ///
     /// # Errors
@@ -164,12 +178,14 @@ impl Client {
         self.ask(request.repeatable()).await
     }
 
-    /// Moves the VMs of a node away. Each has `grace_ms` milliseconds to shut down.
+    /// Moves the VMs of a node away. Each has `grace_ms` milliseconds to shut down, or else its own time.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 422.
-    pub async fn drain(&self, name: &str, grace_ms: u64) -> Result<NodeView, ClientError> {
-        self.mutate(to(endpoint::DrainNode, [name]).json(&DrainNode { grace_ms })?).await
+    pub async fn drain(&self, name: &str, grace_ms: Option<u64>) -> Result<NodeView, ClientError> {
+        let request = to(endpoint::DrainNode, [name]);
+        // Older nodes refuse a body without a time.
+        self.mutate(if grace_ms.is_some() { request.json(&DrainNode { grace_ms })? } else { request }).await
     }
 
     /// Announces that the host of a node reboots: for this time its VMs stay placed there. 0 withdraws the
@@ -198,12 +214,21 @@ impl Client {
         self.ask(to(endpoint::GetNodePolicy, [name])).await
     }
 
-    /// Replaces the policy of a node.
+    /// Changes the policy of a node and returns it. Settings that this version does not know stay.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 422.
-    pub async fn set_node_policy(&self, name: &str, policy: &NodePolicy) -> Result<NodeView, ClientError> {
-        self.mutate(to(endpoint::PutNodePolicy, [name]).json(policy)?).await
+    pub async fn change_node_policy(
+        &self,
+        name: &str,
+        change: impl FnOnce(&mut NodePolicy),
+    ) -> Result<NodePolicy, ClientError> {
+        let mut policy = self.edit(to(endpoint::GetNodePolicy, [name]), "").await?;
+        change(&mut policy.value);
+        if policy.is_changed() {
+            self.mutate(policy.put(to(endpoint::PutNodePolicy, [name]))?).await?;
+        }
+        Ok(policy.value)
     }
 
     /// Removes a node from the cluster forever.

@@ -69,6 +69,7 @@ impl Client {
             let line = tokio::time::timeout(SILENCE, lines.next(&self.host)).await;
             match line.map_err(|_| ClientError::NoAnswer { host: self.host.clone(), time: SILENCE })?? {
                 PullEvent::Progress(now) => progress(now),
+                PullEvent::Unknown(_) => {}
                 PullEvent::Done(image) => return Ok(*image),
                 PullEvent::Failed { status, error } => {
                     return Err(ClientError::Refused(Box::new(Refusal { status, error, retry_after: None })));

@@ -88,7 +88,7 @@ impl Watch {
         self.after
     }
 
-    /// Returns the next change. Beats are left out.
+    /// Returns the next change. Beats and unknown kinds of changes are left out.
     ///
     /// # Errors
     /// The node refused the request, or could not be reached for about 8 s. After a 410 the node lacks some
@@ -110,7 +110,7 @@ impl Watch {
             };
             self.pauses = Pauses::default();
             self.after = self.after.max(event.revision);
-            if event.change != Change::Beat {
+            if !matches!(event.change, Change::Beat | Change::Unknown(_)) {
                 return Ok(event);
             }
         }
@@ -159,7 +159,7 @@ impl<T: DeserializeOwned> Lines<T> {
                 if line.len() == 1 {
                     continue;
                 }
-                let event = serde_json::from_slice(&line)
+                let event = crate::tolerant::decode(&line)
                     .map_err(|source| ClientError::Unreadable { host: host.clone(), source })?;
                 self.whole.push_back(event);
             }

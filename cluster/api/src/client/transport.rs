@@ -186,7 +186,7 @@ pub(super) async fn json<T: DeserializeOwned>(
     response: Response<Incoming>,
 ) -> Result<T, ClientError> {
     let bytes = collect(host, response.into_body(), ANSWER_BYTES_MAX).await?;
-    serde_json::from_slice(&bytes).map_err(|source| ClientError::Unreadable { host: host.clone(), source })
+    crate::tolerant::decode(&bytes).map_err(|source| ClientError::Unreadable { host: host.clone(), source })
 }
 
 async fn collect(host: &Host, mut body: Incoming, limit: usize) -> Result<Vec<u8>, ClientError> {
@@ -211,7 +211,7 @@ async fn refusal(host: &Host, response: Response<Incoming>) -> ClientError {
         Ok(bytes) => bytes,
         Err(error) => return error,
     };
-    match serde_json::from_slice::<ApiError>(&bytes) {
+    match crate::tolerant::decode::<ApiError>(&bytes) {
         Ok(error) => ClientError::Refused(Box::new(Refusal { status: status.as_u16(), error, retry_after })),
         Err(_) => {
             let text: String = String::from_utf8_lossy(&bytes).chars().take(200).collect();

@@ -79,7 +79,7 @@ endpoints! {
             Slow,
             Query("dry_run", Flag, "Change nothing, and return what would change."),
             Query("restart", Flag, "Restart the VM if a change needs that."),
-            Query("grace_ms", Range(0, 86_400_000), "Time for the shutdown of that restart."),
+            Query("grace_ms", Range(0, 86_400_000), "Time for the shutdown. Absent: that of the VM."),
             Keyed, Conditional, Tagged,
             Status(200, "The VM, or the plan of a dry run."),
             Fails(&[507]),

@@ -8,8 +8,6 @@ use blixard_api::project::Quota;
 use blixard_api::reference::Reference;
 use blixard_api::update;
 use blixard_api::vm::{Desired, Phase, VmView};
-use blixard_vmm_api::guest::FILES_WORD;
-use blixard_vmm_api::template::{COLD_WORD, has_word};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -211,9 +209,10 @@ fn patch(service: &Service, wanted: &Wanted, view: &VmView, present: &Present) -
         spec.image.clone_from(&view.spec.image);
         moved = newest.is_some_and(|digest| *digest != view.image_digest);
     }
-    if spec.cmdline != view.spec.cmdline {
-        spec.cmdline = with_kept_words(&spec.cmdline, &view.spec.cmdline);
-    }
+    // A VM keeps what it got at its creation, or by `update`.
+    spec.awaits_files |= view.spec.awaits_files;
+    spec.cold |= view.spec.cold;
+    spec.stop_grace_ms = spec.stop_grace_ms.or(view.spec.stop_grace_ms);
     if spec.placement.constraints.is_empty() {
         // Keep the constraint that `apply` added to place the VM on the node of others.
         spec.placement.constraints.clone_from(&view.spec.placement.constraints);
@@ -222,7 +221,7 @@ fn patch(service: &Service, wanted: &Wanted, view: &VmView, present: &Present) -
         // The cluster sets this for every VM with volumes.
         spec.placement.on_node_loss = OnNodeLoss::Wait;
     }
-    let mut changed = difference(&view.spec, &spec);
+    let mut changed = update::spec_difference(&view.spec, &spec);
     if let (true, Some(members)) = (moved, changed.as_object_mut()) {
         // The name is looked up again.
         members.insert("image".into(), json!(spec.image));
@@ -232,17 +231,6 @@ fn patch(service: &Service, wanted: &Wanted, view: &VmView, present: &Present) -
     let parts = [("spec", changed), ("attachments", attachments)];
     let parts = parts.into_iter().filter(|(_, part)| *part != json!({}));
     Value::Object(parts.map(|(name, part)| (name.to_owned(), part)).collect())
-}
-
-/// The wanted command line, with the words that a VM keeps: that for files of this computer, which is added
-/// when it is created, and that of `update --cold`.
-fn with_kept_words(wanted: &str, has: &str) -> String {
-    let is_kept = |word: &&str| [FILES_WORD, COLD_WORD].contains(word) && !has_word(wanted, word);
-    let (kept, others): (Vec<&str>, Vec<&str>) = has.split(' ').partition(is_kept);
-    if others.join(" ") == wanted {
-        return has.to_owned();
-    }
-    [vec![wanted], kept].concat().join(" ").trim_start().to_owned()
 }
 
 /// The name under which a cluster lists an image.
@@ -331,7 +319,7 @@ fn changes(view: &VmView, patch: &Value) -> String {
         for (field, value) in fields.as_object().into_iter().flatten() {
             let before = has.get(part).and_then(|part| part.get(field)).unwrap_or(&Value::Null);
             found.push(match (field.as_str(), value) {
-                ("env" | "labels", Value::Object(names)) => {
+                ("env" | "labels" | "cloud_init", Value::Object(names)) => {
                     format!("{field} {}", names.keys().cloned().collect::<Vec<_>>().join(" "))
                 }
                 _ if before == value => format!("{field}: newer version of {}", plain(value)),

@@ -155,10 +155,16 @@ fn file_and_image_show_which_data_a_disk_has() {
 
 #[test]
 fn a_vm_that_was_made_cold_stays_cold() {
-    let has = "blixard.cold blixard.streams=recorded blixard.files=awaited";
-    assert_eq!(super::with_kept_words("blixard.streams=recorded", has), has);
-    assert_eq!(super::with_kept_words("quiet", has), "quiet blixard.cold blixard.files=awaited");
-    assert_eq!(super::with_kept_words("quiet blixard.cold", "blixard.cold"), "quiet blixard.cold");
+    let mut present = created(&wanted(FILE));
+    (present.vms[0].spec.cold, present.vms[0].spec.awaits_files) = (true, true);
+    assert_eq!(lines(FILE, &present), [""; 0]);
+}
+
+#[test]
+fn changes_do_not_show_data_for_cloud_init() {
+    let mut present = created(&wanted(FILE));
+    present.vms[0].spec.cloud_init.user_data = Some("secret".into());
+    assert_eq!(lines(FILE, &present), ["~ VM app-1: cloud_init user_data"]);
 }
 
 #[test]

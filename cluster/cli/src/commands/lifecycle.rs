@@ -11,19 +11,17 @@ use crate::exit::{ended, exit_code, failed};
 use crate::options::vm::VmArgs;
 use crate::options::wait::{StartWait, WaitOptions};
 use crate::remote::context::Context;
-use crate::remote::lifecycle::{DONE_TIME, each, started, wait_for_shutdown};
+use crate::remote::lifecycle::{DONE_TIME, LONG_GRACE, each, started, wait_for_shutdown};
 use crate::remote::wait::VmRef;
 use crate::units;
-
-/// A shutdown that takes longer could be mistaken for a start that makes no progress.
-const LONG_GRACE: Duration = Duration::from_secs(30);
 
 /// Options of `stop`.
 #[derive(Debug, Args)]
 pub struct StopOptions {
-    /// Seconds that the guest gets to shut down before the VM is killed (0: kill it at once)
-    #[arg(short, long, value_name = "SECONDS", default_value = "10", value_parser = units::parse_seconds)]
-    pub time: u32,
+    /// Seconds that the guest gets to shut down before the VM is killed (0: kill it at once) [default: its
+    /// --stop-timeout, or 10]
+    #[arg(short, long, value_name = "SECONDS", value_parser = units::parse_seconds)]
+    pub time: Option<u32>,
     #[command(flatten)]
     pub waiting: WaitOptions,
     #[command(flatten)]
@@ -33,9 +31,10 @@ pub struct StopOptions {
 /// Options of `restart`.
 #[derive(Debug, Args)]
 pub struct RestartOptions {
-    /// Seconds that the guest gets to shut down before the VM is killed (0: kill it at once)
-    #[arg(short, long, value_name = "SECONDS", default_value = "10", value_parser = units::parse_seconds)]
-    pub time: u32,
+    /// Seconds that the guest gets to shut down before the VM is killed (0: kill it at once) [default: its
+    /// --stop-timeout, or 10]
+    #[arg(short, long, value_name = "SECONDS", value_parser = units::parse_seconds)]
+    pub time: Option<u32>,
     /// What to wait for before returning
     ///
     /// `ready` fails if another command stops or removes the VM first.
@@ -117,17 +116,17 @@ pub async fn stop(context: &Context, options: &StopOptions) -> Result<u8, CliErr
     stop_each(context, &options.vms.vms, &options.waiting, &|_| options.time).await
 }
 
-/// Stops VMs. `seconds` returns the time to shut down for the name of a VM.
+/// Stops VMs. `seconds` returns the time to shut down for the name of a VM, or `None` for its own.
 pub async fn stop_each(
     context: &Context,
     vms: &[String],
     waiting: &WaitOptions,
-    seconds: &(dyn Fn(&str) -> u32 + Sync),
+    seconds: &(dyn Fn(&str) -> Option<u32> + Sync),
 ) -> Result<u8, CliError> {
     each(context, "stopping", vms, async |vm: VmRef<'_>| {
-        let grace = Duration::from_secs(seconds(vm.name).into());
-        let request = StopVm { grace_ms: units::milliseconds(grace) };
+        let request = StopVm { grace_ms: seconds(vm.name).map(units::seconds_in_ms) };
         let mut view = vm.client.stop_vm(vm.project, vm.name, request).await?;
+        let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
         if !waiting.no_wait && !ended(&view) {
             view =
                 vm.wait(&["stopped", "failed"], Some(waiting.timeout.unwrap_or(DONE_TIME) + grace)).await?;
@@ -156,18 +155,18 @@ pub async fn restart(context: &Context, options: &RestartOptions) -> Result<u8, 
     restart_each(context, &options.vms.vms, options.wait, options.timeout, &|_| options.time).await
 }
 
-/// Restarts VMs. `seconds` returns the time to shut down for the name of a VM.
+/// Restarts VMs. `seconds` returns the time to shut down for the name of a VM, or `None` for its own.
 pub async fn restart_each(
     context: &Context,
     vms: &[String],
     wait: StartWait,
     timeout: Option<Duration>,
-    seconds: &(dyn Fn(&str) -> u32 + Sync),
+    seconds: &(dyn Fn(&str) -> Option<u32> + Sync),
 ) -> Result<u8, CliError> {
     each(context, "restarting", vms, async |vm: VmRef<'_>| {
-        let grace = Duration::from_secs(seconds(vm.name).into());
-        let request = StopVm { grace_ms: units::milliseconds(grace) };
+        let request = StopVm { grace_ms: seconds(vm.name).map(units::seconds_in_ms) };
         let view = vm.client.restart_vm(vm.project, vm.name, request).await?;
+        let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
         if wait == StartWait::Ready && timeout.is_none() && grace > LONG_GRACE {
             wait_for_shutdown(vm, grace).await?;
         }

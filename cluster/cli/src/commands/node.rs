@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use blixard_api::cluster::{NodeRole, NodeRoom, NodeState, NodeView};
-use blixard_api::placement::Taint;
+use blixard_api::placement::{NodePolicy, Taint};
 use clap::{Args, Subcommand};
 
 use crate::error::CliError;
@@ -28,9 +28,9 @@ pub enum NodeCommand {
     /// Start moving VMs away from nodes, and return at once: each VM is shut down and started elsewhere with
     /// an empty disk, except those that wait for their node. `node ls` shows how many are left
     Drain {
-        /// Time that each VM gets to shut down
-        #[arg(long, value_name = "TIME", default_value = "30s", value_parser = units::parse_duration)]
-        grace: Duration,
+        /// Time that each VM gets to shut down [default: its --stop-timeout, or 30s]
+        #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
+        grace: Option<Duration>,
         #[command(flatten)]
         nodes: NodeNames,
     },
@@ -148,7 +148,7 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
         }
         NodeCommand::Drain { grace, nodes } => {
             for name in &nodes.names {
-                let node = client.drain(name, milliseconds(grace)).await?;
+                let node = client.drain(name, grace.map(milliseconds)).await?;
                 output.line(&node.name)?;
                 if !node.staying.is_empty() {
                     output.note(&format!(
@@ -192,8 +192,13 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
 }
 
 async fn set(context: &Context, options: NodeSetOptions) -> Result<u8, CliError> {
-    let before = context.client.node_policy(&options.node).await?;
-    let mut policy = before.clone();
+    let node = options.node.clone();
+    let policy = context.client.change_node_policy(&node, |policy| change(options, policy)).await?;
+    context.output.value(&policy)?;
+    Ok(0)
+}
+
+fn change(options: NodeSetOptions, policy: &mut NodePolicy) {
     for (key, value) in options.label {
         if value.is_empty() {
             policy.labels.remove(&key);
@@ -209,11 +214,6 @@ async fn set(context: &Context, options: NodeSetOptions) -> Result<u8, CliError>
     policy.reserve_memory_mib = options.reserve_memory.unwrap_or(policy.reserve_memory_mib);
     policy.cost = options.cost.unwrap_or(policy.cost);
     policy.accelerators.extend(options.accelerators);
-    if policy != before {
-        context.client.set_node_policy(&options.node, &policy).await?;
-    }
-    context.output.value(&policy)?;
-    Ok(0)
 }
 
 fn table(nodes: &[NodeView], wide: bool) -> String {

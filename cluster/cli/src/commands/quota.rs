@@ -79,10 +79,7 @@ pub async fn quota(context: &Context, command: QuotaCommand) -> Result<u8, CliEr
             return Ok(0);
         }
         QuotaCommand::Show => client.quota(project).await?,
-        QuotaCommand::Set(set) => {
-            let before = client.quota(project).await?.quota;
-            client.set_quota(project, &set.change(before)).await?
-        }
+        QuotaCommand::Set(set) => client.change_quota(project, |quota| set.change(quota)).await?,
         QuotaCommand::Rm => client.set_quota(project, &Quota::default()).await?,
     };
     if context.output.structured() {

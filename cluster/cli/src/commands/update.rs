@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use blixard_api::attachments::Attachments;
+use blixard_api::compat;
 use blixard_api::image::PullImage;
 use blixard_api::update::{self, UpdatePlan};
 use blixard_api::vm::{Desired, VmView};
-use blixard_vmm_api::streams::StreamMode;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ use crate::options::vm::VmArgs;
 use crate::options::wait::StartWait;
 use crate::output::results::created;
 use crate::remote::context::Context;
-use crate::remote::lifecycle::{each, started};
+use crate::remote::lifecycle::{LONG_GRACE, each, started, wait_for_shutdown};
 use crate::remote::pull::{self, lacks_only_the_image};
 use crate::remote::wait::VmRef;
 use crate::units;
@@ -36,9 +36,9 @@ pub struct UpdateOptions {
     /// Restart the VMs if a change takes effect only then
     #[arg(long)]
     pub now: bool,
-    /// With --now: seconds that the guests get to shut down
-    #[arg(short, long, value_name = "SECONDS", default_value = "10", value_parser = units::parse_seconds)]
-    pub time: u32,
+    /// With --now: seconds that the guests get to shut down [default: their --stop-timeout, or 10]
+    #[arg(short, long, value_name = "SECONDS", value_parser = units::parse_seconds)]
+    pub time: Option<u32>,
     /// Only print what would change
     ///
     /// It also prints when each change would take effect.
@@ -159,6 +159,10 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
             ));
         }
         if options.now && view.desired == Desired::Running {
+            let grace = Duration::from_millis(grace_ms(options, &view));
+            if grace > LONG_GRACE {
+                wait_for_shutdown(vm, grace).await?;
+            }
             started(context, vm, StartWait::Ready, None).await?;
         }
         Ok(Some(view.name))
@@ -168,13 +172,12 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
 
 /// Changes a VM. If another user changes it at the same time, both changes are made.
 async fn change(options: &UpdateOptions, image: Option<&str>, vm: VmRef<'_>) -> Result<VmView, CliError> {
-    let grace = Duration::from_secs(options.time.into());
-    let restart_grace_ms = options.now.then(|| units::milliseconds(grace));
     let mut tries = 0;
     loop {
         tries += 1;
         let view = vm.client.vm(vm.project, vm.name).await?;
         let patch = patch(options, image, &view)?;
+        let restart_grace_ms = options.now.then(|| grace_ms(options, &view));
         let how = update::UpdateOptions { restart_grace_ms, if_generation: Some(view.generation) };
         match vm.client.update_vm(vm.project, &view.id.to_string(), &patch, how).await {
             Err(error) if error.status() == Some(412) && tries < TRIES_MAX => {}
@@ -183,14 +186,17 @@ async fn change(options: &UpdateOptions, image: Option<&str>, vm: VmRef<'_>) -> 
     }
 }
 
+/// The time to shut down for `--now`, in milliseconds.
+fn grace_ms(options: &UpdateOptions, view: &VmView) -> u64 {
+    view.spec.grace_ms(options.time.or(options.settings.stop_timeout).map(units::seconds_in_ms))
+}
+
 /// The merge patch for a VM.
 fn patch(options: &UpdateOptions, image: Option<&str>, view: &VmView) -> Result<Value, CliError> {
     let mut spec = view.spec.clone();
     options.settings.change(&options.command, &mut spec)?;
-    if let (Some(_), Some(mode)) = (&options.settings.cmdline, StreamMode::in_cmdline(&view.spec.cmdline)) {
-        // This word says where the streams of the workload lead.
-        spec.cmdline = format!("{} {}", spec.cmdline, mode.word()).trim_start().to_owned();
-    }
+    // Scripts may change the data for cloud-init by the variables of the stored form.
+    compat::store(&mut spec);
     let read = env_file::read_all(&options.env_file)?.into_iter().map(|(name, value)| (name, Some(value)));
     let unset = options.unset_env.iter().map(|name| (name.clone(), None));
     for (known, changes) in [
@@ -204,7 +210,8 @@ fn patch(options: &UpdateOptions, image: Option<&str>, view: &VmView) -> Result<
             }
         }
     }
-    let mut changed = difference(&view.spec, &spec)?;
+    compat::upgrade(&mut spec);
+    let mut changed = update::spec_difference(&view.spec, &spec);
     // These are looked up again, even if the names stay the same.
     for (name, value) in [("image", image), ("kernel", options.settings.kernel.as_deref())] {
         if let (Some(value), Some(members)) = (value, changed.as_object_mut()) {
@@ -327,8 +334,10 @@ mod tests {
         assert_eq!(spec("web -l app- -l tier=1"), json!({ "labels": { "app": null, "tier": "1" } }));
         assert_eq!(spec("web -- nginx -t"), json!({ "command": ["nginx", "-t"] }));
         assert_eq!(spec("web --health-retries 2"), json!({ "health": { "retries": 2 } }));
-        assert_eq!(spec("web --cold"), json!({ "cmdline": "quiet blixard.streams=recorded blixard.cold" }));
-        assert_eq!(spec("web --cmdline debug"), json!({ "cmdline": "debug blixard.streams=recorded" }));
+        assert_eq!(spec("web --cold"), json!({ "cold": true }));
+        assert_eq!(spec("web --stop-timeout -1"), json!({ "stop_grace_ms": 86_400_000 }));
+        assert_eq!(spec("web -e cloud-init.ssh-keys=k"), json!({ "cloud_init": { "ssh_keys": "k" } }));
+        assert_eq!(spec("web --cmdline debug"), json!({ "cmdline": "debug" }));
         assert_eq!(spec("web --restart always")["restart"]["when"], "always");
         let limits = &patch_of("web --disk-bps 50MB --net-bps none", &view())["attachments"];
         assert_eq!(*limits, json!({ "limits": { "disk_bps": 50 << 20, "net_bps": null } }));

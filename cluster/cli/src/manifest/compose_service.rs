@@ -94,8 +94,7 @@ impl Reader<'_> {
             "profiles" => draft.profiles = texts(node, key)?,
             "tty" => {
                 if truth(node, key)? {
-                    // The workload has the console as its terminal.
-                    service.spec.cmdline.clear();
+                    service.spec.stdio = blixard_api::vm::Stdio::Console;
                 }
             }
             "networks" => self.networks(draft, node)?,

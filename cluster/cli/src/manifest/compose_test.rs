@@ -220,7 +220,8 @@ fn compose_settings_with_an_equivalent_for_vms_are_converted() {
     let (web, db) = (find(&wanted, "web"), find(&wanted, "db"));
     assert!(web.builds && web.spec.image == "my-shop-web");
     assert_eq!(db.attachments.aliases, ["db", "database"]);
-    assert_eq!(web.spec.cmdline, "sysctl.net.core.somaxconn=1024 blixard.streams=recorded");
+    assert_eq!(web.spec.cmdline, "sysctl.net.core.somaxconn=1024");
+    assert_eq!(web.spec.stdio, blixard_api::vm::Stdio::Recorded);
     assert_eq!((web.spec.restart.when, web.spec.restart.limit), (RestartWhen::Always, Some(4)));
     let limits = Limits { disk_bps: Some(50 << 20), disk_iops: None, net_bps: Some(1_000_000) };
     assert_eq!(web.attachments.limits, limits);

@@ -153,6 +153,7 @@ impl Loaded {
             for (name, value) in variables.into_iter().rev() {
                 service.spec.env.entry(name).or_insert(value);
             }
+            blixard_api::compat::upgrade(&mut service.spec);
             if self.is_compose {
                 self.wanted.warnings.extend(leave_out_missing(service, &self.base));
             }

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::health::HealthSpec;
-use blixard_api::vm::VmSpec;
-use blixard_vmm_api::streams::StreamMode;
+use blixard_api::vm::{Stdio, VmSpec};
 
 use super::fields::{
     command, items, map, mib, milliseconds, pairs, parsed, text, texts, truth, unknown, vcpus,
@@ -18,7 +17,7 @@ use crate::application::wanted::{DiskData, Files, Service};
 use crate::local::folder::is_path;
 use crate::options::mounts::parse_volume;
 use crate::options::placement::RestartOption;
-use crate::options::{secrets, settings};
+use crate::options::secrets;
 use crate::units::parse_seconds;
 
 /// Longest time to shut down that the API accepts (a day).
@@ -123,7 +122,7 @@ impl Reader<'_> {
     pub fn service(&mut self, name: &str, line: usize, node: &Node) -> Result<Draft, Problem> {
         let place =
             if self.format == Format::Own { format!("vms.{name}") } else { format!("services.{name}") };
-        let mut spec = VmSpec { cmdline: StreamMode::Recorded.word(), ..settings::of_image("") };
+        let mut spec = VmSpec { stdio: Stdio::Recorded, ..VmSpec::of_image("") };
         spec.restart = RestartOption::AfterBoot.policy();
         if self.format == Format::Compose {
             // Containers have no limit. What a guest does not use costs nothing.
@@ -210,7 +209,7 @@ impl Reader<'_> {
             "disk" => spec.disk_mib = mib(node, key)?,
             "user" => spec.user = Some(text(node, key)?.to_owned()),
             "workdir" | "working_dir" => spec.cwd = Some(text(node, key)?.to_owned()),
-            "cold" => settings::set_cold(&mut spec.cmdline, truth(node, key)?),
+            "cold" => spec.cold = truth(node, key)?,
             "kernel" => spec.kernel = Some(text(node, key)?.to_owned()),
             "replicas" | "scale" => draft.replicas = Some(parsed(node, key, replicas)?),
             "ports" => {

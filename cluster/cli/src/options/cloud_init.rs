@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use blixard_vmm_api::cloud_init::{SSH_KEYS, USER_DATA};
+use blixard_api::vm::CloudInit;
 use clap::Args;
 use sha2::{Digest, Sha256};
 
 use crate::error::CliError;
 
-/// Most bytes of user data, and of all keys. Both are stored with the VM's environment variables.
+/// Most bytes of user data, and of all keys. Both count for the size of the workload's environment.
 const BYTES_MAX: u64 = 56 << 10;
 /// How user data can begin (cloud-init's documentation, "User data formats").
 const BEGINNINGS: [&str; 6] =
@@ -49,8 +49,8 @@ pub struct CloudInitOptions {
 }
 
 impl CloudInitOptions {
-    /// Reads the files. Returns the variables that the VM gets.
-    pub fn variables(&self) -> Result<Vec<(String, String)>, CliError> {
+    /// Reads the files.
+    pub fn data(&self) -> Result<CloudInit, CliError> {
         let mut user_data = None;
         if let Some(path) = &self.user_data {
             let text = read(path)?;
@@ -67,13 +67,10 @@ impl CloudInitOptions {
             too_long("the user data, encoded for --cloud-user", text.len() as u64)?;
             user_data = Some(text);
         }
-        let mut variables: Vec<(String, String)> =
-            user_data.into_iter().map(|text| (USER_DATA.into(), text)).collect();
         let keys: Result<Vec<String>, CliError> = self.ssh_key.iter().map(|key| public_keys(key)).collect();
         let keys = keys?.concat();
         too_long("the SSH keys", keys.len() as u64)?;
-        variables.extend((!keys.is_empty()).then(|| (SSH_KEYS.into(), keys)));
-        Ok(variables)
+        Ok(CloudInit { user_data, ssh_keys: (!keys.is_empty()).then_some(keys) })
     }
 }
 
@@ -175,11 +172,11 @@ mod tests {
 
     const KEY: &str = "ssh-ed25519 AAAAC3 me@here";
 
-    fn variables(user_data: Option<&Path>, ssh_key: &[&str]) -> Result<Vec<(String, String)>, String> {
+    fn data(user_data: Option<&Path>, ssh_key: &[&str]) -> Result<CloudInit, String> {
         let ssh_key = ssh_key.iter().map(|key| (*key).to_owned()).collect();
         let options =
             CloudInitOptions { user_data: user_data.map(Path::to_owned), ssh_key, cloud_user: None };
-        options.variables().map_err(|error| error.to_text())
+        options.data().map_err(|error| error.to_text())
     }
 
     /// Returns the user data of a command line with this name and a file with this text.
@@ -193,9 +190,7 @@ mod tests {
         let command = CloudInitOptions::augment_args(clap::Command::new("run"));
         let matches = command.try_get_matches_from(words).map_err(|error| error.to_string())?;
         let options = <CloudInitOptions as clap::FromArgMatches>::from_arg_matches(&matches).unwrap();
-        let (variable, value) = options.variables().map_err(|error| error.to_text())?.remove(0);
-        assert_eq!(variable, USER_DATA);
-        Ok(value)
+        Ok(options.data().map_err(|error| error.to_text())?.user_data.unwrap())
     }
 
     #[test]
@@ -233,9 +228,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("id.pub");
         std::fs::write(&file, "# mine\necdsa-sha2-nistp256 AAAAE2\n\n").unwrap();
-        let found = variables(None, &[KEY, file.to_str().unwrap()]).unwrap();
-        assert_eq!(found, [(SSH_KEYS.into(), format!("{KEY}\necdsa-sha2-nistp256 AAAAE2\n"))]);
-        assert_eq!(variables(None, &[]).unwrap(), []);
+        let found = data(None, &[KEY, file.to_str().unwrap()]).unwrap();
+        assert_eq!(found.ssh_keys, Some(format!("{KEY}\necdsa-sha2-nistp256 AAAAE2\n")));
+        assert_eq!(data(None, &[]).unwrap(), CloudInit::default());
     }
 
     #[test]
@@ -247,14 +242,14 @@ mod tests {
             path
         };
         let private = file(b"-----BEGIN OPENSSH PRIVATE KEY-----\nx\n");
-        let refused = variables(None, &[private.to_str().unwrap()]).unwrap_err();
+        let refused = data(None, &[private.to_str().unwrap()]).unwrap_err();
         assert!(refused.contains("private key") && refused.contains("file.pub"), "{refused}");
-        assert!(variables(None, &["/no/such/file"]).unwrap_err().contains("/no/such/file"));
-        let user_data = |text: &[u8]| variables(Some(&file(text)), &[]);
+        assert!(data(None, &["/no/such/file"]).unwrap_err().contains("/no/such/file"));
+        let user_data = |text: &[u8]| data(Some(&file(text)), &[]);
         assert!(user_data(b"packages: [nginx]\n").unwrap_err().contains("#cloud-config"));
         assert!(user_data(b"#!\xff").unwrap_err().contains("UTF-8"));
         assert!(user_data(&[b'#'; 60 << 10]).unwrap_err().contains("#include"));
         let text = "#cloud-config\npackages: [nginx]\n";
-        assert_eq!(user_data(text.as_bytes()).unwrap(), [(USER_DATA.into(), text.into())]);
+        assert_eq!(user_data(text.as_bytes()).unwrap().user_data.as_deref(), Some(text));
     }
 }

@@ -1,11 +1,8 @@
 //! Settings of a VM that `run` and `update` share. Those that are not given keep their value.
 
-use std::collections::BTreeMap;
-
 use blixard_api::attachments::Attachments;
-use blixard_api::placement::{Placement, Restart};
+use blixard_api::compat;
 use blixard_api::vm::VmSpec;
-use blixard_vmm_api::template::{COLD_WORD, has_word};
 use clap::Args;
 
 use super::guest_names::NameOptions;
@@ -47,6 +44,12 @@ pub struct Settings {
     /// The arguments that the image has for its entry point are left out too.
     #[arg(long, value_name = "PROGRAM")]
     pub entrypoint: Option<String>,
+    /// Seconds that the guest gets to shut down, unless a command names another time [new VMs: 10]
+    ///
+    /// Up to a day is allowed, and -1 means a day. The time also replaces the default of 30 s for `node
+    /// drain` and preemption. A change needs no restart.
+    #[arg(long, value_name = "SECONDS", allow_negative_numbers = true, value_parser = parse_stop_timeout)]
+    pub stop_timeout: Option<u32>,
     /// Guest kernel [new VMs: default]
     ///
     /// If a kernel was imported from the image, new VMs use that one instead of `default`.
@@ -110,13 +113,12 @@ impl Settings {
                 known.clone_from(given);
             }
         }
-        let was_cold = has_word(&spec.cmdline, COLD_WORD);
         if let Some(words) = &self.cmdline {
             spec.cmdline.clone_from(words);
+            compat::upgrade(spec);
         }
-        if let Some(cold) = self.cold.or(was_cold.then_some(true)) {
-            set_cold(&mut spec.cmdline, cold);
-        }
+        spec.cold = self.cold.unwrap_or(spec.cold);
+        spec.stop_grace_ms = self.stop_timeout.map(units::seconds_in_ms).or(spec.stop_grace_ms);
         self.placement.change(&mut spec.placement);
         if let Some(restart) = &self.placement.restart {
             spec.restart = restart.clone();
@@ -140,33 +142,7 @@ impl Settings {
     }
 }
 
-/// Adds or removes the word of the kernel's command line that makes a VM boot. All versions of node and agent
-/// pass it on.
-pub fn set_cold(cmdline: &mut String, cold: bool) {
-    if has_word(cmdline, COLD_WORD) != cold {
-        let others = cmdline.split(' ').filter(|word| *word != COLD_WORD);
-        *cmdline = others.chain(cold.then_some(COLD_WORD)).collect::<Vec<_>>().join(" ").trim().to_owned();
-    }
-}
-
-/// The specification of a VM for which nothing but the image is known.
-pub fn of_image(image: &str) -> VmSpec {
-    VmSpec {
-        image: image.to_owned(),
-        kernel: None,
-        vcpus: 1,
-        memory_mib: 256,
-        disk_mib: 1024,
-        entrypoint: None,
-        command: None,
-        env: BTreeMap::new(),
-        cwd: None,
-        user: None,
-        network: None,
-        cmdline: String::new(),
-        labels: BTreeMap::new(),
-        placement: Placement::default(),
-        restart: Restart::default(),
-        health: None,
-    }
+/// In Docker -1 is no limit. A day is the most that a node accepts.
+fn parse_stop_timeout(text: &str) -> Result<u32, String> {
+    if text == "-1" { Ok(24 * 60 * 60) } else { units::parse_seconds(text) }
 }

@@ -5,7 +5,6 @@ use blixard_api::vm::VmView;
 use blixard_copy::pack::{Source, pack};
 use blixard_copy::place::Mode;
 use blixard_copy::program::Request;
-use blixard_vmm_api::guest::FILES_WORD;
 use blixard_vmm_api::guest::frame::Frame;
 use tokio::sync::mpsc;
 
@@ -19,14 +18,6 @@ use crate::local::folder::Folder;
 use crate::local::signals::interrupted;
 use crate::output::progress::Progress;
 use crate::units::show_bytes;
-
-/// Lets the workload wait for these folders, with a word of the kernel's command line.
-pub fn await_in(cmdline: &mut String, folders: &[Folder]) {
-    if !folders.is_empty() {
-        cmdline.push_str(if cmdline.is_empty() { "" } else { " " });
-        cmdline.push_str(FILES_WORD);
-    }
-}
 
 /// Copies the folders into a VM that has just been created, and lets its workload start. If that fails, the
 /// VM is removed, because it could never start. Returns false after Ctrl-C.
@@ -84,19 +75,5 @@ async fn begin(vm: VmRef<'_>, stream: Stream, read_only: Vec<String>) -> Result<
         Ok(_) => Ok(()),
         Err(PumpError::Refused(_)) => Err(transfer::older(vm)),
         Err(error) => Err(exec::lost(vm, error).await),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_workload_waits_for_files_only_if_it_has_folders() {
-        let mut cmdline = "quiet".to_owned();
-        await_in(&mut cmdline, &[]);
-        assert_eq!(cmdline, "quiet");
-        await_in(&mut cmdline, &[Folder::new("/tmp", "/srv", false).unwrap()]);
-        assert_eq!(cmdline, format!("quiet {FILES_WORD}"));
     }
 }

@@ -15,6 +15,8 @@ use crate::output::results::{lines, report_errors};
 
 /// Default for the longest time to wait until a VM has stopped or is removed.
 pub const DONE_TIME: Duration = Duration::from_secs(60);
+/// A shutdown that takes longer could be mistaken for a start that makes no progress.
+pub const LONG_GRACE: Duration = Duration::from_secs(30);
 
 /// Waits until the old guest of a restarted VM has shut down. The VM shows no progress until then.
 pub async fn wait_for_shutdown(vm: VmRef<'_>, grace: Duration) -> Result<(), CliError> {

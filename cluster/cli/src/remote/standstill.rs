@@ -2,8 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_api::vm::{Phase, VmView};
-use blixard_vmm_api::QUEUED_REASON;
+use blixard_api::vm::{Phase, ReasonCode, VmView};
 use blixard_vmm_api::control::BootTimes;
 
 /// A booting guest makes progress if its memory grows by this much. The memory that the host itself needs for
@@ -79,7 +78,7 @@ fn patience(view: &VmView) -> Duration {
 
 /// Whether a VM waits in the start queue of its host.
 pub fn is_queued(view: &VmView) -> bool {
-    view.reason.as_deref() == Some(QUEUED_REASON)
+    view.has_reason(ReasonCode::Queued)
 }
 
 /// What a VM is doing, in a few words.
@@ -100,12 +99,14 @@ pub fn activity(view: &VmView) -> &'static str {
         Phase::Stopping => "stopping",
         Phase::Stopped => "stopped",
         Phase::Failed => "failed",
+        Phase::Unknown(name) => name.as_str(),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use blixard_api::vm::Timing;
+    use blixard_vmm_api::QUEUED_REASON;
 
     use super::*;
 

@@ -85,7 +85,7 @@ impl VmRef<'_> {
             match view.phase {
                 Phase::Failed => return Err(failed(&view)),
                 // A full disk or an expired lease may pause the VM before its guest is ready.
-                Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Paused => {}
+                Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Paused | Phase::Unknown(_) => {}
                 Phase::Stopped => return exit_code(&view).map_err(|_| failed(&view)).map(|_| view),
                 _ => return Ok(view),
             }
@@ -223,6 +223,7 @@ pub fn check_not_cancelled(view: &VmView) -> Result<(), CliError> {
         _ if !is_ending || view.workload.is_some() => return Ok(()),
         Desired::Running => return Ok(()),
         Desired::Stopped => ("stopped", format!("blixard events; blixard start {}", view.name)),
+        Desired::Unknown(_) => ("changed", "blixard events".into()),
         Desired::Gone => ("removed", "blixard events".into()),
     };
     let message = format!("VM {:?} is not ready: another command has {what} it", view.name);

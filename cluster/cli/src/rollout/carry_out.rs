@@ -184,7 +184,7 @@ impl Worker<'_> {
             spec: labelled(service, &self.wanted.name),
             attachments: service.attachments.clone(),
         };
-        folders::await_in(&mut request.spec.cmdline, &service.folders);
+        request.spec.awaits_files = !service.folders.is_empty();
         request.spec.labels.extend(self.wanted.data_label(service, None));
         Ok(request)
     }
@@ -306,7 +306,7 @@ impl Worker<'_> {
         // Let the workload end cleanly, as `docker compose down` does. It must not restart after a snapshot.
         if needs_snapshot || !ended(view) {
             let grace_ms = self.grace_ms(view);
-            match client.stop_vm(project, &id, StopVm { grace_ms }).await {
+            match client.stop_vm(project, &id, StopVm { grace_ms: Some(grace_ms) }).await {
                 // Another user has removed it.
                 Err(error) if error.status() == Some(404) => return Ok(()),
                 other => drop(other?),

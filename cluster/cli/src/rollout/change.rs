@@ -110,7 +110,7 @@ impl Worker<'_> {
         let grace_ms = self.grace_ms(now);
         let grace = Duration::from_millis(grace_ms);
         if stops {
-            client.stop_vm(project, vm.name, StopVm { grace_ms }).await?;
+            client.stop_vm(project, vm.name, StopVm { grace_ms: Some(grace_ms) }).await?;
             vm.wait(&["stopped", "failed"], Some(END_TIME + grace)).await?;
         }
         let restart_grace_ms = (restarts && runs && !stops).then_some(grace_ms);

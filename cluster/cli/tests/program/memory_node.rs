@@ -142,7 +142,8 @@ impl Node {
         let name = path.strip_prefix("/v1/projects/default/vms").map(|rest| rest.trim_start_matches('/'));
         let Some(name) = name else { return ("200 OK", json!({ "items": [], "revision": 1 })) };
         let in_query = query.split('&').find_map(|part| part.strip_prefix("grace_ms=")?.parse().ok());
-        if let Some(ms) = body["grace_ms"].as_u64().or(in_query) {
+        let usual = (name.ends_with(":stop") || name.ends_with(":restart")).then_some(10_000);
+        if let Some(ms) = body["grace_ms"].as_u64().or(in_query).or(usual) {
             let vm = self.called(name.split(':').next().unwrap()).unwrap_or_default();
             self.graces.push(format!("{vm} {ms}"));
         }

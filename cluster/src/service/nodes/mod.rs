@@ -5,7 +5,7 @@ pub(super) mod view;
 use std::time::Duration;
 
 use blixard_api::cluster::NodeView;
-use blixard_api::placement::{DrainNode, REBOOT_MS_MAX, RebootNode};
+use blixard_api::placement::{DrainNode, EVICTION_GRACE_MS, REBOOT_MS_MAX, RebootNode};
 use blixard_api::{Page, endpoint};
 use http::StatusCode;
 
@@ -13,6 +13,7 @@ use self::view::Roles;
 use super::options::{Freshness, IgnoredOptions};
 use super::vms::GRACE_MS_MAX;
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions};
+use crate::state::level::STOP_GRACE_LEVEL;
 use crate::state::{Answer, Command, MemberCommand, NodeChange, NodeId, NodePolicy, Resource};
 
 /// Longest wait until a removed node no longer votes.
@@ -150,11 +151,17 @@ impl Operation for endpoint::DrainNode {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<DrainNode>) -> Replied<NodeView> {
         let drain = body.or_default()?;
-        if drain.grace_ms > GRACE_MS_MAX {
+        let grace_ms = drain.grace_ms.unwrap_or(EVICTION_GRACE_MS);
+        if grace_ms > GRACE_MS_MAX {
             let text = format!("0 to {GRACE_MS_MAX} milliseconds are allowed");
             return Err(Failure::field("grace_ms", "out_of_range", text));
         }
-        change(cx, body.bytes(), NodeChange::Drain { grace_ms: drain.grace_ms }).await
+        let drain = if drain.grace_ms.is_none() && cx.api.feature_level() >= STOP_GRACE_LEVEL {
+            NodeChange::DrainWithDefault { grace_ms }
+        } else {
+            NodeChange::Drain { grace_ms }
+        };
+        change(cx, body.bytes(), drain).await
     }
 }
 

@@ -13,9 +13,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_api::VmId;
+use blixard_api::compat;
 use blixard_api::endpoint::{self, Endpoint};
+use blixard_api::vm::Stdio;
 use blixard_vmm_api::ExitReason;
-use blixard_vmm_api::streams::StreamMode;
 use bytes::Bytes;
 use futures::stream;
 use http::Method;
@@ -110,7 +111,7 @@ impl Api {
     async fn output(&self, vm: VmId) -> Option<File> {
         let has_pipes = {
             let state = self.consensus.replica().state();
-            state.vm(vm).is_some_and(|vm| StreamMode::in_cmdline(&vm.spec.cmdline).is_some())
+            state.vm(vm).is_some_and(|vm| compat::typed(vm.config().spec).stdio != Stdio::Console)
         };
         // An older agent refuses this request. If the agent cannot be reached, opening the console fails too.
         if has_pipes {

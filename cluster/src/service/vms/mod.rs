@@ -180,7 +180,11 @@ impl Operation for endpoint::StopVm {
         }
         let if_generation = cx.if_generation()?;
         let name = &api.before_change(Event::BeforeStop, key.as_ref(), &cx.project, name).await?;
-        let command = |vm: &VmRecord| Command::StopVm { id: vm.id, grace_ms: wanted.grace_ms, if_generation };
+        let command = |vm: &VmRecord| Command::StopVm {
+            id: vm.id,
+            grace_ms: vm.spec.grace_ms(wanted.grace_ms),
+            if_generation,
+        };
         let (revision, done) = api.change_vm(key, &cx.project, name, command).await?;
         api.vm_answer(revision, done)
     }
@@ -290,8 +294,8 @@ pub(super) fn find(state: &crate::state::State, project: &str, name: &str) -> Re
     }
 }
 
-fn check_grace(grace_ms: u64) -> Result<(), Failure> {
-    if grace_ms > GRACE_MS_MAX {
+fn check_grace(grace_ms: Option<u64>) -> Result<(), Failure> {
+    if grace_ms.is_some_and(|ms| ms > GRACE_MS_MAX) {
         let text = format!("0 to {GRACE_MS_MAX} milliseconds are allowed");
         return Err(Failure::field("grace_ms", "out_of_range", text));
     }
@@ -373,13 +377,15 @@ impl Api {
         Ok(Reply::at(revision, seen).with_status(status).tagged(Some(vm.generation)))
     }
 
-    /// Checks everything about a new or changed VM that can be checked before it is proposed.
+    /// Checks everything about a new or changed VM that can be checked before it is proposed. The result has
+    /// the stored form of the specification.
     ///
     /// # Errors
     /// 422 with all wrong fields, or 507.
     pub fn check(&self, project: &str, parsed: Parsed<CreateVm>) -> Result<CreateVm, Failure> {
         let Parsed { value, mut details } = parsed;
         let Some(mut wanted) = value else { return Err(Failure::invalid(details)) };
+        blixard_api::compat::store(&mut wanted.spec);
         let known: Vec<String> = details.iter().map(|d| d.field.clone()).collect();
         validate::names(project, wanted.name.as_deref(), &mut details);
         validate::mounts(&wanted.attachments.mounts, &mut details);

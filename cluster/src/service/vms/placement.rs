@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{
-    PLACEMENT_CHARS_MAX, PLACEMENT_ITEMS_MAX, PRIORITY_MAX, Placement, PlacementView, RefusedBy, Restart,
+    PLACEMENT_CHARS_MAX, PLACEMENT_ITEMS_MAX, PRIORITY_MAX, Placement, PlacementView, Preemption, RefusedBy,
+    Restart,
 };
 use blixard_api::vm::{CreateVm, VmSpec};
 use blixard_policy::Action;
@@ -121,7 +122,7 @@ impl Api {
                 (_, Err(Refusal::NoRoom { .. } | Refusal::NoNode(_))) if tries < TRIES_MAX => {}
                 (revision, outcome) => {
                     let answer = outcome.map_err(|refusal| vm_network::shown_to(caller, refusal))?;
-                    self.preempt(&victims, spec.placement.preemption.grace_ms).await;
+                    self.preempt(&victims, &spec.placement.preemption).await;
                     return Ok((revision, answer));
                 }
             }
@@ -185,10 +186,10 @@ impl Api {
 
     /// Evicts these VMs. If that fails for one of them, it is evicted later, if the new VM still waits for
     /// its room.
-    async fn preempt(&self, victims: &[blixard_api::VmId], grace_ms: u64) {
+    async fn preempt(&self, victims: &[blixard_api::VmId], preemption: &Preemption) {
         for id in victims {
-            let epoch = self.consensus.replica().state().vm(*id).map(|vm| vm.epoch);
-            let Some(epoch) = epoch else { continue };
+            let Some(vm) = self.consensus.replica().state().vm(*id).cloned() else { continue };
+            let (epoch, grace_ms) = (vm.epoch, preemption.grace_ms_for(vm.spec.stop_grace_ms));
             let change = VmChange::Evict { why: Departure::Preempted, grace_ms };
             if let Err(failure) = self.propose(None, Command::Vm { id: *id, epoch, change }).await {
                 tracing::warn!(vm = %id, "cannot preempt a VM: {}", failure.body.message);

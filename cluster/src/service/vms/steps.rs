@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 
 use super::{placement, vm_network};
 use crate::service::authz::Grant;
+use crate::service::compat::Client;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, vms};
 use crate::state::{Command, Observed, Proposal, Refusal, State as ClusterState, VmRecord};
 
@@ -97,7 +98,7 @@ impl Trial<'_> {
     }
 
     fn update(&mut self, vm: &Arc<VmRecord>, patch: Map<String, Value>) -> Result<Command, Failure> {
-        let mut update = self.api.patched(vm, Value::Object(patch))?;
+        let mut update = self.api.patched(vm, &Value::Object(patch), Client::Current)?;
         self.count(&json!(update).to_string())?;
         update.restart_grace_ms = Some(0);
         let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
@@ -120,7 +121,7 @@ impl Trial<'_> {
         let (node, epoch, start) = (vm.node, vm.epoch, vm.start);
         let phase = match vm.desired {
             Desired::Gone => return self.apply(Command::ForgetVm { id, epoch }),
-            Desired::Stopped => Phase::Stopped,
+            Desired::Stopped | Desired::Unknown(_) => Phase::Stopped,
             Desired::Running => Phase::Running,
         };
         let observed = Box::new(Observed { phase, ..Observed::nothing(start) });

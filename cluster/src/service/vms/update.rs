@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use blixard_api::compat::{self, shown};
 use blixard_api::endpoint;
 use blixard_api::endpoint::body::OrDryRun;
-use blixard_api::update::{RunningConfig, UpdatePlan, merge};
+use blixard_api::update::{RunningConfig, UpdatePlan};
 use blixard_api::vm::{StopVm, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 use super::vm_network;
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
+use crate::service::compat::Client;
 use crate::service::error::detail;
 use crate::service::options::PatchVm;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input};
@@ -25,11 +27,11 @@ impl Operation for endpoint::UpdateVm {
 
     async fn run(
         cx: &Call<Self>,
-        PatchVm { dry_run, restart_grace_ms }: PatchVm,
+        PatchVm { dry_run, restart }: PatchVm,
         body: Input<Value>,
     ) -> Replied<OrDryRun<VmView, UpdatePlan>> {
         let (api, caller, project) = (&cx.api, &cx.caller, &cx.project);
-        restart_grace_ms.map_or(Ok(()), super::check_grace)?;
+        super::check_grace(restart.and_then(|stop| stop.grace_ms))?;
         let patch: Value = serde_json::from_slice(body.bytes())
             .map_err(|error| Failure::malformed(format!("the body is not valid JSON: {error}")))?;
         if !patch.is_object() {
@@ -49,8 +51,11 @@ impl Operation for endpoint::UpdateVm {
         loop {
             tries += 1;
             let vm = api.find_newest(project, &cx.name).await?;
-            let update = match api.patched(&vm, patch.clone()) {
-                Ok(update) => VmUpdate { restart_grace_ms, ..update },
+            let update = match api.patched(&vm, &patch, cx.conditions.client) {
+                Ok(update) => {
+                    let restart_grace_ms = restart.map(|stop| update.spec.grace_ms(stop.grace_ms));
+                    VmUpdate { restart_grace_ms, ..update }
+                }
                 // An image may just have been added through another node.
                 Err(failure) if !caught_up && failure.body.details.iter().any(|d| d.code == "not_found") => {
                     api.catch_up().await?;
@@ -69,7 +74,7 @@ impl Operation for endpoint::UpdateVm {
                 return Ok(Reply::at(state.revision(), OrDryRun::DryRun(plan(&vm, &changed))));
             }
             api.before_update(&vm, &update, generation).await?;
-            if restart_grace_ms.is_some() && api.hooks.any(Event::BeforeStop, project) {
+            if restart.is_some() && api.hooks.any(Event::BeforeStop, project) {
                 // If the state refuses the update here, it may accept it once image and kernel are prepared.
                 let changed = api.consensus.replica().state().updated(vm.id, &update, generation);
                 if !vm.has_ended() && changed.ok().is_none_or(|changed| changed.needs_start()) {
@@ -113,7 +118,11 @@ impl Operation for endpoint::RestartVm {
         }
         let if_generation = cx.if_generation()?;
         let name = &api.before_change(Event::BeforeStop, key.as_ref(), &cx.project, name).await?;
-        let command = |vm: &VmRecord| Command::RestartVm { id: vm.id, grace_ms, if_generation };
+        let command = |vm: &VmRecord| Command::RestartVm {
+            id: vm.id,
+            grace_ms: vm.spec.grace_ms(grace_ms),
+            if_generation,
+        };
         let (revision, done) = api.change_vm(key, &cx.project, name, command).await?;
         if let Answer::Vm { vm, .. } = &done {
             api.local.requested(vm.id, vm.start, request_us);
@@ -124,7 +133,12 @@ impl Operation for endpoint::RestartVm {
 
 impl Api {
     /// The wanted configuration of a VM after a merge patch.
-    pub(in crate::service) fn patched(&self, vm: &Arc<VmRecord>, patch: Value) -> Result<VmUpdate, Failure> {
+    pub(in crate::service) fn patched(
+        &self,
+        vm: &Arc<VmRecord>,
+        patch: &Value,
+        client: Client,
+    ) -> Result<VmUpdate, Failure> {
         if patch.get("id").is_some() {
             return Err(Failure::field("id", "unknown", "the id of a VM never changes"));
         }
@@ -135,8 +149,7 @@ impl Api {
         if self.consensus.replica().state().image(&spec.image).is_none() {
             spec.image = vm.pins.image.digest.to_string();
         }
-        let mut wanted = json!({ "name": vm.name, "spec": spec, "attachments": vm.attachments });
-        merge(&mut wanted, patch);
+        let mut wanted = client.merged(vm, spec, patch);
         if let Some(members) = wanted.as_object_mut() {
             members.insert("id".into(), json!(vm.id));
         }
@@ -144,7 +157,8 @@ impl Api {
         if wanted.get("name").is_none() {
             parsed.details.push(detail("name", "required", "is required"));
         }
-        let wanted = self.check(&vm.project, parsed)?;
+        let mut wanted = self.check(&vm.project, parsed)?;
+        compat::keep_word_order(&mut wanted.spec, &[&vm.spec, vm.config().spec], Some(patch));
         // A kernel that was found in an image starts only VMs of that image.
         let state = self.consensus.replica().state();
         let has_kernel = |image: &str| {
@@ -170,7 +184,7 @@ fn plan(before: &VmRecord, after: &VmRecord) -> UpdatePlan {
     if after.name != before.name {
         changed.push("name".to_owned());
     }
-    changed.extend(differences("spec", &before.spec, &after.spec));
+    changed.extend(differences("spec", &shown(&before.spec), &shown(&after.spec)));
     if after.pins.image != before.pins.image && after.spec.image == before.spec.image {
         changed.push("spec.image".into());
     }
@@ -184,7 +198,7 @@ pub fn next_start(vm: &VmRecord) -> Vec<String> {
     if running == vm.wanted() {
         return Vec::new();
     }
-    let mut fields = differences("spec", running.spec, &vm.spec);
+    let mut fields = differences("spec", &shown(running.spec), &shown(&vm.spec));
     for (differs, field) in [
         (running.pins.image != vm.pins.image, "spec.image"),
         (running.pins.initramfs != vm.pins.initramfs, "spec.kernel"),

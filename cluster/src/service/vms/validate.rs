@@ -8,11 +8,11 @@ use blixard_api::image::ImageConfig;
 use blixard_api::limits::{DISK_BPS_MIN, DISK_IOPS_MIN, Limits, NET_BPS_MIN};
 use blixard_api::vm::VmSpec;
 use blixard_api::volume::check_volume_name;
-use blixard_api::{Detail, check_name};
+use blixard_api::{Detail, check_name, compat};
 use blixard_vmm_api::config::{CMDLINE_MAX, MEMORY_MIB_MAX, VCPUS_MAX};
 use blixard_vmm_api::guest::Command as Workload;
 
-use super::placement;
+use super::{GRACE_MS_MAX, placement};
 use crate::service::error::detail;
 use crate::state::vm::workload;
 use crate::state::{DEFAULT_KERNEL, State};
@@ -72,6 +72,9 @@ pub fn spec(state: &State, spec: &VmSpec, without: &[String], found: &mut Vec<De
         let form = format!("at most {CMDLINE_USER_MAX} printable ASCII characters are allowed");
         wrong("cmdline", "bad_format", form);
     }
+    if let Some(ms) = spec.stop_grace_ms.filter(|ms| *ms > GRACE_MS_MAX) {
+        wrong("stop_grace_ms", "out_of_range", format!("{ms} ms asked for, 0 to {GRACE_MS_MAX} are allowed"));
+    }
     let absolute = |cwd: &String| cwd.is_empty() || (cwd.starts_with('/') && cwd.len() <= PATH_MAX);
     if !spec.cwd.as_ref().is_none_or(absolute) {
         wrong("cwd", "bad_format", format!("an absolute path of at most {PATH_MAX} bytes is needed"));
@@ -81,10 +84,17 @@ pub fn spec(state: &State, spec: &VmSpec, without: &[String], found: &mut Vec<De
     }
     let config = image.map(|image| image.config.clone()).unwrap_or_default();
     // Without a program the guest runs its own shell. The other settings are checked anyway.
-    let shell = || Workload { args: vec!["sh".into()], env: spec.env.clone(), ..Workload::default() };
-    let workload = workload::effective(&config, spec).unwrap_or_else(shell);
-    if let Err(error) = workload.validate("command") {
-        let field = if error.field == "command.env" { "env" } else { "command" };
+    let check = |spec: &VmSpec| {
+        let shell = || Workload { args: vec!["sh".into()], env: spec.env.clone(), ..Workload::default() };
+        workload::effective(&config, spec).unwrap_or_else(shell).validate("command")
+    };
+    if let Err(error) = check(spec) {
+        let field = match error.field.as_str() {
+            // The guest gets the data for cloud-init with the workload, so they share its limits.
+            _ if check(&compat::typed(spec)).is_ok() => "cloud_init",
+            "command.env" => "env",
+            _ => "command",
+        };
         wrong(field, "bad_format", error.problem);
     }
     health(&config, spec, &mut wrong);

@@ -2,7 +2,8 @@
 
 use blixard_agent_api::VmReport;
 use blixard_api::attachments::Mount;
-use blixard_api::vm::{Phase, Timing, VmView};
+use blixard_api::compat;
+use blixard_api::vm::{Phase, ReasonCode, Timing, VmView};
 
 use super::update;
 use crate::host::local::{Host, Link};
@@ -16,6 +17,8 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
     let current = report.filter(|t| t.epoch.0 == vm.epoch && t.start.0 == vm.observed.start);
     let fresh = vm.observed.start == vm.start;
     let observed = &vm.observed;
+    let secrets = || Some((api.secrets.problem(vm)?, Some(ReasonCode::SecretsUndelivered)));
+    let (reason, code) = reason(host, here, vm, current).or_else(secrets).unzip();
     VmView {
         id: vm.id,
         name: vm.name.clone(),
@@ -30,7 +33,8 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         created_at_ms: vm.created_at_ms,
         desired: vm.desired,
         phase: observed.phase,
-        reason: reason(host, here, vm, current).or_else(|| api.secrets.problem(vm)),
+        reason,
+        reason_code: code.flatten(),
         node: state
             .node(vm.node)
             .filter(|_| vm.upkeep.leaving.is_none_or(|leaving| !leaving.released))
@@ -58,18 +62,24 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
     }
 }
 
-fn reason(host: &Host, here: bool, vm: &VmRecord, report: Option<&VmReport>) -> Option<String> {
+fn reason(
+    host: &Host,
+    here: bool,
+    vm: &VmRecord,
+    report: Option<&VmReport>,
+) -> Option<(String, Option<ReasonCode>)> {
     let moving =
         matches!(vm.observed.phase, Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Stopping);
     if here && moving {
         if let Link::Down { reason } = &host.link {
-            return Some(format!("agent unreachable: {reason}"));
+            return Some((format!("agent unreachable: {reason}"), Some(ReasonCode::AgentUnreachable)));
         }
         if let Some(trouble) = &host.trouble {
-            return Some(trouble.reason.clone());
+            return Some((trouble.reason.clone(), Some(ReasonCode::AgentTrouble)));
         }
     }
-    report.and_then(|t| t.reason.clone()).or_else(|| vm.observed.reason.clone())
+    let text = report.and_then(|t| t.reason.as_ref()).or(vm.observed.reason.as_ref())?;
+    Some((text.clone(), compat::reason_code(text)))
 }
 
 fn timing(api: &Api, vm: &VmRecord, report: Option<&VmReport>) -> Timing {

@@ -297,6 +297,7 @@ impl Api {
                 }
                 (volume.id, volume.name.clone(), volume.node)
             }
+            VolumeSource::Unknown(_) => return Err(Failure::malformed("the kind of source is unknown")),
         };
         let state = self.consensus.replica().state();
         let down =

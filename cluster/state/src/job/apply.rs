@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use blixard_api::VmId;
 use blixard_api::job::{JOB_LABEL, JobRun, Overlap, RUN_LABEL, RunPhase};
-use blixard_api::vm::{Desired, Phase, VmSpec, grace_default};
+use blixard_api::vm::{Desired, Phase, VmSpec};
 use blixard_vmm_api::ExitReason;
 
 use crate::events::how_it_ended;
@@ -318,10 +318,9 @@ impl State {
         if run.stopped.is_none() {
             run.stopped = Some(reason.to_owned());
             // A VM that has ended is left as it is: its result may not be recorded yet.
-            let continues = |vm: &VmId| self.vms.get(vm).is_some_and(|vm| !vm.is_over());
-            if let Some(vm) = run.vm.filter(continues) {
+            if let Some(vm) = run.vm.and_then(|vm| self.vms.get(&vm)).filter(|vm| !vm.is_over()).cloned() {
                 // It cannot fail: the VM exists and is not being deleted.
-                let _ = self.stop_vm(vm, grace_default(), None);
+                let _ = self.stop_vm(vm.id, vm.spec.grace_ms(None), None);
             }
         }
     }

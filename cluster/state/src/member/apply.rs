@@ -36,6 +36,7 @@ impl State {
                 record.cordoned = *cordoned;
                 if !cordoned {
                     record.offer.drain_grace_ms = None;
+                    record.offer.drain_grace_is_default = false;
                 }
                 Ok(Answer::Node(self.put_node(record)))
             }

@@ -18,9 +18,10 @@ impl State {
         match change {
             NodeChange::Policy(policy) => offer.policy = policy.as_ref().clone(),
             NodeChange::Capacity(capacity) => offer.capacity = Some(*capacity),
-            NodeChange::Drain { grace_ms } => {
+            NodeChange::Drain { grace_ms } | NodeChange::DrainWithDefault { grace_ms } => {
                 node.cordoned = true;
                 offer.drain_grace_ms = Some(*grace_ms);
+                offer.drain_grace_is_default = matches!(change, NodeChange::DrainWithDefault { .. });
             }
             NodeChange::Suspect if offer.status == NodeStatus::Up => {
                 offer.status = NodeStatus::Suspected;

@@ -4,7 +4,7 @@ use blixard_agent_api::Digest;
 use blixard_api::placement::{Arch, NodePolicy};
 use serde::{Deserialize, Serialize};
 
-use crate::level::{AGENT_LEVEL, FIRST_LEVEL, REBOOT_LEVEL};
+use crate::level::{AGENT_LEVEL, FIRST_LEVEL, REBOOT_LEVEL, STOP_GRACE_LEVEL};
 use crate::table::is_zero;
 use crate::{NodeId, Resource};
 
@@ -21,6 +21,9 @@ pub struct NodeOffer {
     pub lacks: Vec<Digest>,
     /// Set while its VMs are being moved away: the time that each has for a clean shutdown, in milliseconds.
     pub drain_grace_ms: Option<u64>,
+    /// That time applies only to VMs without `stop_grace_ms`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub drain_grace_is_default: bool,
     /// Its status.
     pub status: NodeStatus,
     /// Revision at which it was suspected; 0 while it is up.
@@ -106,6 +109,11 @@ pub enum NodeChange {
         /// Time that each VM has for a clean shutdown, in milliseconds.
         grace_ms: u64,
     },
+    /// Like [`Self::Drain`], but a VM with `stop_grace_ms` has that time.
+    DrainWithDefault {
+        /// Time that the other VMs have, in milliseconds.
+        grace_ms: u64,
+    },
     /// The node is suspected: no voter renews its lease from now on. Has no effect if it is down.
     Suspect,
     /// The node answers again. Always legal; a node that was down is up again.
@@ -141,14 +149,21 @@ impl NodeChange {
         match self {
             Self::Agent(_) => AGENT_LEVEL,
             Self::Reboot { .. } => REBOOT_LEVEL,
+            Self::DrainWithDefault { .. } => STOP_GRACE_LEVEL,
             _ => FIRST_LEVEL,
         }
     }
 
     /// See [`Command::configures`](crate::Command::configures).
     pub(crate) fn configures(&self, node: NodeId) -> Option<Resource> {
-        let by_operator =
-            matches!(self, Self::Policy(_) | Self::Drain { .. } | Self::Reboot { .. } | Self::ForceDown);
+        let by_operator = matches!(
+            self,
+            Self::Policy(_)
+                | Self::Drain { .. }
+                | Self::DrainWithDefault { .. }
+                | Self::Reboot { .. }
+                | Self::ForceDown
+        );
         by_operator.then_some(Resource::Node(node))
     }
 }

@@ -179,7 +179,7 @@ impl<'a> Search<'a> {
     fn fill_score(&self, fullness: u16) -> i64 {
         let fill = match self.request.placement.strategy {
             Strategy::Pack => i64::from(fullness),
-            Strategy::Spread => i64::from(FULL.saturating_sub(fullness)),
+            Strategy::Spread | Strategy::Unknown(_) => i64::from(FULL.saturating_sub(fullness)),
         };
         fill * self.weights.fill
     }
@@ -196,7 +196,7 @@ impl<'a> Search<'a> {
             Scope::Node => ONE,
             Scope::Rack => 600,
             Scope::Zone => 300,
-            Scope::Datacenter => 100,
+            Scope::Datacenter | Scope::Unknown(_) => 100,
         };
         let same = |near: &[u32; 4]| {
             let pairs = Scope::ALL.into_iter().zip(near).zip(&node.domains);
@@ -235,7 +235,7 @@ impl<'a> Search<'a> {
     fn best(&self) -> Option<NodeId> {
         let range = self.view.by_fullness(self.fullest_possible());
         match self.request.placement.strategy {
-            Strategy::Spread => self.best_of(range),
+            Strategy::Spread | Strategy::Unknown(_) => self.best_of(range),
             Strategy::Pack => self.best_of(range.rev()),
         }
     }

@@ -98,9 +98,10 @@ fn victims<'a>(
         node.vms.values().filter(|vm| !vm.stays && vm.priority < request.placement.priority).collect();
     match policy {
         // The least important first, and the largest among equals, so that few are enough.
-        PreemptionPolicy::LowerPriority | PreemptionPolicy::Never => lower.sort_by_key(|vm| {
-            (vm.priority, std::cmp::Reverse((vm.size.memory_mib, vm.size.cpu_milli)), vm.id)
-        }),
+        PreemptionPolicy::LowerPriority | PreemptionPolicy::Never | PreemptionPolicy::Unknown(_) => lower
+            .sort_by_key(|vm| {
+                (vm.priority, std::cmp::Reverse((vm.size.memory_mib, vm.size.cpu_milli)), vm.id)
+            }),
         PreemptionPolicy::CostAware => lower.sort_by_key(|vm| (disruption(vm), vm.id)),
     }
     let mut chosen: Vec<&Arc<Placed>> = Vec::new();
@@ -129,6 +130,8 @@ fn price(victims: &[&Arc<Placed>], policy: PreemptionPolicy) -> Price {
     let highest = victims.iter().map(|vm| u64::from(vm.priority)).max().unwrap_or(0);
     match policy {
         PreemptionPolicy::CostAware => (cost, highest, victims.len()),
-        PreemptionPolicy::LowerPriority | PreemptionPolicy::Never => (highest, cost, victims.len()),
+        PreemptionPolicy::LowerPriority | PreemptionPolicy::Never | PreemptionPolicy::Unknown(_) => {
+            (highest, cost, victims.len())
+        }
     }
 }

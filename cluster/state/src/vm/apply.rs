@@ -243,10 +243,11 @@ impl State {
     }
 }
 
-/// The specification of a VM with these attachments. A VM with volumes waits for its node, because no other
-/// node has their data.
+/// The stored specification of a VM with these attachments. A VM with volumes waits for its node, because no
+/// other node has their data.
 pub(crate) fn with_attachments(spec: &VmSpec, attachments: &Attachments) -> VmSpec {
     let mut spec = spec.clone();
+    blixard_api::compat::store(&mut spec);
     if !attachments.mounts.is_empty() {
         spec.placement.on_node_loss = OnNodeLoss::Wait;
     }

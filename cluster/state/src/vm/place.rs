@@ -255,7 +255,7 @@ impl VmRecord {
                 .workload
                 .is_some_and(|exit| exit != blixard_vmm_api::guest::WorkloadExit::Code(0));
         let wanted = match self.spec.restart.when {
-            RestartWhen::Never => false,
+            RestartWhen::Never | RestartWhen::Unknown(_) => false,
             RestartWhen::OnFailure => failed,
             RestartWhen::Always => true,
         };

@@ -196,17 +196,18 @@ impl VmRecord {
     }
 }
 
-/// The specification of a running VM after a change: labels, disk, restart policy and placement apply at
+/// The specification of a running VM after a change: the fields that are listed here apply at
 /// once. The agent may not know yet that it has to freeze a VM that may be started elsewhere, so permission
 /// to do that needs a new start.
 fn taken_over(running: &VmSpec, wanted: &VmSpec) -> VmSpec {
     let on_node_loss = match running.placement.on_node_loss {
-        OnNodeLoss::Wait => OnNodeLoss::Wait,
+        OnNodeLoss::Wait | OnNodeLoss::Unknown(_) => OnNodeLoss::Wait,
         OnNodeLoss::Restart => wanted.placement.on_node_loss,
     };
     VmSpec {
         labels: wanted.labels.clone(),
         disk_mib: wanted.disk_mib,
+        stop_grace_ms: wanted.stop_grace_ms,
         restart: wanted.restart.clone(),
         placement: Placement { on_node_loss, ..wanted.placement.clone() },
         ..running.clone()

@@ -182,6 +182,40 @@ fn the_agent_gets_the_same_plan_and_guests_get_their_secrets() {
 }
 
 #[test]
+fn only_a_field_without_an_old_spelling_needs_the_new_level() {
+    let opened = Opened::new();
+    let (node, web) = (&opened.node, format!("{VMS}/web"));
+    let patch = |spec: Value| node.ask("PATCH", &web, &[], json!({"spec": spec}).to_string().as_bytes());
+    let before = node.get(&web).json();
+    let is_as_before = |view: Value| {
+        assert_eq!(view["spec"]["cmdline"], before["spec"]["cmdline"], "{view}");
+        assert_eq!([&view["next_start"], &view["start"]], [&before["next_start"], &before["start"]]);
+    };
+    is_as_before(patch(json!({"cold": true, "stdio": "recorded", "cmdline": "example=1"})).json());
+    let spec = json!({"image": "busybox", "stop_grace_ms": 5});
+    let job = node.post(crate::jobs::JOBS, &json!({"id": crate::common::id(1), "spec": spec}));
+    for refused in [patch(json!({"stop_grace_ms": 5})), job] {
+        assert!(refused.text().contains("needs feature level 18"), "{}", refused.text());
+    }
+    opened.raise_level();
+    is_as_before(patch(json!({"stop_grace_ms": 5})).json());
+}
+
+#[test]
+fn the_released_command_line_gets_all_fields_of_the_release_and_no_others() {
+    let opened = Opened::new();
+    let answers = opened.json("answers.json");
+    for path in [VMS, crate::jobs::JOBS] {
+        let new = opened.node.ask("GET", path, &[("User-Agent", "blixard/0.1.0")], b"").json();
+        for (at, old) in answers[path]["body"]["items"].as_array().unwrap().iter().enumerate() {
+            for part in ["spec", "attachments", "secrets", "running", "saved_volumes", "settings"] {
+                assert_eq!(new["items"][at][part], old[part], "{path}: {at}: {part}");
+            }
+        }
+    }
+}
+
+#[test]
 fn tokens_and_policies_permit_and_forbid_the_same_requests() {
     let opened = Opened::new();
     let mut port = Port::of(&opened.node);

@@ -14,6 +14,8 @@ use crate::workers;
 
 pub const ALL: &[Scenario] = &[
     one_host!(the_released_command_line_manages_all_kinds_of_resources).with_release(),
+    one_host!(the_released_command_line_keeps_a_field_that_it_does_not_know).with_release(),
+    one_host!(typed_options_work_on_a_released_node).on_release(),
     one_host!(compose_down_saves_a_disk_as_a_snapshot_on_a_released_node).on_release(),
     three_hosts!(a_cluster_of_both_versions_works_at_each_step_of_an_upgrade).on_release(),
 ];
@@ -136,6 +138,43 @@ fn both_command_lines_change_the_same_resources(host: Host) {
     host.enter(&format!("{PROGRAMS}/blixard network update front --ipv6-names"));
     host.soon_shows("blixard volume ls --kept", "app-1");
     host.enter("blixard network inspect front && blixard events && blixard audit --verify");
+}
+
+fn the_released_command_line_keeps_a_field_that_it_does_not_know(host: Host) {
+    let (old, today) = (format!("{RELEASE}/blixard"), format!("{PROGRAMS}/blixard"));
+    // Without the field, the guest would be killed after 10 s.
+    let slow = r#"sh -c 'trap "sleep 13; exit 7" TERM; echo waiting; while :; do sleep 1; done'"#;
+    host.enter(&format!("{today} run -d --wait ready --name web --cold --stop-timeout 70 busybox {slow}"));
+    host.shows(&format!("{old} ps"), "web");
+    host.shows(&format!("{old} inspect web"), "blixard.cold");
+
+    host.enter(&format!("timeout 120 {old} ps --watch -o json >watched 2>&1 </dev/null & echo $! >watcher"));
+    host.soon_shows("cat watched", "blixard.cold");
+    host.enter(&format!("{old} update web --cold=false --restart no -l by=the-release"));
+    host.soon_shows("cat watched", "the-release");
+    host.enter("kill $(cat watcher)");
+
+    let spec = host.sh(&format!("{today} inspect web")).json()[0]["spec"].take();
+    assert_eq!((spec["stop_grace_ms"].as_u64(), spec["stdio"].as_str()), (Some(70_000), Some("recorded")));
+    assert!(spec["cold"].is_null() && spec["restart"].is_null(), "{spec}");
+    host.soon_shows(&format!("{old} logs web"), "waiting");
+    host.enter(&format!("{today} stop web"));
+    assert_eq!(host.enter(&format!("{old} wait web")), "7");
+}
+
+fn typed_options_work_on_a_released_node(host: Host) {
+    let today = |command: &str| host.sh(&format!("{PROGRAMS}/blixard {command}"));
+    let spec = || host.sh(&format!("{RELEASE}/blixard inspect web")).json()[0]["spec"].take();
+    today("run -d --name web --cold busybox sleep 9999").good();
+    assert_eq!(spec()["restart"]["limit"], 0);
+    today("update web --cmdline quiet").good();
+    assert_eq!(spec()["cmdline"], "quiet blixard.streams=recorded blixard.cold");
+    today("update web --cold=false --restart on-failure").good();
+    assert_eq!(spec()["cmdline"], "quiet blixard.streams=recorded");
+    assert!(spec()["restart"]["limit"].is_null());
+    today("update web --stop-timeout 70").refused(1, &["stop_grace_ms", "raise-level"]);
+    today("stop web").good();
+    today("node drain rig0").good();
 }
 
 fn compose_down_saves_a_disk_as_a_snapshot_on_a_released_node(host: Host) {

@@ -291,11 +291,6 @@ pub const HINTS: &[Hint] = &[
         instead: "leave out the option",
     },
     Hint {
-        words: &["run --stop-timeout"],
-        reason: "`stop` and `restart` have this option",
-        instead: "blixard stop -t SECONDS VM",
-    },
-    Hint {
         words: &["run --sysctl"],
         reason: "root in the VM can set what its own kernel allows",
         instead: "blixard exec VM sysctl -w NAME=VALUE",

@@ -33,8 +33,6 @@ use crate::units;
 
 /// The option that removes VMs that are not in the file.
 const PRUNE: &str = "--remove-orphans";
-/// Seconds to shut down if neither the command line nor the file gives a time.
-const STOP_SECONDS: u32 = 10;
 
 /// Options of `compose`.
 #[derive(Debug, Args)]
@@ -273,7 +271,7 @@ pub async fn compose(context: &Context, options: ComposeOptions) -> Result<u8, C
         ComposeCommand::Restart(ComposeStopOptions { timeout, services }) => {
             let vms = vms(context, &loaded.wanted, &services.services).await?;
             let times = stop_times(context, &loaded.wanted).await?;
-            let seconds = |vm: &str| timeout.or(times.get(vm).copied()).unwrap_or(STOP_SECONDS);
+            let seconds = |vm: &str| timeout.or(times.get(vm).copied());
             lifecycle::restart_each(context, &vms, StartWait::Ready, None, &seconds).await
         }
         ComposeCommand::Stop(ComposeStopOptions { timeout, services }) => {
@@ -357,7 +355,7 @@ async fn stop(
 ) -> Result<u8, CliError> {
     let waiting = WaitOptions { wait: true, no_wait: false, timeout: None };
     let times = stop_times(context, wanted).await?;
-    let seconds = |vm: &str| timeout.or(times.get(vm).copied()).unwrap_or(STOP_SECONDS);
+    let seconds = |vm: &str| timeout.or(times.get(vm).copied());
     lifecycle::stop_each(context, &vms, &waiting, &seconds).await
 }
 

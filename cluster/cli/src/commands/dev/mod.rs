@@ -205,8 +205,9 @@ async fn stop_vms(output: Output, client: &Client) {
         let vm = VmRef { client, project, name: &id };
         output.note(&format!("dev   | stopping VM {}", view.name));
         let asked = client.stop_vm(project, &id, StopVm::default()).await.map_err(CliError::from);
+        let time = STOP_TIME + Duration::from_millis(view.spec.stop_grace_ms.unwrap_or(0));
         let done = match asked {
-            Ok(_) => vm.wait(&["stopped", "failed"], Some(STOP_TIME)).await.map(drop),
+            Ok(_) => vm.wait(&["stopped", "failed"], Some(time)).await.map(drop),
             Err(error) => Err(error),
         };
         if let Err(error) = done {

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use blixard_api::VmId;
 use blixard_api::client::{self, ClientError};
-use blixard_api::vm::{CreateVm, StopVm, VmSpec, VmView};
-use blixard_vmm_api::streams::StreamMode;
+use blixard_api::compat;
+use blixard_api::vm::{CreateVm, Stdio, StopVm, VmSpec, VmView};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::{CliError, code};
@@ -19,7 +19,6 @@ use crate::exit::{ended, exit_code};
 use crate::local::env_file;
 use crate::local::signals::{ONE_SIGNAL, told_to_end};
 use crate::options::placement::RestartOption;
-use crate::options::settings;
 use crate::options::wait::StartWait;
 use crate::output::Format;
 use crate::output::progress::Progress;
@@ -49,7 +48,7 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
     {
         return job::create(context, &options, request, settings).await.map_err(|e| advise(e, &options));
     }
-    folders::await_in(&mut request.spec.cmdline, &folders);
+    request.spec.awaits_files |= !folders.is_empty();
     if options.explain.dry_run || options.explain.explain {
         return dry_run::explain(context, &request, &options.explain).await.map_err(|e| advise(e, &options));
     }
@@ -86,18 +85,19 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
 fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
     let variables = env_file::read_all(&options.env_file)?;
     let restart = usual_restart(options.detach).policy();
-    let mut spec = VmSpec { restart, ..settings::of_image(&options.image) };
-    options.settings.change(&options.command, &mut spec)?;
-    Ok(VmSpec {
-        env: variables
-            .into_iter()
-            .chain(options.env.iter().flatten().cloned())
-            .chain(options.cloud_init.variables()?)
-            .collect(),
-        cmdline: cmdline(options, &spec.cmdline),
+    let mut spec = VmSpec {
+        restart,
+        stdio: stdio(options),
+        env: variables.into_iter().chain(options.env.iter().flatten().cloned()).collect(),
         labels: options.label.iter().cloned().collect(),
-        ..spec
-    })
+        ..VmSpec::of_image(&options.image)
+    };
+    compat::upgrade(&mut spec);
+    options.settings.change(&options.command, &mut spec)?;
+    let given = options.cloud_init.data()?;
+    spec.cloud_init.user_data = given.user_data.or(spec.cloud_init.user_data);
+    spec.cloud_init.ssh_keys = given.ssh_keys.or(spec.cloud_init.ssh_keys);
+    Ok(spec)
 }
 
 /// A detached VM starts again after a boot of its host. One in the foreground does not, because its client
@@ -106,19 +106,16 @@ fn usual_restart(detached: bool) -> RestartOption {
     if detached { RestartOption::AfterBoot } else { RestartOption::No }
 }
 
-/// The words for the kernel's command line, with the one that says where the streams of the workload lead.
-fn cmdline(options: &RunOptions, own: &str) -> String {
+fn stdio(options: &RunOptions) -> Stdio {
     // The workload of a job runs without a connected client.
     let detached = options.detach || options.job.settings().is_some();
-    let mode = match (detached, options.tty, options.interactive) {
+    match (detached, options.tty, options.interactive) {
         // The workload has the console as its terminal. `attach` connects to it.
-        (_, true, _) | (true, _, true) => return own.to_owned(),
-        (true, ..) => StreamMode::Recorded,
-        (_, _, true) => StreamMode::Connected,
-        _ => StreamMode::Followed,
-    };
-    let separator = if own.is_empty() { "" } else { " " };
-    format!("{own}{separator}{}", mode.word())
+        (_, true, _) | (true, _, true) => Stdio::Console,
+        (true, ..) => Stdio::Recorded,
+        (_, _, true) => Stdio::Connected,
+        _ => Stdio::Followed,
+    }
 }
 
 /// Adds a suggestion to a refusal because of an unknown image or kernel.
@@ -263,7 +260,9 @@ mod tests {
     fn programs_of_the_last_release_can_read_every_restart_policy() {
         let restart = |words: &str| spec(&parsed(words)).unwrap().restart;
         let read = |words: &str| -> OldRestart {
-            serde_json::from_str(&serde_json::to_string(&restart(words)).unwrap()).unwrap()
+            let mut spec = spec(&parsed(words)).unwrap();
+            compat::store(&mut spec);
+            serde_json::from_str(&serde_json::to_string(&spec.restart).unwrap()).unwrap()
         };
         let old = |when, limit| OldRestart { when, backoff_ms: 1_000, backoff_max_ms: 300_000, limit };
         assert_eq!(read("-d img"), old(OldWhen::OnFailure, Some(0)), "it starts no VM again by this");
@@ -315,16 +314,14 @@ mod tests {
     }
 
     #[test]
-    fn without_a_terminal_the_mode_of_the_streams_is_on_the_kernel_command_line() {
-        let cmdline = |words: &str| spec(&parsed(words)).unwrap().cmdline;
-        assert_eq!(cmdline("img"), "blixard.streams=followed");
-        assert_eq!(cmdline("-i --cmdline quiet img"), "quiet blixard.streams=connected");
-        assert_eq!(cmdline("--cold img"), "blixard.cold blixard.streams=followed");
-        assert_eq!(cmdline("--cold=false img"), "blixard.streams=followed");
-        assert_eq!(cmdline("-d img"), "blixard.streams=recorded");
-        assert_eq!(cmdline("--retries 2 img"), "blixard.streams=recorded");
+    fn only_a_workload_with_a_terminal_runs_on_the_console() {
+        let stdio = |words: &str| spec(&parsed(words)).unwrap().stdio;
+        assert_eq!(stdio("img"), Stdio::Followed);
+        assert_eq!(stdio("-i --cmdline quiet img"), Stdio::Connected);
+        assert_eq!(stdio("-d img"), Stdio::Recorded);
+        assert_eq!(stdio("--retries 2 img"), Stdio::Recorded);
         for terminal in ["-t", "-it", "-dit", "-di"] {
-            assert_eq!(cmdline(&format!("{terminal} img")), "", "{terminal}");
+            assert_eq!(stdio(&format!("{terminal} img")), Stdio::Console, "{terminal}");
         }
     }
 

@@ -312,6 +312,7 @@ fn note(volume: &NamedVolume) -> String {
     }
     match &volume.copy_of {
         _ if volume.node.is_none() => "not used yet".into(),
+        Some(VolumeSource::Unknown(source)) => format!("copy of {source}"),
         Some(VolumeSource::Vm(name)) => format!("copy of the disk of {name}"),
         Some(VolumeSource::Volume(name)) => format!("copy of {name}"),
         None if !volume.exists => "is being created".into(),

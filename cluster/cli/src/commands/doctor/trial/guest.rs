@@ -8,17 +8,15 @@ use std::time::Duration;
 use blixard_api::VmId;
 use blixard_api::client::{self, LogsQuery, Upload};
 use blixard_api::placement::Placement;
-use blixard_api::vm::{CreateVm, VmSpec, VmView};
+use blixard_api::vm::{CreateVm, Stdio, VmSpec, VmView};
 use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
-use blixard_vmm_api::streams::StreamMode;
 
 use super::name::{LABEL, LIFETIME};
 use super::state::{Trial, cause, failure};
 use crate::error::CliError;
 use crate::exit::{ended, exit_code};
 use crate::local::{programs, upload};
-use crate::options::settings;
 use crate::output::Output;
 use crate::output::progress::Progress;
 use crate::remote::exec;
@@ -65,10 +63,10 @@ impl Trial<'_> {
         let spec = VmSpec {
             command: Some([PROGRAM, "serve", PORT, &LIFETIME.as_secs().to_string()].map(String::from).into()),
             disk_mib: DISK_MIB,
-            cmdline: StreamMode::Recorded.word(),
+            stdio: Stdio::Recorded,
             labels: [(LABEL.into(), self.name.clone())].into(),
             placement: placement.clone(),
-            ..settings::of_image(&self.name)
+            ..VmSpec::of_image(&self.name)
         };
         let name = Some(format!("{}-{role}", self.name));
         Ok(CreateVm { id: new_id()?, name, spec, attachments: Default::default() })

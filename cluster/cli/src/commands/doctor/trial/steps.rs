@@ -14,7 +14,6 @@ use super::guest::{self, DISK_MIB, new_id};
 use super::state::{Trial, failure};
 use super::{name, removal, warm};
 use crate::error::CliError;
-use crate::options::settings;
 use crate::remote::context::Context;
 
 /// Where the guest mounts the volume.
@@ -79,7 +78,7 @@ async fn boot(trial: &Trial<'_>, node: &str, placement: &Placement) -> Result<Vm
     let volume = trial.create(client.create_volume(project, &volume)).await?.name;
     let mount = Mount { volume, path: MOUNT_PATH.into(), read_only: false, size_mib: None };
     request.attachments.mounts.push(mount);
-    settings::set_cold(&mut request.spec.cmdline, true);
+    request.spec.cold = true;
     let vm = trial.start(&request).await?;
     let release = trial.ask(&vm, &["read", "/proc/sys/kernel/osrelease"]).await?;
     trial.pass(&format!("Linux {release} boots on node {node}, and runs a command"));

@@ -1,0 +1,32 @@
+//! Everything that depends on how version 0.1.0 describes a VM.
+//!
+//! That version has no fields for some options, and spells them with other fields. So a specification has
+//! three forms:
+//!
+//! | form | has | used by |
+//! |---|---|---|
+//! | typed ([`upgrade`]) | only the fields | programs that use the client |
+//! | stored ([`store`]) | only the old spellings | the log, the state, plans, and requests of the client |
+//! | shown ([`shown`]) | both | responses, and JSON that the command line prints |
+//!
+//! A field without an old spelling is the same in all three forms, and needs no code here.
+
+mod patch;
+mod released;
+mod spelling;
+
+use blixard_vmm_api::QUEUED_REASON;
+
+pub use self::patch::{depends_on_spelling, keep_word_order, patch_base, stored_patch};
+pub use self::released::{downgrade, hide_newer_fields, keep_newer_fields, newer_fields};
+pub(crate) use self::spelling::in_view;
+pub use self::spelling::{shown, store, typed, upgrade};
+use crate::vm::ReasonCode;
+
+/// The code of a reason that is only a sentence, as agents and nodes of 0.1.0 report it.
+pub fn reason_code(reason: &str) -> Option<ReasonCode> {
+    (reason == QUEUED_REASON).then_some(ReasonCode::Queued)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,151 @@
+//! The fields of VMs and jobs in version 0.1.0, whose programs refuse all others. These lists never change.
+
+use serde_json::{Value, json};
+
+use super::spelling::store;
+use crate::vm::VmSpec;
+
+/// The fields of an object, or of each object in a list.
+struct Fields {
+    /// Those whose values have no fields that 0.1.0 checks, separated by spaces.
+    plain: &'static str,
+    nested: &'static [(&'static str, Fields)],
+}
+
+const fn plain(plain: &'static str) -> Fields {
+    Fields { plain, nested: &[] }
+}
+
+const PLACEMENT: Fields = Fields {
+    plain: "arch accelerators priority strategy on_node_loss",
+    nested: &[
+        ("constraints", plain("key op value")),
+        ("tolerations", plain("key value")),
+        ("anti_affinity", plain("group scope soft")),
+        ("preemption", plain("policy grace_ms")),
+    ],
+};
+const SPEC: Fields = Fields {
+    plain: "image kernel vcpus memory_mib disk_mib entrypoint command env cwd user network cmdline labels",
+    nested: &[
+        ("placement", PLACEMENT),
+        ("restart", plain("when backoff_ms backoff_max_ms limit")),
+        ("health", plain("command interval_ms timeout_ms retries start_period_ms")),
+    ],
+};
+const MOUNT: Fields = plain("volume path read_only size_mib");
+const SECRET: Fields = plain("name env file signal");
+const ATTACHMENTS: Fields = Fields {
+    plain: "publish_exposed address hostname aliases dns hosts",
+    nested: &[
+        ("ports", plain("address host choice vm count protocol")),
+        ("mounts", MOUNT),
+        ("limits", plain("disk_bps disk_iops net_bps")),
+        ("secrets", SECRET),
+    ],
+};
+/// The strict members of an object that describes a VM or a job. The object itself may have any others.
+const PARTS: [(&str, Fields); 5] = [
+    ("spec", SPEC),
+    ("attachments", ATTACHMENTS),
+    ("secrets", SECRET),
+    ("saved_volumes", MOUNT),
+    ("settings", plain("schedule timezone retries deadline_ms overlap keep_runs")),
+];
+
+impl Fields {
+    fn inner(&self, name: &str) -> Option<&Self> {
+        self.nested.iter().find(|(known, _)| *known == name).map(|(_, fields)| fields)
+    }
+
+    fn is_plain(&self, name: &str) -> bool {
+        self.plain.split(' ').any(|known| known == name)
+    }
+
+    /// Removes all other fields, and returns their paths.
+    fn restrict(&self, value: &mut Value) -> Vec<String> {
+        let mut removed = Vec::new();
+        match value {
+            Value::Array(items) => removed.extend(items.iter_mut().flat_map(|item| self.restrict(item))),
+            Value::Object(members) => members.retain(|name, member| {
+                if let Some(inner) = self.inner(name) {
+                    removed.extend(inner.restrict(member).iter().map(|path| format!("{name}.{path}")));
+                } else if !self.is_plain(name) {
+                    removed.push(name.clone());
+                    return false;
+                }
+                true
+            }),
+            _ => {}
+        }
+        removed
+    }
+
+    /// Copies all other fields of the member `name`. An element of a list keeps them while it is unchanged.
+    fn restore(&self, name: &str, from: &Value, to: &mut Value) {
+        let (Some(from), Some(parent)) = (from.get(name), to.as_object_mut()) else { return };
+        let mut visible = from.clone();
+        if self.restrict(&mut visible).is_empty() {
+            return;
+        }
+        if let (Value::Array(whole), Value::Array(visible)) = (from, &visible) {
+            for item in parent.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten() {
+                if let Some((whole, _)) = whole.iter().zip(visible).find(|(_, visible)| **visible == *item) {
+                    item.clone_from(whole);
+                }
+            }
+        }
+        for (field, value) in from.as_object().into_iter().flatten() {
+            let to = parent.entry(name).or_insert_with(|| json!({}));
+            if let Some(inner) = self.inner(field) {
+                inner.restore(field, from, to);
+            } else if let Some(members) = to.as_object_mut().filter(|_| !self.is_plain(field)) {
+                members.entry(field).or_insert_with(|| value.clone());
+            }
+        }
+    }
+}
+
+fn restrict_parts(config: &mut Value) -> Vec<String> {
+    let mut removed = Vec::new();
+    for (name, fields) in &PARTS {
+        let paths = config.get_mut(name).map(|part| fields.restrict(part)).unwrap_or_default();
+        removed.extend(paths.iter().map(|path| format!("{name}.{path}")));
+    }
+    removed
+}
+
+/// The paths of the fields of a VM or job that 0.1.0 does not know, such as `spec.stop_grace_ms`.
+pub fn newer_fields(mut config: Value) -> Vec<String> {
+    restrict_parts(&mut config)
+}
+
+/// Removes those fields from all VMs and jobs in a response.
+pub fn hide_newer_fields(response: &mut Value) {
+    if response.get("spec").is_some_and(|spec| spec.get("image").is_some()) {
+        restrict_parts(response);
+    }
+    match response {
+        Value::Array(items) => items.iter_mut().for_each(hide_newer_fields),
+        Value::Object(members) => members.values_mut().for_each(hide_newer_fields),
+        _ => {}
+    }
+}
+
+/// Copies those fields from a stored VM or job to what a program of 0.1.0 wants instead.
+pub fn keep_newer_fields(stored: &Value, wanted: &mut Value) {
+    for (name, fields) in &PARTS {
+        fields.restore(name, stored, wanted);
+    }
+}
+
+/// Gives a specification the form that 0.1.0 has. Fields without an old spelling are dropped.
+pub fn downgrade(spec: &mut VmSpec) {
+    store(spec);
+    let mut value = json!(spec);
+    SPEC.restrict(&mut value);
+    // This fails only for a value from a later version, which has no such form.
+    if let Ok(released) = serde_json::from_value(value) {
+        *spec = released;
+    }
+}

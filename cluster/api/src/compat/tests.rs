@@ -1,0 +1,95 @@
+//! Tests of the conversions between versions.
+
+use serde_json::{Value, json};
+
+use super::*;
+use crate::update::merge;
+use crate::vm::VmSpec;
+
+fn spec(mut fields: Value) -> VmSpec {
+    fields["image"] = json!("img");
+    serde_json::from_value(fields).unwrap()
+}
+
+fn old() -> VmSpec {
+    spec(json!({
+        "cmdline": "a=\"b  c\" blixard.streams=recorded blixard.cold blixard.files=awaited",
+        "env": {"A": "b", "cloud-init.user-data": "#!/bin/sh", "cloud-init.ssh-keys": "ssh-rsa A"},
+        "restart": {"when": "on_failure", "limit": 0},
+    }))
+}
+
+#[test]
+fn each_form_converts_to_the_others() {
+    let new = spec(json!({
+        "cmdline": "a=\"b  c\"", "env": {"A": "b"}, "stdio": "recorded", "cold": true, "awaits_files": true,
+        "cloud_init": {"user_data": "#!/bin/sh", "ssh_keys": "ssh-rsa A"}, "restart": {"after_boot": true},
+    }));
+    for mut form in [old(), new.clone(), shown(&new)] {
+        assert_eq!(typed(&form), new);
+        assert_eq!(shown(&form), shown(&old()));
+        form.stop_grace_ms = Some(5);
+        store(&mut form);
+        assert_eq!(newer_fields(json!({"spec": form})), ["spec.stop_grace_ms"]);
+        downgrade(&mut form);
+        assert_eq!(form, old());
+    }
+}
+
+#[test]
+fn a_copy_that_a_program_for_the_release_has_edited_has_its_changes() {
+    let changes = json!({"env": {"cloud-init.user-data": "#!other"}, "restart": {"when": "never"}});
+    let [mut copy, expected] = [shown(&old()), old()].map(|read| {
+        let mut value = json!(read);
+        merge(&mut value, changes.clone());
+        spec(value)
+    });
+    store(&mut copy);
+    assert_eq!(copy, expected);
+}
+
+#[test]
+fn a_patch_for_a_released_node_changes_only_what_it_names() {
+    let present = VmSpec { cmdline: "blixard.cold blixard.streams=recorded".into(), ..old() };
+    let no_keys = json!({"env": {"cloud-init.ssh-keys": null}});
+    let restart = |members: Value| json!({"restart": members});
+    for (patch, expected) in [
+        (json!({"cmdline": "quiet"}), json!({"cmdline": "quiet blixard.streams=recorded blixard.cold"})),
+        (json!({"cmdline": "blixard.cold"}), json!({"cmdline": "blixard.cold"})),
+        (json!({"cold": true, "image": "img"}), json!({"image": "img"})),
+        (json!({"cold": null, "stdio": "console"}), json!({"cmdline": null})),
+        (json!({"cloud_init": {"ssh_keys": null}}), no_keys.clone()),
+        (no_keys.clone(), no_keys),
+        (restart(json!({"when": "never", "after_boot": true})), json!({})),
+        (restart(json!({"after_boot": null})), restart(json!({"when": "never", "limit": null}))),
+        (restart(json!({"when": "never"})), restart(json!({"when": "never", "limit": null}))),
+        (restart(json!({"when": "on_failure", "after_boot": null})), restart(json!({"limit": null}))),
+        (restart(json!({"limit": 3})), restart(json!({"limit": 3}))),
+    ] {
+        let patch = json!({"spec": patch});
+        assert_eq!(stored_patch(&present, &patch), Some(json!({"spec": expected})), "{patch}");
+        assert_eq!(stored_patch(&shown(&present), &patch), None);
+    }
+}
+
+#[test]
+fn future_fields_are_hidden_and_kept_at_each_depth() {
+    let stored = json!({
+        "spec": {"image": "a", "x": 1, "labels": {"x": "1"}, "placement": {"priority": 1, "x": 2}},
+        "attachments": {"ports": [{"vm": 1, "x": 3}, {"vm": 2, "x": 4}]},
+    });
+    let mut page = json!({"items": [{"running": stored}]});
+    hide_newer_fields(&mut page);
+    let visible = json!({
+        "spec": {"image": "a", "labels": {"x": "1"}, "placement": {"priority": 1}},
+        "attachments": {"ports": [{"vm": 1}, {"vm": 2}]},
+    });
+    assert_eq!(page["items"][0]["running"], visible);
+    let mut wanted = json!({"spec": {"image": "b"}, "attachments": {"ports": [{"vm": 2}, {"vm": 3}]}});
+    keep_newer_fields(&stored, &mut wanted);
+    let expected = json!({
+        "spec": {"image": "b", "x": 1, "placement": {"x": 2}},
+        "attachments": {"ports": [{"vm": 2, "x": 4}, {"vm": 3}]},
+    });
+    assert_eq!(wanted, expected);
+}
