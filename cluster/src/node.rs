@@ -29,8 +29,8 @@ use crate::background::lease::Renewer;
 use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
-    audit, audit_notes, events, heartbeats, job_images, job_results, jobs, keep, membership, reserve,
-    resolvers, secret_delivery, secret_keys, sweep, telemetry, upkeep,
+    audit, audit_notes, auto_remove, events, heartbeats, job_images, job_results, jobs, keep, membership,
+    reserve, resolvers, secret_delivery, secret_keys, sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -308,6 +308,7 @@ async fn start<S: Storage>(
         serve::serve(for_names, http::names::router(Arc::clone(&api)), stop)
     });
     driver.start("API socket", |stop| serve::tuned(unix, router, config.tuning.clone(), stop));
+    driver.start("auto-remove", |stop| auto_remove::run(consensus.clone(), Arc::clone(&hooks), stop));
     driver.start("hooks", |stop| hooks::follow::run(hooks, consensus.clone(), &config.state, stop));
     driver.start("host sync", |stop| sync.run(api, stop));
     driver.start("resolvers", |stop| resolvers::follow(looks, names, config.tuning.clone(), stop));

@@ -1,4 +1,4 @@
-//! Removes VMs without losing data: keeps their disks, and checks the steps that follow beforehand.
+//! Removals of VMs: automatic ones, kept disks, and a check of the steps that follow a removal.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -7,6 +7,22 @@ use crate::VmId;
 
 /// First feature level at which a removal can keep the disk, and at which all nodes know [`CheckSteps`].
 pub const KEEP_DISK_LEVEL: u32 = 18;
+
+/// When the cluster removes a VM that has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AutoRemove {
+    /// Time in which clients can still read the exit code and the logs, in milliseconds.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1000, maximum = 86400000))]
+    pub delay_ms: u64,
+}
+
+impl Default for AutoRemove {
+    fn default() -> Self {
+        Self { delay_ms: 1000 }
+    }
+}
 
 /// For how long the disk of a removed VM is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::attachments::{Attachments, Mount};
 use crate::health::{Health, HealthSpec};
 use crate::placement::{Placement, Restart};
+use crate::removal::AutoRemove;
 use crate::secret::SecretUse;
 use crate::update::RunningConfig;
 
@@ -112,6 +113,10 @@ pub struct VmSpec {
     /// What happens when the VM ends although it should run.
     #[serde(default, skip_serializing_if = "Restart::is_default")]
     pub restart: Restart,
+    /// The cluster removes the VM with its disk when it has ended or was stopped. This needs the right
+    /// `vm:delete`, and excludes a restart policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auto_remove: Option<AutoRemove>,
     /// Health check. Absent: that of the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthSpec>,

@@ -5,6 +5,8 @@
 mod access;
 #[path = "program/apply.rs"]
 mod apply;
+#[path = "program/auto_remove.rs"]
+mod auto_remove;
 #[path = "program/config.rs"]
 mod config;
 #[path = "program/doctor.rs"]

@@ -4,6 +4,7 @@
 //! * [`upkeep`]: the leader places VMs without a node, drains nodes, and restarts VMs
 //! * `jobs`: the leader starts jobs when they are due
 //! * [`membership`]: the leader decides who is a member and who votes
+//! * `auto_remove`: the leader removes VMs of `run --rm` that have ended
 //! * [`heartbeats`]: every node sends heartbeats, and the leader watches for silent nodes
 //! * `events`: limits the number of events
 //! * `identity`: renews this node's certificate, announces what has changed about the node
@@ -25,6 +26,7 @@
 pub(crate) mod api_certificate;
 pub(crate) mod audit;
 pub(crate) mod audit_notes;
+pub(crate) mod auto_remove;
 pub(crate) mod driver;
 pub(crate) mod events;
 pub mod heartbeats;

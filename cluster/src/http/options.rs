@@ -79,8 +79,13 @@ impl FromHead for DryRun {
 
 impl FromHead for ReadVm {
     fn read(head: &Parts) -> Result<Self, Failure> {
-        let parameters = Parameters::of(&head.uri, &["wait", "linearizable", "timeout_ms", "min_revision"])?;
-        Ok(Self { wait: vm_wait(&parameters)?, freshness: freshness(&parameters)? })
+        let parameters =
+            Parameters::of(&head.uri, &["wait", "hold", "linearizable", "timeout_ms", "min_revision"])?;
+        Ok(Self {
+            wait: vm_wait(&parameters)?,
+            hold: parameters.flag("hold")?,
+            freshness: freshness(&parameters)?,
+        })
     }
 }
 

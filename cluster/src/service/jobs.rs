@@ -294,6 +294,9 @@ impl Api {
                 "VMs of jobs have no restart policy; use settings.retries".into(),
             );
         }
+        if spec.auto_remove.is_some() {
+            wrong("spec.auto_remove", "bad_format", "a job removes the VM of each run; leave it out".into());
+        }
         if settings.retries > RETRIES_MAX {
             wrong("settings.retries", "out_of_range", format!("0 to {RETRIES_MAX} are allowed"));
         }

@@ -55,6 +55,8 @@ pub struct DryRun(pub bool);
 pub struct ReadVm {
     /// Conditions of which the VM must meet one, and the longest wait for that.
     pub wait: Option<(Vec<Condition>, Duration)>,
+    /// Delay the automatic removal of the VM during the wait.
+    pub hold: bool,
     /// How new the state must be.
     pub freshness: Freshness,
 }

@@ -7,9 +7,10 @@ use blixard_api::vm::{Desired, Phase};
 use proptest::prelude::*;
 
 use crate::testing::{Cluster, blob, create, id, image, init, kernel, network};
+use crate::vm::auto_remove::Ending;
 use crate::{
     ANSWERS_MAX, Answer, ClusterRecord, Command, Key, LEASE_MS, LEASES_MS, NetworkCommand, NewVolume,
-    Observed, Outcome, Proposal, RecordKey, Refusal, State, VolumeCommand, invariants,
+    Observed, Outcome, Proposal, RecordKey, Refusal, State, VmChange, VolumeCommand, invariants,
 };
 
 fn told(start: u64, phase: Phase) -> Observed {
@@ -275,6 +276,7 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         4 => (number(), "[ab]", "[pq]", prop::bool::ANY).prop_map(|(n, name, project, nic)| {
             let Command::CreateVm { id, mut spec, node, .. } = create(n, &name) else { panic!() };
             spec.network = (!nic).then(|| "none".to_owned());
+            spec.auto_remove = (n < 4).then(Default::default);
             Command::CreateVm { id, project, name, spec, node, waits: false, attachments: Box::default() }
         }),
         4 => (number(), "[ab]", "[pq]", "[xy]", prop::bool::weighted(0.3)).prop_map(
@@ -299,6 +301,12 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         }),
         2 => (number(), prop::bool::ANY, generation()).prop_map(|(n, force, if_generation)| {
             Command::DeleteVm { id: id(n), force, if_generation }
+        }),
+        1 => number().prop_map(|n| Command::Vm { id: id(n), epoch: 1, change: VmChange::Hold }),
+        2 => number().prop_map(|n| report(n, 1, Phase::Stopped)),
+        4 => (number(), 0u64..2, 1u64..3).prop_map(|(n, start, generation)| {
+            let change = VmChange::Remove(Ending { start, generation, holds: 0 });
+            Command::Vm { id: id(n), epoch: 1, change }
         }),
         2 => (number(), 0u64..3).prop_map(|(n, epoch)| Command::ForgetVm { id: id(n), epoch }),
         4 => (number(), 0u64..4, phase, 0u64..3, 1u64..3).prop_map(|(n, start, phase, epoch, node)| {
@@ -387,6 +395,10 @@ fn run_all(commands: &[(Command, Option<u8>)]) -> (State, Vec<Outcome>) {
                     old.desired != Desired::Gone || vm.desired == Desired::Gone,
                     "a deleted VM does not come back"
                 );
+                if matches!(command, Command::Vm { .. }) && vm.desired != old.desired {
+                    let may_go = old.spec.auto_remove.is_some() && old.has_ended() && old.start > 0;
+                    assert!(may_go && old.upkeep.holds == 0, "the leader has removed {old:?}");
+                }
                 assert_eq!(vm.nic, old.nic, "addresses stay");
                 assert_eq!(vm.pins, old.pins, "what a VM was made from stays");
             }

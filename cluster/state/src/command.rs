@@ -17,7 +17,9 @@ use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessCommand;
-use crate::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL};
+use crate::level::{
+    ATTACHMENT_LEVEL, AUTO_REMOVE_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL,
+};
 use crate::secret::SecretCommand;
 use crate::vm::apply::Place;
 use crate::vm::fork::Forked;
@@ -277,7 +279,7 @@ pub enum Command {
         /// The change.
         change: NodeChange,
     },
-    /// Moves or restarts a VM. Legal only for its current placement; see [`VmChange`].
+    /// Moves, restarts or removes a VM. Legal only for its current placement; see [`VmChange`].
     Vm {
         /// The VM.
         id: VmId,
@@ -380,6 +382,9 @@ impl Command {
     pub fn level(&self) -> u32 {
         match self {
             Self::Member(command) => command.level(),
+            Self::CreateVm { spec, .. } if spec.auto_remove.is_some() => AUTO_REMOVE_LEVEL,
+            Self::UpdateVm { update, .. } if update.spec.auto_remove.is_some() => AUTO_REMOVE_LEVEL,
+            Self::Vm { change: VmChange::Hold | VmChange::Remove(_), .. } => AUTO_REMOVE_LEVEL,
             Self::If { resource, command, .. } => command.level().max(resource.level()).max(CONTROL_LEVEL),
             Self::Access(_) | Self::Secret(_) | Self::KeepResponse(_) => CONTROL_LEVEL,
             Self::Node { change, .. } => change.level(),

@@ -133,6 +133,9 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
     match vm.desired {
         desired if desired == before.desired => {}
         Desired::Stopped => found.push(("stopping", "requested".into())),
+        Desired::Gone if matches!(command, Command::Vm { .. }) => {
+            found.push(("removing", "it has ended, and was created with --rm".into()));
+        }
         Desired::Gone => found.push(("removing", "requested".into())),
         Desired::Running => {}
     }

@@ -50,6 +50,9 @@ pub const BASIS_LEVEL: u32 = 17;
 /// First feature level at which the names of a network's VMs can resolve to IPv4 addresses only.
 pub const IPV4_NAMES_LEVEL: u32 = 18;
 
+/// First feature level at which the leader removes VMs that have ended.
+pub const AUTO_REMOVE_LEVEL: u32 = 18;
+
 /// First feature level at which the next run of a job moves when the rules of its time zone change.
 pub const ZONE_LEVEL: u32 = 18;
 

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::audit::entries;
+use crate::auto_remove::{assert_goes, run};
 use crate::common::port::{Port, Secure, token};
 use crate::common::registry::Registry;
 use crate::common::three::{free_address, join_token, leader_of, without_agents_with};
@@ -198,6 +199,28 @@ fn a_change_through_a_node_that_is_behind_is_decided_with_the_policies_of_the_le
     assert_eq!(refused.status, 403, "{}", refused.text());
     assert!(refused.text().contains("the policy fixed"), "{}", refused.text());
     assert_eq!(pair.one.get(QUOTA).text(), quota);
+}
+
+#[test]
+fn the_right_to_an_automatic_removal_is_decided_with_the_policies_of_the_leader() {
+    let pair = Pair::start();
+    pair.relay.hold(usize::MAX);
+    pair.forbid("keep", "vm:delete");
+    let refused = pair.change("PATCH", "/v1/projects/a/vms/db", r#"{"spec":{"auto_remove":{}}}"#);
+    assert!(refused.status == 403 && refused.text().contains("the policy keep"), "{}", refused.text());
+}
+
+#[test]
+fn a_wait_at_a_node_that_is_behind_gets_the_end_of_a_vm_that_is_removed_already() {
+    let pair = Pair::start();
+    run(&pair.one, 7, "short", 1000);
+    pair.two.until("it knows the VM", || pair.two.get(&format!("{VMS}/short")).status == 200);
+    pair.relay.hold(usize::MAX);
+    let waiting = pair.two.open("GET", &format!("{VMS}/short?wait=stopped"), &[], 0);
+    assert_eq!(pair.one.post(&format!("{VMS}/short:stop"), &json!({})).status, 200);
+    assert_goes(&pair.one, "short");
+    pair.relay.hold(0);
+    assert_eq!(Answer::read(waiting).json()["exit"]["kind"], "power_off");
 }
 
 #[test]

@@ -12,6 +12,7 @@ use rustls::pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::auto_remove::{assert_goes, end, run};
 use crate::common::{Answer, Node, VMS, create, id};
 
 /// A folder with the settings of a node, and with what its hooks write. `DIR` in settings is this folder.
@@ -91,6 +92,23 @@ fn each_event_of_a_vm_runs_its_hooks_once_and_without_environment_values() {
     assert!(!folder.read("notices").contains("hidden-value"));
     let variables = folder.read("env");
     assert!(variables.contains("HOOK_EVENT=before-delete") && !variables.contains("CARGO"), "{variables}");
+}
+
+#[test]
+fn a_hook_can_refuse_an_automatic_removal_and_is_asked_again_after_a_change() {
+    let folder = Folder::new();
+    let script = "! tee -a DIR/asked | grep precious";
+    let (node, agent) = folder.node(&hook("guard", "'before-delete'", script, ""));
+    run(&node, 1, "precious", 1000);
+    run(&node, 2, "other", 1000);
+    assert_eq!(folder.read("asked"), "");
+    end(&agent, 1);
+    node.until("the hook is asked", || folder.read("asked").contains("precious"));
+    end(&agent, 2);
+    assert_goes(&node, "other");
+    assert_eq!(node.ask("PATCH", &format!("{VMS}/precious"), &[], br#"{"name":"plain"}"#).status, 200);
+    assert_goes(&node, "plain");
+    assert_eq!(folder.read("asked").lines().count(), 3);
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod access;
 mod applications;
 mod audit;
 mod authority_key;
+mod auto_remove;
 mod between_nodes;
 mod certificates;
 mod changes;

@@ -1,10 +1,12 @@
 //! Calls that remove VMs without losing data.
 
+use std::time::Duration;
+
 use super::request::to;
-use super::{Client, ClientError};
-use crate::endpoint;
+use super::{Client, ClientError, WAIT_SLACK};
 use crate::removal::{CheckSteps, KeepDisk};
 use crate::vm::VmView;
+use crate::{WAIT_MS_MAX, endpoint};
 
 impl Client {
     /// Removes a VM, also a running one, and leaves a kept disk. Returns before the VM is gone.
@@ -19,6 +21,16 @@ impl Client {
     ) -> Result<VmView, ClientError> {
         let request = to(endpoint::DeleteVm, [project, name]).flag("force", true);
         self.mutate(request.query("keep_disk", [keep.word()])).await
+    }
+
+    /// Delays the automatic removal of a VM until this call is dropped, for at most [`WAIT_MS_MAX`].
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404 when the VM is gone, 408 after that time.
+    pub async fn hold_vm(&self, project: &str, name: &str) -> Result<(), ClientError> {
+        let request = to(endpoint::GetVm, [project, name]).query("wait", ["gone"]).flag("hold", true);
+        let time = Duration::from_millis(WAIT_MS_MAX) + WAIT_SLACK;
+        self.ask(request.query("timeout_ms", [WAIT_MS_MAX]).within(time)).await.map(drop)
     }
 
     /// Asks whether the cluster would accept a sequence of changes.

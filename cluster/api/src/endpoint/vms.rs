@@ -45,6 +45,8 @@ endpoints! {
             Query("wait", Text, "Return when the VM is in one of these states, separated by commas: \
                 `ready`, `healthy`, `unhealthy`, `gone`, or a phase. The response is 404 once the VM is \
                 gone, and 408 after `timeout_ms`."),
+            Query("hold", Flag, "While this request waits, `spec.auto_remove` does not remove the VM. Needs \
+                the right `vm:delete`."),
             Consistent, Tagged,
         ];
 

@@ -19,6 +19,8 @@ fn the_definition_of_the_command_line_is_valid() {
 fn command_lines_of_docker_and_kubectl_are_accepted() {
     for good in [
         "run -d --rm=false img",
+        "run -d --rm img",
+        "update --keep web",
         "run -it --rm --name x --cpus 2 -m 512M img sh",
         "run -d --wait ready --timeout 2m --network none --kernel k img",
         "fork web",
@@ -184,7 +186,6 @@ fn invalid_command_lines_are_refused() {
     for wrong in [
         "",
         "run",
-        "run -d --rm img",
         "run -m 512 img",
         "run --timeout soon img",
         "run --pull sometimes img",

@@ -18,6 +18,9 @@ use crate::units;
 /// A shutdown that takes longer could be mistaken for a start that makes no progress.
 const LONG_GRACE: Duration = Duration::from_secs(30);
 
+/// Longest wait of `stop` for an automatic removal. A hook or an attached client can delay that for longer.
+const AUTO_REMOVE_TIME: Duration = Duration::from_secs(20);
+
 /// Options of `stop`.
 #[derive(Debug, Args)]
 pub struct StopOptions {
@@ -132,9 +135,21 @@ pub async fn stop_each(
             view =
                 vm.wait(&["stopped", "failed"], Some(waiting.timeout.unwrap_or(DONE_TIME) + grace)).await?;
         }
+        if !waiting.no_wait {
+            await_auto_removal(context, &view, waiting.timeout.unwrap_or(AUTO_REMOVE_TIME)).await;
+        }
         Ok(Some(view.name))
     })
     .await
+}
+
+/// Waits until a stopped VM with `--rm` is gone, so that the next command can use its name and its ports.
+async fn await_auto_removal(context: &Context, view: &VmView, time: Duration) {
+    let is_soon = view.spec.auto_remove.is_some_and(|after| Duration::from_millis(after.delay_ms) < time);
+    let goes = is_soon && view.start > 0 && !view.rescue;
+    if goes && context.vm(&view.id.to_string()).wait_gone(time).await.is_err() {
+        context.output.note(&format!("{0} has stopped, but is not removed yet: blixard rm {0}", view.name));
+    }
 }
 
 /// `start`.

@@ -92,7 +92,7 @@ pub async fn logs(context: &Context, options: &LogsOptions) -> Result<u8, CliErr
         timestamps: options.timestamps,
     };
     if let ([vm], false) = (options.vms.as_slice(), options.timestamps) {
-        let stream = context.client.logs(&context.project, vm, &query).await?;
+        let stream = open_one(context, vm, &query).await?;
         let mut screen = Screen::new(options.raw);
         let copied = copy(stream, 0, &mut screen).await.1;
         leave(&mut screen).await?;
@@ -149,6 +149,17 @@ async fn open(context: &Context, name: &str, query: LogsQuery<'_>) -> Result<Byt
         }
         opened => opened,
     }
+}
+
+/// Opens the log of one VM. `run -d` returns before the VM has a log, so `-f` waits for the start.
+async fn open_one(context: &Context, name: &str, query: &LogsQuery<'_>) -> Result<ByteStream, ClientError> {
+    const BEGUN: [&str; 7] = ["starting", "running", "paused", "suspended", "stopping", "stopped", "failed"];
+    let first = context.client.logs(&context.project, name, query).await;
+    let is_missing = first.as_ref().is_err_and(|error| matches!(error.status(), Some(404 | 409)));
+    if query.follow && is_missing && context.vm(name).wait(&BEGUN, None).await.is_ok() {
+        return context.client.logs(&context.project, name, query).await;
+    }
+    first
 }
 
 /// A log that is being read line by line.

@@ -72,6 +72,9 @@ pub struct UpdateOptions {
     /// Remove all published ports, volumes, aliases, name servers or extra hosts; can be repeated
     #[arg(long, value_enum, value_name = "WHAT")]
     pub clear: Vec<ListSetting>,
+    /// Keep the VM when it ends, although it was created with --rm
+    #[arg(long)]
+    pub keep: bool,
     #[command(flatten)]
     pub vms: VmArgs,
     /// Command and arguments, instead of the present ones
@@ -204,6 +207,7 @@ fn patch(options: &UpdateOptions, image: Option<&str>, view: &VmView) -> Result<
             }
         }
     }
+    spec.auto_remove = spec.auto_remove.filter(|_| !options.keep);
     let mut changed = difference(&view.spec, &spec)?;
     // These are looked up again, even if the names stay the same.
     for (name, value) in [("image", image), ("kernel", options.settings.kernel.as_deref())] {

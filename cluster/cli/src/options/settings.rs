@@ -167,6 +167,7 @@ pub fn of_image(image: &str) -> VmSpec {
         labels: BTreeMap::new(),
         placement: Placement::default(),
         restart: Restart::default(),
+        auto_remove: None,
         health: None,
     }
 }

@@ -92,7 +92,8 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
     let own = |name: &str| split_name("", name).1.to_owned();
     let (name, detail) = match command {
         Command::CreateVm { id, name, spec, .. } => {
-            (Some(name.clone()), format!("id {id}, image {}", spec.image))
+            let removal = if spec.auto_remove.is_some() { ", auto_remove" } else { "" };
+            (Some(name.clone()), format!("id {id}, image {}{removal}", spec.image))
         }
         Command::ForkVm { id, name, .. } => (None, format!("as {name}, id {id}")),
         Command::UpdateVm { id, update, .. } => {
@@ -105,6 +106,7 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
                 (old.command != new.command || old.entrypoint != new.entrypoint)
                     .then(|| "command".to_owned()),
                 (old.labels != new.labels).then(|| "labels".to_owned()),
+                (old.auto_remove != new.auto_remove).then(|| "auto_remove".to_owned()),
                 (*vm.attachments != update.attachments).then(|| "attachments".to_owned()),
             ];
             (None, changes.into_iter().flatten().collect::<Vec<_>>().join(", "))

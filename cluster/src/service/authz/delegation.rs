@@ -165,6 +165,7 @@ pub async fn propose(api: &Api, proposal: Proposal) -> Result<(u64, Outcome), Fa
                 if let Some(Err(refused)) = behalf.grant.claim().map(|claim| Grant::confirm(api, claim)) {
                     return Err(behalf.refuse(refused));
                 }
+                behalf.grant.confirm_objects().map_err(|refused| behalf.refuse(refused))?;
             }
             Err(error @ (ProposeError::Behind | ProposeError::NotLeader { .. })) => return Err(error.into()),
             result => {

@@ -12,7 +12,7 @@ use blixard_util::locks::ignore_poison;
 
 use super::Asked;
 use super::claim::{Claim, Refused};
-use super::refusal::refusal;
+use super::refusal::{detail, refusal};
 use super::rules::{Rules, RulesCache};
 use crate::auth::access::{self, Basis};
 use crate::clock;
@@ -83,6 +83,8 @@ struct Limits {
     action: Action,
     /// The names of the actions that [`Grant::need`] has permitted.
     further: Mutex<BTreeSet<String>>,
+    /// What [`Grant::need_for`] has permitted.
+    objects: Mutex<Vec<(Action, Resource)>>,
     target: Target,
     replica: Arc<Replica>,
     cache: Arc<RulesCache>,
@@ -93,6 +95,17 @@ struct Limits {
 impl Limits {
     fn rules(&self) -> Arc<Rules> {
         self.cache.of(self.replica.state().policies())
+    }
+
+    fn decide(&self, rules: &Rules, action: Action, resource: &Resource) -> Result<(), Refused> {
+        let decision = rules.decide(&self.principal, action, resource);
+        if decision.permits() {
+            return Ok(());
+        }
+        Err(Refused {
+            detail: detail(&decision),
+            failure: refusal(&self.principal, action, resource, &decision),
+        })
     }
 }
 
@@ -137,8 +150,19 @@ impl Grant {
         }
         let (token, name) = (token.map(|token| token.sha256.clone()), asked.name.clone());
         let (further, evaluated) = (Mutex::default(), AtomicUsize::new(0));
-        let limits =
-            Limits { principal, token, revision, name, action, further, target, replica, cache, evaluated };
+        let limits = Limits {
+            principal,
+            token,
+            revision,
+            name,
+            action,
+            further,
+            objects: Mutex::default(),
+            target,
+            replica,
+            cache,
+            evaluated,
+        };
         Ok(Ok(Self(Rights::Limited(Arc::new(limits), rules))))
     }
 
@@ -164,8 +188,19 @@ impl Grant {
         }
         let Claim { token, revision, name, further, .. } = claim;
         let (further, evaluated) = (Mutex::new(further.into_iter().collect()), AtomicUsize::new(0));
-        let limits =
-            Limits { principal, token, revision, name, action, further, target, replica, cache, evaluated };
+        let limits = Limits {
+            principal,
+            token,
+            revision,
+            name,
+            action,
+            further,
+            objects: Mutex::default(),
+            target,
+            replica,
+            cache,
+            evaluated,
+        };
         Ok(Self(Rights::Limited(Arc::new(limits), rules)))
     }
 
@@ -316,6 +351,32 @@ impl Grant {
         }
     }
 
+    /// Like [`Self::need`], for an object with this name and these labels. It need not exist yet.
+    ///
+    /// # Errors
+    /// 403.
+    pub fn need_for(
+        &self,
+        action: Action,
+        name: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<(), Failure> {
+        let Rights::Limited(limits, rules) = &self.0 else { return self.need(action) };
+        let mut resource = Resource::of(action, &limits.target.resource.project, name);
+        resource.labels.clone_from(labels);
+        limits.decide(rules, action, &resource).map_err(|refused| refused.failure)?;
+        ignore_poison(limits.objects.lock()).push((action, resource));
+        Ok(())
+    }
+
+    /// Repeats the decisions of [`Self::need_for`] with the present policies. This locks the state.
+    pub(super) fn confirm_objects(&self) -> Result<(), Refused> {
+        let Rights::Limited(limits, _) = &self.0 else { return Ok(()) };
+        let rules = limits.rules();
+        let objects = ignore_poison(limits.objects.lock());
+        objects.iter().try_for_each(|(action, resource)| limits.decide(&rules, *action, resource))
+    }
+
     /// Completes when the request is no longer permitted: its token is revoked, replaced or expired, or
     /// policies or labels have changed.
     pub async fn over(self) {
@@ -374,6 +435,7 @@ mod tests {
                 name: String::new(),
                 action: Action::VmList,
                 further: Mutex::default(),
+                objects: Mutex::default(),
                 target: Target::named(Action::VmList, "shop", ""),
                 replica: store.replica(),
                 cache: Arc::default(),

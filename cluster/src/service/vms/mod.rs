@@ -1,5 +1,6 @@
 //! VMs: create, fork, list, read, start, stop, delete.
 
+mod auto_remove;
 mod guest_names;
 mod hooks;
 mod log_lines;
@@ -20,11 +21,12 @@ use blixard_api::endpoint::body::OrDryRun;
 use blixard_api::placement::PlacementView;
 use blixard_api::vm::{CreateVm, ForkVm, RestoreVm, StartVm, StopVm, VmView};
 use blixard_api::{Page, VmId, endpoint};
+use blixard_policy::Action;
 use http::StatusCode;
 
 use self::view::view;
 use super::input::Parsed;
-use super::options::{DryRun, Labelled, Listing, ReadVm, RemoveVm};
+use super::options::{Condition, DryRun, Labelled, Listing, ReadVm, RemoveVm};
 use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, secrets};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
@@ -69,6 +71,8 @@ impl Operation for endpoint::CreateVm {
         };
         let ports = &wanted.attachments.ports;
         vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, &[])?;
+        let name = wanted.name.clone().unwrap_or_else(|| default_name("vm", wanted.id));
+        auto_remove::permit(cx, &name, &wanted.spec)?;
         if dry_run {
             let revision = {
                 let state = api.consensus.replica().state();
@@ -77,7 +81,6 @@ impl Operation for endpoint::CreateVm {
             };
             return Ok(Reply::at(revision, OrDryRun::DryRun(api.explain(caller, project, &wanted)?)));
         }
-        let name = wanted.name.unwrap_or_else(|| default_name("vm", wanted.id));
         let subject = || Subject::new_vm(project, &name, wanted.id, &wanted.spec, &wanted.attachments);
         api.before_create(project, wanted.id, subject).await?;
         api.ensure_kernel(&wanted.spec).await?;
@@ -121,16 +124,30 @@ impl Operation for endpoint::ListVms {
 impl Operation for endpoint::GetVm {
     type Options = ReadVm;
 
-    async fn run(cx: &Call<Self>, ReadVm { wait, freshness }: ReadVm, (): ()) -> Replied<VmView> {
+    async fn run(cx: &Call<Self>, ReadVm { wait, hold, freshness }: ReadVm, (): ()) -> Replied<VmView> {
         let api = &cx.api;
         api.at_least(freshness).await?;
-        let id = api.find(&cx.project, &cx.name)?.id;
+        let before = api.consensus.replica().state().revision();
+        let found = api.find(&cx.project, &cx.name)?;
+        let (id, mut removed) = (found.id, None);
+        if hold {
+            cx.caller.need_for(Action::VmDelete, &found.name, &found.spec.labels)?;
+        }
         if let Some((states, time)) = wait {
-            api.wait_for(id, &states, time).await?;
+            tokio::select! {
+                biased;
+                waited = api.wait_for(id, &states, time) => waited?,
+                never = auto_remove::hold(api, id), if hold => match never {},
+            }
+            let is_gone = api.consensus.replica().state().vm(id).is_none();
+            if is_gone && found.spec.auto_remove.is_some() && !states.contains(&Condition::Gone) {
+                let last = auto_remove::last_record(api, id, before);
+                removed = last.filter(|vm| states.contains(&Condition::In(vm.observed.phase)));
+            }
         }
         let host = api.local.host();
         let state = api.consensus.replica().state();
-        let vm = state.vm(id).ok_or_else(|| no_vm(&cx.name))?;
+        let vm = state.vm(id).or(removed.as_ref()).ok_or_else(|| no_vm(&cx.name))?;
         let response = Reply::at(state.revision(), view(api, &state, &host, vm));
         Ok(response.tagged(Some(vm.generation)))
     }

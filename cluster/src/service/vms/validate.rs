@@ -12,7 +12,7 @@ use blixard_api::{Detail, check_name};
 use blixard_vmm_api::config::{CMDLINE_MAX, MEMORY_MIB_MAX, VCPUS_MAX};
 use blixard_vmm_api::guest::Command as Workload;
 
-use super::placement;
+use super::{auto_remove, placement};
 use crate::service::error::detail;
 use crate::state::vm::workload;
 use crate::state::{DEFAULT_KERNEL, State};
@@ -90,6 +90,7 @@ pub fn spec(state: &State, spec: &VmSpec, without: &[String], found: &mut Vec<De
     health(&config, spec, &mut wrong);
     labels(&spec.labels, &mut wrong);
     placement::check(spec, &mut wrong);
+    auto_remove::check(spec, &mut wrong);
 }
 
 fn health(image: &ImageConfig, spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {

@@ -62,6 +62,8 @@ impl State {
         // the names of image and kernel refer to other content by now.
         let parent = of.config();
         let mut spec = parent.spec.clone();
+        // The user has asked only for the removal of the parent.
+        spec.auto_remove = None;
         // What looks after the parent would otherwise change or remove its forks too. Members of older
         // versions keep these labels, and all have to do the same.
         if self.has_project_networks() {

@@ -1,6 +1,7 @@
 //! VMs: their records, and how they are found.
 
 pub(crate) mod apply;
+pub mod auto_remove;
 pub(crate) mod fork;
 mod health;
 pub(crate) mod indexes;

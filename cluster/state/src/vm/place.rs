@@ -31,6 +31,8 @@ impl State {
             VmChange::Place { node } => self.place(vm, *node),
             VmChange::Restart { start } => self.restart(vm, *start),
             VmChange::Unhealthy { start } => self.unhealthy(vm, *start, now_ms),
+            VmChange::Hold => self.hold(vm),
+            VmChange::Remove(ending) => self.auto_remove(vm, *ending),
         }
     }
 

@@ -196,9 +196,9 @@ impl VmRecord {
     }
 }
 
-/// The specification of a running VM after a change: labels, disk, restart policy and placement apply at
-/// once. The agent may not know yet that it has to freeze a VM that may be started elsewhere, so permission
-/// to do that needs a new start.
+/// The specification of a running VM after a change: labels, disk, restart policy, removal and placement
+/// apply at once. The agent may not know yet that it has to freeze a VM that may be started elsewhere, so
+/// permission to do that needs a new start.
 fn taken_over(running: &VmSpec, wanted: &VmSpec) -> VmSpec {
     let on_node_loss = match running.placement.on_node_loss {
         OnNodeLoss::Wait => OnNodeLoss::Wait,
@@ -208,6 +208,7 @@ fn taken_over(running: &VmSpec, wanted: &VmSpec) -> VmSpec {
         labels: wanted.labels.clone(),
         disk_mib: wanted.disk_mib,
         restart: wanted.restart.clone(),
+        auto_remove: wanted.auto_remove,
         placement: Placement { on_node_loss, ..wanted.placement.clone() },
         ..running.clone()
     }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
 use crate::table::is_zero;
+use crate::vm::auto_remove::Ending;
 
 /// What the cluster itself does with a VM, besides what users ask for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +23,9 @@ pub struct Upkeep {
     /// How often it was restarted on its current node without having become healthy since.
     #[serde(skip_serializing_if = "is_zero")]
     pub unhealthy_starts: u64,
+    /// How often a client has delayed its automatic removal.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub holds: u64,
 }
 
 impl Upkeep {
@@ -96,4 +100,8 @@ pub enum VmChange {
         /// The start that is unhealthy.
         start: u64,
     },
+    /// A client still reads its output, so the delay before its automatic removal begins again.
+    Hold,
+    /// The delay before its automatic removal is over. No effect if it was started, changed or held since.
+    Remove(Ending),
 }

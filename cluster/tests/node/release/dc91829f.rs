@@ -205,3 +205,18 @@ fn tokens_and_policies_permit_and_forbid_the_same_requests() {
     opened.raise_level();
     check();
 }
+
+#[test]
+fn an_automatic_removal_is_refused_with_its_field_until_the_level_is_raised() {
+    let opened = Opened::new();
+    let mut request = crate::auto_remove::temporary(1, "temporary", 1000);
+    request["spec"]["image"] = json!("tiny:1");
+    let ask = || opened.node.post(&format!("{VMS}?dry_run=true"), &request);
+    let refused = ask();
+    assert_eq!(
+        (refused.status, refused.details()),
+        (409, vec![("spec.auto_remove".into(), "unknown".into())])
+    );
+    opened.raise_level();
+    assert_eq!(ask().status, 200);
+}

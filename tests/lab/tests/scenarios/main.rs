@@ -8,6 +8,7 @@ mod emulator;
 mod files;
 mod first_hour;
 mod guest;
+mod lifecycle;
 mod mishaps;
 mod networks;
 mod partitions;
@@ -42,6 +43,7 @@ const ALL: &[&[Scenario]] = &[
     first_hour::kubectl::ALL,
     first_hour::volumes::ALL,
     guest::ALL,
+    lifecycle::ALL,
     mishaps::ALL,
     networks::ALL,
     partitions::ALL,

@@ -55,7 +55,11 @@ fn check(options: &RunOptions, has_schedule: bool) -> Result<(), CliError> {
             "a folder of this computer",
             "use a volume: -v NAME:/PATH",
         ),
-        (options.rm && has_schedule, "--rm", "leave it out; the VM of each run is removed"),
+        (
+            options.rm && (has_schedule || options.detach),
+            "--rm",
+            "leave it out; the VM of each run is removed",
+        ),
     ];
     match wrong.into_iter().find(|(is_wrong, ..)| *is_wrong) {
         None => Ok(()),
@@ -88,9 +92,12 @@ mod tests {
         assert!(check(&nightly, true).is_ok());
         assert_eq!(parse("--deadline 1h img").unwrap().job.settings().unwrap().deadline_ms, Some(3_600_000));
         assert!(parse("--timezone UTC img").is_err(), "without a schedule it has no meaning");
-        for wrong in
-            ["-it --retries 1 img", "--restart always --retries 1 img", "-v .:/src --deadline 1m img"]
-        {
+        for wrong in [
+            "-it --retries 1 img",
+            "-d --rm --retries 1 img",
+            "--restart always --retries 1 img",
+            "-v .:/src --deadline 1m img",
+        ] {
             let options = parse(wrong).unwrap();
             assert!(check(&options, false).is_err(), "{wrong}");
         }

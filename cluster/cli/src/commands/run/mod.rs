@@ -4,9 +4,10 @@ mod attached;
 mod dry_run;
 mod job;
 pub mod options;
+mod removal;
 
 use std::io::IsTerminal;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use blixard_api::VmId;
 use blixard_api::client::{self, ClientError};
@@ -32,9 +33,6 @@ use crate::remote::wait::{VmRef, check_not_cancelled};
 use crate::units::now_ms;
 use options::RunOptions;
 
-/// Longest time to wait for the removal after `--rm`.
-const REMOVE_TIME: Duration = Duration::from_secs(60);
-
 /// `run`.
 pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError> {
     let folders = options.settings.mounts.folders()?;
@@ -53,8 +51,12 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
     if options.explain.dry_run || options.explain.explain {
         return dry_run::explain(context, &request, &options.explain).await.map_err(|e| advise(e, &options));
     }
-    let created = create(context, options.pull, options.platform.clone(), request);
-    let created = created.await.map_err(|e| advise(e, &options))?;
+    let created = if options.rm && !options.detach {
+        removal::create_attached(context, &options, request).await
+    } else {
+        create(context, options.pull, options.platform.clone(), request).await
+    };
+    let created = created.map_err(|e| advise(e, &options))?;
     if !folders::provide(context, &created, folders).await? {
         return Ok(code::INTERRUPTED);
     }
@@ -68,7 +70,10 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         CliError::Own(_) => error,
         other => CliError::Own(Box::new(other)),
     };
-    let followed = foreground(context, &options, vm).await.map_err(own);
+    let followed = tokio::select! {
+        followed = foreground(context, &options, vm) => followed.map_err(own),
+        never = removal::hold(context, &created) => match never {},
+    };
     let Ok(Some((view, is_masked))) = followed else {
         return followed.map(|_| code::INTERRUPTED);
     };
@@ -77,15 +82,14 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         other => other,
     };
     if options.rm {
-        context.client.delete_vm(&context.project, &id, true).await.map_err(CliError::from).map_err(own)?;
-        vm.wait_gone(REMOVE_TIME).await.map_err(own)?;
+        removal::remove(context, &id).await.map_err(own)?;
     }
     result
 }
 
 fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
     let variables = env_file::read_all(&options.env_file)?;
-    let restart = usual_restart(options.detach).policy();
+    let restart = usual_restart(options.detach && !options.rm).policy();
     let mut spec = VmSpec { restart, ..settings::of_image(&options.image) };
     options.settings.change(&options.command, &mut spec)?;
     Ok(VmSpec {
@@ -96,6 +100,7 @@ fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
             .collect(),
         cmdline: cmdline(options, &spec.cmdline),
         labels: options.label.iter().cloned().collect(),
+        auto_remove: (options.rm && options.detach).then(Default::default),
         ..spec
     })
 }
@@ -121,8 +126,9 @@ fn cmdline(options: &RunOptions, own: &str) -> String {
     format!("{own}{separator}{}", mode.word())
 }
 
-/// Adds a suggestion to a refusal because of an unknown image or kernel.
+/// Adds a suggestion to a refusal because of an unknown image or kernel, or an older cluster.
 fn advise(error: CliError, options: &RunOptions) -> CliError {
+    let error = removal::unsupported(&error).unwrap_or(error);
     let CliError::Client(ClientError::Refused(mut refusal)) = error else { return error };
     let about =
         |field: &str| refusal.error.details.iter().any(|d| d.field.ends_with(field) && d.code == "not_found");

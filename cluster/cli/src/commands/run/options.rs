@@ -21,10 +21,10 @@ pub struct RunOptions {
     /// With `-o name` it prints the name.
     #[arg(short, long)]
     pub detach: bool,
-    /// Remove the VM when it has ended
+    /// Remove the VM when it has ended or is stopped
     ///
-    /// It cannot be combined with --detach.
-    #[arg(long, conflicts_with = "detach")]
+    /// Its disk and its logs are deleted, and named volumes stay. A detached VM cannot also have --restart.
+    #[arg(long)]
     pub rm: bool,
     /// Connect standard input
     #[arg(short, long)]

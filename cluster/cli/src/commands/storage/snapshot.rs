@@ -188,6 +188,13 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     }
     let progress = Progress::start(context.output, &format!("restoring {name}"));
     let runs = !ended(&view);
+    if runs && view.spec.auto_remove.is_some() {
+        return Err(CliError::Vm {
+            message: format!("the VM {name:?} has --rm, so the stop before a restore would remove it"),
+            suggestion: format!("blixard update --keep {name}"),
+            code: code::CONFLICT,
+        });
+    }
     if runs && !options.stop {
         return Err(CliError::Vm {
             message: format!("the VM {name:?} is not stopped"),

@@ -1,0 +1,80 @@
+//! `--rm`. The cluster removes the VM after a delay. An attached command holds the VM until it has shown all
+//! output, and then removes it at once.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use blixard_api::client::ClientError;
+use blixard_api::removal::AutoRemove;
+use blixard_api::vm::{CreateVm, VmView};
+
+use super::options::RunOptions;
+use crate::error::{CliError, code};
+use crate::remote::context::Context;
+use crate::remote::pull::with_image;
+
+const FIELD: &str = "spec.auto_remove";
+/// The delay for an attached command. It bridges a restart of the node that holds the VM.
+const ATTACHED: AutoRemove = AutoRemove { delay_ms: 10_000 };
+/// Pause before each request that holds the VM. A short run ends before the first one.
+const HOLD_PAUSE: Duration = Duration::from_secs(1);
+/// Longest time to wait for the removal.
+const REMOVE_TIME: Duration = Duration::from_secs(60);
+
+/// Creates the VM of an attached command. An older cluster refuses the automatic removal, and so does any
+/// cluster for a VM with a restart policy. Then only this command removes the VM.
+pub async fn create_attached(
+    context: &Context,
+    options: &RunOptions,
+    request: CreateVm,
+) -> Result<VmView, CliError> {
+    let submit = async |image: String| {
+        let mut request = request.clone();
+        (request.spec.image, request.spec.auto_remove) = (image, Some(ATTACHED));
+        match context.client.create_vm(&context.project, &request).await {
+            Err(error) if problem(&error).is_some() => {
+                request.spec.auto_remove = None;
+                context.client.create_vm(&context.project, &request).await
+            }
+            other => other,
+        }
+    };
+    with_image(context, options.pull, options.platform.clone(), &request.spec.image, submit).await
+}
+
+/// The code with which the node has refused the field.
+fn problem(error: &ClientError) -> Option<&str> {
+    let details = &error.refusal()?.error.details;
+    details.iter().find(|detail| detail.field == FIELD).map(|detail| detail.code.as_str())
+}
+
+/// Explains the refusal of an older node or cluster.
+pub fn unsupported(error: &CliError) -> Option<CliError> {
+    let CliError::Client(error) = error else { return None };
+    (problem(error)? == "unknown").then(|| CliError::Vm {
+        message: "this cluster cannot remove a detached VM by itself: --rm needs feature level 18".into(),
+        suggestion: "leave out --rm; or upgrade all nodes, then: blixard cluster raise-level".into(),
+        code: code::CONFLICT,
+    })
+}
+
+/// Keeps the cluster from removing the VM until this future is dropped.
+pub async fn hold(context: &Context, created: &VmView) -> Infallible {
+    if created.spec.auto_remove.is_none() {
+        return std::future::pending().await;
+    }
+    loop {
+        tokio::time::sleep(HOLD_PAUSE).await;
+        // The requests that follow the VM report a lost node or VM.
+        context.client.hold_vm(&context.project, &created.id.to_string()).await.ok();
+    }
+}
+
+/// Removes the VM unless the cluster was faster, and waits until it is gone.
+pub async fn remove(context: &Context, id: &str) -> Result<(), CliError> {
+    match context.client.delete_vm(&context.project, id, true).await {
+        Ok(_) => context.vm(id).wait_gone(REMOVE_TIME).await,
+        Err(error) if error.status() == Some(404) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,39 @@
+//! How VMs begin and end without a client.
+
+use std::io::Read;
+use std::process::Stdio;
+
+use blixard_lab::{Answer, Host, assert_no_traces};
+
+use crate::scenario::{Scenario, one_host};
+
+pub const ALL: &[Scenario] =
+    &[one_host!(rm_removes_the_vm_of_a_killed_client_and_waits_for_a_slow_one).warm()];
+
+fn rm_removes_the_vm_of_a_killed_client_and_waits_for_a_slow_one(host: Host) {
+    let attach = |name: &str, script: &str| {
+        let mut command = host.command(&["run", "--rm", "--name", name, "busybox", "sh", "-c", script]);
+        let mut client = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        client.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        client
+    };
+    // This is more than a pipe takes, so the client blocks. The sockets take the rest, so the VM ends.
+    let slow = attach("slow", "head -c 80001 /dev/zero; exit 3");
+    host.wait_for("stopped", "slow").good();
+    let mut killed = attach("killed", "echo; sleep 2");
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+
+    host.run_idle("detached", &["--rm"]);
+    host.blixard(&["snapshot", "detached", "before"]).good();
+    host.blixard(&["restore", "--stop", "detached", "before"]).refused(4, &["update --keep"]);
+    host.blixard(&["stop", "detached"]).good();
+    assert!(host.vm("detached").is_null());
+    host.blixard(&["volume", "rm", "detached@before"]).good();
+
+    host.wait_for("gone", "killed").good();
+    let slow = Answer::from(slow.wait_with_output().unwrap());
+    assert_eq!((slow.code, slow.out.len(), slow.err.as_str()), (3, 80_000, ""));
+    assert!(host.vm("slow").is_null());
+    assert_no_traces();
+}
