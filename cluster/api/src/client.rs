@@ -138,6 +138,15 @@ impl Client {
         self.mutate(to(endpoint::CreateVm, [project]).dry_run().json(vm)?).await
     }
 
+    /// Creates a VM without starting it.
+    ///
+    /// # Errors
+    /// As [`create_vm`](Self::create_vm). An older node or cluster refuses and creates nothing.
+    pub async fn create_stopped_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
+        self.mutate(to(endpoint::CreateVm, [project]).flag("stopped", true).for_real().json(vm)?.slow()?)
+            .await
+    }
+
     /// Lists the VMs of a project that have all of `labels` (`key=value`), sorted by name.
     ///
     /// # Errors

@@ -211,7 +211,7 @@ pub struct VmView {
     pub node: Option<String>,
     /// How often it has been placed on a node.
     pub epoch: u64,
-    /// Number of its newest start. 0: a suspended fork that was never started.
+    /// Number of its newest start. 0: it was created stopped or suspended, and never started.
     pub start: u64,
     /// Digest of its image.
     pub image_digest: String,
@@ -256,6 +256,13 @@ pub struct VmView {
     /// Age of the newest report about the VM in milliseconds, if this node has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_age_ms: Option<u64>,
+}
+
+impl VmView {
+    /// Whether it was created without a start, and has had none since.
+    pub fn is_unstarted(&self) -> bool {
+        self.start == 0 && self.forked_from.is_none()
+    }
 }
 
 /// The wanted state of a VM.

@@ -97,6 +97,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
     let context = Context { client, project, output };
     match cli.command {
         Command::Run(options) => run::run(&context, *options).await,
+        Command::Create(options) => run::run(&context, options.for_run()?).await,
         Command::Fork(options) => fork::fork(&context, &options).await,
         Command::Ps(options) => ps::ps(&context, &options).await,
         Command::Inspect(options) => ps::inspect(&context, &options.vms).await,

@@ -9,6 +9,8 @@ mod apply;
 mod auto_remove;
 #[path = "program/config.rs"]
 mod config;
+#[path = "program/create.rs"]
+mod create;
 #[path = "program/doctor.rs"]
 mod doctor;
 #[path = "program/examples.rs"]

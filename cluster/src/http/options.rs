@@ -14,9 +14,9 @@ use blixard_vmm_api::guest::frame::ExecRequest;
 use super::query::Parameters;
 use crate::service::Failure;
 use crate::service::options::{
-    Condition, DryRun, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream,
-    PatchVm, ReadAudit, ReadEvents, ReadJobOutput, ReadLog, ReadStats, ReadVm, ReadVolume, RemoveVm,
-    UploadName, WatchChanges, WithSnapshots,
+    Condition, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream, NewVm, PatchVm,
+    ReadAudit, ReadEvents, ReadJobOutput, ReadLog, ReadStats, ReadVm, ReadVolume, RemoveVm, UploadName,
+    WatchChanges, WithSnapshots,
 };
 use crate::service::vms::GRACE_MS_MAX;
 use crate::telemetry::text::Format;
@@ -70,10 +70,10 @@ impl FromHead for Labelled {
     }
 }
 
-impl FromHead for DryRun {
+impl FromHead for NewVm {
     fn read(head: &Parts) -> Result<Self, Failure> {
-        let parameters = Parameters::of(&head.uri, &["dry_run"])?;
-        parameters.flag("dry_run").map(Self)
+        let parameters = Parameters::of(&head.uri, &["dry_run", "stopped"])?;
+        Ok(Self { dry_run: parameters.flag("dry_run")?, stopped: parameters.flag("stopped")? })
     }
 }
 

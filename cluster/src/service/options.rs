@@ -46,9 +46,14 @@ impl Default for Listing {
 #[derive(Debug, Clone, Default)]
 pub struct Labelled(pub Listing);
 
-/// Whether only to say what would happen.
-#[derive(Debug, Clone, Default)]
-pub struct DryRun(pub bool);
+/// For creating a VM.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct NewVm {
+    /// Only say where it would be placed.
+    pub dry_run: bool,
+    /// Do not start it.
+    pub stopped: bool,
+}
 
 /// For reading a VM.
 #[derive(Debug, Clone, Default)]

@@ -6,7 +6,7 @@ use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::vm::{Desired, Phase};
 use proptest::prelude::*;
 
-use crate::testing::{Cluster, blob, create, id, image, init, kernel, network};
+use crate::testing::{Cluster, blob, create, id, image, init, kernel, network, stopped};
 use crate::vm::auto_remove::Ending;
 use crate::{
     ANSWERS_MAX, Answer, ClusterRecord, Command, Key, LEASE_MS, LEASES_MS, NetworkCommand, NewVolume,
@@ -326,6 +326,10 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
             Command::Network(NetworkCommand::Allow { name, from, allowed })
         }),
     ];
+    let command = (command, prop::bool::weighted(0.25)).prop_map(|(command, is_stopped)| match command {
+        Command::CreateVm { .. } if is_stopped => stopped(command),
+        other => other,
+    });
     prop::collection::vec((command, prop::option::weighted(0.3, 0u8..4)), 0..60)
 }
 

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::AccessCommand;
 use crate::level::{
     ATTACHMENT_LEVEL, AUTO_REMOVE_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL,
+    UNSTARTED_LEVEL,
 };
 use crate::secret::SecretCommand;
 use crate::vm::apply::Place;
@@ -102,6 +103,22 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Attachments::is_empty")]
         attachments: Box<Attachments>,
     },
+    /// Like [`Self::CreateVm`], but the VM does not run before [`Self::StartVm`].
+    CreateStoppedVm {
+        /// Identity.
+        id: VmId,
+        /// Project.
+        project: String,
+        /// Name.
+        name: String,
+        /// Its specification, checked by the proposer.
+        spec: Box<VmSpec>,
+        /// The node on which it is placed.
+        node: NodeId,
+        /// Ports, names and volumes, checked by the proposer.
+        #[serde(default, skip_serializing_if = "Attachments::is_empty")]
+        attachments: Box<Attachments>,
+    },
     /// Creates a VM that continues from the current state of another one, on the same node. Legal if id and
     /// name are free, the other VM is in the same project and runs or is suspended, and its node has room.
     /// Repeating it with the same id, name and `of` returns the existing VM.
@@ -151,7 +168,8 @@ pub enum Command {
         #[serde(default)]
         if_generation: Option<u64>,
     },
-    /// Starts a VM without its workload and its health check. Legal if it has a disk and does not run.
+    /// Starts a VM without its workload and its health check. Legal if it does not run, and has a disk or was
+    /// never started.
     RescueVm {
         /// The VM.
         id: VmId,
@@ -323,7 +341,7 @@ impl Command {
         match self {
             Self::InitCluster { .. } => "init_cluster",
             Self::RenameNode { .. } => "rename_node",
-            Self::CreateVm { .. } => "create_vm",
+            Self::CreateVm { .. } | Self::CreateStoppedVm { .. } => "create_vm",
             Self::ForkVm { .. } => "fork_vm",
             Self::StartVm { .. } => "start_vm",
             Self::UpdateVm { .. } => "update_vm",
@@ -361,6 +379,7 @@ impl Command {
     pub fn may_be_repeated(&self) -> bool {
         match self {
             Self::CreateVm { .. }
+            | Self::CreateStoppedVm { .. }
             | Self::ForkVm { .. }
             | Self::ForgetVm { .. }
             | Self::RecordReport { .. }
@@ -399,6 +418,7 @@ impl Command {
             Self::PutImage(image) => image.level(),
             Self::PutKernel(kernel) => kernel.level(),
             Self::DeleteVmKeepingDisk { .. } => KEEP_DISK_LEVEL,
+            Self::CreateStoppedVm { .. } => UNSTARTED_LEVEL,
             Self::TagImage { .. } => IMAGE_LEVEL,
             Self::Job(command) => command.level(),
             Self::Network(command) => command.level(),
@@ -440,6 +460,7 @@ impl Command {
             Self::InitCluster { .. }
             | Self::RenameNode { .. }
             | Self::CreateVm { .. }
+            | Self::CreateStoppedVm { .. }
             | Self::ForkVm { .. }
             | Self::StartVm { .. }
             | Self::UpdateVm { .. }
@@ -476,7 +497,11 @@ impl State {
             }
             Command::RenameNode { node, name } => self.rename_node(*node, name),
             Command::CreateVm { id, project, name, spec, node, waits, attachments } => {
-                let place = Place { node: *node, waits: *waits };
+                let place = Place::to_run(*node, *waits);
+                self.create_vm(*id, project, name, (spec, attachments), place, now_ms)
+            }
+            Command::CreateStoppedVm { id, project, name, spec, node, attachments } => {
+                let place = Place { node: *node, waits: false, starts: false };
                 self.create_vm(*id, project, name, (spec, attachments), place, now_ms)
             }
             Command::ForkVm { id, project, name, of, with, suspended } => {

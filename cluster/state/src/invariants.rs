@@ -135,8 +135,9 @@ fn nodes_are_known(state: &State) -> bool {
 }
 
 fn counters_have_begun(state: &State) -> bool {
-    // A suspended fork has no start before it is started for the first time.
-    let begun = |vm: &crate::VmRecord| vm.start >= 1 || vm.never_forked();
+    // A suspended fork and a VM that was created stopped have no start until a user asks for one.
+    let rests = |vm: &crate::VmRecord| vm.desired != Desired::Running && vm.has_ended();
+    let begun = |vm: &crate::VmRecord| vm.start >= 1 || vm.never_forked() || rests(vm);
     state.vms.values().all(|vm| begun(vm) && vm.epoch >= 1 && vm.generation >= 1)
 }
 

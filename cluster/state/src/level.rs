@@ -53,6 +53,9 @@ pub const IPV4_NAMES_LEVEL: u32 = 18;
 /// First feature level at which the leader removes VMs that have ended.
 pub const AUTO_REMOVE_LEVEL: u32 = 18;
 
+/// First feature level at which a VM can be created without a start.
+pub const UNSTARTED_LEVEL: u32 = 18;
+
 /// First feature level at which the next run of a job moves when the rules of its time zone change.
 pub const ZONE_LEVEL: u32 = 18;
 

@@ -125,6 +125,14 @@ pub fn create_with_volume(number: u128, name: &str) -> Command {
     command
 }
 
+/// The command that creates the same VM without a start.
+pub fn stopped(command: Command) -> Command {
+    let Command::CreateVm { id, project, name, spec, node, attachments, .. } = command else {
+        panic!("{command:?}")
+    };
+    Command::CreateStoppedVm { id, project, name, spec, node, attachments }
+}
+
 /// An id.
 pub fn id(number: u128) -> VmId {
     VmId::from_parts(1_795_000_000_000, number)

@@ -48,6 +48,7 @@ mod services;
 mod settings;
 mod streams;
 mod traces;
+mod unstarted;
 mod updates;
 mod vms;
 mod volumes;

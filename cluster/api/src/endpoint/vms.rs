@@ -27,6 +27,7 @@ endpoints! {
         Json<vm::CreateVm> => OrDryRun<vm::VmView, placement::PlacementView>, [
             Slow,
             Query("dry_run", Flag, "Create nothing, and return where the VM would run."),
+            Query("stopped", Flag, "Do not start the VM. Needs feature level 18."),
             Keyed, Conditional, Tagged,
             Status(200, "The VM exists already, or this is a dry run."),
             Created, Fails(&[404, 507]),

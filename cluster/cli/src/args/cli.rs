@@ -29,6 +29,7 @@ use crate::commands::policy::PolicyCommand;
 use crate::commands::port::PortOptions;
 use crate::commands::ps::PsOptions;
 use crate::commands::quota::QuotaCommand;
+use crate::commands::run::create::CreateOptions;
 use crate::commands::run::options::RunOptions;
 use crate::commands::secret::SecretCommand;
 use crate::commands::stats::StatsOptions;
@@ -60,6 +61,8 @@ pub struct Cli {
 pub enum Command {
     /// Create a VM from an image and start it
     Run(Box<RunOptions>),
+    /// Create a VM from an image without starting it, and print its id
+    Create(Box<CreateOptions>),
     /// Create VMs that continue from the current memory, disk and processes of another one
     Fork(ForkOptions),
     /// List VMs

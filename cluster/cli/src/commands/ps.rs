@@ -267,6 +267,7 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
 /// The phase and, if there is a health check, the health, in the style of docker.
 fn status(view: &VmView) -> String {
     match view.health.as_ref().map(|health| health.state) {
+        None if view.is_unstarted() => format!("{} (created)", view.phase),
         None if view.rescue => format!("{} (rescue)", view.phase),
         None => view.phase.to_string(),
         Some(HealthState::Starting) => format!("{} (health: starting)", view.phase),

@@ -178,14 +178,13 @@ impl Key for VmKey {
                 let known = match lower.as_str() {
                     // As docker calls them.
                     "exited" | "dead" => "ended",
-                    "created" => "pending",
                     other => other,
                 };
                 let is_phase = serde_json::from_value::<Phase>(known.into()).is_ok();
                 let possible =
                     "pending, preparing, starting, running, paused, suspended, stopping, stopped, failed";
                 let wrong = || format!("there is no status {value:?}; use one of {possible}");
-                (is_phase || known == "ended").then(|| known.to_owned()).ok_or_else(wrong)
+                (is_phase || matches!(known, "ended" | "created")).then(|| known.to_owned()).ok_or_else(wrong)
             }
             Self::Health if ["healthy", "unhealthy", "starting", "none"].contains(&lower.as_str()) => {
                 Ok(lower)
@@ -201,7 +200,10 @@ pub fn vm_has(view: &VmView, key: VmKey, value: &str) -> bool {
     match key {
         VmKey::Name => fits(&view.name, value),
         VmKey::Id => view.id.to_string().starts_with(&value.to_ascii_uppercase()),
-        VmKey::Status if value == "ended" => matches!(view.phase, Phase::Stopped | Phase::Failed),
+        VmKey::Status if value == "ended" => {
+            matches!(view.phase, Phase::Stopped | Phase::Failed) && !view.is_unstarted()
+        }
+        VmKey::Status if value == "created" => view.phase == Phase::Pending || view.is_unstarted(),
         VmKey::Status => view.phase.to_string() == value,
         VmKey::Label => match value.split_once('=') {
             Some((key, value)) => view.spec.labels.get(key).is_some_and(|has| has == value),

@@ -91,7 +91,7 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
     let short = |digest: &str| digest.chars().take(DIGEST_SHOWN).collect::<String>();
     let own = |name: &str| split_name("", name).1.to_owned();
     let (name, detail) = match command {
-        Command::CreateVm { id, name, spec, .. } => {
+        Command::CreateVm { id, name, spec, .. } | Command::CreateStoppedVm { id, name, spec, .. } => {
             let removal = if spec.auto_remove.is_some() { ", auto_remove" } else { "" };
             (Some(name.clone()), format!("id {id}, image {}{removal}", spec.image))
         }

@@ -43,6 +43,13 @@ impl Operation for endpoint::GetVmLogs {
     async fn run(cx: &Call<Self>, options: ReadLog, (): ()) -> Replied<ByteStream> {
         let api = &cx.api;
         let vm = api.find_newest(&cx.project, &cx.name).await?;
+        if vm.is_unstarted() {
+            // Another node may just have started it.
+            api.catch_up().await.ok();
+            if api.find(&cx.project, &cx.name)?.is_unstarted() {
+                return Ok(Reply::new(ByteStream::Whole(Bytes::new())));
+            }
+        }
         let Some(node) = api.elsewhere(&vm) else {
             return here(Arc::clone(api), vm.id, options).await.map(Reply::new);
         };

@@ -26,7 +26,7 @@ use http::StatusCode;
 
 use self::view::view;
 use super::input::Parsed;
-use super::options::{Condition, DryRun, Labelled, Listing, ReadVm, RemoveVm};
+use super::options::{Condition, Labelled, Listing, NewVm, ReadVm, RemoveVm};
 use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, secrets};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
@@ -39,11 +39,11 @@ const PREFIX_MIN: usize = 4;
 pub const GRACE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
 impl Operation for endpoint::CreateVm {
-    type Options = DryRun;
+    type Options = NewVm;
 
     async fn run(
         cx: &Call<Self>,
-        DryRun(dry_run): DryRun,
+        NewVm { dry_run, stopped }: NewVm,
         body: Input<CreateVm>,
     ) -> Replied<OrDryRun<VmView, PlacementView>> {
         let (api, caller, project) = (&cx.api, &cx.caller, &cx.project);
@@ -87,8 +87,9 @@ impl Operation for endpoint::CreateVm {
         api.ensure_readable(&wanted.spec.image, wanted.spec.kernel.as_deref()).await?;
         api.ensure_network(project, &wanted.spec).await?;
         let config = (wanted.spec, wanted.attachments);
-        let (revision, done) =
-            api.create_placed(caller, (key, expected), wanted.id, project.clone(), name, config).await?;
+        let (revision, done) = api
+            .create_placed(caller, (key, expected), wanted.id, (project.clone(), name), config, stopped)
+            .await?;
         if let Answer::Vm { vm, created: true } = &done {
             api.local.requested(vm.id, vm.start, request_us);
         }

@@ -88,14 +88,18 @@ impl Api {
         caller: &Grant,
         (key, expected): (Option<Key>, Option<Expected>),
         id: blixard_api::VmId,
-        project: String,
-        name: String,
+        (project, name): (String, String),
         (spec, attachments): (VmSpec, Attachments),
+        stopped: bool,
     ) -> Result<(u64, Answer), Failure> {
         let mut tries = 0;
         loop {
             tries += 1;
             let (node, victims) = self.choose(id, &project, (&spec, &attachments)).await?;
+            if stopped && !victims.is_empty() {
+                let text = "no node has room for the VM, and one that is not started preempts no others";
+                return Err(Failure::no_capacity(text).suggest("start it at once: blixard run -d"));
+            }
             let is_new = self.consensus.replica().state().vm(id).is_none();
             if is_new && node == self.consensus.node() {
                 vm_network::refuse_listening(&attachments.ports).await?;
@@ -104,14 +108,14 @@ impl Api {
             if node == self.consensus.node() || !is_recent(id, self.consensus.clock().now_ms()) {
                 self.check_not_kept(id, Some(node)).await?;
             }
-            let command = Command::CreateVm {
-                id,
-                project: project.clone(),
-                name: name.clone(),
-                spec: Box::new(spec.clone()),
-                node,
-                waits: !victims.is_empty(),
-                attachments: Box::new(attachments.clone()),
+            let command = {
+                let (project, name, waits) = (project.clone(), name.clone(), !victims.is_empty());
+                let (spec, attachments) = (Box::new(spec.clone()), Box::new(attachments.clone()));
+                if stopped {
+                    Command::CreateStoppedVm { id, project, name, spec, node, attachments }
+                } else {
+                    Command::CreateVm { id, project, name, spec, node, waits, attachments }
+                }
             };
             let command = conditions::only_if(expected, Resource::Vms(project.clone()), command);
             let done = self.propose_raw(key.clone(), command).await?;

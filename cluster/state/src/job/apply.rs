@@ -66,7 +66,7 @@ impl State {
                 Ok(self.put_job(job))
             }
             JobCommand::Begin { id, run, attempt, node, waits } => {
-                let place = Place { node: *node, waits: *waits };
+                let place = Place::to_run(*node, *waits);
                 Ok(self.begin_run(*id, (*run, *attempt), place, now_ms))
             }
             JobCommand::Stop { id, run, reason } => {

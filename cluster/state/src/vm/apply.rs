@@ -28,7 +28,7 @@ impl State {
         place: Place,
         now_ms: u64,
     ) -> Outcome {
-        let Place { node, waits } = place;
+        let Place { node, waits, starts } = place;
         let spec = &with_attachments(spec, attachments);
         if let Some(vm) = self.vms.get(&id) {
             let same = *vm.spec == *spec && ports::fulfils(&vm.attachments, attachments) && vm.fork.is_none();
@@ -62,6 +62,9 @@ impl State {
             vm.unlisted_since = 1;
         } else {
             self.has_room(&vm, node)?;
+        }
+        if !starts {
+            (vm.start, vm.desired, vm.observed.phase) = (0, Desired::Stopped, Phase::Stopped);
         }
         let created = self.add_vm(vm)?;
         if let Answer::Vm { vm, .. } = &created {
@@ -109,7 +112,11 @@ impl State {
     }
 
     pub(crate) fn start_vm(&mut self, id: VmId, if_generation: Option<u64>) -> Outcome {
-        let mut vm = self.changeable(id, if_generation)?;
+        let vm = self.changeable(id, if_generation)?;
+        if self.starts_elsewhere(&vm) { self.start_elsewhere(vm) } else { self.start_here(vm) }
+    }
+
+    pub(crate) fn start_here(&mut self, mut vm: VmRecord) -> Outcome {
         if vm.desired == Desired::Gone {
             return Err(Refusal::Leaving(vm.name));
         }
@@ -308,4 +315,11 @@ impl Content {
 pub(crate) struct Place {
     pub(crate) node: NodeId,
     pub(crate) waits: bool,
+    pub(crate) starts: bool,
+}
+
+impl Place {
+    pub(crate) fn to_run(node: NodeId, waits: bool) -> Self {
+        Self { node, waits, starts: true }
+    }
 }

@@ -8,6 +8,7 @@ pub(crate) mod indexes;
 mod place;
 mod reboot;
 pub mod running;
+mod unstarted;
 pub(crate) mod update;
 pub(crate) mod upkeep;
 pub mod workload;
@@ -120,7 +121,7 @@ pub struct VmRecord {
     pub desired: Desired,
     /// Time for a clean shutdown, in milliseconds.
     pub grace_ms: u64,
-    /// Number of its newest start; 0 while it is a suspended fork that was never started.
+    /// Number of its newest start; 0 if it was created stopped or suspended, and never started.
     pub start: u64,
     /// The node on which it is placed.
     pub node: NodeId,

@@ -7,6 +7,7 @@ use blixard_api::VmId;
 use blixard_api::placement::{OnNodeLoss, RestartWhen};
 use blixard_api::vm::{Desired, Phase};
 
+use crate::level::UNSTARTED_LEVEL;
 use crate::scheduler::Reason;
 use crate::{
     Answer, Departure, Leaving, NODE_VMS_MAX, NodeId, NodeStatus, Observed, Outcome, PLAN_BYTES_MAX, Refusal,
@@ -61,8 +62,11 @@ impl State {
         let has_volumes = !vm.attachments.mounts.is_empty();
         let waits = vm.spec.placement.on_node_loss == OnNodeLoss::Wait && (!never_ran || has_volumes);
         let current = vm.start == start && vm.desired == Desired::Running && vm.unlisted_since == 0;
+        // On another node it would begin with its workload, and without its disk.
+        let is_rescue = vm.is_rescue() && self.feature_level() >= UNSTARTED_LEVEL;
         current
             && !waits
+            && !is_rescue
             && !vm.never_forked()
             && self
                 .nodes

@@ -304,14 +304,14 @@ impl State {
         if vm.is_rescue() && vm.desired == Desired::Running && !vm.has_ended() {
             return Self::unchanged(vm);
         }
-        let is_here = vm.unlisted_since == 0 && vm.has_volume && !vm.never_forked();
+        let is_here = vm.unlisted_since == 0 && (vm.has_volume || vm.is_unstarted()) && !vm.never_forked();
         if vm.desired != Desired::Gone && !is_here {
             return Err(UpdateRefusal::NothingToRescue(vm.name).into());
         }
         if vm.desired != Desired::Gone && !vm.has_ended() {
             return Err(Refusal::Runs(vm.name));
         }
-        self.start_vm(id, if_generation)?;
+        self.start_here(vm)?;
         let mut vm = self.changeable(id, None)?;
         vm.special = Some(SpecialStart { start: vm.start, rescue: true, grace_ms: None });
         self.changed_vm(vm)

@@ -22,10 +22,12 @@ pub fn explain(error: &clap::Error) -> Option<CliError> {
     let command = usage.split_whitespace().skip(2).take_while(|part| !part.starts_with(['[', '<', '-']));
     let whole = command.chain([word.as_str()]).collect::<Vec<_>>().join(" ");
     let is_option = word.starts_with('-');
+    let of_run = whole.strip_prefix("create ").map(|option| format!("run {option}"));
     let matches = |known: &str| {
         // `delete *` stands for any further word.
         let any = known.strip_suffix('*').filter(|_| !is_option);
         known == whole
+            || of_run.as_deref() == Some(known)
             || (known == word && is_option)
             || any.is_some_and(|command| whole.starts_with(command))
     };
@@ -83,6 +85,9 @@ mod tests {
             ("job create nightly", "--schedule"),
             ("job stop nightly", "blixard stop VM"),
             ("image load -i a.tar", "blixard image import FILE"),
+            ("create -f app.yaml", "blixard apply -f"),
+            ("create --gpus all img", "leave out"),
+            ("start -a web", "blixard logs -f"),
             ("kill web", "blixard stop -t 0"),
             ("edit web", "blixard update VM"),
             ("config set box limits.cpu=2", "blixard update VM"),

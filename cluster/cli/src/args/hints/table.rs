@@ -36,7 +36,17 @@ pub const HINTS: &[Hint] = &[
         instead: "docker push IMAGE",
     },
     Hint {
-        words: &["create", "launch"],
+        words: &["init"],
+        reason: "`create` creates a VM without starting it, and `cluster init` creates a cluster",
+        instead: "blixard create --name NAME IMAGE; blixard cluster init",
+    },
+    Hint {
+        words: &["start -a", "start --attach", "start -i", "start --interactive"],
+        reason: "`start` does not connect to the VM",
+        instead: "blixard start VM, then blixard logs -f VM or blixard attach VM",
+    },
+    Hint {
+        words: &["create -f", "create --filename", "launch"],
         reason: "`run` creates and starts a VM, and `apply` creates what a file describes",
         instead: "blixard run -d --name NAME IMAGE; blixard apply -f FILE",
     },

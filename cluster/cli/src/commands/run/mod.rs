@@ -1,6 +1,7 @@
 //! `run`: creates a VM from an image and connects its workload until it has ended.
 
 mod attached;
+pub mod create;
 mod dry_run;
 mod job;
 pub mod options;
@@ -28,7 +29,7 @@ use crate::output::terminal::RawMode;
 use crate::remote::console::{self, ConsoleEnd};
 use crate::remote::context::Context;
 use crate::remote::folders;
-use crate::remote::pull::create;
+use crate::remote::pull;
 use crate::remote::wait::{VmRef, check_not_cancelled};
 use crate::units::now_ms;
 use options::RunOptions;
@@ -51,10 +52,12 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
     if options.explain.dry_run || options.explain.explain {
         return dry_run::explain(context, &request, &options.explain).await.map_err(|e| advise(e, &options));
     }
-    let created = if options.rm && !options.detach {
+    let created = if options.stopped {
+        create::stopped(context, &options, request).await
+    } else if options.rm && !options.detach {
         removal::create_attached(context, &options, request).await
     } else {
-        create(context, options.pull, options.platform.clone(), request).await
+        pull::create(context, options.pull, options.platform.clone(), request).await
     };
     let created = created.map_err(|e| advise(e, &options))?;
     if !folders::provide(context, &created, folders).await? {

@@ -26,6 +26,9 @@ pub struct RunOptions {
     /// Its disk and its logs are deleted, and named volumes stay. A detached VM cannot also have --restart.
     #[arg(long)]
     pub rm: bool,
+    /// Set by `create`: the VM does not start.
+    #[arg(skip)]
+    pub stopped: bool,
     /// Connect standard input
     #[arg(short, long)]
     pub interactive: bool,

@@ -1,0 +1,75 @@
+//! `create`: like `run -d`, but the VM does not start.
+
+use blixard_api::client::ClientError;
+use blixard_api::vm::{CreateVm, VmView};
+use clap::{Arg, Args};
+
+use super::options::RunOptions;
+use crate::error::{CliError, code};
+use crate::options::wait::StartWait;
+use crate::remote::context::Context;
+use crate::remote::pull::with_image;
+
+/// Options of `create`. Those that only `run` has are parsed too, so that their refusal has a next step.
+#[derive(Debug, Args)]
+#[command(mut_args = adapt_help)]
+pub struct CreateOptions {
+    #[command(flatten)]
+    run: RunOptions,
+}
+
+fn adapt_help(option: Arg) -> Arg {
+    let help = match option.get_id().as_str() {
+        "detach" | "raw" | "wait" | "timeout" => return option.hide(true),
+        _ if option.get_help_heading() == Some("Jobs") => return option.hide(true),
+        "interactive" | "tty" => "Run the command on the VM's console, for `blixard attach`",
+        "volumes" => "Volume, which is created if it does not exist: NAME:/PATH, or NAME:/PATH:size=20G",
+        _ => return option,
+    };
+    option.help(help).long_help(None::<&str>)
+}
+
+impl CreateOptions {
+    /// The options with which `run` creates the VM and returns.
+    pub fn for_run(self) -> Result<RunOptions, CliError> {
+        let Self { run } = self;
+        let needs_start = run.detach || run.raw || run.wait == StartWait::Ready || run.timeout.is_some();
+        let (what, instead) = if needs_start {
+            ("has no -d, --raw, --wait or --timeout", "leave them out; blixard start VM")
+        } else if run.job.settings().is_some() {
+            ("cannot create a job", "blixard run with the same options")
+        } else if !run.settings.mounts.folders()?.is_empty() {
+            (
+                "cannot copy a folder into it",
+                "create it without the folder, then: blixard cp ./FOLDER VM:/PATH",
+            )
+        } else {
+            return Ok(RunOptions { detach: true, stopped: true, ..run });
+        };
+        Err(CliError::Usage {
+            message: format!("`create` starts no VM, so it {what}"),
+            suggestion: instead.into(),
+        })
+    }
+}
+
+/// Creates the VM, and pulls its image first if necessary.
+pub async fn stopped(context: &Context, options: &RunOptions, request: CreateVm) -> Result<VmView, CliError> {
+    let submit = async |image: String| {
+        let mut request = request.clone();
+        request.spec.image = image;
+        context.client.create_stopped_vm(&context.project, &request).await
+    };
+    match with_image(context, options.pull, options.platform.clone(), &request.spec.image, submit).await {
+        Err(CliError::Client(ClientError::Refused(refusal)))
+            if refusal.error.details.iter().any(|detail| detail.field == "stopped") =>
+        {
+            Err(CliError::Vm {
+                message: "this node is too old to create a VM without starting it".into(),
+                suggestion: "blixard run -d; or upgrade all nodes, then: blixard cluster raise-level".into(),
+                code: code::CONFLICT,
+            })
+        }
+        other => other,
+    }
+}
