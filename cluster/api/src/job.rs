@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
+use crate::JobId;
 use crate::attachments::Attachments;
 use crate::secret::SecretUse;
 use crate::vm::VmSpec;
@@ -72,7 +72,8 @@ pub enum Overlap {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateJob {
     /// Id, chosen by the client.
-    pub id: VmId,
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::VmId))]
+    pub id: JobId,
     /// Name, unique among the jobs of its project, at most 48 characters. Absent: `job-` and the last 8
     /// characters of the id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -92,7 +93,8 @@ pub struct CreateJob {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct JobView {
     /// Id.
-    pub id: VmId,
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::VmId))]
+    pub id: JobId,
     /// Name.
     pub name: String,
     /// Its project.

@@ -64,6 +64,7 @@ pub mod endpoint;
 mod error;
 pub mod event;
 pub mod health;
+mod id;
 pub mod image;
 pub mod job;
 pub mod limits;
@@ -94,6 +95,7 @@ pub use blixard_vmm_api::names::{NAMES_DOMAIN, NAMES_PORT};
 #[cfg(feature = "client")]
 pub use client::{Client, ClientError};
 pub use error::{ApiError, Detail};
+pub use id::{JobId, NotAnId, VolumeId};
 
 use std::net::IpAddr;
 

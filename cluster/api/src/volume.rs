@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DEFAULT_PROJECT, VmId};
+use crate::{DEFAULT_PROJECT, VmId, VolumeId};
 
 /// A kept volume. Its node keeps it in case a user needs the data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,7 +85,8 @@ fn default_project() -> String {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NamedVolume {
     /// Identity.
-    pub id: VmId,
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::VmId))]
+    pub id: VolumeId,
     /// Its project.
     pub project: String,
     /// Name, unique in the project. That of a snapshot is `SOURCE@NAME`.
@@ -159,7 +160,8 @@ pub struct VolumeUser {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateVolume {
     /// Identity, chosen by the client. Repeating a request with the same id returns the volume that exists.
-    pub id: VmId,
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::VmId))]
+    pub id: VolumeId,
     /// Name, or for a snapshot the part after `@`. Absent only for snapshots: they get the time as a name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
@@ -190,7 +192,7 @@ pub struct CreateVolume {
 
 impl CreateVolume {
     /// An empty volume with this name and the default size.
-    pub fn new(id: VmId, name: impl Into<String>) -> Self {
+    pub fn new(id: VolumeId, name: impl Into<String>) -> Self {
         Self {
             id,
             name: Some(name.into()),
@@ -205,7 +207,7 @@ impl CreateVolume {
     }
 
     /// A snapshot, with the time as its name if it has none.
-    pub fn snapshot(id: VmId, of: VolumeSource, name: Option<String>) -> Self {
+    pub fn snapshot(id: VolumeId, of: VolumeSource, name: Option<String>) -> Self {
         Self { name, copy_of: Some(of), snapshot: true, ..Self::new(id, "") }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::RwLockReadGuard;
 use blixard_agent_api::VmPlan;
 use blixard_api::placement::RestartWhen;
 use blixard_api::vm::{Desired, Phase};
-use blixard_api::{DEFAULT_PROJECT, VmId};
+use blixard_api::{DEFAULT_PROJECT, VmId, VolumeId};
 use blixard_node::scheduler::{Decision, place};
 use blixard_node::state::{NodeId, NodeStatus, State, VmRecord, invariants, scheduling};
 use blixard_vmm_api::ExitReason;
@@ -26,7 +26,7 @@ pub struct Checks {
     /// The revision of each run of a node at its last check.
     looked: BTreeMap<(NodeId, u64), u64>,
     /// Named volumes, each with a revision at which it was there.
-    volumes: BTreeMap<VmId, u64>,
+    volumes: BTreeMap<VolumeId, u64>,
 }
 
 impl Checks {
@@ -76,7 +76,9 @@ impl Checks {
         }
         let is_there = |id| state.volume(id).is_some_and(|volume| volume.removed_since == 0);
         let mut known = self.volumes.iter().filter(|(_, since)| **since <= revision);
-        if let Some((id, _)) = known.find(|(id, _)| !is_there(**id) && !world.census.is_unwanted(**id)) {
+        if let Some((id, _)) =
+            known.find(|(id, _)| !is_there(**id) && !world.census.is_unwanted(id.untyped()))
+        {
             world.trace.wrong(format_args!(
                 "{on} has no volume {id} at revision {revision}, and no client deleted it"
             ));
@@ -236,7 +238,7 @@ pub fn missing(world: &World) -> Option<String> {
             return Some(format!("{node} still has {left}"));
         }
         let mut volumes = state.volumes_on(*node).filter(|volume| volume.removed_since == 0);
-        if let Some(volume) = volumes.find(|v| !v.exists || !place.machine.host.has_volume(v.id)) {
+        if let Some(volume) = volumes.find(|v| !v.exists || !place.machine.host.has_volume(v.id.untyped())) {
             return Some(format!("{node} does not have the volume {volume:?}"));
         }
     }

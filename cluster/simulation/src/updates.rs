@@ -207,7 +207,7 @@ impl Client {
     pub async fn delete_volume(&mut self, member: &Member, name: &str) {
         let read = member.ask(Request::read(&format!("{VOLUMES}/{name}")), &self.trace).await;
         let Some(NamedVolume { id, .. }) = read.body(&self.trace) else { return };
-        self.census.asks_to_delete(id, false);
+        self.census.asks_to_delete(id.untyped(), false);
         let result = self.change(member, Request::new(Method::DELETE, format!("{VOLUMES}/{id}"))).await;
         let stays = match &result {
             RequestResult::Answered(status, _) => !status.is_success() && *status != StatusCode::NOT_FOUND,
@@ -215,7 +215,7 @@ impl Client {
             RequestResult::Unknown => false,
         };
         if stays {
-            self.census.asks_to_delete(id, true);
+            self.census.asks_to_delete(id.untyped(), true);
         }
         let result = result.summary();
         self.trace.note(format_args!("client {} deletes volume {name} {id}: {result}", self.number));

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::VmId;
+use blixard_api::JobId;
 use blixard_api::job::RunPhase;
 use futures::StreamExt;
 use http::StatusCode;
@@ -31,7 +31,7 @@ const LAST_LINES: u64 = 10_000;
 
 /// An attempt whose VM has ended.
 struct Ended {
-    job: VmId,
+    job: JobId,
     run: u64,
     attempt: u32,
     vm: Arc<VmRecord>,

@@ -164,7 +164,7 @@ fn is_blocked(job: &JobRecord, run: &RunRecord) -> bool {
 /// The node for the next VM of a job, and whether the VM has to wait for room there.
 fn place(state: &State, job: &JobRecord) -> Option<(NodeId, bool)> {
     let any = state.nodes().next().map(|node| node.id)?;
-    let needs = state.mount_needs(job.id, &job.project, &job.attachments, job.spec.disk_mib);
+    let needs = state.mount_needs(job.id.untyped(), &job.project, &job.attachments, job.spec.disk_mib);
     // The state refuses the VM for the same reason, and keeps that for users.
     let Ok(needs) = needs else { return Some((any, false)) };
     let image = state.image(&job.spec.image).filter(|_| state.all_keep_images());

@@ -4,7 +4,7 @@ use blixard_api::job::JobSettings;
 use blixard_api::vm::Phase;
 
 use super::*;
-use crate::state::testing::{Cluster, blob, create, id, kernel};
+use crate::state::testing::{Cluster, blob, create, job_id, kernel};
 use crate::state::{KernelRecord, NewJob, Observed};
 
 fn cluster(settings: JobSettings, next_ms: Option<u64>) -> Cluster {
@@ -13,7 +13,7 @@ fn cluster(settings: JobSettings, next_ms: Option<u64>) -> Cluster {
     let Command::CreateVm { spec, project, .. } = create(1, "x") else { panic!() };
     let (attachments, name) = (Default::default(), "work".into());
     let new =
-        NewJob { id: id(9), project, name, spec: *spec, attachments, settings, next_ms, replace: false };
+        NewJob { id: job_id(9), project, name, spec: *spec, attachments, settings, next_ms, replace: false };
     cluster.run(Command::Job(JobCommand::Put(Box::new(new)))).unwrap();
     cluster
 }
@@ -44,13 +44,13 @@ fn missed_runs_are_made_up_for_once_and_not_repeated_by_a_new_leader() {
     assert!(work(&mut cluster, &mut Memory::default(), HOUR - 1).is_empty());
     let late = due(&cluster.state, &mut Memory::default(), Now { unix_ms: 5 * HOUR + 1, monotonic_ms: 0 });
     assert_eq!(work(&mut cluster, &mut Memory::default(), 5 * HOUR + 1), ["plan_run", "begin_run"]);
-    let job = cluster.state.job(id(9)).unwrap().clone();
+    let job = cluster.state.job(job_id(9)).unwrap().clone();
     assert_eq!((job.next_ms, job.runs[0].run.planned_ms), (Some(6 * HOUR), HOUR));
     for command in late {
         cluster.run(command).unwrap();
     }
     assert!(work(&mut cluster, &mut Memory::default(), 5 * HOUR + 2).is_empty());
-    assert_eq!((cluster.state.vm_count(), cluster.state.job(id(9)).unwrap().runs.len()), (1, 1));
+    assert_eq!((cluster.state.vm_count(), cluster.state.job(job_id(9)).unwrap().runs.len()), (1, 1));
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn a_run_past_its_deadline_is_stopped_and_its_vm_removed_if_it_does_not_stop() {
     assert_eq!(work(&mut cluster, &mut memory, HOUR), ["stop_run"]);
     assert!(work(&mut cluster, &mut memory, HOUR + STOP_MS_MAX - 1).is_empty());
     assert_eq!(work(&mut cluster, &mut memory, HOUR + STOP_MS_MAX), ["delete_vm", "end_run"]);
-    let run = &cluster.state.job(id(9)).unwrap().runs[0].run;
+    let run = &cluster.state.job(job_id(9)).unwrap().runs[0].run;
     assert_eq!(run.phase, RunPhase::Failed);
     assert!(run.reason.as_ref().unwrap().contains("3600 s"));
 }
@@ -90,7 +90,7 @@ fn a_run_that_ended_in_time_has_succeeded_even_if_that_is_recorded_after_its_dea
     cluster.run(Command::RecordReport { id: vm.id, node: 1, epoch: vm.epoch, observed }).unwrap();
     assert!(work(&mut cluster, &mut memory, 1001).is_empty());
     assert_eq!(work(&mut cluster, &mut memory, 1001 + RESULT_MS_MAX), ["end_run"]);
-    assert_eq!(cluster.state.job(id(9)).unwrap().succeeded, 1);
+    assert_eq!(cluster.state.job(job_id(9)).unwrap().succeeded, 1);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_schedule_that_changes_when_a_run_is_due_adds_one_run_and_continues_with_its
         let plan = due(&cluster.state, &mut Memory::default(), Now { unix_ms: 2 * HOUR, monotonic_ms: 0 });
         // A node evaluated the new schedule just before the run was due.
         let JobRecord { id, project, name, spec, attachments, .. } =
-            cluster.state.job(id(9)).unwrap().as_ref().clone();
+            cluster.state.job(job_id(9)).unwrap().as_ref().clone();
         let (settings, next_ms) = (settings("0 */2 * * *"), Some(2 * HOUR));
         let new = NewJob { id, project, name, spec, attachments, settings, next_ms, replace: true };
         let mut commands = [plan, vec![Command::Job(JobCommand::Put(Box::new(new)))]];
@@ -150,7 +150,7 @@ fn a_run_that_was_planned_with_other_rules_of_its_time_zone_comes_once() {
         let mut memory = Memory { zones_due_ms, ..Memory::default() };
         let hours = (2..6).filter(|hour| work(&mut cluster, &mut memory, hour * HOUR).contains(&"begin_run"));
         assert_eq!(hours.collect::<Vec<_>>(), [runs_at]);
-        let job = cluster.state.job(id(9)).unwrap();
+        let job = cluster.state.job(job_id(9)).unwrap();
         assert_eq!((job.next_ms, job.runs.len(), job.skipped), (Some(27 * HOUR), 1, 0));
     }
 }

@@ -6,7 +6,7 @@ use blixard_api::vm::{Phase, VmSpec};
 
 use super::*;
 use crate::growth::assert_linear;
-use crate::state::testing::{Cluster, create, id};
+use crate::state::testing::{Cluster, create, id, volume_id};
 use crate::state::{Capacity, Leaving, NewVolume, NodeChange, Observed, Outcome, VolumeCommand};
 
 fn capacity() -> Capacity {
@@ -107,7 +107,7 @@ fn a_drained_node_keeps_a_vm_until_the_copy_of_its_disk_is_complete() {
     make(&mut cluster, 1, 1, false, |_| ()).unwrap();
     settle(&mut cluster);
     let copy = NewVolume {
-        id: id(11),
+        id: volume_id(11),
         project: "default".into(),
         name: "v1@a".into(),
         size_mib: None,
@@ -122,7 +122,7 @@ fn a_drained_node_keeps_a_vm_until_the_copy_of_its_disk_is_complete() {
     cluster.run(Command::Volume(VolumeCommand::Create(Box::new(copy)))).unwrap();
     cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 5 } }).unwrap();
     assert_eq!(settle(&mut cluster), [(1, Phase::Running)]);
-    let report = VolumeCommand::Report { id: id(11), node: 1, exists: true, problem: None };
+    let report = VolumeCommand::Report { id: volume_id(11), node: 1, exists: true, problem: None };
     cluster.run(Command::Volume(report)).unwrap();
     assert_eq!(settle(&mut cluster), [(2, Phase::Running)]);
 }

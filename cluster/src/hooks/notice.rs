@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use blixard_api::VmId;
 use blixard_api::attachments::{Attachments, Mount, Port};
 use blixard_api::vm::VmSpec;
+use blixard_api::{JobId, VmId};
 use serde::Serialize;
 
 use super::settings::Event;
@@ -80,8 +80,8 @@ impl Subject {
     }
 
     /// A job.
-    pub fn job(project: &str, name: &str, id: VmId, spec: &VmSpec, attachments: &Attachments) -> Self {
-        Self { kind: "job", ..Self::new_vm(project, name, id, spec, attachments) }
+    pub fn job(project: &str, name: &str, id: JobId, spec: &VmSpec, attachments: &Attachments) -> Self {
+        Self { kind: "job", ..Self::new_vm(project, name, id.untyped(), spec, attachments) }
     }
 
     /// A VM that exists.

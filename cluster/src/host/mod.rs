@@ -31,7 +31,7 @@ use blixard_agent_api::usage::{HostUsage, Scope};
 use blixard_agent_api::{
     AgentClient, AgentError, BlobRef, Digest, Finding, Generation, HostPlan, HostReport,
 };
-use blixard_api::VmId;
+use blixard_api::{VmId, VolumeId};
 use blixard_vmm_api::stats::Sample;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -122,21 +122,21 @@ pub trait Agent: Send + Sync + 'static {
     ///
     /// # Errors
     /// See [`AgentError`]. Older agents refuse.
-    fn export_volume(&self, _id: VmId) -> Result<OwnedFd, AgentError> {
+    fn export_volume(&self, _id: VolumeId) -> Result<OwnedFd, AgentError> {
         Err(AgentError::Confused)
     }
     /// Fill a new volume with this content.
     ///
     /// # Errors
     /// See [`AgentError`]. Older agents refuse.
-    fn import_volume(&self, _id: VmId, _disk: &File) -> Result<(), AgentError> {
+    fn import_volume(&self, _id: VolumeId, _disk: &File) -> Result<(), AgentError> {
         Err(AgentError::Confused)
     }
     /// Put a copy of a volume in the place of the disk of a VM that does not run.
     ///
     /// # Errors
     /// See [`AgentError`]. Older agents refuse.
-    fn restore_volume(&self, _id: VmId, _vm: VmId) -> Result<(), AgentError> {
+    fn restore_volume(&self, _id: VolumeId, _vm: VmId) -> Result<(), AgentError> {
         Err(AgentError::Confused)
     }
     /// Check the host.
@@ -220,16 +220,16 @@ impl Agent for AgentClient {
         blocking(move || agent.expire_volume(id))
     }
 
-    fn export_volume(&self, id: VmId) -> Result<OwnedFd, AgentError> {
-        self.export_volume(id)
+    fn export_volume(&self, id: VolumeId) -> Result<OwnedFd, AgentError> {
+        self.export_volume(id.untyped())
     }
 
-    fn import_volume(&self, id: VmId, disk: &File) -> Result<(), AgentError> {
-        self.import_volume(id, disk)
+    fn import_volume(&self, id: VolumeId, disk: &File) -> Result<(), AgentError> {
+        self.import_volume(id.untyped(), disk)
     }
 
-    fn restore_volume(&self, id: VmId, vm: VmId) -> Result<(), AgentError> {
-        self.restore_volume(id, vm)
+    fn restore_volume(&self, id: VolumeId, vm: VmId) -> Result<(), AgentError> {
+        self.restore_volume(id.untyped(), vm)
     }
 
     fn doctor(&self) -> Result<Vec<Finding>, AgentError> {

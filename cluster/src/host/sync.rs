@@ -344,7 +344,7 @@ fn volume_news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     let reported: BTreeMap<VmId, &VolumeReport> =
         report.volumes.iter().map(|volume| (volume.id, volume)).collect();
     let news = |volume: &Arc<VolumeRecord>| {
-        let reported = reported.get(&volume.id);
+        let reported = reported.get(&volume.id.untyped());
         if volume.removed_since > 0 {
             let is_gone = reported.is_none() && report.generation.0 >= volume.removed_since;
             return is_gone.then_some(VolumeCommand::Forget { id: volume.id });

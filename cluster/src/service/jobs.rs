@@ -282,7 +282,8 @@ impl Api {
         let Some(CreateJob { id, name, spec, attachments, settings }) = value else {
             return Err(Failure::invalid(details));
         };
-        let name = replaces.map(str::to_owned).or(name).unwrap_or_else(|| vms::default_name("job", id));
+        let name =
+            replaces.map(str::to_owned).or(name).unwrap_or_else(|| vms::default_name("job", id.untyped()));
         let mut wrong = |field: &str, code: &str, text: String| details.push(detail(field, code, text));
         if name.len() > JOB_NAME_MAX {
             wrong("name", "out_of_range", format!("at most {JOB_NAME_MAX} characters are allowed for a job"));
@@ -313,7 +314,7 @@ impl Api {
             details.extend(failure.body.details);
             None
         });
-        let vm = CreateVm { id, name: Some(name.clone()), spec, attachments };
+        let vm = CreateVm { id: id.untyped(), name: Some(name.clone()), spec, attachments };
         let CreateVm { spec, attachments, .. } = self.check(project, Parsed { value: Some(vm), details })?;
         let (project, replace) = (project.to_owned(), replaces.is_some());
         Ok(NewJob { id, project, name, spec, attachments, settings, next_ms, replace })

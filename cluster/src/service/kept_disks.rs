@@ -11,7 +11,7 @@ use blixard_api::endpoint::body::Empty;
 use blixard_api::volume::{
     AdoptVolume, AttachVolume, NamedVolume, VolumeList, VolumeView, check_volume_name,
 };
-use blixard_api::{VmId, endpoint};
+use blixard_api::{VmId, VolumeId, endpoint};
 use http::{Method, StatusCode};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
@@ -121,7 +121,7 @@ impl Operation for endpoint::AdoptKeptVolume {
             .suggest(format!("attach it to a stopped VM: blixard volume attach {} VM", volume.id)));
         }
         let new = NewVolume {
-            id: volume.vm,
+            id: VolumeId::from_untyped(volume.vm),
             project,
             // Only names of snapshots contain the character.
             snapshot: name.is_none() && volume.vm_name.contains('@'),
@@ -322,7 +322,7 @@ impl Api {
         // If the object exists, the state decides whether the request is a repetition.
         self.catch_up().await?;
         let state = self.consensus.replica().state();
-        if state.vm(id).is_some() || state.volume(id).is_some() {
+        if state.has_disk_id(id) {
             return Ok(());
         }
         Err(Failure::conflict(format!("the id {id} belongs to a kept disk")).suggest("choose a new id"))

@@ -6,7 +6,7 @@ use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::vm::{Desired, Phase};
 use proptest::prelude::*;
 
-use crate::testing::{Cluster, blob, create, id, image, init, kernel, network, stopped};
+use crate::testing::{Cluster, blob, create, id, image, init, kernel, network, stopped, volume_id};
 use crate::vm::auto_remove::Ending;
 use crate::{
     ANSWERS_MAX, Answer, ClusterRecord, Command, Key, LEASE_MS, LEASES_MS, NetworkCommand, NewVolume,
@@ -340,7 +340,7 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
         3 => (number(), "[pq]", "[xyz]", prop::option::of(1u64..3), original, any::<bool>()).prop_map(
             |(n, project, name, node, original, snapshot)| {
                 VolumeCommand::Create(Box::new(NewVolume {
-                    id: id(n),
+                    id: volume_id(n),
                     project,
                     name,
                     size_mib: None,
@@ -355,14 +355,17 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
             }
         ),
         1 => (number(), 900u64..1200).prop_map(|(n, size_mib)| {
-            VolumeCommand::Grow { id: id(n), size_mib, if_generation: None }
+            VolumeCommand::Grow { id: volume_id(n), size_mib, if_generation: None }
         }),
         1 => (number(), any::<bool>(), prop::option::weighted(0.2, 1u64..3)).prop_map(
-            |(n, snapshots, if_generation)| VolumeCommand::Delete { id: id(n), snapshots, if_generation }
+            |(n, snapshots, if_generation)| {
+                VolumeCommand::Delete { id: volume_id(n), snapshots, if_generation }
+            }
         ),
-        1 => number().prop_map(|n| VolumeCommand::Forget { id: id(n) }),
+        1 => number().prop_map(|n| VolumeCommand::Forget { id: volume_id(n) }),
         2 => (number(), 1u64..3, any::<bool>()).prop_map(|(n, node, exists)| {
-            VolumeCommand::Report { id: id(n), node, exists, problem: (!exists).then(|| "full".into()) }
+            let problem = (!exists).then(|| "full".into());
+            VolumeCommand::Report { id: volume_id(n), node, exists, problem }
         }),
     ]
 }

@@ -39,8 +39,8 @@ pub mod volume;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::project::Usage;
+use blixard_api::{JobId, VmId, VolumeId};
 
 pub use access::audit::Line;
 pub use apply::{ANSWERS_MAX, KeptAnswer};
@@ -100,13 +100,13 @@ table::define_state! {
         /// A project by name.
         Project(String) = "project" in projects: ProjectRecord,
         /// A named volume.
-        Volume(VmId) = "volume" in volumes: VolumeRecord,
+        Volume(VolumeId) = "volume" in volumes: VolumeRecord,
         /// A secret by project and name.
         Secret((String, String)) = "secret" in secrets: secret::SecretRecord,
         /// A job.
-        Job(VmId) = "job" in jobs: JobRecord,
+        Job(JobId) = "job" in jobs: JobRecord,
         /// The output of a run by job and number.
-        JobOutput((VmId, u64)) = "job-output" in job_outputs: job::OutputRecord,
+        JobOutput((JobId, u64)) = "job-output" in job_outputs: job::OutputRecord,
         /// The version of a resource.
         Version(Resource) = "version" in versions: version::VersionRecord,
     }

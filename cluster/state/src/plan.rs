@@ -51,7 +51,7 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
     let removed_volumes = state.volumes_on(node).filter(|volume| volume.removed_since > 0);
     let removed: Vec<_> = removed_vms
         .map(|vm| (vm.id, vm.project.clone()))
-        .chain(removed_volumes.map(|volume| (volume.id, volume.project.clone())))
+        .chain(removed_volumes.map(|volume| (volume.id.untyped(), volume.project.clone())))
         .collect();
     Some(HostPlan {
         generation: Generation(record.plan_generation),
@@ -268,7 +268,7 @@ fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
 fn volume_plan(volume: &VolumeRecord) -> NamedVolumePlan {
     let original = volume.copy_of.as_ref().filter(|_| !volume.exists);
     NamedVolumePlan {
-        id: volume.id,
+        id: volume.id.untyped(),
         name: volume.name.clone(),
         project: volume.project.clone(),
         size_bytes: volume.size_mib.saturating_mul(1 << 20),
@@ -282,7 +282,7 @@ fn volume_plan(volume: &VolumeRecord) -> NamedVolumePlan {
 /// The state keeps a volume as long as a VM mounts it.
 fn mount_plan(state: &State, vm: &VmRecord, mount: &Mount) -> Option<MountPlan> {
     let volume = state.volume_named(&vm.project, &mount.volume)?;
-    Some(MountPlan { volume: volume.id, path: mount.path.clone(), read_only: mount.read_only })
+    Some(MountPlan { volume: volume.id.untyped(), path: mount.path.clone(), read_only: mount.read_only })
 }
 
 /// Names for the guest's `/etc/hosts`. A VM without a network has no gateway.

@@ -90,7 +90,7 @@ pub fn placed_whole(vm: &VmRecord) -> Placed {
 /// The room that a named volume takes, whether a VM uses it or not; `None` if it has no node yet.
 pub fn placed_volume(volume: &VolumeRecord) -> Option<(NodeId, Placed)> {
     let placed = Placed {
-        id: volume.id,
+        id: volume.id.untyped(),
         project: volume.project.clone(),
         size: Size { disk_mib: volume.size_mib, ..Size::default() },
         accelerators: BTreeMap::new(),

@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use blixard_api::VmId;
+use blixard_api::{JobId, VmId, VolumeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -43,6 +43,8 @@ pub(crate) trait KeyPart: fmt::Display {}
 impl KeyPart for String {}
 impl KeyPart for u64 {}
 impl KeyPart for VmId {}
+impl KeyPart for VolumeId {}
+impl KeyPart for JobId {}
 
 impl StoredKey for () {
     fn write(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -8,7 +8,7 @@ use blixard_api::rights::Rights;
 use crate::access::AccessCommand;
 use crate::job::apply::tests::job;
 use crate::secret::{Sealed, SecretChange, SecretCommand};
-use crate::testing::{Cluster, blob, create_with_volume, id, image, trust};
+use crate::testing::{Cluster, blob, create_with_volume, id, image, job_id, trust};
 use crate::{
     ApiTokenRecord, Command, ImageRecord, JobCommand, JoinTokenRecord, Key, MemberCommand, PREFIXES,
     Proposal, RecordKey, State,
@@ -37,7 +37,7 @@ fn filled() -> State {
         Command::SetQuota { project: "shop".into(), quota: Quota { vms: Some(1), ..Quota::default() } },
         Command::Secret(Box::new(secret)),
         Command::Job(JobCommand::Put(Box::new(job(|settings| settings.schedule = None)))),
-        Command::Job(JobCommand::Begin { id: id(100), run: 1, attempt: 1, node: 1, waits: false }),
+        Command::Job(JobCommand::Begin { id: job_id(100), run: 1, attempt: 1, node: 1, waits: false }),
     ] {
         cluster.run(command).unwrap();
     }
@@ -45,7 +45,7 @@ fn filled() -> State {
     for command in [
         Command::DeleteVm { id: of_job, force: true, if_generation: None },
         Command::ForgetVm { id: of_job, epoch: 1 },
-        Command::Job(JobCommand::End { id: id(100), run: 1, attempt: 1, output: Some("done".into()) }),
+        Command::Job(JobCommand::End { id: job_id(100), run: 1, attempt: 1, output: Some("done".into()) }),
     ] {
         cluster.run(command).unwrap();
     }
@@ -63,7 +63,7 @@ fn loaded<'a>(state: &State, keys: impl Iterator<Item = &'a RecordKey>) -> State
 #[test]
 fn stored_keys_and_their_order_are_those_of_the_releases() {
     let state = filled();
-    let (vm, job, volume) = (id(1), id(100), state.volume_named("default", "data").unwrap().id);
+    let (vm, job, volume) = (id(1), job_id(100), state.volume_named("default", "data").unwrap().id);
     let expected = format!(
         "cluster node/1 network/default image/img kernel/default vm/{vm} answer/a/b trust join-token/ab \
          api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \

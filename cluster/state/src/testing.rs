@@ -2,9 +2,9 @@
 #![expect(clippy::unwrap_used, clippy::panic, reason = "only tests call this")]
 
 use blixard_agent_api::{BlobRef, Digest};
-use blixard_api::VmId;
 use blixard_api::attachments::Mount;
 use blixard_api::image::ImageConfig;
+use blixard_api::{JobId, VmId, VolumeId};
 use blixard_netd_api::Subnet;
 
 use crate::{
@@ -136,6 +136,16 @@ pub fn stopped(command: Command) -> Command {
 /// An id.
 pub fn id(number: u128) -> VmId {
     VmId::from_parts(1_795_000_000_000, number)
+}
+
+/// The same as the id of a volume.
+pub fn volume_id(number: u128) -> VolumeId {
+    VolumeId::from_untyped(id(number))
+}
+
+/// The same as the id of a job.
+pub fn job_id(number: u128) -> JobId {
+    JobId::from_untyped(id(number))
 }
 
 /// A state that counts its revisions by itself.

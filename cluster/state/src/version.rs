@@ -8,8 +8,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::project::Quota;
+use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -28,7 +28,7 @@ pub enum Resource {
     /// A VM.
     Vm(VmId),
     /// A named volume.
-    Volume(VmId),
+    Volume(VolumeId),
     /// A network by its full name.
     Network(String),
     /// A job by project and name.

@@ -1,6 +1,6 @@
 //! The node and the project of a command, and what all its requests share.
 
-use blixard_api::{Client, VmId, client};
+use blixard_api::{Client, VolumeId, client};
 
 use super::wait::VmRef;
 use crate::error::CliError;
@@ -28,6 +28,6 @@ impl Context {
 }
 
 /// An id for a new volume or snapshot.
-pub fn new_id() -> Result<VmId, CliError> {
-    Ok(VmId::from_parts(now_ms(), client::random()?))
+pub fn new_id() -> Result<VolumeId, CliError> {
+    Ok(VolumeId::from_parts(now_ms(), client::random()?))
 }

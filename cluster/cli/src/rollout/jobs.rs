@@ -1,7 +1,7 @@
 //! Creates, changes and removes the jobs of an application.
 
 use blixard_api::job::{CreateJob, JobView, RunPhase};
-use blixard_api::{VmId, client};
+use blixard_api::{JobId, client};
 
 use super::worker::{END_TIME, Worker};
 use crate::application::job_plan::{JobPlan, compare, labels, name, without};
@@ -58,7 +58,7 @@ pub async fn carry_out(plan: &JobPlan<'_>, worker: &Worker<'_>) -> Result<(), Cl
             spec.placement.constraints.extend(node);
         }
         let request = CreateJob {
-            id: VmId::from_parts(now_ms(), client::random()?),
+            id: JobId::from_parts(now_ms(), client::random()?),
             name: Some(name(job).to_owned()),
             spec,
             attachments: job.attachments.clone(),

@@ -44,10 +44,12 @@ impl Target {
         };
         match action.kind() {
             Kind::Vm => vms::find(state, project, name).ok().map(|vm| of(vm.id, &vm.name, &vm.spec.labels)),
-            Kind::Volume => {
-                volumes::find(state, project, name).ok().map(|one| of(one.id, &one.name, &one.labels))
+            Kind::Volume => volumes::find(state, project, name)
+                .ok()
+                .map(|one| of(one.id.untyped(), &one.name, &one.labels)),
+            Kind::Job => {
+                state.job_named(project, name).map(|job| of(job.id.untyped(), &job.name, &job.spec.labels))
             }
-            Kind::Job => state.job_named(project, name).map(|job| of(job.id, &job.name, &job.spec.labels)),
             _ => Some(Self::named(action, project, name)),
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use blixard_api::volume::{
     CreateVolume, GrowVolume, NamedVolume, VOLUME_MIB, VolumeSource, VolumeUser, check_volume_name,
 };
-use blixard_api::{Page, VmId, endpoint, moment};
+use blixard_api::{Page, VmId, VolumeId, endpoint, moment};
 use http::StatusCode;
 
 use super::error::detail;
@@ -39,7 +39,7 @@ impl Operation for endpoint::CreateVolume {
         let list = Resource::Volumes(project.clone());
         let new = api.new_volume(project.clone(), wanted).await?;
         let node = node_of(&api.consensus.replica().state(), &new);
-        api.check_not_kept(new.id, node).await?;
+        api.check_not_kept(new.id.untyped(), node).await?;
         if new.copy_of.is_some() && is_of_snapshot(&api.consensus.replica().state(), new.id) {
             return Err(VolumeRefusal::IdTaken(new.id).into());
         }
@@ -53,12 +53,12 @@ impl Operation for endpoint::CreateVolume {
 /// The node of a new volume; `None` if the first VM that uses it decides.
 fn node_of(state: &ClusterState, new: &NewVolume) -> Option<NodeId> {
     let Some(of) = new.copy_of else { return new.node };
-    state.vm(of).map(|vm| vm.node).or_else(|| state.volume(of)?.node)
+    state.vm(of).map(|vm| vm.node).or_else(|| state.volume(VolumeId::from_untyped(of))?.node)
 }
 
 /// Whether a thin pool may have a disk of a snapshot with memory under this id. The agent makes a copy under
 /// the id of the new volume, which would replace that disk.
-fn is_of_snapshot(state: &ClusterState, id: VmId) -> bool {
+fn is_of_snapshot(state: &ClusterState, id: VolumeId) -> bool {
     // In these bits the agent numbers the copies of named volumes (`agent/src/snapshot/mounts.rs`).
     const MOUNT_BITS: u128 = 0xff << 64;
     let mut forks = state.vms().filter_map(|vm| vm.fork);
@@ -295,7 +295,7 @@ impl Api {
                 if volume.snapshot && snapshot {
                     return Err(VolumeRefusal::IsSnapshot(volume.name.clone()).into());
                 }
-                (volume.id, volume.name.clone(), volume.node)
+                (volume.id.untyped(), volume.name.clone(), volume.node)
             }
         };
         let state = self.consensus.replica().state();

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_api::VmId;
 use blixard_api::endpoint::body::Empty;
 use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::volume::{NamedVolume, RestoreSnapshot};
+use blixard_api::{VmId, VolumeId};
 use blixard_images::sparse::SparseWriter;
 use blixard_images::{Reserve, ext4_bytes};
 use http::Method;
@@ -270,7 +270,7 @@ fn receive(mut source: impl Read, mut reserve: Reserve, folder: &Path, most: u64
     Ok(disk)
 }
 
-pub(crate) async fn restore_here(api: &Api, volume: VmId, vm: VmId) -> Replied<Empty> {
+pub(crate) async fn restore_here(api: &Api, volume: VolumeId, vm: VmId) -> Replied<Empty> {
     let restored = api.ask_agent(move |agent| agent.restore_volume(volume, vm)).await;
     restored.map_err(|failure| next_step(failure, "stop the VM first: blixard stop VM"))?;
     Ok(Reply::new(Empty {}))

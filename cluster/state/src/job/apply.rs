@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::job::{JOB_LABEL, JobRun, Overlap, RUN_LABEL, RunPhase};
 use blixard_api::vm::{Desired, Phase, VmSpec, grace_default};
+use blixard_api::{JobId, VmId};
 use blixard_vmm_api::ExitReason;
 
 use crate::events::how_it_ended;
@@ -87,7 +87,7 @@ impl State {
         Err(Refusal::InUse { vms: vec![format!("the job {}", first.name)], more: users.count() })
     }
 
-    fn known_job(&self, id: VmId) -> Result<JobRecord, Refusal> {
+    fn known_job(&self, id: JobId) -> Result<JobRecord, Refusal> {
         let job = self.jobs.get(&id).ok_or(JobRefusal::Unknown)?;
         Ok(job.as_ref().clone())
     }
@@ -162,7 +162,7 @@ impl State {
         Ok(())
     }
 
-    fn delete_job(&mut self, id: VmId) -> Outcome {
+    fn delete_job(&mut self, id: JobId) -> Outcome {
         let job = self.known_job(id)?;
         let vms: Vec<VmId> = job.active().filter_map(|run| run.vm).collect();
         for vm in vms.iter().filter_map(|id| self.vms.get(id)) {
@@ -193,7 +193,7 @@ impl State {
 
     fn plan_run(
         &mut self,
-        id: VmId,
+        id: JobId,
         (planned_ms, next_ms): (u64, Option<u64>),
         schedule: &(Option<String>, Option<String>),
         now_ms: u64,
@@ -269,7 +269,7 @@ impl State {
         }
     }
 
-    fn begin_run(&mut self, id: VmId, (number, attempt): (u64, u32), place: Place, now_ms: u64) -> Answer {
+    fn begin_run(&mut self, id: JobId, (number, attempt): (u64, u32), place: Place, now_ms: u64) -> Answer {
         let Some(mut job) = self.jobs.get(&id).map(|job| job.as_ref().clone()) else {
             return Answer::Done;
         };
@@ -328,7 +328,7 @@ impl State {
 
     fn end_run(
         &mut self,
-        id: VmId,
+        id: JobId,
         (number, attempt): (u64, u32),
         output: Option<&str>,
         now_ms: u64,
@@ -393,7 +393,7 @@ impl State {
         }
     }
 
-    fn forget_output(&mut self, job: VmId, run: u64) {
+    fn forget_output(&mut self, job: JobId, run: u64) {
         if let Some(output) = self.job_outputs.remove(&(job, run)) {
             self.job_index.remove_output(&output);
         }

@@ -6,7 +6,7 @@ use blixard_vmm_api::guest::WorkloadExit;
 use proptest::prelude::*;
 
 use super::*;
-use crate::testing::{Cluster, blob, create, create_with_volume, id, image, network};
+use crate::testing::{Cluster, blob, create, create_with_volume, image, job_id, network};
 use crate::{Command, ImageRecord, Observed, VolumeCommand, VolumeRefusal};
 
 /// Random commands about a few jobs, for the test of the whole state.
@@ -20,25 +20,25 @@ pub fn random() -> impl Strategy<Value = JobCommand> {
                 settings.overlap = if replace { Overlap::Replace } else { Overlap::Allow };
                 settings.schedule.take_if(|_| once);
             });
-            JobCommand::Put(Box::new(NewJob { id: id(n), name, project, replace, ..new }))
+            JobCommand::Put(Box::new(NewJob { id: job_id(n), name, project, replace, ..new }))
         }),
-        1 => number().prop_map(|n| JobCommand::Delete { id: id(n) }),
+        1 => number().prop_map(|n| JobCommand::Delete { id: job_id(n) }),
         1 => (number(), any::<bool>()).prop_map(|(n, paused)| {
-            JobCommand::Pause { id: id(n), paused, next_ms: Some(1000) }
+            JobCommand::Pause { id: job_id(n), paused, next_ms: Some(1000) }
         }),
         2 => (number(), 1_u64..3).prop_map(|(n, hour)| {
             let (planned_ms, next_ms) = (hour * 1000, Some(3000 - hour * 1000));
-            JobCommand::Plan { id: id(n), planned_ms, next_ms, schedule: hourly() }
+            JobCommand::Plan { id: job_id(n), planned_ms, next_ms, schedule: hourly() }
         }),
-        2 => number().prop_map(|n| JobCommand::Run { id: id(n) }),
+        2 => number().prop_map(|n| JobCommand::Run { id: job_id(n) }),
         4 => (number(), run(), attempt(), 1_u64..3, any::<bool>()).prop_map(|(n, run, attempt, node, waits)| {
-            JobCommand::Begin { id: id(n), run, attempt, node, waits }
+            JobCommand::Begin { id: job_id(n), run, attempt, node, waits }
         }),
         1 => (number(), run()).prop_map(|(n, run)| {
-            JobCommand::Stop { id: id(n), run, reason: "asked".into() }
+            JobCommand::Stop { id: job_id(n), run, reason: "asked".into() }
         }),
         2 => (number(), run(), attempt(), prop::option::of("x")).prop_map(|(n, run, attempt, output)| {
-            JobCommand::End { id: id(n), run, attempt, output }
+            JobCommand::End { id: job_id(n), run, attempt, output }
         }),
     ]
 }
@@ -49,7 +49,7 @@ pub fn job(edit: impl FnOnce(&mut JobSettings)) -> NewJob {
     let mut settings = JobSettings { schedule: Some("@hourly".into()), ..JobSettings::default() };
     edit(&mut settings);
     NewJob {
-        id: id(100),
+        id: job_id(100),
         project: "default".into(),
         name: "backup".into(),
         spec: *spec,
@@ -63,7 +63,7 @@ pub fn job(edit: impl FnOnce(&mut JobSettings)) -> NewJob {
 fn run(cluster: &mut Cluster, command: JobCommand) -> JobRecord {
     match cluster.run(Command::Job(command)).unwrap() {
         Answer::Job(job) => job.as_ref().clone(),
-        _ => cluster.state.job(id(100)).unwrap().as_ref().clone(),
+        _ => cluster.state.job(job_id(100)).unwrap().as_ref().clone(),
     }
 }
 
@@ -76,20 +76,20 @@ fn hourly() -> (Option<String>, Option<String>) {
 }
 
 fn plan(planned_ms: u64, next_ms: u64) -> JobCommand {
-    JobCommand::Plan { id: id(100), planned_ms, next_ms: Some(next_ms), schedule: hourly() }
+    JobCommand::Plan { id: job_id(100), planned_ms, next_ms: Some(next_ms), schedule: hourly() }
 }
 
 fn begin(run: u64, attempt: u32) -> JobCommand {
-    JobCommand::Begin { id: id(100), run, attempt, node: 1, waits: false }
+    JobCommand::Begin { id: job_id(100), run, attempt, node: 1, waits: false }
 }
 
 fn end(run: u64, attempt: u32) -> JobCommand {
-    JobCommand::End { id: id(100), run, attempt, output: Some(format!("output of {run}.{attempt}\n")) }
+    JobCommand::End { id: job_id(100), run, attempt, output: Some(format!("output of {run}.{attempt}\n")) }
 }
 
 /// The workload of the newest attempt of a run ends with this code.
 fn exit(cluster: &mut Cluster, number: u64, code: u8) {
-    let vm = cluster.state.job(id(100)).unwrap().run(number).unwrap().vm.unwrap();
+    let vm = cluster.state.job(job_id(100)).unwrap().run(number).unwrap().vm.unwrap();
     let vm = cluster.state.vm(vm).unwrap().clone();
     let observed = Box::new(Observed {
         phase: Phase::Stopped,
@@ -129,7 +129,7 @@ fn a_scheduled_time_starts_one_run_whose_result_outlives_its_vm() {
     cluster.run(Command::ForgetVm { id: vm.id, epoch: vm.epoch }).unwrap();
     run(&mut cluster, begin(1, 1));
     assert_eq!(cluster.state.vm_count(), 0, "a late leader does not run it again");
-    assert_eq!(cluster.state.job_output(id(100), None).unwrap().text, "output of 1.1\n");
+    assert_eq!(cluster.state.job_output(job_id(100), None).unwrap().text, "output of 1.1\n");
 }
 
 #[test]
@@ -150,10 +150,10 @@ fn a_failed_run_is_tried_again_after_growing_pauses() {
         pauses.push(after.runs[0].next_ms - cluster.now_ms);
         assert_eq!(after.runs[0].run.reason.as_deref(), Some("exit code 7"));
     }
-    let failed = cluster.state.job(id(100)).unwrap();
+    let failed = cluster.state.job(job_id(100)).unwrap();
     assert_eq!((phases(failed), failed.failed, failed.runs[0].run.attempts), (vec![RunPhase::Failed], 1, 3));
     assert_eq!(&pauses[..2], [10_000, 20_000]);
-    assert_eq!(cluster.state.job_output(id(100), Some(1)).unwrap().text, "output of 1.3\n");
+    assert_eq!(cluster.state.job_output(job_id(100), Some(1)).unwrap().text, "output of 1.3\n");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn overlapping_runs_are_skipped_allowed_or_replaced() {
         assert_eq!((phases(&second), second.skipped), (expected, skipped), "{overlap:?}");
         let vm = cluster.state.vm_named("default", "backup-1").unwrap();
         assert_eq!(vm.desired == Desired::Stopped, overlap == Overlap::Replace);
-        let asked = cluster.run(Command::Job(JobCommand::Run { id: id(100) }));
+        let asked = cluster.run(Command::Job(JobCommand::Run { id: job_id(100) }));
         assert_eq!(asked.is_err(), overlap == Overlap::Skip, "{overlap:?}");
     }
 }
@@ -182,7 +182,7 @@ fn a_stopped_run_has_failed_with_the_reason_and_is_not_retried() {
     put(&mut cluster, job(|settings| settings.retries = 5));
     run(&mut cluster, plan(1000, 2000));
     run(&mut cluster, begin(1, 1));
-    let stop = JobCommand::Stop { id: id(100), run: 1, reason: "too slow".into() };
+    let stop = JobCommand::Stop { id: job_id(100), run: 1, reason: "too slow".into() };
     assert_eq!(phases(&run(&mut cluster, stop)), [RunPhase::Running], "until its VM has ended");
     exit(&mut cluster, 1, 0);
     let ended = run(&mut cluster, end(1, 1));
@@ -243,12 +243,12 @@ fn a_job_keeps_the_newest_results_until_it_is_deleted_with_its_vm() {
         exit(&mut cluster, number, 0);
         run(&mut cluster, end(number, 1));
     }
-    let kept = cluster.state.job(id(100)).unwrap();
+    let kept = cluster.state.job(job_id(100)).unwrap();
     assert_eq!(kept.runs.iter().map(|run| run.run.number).collect::<Vec<_>>(), [3, 4]);
     assert_eq!((kept.succeeded, cluster.state.job_outputs.len()), (4, 2));
     run(&mut cluster, plan(5000, 6000));
     run(&mut cluster, begin(5, 1));
-    cluster.run(Command::Job(JobCommand::Delete { id: id(100) })).unwrap();
+    cluster.run(Command::Job(JobCommand::Delete { id: job_id(100) })).unwrap();
     assert_eq!(cluster.state.vm_named("default", "backup-5").unwrap().desired, Desired::Gone);
     assert!(cluster.state.jobs.is_empty() && cluster.state.job_outputs.is_empty());
     assert_eq!(cluster.state.job_index, Default::default());
@@ -259,20 +259,22 @@ fn a_new_configuration_keeps_results_and_a_paused_job_has_no_next_time() {
     let mut cluster = Cluster::new(16);
     put(&mut cluster, job(|_| ()));
     assert!(
-        cluster.run(Command::Job(JobCommand::Put(Box::new(NewJob { id: id(101), ..job(|_| ()) })))).is_err()
+        cluster
+            .run(Command::Job(JobCommand::Put(Box::new(NewJob { id: job_id(101), ..job(|_| ()) }))))
+            .is_err()
     );
     run(&mut cluster, plan(1000, 2000));
     let replace = |retries| {
         let new = job(|settings| settings.retries = retries);
-        NewJob { id: id(101), next_ms: Some(9000), replace: true, ..new }
+        NewJob { id: job_id(101), next_ms: Some(9000), replace: true, ..new }
     };
     let changed = put(&mut cluster, replace(3));
     assert_eq!(
         (changed.id, changed.runs.len(), changed.next_ms),
-        (id(100), 1, Some(2000)),
+        (job_id(100), 1, Some(2000)),
         "the same schedule"
     );
-    let pause = |paused| JobCommand::Pause { id: id(100), paused, next_ms: Some(7000) };
+    let pause = |paused| JobCommand::Pause { id: job_id(100), paused, next_ms: Some(7000) };
     assert_eq!(run(&mut cluster, pause(true)).next_ms, None);
     assert_eq!(run(&mut cluster, plan(2000, 3000)).runs.len(), 1);
     assert_eq!(run(&mut cluster, pause(false)).next_ms, Some(7000));
@@ -283,20 +285,20 @@ fn a_project_with_too_many_jobs_drops_the_oldest_completed_one() {
     let mut cluster = Cluster::new(16);
     let number = |number: usize| {
         let new = job(|_| ());
-        NewJob { id: id(1000 + u128::try_from(number).unwrap()), name: format!("j{number}"), ..new }
+        NewJob { id: job_id(1000 + u128::try_from(number).unwrap()), name: format!("j{number}"), ..new }
     };
     for at in 0..PROJECT_JOBS_MAX {
         put(&mut cluster, number(at));
     }
     let more = |at| Command::Job(JobCommand::Put(Box::new(number(at))));
     assert_eq!(cluster.run(more(9999)), Err(JobRefusal::TooMany(PROJECT_JOBS_MAX).into()));
-    run(&mut cluster, JobCommand::Delete { id: id(1007) });
+    run(&mut cluster, JobCommand::Delete { id: job_id(1007) });
     let mut once = number(7);
     (once.settings.schedule, once.next_ms) = (None, None);
     put(&mut cluster, once);
-    run(&mut cluster, JobCommand::Stop { id: id(1007), run: 1, reason: String::new() });
+    run(&mut cluster, JobCommand::Stop { id: job_id(1007), run: 1, reason: String::new() });
     cluster.run(more(9999)).unwrap();
-    assert!(cluster.state.job(id(1007)).is_none());
+    assert!(cluster.state.job(job_id(1007)).is_none());
 }
 
 #[test]
@@ -310,7 +312,7 @@ fn the_total_size_of_output_is_limited() {
         exit(&mut cluster, number, 0);
         run(
             &mut cluster,
-            JobCommand::End { id: id(100), run: number, attempt: 1, output: Some(text.clone()) },
+            JobCommand::End { id: job_id(100), run: number, attempt: 1, output: Some(text.clone()) },
         );
     }
     let kept: Vec<u64> = cluster.state.job_outputs.keys().map(|(_, run)| *run).collect();
@@ -332,7 +334,7 @@ fn the_volume_of_a_job_is_kept_between_runs() {
     let remove = Command::Volume(VolumeCommand::Delete { id: volume, snapshots: false, if_generation: None });
     let mounted = VolumeRefusal::MountedByJob { volume: "data".into(), job: "backup".into() };
     assert_eq!(cluster.run(remove.clone()), Err(mounted.into()));
-    run(&mut cluster, JobCommand::Delete { id: id(100) });
+    run(&mut cluster, JobCommand::Delete { id: job_id(100) });
     cluster.run(remove).unwrap();
 }
 
@@ -374,7 +376,7 @@ fn the_reason_why_a_run_waits_names_no_vm_of_another_project() {
 fn a_job_without_a_schedule_is_not_paused() {
     let mut cluster = Cluster::new(16);
     put(&mut cluster, job(|_| ()));
-    run(&mut cluster, JobCommand::Pause { id: id(100), paused: true, next_ms: None });
+    run(&mut cluster, JobCommand::Pause { id: job_id(100), paused: true, next_ms: None });
     let change = |once| {
         let new = job(|settings| drop(settings.schedule.take_if(|_| once)));
         NewJob { replace: true, ..new }

@@ -10,10 +10,10 @@ pub(crate) mod apply;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::attachments::Attachments;
 use blixard_api::job::{JobRun, JobSettings, RunPhase};
 use blixard_api::vm::VmSpec;
+use blixard_api::{JobId, VmId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -40,7 +40,7 @@ pub const OUTPUTS_MAX: usize = 32 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRecord {
     /// Identity.
-    pub id: VmId,
+    pub id: JobId,
     /// Its project.
     pub project: String,
     /// Name, unique among the jobs of the project.
@@ -78,9 +78,9 @@ pub struct JobRecord {
 }
 
 impl Record for JobRecord {
-    type Key = VmId;
+    type Key = JobId;
 
-    fn key(&self) -> VmId {
+    fn key(&self) -> JobId {
         self.id
     }
 
@@ -161,7 +161,7 @@ impl JobRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutputRecord {
     /// The job.
-    pub job: VmId,
+    pub job: JobId,
     /// Number of the run.
     pub run: u64,
     /// Revision at which it was recorded.
@@ -171,9 +171,9 @@ pub struct OutputRecord {
 }
 
 impl Record for OutputRecord {
-    type Key = (VmId, u64);
+    type Key = (JobId, u64);
 
-    fn key(&self) -> (VmId, u64) {
+    fn key(&self) -> (JobId, u64) {
         (self.job, self.run)
     }
 
@@ -192,7 +192,7 @@ impl Record for OutputRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewJob {
     /// Identity of a new job.
-    pub id: VmId,
+    pub id: JobId,
     /// Project.
     pub project: String,
     /// Name.
@@ -221,12 +221,12 @@ pub enum JobCommand {
     /// Removes a job, its results and its VMs.
     Delete {
         /// The job.
-        id: VmId,
+        id: JobId,
     },
     /// Suspends the schedule of a job, or lets it continue.
     Pause {
         /// The job.
-        id: VmId,
+        id: JobId,
         /// Whether it is suspended.
         paused: bool,
         /// The next time of its schedule, if it continues.
@@ -236,7 +236,7 @@ pub enum JobCommand {
     /// this schedule and is to run next at this time.
     Plan {
         /// The job.
-        id: VmId,
+        id: JobId,
         /// When the run was due, in milliseconds of Unix time.
         planned_ms: u64,
         /// The next time of the schedule after now.
@@ -249,7 +249,7 @@ pub enum JobCommand {
     /// still has this schedule and is to run next at this time.
     Move {
         /// The job.
-        id: VmId,
+        id: JobId,
         /// When the run is planned, in milliseconds of Unix time.
         planned_ms: u64,
         /// The time that replaces it.
@@ -260,13 +260,13 @@ pub enum JobCommand {
     /// Adds a run that a user asks for.
     Run {
         /// The job.
-        id: VmId,
+        id: JobId,
     },
     /// Creates the VM for an attempt. If that is not possible, the run waits with the reason. Has no effect
     /// unless this attempt is the next one.
     Begin {
         /// The job.
-        id: VmId,
+        id: JobId,
         /// Number of the run.
         run: u64,
         /// Number of the attempt, from 1.
@@ -280,7 +280,7 @@ pub enum JobCommand {
     /// Ends a run as failed. Its VM is stopped first.
     Stop {
         /// The job.
-        id: VmId,
+        id: JobId,
         /// Number of the run.
         run: u64,
         /// Why.
@@ -289,7 +289,7 @@ pub enum JobCommand {
     /// Records how an attempt has ended, and removes its VM. Has no effect while the VM may still run.
     End {
         /// The job.
-        id: VmId,
+        id: JobId,
         /// Number of the run.
         run: u64,
         /// Number of the attempt.
@@ -353,7 +353,7 @@ pub enum JobRefusal {
     NameTaken(String),
     /// The id belongs to something else.
     #[error("the id {0} belongs to another job")]
-    IdTaken(VmId),
+    IdTaken(JobId),
     /// There are as many jobs as possible.
     #[error("the limit of {0} jobs is reached")]
     TooMany(usize),
@@ -377,9 +377,9 @@ impl From<JobRefusal> for Refusal {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct JobIndex {
     /// Jobs by project and name.
-    names: BTreeMap<(String, String), VmId>,
+    names: BTreeMap<(String, String), JobId>,
     /// Revision, job and run of each output, the oldest first.
-    ages: BTreeSet<(u64, VmId, u64)>,
+    ages: BTreeSet<(u64, JobId, u64)>,
     /// Bytes of all output.
     output_bytes: usize,
 }
@@ -395,7 +395,7 @@ impl JobIndex {
     }
 
     /// The oldest output, if all together has more than [`OUTPUTS_MAX`] bytes.
-    pub(crate) fn excess(&self) -> Option<(VmId, u64)> {
+    pub(crate) fn excess(&self) -> Option<(JobId, u64)> {
         let (_, job, run) = self.ages.first().filter(|_| self.output_bytes > OUTPUTS_MAX)?;
         Some((*job, *run))
     }
@@ -408,7 +408,7 @@ impl State {
     }
 
     /// A job.
-    pub fn job(&self, id: VmId) -> Option<&Arc<JobRecord>> {
+    pub fn job(&self, id: JobId) -> Option<&Arc<JobRecord>> {
         self.jobs.get(&id)
     }
 
@@ -432,7 +432,7 @@ impl State {
     }
 
     /// The last output of a run; without a number, that of the newest run that has some.
-    pub fn job_output(&self, job: VmId, run: Option<u64>) -> Option<&Arc<OutputRecord>> {
+    pub fn job_output(&self, job: JobId, run: Option<u64>) -> Option<&Arc<OutputRecord>> {
         let (first, last) = run.map_or((0, u64::MAX), |run| (run, run));
         self.job_outputs.range((job, first)..=(job, last)).next_back().map(|(_, output)| output)
     }
@@ -441,7 +441,7 @@ impl State {
     pub(crate) fn jobs_version(&self, project: &str) -> u64 {
         list_version::hash(self.jobs_of(project, None).map(|job| {
             (
-                list_version::id_key(job.id),
+                list_version::id_key(job.id.untyped()),
                 self.configured_at(&Resource::Job(job.project.clone(), job.name.clone())),
             )
         }))

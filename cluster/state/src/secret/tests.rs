@@ -6,7 +6,7 @@ use blixard_vmm_api::guest::secret::SECRETS_WORD;
 use super::*;
 use crate::level::{ATTACHMENT_LEVEL, CONTROL_LEVEL};
 use crate::plan::plan_for;
-use crate::testing::{Cluster, blob, create, id, kernel};
+use crate::testing::{Cluster, blob, create, id, job_id, kernel};
 use crate::{Command, JobCommand, KernelRecord, VmUpdate};
 
 fn sealed(key: &str, data: &str) -> Sealed {
@@ -74,7 +74,7 @@ fn a_job_with_secrets_and_an_older_init_is_refused_at_once() {
     let mut cluster = cluster();
     let Command::CreateVm { spec, .. } = create(1, "x") else { panic!() };
     let job = NewJob {
-        id: id(100),
+        id: job_id(100),
         project: "default".into(),
         name: "backup".into(),
         spec: *spec,

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::{Desired, Phase, VmSpec, grace_default};
+use blixard_api::{VmId, VolumeId};
 use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::health::{HealthCheck, HealthState};
 
@@ -87,7 +87,7 @@ impl State {
     /// The last step of creating a VM: assigns its addresses and adds it to the state.
     pub(crate) fn add_vm(&mut self, mut vm: VmRecord) -> Outcome {
         // Agents refuse a whole plan in which a VM and a volume have the same id.
-        let is_volume = self.volumes.contains_key(&vm.id);
+        let is_volume = self.volumes.contains_key(&VolumeId::from_untyped(vm.id));
         // Clients choose ids, and a part of the id names the nic. With the same part, a VM would take over
         // the nic of another one.
         let nic = crate::vm::indexes::nic_part(vm.id);

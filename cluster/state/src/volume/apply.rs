@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::project::Usage;
 use blixard_api::vm::Desired;
 use blixard_api::volume::VOLUME_MIB;
+use blixard_api::{VmId, VolumeId};
 
 use crate::scheduler::{Explanation, Reason, Size};
 use crate::volume::{NODE_VOLUMES_MAX, Original, VOLUME_PLAN_BYTES, VOLUMES_MAX};
@@ -92,7 +92,7 @@ impl State {
         new: &NewVolume,
         now_ms: u64,
     ) -> Result<(VolumeRecord, Option<Arc<VolumeRecord>>), Refusal> {
-        if self.volumes.contains_key(&new.id) || self.vms.contains_key(&new.id) {
+        if self.has_disk_id(new.id.untyped()) {
             return Err(VolumeRefusal::IdTaken(new.id).into());
         }
         let old = match self.volume_named(&new.project, &new.name) {
@@ -161,7 +161,7 @@ impl State {
     /// the agent tries them again, and would then copy the volume that has replaced this one.
     pub(crate) fn check_not_copied(&self, old: &VolumeRecord) -> Result<(), VolumeRefusal> {
         let is_unfinished = |copy: &VolumeRecord| {
-            !copy.exists && copy.removed_since == 0 && copy.copy_of.as_ref().is_some_and(|of| of.id == old.id)
+            !copy.exists && copy.removed_since == 0 && copy.copy_of.as_ref().is_some_and(|of| of.is(old.id))
         };
         let copies = |copy: &&Arc<VolumeRecord>| {
             is_unfinished(copy) && (copy.problem.is_none() || self.saves_volumes())
@@ -174,14 +174,14 @@ impl State {
 
     /// Forgets a volume that another one replaces. It is not in the list of removed volumes, so its node
     /// keeps it. Its snapshots belong to the new one from now on.
-    pub(crate) fn set_aside(&mut self, old: &VolumeRecord, new: VmId) {
+    pub(crate) fn set_aside(&mut self, old: &VolumeRecord, new: VolumeId) {
         self.forget_volume(old);
-        let is_of = |volume: &&Arc<VolumeRecord>| volume.copy_of.as_ref().is_some_and(|of| of.id == old.id);
+        let is_of = |volume: &&Arc<VolumeRecord>| volume.copy_of.as_ref().is_some_and(|of| of.is(old.id));
         let snapshots: Vec<_> = self.volumes_of(&old.project, None).filter(is_of).cloned().collect();
         for snapshot in snapshots {
             let mut snapshot = snapshot.as_ref().clone();
             if let Some(of) = &mut snapshot.copy_of {
-                of.id = new;
+                of.id = new.untyped();
             }
             self.put_volume(snapshot);
         }
@@ -199,8 +199,9 @@ impl State {
             let original = Original { id, name: vm.name.clone(), is_vm: true, saved: None };
             return Ok(Found { original, size_mib: vm.spec.disk_mib, node: vm.node });
         }
-        let volume =
-            self.volumes.get(&id).filter(|volume| volume.project == project && volume.removed_since == 0);
+        let volume = self
+            .volume(VolumeId::from_untyped(id))
+            .filter(|volume| volume.project == project && volume.removed_since == 0);
         let volume = volume.ok_or_else(|| VolumeRefusal::Unknown(id.to_string()))?;
         let node = volume.node.filter(|_| volume.exists);
         let node = node.ok_or_else(|| VolumeRefusal::Empty(volume.name.clone()))?;
@@ -208,7 +209,7 @@ impl State {
         Ok(Found { original, size_mib: volume.size_mib, node })
     }
 
-    fn changeable_volume(&self, id: VmId, if_generation: Option<u64>) -> Result<VolumeRecord, Refusal> {
+    fn changeable_volume(&self, id: VolumeId, if_generation: Option<u64>) -> Result<VolumeRecord, Refusal> {
         let volume = self.volumes.get(&id).filter(|volume| volume.removed_since == 0);
         let volume = volume.ok_or_else(|| VolumeRefusal::Unknown(id.to_string()))?;
         match if_generation {
@@ -219,7 +220,7 @@ impl State {
         }
     }
 
-    fn grow_volume(&mut self, id: VmId, size_mib: u64, if_generation: Option<u64>) -> Outcome {
+    fn grow_volume(&mut self, id: VolumeId, size_mib: u64, if_generation: Option<u64>) -> Outcome {
         let mut volume = self.changeable_volume(id, if_generation)?;
         if volume.snapshot {
             return Err(VolumeRefusal::IsSnapshot(volume.name).into());
@@ -254,7 +255,7 @@ impl State {
         }
     }
 
-    fn delete_volume(&mut self, id: VmId, snapshots: bool, if_generation: Option<u64>) -> Outcome {
+    fn delete_volume(&mut self, id: VolumeId, snapshots: bool, if_generation: Option<u64>) -> Outcome {
         let volume = self.changeable_volume(id, if_generation)?;
         let is_gone = |vm: &&Arc<VmRecord>| vm.desired == Desired::Gone;
         if let Some(vm) = self.users_of(&volume.project, &volume.name).find(|vm| !is_gone(vm)) {
@@ -269,20 +270,19 @@ impl State {
             let (job, volume) = (job.name.clone(), volume.name);
             return Err(VolumeRefusal::MountedByJob { volume, job }.into());
         }
-        let of_this = |other: &&Arc<VolumeRecord>| {
-            other.snapshot && other.copy_of.as_ref().is_some_and(|of| of.id == id)
-        };
+        let of_this =
+            |other: &&Arc<VolumeRecord>| other.snapshot && other.copy_of.as_ref().is_some_and(|of| of.is(id));
         let mut gone = vec![volume.clone()];
         if snapshots {
             let all = self.volumes_of(&volume.project, None).filter(of_this);
             gone.extend(all.map(|snapshot| snapshot.as_ref().clone()));
         }
-        let is_deleted = |id: VmId| gone.iter().any(|volume| volume.id == id);
+        let is_deleted = |id: VmId| gone.iter().any(|volume| volume.id.untyped() == id);
         let copied = self.volumes_of(&volume.project, None).find_map(|copy| {
             let of = copy
                 .copy_of
                 .as_ref()
-                .filter(|of| !copy.exists && is_deleted(of.id) && !is_deleted(copy.id))?;
+                .filter(|of| !copy.exists && is_deleted(of.id) && !is_deleted(copy.id.untyped()))?;
             Some(VolumeRefusal::Copied { volume: of.name.clone(), copy: copy.name.clone() })
         });
         if let Some(refusal) = copied {
@@ -362,7 +362,7 @@ impl State {
         self.volume_index.remove(volume);
         self.count_use(&volume.project, disk_usage(volume.size_mib), Usage::minus);
         let Some(node) = volume.node else { return };
-        self.view.take(node, volume.id);
+        self.view.take(node, volume.id.untyped());
         let bytes = self.plan_bytes.entry(node).or_default();
         *bytes = bytes.saturating_sub(VOLUME_PLAN_BYTES);
         if *bytes == 0 {

@@ -7,7 +7,7 @@ use blixard_api::vm::Phase;
 
 use super::*;
 use crate::plan::plan_for;
-use crate::testing::{Cluster, create, id, tell};
+use crate::testing::{Cluster, create, id, tell, volume_id};
 use crate::{
     Answer, Command, Departure, NodeChange, NodeId, Observed, Outcome, Refusal, VmChange, VmRecord, VmUpdate,
 };
@@ -28,7 +28,7 @@ fn vm_with(number: u128, name: &str, node: NodeId, volumes: &[&str]) -> Command 
 
 fn new(number: u128, name: &str) -> NewVolume {
     NewVolume {
-        id: id(number),
+        id: volume_id(number),
         project: "default".into(),
         name: name.into(),
         size_mib: None,
@@ -47,7 +47,7 @@ fn make(volume: NewVolume) -> Command {
 }
 
 fn remove(number: u128, snapshots: bool) -> Command {
-    Command::Volume(VolumeCommand::Delete { id: id(number), snapshots, if_generation: None })
+    Command::Volume(VolumeCommand::Delete { id: volume_id(number), snapshots, if_generation: None })
 }
 
 fn told(vm: &VmRecord, phase: Phase) -> Command {
@@ -63,7 +63,7 @@ fn refusal(outcome: Outcome) -> VolumeRefusal {
 }
 
 fn exists(cluster: &mut Cluster, number: u128, node: NodeId) {
-    let report = VolumeCommand::Report { id: id(number), node, exists: true, problem: None };
+    let report = VolumeCommand::Report { id: volume_id(number), node, exists: true, problem: None };
     cluster.run(Command::Volume(report)).unwrap();
 }
 
@@ -82,8 +82,11 @@ fn a_volume_that_a_vm_names_is_created_with_it_and_outlives_it() {
     let volume = Arc::clone(cluster.state.volume_named("default", "data").unwrap());
     assert_eq!((volume.node, volume.size_mib), (Some(1), vm.spec.disk_mib));
     let plan = plan_for(&cluster.state, 1).unwrap();
-    assert_eq!(plan.volumes[0].id, volume.id);
-    assert_eq!((plan.vms[0].mounts[0].volume, plan.vms[0].mounts[0].path.as_str()), (volume.id, "/data"));
+    assert_eq!(plan.volumes[0].id, volume.id.untyped());
+    assert_eq!(
+        (plan.vms[0].mounts[0].volume, plan.vms[0].mounts[0].path.as_str()),
+        (volume.id.untyped(), "/data")
+    );
     cluster.run(Command::DeleteVm { id: id(1), force: true, if_generation: None }).unwrap();
     cluster.run(Command::ForgetVm { id: id(1), epoch: 1 }).unwrap();
     let plan = plan_for(&cluster.state, 1).unwrap();
@@ -134,7 +137,11 @@ fn a_vm_is_placed_on_the_node_of_its_volumes_and_never_moves() {
     let apart = refusal(cluster.run(vm_with(1, "vm", 2, &["a", "b"])));
     assert_eq!(apart.to_string(), r#"the volume "a" is on node n2, and "b" on n3: no VM can use both"#);
     let vm = cluster.vm(vm_with(1, "vm", 2, &["a", "anywhere"]));
-    assert_eq!(cluster.state.volume(id(13)).unwrap().node, Some(2), "it is on the node of its first VM");
+    assert_eq!(
+        cluster.state.volume(volume_id(13)).unwrap().node,
+        Some(2),
+        "it is on the node of its first VM"
+    );
     assert_eq!(vm.spec.placement.on_node_loss, OnNodeLoss::Wait);
     cluster.run(told(&vm, Phase::Running)).unwrap();
     let evict = VmChange::Evict { why: Departure::Drained, grace_ms: 0 };
@@ -179,10 +186,10 @@ fn only_a_request_deletes_a_volume_and_its_name_is_free_at_once() {
     assert_eq!((plan.volumes.len(), plan.removed), (0, vec![id(11)]));
     assert_eq!(cluster.state.usage("default").disk_mib, VOLUME_MIB, "until its node has deleted it");
     cluster.run(make(NewVolume { node: Some(1), ..new(12, "data") })).unwrap();
-    cluster.run(Command::Volume(VolumeCommand::Forget { id: id(11) })).unwrap();
+    cluster.run(Command::Volume(VolumeCommand::Forget { id: volume_id(11) })).unwrap();
     assert_eq!(plan_for(&cluster.state, 1).unwrap().removed, []);
-    cluster.run(Command::Volume(VolumeCommand::Forget { id: id(12) })).unwrap();
-    assert!(cluster.state.volume(id(12)).is_some(), "no user has deleted this one");
+    cluster.run(Command::Volume(VolumeCommand::Forget { id: volume_id(12) })).unwrap();
+    assert!(cluster.state.volume(volume_id(12)).is_some(), "no user has deleted this one");
 }
 
 #[test]
@@ -240,7 +247,8 @@ fn volumes_count_for_the_quota_and_for_the_disk_of_their_node() {
     cluster.run(Command::SetQuota { project: "default".into(), quota }).unwrap();
     cluster.run(make(NewVolume { node: Some(1), ..new(11, "a") })).unwrap();
     assert_eq!(cluster.state.view().node(1).unwrap().used.disk_mib, VOLUME_MIB);
-    let grow = |size_mib| Command::Volume(VolumeCommand::Grow { id: id(11), size_mib, if_generation: None });
+    let grow =
+        |size_mib| Command::Volume(VolumeCommand::Grow { id: volume_id(11), size_mib, if_generation: None });
     assert!(matches!(cluster.run(grow(4 * VOLUME_MIB)), Err(Refusal::OverQuota { .. })));
     assert!(matches!(refusal(cluster.run(grow(1))), VolumeRefusal::Shrinks { .. }));
     cluster.run(grow(2 * VOLUME_MIB)).unwrap();
@@ -260,7 +268,7 @@ fn a_node_with_volumes_cannot_be_removed_and_a_vm_with_volumes_cannot_be_forked(
     assert!(matches!(refusal(cluster.run(away())), VolumeRefusal::OnNode { .. }));
     cluster.run(remove(11, false)).unwrap();
     cluster.run(away()).unwrap();
-    assert_eq!(cluster.state.volume(id(11)), None);
+    assert_eq!(cluster.state.volume(volume_id(11)), None);
     let vm = cluster.vm(vm_with(1, "vm", 1, &["x"]));
     cluster.run(told(&vm, Phase::Running)).unwrap();
     let fork = Command::ForkVm {
@@ -342,7 +350,8 @@ fn a_vm_is_not_deleted_while_its_disk_is_copied() {
     cluster.run(copy()).unwrap();
     let delete = Command::DeleteVm { id: id(1), force: true, if_generation: None };
     assert!(matches!(refusal(cluster.run(delete.clone())), VolumeRefusal::Copied { .. }));
-    let problem = VolumeCommand::Report { id: id(11), node: 1, exists: false, problem: Some("full".into()) };
+    let problem =
+        VolumeCommand::Report { id: volume_id(11), node: 1, exists: false, problem: Some("full".into()) };
     let mut failed = cluster.state.clone();
     let run = |state: &mut State, revision, command| {
         state.apply(revision, &crate::Proposal { now_ms: 1, key: None, by: None, command })
@@ -416,7 +425,7 @@ fn a_restored_volume_keeps_its_name_and_snapshots_and_the_old_content_becomes_a_
     cluster.run(back()).unwrap();
     cluster.run(back()).unwrap();
     let data = cluster.state.volume_named("default", "data").unwrap();
-    assert_eq!((data.id, data.size_mib, data.exists), (id(13), 2048, false));
+    assert_eq!((data.id, data.size_mib, data.exists), (volume_id(13), 2048, false));
     let plan = plan_for(&cluster.state, 1).unwrap();
     assert!(plan.generation > before && !plan.volumes.iter().any(|volume| volume.id == id(11)), "{plan:?}");
     assert!(!plan.removed.contains(&id(11)), "only a removed volume is deleted");

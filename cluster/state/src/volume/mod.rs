@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_agent_api::SavedPlan;
-use blixard_api::VmId;
 use blixard_api::vm::{Desired, Phase};
+use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -27,7 +27,7 @@ pub(crate) const VOLUME_PLAN_BYTES: u64 = 600;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {
     /// Identity, which no VM has.
-    pub id: VmId,
+    pub id: VolumeId,
     /// Its project.
     pub project: String,
     /// Name, unique in the project. That of a snapshot is `SOURCE@NAME`.
@@ -66,9 +66,9 @@ pub struct VolumeRecord {
 }
 
 impl Record for VolumeRecord {
-    type Key = VmId;
+    type Key = VolumeId;
 
-    fn key(&self) -> VmId {
+    fn key(&self) -> VolumeId {
         self.id
     }
 
@@ -105,11 +105,18 @@ pub struct Original {
     pub saved: Option<SavedPlan>,
 }
 
+impl Original {
+    /// Whether it is this volume.
+    pub(crate) fn is(&self, volume: VolumeId) -> bool {
+        self.id == volume.untyped()
+    }
+}
+
 /// A volume to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewVolume {
     /// Identity.
-    pub id: VmId,
+    pub id: VolumeId,
     /// Project.
     pub project: String,
     /// Name, checked by the proposer.
@@ -150,7 +157,7 @@ pub enum VolumeCommand {
     /// Grows a volume. Legal if its node has room.
     Grow {
         /// The volume.
-        id: VmId,
+        id: VolumeId,
         /// New size in MiB.
         size_mib: u64,
         /// Refuse the command if the volume has another generation.
@@ -161,7 +168,7 @@ pub enum VolumeCommand {
     /// stopped one, and no job will.
     Delete {
         /// The volume.
-        id: VmId,
+        id: VolumeId,
         /// Delete its snapshots too.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         snapshots: bool,
@@ -172,12 +179,12 @@ pub enum VolumeCommand {
     /// Removes the record of a deleted volume whose node confirmed that nothing of it is left.
     Forget {
         /// The volume.
-        id: VmId,
+        id: VolumeId,
     },
     /// Records what a node reports about a volume. Has no effect if the volume is not there.
     Report {
         /// The volume.
-        id: VmId,
+        id: VolumeId,
         /// The reporting node.
         node: NodeId,
         /// It is on disk.
@@ -217,7 +224,7 @@ pub enum VolumeRefusal {
     NameTaken(String),
     /// The id belongs to something else.
     #[error("the id {0} belongs to a VM or to another volume")]
-    IdTaken(VmId),
+    IdTaken(VolumeId),
     /// The volume has changed since the client read it.
     #[error("the volume has changed: its generation is now {now}")]
     Generation {
@@ -355,11 +362,11 @@ impl From<VolumeRefusal> for Refusal {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct VolumeIndex {
     /// Volumes that are not deleted, by project and name.
-    pub(crate) names: BTreeMap<String, BTreeMap<String, VmId>>,
+    pub(crate) names: BTreeMap<String, BTreeMap<String, VolumeId>>,
     /// VMs that mount a volume, by its project and name.
     pub(crate) users: BTreeMap<(String, String), BTreeSet<VmId>>,
     /// Volumes by node, also deleted ones.
-    pub(crate) by_node: BTreeMap<NodeId, BTreeSet<VmId>>,
+    pub(crate) by_node: BTreeMap<NodeId, BTreeSet<VolumeId>>,
 }
 
 impl VolumeIndex {
@@ -423,8 +430,13 @@ impl VmRecord {
 
 impl State {
     /// A named volume. It may be deleted already and wait for its node.
-    pub fn volume(&self, id: VmId) -> Option<&Arc<VolumeRecord>> {
+    pub fn volume(&self, id: VolumeId) -> Option<&Arc<VolumeRecord>> {
         self.volumes.get(&id)
+    }
+
+    /// Whether a volume or a VM has this id. An agent keeps the disks of both under their ids.
+    pub fn has_disk_id(&self, id: VmId) -> bool {
+        self.vms.contains_key(&id) || self.volumes.contains_key(&VolumeId::from_untyped(id))
     }
 
     /// A volume by project and name.
@@ -466,12 +478,13 @@ impl State {
     /// The version of the named volumes of a project.
     pub(crate) fn volumes_version(&self, project: &str) -> u64 {
         list_version::hash(
-            self.volumes_of(project, None).map(|volume| (list_version::id_key(volume.id), volume.generation)),
+            self.volumes_of(project, None)
+                .map(|volume| (list_version::id_key(volume.id.untyped()), volume.generation)),
         )
     }
 
     /// The version of a volume; 0 once it is deleted.
-    pub(crate) fn volume_version(&self, id: VmId) -> u64 {
+    pub(crate) fn volume_version(&self, id: VolumeId) -> u64 {
         let volume = self.volumes.get(&id).filter(|volume| volume.removed_since == 0);
         volume.map_or(0, |volume| volume.generation)
     }

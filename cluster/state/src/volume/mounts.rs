@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use blixard_api::VmId;
 use blixard_api::application::{APP_LABEL, JOB_APP_LABEL};
 use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::project::Usage;
+use blixard_api::{VmId, VolumeId};
 
 use crate::project::usage;
 use crate::scheduler::{Explanation, Reason};
@@ -20,7 +20,7 @@ pub struct MountNeeds {
     /// Room in MiB for the volumes that do not have a node yet.
     pub disk_mib: u64,
     /// Volumes that do not have a node yet.
-    unplaced: Vec<VmId>,
+    unplaced: Vec<VolumeId>,
     /// Name and size in MiB of volumes that do not exist yet.
     missing: Vec<(String, u64)>,
 }
@@ -148,9 +148,9 @@ impl State {
             // The highest bit keeps these ids apart from those of snapshots of memory.
             let random = (1 << 79) | (u128::from(self.revision) << 8) | number;
             // A user may have guessed it for something else.
-            let is_free = |id: &VmId| !self.volumes.contains_key(id) && !self.vms.contains_key(id);
-            let mut ids = (random..).map(|random| VmId::from_parts(now_ms, random));
-            let id = ids.find(is_free).unwrap_or(VmId::from_parts(now_ms, random));
+            let is_free = |id: &VolumeId| !self.has_disk_id(id.untyped());
+            let mut ids = (random..).map(|random| VolumeId::from_parts(now_ms, random));
+            let id = ids.find(is_free).unwrap_or(VolumeId::from_parts(now_ms, random));
             self.put_volume(VolumeRecord {
                 id,
                 project: vm.project.clone(),

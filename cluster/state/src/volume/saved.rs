@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use blixard_agent_api::SavedPlan;
 use blixard_agent_api::plan::SERIAL_BITS;
-use blixard_api::VmId;
 use blixard_api::attachments::Mount;
+use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::level::SAVED_VOLUME_LEVEL;
@@ -28,7 +28,7 @@ pub struct SavedVolume {
     /// How the VM mounted it.
     pub mount: Mount,
     /// Its identity at that time.
-    pub id: VmId,
+    pub id: VolumeId,
     /// Its size at that time, in MiB.
     pub size_mib: u64,
 }
@@ -172,18 +172,18 @@ impl State {
     /// A new id that gives a disk the same serial number as this one. No earlier volume may have had it,
     /// because the agent would return that one from its kept disks. So the other bits count revisions, and
     /// the highest bit keeps it apart from ids that begin with a time.
-    fn id_with_serial_of(&self, id: VmId) -> VmId {
+    fn id_with_serial_of(&self, id: VolumeId) -> VolumeId {
         // Only the lowest 27 bits fit, and those of the revision repeat after a recovery from a backup. A
         // recovered cluster has another time of creation.
         let created_at_ms = self.cluster.one().map_or(0, |cluster| cluster.created_at_ms);
         let first = self.revision.wrapping_add(created_at_ms);
         let with = |number: u64| {
-            VmId::from_u128(
+            VolumeId::from_u128(
                 (1 << 127) | (u128::from(number) << SERIAL_BITS.count_ones()) | (id.to_u128() & SERIAL_BITS),
             )
         };
         // A user may have guessed it for something else.
-        let is_free = |id: &VmId| !self.volumes.contains_key(id) && !self.vms.contains_key(id);
+        let is_free = |id: &VolumeId| !self.has_disk_id(id.untyped());
         (first..u64::MAX).map(with).find(is_free).unwrap_or(with(first))
     }
 }

@@ -7,7 +7,7 @@ use blixard_api::vm::Phase;
 
 use super::*;
 use crate::plan::{Understood, plan_for};
-use crate::testing::{Cluster, create, id};
+use crate::testing::{Cluster, create, id, volume_id};
 use crate::{Command, NewVolume, Observed, Outcome, Proposal, VmUpdate, VolumeCommand};
 
 /// Mounts given as in `name:ro`. New volumes have 100 MiB.
@@ -58,7 +58,12 @@ fn stop(cluster: &mut Cluster, number: u128) {
 
 fn volumes_exist(cluster: &mut Cluster) {
     for volume in plan(cluster).volumes {
-        let report = VolumeCommand::Report { id: volume.id, node: 1, exists: true, problem: None };
+        let report = VolumeCommand::Report {
+            id: VolumeId::from_untyped(volume.id),
+            node: 1,
+            exists: true,
+            problem: None,
+        };
         cluster.run(Command::Volume(report)).unwrap();
     }
 }
@@ -79,7 +84,7 @@ fn plan(cluster: &Cluster) -> HostPlan {
     plan_for(&cluster.state, 1).unwrap()
 }
 
-fn volume_id(cluster: &Cluster, name: &str) -> VmId {
+fn id_of(cluster: &Cluster, name: &str) -> VolumeId {
     cluster.state.volume_named("default", name).unwrap().id
 }
 
@@ -139,8 +144,8 @@ fn the_copies_count_for_the_quota_until_the_snapshot_is_removed() {
 fn each_restore_gives_the_vm_new_volumes_with_the_old_serial_numbers_and_deletes_none() {
     let mut cluster = saved();
     let snapshot = cluster.state.vm(id(2)).unwrap().fork.unwrap().snapshot;
-    let first = ["data", "look"].map(|name| volume_id(&cluster, name));
-    let mut ids = BTreeSet::from(first);
+    let first = ["data", "look"].map(|name| id_of(&cluster, name));
+    let mut ids = BTreeSet::from(first.map(VolumeId::untyped));
     set_mounts(&mut cluster, &["look:ro", "data"]).unwrap();
     for _ in 0..2 {
         cluster.run(restore()).unwrap();
@@ -172,7 +177,7 @@ fn a_cluster_that_was_recovered_from_a_backup_does_not_repeat_the_ids_of_restore
     recovered.state.begin_incarnation(revision, now_ms);
     let proposal = Proposal { now_ms, key: None, by: None, command: restore() };
     recovered.state.apply(revision + 1, &proposal).unwrap();
-    assert_ne!(volume_id(&recovered, "data"), volume_id(&lost, "data"), "the agent has one with newer data");
+    assert_ne!(id_of(&recovered, "data"), id_of(&lost, "data"), "the agent has one with newer data");
 }
 
 #[test]
@@ -215,7 +220,7 @@ fn no_other_vm_writes_to_restored_volumes_before_the_guest_has_continued() {
 #[test]
 fn a_replaced_volume_can_be_adopted_but_not_mounted_beside_the_new_one() {
     let mut cluster = saved();
-    let old = volume_id(&cluster, "data");
+    let old = id_of(&cluster, "data");
     cluster.run(restore()).unwrap();
     tell(&mut cluster, 1, Phase::Running);
     stop(&mut cluster, 1);
@@ -248,10 +253,11 @@ fn an_older_agent_neither_starts_the_restored_vm_nor_creates_empty_volumes() {
 
 /// Creates volume 11 as a copy of `data`, which its node fails to make.
 fn fail_to_copy(cluster: &mut Cluster) {
-    let of = volume_id(cluster, "data");
+    let of = id_of(cluster, "data");
     let copy = serde_json::json!({ "id": id(11), "project": "default", "name": "copy", "copy_of": of });
     cluster.run(Command::Volume(VolumeCommand::Create(serde_json::from_value(copy).unwrap()))).unwrap();
-    let report = VolumeCommand::Report { id: id(11), node: 1, exists: false, problem: Some("full".into()) };
+    let report =
+        VolumeCommand::Report { id: volume_id(11), node: 1, exists: false, problem: Some("full".into()) };
     cluster.run(Command::Volume(report)).unwrap();
 }
 
@@ -261,7 +267,7 @@ fn a_vm_is_not_restored_until_a_failing_copy_of_its_volume_is_deleted() {
     fail_to_copy(&mut cluster);
     let copied = VolumeRefusal::Copied { volume: "data".into(), copy: "copy".into() };
     assert_eq!(refusal(cluster.run(restore())), copied);
-    let remove = VolumeCommand::Delete { id: id(11), snapshots: false, if_generation: None };
+    let remove = VolumeCommand::Delete { id: volume_id(11), snapshots: false, if_generation: None };
     cluster.run(Command::Volume(remove)).unwrap();
     cluster.run(restore()).unwrap();
 }
@@ -272,7 +278,7 @@ fn a_failing_copy_prevents_replacing_its_original_only_from_feature_level_14_on(
         let mut cluster = running(level);
         stop(&mut cluster, 1);
         fail_to_copy(&mut cluster);
-        let of = volume_id(&cluster, "look");
+        let of = id_of(&cluster, "look");
         let new = serde_json::json!({
             "id": id(12), "project": "default", "name": "data", "copy_of": of, "replace": true
         });

@@ -1,5 +1,6 @@
 //! `run` with a schedule, retries or a deadline.
 
+use blixard_api::JobId;
 use blixard_api::job::{CreateJob, JobSettings};
 use blixard_api::placement::Restart;
 use blixard_api::vm::CreateVm;
@@ -22,7 +23,7 @@ pub async fn create(
     check(options, has_schedule)?;
     let CreateVm { id, name, mut spec, attachments } = request;
     spec.restart = Restart::default();
-    let job = CreateJob { id, name, spec, attachments, settings };
+    let job = CreateJob { id: JobId::from_untyped(id), name, spec, attachments, settings };
     let (client, project) = (&context.client, context.project.as_str());
     let submit = async |image: String| {
         let mut job = job.clone();

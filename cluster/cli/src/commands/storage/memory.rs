@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use blixard_api::attachments::Mount;
-use blixard_api::moment;
 use blixard_api::update::UpdateOptions;
 use blixard_api::vm::{ForkVm, VmView};
 use blixard_api::volume::{NamedVolume, VolumeSource};
+use blixard_api::{VmId, VolumeId, client, moment};
 use serde_json::json;
 
 use crate::error::{CliError, code};
 use crate::output::progress::Progress;
 use crate::output::results::created;
-use crate::remote::context::{Context, new_id};
+use crate::remote::context::Context;
 use crate::units::now_ms;
 
 /// All VMs of the project, of which some are snapshots.
@@ -40,7 +40,7 @@ impl MemorySnapshots {
             let own_mib = vm.spec.disk_mib.saturating_add(vm.spec.memory_mib.into());
             let volumes_mib = vm.saved_volumes.iter().filter_map(|mount| mount.size_mib);
             NamedVolume {
-                id: vm.id,
+                id: VolumeId::from_untyped(vm.id),
                 project: vm.project.clone(),
                 name: vm.name.clone(),
                 size_mib: volumes_mib.fold(own_mib, u64::saturating_add),
@@ -112,7 +112,8 @@ pub fn check_volumes(vm: &VmView, snapshot: &VmView, all: &[NamedVolume]) -> Res
 /// Keeps a running VM with its memory, and waits until that is on disk.
 pub async fn take(context: &Context, vm: &VmView, name: Option<String>) -> Result<u8, CliError> {
     let own = name.unwrap_or_else(|| moment::name(now_ms()));
-    let fork = ForkVm { id: new_id()?, name: Some(full_name(vm, &own)), with: None, suspended: true };
+    let id = VmId::from_parts(now_ms(), client::random()?);
+    let fork = ForkVm { id, name: Some(full_name(vm, &own)), with: None, suspended: true };
     let progress = Progress::start(context.output, &format!("saving memory and disks of {}", vm.name));
     let (client, project) = (&context.client, &context.project);
     let id = client.fork_vm(project, &vm.id.to_string(), &fork).await?.id.to_string();

@@ -15,7 +15,7 @@ use super::state::{Trial, failure};
 use super::{name, removal, warm};
 use crate::error::CliError;
 use crate::options::settings;
-use crate::remote::context::Context;
+use crate::remote::context::{self, Context};
 
 /// Where the guest mounts the volume.
 const MOUNT_PATH: &str = "/volume";
@@ -74,7 +74,7 @@ async fn boot(trial: &Trial<'_>, node: &str, placement: &Placement) -> Result<Vm
     let volume = CreateVolume {
         size_mib: Some(DISK_MIB),
         labels: request.spec.labels.clone(),
-        ..CreateVolume::new(new_id()?, &trial.name)
+        ..CreateVolume::new(context::new_id()?, &trial.name)
     };
     let volume = trial.create(client.create_volume(project, &volume)).await?.name;
     let mount = Mount { volume, path: MOUNT_PATH.into(), read_only: false, size_mib: None };
