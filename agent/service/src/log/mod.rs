@@ -1,8 +1,10 @@
 //! The log of a process: text or JSON on standard error, one line for each event.
 //!
+//! * `moved`: the paths that modules had in releases
 //! * `queue`: a thread of its own writes the lines, so that a slow or full target delays nothing else
 //! * `sample`: drops most lines of a kind that is logged very often
 
+mod moved;
 mod queue;
 mod sample;
 
@@ -114,7 +116,7 @@ fn parse(text: &str) -> Option<Targets> {
         .map(|one| one.trim().trim_end_matches('='))
         .filter(|one| !one.is_empty() && !is_for_span(one))
         .collect();
-    entries.join(",").parse().ok()
+    entries.join(",").parse().ok().map(moved::with_present_paths)
 }
 
 /// Whether there is a level for the parts that are not named.
@@ -243,6 +245,15 @@ mod tests {
         assert!(is_level(level) && logs("hyper", Level::TRACE));
         assert!(logs("request", Level::INFO) && logs("blixard_node::raft::peer", Level::DEBUG));
         assert!(!logs("blixard_node::api", Level::INFO) && !logs("openraft::core", Level::INFO));
+    }
+
+    #[test]
+    fn a_released_path_sets_the_level_of_the_modules_that_have_replaced_it() {
+        let level = "blixard_node::api=debug,blixard_node::api::pull=off,blixard_node::http=warn";
+        let logs = |part, at| filter(level, "").would_enable(&format!("blixard_node::{part}"), &at);
+        assert!(logs("service::kernels", Level::DEBUG) && logs("member_client", Level::DEBUG));
+        assert!(!logs("service::images::pull", Level::ERROR) && !logs("raft", Level::DEBUG));
+        assert!(!logs("http::serve", Level::INFO), "a present path wins");
     }
 
     #[test]
