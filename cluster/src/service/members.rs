@@ -81,7 +81,9 @@ impl Api {
         question: Question,
     ) -> Replied<T> {
         let (reply, answer) = self.forward(relation, node, question).await?;
-        let text = self.text_of(answer).await.map_err(|failure| Failure::unknown(failure.body.message))?;
+        let text = text_of(answer, self.answer_max())
+            .await
+            .map_err(|failure| Failure::unknown(failure.body.message))?;
         reply.map(|()| text).decoded()
     }
 
@@ -116,7 +118,7 @@ impl Api {
         let answer = self.exchange(relation, node, question).await?;
         let status = answer.status();
         if !status.is_success() && status != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(self.failure_of(answer).await);
+            return Err(failure_of(answer, self.answer_max()).await);
         }
         let reply = Reply {
             status,
@@ -126,24 +128,6 @@ impl Api {
             ..Reply::new(())
         };
         Ok((reply, answer))
-    }
-
-    async fn text_of(&self, answer: MemberResponse) -> Result<String, Failure> {
-        let status = answer.status();
-        match tokio::time::timeout(self.answer_max(), answer.bytes(BODY_BYTES_MAX)).await {
-            Ok(Ok(bytes)) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
-            _ => Err(broken_off(status)),
-        }
-    }
-
-    /// Reads the error with which another node has answered.
-    async fn failure_of(&self, answer: MemberResponse) -> Failure {
-        let (status, revision) = (answer.status(), revision_of(&answer));
-        let retry_after_s = answer.header("retry-after").and_then(|seconds| seconds.parse().ok());
-        let Ok(text) = self.text_of(answer).await else { return broken_off(status) };
-        // A node that lacks the route sends no body.
-        let plain = |_| Failure::malformed(format!("another node answered {status}")).body;
-        Failure { status, body: serde_json::from_str(&text).unwrap_or_else(plain), retry_after_s, revision }
     }
 
     /// Sends a request to another node in the name of the current caller. `relation` begins error messages,
@@ -180,9 +164,27 @@ impl Api {
         let answer = answer.map_err(|_| failed("does not answer"))?;
         let answer = answer.map_err(|error| failed(&format!("does not answer: {error}")))?;
         let Some(detail) = answer.header(REFUSAL_HEADER).map(str::to_owned) else { return Ok(answer) };
-        let failure = self.failure_of(answer).await.into_own();
+        let failure = failure_of(answer, self.answer_max()).await.into_own();
         Err(delegation::note_refusal(&detail, failure))
     }
+}
+
+async fn text_of(answer: MemberResponse, time: Duration) -> Result<String, Failure> {
+    let status = answer.status();
+    match tokio::time::timeout(time, answer.bytes(BODY_BYTES_MAX)).await {
+        Ok(Ok(bytes)) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        _ => Err(broken_off(status)),
+    }
+}
+
+/// Reads the error with which another node has answered.
+async fn failure_of(answer: MemberResponse, time: Duration) -> Failure {
+    let (status, revision) = (answer.status(), revision_of(&answer));
+    let retry_after_s = answer.header("retry-after").and_then(|seconds| seconds.parse().ok());
+    let Ok(text) = text_of(answer, time).await else { return broken_off(status) };
+    // A node that lacks the route sends no body.
+    let plain = |_| Failure::malformed(format!("another node answered {status}")).body;
+    Failure { status, body: serde_json::from_str(&text).unwrap_or_else(plain), retry_after_s, revision }
 }
 
 fn broken_off(status: StatusCode) -> Failure {
@@ -191,4 +193,32 @@ fn broken_off(status: StatusCode) -> Failure {
 
 fn revision_of(answer: &MemberResponse) -> Option<u64> {
     answer.header(REVISION_HEADER)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+    use super::*;
+
+    /// The failure for a member that sends this response and closes the connection.
+    async fn relayed(response: &'static str) -> Failure {
+        let (near, far) = tokio::io::duplex(4096);
+        tokio::spawn(async move {
+            let mut lines = BufReader::new(far).lines();
+            while lines.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+            lines.get_mut().write_all(response.as_bytes()).await.unwrap();
+        });
+        let answer = Question::new(Method::GET, "/v1/newer").send(2, near).await.unwrap();
+        failure_of(answer, Duration::from_secs(20)).await
+    }
+
+    #[tokio::test]
+    async fn an_error_without_a_body_keeps_its_status_and_one_that_breaks_off_can_be_retried() {
+        let empty = relayed("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n").await;
+        assert_eq!((empty.status, empty.body.retryable), (StatusCode::NOT_FOUND, false));
+        assert_eq!(empty.body.message, "another node answered 404 Not Found");
+        let cut = relayed("HTTP/1.1 404 Not Found\r\ncontent-length: 9\r\n\r\n{").await;
+        assert_eq!((cut.status, cut.body.retryable), (StatusCode::SERVICE_UNAVAILABLE, true));
+    }
 }
