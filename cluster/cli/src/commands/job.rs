@@ -202,21 +202,7 @@ fn outcome(run: &JobRun) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn run(number: u64, phase: RunPhase) -> JobRun {
-        JobRun {
-            number,
-            planned_ms: 0,
-            added_ms: 1000,
-            phase,
-            attempts: 2,
-            vm: format!("backup-{number}"),
-            started_at_ms: Some(2000),
-            ended_at_ms: phase.has_ended().then_some(7000),
-            exit_code: None,
-            reason: (phase == RunPhase::Failed).then(|| "exit code 3".into()),
-        }
-    }
+    use crate::remote::job_runs::tests::run;
 
     #[test]
     fn runs_are_listed_with_time_and_reason() {

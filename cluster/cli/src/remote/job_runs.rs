@@ -10,6 +10,7 @@ use super::console::{copy, leave};
 use super::context::Context;
 use crate::error::{CliError, code};
 use crate::exit::ended;
+use crate::output::printable;
 use crate::output::screen::Screen;
 
 /// Pause before a job is looked at again.
@@ -49,6 +50,11 @@ pub async fn follow_run(context: &Context, name: &str, number: u64, raw: bool) -
                     .output
                     .note(&format!("The end of the output is in `blixard job logs {name} {number}`."));
             }
+            if let Some(reason) = unexplained(&run) {
+                context
+                    .output
+                    .note(&printable(&format!("Run {number} of the job {name:?} failed: {reason}")));
+            }
             return result(name, &run);
         }
         if vm != run.vm {
@@ -87,6 +93,12 @@ fn may_continue(error: &ClientError) -> bool {
     error.retryable() || matches!(error.status(), Some(404 | 409 | 503))
 }
 
+/// Why a run with an exit code has failed, if that code does not say it: a deadline, for example.
+fn unexplained(run: &JobRun) -> Option<&str> {
+    let code = run.exit_code.filter(|code| *code > 0)?;
+    run.reason.as_deref().filter(|reason| *reason != format!("exit code {code}"))
+}
+
 /// The exit code of a run that has ended.
 fn result(name: &str, run: &JobRun) -> Result<u8, CliError> {
     match (run.phase, run.exit_code) {
@@ -105,10 +117,10 @@ fn ended_with(name: &str, run: u64, reason: &str) -> CliError {
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use super::*;
 
-    fn run(number: u64, phase: RunPhase) -> JobRun {
+    pub fn run(number: u64, phase: RunPhase) -> JobRun {
         JobRun {
             number,
             planned_ms: 0,

@@ -19,7 +19,7 @@ fn a_failing_job_is_tried_again(host: Host) {
 }
 
 fn a_job_ends_at_its_deadline(host: Host) {
-    assert_ne!(host.sh("blixard run --name slow --deadline 20s busybox sleep 100000").code, 0);
+    host.fails("blixard run --name slow --deadline 20s busybox sleep 100000", "its deadline of 20 s");
     host.shows("blixard job ls slow", "deadline");
     host.enter("blixard job rm slow");
 }
