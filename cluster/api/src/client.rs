@@ -142,6 +142,16 @@ impl Client {
         self.mutate(to(endpoint::CreateVm, [project]).dry_run().json(vm)?).await.map_err(advise)
     }
 
+    /// Creates a VM without starting it.
+    ///
+    /// # Errors
+    /// As [`create_vm`](Self::create_vm). An older node or cluster refuses and creates nothing.
+    pub async fn create_stopped_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
+        let vm = &stored(vm, |vm| &mut vm.spec);
+        let request = to(endpoint::CreateVm, [project]).flag("stopped", true).for_real();
+        self.mutate(request.json(vm)?.slow()?).await.map_err(advise)
+    }
+
     /// Lists the VMs of a project that have all of `labels` (`key=value`), sorted by name.
     ///
     /// # Errors

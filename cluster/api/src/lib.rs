@@ -65,6 +65,7 @@ pub mod endpoint;
 mod error;
 pub mod event;
 pub mod health;
+mod id;
 pub mod image;
 pub mod job;
 pub mod limits;
@@ -96,6 +97,7 @@ pub use blixard_vmm_api::names::{NAMES_DOMAIN, NAMES_PORT};
 #[cfg(feature = "client")]
 pub use client::{Client, ClientError};
 pub use error::{ApiError, Detail};
+pub use id::{JobId, NotAnId, VolumeId};
 
 use std::net::IpAddr;
 

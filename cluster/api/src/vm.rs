@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::attachments::{Attachments, Mount};
 use crate::health::{Health, HealthSpec};
 use crate::placement::{Placement, Restart};
+use crate::removal::AutoRemove;
 use crate::secret::SecretUse;
 use crate::tolerant::{UnknownName, open_enum};
 use crate::update::RunningConfig;
@@ -130,6 +131,10 @@ pub struct VmSpec {
     /// What happens when the VM ends although it should run.
     #[serde(default, skip_serializing_if = "Restart::is_default")]
     pub restart: Restart,
+    /// The cluster removes the VM with its disk when it has ended or was stopped. This needs the right
+    /// `vm:delete`, and excludes a restart policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auto_remove: Option<AutoRemove>,
     /// Health check. Absent: that of the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthSpec>,
@@ -156,6 +161,7 @@ impl VmSpec {
             awaits_files: false,
             cloud_init: CloudInit::default(),
             stop_grace_ms: None,
+            auto_remove: None,
             labels: BTreeMap::new(),
             placement: Placement::default(),
             restart: Restart::default(),
@@ -294,7 +300,7 @@ pub struct VmView {
     pub node: Option<String>,
     /// How often it has been placed on a node.
     pub epoch: u64,
-    /// Number of its newest start. 0: a suspended fork that was never started.
+    /// Number of its newest start. 0: it was created stopped or suspended, and never started.
     pub start: u64,
     /// Digest of its image.
     pub image_digest: String,
@@ -345,6 +351,11 @@ pub struct VmView {
 }
 
 impl VmView {
+    /// Whether it was created without a start, and has had none since.
+    pub fn is_unstarted(&self) -> bool {
+        self.start == 0 && self.forked_from.is_none()
+    }
+
     /// Whether the VM is in its phase for this reason. This also works with nodes that send no codes.
     pub fn has_reason(&self, code: ReasonCode) -> bool {
         self.reason_code.or_else(|| crate::compat::reason_code(self.reason.as_deref()?)) == Some(code)

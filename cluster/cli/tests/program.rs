@@ -5,8 +5,12 @@
 mod access;
 #[path = "program/apply.rs"]
 mod apply;
+#[path = "program/auto_remove.rs"]
+mod auto_remove;
 #[path = "program/config.rs"]
 mod config;
+#[path = "program/create.rs"]
+mod create;
 #[path = "program/doctor.rs"]
 mod doctor;
 #[path = "program/examples.rs"]

@@ -283,7 +283,8 @@ impl Api {
         let Some(CreateJob { id, name, spec, attachments, settings }) = value else {
             return Err(Failure::invalid(details));
         };
-        let name = replaces.map(str::to_owned).or(name).unwrap_or_else(|| vms::default_name("job", id));
+        let name =
+            replaces.map(str::to_owned).or(name).unwrap_or_else(|| vms::default_name("job", id.untyped()));
         let mut wrong = |field: &str, code: &str, text: String| details.push(detail(field, code, text));
         if name.len() > JOB_NAME_MAX {
             wrong("name", "out_of_range", format!("at most {JOB_NAME_MAX} characters are allowed for a job"));
@@ -294,6 +295,9 @@ impl Api {
                 "bad_format",
                 "VMs of jobs have no restart policy; use settings.retries".into(),
             );
+        }
+        if spec.auto_remove.is_some() {
+            wrong("spec.auto_remove", "bad_format", "a job removes the VM of each run; leave it out".into());
         }
         if settings.retries > RETRIES_MAX {
             wrong("settings.retries", "out_of_range", format!("0 to {RETRIES_MAX} are allowed"));
@@ -311,7 +315,7 @@ impl Api {
             details.extend(failure.body.details);
             None
         });
-        let vm = CreateVm { id, name: Some(name.clone()), spec, attachments };
+        let vm = CreateVm { id: id.untyped(), name: Some(name.clone()), spec, attachments };
         let CreateVm { mut spec, attachments, .. } =
             self.check(project, Parsed { value: Some(vm), details })?;
         if let Some(job) = self.consensus.replica().state().job_named(project, &name) {

@@ -6,10 +6,11 @@ use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::vm::{Desired, Phase};
 use proptest::prelude::*;
 
-use crate::testing::{Cluster, blob, create, id, image, init, kernel, network};
+use crate::testing::{Cluster, blob, create, id, image, init, kernel, network, stopped, volume_id};
+use crate::vm::auto_remove::Ending;
 use crate::{
     ANSWERS_MAX, Answer, ClusterRecord, Command, Key, LEASE_MS, LEASES_MS, NetworkCommand, NewVolume,
-    Observed, Outcome, Proposal, RecordKey, Refusal, State, VolumeCommand, invariants,
+    Observed, Outcome, Proposal, RecordKey, Refusal, State, VmChange, VolumeCommand, invariants,
 };
 
 fn told(start: u64, phase: Phase) -> Observed {
@@ -275,6 +276,7 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         4 => (number(), "[ab]", "[pq]", prop::bool::ANY).prop_map(|(n, name, project, nic)| {
             let Command::CreateVm { id, mut spec, node, .. } = create(n, &name) else { panic!() };
             spec.network = (!nic).then(|| "none".to_owned());
+            spec.auto_remove = (n < 4).then(Default::default);
             Command::CreateVm { id, project, name, spec, node, waits: false, attachments: Box::default() }
         }),
         4 => (number(), "[ab]", "[pq]", "[xy]", prop::bool::weighted(0.3)).prop_map(
@@ -300,6 +302,12 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         2 => (number(), prop::bool::ANY, generation()).prop_map(|(n, force, if_generation)| {
             Command::DeleteVm { id: id(n), force, if_generation }
         }),
+        1 => number().prop_map(|n| Command::Vm { id: id(n), epoch: 1, change: VmChange::Hold }),
+        2 => number().prop_map(|n| report(n, 1, Phase::Stopped)),
+        4 => (number(), 0u64..2, 1u64..3).prop_map(|(n, start, generation)| {
+            let change = VmChange::Remove(Ending { start, generation, holds: 0 });
+            Command::Vm { id: id(n), epoch: 1, change }
+        }),
         2 => (number(), 0u64..3).prop_map(|(n, epoch)| Command::ForgetVm { id: id(n), epoch }),
         4 => (number(), 0u64..4, phase, 0u64..3, 1u64..3).prop_map(|(n, start, phase, epoch, node)| {
             Command::RecordReport { id: id(n), node, epoch, observed: Box::new(told(start, phase)) }
@@ -318,6 +326,10 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
             Command::Network(NetworkCommand::Allow { name, from, allowed })
         }),
     ];
+    let command = (command, prop::bool::weighted(0.25)).prop_map(|(command, is_stopped)| match command {
+        Command::CreateVm { .. } if is_stopped => stopped(command),
+        other => other,
+    });
     prop::collection::vec((command, prop::option::weighted(0.3, 0u8..4)), 0..60)
 }
 
@@ -328,7 +340,7 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
         3 => (number(), "[pq]", "[xyz]", prop::option::of(1u64..3), original, any::<bool>()).prop_map(
             |(n, project, name, node, original, snapshot)| {
                 VolumeCommand::Create(Box::new(NewVolume {
-                    id: id(n),
+                    id: volume_id(n),
                     project,
                     name,
                     size_mib: None,
@@ -343,14 +355,17 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
             }
         ),
         1 => (number(), 900u64..1200).prop_map(|(n, size_mib)| {
-            VolumeCommand::Grow { id: id(n), size_mib, if_generation: None }
+            VolumeCommand::Grow { id: volume_id(n), size_mib, if_generation: None }
         }),
         1 => (number(), any::<bool>(), prop::option::weighted(0.2, 1u64..3)).prop_map(
-            |(n, snapshots, if_generation)| VolumeCommand::Delete { id: id(n), snapshots, if_generation }
+            |(n, snapshots, if_generation)| {
+                VolumeCommand::Delete { id: volume_id(n), snapshots, if_generation }
+            }
         ),
-        1 => number().prop_map(|n| VolumeCommand::Forget { id: id(n) }),
+        1 => number().prop_map(|n| VolumeCommand::Forget { id: volume_id(n) }),
         2 => (number(), 1u64..3, any::<bool>()).prop_map(|(n, node, exists)| {
-            VolumeCommand::Report { id: id(n), node, exists, problem: (!exists).then(|| "full".into()) }
+            let problem = (!exists).then(|| "full".into());
+            VolumeCommand::Report { id: volume_id(n), node, exists, problem }
         }),
     ]
 }
@@ -387,6 +402,10 @@ fn run_all(commands: &[(Command, Option<u8>)]) -> (State, Vec<Outcome>) {
                     old.desired != Desired::Gone || vm.desired == Desired::Gone,
                     "a deleted VM does not come back"
                 );
+                if matches!(command, Command::Vm { .. }) && vm.desired != old.desired {
+                    let may_go = old.spec.auto_remove.is_some() && old.has_ended() && old.start > 0;
+                    assert!(may_go && old.upkeep.holds == 0, "the leader has removed {old:?}");
+                }
                 assert_eq!(vm.nic, old.nic, "addresses stay");
                 assert_eq!(vm.pins, old.pins, "what a VM was made from stays");
             }

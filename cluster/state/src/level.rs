@@ -50,6 +50,12 @@ pub const BASIS_LEVEL: u32 = 17;
 /// First feature level at which the names of a network's VMs can resolve to IPv4 addresses only.
 pub const IPV4_NAMES_LEVEL: u32 = 18;
 
+/// First feature level at which the leader removes VMs that have ended.
+pub const AUTO_REMOVE_LEVEL: u32 = 18;
+
+/// First feature level at which a VM can be created without a start.
+pub const UNSTARTED_LEVEL: u32 = 18;
+
 /// First feature level at which the next run of a job moves when the rules of its time zone change.
 pub const ZONE_LEVEL: u32 = 18;
 
@@ -64,7 +70,8 @@ const NEWEST_LEVEL: u32 = 18;
 
 /// The levels of the fields that VMs and jobs have got since version 0.1.0. A field that is missing here
 /// needs the newest level, so it cannot reach a member that would refuse it.
-const FIELD_LEVELS: &[(&str, u32)] = &[("spec.stop_grace_ms", STOP_GRACE_LEVEL)];
+const FIELD_LEVELS: &[(&str, u32)] =
+    &[("spec.stop_grace_ms", STOP_GRACE_LEVEL), ("spec.auto_remove", AUTO_REMOVE_LEVEL)];
 
 /// The level that those fields need in an object with `spec`, `attachments` or `settings`.
 pub(crate) fn of_fields(config: serde_json::Value) -> u32 {

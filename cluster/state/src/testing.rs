@@ -2,9 +2,9 @@
 #![expect(clippy::unwrap_used, clippy::panic, reason = "only tests call this")]
 
 use blixard_agent_api::{BlobRef, Digest};
-use blixard_api::VmId;
 use blixard_api::attachments::Mount;
 use blixard_api::image::ImageConfig;
+use blixard_api::{JobId, VmId, VolumeId};
 use blixard_netd_api::Subnet;
 
 use crate::{
@@ -125,9 +125,27 @@ pub fn create_with_volume(number: u128, name: &str) -> Command {
     command
 }
 
+/// The command that creates the same VM without a start.
+pub fn stopped(command: Command) -> Command {
+    let Command::CreateVm { id, project, name, spec, node, attachments, .. } = command else {
+        panic!("{command:?}")
+    };
+    Command::CreateStoppedVm { id, project, name, spec, node, attachments }
+}
+
 /// An id.
 pub fn id(number: u128) -> VmId {
     VmId::from_parts(1_795_000_000_000, number)
+}
+
+/// The same as the id of a volume.
+pub fn volume_id(number: u128) -> VolumeId {
+    VolumeId::from_untyped(id(number))
+}
+
+/// The same as the id of a job.
+pub fn job_id(number: u128) -> JobId {
+    JobId::from_untyped(id(number))
 }
 
 /// A state that counts its revisions by itself.

@@ -27,6 +27,7 @@ endpoints! {
         Json<vm::CreateVm> => OrDryRun<vm::VmView, placement::PlacementView>, [
             Slow,
             Query("dry_run", Flag, "Create nothing, and return where the VM would run."),
+            Query("stopped", Flag, "Do not start the VM. Needs feature level 18."),
             Keyed, Conditional, Tagged,
             Status(200, "The VM exists already, or this is a dry run."),
             Created, Fails(&[404, 507]),
@@ -45,6 +46,8 @@ endpoints! {
             Query("wait", Text, "Return when the VM is in one of these states, separated by commas: \
                 `ready`, `healthy`, `unhealthy`, `gone`, or a phase. The response is 404 once the VM is \
                 gone, and 408 after `timeout_ms`."),
+            Query("hold", Flag, "While this request waits, `spec.auto_remove` does not remove the VM. Needs \
+                the right `vm:delete`."),
             Consistent, Tagged,
         ];
 

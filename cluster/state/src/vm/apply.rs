@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use blixard_api::VmId;
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::{Desired, Phase, VmSpec, grace_default};
+use blixard_api::{VmId, VolumeId};
 use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::health::{HealthCheck, HealthState};
 
@@ -28,7 +28,7 @@ impl State {
         place: Place,
         now_ms: u64,
     ) -> Outcome {
-        let Place { node, waits } = place;
+        let Place { node, waits, starts } = place;
         let spec = &with_attachments(spec, attachments);
         if let Some(vm) = self.vms.get(&id) {
             let same = *vm.spec == *spec && ports::fulfils(&vm.attachments, attachments) && vm.fork.is_none();
@@ -63,6 +63,9 @@ impl State {
         } else {
             self.has_room(&vm, node)?;
         }
+        if !starts {
+            (vm.start, vm.desired, vm.observed.phase) = (0, Desired::Stopped, Phase::Stopped);
+        }
         let created = self.add_vm(vm)?;
         if let Answer::Vm { vm, .. } = &created {
             self.give_volumes(vm, volumes, now_ms);
@@ -84,7 +87,7 @@ impl State {
     /// The last step of creating a VM: assigns its addresses and adds it to the state.
     pub(crate) fn add_vm(&mut self, mut vm: VmRecord) -> Outcome {
         // Agents refuse a whole plan in which a VM and a volume have the same id.
-        let is_volume = self.volumes.contains_key(&vm.id);
+        let is_volume = self.volumes.contains_key(&VolumeId::from_untyped(vm.id));
         // Clients choose ids, and a part of the id names the nic. With the same part, a VM would take over
         // the nic of another one.
         let nic = crate::vm::indexes::nic_part(vm.id);
@@ -109,7 +112,11 @@ impl State {
     }
 
     pub(crate) fn start_vm(&mut self, id: VmId, if_generation: Option<u64>) -> Outcome {
-        let mut vm = self.changeable(id, if_generation)?;
+        let vm = self.changeable(id, if_generation)?;
+        if self.starts_elsewhere(&vm) { self.start_elsewhere(vm) } else { self.start_here(vm) }
+    }
+
+    pub(crate) fn start_here(&mut self, mut vm: VmRecord) -> Outcome {
         if vm.desired == Desired::Gone {
             return Err(Refusal::Leaving(vm.name));
         }
@@ -309,4 +316,11 @@ impl Content {
 pub(crate) struct Place {
     pub(crate) node: NodeId,
     pub(crate) waits: bool,
+    pub(crate) starts: bool,
+}
+
+impl Place {
+    pub(crate) fn to_run(node: NodeId, waits: bool) -> Self {
+        Self { node, waits, starts: true }
+    }
 }

@@ -209,6 +209,7 @@ fn taken_over(running: &VmSpec, wanted: &VmSpec) -> VmSpec {
         disk_mib: wanted.disk_mib,
         stop_grace_ms: wanted.stop_grace_ms,
         restart: wanted.restart.clone(),
+        auto_remove: wanted.auto_remove,
         placement: Placement { on_node_loss, ..wanted.placement.clone() },
         ..running.clone()
     }
