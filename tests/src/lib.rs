@@ -6,6 +6,7 @@
 #![cfg_attr(test, allow(clippy::cast_possible_truncation))]
 
 pub mod patience;
+pub mod ports;
 pub mod search;
 pub mod sim_agent;
 pub mod sim_guest;

@@ -20,6 +20,7 @@ use blixard_agent_api::{
 };
 use blixard_ipc::{Connection, IpcError, Listener, MESSAGE_BYTES_MAX};
 use blixard_util::locks::ignore_poison;
+use blixard_vmm_api::health::{Health, HealthState};
 use blixard_vmm_api::{ExitReason, VmId};
 
 use crate::sim_guest::{self, Received};
@@ -229,8 +230,16 @@ impl World {
     }
 }
 
+/// A VM whose health check ends in the name of a state has that state.
 fn running(plan: &VmPlan) -> VmReport {
+    let state = match plan.health.as_ref().and_then(|check| check.command.args.last()).map(String::as_str) {
+        Some("starting") => Some(HealthState::Starting),
+        Some("healthy") => Some(HealthState::Healthy),
+        Some("unhealthy") => Some(HealthState::Unhealthy),
+        _ => None,
+    };
     VmReport {
+        health: state.map(|state| Health { state, output: String::new() }),
         start: plan.start,
         phase: Phase::Running,
         guest_ready: true,

@@ -165,9 +165,9 @@ fn uses_within(folder: &Path, parent: &str) -> Uses {
 
 #[test]
 fn no_module_uses_one_of_a_higher_layer() {
-    for folder in ["agent", "cluster"] {
+    for folder in ["agent", "cluster", "cluster/workflow"] {
         let (layers, uses) = (layers(folder), uses(folder));
-        assert!(layers.len() > 8, "{folder}: {layers:?}");
+        assert!(layers.len() > 7, "{folder}: {layers:?}");
         let unknown: Vec<_> = layers.keys().filter(|module| !uses.contains_key(*module)).collect();
         assert!(unknown.is_empty(), "{folder}/README.md lists modules that do not exist: {unknown:?}");
         // Modules that are not listed may be used by all others, and use only each other.
@@ -227,7 +227,7 @@ fn in_circles(mut left: Uses) -> Uses {
 
 #[test]
 fn no_modules_use_each_other_in_a_circle() {
-    for folder in ["agent", "cluster"] {
+    for folder in ["agent", "cluster", "cluster/workflow"] {
         let left = in_circles(uses(folder));
         assert!(left.is_empty(), "{folder}: modules in a circle, each with those that it uses: {left:#?}");
     }
@@ -294,6 +294,14 @@ fn the_state_uses_no_clock_and_no_io() {
         }
         assert_eq!(impure.iter().find(|word| text.contains(*word)), None, "{file}");
     }
+}
+
+#[test]
+fn the_planner_of_rollouts_makes_no_requests_and_reads_no_clock() {
+    let impure = ["async ", "Client,", "Client;", "client::", "tokio", "std::time", "std::fs"];
+    assert!(!node_files_with("../workflow/src/run", &impure).is_empty());
+    let found = node_files_with("../workflow/src/plan", &impure);
+    assert!(found.is_empty(), "{found:#?}");
 }
 
 #[test]

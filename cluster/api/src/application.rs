@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::rollout::RolloutView;
+
 /// Label with the name of the application that a VM or a volume belongs to.
 pub const APP_LABEL: &str = "blixard.app";
 /// The same for a job. Its VMs have the label too, so it differs from that of the VMs that `apply` looks
@@ -22,6 +24,12 @@ pub struct Application {
     pub name: String,
     /// The newest revision first.
     pub revisions: Vec<Revision>,
+    /// The feature level of the cluster allows rollouts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_rollouts: bool,
+    /// Its newest rollout, without the steps that have ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<RolloutView>,
 }
 
 /// A version of an application that was applied.
@@ -32,11 +40,12 @@ pub struct Revision {
     pub at_ms: u64,
     /// Whether all of it was carried out.
     pub complete: bool,
-    /// The wanted state, in a format that only clients read.
+    /// The wanted state, in a format that only Blixard reads.
     pub content: String,
 }
 
-/// A new revision. It replaces one that was not completed, and one with the same content.
+/// A new revision. It replaces one that was not completed, and one with the same content. The client makes
+/// the changes itself, so the cluster forgets its rollout of the application and replaces no more replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

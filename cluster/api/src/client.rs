@@ -31,7 +31,7 @@ use std::time::Duration;
 
 pub use access::{AuditLines, AuditQuery};
 pub use error::{ClientError, Refusal};
-pub use host::{DEFAULT_HOST, Host, NotAHost};
+pub use host::{DEFAULT_HOST, Dialer, Host, NotAHost};
 pub use stream::{ByteStream, RECONNECT_TIME, Watch};
 pub use transport::Stream;
 pub use upload::Upload;

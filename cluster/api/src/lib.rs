@@ -54,6 +54,7 @@
 
 pub mod action;
 pub mod application;
+pub mod application_spec;
 pub mod attachments;
 pub mod audit;
 #[cfg(feature = "client")]
@@ -79,6 +80,7 @@ pub mod reference;
 pub mod removal;
 pub mod retry;
 pub mod rights;
+pub mod rollout;
 pub mod secret;
 pub mod server;
 pub mod stats;

@@ -1,8 +1,14 @@
 //! The bundle under its three names.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
+#[path = "bundle/host.rs"]
+mod host;
 #[path = "bundle/removals.rs"]
 mod removals;
+#[path = "bundle/repeated_steps.rs"]
+mod repeated_steps;
+#[path = "bundle/rollouts.rs"]
+mod rollouts;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -2,10 +2,12 @@
 
 use std::io;
 
-use blixard_api::client::ClientError;
+use blixard_api::client::{ClientError, Refusal};
+use blixard_api::rollout::RolloutError;
 use blixard_api::{ApiError, Detail};
 use blixard_images::kernel::CollectError;
 use blixard_util::errors::chain;
+use blixard_workflow::error::{Error as WorkError, Kind};
 
 /// Exit codes. `exec` and `run` also return those of the command in the VM.
 pub mod code {
@@ -82,6 +84,28 @@ pub enum CliError {
     /// An error after `exec` or `run` had begun, see [`code::OWN`].
     #[error(transparent)]
     Own(Box<CliError>),
+}
+
+impl From<WorkError> for CliError {
+    fn from(error: WorkError) -> Self {
+        let (message, suggestion, kind) = match error {
+            WorkError::Client(error) => return Self::Client(error),
+            WorkError::State { message, suggestion, kind } => (message, suggestion, kind),
+        };
+        let code = match kind {
+            Kind::NotFound => code::NOT_FOUND,
+            Kind::Conflict => code::CONFLICT,
+            Kind::Timeout => code::TIMEOUT,
+            Kind::Other => code::ERROR,
+        };
+        Self::Vm { message, suggestion, code }
+    }
+}
+
+impl From<RolloutError> for CliError {
+    fn from(RolloutError { status, body }: RolloutError) -> Self {
+        Self::Client(ClientError::Refused(Box::new(Refusal { status, error: body, retry_after: None })))
+    }
 }
 
 impl CliError {
@@ -228,8 +252,6 @@ fn all_missing(details: &[Detail]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use blixard_api::client::Refusal;
-
     use super::*;
 
     fn refused(status: u16, detail: Option<&str>) -> CliError {

@@ -2,7 +2,6 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
 
-mod application;
 mod args;
 mod commands;
 mod error;
@@ -119,6 +118,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Diff(options) => apply::diff(&context, &options).await,
         Command::Delete(options) => apply::delete(&context, &options).await,
         Command::Compose(options) => compose::compose(&context, *options).await,
+        Command::Rollout(command) => commands::application::rollout::rollout(&context, command).await,
         Command::Scale(options) => scale::scale(&context, &options).await,
         Command::Pull(options) => pull::pull(&context, options).await,
         Command::Image(command) => image::image(&context, command).await,

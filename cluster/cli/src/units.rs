@@ -2,6 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub use blixard_workflow::wait::show_short;
+
 /// Parses a size with a unit. Returns MiB.
 pub fn parse_mib(text: &str) -> Result<u64, String> {
     const FORMS: &str =
@@ -202,14 +204,6 @@ pub fn show_age(ms: u64) -> String {
         120..7200 => format!("{}m", s / 60),
         7200..172_800 => format!("{}h", s / 3600),
         _ => format!("{}d", s / 86_400),
-    }
-}
-
-/// A short duration for people: milliseconds below one second.
-pub fn show_short(time: Duration) -> String {
-    match time.as_millis() {
-        ms @ 0..1000 => format!("{ms} ms"),
-        _ => format!("{:.1} s", time.as_secs_f64()),
     }
 }
 

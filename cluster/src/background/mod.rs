@@ -3,6 +3,7 @@
 //!
 //! * [`upkeep`]: the leader places VMs without a node, drains nodes, and restarts VMs
 //! * `jobs`: the leader starts jobs when they are due
+//! * `rollouts`, `replicas`: the leader advances the rollouts of applications, and replaces lost replicas
 //! * [`membership`]: the leader decides who is a member and who votes
 //! * `auto_remove`: the leader removes VMs of `run --rm` that have ended
 //! * [`heartbeats`]: every node sends heartbeats, and the leader watches for silent nodes
@@ -38,8 +39,10 @@ pub(crate) mod keep;
 pub mod lease;
 pub mod lease_file;
 pub mod membership;
+pub(crate) mod replicas;
 pub(crate) mod reserve;
 pub(crate) mod resolvers;
+pub(crate) mod rollouts;
 pub(crate) mod secret_delivery;
 pub(crate) mod secret_keys;
 mod starts;

@@ -4,7 +4,7 @@
 //! * `rest`, `routes`, `undeclared`: the router for users, which follows from the declared endpoints
 //! * `adapter`: turns a request into the call of an operation, with `options`, `query`, `body` and `respond`
 //! * `upgrade`, `websocket`: connections that become streams
-//! * `internal`: the routes for other members
+//! * `internal`: the routes for other members; `in_process`: the connections of rollouts to the routes
 //! * `names`, `metrics`, `probes`: the routes for the name server, Prometheus and load balancers
 //! * `finish`, `observed`, `request_log`: the id, metrics, span and log line of each request
 
@@ -12,6 +12,7 @@ mod adapter;
 mod body;
 mod connection_limits;
 mod finish;
+pub(crate) mod in_process;
 pub(crate) mod internal;
 pub(crate) mod metrics;
 pub(crate) mod names;

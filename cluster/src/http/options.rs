@@ -15,8 +15,8 @@ use super::query::Parameters;
 use crate::service::Failure;
 use crate::service::options::{
     Condition, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream, NewVm, PatchVm,
-    ReadAudit, ReadEvents, ReadJobOutput, ReadLog, ReadStats, ReadVm, ReadVolume, RemoveVm, UploadName,
-    WatchChanges, WithSnapshots,
+    ReadAudit, ReadEvents, ReadJobOutput, ReadLog, ReadRollout, ReadStats, ReadVm, ReadVolume, RemoveVm,
+    UploadName, WatchChanges, WithSnapshots,
 };
 use crate::service::vms::GRACE_MS_MAX;
 use crate::telemetry::text::Format;
@@ -165,6 +165,19 @@ impl FromHead for ReadVolume {
     fn read(head: &Parts) -> Result<Self, Failure> {
         let parameters = Parameters::of(&head.uri, &["wait", "linearizable", "timeout_ms", "min_revision"])?;
         Ok(Self { wait: volume_wait(&parameters)?, freshness: freshness(&parameters)? })
+    }
+}
+
+impl FromHead for ReadRollout {
+    fn read(head: &Parts) -> Result<Self, Failure> {
+        let parameters =
+            Parameters::of(&head.uri, &["after", "from", "linearizable", "min_revision", "timeout_ms"])?;
+        let time = Duration::from_millis(parameters.number("timeout_ms", 0, WAIT_MS_MAX)?.unwrap_or(WAIT_MS));
+        Ok(Self {
+            wait: parameters.unsigned("after")?.map(|version| (version, time)),
+            from: parameters.unsigned("from")?.map_or(0, |from| usize::try_from(from).unwrap_or(usize::MAX)),
+            freshness: freshness(&parameters)?,
+        })
     }
 }
 

@@ -16,7 +16,8 @@ use super::{adapter, probes, refused, undeclared};
 use crate::auth::access::bearer;
 use crate::auth::local::{Entry, LocalUser};
 use crate::service::authz::{self, Caller, Sender};
-use crate::service::{Failure, Shared, call, rates};
+use crate::service::fence::Fence;
+use crate::service::{Conditions, Failure, Shared, call, rates};
 
 /// The routes for users of this host. They have all rights unless `access` limits them.
 pub fn router(api: Shared, access: Arc<[Entry]>) -> Router {
@@ -83,6 +84,7 @@ fn sender(request: &Request) -> Sender {
         // If a listener does not add the caller, that is a bug, and the request gets no rights.
         caller: extensions.get::<Caller>().cloned().unwrap_or(Caller::Applicant),
         uid: extensions.get::<LocalUser>().map(|user| user.uid),
+        user_name: None,
         address: remote.and_then(|remote| remote.0),
         // The ids are random, and simulated requests, which have no connection, must be repeatable.
         request_id: remote.and(extensions.get::<RequestId>()).map(|id| id.0.clone()).unwrap_or_default(),
@@ -98,7 +100,10 @@ async fn dispatch(api: Shared, route: Arc<Route>, mut request: Request) -> Respo
     });
     let undecodable = parameters.err().map(|reason| format!("Invalid URL: {reason}"));
     let is_undecodable = undecodable.is_some();
-    let (sender, mut conditions) = (sender(&request), adapter::conditions(&request));
+    // Only `in_process.rs` adds these.
+    let (author, fence) = request.extensions_mut().remove::<(Sender, Fence)>().unzip();
+    let sender = author.unwrap_or_else(|| sender(&request));
+    let mut conditions = Conditions { fence, ..adapter::conditions(&request) };
     if asked.takes_join_token() {
         let said = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         conditions.join_secret = said.and_then(bearer).map(str::to_owned);

@@ -207,9 +207,10 @@ impl Consensus {
 
     /// Checks whether all members support a command, as far as this node knows.
     fn check_level(&self, command: &crate::state::Command) -> Result<(), ProposeError> {
-        let needs = command.level();
         // Only a cluster that exists has a level.
         let has = self.replica.state().cluster().map_or(u32::MAX, |cluster| cluster.feature_level);
+        // Finding the level of a VM's fields is slow, and no command needs more than this version has.
+        let needs = if has < crate::state::feature_level() { command.level() } else { has };
         if needs > has { Err(ProposeError::Level { needs, has }) } else { Ok(()) }
     }
 

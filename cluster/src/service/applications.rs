@@ -6,22 +6,35 @@ use blixard_api::{check_name, endpoint};
 use http::StatusCode;
 
 use super::options::Freshness;
-use super::{Call, Context, Failure, Input, Operation, Replied, conditions, items};
+use super::{Call, Context, Failure, Input, Operation, Replied, conditions, rollouts};
+use crate::state::level::ROLLOUT_LEVEL;
 use crate::state::{Command, Key, Resource, State as ClusterState};
 
 impl Operation for endpoint::GetApplication {
     type Options = Freshness;
 
     async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<Application> {
-        items::read(cx, freshness, find).await
+        cx.api.at_least(freshness).await?;
+        let (project, name) = (&cx.project, &cx.name);
+        check(project, name)?;
+        let state = cx.api.consensus.replica().state();
+        let application = Application {
+            runs_rollouts: state.feature_level() >= ROLLOUT_LEVEL,
+            rollout: state.rollout(project, name).map(|record| rollouts::view(cx, record, usize::MAX)),
+            ..revisions(&state, project, name)
+        };
+        Ok(conditions::read_answer(
+            &state,
+            &Resource::Application(project.clone(), name.clone()),
+            application,
+        ))
     }
 }
 
-fn find(state: &ClusterState, project: &str, name: &str) -> items::Found<Application> {
-    check(project, name)?;
+/// An application with only its revisions.
+pub(super) fn revisions(state: &ClusterState, project: &str, name: &str) -> Application {
     let revisions = state.applied(project, name).cloned().collect();
-    let version = conditions::tag(state, &Resource::Application(project.to_owned(), name.to_owned()));
-    Ok((Application { name: name.to_owned(), revisions }, version))
+    Application { name: name.to_owned(), revisions, ..Application::default() }
 }
 
 impl Operation for endpoint::PutApplication {
@@ -59,7 +72,7 @@ async fn change(cx: &Context, key: Option<Key>, revision: Option<KeepRevision>) 
     Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, Empty {}))
 }
 
-fn check(project: &str, application: &str) -> Result<(), Failure> {
+pub(super) fn check(project: &str, application: &str) -> Result<(), Failure> {
     for (field, name) in [("project", project), ("name", application)] {
         check_name(name, false).map_err(|form| Failure::field(field, "bad_format", form))?;
     }

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::authz::{self, Asked, Grant, Sender};
+use super::fence::{FENCE, Fence};
 use super::{
     Api, Argument, ArgumentOf, ClientKey, Failure, Product, ProductOf, Replied, Shared, in_flight, progress,
     rates,
@@ -48,11 +49,14 @@ pub struct Conditions {
     pub progress_id: Option<String>,
     /// The secret with which a node asks to join.
     pub join_secret: Option<String>,
+    /// The condition of all its commands.
+    pub fence: Option<Fence>,
 }
 
 /// A call that is permitted.
 pub struct Context {
     pub(super) api: Shared,
+    pub(super) sender: Arc<Sender>,
     /// With it an operation filters its reply, and checks the actions that only the body shows.
     pub(super) caller: Grant,
     /// The project for which the call is permitted, or empty.
@@ -121,15 +125,26 @@ pub(crate) async fn admit<R: Send + 'static, F: Future<Output = Result<R, Failur
 ) -> Result<R, Failure> {
     let stop = conditions.key.is_some().then(|| api.stop.clone());
     let progress_id = conditions.progress_id.take().filter(|id| id.len() <= progress::ID_BYTES_MAX);
-    let work = Box::pin(progress::ID.scope(progress_id, async move {
+    let (sender, fence) = (Arc::new(sender), conditions.fence.take());
+    let work = async move {
         let (api, sender) = (&api, &sender);
         let ((project, name), endpoint) = (asked.object(), asked.endpoint());
         let permitted = move |caller| async move {
             rates::limit(api, sender, &project)?;
-            work(Context { api: Arc::clone(api), caller, project, name, conditions, endpoint }).await
+            work(Context {
+                api: Arc::clone(api),
+                sender: Arc::clone(sender),
+                caller,
+                project,
+                name,
+                conditions,
+                endpoint,
+            })
+            .await
         };
         authz::permit(api, sender, asked, permitted).await
-    }));
+    };
+    let work = Box::pin(FENCE.scope(fence, progress::ID.scope(progress_id, work)));
     match stop {
         Some(stop) => in_flight::complete(work, stop).await,
         None => work.await,

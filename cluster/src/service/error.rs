@@ -243,7 +243,7 @@ impl From<Refusal> for Failure {
             Refusal::QuotaBelowUse { .. } => {
                 Self::conflict(text).suggest("set a limit that covers the current use, or remove VMs first")
             }
-            Refusal::TooManyProjects(_) | Refusal::TooMuchApplied(_) => Self::no_capacity(text),
+            Refusal::TooManyProjects(_) | Refusal::TooMuchApplied(_) | Refusal::TooManyRollouts(_) => Self::no_capacity(text),
             Refusal::Generation { .. } => {
                 Self::generation(text).suggest("read the VM again, then decide whether to repeat the request")
             }

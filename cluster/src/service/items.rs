@@ -1,4 +1,4 @@
-//! How VMs, jobs, networks, named volumes and applications are listed and read.
+//! How VMs, jobs, networks and named volumes are listed and read.
 
 use blixard_api::Page;
 use blixard_api::job::JobView;

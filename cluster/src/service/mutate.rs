@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::audit::witness;
 use super::authz::delegation;
-use super::{Api, Conditions, Context, Failure, Replied, Reply, conditions};
+use super::{Api, Conditions, Context, Failure, Replied, Reply, conditions, fence};
 use crate::auth::sha256_hex;
 use crate::state::level::CONTROL_LEVEL;
 use crate::state::{Answer, Command, KeptResponse, Key, Outcome, Proposal};
@@ -190,6 +190,7 @@ impl Api {
     ) -> Result<(u64, Outcome), Failure> {
         let kind = command.kind();
         let by = witness::describe(self, &command);
+        let command = fence::fenced(command);
         let proposal = Proposal { now_ms: self.consensus.clock().now_ms(), key: key.clone(), by, command };
         let (mut revision, outcome) = delegation::propose(self, proposal).await?;
         // If the state has recognised a repetition, the change has the revision of the first attempt.

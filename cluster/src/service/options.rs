@@ -135,6 +135,17 @@ pub struct ReadJobOutput {
     pub freshness: Freshness,
 }
 
+/// For reading a rollout.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ReadRollout {
+    /// A version that it must have passed, and the longest wait for that.
+    pub wait: Option<(u64, Duration)>,
+    /// The number of steps to leave out.
+    pub from: usize,
+    /// How new the state must be.
+    pub freshness: Freshness,
+}
+
 /// For reading a named volume.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReadVolume {

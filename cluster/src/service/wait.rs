@@ -133,7 +133,7 @@ impl Api {
     ///
     /// # Errors
     /// 408 with this description, 503 if the node stops.
-    pub(super) async fn wait_until(
+    pub(crate) async fn wait_until(
         &self,
         time: Duration,
         missing: impl Fn(&State) -> Option<String>,

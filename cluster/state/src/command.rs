@@ -18,9 +18,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::access::AccessCommand;
+use crate::application::rollout::RolloutCommand;
 use crate::level::{
     ATTACHMENT_LEVEL, AUTO_REMOVE_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL,
-    UNSTARTED_LEVEL,
+    ROLLOUT_LEVEL, UNSTARTED_LEVEL,
 };
 use crate::secret::SecretCommand;
 use crate::vm::apply::Place;
@@ -315,6 +316,8 @@ pub enum Command {
     Network(NetworkCommand),
     /// Changes jobs.
     Job(JobCommand),
+    /// Changes the rollout of an application.
+    Rollout(Box<RolloutCommand>),
     /// Applies another command if a resource is as the client expects it.
     If {
         /// The resource.
@@ -369,6 +372,7 @@ impl Command {
             Self::Secret(command) => command.kind(),
             Self::Network(command) => command.kind(),
             Self::Job(command) => command.kind(),
+            Self::Rollout(command) => command.kind(),
             Self::If { command, .. } => command.kind(),
             Self::KeepResponse(_) => "keep_response",
         }
@@ -432,6 +436,7 @@ impl Command {
             Self::CreateStoppedVm { .. } => UNSTARTED_LEVEL,
             Self::TagImage { .. } => IMAGE_LEVEL,
             Self::Job(command) => command.level(),
+            Self::Rollout(_) => ROLLOUT_LEVEL,
             Self::Network(command) => command.level(),
             Self::Volume(_) | Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
             Self::InitCluster { .. }
@@ -488,6 +493,7 @@ impl Command {
             | Self::Vm { .. }
             | Self::Volume(_)
             | Self::Secret(_)
+            | Self::Rollout(_)
             | Self::KeepResponse(_) => None,
         }
     }
@@ -551,8 +557,12 @@ impl State {
             Command::DeleteKernel { name } => self.delete_kernel(name),
             Command::SetQuota { project, quota } => self.set_quota(project, quota),
             Command::KeepRevision { project, application, revision } => {
-                self.keep_revision(project, application, revision.as_ref(), now_ms)
+                let done = self.keep_revision(project, application, revision.as_ref(), now_ms)?;
+                // This client changes the application itself, and the leader must not work against it.
+                self.rollouts.remove(&(project.clone(), application.clone()));
+                Ok(done)
             }
+            Command::Rollout(command) => self.run_rollout(command, now_ms),
             Command::Member(command) => self.run_member(command, now_ms),
             Command::Access(command) => self.run_access(command, now_ms),
             Command::Node { node, change } => self.change_node(*node, change, now_ms),

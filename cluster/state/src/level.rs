@@ -59,6 +59,9 @@ pub const UNSTARTED_LEVEL: u32 = 18;
 /// First feature level at which the next run of a job moves when the rules of its time zone change.
 pub const ZONE_LEVEL: u32 = 18;
 
+/// First feature level at which the leader runs the rollouts of applications.
+pub const ROLLOUT_LEVEL: u32 = 18;
+
 /// First feature level at which the removal of a VM can keep its disk.
 pub const KEEP_DISK_LEVEL: u32 = blixard_api::removal::KEEP_DISK_LEVEL;
 

@@ -109,6 +109,8 @@ table::define_state! {
         JobOutput((JobId, u64)) = "job-output" in job_outputs: job::OutputRecord,
         /// The version of a resource.
         Version(Resource) = "version" in versions: version::VersionRecord,
+        /// The newest rollout of an application by project and name.
+        Rollout((String, String)) = "rollout" in rollouts: application::rollout::RolloutRecord,
     }
     compared {
         /// Index of the newest applied log entry.

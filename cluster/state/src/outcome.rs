@@ -193,6 +193,9 @@ pub enum Refusal {
     /// The revisions of all applications together have the maximum size.
     #[error("the stored revisions of all applications have reached the limit of {0} bytes")]
     TooMuchApplied(usize),
+    /// Rollouts have reached this limit.
+    #[error("rollouts have reached the limit of {0}")]
+    TooManyRollouts(String),
     /// The object changed before the command was applied.
     #[error("{0} changed in the meantime")]
     Changed(String),

@@ -6,6 +6,7 @@ use blixard_api::project::Quota;
 use blixard_api::rights::Rights;
 
 use crate::access::AccessCommand;
+use crate::application::rollout::tests::begin;
 use crate::job::apply::tests::job;
 use crate::secret::{Sealed, SecretChange, SecretCommand};
 use crate::testing::{Cluster, blob, create_with_volume, id, image, job_id, trust};
@@ -36,6 +37,7 @@ fn filled() -> State {
         Command::Access(AccessCommand::PutPolicy { project: "".into(), name: "p".into(), text: "t".into() }),
         Command::SetQuota { project: "shop".into(), quota: Quota { vms: Some(1), ..Quota::default() } },
         Command::Secret(Box::new(secret)),
+        begin("shop", "web", serde_json::json!({ "services": [] })),
         Command::Job(JobCommand::Put(Box::new(job(|settings| settings.schedule = None)))),
         Command::Job(JobCommand::Begin { id: job_id(100), run: 1, attempt: 1, node: 1, waits: false }),
     ] {
@@ -68,7 +70,7 @@ fn stored_keys_and_their_order_are_those_of_the_releases() {
         "cluster node/1 network/default image/img kernel/default vm/{vm} answer/a/b trust join-token/ab \
          api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \
          job-output/{job}/1 version/cluster version/job/default/backup version/quota/shop version/policy//p \
-         version/image/img version/kernel/default version/api-token/ci"
+         version/image/img version/kernel/default version/api-token/ci rollout/shop/web"
     );
     let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
     assert_eq!(keys.join(" "), expected);

@@ -13,7 +13,7 @@ use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{CONTROL_LEVEL, FIRST_LEVEL, LIST_LEVEL};
+use crate::level::{CONTROL_LEVEL, FIRST_LEVEL, LIST_LEVEL, ROLLOUT_LEVEL};
 use crate::table::{KeyPart, Record};
 use crate::{NodeId, Refusal, State};
 
@@ -61,6 +61,8 @@ pub enum Resource {
     Images,
     /// The list of the join tokens.
     JoinTokens,
+    /// The rollout of an application by project and name. Its version is its fence.
+    Rollout(String, String),
 }
 
 impl Resource {
@@ -74,6 +76,7 @@ impl Resource {
             | Self::Jobs(_)
             | Self::Images
             | Self::JoinTokens => LIST_LEVEL,
+            Self::Rollout(..) => ROLLOUT_LEVEL,
             Self::Cluster
             | Self::Node(_)
             | Self::Network(_)
@@ -113,6 +116,7 @@ impl fmt::Display for Resource {
             Self::Jobs(project) => write!(f, "jobs/{project}"),
             Self::Images => f.write_str("images"),
             Self::JoinTokens => f.write_str("join-tokens"),
+            Self::Rollout(project, name) => write!(f, "rollout/{project}/{name}"),
         }
     }
 }
@@ -163,6 +167,9 @@ impl State {
             Resource::Volume(id) => return self.volume_version(*id),
             Resource::Secret(project, name) => {
                 return self.secret(project, name).map_or(0, |secret| secret.generation);
+            }
+            Resource::Rollout(project, name) => {
+                return self.rollout(project, name).map_or(0, |record| record.fence);
             }
             Resource::Vms(project) => return self.vms_version(project),
             Resource::Volumes(project) => return self.volumes_version(project),

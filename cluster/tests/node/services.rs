@@ -61,7 +61,7 @@ async fn services(folder: &Path) -> Shared {
 }
 
 fn sender(caller: Caller) -> Sender {
-    Sender { caller, uid: Some(0), address: None, request_id: String::new() }
+    Sender { caller, uid: Some(0), user_name: None, address: None, request_id: String::new() }
 }
 
 /// A user with this role in the project `a`.

@@ -3,14 +3,12 @@
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::str::FromStr;
-use std::task::{Context, Poll};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tokio::net::{TcpStream, UnixStream};
-use tokio_rustls::client::TlsStream;
 
 use crate::token::Access;
 
@@ -29,7 +27,27 @@ pub enum Host {
     Http(String),
     /// HTTP over TLS: `host:port`, and the token that authenticates both sides.
     Https(String, Option<Box<Access>>),
+    /// The node of this process.
+    InProcess(Dialer),
 }
+
+/// Opens connections to a server in this process.
+#[derive(Clone)]
+pub struct Dialer(pub Arc<dyn Fn() -> DuplexStream + Send + Sync>);
+
+impl fmt::Debug for Dialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Dialer")
+    }
+}
+
+impl PartialEq for Dialer {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Dialer {}
 
 /// The text is not the address of a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -68,6 +86,7 @@ impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unix(path) => write!(f, "unix://{}", path.display()),
+            Self::InProcess(_) => f.write_str("its own routes"),
             Self::Http(authority) => write!(f, "http://{authority}"),
             Self::Https(authority, _) => write!(f, "https://{authority}"),
         }
@@ -78,7 +97,7 @@ impl Host {
     /// Value of the `Host` header.
     pub(super) fn authority(&self) -> &str {
         match self {
-            Self::Unix(_) => "localhost",
+            Self::Unix(_) | Self::InProcess(_) => "localhost",
             Self::Http(authority) | Self::Https(authority, _) => authority,
         }
     }
@@ -100,21 +119,22 @@ impl Host {
         }
     }
 
-    pub(super) async fn connect(&self) -> io::Result<Connection> {
+    pub(super) async fn connect(&self) -> io::Result<Box<dyn Connection>> {
         let connected = tokio::time::timeout(CONNECT_TIME, async {
             match self {
-                Self::Unix(path) => UnixStream::connect(path).await.map(Connection::Unix),
+                Self::InProcess(Dialer(dial)) => Ok::<Box<dyn Connection>, _>(Box::new(dial())),
+                Self::Unix(path) => Ok(Box::new(UnixStream::connect(path).await?) as _),
                 Self::Http(authority) => {
                     let stream = TcpStream::connect(authority).await?;
                     stream.set_nodelay(true)?;
-                    Ok(Connection::Tcp(stream))
+                    Ok(Box::new(stream) as _)
                 }
                 Self::Https(authority, access) => {
                     let missing = || io::Error::new(io::ErrorKind::PermissionDenied, "a token is needed");
                     let access = access.as_ref().ok_or_else(missing)?;
                     let stream = TcpStream::connect(authority).await?;
                     stream.set_nodelay(true)?;
-                    Ok(Connection::Tls(Box::new(super::tls::connect(stream, access).await?)))
+                    Ok(Box::new(super::tls::connect(stream, access).await?) as _)
                 }
             }
         });
@@ -161,51 +181,9 @@ impl Host {
 }
 
 /// A connected stream of any kind.
-pub(super) enum Connection {
-    Unix(UnixStream),
-    Tcp(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
-}
+pub(super) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl AsyncRead for Connection {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Unix(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Tcp(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
-        }
-    }
-}
-
-impl AsyncWrite for Connection {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Unix(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Tcp(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Tls(stream) => Pin::new(stream).poll_write(context, bytes),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Unix(stream) => Pin::new(stream).poll_flush(context),
-            Self::Tcp(stream) => Pin::new(stream).poll_flush(context),
-            Self::Tls(stream) => Pin::new(stream).poll_flush(context),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Unix(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Tcp(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Tls(stream) => Pin::new(stream).poll_shutdown(context),
-        }
-    }
-}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,7 @@
 //! The endpoints for quotas and applications.
 
 use super::prelude::*;
-use crate::{application, project};
+use crate::{application, project, rollout};
 
 const GROUP: Group = Group { name: "projects", description: "Quotas, and what was applied to a project." };
 
@@ -29,4 +29,23 @@ endpoints! {
     /// Remove the revisions of an application
     DeleteApplication: DELETE "/v1/projects/{project}/applications/{name}", ApplicationDelete,
         NoBody => Empty, [Keyed, Conditional, Tagged];
+
+    /// Change, roll back, scale or remove an application
+    StartRollout: POST "/v1/projects/{project}/applications/{name}:rollout", ApplicationUpdate,
+        Json<rollout::StartRollout> => Json<rollout::RolloutView>, [
+            Note("The leader carries out each step as a request of this caller."),
+            Keyed, Conditional, Status(202, "The cluster has accepted the rollout."), Fails(&[507]),
+        ];
+
+    /// Read the newest rollout of an application
+    GetRollout: GET "/v1/projects/{project}/applications/{name}:rollout", ApplicationRead,
+        NoBody => Json<rollout::RolloutView>, [
+            Query("after", Number(0), "Wait until the rollout has a higher `version` than this."),
+            Query("from", Number(0), "Leave out this number of steps at the beginning of `finished`."),
+            Consistent,
+        ];
+
+    /// Tell a rollout that its client has copied files, is still there, or has seen its end
+    AcknowledgeRollout: POST "/v1/projects/{project}/applications/{name}:acknowledge", ApplicationUpdate,
+        Json<rollout::AcknowledgeRollout> => Empty, [Keyed];
 }

@@ -6,6 +6,7 @@ use clap::{Parser, Subcommand};
 
 use crate::commands::application::apply::{ApplyOptions, DeleteOptions, DiffOptions};
 use crate::commands::application::compose::ComposeOptions;
+use crate::commands::application::rollout::RolloutCommand;
 use crate::commands::application::scale::ScaleOptions;
 use crate::commands::audit::AuditOptions;
 use crate::commands::cluster::ClusterCommand;
@@ -111,6 +112,9 @@ pub enum Command {
     Compose(Box<ComposeOptions>),
     /// Change the number of VMs of a service whose file was applied
     Scale(ScaleOptions),
+    /// Follow a change of an application that the cluster carries out
+    #[command(subcommand)]
+    Rollout(RolloutCommand),
     /// Download an image, or a newer version of it, from a registry
     Pull(PullOptions),
     /// Images: pull, import, save, list, tag, remove

@@ -12,6 +12,7 @@ use blixard_copy::pack::{Source, name_of, pack};
 use blixard_copy::place::Mode;
 use blixard_copy::program::Request;
 use blixard_copy::unpack::Destination;
+use blixard_workflow::wait::VmRef;
 use clap::Args;
 use tokio::io::AsyncWriteExt;
 
@@ -22,7 +23,6 @@ use crate::output::progress::Progress;
 use crate::remote::context::Context;
 use crate::remote::exec::open;
 use crate::remote::transfer::{self, Count};
-use crate::remote::wait::VmRef;
 use crate::units::show_bytes;
 
 /// Bytes between two VMs that may wait until they are written.

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use blixard_api::vm::{StopVm, VmView};
+use blixard_workflow::wait::{DONE_TIME, VmRef};
 use clap::{Args, ValueEnum};
 
 use crate::error::{CliError, code};
@@ -11,8 +12,7 @@ use crate::exit::{ended, exit_code, failed};
 use crate::options::vm::VmArgs;
 use crate::options::wait::{StartWait, WaitOptions};
 use crate::remote::context::Context;
-use crate::remote::lifecycle::{DONE_TIME, LONG_GRACE, each, started, wait_for_shutdown};
-use crate::remote::wait::VmRef;
+use crate::remote::lifecycle::{LONG_GRACE, each, started};
 use crate::units;
 
 /// Longest wait of `stop` for an automatic removal. A hook or an attached client can delay that for longer.
@@ -183,7 +183,7 @@ pub async fn restart_each(
         let view = vm.client.restart_vm(vm.project, vm.name, request).await?;
         let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
         if wait == StartWait::Ready && timeout.is_none() && grace > LONG_GRACE {
-            wait_for_shutdown(vm, grace).await?;
+            vm.wait_for_shutdown(grace).await?;
         }
         started(context, vm, wait, timeout.map(|time| time + grace)).await?;
         Ok(Some(view.name))

@@ -8,6 +8,7 @@ use blixard_api::compat;
 use blixard_api::image::PullImage;
 use blixard_api::update::{self, UpdatePlan};
 use blixard_api::vm::{Desired, VmView};
+use blixard_workflow::wait::VmRef;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
@@ -21,7 +22,6 @@ use crate::output::results::created;
 use crate::remote::context::Context;
 use crate::remote::lifecycle::{LONG_GRACE, each, started, wait_for_shutdown};
 use crate::remote::pull::{self, lacks_only_the_image};
-use crate::remote::wait::VmRef;
 use crate::units;
 
 /// How often a change is made again to a VM that others change at the same time.

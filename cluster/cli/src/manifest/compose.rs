@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use blixard_api::application_spec::{NetworkSpec, VolumeSpec};
 use blixard_api::check_name;
 
 use super::fields::{self, map, mib, text, truth};
@@ -14,8 +15,8 @@ use super::notes::Notes;
 use super::order::sort;
 use super::service::{Draft, Format, Reader, Source};
 use super::tree::{Entry, Node, Problem, Value, problem};
+use super::wanted::{Service, Wanted};
 use super::{jobs, variables};
-use crate::application::wanted::{Network, Service, Volume, Wanted};
 use crate::local::folder;
 
 /// Size of a volume if the file does not say it. Docker has no limit. Unused space takes none on the disk.
@@ -71,9 +72,7 @@ pub fn read(mut document: Node, surroundings: &Surroundings<'_>) -> Result<Wante
         }
     }
     let services = document.get("services").ok_or_else(|| problem(1, "the file has no services"))?;
-    let (mut drafts, mut inactive) = (vec![], vec![]);
-    let mut inactive_grace = HashMap::new();
-    let mut inactive_data = HashMap::new();
+    let (mut drafts, mut inactive) = (vec![], BTreeMap::new());
     for entry in map(services, "services")? {
         let node = extended(entry, services, 0)?;
         let draft = reader.service(&entry.key, entry.line, &node)?;
@@ -84,11 +83,7 @@ pub fn read(mut document: Node, surroundings: &Surroundings<'_>) -> Result<Wante
         {
             drafts.push(draft);
         } else {
-            if let Some(seconds) = draft.service.stop_grace_seconds {
-                inactive_grace.insert(draft.service.name.clone(), seconds);
-            }
-            inactive_data.insert(draft.service.name.clone(), draft.service.data_on_disk);
-            inactive.push(draft.service.name);
+            inactive.extend([draft.service.as_inactive()]);
         }
     }
     let one = drafts.iter().find(|draft| draft.networks.as_ref().is_some_and(|names| names.len() > 1));
@@ -104,19 +99,12 @@ pub fn read(mut document: Node, surroundings: &Surroundings<'_>) -> Result<Wante
             draft.service.attachments.aliases.push(alias.clone());
         }
     }
-    let mut wanted = Wanted {
-        name: name.clone(),
-        inactive,
-        inactive_grace,
-        inactive_data,
-        together: true,
-        ..Wanted::default()
-    };
+    let mut wanted = Wanted { name: name.clone(), inactive, together: true, ..Wanted::default() };
     let mut used = BTreeMap::new();
     let mut services = vec![];
     for draft in drafts {
         let network = network(&draft, is_joined, &networks, &name)?;
-        if let Some(Network { name, .. }) = &network.0 {
+        if let Some(NetworkSpec { name, .. }) = &network.0 {
             used.insert(name.clone(), network.clone());
         }
         services.push(service(draft, network.0, &volumes, &name)?);
@@ -124,7 +112,7 @@ pub fn read(mut document: Node, surroundings: &Surroundings<'_>) -> Result<Wante
     wanted.networks =
         used.into_values().filter_map(|(network, is_external)| network.filter(|_| !is_external)).collect();
     let own = volumes.into_values().filter(|volume| !volume.is_external);
-    wanted.volumes = own.map(|volume| Volume { name: volume.name, size_mib: volume.size_mib }).collect();
+    wanted.volumes = own.map(|volume| VolumeSpec { name: volume.name, size_mib: volume.size_mib }).collect();
     // A service whose profile is not asked for cannot be waited for.
     let present: Vec<String> = services.iter().map(|service| service.name.clone()).collect();
     let declared = |name: &str| document.get("services").and_then(|all| all.get(name)).is_some();
@@ -143,18 +131,18 @@ fn network(
     is_joined: bool,
     known: &BTreeMap<String, Shared>,
     app: &str,
-) -> Result<(Option<Network>, bool), Problem> {
+) -> Result<(Option<NetworkSpec>, bool), Problem> {
     if draft.service.spec.network.is_some() {
         return Ok((None, false));
     }
     // One network that replaces all others has IPv6 names if any of them asks for that.
     let ipv6_names = known.values().filter_map(|shared| shared.ipv6_names).max().filter(|_| is_joined);
-    let usual = Network { name: app.to_owned(), subnet: None, ipv6_names };
+    let usual = NetworkSpec { name: app.to_owned(), subnet: None, ipv6_names };
     let named = draft.networks.as_ref().and_then(|names| names.first()).filter(|_| !is_joined);
     let key = named.map_or("default", String::as_str);
     match known.get(key) {
         Some(shared) if !is_joined => Ok((
-            Some(Network {
+            Some(NetworkSpec {
                 name: shared.name.clone(),
                 subnet: shared.subnet.clone(),
                 ipv6_names: shared.ipv6_names,
@@ -171,7 +159,7 @@ fn network(
 
 fn service(
     draft: Draft,
-    network: Option<Network>,
+    network: Option<NetworkSpec>,
     volumes: &BTreeMap<String, Shared>,
     app: &str,
 ) -> Result<Service, Problem> {

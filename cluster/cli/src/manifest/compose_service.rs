@@ -1,12 +1,13 @@
 //! The settings of a service that only compose files have.
 
+use blixard_api::application_spec::CopiedFiles;
 use blixard_api::secret::{SecretUse, check_secret_name};
 
 use super::fields::{items, map, pairs, parsed, text, texts, truth, vcpus};
 use super::service::{Draft, Reader, Source};
 use super::tree::{Entry, Node, Problem, Value, problem};
 use super::values::{memory, replicas, restart};
-use crate::application::wanted::{Files, Service};
+use super::wanted::Service;
 
 /// Fields that are ignored: VMs behave that way anyway, or only other tools read them.
 const MEANINGLESS: [&str; 16] = [
@@ -234,7 +235,9 @@ impl Reader<'_> {
             };
             let to = if target.starts_with('/') { target.to_owned() } else { format!("{folder}{target}") };
             match from {
-                Source::File(from) => service.files.push(Files { from: from.clone(), to, read_only: true }),
+                Source::File(from) => {
+                    service.files.push(CopiedFiles { from: from.clone(), to, read_only: true })
+                }
                 Source::Secret(secret) => {
                     let file =
                         to.strip_prefix("/run/secrets/").filter(|file| check_secret_name(file).is_ok());

@@ -1,10 +1,10 @@
 //! Compose files as people write them.
 
+use blixard_api::application_spec::Until;
 use blixard_api::limits::Limits;
 use blixard_api::placement::RestartWhen;
 
 use super::*;
-use crate::application::wanted::Until;
 use crate::manifest::tree::yaml;
 
 const WEB: &str = r#"
@@ -240,7 +240,7 @@ fn some_services_are_chosen_with_those_that_they_depend_on() {
     wanted.select(&["app".into()]).unwrap();
     let names: Vec<&str> = wanted.services.iter().map(|service| service.name.as_str()).collect();
     assert_eq!(
-        (names, wanted.inactive.as_slice()),
+        (names, Vec::from_iter(wanted.inactive.keys().cloned()).as_slice()),
         (vec!["db", "app"], &["debug".to_owned(), "proxy".into()][..])
     );
     assert!(wanted.select(&["nope".into()]).unwrap_err().contains("there are db, app"));

@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use super::fields::{milliseconds, parsed, text};
 use super::names::plain;
 use super::tree::{Entry, Problem, problem};
-use crate::application::wanted::Service;
+use super::wanted::Service;
 use crate::options::job::OverlapOption;
 
 /// Reads a setting that makes an entry a job. In compose files it may begin with `x-`, which Docker ignores.
@@ -70,9 +70,9 @@ pub fn take(services: Vec<Service>, jobs: &mut Vec<Service>) -> Result<Vec<Servi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::application::wanted::Wanted;
     use crate::manifest::own;
     use crate::manifest::tree::yaml;
+    use crate::manifest::wanted::Wanted;
 
     fn wanted(jobs: &str) -> Result<Wanted, Problem> {
         own::read(&yaml(&format!("name: shop\nvms:\n  web: {{image: nginx}}\n{jobs}"))?, None, &|_| None)

@@ -4,11 +4,12 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use blixard_api::application_spec::{CopiedFiles, FILES};
 use sha2::{Digest, Sha256};
 
 use super::compose::{self, Surroundings};
+use super::wanted::{Recipe, Service, Wanted};
 use super::{documents, dotenv, names, own};
-use crate::application::wanted::{FILES, Files, Recipe, Service, Wanted};
 use crate::error::CliError;
 use crate::local::env_file;
 use crate::local::folder::Folder;
@@ -165,12 +166,13 @@ impl Loaded {
 
 /// Leaves out folders that do not exist. Docker creates them empty, for data that the service writes.
 fn leave_out_missing(service: &mut Service, base: &Path) -> Vec<String> {
-    let exists =
-        |files: &Files| files.read_only || files.from.starts_with('~') || base.join(&files.from).exists();
-    let (present, missing): (Vec<Files>, Vec<Files>) =
+    let exists = |files: &CopiedFiles| {
+        files.read_only || files.from.starts_with('~') || base.join(&files.from).exists()
+    };
+    let (present, missing): (Vec<CopiedFiles>, Vec<CopiedFiles>) =
         std::mem::take(&mut service.files).into_iter().partition(exists);
     service.files = present;
-    let note = |files: Files| {
+    let note = |files: CopiedFiles| {
         format!(
             "line {}: services.{}.volumes: {} does not exist; the VM's own disk keeps {}",
             service.line, service.name, files.from, files.to
@@ -188,7 +190,7 @@ pub fn find_files(service: &mut Service, base: &Path) -> Result<(), CliError> {
         return Ok(());
     }
     let mut hasher = Sha256::new();
-    for files in &service.files {
+    for files in &service.base.files {
         let from = if files.from.starts_with('~') {
             files.from.clone()
         } else {
@@ -292,8 +294,9 @@ mod tests {
             "{:?}",
             without_folder.warnings
         );
-        let data_on_disk = Some(crate::application::wanted::DiskData::Folder);
-        assert_eq!(without_folder.services, [Service { data_on_disk, ..first.services[0].clone() }]);
+        let mut with_data = first.services[0].clone();
+        with_data.data_on_disk = Some(blixard_api::application_spec::DiskData::Folder);
+        assert_eq!(without_folder.services, [with_data]);
         write("site.conf", "two");
         assert_ne!(read().services[0].spec.labels[FILES], spec.labels[FILES]);
     }

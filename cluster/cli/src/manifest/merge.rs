@@ -163,6 +163,6 @@ mod tests {
         let node = merged("depends_on: {db: {condition: service_healthy}}", "depends_on: [db, cache]");
         let after = crate::manifest::values::after(node.get("depends_on").unwrap()).unwrap();
         assert_eq!(after.len(), 2);
-        assert_eq!(after[0].until, crate::application::wanted::Until::Healthy);
+        assert_eq!(after[0].until, blixard_api::application_spec::Until::Healthy);
     }
 }

@@ -17,3 +17,4 @@ mod service;
 pub mod tree;
 pub mod values;
 mod variables;
+pub mod wanted;

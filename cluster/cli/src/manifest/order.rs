@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::tree::{Problem, problem};
-use crate::application::wanted::Service;
+use super::wanted::Service;
 
 /// Puts each service behind those that it waits for, and otherwise keeps the order of the file.
 ///

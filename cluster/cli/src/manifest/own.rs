@@ -1,5 +1,6 @@
 //! Reads our own format: `name`, `vms`, `volumes`, `networks` and `quota`, in one or more documents.
 
+use blixard_api::application_spec::{NetworkSpec, VolumeSpec};
 use blixard_api::check_name;
 use blixard_api::project::Quota;
 
@@ -9,7 +10,7 @@ use super::notes::Notes;
 use super::order::sort;
 use super::service::{Format, Reader};
 use super::tree::{Node, Problem, Value, problem};
-use crate::application::wanted::{Network, Service, Volume, Wanted};
+use super::wanted::{Service, Wanted};
 
 const TOP: [&str; 5] = ["name", "vms", "volumes", "networks", "quota"];
 
@@ -55,7 +56,7 @@ pub fn read(
                 }
                 "volumes" => {
                     for (name, line, node) in named(node)? {
-                        wanted.volumes.push(Volume { name, size_mib: setting(line, node, "size", mib)? });
+                        wanted.volumes.push(VolumeSpec { name, size_mib: setting(line, node, "size", mib)? });
                     }
                 }
                 "networks" => {
@@ -83,9 +84,6 @@ pub fn read(
         let volume = wanted.volumes.iter().find(|volume| volume.name == mount.volume);
         mount.size_mib = mount.size_mib.or(volume.and_then(|volume| volume.size_mib));
     }
-    let mounts = || services.iter().flat_map(|service| &service.attachments.mounts);
-    let unmounted = wanted.volumes.iter().filter(|volume| mounts().all(|mount| mount.volume != volume.name));
-    wanted.unmounted = unmounted.cloned().collect();
     let services = jobs::take(services, &mut wanted.jobs)?;
     wanted.services = sort(services)?;
     wanted.warnings = reader.notes.lines();
@@ -153,11 +151,11 @@ fn setting<T>(
 }
 
 /// A network with its settings, or only with its subnet.
-fn network(name: String, line: usize, node: Option<&Node>) -> Result<Network, Problem> {
-    let mut network = Network { name, subnet: None, ipv6_names: None };
+fn network(name: String, line: usize, node: Option<&Node>) -> Result<NetworkSpec, Problem> {
+    let mut network = NetworkSpec { name, subnet: None, ipv6_names: None };
     let Some(node) = node.filter(|node| !matches!(node.value, Value::Null)) else { return Ok(network) };
     if matches!(node.value, Value::Text(_)) {
-        return Ok(Network { subnet: Some(text(node, "subnet")?.to_owned()), ..network });
+        return Ok(NetworkSpec { subnet: Some(text(node, "subnet")?.to_owned()), ..network });
     }
     for entry in map(node, "a network")? {
         match entry.key.as_str() {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use blixard_api::attachments::{Attachments, Mount};
+use blixard_api::application_spec::{CopiedFiles, DiskData, ServiceSpec};
+use blixard_api::attachments::Mount;
 use blixard_api::health::HealthSpec;
 use blixard_api::vm::{Stdio, VmSpec};
 
@@ -12,8 +13,8 @@ use super::fields::{
 use super::jobs;
 use super::notes::Notes;
 use super::tree::{Entry, Node, Problem, Value, problem};
-use super::values::{after, hosts, limit, memory, port, replicas, restart};
-use crate::application::wanted::{DiskData, Files, Service};
+use super::values::{after, hosts, limit, memory, on_node_loss, port, replicas, restart};
+use super::wanted::Service;
 use crate::local::folder::is_path;
 use crate::options::mounts::parse_volume;
 use crate::options::placement::RestartOption;
@@ -33,7 +34,7 @@ pub enum Format {
 }
 
 /// Fields of a VM in our own files.
-const OWN: [&str; 39] = [
+const OWN: [&str; 40] = [
     "image",
     "replicas",
     "command",
@@ -67,6 +68,7 @@ const OWN: [&str; 39] = [
     "cold",
     "platform",
     "constraints",
+    "on_node_loss",
     "schedule",
     "timezone",
     "retries",
@@ -128,22 +130,7 @@ impl Reader<'_> {
             // Containers have no limit. What a guest does not use costs nothing.
             spec.memory_mib = 512;
         }
-        let service = Service {
-            name: name.to_owned(),
-            vms: vec![],
-            spec,
-            attachments: Attachments::default(),
-            files: vec![],
-            folders: vec![],
-            data_on_disk: None,
-            env_files: vec![],
-            after: vec![],
-            job: None,
-            stop_grace_seconds: None,
-            builds: false,
-            series: None,
-            line,
-        };
+        let service = Service { line, ..ServiceSpec::new(name, spec).into() };
         let mut draft = Draft {
             service,
             replicas: None,
@@ -164,7 +151,7 @@ impl Reader<'_> {
         if draft.service.job.is_some() && draft.service.stop_grace_seconds.is_some() {
             self.notes.add(line, "stop_grace_period", "is left out for jobs: the cluster stops their VMs");
         }
-        let spec = &mut draft.service.spec;
+        let spec = &mut draft.service.base.spec;
         if spec.image.is_empty() && !draft.service.builds {
             return Err(problem(line, format!("{place} has no image")));
         }
@@ -185,7 +172,7 @@ impl Reader<'_> {
             return Ok(false);
         }
         let service = &mut draft.service;
-        let (spec, attachments) = (&mut service.spec, &mut service.attachments);
+        let (spec, attachments) = (&mut service.base.spec, &mut service.base.attachments);
         match key {
             "image" => spec.image = text(node, key)?.to_owned(),
             "command" if node.value != Value::Null => spec.command = Some(command(node, key)?),
@@ -251,6 +238,9 @@ impl Reader<'_> {
                 for item in items(node) {
                     spec.placement.constraints.push(parsed(item, key, str::parse)?);
                 }
+            }
+            "on_node_loss" | "x-on_node_loss" => {
+                service.on_node_loss = Some(parsed(node, key, on_node_loss)?)
             }
             "platform" => {
                 let platform = text(node, key)?;
@@ -323,7 +313,7 @@ impl Reader<'_> {
             let note = "are copied into new VMs; what a VM changes does not come back";
             self.notes.add(node.line, "volumes: folders of this computer", note);
         }
-        service.files.push(Files { from: source.from, to: source.to, read_only: source.read_only });
+        service.files.push(CopiedFiles { from: source.from, to: source.to, read_only: source.read_only });
         Ok(())
     }
 

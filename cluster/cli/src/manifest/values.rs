@@ -1,12 +1,12 @@
 //! Values of services that consist of several parts.
 
+use blixard_api::application_spec::{After, Until};
 use blixard_api::attachments::{HostAddress, Port};
 use blixard_api::limits::Limits;
-use blixard_api::placement::Restart;
+use blixard_api::placement::{OnNodeLoss, Restart};
 
 use super::fields::{items, mib, parsed, text, texts};
 use super::tree::{Entry, Node, Problem, Value, problem};
-use crate::application::wanted::{After, Until};
 use crate::options::guest_names::parse_host;
 use crate::options::limits::{parse_count, parse_rate};
 use crate::options::placement::parse_restart;
@@ -25,6 +25,18 @@ pub fn memory(node: &Node, what: &str) -> Result<u32, Problem> {
 /// It is not a number, or too large.
 pub fn replicas(text: &str) -> Result<u32, &'static str> {
     text.parse().ok().filter(|number| *number <= 1000).ok_or("a number from 0 to 1000 is needed")
+}
+
+/// What happens to a VM when its node is lost.
+///
+/// # Errors
+/// There is no such choice.
+pub fn on_node_loss(text: &str) -> Result<OnNodeLoss, &'static str> {
+    match text {
+        "restart" => Ok(OnNodeLoss::Restart),
+        "wait" => Ok(OnNodeLoss::Wait),
+        _ => Err("`restart` or `wait` is needed"),
+    }
 }
 
 /// A restart policy, as in `run` or in Docker.

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use blixard_util::locks::ignore_poison;
+use blixard_workflow::wait::Observer;
 
 use super::{Output, printable};
 use crate::units::{show_bytes, show_short};
@@ -31,6 +32,20 @@ struct State {
 /// Counts the bytes of an upload.
 #[derive(Clone)]
 pub struct Counter(Arc<Mutex<State>>);
+
+impl Observer for Progress {
+    fn is_shown(&self) -> bool {
+        Self::is_shown(self)
+    }
+
+    fn step(&self, name: &str) {
+        Self::step(self, name);
+    }
+
+    fn note(&self, text: &str) {
+        Self::note(self, text);
+    }
+}
 
 impl Progress {
     pub fn start(output: Output, what: &str) -> Self {

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use blixard_api::client::{ByteStream, ClientError, LogsQuery, Stream};
+use blixard_workflow::wait::VmRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::wait::VmRef;
 use crate::error::CliError;
 use crate::exit::ended;
 use crate::output::screen::Screen;

@@ -1,10 +1,10 @@
 //! The node and the project of a command, and what all its requests share.
 
 use blixard_api::{Client, VolumeId, client};
+use blixard_workflow::wait::VmRef;
 
-use super::wait::VmRef;
 use crate::error::CliError;
-use crate::output::Output;
+use crate::output::{Output, printable};
 use crate::units::now_ms;
 
 /// Requests in flight at once.
@@ -21,6 +21,13 @@ pub struct Context {
 }
 
 impl Context {
+    /// Prints a note, unless the output is quiet.
+    pub fn note(&self, text: &str) {
+        if !self.output.quiet {
+            self.output.note(&printable(text));
+        }
+    }
+
     /// The VM with this name or id in the current project.
     pub fn vm<'a>(&'a self, name: &'a str) -> VmRef<'a> {
         VmRef { client: &self.client, project: &self.project, name }

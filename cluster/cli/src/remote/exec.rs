@@ -3,10 +3,10 @@
 use blixard_api::client::Stream;
 use blixard_api::vm::Phase;
 use blixard_util::errors::chain;
+use blixard_workflow::wait::VmRef;
 
 use super::context::Context;
 use super::pump::PumpError;
-use super::wait::VmRef;
 use crate::error::CliError;
 use crate::output::progress::Progress;
 

@@ -6,13 +6,13 @@ use blixard_copy::pack::{Source, pack};
 use blixard_copy::place::Mode;
 use blixard_copy::program::Request;
 use blixard_vmm_api::guest::frame::Frame;
+use blixard_workflow::wait::VmRef;
 use tokio::sync::mpsc;
 
 use super::context::Context;
 use super::exec::{self, open};
 use super::pump::{PumpError, converse};
 use super::transfer::{self, Count};
-use super::wait::VmRef;
 use crate::error::CliError;
 use crate::local::folder::Folder;
 use crate::local::signals::interrupted;
@@ -25,13 +25,23 @@ use crate::units::show_bytes;
 /// # Errors
 /// A file cannot be copied, or the VM does not boot.
 pub async fn provide(context: &Context, created: &VmView, folders: Vec<Folder>) -> Result<bool, CliError> {
+    provide_then(context, created, folders, async { Ok(()) }).await
+}
+
+/// Like [`provide`], and runs `before_start` between the copy and the start of the workload.
+pub async fn provide_then(
+    context: &Context,
+    created: &VmView,
+    folders: Vec<Folder>,
+    before_start: impl Future<Output = Result<(), CliError>>,
+) -> Result<bool, CliError> {
     if folders.is_empty() {
         return Ok(true);
     }
     let id = created.id.to_string();
     let vm = context.vm(&id);
     let result = tokio::select! {
-        copied = copy(context, VmRef { name: &created.name, ..vm }, vm, folders) => copied.map(|()| true),
+        copied = copy(context, VmRef { name: &created.name, ..vm }, vm, folders, before_start) => copied.map(|()| true),
         () = interrupted() => Ok(false),
     };
     if !matches!(result, Ok(true)) {
@@ -48,6 +58,7 @@ async fn copy(
     named: VmRef<'_>,
     vm: VmRef<'_>,
     mut folders: Vec<Folder>,
+    before_start: impl Future<Output = Result<(), CliError>>,
 ) -> Result<(), CliError> {
     let progress = Progress::start(context.output, &format!("copying files into {}", named.name));
     let count = Count::new(&progress);
@@ -61,6 +72,7 @@ async fn copy(
     }
     let read_only =
         folders.iter().filter(|folder| folder.read_only).map(|folder| folder.to.clone()).collect();
+    before_start.await?;
     begin(named, open(context, vm).await?, read_only).await?;
     progress.finish(&format!("copied {} into {}", show_bytes(count.get()), named.name));
     Ok(())

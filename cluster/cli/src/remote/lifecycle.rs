@@ -3,26 +3,18 @@
 use std::future::Future;
 use std::time::Duration;
 
+use blixard_workflow::wait::{VmRef, check_not_cancelled};
 use futures::StreamExt;
 
 use super::context::{Context, REQUESTS_AT_ONCE};
-use super::wait::{VmRef, check_not_cancelled};
 use crate::error::CliError;
 use crate::options::wait::StartWait;
 use crate::output::Output;
 use crate::output::progress::Progress;
 use crate::output::results::{lines, report_errors};
 
-/// Default for the longest time to wait until a VM has stopped or is removed.
-pub const DONE_TIME: Duration = Duration::from_secs(60);
 /// A shutdown that takes longer could be mistaken for a start that makes no progress.
 pub const LONG_GRACE: Duration = Duration::from_secs(30);
-
-/// Waits until the old guest of a restarted VM has shut down. The VM shows no progress until then.
-pub async fn wait_for_shutdown(vm: VmRef<'_>, grace: Duration) -> Result<(), CliError> {
-    let begun = ["preparing", "starting", "running", "paused", "stopped", "failed"];
-    vm.wait(&begun, Some(DONE_TIME + grace)).await.map(drop)
-}
 
 /// Waits for a requested start, if `wait` asks for that. Shows no progress line.
 pub async fn started(

@@ -12,7 +12,5 @@ pub mod lifecycle;
 pub mod poll;
 pub mod pull;
 pub mod pump;
-mod standstill;
 pub mod transfer;
 pub mod volumes;
-pub mod wait;

@@ -13,12 +13,12 @@ use blixard_copy::unpack::{Destination, unpack};
 use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
 use blixard_vmm_api::output::OutputStream;
+use blixard_workflow::wait::VmRef;
 use tokio::io::AsyncRead;
 use tokio::sync::{mpsc, oneshot};
 
 use super::exec;
 use super::pump::{PumpError, converse};
-use super::wait::VmRef;
 use crate::error::{CliError, code};
 use crate::local::upload;
 use crate::output::printable;

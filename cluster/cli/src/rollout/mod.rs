@@ -1,15 +1,14 @@
-//! Carries out the plan for an application with requests to the node. It parses no files and builds no
-//! images. `reconcile` and `remove` are the entry points.
+//! The client's part of a rollout: it pulls images, copies files and shows the progress. The cluster does the
+//! rest, with the code in `blixard-workflow`. `begin` is the entry point.
 
-mod carry_out;
-mod change;
-mod check;
+pub mod begin;
+pub mod files;
+pub mod follow;
 pub mod history;
-pub mod jobs;
 mod kept;
-mod linked;
-pub mod owner;
-pub mod present;
-pub mod reconcile;
-pub mod remove;
-pub mod worker;
+pub mod lines;
+mod local;
+pub mod report;
+
+#[cfg(test)]
+mod plan_test;

@@ -113,8 +113,9 @@ impl Node {
                     json!({ "error": "conflict", "message": message, "request_id": "r" }),
                 );
             }
-            if let Some(volume) =
-                self.volumes.iter().find(|volume| volume["id"] == name.trim_start_matches('/'))
+            if method == "GET"
+                && let Some(volume) =
+                    self.volumes.iter().find(|volume| volume["id"] == name.trim_start_matches('/'))
             {
                 return ("200 OK", volume.clone());
             }
@@ -129,7 +130,7 @@ impl Node {
                 self.volumes.push(volume.clone());
                 return ("201 Created", volume);
             }
-            let at = self.volumes.iter().position(|volume| volume["name"] == name.trim_start_matches('/'));
+            let at = self.volumes.iter().position(|volume| volume["id"] == name.trim_start_matches('/'));
             if let ("DELETE", Some(at)) = (method, at) {
                 return ("200 OK", self.volumes.remove(at));
             }

@@ -2,12 +2,14 @@
 //! arguments are read. Operations get a [`Grant`], with which they filter their replies.
 //!
 //! * `asked`: the action and the object of a request
+//! * `author`: the caller in whose name the leader carries out a rollout
 //! * `rules`: the policies of the state
 //! * `grant`: decisions about a caller with limited rights
 //! * `refusal`: what the caller is told
 //! * `delegation`, `claim`: the second check, by the node that serves a request or by the leader
 
 mod asked;
+mod author;
 mod claim;
 pub(crate) mod delegation;
 mod grant;
@@ -142,6 +144,8 @@ pub struct Sender {
     pub caller: Caller,
     /// Its number, if it is a user of this host.
     pub uid: Option<u32>,
+    /// The name of that user, if the number is from another host or an earlier time.
+    pub user_name: Option<String>,
     /// Its address, if it calls over the network.
     pub address: Option<IpAddr>,
     /// The id of the request for the audit log, or empty.
@@ -153,11 +157,18 @@ impl Sender {
         self.address.map(|address| address.to_canonical())
     }
 
+    async fn name(&self, api: &Api, uid: u32) -> Result<String, Failure> {
+        match &self.user_name {
+            Some(name) => Ok(name.clone()),
+            None => api.guard.name(uid).await,
+        }
+    }
+
     /// The caller for policies, if they apply to it.
     async fn principal(&self, api: &Api) -> Result<Option<Principal>, Failure> {
         let (is_token, name, rights) = match (&self.caller, self.uid) {
             (Caller::Holder(token), _) => (true, token.name.clone(), vec![token.rights.clone()]),
-            (Caller::User(rights), Some(uid)) => (false, api.guard.name(uid).await?, rights.to_vec()),
+            (Caller::User(rights), Some(uid)) => (false, self.name(api, uid).await?, rights.to_vec()),
             _ => return Ok(None),
         };
         Ok(Some(Principal { is_token, name, rights, address: self.address() }))
@@ -169,7 +180,7 @@ impl Sender {
             (Caller::Holder(token), _) => format!("token:{}", token.name),
             (Caller::Applicant, _) => "applicant".to_owned(),
             (_, Some(uid)) => {
-                format!("user:{}", api.guard.name(uid).await.unwrap_or_else(|_| uid.to_string()))
+                format!("user:{}", self.name(api, uid).await.unwrap_or_else(|_| uid.to_string()))
             }
             (_, None) => "local".to_owned(),
         };

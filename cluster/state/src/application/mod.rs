@@ -1,5 +1,7 @@
 //! What was applied of each application, so that its users can go back.
 
+pub mod rollout;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::application::{KeepRevision, Revision};

@@ -1,6 +1,6 @@
 //! A cluster of three nodes.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Mutex;
 
@@ -16,7 +16,7 @@ pub fn free_address() -> SocketAddr {
     let mut claimed = CLAIMED.lock().unwrap();
     loop {
         let Some(port) = claimed.next() else {
-            *claimed = claim_ports();
+            *claimed = blixard_tests::ports::claim().unwrap();
             continue;
         };
         let address = SocketAddr::from(([127, 0, 0, 1], port));
@@ -27,18 +27,6 @@ pub fn free_address() -> SocketAddr {
             return address;
         }
     }
-}
-
-/// Claims a block of ports until this process ends, by listening on the port before them.
-fn claim_ports() -> Range<u16> {
-    const PORTS: u16 = 20;
-    let blocks = (10_000..32_000_u16).step_by(PORTS.into());
-    let count = blocks.len();
-    // Each process begins elsewhere, because nodes of a killed test may still call their peers.
-    let mut blocks = blocks.cycle().skip(std::process::id() as usize % count).take(count);
-    let first =
-        blocks.find(|port| TcpListener::bind(("127.0.0.1", *port)).map(std::mem::forget).is_ok()).unwrap();
-    first + 1..first + PORTS
 }
 
 pub fn join_token(node: &Node) -> String {

@@ -14,6 +14,7 @@ mod networks;
 mod partitions;
 mod place;
 mod release;
+mod rollouts;
 mod scenario;
 mod secrets;
 mod systemd;
@@ -48,6 +49,7 @@ const ALL: &[&[Scenario]] = &[
     networks::ALL,
     partitions::ALL,
     release::ALL,
+    rollouts::ALL,
     secrets::ALL,
     systemd::ALL,
     upgrade::ALL,

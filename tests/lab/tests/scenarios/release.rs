@@ -17,6 +17,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(the_released_command_line_keeps_a_field_that_it_does_not_know).with_release(),
     one_host!(typed_options_work_on_a_released_node).on_release(),
     one_host!(compose_down_saves_a_disk_as_a_snapshot_on_a_released_node).on_release(),
+    one_host!(an_interrupted_apply_can_be_repeated_on_a_released_node).on_release(),
     three_hosts!(a_cluster_of_both_versions_works_at_each_step_of_an_upgrade).on_release(),
 ];
 
@@ -207,6 +208,12 @@ fn compose_down_saves_a_disk_as_a_snapshot_on_a_released_node(host: Host) {
     host.shows("blixard snapshot ls", "removed-");
     host.enter(printed("Delete it: "));
     assert_eq!(host.enter("blixard snapshot ls -q"), "");
+}
+
+fn an_interrupted_apply_can_be_repeated_on_a_released_node(host: Host) {
+    crate::rollouts::a_repeated_apply_takes_back_what_an_interrupted_one_has_changed(host);
+    // The released command line reads the revisions that today's has stored.
+    host.enter("blixard apply --rollback=shop");
 }
 
 /// Creates resources in a new project, with the command line in the folder `programs`.

@@ -66,9 +66,9 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard apply -f FILE",
     },
     Hint {
-        words: &["rollout"],
+        words: &["rollout undo", "rollout restart", "rollout history", "rollout pause", "rollout resume"],
         reason: "`apply` changes one VM after the other, waits until each is healthy, and can go back",
-        instead: "blixard apply --rollback -f FILE; blixard restart VM; blixard wait --for healthy VM",
+        instead: "blixard apply --rollback -f FILE; blixard restart VM; blixard rollout status APPLICATION",
     },
     Hint {
         words: &["autoscale"],

@@ -3,20 +3,23 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use blixard_api::application_spec::FILES;
+use blixard_api::rollout::progress::Order;
+use blixard_api::rollout::{Goal, RolloutOptions};
+use blixard_workflow::plan::compare::plan;
+use blixard_workflow::survey;
 use clap::Args;
 
 use super::build;
-use crate::application::plan::{PlanFlags, plan};
-use crate::application::wanted::Wanted;
 use crate::error::CliError;
 use crate::manifest::load::{Choice, Loaded, find_again, load};
+use crate::manifest::wanted::Wanted;
 use crate::output::results;
 use crate::remote::context::Context;
-use crate::rollout::present::present;
-use crate::rollout::reconcile::{note_kept, reconcile};
-use crate::rollout::remove::remove;
-use crate::rollout::worker::note;
-use crate::rollout::{history, jobs, owner};
+use crate::rollout::begin::roll_out;
+use crate::rollout::files::Folders;
+use crate::rollout::lines::lines;
+use crate::rollout::{history, report};
 use crate::units;
 
 /// The option that removes VMs that are not in the file.
@@ -84,12 +87,13 @@ pub struct DeleteOptions {
 /// `apply`.
 pub async fn apply(context: &Context, options: &ApplyOptions) -> Result<u8, CliError> {
     let ApplyOptions { prune, recreate, take_over, .. } = *options;
-    let flags = PlanFlags { prune, recreate, take_over, ..PlanFlags::default() };
+    let flags = RolloutOptions { prune, recreate, take_over, ..with_timeout(options.timeout) };
     let wanted = chosen(context, options).await;
     if options.dry_run {
         return compare(context, wanted, flags).await;
     }
-    deploy(context, &wanted?, flags, options.timeout, PRUNE).await
+    let goal = if options.rollback.is_some() { Goal::Rollback } else { Goal::Apply };
+    deploy(context, &wanted?, goal, flags, false, PRUNE).await
 }
 
 /// What the file asks for, or what was applied before.
@@ -107,7 +111,7 @@ async fn chosen(context: &Context, options: &ApplyOptions) -> Result<Wanted, Cli
         suggestion: "blixard apply --rollback -f FILE, or blixard apply --rollback=NAME".into(),
     })?;
     let base = loaded.as_ref().map_or(Path::new("."), |loaded| &loaded.base);
-    let mut wanted = history::before(context, name).await?;
+    let mut wanted = Wanted::restored(history::before(context, name).await?);
     wanted.services.iter_mut().for_each(|service| find_again(service, base));
     Ok(wanted)
 }
@@ -117,25 +121,24 @@ pub async fn diff(context: &Context, options: &DiffOptions) -> Result<u8, CliErr
     let DiffOptions { prune, recreate, take_over, .. } = *options;
     let file = std::slice::from_ref(&options.file);
     let wanted = load(file, &Choice::default()).and_then(Loaded::complete);
-    compare(context, wanted, PlanFlags { prune, recreate, take_over, ..PlanFlags::default() }).await
+    compare(context, wanted, RolloutOptions { prune, recreate, take_over, ..RolloutOptions::default() }).await
 }
 
 /// Prints what would change.
 async fn compare(
     context: &Context,
     wanted: Result<Wanted, CliError>,
-    flags: PlanFlags,
+    options: RolloutOptions,
 ) -> Result<u8, CliError> {
     let compared = async {
         let wanted = wanted?;
         warn(context, &wanted);
-        let mut present = present(context, &wanted).await?;
-        owner::check(context, &wanted, &mut present, flags.take_over).await?;
-        let jobs = jobs::plan(context, &wanted, flags).await?;
-        let plan = plan(&wanted, &present, flags);
-        note_kept(context, &plan, &jobs, PRUNE);
-        results::lines(context.output, &[plan.lines(), jobs.lines()].concat())?;
-        Ok::<bool, CliError>(plan.is_empty() && jobs.is_empty())
+        let order = Order { goal: Goal::Apply, application: wanted.spec(), options };
+        let present = survey::present(&context.client, &context.project, &order).await?;
+        let plan = plan(&order, &present)?;
+        report::what_stays(context, &plan, PRUNE);
+        results::lines(context.output, &lines(&plan))?;
+        Ok::<bool, CliError>(plan.is_empty())
     };
     match compared.await {
         Ok(is_empty) => Ok(u8::from(!is_empty)),
@@ -150,28 +153,47 @@ async fn compare(
 /// `delete`.
 pub async fn delete(context: &Context, options: &DeleteOptions) -> Result<u8, CliError> {
     let loaded = load(std::slice::from_ref(&options.file), &Choice::default())?;
-    remove(context, &loaded.wanted, options.volumes, options.prune, PRUNE).await
+    let flags =
+        RolloutOptions { volumes: options.volumes, prune: options.prune, ..RolloutOptions::default() };
+    deploy(context, &loaded.wanted, Goal::Remove, flags, false, PRUNE).await
 }
 
-/// Builds the missing images of an application, and gives it its wanted state. `prune` is the option that
-/// removes VMs that are not in the file.
+/// Options with the longest time to wait for each VM.
+pub fn with_timeout(timeout: Option<Duration>) -> RolloutOptions {
+    let timeout_ms = timeout.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    RolloutOptions { timeout_ms, ..RolloutOptions::default() }
+}
+
+/// Builds the missing images of an application, or all with `rebuild`, and rolls it out. `prune` is the
+/// option that removes VMs that are not in the file.
 pub async fn deploy(
     context: &Context,
     wanted: &Wanted,
-    flags: PlanFlags,
-    timeout: Option<Duration>,
+    goal: Goal,
+    options: RolloutOptions,
+    rebuild: bool,
     prune: &str,
 ) -> Result<u8, CliError> {
-    warn(context, wanted);
-    let mut present = present(context, wanted).await?;
-    owner::check(context, wanted, &mut present, flags.take_over).await?;
-    build::missing(context, wanted, &mut present.images, flags.build).await?;
-    reconcile(context, wanted, &present, flags, timeout, prune).await
+    let order = Order { goal, application: wanted.spec(), options };
+    let is_update = matches!(goal, Goal::Apply | Goal::Rollback);
+    if is_update {
+        warn(context, wanted);
+    }
+    let mut present = survey::present(&context.client, &context.project, &order).await?;
+    if is_update && build::missing(context, wanted, &present.images, rebuild).await? {
+        present = survey::present(&context.client, &context.project, &order).await?;
+    }
+    let mut folders = Folders::default();
+    for service in wanted.services.iter().filter(|service| !service.folders.is_empty()) {
+        let found = (service.folders.clone(), service.spec.labels.get(FILES).cloned().unwrap_or_default());
+        folders.0.extend(service.vms.iter().map(|vm| (vm.clone(), found.clone())));
+    }
+    roll_out(context, &order, &present, &folders, prune).await
 }
 
 /// Prints what was left out of a file, or is done in another way.
 pub fn warn(context: &Context, wanted: &Wanted) {
     for line in &wanted.warnings {
-        note(context, &format!("Warning: {line}"));
+        context.note(&format!("Warning: {line}"));
     }
 }

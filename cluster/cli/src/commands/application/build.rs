@@ -1,44 +1,43 @@
 //! Images that a compose file only says how to build. Docker or Podman on this computer builds them, and the
 //! cluster gets a copy.
 
-use std::collections::HashMap;
 use std::io;
 use std::process::{Command, Stdio};
 
-use crate::application::plan::short;
-use crate::application::wanted::{Service, Wanted};
+use blixard_workflow::plan::present::{Images, short};
+
 use crate::error::{CliError, code};
 use crate::local::upload;
 use crate::manifest::names::usual_image;
+use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
 use crate::remote::images;
 
 /// Programs that build images, the first choice first.
 const PROGRAMS: [&str; 2] = ["docker", "podman"];
 
-/// Builds the images that the cluster lacks, or with `all` every image that can be built. Adds their digests
-/// to `images`.
+/// Builds the images that the cluster lacks, or with `all` every image that can be built. Returns whether it
+/// has built any.
 ///
 /// # Errors
 /// An image cannot be built or imported.
 pub async fn missing(
     context: &Context,
     wanted: &Wanted,
-    images: &mut HashMap<String, String>,
+    images: &Images,
     all: bool,
-) -> Result<(), CliError> {
-    let lacks = |service: &&Service| all || !images.contains_key(&short(&service.spec.image));
+) -> Result<bool, CliError> {
+    let lacks = |service: &&Service| all || images.named(&service.spec.image).is_none();
     let mut services: Vec<&Service> =
         wanted.services.iter().filter(|service| service.builds).filter(lacks).collect();
     if !all && !services.is_empty() && program().is_none() {
         // The registry may have the others.
         services.retain(|service| service.spec.image == usual_image(&wanted.name, &service.name));
     }
-    images.extend(build(context, wanted, &services).await?);
-    Ok(())
+    Ok(!build(context, wanted, &services).await?.is_empty())
 }
 
-/// Builds the images of these services, and imports them. Returns their names with their digests.
+/// Builds the images of these services, and imports them. Returns their names.
 ///
 /// # Errors
 /// There is no program for that, or it fails.
@@ -46,7 +45,7 @@ pub async fn build(
     context: &Context,
     wanted: &Wanted,
     services: &[&Service],
-) -> Result<Vec<(String, String)>, CliError> {
+) -> Result<Vec<String>, CliError> {
     if services.is_empty() {
         return Ok(vec![]);
     }
@@ -89,8 +88,8 @@ pub async fn build(
         let archive = saved(program, service.spec.image.clone()).await;
         let archive =
             archive.map_err(|error| CliError::local(format!("cannot read the image {name}"), error))?;
-        let view = images::import_upload(context, &name, archive).await?;
-        built.push((name, view.digest));
+        images::import_upload(context, &name, archive).await?;
+        built.push(name);
     }
     Ok(built)
 }

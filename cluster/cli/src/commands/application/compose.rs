@@ -5,14 +5,18 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use blixard_api::application::APP_LABEL as APP;
+use blixard_api::application_spec::SERVICE;
 use blixard_api::image::PullImage;
+use blixard_api::rollout::progress::Order;
+use blixard_api::rollout::{Goal, RolloutOptions};
+use blixard_workflow::revision;
+use blixard_workflow::run::Runner;
 use clap::{Args, Subcommand};
 
-use super::apply::{deploy, warn};
+use super::apply::{deploy, warn, with_timeout};
 use super::build;
 use super::scale::parse_scale;
-use crate::application::plan::PlanFlags;
-use crate::application::wanted::{APP, SERVICE, Service, Wanted};
 use crate::commands::exec::{self, ExecOptions};
 use crate::commands::lifecycle::{self, StartOptions};
 use crate::commands::logs::{self, LogsOptions};
@@ -20,6 +24,7 @@ use crate::commands::ps::{self, PsOptions};
 use crate::error::{CliError, code};
 use crate::local::signals::interrupted;
 use crate::manifest::load::{Choice, Loaded, find_compose, load};
+use crate::manifest::wanted::{Service, Wanted};
 use crate::options::moments;
 use crate::options::vm::{VmArg, VmArgs};
 use crate::options::wait::{StartWait, WaitOptions};
@@ -27,8 +32,6 @@ use crate::output::results::change_each;
 use crate::output::{Format, Output};
 use crate::remote::context::Context;
 use crate::remote::pull;
-use crate::rollout::remove::remove;
-use crate::rollout::worker::Worker;
 use crate::units;
 
 /// The option that removes VMs that are not in the file.
@@ -226,7 +229,12 @@ pub async fn compose(context: &Context, options: ComposeOptions) -> Result<u8, C
     match options.command {
         ComposeCommand::Up(up) => self::up(context, loaded, up, app).await,
         ComposeCommand::Down(down) => {
-            remove(context, &loaded.wanted, down.volumes, down.remove_orphans, PRUNE).await
+            let options = RolloutOptions {
+                volumes: down.volumes,
+                prune: down.remove_orphans,
+                ..RolloutOptions::default()
+            };
+            deploy(context, &loaded.wanted, Goal::Remove, options, false, PRUNE).await
         }
         ComposeCommand::Ps(wanted) => {
             let sort = "name"
@@ -292,7 +300,7 @@ pub async fn compose(context: &Context, options: ComposeOptions) -> Result<u8, C
             if chosen.is_empty() {
                 context.output.note("No service has something to build.");
             }
-            for (name, _) in build::build(context, &loaded.wanted, &chosen).await? {
+            for name in build::build(context, &loaded.wanted, &chosen).await? {
                 context.output.line(&name)?;
             }
             Ok(0)
@@ -301,7 +309,7 @@ pub async fn compose(context: &Context, options: ComposeOptions) -> Result<u8, C
             let wanted = loaded.complete()?;
             warn(context, &wanted);
             let format = if context.output.structured() { context.output.format } else { Format::Yaml };
-            Output { format, ..context.output }.value(&wanted)?;
+            Output { format, ..context.output }.value(&revision::released(&wanted.spec()))?;
             Ok(0)
         }
     }
@@ -322,16 +330,18 @@ async fn up(
         }
     }
     let wanted = loaded.complete()?;
-    let flags = PlanFlags {
+    let flags = RolloutOptions {
         prune: options.remove_orphans,
         recreate: options.recreate,
-        renew: options.force_recreate,
+        force_recreate: options.force_recreate,
         take_over: options.take_over,
-        build: options.build,
+        services: options.services,
+        ..with_timeout(options.timeout)
     };
-    let done = deploy(context, &wanted, flags, options.timeout, PRUNE).await?;
+    let done = deploy(context, &wanted, Goal::Apply, flags.clone(), options.build, PRUNE).await?;
     if options.wait {
-        Worker { context, wanted: &wanted, timeout: options.timeout }.all_healthy().await?;
+        let order = Order { goal: Goal::Apply, application: wanted.spec(), options: flags };
+        Runner::new(&context.client, &context.project, &order).all_healthy().await?;
     }
     if options.detach || options.wait || wanted.services.is_empty() {
         return Ok(done);
@@ -362,6 +372,7 @@ async fn stop(
 /// The seconds to shut down that the file gives to VMs, by their names.
 async fn stop_times(context: &Context, wanted: &Wanted) -> Result<HashMap<String, u32>, CliError> {
     let found = context.client.list_vms(&context.project, &[format!("{APP}={}", wanted.name)]).await?.items;
+    let wanted = wanted.spec();
     Ok(found.iter().filter_map(|vm| Some((vm.name.clone(), wanted.stop_grace_seconds(vm)?))).collect())
 }
 

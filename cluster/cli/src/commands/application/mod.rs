@@ -4,4 +4,5 @@
 pub mod apply;
 mod build;
 pub mod compose;
+pub mod rollout;
 pub mod scale;

@@ -4,15 +4,18 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use blixard_api::application::APP_LABEL as APP;
+use blixard_api::application_spec::SERVICE;
+use blixard_api::rollout::{Goal, RolloutOptions};
 use clap::Args;
 
-use crate::application::wanted::{APP, SERVICE};
+use super::apply::{deploy, with_timeout};
 use crate::error::{CliError, code};
 use crate::manifest::load::find_again;
 use crate::manifest::values;
+use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
 use crate::rollout::history;
-use crate::rollout::reconcile::resize;
 use crate::units;
 
 /// Options of `scale`.
@@ -37,12 +40,12 @@ pub fn parse_scale(text: &str) -> Result<(String, u32), String> {
 
 /// `scale`. VMs that exist and stay are not changed.
 pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliError> {
-    let names: Vec<&str> = options.services.iter().map(|(service, _)| service.as_str()).collect();
+    let services: Vec<String> = options.services.iter().map(|(service, _)| service.clone()).collect();
     let app = match &options.app {
         Some(app) => app.clone(),
-        None => owner_of(context, names.first().copied().unwrap_or_default()).await?,
+        None => owner_of(context, services.first().map_or("", String::as_str)).await?,
     };
-    let mut wanted = history::newest(context, &app).await?;
+    let mut wanted = Wanted::restored(history::newest(context, &app).await?);
     wanted.services.iter_mut().for_each(|service| find_again(service, Path::new(".")));
     let wrong = |message| CliError::Usage { message, suggestion: format!("blixard ps -a -l {APP}={app}") };
     for (name, count) in &options.services {
@@ -51,7 +54,8 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
             service.scale(*count).map_err(wrong)?;
         }
     }
-    resize(context, &wanted, &names, options.timeout).await
+    let options = RolloutOptions { services, ..with_timeout(options.timeout) };
+    deploy(context, &wanted, Goal::Scale, options, false, "").await
 }
 
 /// The application that has a service with this name.

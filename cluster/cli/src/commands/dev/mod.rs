@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use blixard_api::Client;
 use blixard_api::client::{ClientError, Host};
 use blixard_api::vm::{Phase, StopVm};
+use blixard_workflow::wait::VmRef;
 use clap::Args;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -24,7 +25,6 @@ use crate::error::{CliError, code};
 use crate::local::programs;
 use crate::output::{Format, Output};
 use crate::remote::kernels;
-use crate::remote::wait::VmRef;
 use folders::Folders;
 use service::{Identity, Service};
 

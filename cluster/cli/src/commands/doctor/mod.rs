@@ -122,7 +122,7 @@ async fn node(context: &Context) -> Vec<Finding> {
     let host = context.client.host();
     // A node elsewhere knows nothing about this host.
     let asked = match host {
-        Host::Unix(_) => context.client.doctor().await,
+        Host::Unix(_) | Host::InProcess(_) => context.client.doctor().await,
         Host::Http(_) | Host::Https(..) => context.client.version().await.map(|_| Vec::new()),
     };
     match asked {

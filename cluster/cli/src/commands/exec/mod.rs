@@ -12,6 +12,7 @@ use blixard_api::vm::Phase;
 use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
 use blixard_vmm_api::guest::{Command, WorkloadExit};
 use blixard_vmm_api::output::OutputStream;
+use blixard_workflow::wait::VmRef;
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -24,7 +25,6 @@ use crate::output::terminal::{self, RawMode};
 use crate::remote::context::Context;
 use crate::remote::exec::{lost, open};
 use crate::remote::pump::{PumpError, converse, show};
-use crate::remote::wait::VmRef;
 use crate::units;
 
 /// How long a command may be silent before the user is told that its VM is paused.

@@ -8,6 +8,7 @@ use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::guest::frame::Frame;
 use blixard_vmm_api::mask::MASK;
 use blixard_vmm_api::output::OutputStream;
+use blixard_workflow::wait::VmRef;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
@@ -17,7 +18,6 @@ use crate::output::screen::Screen;
 use crate::remote::console;
 use crate::remote::exec::lost;
 use crate::remote::pump::{PumpError, converse};
-use crate::remote::wait::VmRef;
 
 /// Phases in which the guest accepts streams, or no longer does.
 const BEGUN: [&str; 5] = ["running", "paused", "stopping", "stopped", "failed"];

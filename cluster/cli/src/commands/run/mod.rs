@@ -14,6 +14,7 @@ use blixard_api::VmId;
 use blixard_api::client::{self, ClientError};
 use blixard_api::compat;
 use blixard_api::vm::{CreateVm, Stdio, StopVm, VmSpec, VmView};
+use blixard_workflow::wait::{VmRef, check_not_cancelled};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::{CliError, code};
@@ -29,7 +30,6 @@ use crate::remote::console::{self, ConsoleEnd};
 use crate::remote::context::Context;
 use crate::remote::folders;
 use crate::remote::pull;
-use crate::remote::wait::{VmRef, check_not_cancelled};
 use crate::units::now_ms;
 use options::RunOptions;
 

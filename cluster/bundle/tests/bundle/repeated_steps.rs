@@ -1,0 +1,109 @@
+//! A leader can fail between any two requests of a step. Signals cannot hit these moments, so this test
+//! advances rollouts itself against a real node, and abandons each step after each of its requests.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use blixard_api::Client;
+use blixard_api::client::{self, Dialer};
+use blixard_api::rollout::progress::{Order, Progress};
+use blixard_workflow::run::Runner;
+use serde_json::{Value, json};
+use tokio::net::UnixStream;
+use tokio::sync::Notify;
+
+use super::host::Host;
+
+/// A client that notifies `spent` instead of making more than this number of requests.
+fn limited(host: &Host, requests: usize, spent: &Arc<Notify>) -> Client {
+    let (socket, made, spent) = (host.folder.path().join("socket"), AtomicUsize::new(0), Arc::clone(spent));
+    let dial = move || {
+        let (near, mut far) = tokio::io::duplex(1 << 16);
+        let (socket, spent) = (socket.clone(), Arc::clone(&spent));
+        let is_allowed = made.fetch_add(1, Ordering::Relaxed) < requests;
+        tokio::spawn(async move {
+            if is_allowed {
+                let mut node = UnixStream::connect(socket).await.unwrap();
+                tokio::io::copy_bidirectional(&mut far, &mut node).await.ok();
+            } else {
+                spent.notify_one();
+            }
+        });
+        near
+    };
+    Client::new(client::Host::InProcess(Dialer(Arc::new(dial))))
+}
+
+/// Abandons each step once after this number of requests, or drops its result. Returns the rollout's error,
+/// and sets `was_cut` if a step needed more requests.
+async fn roll_out(host: &Host, order: Value, requests: usize, was_cut: &mut bool) -> Option<String> {
+    let (order, mut progress): (Order, _) = (serde_json::from_value(order).unwrap(), Progress::default());
+    loop {
+        let spent = Arc::new(Notify::new());
+        let [failing, next] = [requests, usize::MAX].map(|requests| limited(host, requests, &spent));
+        let failing = Runner::new(&failing, "default", &order);
+        tokio::select! {
+            biased;
+            () = spent.notified() => *was_cut = true,
+            _ = failing.advance(&progress) => {}
+        }
+        let advance = Runner::new(&next, "default", &order).advance(&progress).await;
+        progress.apply(&advance);
+        if advance.has_ended {
+            return progress.error.map(|error| error.body.message);
+        }
+    }
+}
+
+fn order(goal: &str, network: &str, health: &str, size_mib: u64, options: &Value) -> Value {
+    let spec =
+        json!({ "image": "img", "command": ["a"], "network": network, "health": { "command": [health] } });
+    let job = json!({ "name": "j", "vms": ["j"], "spec": spec, "job": { "schedule": "0 0 29 2 *" } });
+    let application = json!({
+        "name": "shop", "services": [{ "name": "app", "vms": ["app-1", "app-2"], "spec": spec }],
+        "networks": [{ "name": "one" }, { "name": "two" }], "jobs": [job], "quota": { "vms": 9 },
+        "volumes": [{ "name": "spare", "size_mib": size_mib }],
+    });
+    json!({ "goal": goal, "application": application, "options": options })
+}
+
+#[tokio::test]
+async fn each_step_can_be_abandoned_after_any_request_and_takes_effect_once() {
+    let host = Host::first(&[]);
+    let (plain, anew, all) = (json!({}), json!({ "force_recreate": true }), json!({ "volumes": true }));
+    let vms =
+        || ["app-1", "app-2"].map(|name| host.vm(name)).map(|vm| json!([vm["spec"]["network"], vm["start"]]));
+    for requests in 1.. {
+        let mut was_cut = false;
+        // Another network needs a stop, and another health check only a restart.
+        for (order, fails, network, starts) in [
+            (order("apply", "one", "healthy", 16, &plain), false, "one", [1, 1]),
+            (order("apply", "two", "healthy", 32, &plain), false, "two", [2, 2]),
+            (order("apply", "one", "unhealthy", 32, &plain), true, "two", [4, 2]),
+            (order("apply", "two", "unhealthy", 32, &plain), true, "two", [6, 2]),
+            (order("apply", "two", "healthy", 32, &anew), false, "two", [1, 1]),
+        ] {
+            let error = roll_out(&host, order, requests, &mut was_cut).await;
+            let is_back = error.as_ref().map(|error| error.contains("earlier configuration again"));
+            assert_eq!(is_back, fails.then_some(true), "after {requests}: {error:?}");
+            assert_eq!(vms(), starts.map(|start| json!([network, start])), "after {requests}");
+            host.good("blixard wait --for healthy app-1 app-2");
+        }
+        assert_eq!(host.kept().len(), 2 * requests);
+        assert_eq!(
+            roll_out(&host, order("remove", "two", "healthy", 32, &all), requests, &mut was_cut).await,
+            None
+        );
+        assert_eq!(host.good("blixard ps -aq; blixard job ls -q; blixard network ls -q"), "default\n");
+        until_gone(&host);
+        if !was_cut {
+            return;
+        }
+    }
+}
+
+fn until_gone(host: &Host) {
+    super::host::until("the volume is gone", || {
+        host.get("/v1/projects/default/volumes")["items"] == json!([])
+    });
+}

@@ -1,0 +1,275 @@
+//! Rollouts with the real command line and real nodes. The agents are simulated.
+
+use std::time::Duration;
+
+use blixard_vmm_api::health::{Health, HealthState};
+use serde_json::{Value, json};
+
+use super::host::{Host, three, until};
+
+pub const ROLLOUT: &str = "/v1/projects/default/applications/shop:rollout";
+const APPLY: &str = "blixard apply -f shop.yaml";
+const ROLLBACK: &str = "blixard apply --rollback=shop";
+const STATUS: &str = "blixard rollout status --timeout 120s shop";
+
+/// Writes the file. The simulated agent reports the state that the health check names.
+fn version(host: &Host, command: &str, health: &str, replicas: u32) {
+    let app = format!("image: img, replicas: {replicas}, command: {command}, health: {health}");
+    host.write("shop.yaml", format!("name: shop\nvms: {{app: {{{app}}}}}"));
+}
+
+fn commands(host: &Host) -> Vec<Value> {
+    let all = host.get("/v1/projects/default/vms?linearizable=true");
+    all["items"].as_array().unwrap().iter().map(|vm| vm["spec"]["command"][0].clone()).collect()
+}
+
+fn starts(host: &Host) -> [u64; 2] {
+    ["app-1", "app-2"].map(|vm| host.vm(vm)["start"].as_u64().unwrap())
+}
+
+fn set_health(host: &Host, vm: &str, state: HealthState) {
+    let id = host.vm(vm)["id"].as_str().unwrap().parse().unwrap();
+    host.agent.happen(id, |vm| vm.health = Some(Health { state, output: String::new() }));
+    until("the node knows the health", || host.vm(vm)["health"]["state"] == json!(state));
+}
+
+/// Runs a command until the rollout waits for the health of `app-1`, and kills the client.
+fn interrupt(host: &Host, command: &str) {
+    let _client = host.spawn(command);
+    until("the VM is checked", || host.vm("app-1")["health"]["state"] == "starting");
+}
+
+/// Kills client and leader when this many steps have ended, and starts the node again. Returns the number of
+/// steps.
+fn kill_after(hosts: &mut [Host], command: &str, steps: usize) -> usize {
+    let before = hosts[0].get(&format!("{ROLLOUT}?linearizable=true"));
+    let leader = hosts[0].get("/v1/cluster")["leader"].clone();
+    let leader = hosts.iter().position(|host| leader == host.name).unwrap_or(0);
+    let client = hosts[0].spawn(command);
+    let mut now = before.clone();
+    while now["id"] == before["id"] || now["finished"].as_array().unwrap().len() < steps {
+        assert!(now["id"] == before["id"] || now["ended_at_ms"].is_null(), "{now}");
+        now = hosts[leader].get(&format!("{ROLLOUT}?after={}", now["version"]));
+    }
+    drop(client);
+    hosts[leader].kill();
+    let other = &hosts[(leader + 1) % hosts.len()];
+    until("another node leads", || other.get(&format!("{ROLLOUT}?linearizable=true"))["id"].is_u64());
+    hosts[leader].start_again();
+    until("the rollout ends", || {
+        hosts[0].get(&format!("{ROLLOUT}?linearizable=true"))["ended_at_ms"].is_u64()
+    });
+    hosts[0].get(ROLLOUT)["finished"].as_array().unwrap().len()
+}
+
+#[test]
+fn a_rollout_and_its_rollback_end_when_client_and_leader_are_killed_at_each_step() {
+    let mut hosts = three();
+    version(&hosts[0], "one", "healthy", 2);
+    hosts[0].good(APPLY);
+    version(&hosts[0], "two", "healthy", 3);
+    for step in 0..=8 {
+        let before = starts(&hosts[0]);
+        assert_eq!(kill_after(&mut hosts, APPLY, step), 8);
+        assert!(hosts[0].good(STATUS).starts_with("created app-3\nchanged app-1\nchanged app-2\n"));
+        assert_eq!(commands(&hosts[0]), ["two"; 3], "step {step}");
+
+        assert_eq!(kill_after(&mut hosts, ROLLBACK, step), 8);
+        hosts[0].good(STATUS);
+        assert_eq!(commands(&hosts[0]), ["one"; 2], "step {step}");
+        assert_eq!(starts(&hosts[0]), before.map(|start| start + 2), "step {step}");
+    }
+}
+
+#[test]
+fn a_bad_version_is_taken_back_when_client_and_leader_are_killed_at_each_step() {
+    let mut hosts = three();
+    version(&hosts[0], "good", "healthy", 2);
+    hosts[0].good(APPLY);
+    version(&hosts[0], "bad", "unhealthy", 2);
+    for step in 0..=3 {
+        assert_eq!(kill_after(&mut hosts, APPLY, step), 3);
+        hosts[0].fails(STATUS, "It has its earlier configuration again, and 1 other VM was not changed");
+        assert_eq!(commands(&hosts[0]), ["good"; 2], "step {step}");
+        assert_eq!(starts(&hosts[0])[1], 1, "step {step}");
+        hosts[0].good("blixard wait --for healthy app-1 app-2");
+    }
+}
+
+#[test]
+fn a_repeated_rollback_does_not_undo_the_interrupted_one() {
+    let host = Host::first(&[]);
+    for is_finished in [true, false] {
+        version(&host, "good", "starting", 1);
+        host.good(&format!("blixard delete -f shop.yaml; {APPLY}"));
+        version(&host, "bad", "healthy", 1);
+        host.good(APPLY);
+        interrupt(&host, ROLLBACK);
+        if is_finished {
+            set_health(&host, "app-1", HealthState::Healthy);
+            host.good(STATUS);
+            assert!(host.good(ROLLBACK).contains("completed an interrupted rollback"));
+        } else {
+            let (first, client) = (host.get(ROLLOUT)["id"].clone(), host.spawn(ROLLBACK));
+            until("it is replaced", || host.get(ROLLOUT)["id"] != first);
+            set_health(&host, "app-1", HealthState::Healthy);
+            assert_eq!(client.wait(), 0);
+        }
+        assert_eq!(commands(&host), ["good"]);
+        host.good(ROLLBACK);
+        assert_eq!(commands(&host), ["bad"]);
+    }
+}
+
+#[test]
+fn a_rollout_that_replaces_another_goes_back_to_the_last_version_that_worked() {
+    let host = Host::first(&[]);
+    version(&host, "good", "healthy", 2);
+    host.good(APPLY);
+    version(&host, "unsure", "starting", 2);
+    interrupt(&host, APPLY);
+    host.fails(&format!("{APPLY} --timeout 1s"), "earlier configuration again");
+    assert_eq!(commands(&host), ["good"; 2]);
+
+    host.good("blixard wait --for healthy app-1");
+    let first = host.spawn(APPLY);
+    until("the VM is checked", || host.vm("app-1")["health"]["state"] == "starting");
+    version(&host, "bad", "unhealthy", 2);
+    host.fails(APPLY, "earlier configuration again");
+    assert_eq!(first.wait(), 4);
+    assert_eq!((commands(&host), starts(&host)[1]), (vec![json!("good"); 2], 1));
+}
+
+#[test]
+fn the_last_healthy_replica_gets_no_version_that_fails_on_another() {
+    let host = Host::first(&[]);
+    version(&host, "good", "healthy", 2);
+    host.good(APPLY);
+    set_health(&host, "app-2", HealthState::Unhealthy);
+    version(&host, "bad", "unhealthy", 2);
+    host.fails(APPLY, "\"app-2\" does not work after the change");
+    host.good("blixard wait --for healthy app-2");
+    version(&host, "bad", "unhealthy", 3);
+    for _ in 0..2 {
+        host.fails(APPLY, "\"app-1\" was not changed");
+    }
+    host.good(ROLLBACK);
+    assert_eq!((commands(&host), starts(&host)), (vec![json!("good"); 2], [1, 3]));
+}
+
+#[test]
+fn apply_compares_the_file_with_what_runs_and_keeps_what_the_file_does_not_say() {
+    let host = Host::first(&[]);
+    version(&host, "one", "healthy", 1);
+    host.good(&format!("{APPLY}; blixard stop app-1; blixard start --rescue app-1"));
+    assert_eq!(host.good(APPLY), "changed app-1\n");
+    assert_eq!(host.vm("app-1")["rescue"], Value::Null);
+    version(&host, "two", "healthy", 1);
+    host.good("blixard update app-1 -- two");
+    assert_eq!(host.good(APPLY), "changed app-1\n");
+    assert_eq!(host.vm("app-1")["next_start"], Value::Null);
+
+    host.good("blixard update --now --on-node-loss wait --priority 900 --cold --cmdline quiet app-1");
+    let (mut spec, rollout) = (host.vm("app-1")["spec"].take(), host.get(ROLLOUT));
+    assert_eq!(host.good(APPLY), "shop is up to date.\n");
+    assert_eq!(host.get(ROLLOUT), rollout, "nothing is written");
+    version(&host, "three, stop_grace_period: 1m", "healthy", 1);
+    host.good(APPLY);
+    (spec["command"], spec["stop_grace_ms"]) = (json!(["three"]), json!(60_000));
+    assert_eq!(host.vm("app-1")["spec"], spec);
+    version(&host, "three, on_node_loss: restart", "healthy", 1);
+    host.good(APPLY);
+    assert_eq!(host.vm("app-1")["spec"]["placement"]["on_node_loss"], "restart");
+
+    host.agent.set_manner(blixard_tests::sim_agent::Manner::Manual);
+    host.good("blixard rm -f --no-wait app-1");
+    host.fails(&format!("{APPLY} --timeout 1s"), "still removes the earlier one");
+}
+
+#[test]
+fn a_removed_replica_comes_back_unless_its_whole_service_was_removed_or_stopped() {
+    let host = Host::first(&[]);
+    version(&host, "one", "healthy", 3);
+    host.good(&format!("{APPLY} -p gone; {APPLY} -p stopped; {APPLY} -p full; {APPLY}; blixard scale app=2"));
+    host.good("blixard rm -f -p gone app-1 app-2 app-3; blixard stop -p stopped app-1 app-2 app-3");
+    host.good("blixard rm -p stopped app-1; blixard rm -f -p full app-1; blixard quota set -p full --vms 2");
+    version(&host, "bad", "unhealthy", 2);
+    host.fails(APPLY, "earlier configuration again");
+    host.good("blixard rm -f app-2");
+    until("the replica is back", || host.vm("app-2")["phase"] == "running");
+    until("the problem is known", || host.shell(&format!("{STATUS} -p full")).1.contains("quota"));
+    std::thread::sleep(Duration::from_secs(2));
+    assert_eq!(commands(&host), ["one"; 2]);
+    assert_eq!(["gone", "stopped"].map(|project| host.list(&format!("ps -a -p {project}")).len()), [0, 2]);
+}
+
+#[test]
+fn the_replicas_of_a_lost_host_move_together_unless_one_of_their_group_has_data_there() {
+    let mut hosts = three();
+    let file = "services: {web: {image: img, command: a, scale: 2}, worker: {image: img, command: b}}";
+    hosts[0].write("compose.yaml", file);
+    hosts[0].write("data.yaml", file.replace("command: b", "command: b, volumes: [/rows]"));
+    hosts[0].good("blixard node cordon n1 n2; blixard compose -f data.yaml -p data up -d");
+    hosts[0].good("blixard compose -p shop up -d; blixard node uncordon n1 n2");
+    drop(hosts.pop());
+    let nodes = |app: &str| {
+        ["web-1", "web-2", "worker-1"].map(|vm| hosts[0].vm(&format!("{app}-{vm}"))["node"].take())
+    };
+    until("they run elsewhere", || nodes("shop").iter().all(|node| node == "n1" || node == "n2"));
+    let [first, others @ ..] = nodes("shop");
+    assert_eq!(others, [first.clone(), first]);
+    assert_eq!(nodes("data")[1..], ["n3"; 2]);
+}
+
+#[test]
+fn steps_have_the_rights_of_their_author_and_a_change_is_taken_back_when_its_token_is_revoked() {
+    let address = super::host::free_address();
+    let host = Host::first(&["--address", &address]);
+    host.good("blixard -q token create ci --role user -p default >ci 2>/dev/null");
+    host.good("blixard -q token create other --role viewer -p default >other 2>/dev/null");
+    let with = |token: &str, command: &str| format!("{command} -H https://{address} --token $(cat {token})");
+    host.write("shop.yaml", "name: shop\nquota: {vms: 99}");
+    host.fails(&with("ci", APPLY), "quota:set");
+    host.fails(&with("other", STATUS), "only administrators");
+    version(&host, "good", "healthy", 2);
+    host.good(&with("ci", APPLY));
+    let audit = host.good("blixard audit");
+    assert!(
+        audit.lines().any(|line| ["token:ci", "vm:create", "app-2"].iter().all(|part| line.contains(part))),
+        "{audit}"
+    );
+
+    version(&host, "unsure", "starting", 2);
+    interrupt(&host, &with("ci", APPLY));
+    host.good("blixard token rm ci");
+    assert!(!host.shell(STATUS).0);
+    assert_eq!(commands(&host), ["good"; 2]);
+}
+
+#[test]
+fn a_program_can_roll_out_and_back_with_the_api_alone() {
+    let host = Host::first(&[]);
+    let order = |command: &str, vms: Value| {
+        let spec = json!({ "image": "img", "command": [command], "health": { "command": ["healthy"] } });
+        let services = json!([{ "name": "app", "vms": vms, "spec": spec }]);
+        json!({ "goal": "apply", "application": { "name": "shop", "services": services } })
+    };
+    for (wrong, reason) in [
+        (order("one", json!(["a", "a"])), "occurs twice"),
+        (order("one", json!(["a/b"])), "services[0].vms"),
+        (order("one", (0..5000).map(|number| format!("a-{number}")).collect()), "at most 4000"),
+        (json!({ "goal": "apply" }), "required"),
+        (json!({ "goal": "rollback" }), "kept nothing"),
+    ] {
+        let refusal = host.request("POST", ROLLOUT, wrong.to_string().as_bytes()).to_string();
+        assert!(refusal.contains(reason), "{reason}: {refusal}");
+    }
+    let back = json!({ "goal": "rollback" });
+    for (body, command) in
+        [(order("one", json!(["a"])), "one"), (order("two", json!(["a"])), "two"), (back, "one")]
+    {
+        assert!(host.request("POST", ROLLOUT, body.to_string().as_bytes())["id"].is_u64());
+        host.good(STATUS);
+        assert_eq!(commands(&host), [command]);
+    }
+}

@@ -1,0 +1,111 @@
+//! Prepares a rollout, and hands it to the cluster.
+
+use std::collections::BTreeSet;
+
+use blixard_api::client::ClientError;
+use blixard_api::rollout::progress::{Order, Trials};
+use blixard_api::rollout::{Goal, RolloutView, StartRollout};
+use blixard_workflow::plan::compare::{Action, Plan, VmChange, plan};
+use blixard_workflow::plan::present::Present;
+use blixard_workflow::plan::steps::{steps, with_kept_disks};
+use blixard_workflow::{revision, survey};
+
+use super::files::Folders;
+use super::follow::follow;
+use super::{kept, local, report};
+use crate::error::CliError;
+use crate::remote::context::Context;
+use crate::remote::pull;
+
+/// Carries out an order. `prune` is the option that removes VMs that are not in the file.
+///
+/// The cluster plans the steps itself. The plan here serves the notes, and refusals before anything changes.
+pub async fn roll_out(
+    context: &Context,
+    order: &Order,
+    present: &Present,
+    folders: &Folders,
+    prune: &str,
+) -> Result<u8, CliError> {
+    let plan = plan(order, present)?;
+    report::what_stays(context, &plan, prune);
+    folders.check(&plan)?;
+    let facts = survey::facts(&context.client, &context.project, &plan).await?;
+    let trials: Trials = present.application.as_ref().map(revision::trials).unwrap_or_default();
+    let steps = steps(order, present, &plan, &trials, &facts)?;
+    let kept = with_kept_disks(&steps).join(", ");
+    if order.options.volumes && !kept.is_empty() {
+        context.note(&format!("Kept, because a writable ./folder is not a volume: the disks of {kept}"));
+    }
+    pull_images(context, present, &plan).await?;
+    for disk in &facts.earlier_disks {
+        kept::note_disk(context, &disk.vm_name, &disk.id.to_string(), true);
+    }
+    if !steps.is_empty() || !is_recorded(order, present) {
+        match start(context, order, present).await? {
+            Some(rollout) => follow(context, &order.application.name, rollout, Some(folders)).await?,
+            None => local::run(context, order, present, (steps, trials), folders).await?,
+        }
+    }
+    match order.goal {
+        Goal::Remove => return Ok(0),
+        _ if !plan.is_empty() || !plan.outdated.is_empty() => {}
+        Goal::Scale => context.output.note("There is nothing to change."),
+        _ => context.note(&format!("{} is up to date.", order.application.name)),
+    }
+    report::warn_if_apart(context, &order.application).await?;
+    Ok(0)
+}
+
+/// Whether the cluster knows that this order was completed, as far as it can know that.
+fn is_recorded(order: &Order, present: &Present) -> bool {
+    let Some(known) = &present.application else { return true };
+    if order.goal == Goal::Remove {
+        return known.revisions.is_empty() && known.rollout.is_none();
+    }
+    let is_this = |last: &RolloutView| {
+        let has_succeeded = last.reported && last.error.is_none() && last.repair_error.is_none();
+        has_succeeded && last.goal != Goal::Remove && last.digest == order.application.digest()
+    };
+    revision::is_complete(known) && (!known.runs_rollouts || known.rollout.as_ref().is_some_and(is_this))
+}
+
+/// Returns `None` if this process has to run the rollout.
+async fn start(context: &Context, order: &Order, present: &Present) -> Result<Option<RolloutView>, CliError> {
+    let Some(known) = present.application.as_ref().filter(|known| known.runs_rollouts) else {
+        return Ok(None);
+    };
+    let Order { goal, application, options } = order.clone();
+    let request = StartRollout { goal, application: Some(application), options };
+    let error = match context.client.start_rollout(&context.project, &known.name, &request).await {
+        Ok(rollout) => return Ok(Some(rollout)),
+        Err(error) => error,
+    };
+    // Version 0.1.0 needed neither the right nor the room to store an application.
+    let is_not_stored =
+        matches!(error, ClientError::BadRequest(_)) || matches!(error.status(), Some(403 | 413 | 507));
+    if !is_not_stored || known.rollout.as_ref().is_some_and(|other| other.ended_at_ms.is_none()) {
+        return Err(error.into());
+    }
+    context.note(&format!("Warning: the cluster will not continue if this command is interrupted: {error}"));
+    Ok(None)
+}
+
+/// Pulls the images that a plan needs and the cluster lacks. Only the client has credentials for registries.
+async fn pull_images(context: &Context, present: &Present, plan: &Plan<'_>) -> Result<(), CliError> {
+    let needs_image = |change: &VmChange<'_>| match &change.action {
+        Action::Create | Action::Replace(_) => true,
+        Action::Change(_, patch) => patch.pointer("/spec/image").is_some(),
+        Action::Start(_) => false,
+    };
+    let services = plan.services.iter().filter(|(_, changes)| changes.iter().any(needs_image));
+    let entries = services.map(|(service, _)| service).chain(plan.jobs.put.iter().map(|(job, _)| job));
+    let images: BTreeSet<&String> = entries.map(|entry| &entry.spec.image).collect();
+    for image in images.into_iter().filter(|image| present.images.named(image).is_none()) {
+        // The node knows further forms of a name.
+        if context.client.image(image).await.is_err_and(|error| error.status() == Some(404)) {
+            pull::missing(context, image, None).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,130 @@
+//! Prints what a rollout has done, and what it leaves as it is.
+
+use blixard_api::application::APP_LABEL;
+use blixard_api::application_spec::ApplicationSpec;
+use blixard_api::rollout::{StepResult, StepView};
+use blixard_api::volume::NamedVolume;
+use blixard_workflow::plan::compare::Plan;
+use blixard_workflow::plan::links::{groups, members, node_of_volumes};
+use blixard_workflow::survey;
+use serde_json::json;
+
+use super::kept::report_disks;
+use crate::error::CliError;
+use crate::exit::ended;
+use crate::output::printable;
+use crate::remote::context::Context;
+use crate::remote::volumes;
+
+/// The actions that get a line, and its words.
+const WORDS: [(&str, &str); 14] = [
+    ("create_network", "created network"),
+    ("grow_volume", "grew volume"),
+    ("set_quota", "changed quota of"),
+    ("create_volume", "created volume"),
+    ("remove_vm", "removed"),
+    ("create_vm", "created"),
+    ("start_vm", "started"),
+    ("verify_change", "changed"),
+    ("create_job", "created job"),
+    ("change_job", "changed job"),
+    ("remove_job", "removed job"),
+    ("remove_network", "removed network"),
+    ("remove_volume", "removed volume"),
+    ("remove_quota", "removed quota of"),
+];
+
+/// Prints steps that have ended.
+pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliError> {
+    let output = context.output;
+    for StepView { action, name, result, .. } in steps {
+        match (action.as_str(), result) {
+            ("check_steps", Some(StepResult::Failed)) => {
+                context.note("No VM was removed or changed, because a later step would fail.");
+            }
+            ("remove_network", Some(StepResult::InUse)) => {
+                context.note(&format!("Kept, because other VMs use it: the network {name}"));
+            }
+            // A change without a restart needs no check.
+            (_, Some(StepResult::Done)) | ("verify_change", Some(StepResult::Skipped)) => {
+                let Some((_, what)) = WORDS.iter().find(|(known, _)| known == action) else { continue };
+                if output.structured() {
+                    output.event(&json!({ "action": what, "name": name }))?;
+                } else {
+                    output.line(&printable(&if output.names_only() {
+                        name.clone()
+                    } else {
+                        format!("{what} {name}")
+                    }))?;
+                }
+            }
+            _ => {}
+        }
+    }
+    report_disks(context, steps).await;
+    Ok(())
+}
+
+/// Says which VMs stay as they are, and which option changes that.
+pub fn what_stays(context: &Context, plan: &Plan<'_>, prune: &str) {
+    for (name, asked) in &plan.differing_networks {
+        let command = format!("blixard network update --ipv6-names={asked} {}/{name}", context.project);
+        context.note(&format!("Not changed: the IPv6 names of the network {name} ({command} changes them)"));
+    }
+    if !plan.jobs.left.is_empty() {
+        let names = plan.jobs.left.join(", ");
+        context.note(&format!("Not in the file, and kept: the jobs {names} ({prune} removes jobs)"));
+    }
+    for NamedVolume { name, labels, .. } in &plan.foreign_volumes {
+        let app = labels.get(APP_LABEL);
+        let owner = app.map_or_else(|| "no application".to_owned(), |app| format!("the application {app:?}"));
+        let remove = format!("blixard volume rm -p {} {name}", context.project);
+        context.note(&format!("Kept, because it belongs to {owner}: the volume {name} ({remove})"));
+    }
+    for (vms, what, option) in [
+        (&plan.left, "Not in the file, and kept", format!("{prune} removes VMs")),
+        (
+            &plan.outdated,
+            "Not changed, although their copies of local files are outdated or incomplete",
+            "--recreate creates them again, with new disks".to_owned(),
+        ),
+    ] {
+        let names: Vec<&str> = vms.iter().map(|vm| vm.name.as_str()).collect();
+        if !names.is_empty() {
+            context.note(&format!("{what}: {} ({option})", names.join(", ")));
+        }
+    }
+}
+
+/// Warns about linked VMs that are on different nodes.
+pub async fn warn_if_apart(context: &Context, wanted: &ApplicationSpec) -> Result<(), CliError> {
+    let groups = groups(wanted);
+    if wanted.together || groups.is_empty() {
+        return Ok(());
+    }
+    let vms = survey::vms(&context.client, &context.project, &wanted.name).await?;
+    for group in &groups {
+        let running = members(group, &vms).into_iter().filter(|vm| !ended(vm));
+        let placed: Vec<(&str, &str)> =
+            running.filter_map(|vm| Some((vm.name.as_str(), vm.node.as_deref()?))).collect();
+        let Some(&(_, first)) = placed.first() else { continue };
+        if placed.iter().all(|(_, node)| *node == first) {
+            continue;
+        }
+        let home = node_of_volumes(group, &volumes::named(context, &[]).await.unwrap_or_default())
+            .unwrap_or_else(|| first.to_owned());
+        let places: Vec<String> = placed.iter().map(|(vm, node)| format!("{vm} on {node}")).collect();
+        let away: Vec<&str> =
+            placed.iter().filter(|(_, node)| *node != home.as_str()).map(|(vm, _)| *vm).collect();
+        let text = format!(
+            "Warning: VMs that depends_on links are on different nodes ({}), where they reach each other \
+             only through published ports. Use such ports, or move the VMs to {home} if their volumes \
+             and constraints allow it: run `blixard rm -f {}`, which deletes their disks, and apply the \
+             file again.",
+            places.join(", "),
+            away.join(" ")
+        );
+        context.note(&text);
+    }
+    Ok(())
+}

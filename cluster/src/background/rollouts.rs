@@ -1,0 +1,124 @@
+//! The leader advances each rollout that has not ended. `cluster/workflow/README.md` describes the steps.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::Client;
+use blixard_api::retry::Pauses;
+use blixard_api::rollout::progress::Advance;
+use blixard_api::rollout::{CLIENT_WAIT_MS, RolloutError};
+use blixard_workflow::run::Runner;
+use http::StatusCode;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio_util::sync::CancellationToken;
+
+use super::{LOOK_AGAIN, wake};
+use crate::service::authz::Sender;
+use crate::service::fence::Fence;
+use crate::service::{Api, Failure, Shared};
+use crate::state::application::rollout::{Author, RolloutChange, RolloutCommand, RolloutRecord};
+use crate::state::{Command, State};
+
+/// Least time between two searches for new rollouts. A client waits for this.
+const SEARCH_PAUSE: Duration = Duration::from_millis(20);
+/// For how long a step is repeated after retryable errors, such as a rate limit.
+const RETRY_TIME: Duration = Duration::from_secs(30);
+
+/// Creates a client whose requests have this author and this fence.
+pub type Clients = Arc<dyn Fn(Author, Fence) -> Client + Send + Sync>;
+
+/// Has one task for each rollout while this node leads, until `stop`.
+pub async fn run(api: Shared, clients: Clients, stop: CancellationToken) {
+    let mut revisions = api.consensus.replica().revisions();
+    let (mut tasks, mut by_id) = (JoinSet::new(), BTreeMap::<u64, AbortHandle>::new());
+    loop {
+        revisions.mark_unchanged();
+        while tasks.try_join_next().is_some() {}
+        let mut obsolete = std::mem::take(&mut by_id);
+        if api.consensus.leads() {
+            let state = api.consensus.replica().state();
+            for record in state.rollouts().filter(|record| record.ended_at_ms.is_none()) {
+                let task = obsolete.remove(&record.id).filter(|task| !task.is_finished());
+                let start = || tasks.spawn(lead(Arc::clone(&api), Arc::clone(&clients), Arc::clone(record)));
+                by_id.insert(record.id, task.unwrap_or_else(start));
+            }
+        }
+        obsolete.values().for_each(AbortHandle::abort);
+        stop.run_until_cancelled(tokio::time::sleep(SEARCH_PAUSE)).await;
+        if !wake(&mut revisions, api.consensus.clock().beat(LOOK_AGAIN), &stop).await {
+            return tasks.shutdown().await;
+        }
+    }
+}
+
+/// Advances a rollout until it ends or an advance is not stored. [`run`] then starts it again if necessary.
+async fn lead(api: Shared, clients: Clients, mut record: Arc<RolloutRecord>) {
+    // The first advance is empty. It shuts out an earlier leader, and proves that this node's state is new.
+    let mut advance = Advance::default();
+    loop {
+        let (is_failure, has_ended) = (advance.error.is_some(), advance.has_ended);
+        let fence = match change(&api, &record, RolloutChange::Advance(Box::new(advance))).await {
+            Ok(_) if has_ended => return,
+            Ok(revision) => revision,
+            Err(failure) if failure.status == StatusCode::INSUFFICIENT_STORAGE && !is_failure => {
+                advance = failed(failure);
+                continue;
+            }
+            Err(failure) => {
+                tracing::debug!("cannot advance the rollout of {}: {}", record.name(), failure.body.message);
+                return tokio::time::sleep(LOOK_AGAIN).await;
+            }
+        };
+        let stored = api.consensus.replica().state().rollout(&record.project, record.name()).cloned();
+        let Some(stored) = stored.filter(|stored| stored.fence == fence) else { return };
+        record = stored;
+        advance = match await_client(&api, &record).await {
+            Ok(()) => next(&api, &clients, &record).await,
+            Err(failure) if failure.status == StatusCode::REQUEST_TIMEOUT => {
+                let text = "new VMs need files from the client, which has not answered for a minute";
+                failed(Failure::timeout(text).suggest("repeat the command to continue"))
+            }
+            Err(_) => return,
+        };
+    }
+}
+
+async fn next(api: &Api, clients: &Clients, record: &RolloutRecord) -> Advance {
+    // A change must be taken back even if the token that has asked for it is no longer valid.
+    let is_orphan = record.progress.error.is_some() && Sender::of(api, &record.author).is_err();
+    let client =
+        clients(if is_orphan { Author::default() } else { record.author.clone() }, Fence::of(record));
+    let mut pauses = Pauses::default();
+    loop {
+        let advance = Runner::new(&client, &record.project, &record.order).advance(&record.progress).await;
+        match pauses.within(RETRY_TIME, None).filter(|_| advance.is_worth_repeating()) {
+            Some(pause) => tokio::time::sleep(pause).await,
+            None => return advance,
+        }
+    }
+}
+
+/// Waits until the client has done its part of the current steps. Each acknowledgement extends the time.
+async fn await_client(api: &Api, record: &RolloutRecord) -> Result<(), Failure> {
+    let awaited = |state: &State| {
+        let now = state.rollout(&record.project, record.name())?;
+        (now.fence == record.fence && now.awaits_client()).then_some(now.version)
+    };
+    loop {
+        let Some(version) = awaited(&api.consensus.replica().state()) else { return Ok(()) };
+        let is_silent = |state: &State| (awaited(state) == Some(version)).then(String::new);
+        api.wait_until(Duration::from_millis(CLIENT_WAIT_MS), is_silent).await?;
+    }
+}
+
+fn failed(failure: Failure) -> Advance {
+    let error = RolloutError { status: failure.status.as_u16(), body: *failure.body };
+    Advance { error: Some(error), ..Advance::default() }
+}
+
+/// Changes a rollout unless it has advanced or was replaced. Returns the revision.
+pub(super) async fn change(api: &Api, record: &RolloutRecord, change: RolloutChange) -> Result<u64, Failure> {
+    let command = RolloutCommand { project: record.project.clone(), name: record.name().to_owned(), change };
+    Ok(api.propose(None, Fence::of(record).around(Command::Rollout(Box::new(command)))).await?.0)
+}

@@ -1,0 +1,52 @@
+//! Clients that reach the routes of this node through memory, in the name of the author of a rollout.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::Request;
+use blixard_api::Client;
+use blixard_api::client::{Dialer, Host};
+use futures::future::{Either, ready};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use tokio::io::DuplexStream;
+
+use super::{refused, rest};
+use crate::background::rollouts::Clients;
+use crate::service::authz::Sender;
+use crate::service::fence::Fence;
+use crate::service::{Failure, Shared};
+
+/// Most bytes on their way in each direction of a connection.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Creates such clients.
+pub fn clients(api: Shared) -> Clients {
+    let router = std::sync::OnceLock::new();
+    Arc::new(move |author, fence| {
+        // Most nodes never need it.
+        let router: Router = router.get_or_init(|| rest::routes(Arc::clone(&api), None)).clone();
+        let api = Arc::clone(&api);
+        // Each request has its own connection, so a revoked token ends with the next request.
+        let dial = move || connect(router.clone(), Sender::of(&api, &author), fence.clone());
+        Client::new(Host::InProcess(Dialer(Arc::new(dial))))
+    })
+}
+
+fn connect(router: Router, sender: Result<Sender, Failure>, fence: Fence) -> DuplexStream {
+    let (near, far) = tokio::io::duplex(BUFFER_BYTES);
+    let routes = TowerToHyperService::new(router);
+    let service = service_fn(move |mut request: Request<Incoming>| match sender.clone() {
+        Ok(sender) => {
+            request.extensions_mut().insert(sender.caller.clone());
+            request.extensions_mut().insert((sender, fence.clone()));
+            Either::Left(routes.call(request))
+        }
+        Err(failure) => Either::Right(ready(Ok(refused(failure)))),
+    });
+    tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(far), service));
+    near
+}

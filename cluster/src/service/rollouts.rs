@@ -1,0 +1,200 @@
+//! Begins, shows and acknowledges rollouts. `background/rollouts.rs` advances them.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use blixard_api::application_spec::{ApplicationSpec, ServiceSpec};
+use blixard_api::endpoint::body::Empty;
+use blixard_api::rollout::progress::Order;
+use blixard_api::rollout::{AcknowledgeRollout, Goal, RolloutError, RolloutView, StartRollout};
+use blixard_api::{ApiError, Detail, check_name, compat, endpoint};
+use blixard_policy::Action;
+use blixard_workflow::plan::present::Images;
+use blixard_workflow::revision;
+use http::StatusCode;
+
+use super::error::detail;
+use super::options::ReadRollout;
+use super::vms::GRACE_MS_MAX;
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, applications, images};
+use crate::state::application::rollout::{RolloutChange, RolloutCommand, RolloutRecord};
+use crate::state::{Command, Resource, State};
+
+/// Most VMs and jobs of an application. The steps for them must fit into one record.
+const ENTRIES_MAX: usize = 4000;
+/// Most wrong fields that a refusal names.
+const DETAILS_MAX: usize = 32;
+
+impl Operation for endpoint::StartRollout {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<StartRollout>) -> Replied<RolloutView> {
+        applications::check(&cx.project, &cx.name)?;
+        let (key, kept) = cx.recall(body.bytes())?;
+        let id = if let Some((revision, _)) = kept {
+            revision
+        } else {
+            let order = order(cx, body.value()?).await?;
+            let (digest, author) = (order.application.digest(), cx.sender.author(&cx.api).await?);
+            let begin = command(cx, RolloutChange::Begin { order: Arc::new(order), digest, author });
+            let begin = cx.guarded(Resource::Application(cx.project.clone(), cx.name.clone()), begin)?;
+            cx.api.propose(key, begin).await?.0
+        };
+        let state = cx.api.consensus.replica().state();
+        let record =
+            state.rollout(&cx.project, &cx.name).filter(|record| record.id == id).ok_or_else(|| {
+                Failure::conflict(format!("another change of {:?} has replaced this rollout", cx.name))
+                    .suggest(format!("blixard rollout status {}", cx.name))
+            })?;
+        Ok(Reply::at(id, view(cx, record, 0)).with_status(StatusCode::ACCEPTED))
+    }
+}
+
+async fn order(cx: &Context, request: StartRollout) -> Result<Order, Failure> {
+    let StartRollout { goal, application, options } = request;
+    let mut application = match (application, goal) {
+        (Some(application), _) => application,
+        (None, Goal::Rollback) => {
+            cx.api.catch_up().await?;
+            previous(&cx.api.consensus.replica().state(), &cx.project, &cx.name)?
+        }
+        (None, _) => return Err(Failure::field("application", "required", "is required")),
+    };
+    if goal == Goal::Remove && !cx.caller.may(Action::ApplicationDelete, &cx.project, &cx.name) {
+        return Err(Failure::denied(format!("a removal needs the action {}", Action::ApplicationDelete)));
+    }
+    let count = application.vms().count().max(application.services.len()) + application.jobs.len();
+    if count > ENTRIES_MAX {
+        let text = format!("the application has {count} VMs and jobs, at most {ENTRIES_MAX} are allowed");
+        return Err(Failure::too_large(text).suggest("split it into several applications"));
+    }
+    let mut details = problems(&application, &cx.name);
+    if !details.is_empty() {
+        details.truncate(DETAILS_MAX);
+        return Err(Failure::invalid(details));
+    }
+    for service in application.services.iter_mut().chain(&mut application.jobs) {
+        compat::upgrade(&mut service.spec);
+    }
+    Ok(Order { goal, application, options })
+}
+
+fn previous(state: &State, project: &str, name: &str) -> Result<ApplicationSpec, Failure> {
+    let images = Images(state.images().map(|image| images::view(image)).collect());
+    let known = applications::revisions(state, project, name);
+    let restored = revision::previous(&known).and_then(|revision| revision::restore(revision, &images));
+    let (application, warnings) = restored.map_err(|error| Failure::not_found(error.to_string()))?;
+    match warnings.into_iter().next() {
+        Some(warning) => Err(Failure::conflict(warning).suggest("send the wanted state as `application`")),
+        None => Ok(application),
+    }
+}
+
+/// What the planner relies on. The steps themselves check the configurations of VMs and jobs.
+fn problems(application: &ApplicationSpec, name: &str) -> Vec<Detail> {
+    let mut details = vec![];
+    if application.name != name {
+        details.push(detail("application.name", "bad_format", "must be the name in the path"));
+    }
+    for (part, entries) in [("services", &application.services), ("jobs", &application.jobs)] {
+        let (mut names, mut vms) = (HashSet::new(), HashSet::new());
+        for (at, entry) in entries.iter().enumerate() {
+            let mut wrong = |field: &str, text: String| {
+                details.push(detail(format!("application.{part}[{at}].{field}"), "bad_format", text));
+            };
+            let ServiceSpec { name, after, stop_grace_seconds, .. } = entry;
+            let is_later = |other: &String| !names.contains(other) && application.service(other).is_some();
+            if part == "services" && after.iter().any(|after| is_later(&after.service)) {
+                wrong("after", "a service must come after those that it depends on".into());
+            }
+            if !names.insert(name) || application.inactive.contains_key(name) {
+                wrong("name", format!("{name:?} occurs twice"));
+            }
+            if stop_grace_seconds.is_some_and(|seconds| u64::from(seconds) * 1000 > GRACE_MS_MAX) {
+                wrong("stop_grace_seconds", "at most a day is allowed".into());
+            }
+            if part == "jobs" && entry.vms.len() != 1 {
+                wrong("vms", "must have only the name of the job".into());
+            }
+            for vm in &entry.vms {
+                if let Err(form) = check_name(vm, false) {
+                    wrong("vms", format!("{vm:?}: {form}"));
+                } else if !vms.insert(vm) {
+                    wrong("vms", format!("{vm:?} occurs twice"));
+                }
+            }
+        }
+    }
+    details
+}
+
+impl Operation for endpoint::GetRollout {
+    type Options = ReadRollout;
+
+    async fn run(
+        cx: &Call<Self>,
+        ReadRollout { wait, from, freshness }: ReadRollout,
+        (): (),
+    ) -> Replied<RolloutView> {
+        cx.api.at_least(freshness).await?;
+        if let Some((version, time)) = wait {
+            let unchanged = |state: &State| {
+                let record = state.rollout(&cx.project, &cx.name)?;
+                (record.version <= version).then(|| "the rollout has not changed".to_owned())
+            };
+            cx.api.wait_until(time, unchanged).await?;
+        }
+        let state = cx.api.consensus.replica().state();
+        let record = state.rollout(&cx.project, &cx.name).ok_or_else(|| {
+            Failure::not_found(format!("the cluster has no rollout of an application {:?}", cx.name))
+                .suggest("blixard apply -f FILE")
+        })?;
+        Ok(Reply::at(state.revision(), view(cx, record, from)))
+    }
+}
+
+impl Operation for endpoint::AcknowledgeRollout {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<AcknowledgeRollout>) -> Replied<Empty> {
+        applications::check(&cx.project, &cx.name)?;
+        let acknowledge = command(cx, RolloutChange::Acknowledge(body.value()?));
+        let (revision, _) = cx.api.propose(cx.key(body.bytes())?, acknowledge).await?;
+        Ok(Reply::at(revision, Empty {}))
+    }
+}
+
+fn command(cx: &Context, change: RolloutChange) -> Command {
+    Command::Rollout(Box::new(RolloutCommand { project: cx.project.clone(), name: cx.name.clone(), change }))
+}
+
+/// A rollout without its first `from` steps.
+pub(super) fn view(cx: &Context, record: &RolloutRecord, from: usize) -> RolloutView {
+    let progress = &record.progress;
+    let sees_all = cx.caller.may(Action::KeptVolumeDelete, "", "");
+    let repairer = record.baseline.as_ref().map_or(&record.author, |baseline| &baseline.author);
+    let shown = |error: &Option<RolloutError>, author| {
+        error.clone().map(|error| if sees_all || cx.sender.is(author) { error } else { for_others(error) })
+    };
+    RolloutView {
+        id: record.id,
+        version: record.version,
+        goal: record.order.goal,
+        digest: record.digest.clone(),
+        started_at_ms: record.started_at_ms,
+        ended_at_ms: record.ended_at_ms,
+        error: shown(&progress.error, &record.author),
+        step_count: progress.steps.as_ref().map_or(0, Vec::len),
+        finished: progress.finished().skip(from).map(|(step, result)| step.view(Some(result))).collect(),
+        current: progress.current().iter().map(|step| step.view(None)).collect(),
+        awaits_client: record.awaits_client(),
+        reported: record.reported,
+        repair_error: shown(&record.repair_error, repairer),
+    }
+}
+
+/// A message is written for the rights of the author, so it may name objects that others may not see.
+fn for_others(RolloutError { status, body }: RolloutError) -> RolloutError {
+    let message = "a step has failed; only administrators and the user who began the rollout see why".into();
+    RolloutError { status, body: ApiError { message, details: vec![], suggestion: None, ..body } }
+}

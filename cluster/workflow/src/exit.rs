@@ -1,0 +1,51 @@
+//! Whether a VM has ended, and with which exit code.
+
+use blixard_api::health::HealthState;
+use blixard_api::vm::{Desired, Phase, VmView};
+use blixard_vmm_api::ExitReason;
+
+use crate::error::{Error, Kind};
+
+/// Whether the VM has ended or will never start.
+pub fn ended(view: &VmView) -> bool {
+    matches!(view.phase, Phase::Stopped | Phase::Failed)
+}
+
+/// The error for a failed VM.
+pub fn failed(view: &VmView) -> Error {
+    let exit = view.exit.as_ref().map(ToString::to_string);
+    let reason = view.reason.clone().or(exit).unwrap_or_else(|| "the reason is unknown".into());
+    Error::State {
+        message: format!("VM {:?} failed: {reason}", view.name),
+        suggestion: format!("blixard logs {0}; blixard inspect {0}", view.name),
+        kind: Kind::Other,
+    }
+}
+
+/// The exit code of a VM that has ended: that of its workload, as a shell would report it.
+pub fn exit_code(view: &VmView) -> Result<u8, Error> {
+    match (&view.workload, view.phase, &view.exit) {
+        (Some(workload), ..) => Ok(workload.shell_code()),
+        (None, Phase::Failed, _) => Err(failed(view)),
+        (None, _, Some(ExitReason::PowerOff) | None) => Ok(0),
+        // 128 + SIGKILL, as a shell reports a killed program.
+        (None, _, Some(ExitReason::Killed)) => Ok(137),
+        (None, _, Some(_)) => Err(failed(view)),
+    }
+}
+
+/// Whether a VM has ended in another way than with exit code 0.
+pub fn has_failed(view: &VmView) -> bool {
+    view.phase == Phase::Failed || (ended(view) && !matches!(exit_code(view), Ok(0)))
+}
+
+/// Whether a VM runs, or is on its way there.
+pub fn runs(view: &VmView) -> bool {
+    view.desired == Desired::Running && !ended(view)
+}
+
+/// Whether the workload of a VM runs and is not known to be unhealthy.
+pub fn works(view: &VmView) -> bool {
+    let is_unhealthy = view.health.as_ref().is_some_and(|health| health.state == HealthState::Unhealthy);
+    runs(view) && view.phase == Phase::Running && !view.rescue && !is_unhealthy
+}

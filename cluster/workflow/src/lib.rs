@@ -1,0 +1,13 @@
+//! Work of several requests: waiting for VMs, and planning and advancing the rollouts of applications.
+//! `README.md` describes the modules and the course of a rollout.
+#![forbid(unsafe_code)]
+
+pub mod error;
+pub mod exit;
+mod owner;
+pub mod plan;
+pub mod revision;
+pub mod run;
+mod standstill;
+pub mod survey;
+pub mod wait;

@@ -1,0 +1,112 @@
+//! Which data a VM of an application may have on its disk, and what its removal does with the disk.
+
+use std::path::Path;
+
+use blixard_api::VolumeId;
+use blixard_api::application_spec::{ApplicationSpec, DATA, DiskData, FILES, SERVICE};
+use blixard_api::attachments::Attachments;
+use blixard_api::image::ImageView;
+use blixard_api::removal::{KEEP_DISK_LEVEL, KeepDisk};
+use blixard_api::rollout::Goal;
+use blixard_api::rollout::progress::{Disposal, Order};
+use blixard_api::vm::VmView;
+
+use super::present::Images;
+use crate::error::{Error, Kind};
+
+/// The first feature level with snapshots of disks.
+pub const SNAPSHOT_LEVEL: u32 = 12;
+
+/// The data that the label [`DATA`] of a VM names.
+fn labelled(vm: &VmView) -> Option<DiskData> {
+    match vm.spec.labels.get(DATA)?.as_str() {
+        "none" => None,
+        "volume" => Some(DiskData::Volume),
+        _ => Some(DiskData::Folder),
+    }
+}
+
+/// The label [`DATA`] for a VM with this data, which is either `old` or a new one.
+pub fn data_label(
+    wanted: &ApplicationSpec,
+    data: Option<DiskData>,
+    old: Option<&VmView>,
+) -> Option<(String, String)> {
+    let word = match data.max(old.and_then(labelled)) {
+        _ if old.is_some_and(|vm| !vm.spec.labels.contains_key(DATA)) => return None,
+        None if wanted.data_unknown => return None,
+        None => "none",
+        Some(DiskData::Volume) => "volume",
+        Some(DiskData::Folder) => "folder",
+    };
+    Some((DATA.into(), word.into()))
+}
+
+/// Whether the file has the service of a VM, also in a profile that does not take part.
+pub fn is_in_file(wanted: &ApplicationSpec, vm: &VmView) -> bool {
+    let mut names = wanted.services.iter().map(|service| &service.name).chain(wanted.inactive.keys());
+    names.any(|name| Some(name) == vm.spec.labels.get(SERVICE))
+}
+
+/// The data that a VM without the label [`DATA`] may have from an earlier version of its file.
+fn possible_data(wanted: &ApplicationSpec, vm: &VmView) -> Option<DiskData> {
+    // Only a compose file may name a folder that does not exist, and that leaves no label for files either.
+    let data = if wanted.together && !is_in_file(wanted, vm) { DiskData::Folder } else { DiskData::Volume };
+    (!vm.spec.labels.contains_key(DATA)).then_some(data)
+}
+
+/// The data that a VM may have on its disk, according to its file, its labels and its image.
+pub fn data_of(wanted: &ApplicationSpec, vm: &VmView, images: &Images) -> Option<DiskData> {
+    let name = vm.spec.labels.get(SERVICE).unwrap_or(&vm.name);
+    // Older versions did not record whether the files that they copied are writable.
+    let unknown_files = vm.spec.labels.contains_key(FILES).then_some(DiskData::Folder);
+    let by_file = match wanted.services.iter().find(|service| service.name == *name) {
+        Some(service) if service.files.is_empty() => service.data_on_disk.max(unknown_files),
+        // Revisions that an older version stored have only `files`.
+        Some(service) if service.files.iter().any(|files| !files.read_only) => Some(DiskData::Folder),
+        Some(service) => service.data_on_disk,
+        None => wanted.inactive.get(name).map_or(unknown_files, |service| service.data_on_disk),
+    };
+    // Outside of compose files, a VM that is not a replica is a machine that may have data anywhere.
+    let is_machine = !wanted.together && vm.name == *name;
+    let by_label = labelled(vm).max(possible_data(wanted, vm));
+    let image = images.with_digest(&vm.image_digest).or_else(|| images.named(&vm.spec.image));
+    let is_unknown = is_machine || image.is_none();
+    by_file.max(by_label).max(is_unknown.then_some(DiskData::Volume)).max(image_data(image, &vm.attachments))
+}
+
+/// The data of an image's `VOLUME` at which no named volume is mounted.
+pub fn image_data(image: Option<&ImageView>, attachments: &Attachments) -> Option<DiskData> {
+    let is_mounted =
+        |path: &String| attachments.mounts.iter().any(|mount| Path::new(path) == Path::new(&mount.path));
+    (!image?.config.volumes.iter().all(is_mounted)).then_some(DiskData::Volume)
+}
+
+/// What the removal of a VM does with its disk, at this feature level. `snapshot` is an unused id.
+pub fn disposal(order: &Order, vm: &VmView, images: &Images, level: u32, snapshot: VolumeId) -> Disposal {
+    let keep = match data_of(&order.application, vm, images) {
+        Some(DiskData::Folder) => KeepDisk::Stays,
+        _ if order.goal == Goal::Remove && order.options.volumes => return Disposal::Delete,
+        None if level < KEEP_DISK_LEVEL => return Disposal::Delete,
+        None if is_in_file(&order.application, vm) => KeepDisk::Expires,
+        Some(DiskData::Volume) | None => KeepDisk::Stays,
+    };
+    if level < KEEP_DISK_LEVEL { Disposal::Snapshot(snapshot) } else { Disposal::Keep(keep) }
+}
+
+/// The error for disks that a cluster below [`SNAPSHOT_LEVEL`] would have to keep.
+pub fn cannot_keep(project: &str, names: &[&str], level: u32) -> Error {
+    Error::State {
+        message: format!(
+            "nothing was changed: the disks of {} may have data; keeping them needs feature level \
+             {SNAPSHOT_LEVEL}, and the cluster has {level}",
+            names.join(", ")
+        ),
+        suggestion: format!(
+            "upgrade all nodes and run blixard cluster raise-level; or first delete the VMs with their \
+             disks: blixard rm -f -p {project} {}",
+            names.join(" ")
+        ),
+        kind: Kind::Conflict,
+    }
+}

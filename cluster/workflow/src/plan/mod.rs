@@ -1,0 +1,11 @@
+//! Compares the wanted state of an application with what exists, and lists the steps between them. Pure.
+
+pub mod compare;
+pub mod disks;
+pub mod jobs;
+pub mod links;
+pub mod patch;
+pub mod present;
+pub mod repair;
+pub(crate) mod reverse;
+pub mod steps;

@@ -1,0 +1,200 @@
+//! The configuration that a service gives to new VMs, and the merge patch for those that exist.
+
+use blixard_api::VmId;
+use blixard_api::application::APP_LABEL;
+use blixard_api::application_spec::{ApplicationSpec, DATA, DiskData, FILES, SERVICE, ServiceSpec};
+use blixard_api::attachments::Attachments;
+use blixard_api::placement::{OnNodeLoss, Placement};
+use blixard_api::update::{self, merge};
+use blixard_api::vm::{CreateVm, VmSpec, VmView};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::disks::{data_label, image_data};
+use super::present::{Images, short};
+use crate::exit::runs;
+
+/// The fields that return to their defaults when a file leaves them out. Any other field changes only if the
+/// file sets it, so what `blixard update` has set stays.
+const FILE_FIELDS: [&str; 24] = [
+    "spec.image",
+    "spec.kernel",
+    "spec.vcpus",
+    "spec.memory_mib",
+    "spec.disk_mib",
+    "spec.entrypoint",
+    "spec.command",
+    "spec.env",
+    "spec.cwd",
+    "spec.user",
+    "spec.network",
+    "spec.labels",
+    "spec.restart",
+    "spec.health",
+    "spec.stdio",
+    "spec.stop_grace_ms",
+    "attachments.ports",
+    "attachments.mounts",
+    "attachments.hostname",
+    "attachments.aliases",
+    "attachments.dns",
+    "attachments.hosts",
+    "attachments.limits",
+    "attachments.secrets",
+];
+/// The beginning of the kernel parameters that `sysctls` of a compose file becomes.
+const SYSCTL: &str = "sysctl.";
+
+/// A service as the model for its VMs.
+#[derive(Clone, Copy)]
+pub struct Template<'a> {
+    /// Its application.
+    pub wanted: &'a ApplicationSpec,
+    /// The service.
+    pub service: &'a ServiceSpec,
+    /// The cluster can store the time to shut down with a VM.
+    pub stores_grace: bool,
+}
+
+impl Template<'_> {
+    /// The request for a new VM, without the constraint that places it beside others.
+    pub fn request(&self, id: VmId, name: &str, images: &Images) -> CreateVm {
+        let mut spec = self.spec();
+        spec.awaits_files = !self.service.files.is_empty();
+        spec.labels.extend(data_label(self.wanted, self.data(images), None));
+        CreateVm { id, name: Some(name.to_owned()), spec, attachments: self.service.attachments.clone() }
+    }
+
+    /// The data that file and image put on the disk of a VM. The image may be gone when the VM is removed.
+    fn data(&self, images: &Images) -> Option<DiskData> {
+        let ServiceSpec { spec, attachments, data_on_disk, .. } = self.service;
+        image_data(images.named(&spec.image).or_else(|| images.with_digest(&spec.image)), attachments)
+            .max(*data_on_disk)
+    }
+
+    fn spec(&self) -> VmSpec {
+        let mut spec = self.service.spec.clone();
+        spec.labels.insert(APP_LABEL.into(), self.wanted.name.clone());
+        spec.labels.insert(SERVICE.into(), self.service.name.clone());
+        if let Some(seconds) = self.service.stop_grace_seconds.filter(|_| self.stores_grace) {
+            spec.stop_grace_ms = Some(u64::from(seconds) * 1000);
+        }
+        spec.placement.on_node_loss = self.service.on_node_loss.unwrap_or(spec.placement.on_node_loss);
+        spec
+    }
+
+    /// The merge patch that gives a VM its wanted configuration. Empty if it has that.
+    pub fn patch(&self, view: &VmView, images: &Images) -> Value {
+        let mut spec = self.spec();
+        let newest = images.named(&spec.image).map(|image| &image.digest);
+        let mut moved = false;
+        let is_same = short(&spec.image) == short(&view.spec.image) || spec.image == view.image_digest;
+        if is_same || newest == Some(&view.image_digest) {
+            spec.image.clone_from(&view.spec.image);
+            moved = newest.is_some_and(|digest| *digest != view.image_digest);
+        }
+        let has = view.attachments.with_secrets(&view.secrets);
+        let attachments = settled(&self.service.attachments, &has);
+
+        spec.labels.retain(|label, _| label != FILES && label != DATA);
+        // The VM has the files that it was created with.
+        spec.labels.extend(view.spec.labels.get(FILES).map(|digest| (FILES.to_owned(), digest.clone())));
+        let data = self.data(images).max(image_data(images.with_digest(&view.image_digest), &has));
+        spec.labels.extend(data_label(self.wanted, data, Some(view)));
+        spec.cmdline = self.cmdline(&view.spec.cmdline);
+        spec.placement = self.placement(&view.spec.placement);
+        if !self.stores_grace {
+            spec.stop_grace_ms = view.spec.stop_grace_ms;
+        }
+
+        let mut changed = changes("spec", &view.spec, &spec);
+        if moved {
+            // The name is looked up again.
+            merge(&mut changed, json!({ "image": spec.image }));
+        }
+        let parts = [("spec", changed), ("attachments", changes("attachments", &has, &attachments))];
+        let parts = parts.into_iter().filter(|(_, part)| *part != json!({}));
+        Value::Object(parts.map(|(name, part)| (name.to_owned(), part)).collect())
+    }
+
+    /// The kernel parameters of the service, and those of the VM that its file cannot express.
+    fn cmdline(&self, has: &str) -> String {
+        let wanted: Vec<&str> = self.service.spec.cmdline.split_whitespace().collect();
+        let is_own = |word: &&str| {
+            let key = word.split('=').next();
+            (self.wanted.together && word.starts_with(SYSCTL))
+                || wanted.iter().any(|own| own.split('=').next() == key)
+        };
+        let (own, others): (Vec<&str>, Vec<&str>) = has.split_whitespace().partition(is_own);
+        if own == wanted { has.to_owned() } else { [wanted, others].concat().join(" ") }
+    }
+
+    /// The placement of the VM with what the service sets. It may have a constraint for the node of others.
+    fn placement(&self, has: &Placement) -> Placement {
+        let mut all = json!(has);
+        merge(&mut all, difference(&Placement::default(), &self.service.spec.placement));
+        let mut placement: Placement = serde_json::from_value(all).unwrap_or_else(|_| has.clone());
+        placement.on_node_loss = if self.service.attachments.mounts.is_empty() {
+            self.service.on_node_loss.unwrap_or(placement.on_node_loss)
+        } else {
+            // The cluster sets this for every VM with volumes.
+            OnNodeLoss::Wait
+        };
+        placement
+    }
+}
+
+/// The difference without the removals of fields that files cannot express.
+fn changes<T: Serialize>(part: &str, from: &T, to: &T) -> Value {
+    let mut patch = difference(from, to);
+    if let Some(fields) = patch.as_object_mut() {
+        fields.retain(|field, value| {
+            // These two already contain what the VM keeps.
+            let is_merged = matches!(field.as_str(), "cmdline" | "placement");
+            !value.is_null() || is_merged || FILE_FIELDS.contains(&format!("{part}.{field}").as_str())
+        });
+    }
+    patch
+}
+
+/// Whether a VM runs something else than its specification says.
+pub fn is_behind(view: &VmView) -> bool {
+    runs(view) && (view.rescue || view.next_start.iter().any(|field| FILE_FIELDS.contains(&field.as_str())))
+}
+
+/// Whether a patch changes only the time to shut down. Work that is done is not repeated for that.
+pub fn is_only_grace(patch: &Value) -> bool {
+    patch
+        .pointer("/spec/stop_grace_ms")
+        .is_some_and(|time| *patch == json!({ "spec": { "stop_grace_ms": time } }))
+}
+
+/// Whether a patch changes what a VM can only get while it does not run.
+pub fn must_stop(patch: &Value) -> bool {
+    patch.pointer("/spec/network").is_some() || patch.pointer("/attachments/mounts").is_some()
+}
+
+/// The wanted attachments with what the cluster has chosen for the VM.
+fn settled(wanted: &Attachments, has: &Attachments) -> Attachments {
+    let mut wanted = wanted.clone();
+    wanted.address = wanted.address.or(has.address);
+    let mut free: Vec<_> = has.ports.iter().collect();
+    for port in wanted.ports.iter_mut().filter(|port| port.host == 0 || port.choice > 0) {
+        if let Some(at) = free.iter().position(|known| known.fulfils(port)) {
+            port.clone_from(free.remove(at));
+        }
+    }
+    for mount in &mut wanted.mounts {
+        let same =
+            has.mounts.iter().find(|known| (&known.volume, &known.path) == (&mount.volume, &mount.path));
+        // The size only matters when the volume is created.
+        mount.size_mib = same.map_or(mount.size_mib, |known| known.size_mib);
+    }
+    wanted
+}
+
+fn difference<T: Serialize>(from: &T, to: &T) -> Value {
+    // Both have been JSON before, or are written as JSON next.
+    let value = |of: &T| serde_json::to_value(of).unwrap_or_default();
+    update::difference(&value(from), &value(to))
+}

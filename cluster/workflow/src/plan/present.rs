@@ -1,0 +1,67 @@
+//! What exists of an application.
+
+use std::collections::HashMap;
+
+use blixard_api::application::Application;
+use blixard_api::image::ImageView;
+use blixard_api::job::JobView;
+use blixard_api::project::Quota;
+use blixard_api::reference::Reference;
+use blixard_api::vm::VmView;
+use blixard_api::volume::NamedVolume;
+
+/// What exists.
+#[derive(Debug, Default)]
+pub struct Present {
+    /// What the cluster keeps of the application. Absent if it keeps nothing, or does not show it.
+    pub application: Option<Application>,
+    /// The VMs of the application, and those that it takes over.
+    pub vms: Vec<VmView>,
+    /// The jobs of the project.
+    pub jobs: Vec<JobView>,
+    /// The images of the cluster.
+    pub images: Images,
+    /// The networks of the project by name, and whether they have IPv6 names.
+    pub networks: HashMap<String, bool>,
+    /// The volumes of the project by name.
+    pub volumes: HashMap<String, NamedVolume>,
+    /// Quota of the project.
+    pub quota: Quota,
+}
+
+impl Present {
+    /// Whether the cluster runs rollouts. It then also stores the time to shut down with each VM.
+    pub fn runs_rollouts(&self) -> bool {
+        self.application.as_ref().is_some_and(|application| application.runs_rollouts)
+    }
+}
+
+/// The images of a cluster.
+#[derive(Debug, Default)]
+pub struct Images(pub Vec<ImageView>);
+
+impl Images {
+    /// The image with this name, in any of its forms.
+    pub fn named(&self, name: &str) -> Option<&ImageView> {
+        let find = |name: &str| self.0.iter().find(|image| image.name == name);
+        find(&short(name)).or_else(|| find(name))
+    }
+
+    /// An image with this content.
+    pub fn with_digest(&self, digest: &str) -> Option<&ImageView> {
+        self.0.iter().find(|image| image.digest == digest)
+    }
+
+    /// What refers to the content that a name once had, if the cluster still has it.
+    pub fn reference<'a>(&self, name: &'a str, digest: &'a str) -> Option<&'a str> {
+        if self.named(name).is_some_and(|image| image.digest == digest) {
+            return Some(name);
+        }
+        self.with_digest(digest).map(|_| digest)
+    }
+}
+
+/// The name under which a cluster lists an image.
+pub fn short(image: &str) -> String {
+    image.parse::<Reference>().map_or_else(|_| image.to_owned(), |reference| reference.name())
+}

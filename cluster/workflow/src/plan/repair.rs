@@ -1,0 +1,80 @@
+//! Which replicas of an application are lost, and how they are replaced.
+
+use std::collections::{BTreeSet, HashSet};
+
+use blixard_api::application_spec::{ApplicationSpec, FILES, ServiceSpec};
+use blixard_api::placement::{Condition, Constraint, OnNodeLoss};
+use blixard_api::vm::{Phase, VmView};
+
+use super::disks::data_of;
+use super::links::{group_of, members};
+use super::present::Images;
+use crate::exit::runs;
+
+/// What brings a replica back.
+#[derive(Debug)]
+pub enum Repair<'a> {
+    /// Creates the VM with this name, with the image of another replica.
+    Create(&'a str, &'a VmView),
+    /// Binds a VM to the node of the VMs that it is linked to, or to none.
+    Move(&'a VmView, Option<&'a str>),
+}
+
+/// The repairs for one service. `nodes` are those that are not down.
+pub fn repairs<'a>(
+    wanted: &'a ApplicationSpec,
+    service: &'a ServiceSpec,
+    vms: &'a [VmView],
+    images: &Images,
+    nodes: &BTreeSet<String>,
+) -> Vec<Repair<'a>> {
+    // Only the client has the files for a new disk.
+    if service.series.is_none() || !service.files.is_empty() {
+        return vec![];
+    }
+    let replicas = members(&[service], vms);
+    let mut repairs = vec![];
+    // If the others stop or are gone too, a user is taking the service down.
+    let is_stopping = replicas.iter().any(|vm| vm.phase == Phase::Stopping);
+    if let Some(model) = replicas.iter().find(|vm| runs(vm) && !is_stopping) {
+        let names: HashSet<&String> = vms.iter().map(|vm| &vm.name).collect();
+        let missing = service.vms.iter().filter(|name| !names.contains(name));
+        repairs.extend(missing.map(|name| Repair::Create(name, model)));
+    }
+
+    let is_stranded = |vm: &VmView| runs(vm) && pin(vm).is_some_and(|node| !nodes.contains(node));
+    let stranded: Vec<&VmView> = replicas.into_iter().filter(|vm| is_stranded(vm)).collect();
+    if stranded.is_empty() {
+        return repairs;
+    }
+    let Some(group) = group_of(wanted, service) else { return repairs };
+    let linked = members(&group, vms);
+    let node = |vm: &'a VmView| vm.node.as_deref().filter(|node| nodes.contains(*node));
+    // The group stays together, so one VM that waits for the lost node keeps all others there.
+    let waits = |vm: &&'a VmView| {
+        let has_data = data_of(wanted, vm, images).is_some() || vm.spec.labels.contains_key(FILES);
+        node(vm).is_none()
+            && (vm.spec.placement.on_node_loss == OnNodeLoss::Wait || (pin(vm).is_some() && has_data))
+    };
+    if linked.iter().any(waits) || group.iter().any(|service| !service.spec.placement.constraints.is_empty())
+    {
+        return repairs;
+    }
+    if let Some(target) = linked.iter().find_map(|vm| node(vm)) {
+        repairs.extend(stranded.into_iter().map(|vm| Repair::Move(vm, Some(target))));
+    } else if linked.iter().all(|vm| !runs(vm) || is_stranded(vm)) {
+        // The cluster places the first VM of the group, and the next repair lets the others follow.
+        let first = linked.iter().find(|vm| is_stranded(vm)).map(|vm| vm.id);
+        repairs
+            .extend(stranded.into_iter().filter(|vm| Some(vm.id) == first).map(|vm| Repair::Move(vm, None)));
+    }
+    repairs
+}
+
+/// The node that a rollout has bound a VM to.
+fn pin(vm: &VmView) -> Option<&String> {
+    match vm.spec.placement.constraints.as_slice() {
+        [Constraint { key, is: Condition::Equal(node) }] if key == "node" => Some(node),
+        _ => None,
+    }
+}

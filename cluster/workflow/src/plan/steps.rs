@@ -1,0 +1,266 @@
+//! Turns a plan into the steps of a rollout.
+
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+
+use blixard_api::application_spec::{SERVICE, ServiceSpec};
+use blixard_api::health::HealthState;
+use blixard_api::removal::KEEP_DISK_LEVEL;
+use blixard_api::rollout::Goal;
+use blixard_api::rollout::progress::{Creation, Disposal, Order, Step, Task, Trials, VmTask};
+use blixard_api::vm::{Desired, VmView};
+use blixard_api::volume::VolumeView;
+use blixard_api::{VmId, VolumeId};
+use sha2::{Digest, Sha256};
+
+use super::compare::{Action, Plan, VmChange};
+use super::disks::{SNAPSHOT_LEVEL, cannot_keep, disposal};
+use super::jobs;
+use super::present::Present;
+use crate::error::Error;
+use crate::exit::works;
+
+/// What the steps depend on besides the plan.
+#[derive(Debug, Default)]
+pub struct Facts {
+    /// The project.
+    pub project: String,
+    /// The feature level of the cluster. Only plans that remove VMs need it.
+    pub level: u32,
+    /// The newest disk with data that each new VM has left earlier.
+    pub earlier_disks: Vec<VolumeView>,
+    /// The time for new ids, in milliseconds of Unix time.
+    pub now_ms: u64,
+    /// Random bits for new ids.
+    pub seed: u128,
+}
+
+/// The steps that carry out a plan. `trials` are those that an earlier rollout has left.
+///
+/// # Errors
+/// A disk may have data, and the cluster's feature level is too low to keep it.
+pub fn steps(
+    order: &Order,
+    present: &Present,
+    plan: &Plan<'_>,
+    trials: &Trials,
+    facts: &Facts,
+) -> Result<Vec<Step>, Error> {
+    let leaving: HashSet<VmId> = plan.leaving().iter().map(|vm| vm.id).collect();
+    let stays = |vm: &&VmView| vm.desired != Desired::Gone && !leaving.contains(&vm.id);
+    let on_trial = present.vms.iter().filter(|vm| trials.contains_key(&vm.id)).filter(stays).collect();
+    let mut list = List { order, present, facts, on_trial, steps: vec![] };
+    if order.goal == Goal::Remove {
+        list.jobs(plan);
+        list.removals(plan);
+        list.remove_resources(plan);
+    } else {
+        list.create_resources(plan);
+        if !leaving.is_empty() && !plan.services.is_empty() && facts.level >= KEEP_DISK_LEVEL {
+            list.add(&order.application.name, Task::CheckSteps);
+        }
+        // New VMs may need their ports and volumes.
+        list.removals(plan);
+        list.services(plan);
+        list.jobs(plan);
+    }
+    // Their services do not take part, but their changes must still be checked or taken back.
+    for vm in std::mem::take(&mut list.on_trial) {
+        if trials.get(&vm.id).is_some_and(|trial| trial.before.is_some()) {
+            list.add(&vm.name, Task::Vm(vm.id, VmTask::Verify));
+        }
+    }
+    let kept = with_kept_disks(&list.steps);
+    if facts.level < SNAPSHOT_LEVEL && !kept.is_empty() {
+        return Err(cannot_keep(&facts.project, &kept, facts.level));
+    }
+    Ok(list.steps)
+}
+
+/// The VMs that these steps remove without deleting their disks.
+pub fn with_kept_disks(steps: &[Step]) -> Vec<&str> {
+    let keeps =
+        |step: &&Step| matches!(step.task, Task::Vm(_, VmTask::Remove(disk)) if disk != Disposal::Delete);
+    steps.iter().filter(keeps).map(|step| step.name.as_str()).collect()
+}
+
+struct List<'a> {
+    order: &'a Order,
+    present: &'a Present,
+    facts: &'a Facts,
+    /// The VMs on trial that no step checks yet.
+    on_trial: Vec<&'a VmView>,
+    steps: Vec<Step>,
+}
+
+impl List<'_> {
+    fn add(&mut self, name: &str, task: Task) {
+        self.together([(name, task)]);
+    }
+
+    fn together<'a>(&mut self, tasks: impl IntoIterator<Item = (&'a str, Task)>) {
+        for (at, (name, task)) in tasks.into_iter().enumerate() {
+            self.steps.push(Step { name: name.to_owned(), task, parallel: at > 0 });
+        }
+    }
+
+    /// The random part of the id of a new object.
+    fn bits(&self, kind: &str, name: &str) -> u128 {
+        let digest = Sha256::digest(format!("{}/{kind}/{name}", self.facts.seed));
+        digest.iter().take(16).fold(0, |bits, byte| (bits << 8) | u128::from(*byte))
+    }
+
+    fn new_vm(&self, name: &str) -> VmId {
+        VmId::from_parts(self.facts.now_ms, self.bits("vm", name))
+    }
+
+    fn disposal(&self, vm: &VmView) -> Disposal {
+        let snapshot = VolumeId::from_parts(self.facts.now_ms, self.bits("snapshot", &vm.name));
+        disposal(self.order, vm, &self.present.images, self.facts.level, snapshot)
+    }
+
+    fn create_resources(&mut self, plan: &Plan<'_>) {
+        for network in &plan.networks {
+            self.add(&network.name, Task::CreateNetwork);
+        }
+        for (volume, _, size) in &plan.volumes {
+            self.add(volume, Task::GrowVolume(*size));
+        }
+        if plan.quota.is_some() {
+            self.add(&self.facts.project, Task::SetQuota);
+        }
+        // After the quota, which may have been too low for them.
+        for volume in &plan.new_volumes {
+            let id = VolumeId::from_parts(self.facts.now_ms, self.bits("volume", &volume.name));
+            self.add(&volume.name, Task::CreateVolume(id));
+        }
+    }
+
+    fn remove_resources(&mut self, plan: &Plan<'_>) {
+        let (wanted, project) = (&self.order.application, self.facts.project.as_str());
+        let networks = wanted.networks.iter().map(|network| (network.name.as_str(), Task::RemoveNetwork));
+        let volumes =
+            plan.removed_volumes.iter().map(|volume| (volume.name.as_str(), Task::RemoveVolume(volume.id)));
+        self.together(networks.chain(volumes).chain(wanted.quota.map(|_| (project, Task::RemoveQuota))));
+    }
+
+    fn jobs(&mut self, plan: &Plan<'_>) {
+        for (job, exists) in &plan.jobs.put {
+            self.add(jobs::name(job), if *exists { Task::ChangeJob } else { Task::CreateJob });
+        }
+        for job in &plan.jobs.removed {
+            self.add(job, Task::RemoveJob);
+        }
+    }
+
+    /// Services that others depend on are removed last.
+    fn removals(&mut self, plan: &Plan<'_>) {
+        let services = self.order.application.services.iter();
+        let places: HashMap<&String, usize> = services.map(|service| &service.name).zip(0..).collect();
+        let place = |vm: &VmView| vm.spec.labels.get(SERVICE).and_then(|name| places.get(name)).copied();
+        let mut removed = plan.removed.clone();
+        removed.sort_by_key(|vm| Reverse(place(vm).unwrap_or(usize::MAX)));
+        for vms in removed.chunk_by(|one, other| place(one) == place(other)) {
+            let tasks =
+                vms.iter().map(|vm| (vm.name.as_str(), Task::Vm(vm.id, VmTask::Remove(self.disposal(vm)))));
+            self.together(tasks.collect::<Vec<_>>());
+        }
+        self.together(
+            plan.vanishing.iter().map(|vm| (vm.name.as_str(), Task::Vm(vm.id, VmTask::AwaitRemoval))),
+        );
+    }
+
+    fn services(&mut self, plan: &Plan<'_>) {
+        let planned: HashMap<_, _> =
+            plan.services.iter().map(|(service, changes)| (&service.name, changes.as_slice())).collect();
+        let mut begun = vec![];
+        for service in &self.order.application.services {
+            let changes = planned.get(&service.name).copied().unwrap_or_default();
+            for after in service.after.iter().filter(|_| !changes.is_empty()) {
+                self.add(&after.service, Task::AwaitService(after.until));
+            }
+            begun.extend(self.creations(service, changes));
+            for change in changes {
+                if let Action::Start(view) = change.action {
+                    self.add(change.vm, Task::Vm(view.id, VmTask::Start(view.start)));
+                    begun.push((change.vm, view.id));
+                }
+            }
+            self.updates(service, changes);
+        }
+        self.together(begun.into_iter().map(|(name, id)| (name, Task::Vm(id, VmTask::AwaitReady))));
+    }
+
+    fn creations<'a>(&mut self, service: &ServiceSpec, changes: &[VmChange<'a>]) -> Vec<(&'a str, VmId)> {
+        let new = changes.iter().filter(|change| matches!(change.action, Action::Create));
+        let new: Vec<(&str, VmId)> = new.map(|change| (change.vm, self.new_vm(change.vm))).collect();
+        let has_files = !new.is_empty() && !service.files.is_empty();
+        if has_files {
+            self.add(&service.name, Task::AwaitClient);
+        }
+        let (disks, together) = (&self.facts.earlier_disks, self.order.application.together);
+        let mut tasks = new.iter().map(|(name, id)| {
+            // The other VMs of a compose file follow the first one.
+            let disk = disks.iter().find(|disk| disk.vm_name == *name).or(disks.first().filter(|_| together));
+            let creation = Creation { disk_node: disk.map(|disk| disk.node.clone()), ..Creation::default() };
+            (*name, Task::Vm(*id, VmTask::Create(creation)))
+        });
+        // The first one may decide the node of the others.
+        self.together(tasks.next());
+        self.together(tasks);
+        if has_files {
+            self.together(new.iter().map(|(name, id)| (*name, Task::Vm(*id, VmTask::CopyFiles))));
+        }
+        new
+    }
+
+    /// One VM after the other. Those that serve are the last to get a configuration that may not work.
+    fn updates(&mut self, service: &ServiceSpec, changes: &[VmChange<'_>]) {
+        let on_trial: Vec<&VmView> =
+            self.on_trial.extract_if(.., |vm| service.vms.contains(&vm.name)).collect();
+        let mut updated = vec![];
+        for change in changes {
+            match change.action {
+                Action::Change(view, _) => updated.push((view, false)),
+                Action::Replace(view) => updated.push((view, true)),
+                Action::Create | Action::Start(_) => {}
+            }
+        }
+        for vm in on_trial.iter().filter(|vm| updated.iter().all(|(view, _)| view.id != vm.id)) {
+            self.add(&vm.name, Task::Vm(vm.id, VmTask::Verify));
+        }
+        updated.sort_by_key(|(view, _)| {
+            let is_healthy = view.health.as_ref().is_none_or(|health| health.state == HealthState::Healthy);
+            (on_trial.iter().all(|vm| vm.id != view.id), works(view), is_healthy)
+        });
+        for (view, is_replaced) in updated {
+            if is_replaced {
+                self.replacement(service, view);
+                continue;
+            }
+            for task in [VmTask::PrepareChange, VmTask::Change(view.start), VmTask::VerifyChange] {
+                self.add(&view.name, Task::Vm(view.id, task));
+            }
+        }
+    }
+
+    fn replacement(&mut self, service: &ServiceSpec, old: &VmView) {
+        let (id, disk, has_files) = (self.new_vm(&old.name), self.disposal(old), !service.files.is_empty());
+        let keeps_address = old.spec.network == service.spec.network && service.attachments.address.is_none();
+        let creation = Creation {
+            replaces: true,
+            address: old.addresses.iter().copied().find(IpAddr::is_ipv4).filter(|_| keeps_address),
+            disk_node: old.node.clone().filter(|_| matches!(disk, Disposal::Keep(_))),
+        };
+        let tasks = [
+            (service.vms.len() > 1).then_some(Task::Vm(old.id, VmTask::CheckReplicas)),
+            has_files.then_some(Task::AwaitClient),
+            Some(Task::Vm(old.id, VmTask::Remove(disk))),
+            Some(Task::Vm(id, VmTask::Create(creation))),
+            has_files.then_some(Task::Vm(id, VmTask::CopyFiles)),
+            Some(Task::Vm(id, VmTask::Verify)),
+        ];
+        tasks.into_iter().flatten().for_each(|task| self.add(&old.name, task));
+    }
+}

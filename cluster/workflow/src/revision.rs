@@ -1,0 +1,201 @@
+//! What the cluster stores of an applied file. The command line of 0.1.0 reads and writes the same format.
+
+use std::collections::BTreeMap;
+
+use blixard_api::application::{Application, CONTENT_BYTES_MAX, KeepRevision, Revision};
+use blixard_api::application_spec::{ApplicationSpec, InactiveService, SERVICE};
+use blixard_api::compat;
+use blixard_api::rollout::Goal;
+use blixard_api::rollout::progress::{Order, Trials};
+use blixard_api::vm::VmView;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Kind};
+use crate::plan::jobs::released_form;
+use crate::plan::present::Images;
+
+/// The content of a revision.
+#[derive(Debug, Serialize, Deserialize)]
+struct Content {
+    #[serde(default)]
+    together: bool,
+    #[serde(default)]
+    inactive: Vec<String>,
+    /// Digest of the image of each service: its name may refer to another image later.
+    #[serde(default)]
+    digests: BTreeMap<String, String>,
+    /// The services have `data_on_disk`. Older versions drop both when they store a revision.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    records_data: bool,
+    /// It is the goal of a rollback that was not completed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    rollback: bool,
+    /// The trials of a rollout that a command line advances.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    trials: Trials,
+    wanted: ApplicationSpec,
+}
+
+impl Content {
+    fn of(wanted: &ApplicationSpec) -> Self {
+        Self {
+            together: wanted.together,
+            inactive: wanted.inactive.keys().cloned().collect(),
+            digests: BTreeMap::new(),
+            records_data: !wanted.data_unknown,
+            rollback: false,
+            trials: Trials::new(),
+            wanted: released(wanted),
+        }
+    }
+
+    fn read(revision: &Revision) -> Option<Self> {
+        serde_json::from_str(&revision.content).ok()
+    }
+
+    /// An empty revision stands for one that is too large, so that a rollback does not skip it.
+    fn revision(&self, complete: bool) -> KeepRevision {
+        let content = serde_json::to_string(self).ok().filter(|content| content.len() <= CONTENT_BYTES_MAX);
+        KeepRevision { complete, content: content.unwrap_or_default() }
+    }
+}
+
+/// A wanted state with the fields and spellings of version 0.1.0.
+pub fn released(wanted: &ApplicationSpec) -> ApplicationSpec {
+    let mut wanted =
+        ApplicationSpec { inactive: BTreeMap::new(), together: false, data_unknown: false, ..wanted.clone() };
+    for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
+        service.spec = released_form(&service.spec);
+    }
+    wanted
+}
+
+/// The revision of a rollout that is under way or has failed.
+pub fn unfinished(order: &Order, trials: Trials) -> KeepRevision {
+    Content { rollback: order.goal == Goal::Rollback, trials, ..Content::of(&order.application) }
+        .revision(false)
+}
+
+/// The revision of a rollout that has led to these VMs.
+pub fn complete(wanted: &ApplicationSpec, vms: &[VmView]) -> KeepRevision {
+    let mut content = Content::of(wanted);
+    for vm in vms {
+        let service = vm.spec.labels.get(SERVICE).cloned().unwrap_or_default();
+        content.digests.entry(service).or_insert_with(|| vm.image_digest.clone());
+    }
+    content.revision(true)
+}
+
+/// Whether the cluster knows what was applied last, and that it was completed.
+pub fn is_complete(known: &Application) -> bool {
+    known.revisions.first().is_some_and(|newest| newest.complete)
+}
+
+/// The trials that a command line has left.
+pub fn trials(known: &Application) -> Trials {
+    let newest = known.revisions.first().filter(|newest| !newest.complete);
+    newest.and_then(Content::read).map(|content| content.trials).unwrap_or_default()
+}
+
+/// The revision that a rollback goes to.
+///
+/// # Errors
+/// There is none.
+pub fn previous(known: &Application) -> Result<&Revision, Error> {
+    let newest = first(known)?;
+    if !newest.complete && Content::read(newest).is_some_and(|content| content.rollback) {
+        return Ok(newest);
+    }
+    known
+        .revisions
+        .get(1)
+        .ok_or_else(|| unknown(&format!("the application {:?} has no earlier revision", known.name)))
+}
+
+/// What was applied last.
+///
+/// # Errors
+/// It is not known, or was not completed.
+pub fn newest(known: &Application) -> Result<&Revision, Error> {
+    let newest = Some(first(known)?).filter(|newest| newest.complete);
+    newest.ok_or_else(|| unknown(&format!("the last change of {:?} was not completed", known.name)))
+}
+
+fn first(known: &Application) -> Result<&Revision, Error> {
+    let nothing = || unknown(&format!("the cluster has kept nothing of an application {:?}", known.name));
+    known.revisions.first().ok_or_else(nothing)
+}
+
+fn unknown(why: &str) -> Error {
+    Error::State {
+        message: format!("{why}, so its file is needed"),
+        suggestion: "blixard apply -f FILE, with the version of the file that you want".into(),
+        kind: Kind::NotFound,
+    }
+}
+
+/// The wanted state of a revision with the images that it had, and warnings about those that are gone.
+///
+/// # Errors
+/// The revision cannot be read.
+pub fn restore(revision: &Revision, images: &Images) -> Result<(ApplicationSpec, Vec<String>), Error> {
+    if revision.content.is_empty() {
+        return Err(unknown("what was applied then was too large to be kept"));
+    }
+    let content = Content::read(revision)
+        .ok_or_else(|| unknown("another version of blixard has applied what is kept"))?;
+    let Content { together, inactive, digests, records_data, wanted, .. } = content;
+    let inactive = inactive.into_iter().map(|name| (name, InactiveService::default())).collect();
+    let mut wanted = ApplicationSpec { inactive, together, data_unknown: !records_data, ..wanted };
+    let mut warnings = vec![];
+    for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
+        compat::upgrade(&mut service.spec);
+    }
+    for service in &mut wanted.services {
+        let image = &mut service.spec.image;
+        let Some(digest) = digests.get(&service.name) else { continue };
+        match images.reference(image, digest) {
+            Some(reference) => *image = reference.to_owned(),
+            None if images.named(image).is_some() => warnings.push(format!(
+                "{image} refers to a newer image by now, which {} keeps: the cluster no longer has the earlier one",
+                service.name
+            )),
+            // It is pulled again.
+            None => {}
+        }
+    }
+    Ok((wanted, warnings))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_rollback_restores_the_image_that_a_name_referred_to() {
+        let service = json!({ "name": "app", "vms": ["app"], "spec": { "image": "shop:latest" } });
+        let content = json!({
+            "together": true, "inactive": ["x"], "digests": { "app": "sha256:1" },
+            "wanted": { "name": "shop", "services": [service] },
+        });
+        let revision = Revision { at_ms: 1, complete: true, content: content.to_string() };
+        let image = |all: &[(&str, &str)]| {
+            let views = all.iter().map(|(name, digest)| {
+                json!({
+                    "name": name, "digest": digest, "size_bytes": 1, "fs": "erofs", "created_at_ms": 1,
+                    "config": {},
+                })
+            });
+            let images = Images(serde_json::from_value(views.collect()).unwrap());
+            let (wanted, warnings) = restore(&revision, &images).unwrap();
+            assert!(wanted.together && wanted.data_unknown && wanted.inactive.contains_key("x"));
+            (wanted.services[0].spec.image.clone(), warnings.len())
+        };
+        assert_eq!(image(&[("shop", "sha256:1")]), ("shop:latest".into(), 0));
+        assert_eq!(image(&[("shop", "sha256:2"), ("old", "sha256:1")]), ("sha256:1".into(), 0));
+        assert_eq!(image(&[("shop", "sha256:2")]), ("shop:latest".into(), 1));
+        assert_eq!(image(&[]), ("shop:latest".into(), 0));
+    }
+}

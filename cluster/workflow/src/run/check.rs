@@ -1,0 +1,83 @@
+//! Checks the rest of a rollout before its first removal, so that a refusal does not cost a VM.
+
+use std::collections::HashMap;
+
+use blixard_api::VmId;
+use blixard_api::application_spec::Until;
+use blixard_api::removal::{CheckSteps, VmAction, VmStep};
+use blixard_api::rollout::progress::{Step, Task, VmTask};
+use serde_json::{Value, json};
+
+use super::Runner;
+use crate::error::Error;
+use crate::plan::patch::must_stop;
+use crate::survey;
+
+fn with(action: VmAction, id: VmId, config: &Value) -> VmStep {
+    VmStep { action, id, config: config.as_object().cloned().unwrap_or_default() }
+}
+
+fn plain(action: VmAction, id: VmId) -> VmStep {
+    with(action, id, &Value::Null)
+}
+
+impl Runner<'_> {
+    /// Asks the cluster whether these steps are possible.
+    pub(super) async fn check(&self, steps: &[Step]) -> Result<(), Error> {
+        let present = survey::present(self.client, self.project, self.order).await?;
+        let vms: HashMap<_, _> = present.vms.iter().map(|vm| (vm.id, vm)).collect();
+        let (mut all, mut removed, mut last_created) = (vec![], vec![], None);
+        for Step { name, task, .. } in steps {
+            let &Task::Vm(id, ref task) = task else { continue };
+            match task {
+                VmTask::Remove(_) | VmTask::AwaitRemoval => {
+                    all.push(plain(VmAction::Remove, id));
+                    removed.push(id);
+                    continue;
+                }
+                VmTask::Start(_) => all.push(plain(VmAction::Start, id)),
+                VmTask::Change(_) => {
+                    let template = self.template(name)?;
+                    let patch =
+                        vms.get(&id).map(|vm| template.patch(vm, &present.images)).unwrap_or_default();
+                    all.extend(must_stop(&patch).then(|| plain(VmAction::Stop, id)));
+                    all.extend([with(VmAction::Update, id, &patch), plain(VmAction::Start, id)]);
+                }
+                VmTask::Create(creation) => {
+                    let template = self.template(name)?;
+                    let mut config = json!({ "name": name });
+                    // Further VMs of a service take the rest from the previous step.
+                    if last_created.replace(&template.service.name) != Some(&template.service.name) {
+                        let mut request = template.request(id, name, &present.images);
+                        request
+                            .spec
+                            .placement
+                            .constraints
+                            .extend(self.beside_others(template.service, &removed).await?);
+                        config =
+                            json!({ "name": name, "spec": request.spec, "attachments": request.attachments });
+                    }
+                    all.push(with(VmAction::Create, id, &config));
+                    if creation.replaces {
+                        // Later VMs follow the new one, which will be where the old one is.
+                        removed.pop();
+                    }
+                }
+                _ => continue,
+            }
+            if self.is_awaited_to_end(&self.template(name)?.service.name) {
+                all.push(plain(VmAction::Stop, id));
+            }
+        }
+        match self.client.check_steps(self.project, &CheckSteps { steps: all }).await {
+            // The check needs the right to create VMs, and these steps do not.
+            Err(error) if error.status() == Some(403) && last_created.is_none() => Ok(()),
+            other => Ok(other?),
+        }
+    }
+
+    fn is_awaited_to_end(&self, service: &str) -> bool {
+        let mut waits = self.order.application.services.iter().flat_map(|other| &other.after);
+        waits.any(|after| after.service == service && after.until == Until::Completed)
+    }
+}

@@ -1,0 +1,143 @@
+//! Waits until VMs work.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use blixard_api::application_spec::Until;
+use blixard_api::client::Wait;
+use blixard_api::health::HealthState;
+use blixard_api::rollout::StepResult;
+use blixard_api::rollout::progress::{Progress, STEPS_AT_ONCE, Step, Task, VmTask};
+use blixard_api::vm::VmView;
+use futures::future::try_join_all;
+
+use super::Runner;
+use crate::error::{Error, Kind, unless};
+use crate::exit::{ended, exit_code, failed, works};
+use crate::wait::VmRef;
+
+/// A VM without a health check must have run for this long after a change.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// Most replicas that are asked whether a new configuration works.
+const WITNESSES_MAX: usize = 3;
+
+impl Runner<'_> {
+    /// Waits until all VMs are healthy, or ready if they have no health check. Work that has ended counts
+    /// too.
+    ///
+    /// # Errors
+    /// A VM is unhealthy or has failed.
+    pub async fn all_healthy(&self) -> Result<(), Error> {
+        for names in Vec::from_iter(self.order.application.vms()).chunks(STEPS_AT_ONCE) {
+            try_join_all(names.iter().map(|name| self.healthy(self.vm(name), false))).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a service has reached what another one needs.
+    pub(super) async fn await_service(&self, service: &str, until: Until) -> Result<(), Error> {
+        let Some(service) = self.order.application.service(service) else { return Ok(()) };
+        for name in &service.vms {
+            let vm = self.vm(name);
+            match until {
+                Until::Ready => drop(self.ready(vm).await?),
+                Until::Healthy => drop(self.healthy(vm, false).await?),
+                Until::Completed => {
+                    let view = vm.wait(&["stopped", "failed"], self.timeout()).await?;
+                    if !matches!(exit_code(&view), Ok(0)) {
+                        return Err(failed(&view));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a VM on trial.
+    pub(super) async fn verify(&self, vm: VmRef<'_>) -> Result<(), Error> {
+        let view = vm.client.vm(vm.project, vm.name).await?;
+        if self.order.application.stop_grace_seconds(&view).is_some() || view.spec.stop_grace_ms.is_some() {
+            vm.wait_for_shutdown(Duration::from_millis(self.grace_ms(&view))).await?;
+        }
+        self.healthy(vm, true).await.map(drop)
+    }
+
+    /// Refuses to restart a VM that works, if other replicas have its new configuration and do not work.
+    pub(super) async fn check_replicas(
+        &self,
+        vm: VmRef<'_>,
+        name: &str,
+        progress: &Progress,
+    ) -> Result<(), Error> {
+        let witnesses = witnesses(&self.template(name)?.service.vms, progress);
+        if witnesses.is_empty()
+            || !unless(404, vm.client.vm(vm.project, vm.name).await)?.as_ref().is_some_and(works)
+        {
+            return Ok(());
+        }
+        let mut refusal = Ok(());
+        for (other, is_verified) in witnesses {
+            let (message, kind) = match self.healthy(self.vm(other), !is_verified).await {
+                Ok(_) => return Ok(()),
+                Err(Error::State { message, kind, .. }) => (message, kind),
+                Err(error) => return Err(error),
+            };
+            refusal = Err(Error::State {
+                message: format!(
+                    "VM {name:?} was not changed, because its new configuration fails elsewhere: {message}"
+                ),
+                suggestion: format!(
+                    "blixard logs {other}; correct the file or restart that VM, and apply the file again"
+                ),
+                kind,
+            });
+        }
+        refusal
+    }
+
+    /// Waits until a VM is ready and its workload has started.
+    pub(super) async fn ready(&self, vm: VmRef<'_>) -> Result<VmView, Error> {
+        Box::pin(vm.wait_started(None, self.timeout(), &())).await
+    }
+
+    /// Waits until a VM is ready and its health check has succeeded. Without a check, a VM that was changed
+    /// has to run for a moment.
+    async fn healthy(&self, vm: VmRef<'_>, changed: bool) -> Result<VmView, Error> {
+        let mut view = self.ready(vm).await?;
+        if !ended(&view) && view.health.is_some() {
+            view = vm.wait(&["healthy", "unhealthy", "stopped", "failed"], self.timeout()).await?;
+        } else if !ended(&view) && changed {
+            let until = ["stopped", "failed"].map(str::to_owned).to_vec();
+            let wait = Wait { until, time: SETTLE_TIME };
+            match vm.client.wait_vm(vm.project, vm.name, &wait).await {
+                Err(error) if error.status() == Some(408) => return Ok(view),
+                other => view = other?,
+            }
+        }
+        if ended(&view) && !matches!(exit_code(&view), Ok(0)) {
+            return Err(failed(&view));
+        }
+        match &view.health {
+            Some(health) if !ended(&view) && health.state == HealthState::Unhealthy => Err(Error::State {
+                message: format!("VM {:?} is not healthy: {}", view.name, health.output.trim()),
+                suggestion: format!("blixard logs {}", view.name),
+                kind: Kind::Other,
+            }),
+            _ => Ok(view),
+        }
+    }
+}
+
+/// The replicas that have the wanted configuration, and whether they have passed a check in this rollout.
+fn witnesses<'a>(replicas: &'a [String], progress: &Progress) -> Vec<(&'a str, bool)> {
+    let is_check = |step: &Step| matches!(step.task, Task::Vm(_, VmTask::Verify | VmTask::VerifyChange));
+    let waiting: HashSet<&String> =
+        progress.remaining().iter().filter(|step| is_check(step)).map(|step| &step.name).collect();
+    let passed = progress.finished().filter(|(step, result)| is_check(step) && *result == StepResult::Done);
+    let passed: HashSet<&String> = passed.map(|(step, _)| &step.name).collect();
+    let others = replicas.iter().filter(|name| !waiting.contains(name));
+    let mut others: Vec<(&str, bool)> = others.map(|name| (name.as_str(), passed.contains(name))).collect();
+    others.sort_by_key(|(_, is_verified)| !is_verified);
+    others.truncate(WITNESSES_MAX);
+    others
+}

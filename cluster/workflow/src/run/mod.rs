@@ -1,0 +1,191 @@
+//! Advances a rollout: plans it, carries out its current steps, or ends it.
+
+mod change;
+mod check;
+mod create;
+mod health;
+mod placement;
+mod remove;
+mod repair;
+mod resources;
+
+use std::time::Duration;
+
+use blixard_api::application::JOB_APP_LABEL;
+use blixard_api::application_spec::ServiceSpec;
+use blixard_api::rollout::progress::{
+    Advance, HistoryChange, Order, Progress, Step, Task, Trial, Trials, VmTask,
+};
+use blixard_api::rollout::{Goal, StepResult};
+use blixard_api::vm::{VmView, grace_default};
+use blixard_api::{Client, VmId};
+use futures::future::join_all;
+
+use self::placement::Neighbours;
+use crate::error::{Error, Kind};
+use crate::plan::compare::plan;
+use crate::plan::patch::Template;
+use crate::plan::present::Present;
+use crate::plan::steps::steps;
+use crate::wait::VmRef;
+use crate::{revision, survey};
+
+/// Carries out an order with the requests of one user.
+#[derive(Clone, Copy)]
+pub struct Runner<'a> {
+    /// The node that gets the requests.
+    pub client: &'a Client,
+    /// The project.
+    pub project: &'a str,
+    /// What was asked for.
+    pub order: &'a Order,
+    /// See [`Present::runs_rollouts`].
+    pub is_current_cluster: bool,
+    /// Shows a line about a snapshot. Only clusters that run no rollouts take snapshots of removed VMs.
+    pub note: &'a (dyn Fn(&str) + Sync),
+}
+
+impl<'a> Runner<'a> {
+    /// A runner for a cluster that runs rollouts.
+    pub fn new(client: &'a Client, project: &'a str, order: &'a Order) -> Self {
+        Self { client, project, order, is_current_cluster: true, note: &|_| {} }
+    }
+
+    /// Does what comes next. The caller stores the result before it calls again. If the
+    /// [client is needed](Progress::needs_client), it must have done its part.
+    pub async fn advance(&self, progress: &Progress) -> Advance {
+        let advance = if let Some(error) = &progress.error {
+            Ok(Box::pin(self.take_back(progress, error.clone())).await)
+        } else if progress.steps.is_none() {
+            Box::pin(self.plan(progress)).await
+        } else if progress.remaining().is_empty() {
+            Box::pin(self.end(progress)).await
+        } else {
+            Ok(self.current_steps(progress).await)
+        };
+        advance.unwrap_or_else(|error| Advance { error: Some(error.into()), ..Advance::default() })
+    }
+
+    async fn plan(&self, progress: &Progress) -> Result<Advance, Error> {
+        let present = survey::present(self.client, self.project, self.order).await?;
+        let plan = plan(self.order, &present)?;
+        let facts = survey::facts(self.client, self.project, &plan).await?;
+        let steps = steps(self.order, &present, &plan, &progress.trials, &facts)?;
+        Ok(self.planned(steps, &present, &progress.trials))
+    }
+
+    /// The first advance of a rollout with these steps.
+    pub fn planned(&self, steps: Vec<Step>, present: &Present, trials: &Trials) -> Advance {
+        let gone = trials.keys().filter(|id| present.vms.iter().all(|vm| vm.id != **id));
+        let is_change = !steps.is_empty() && self.order.goal != Goal::Remove;
+        Advance {
+            steps: Some(steps),
+            trials: gone.map(|id| (*id, None)).collect(),
+            history: is_change.then(|| HistoryChange::Keep(revision::unfinished(self.order, Trials::new()))),
+            ..Advance::default()
+        }
+    }
+
+    async fn end(&self, progress: &Progress) -> Result<Advance, Error> {
+        let Self { client, project, order, .. } = *self;
+        let (wanted, vms) = (&order.application, self.vms().await?);
+        let history = if order.goal == Goal::Remove {
+            let jobs = survey::jobs(client, project, order).await?;
+            let has_jobs = jobs.iter().any(|job| job.spec.labels.get(JOB_APP_LABEL) == Some(&wanted.name));
+            (vms.is_empty() && !has_jobs).then_some(HistoryChange::Forget)
+        } else {
+            // Without steps, it may still complete a rollout that was interrupted.
+            let is_known = progress.results.is_empty()
+                && survey::application(client, project, &wanted.name)
+                    .await?
+                    .as_ref()
+                    .is_none_or(revision::is_complete);
+            (!is_known).then(|| HistoryChange::Keep(revision::complete(wanted, &vms)))
+        };
+        Ok(Advance { history, has_ended: true, ..Advance::default() })
+    }
+
+    /// A failure does not cancel the other steps, which may have stopped their VMs by then.
+    async fn current_steps(&self, progress: &Progress) -> Advance {
+        let neighbours = Neighbours::of(progress.current());
+        let work: Vec<_> =
+            progress.current().iter().map(|step| self.step(step, progress, &neighbours)).collect();
+        let mut advance = Advance::default();
+        for (result, trial) in join_all(work).await {
+            advance.trials.extend(trial);
+            advance.results.push(result.unwrap_or_else(|error| {
+                advance.error.get_or_insert(error.into());
+                StepResult::Failed
+            }));
+        }
+        advance
+    }
+
+    /// Also returns the trial of the step's VM, if that has changed.
+    async fn step(
+        &self,
+        step: &Step,
+        progress: &Progress,
+        neighbours: &Neighbours,
+    ) -> (Result<StepResult, Error>, Option<(VmId, Option<Trial>)>) {
+        let Task::Vm(id, task) = &step.task else {
+            return (Box::pin(self.other_step(step, progress)).await, None);
+        };
+        let (text, name, before) = (id.to_string(), step.name.as_str(), progress.trials.get(id));
+        let (vm, mut trial) = (self.vm(&text), before.cloned());
+        let result = match task {
+            VmTask::Remove(disk) => Box::pin(self.remove(vm, *disk)).await.map(|()| trial = None),
+            VmTask::AwaitRemoval => self.await_removal(vm, name).await,
+            VmTask::Create(creation) => {
+                let created = Box::pin(self.create(*id, name, creation, neighbours)).await;
+                created.map(|()| trial = creation.replaces.then(Trial::default))
+            }
+            VmTask::CopyFiles => self.check_files(vm, name).await,
+            VmTask::Start(after) => self.start(vm, *after).await,
+            VmTask::AwaitReady => Box::pin(self.ready(vm)).await.map(drop),
+            VmTask::CheckReplicas => Box::pin(self.check_replicas(vm, name, progress)).await,
+            VmTask::PrepareChange => Box::pin(self.prepare_change(vm, name, progress, &mut trial)).await,
+            VmTask::Change(start) => Box::pin(self.change(vm, name, *start, &mut trial)).await,
+            VmTask::VerifyChange | VmTask::Verify if trial.is_none() => {
+                return (Ok(StepResult::Skipped), None);
+            }
+            VmTask::VerifyChange | VmTask::Verify => Box::pin(self.verify(vm)).await.map(|()| trial = None),
+        };
+        (result.map(|()| StepResult::Done), (trial.as_ref() != before).then_some((*id, trial)))
+    }
+
+    fn vm<'b>(&'b self, name: &'b str) -> VmRef<'b> {
+        VmRef { client: self.client, project: self.project, name }
+    }
+
+    async fn vms(&self) -> Result<Vec<VmView>, Error> {
+        Ok(survey::vms(self.client, self.project, &self.order.application.name).await?)
+    }
+
+    /// The service of the VM with this name.
+    fn template(&self, vm: &str) -> Result<Template<'a>, Error> {
+        let wanted = &self.order.application;
+        let service = entry(&wanted.services, vm)?;
+        Ok(Template { wanted, service, stores_grace: self.is_current_cluster })
+    }
+
+    fn timeout(&self) -> Option<Duration> {
+        self.order.options.timeout_ms.map(Duration::from_millis)
+    }
+
+    /// Milliseconds that the guest of a VM gets to shut down.
+    fn grace_ms(&self, view: &VmView) -> u64 {
+        let of_file =
+            self.order.application.stop_grace_seconds(view).map(|seconds| u64::from(seconds) * 1000);
+        of_file.or(view.spec.stop_grace_ms).unwrap_or_else(grace_default)
+    }
+}
+
+/// The service or job with a VM of this name.
+fn entry<'a>(entries: &'a [ServiceSpec], name: &str) -> Result<&'a ServiceSpec, Error> {
+    entries.iter().find(|entry| entry.vms.iter().any(|vm| vm == name)).ok_or_else(|| Error::State {
+        message: format!("the rollout has a step for {name:?}, which the application does not describe"),
+        suggestion: "apply the file again".into(),
+        kind: Kind::Other,
+    })
+}

@@ -1,0 +1,98 @@
+//! The steps for networks, volumes, the quota and jobs.
+
+use blixard_api::application::{APP_LABEL, JOB_APP_LABEL};
+use blixard_api::job::CreateJob;
+use blixard_api::network::CreateNetwork;
+use blixard_api::project::Quota;
+use blixard_api::rollout::StepResult;
+use blixard_api::rollout::progress::{Progress, Step, Task};
+use blixard_api::vm::Desired;
+use blixard_api::volume::CreateVolume;
+use blixard_api::{JobId, client};
+
+use super::{Runner, entry};
+use crate::error::{Error, unless};
+use crate::plan::jobs;
+use crate::survey::now_ms;
+use crate::wait::DONE_TIME;
+
+impl Runner<'_> {
+    /// Carries out a step that is not about one VM.
+    pub(super) async fn other_step(&self, step: &Step, progress: &Progress) -> Result<StepResult, Error> {
+        let Self { client, project, .. } = *self;
+        let (wanted, name) = (&self.order.application, step.name.as_str());
+        match step.task {
+            Task::CreateNetwork => self.create_network(name).await?,
+            Task::GrowVolume(size) => drop(client.grow_volume(project, name, size).await?),
+            Task::SetQuota => drop(client.set_quota(project, &wanted.quota.unwrap_or_default()).await?),
+            Task::CreateVolume(id) => {
+                let mut request = CreateVolume::new(id, name);
+                request.size_mib = wanted
+                    .volumes
+                    .iter()
+                    .find(|volume| volume.name == name)
+                    .and_then(|volume| volume.size_mib);
+                request.labels.insert(APP_LABEL.into(), wanted.name.clone());
+                client.create_volume(project, &request).await?;
+            }
+            Task::CheckSteps => self.check(progress.remaining()).await?,
+            Task::AwaitService(until) => self.await_service(name, until).await?,
+            Task::AwaitClient | Task::Vm(..) => {}
+            Task::CreateJob | Task::ChangeJob => self.put_job(name).await?,
+            Task::RemoveJob => self.remove_job(name).await?,
+            Task::RemoveNetwork => match client.delete_network(project, name).await {
+                // Forks and VMs that were kept may be in it.
+                Err(error) if error.status() == Some(409) => return Ok(StepResult::InUse),
+                Err(error) if error.status() == Some(404) => return Ok(StepResult::Skipped),
+                other => other?,
+            },
+            Task::RemoveVolume(id) => {
+                unless(404, client.delete_named_volume(project, &id.to_string(), false).await)?;
+            }
+            Task::RemoveQuota => drop(client.set_quota(project, &Quota::default()).await?),
+        }
+        Ok(StepResult::Done)
+    }
+
+    async fn create_network(&self, name: &str) -> Result<(), Error> {
+        let network = self.order.application.networks.iter().find(|network| network.name == name);
+        let request = CreateNetwork {
+            name: name.to_owned(),
+            subnet: network.and_then(|network| network.subnet.clone()),
+            // `false` is the default, and a cluster below feature level 18 would refuse it.
+            ipv6_names: network.and_then(|network| network.ipv6_names).filter(|enabled| *enabled),
+        };
+        let Err(error) = self.client.create_network(self.project, &request).await else { return Ok(()) };
+        // An earlier attempt of this step may have created it.
+        let exists = error.status() == Some(409) && self.client.network(self.project, name).await.is_ok();
+        if exists { Ok(()) } else { Err(error.into()) }
+    }
+
+    async fn put_job(&self, name: &str) -> Result<(), Error> {
+        let job = entry(&self.order.application.jobs, name)?;
+        let mut spec = jobs::spec(job);
+        spec.labels.extend(jobs::labels(job, &self.order.application.name));
+        spec.placement.constraints.extend(self.beside_others(job, &[]).await?);
+        let request = CreateJob {
+            id: JobId::from_parts(now_ms(), client::random()?),
+            name: Some(name.to_owned()),
+            spec,
+            attachments: job.attachments.clone(),
+            settings: job.job.clone().unwrap_or_default(),
+        };
+        self.client.put_job(self.project, name, &request).await?;
+        Ok(())
+    }
+
+    async fn remove_job(&self, name: &str) -> Result<(), Error> {
+        unless(404, self.client.delete_job(self.project, name).await)?;
+        // Until its VMs are gone, networks and volumes cannot be removed.
+        let label = [format!("{JOB_APP_LABEL}={}", self.order.application.name)];
+        for vm in self.client.list_vms(self.project, &label).await?.items {
+            if vm.desired == Desired::Gone {
+                self.vm(&vm.id.to_string()).wait_gone(DONE_TIME).await?;
+            }
+        }
+        Ok(())
+    }
+}

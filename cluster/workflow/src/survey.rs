@@ -1,0 +1,120 @@
+//! Asks the cluster what exists of an application.
+
+use std::collections::HashMap;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use blixard_api::Client;
+use blixard_api::application::{APP_LABEL, Application};
+use blixard_api::client::{self, ClientError};
+use blixard_api::job::JobView;
+use blixard_api::rollout::Goal;
+use blixard_api::rollout::progress::Order;
+use blixard_api::vm::VmView;
+
+use crate::error::{Error, unless};
+use crate::owner;
+use crate::plan::compare::{Plan, unmounted};
+use crate::plan::present::{Images, Present};
+use crate::plan::steps::Facts;
+
+/// What exists. Each kind takes one request.
+///
+/// # Errors
+/// The node does not answer or refuses, or VMs of others have names from the file.
+pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Present, Error> {
+    let (wanted, is_removal) = (&order.application, order.goal == Goal::Remove);
+    // First, because a rollout that has ended by now has made all its changes.
+    let application = application(client, project, &wanted.name).await?;
+    let (vms, images, jobs) =
+        futures::try_join!(vms(client, project, &wanted.name), images(client), jobs(client, project, order))?;
+    let mut present = Present { application, vms, images, jobs, ..Present::default() };
+    let needs_volumes = if is_removal {
+        order.options.volumes && !wanted.volumes.is_empty()
+    } else {
+        unmounted(wanted).next().is_some() || wanted.volumes.iter().any(|volume| volume.size_mib.is_some())
+    };
+    // An older cluster has no volumes.
+    if needs_volumes && let Some(page) = unless(404, client.list_named_volumes(project, &[]).await)? {
+        present.volumes = page.items.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
+    }
+    if is_removal {
+        return Ok(present);
+    }
+    if !wanted.networks.is_empty() {
+        let networks = client.list_networks(project).await?.items;
+        present.networks = networks.into_iter().map(|network| (network.name, network.ipv6_names)).collect();
+    }
+    if wanted.quota.is_some() {
+        present.quota = client.quota(project).await?.quota;
+    }
+    let others = owner::taken_over(client, project, order, &present.vms).await?;
+    present.vms.extend(others);
+    Ok(present)
+}
+
+/// What else the steps of a plan depend on.
+///
+/// # Errors
+/// The node does not answer.
+pub async fn facts(client: &Client, project: &str, plan: &Plan<'_>) -> Result<Facts, Error> {
+    let mut facts =
+        Facts { project: project.to_owned(), now_ms: now_ms(), seed: client::random()?, ..Facts::default() };
+    if !plan.leaving().is_empty() {
+        facts.level = client.version().await?.feature_level;
+    }
+    let new = plan.new_vms();
+    if !new.is_empty() {
+        // Only administrators may list them, and the plan does not depend on them.
+        let mut all = client.list_volumes(None).await.map(|list| list.items).unwrap_or_default();
+        all.retain(|disk| disk.stays && !disk.named && disk.project == project);
+        all.sort_by_key(|disk| disk.kept_at_ms);
+        let mut newest: HashMap<_, _> = all.into_iter().map(|disk| (disk.vm_name.clone(), disk)).collect();
+        facts.earlier_disks = new.into_iter().filter_map(|name| newest.remove(name)).collect();
+    }
+    Ok(facts)
+}
+
+/// The VMs of an application.
+///
+/// # Errors
+/// The node does not answer, or refuses.
+pub async fn vms(client: &Client, project: &str, name: &str) -> Result<Vec<VmView>, ClientError> {
+    Ok(client.list_vms(project, &[format!("{APP_LABEL}={name}")]).await?.items)
+}
+
+/// The images, if the caller may list them.
+///
+/// # Errors
+/// The node does not answer.
+pub async fn images(client: &Client) -> Result<Images, ClientError> {
+    Ok(Images(unless(403, client.list_images().await)?.map(|page| page.items).unwrap_or_default()))
+}
+
+pub(crate) async fn application(
+    client: &Client,
+    project: &str,
+    name: &str,
+) -> Result<Option<Application>, ClientError> {
+    match client.application(project, name).await {
+        // An older node keeps nothing.
+        Err(error @ ClientError::Refused(_)) if !error.retryable() => Ok(None),
+        known => known.map(Some),
+    }
+}
+
+pub(crate) async fn jobs(client: &Client, project: &str, order: &Order) -> Result<Vec<JobView>, ClientError> {
+    if order.goal == Goal::Scale {
+        return Ok(vec![]);
+    }
+    let are_needed = order.goal != Goal::Remove && !order.application.jobs.is_empty();
+    match client.list_jobs(project).await {
+        // An older node has none.
+        Err(error) if error.status() == Some(404) && !are_needed => Ok(vec![]),
+        other => Ok(other?.items),
+    }
+}
+
+pub(crate) fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,47 @@
+//! Rollouts whose client is killed.
+
+use std::fs;
+
+use blixard_lab::{Host, PROGRAMS};
+
+use crate::scenario::{Scenario, one_host};
+
+pub const ALL: &[Scenario] = &[
+    one_host!(a_repeated_apply_takes_back_what_an_interrupted_one_has_changed).long(),
+    one_host!(a_repeated_apply_copies_the_files_that_an_interrupted_one_has_left),
+];
+
+/// Runs today's `apply`, and kills it when the shell's condition holds.
+fn interrupt_apply(host: Host, condition: &str) {
+    let apply = format!("{PROGRAMS}/blixard apply -f shop.yaml");
+    host.enter(&format!("{apply} & until {condition}; do kill -0 $! || exit; sleep .05; done; kill -9 $!"));
+}
+
+/// The suite `release` also plays this on a node that runs no rollouts.
+pub fn a_repeated_apply_takes_back_what_an_interrupted_one_has_changed(host: Host) {
+    let write = |check: &str| {
+        let health = format!("health: {{command: '{check}', interval: 1s, retries: 3}}");
+        let app =
+            format!("image: busybox, command: sleep 9999, replicas: 2, stop_grace_period: 1s, {health}");
+        fs::write("shop.yaml", format!("name: shop\nvms: {{app: {{{app}}}}}")).unwrap();
+    };
+    let apply = || host.sh(&format!("{PROGRAMS}/blixard apply -f shop.yaml"));
+    write("true");
+    apply().good();
+    host.enter("blixard wait --for healthy app-1 app-2");
+    write("test -e /missing");
+    interrupt_apply(host, "blixard inspect app-1 | grep -c /missing");
+    apply().refused(1, &["app-1", "earlier configuration again"]);
+    host.enter("blixard wait --for healthy app-1");
+    assert_eq!(host.vm("app-2")["start"], 1);
+}
+
+fn a_repeated_apply_copies_the_files_that_an_interrupted_one_has_left(host: Host) {
+    let web =
+        "image: busybox, command: tail -f /site/page, volumes: ['./site:/site:ro'], stop_grace_period: 1s";
+    fs::write("shop.yaml", format!("name: shop\nvms: {{web: {{{web}}}}}")).unwrap();
+    host.enter("mkdir site && echo welcome >site/page");
+    interrupt_apply(host, "blixard inspect web");
+    host.enter("blixard apply -f shop.yaml && blixard diff --recreate -f shop.yaml");
+    host.soon_shows("blixard logs web", "welcome");
+}
