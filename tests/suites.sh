@@ -93,7 +93,7 @@ suite_system_calls() {
         sh tests/prerequisites.sh unit
         sh tests/syscalls.sh "$programs"
     else
-        RIG_CPUS=2 test_in_rig "RUST_TEST_THREADS=1 sh tests/syscalls.sh $built"
+        test_in_rig "RUST_TEST_THREADS=1 sh tests/syscalls.sh $built"
     fi
 }
 

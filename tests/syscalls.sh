@@ -15,7 +15,8 @@ BLIXARD_STRACE=$(mktemp -d)
 export BLIXARD_STRACE
 trap 'rm -rf "$BLIXARD_STRACE" "$BLIXARD_STRACE.lock"' EXIT
 # A tracer ends after its VMM and writes until then. It inherits the lock, so the second line waits for all
-# tracers.
-flock "$BLIXARD_STRACE.lock" "$programs/guests" --quiet
+# tracers. The skipped test resets devices many times, which takes very long under an emulated strace.
+# It runs with the filters in the suite small-guests.
+flock "$BLIXARD_STRACE.lock" "$programs/guests" --quiet --skip hostile::a_device_with_a_misbehaving_driver
 flock "$BLIXARD_STRACE.lock" true
 "$programs/syscalls" --quiet --ignored
