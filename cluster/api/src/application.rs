@@ -45,7 +45,7 @@ pub struct Revision {
 }
 
 /// A new revision. It replaces one that was not completed, and one with the same content. The client makes
-/// the changes itself, so the cluster forgets its rollout of the application and replaces no more replicas.
+/// the changes itself, so the cluster ends its rollout of the application and replaces no more replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -138,6 +138,10 @@ pub struct VmSpec {
     /// Health check. Absent: that of the image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthSpec>,
+    /// The fields that a response also shows in their older spelling. If a request has this list, removing
+    /// either spelling turns the option off.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mirrored: Vec<String>,
 }
 
 impl VmSpec {
@@ -162,6 +166,7 @@ impl VmSpec {
             cloud_init: CloudInit::default(),
             stop_grace_ms: None,
             auto_remove: None,
+            mirrored: Vec::new(),
             labels: BTreeMap::new(),
             placement: Placement::default(),
             restart: Restart::default(),

@@ -71,13 +71,18 @@ impl Url {
         if location.starts_with("//") {
             return Self::parse(&format!("{scheme}{location}"));
         }
-        if location.starts_with("http://") || location.starts_with("https://") {
-            return Self::parse(location);
+        if let Some((scheme, rest)) = location.split_once("://")
+            && ["http", "https"].iter().any(|known| known.eq_ignore_ascii_case(scheme))
+        {
+            return Self::parse(&format!("{}://{rest}", scheme.to_ascii_lowercase()));
         }
         let before_query = self.path.split('?').next().unwrap_or_default();
         let folder = before_query.rsplit_once('/').map_or("", |(folder, _)| folder);
-        let path =
-            if location.starts_with('/') { location.to_owned() } else { format!("{folder}/{location}") };
+        let path = match location.chars().next() {
+            Some('/') => location.to_owned(),
+            Some('?') => format!("{before_query}{location}"),
+            _ => format!("{folder}/{location}"),
+        };
         Self::parse(&format!("{scheme}//{}{path}", self.authority()))
     }
 
@@ -119,6 +124,8 @@ mod tests {
             ("https://cdn.example/b?sig=1#part", "cdn.example", "/b?sig=1"),
             ("http://[::1]:81/", "[::1]:81", "/"),
             ("//cdn.example", "cdn.example", "/"),
+            ("HTTPS://cdn.example/b", "cdn.example", "/b"),
+            ("?d", "r.example:5000", "/v2/a/blobs/x?d"),
             ("/c", "r.example:5000", "/c"),
             ("c?d", "r.example:5000", "/v2/a/blobs/c?d"),
         ] {

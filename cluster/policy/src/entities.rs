@@ -14,7 +14,7 @@ use crate::{Action, Kind};
 
 /// Parsing the name of a type takes longer than a whole decision.
 static TYPES: LazyLock<HashMap<&str, EntityTypeName>> = LazyLock::new(|| {
-    let names = "Action Role Token User Cluster Project Vm Volume Network Job Application Secret".split(' ');
+    let names = "Action Role Token User Cluster Project".split(' ').chain(crate::schema::object_types());
     names.filter_map(|name| Some((name, name.parse().ok()?))).collect()
 });
 

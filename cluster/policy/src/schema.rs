@@ -1,5 +1,7 @@
 //! The Cedar schema that follows from the actions.
 
+use std::collections::BTreeSet;
+
 use crate::{Action, Group};
 
 const ENTITIES: &str = "
@@ -8,10 +10,16 @@ entity Token, User in [Role] {
     name: String, viewerOf: Set<String>, operatorOf: Set<String>, adminOf: Set<String>
 };
 entity Cluster, Project { project: String, name: String } tags String;
-entity Vm, Volume, Network, Job, Application, Secret in [Project] {
+entity OBJECTS in [Project] {
     project: String, name: String
 } tags String;
 ";
+
+/// The entity types of the objects in a project.
+pub(crate) fn object_types() -> BTreeSet<&'static str> {
+    let all = Action::ALL.iter().flat_map(|action| action.kind().types().split(", "));
+    all.filter(|name| !["Cluster", "Project"].contains(name)).collect()
+}
 
 /// The schema against which policies are validated.
 pub(crate) fn schema() -> String {
@@ -24,5 +32,9 @@ pub(crate) fn schema() -> String {
             action.kind().types(),
         )
     });
-    [ENTITIES.to_owned()].into_iter().chain(groups).chain(actions).collect()
+    [ENTITIES.replace("OBJECTS", &Vec::from_iter(object_types()).join(", "))]
+        .into_iter()
+        .chain(groups)
+        .chain(actions)
+        .collect()
 }

@@ -109,8 +109,11 @@ async fn repair(api: Shared, clients: Clients, record: Arc<RolloutRecord>) {
         RolloutOptions { timeout_ms: Some(QUIET_TIME.as_secs() * 1000), ..RolloutOptions::default() };
     let order = Order { goal: Goal::Scale, application: baseline.application.clone(), options };
     let client = clients(baseline.author.clone(), Fence::of(&record));
-    let error =
-        Runner::new(&client, &record.project, &order).repair(&nodes).await.err().map(RolloutError::from);
+    let error = Runner::new(&client, &record.project, &order)
+        .repair(&nodes, &record.progress.trials)
+        .await
+        .err()
+        .map(RolloutError::from);
     let message = |error: &Option<RolloutError>| error.as_ref().map(|error| error.body.message.clone());
     if message(&error) != message(&record.repair_error) {
         if let Some(reason) = message(&error) {

@@ -17,8 +17,8 @@ use super::{LOOK_AGAIN, wake};
 use crate::service::authz::Sender;
 use crate::service::fence::Fence;
 use crate::service::{Api, Failure, Shared};
-use crate::state::application::rollout::{Author, RolloutChange, RolloutCommand, RolloutRecord};
-use crate::state::{Command, State};
+use crate::state::State;
+use crate::state::application::rollout::{Author, RolloutChange, RolloutRecord};
 
 /// Least time between two searches for new rollouts. A client waits for this.
 const SEARCH_PAUSE: Duration = Duration::from_millis(20);
@@ -31,7 +31,7 @@ pub type Clients = Arc<dyn Fn(Author, Fence) -> Client + Send + Sync>;
 /// Has one task for each rollout while this node leads, until `stop`.
 pub async fn run(api: Shared, clients: Clients, stop: CancellationToken) {
     let mut revisions = api.consensus.replica().revisions();
-    let (mut tasks, mut by_id) = (JoinSet::new(), BTreeMap::<u64, AbortHandle>::new());
+    let (mut tasks, mut by_id) = (JoinSet::new(), BTreeMap::<(u64, bool), AbortHandle>::new());
     loop {
         revisions.mark_unchanged();
         while tasks.try_join_next().is_some() {}
@@ -39,9 +39,11 @@ pub async fn run(api: Shared, clients: Clients, stop: CancellationToken) {
         if api.consensus.leads() {
             let state = api.consensus.replica().state();
             for record in state.rollouts().filter(|record| record.ended_at_ms.is_none()) {
-                let task = obsolete.remove(&record.id).filter(|task| !task.is_finished());
+                // A failure may come from outside, while the task waits for a VM.
+                let id = (record.id, record.progress.error.is_some());
+                let task = obsolete.remove(&id).filter(|task| !task.is_finished());
                 let start = || tasks.spawn(lead(Arc::clone(&api), Arc::clone(&clients), Arc::clone(record)));
-                by_id.insert(record.id, task.unwrap_or_else(start));
+                by_id.insert(id, task.unwrap_or_else(start));
             }
         }
         obsolete.values().for_each(AbortHandle::abort);
@@ -85,12 +87,14 @@ async fn lead(api: Shared, clients: Clients, mut record: Arc<RolloutRecord>) {
 }
 
 async fn next(api: &Api, clients: &Clients, record: &RolloutRecord) -> Advance {
-    // A change must be taken back even if the token that has asked for it is no longer valid.
-    let is_orphan = record.progress.error.is_some() && Sender::of(api, &record.author).is_err();
-    let client =
-        clients(if is_orphan { Author::default() } else { record.author.clone() }, Fence::of(record));
     let mut pauses = Pauses::default();
     loop {
+        let mut author = record.author.clone();
+        if record.progress.error.is_some() && Sender::of(api, &author).is_err() {
+            // The node takes the change back itself. The audit log still has the id of the first request.
+            (author.token, author.address) = (None, None);
+        }
+        let client = clients(author, Fence::of(record));
         let advance = Runner::new(&client, &record.project, &record.order).advance(&record.progress).await;
         match pauses.within(RETRY_TIME, None).filter(|_| advance.is_worth_repeating()) {
             Some(pause) => tokio::time::sleep(pause).await,
@@ -119,6 +123,5 @@ fn failed(failure: Failure) -> Advance {
 
 /// Changes a rollout unless it has advanced or was replaced. Returns the revision.
 pub(super) async fn change(api: &Api, record: &RolloutRecord, change: RolloutChange) -> Result<u64, Failure> {
-    let command = RolloutCommand { project: record.project.clone(), name: record.name().to_owned(), change };
-    Ok(api.propose(None, Fence::of(record).around(Command::Rollout(Box::new(command)))).await?.0)
+    Ok(api.propose(None, Fence::of(record).around(change.of(&record.project, record.name()))).await?.0)
 }

@@ -23,7 +23,7 @@ use crate::service::{Failure, Shared};
 /// Most bytes on their way in each direction of a connection.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Creates such clients.
+/// Returns the function that creates a client for an author and a fence.
 pub fn clients(api: Shared) -> Clients {
     let router = std::sync::OnceLock::new();
     Arc::new(move |author, fence| {

@@ -18,11 +18,7 @@ impl Operation for endpoint::GetApplication {
         let (project, name) = (&cx.project, &cx.name);
         check(project, name)?;
         let state = cx.api.consensus.replica().state();
-        let application = Application {
-            runs_rollouts: state.feature_level() >= ROLLOUT_LEVEL,
-            rollout: state.rollout(project, name).map(|record| rollouts::view(cx, record, usize::MAX)),
-            ..revisions(&state, project, name)
-        };
+        let application = view(cx, &state);
         Ok(conditions::read_answer(
             &state,
             &Resource::Application(project.clone(), name.clone()),
@@ -31,10 +27,13 @@ impl Operation for endpoint::GetApplication {
     }
 }
 
-/// An application with only its revisions.
-pub(super) fn revisions(state: &ClusterState, project: &str, name: &str) -> Application {
-    let revisions = state.applied(project, name).cloned().collect();
-    Application { name: name.to_owned(), revisions, ..Application::default() }
+pub(super) fn view(cx: &Context, state: &ClusterState) -> Application {
+    Application {
+        name: cx.name.clone(),
+        revisions: state.applied(&cx.project, &cx.name).cloned().collect(),
+        runs_rollouts: state.feature_level() >= ROLLOUT_LEVEL,
+        rollout: state.rollout(&cx.project, &cx.name).map(|record| rollouts::view(cx, record, usize::MAX)),
+    }
 }
 
 impl Operation for endpoint::PutApplication {

@@ -29,7 +29,7 @@ impl Client {
     pub(super) fn listed(self, mut vm: VmView) -> VmView {
         if self == Self::V0_1 {
             // Its `apply` would remove a label that is not in the file, and thereby start finished VMs again.
-            vm.spec.labels.remove("blixard.data");
+            vm.spec.labels.remove(blixard_api::application_spec::DATA);
         }
         vm
     }

@@ -1,11 +1,6 @@
 //! How VMs, jobs, networks and named volumes are listed and read.
 
 use blixard_api::Page;
-use blixard_api::job::JobView;
-use blixard_api::network::NetworkView;
-use blixard_api::vm::VmView;
-use blixard_api::volume::NamedVolume;
-use blixard_policy::Action;
 use http::StatusCode;
 
 use super::authz::Grant;
@@ -48,46 +43,6 @@ pub trait Item {
 
     /// Whether the caller may read it.
     fn is_readable(&self, grant: &Grant) -> bool;
-}
-
-impl Item for VmView {
-    fn name(&self) -> &str {
-        &self.name
-    }
-
-    fn is_readable(&self, grant: &Grant) -> bool {
-        grant.reads(Action::VmRead, &self.project, &self.name, &self.spec.labels)
-    }
-}
-
-impl Item for NamedVolume {
-    fn name(&self) -> &str {
-        &self.name
-    }
-
-    fn is_readable(&self, grant: &Grant) -> bool {
-        grant.reads(Action::VolumeRead, &self.project, &self.name, &self.labels)
-    }
-}
-
-impl Item for JobView {
-    fn name(&self) -> &str {
-        &self.name
-    }
-
-    fn is_readable(&self, grant: &Grant) -> bool {
-        grant.reads(Action::JobRead, &self.project, &self.name, &self.spec.labels)
-    }
-}
-
-impl Item for NetworkView {
-    fn name(&self) -> &str {
-        &self.name
-    }
-
-    fn is_readable(&self, grant: &Grant) -> bool {
-        grant.reads(Action::NetworkRead, &self.project, &self.name, &Default::default())
-    }
 }
 
 /// The next page with items that the caller may read. Clients take an empty page for the last one. Policies

@@ -6,8 +6,10 @@ use blixard_api::job::{CreateJob, JOB_NAME_MAX, JobOutput, JobSettings, JobView}
 use blixard_api::placement::Restart;
 use blixard_api::vm::CreateVm;
 use blixard_api::{Page, endpoint};
+use blixard_policy::Action;
 use http::StatusCode;
 
+use super::authz::Grant;
 use super::error::detail;
 use super::input::Parsed;
 use super::options::{Freshness, Listing, ReadJobOutput};
@@ -28,6 +30,16 @@ const RETRIES_MAX: u32 = 100;
 const KEEP_RUNS_MAX: u32 = 100;
 /// Shortest and longest deadline in milliseconds (a second and a year).
 const DEADLINE_MS: std::ops::RangeInclusive<u64> = 1_000..=365 * 24 * 60 * 60 * 1000;
+
+impl items::Item for JobView {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn is_readable(&self, grant: &Grant) -> bool {
+        grant.reads(Action::JobRead, &self.project, &self.name, &self.spec.labels)
+    }
+}
 
 impl Operation for endpoint::ListJobs {
     type Options = Listing;

@@ -9,6 +9,7 @@ use blixard_netd_api::Subnet;
 use blixard_policy::Action;
 use http::StatusCode;
 
+use super::authz::Grant;
 use super::error::detail;
 use super::options::{Freshness, Listing};
 use super::vms::validate;
@@ -27,6 +28,16 @@ const PREFIX: u8 = 20;
 const PREFIXES: std::ops::RangeInclusive<u8> = 8..=30;
 /// How often another subnet is chosen, if another node takes the same one at that moment.
 const TRIES_MAX: usize = 8;
+
+impl items::Item for NetworkView {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn is_readable(&self, grant: &Grant) -> bool {
+        grant.reads(Action::NetworkRead, &self.project, &self.name, &Default::default())
+    }
+}
 
 impl Operation for endpoint::ListNetworks {
     type Options = Listing;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use blixard_api::application_spec::{ApplicationSpec, ServiceSpec};
 use blixard_api::endpoint::body::Empty;
-use blixard_api::rollout::progress::Order;
+use blixard_api::rollout::progress::{Order, Trials};
 use blixard_api::rollout::{AcknowledgeRollout, Goal, RolloutError, RolloutView, StartRollout};
 use blixard_api::{ApiError, Detail, check_name, compat, endpoint};
-use blixard_policy::Action;
+use blixard_policy::{Action, Principal};
 use blixard_workflow::plan::present::Images;
 use blixard_workflow::revision;
 use http::StatusCode;
@@ -17,8 +17,8 @@ use super::error::detail;
 use super::options::ReadRollout;
 use super::vms::GRACE_MS_MAX;
 use super::{Call, Context, Failure, Input, Operation, Replied, Reply, applications, images};
-use crate::state::application::rollout::{RolloutChange, RolloutCommand, RolloutRecord};
-use crate::state::{Command, Resource, State};
+use crate::state::application::rollout::{RolloutChange, RolloutRecord};
+use crate::state::{Resource, State};
 
 /// Most VMs and jobs of an application. The steps for them must fit into one record.
 const ENTRIES_MAX: usize = 4000;
@@ -36,7 +36,10 @@ impl Operation for endpoint::StartRollout {
         } else {
             let order = order(cx, body.value()?).await?;
             let (digest, author) = (order.application.digest(), cx.sender.author(&cx.api).await?);
-            let begin = command(cx, RolloutChange::Begin { order: Arc::new(order), digest, author });
+            // The next rollback takes this revision, also if it comes before the leader has planned this one.
+            let target = (order.goal == Goal::Rollback).then(|| revision::unfinished(&order, Trials::new()));
+            let begin = RolloutChange::Begin { order: Arc::new(order), digest, author, target }
+                .of(&cx.project, &cx.name);
             let begin = cx.guarded(Resource::Application(cx.project.clone(), cx.name.clone()), begin)?;
             cx.api.propose(key, begin).await?.0
         };
@@ -56,7 +59,7 @@ async fn order(cx: &Context, request: StartRollout) -> Result<Order, Failure> {
         (Some(application), _) => application,
         (None, Goal::Rollback) => {
             cx.api.catch_up().await?;
-            previous(&cx.api.consensus.replica().state(), &cx.project, &cx.name)?
+            previous(cx, &cx.api.consensus.replica().state())?
         }
         (None, _) => return Err(Failure::field("application", "required", "is required")),
     };
@@ -79,9 +82,9 @@ async fn order(cx: &Context, request: StartRollout) -> Result<Order, Failure> {
     Ok(Order { goal, application, options })
 }
 
-fn previous(state: &State, project: &str, name: &str) -> Result<ApplicationSpec, Failure> {
+fn previous(cx: &Context, state: &State) -> Result<ApplicationSpec, Failure> {
     let images = Images(state.images().map(|image| images::view(image)).collect());
-    let known = applications::revisions(state, project, name);
+    let known = applications::view(cx, state);
     let restored = revision::previous(&known).and_then(|revision| revision::restore(revision, &images));
     let (application, warnings) = restored.map_err(|error| Failure::not_found(error.to_string()))?;
     match warnings.into_iter().next() {
@@ -158,20 +161,16 @@ impl Operation for endpoint::AcknowledgeRollout {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<AcknowledgeRollout>) -> Replied<Empty> {
         applications::check(&cx.project, &cx.name)?;
-        let acknowledge = command(cx, RolloutChange::Acknowledge(body.value()?));
+        let acknowledge = RolloutChange::Acknowledge(body.value()?).of(&cx.project, &cx.name);
         let (revision, _) = cx.api.propose(cx.key(body.bytes())?, acknowledge).await?;
         Ok(Reply::at(revision, Empty {}))
     }
 }
 
-fn command(cx: &Context, change: RolloutChange) -> Command {
-    Command::Rollout(Box::new(RolloutCommand { project: cx.project.clone(), name: cx.name.clone(), change }))
-}
-
 /// A rollout without its first `from` steps.
 pub(super) fn view(cx: &Context, record: &RolloutRecord, from: usize) -> RolloutView {
     let progress = &record.progress;
-    let sees_all = cx.caller.may(Action::KeptVolumeDelete, "", "");
+    let sees_all = cx.caller.is_host() || cx.caller.principal().is_some_and(Principal::is_admin);
     let repairer = record.baseline.as_ref().map_or(&record.author, |baseline| &baseline.author);
     let shown = |error: &Option<RolloutError>, author| {
         error.clone().map(|error| if sees_all || cx.sender.is(author) { error } else { for_others(error) })

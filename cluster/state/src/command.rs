@@ -558,8 +558,7 @@ impl State {
             Command::SetQuota { project, quota } => self.set_quota(project, quota),
             Command::KeepRevision { project, application, revision } => {
                 let done = self.keep_revision(project, application, revision.as_ref(), now_ms)?;
-                // This client changes the application itself, and the leader must not work against it.
-                self.rollouts.remove(&(project.clone(), application.clone()));
+                self.yield_to_client(project, application);
                 Ok(done)
             }
             Command::Rollout(command) => self.run_rollout(command, now_ms),

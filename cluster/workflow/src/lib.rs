@@ -1,4 +1,4 @@
-//! Work of several requests: waiting for VMs, and planning and advancing the rollouts of applications.
+//! Waits for VMs, and plans and advances the rollouts of applications.
 //! `README.md` describes the modules and the course of a rollout.
 #![forbid(unsafe_code)]
 

@@ -27,7 +27,7 @@ struct Content {
     /// The services have `data_on_disk`. Older versions drop both when they store a revision.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     records_data: bool,
-    /// It is the goal of a rollback that was not completed.
+    /// It is the goal of a rollback that has not ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     rollback: bool,
     /// The trials of a rollout that a command line advances.
@@ -70,7 +70,12 @@ pub fn released(wanted: &ApplicationSpec) -> ApplicationSpec {
     wanted
 }
 
-/// The revision of a rollout that is under way or has failed.
+/// The revision of a rollout that has failed, and whose user knows that.
+pub fn failed(order: &Order, trials: Trials) -> KeepRevision {
+    Content { trials, ..Content::of(&order.application) }.revision(false)
+}
+
+/// The revision of a rollout that is under way.
 pub fn unfinished(order: &Order, trials: Trials) -> KeepRevision {
     Content { rollback: order.goal == Goal::Rollback, trials, ..Content::of(&order.application) }
         .revision(false)
@@ -97,13 +102,21 @@ pub fn trials(known: &Application) -> Trials {
     newest.and_then(Content::read).map(|content| content.trials).unwrap_or_default()
 }
 
+/// Whether no client has seen the end of the last rollback. Another one then repeats it and does not undo it.
+pub fn repeats_rollback(known: &Application) -> bool {
+    match &known.rollout {
+        Some(last) => last.goal == Goal::Rollback && !last.reported,
+        None => known.revisions.first().and_then(Content::read).is_some_and(|content| content.rollback),
+    }
+}
+
 /// The revision that a rollback goes to.
 ///
 /// # Errors
 /// There is none.
 pub fn previous(known: &Application) -> Result<&Revision, Error> {
     let newest = first(known)?;
-    if !newest.complete && Content::read(newest).is_some_and(|content| content.rollback) {
+    if repeats_rollback(known) {
         return Ok(newest);
     }
     known

@@ -23,12 +23,10 @@ pub fn patch_base(stored: &VmSpec, patch: &Value) -> VmSpec {
         (base.stdio, base.cold, base.awaits_files) = (Stdio::default(), false, false);
     }
     for (name, field) in variables(&mut base.cloud_init) {
-        field.take_if(|_| names(&format!("env/{name}")));
+        field.take_if(|_| names(&format!("env/{name}")) || patch.pointer("/spec/env") == Some(&Value::Null));
     }
-    if names("restart/limit") && !names("restart/after_boot") {
+    if !names("restart/after_boot") {
         base.restart = stored.restart.clone();
-    } else if names("restart/when") {
-        base.restart.after_boot = false;
     }
     base
 }

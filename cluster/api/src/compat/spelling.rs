@@ -49,9 +49,46 @@ pub(super) fn variables(data: &mut CloudInit) -> [(&'static str, &mut Option<Str
     [(USER_DATA, &mut data.user_data), (SSH_KEYS, &mut data.ssh_keys)]
 }
 
+/// The typed fields that are set, among those whose old spelling is a word or a variable.
+fn set_options(spec: &VmSpec) -> impl Iterator<Item = &'static str> + use<> {
+    let options = [
+        ("stdio", spec.stdio != Stdio::default()),
+        ("cold", spec.cold),
+        ("awaits_files", spec.awaits_files),
+        ("cloud_init.user_data", spec.cloud_init.user_data.is_some()),
+        ("cloud_init.ssh_keys", spec.cloud_init.ssh_keys.is_some()),
+    ];
+    options.into_iter().filter_map(|(name, is_set)| is_set.then_some(name))
+}
+
+/// Turns off the options of which a program has removed one spelling in its copy of a response.
+fn honour_removals(spec: &mut VmSpec) {
+    let mut removed = take(&mut spec.mirrored);
+    if removed.is_empty() {
+        return;
+    }
+    let mut old = VmSpec { cmdline: spec.cmdline.clone(), env: spec.env.clone(), ..VmSpec::of_image("") };
+    upgrade(&mut old);
+    removed.retain(|name| ![&*spec, &old].iter().all(|form| set_options(form).any(|set| set == name)));
+    if !removed.is_empty() {
+        upgrade(spec);
+    }
+    for name in removed {
+        match name.as_str() {
+            "stdio" => spec.stdio = Stdio::default(),
+            "cold" => spec.cold = false,
+            "awaits_files" => spec.awaits_files = false,
+            "cloud_init.user_data" => spec.cloud_init.user_data = None,
+            "cloud_init.ssh_keys" => spec.cloud_init.ssh_keys = None,
+            _ => {}
+        }
+    }
+}
+
 /// Replaces old spellings with typed fields. If an option has both, the old spelling counts: a program for
 /// 0.1.0 that edits a response sends the fields back without knowing them.
 pub fn upgrade(spec: &mut VmSpec) {
+    honour_removals(spec);
     let words = Words::of(&spec.cmdline);
     spec.stdio = words.stdio.unwrap_or(spec.stdio);
     spec.cold |= words.cold;
@@ -75,6 +112,7 @@ pub fn typed(spec: &VmSpec) -> VmSpec {
 
 /// Replaces typed fields with their old spellings. Old spellings that are there already stay as they are.
 pub fn store(spec: &mut VmSpec) {
+    honour_removals(spec);
     let has = Words::of(&spec.cmdline);
     let mode = MODES.iter().find(|(stdio, _)| *stdio == spec.stdio).map(|(_, mode)| mode.word());
     if mode.is_some() {
@@ -113,6 +151,7 @@ pub fn shown(spec: &VmSpec) -> VmSpec {
         *field = spec.env.get(name).cloned();
     }
     spec.restart.after_boot = (spec.restart.when, spec.restart.limit) == AFTER_BOOT;
+    spec.mirrored = set_options(&spec).map(str::to_owned).collect();
     spec
 }
 

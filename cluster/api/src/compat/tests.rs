@@ -49,6 +49,21 @@ fn a_copy_that_a_program_for_the_release_has_edited_has_its_changes() {
 }
 
 #[test]
+fn an_option_is_off_if_either_spelling_is_removed_from_a_copy() {
+    let words = old().cmdline.replace(" blixard.cold", "");
+    let by_release = json!({"cmdline": words, "env": {"cloud-init.ssh-keys": null}});
+    let mut expected = json!(old());
+    merge(&mut expected, by_release.clone());
+    for removal in [by_release, json!({"cold": false, "cloud_init": {"ssh_keys": null}})] {
+        let mut copy = json!(shown(&old()));
+        merge(&mut copy, removal);
+        let mut copy = spec(copy);
+        store(&mut copy);
+        assert_eq!(json!(copy), expected);
+    }
+}
+
+#[test]
 fn a_patch_for_a_released_node_changes_only_what_it_names() {
     let present = VmSpec { cmdline: "blixard.cold blixard.streams=recorded".into(), ..old() };
     let no_keys = json!({"env": {"cloud-init.ssh-keys": null}});
@@ -62,7 +77,11 @@ fn a_patch_for_a_released_node_changes_only_what_it_names() {
         (no_keys.clone(), no_keys),
         (restart(json!({"when": "never", "after_boot": true})), json!({})),
         (restart(json!({"after_boot": null})), restart(json!({"when": "never", "limit": null}))),
-        (restart(json!({"when": "never"})), restart(json!({"when": "never", "limit": null}))),
+        (restart(json!({"when": "on_failure"})), json!({})),
+        (
+            json!({"env": null}),
+            json!({"env": {"A": null, "cloud-init.user-data": null, "cloud-init.ssh-keys": null}}),
+        ),
         (restart(json!({"when": "on_failure", "after_boot": null})), restart(json!({"limit": null}))),
         (restart(json!({"limit": 3})), restart(json!({"limit": 3}))),
     ] {

@@ -33,7 +33,7 @@ pub struct StartRollout {
 pub enum Goal {
     /// Gives the application its wanted state.
     Apply,
-    /// The same for an earlier revision. Until it has succeeded, further rollbacks take the same revision.
+    /// The same for an earlier revision. Further rollbacks repeat it until its end is acknowledged.
     Rollback,
     /// Only creates and removes replicas.
     Scale,

@@ -47,7 +47,11 @@ pub type Trials = BTreeMap<VmId, Trial>;
 pub struct Trial {
     /// Its start before the change.
     pub start: u64,
-    /// The configuration to go back to, with its secrets. A VM that was created again has none.
+    /// Its generation before the change.
+    pub generation: u64,
+    /// A user has stopped it during its check, so it is not started again.
+    pub is_stopped: bool,
+    /// The configuration to go back to, with its secrets. A new VM has none, and neither has finished work.
     pub before: Option<RunningConfig>,
     /// The configuration just after the change. Differences from it come from other users, and stay.
     pub after: Option<RunningConfig>,
@@ -113,6 +117,8 @@ pub enum VmTask {
     CopyFiles,
     /// Starts it, unless it has had a start after this one.
     Start(u64),
+    /// Stores its time to shut down. That does not count as a change of the application.
+    StoreGrace,
     /// Waits until it is ready.
     AwaitReady,
     /// Checks that its new configuration works on the other replicas that have it.
@@ -185,10 +191,7 @@ impl Advance {
     /// Whether a temporary error has kept it from carrying out a step, or from taking a change back.
     pub fn is_worth_repeating(&self) -> bool {
         if self.has_ended {
-            return self
-                .trials
-                .iter()
-                .any(|(_, trial)| trial.as_ref().is_some_and(|trial| trial.before.is_some()));
+            return self.trials.iter().any(|(_, trial)| trial.is_some());
         }
         self.error.as_ref().is_some_and(|error| error.body.retryable)
     }
@@ -237,6 +240,11 @@ impl Progress {
 }
 
 impl Step {
+    /// Whether it checks a VM after its change.
+    pub fn is_verification(&self) -> bool {
+        matches!(self.task, Task::Vm(_, VmTask::Verify | VmTask::VerifyChange))
+    }
+
     /// The step as clients see it.
     pub fn view(&self, result: Option<StepResult>) -> StepView {
         let (vm, keep_disk) = match self.task {
@@ -263,6 +271,7 @@ impl Task {
             Self::Vm(_, VmTask::Create(_)) => "create_vm",
             Self::Vm(_, VmTask::CopyFiles) => "copy_files",
             Self::Vm(_, VmTask::Start(_)) => "start_vm",
+            Self::Vm(_, VmTask::StoreGrace) => "store_grace",
             Self::Vm(_, VmTask::AwaitReady) => "await_ready",
             Self::Vm(_, VmTask::CheckReplicas) => "check_replicas",
             Self::Vm(_, VmTask::PrepareChange) => "prepare_change",

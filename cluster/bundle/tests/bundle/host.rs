@@ -7,8 +7,10 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use blixard_agent_api::Phase;
 use blixard_tests::patience::Patience;
 use blixard_tests::sim_agent::{Manner, SimAgent};
+use blixard_vmm_api::guest::WorkloadExit;
 use serde_json::Value;
 
 use super::BUNDLE;
@@ -109,6 +111,13 @@ impl Host {
 
     pub fn get(&self, path: &str) -> Value {
         self.request("GET", path, &[])
+    }
+
+    /// Lets the workload of a VM end with success.
+    pub fn finish(&self, vm: &str) {
+        let id = self.vm(vm)["id"].as_str().unwrap().parse().unwrap();
+        self.agent.happen(id, |vm| (vm.phase, vm.workload) = (Phase::Stopped, Some(WorkloadExit::Code(0))));
+        self.good(&format!("blixard wait {vm}"));
     }
 
     pub fn vm(&self, name: &str) -> Value {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use blixard_api::Client;
 use blixard_api::client::{self, Dialer};
-use blixard_api::rollout::progress::{Order, Progress};
+use blixard_api::rollout::progress::{Order, Progress, Trials};
 use blixard_workflow::run::Runner;
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
@@ -37,17 +37,27 @@ fn limited(host: &Host, requests: usize, spent: &Arc<Notify>) -> Client {
 /// Abandons each step once after this number of requests, or drops its result. Returns the rollout's error,
 /// and sets `was_cut` if a step needed more requests.
 async fn roll_out(host: &Host, order: Value, requests: usize, was_cut: &mut bool) -> Option<String> {
-    let (order, mut progress): (Order, _) = (serde_json::from_value(order).unwrap(), Progress::default());
+    resume(host, &serde_json::from_value(order).unwrap(), Trials::new(), requests, was_cut).await
+}
+
+async fn resume(
+    host: &Host,
+    order: &Order,
+    trials: Trials,
+    requests: usize,
+    was_cut: &mut bool,
+) -> Option<String> {
+    let mut progress = Progress { trials, ..Progress::default() };
     loop {
         let spent = Arc::new(Notify::new());
         let [failing, next] = [requests, usize::MAX].map(|requests| limited(host, requests, &spent));
-        let failing = Runner::new(&failing, "default", &order);
+        let failing = Runner::new(&failing, "default", order);
         tokio::select! {
             biased;
             () = spent.notified() => *was_cut = true,
             _ = failing.advance(&progress) => {}
         }
-        let advance = Runner::new(&next, "default", &order).advance(&progress).await;
+        let advance = Runner::new(&next, "default", order).advance(&progress).await;
         progress.apply(&advance);
         if advance.has_ended {
             return progress.error.map(|error| error.body.message);
@@ -97,6 +107,7 @@ async fn each_step_can_be_abandoned_after_any_request_and_takes_effect_once() {
         assert_eq!(host.good("blixard ps -aq; blixard job ls -q; blixard network ls -q"), "default\n");
         until_gone(&host);
         if !was_cut {
+            assert!(requests > 5, "the limit has cut no step short");
             return;
         }
     }
@@ -106,4 +117,41 @@ fn until_gone(host: &Host) {
     super::host::until("the volume is gone", || {
         host.get("/v1/projects/default/volumes")["items"] == json!([])
     });
+}
+
+/// Advances a rollout until its first change of a VM, makes this number of that step's requests, and returns
+/// the trials that are stored by then.
+async fn replaced(host: &Host, order: &Order, trials: Trials, requests: usize) -> Trials {
+    let (mut progress, spent) = (Progress { trials, ..Progress::default() }, Arc::new(Notify::new()));
+    loop {
+        let changes = progress.current().iter().any(|step| step.view(None).action == "change_vm");
+        let client = limited(host, if changes { requests } else { usize::MAX }, &spent);
+        let advance = Runner::new(&client, "default", order).advance(&progress).await;
+        if !changes || requests == usize::MAX {
+            progress.apply(&advance);
+        }
+        if changes || advance.has_ended {
+            return progress.trials;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_rollout_completes_the_change_in_which_the_one_before_it_was_replaced() {
+    let host = Host::first(&[]);
+    let with =
+        |health| serde_json::from_value::<Order>(order("apply", "one", health, 16, &json!({}))).unwrap();
+    let finish = async |health, trials| resume(&host, &with(health), trials, usize::MAX, &mut false).await;
+    assert_eq!(finish("first", Trials::new()).await, None);
+    // The third request changes the VM, and the fourth would start it.
+    host.finish("app-1");
+    let trials = replaced(&host, &with("healthy"), Trials::new(), 3).await;
+    assert_eq!([&host.vm("app-1")["start"], &host.vm("app-1")["generation"]], [1, 2]);
+    assert_eq!(finish("healthy", trials).await, None);
+    assert_eq!(host.vm("app-1")["start"], 2);
+
+    let trials = replaced(&host, &with("starting"), Trials::new(), usize::MAX).await;
+    let trials = replaced(&host, &with("unhealthy"), trials, 3).await;
+    assert!(finish("unhealthy", trials).await.is_some());
+    assert_eq!(host.vm("app-1")["spec"]["health"]["command"][0], "healthy");
 }

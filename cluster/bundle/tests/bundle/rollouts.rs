@@ -43,8 +43,12 @@ fn interrupt(host: &Host, command: &str) {
 /// steps.
 fn kill_after(hosts: &mut [Host], command: &str, steps: usize) -> usize {
     let before = hosts[0].get(&format!("{ROLLOUT}?linearizable=true"));
-    let leader = hosts[0].get("/v1/cluster")["leader"].clone();
-    let leader = hosts.iter().position(|host| leader == host.name).unwrap_or(0);
+    let leader = loop {
+        let name = hosts[0].get("/v1/cluster")["leader"].take();
+        if let Some(leader) = hosts.iter().position(|host| name == host.name) {
+            break leader;
+        }
+    };
     let client = hosts[0].spawn(command);
     let mut now = before.clone();
     while now["id"] == before["id"] || now["finished"].as_array().unwrap().len() < steps {
@@ -108,7 +112,7 @@ fn a_repeated_rollback_does_not_undo_the_interrupted_one() {
         if is_finished {
             set_health(&host, "app-1", HealthState::Healthy);
             host.good(STATUS);
-            assert!(host.good(ROLLBACK).contains("completed an interrupted rollback"));
+            assert!(host.good(ROLLBACK).contains("repeats an interrupted rollback"));
         } else {
             let (first, client) = (host.get(ROLLOUT)["id"].clone(), host.spawn(ROLLBACK));
             until("it is replaced", || host.get(ROLLOUT)["id"] != first);
@@ -187,11 +191,11 @@ fn apply_compares_the_file_with_what_runs_and_keeps_what_the_file_does_not_say()
 }
 
 #[test]
-fn a_removed_replica_comes_back_unless_its_whole_service_was_removed_or_stopped() {
+fn a_removed_replica_comes_back_unless_a_user_has_given_it_up() {
     let host = Host::first(&[]);
     version(&host, "one", "healthy", 3);
     host.good(&format!("{APPLY} -p gone; {APPLY} -p stopped; {APPLY} -p full; {APPLY}; blixard scale app=2"));
-    host.good("blixard rm -f -p gone app-1 app-2 app-3; blixard stop -p stopped app-1 app-2 app-3");
+    host.good("blixard rm -f -p gone app-1 app-2 app-3; blixard stop -p stopped app-1; blixard rename -p stopped app-2 old");
     host.good("blixard rm -p stopped app-1; blixard rm -f -p full app-1; blixard quota set -p full --vms 2");
     version(&host, "bad", "unhealthy", 2);
     host.fails(APPLY, "earlier configuration again");
@@ -265,11 +269,83 @@ fn a_program_can_roll_out_and_back_with_the_api_alone() {
         assert!(refusal.contains(reason), "{reason}: {refusal}");
     }
     let back = json!({ "goal": "rollback" });
-    for (body, command) in
-        [(order("one", json!(["a"])), "one"), (order("two", json!(["a"])), "two"), (back, "one")]
-    {
+    for (body, command) in [
+        (order("one", json!(["a"])), "one"),
+        (order("two", json!(["a"])), "two"),
+        (back.clone(), "one"),
+        (back, "one"),
+    ] {
         assert!(host.request("POST", ROLLOUT, body.to_string().as_bytes())["id"].is_u64());
         host.good(STATUS);
         assert_eq!(commands(&host), [command]);
     }
+}
+
+#[test]
+fn a_stop_or_a_released_client_ends_a_rollout_before_it_reaches_the_next_replica() {
+    let host = Host::first(&[]);
+    version(&host, "good", "healthy", 2);
+    host.good(APPLY);
+    version(&host, "unsure", "starting", 2);
+    interrupt(&host, APPLY);
+    let revision = |complete| json!({ "content": "{}", "complete": complete }).to_string();
+    let path = ROLLOUT.trim_end_matches(":rollout");
+    host.request("PUT", path, revision(false).as_bytes());
+    host.fails(STATUS, "an older client");
+    host.request("PUT", path, revision(true).as_bytes());
+    host.good(&format!("{STATUS}; blixard wait --for healthy app-1"));
+
+    interrupt(&host, APPLY);
+    host.good("blixard stop app-1");
+    host.fails("blixard rollout status --timeout 0s shop", "another command has stopped");
+    assert_eq!((commands(&host), starts(&host)[1]), (vec![json!("good"); 2], 1));
+    assert_eq!(host.vm("app-1")["desired"], "stopped");
+}
+
+#[test]
+fn a_rollback_whose_failure_the_user_has_seen_can_be_undone() {
+    let host = Host::first(&[]);
+    for (command, health) in [("old", "unhealthy"), ("new", "healthy")] {
+        version(&host, command, health, 1);
+        host.good(APPLY);
+    }
+    host.fails(ROLLBACK, "earlier configuration again");
+    host.good(ROLLBACK);
+    assert_eq!(commands(&host), ["new"]);
+}
+
+#[test]
+fn another_time_to_shut_down_is_stored_and_repeats_no_finished_work() {
+    let host = Host::first(&[]);
+    version(&host, "migrate", "none", 1);
+    host.good(APPLY);
+    host.finish("app-1");
+    version(&host, "migrate, stop_grace_period: 1m", "none", 1);
+    assert_eq!(host.good(&format!("blixard diff -f shop.yaml; {APPLY}")), "shop is up to date.\n");
+    let vm = host.vm("app-1");
+    assert_eq!([&vm["start"], &vm["spec"]["stop_grace_ms"]], [1, 60_000]);
+    host.fails(ROLLBACK, "no earlier revision");
+}
+
+#[test]
+fn a_user_who_may_not_change_vms_cannot_erase_the_way_back() {
+    let address = super::host::free_address();
+    let host = Host::first(&["--address", &address]);
+    host.good("blixard -q token create weak --role user -p default >weak 2>/dev/null");
+    let actions = r#"[Action::"vm:update", Action::"vm:delete"]"#;
+    let policy = json!({ "text": format!("forbid(principal, action in {actions}, resource);") });
+    assert!(host.request("PUT", "/v1/policies/weak", policy.to_string().as_bytes())["error"].is_null());
+    let weak = format!("blixard -H https://{address} --token $(cat weak)");
+    version(&host, "good", "healthy", 1);
+    host.good(APPLY);
+    version(&host, "unsure", "starting", 1);
+    interrupt(&host, APPLY);
+    version(&host, "bad", "unhealthy", 1);
+    host.fails(&format!("{weak} apply -f shop.yaml"), "vm:update");
+    host.fails(APPLY, "earlier configuration again");
+    assert_eq!(commands(&host), ["good"]);
+
+    // As in version 0.1.0, only the removal fails for this user.
+    let _client = host.spawn(&format!("{weak} run --rm --name once img work"));
+    until("the VM runs", || host.vm("once")["phase"] == "running");
 }

@@ -8,9 +8,9 @@ use futures::StreamExt;
 use crate::error::CliError;
 use crate::options::vm::VmArg;
 use crate::options::wait::WaitOptions;
+use crate::output::Format;
 use crate::output::progress::Progress;
 use crate::output::results::report_errors;
-use crate::output::{Format, Output};
 use crate::remote::context::{Context, REQUESTS_AT_ONCE};
 use crate::units::now_ms;
 
@@ -66,8 +66,7 @@ pub async fn fork(context: &Context, options: &ForkOptions) -> Result<u8, CliErr
         let progress = Progress::start(output, &format!("forking {}", options.vm.vm));
         let waits = views.iter().map(async |view| {
             let id = view.id.to_string();
-            let silent = Progress::start(Output { quiet: true, ..output }, "");
-            context.vm(&id).wait_ready(options.waiting.timeout, &silent).await
+            context.vm(&id).wait_ready(options.waiting.timeout, &()).await.map_err(CliError::from)
         });
         let ready = futures::stream::iter(waits).buffered(REQUESTS_AT_ONCE).collect().await;
         drop(progress);

@@ -20,7 +20,7 @@ use crate::options::vm::VmArgs;
 use crate::options::wait::StartWait;
 use crate::output::results::created;
 use crate::remote::context::Context;
-use crate::remote::lifecycle::{LONG_GRACE, each, started, wait_for_shutdown};
+use crate::remote::lifecycle::{LONG_GRACE, each, started};
 use crate::remote::pull::{self, lacks_only_the_image};
 use crate::units;
 
@@ -164,7 +164,7 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
         if options.now && view.desired == Desired::Running {
             let grace = Duration::from_millis(grace_ms(options, &view));
             if grace > LONG_GRACE {
-                wait_for_shutdown(vm, grace).await?;
+                vm.wait_for_shutdown(grace).await?;
             }
             started(context, vm, StartWait::Ready, None).await?;
         }

@@ -3,7 +3,7 @@
 //! An application `shop` gets a network `shop`, in which its VMs find each other by the names of their
 //! services. Its service `web` runs in the VM `shop-web-1`, and its volume `data` is called `shop-data`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use blixard_api::application_spec::{NetworkSpec, VolumeSpec};
 use blixard_api::check_name;
@@ -183,8 +183,8 @@ fn service(
     }
     if let Some(network) = network {
         service.spec.network = Some(network.name);
-        let aliases = &mut service.attachments.aliases;
-        aliases.insert(0, service.name.clone());
+        let aliases = &mut service.base.attachments.aliases;
+        aliases.insert(0, service.base.name.clone());
         let mut known = std::collections::HashSet::new();
         aliases.retain(|alias| known.insert(alias.clone()));
     }

@@ -22,15 +22,17 @@ pub async fn run(
     folders: &Folders,
 ) -> Result<(), CliError> {
     let (client, project) = (&context.client, context.project.as_str());
-    let is_current_cluster = present.runs_rollouts();
-    let runner = Runner { client, project, order, is_current_cluster, note: &|text| context.note(text) };
+    let runs_rollouts = present.runs_rollouts();
+    let runner = Runner { client, project, order, runs_rollouts, note: &|text| context.note(text) };
     let mut advance = runner.planned(steps, present, &trials);
     let mut progress = Progress { trials, ..Progress::default() };
     loop {
         let seen = progress.results.len();
         progress.apply(&advance);
-        let has_changed = advance.history.is_some() || !advance.trials.is_empty();
-        let unfinished = || HistoryChange::Keep(revision::unfinished(order, progress.trials.clone()));
+        let has_failed = advance.has_ended && progress.error.is_some();
+        let form = if has_failed { revision::failed } else { revision::unfinished };
+        let has_changed = has_failed || advance.history.is_some() || !advance.trials.is_empty();
+        let unfinished = || HistoryChange::Keep(form(order, progress.trials.clone()));
         let history = advance.history.filter(|_| advance.has_ended);
         if let Some(change) = history.or_else(|| (has_changed && order.goal != Goal::Remove).then(unfinished))
         {
@@ -55,7 +57,7 @@ async fn store(context: &Context, name: &str, change: &HistoryChange) -> Result<
         match context.client.keep_revision(&context.project, name, revision).await {
             // The next step or `apply` keeps it.
             Err(error @ ClientError::Refused(_)) if error.retryable() => return Ok(()),
-            // A cluster with a lower feature level keeps nothing. What it may have is older than it seems.
+            // A cluster with a lower feature level keeps nothing. Any stored history is stale now.
             Err(ClientError::Refused(_)) => {}
             other => return other,
         }

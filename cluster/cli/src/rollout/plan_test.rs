@@ -5,7 +5,7 @@ use blixard_api::application_spec::{DATA, DiskData, FILES, InactiveService, Serv
 use blixard_api::image::ImageView;
 use blixard_api::job::JobView;
 use blixard_api::placement::OnNodeLoss;
-use blixard_api::rollout::progress::Order;
+use blixard_api::rollout::progress::{Order, Trial, Trials};
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::vm::{Desired, Phase};
 use blixard_workflow::plan::compare::plan;
@@ -13,6 +13,7 @@ use blixard_workflow::plan::disks::data_of;
 use blixard_workflow::plan::jobs::{labels, name};
 use blixard_workflow::plan::patch::Template;
 use blixard_workflow::plan::present::{Images, Present};
+use blixard_workflow::plan::repair::repairs;
 use serde_json::json;
 
 use crate::error::CliError;
@@ -275,4 +276,19 @@ fn a_vm_keeps_its_data_for_cloud_init_and_changes_do_not_show_them() {
     assert_eq!(lines_of(&order, &present), [""; 0]);
     order.application.services[1].spec.cloud_init.user_data = Some("other".into());
     assert_eq!(lines_of(&order, &present), ["~ VM db: cloud_init user_data"]);
+}
+
+#[test]
+fn a_lost_replica_is_modelled_only_on_one_that_works_and_has_passed_its_check() {
+    let order = wanted(FILE);
+    let mut present = created(&order);
+    present.vms.remove(1);
+    let count = |present: &Present, trials: &Trials| {
+        let wanted = &order.application;
+        repairs(wanted, &wanted.services[0], &present.vms, &present.images, &[].into(), trials).len()
+    };
+    assert_eq!(count(&present, &Trials::new()), 1);
+    assert_eq!(count(&present, &[(present.vms[0].id, Trial::default())].into()), 0);
+    present.vms[0].health = serde_json::from_value(json!({ "state": "unhealthy" })).unwrap();
+    assert_eq!(count(&present, &Trials::new()), 0);
 }

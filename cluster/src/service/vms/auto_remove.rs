@@ -13,6 +13,7 @@ use blixard_policy::Action;
 
 use crate::raft::ProposeError;
 use crate::raft::replica::{Changed, HISTORY_MAX};
+use crate::service::compat::Client;
 use crate::service::error::detail;
 use crate::service::{Api, Context, Failure};
 use crate::state::level::AUTO_REMOVE_LEVEL;
@@ -20,6 +21,8 @@ use crate::state::{Command, Proposal, VmChange, VmRecord, VmUpdate};
 
 /// Shortest and longest delay in milliseconds.
 const DELAY_MS: std::ops::RangeInclusive<u64> = 1000..=24 * 60 * 60 * 1000;
+/// Time for a restore between a stop and a start, in milliseconds.
+const RESTORE_MS: u64 = 600_000;
 /// How often a hold is renewed within one delay, so that some renewals may fail.
 const RENEWALS: u64 = 4;
 
@@ -63,6 +66,21 @@ pub(super) fn permit_update(cx: &Context, vm: &VmRecord, update: &VmUpdate) -> R
     }
     cx.caller.need_for(Action::VmDelete, &vm.name, &vm.spec.labels)?;
     permit(cx, &update.name, &update.spec)
+}
+
+/// Lengthens the delay of a VM before the command line of 0.1.0 stops it. That may be the first step of its
+/// `restore --stop`, which does not expect a stop to remove the VM.
+pub(super) async fn leave_time_to_restore(cx: &Context, name: &str) -> Result<(), Failure> {
+    let vm = cx.api.find_newest(&cx.project, name).await?;
+    if vm.spec.auto_remove.is_none_or(|removal| removal.delay_ms >= RESTORE_MS) {
+        return Ok(());
+    }
+    let patch = serde_json::json!({ "spec": { "auto_remove": { "delay_ms": RESTORE_MS } } });
+    let update = Box::new(cx.api.patched(&vm, &patch, Client::Current)?);
+    cx.api
+        .propose(None, Command::UpdateVm { id: vm.id, update, if_generation: Some(vm.generation) })
+        .await
+        .map(drop)
 }
 
 /// Delays the automatic removal of a VM until this future is dropped.

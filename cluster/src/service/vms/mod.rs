@@ -25,6 +25,8 @@ use blixard_policy::Action;
 use http::StatusCode;
 
 use self::view::view;
+use super::authz::Grant;
+use super::compat::Client;
 use super::input::Parsed;
 use super::options::{Condition, Labelled, Listing, NewVm, ReadVm, RemoveVm};
 use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, secrets};
@@ -37,6 +39,16 @@ use crate::state::{Answer, Command, Key, NO_NETWORK, Refusal, Resource, VmRecord
 const PREFIX_MIN: usize = 4;
 /// Longest grace time of a stop in milliseconds (a day).
 pub const GRACE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
+
+impl items::Item for VmView {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn is_readable(&self, grant: &Grant) -> bool {
+        grant.reads(Action::VmRead, &self.project, &self.name, &self.spec.labels)
+    }
+}
 
 impl Operation for endpoint::CreateVm {
     type Options = NewVm;
@@ -198,6 +210,9 @@ impl Operation for endpoint::StopVm {
         }
         let if_generation = cx.if_generation()?;
         let name = &api.before_change(Event::BeforeStop, key.as_ref(), &cx.project, name).await?;
+        if cx.conditions.client == Client::V0_1 && if_generation.is_none() {
+            auto_remove::leave_time_to_restore(cx, name).await?;
+        }
         let command = |vm: &VmRecord| Command::StopVm {
             id: vm.id,
             grace_ms: vm.spec.grace_ms(wanted.grace_ms),

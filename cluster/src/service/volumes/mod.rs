@@ -9,8 +9,10 @@ use blixard_api::volume::{
     CreateVolume, GrowVolume, NamedVolume, VOLUME_MIB, VolumeSource, VolumeUser, check_volume_name,
 };
 use blixard_api::{Page, VmId, VolumeId, endpoint, moment};
+use blixard_policy::Action;
 use http::StatusCode;
 
+use super::authz::Grant;
 use super::error::detail;
 use super::options::{Labelled, Listing, ReadVolume, WithSnapshots};
 use super::vms::validate;
@@ -20,6 +22,16 @@ use crate::state::{
     Answer, Command, NewVolume, NodeId, NodeStatus, Resource, State as ClusterState, VolumeCommand,
     VolumeRecord, VolumeRefusal, labels_match,
 };
+
+impl items::Item for NamedVolume {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn is_readable(&self, grant: &Grant) -> bool {
+        grant.reads(Action::VolumeRead, &self.project, &self.name, &self.labels)
+    }
+}
 
 impl Operation for endpoint::CreateVolume {
     type Options = ();

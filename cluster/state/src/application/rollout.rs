@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use blixard_api::ApiError;
+use blixard_api::application::{APP_LABEL, KeepRevision};
 use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::rights::Rights;
 use blixard_api::rollout::progress::{Advance, HistoryChange, Order, Progress};
@@ -12,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
 use crate::table::Record;
-use crate::{Answer, Outcome, Refusal, Resource, State};
+use crate::{Answer, Command, Outcome, Refusal, Resource, State, VmRecord};
 
 /// Most bytes of the rollouts of one project.
 const PROJECT_BYTES_MAX: usize = 32 << 20;
@@ -157,6 +159,8 @@ pub enum RolloutChange {
         digest: String,
         /// Who asks.
         author: Author,
+        /// The revision that a rollback goes to.
+        target: Option<KeepRevision>,
     },
     /// The client follows it.
     Acknowledge(AcknowledgeRollout),
@@ -166,6 +170,17 @@ pub enum RolloutChange {
     Repaired(Option<RolloutError>),
     /// The leader removes the record.
     Forget,
+}
+
+impl RolloutChange {
+    /// The command that makes this change to the rollout of an application.
+    pub fn of(self, project: &str, name: &str) -> Command {
+        Command::Rollout(Box::new(RolloutCommand {
+            project: project.into(),
+            name: name.into(),
+            change: self,
+        }))
+    }
 }
 
 impl RolloutCommand {
@@ -196,8 +211,11 @@ impl State {
         let (key, revision) = ((project.clone(), name.clone()), self.revision);
         let replaced = || Refusal::Changed(format!("the rollout of {name:?}"));
         match change {
-            RolloutChange::Begin { order, digest, author } => {
+            RolloutChange::Begin { order, digest, author, target } => {
                 self.begin_rollout(project, order, digest, author, now_ms)?;
+                if let Some(target) = target {
+                    self.change_history(project, name, &HistoryChange::Keep(target.clone()), now_ms);
+                }
             }
             RolloutChange::Acknowledge(AcknowledgeRollout { id, steps }) => {
                 let record = self.rollouts.edit_if(&key, |record| record.id == *id).ok_or_else(replaced)?;
@@ -225,6 +243,41 @@ impl State {
             RolloutChange::Forget => drop(self.rollouts.remove(&key)),
         }
         Ok(Answer::Done)
+    }
+
+    /// Leaves an application to a client that changes it itself. A rollout that is under way fails, so that
+    /// the leader takes back what it has not checked.
+    pub(crate) fn yield_to_client(&mut self, project: &str, name: &str) {
+        let key = (project.to_owned(), name.to_owned());
+        let Some(record) = self.rollouts.edit_if(&key, |record| record.ended_at_ms.is_none()) else {
+            self.rollouts.remove(&key);
+            return;
+        };
+        let body = ApiError {
+            error: "conflict".into(),
+            message: format!("an older client has changed {name:?} during its rollout"),
+            details: vec![],
+            request_id: String::new(),
+            suggestion: Some("blixard diff -f FILE".into()),
+            retryable: false,
+        };
+        record.progress.error.get_or_insert(RolloutError { status: 409, body });
+        (record.baseline, record.reported) = (None, true);
+        (record.fence, record.version) = (self.revision, self.revision);
+    }
+
+    /// Stops maintaining a replica, because a user gives it up. It has not been lost.
+    pub(crate) fn give_up_replica(&mut self, vm: &VmRecord) {
+        let Some(application) = vm.spec.labels.get(APP_LABEL) else { return };
+        let has_it = |record: &RolloutRecord| {
+            record.baseline.iter().any(|it| it.application.vms().any(|name| *name == vm.name))
+        };
+        let record = self.rollouts.edit_if(&(vm.project.clone(), application.clone()), has_it);
+        if let Some(baseline) = record.and_then(|record| record.baseline.as_mut()) {
+            for service in &mut Arc::make_mut(baseline).application.services {
+                service.vms.retain(|name| *name != vm.name);
+            }
+        }
     }
 
     fn begin_rollout(

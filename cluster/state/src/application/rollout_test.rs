@@ -3,18 +3,18 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::Expected;
 use crate::testing::{Cluster, create_with_volume};
-use crate::{Command, Expected};
 
 fn command(project: &str, name: &str, change: RolloutChange) -> Command {
-    Command::Rollout(Box::new(RolloutCommand { project: project.into(), name: name.into(), change }))
+    change.of(project, name)
 }
 
 pub fn begin(project: &str, name: &str, mut application: Value) -> Command {
     application["name"] = json!(name);
     let order = serde_json::from_value(json!({ "goal": "apply", "application": application, "options": {} }));
     let (digest, author) = (String::new(), Author::default());
-    command(project, name, RolloutChange::Begin { order: order.unwrap(), digest, author })
+    command(project, name, RolloutChange::Begin { order: order.unwrap(), digest, author, target: None })
 }
 
 fn advance(has_ended: bool) -> Command {

@@ -185,6 +185,9 @@ impl State {
             return Err(Refusal::Runs(vm.name));
         }
         self.check_copied(&vm)?;
+        if vm.desired == Desired::Stopped || vm.observed.phase == Phase::Stopped {
+            self.give_up_replica(&vm);
+        }
         if vm.unlisted_since > 0 {
             // It was off the plan already, so nothing of it runs.
             vm.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(vm.start) };

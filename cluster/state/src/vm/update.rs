@@ -126,6 +126,9 @@ impl State {
             vm.nic = self.attach(&vm)?;
         }
         vm.generation = vm.generation.saturating_add(1);
+        if vm.name != before.name {
+            self.give_up_replica(&before);
+        }
         self.unindex(&before);
         self.index(&vm);
         if let Some(needs) = needs {

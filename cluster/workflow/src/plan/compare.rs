@@ -14,7 +14,7 @@ use blixard_api::volume::NamedVolume;
 use serde_json::{Value, json};
 
 use super::jobs::{self, JobPlan};
-use super::patch::{Template, is_behind};
+use super::patch::{Template, is_behind, is_only_grace};
 use super::present::Present;
 use crate::error::Error;
 use crate::exit::has_failed;
@@ -38,6 +38,8 @@ pub struct Plan<'a> {
     pub removed: Vec<&'a VmView>,
     /// VMs that are being removed already, and whose names are needed again.
     pub vanishing: Vec<&'a VmView>,
+    /// VMs that differ only in their time to shut down. As in version 0.1.0, that is not a change.
+    pub other_grace: Vec<&'a VmView>,
     /// Volumes to delete.
     pub removed_volumes: Vec<&'a NamedVolume>,
     /// Volumes that a removal keeps, because they were not created for the application.
@@ -115,7 +117,11 @@ fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
                 continue;
             }
             plan.outdated.extend(is_outdated.then_some(view));
-            let patch = template.patch(view, &present.images);
+            let mut patch = template.patch(view, &present.images);
+            if is_only_grace(&patch) {
+                plan.other_grace.push(view);
+                patch = json!({});
+            }
             if patch != json!({}) || is_behind(view) {
                 changes.push(VmChange { vm, action: Action::Change(view, patch) });
             } else if view.desired == Desired::Stopped || has_failed(view) {

@@ -16,7 +16,7 @@ use crate::exit::runs;
 
 /// The fields that return to their defaults when a file leaves them out. Any other field changes only if the
 /// file sets it, so what `blixard update` has set stays.
-const FILE_FIELDS: [&str; 24] = [
+const FILE_FIELDS: &[&str] = &[
     "spec.image",
     "spec.kernel",
     "spec.vcpus",
@@ -72,7 +72,7 @@ impl Template<'_> {
             .max(*data_on_disk)
     }
 
-    fn spec(&self) -> VmSpec {
+    pub(crate) fn spec(&self) -> VmSpec {
         let mut spec = self.service.spec.clone();
         spec.labels.insert(APP_LABEL.into(), self.wanted.name.clone());
         spec.labels.insert(SERVICE.into(), self.service.name.clone());
@@ -162,7 +162,7 @@ pub fn is_behind(view: &VmView) -> bool {
     runs(view) && (view.rescue || view.next_start.iter().any(|field| FILE_FIELDS.contains(&field.as_str())))
 }
 
-/// Whether a patch changes only the time to shut down. Work that is done is not repeated for that.
+/// Whether a patch changes only the time to shut down.
 pub fn is_only_grace(patch: &Value) -> bool {
     patch
         .pointer("/spec/stop_grace_ms")
@@ -194,7 +194,5 @@ fn settled(wanted: &Attachments, has: &Attachments) -> Attachments {
 }
 
 fn difference<T: Serialize>(from: &T, to: &T) -> Value {
-    // Both have been JSON before, or are written as JSON next.
-    let value = |of: &T| serde_json::to_value(of).unwrap_or_default();
-    update::difference(&value(from), &value(to))
+    update::difference(&json!(from), &json!(to))
 }

@@ -4,12 +4,13 @@ use std::collections::{BTreeSet, HashSet};
 
 use blixard_api::application_spec::{ApplicationSpec, FILES, ServiceSpec};
 use blixard_api::placement::{Condition, Constraint, OnNodeLoss};
+use blixard_api::rollout::progress::Trials;
 use blixard_api::vm::{Phase, VmView};
 
 use super::disks::data_of;
 use super::links::{group_of, members};
 use super::present::Images;
-use crate::exit::runs;
+use crate::exit::{runs, works};
 
 /// What brings a replica back.
 #[derive(Debug)]
@@ -27,6 +28,7 @@ pub fn repairs<'a>(
     vms: &'a [VmView],
     images: &Images,
     nodes: &BTreeSet<String>,
+    trials: &Trials,
 ) -> Vec<Repair<'a>> {
     // Only the client has the files for a new disk.
     if service.series.is_none() || !service.files.is_empty() {
@@ -36,7 +38,8 @@ pub fn repairs<'a>(
     let mut repairs = vec![];
     // If the others stop or are gone too, a user is taking the service down.
     let is_stopping = replicas.iter().any(|vm| vm.phase == Phase::Stopping);
-    if let Some(model) = replicas.iter().find(|vm| runs(vm) && !is_stopping) {
+    if let Some(model) = replicas.iter().find(|vm| works(vm) && !trials.contains_key(&vm.id) && !is_stopping)
+    {
         let names: HashSet<&String> = vms.iter().map(|vm| &vm.name).collect();
         let missing = service.vms.iter().filter(|name| !names.contains(name));
         repairs.extend(missing.map(|name| Repair::Create(name, model)));

@@ -19,7 +19,7 @@ use super::disks::{SNAPSHOT_LEVEL, cannot_keep, disposal};
 use super::jobs;
 use super::present::Present;
 use crate::error::Error;
-use crate::exit::works;
+use crate::exit::{ended, works};
 
 /// What the steps depend on besides the plan.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ pub fn steps(
     let leaving: HashSet<VmId> = plan.leaving().iter().map(|vm| vm.id).collect();
     let stays = |vm: &&VmView| vm.desired != Desired::Gone && !leaving.contains(&vm.id);
     let on_trial = present.vms.iter().filter(|vm| trials.contains_key(&vm.id)).filter(stays).collect();
-    let mut list = List { order, present, facts, on_trial, steps: vec![] };
+    let mut list = List { order, present, facts, trials, on_trial, steps: vec![] };
     if order.goal == Goal::Remove {
         list.jobs(plan);
         list.removals(plan);
@@ -62,6 +62,9 @@ pub fn steps(
         }
         // New VMs may need their ports and volumes.
         list.removals(plan);
+        list.together(
+            plan.other_grace.iter().map(|vm| (vm.name.as_str(), Task::Vm(vm.id, VmTask::StoreGrace))),
+        );
         list.services(plan);
         list.jobs(plan);
     }
@@ -89,6 +92,7 @@ struct List<'a> {
     order: &'a Order,
     present: &'a Present,
     facts: &'a Facts,
+    trials: &'a Trials,
     /// The VMs on trial that no step checks yet.
     on_trial: Vec<&'a VmView>,
     steps: Vec<Step>,
@@ -228,6 +232,15 @@ impl List<'_> {
             }
         }
         for vm in on_trial.iter().filter(|vm| updated.iter().all(|(view, _)| view.id != vm.id)) {
+            // The earlier rollout may have ended between the change and the start.
+            if self
+                .trials
+                .get(&vm.id)
+                .is_some_and(|trial| vm.start == trial.start && vm.generation > trial.generation)
+                && ended(vm)
+            {
+                self.add(&vm.name, Task::Vm(vm.id, VmTask::Start(vm.start)));
+            }
             self.add(&vm.name, Task::Vm(vm.id, VmTask::Verify));
         }
         updated.sort_by_key(|(view, _)| {

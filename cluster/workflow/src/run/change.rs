@@ -1,9 +1,7 @@
-//! Changes VMs that exist, and takes back the changes that have not passed their checks.
+//! Changes VMs that exist.
 
-use blixard_api::VmId;
 use blixard_api::client::ClientError;
-use blixard_api::rollout::progress::{Advance, Progress, Step, Task, Trial, VmTask};
-use blixard_api::rollout::{RolloutError, StepResult};
+use blixard_api::rollout::progress::{Progress, Trial};
 use blixard_api::update::{RunningConfig, UpdateOptions};
 use blixard_api::vm::{Desired, VmView};
 use serde_json::{Value, json};
@@ -11,13 +9,10 @@ use serde_json::{Value, json};
 use super::Runner;
 use crate::error::Error;
 use crate::exit::{ended, has_failed, runs};
-use crate::plan::patch::{is_behind, is_only_grace, must_stop};
-use crate::plan::reverse::{config, reverse};
+use crate::plan::patch::{is_behind, must_stop};
+use crate::plan::reverse::config;
 use crate::survey;
 use crate::wait::VmRef;
-
-/// How often a change is taken back again if others change the VM at the same time.
-const TRIES_MAX: usize = 8;
 
 impl Runner<'_> {
     /// A VM as it is now, and the patch that it still needs.
@@ -28,7 +23,7 @@ impl Runner<'_> {
         Ok((view, patch))
     }
 
-    /// Puts a VM on trial if its change needs a restart. An earlier trial keeps its way back.
+    /// Puts a VM on trial if its change needs a restart. An earlier trial keeps its saved configuration.
     pub(super) async fn prepare_change(
         &self,
         vm: VmRef<'_>,
@@ -43,7 +38,20 @@ impl Runner<'_> {
             Err(error) if error.status() == Some(409) && must_stop(&patch) => true,
             Err(error) => return Err(error.into()),
         };
+        let new = Trial { start: view.start, generation: view.generation, ..Trial::default() };
+        if let Some(earlier) = trial {
+            // Otherwise the coming change would look like that of another user.
+            earlier.after = None;
+        }
         if !restarts {
+            // Finished work runs again with its new configuration, but must not be repeated with the old one.
+            if view.desired == Desired::Running
+                && ended(&view)
+                && !has_failed(&view)
+                && trial.as_ref().is_none_or(|trial| trial.before.is_none())
+            {
+                *trial = Some(new);
+            }
             return Ok(());
         }
         self.check_replicas(vm, name, progress).await?;
@@ -54,7 +62,7 @@ impl Runner<'_> {
                 ..running.clone()
             });
             let before = running.filter(|_| is_behind(&view)).unwrap_or_else(|| config(&view));
-            *trial = Some(Trial { start: view.start, before: Some(before), after: None });
+            *trial = Some(Trial { before: Some(before), ..new });
         }
         Ok(())
     }
@@ -70,8 +78,7 @@ impl Runner<'_> {
         let (view, patch) = self.compared(vm, name).await?;
         // An earlier attempt of this step may have started work that has ended by now.
         let has_run = patch == json!({}) && view.start > start;
-        let is_done = is_only_grace(&patch) && !has_failed(&view);
-        let starts = view.desired == Desired::Stopped || (ended(&view) && !has_run && !is_done);
+        let starts = view.desired == Desired::Stopped || (ended(&view) && !has_run);
         match self.submit(vm, &view, &patch, trial.is_some(), starts).await? {
             Ok(changed) => {
                 if let Some(trial) = trial {
@@ -88,8 +95,14 @@ impl Runner<'_> {
         }
     }
 
+    pub(super) async fn store_grace(&self, vm: VmRef<'_>, name: &str) -> Result<(), Error> {
+        let patch = json!({ "spec": { "stop_grace_ms": self.template(name)?.spec().stop_grace_ms } });
+        vm.client.update_vm(vm.project, vm.name, &patch, UpdateOptions::default()).await?;
+        Ok(())
+    }
+
     /// Sends a change. The inner error is that of the change itself.
-    async fn submit(
+    pub(super) async fn submit(
         &self,
         vm: VmRef<'_>,
         now: &VmView,
@@ -112,79 +125,5 @@ impl Runner<'_> {
             vm.client.start_vm(vm.project, vm.name).await?;
         }
         Ok(changed)
-    }
-
-    /// Ends a rollout that has failed: gives all VMs on trial their earlier configuration.
-    pub(super) async fn take_back(&self, progress: &Progress, mut error: RolloutError) -> Advance {
-        let failed =
-            progress.finished().find(|(_, result)| *result == StepResult::Failed).map(|(step, _)| step);
-        let mut advance = Advance { has_ended: true, ..Advance::default() };
-        for (id, trial) in &progress.trials {
-            let mut outcome = "It keeps its new configuration".to_owned();
-            if let Some(before) = &trial.before {
-                let left = match self.go_back(*id, trial, before).await {
-                    Ok(()) => {
-                        outcome = "It has its earlier configuration again".into();
-                        None
-                    }
-                    Err(other) => {
-                        outcome = format!("It could not be changed back: {other}");
-                        // The next rollout checks the VM again.
-                        let may_succeed = matches!(&other, Error::Client(error) if error.retryable());
-                        Some(if may_succeed { trial.clone() } else { Trial::default() })
-                    }
-                };
-                advance.trials.push((*id, left));
-            }
-            if let Some(Step { name, task: Task::Vm(of, VmTask::Verify | VmTask::VerifyChange), .. }) = failed
-                && of == id
-            {
-                let (cause, others) = (&error.body.message, self.unchanged_others(name, progress));
-                error.body.message =
-                    format!("VM {name:?} does not work after the change: {cause}. {outcome}{others}");
-                error.body.suggestion =
-                    Some(format!("blixard logs {name}; correct the file, and apply it again"));
-            }
-        }
-        Advance { error: Some(error), ..advance }
-    }
-
-    /// Takes back a change. What another user has changed since stays.
-    async fn go_back(&self, id: VmId, trial: &Trial, before: &RunningConfig) -> Result<(), Error> {
-        let (id, images) = (id.to_string(), survey::images(self.client).await?);
-        let vm = self.vm(&id);
-        let image =
-            images.reference(&before.spec.image, &before.image_digest).unwrap_or(&before.image_digest);
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let view = vm.client.vm(vm.project, vm.name).await?;
-            let now = config(&view);
-            let patch = reverse(before, trial.after.as_ref().unwrap_or(&now), &now, image);
-            // An earlier attempt may have started work that has succeeded by now.
-            let starts = view.desired == Desired::Stopped || has_failed(&view);
-            match self.submit(vm, &view, &patch, true, starts).await? {
-                Err(error) if error.status() == Some(412) && tries < TRIES_MAX => {}
-                other => return Ok(other.map(drop)?),
-            }
-        }
-    }
-
-    /// Says how many other VMs of a service would have followed this one.
-    fn unchanged_others(&self, name: &str, progress: &Progress) -> String {
-        let replicas =
-            self.template(name).map(|template| template.service.vms.as_slice()).unwrap_or_default();
-        let is_check = |step: &&Step| matches!(step.task, Task::Vm(_, VmTask::Verify | VmTask::VerifyChange));
-        match progress
-            .remaining()
-            .iter()
-            .filter(is_check)
-            .filter(|step| replicas.contains(&step.name))
-            .count()
-        {
-            0 => String::new(),
-            1 => ", and 1 other VM was not changed".to_owned(),
-            left => format!(", and {left} other VMs were not changed"),
-        }
     }
 }

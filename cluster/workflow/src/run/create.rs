@@ -27,7 +27,7 @@ impl Runner<'_> {
         let mut request = template.request(id, name, neighbours.images(self).await?);
         if request.spec.awaits_files {
             // An older cluster may be unable to change the label, and its VM must not look unused forever.
-            let state = if self.is_current_cluster { FILES_AWAITED } else { FILES_INCOMPLETE };
+            let state = if self.runs_rollouts { FILES_AWAITED } else { FILES_INCOMPLETE };
             request.spec.labels.insert(FILES.into(), state.into());
         }
         request.spec.placement.constraints.extend(neighbours.constraint(self, template.service).await?);

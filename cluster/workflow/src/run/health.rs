@@ -7,8 +7,8 @@ use blixard_api::application_spec::Until;
 use blixard_api::client::Wait;
 use blixard_api::health::HealthState;
 use blixard_api::rollout::StepResult;
-use blixard_api::rollout::progress::{Progress, STEPS_AT_ONCE, Step, Task, VmTask};
-use blixard_api::vm::VmView;
+use blixard_api::rollout::progress::{Progress, STEPS_AT_ONCE, Trial};
+use blixard_api::vm::{Desired, VmView};
 use futures::future::try_join_all;
 
 use super::Runner;
@@ -53,13 +53,25 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Checks a VM on trial.
-    pub(super) async fn verify(&self, vm: VmRef<'_>) -> Result<(), Error> {
+    /// Checks a VM, and ends its trial if it works.
+    pub(super) async fn verify(&self, vm: VmRef<'_>, trial: &mut Option<Trial>) -> Result<(), Error> {
         let view = vm.client.vm(vm.project, vm.name).await?;
         if self.order.application.stop_grace_seconds(&view).is_some() || view.spec.stop_grace_ms.is_some() {
             vm.wait_for_shutdown(Duration::from_millis(self.grace_ms(&view))).await?;
         }
-        self.healthy(vm, true).await.map(drop)
+        let checked = self.healthy(vm, true).await;
+        let is_stopped = vm.client.vm(vm.project, vm.name).await?.desired != Desired::Running;
+        if let Some(trial) = trial {
+            trial.is_stopped = is_stopped;
+        }
+        if is_stopped {
+            return Err(Error::State {
+                message: format!("another command has stopped VM {:?} before it was checked", view.name),
+                suggestion: "blixard events".into(),
+                kind: Kind::Other,
+            });
+        }
+        checked.map(|_| *trial = None)
     }
 
     /// Refuses to restart a VM that works, if other replicas have its new configuration and do not work.
@@ -70,14 +82,16 @@ impl Runner<'_> {
         progress: &Progress,
     ) -> Result<(), Error> {
         let witnesses = witnesses(&self.template(name)?.service.vms, progress);
-        if witnesses.is_empty()
-            || !unless(404, vm.client.vm(vm.project, vm.name).await)?.as_ref().is_some_and(works)
-        {
+        let Some(view) = unless(404, vm.client.vm(vm.project, vm.name).await)?.filter(works) else {
             return Ok(());
-        }
+        };
         let mut refusal = Ok(());
         for (other, is_verified) in witnesses {
             let (message, kind) = match self.healthy(self.vm(other), !is_verified).await {
+                // Work may end, but not a service that has a health check.
+                Ok(it) if it.desired != Desired::Running || (ended(&it) && view.health.is_some()) => {
+                    (format!("VM {other:?} has ended"), Kind::Other)
+                }
                 Ok(_) => return Ok(()),
                 Err(Error::State { message, kind, .. }) => (message, kind),
                 Err(error) => return Err(error),
@@ -130,10 +144,10 @@ impl Runner<'_> {
 
 /// The replicas that have the wanted configuration, and whether they have passed a check in this rollout.
 fn witnesses<'a>(replicas: &'a [String], progress: &Progress) -> Vec<(&'a str, bool)> {
-    let is_check = |step: &Step| matches!(step.task, Task::Vm(_, VmTask::Verify | VmTask::VerifyChange));
     let waiting: HashSet<&String> =
-        progress.remaining().iter().filter(|step| is_check(step)).map(|step| &step.name).collect();
-    let passed = progress.finished().filter(|(step, result)| is_check(step) && *result == StepResult::Done);
+        progress.remaining().iter().filter(|step| step.is_verification()).map(|step| &step.name).collect();
+    let passed =
+        progress.finished().filter(|(step, result)| step.is_verification() && *result == StepResult::Done);
     let passed: HashSet<&String> = passed.map(|(step, _)| &step.name).collect();
     let others = replicas.iter().filter(|name| !waiting.contains(name));
     let mut others: Vec<(&str, bool)> = others.map(|name| (name.as_str(), passed.contains(name))).collect();

@@ -8,6 +8,7 @@ mod placement;
 mod remove;
 mod repair;
 mod resources;
+mod take_back;
 
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ pub struct Runner<'a> {
     /// What was asked for.
     pub order: &'a Order,
     /// See [`Present::runs_rollouts`].
-    pub is_current_cluster: bool,
+    pub runs_rollouts: bool,
     /// Shows a line about a snapshot. Only clusters that run no rollouts take snapshots of removed VMs.
     pub note: &'a (dyn Fn(&str) + Sync),
 }
@@ -48,7 +49,7 @@ pub struct Runner<'a> {
 impl<'a> Runner<'a> {
     /// A runner for a cluster that runs rollouts.
     pub fn new(client: &'a Client, project: &'a str, order: &'a Order) -> Self {
-        Self { client, project, order, is_current_cluster: true, note: &|_| {} }
+        Self { client, project, order, runs_rollouts: true, note: &|_| {} }
     }
 
     /// Does what comes next. The caller stores the result before it calls again. If the
@@ -77,11 +78,12 @@ impl<'a> Runner<'a> {
     /// The first advance of a rollout with these steps.
     pub fn planned(&self, steps: Vec<Step>, present: &Present, trials: &Trials) -> Advance {
         let gone = trials.keys().filter(|id| present.vms.iter().all(|vm| vm.id != **id));
-        let is_change = !steps.is_empty() && self.order.goal != Goal::Remove;
+        let has_changes = steps.iter().any(is_change) && self.order.goal != Goal::Remove;
         Advance {
             steps: Some(steps),
             trials: gone.map(|id| (*id, None)).collect(),
-            history: is_change.then(|| HistoryChange::Keep(revision::unfinished(self.order, Trials::new()))),
+            history: has_changes
+                .then(|| HistoryChange::Keep(revision::unfinished(self.order, Trials::new()))),
             ..Advance::default()
         }
     }
@@ -94,8 +96,8 @@ impl<'a> Runner<'a> {
             let has_jobs = jobs.iter().any(|job| job.spec.labels.get(JOB_APP_LABEL) == Some(&wanted.name));
             (vms.is_empty() && !has_jobs).then_some(HistoryChange::Forget)
         } else {
-            // Without steps, it may still complete a rollout that was interrupted.
-            let is_known = progress.results.is_empty()
+            // Without changes, it may still complete a rollout that was interrupted.
+            let is_known = !progress.finished().any(|(step, _)| is_change(step))
                 && survey::application(client, project, &wanted.name)
                     .await?
                     .as_ref()
@@ -142,6 +144,7 @@ impl<'a> Runner<'a> {
             }
             VmTask::CopyFiles => self.check_files(vm, name).await,
             VmTask::Start(after) => self.start(vm, *after).await,
+            VmTask::StoreGrace => self.store_grace(vm, name).await,
             VmTask::AwaitReady => Box::pin(self.ready(vm)).await.map(drop),
             VmTask::CheckReplicas => Box::pin(self.check_replicas(vm, name, progress)).await,
             VmTask::PrepareChange => Box::pin(self.prepare_change(vm, name, progress, &mut trial)).await,
@@ -149,7 +152,7 @@ impl<'a> Runner<'a> {
             VmTask::VerifyChange | VmTask::Verify if trial.is_none() => {
                 return (Ok(StepResult::Skipped), None);
             }
-            VmTask::VerifyChange | VmTask::Verify => Box::pin(self.verify(vm)).await.map(|()| trial = None),
+            VmTask::VerifyChange | VmTask::Verify => Box::pin(self.verify(vm, &mut trial)).await,
         };
         (result.map(|()| StepResult::Done), (trial.as_ref() != before).then_some((*id, trial)))
     }
@@ -166,7 +169,7 @@ impl<'a> Runner<'a> {
     fn template(&self, vm: &str) -> Result<Template<'a>, Error> {
         let wanted = &self.order.application;
         let service = entry(&wanted.services, vm)?;
-        Ok(Template { wanted, service, stores_grace: self.is_current_cluster })
+        Ok(Template { wanted, service, stores_grace: self.runs_rollouts })
     }
 
     fn timeout(&self) -> Option<Duration> {
@@ -179,6 +182,10 @@ impl<'a> Runner<'a> {
             self.order.application.stop_grace_seconds(view).map(|seconds| u64::from(seconds) * 1000);
         of_file.or(view.spec.stop_grace_ms).unwrap_or_else(grace_default)
     }
+}
+
+fn is_change(step: &Step) -> bool {
+    !matches!(step.task, Task::Vm(_, VmTask::StoreGrace))
 }
 
 /// The service or job with a VM of this name.

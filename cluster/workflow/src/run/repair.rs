@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use blixard_api::rollout::progress::Trials;
 use blixard_api::vm::VmView;
 use blixard_api::{VmId, client};
 
@@ -18,12 +19,12 @@ impl Runner<'_> {
     ///
     /// # Errors
     /// The first refusal. The other services are still repaired.
-    pub async fn repair(&self, nodes: &BTreeSet<String>) -> Result<(), Error> {
+    pub async fn repair(&self, nodes: &BTreeSet<String>, trials: &Trials) -> Result<(), Error> {
         let (vms, images) = (self.vms().await?, survey::images(self.client).await?);
         let (wanted, mut result) = (&self.order.application, Ok(()));
         for service in &wanted.services {
             let neighbours = Neighbours::of(&[]);
-            for repair in repairs(wanted, service, &vms, &images, nodes) {
+            for repair in repairs(wanted, service, &vms, &images, nodes, trials) {
                 let done = match repair {
                     Repair::Create(name, model) => self.create_like(name, model, &images, &neighbours).await,
                     Repair::Move(vm, node) => self.set_constraints(vm.id, node.map(on_node).as_slice()).await,

@@ -5,6 +5,7 @@ use std::fs;
 use blixard_lab::{Host, PROGRAMS};
 
 use crate::scenario::{Scenario, one_host};
+use crate::terminal::Terminal;
 
 pub const ALL: &[Scenario] = &[
     one_host!(a_repeated_apply_takes_back_what_an_interrupted_one_has_changed).long(),

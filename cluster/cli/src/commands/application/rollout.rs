@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blixard_workflow::revision;
 use clap::Subcommand;
 
 use crate::error::{CliError, code};
@@ -17,7 +18,7 @@ pub enum RolloutCommand {
     /// The exit code is that of the change. The command also fails if the cluster cannot replace a lost
     /// replica.
     Status {
-        /// Longest time to wait [default: no limit]
+        /// Longest time to wait [default: 0, which is no limit]
         #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
         timeout: Option<Duration>,
         /// Name of the application, which its VMs have in the label blixard.app
@@ -29,7 +30,14 @@ pub enum RolloutCommand {
 /// `rollout`.
 pub async fn rollout(context: &Context, command: RolloutCommand) -> Result<u8, CliError> {
     let RolloutCommand::Status { timeout, name } = command;
-    if !context.client.application(&context.project, &name).await?.runs_rollouts {
+    let known = context.client.application(&context.project, &name).await?;
+    let complete = format!("The rollout of {name} is complete.");
+    if known.rollout.is_none() && revision::is_complete(&known) {
+        // A command line has run it.
+        context.note(&complete);
+        return Ok(0);
+    }
+    if !known.runs_rollouts {
         return Err(CliError::Vm {
             message: "this cluster runs no rollouts, because its feature level is too low".into(),
             suggestion: "blixard diff -f FILE; or upgrade all nodes and run blixard cluster raise-level"
@@ -39,8 +47,10 @@ pub async fn rollout(context: &Context, command: RolloutCommand) -> Result<u8, C
     }
     let mut rollout = context.client.rollout(&context.project, &name, 0, None).await?;
     let repair_error = rollout.repair_error.take();
-    let followed =
-        tokio::time::timeout(timeout.unwrap_or(Duration::MAX), follow(context, &name, rollout, None));
+    let followed = tokio::time::timeout(
+        timeout.filter(|time| !time.is_zero()).unwrap_or(Duration::MAX),
+        follow(context, &name, rollout, None),
+    );
     followed.await.map_err(|_| CliError::Vm {
         message: format!("the rollout of {name:?} has not ended yet"),
         suggestion: "a longer --timeout".into(),
@@ -50,6 +60,6 @@ pub async fn rollout(context: &Context, command: RolloutCommand) -> Result<u8, C
         error.body.message.insert_str(0, "a lost replica cannot be replaced: ");
         return Err(error.into());
     }
-    context.note(&format!("The rollout of {name} is complete."));
+    context.note(&complete);
     Ok(0)
 }

@@ -207,7 +207,7 @@ async fn stop_vms(output: Output, client: &Client) {
         let asked = client.stop_vm(project, &id, StopVm::default()).await.map_err(CliError::from);
         let time = STOP_TIME + Duration::from_millis(view.spec.stop_grace_ms.unwrap_or(0));
         let done = match asked {
-            Ok(_) => vm.wait(&["stopped", "failed"], Some(time)).await.map(drop),
+            Ok(_) => vm.wait(&["stopped", "failed"], Some(time)).await.map(drop).map_err(CliError::from),
             Err(error) => Err(error),
         };
         if let Err(error) = done {

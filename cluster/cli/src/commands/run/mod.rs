@@ -204,7 +204,7 @@ async fn foreground(
         () = interrupted(context, vm) => return Ok(None),
     }
     tokio::select! {
-        view = vm.wait(&["stopped", "failed"], None) => view.map(|view| Some((view, is_masked))),
+        view = vm.wait(&["stopped", "failed"], None) => Ok(Some((view?, is_masked))),
         () = interrupted(context, vm) => Ok(None),
     }
 }

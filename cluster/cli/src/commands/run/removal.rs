@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use blixard_api::action::Action;
 use blixard_api::client::ClientError;
 use blixard_api::removal::AutoRemove;
 use blixard_api::vm::{CreateVm, VmView};
@@ -22,7 +23,7 @@ const HOLD_PAUSE: Duration = Duration::from_secs(1);
 const REMOVE_TIME: Duration = Duration::from_secs(60);
 
 /// Creates the VM of an attached command. An older cluster refuses the automatic removal, and so does any
-/// cluster for a VM with a restart policy. Then only this command removes the VM.
+/// cluster for a VM with a restart policy or a user without the right. Then only this command removes the VM.
 pub async fn create_attached(
     context: &Context,
     options: &RunOptions,
@@ -32,7 +33,7 @@ pub async fn create_attached(
         let mut request = request.clone();
         (request.spec.image, request.spec.auto_remove) = (image, Some(ATTACHED));
         match context.client.create_vm(&context.project, &request).await {
-            Err(error) if problem(&error).is_some() => {
+            Err(error) if problem(&error).is_some() || may_not_delete(&error) => {
                 request.spec.auto_remove = None;
                 context.client.create_vm(&context.project, &request).await
             }
@@ -40,6 +41,10 @@ pub async fn create_attached(
         }
     };
     with_image(context, options.pull, options.platform.clone(), &request.spec.image, submit).await
+}
+
+fn may_not_delete(error: &ClientError) -> bool {
+    error.refusal().is_some_and(|it| it.status == 403 && it.error.message.contains(Action::VmDelete.name()))
 }
 
 /// The code with which the node has refused the field.

@@ -81,7 +81,7 @@ impl Trial<'_> {
     /// Waits until a VM runs, for as long as it makes progress.
     pub(super) async fn running(&self, vm: &VmView) -> Result<VmView, CliError> {
         let silent = Progress::start(Output { quiet: true, ..self.context.output }, "");
-        match self.context.vm(&vm.name).wait_ready(None, &silent).await {
+        match self.context.vm(&vm.name).wait_ready(None, &silent).await.map_err(CliError::from) {
             Ok(view) if !ended(&view) => Ok(view),
             Ok(view) => {
                 let ended = exit_code(&view).map(|code| format!("the VM has ended with code {code}"));

@@ -1,0 +1,93 @@
+//! Takes back the changes that have not passed their checks.
+
+use blixard_api::VmId;
+use blixard_api::rollout::progress::{Advance, Progress, Step, Task, Trial, VmTask};
+use blixard_api::rollout::{RolloutError, StepResult};
+use blixard_api::update::RunningConfig;
+use blixard_api::vm::Desired;
+
+use super::Runner;
+use crate::error::Error;
+use crate::exit::has_failed;
+use crate::plan::reverse::{config, reverse};
+use crate::survey;
+
+/// How often a change is taken back again if others change the VM at the same time.
+const TRIES_MAX: usize = 8;
+
+impl Runner<'_> {
+    /// Ends a rollout that has failed: gives all VMs on trial their earlier configuration.
+    pub(super) async fn take_back(&self, progress: &Progress, mut error: RolloutError) -> Advance {
+        let failed =
+            progress.finished().find(|(_, result)| *result == StepResult::Failed).map(|(step, _)| step);
+        let mut advance = Advance { has_ended: true, ..Advance::default() };
+        for (id, trial) in &progress.trials {
+            let mut outcome = "It keeps its new configuration".to_owned();
+            if let Some(before) = &trial.before {
+                match self.go_back(*id, trial, before).await {
+                    Ok(()) => {
+                        outcome = "It has its earlier configuration again".into();
+                        advance.trials.push((*id, None));
+                    }
+                    // The trial stays for the next rollout. Naming it asks the leader for another attempt.
+                    Err(other) => {
+                        outcome = format!("It could not be changed back: {other}");
+                        if matches!(&other, Error::Client(error) if error.retryable() || error.status() == Some(401))
+                        {
+                            advance.trials.push((*id, Some(trial.clone())));
+                        }
+                    }
+                }
+            }
+            if let Some(Step { name, task: Task::Vm(of, VmTask::Verify | VmTask::VerifyChange), .. }) = failed
+                && of == id
+            {
+                let (cause, others) = (&error.body.message, self.unchanged_others(name, progress));
+                error.body.message =
+                    format!("VM {name:?} does not work after the change: {cause}. {outcome}{others}");
+                error.body.suggestion =
+                    Some(format!("blixard logs {name}; correct the file, and apply it again"));
+            }
+        }
+        Advance { error: Some(error), ..advance }
+    }
+
+    /// Takes back a change. What another user has changed since stays.
+    async fn go_back(&self, id: VmId, trial: &Trial, before: &RunningConfig) -> Result<(), Error> {
+        let (id, images) = (id.to_string(), survey::images(self.client).await?);
+        let vm = self.vm(&id);
+        let image =
+            images.reference(&before.spec.image, &before.image_digest).unwrap_or(&before.image_digest);
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            let view = vm.client.vm(vm.project, vm.name).await?;
+            let now = config(&view);
+            let patch = reverse(before, trial.after.as_ref().unwrap_or(&now), &now, image);
+            // An earlier attempt may have started work that has succeeded by now.
+            let stays_stopped = trial.is_stopped && view.desired == Desired::Stopped;
+            let starts = !stays_stopped && (view.desired == Desired::Stopped || has_failed(&view));
+            match self.submit(vm, &view, &patch, !stays_stopped, starts).await? {
+                Err(error) if error.status() == Some(412) && tries < TRIES_MAX => {}
+                other => return Ok(other.map(drop)?),
+            }
+        }
+    }
+
+    /// Says how many other VMs of a service would have followed this one.
+    fn unchanged_others(&self, name: &str, progress: &Progress) -> String {
+        let replicas =
+            self.template(name).map(|template| template.service.vms.as_slice()).unwrap_or_default();
+        match progress
+            .remaining()
+            .iter()
+            .filter(|step| step.is_verification())
+            .filter(|step| replicas.contains(&step.name))
+            .count()
+        {
+            0 => String::new(),
+            1 => ", and 1 other VM was not changed".to_owned(),
+            left => format!(", and {left} other VMs were not changed"),
+        }
+    }
+}
