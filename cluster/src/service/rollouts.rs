@@ -40,7 +40,7 @@ impl Operation for endpoint::StartRollout {
             let target = (order.goal == Goal::Rollback).then(|| revision::unfinished(&order, Trials::new()));
             let begin = RolloutChange::Begin { order: Arc::new(order), digest, author, target }
                 .of(&cx.project, &cx.name);
-            let begin = cx.guarded(Resource::Application(cx.project.clone(), cx.name.clone()), begin)?;
+            let begin = cx.guarded(resource(cx), begin)?;
             cx.api.propose(key, begin).await?.0
         };
         let state = cx.api.consensus.replica().state();
@@ -49,7 +49,7 @@ impl Operation for endpoint::StartRollout {
                 Failure::conflict(format!("another change of {:?} has replaced this rollout", cx.name))
                     .suggest(format!("blixard rollout status {}", cx.name))
             })?;
-        Ok(Reply::at(id, view(cx, record, 0)).with_status(StatusCode::ACCEPTED))
+        Ok(Reply::at(id, view(cx, record, 0)).with_status(StatusCode::ACCEPTED).tagged(Some(id)))
     }
 }
 
@@ -152,7 +152,7 @@ impl Operation for endpoint::GetRollout {
             Failure::not_found(format!("the cluster has no rollout of an application {:?}", cx.name))
                 .suggest("blixard apply -f FILE")
         })?;
-        Ok(Reply::at(state.revision(), view(cx, record, from)))
+        Ok(Reply::at(state.revision(), view(cx, record, from)).tagged(Some(record.fence)))
     }
 }
 
@@ -162,9 +162,14 @@ impl Operation for endpoint::AcknowledgeRollout {
     async fn run(cx: &Call<Self>, (): (), body: Input<AcknowledgeRollout>) -> Replied<Empty> {
         applications::check(&cx.project, &cx.name)?;
         let acknowledge = RolloutChange::Acknowledge(body.value()?).of(&cx.project, &cx.name);
-        let (revision, _) = cx.api.propose(cx.key(body.bytes())?, acknowledge).await?;
+        let (revision, _) =
+            cx.api.propose(cx.key(body.bytes())?, cx.guarded(resource(cx), acknowledge)?).await?;
         Ok(Reply::at(revision, Empty {}))
     }
+}
+
+fn resource(cx: &Context) -> Resource {
+    Resource::Rollout(cx.project.clone(), cx.name.clone())
 }
 
 /// A rollout without its first `from` steps.

@@ -16,12 +16,15 @@ use crate::openapi::declared;
 use crate::release::restored;
 use crate::rights::fits;
 
-/// Requests that change nothing, and those that `repetitions.rs`, `pulls.rs` and `conditions.rs` send.
+/// Requests that change nothing, and those of `repetitions.rs`, `pulls.rs`, `conditions.rs` and
+/// `applications.rs`.
 const NOT_HERE: &[&str] = &[
     "POST P/vms/web:exec",
     "POST P/vms/web:console",
     "POST P/volumes/data:export",
     "POST P/vms:check",
+    "POST P/applications/shop:rollout",
+    "POST P/applications/shop:acknowledge",
     "POST /v1/policies:test",
     "POST P/policies:test",
     "POST /v1/images:pull",

@@ -52,6 +52,8 @@ pub const TABLE: &[(&str, &[&str])] = &[
     ("uoaUOA", &["PATCH P/networks/none"]),
     ("uoaUOA", &["POST P/networks/none:deny", "POST P/jobs", "PUT P/jobs/none", "DELETE P/jobs/none"]),
     ("uoaUOA", &["POST P/jobs/none:run", "POST P/jobs/none:pause", "POST P/jobs/none:resume"]),
+    (ANYONE, &["GET P/applications/x:rollout"]),
+    ("uoaUOA", &["POST P/applications/none:rollout", "POST P/applications/none:acknowledge"]),
     ("uoaUOA", &["PUT P/applications/none", "DELETE P/applications/none"]),
     (ANYONE, &["GET P/secrets", "GET P/secrets/none"]),
     ("uoaUOA", &["PUT P/secrets/none", "DELETE P/secrets/none"]),

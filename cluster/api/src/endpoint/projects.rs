@@ -34,7 +34,7 @@ endpoints! {
     StartRollout: POST "/v1/projects/{project}/applications/{name}:rollout", ApplicationUpdate,
         Json<rollout::StartRollout> => Json<rollout::RolloutView>, [
             Note("The leader carries out each step as a request of this caller."),
-            Keyed, Conditional, Status(202, "The cluster has accepted the rollout."), Fails(&[507]),
+            Keyed, Conditional, Tagged, Status(202, "The cluster has accepted the rollout."), Fails(&[507]),
         ];
 
     /// Read the newest rollout of an application
@@ -42,10 +42,10 @@ endpoints! {
         NoBody => Json<rollout::RolloutView>, [
             Query("after", Number(0), "Wait until the rollout has a higher `version` than this."),
             Query("from", Number(0), "Leave out this number of steps at the beginning of `finished`."),
-            Consistent,
+            Consistent, Tagged,
         ];
 
     /// Tell a rollout that its client has copied files, is still there, or has seen its end
     AcknowledgeRollout: POST "/v1/projects/{project}/applications/{name}:acknowledge", ApplicationUpdate,
-        Json<rollout::AcknowledgeRollout> => Empty, [Keyed];
+        Json<rollout::AcknowledgeRollout> => Empty, [Keyed, Conditional];
 }

@@ -185,7 +185,10 @@ fn apply_compares_the_file_with_what_runs_and_keeps_what_the_file_does_not_say()
     host.good(APPLY);
     assert_eq!(host.vm("app-1")["spec"]["placement"]["on_node_loss"], "restart");
 
+    host.good("blixard stop app-1");
     host.agent.set_manner(blixard_tests::sim_agent::Manner::Manual);
+    version(&host, "four", "healthy", 1);
+    host.fails(&format!("{APPLY} --timeout 1s"), "was not ready");
     host.good("blixard rm -f --no-wait app-1");
     host.fails(&format!("{APPLY} --timeout 1s"), "still removes the earlier one");
 }

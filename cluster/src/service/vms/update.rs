@@ -6,7 +6,7 @@ use blixard_api::compat::{self, shown};
 use blixard_api::endpoint;
 use blixard_api::endpoint::body::OrDryRun;
 use blixard_api::update::{RunningConfig, UpdatePlan};
-use blixard_api::vm::{StopVm, VmView};
+use blixard_api::vm::{StopVm, VmSpec, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -179,13 +179,18 @@ impl Api {
     }
 }
 
+/// A specification with both spellings of its options, but without the list of them.
+fn spelled(spec: &VmSpec) -> VmSpec {
+    VmSpec { mirrored: Vec::new(), ..shown(spec) }
+}
+
 /// What an update changes.
 fn plan(before: &VmRecord, after: &VmRecord) -> UpdatePlan {
     let mut changed = Vec::new();
     if after.name != before.name {
         changed.push("name".to_owned());
     }
-    changed.extend(differences("spec", &shown(&before.spec), &shown(&after.spec)));
+    changed.extend(differences("spec", &spelled(&before.spec), &spelled(&after.spec)));
     if after.pins.image != before.pins.image && after.spec.image == before.spec.image {
         changed.push("spec.image".into());
     }
@@ -199,7 +204,7 @@ pub fn next_start(vm: &VmRecord) -> Vec<String> {
     if running == vm.wanted() {
         return Vec::new();
     }
-    let mut fields = differences("spec", &shown(running.spec), &shown(&vm.spec));
+    let mut fields = differences("spec", &spelled(running.spec), &spelled(&vm.spec));
     for (differs, field) in [
         (running.pins.image != vm.pins.image, "spec.image"),
         (running.pins.initramfs != vm.pins.initramfs, "spec.kernel"),

@@ -13,6 +13,11 @@ fn policy(when: RestartWhen) -> Restart {
     Restart { when, ..Restart::default() }
 }
 
+/// The policy in the form that nodes propose.
+fn after_boot() -> Restart {
+    Restart { limit: Some(0), ..policy(RestartWhen::OnFailure) }
+}
+
 fn run(cluster: &mut Cluster, number: u128, restart: Restart) {
     let Command::CreateVm { id, project, name, mut spec, node, waits, attachments } =
         create(number, &format!("v{number}"))
@@ -82,7 +87,7 @@ fn a_power_off_a_crash_or_a_failed_boot_does_not_cause_a_restart() {
     ];
     for end in ends {
         let mut cluster = Cluster::new(16);
-        run(&mut cluster, 1, Restart::after_boot());
+        run(&mut cluster, 1, after_boot());
         let vm = report(&mut cluster, 1, end);
         assert_eq!((vm.start, vm.observed.phase, vm.restarts_by_itself()), (1, Phase::Stopped, false));
     }
@@ -92,7 +97,7 @@ fn a_power_off_a_crash_or_a_failed_boot_does_not_cause_a_restart() {
 fn vms_that_a_host_reboot_interrupted_restart_unless_stopped_or_set_to_never() {
     let mut cluster = Cluster::new(16);
     let policies = [RestartWhen::OnFailure, RestartWhen::Always, RestartWhen::Never].map(policy);
-    for (number, restart) in (1..).zip(policies.into_iter().chain([Restart::after_boot()])) {
+    for (number, restart) in (1..).zip(policies.into_iter().chain([after_boot()])) {
         let next = if restart.when == RestartWhen::Never { 1 } else { 2 };
         run(&mut cluster, number, restart);
         let vm = report(&mut cluster, number, interrupted(1));
@@ -108,7 +113,7 @@ fn vms_that_a_host_reboot_interrupted_restart_unless_stopped_or_set_to_never() {
 #[test]
 fn a_vm_that_cannot_start_after_a_host_boot_is_retried_but_not_one_that_crashes() {
     let mut cluster = Cluster::new(16);
-    run(&mut cluster, 1, Restart::after_boot());
+    run(&mut cluster, 1, after_boot());
     report(&mut cluster, 1, interrupted(1));
     for start in 2..5 {
         let failed = Observed { phase: Phase::Failed, ..Observed::nothing(start) };
@@ -126,7 +131,7 @@ fn a_vm_that_cannot_start_after_a_host_boot_is_retried_but_not_one_that_crashes(
 #[test]
 fn a_vm_that_fails_after_a_manual_start_is_not_retried() {
     let mut cluster = Cluster::new(16);
-    run(&mut cluster, 1, Restart::after_boot());
+    run(&mut cluster, 1, after_boot());
     cluster.run(Command::StopVm { id: id(1), grace_ms: 1, if_generation: None }).unwrap();
     report(&mut cluster, 1, Observed { phase: Phase::Stopped, ..Observed::nothing(1) });
     cluster.run(Command::StartVm { id: id(1), if_generation: None }).unwrap();
@@ -137,10 +142,10 @@ fn a_vm_that_fails_after_a_manual_start_is_not_retried() {
 #[test]
 fn an_interrupted_vm_without_free_capacity_stays_ended_until_a_user_starts_it() {
     let mut cluster = Cluster::new(16);
-    run(&mut cluster, 1, Restart::after_boot());
+    run(&mut cluster, 1, after_boot());
     // Below the feature level of reboots, nodes do not report that an end was an interruption.
     report(&mut cluster, 1, Observed { interrupted: false, ..interrupted(1) });
-    run(&mut cluster, 2, Restart::after_boot());
+    run(&mut cluster, 2, after_boot());
     let room = Capacity { cpus: 1, memory_mib: 256, disk_mib: 1 << 20, arch: Default::default() };
     cluster.run(Command::Node { node: 1, change: NodeChange::Capacity(room) }).unwrap();
     let vm = report(&mut cluster, 1, interrupted(1));
@@ -158,7 +163,7 @@ fn an_interrupted_vm_whose_volume_is_in_use_stays_ended() {
     for number in [1, 2] {
         let mut command = create_with_volume(number, &format!("v{number}"));
         if let Command::CreateVm { spec, .. } = &mut command {
-            spec.restart = Restart::after_boot();
+            spec.restart = after_boot();
         }
         cluster.run(command).unwrap();
         report(&mut cluster, 1, Observed { interrupted: false, ..interrupted(1) });
@@ -174,7 +179,7 @@ fn at_the_feature_level_of_the_last_release_reboots_end_a_vm_and_records_are_com
     run(&mut cluster, 1, policy(RestartWhen::Never));
     let vm = report(&mut cluster, 1, rebooted(1, 10));
     assert_eq!((vm.start, vm.observed.phase, vm.restarts_by_itself()), (1, Phase::Stopped, false));
-    run(&mut cluster, 2, Restart::after_boot());
+    run(&mut cluster, 2, after_boot());
     let vm = report(&mut cluster, 2, Observed { interrupted: false, ..interrupted(1) });
     assert_eq!((vm.start, vm.restarts_by_itself()), (1, false));
 
@@ -199,7 +204,7 @@ fn commands_that_the_last_release_cannot_read_need_a_higher_feature_level() {
     assert!(levels.into_iter().all(|level| level > IMAGE_LEVEL));
     let mut vm = create(1, "a");
     if let Command::CreateVm { spec, .. } = &mut vm {
-        spec.restart = Restart::after_boot();
+        spec.restart = after_boot();
     }
     assert_eq!(vm.level(), FIRST_LEVEL, "it reads this as a VM that is not started again");
 }
@@ -209,7 +214,7 @@ fn a_node_keeps_its_vms_during_an_announced_reboot_until_the_time_runs_out() {
     let mut cluster = Cluster::with_nodes(16, 3);
     let change = |change| Command::Node { node: 1, change };
     cluster.run(change(NodeChange::Leased(true))).unwrap();
-    run(&mut cluster, 1, Restart::after_boot());
+    run(&mut cluster, 1, after_boot());
     assert_eq!(cluster.state.vm(id(1)).unwrap().spec.placement.on_node_loss, OnNodeLoss::Restart);
     cluster.run(change(NodeChange::Reboot { for_ms: 300_000 })).unwrap();
     cluster.now_ms += 299_999;

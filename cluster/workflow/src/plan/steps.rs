@@ -19,7 +19,7 @@ use super::disks::{SNAPSHOT_LEVEL, cannot_keep, disposal};
 use super::jobs;
 use super::present::Present;
 use crate::error::Error;
-use crate::exit::{ended, works};
+use crate::exit::{ended, runs, works};
 
 /// What the steps depend on besides the plan.
 #[derive(Debug, Default)]
@@ -186,9 +186,14 @@ impl List<'_> {
             }
             begun.extend(self.creations(service, changes));
             for change in changes {
-                if let Action::Start(view) = change.action {
-                    self.add(change.vm, Task::Vm(view.id, VmTask::Start(view.start)));
-                    begun.push((change.vm, view.id));
+                match change.action {
+                    Action::Start(view) => {
+                        self.add(change.vm, Task::Vm(view.id, VmTask::Start(view.start)));
+                        begun.push((change.vm, view.id));
+                    }
+                    // Its change starts it without a trial.
+                    Action::Change(view, _) if !runs(view) => begun.push((change.vm, view.id)),
+                    _ => {}
                 }
             }
             self.updates(service, changes);
