@@ -368,7 +368,9 @@ impl Vm {
             return None;
         }
         let possible = self.volatile_changed_at.map_or(now, |at| at + STATUS_PAUSE);
-        if possible > now {
+        // A VM that is ready and has no health looks like one without a check.
+        let is_first_health = self.volatile.health.is_none() && newest.health.is_some();
+        if possible > now && !is_first_health {
             return Some(possible);
         }
         self.volatile = newest;
@@ -519,10 +521,14 @@ mod tests {
         assert!((2..=4).contains(&changes), "{changes}");
         vm.vmm = VmmState::Absent;
         assert_eq!(
-            (vm.update_volatile(begin), vm.volatile.health),
+            (vm.update_volatile(begin), vm.volatile.health.clone()),
             (None, None),
             "a VM that does not run has no health"
         );
+        vm.vmm = VmmState::Running(vmm());
+        let health = Some(Health::starting());
+        vm.vmm.running_mut().unwrap().status = Some(Status { health: health.clone(), ..status() });
+        assert_eq!((vm.update_volatile(begin), vm.volatile.health), (None, health), "of the next start");
     }
 
     #[test]

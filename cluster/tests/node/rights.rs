@@ -52,7 +52,7 @@ pub const TABLE: &[(&str, &[&str])] = &[
     ("uoaUOA", &["PATCH P/networks/none"]),
     ("uoaUOA", &["POST P/networks/none:deny", "POST P/jobs", "PUT P/jobs/none", "DELETE P/jobs/none"]),
     ("uoaUOA", &["POST P/jobs/none:run", "POST P/jobs/none:pause", "POST P/jobs/none:resume"]),
-    (ANYONE, &["GET P/applications/x:rollout"]),
+    (ANYONE, &["GET P/applications/none:rollout"]),
     ("uoaUOA", &["POST P/applications/none:rollout", "POST P/applications/none:acknowledge"]),
     ("uoaUOA", &["PUT P/applications/none", "DELETE P/applications/none"]),
     (ANYONE, &["GET P/secrets", "GET P/secrets/none"]),

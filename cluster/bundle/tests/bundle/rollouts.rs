@@ -1,6 +1,6 @@
 //! Rollouts with the real command line and real nodes. The agents are simulated.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_vmm_api::health::{Health, HealthState};
 use serde_json::{Value, json};
@@ -351,4 +351,22 @@ fn a_user_who_may_not_change_vms_cannot_erase_the_way_back() {
     // As in version 0.1.0, only the removal fails for this user.
     let _client = host.spawn(&format!("{weak} run --rm --name once img work"));
     until("the VM runs", || host.vm("once")["phase"] == "running");
+}
+
+#[test]
+fn a_health_check_counts_even_if_the_agent_reports_it_late() {
+    let host = Host::first(&[]);
+    until("the report comes within the two seconds for a VM without a check", || {
+        version(&host, "good", "healthy", 1);
+        host.good(APPLY);
+        version(&host, "bad", "late", 1);
+        let (client, begin) = (host.spawn(&format!("{APPLY} --timeout 3s")), Instant::now());
+        until("it runs", || commands(&host) == ["bad"] && host.vm("app-1")["phase"] == "running");
+        std::thread::sleep(Duration::from_millis(200));
+        set_health(&host, "app-1", HealthState::Starting);
+        let is_in_time = begin.elapsed() < Duration::from_secs(2);
+        assert!(client.wait() == 6 || !is_in_time);
+        is_in_time
+    });
+    assert_eq!(commands(&host), ["good"]);
 }

@@ -118,15 +118,17 @@ impl Runner<'_> {
     /// has to run for a moment.
     async fn healthy(&self, vm: VmRef<'_>, changed: bool) -> Result<VmView, Error> {
         let mut view = self.ready(vm).await?;
+        let until = ["healthy", "unhealthy", "stopped", "failed"];
+        if !ended(&view) && view.health.is_none() && changed {
+            let wait = Wait { until: until.map(str::to_owned).to_vec(), time: SETTLE_TIME };
+            view = match unless(408, vm.client.wait_vm(vm.project, vm.name, &wait).await)? {
+                Some(view) => view,
+                // An agent of 0.1.0 can report the first health of a start a second late.
+                None => vm.client.vm(vm.project, vm.name).await?,
+            };
+        }
         if !ended(&view) && view.health.is_some() {
-            view = vm.wait(&["healthy", "unhealthy", "stopped", "failed"], self.timeout()).await?;
-        } else if !ended(&view) && changed {
-            let until = ["stopped", "failed"].map(str::to_owned).to_vec();
-            let wait = Wait { until, time: SETTLE_TIME };
-            match vm.client.wait_vm(vm.project, vm.name, &wait).await {
-                Err(error) if error.status() == Some(408) => return Ok(view),
-                other => view = other?,
-            }
+            view = vm.wait(&until, self.timeout()).await?;
         }
         if ended(&view) && !matches!(exit_code(&view), Ok(0)) {
             return Err(failed(&view));
