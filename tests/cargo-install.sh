@@ -10,5 +10,7 @@ commands=$(sed -n '/^export CC_x86/,/ blixard-init$/p' "$source/README.md")
 [ -n "$commands" ] || { echo "README.md has no commands for cargo install" >&2; exit 1; }
 export CARGO_INSTALL_ROOT="$PWD" CARGO_TARGET_DIR="$PWD/build" URL="file://$source"
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_STRIP=true
+# Cargo assumes that sources from git never change, so it would reuse our crates from an earlier commit.
+rm -rf build/*/debug/.fingerprint/blixard-*
 # shellcheck disable=SC2016 # the new shell expands it
 sh -ec "$(echo "$commands" | sed 's/--git URL/--debug --git "$URL"/')"
