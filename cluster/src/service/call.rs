@@ -126,7 +126,8 @@ pub(crate) async fn admit<R: Send + 'static, F: Future<Output = Result<R, Failur
     let stop = conditions.key.is_some().then(|| api.stop.clone());
     let progress_id = conditions.progress_id.take().filter(|id| id.len() <= progress::ID_BYTES_MAX);
     let (sender, fence) = (Arc::new(sender), conditions.fence.take());
-    let work = async move {
+    // Boxed before it is wrapped, because each wrapper would copy it.
+    let work = Box::pin(async move {
         let (api, sender) = (&api, &sender);
         let ((project, name), endpoint) = (asked.object(), asked.endpoint());
         let permitted = move |caller| async move {
@@ -143,10 +144,10 @@ pub(crate) async fn admit<R: Send + 'static, F: Future<Output = Result<R, Failur
             .await
         };
         authz::permit(api, sender, asked, permitted).await
-    };
-    let work = Box::pin(FENCE.scope(fence, progress::ID.scope(progress_id, work)));
+    });
+    let work = FENCE.scope(fence, progress::ID.scope(progress_id, work));
     match stop {
-        Some(stop) => in_flight::complete(work, stop).await,
+        Some(stop) => in_flight::complete(Box::pin(work), stop).await,
         None => work.await,
     }
 }

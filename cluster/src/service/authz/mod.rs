@@ -246,7 +246,7 @@ pub(super) async fn permit<R, F: Future<Output = Result<R, Failure>>>(
     let is_recorded = matches!(asked.action, Action::ImageSave | Action::VmExec | Action::VmConsole);
     let only_reads = asked.is_safe && !is_recorded;
     let behalf = Behalf::of(&grant);
-    let handler = || delegation::scope(behalf.clone(), handler(grant.clone()));
+    let handler = || delegation::scope(behalf.clone(), Box::pin(handler(grant.clone())));
     let refused_elsewhere = || behalf.as_ref().and_then(|behalf| behalf.refusal());
     if only_reads && is_limited {
         // A read may wait for minutes before it responds.

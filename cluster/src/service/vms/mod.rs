@@ -147,10 +147,11 @@ impl Operation for endpoint::GetVm {
             cx.caller.need_for(Action::VmDelete, &found.name, &found.spec.labels)?;
         }
         if let Some((states, time)) = wait {
+            // Both futures are large, and most reads do not wait.
             tokio::select! {
                 biased;
-                waited = api.wait_for(id, &states, time) => waited?,
-                never = auto_remove::hold(api, id), if hold => match never {},
+                waited = Box::pin(api.wait_for(id, &states, time)) => waited?,
+                never = Box::pin(auto_remove::hold(api, id)), if hold => match never {},
             }
             let is_gone = api.consensus.replica().state().vm(id).is_none();
             if is_gone && found.spec.auto_remove.is_some() && !states.contains(&Condition::Gone) {
