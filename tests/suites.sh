@@ -93,7 +93,9 @@ suite_system_calls() {
         sh tests/prerequisites.sh unit
         sh tests/syscalls.sh "$programs"
     else
-        test_in_rig "RUST_TEST_THREADS=1 sh tests/syscalls.sh $built"
+        # This test takes too long under an emulated strace. The suite small-guests runs it with the filters.
+        local slow=hostile::a_device_with_a_misbehaving_driver
+        test_in_rig "SKIP=$slow RUST_TEST_THREADS=1 sh tests/syscalls.sh $built"
     fi
 }
 

@@ -3,6 +3,7 @@
 # guests, which runs under strace. A call without a row is an error, and so is a row that is never used
 # and does not say when it is. Needs strace and a usable /dev/kvm.
 #   syscalls.sh [FOLDER]      takes the test programs `guests` and `syscalls` from there, and builds nothing
+# SKIP names a test that is not traced.
 set -eu
 cd "$(dirname "$0")/.."
 [ -w /dev/kvm ] || { echo "KVM is missing: run tests/suites.sh system-calls, which uses the rig" >&2; exit 3; }
@@ -15,8 +16,7 @@ BLIXARD_STRACE=$(mktemp -d)
 export BLIXARD_STRACE
 trap 'rm -rf "$BLIXARD_STRACE" "$BLIXARD_STRACE.lock"' EXIT
 # A tracer ends after its VMM and writes until then. It inherits the lock, so the second line waits for all
-# tracers. The skipped test resets devices many times, which takes very long under an emulated strace.
-# It runs with the filters in the suite small-guests.
-flock "$BLIXARD_STRACE.lock" "$programs/guests" --quiet --skip hostile::a_device_with_a_misbehaving_driver
+# tracers.
+flock "$BLIXARD_STRACE.lock" "$programs/guests" --quiet ${SKIP:+--skip "$SKIP"}
 flock "$BLIXARD_STRACE.lock" true
 "$programs/syscalls" --quiet --ignored
