@@ -80,7 +80,7 @@ fn order(goal: &str, network: &str, health: &str, size_mib: u64, options: &Value
 #[tokio::test]
 async fn each_step_can_be_abandoned_after_any_request_and_takes_effect_once() {
     let host = Host::first(&[]);
-    let (plain, anew, all) = (json!({}), json!({ "force_recreate": true }), json!({ "volumes": true }));
+    let (plain, forced, all) = (json!({}), json!({ "force_recreate": true }), json!({ "volumes": true }));
     let vms =
         || ["app-1", "app-2"].map(|name| host.vm(name)).map(|vm| json!([vm["spec"]["network"], vm["start"]]));
     for requests in 1.. {
@@ -91,7 +91,7 @@ async fn each_step_can_be_abandoned_after_any_request_and_takes_effect_once() {
             (order("apply", "two", "healthy", 32, &plain), false, "two", [2, 2]),
             (order("apply", "one", "unhealthy", 32, &plain), true, "two", [4, 2]),
             (order("apply", "two", "unhealthy", 32, &plain), true, "two", [6, 2]),
-            (order("apply", "two", "healthy", 32, &anew), false, "two", [1, 1]),
+            (order("apply", "two", "healthy", 32, &forced), false, "two", [1, 1]),
         ] {
             let error = roll_out(&host, order, requests, &mut was_cut).await;
             let is_back = error.as_ref().map(|error| error.contains("earlier configuration again"));
