@@ -1,0 +1,243 @@
+//! Hosts and their services. The nodes talk over loopback, and each netd has its own network namespace.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::ops::Deref;
+use std::os::unix::fs::MetadataExt;
+use std::{env, thread};
+
+use nix::sched::{CloneFlags, setns};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::enclosure::FOLDER;
+use super::user::Process;
+use super::{User, until};
+
+const SERVICES: [&str; 3] = ["netd", "agent", "node"];
+/// The number of user ids for the VMs of a host.
+const UIDS: u32 = 10_000;
+
+/// The hosts of a test. It also acts as the administrator on host 1.
+pub struct Cluster {
+    root: User,
+    node_options: &'static str,
+    services: RefCell<BTreeMap<(&'static str, u32), Process>>,
+}
+
+impl Deref for Cluster {
+    type Target = User;
+
+    fn deref(&self) -> &User {
+        &self.root
+    }
+}
+
+impl Cluster {
+    pub fn new(node_options: &'static str) -> Self {
+        fs::write("init", "an init program").unwrap();
+        Self { root: User::root(), node_options, services: RefCell::default() }
+    }
+
+    /// Creates the cluster, with a kernel and the image `img`.
+    pub fn form(&self, hosts: u32) {
+        (1..=hosts).for_each(|host| self.add_host(host));
+        self.until_formed(hosts);
+        self.write("kernel", kernel());
+        self.good("echo 6.1.0-test >release; tar -cf kernel.tar kernel release");
+        let kernel = self.request("POST", "/v1/kernels?name=default", &fs::read("kernel.tar").unwrap());
+        assert_eq!(kernel["name"], "default", "{kernel}");
+        self.image("img", "img");
+    }
+
+    /// Waits until a cluster of this size has its voters and leases.
+    pub fn until_formed(&self, hosts: u32) {
+        until("all vote", || hosts < 3 || !self.get("/v1/cluster")["voters"][2].is_null());
+        for host in (1..=hosts).filter(|_| hosts > 1) {
+            until("the node has a lease", || self.get(format!("/v1/nodes/n{host}"))["leased"] == true);
+        }
+    }
+
+    pub fn add_host(&self, host: u32) {
+        self.prepare_boot(host);
+        self.start("netd", host);
+        self.start("agent", host);
+        let join = (host > 1).then(|| format!("--join {}", self.good("blixard -q cluster token create")));
+        self.start_with("node", host, &join.unwrap_or_default());
+        self.until_serves(host);
+    }
+
+    #[track_caller]
+    pub fn until_serves(&self, host: u32) {
+        until(&format!("n{host} serves"), || {
+            let health = self.on(host).get("/v1/health");
+            health["ready"] == true && health["agent"] == true
+        });
+    }
+
+    /// Starts `node`, `agent` or `netd`, and does not wait for it.
+    pub fn start(&self, service: &'static str, host: u32) {
+        self.start_with(service, host, "");
+    }
+
+    pub fn start_with(&self, service: &'static str, host: u32, options: &str) {
+        println!("[{service} {host} starts]");
+        let at = format!("{FOLDER}/{host}");
+        let command = match service {
+            "netd" => format!("nsenter --net={at}/net blixard-netd --socket {at}/run/netd.sock"),
+            "agent" => format!(
+                "blixard-agent --state {at}/agent --run {at}/run --vmm \"$VMM\" --no-cgroup --templates 0 \
+                --uid-base {} --uid-count {UIDS}",
+                first_uid(host)
+            ),
+            "node" => format!(
+                "blixard-node --state {at}/node --agent {at}/run/agent.sock --socket {at}/api.sock --init {FOLDER}/init \
+                --name n{host} --address 127.0.0.1:744{host} --resolver 192.0.2.53 {}",
+                self.node_options
+            ),
+            _ => panic!("there is no service {service}"),
+        };
+        let script = format!(
+            "exec >>{at}/{service}.log 2>&1 unshare --mount --propagation slave sh -ec '\
+            mount --bind {at}/run/boot-id /proc/sys/kernel/random/boot_id; exec {command} {options}'"
+        );
+        let child = self.script(&script).env("VMM", env::current_exe().unwrap()).spawn().unwrap();
+        assert!(
+            self.services.borrow_mut().insert((service, host), Process(child)).is_none(),
+            "it runs already"
+        );
+    }
+
+    pub fn signal(&self, service: &'static str, host: u32, signal: Signal) {
+        println!("[{service} {host} gets {signal}]");
+        let pid = self.services.borrow()[&(service, host)].0.id();
+        kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
+    }
+
+    fn end(&self, service: &'static str, host: u32, signal: Signal) {
+        self.signal(service, host, signal);
+        let mut process = self.services.borrow_mut().remove(&(service, host)).unwrap();
+        until("the service has ended", || process.0.try_wait().unwrap().is_some());
+    }
+
+    pub fn stop(&self, service: &'static str, host: u32) {
+        self.end(service, host, Signal::SIGTERM);
+    }
+
+    pub fn kill(&self, service: &'static str, host: u32) {
+        self.end(service, host, Signal::SIGKILL);
+    }
+
+    pub fn restart(&self, service: &'static str, host: u32) {
+        self.stop(service, host);
+        self.start(service, host);
+        self.until_serves(host);
+    }
+
+    /// Ends all processes of these hosts at once. Guests lose their caches; the hosts' files stay complete.
+    pub fn power_off(&self, hosts: &[u32]) {
+        println!("[hosts {hosts:?} are switched off]");
+        let mut services = self.services.borrow_mut();
+        let mut ended: Vec<_> = services.extract_if(.., |(_, host), _| hosts.contains(host)).collect();
+        ended.iter_mut().for_each(|(_, process)| process.0.kill().unwrap());
+        drop(ended);
+        for host in hosts {
+            until("the VMMs have ended", || {
+                vmms(*host).filter(|vmm| kill(*vmm, Signal::SIGKILL).is_ok()).count() == 0
+            });
+        }
+    }
+
+    /// Stops guests and node in good order, as systemd does, and switches the host off.
+    pub fn shut_down(&self, host: u32) {
+        self.good(format!("blixard-agent --state $PWD/{host}/agent --run $PWD/{host}/run shutdown"));
+        self.stop("node", host);
+        self.power_off(&[host]);
+    }
+
+    /// Boots hosts that are off, and waits until they serve. That needs a majority of the voters.
+    pub fn boot(&self, hosts: &[u32]) {
+        for host in hosts {
+            self.prepare_boot(*host);
+            SERVICES.into_iter().for_each(|service| self.start(service, *host));
+        }
+        hosts.iter().for_each(|host| self.until_serves(*host));
+    }
+
+    fn prepare_boot(&self, host: u32) {
+        let answer = self.quietly(format!(
+            "mkdir -p {host}; cd {host}; rm -rf run; mkdir run; cat /proc/sys/kernel/random/uuid >run/boot-id
+            if [ -e net ]; then umount net; else : >net; fi; unshare --net=net ip link set lo up"
+        ));
+        assert!(answer.is_good, "{}", answer.all);
+    }
+
+    /// Writes `node.tar` on host 1, as `docs/how-to/back-up.md` describes.
+    pub fn back_up(&self) {
+        self.stop("node", 1);
+        self.good("tar -C 1 --exclude=blixard.reserve --exclude=secret-keys -cf node.tar node agent/blobs");
+        self.start("node", 1);
+        self.until_serves(1);
+    }
+
+    /// Restores that backup. Calls `meanwhile` before the node starts again.
+    pub fn restore_backup(&self, meanwhile: impl FnOnce()) {
+        self.stop("node", 1);
+        self.good("mv -T 1/node/raft $(mktemp -d 1/node/raft.XXXX); tar -C 1 -xf node.tar node/raft");
+        self.good("blixard-node --state $PWD/1/node --force-new-cluster");
+        meanwhile();
+        self.start("node", 1);
+        self.until_serves(1);
+    }
+
+    /// Takes a port of a host, as another program there would.
+    pub fn listen(&self, host: u32, port: u16) -> TcpListener {
+        let bind = move || {
+            setns(File::open(format!("{host}/net")).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+            TcpListener::bind(("0.0.0.0", port)).unwrap()
+        };
+        thread::spawn(bind).join().unwrap()
+    }
+
+    /// Whether any disk on any host has this word of a guest.
+    pub fn is_stored(&self, word: &str) -> bool {
+        self.quietly(format!("head -qc 1024 ?/agent/volumes/*.img | grep -aq '\"{word}\"'")).is_good
+    }
+
+    /// How often the agents have started VMs of this name. That includes VMs that the cluster has forgotten.
+    pub fn starts(&self, vm: &str) -> usize {
+        let events = self.quietly(format!("grep -hF '\"{vm}\"' ?/node*/raft*/events.jsonl")).out;
+        let ids = self.quietly(r"sed -n 's/.*VMM started vm=\([^ ]*\).*/\1/p' ?/agent.log").out;
+        ids.lines().filter(|id| events.contains(id)).count()
+    }
+}
+
+fn first_uid(host: u32) -> u32 {
+    900_000 + host * UIDS
+}
+
+/// The VMMs of a host. `/proc` shows only the processes of this test.
+fn vmms(host: u32) -> impl Iterator<Item = Pid> {
+    fs::read_dir("/proc").unwrap().flatten().filter_map(move |entry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
+        (first_uid(host)..first_uid(host + 1)).contains(&entry.metadata().ok()?.uid()).then_some(pid)
+    })
+}
+
+/// A file with the fields of the Linux boot protocol that a node checks.
+fn kernel() -> Vec<u8> {
+    let header: [(usize, &[u8]); 5] = [
+        (0x1f1, &[1]),
+        (0x1fe, b"\x55\xaa\xeb\x66HdrS\x0f\x02"),
+        (0x20e, &[0, 0x10, 0, 1]),
+        (0x236, &[1]),
+        (0x1200, b"6.1.0-test (builder)"),
+    ];
+    let mut kernel = vec![0; 8192];
+    for (at, bytes) in header {
+        kernel[at..at + bytes.len()].copy_from_slice(bytes);
+    }
+    kernel
+}

@@ -1,0 +1,48 @@
+//! Tests that commands keep the data of VMs, and that projects cannot hurt each other: see the README.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
+
+mod copies;
+mod disks;
+mod harness;
+mod images;
+mod jobs;
+mod mishaps;
+mod projects;
+mod refs;
+mod restore;
+mod sealed;
+mod stand_in;
+
+use std::process::ExitCode;
+
+use libtest_mimic::Arguments;
+
+use harness::{Case, enclosure};
+
+const ALL: &[&[Case]] = &[
+    copies::ALL,
+    disks::ALL,
+    images::ALL,
+    jobs::ALL,
+    mishaps::ALL,
+    projects::ALL,
+    refs::ALL,
+    restore::ALL,
+    sealed::ALL,
+];
+
+fn main() -> ExitCode {
+    let mut cases = ALL.iter().copied().flatten();
+    let words: Vec<String> = std::env::args().skip(1).collect();
+    match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        // The agent calls its VMM in these two ways.
+        ["--config-fd", number, ..] => stand_in::run(number.parse().unwrap()),
+        ["probe", ..] => println!(r#"{{"guests":"no_kvm","reason":"a stand-in"}}"#),
+        [enclosure::INSIDE, name] => cases.find(|case| case.name() == name).unwrap().play(),
+        _ => {
+            let trials = cases.map(Case::trial).collect();
+            return libtest_mimic::run(&Arguments::from_args(), trials).exit_code();
+        }
+    }
+    ExitCode::SUCCESS
+}

@@ -1,0 +1,49 @@
+//! Lists, events, watches and errors show a project nothing of another one.
+
+use crate::harness::{Case, Cluster, case};
+
+pub const ALL: &[Case] = &[case!(1, a_project_sees_and_changes_nothing_of_another)];
+
+fn a_project_sees_and_changes_nothing_of_another(c: &Cluster) {
+    let (tester, other) = (c.member("test", "admin"), c.in_project("other"));
+    c.good("blixard cluster ca >ca.crt");
+    tester.run("--name first img serve");
+    let _watches = [
+        "blixard ps -A -w >seen-vms",
+        "blixard events -A -f >seen-events",
+        "curl -sN --cacert ca.crt -H \"Authorization: Bearer $BLIXARD_TOKEN\" >seen-watch \
+        $BLIXARD_HOST/v1/watch?kinds=vm,volume,network,job,secret,quota,application",
+    ]
+    .map(|command| tester.spawn(command));
+    c.until("grep first seen-vms; grep first seen-events; grep revision seen-watch");
+    other.good("echo value | blixard secret set hidden-secret; blixard network create hidden-net");
+    other.run("--name hidden-vm -v hidden-data:/data -p 8080:80 img serve");
+    other.good("blixard quota set --vms 9; blixard snapshot hidden-vm s; blixard restore --stop hidden-vm s");
+    other.good("blixard run --pull never --name hidden-job --schedule @yearly img serve");
+    tester.run("--name mine img serve");
+    c.until("for file in seen-*; do grep mine $file; done");
+
+    let lists = "ps -a -A, events -A, stats -A --no-stream, quota ls, volume ls, snapshot ls, network ls, \
+        job ls, secret ls, audit";
+    let [vm, data] = ["vms/hidden-vm", "volumes/hidden-data"].map(|path| other.get(path)["id"].clone());
+    let refused = format!(
+        "inspect {vm}, stop {vm}, fork {vm}, volume clone vm:{vm} c, volume clone {data} c, \
+        volume export {data} -o x, volume rm {data}, image rm img, quota rm, ps -p other, \
+        network allow default other/default, run -d --pull never -p 8080:80 img serve, \
+        update mine -p 8080:80, update --dry-run mine -p 8080:80"
+    );
+    for (commands, is_allowed) in [(lists, true), (&refused, false)] {
+        for words in commands.split(", ") {
+            let answer = tester.shell(format!("blixard {words}"));
+            assert!(answer.is_good == is_allowed && !answer.all.contains("hidden"));
+        }
+    }
+    c.good("! grep hidden seen-*");
+
+    // A project may tag and prune its own images. That must not change what others have.
+    c.image("unused", "unused");
+    let images = other.good("blixard -o name image ls");
+    tester.shell("blixard image tag img new");
+    tester.shell("blixard image prune -f");
+    assert_eq!(other.good("blixard -o name image ls"), images);
+}

@@ -1,0 +1,106 @@
+//! The VMM's control socket.
+
+use std::fs::File;
+use std::io::IoSliceMut;
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+
+use blixard_vmm_api::ExitReason;
+use blixard_vmm_api::control::{BootTimes, Event, FromVmm, Phase, Reply, Request, Status};
+use blixard_vmm_api::guest::WorkloadExit;
+use blixard_vmm_api::health::{Health, HealthState};
+use blixard_vmm_api::snapshot::{DESCRIPTORS_MAX, SnapshotMade};
+use nix::sys::socket::{self, ControlMessageOwned, MsgFlags};
+
+use super::{Vm, files, own};
+
+#[derive(Default)]
+pub struct State {
+    is_paused: bool,
+    subscribers: Vec<OwnedFd>,
+}
+
+pub fn serve(vm: &Vm, connection: &OwnedFd) {
+    while let Some((request, passed)) = receive(connection) {
+        let mut state = vm.control.lock().unwrap();
+        let was_paused = state.is_paused;
+        let reply = match request {
+            Request::Status => Reply::Status(status(vm, &state)),
+            Request::Subscribe => {
+                state.subscribers.push(connection.try_clone().unwrap());
+                Reply::Status(status(vm, &state))
+            }
+            Request::Stop => match vm.workload()[..] {
+                ["stubborn"] => Reply::Done,
+                ["work"] => vm.shut_down(WorkloadExit::Code(0)),
+                _ => vm.shut_down(WorkloadExit::Signal(15)),
+            },
+            Request::Kill => vm.end(ExitReason::Killed, None),
+            Request::Pause | Request::Resume => {
+                state.is_paused = request == Request::Pause;
+                Reply::Done
+            }
+            // The guest writes only to the first piece.
+            Request::TakeWritten { id } => {
+                Reply::Written { runs: Vec::from_iter(vm.written.lock().unwrap().take(&id).map(|_| (0, 1))) }
+            }
+            Request::Snapshot(_) => snapshot(vm, &passed[1]),
+            Request::ResizeDisk { .. } => Reply::Done,
+            _ => Reply::Refused { reason: "the stand-in cannot do this".into() },
+        };
+        send(connection, &FromVmm::Reply(reply));
+        for subscriber in state.subscribers.iter().filter(|_| state.is_paused != was_paused) {
+            send(subscriber, &FromVmm::Event(Event::Changed(status(vm, &state))));
+        }
+    }
+}
+
+fn snapshot(vm: &Vm, memory: &File) -> Reply {
+    memory.set_len(u64::from(vm.config.memory_mib) << 20).unwrap();
+    files::store(memory, &vm.cache.lock().unwrap());
+    Reply::Snapshot(SnapshotMade {
+        id: String::new(),
+        parent: None,
+        memory_bytes: 4096,
+        state_bytes: 0,
+        pause_us: None,
+    })
+}
+
+fn status(vm: &Vm, state: &State) -> Status {
+    let health = if vm.workload() == ["sick"] { HealthState::Unhealthy } else { HealthState::Healthy };
+    Status {
+        vm: vm.config.vm,
+        phase: if state.is_paused { Phase::Paused } else { Phase::Running },
+        guest_ready: true,
+        workload: None,
+        guest_problem: None,
+        storage_problem: None,
+        health: vm.guest().health.as_ref().map(|_| Health { state: health, output: String::new() }),
+        times: BootTimes::default(),
+        landlock: None,
+        io_uring_errno: None,
+    }
+}
+
+/// A request and the files that come with it, or nothing if the agent has closed the connection.
+fn receive(connection: &OwnedFd) -> Option<(Request, Vec<File>)> {
+    let (mut text, mut control) = ([0; 4096], nix::cmsg_space!([RawFd; DESCRIPTORS_MAX]));
+    let mut slices = [IoSliceMut::new(&mut text)];
+    let message =
+        socket::recvmsg::<()>(connection.as_raw_fd(), &mut slices, Some(&mut control), MsgFlags::empty())
+            .ok()?;
+    let passed = match message.cmsgs().unwrap().next() {
+        Some(ControlMessageOwned::ScmRights(numbers)) => {
+            numbers.into_iter().map(own).map(File::from).collect()
+        }
+        _ => vec![],
+    };
+    let length = message.bytes;
+    (length > 0).then(|| (serde_json::from_slice(&text[..length]).unwrap(), passed))
+}
+
+fn send(connection: &OwnedFd, message: &FromVmm) {
+    // The agent may be gone.
+    let _ =
+        socket::send(connection.as_raw_fd(), &serde_json::to_vec(message).unwrap(), MsgFlags::MSG_NOSIGNAL);
+}

@@ -1,0 +1,98 @@
+//! A stand-in for the VMM and its guest, which the README describes. The agent runs it in the real jail.
+
+mod control;
+mod exec;
+mod files;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufReader, Write};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixListener;
+use std::sync::Mutex;
+use std::{process, thread};
+
+use blixard_vmm_api::exit::ExitRecord;
+use blixard_vmm_api::guest::{Command, GuestConfig, WorkloadExit};
+use blixard_vmm_api::{ExitReason, VmConfig};
+use nix::sys::socket::accept;
+
+pub use files::VERSION_MARK;
+
+struct Vm {
+    config: VmConfig,
+    cache: Mutex<files::Words>,
+    /// The disks that were written since the agent last asked.
+    written: Mutex<BTreeSet<String>>,
+    control: Mutex<control::State>,
+}
+
+pub fn run(config: RawFd) -> ! {
+    let config = serde_json::from_reader(BufReader::new(File::from(own(config)))).unwrap();
+    let vm = &Vm { config, cache: Mutex::default(), written: Mutex::default(), control: Mutex::default() };
+    if let Some(restore) = &vm.config.restore {
+        *vm.cache.lock().unwrap() = files::load(&vm.file(&restore.snapshot.memory));
+    }
+    if let ["exit", code] = vm.workload()[..] {
+        vm.shut_down(WorkloadExit::Code(code.parse().unwrap()));
+    }
+    let streams = UnixListener::from(OwnedFd::from(vm.file(&vm.config.vsock.as_ref().unwrap().listener)));
+    let control = vm.file(vm.config.control.as_ref().unwrap());
+    thread::scope(|threads| {
+        threads.spawn(|| {
+            for stream in streams.incoming() {
+                threads.spawn(|| exec::serve(vm, &stream?));
+            }
+        });
+        loop {
+            let connection = own(accept(control.as_raw_fd()).unwrap());
+            threads.spawn(move || control::serve(vm, &connection));
+        }
+    })
+}
+
+fn own(number: RawFd) -> OwnedFd {
+    // SAFETY: each caller passes a descriptor that it has just received.
+    unsafe { OwnedFd::from_raw_fd(number) }
+}
+
+fn words(command: &Command) -> Vec<&str> {
+    command.args.iter().map(String::as_str).collect()
+}
+
+impl Vm {
+    fn file(&self, name: &str) -> File {
+        // SAFETY: the descriptors of the configuration are inherited, and nothing closes them.
+        unsafe { BorrowedFd::borrow_raw(self.config.descriptors[name]) }.try_clone_to_owned().unwrap().into()
+    }
+
+    fn guest(&self) -> &GuestConfig {
+        self.config.guest.as_ref().unwrap()
+    }
+
+    fn workload(&self) -> Vec<&str> {
+        self.guest().workload.as_ref().map(words).unwrap_or_default()
+    }
+
+    fn shut_down(&self, workload: WorkloadExit) -> ! {
+        self.flush();
+        self.end(ExitReason::PowerOff, Some(workload))
+    }
+
+    fn end(&self, reason: ExitReason, workload: Option<WorkloadExit>) -> ! {
+        // Only one thread may write the record.
+        let _cache = self.cache.lock().unwrap();
+        let record = ExitRecord {
+            vm: self.config.vm,
+            reason,
+            workload,
+            guest_problem: None,
+            events: vec![],
+            unassigned: false,
+        };
+        self.file(self.config.exit_record.as_ref().unwrap())
+            .write_all(&serde_json::to_vec(&record).unwrap())
+            .unwrap();
+        process::exit(record.reason.code().into())
+    }
+}
