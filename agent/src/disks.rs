@@ -41,7 +41,7 @@ pub fn serial(volume: VmId) -> String {
 pub fn planned(plan: &VmPlan) -> Vec<Disk> {
     let top = plan.mounts.iter().find(|mount| is_root(mount)).map_or(plan.vm, |mount| mount.volume);
     let top = Disk { id: VOLUME_DISK.into(), volume: top, read_only: false };
-    let others = mounts(plan).map(|mount| Disk::new(mount.volume, mount.read_only));
+    let others = mounts(plan).map(|mount| Disk::new(mount.volume, mount.read_only && !mount.private));
     std::iter::once(top).chain(others).collect()
 }
 
@@ -84,7 +84,7 @@ pub fn check(plan: &VmPlan, named: &BTreeSet<VmId>) -> Result<(), String> {
         );
     }
     let (mut volumes, mut paths) = (BTreeSet::new(), BTreeSet::new());
-    for MountPlan { volume, path, read_only } in &plan.mounts {
+    for MountPlan { volume, path, read_only, .. } in &plan.mounts {
         let wrong = |problem: &str| Err(format!("mounts: {path:?}: {problem}"));
         if !named.contains(volume) {
             return wrong(&format!("the plan has no volume {volume}"));
@@ -120,6 +120,7 @@ mod tests {
             volume: VmId::from_u128(*id),
             path: (*path).into(),
             read_only: *read_only,
+            private: false,
         };
         VmPlan { mounts: mounts.iter().map(mount).collect(), ..plan }
     }

@@ -287,7 +287,7 @@ mod tests {
             hostname: "db.internal".into(),
             hosts: BTreeMap::from([("web".into(), IpAddr::from([10, 0, 0, 1]))]),
             ipv4_names_only: true,
-            mounts: vec![MountPlan { volume, path: "/data".into(), read_only: true }],
+            mounts: vec![MountPlan { volume, path: "/data".into(), read_only: true, private: false }],
             replace_grace_ms: Some(5),
             limits: LimitsPlan { disk_iops: Some(500), ..LimitsPlan::default() },
             ..vm

@@ -363,6 +363,10 @@ pub struct MountPlan {
     /// The guest cannot write to it. Not possible for `/`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
+    /// The volume is a copy for this VM alone. Its disk is writable even if the mount is read-only, so that
+    /// the guest can replay the journal. Only for agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub private: bool,
 }
 
 /// A nic and its configuration in the guest.

@@ -35,7 +35,7 @@ pub fn named(number: u128, name: &str) -> NamedVolumePlan {
 }
 
 pub fn mounted(volume: &NamedVolumePlan, path: &str, vm: VmPlan) -> VmPlan {
-    let mount = MountPlan { volume: volume.id, path: path.into(), read_only: false };
+    let mount = MountPlan { volume: volume.id, path: path.into(), read_only: false, private: false };
     VmPlan { mounts: [vm.mounts, vec![mount]].concat(), ..vm }
 }
 

@@ -119,7 +119,7 @@ fn of_run(
     let vm = run.vm.and_then(|vm| state.vm(vm)).filter(|vm| vm.desired != Desired::Gone);
     let age_ms = now.unix_ms.saturating_sub(run.run.added_ms);
     // A run whose VM has ended took no longer. Only its result is not recorded yet.
-    let continues = run.run.phase == RunPhase::Waiting || vm.is_some_and(|vm| !vm.is_over());
+    let continues = run.run.phase == RunPhase::Waiting || vm.is_some_and(|vm| !state.attempt_has_ended(vm));
     let deadline_ms = job.settings.deadline_ms.filter(|most| continues && age_ms >= *most);
     if let Some(deadline_ms) = deadline_ms.filter(|_| run.stopped.is_none()) {
         let reason = format!("it took longer than its deadline of {} s", deadline_ms.div_ceil(1000));
@@ -134,18 +134,32 @@ fn of_run(
             let reason = "its image could not be converted for its kernel within an hour".to_owned();
             return is_late.then_some(Command::Job(JobCommand::Stop { id, run: number, reason }));
         }
+        if let Some(forget) = forget_lost_attempt(state, job).filter(|_| run.refusals > 0) {
+            return Some(forget);
+        }
         let attempt = run.run.attempts.saturating_add(1);
         let (node, waits) = place(state, job)?;
         return Some(Command::Job(JobCommand::Begin { id, run: number, attempt, node, waits }));
     }
     let end = Command::Job(JobCommand::End { id, run: number, attempt: run.run.attempts, output: None });
     let Some(vm) = vm else { return Some(end) };
-    if vm.is_over() {
+    if state.attempt_obstacle(vm).is_some() {
+        return Some(end);
+    }
+    if state.attempt_has_ended(vm) {
         return (since(vm.id, true) >= RESULT_MS_MAX).then_some(end);
     }
     let longest_ms = STOP_MS_MAX.saturating_add(vm.spec.stop_grace_ms.unwrap_or(0));
     let hangs = run.stopped.is_some() && since(vm.id, false) >= longest_ms;
     hangs.then_some(Command::DeleteVm { id: vm.id, force: true, if_generation: None })
+}
+
+/// Frees the ports, address and quota of an earlier attempt whose node cannot confirm its removal. The node
+/// then keeps the disk, so this is done only for a run that is refused.
+fn forget_lost_attempt(state: &State, job: &JobRecord) -> Option<Command> {
+    let mut vms = job.runs.iter().filter_map(|run| state.vm(run.vm?));
+    let lost = vms.find(|vm| vm.desired == Desired::Gone && state.is_lost_with_node(vm))?;
+    Some(Command::ForgetVm { id: lost.id, epoch: lost.epoch })
 }
 
 /// Whether the image of a job has to be converted first, because the kernel of its VMs has no EROFS
@@ -165,7 +179,7 @@ fn is_blocked(job: &JobRecord, run: &RunRecord) -> bool {
 /// The node for the next VM of a job, and whether the VM has to wait for room there.
 fn place(state: &State, job: &JobRecord) -> Option<(NodeId, bool)> {
     let any = state.nodes().next().map(|node| node.id)?;
-    let needs = state.mount_needs(job.id.untyped(), &job.project, &job.attachments, job.spec.disk_mib);
+    let needs = state.attempt_needs(job);
     // The state refuses the VM for the same reason, and keeps that for users.
     let Ok(needs) = needs else { return Some((any, false)) };
     let image = state.image(&job.spec.image).filter(|_| state.all_keep_images());

@@ -154,3 +154,17 @@ fn a_run_that_was_planned_with_other_rules_of_its_time_zone_comes_once() {
         assert_eq!((job.next_ms, job.runs.len(), job.skipped), (Some(27 * HOUR), 1, 0));
     }
 }
+
+#[test]
+fn an_attempt_on_a_lost_node_ends_and_leaves_its_quota_to_the_retry() {
+    let mut cluster = cluster(JobSettings { retries: 1, ..JobSettings::default() }, None);
+    let quota = blixard_api::project::Quota { vms: Some(1), ..Default::default() };
+    cluster.run(Command::SetQuota { project: "default".into(), quota }).unwrap();
+    let mut memory = Memory::default();
+    work(&mut cluster, &mut memory, 0);
+    cluster.run(Command::Node { node: 1, change: crate::state::NodeChange::ForceDown }).unwrap();
+    assert_eq!(work(&mut cluster, &mut memory, 0), ["end_run"]);
+    assert_eq!(work(&mut cluster, &mut memory, 10_000), ["begin_run"]);
+    assert_eq!(work(&mut cluster, &mut memory, 11_000), ["forget_vm", "begin_run"]);
+    assert!(cluster.state.vm_named("default", "work-1-2").is_some());
+}

@@ -348,6 +348,9 @@ impl From<JobRefusal> for Failure {
                 .suggest(format!("choose another name, or remove it: blixard job rm {name}")),
             JobRefusal::IdTaken(_) => Self::conflict(text).suggest("choose a new id for another job"),
             JobRefusal::TooMany(_) => Self::no_capacity(text).suggest("blixard job rm NAME"),
+            JobRefusal::Temporary { .. } => {
+                Self::conflict(text).suggest("take a snapshot that stays: blixard volume snapshot VOLUME")
+            }
             JobRefusal::Runs { name, .. } => Self::conflict(text).suggest(format!(
                 "wait for its end: blixard job inspect {name}; or let runs overlap: --overlap allow"
             )),

@@ -185,7 +185,7 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
 }
 
 /// Why a VM leaves its node, or has none.
-fn departure(why: Departure) -> &'static str {
+pub(crate) fn departure(why: Departure) -> &'static str {
     match why {
         Departure::Drained => "its node is drained",
         Departure::Preempted => "a VM of higher priority needs its room",

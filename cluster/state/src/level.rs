@@ -59,6 +59,9 @@ pub const UNSTARTED_LEVEL: u32 = 18;
 /// First feature level at which the next run of a job moves when the rules of its time zone change.
 pub const ZONE_LEVEL: u32 = 18;
 
+/// First feature level at which each attempt of a job runs once, and reads volumes through snapshots.
+pub const ATTEMPT_LEVEL: u32 = 18;
+
 /// First feature level at which the leader runs the rollouts of applications.
 pub const ROLLOUT_LEVEL: u32 = 18;
 

@@ -153,6 +153,7 @@ impl Understood {
         for vm in &mut plan.vms {
             vm.has_volume &= self.volumes;
             vm.ipv4_names_only &= self.ipv4_names;
+            vm.mounts.iter_mut().for_each(|mount| mount.private &= self.keep);
             vm.module_image = vm.module_image.filter(|_| self.module_images);
             if !self.saved_volumes && vm.fork.is_some() && !vm.mounts.is_empty() {
                 // Such an agent would refuse the whole plan. A VM that has not continued from its snapshot
@@ -282,7 +283,12 @@ fn volume_plan(volume: &VolumeRecord) -> NamedVolumePlan {
 /// The state keeps a volume as long as a VM mounts it.
 fn mount_plan(state: &State, vm: &VmRecord, mount: &Mount) -> Option<MountPlan> {
     let volume = state.volume_named(&vm.project, &mount.volume)?;
-    Some(MountPlan { volume: volume.id.untyped(), path: mount.path.clone(), read_only: mount.read_only })
+    Some(MountPlan {
+        volume: volume.id.untyped(),
+        path: mount.path.clone(),
+        read_only: mount.read_only,
+        private: volume.snapshot,
+    })
 }
 
 /// Names for the guest's `/etc/hosts`. A VM without a network has no gateway.

@@ -167,6 +167,12 @@ impl Api {
         };
         let is_other = || has_kernel(&vm.pins.image.digest.to_string()) || has_kernel(&wanted.spec.image);
         let renew_kernel = renew_kernel || (renew_image && wanted.spec.kernel.is_none() && is_other());
+        let differs =
+            wanted.spec.restart != vm.spec.restart || wanted.attachments.mounts != vm.attachments.mounts;
+        if differs && state.is_attempt(vm.id) {
+            let text = format!("the VM {:?} belongs to a job, which sets its restarts and volumes", vm.name);
+            return Err(Failure::conflict(text).suggest("give the job other --retries or volumes"));
+        }
         drop(state);
         Ok(VmUpdate {
             name: wanted.name.unwrap_or_else(|| vm.name.clone()),

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use blixard_api::job::{JOB_LABEL, JobRun, Overlap, RUN_LABEL, RunPhase};
-use blixard_api::vm::{Desired, Phase, VmSpec};
+use blixard_api::vm::{Desired, VmSpec};
 use blixard_api::{JobId, VmId};
-use blixard_vmm_api::ExitReason;
 
-use crate::events::how_it_ended;
+use crate::job::attempt::End;
 use crate::job::{ACTIVE_RUNS_MAX, JOBS_MAX, OutputRecord, PROJECT_JOBS_MAX, RunRecord, WAIT_MS_MAX, waits};
 use crate::table::Record;
 use crate::vm::apply::Place;
@@ -20,14 +19,6 @@ const RETRY_MS_MAX: u64 = 360_000;
 /// The same for a VM that could not be created.
 const REFUSED_MS: u64 = 1_000;
 const REFUSED_MS_MAX: u64 = 60_000;
-
-/// How an attempt has ended.
-struct End {
-    code: Option<u8>,
-    /// Why it has failed; `None` if it has not.
-    failure: Option<String>,
-    may_retry: bool,
-}
 
 impl State {
     pub(crate) fn run_job_command(&mut self, command: &JobCommand, now_ms: u64) -> Outcome {
@@ -186,6 +177,9 @@ impl State {
     }
 
     fn put_job(&mut self, job: JobRecord) -> Answer {
+        if let Some(before) = self.jobs.get(&job.id) {
+            self.job_index.remove(before);
+        }
         let job = self.jobs.put(job);
         job.index(self);
         Answer::Job(job)
@@ -279,8 +273,8 @@ impl State {
         let mut spec = job.spec.clone();
         spec.labels.insert(JOB_LABEL.into(), job.name.clone());
         spec.labels.insert(RUN_LABEL.into(), number.to_string());
-        let project = job.project.clone();
-        let created = self.create_vm(vm, &project, &name, (&spec, &job.attachments), place, now_ms);
+        let created = self.create_attempt(&job, (vm, &name), &spec, place, now_ms);
+        let created = created.map_err(|refusal| self.reason_to_wait(&job, refusal));
         let Some(run) = job.run_mut(number) else { return Answer::Done };
         match created {
             Ok(_) => {
@@ -291,10 +285,10 @@ impl State {
                 (run.run.exit_code, run.run.reason) = (None, None);
                 (run.vm, run.refusals) = (Some(vm), 0);
             }
-            Err(refusal) => {
+            Err(reason) => {
                 run.next_ms = now_ms.saturating_add(pause(REFUSED_MS, run.refusals, REFUSED_MS_MAX));
                 run.refusals = run.refusals.saturating_add(1);
-                run.run.reason = Some(for_project(refusal).to_string());
+                run.run.reason = Some(reason);
                 if now_ms.saturating_sub(run.due_ms) >= WAIT_MS_MAX {
                     run.run.phase = RunPhase::Failed;
                     run.run.ended_at_ms = Some(now_ms);
@@ -304,6 +298,14 @@ impl State {
             }
         }
         self.put_job(job)
+    }
+
+    fn reason_to_wait(&self, job: &JobRecord, refusal: Refusal) -> String {
+        let lacks_room = matches!(refusal, Refusal::OverQuota { .. } | Refusal::NoRoom { .. });
+        match self.mounts_to_snapshot(job).first().filter(|_| lacks_room) {
+            Some((mount, _)) => format!("{refusal}; the run includes a snapshot of {:?}", mount.volume),
+            None => for_project(refusal).to_string(),
+        }
     }
 
     fn stop_run(&mut self, job: &mut JobRecord, number: u64, reason: &str, now_ms: u64) {
@@ -318,7 +320,8 @@ impl State {
         if run.stopped.is_none() {
             run.stopped = Some(reason.to_owned());
             // A VM that has ended is left as it is: its result may not be recorded yet.
-            if let Some(vm) = run.vm.and_then(|vm| self.vms.get(&vm)).filter(|vm| !vm.is_over()).cloned() {
+            let vm = run.vm.and_then(|vm| self.vms.get(&vm));
+            if let Some(vm) = vm.filter(|vm| !self.attempt_has_ended(vm)).cloned() {
                 // It cannot fail: the VM exists and is not being deleted.
                 let _ = self.stop_vm(vm.id, vm.spec.grace_ms(None), None);
             }
@@ -337,10 +340,10 @@ impl State {
         let Some(run) = job.run(number).filter(is_this) else { return Ok(Answer::Done) };
         let vm = run.vm.and_then(|vm| self.vms.get(&vm)).cloned();
         let end = match vm.as_deref().filter(|vm| vm.desired != Desired::Gone) {
-            Some(vm) if !vm.is_over() => return Ok(Answer::Done),
             Some(vm) => {
+                let Some(end) = self.end_of_attempt(vm) else { return Ok(Answer::Done) };
                 self.check_copied(vm)?;
-                how(vm)
+                end
             }
             None => End { code: None, failure: Some("its VM was removed".into()), may_retry: false },
         };
@@ -375,6 +378,11 @@ impl State {
         }
         if let Some(vm) = vm {
             self.delete_vm(vm.id, true, None)?;
+            if self.runs_once(&vm) && self.is_lost_with_node(&vm) {
+                // With an older plan, a node that returns would thaw the VM beside the next attempt.
+                let without = self.touch_plan(vm.node);
+                self.give_away(vm.node, without);
+            }
         }
         self.forget_output(id, number);
         if let Some(text) = output.filter(|text| !text.is_empty()) {
@@ -420,20 +428,6 @@ fn for_project(mut refusal: Refusal) -> Refusal {
 /// The pause after a number of failures in a row.
 fn pause(first_ms: u64, failures: u32, most_ms: u64) -> u64 {
     first_ms.saturating_mul(1_u64.checked_shl(failures).unwrap_or(u64::MAX)).min(most_ms)
-}
-
-/// The result of a VM that has ended.
-fn how(vm: &VmRecord) -> End {
-    let observed = &vm.observed;
-    // A guest with an older init reports no exit code.
-    let is_clean = observed.phase == Phase::Stopped && observed.exit == Some(ExitReason::PowerOff);
-    let code = observed.workload.map(|exit| exit.shell_code()).or(is_clean.then_some(0));
-    if vm.desired == Desired::Stopped {
-        return End { code, failure: Some("its VM was stopped".into()), may_retry: false };
-    }
-    let has_succeeded = code == Some(0) && observed.phase == Phase::Stopped && !observed.interrupted;
-    let failure = (!has_succeeded).then(|| how_it_ended(observed));
-    End { code, failure, may_retry: true }
 }
 
 #[cfg(test)]

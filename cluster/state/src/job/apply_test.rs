@@ -2,6 +2,8 @@
 
 use blixard_api::attachments::Attachments;
 use blixard_api::job::{JobSettings, Overlap, RunPhase};
+use blixard_api::vm::Phase;
+use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::guest::WorkloadExit;
 use proptest::prelude::*;
 
@@ -60,14 +62,14 @@ pub fn job(edit: impl FnOnce(&mut JobSettings)) -> NewJob {
     }
 }
 
-fn run(cluster: &mut Cluster, command: JobCommand) -> JobRecord {
+pub fn run(cluster: &mut Cluster, command: JobCommand) -> JobRecord {
     match cluster.run(Command::Job(command)).unwrap() {
         Answer::Job(job) => job.as_ref().clone(),
         _ => cluster.state.job(job_id(100)).unwrap().as_ref().clone(),
     }
 }
 
-fn put(cluster: &mut Cluster, new: NewJob) -> JobRecord {
+pub fn put(cluster: &mut Cluster, new: NewJob) -> JobRecord {
     run(cluster, JobCommand::Put(Box::new(new)))
 }
 
@@ -79,16 +81,16 @@ fn plan(planned_ms: u64, next_ms: u64) -> JobCommand {
     JobCommand::Plan { id: job_id(100), planned_ms, next_ms: Some(next_ms), schedule: hourly() }
 }
 
-fn begin(run: u64, attempt: u32) -> JobCommand {
+pub fn begin(run: u64, attempt: u32) -> JobCommand {
     JobCommand::Begin { id: job_id(100), run, attempt, node: 1, waits: false }
 }
 
-fn end(run: u64, attempt: u32) -> JobCommand {
+pub fn end(run: u64, attempt: u32) -> JobCommand {
     JobCommand::End { id: job_id(100), run, attempt, output: Some(format!("output of {run}.{attempt}\n")) }
 }
 
 /// The workload of the newest attempt of a run ends with this code.
-fn exit(cluster: &mut Cluster, number: u64, code: u8) {
+pub fn exit(cluster: &mut Cluster, number: u64, code: u8) {
     let vm = cluster.state.job(job_id(100)).unwrap().run(number).unwrap().vm.unwrap();
     let vm = cluster.state.vm(vm).unwrap().clone();
     let observed = Box::new(Observed {

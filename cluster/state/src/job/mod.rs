@@ -6,6 +6,8 @@
 //! nothing.
 
 pub(crate) mod apply;
+mod attempt;
+mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -90,6 +92,7 @@ impl Record for JobRecord {
 
     fn index(self: &Arc<Self>, state: &mut State) {
         state.job_index.names.insert((self.project.clone(), self.name.clone()), self.id);
+        state.job_index.attempts.extend(self.attempts());
     }
 }
 
@@ -119,6 +122,11 @@ impl JobRecord {
     /// Its runs that have not ended.
     pub fn active(&self) -> impl Iterator<Item = &RunRecord> {
         self.runs.iter().filter(|run| !run.run.phase.has_ended())
+    }
+
+    /// The VMs of its attempts whose results are not recorded yet.
+    fn attempts(&self) -> impl Iterator<Item = VmId> {
+        self.runs.iter().filter(|run| run.run.phase == RunPhase::Running).filter_map(|run| run.vm)
     }
 
     /// Its schedule and time zone.
@@ -357,6 +365,14 @@ pub enum JobRefusal {
     /// There are as many jobs as possible.
     #[error("the limit of {0} jobs is reached")]
     TooMany(usize),
+    /// The snapshot of an attempt may be removed before a copy of it is complete.
+    #[error("the snapshot {snapshot:?} is removed when the VM {vm:?} of a job ends, so it cannot be copied")]
+    Temporary {
+        /// Name of the snapshot.
+        snapshot: String,
+        /// Name of the VM.
+        vm: String,
+    },
     /// A user asks for a run, and the job has one that has not ended.
     #[error("run {run} of the job {name:?} has not ended")]
     Runs {
@@ -378,6 +394,8 @@ impl From<JobRefusal> for Refusal {
 pub(crate) struct JobIndex {
     /// Jobs by project and name.
     names: BTreeMap<(String, String), JobId>,
+    /// See [`State::is_attempt`].
+    attempts: BTreeSet<VmId>,
     /// Revision, job and run of each output, the oldest first.
     ages: BTreeSet<(u64, JobId, u64)>,
     /// Bytes of all output.
@@ -387,6 +405,9 @@ pub(crate) struct JobIndex {
 impl JobIndex {
     fn remove(&mut self, job: &JobRecord) {
         self.names.remove(&(job.project.clone(), job.name.clone()));
+        for vm in job.attempts() {
+            self.attempts.remove(&vm);
+        }
     }
 
     fn remove_output(&mut self, output: &OutputRecord) {

@@ -192,6 +192,7 @@ impl State {
             // It was off the plan already, so nothing of it runs.
             vm.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(vm.start) };
         }
+        self.remove_temporary_snapshots(&mut vm);
         vm.desired = Desired::Gone;
         vm.keep_disk = keep;
         vm.generation = vm.generation.saturating_add(1);
@@ -227,8 +228,10 @@ impl State {
         }
         note_begin(&mut vm);
         self.note_volume(&mut vm);
-        self.note_departure(&mut vm);
-        self.start_interrupted(&mut vm);
+        if !self.runs_once(&vm) {
+            self.note_departure(&mut vm);
+            self.start_interrupted(&mut vm);
+        }
         self.put_vm(vm);
     }
 

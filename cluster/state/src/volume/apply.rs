@@ -13,8 +13,8 @@ use blixard_api::{VmId, VolumeId};
 use crate::scheduler::{Explanation, Reason, Size};
 use crate::volume::{NODE_VOLUMES_MAX, Original, VOLUME_PLAN_BYTES, VOLUMES_MAX};
 use crate::{
-    Answer, JobRecord, NewVolume, NodeId, Outcome, PLAN_BYTES_MAX, Refusal, State, VmRecord, VolumeCommand,
-    VolumeRecord, VolumeRefusal, scheduling,
+    Answer, JobRecord, JobRefusal, NewVolume, NodeId, Outcome, PLAN_BYTES_MAX, Refusal, State, VmRecord,
+    VolumeCommand, VolumeRecord, VolumeRefusal, scheduling,
 };
 
 /// What a copy is made from.
@@ -87,7 +87,7 @@ impl State {
     }
 
     /// The record of a new volume, and the volume that it replaces.
-    fn record_for(
+    pub(crate) fn record_for(
         &self,
         new: &NewVolume,
         now_ms: u64,
@@ -203,6 +203,9 @@ impl State {
             .volume(VolumeId::from_untyped(id))
             .filter(|volume| volume.project == project && volume.removed_since == 0);
         let volume = volume.ok_or_else(|| VolumeRefusal::Unknown(id.to_string()))?;
+        if let Some(vm) = self.owner_of_snapshot(volume) {
+            return Err(JobRefusal::Temporary { snapshot: volume.name.clone(), vm: vm.name.clone() }.into());
+        }
         let node = volume.node.filter(|_| volume.exists);
         let node = node.ok_or_else(|| VolumeRefusal::Empty(volume.name.clone()))?;
         let original = Original { id, name: volume.name.clone(), is_vm: false, saved: None };
@@ -275,6 +278,7 @@ impl State {
         let mut gone = vec![volume.clone()];
         if snapshots {
             let all = self.volumes_of(&volume.project, None).filter(of_this);
+            let all = all.filter(|snapshot| self.owner_of_snapshot(snapshot).is_none());
             gone.extend(all.map(|snapshot| snapshot.as_ref().clone()));
         }
         let is_deleted = |id: VmId| gone.iter().any(|volume| volume.id.untyped() == id);

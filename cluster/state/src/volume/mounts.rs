@@ -26,7 +26,7 @@ pub struct MountNeeds {
 }
 
 impl MountNeeds {
-    fn missing_mib(&self) -> u64 {
+    pub(crate) fn missing_mib(&self) -> u64 {
         self.missing.iter().fold(0, |sum, (_, size)| sum.saturating_add(*size))
     }
 }
@@ -39,6 +39,19 @@ impl State {
     pub fn mount_needs(
         &self,
         vm: VmId,
+        project: &str,
+        attachments: &Attachments,
+        default_mib: u64,
+    ) -> Result<MountNeeds, Refusal> {
+        let needs = self.locate_mounts(project, attachments, default_mib)?;
+        self.check_serials(project, &attachments.mounts)?;
+        self.check_free(vm, project, &attachments.mounts)?;
+        Ok(needs)
+    }
+
+    /// Like [`Self::mount_needs`], whether or not other VMs use the volumes.
+    pub(crate) fn locate_mounts(
+        &self,
         project: &str,
         attachments: &Attachments,
         default_mib: u64,
@@ -76,8 +89,6 @@ impl State {
             }
         }
         needs.node = first.map(|(_, node)| node);
-        self.check_serials(project, &attachments.mounts)?;
-        self.check_free(vm, project, &attachments.mounts)?;
         Ok(needs)
     }
 

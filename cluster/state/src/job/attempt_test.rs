@@ -1,0 +1,145 @@
+//! Tests of attempts that are interrupted, and of their snapshots.
+
+use blixard_api::attachments::Mount;
+use blixard_api::job::{JobRun, RunPhase};
+use blixard_api::project::Quota;
+
+use super::*;
+use crate::job::apply::tests::{begin, end, exit, job, put, run};
+use crate::plan::plan_for;
+use crate::testing::{Cluster, create_with_volume, job_id};
+use crate::{Command, JobCommand, NewJob, NodeChange, Observed, VmChange, VolumeCommand};
+
+fn once(retries: u32) -> NewJob {
+    job(|settings| (settings.schedule, settings.retries) = (None, retries))
+}
+
+fn attempt(cluster: &Cluster) -> VmRecord {
+    cluster.state.vm_named("default", "backup-1").unwrap().as_ref().clone()
+}
+
+fn begun(mut cluster: Cluster, job: NewJob) -> (Cluster, VmId) {
+    put(&mut cluster, job);
+    run(&mut cluster, begin(1, 1));
+    let id = attempt(&cluster).id;
+    (cluster, id)
+}
+
+fn result(cluster: &mut Cluster) -> JobRun {
+    run(cluster, end(1, 1)).runs[0].run.clone()
+}
+
+fn report_end(cluster: &mut Cluster, id: VmId, exit: ExitReason) {
+    let observed =
+        Observed { phase: Phase::Stopped, exit: Some(exit), guest_ready: true, ..Observed::nothing(1) };
+    cluster.run(Command::RecordReport { id, node: 1, epoch: 1, observed: Box::new(observed) }).unwrap();
+}
+
+#[test]
+fn a_preempted_attempt_keeps_its_result_and_only_retries_repeat_it() {
+    for (code, retries, phase) in [
+        (Some(0), 1, RunPhase::Succeeded),
+        (Some(143), 0, RunPhase::Failed),
+        (Some(143), 1, RunPhase::Waiting),
+        (None, 0, RunPhase::Failed),
+    ] {
+        let (mut cluster, id) = begun(Cluster::new(16), once(retries));
+        let change = VmChange::Evict { why: Departure::Preempted, grace_ms: 1000 };
+        cluster.run(Command::Vm { id, epoch: 1, change }).unwrap();
+        assert_eq!(result(&mut cluster).phase, RunPhase::Running);
+        match code {
+            Some(code) => exit(&mut cluster, 1, code),
+            None => report_end(&mut cluster, id, ExitReason::PowerOff),
+        }
+        assert!(!cluster.state.may_be_placed(&attempt(&cluster)));
+        let ended = result(&mut cluster);
+        assert_eq!((ended.phase, ended.exit_code), (phase, code));
+        assert!(ended.reason.is_none_or(|reason| reason.contains("higher priority")));
+    }
+}
+
+#[test]
+fn a_reboot_of_the_guest_ends_the_attempt_from_its_level_on() {
+    for (level, expected) in [(ATTEMPT_LEVEL, (1, RunPhase::Failed)), (17, (2, RunPhase::Running))] {
+        let (mut cluster, id) = begun(Cluster::at_level(16, level), once(0));
+        report_end(&mut cluster, id, ExitReason::Reset);
+        assert_eq!((attempt(&cluster).start, result(&mut cluster).phase), expected);
+    }
+}
+
+#[test]
+fn the_loss_of_a_node_ends_only_an_attempt_that_cannot_run_any_more() {
+    for (leased, on_node_loss, ends) in [
+        (true, OnNodeLoss::Restart, true),
+        (false, OnNodeLoss::Restart, false),
+        (true, OnNodeLoss::Wait, false),
+    ] {
+        let mut new = once(1);
+        new.spec.placement.on_node_loss = on_node_loss;
+        let (mut cluster, _) = begun(Cluster::with_nodes(16, 3), new);
+        cluster.run(Command::Node { node: 1, change: NodeChange::Leased(leased) }).unwrap();
+        cluster.lose(1).unwrap();
+        assert!(!cluster.state.may_be_placed(&attempt(&cluster)));
+        let with_vm = cluster.state.node(1).unwrap().plan_generation;
+        assert_eq!(result(&mut cluster).phase, if ends { RunPhase::Waiting } else { RunPhase::Running });
+        assert_eq!(cluster.state.node(1).unwrap().lease_generation > with_vm, ends);
+    }
+}
+
+/// A cluster in which a VM writes to the volume `data`, and a job that reads it.
+fn with_writer(level: u32) -> (Cluster, NewJob) {
+    let mut cluster = Cluster::at_level(16, level);
+    let writer = cluster.vm(create_with_volume(1, "db"));
+    report_volume(&mut cluster, "data", None);
+    let mut new = once(0);
+    new.attachments.mounts = vec![Mount { read_only: true, ..writer.attachments.mounts[0].clone() }];
+    (cluster, new)
+}
+
+fn report_volume(cluster: &mut Cluster, name: &str, problem: Option<String>) {
+    let (id, exists) = (cluster.state.volume_named("default", name).unwrap().id, problem.is_none());
+    cluster.run(Command::Volume(VolumeCommand::Report { id, node: 1, exists, problem })).unwrap();
+}
+
+#[test]
+fn each_end_of_an_attempt_removes_its_snapshot() {
+    let ends: [fn(&mut Cluster, VmRecord); 4] = [
+        |cluster, _| {
+            exit(cluster, 1, 0);
+            assert_eq!(result(cluster).phase, RunPhase::Succeeded);
+        },
+        |cluster, vm| {
+            report_volume(cluster, &vm.attachments.mounts[0].volume, Some("no space".into()));
+            assert!(result(cluster).reason.unwrap().contains("no space"));
+        },
+        |cluster, vm| drop(cluster.vm(Command::DeleteVm { id: vm.id, force: true, if_generation: None })),
+        |cluster, _| drop(run(cluster, JobCommand::Delete { id: job_id(100) })),
+    ];
+    for end_it in ends {
+        let (cluster, new) = with_writer(ATTEMPT_LEVEL);
+        let (mut cluster, id) = begun(cluster, new);
+        let plan = plan_for(&cluster.state, 1).unwrap();
+        let mount = &plan.vms.iter().find(|vm| vm.vm == id).unwrap().mounts[0];
+        assert!(mount.read_only && mount.private);
+        let vm = attempt(&cluster);
+        end_it(&mut cluster, vm);
+        let after = plan_for(&cluster.state, 1).unwrap();
+        assert!(after.removed.contains(&mount.volume));
+        assert_eq!(after.volumes.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>(), ["data"]);
+    }
+}
+
+#[test]
+fn a_run_whose_snapshot_is_refused_waits_and_creates_nothing() {
+    for (level, reason) in [(ATTEMPT_LEVEL, "a snapshot of \"data\""), (17, "only one VM at a time")] {
+        let (mut cluster, new) = with_writer(level);
+        let used = cluster.state.usage("default");
+        // This is enough for the VM or for the snapshot.
+        let quota = Quota { disk_mib: Some(used.disk_mib + new.spec.disk_mib), ..Quota::default() };
+        cluster.run(Command::SetQuota { project: "default".into(), quota }).unwrap();
+        put(&mut cluster, new);
+        let given = run(&mut cluster, begin(1, 1)).runs[0].run.reason.clone().unwrap();
+        assert!(given.contains(reason), "{given}");
+        assert_eq!(cluster.state.usage("default"), used);
+    }
+}
