@@ -34,6 +34,7 @@ tests:
       - {series: 'blixard_vm_starts_total{job="blixard",instance="a",result="failed"}', values: 0+0x20 1+0x19}
       - {series: 'blixard_vms_health{job="blixard",instance="a",health="unhealthy"}', values: 0+0x40}
       - {series: 'blixard_vms_health{job="blixard",instance="a",health="healthy"}', values: 5+0x40}
+      - {series: 'blixard_job_skipped_runs_total{job="blixard",instance="a",name="backup",project="p"}', values: 2+0x40}
       - {series: 'blixard_image_missing_blobs{job="blixard",instance="a"}', values: 0+0x40}
       - {series: 'blixard_certificate_expiry_timestamp_seconds{job="blixard",instance="a"}', values: 7776000+0x40}
       - {series: 'blixard_log_dropped_lines_total{job="blixard",instance="a"}', values: 7+0x40}
@@ -206,6 +207,24 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{alertname="BlixardVmsUnhealthy"}', value: 1}]
+  - name: BlixardJobFailed
+    interval: 1m
+    input_series:
+      - {series: 'blixard_job_failed{job="blixard",instance="a",name="backup",project="p"}', values: _x20 1+0x19}
+      - {series: 'blixard_job_failed{job="blixard",instance="b",name="backup",project="p"}', values: _x20 1+0x19}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardJobFailed"}', value: 1}]
+  - name: BlixardJobRunsSkipped
+    interval: 1m
+    input_series:
+      - {series: 'blixard_job_skipped_runs_total{job="blixard",instance="a",name="backup",project="p"}', values: 0+0x20 1+0x19}
+      - {series: 'blixard_job_skipped_runs_total{job="blixard",instance="b",name="backup",project="p"}', values: 0+0x20 1+0x19}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardJobRunsSkipped"}', value: 1}]
   - name: BlixardImagesMissing
     interval: 1m
     input_series:

@@ -127,6 +127,18 @@ groups:
         annotations:
           summary: '{{ $value }} VMs are unhealthy'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardvmsunhealthy
+      - alert: BlixardJobFailed
+        expr: max by (job, project, name) (blixard_job_failed) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The last run of the job {{ $labels.project }}/{{ $labels.name }} has failed'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardjobfailed
+      - alert: BlixardJobRunsSkipped
+        expr: max by (job, project, name) (increase(blixard_job_skipped_runs_total[30m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'Runs of the job {{ $labels.project }}/{{ $labels.name }} are skipped'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardjobrunsskipped
       - alert: BlixardImagesMissing
         expr: blixard_image_missing_blobs > 0
         for: 15m

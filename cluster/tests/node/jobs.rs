@@ -54,6 +54,7 @@ fn a_job_runs_and_its_result_and_output_stay_after_its_vm_and_a_restart() {
     node.until("it has failed", || phase(&node, "migrate") == "failed");
     let metrics = node.get("/metrics").text();
     assert!(metrics.contains("blixard_job_runs{result=\"failed\"} 1"), "{metrics}");
+    assert_eq!(metrics.matches("blixard_job_failed{name=").count(), 1, "{metrics}");
 
     assert!(node.terminate());
     node.start();

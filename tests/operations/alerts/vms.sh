@@ -35,3 +35,29 @@ unhealthy_vm() {
     runbook rig0 'blixard update --now --disk-bps RATE VM' RATE=50MB VM=alerts-web
     remove_vms
 }
+
+# The first run hangs, so the next one is skipped. Later runs find its file, and succeed.
+skipped_and_failed_runs() {
+    remove_job
+    quiet JobFailed JobRunsSkipped
+    try blixard run --name alerts-job --schedule '* * * * *' -v alerts-job:/data busybox \
+        sh -c '[ ! -e /data/ran ] || exit 0; touch /data/ran; sync; echo hanging; exec sleep 100000'
+    soon 180 sh -c 'blixard logs alerts-job-1 | grep -q hanging'
+
+    fires JobRunsSkipped
+    try blixard job pause alerts-job
+    shows running rig0 'blixard job ls JOB' JOB=alerts-job
+    runbook rig0 'blixard stop VM' VM=alerts-job-1
+
+    fires JobFailed
+    shows 'was stopped' rig0 'blixard job ls JOB' JOB=alerts-job
+    shows hanging rig0 'blixard job logs JOB' JOB=alerts-job
+    runbook rig0 'blixard job run JOB' JOB=alerts-job
+    quiet JobFailed JobRunsSkipped
+    remove_job
+}
+
+remove_job() {
+    ! blixard job inspect alerts-job >/dev/null 2>&1 || try blixard job rm alerts-job
+    ! blixard volume inspect alerts-job >/dev/null 2>&1 || try blixard volume rm alerts-job
+}

@@ -1,6 +1,7 @@
 //! The metrics of the node. A scrape reads only this process and local files: it asks neither the agent nor
 //! another node.
 
+mod job_metrics;
 mod node_metrics;
 pub(crate) mod starts;
 pub(crate) mod vm_metrics;

@@ -36,6 +36,7 @@ pub(in crate::service) fn write(api: &Api, text: &mut Text) {
     let state = api.consensus.replica().state();
     nodes(&state, text);
     workloads(&state, text);
+    super::job_metrics::write(&state, text);
     room(api, &state, text);
 }
 
