@@ -170,6 +170,8 @@ actions! {
     QuotaSet = "quota:set", Administer, Project;
     NetworkChooseAddresses = "network:choose-addresses", Administer, Project;
     VmPublishSsh = "vm:publish-ssh", Administer, Project;
+    VmTolerate = "vm:tolerate", Administer, Project;
+    VmPreemptOthers = "vm:preempt-others", Administer, Project;
     ImageImport = "image:import", Administer, Cluster;
     ImagePull = "image:pull", Administer, Cluster;
     ImageTag = "image:tag", Administer, Cluster;

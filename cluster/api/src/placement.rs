@@ -354,6 +354,10 @@ pub struct Preemption {
     /// Time that each of them has to shut down, in milliseconds. With the default, a VM with
     /// `stop_grace_ms` has that time instead.
     pub grace_ms: u64,
+    /// Only VMs of the same project may be stopped. The cluster sets this for a caller who lacks the action
+    /// `vm:preempt-others`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub within_project: bool,
 }
 
 impl Preemption {
@@ -365,7 +369,7 @@ impl Preemption {
 
 impl Default for Preemption {
     fn default() -> Self {
-        Self { policy: PreemptionPolicy::Never, grace_ms: EVICTION_GRACE_MS }
+        Self { policy: PreemptionPolicy::Never, grace_ms: EVICTION_GRACE_MS, within_project: false }
     }
 }
 

@@ -186,7 +186,16 @@ mod tests {
             assert!(!declaration.properties.contains(&Property::Open), "{declaration:?}");
             unused.retain(|action| *action != declaration.action);
         }
-        // The first two depend on the body of a request.
-        assert_eq!(unused, [Action::NetworkChooseAddresses, Action::VmPublishSsh, Action::Other]);
+        // All but the last depend on the body of a request.
+        assert_eq!(
+            unused,
+            [
+                Action::NetworkChooseAddresses,
+                Action::VmPublishSsh,
+                Action::VmTolerate,
+                Action::VmPreemptOthers,
+                Action::Other
+            ]
+        );
     }
 }

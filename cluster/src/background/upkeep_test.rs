@@ -126,7 +126,8 @@ fn an_evicted_vm_has_its_own_grace_time_unless_another_one_is_named() {
             let memory_mib = cluster.state.vm(id(1)).unwrap().spec.memory_mib;
             make(cluster, 2, 1, true, |spec| {
                 (spec.memory_mib, spec.placement.priority) = (memory_mib, 900);
-                spec.placement.preemption = Preemption { policy: PreemptionPolicy::LowerPriority, grace_ms };
+                spec.placement.preemption =
+                    Preemption { policy: PreemptionPolicy::LowerPriority, grace_ms, within_project: false };
             })
         })
     };

@@ -13,7 +13,7 @@ use super::authz::Grant;
 use super::error::detail;
 use super::input::Parsed;
 use super::options::{Freshness, Listing, ReadJobOutput};
-use super::vms::{self, vm_network};
+use super::vms::{self, privileges, vm_network};
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions, items};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
@@ -152,6 +152,14 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
         &api.consensus.replica().state(),
         &new.attachments.ports,
         &[],
+    )?;
+    let before =
+        api.consensus.replica().state().job_named(project, &new.name).filter(|_| new.replace).cloned();
+    privileges::confine(
+        &cx.caller,
+        api.feature_level(),
+        &mut new.spec,
+        before.as_ref().map(|job| &job.spec),
     )?;
     let subject = || Subject::job(project, &new.name, new.id, &new.spec, &new.attachments);
     api.hooks.before(Event::BeforeCreate, subject, project).await?;

@@ -53,6 +53,9 @@ pub const IPV4_NAMES_LEVEL: u32 = 18;
 /// First feature level at which the leader removes VMs that have ended.
 pub const AUTO_REMOVE_LEVEL: u32 = 18;
 
+/// First feature level at which the preemptions of a VM can be limited to its project.
+pub const PREEMPTION_LEVEL: u32 = 18;
+
 /// First feature level at which a VM can be created without a start.
 pub const UNSTARTED_LEVEL: u32 = 18;
 
@@ -76,8 +79,11 @@ const NEWEST_LEVEL: u32 = 18;
 
 /// The levels of the fields that VMs and jobs have got since version 0.1.0. A field that is missing here
 /// needs the newest level, so it cannot reach a member that would refuse it.
-const FIELD_LEVELS: &[(&str, u32)] =
-    &[("spec.stop_grace_ms", STOP_GRACE_LEVEL), ("spec.auto_remove", AUTO_REMOVE_LEVEL)];
+const FIELD_LEVELS: &[(&str, u32)] = &[
+    ("spec.stop_grace_ms", STOP_GRACE_LEVEL),
+    ("spec.auto_remove", AUTO_REMOVE_LEVEL),
+    ("spec.placement.preemption.within_project", PREEMPTION_LEVEL),
+];
 
 /// The level that those fields need in an object with `spec`, `attachments` or `settings`.
 pub(crate) fn of_fields(config: serde_json::Value) -> u32 {

@@ -16,10 +16,11 @@ use crate::named_volumes::disk;
 use crate::volumes::kept_disk;
 
 /// The actions that have no request here, each with the reason.
-const WITHOUT_REQUEST: [(Action, &str); 4] = [
+const WITHOUT_REQUEST: [(Action, &str); 5] = [
     (Action::ClusterInit, "no token permits it, only the node's socket"),
     (Action::NodeJoin, "no API token permits it, only the node's socket or a join token"),
     (Action::VmPublishSsh, "the node refuses the port 22 if the machine of the test runs an SSH server"),
+    (Action::VmPreemptOthers, "without it a request succeeds too, and the VM preempts only its project"),
     (Action::Other, "it stands for requests that the API does not have"),
 ];
 /// Stands for a request without a body.
@@ -126,6 +127,11 @@ fn vms(roles: &mut Roles<'_>, agent: &SimAgent) {
     agent.wait_for_plan(|plan| plan.vms.len() == 2).unwrap();
     roles.all(&[
         (Action::VmUpdate, "PATCH P/vms/web", json!({"spec": {"labels": {"a": "b"}}})),
+        (
+            Action::VmTolerate,
+            "PATCH P/vms/web",
+            json!({"spec": {"placement": {"tolerations": [{"key": "a"}]}}}),
+        ),
         (Action::VmRestart, "POST P/vms/web:restart", NONE),
         (Action::VmStop, "POST P/vms/web:stop", NONE),
         (Action::VmStart, "POST P/vms/web:start", NONE),

@@ -120,7 +120,7 @@ impl PlacementOptions {
         if !self.accelerators.is_empty() {
             placement.accelerators = self.accelerators.iter().cloned().collect();
         }
-        let Preemption { policy, grace_ms } = placement.preemption;
+        let Preemption { policy, grace_ms, within_project } = placement.preemption;
         placement.priority = self.priority.unwrap_or(placement.priority);
         placement.preemption = Preemption {
             policy: self.preempt.map_or(policy, |which| match which {
@@ -129,6 +129,8 @@ impl PlacementOptions {
                 PreemptOption::CostAware => PreemptionPolicy::CostAware,
             }),
             grace_ms: self.preempt_grace.map_or(grace_ms, units::milliseconds),
+            // The cluster sets it again if this user may not preempt other projects.
+            within_project: within_project && self.preempt.is_none(),
         };
         placement.strategy = self.strategy.map_or(placement.strategy, |which| match which {
             StrategyOption::Spread => Strategy::Spread,

@@ -7,6 +7,7 @@ mod log_lines;
 mod log_source;
 pub(crate) mod logs;
 mod placement;
+pub(super) mod privileges;
 mod steps;
 pub(crate) mod streams;
 mod update;
@@ -66,7 +67,7 @@ impl Operation for endpoint::CreateVm {
         if let Some((revision, kept)) = api.recall_or_check(key.as_ref(), expected, list).await? {
             return Ok(api.vm_answer(revision, kept)?.map(OrDryRun::Done));
         }
-        let wanted = match api.check(project, body.parse()?) {
+        let mut wanted = match api.check(project, body.parse()?) {
             // An image may just have been added, or a larger node may have joined, through another node.
             Err(failure)
                 if failure.status == StatusCode::INSUFFICIENT_STORAGE
@@ -81,6 +82,7 @@ impl Operation for endpoint::CreateVm {
             }
             checked => checked?,
         };
+        privileges::confine(caller, api.feature_level(), &mut wanted.spec, None)?;
         let ports = &wanted.attachments.ports;
         vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, &[])?;
         let name = wanted.name.clone().unwrap_or_else(|| default_name("vm", wanted.id));
@@ -247,8 +249,11 @@ impl Operation for endpoint::ForkVm {
         }
         let name = &api.before_fork(project, name, id, &own).await?;
         // A missing parent is reported below, unless the request is a repetition.
-        let node = api.find_newest(project, name).await.ok().map(|parent| parent.node);
-        api.check_not_kept(id, node).await?;
+        let parent = api.find_newest(project, name).await.ok();
+        if let Some(parent) = &parent {
+            privileges::permit_fork(&cx.caller, &parent.spec.placement)?;
+        }
+        api.check_not_kept(id, parent.map(|parent| parent.node)).await?;
         let command = |vm: &VmRecord| {
             let (project, name, with) = (project.to_owned(), own.clone(), with.unwrap_or(id));
             let fork = Command::ForkVm { id, project, name, of: vm.id, with, suspended };

@@ -11,7 +11,7 @@ use blixard_policy::Action;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
-use super::{placement, vm_network};
+use super::{placement, privileges, vm_network};
 use crate::service::authz::Grant;
 use crate::service::compat::Client;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, vms};
@@ -83,8 +83,9 @@ impl Trial<'_> {
         self.created.insert("id".into(), json!(id));
         let text = json!(self.created).to_string();
         self.count(&text)?;
-        let wanted = self.api.check(self.project, input::parse(text.as_bytes())?)?;
+        let mut wanted = self.api.check(self.project, input::parse(text.as_bytes())?)?;
         vm_network::refuse_administration(self.caller, &self.state, &wanted.attachments.ports, &[])?;
+        privileges::confine(self.caller, self.state.feature_level(), &mut wanted.spec, None)?;
         let (node, waits) = placement::place_in(&self.state, self.project, &wanted)?;
         Ok(Command::CreateVm {
             id,
@@ -101,6 +102,7 @@ impl Trial<'_> {
         let mut update = self.api.patched(vm, &Value::Object(patch), Client::Current)?;
         self.count(&json!(update).to_string())?;
         update.restart_grace_ms = Some(0);
+        privileges::confine(self.caller, self.state.feature_level(), &mut update.spec, Some(&vm.spec))?;
         let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
         vm_network::refuse_administration(self.caller, &self.state, ports, before)?;
         Ok(Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: None })

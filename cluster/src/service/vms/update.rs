@@ -10,7 +10,7 @@ use blixard_api::vm::{StopVm, VmSpec, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{auto_remove, vm_network};
+use super::{auto_remove, privileges, vm_network};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::service::compat::Client;
@@ -51,7 +51,7 @@ impl Operation for endpoint::UpdateVm {
         loop {
             tries += 1;
             let vm = api.find_newest(project, &cx.name).await?;
-            let update = match api.patched(&vm, &patch, cx.conditions.client) {
+            let mut update = match api.patched(&vm, &patch, cx.conditions.client) {
                 Ok(update) => {
                     let restart_grace_ms = restart.map(|stop| update.spec.grace_ms(stop.grace_ms));
                     VmUpdate { restart_grace_ms, ..update }
@@ -64,6 +64,7 @@ impl Operation for endpoint::UpdateVm {
                 }
                 Err(failure) => return Err(failure),
             };
+            privileges::confine(caller, api.feature_level(), &mut update.spec, Some(&vm.spec))?;
             let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
             vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, before)?;
             auto_remove::permit_update(cx, &vm, &update)?;

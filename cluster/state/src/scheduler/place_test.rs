@@ -140,6 +140,25 @@ fn nodes_near_the_data_are_preferred_and_immovable_data_determines_the_node() {
 }
 
 #[test]
+fn preemption_within_a_project_passes_over_cheaper_vms_of_others() {
+    let mut view = View::default();
+    for id in 1..=100 {
+        view.set_node(node(id, 200));
+        view.put(
+            id,
+            Placed { project: "q".into(), priority: 0, ..vm(id.into(), 150, &Placement::default()) },
+        );
+    }
+    view.put(100, vm(500, 50, &Placement::default()));
+    view.set_node(node(100, 210));
+    let mut placement = Placement { priority: 900, ..Placement::default() };
+    placement.preemption.policy = PreemptionPolicy::LowerPriority;
+    placement.preemption.within_project = true;
+    assert_eq!(find(&view, &request(60, &placement)), Some((100, vec![VmId::from_u128(500)])));
+    assert_eq!(find(&view, &request(61, &placement)), None);
+}
+
+#[test]
 fn preemption_chooses_the_lowest_priority_or_cost_and_no_more_vms_than_needed() {
     let mut view = View::default();
     let with = |priority, policy| {

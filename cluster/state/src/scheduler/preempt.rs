@@ -42,12 +42,37 @@ pub(super) fn place(view: &View, request: &Request<'_>, search: &Search<'_>) -> 
 /// The lowest priority for which stopping all VMs up to it frees enough room; `None` if stopping all VMs of
 /// lower priority than the request is not enough.
 fn highest_needed(node: &NodeState, request: &Request<'_>) -> Option<u16> {
+    if !request.placement.preemption.within_project {
+        let sums = node.by_priority.range(..request.placement.priority);
+        return first_enough(node, request, sums.map(|(priority, (_, size))| (*priority, *size)));
+    }
+    // The sums of the node include other projects.
+    let mut sums: BTreeMap<u16, Size> = BTreeMap::new();
+    for vm in node.vms.values().filter(|vm| may_stop(request, vm)) {
+        let sum = sums.entry(vm.priority).or_default();
+        *sum = sum.plus(vm.size);
+    }
+    first_enough(node, request, sums.into_iter())
+}
+
+/// Whether a VM may be stopped for this request.
+fn may_stop(request: &Request<'_>, vm: &Placed) -> bool {
+    let is_in_reach = !request.placement.preemption.within_project || vm.project == request.project;
+    is_in_reach && !vm.stays && vm.priority < request.placement.priority
+}
+
+/// The first of these priorities up to which their sizes free enough room.
+fn first_enough(
+    node: &NodeState,
+    request: &Request<'_>,
+    sums: impl Iterator<Item = (u16, Size)>,
+) -> Option<u16> {
     let mut freed = Size::default();
     let devices = !request.placement.accelerators.is_empty();
-    for (priority, (_, size)) in node.by_priority.range(..request.placement.priority) {
-        freed = freed.plus(*size);
-        if node.short_of(request.size, freed).is_none() && (!devices || fits(node, request, *priority)) {
-            return Some(*priority);
+    for (priority, size) in sums {
+        freed = freed.plus(size);
+        if node.short_of(request.size, freed).is_none() && (!devices || fits(node, request, priority)) {
+            return Some(priority);
         }
     }
     None
@@ -56,7 +81,7 @@ fn highest_needed(node: &NodeState, request: &Request<'_>) -> Option<u16> {
 /// Whether stopping all VMs up to this priority frees enough devices.
 fn fits(node: &NodeState, request: &Request<'_>, priority: u16) -> bool {
     let gone: Vec<&Arc<Placed>> =
-        node.vms.values().filter(|vm| !vm.stays && vm.priority <= priority).collect();
+        node.vms.values().filter(|vm| may_stop(request, vm) && vm.priority <= priority).collect();
     enough(node, request, &gone)
 }
 
@@ -94,8 +119,7 @@ fn victims<'a>(
     request: &Request<'_>,
     policy: PreemptionPolicy,
 ) -> Option<Vec<&'a Arc<Placed>>> {
-    let mut lower: Vec<&Arc<Placed>> =
-        node.vms.values().filter(|vm| !vm.stays && vm.priority < request.placement.priority).collect();
+    let mut lower: Vec<&Arc<Placed>> = node.vms.values().filter(|vm| may_stop(request, vm)).collect();
     match policy {
         // The least important first, and the largest among equals, so that few are enough.
         PreemptionPolicy::LowerPriority | PreemptionPolicy::Never | PreemptionPolicy::Unknown(_) => lower
