@@ -126,6 +126,16 @@ mod tests {
     }
 
     #[test]
+    fn the_disk_of_a_read_only_mount_is_writable_only_if_it_is_private() {
+        let mut plan = plan(&[(7, "/a", true), (8, "/b", true)]);
+        plan.mounts[1].private = true;
+        assert_eq!(
+            planned(&plan).iter().map(|disk| disk.read_only).collect::<Vec<_>>(),
+            [false, true, false]
+        );
+    }
+
+    #[test]
     fn the_writable_layer_is_the_vms_own_volume_unless_another_one_is_mounted_at_the_root() {
         let ids = |disks: &[Disk]| -> Vec<(String, u128)> {
             disks.iter().map(|disk| (disk.id.clone(), disk.volume.to_u128())).collect()

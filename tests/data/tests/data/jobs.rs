@@ -4,6 +4,9 @@ use crate::harness::{Case, Cluster, case, stays, until};
 
 pub const ALL: &[Case] = &[
     case!(2, a_job_without_retries_runs_once_through_a_drain),
+    case!(1, preemption_and_a_power_failure_end_attempts),
+    case!(3, only_a_retry_repeats_the_work_of_a_lost_node),
+    case!(1, tolerations_need_a_permission),
     case!(1, a_job_reads_a_volume_that_has_a_writer),
     case!(1, a_user_does_not_preempt_other_projects),
 ];
@@ -18,23 +21,104 @@ fn a_job_without_retries_runs_once_through_a_drain(c: &Cluster) {
     assert_eq!(c.starts("pay-1"), 1);
 }
 
+fn begin(c: &Cluster, job: &str, words: &str) {
+    c.good(format!("blixard run -d --pull never --name {job} --deadline 10m {words}"));
+    c.until(format!("blixard exec {job}-1 sync"));
+    until("its start is recorded", || c.starts(&format!("{job}-1")) == 1);
+}
+
+fn ends_after_one_start(c: &Cluster, job: &str, result: &str) {
+    until(&format!("{job} has {result}"), || c.get(format!("jobs/{job}"))[result] == 1);
+    assert_eq!(c.starts(&format!("{job}-1")), 1);
+}
+
+fn preemption_and_a_power_failure_end_attempts(c: &Cluster) {
+    begin(c, "done", "-m 1500M img work");
+    begin(c, "cut", "-m 1500M img serve");
+    c.fails("blixard update --restart always cut-1", "belongs to a job");
+    c.good("blixard run -d --wait ready --pull never --name big -m 3G --priority 600 --preempt lower-priority img serve");
+    c.good("blixard rm -f big");
+    ends_after_one_start(c, "done", "succeeded");
+    ends_after_one_start(c, "cut", "failed");
+    c.says("blixard job ls cut", "higher priority");
+
+    begin(c, "dark", "img work");
+    c.power_off(&[1]);
+    c.boot(&[1]);
+    ends_after_one_start(c, "dark", "failed");
+}
+
+fn only_a_retry_repeats_the_work_of_a_lost_node(c: &Cluster) {
+    c.good("blixard node cordon n1; blixard node cordon n2");
+    begin(c, "once", "img work");
+    begin(c, "again", "--retries 1 img work");
+    c.good("blixard node uncordon n1");
+    c.kill("node", 3);
+    ends_after_one_start(c, "once", "failed");
+    c.says("blixard job ls once", "n3 was lost");
+    c.start("node", 3);
+    c.until("blixard exec again-1-2 sync");
+    c.good("blixard exec again-1-2 exit 0");
+    ends_after_one_start(c, "again", "succeeded");
+    c.until("test -z \"$(blixard ps -a -o name)\"");
+}
+
+fn tolerations_need_a_permission(c: &Cluster) {
+    let admin = c.member("test", "admin");
+    c.in_project("test").run("--name old --toleration gpu img serve");
+    for words in [
+        "run -d --pull never --toleration gpu img",
+        "create --pull never --toleration gpu img",
+        "run --pull never --schedule @yearly --toleration gpu img",
+        "update --toleration secure old",
+        "fork old",
+    ] {
+        admin.fails(format!("blixard {words}"), "vm:tolerate");
+    }
+    admin.good("blixard update --now -m 128M old");
+    let policy =
+        serde_json::json!({"text": r#"permit (principal, action == Action::"vm:tolerate", resource);"#});
+    c.request("PUT", "/v1/policies/taints", policy.to_string().as_bytes());
+    admin.run("--toleration gpu img serve");
+}
+
 fn a_job_reads_a_volume_that_has_a_writer(c: &Cluster) {
     c.write(
         "a.yaml",
         "vms:
-  db: {image: img, command: serve, volumes: ['shop-data:/db']}
-  backup: {image: img, command: work, schedule: '@yearly', volumes: ['shop-data:/data:ro']}
-volumes: {shop-data: 64M}",
+  db: {image: img, command: serve, volumes: ['shop-data:/db', 'wal:/wal']}
+  backup: {image: img, command: work, schedule: '@yearly', volumes: ['shop-data:/data:ro', 'wal:/wal:ro']}
+volumes: {shop-data: 64M, wal: 64M}",
     );
     c.good("blixard apply -f a.yaml; blixard exec db put /db/file orders; blixard job run backup");
     c.has("backup-1", "/data/file", "orders");
-    c.good("blixard stop db; blixard start db");
+    c.good("blixard exec db put /db/file newer; blixard exec db put /wal/file log; blixard restart db");
+    c.has("backup-1", "/data/file", "orders");
+    c.good("blixard exec backup-1 exit 0; blixard stop db");
+    until("the first snapshot is deleted", || !c.is_stored("orders"));
+
+    c.good("blixard job run backup");
+    c.has("backup-2", "/data/file", "newer");
+    c.has("backup-2", "/wal/file", "log");
+    c.good("blixard start db; blixard exec db put /db/file last; blixard exec db sync");
+    c.good("blixard job rm backup");
+    until("the second snapshot is deleted", || !c.is_stored("newer"));
+    c.has("db", "/db/file", "last");
 }
 
 fn a_user_does_not_preempt_other_projects(c: &Cluster) {
     let run = "blixard run -d --wait ready --pull never -m 3G";
     c.good(format!("{run} --name db img serve; blixard exec db put /file orders"));
-    c.member("test", "user").fails(format!("{run} --priority 501 --preempt lower-priority img serve"), "");
+    let (user, urgent) = (c.member("test", "user"), "--priority 501 --preempt lower-priority");
+    user.fails(format!("{run} {urgent} img serve"), "not enough memory");
+    // The leader places the VM of a job, also after an update.
+    user.good(format!("blixard run -d --pull never -m 3G --name later --deadline 10m {urgent} img work"));
+    user.until("blixard update --priority 900 --preempt cost-aware later-1");
+    stays(2, "db runs", || c.vm("db")["phase"] == "running");
     c.has("db", "/file", "orders");
     assert_eq!(c.starts("db"), 1);
+
+    c.in_project("test").good("blixard update --preempt lower-priority later-1");
+    user.until_phase("later-1", "running");
+    user.good(format!("{run} --priority 901 --preempt lower-priority img serve"));
 }
