@@ -95,17 +95,38 @@ leave_old_places() {
     done
 }
 
+ask_node() { timeout 15 /usr/bin/blixard -H unix:///run/blixard/node.sock "$@" 2>/dev/null; }
+
+# Sets `own_node` if this host runs a node of a cluster, and `announced_until` to the Unix time at which an
+# earlier announcement of its reboot ends.
+find_own_node() {
+    own_node=""
+    systemctl -q is-active blixard-node.service && [ "$(ask_node -q node ls | wc -l)" -gt 1 ] || return 0
+    own_node=$(ask_node -o json version | sed -n 's/^ *"node": "\(.*\)",*$/\1/p')
+    announced_until=$(ask_node node show "$own_node" | sed -n 's/^    "expected_by_ms": \([0-9]*\)[0-9]\{3\},*$/\1/p')
+}
+
+# announce_absence SECONDS: keeps the VMs of this host in place for that time, or as long as was announced.
+announce_absence() {
+    [ -n "$own_node" ] || return 0
+    left=$((${announced_until:-0} - $(date +%s)))
+    ask_node node reboot --for "$((left > $1 ? left : $1))s" "$own_node" >/dev/null
+}
+
 # Starts what does not run, and restarts the daemons. VMs keep running.
 restart_services() {
     # Allow a new start of units that systemd gave up, because the programs installed before did not run.
     systemctl reset-failed 'blixard-*' 2>/dev/null || :
-    # Restart one after the other. The guard and the agent stand in for each other. The node is only away
-    # while it restarts, and is back before its host's lease ends.
+    find_own_node
+    announce_absence 600 || echo "blixard: cannot announce the restart; VMs may move if it outlasts the lease" >&2
+    # Restart one after the other. The guard and the agent stand in for each other.
     $invoke restart blixard-netd.socket blixard-guard.service
     $invoke restart blixard-netd.service blixard-agent.service
     # The node looks at its start whether the name server runs.
     $invoke restart blixard-names.service
     $invoke restart blixard-node.service
+    # Only a node that works can shorten the time. The leader may not have its heartbeats yet.
+    announce_absence 15 || :
     # shellcheck disable=SC2046 # a list of words
     $invoke start $(enabled_units)
 }

@@ -14,6 +14,8 @@ use crate::world::{World, image};
 
 /// Longest time until the others accept a write, and then until the VMs run.
 const WAIT_MAX: Duration = Duration::from_secs(60);
+/// After this time all voters have heard all nodes. Nodes that are missing since an outage get minutes.
+const HEARD_AFTER: Duration = Duration::from_secs(3);
 /// Time between two checks.
 const LOOK: Duration = Duration::from_millis(100);
 /// After this time a host that got no new lease has frozen its VMs, even if its clock is slow.
@@ -22,6 +24,7 @@ const FROZEN_AFTER: Duration = Duration::from_millis(LEASE_MS + 250);
 /// Kills as many voters for good as the cluster can lose, and checks that the others continue. The cluster
 /// must be in its desired state.
 pub async fn lose(world: &mut World, dice: &mut Dice) {
+    tokio::time::sleep(HEARD_AFTER).await;
     let Some(some) = world.some() else { return world.trace.wrong("no node runs") };
     let mut voters: Vec<NodeId> = some.consensus.standing().0.into_iter().collect();
     let mut dead = BTreeSet::new();

@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::liveness::detector::Unanswered;
+use crate::liveness::outage::Outage;
 use crate::liveness::{Action, Detector, Downs, Settings, Standing};
 use crate::raft::Consensus;
 use crate::state::{Command, NodeChange, NodeId, NodeStatus, Proposal, Refusal};
@@ -86,7 +87,7 @@ struct Watch {
     settings: Settings,
     detector: Arc<Mutex<Detector>>,
     questions: JoinSet<()>,
-    /// Suspicions for which it was logged that too many nodes are down.
+    /// Suspicions for which it was logged why the node is not declared down.
     logged: BTreeMap<NodeId, u64>,
     /// The nodes that were given up because of their agents, the revision for which that was
     /// determined, and when.
@@ -99,11 +100,14 @@ pub async fn detect(consensus: Consensus, stop: CancellationToken) {
     let mut term = None;
     let mut watch = None;
     let mut downs = Downs::default();
+    let mut outage = Outage::default();
+    follow(&mut outage, &consensus);
     let clock = consensus.clock().clone();
     while stop.run_until_cancelled(clock.beat(pause)).await.is_some() {
         let now_ms = clock.boottime_ms();
         // Also while another node leads: this one may lead next.
         downs.look(now_ms, consensus.replica().state().nodes().map(|node| node.offer.down_revision));
+        follow(&mut outage, &consensus);
         let leads = consensus.leading_term();
         if leads != term {
             watch = None;
@@ -116,12 +120,25 @@ pub async fn detect(consensus: Consensus, stop: CancellationToken) {
         if leads.is_some() && is_watched(&consensus) && votes() {
             pause = LOOK;
             let watch = watch.get_or_insert_with(|| Watch::new(consensus.clone()));
-            stop.run_until_cancelled(watch.look(downs.settled(now_ms, window_ms))).await;
+            stop.run_until_cancelled(watch.look(downs.settled(now_ms, window_ms), &outage)).await;
         } else if leads.is_some() && is_alone_and_not_up(&consensus) {
             let clear = Command::Node { node: consensus.node(), change: NodeChange::Clear };
             stop.run_until_cancelled(super::propose(&consensus, vec![clear])).await;
         }
     }
+}
+
+/// Notes whether a majority replies, and which nodes are back.
+fn follow(outage: &mut Outage, consensus: &Consensus) {
+    let now_ms = consensus.clock().boottime_ms();
+    let reached_ms =
+        if is_watched(consensus) { consensus.pulse().holder().reached_ms() } else { Some(now_ms) };
+    // After a crash, the log may have voters that the stored state lacks.
+    outage.look(now_ms, reached_ms, || {
+        consensus.standings().into_keys().chain(consensus.electorate().voters()).collect()
+    });
+    let voter = consensus.pulse().voter();
+    outage.note_returns(now_ms, |node, since_ms| voter.has_heard(now_ms, node, since_ms));
 }
 
 fn locked(detector: &Mutex<Detector>) -> std::sync::MutexGuard<'_, Detector> {
@@ -142,7 +159,7 @@ impl Watch {
         }
     }
 
-    async fn look(&mut self, settled: u64) {
+    async fn look(&mut self, settled: u64, outage: &Outage) {
         while self.questions.try_join_next().is_some() {}
         let standings = self.consensus.standings();
         self.logged.retain(|node, suspicion| standings.get(node).is_some_and(|s| s.suspicion == *suspicion));
@@ -157,7 +174,7 @@ impl Watch {
                 Action::Suspect(node) => changes.push((node, NodeChange::Suspect)),
                 Action::Clear(node) => changes.push((node, NodeChange::Clear)),
                 Action::Down { node, suspicion } => {
-                    if self.may_be_down(node, suspicion, settled) {
+                    if self.may_be_down(node, suspicion, settled, outage) {
                         changes.push((node, NodeChange::Down { suspicion, settled }));
                     }
                 }
@@ -213,13 +230,23 @@ impl Watch {
         });
     }
 
-    fn may_be_down(&mut self, node: NodeId, suspicion: u64, settled: u64) -> bool {
+    fn may_be_down(&mut self, node: NodeId, suspicion: u64, settled: u64, outage: &Outage) -> bool {
         let now_ms = self.consensus.clock().now_ms();
         let checked = self.consensus.replica().state().check_down(node, suspicion, settled, now_ms);
         if let Err(refusal @ Refusal::TooManyDown { .. }) = &checked
             && self.logged.insert(node, suspicion).is_none()
         {
             tracing::error!(node, "a silent node is not declared down: {refusal}");
+        }
+        if checked.is_ok() && outage.awaits(node) {
+            if self.logged.insert(node, suspicion).is_none() {
+                tracing::warn!(
+                    name = self.consensus.name_of(node),
+                    "a node is missing since an outage of the cluster, and gets some minutes to return; if it \
+                     is dead: blixard node down --force NAME"
+                );
+            }
+            return false;
         }
         checked.is_ok()
     }

@@ -106,6 +106,11 @@ impl Holder {
         self.newest.filter(|renewal| renewal.revision <= applied)
     }
 
+    /// When this node sent the newest heartbeat to which a majority has replied.
+    pub fn reached_ms(&self) -> Option<u64> {
+        self.reached_ms
+    }
+
     /// Whether a majority of the voters replies to this node, even if they refuse the lease.
     pub fn is_connected(&self, now_ms: u64) -> bool {
         self.reached_ms.is_some_and(|at| now_ms.saturating_sub(at) <= self.settings.suspect_after_ms)

@@ -36,6 +36,7 @@
 pub mod detector;
 pub mod downs;
 pub mod holder;
+pub mod outage;
 pub mod voter;
 
 #[cfg(test)]
