@@ -9,6 +9,7 @@
 //! | `audit` | keeps the lines of the audit log in files | applied entries |
 //! | [`auth`] | keys and certificates of nodes, tokens of users | changes of trust, time |
 //! | [`scheduler`] | chooses nodes for VMs: pure | requests, lost nodes, drains |
+//! | `drain` | decides what a drain does with each VM: pure | requests, the leader's rounds |
 //! | `liveness` | finds dead nodes, manages leases: pure except for its loops | heartbeats, the clock |
 //! | [`host`] | sends this node's plan to its agent, receives reports | each applied entry, each report |
 //! | [`background`] | looks after VMs, members and more; runs all tasks | each applied entry, the clock |
@@ -30,6 +31,7 @@ pub mod background;
 pub mod byte_stream;
 pub mod clock;
 mod comparison;
+mod drain;
 pub mod errors;
 #[cfg(test)]
 mod growth;

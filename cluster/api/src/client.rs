@@ -129,8 +129,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 409 if the name is taken, 422 if a field is invalid, 507 without capacity.
     pub async fn create_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
-        let vm = &stored(vm, |vm| &mut vm.spec);
-        self.mutate(to(endpoint::CreateVm, [project]).for_real().json(vm)?.slow()?).await.map_err(advise)
+        self.mutate(to(endpoint::CreateVm, [project]).for_real().new_vm(vm)?.slow()?).await.map_err(advise)
     }
 
     /// Returns where a VM would be placed, and why not elsewhere.
@@ -138,8 +137,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 422 if a field is invalid.
     pub async fn explain_vm(&self, project: &str, vm: &CreateVm) -> Result<PlacementView, ClientError> {
-        let vm = &stored(vm, |vm| &mut vm.spec);
-        self.mutate(to(endpoint::CreateVm, [project]).dry_run().json(vm)?).await.map_err(advise)
+        self.mutate(to(endpoint::CreateVm, [project]).dry_run().new_vm(vm)?).await.map_err(advise)
     }
 
     /// Creates a VM without starting it.
@@ -147,9 +145,8 @@ impl Client {
     /// # Errors
     /// As [`create_vm`](Self::create_vm). An older node or cluster refuses and creates nothing.
     pub async fn create_stopped_vm(&self, project: &str, vm: &CreateVm) -> Result<VmView, ClientError> {
-        let vm = &stored(vm, |vm| &mut vm.spec);
         let request = to(endpoint::CreateVm, [project]).flag("stopped", true).for_real();
-        self.mutate(request.json(vm)?.slow()?).await.map_err(advise)
+        self.mutate(request.new_vm(vm)?.slow()?).await.map_err(advise)
     }
 
     /// Lists the VMs of a project that have all of `labels` (`key=value`), sorted by name.

@@ -252,7 +252,7 @@ pub struct NodeView {
     /// Its VMs are being moved away.
     #[serde(default)]
     pub draining: bool,
-    /// VMs that a drain leaves running here, because they wait for their node: some of them, as `PROJECT/VM`.
+    /// VMs that a drain leaves running here: some of them, as `PROJECT/VM`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub staying: Vec<String>,
     /// Whether it responds.

@@ -62,6 +62,7 @@ pub mod client;
 pub mod cluster;
 pub mod compat;
 #[cfg(feature = "client")]
+pub mod drain;
 pub mod endpoint;
 mod error;
 pub mod event;

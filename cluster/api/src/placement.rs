@@ -39,7 +39,8 @@ pub struct Placement {
     pub preemption: Preemption,
     /// Which of the possible nodes is preferred.
     pub strategy: Strategy,
-    /// What happens to the VM when its node is lost.
+    /// What happens to the VM when its node is lost. If a request for a new VM leaves this out, it is `wait`
+    /// if the image declares a volume or the VM awaits files, and otherwise `restart`.
     pub on_node_loss: OnNodeLoss,
 }
 

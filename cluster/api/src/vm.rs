@@ -31,6 +31,9 @@ pub struct CreateVm {
     /// Ports, names and volumes.
     #[serde(default, skip_serializing_if = "Attachments::is_empty")]
     pub attachments: Attachments,
+    /// For the client: the user has chosen `on_node_loss`. Otherwise `restart` leaves the choice to the node.
+    #[serde(skip)]
+    pub chose_node_loss: bool,
 }
 
 /// Body of a fork request. Repeating it with the same id has no further effect.

@@ -134,10 +134,13 @@ fn over_capacity(world: &World, on: NodeId, state: &State) {
     }
 }
 
-/// Whether a VM has left its node, or never had one, and no node can take it, not even by preemption.
+/// Whether a VM has left its node, or never had one, and no node can take it, not even by preemption. A
+/// parked VM with a disk can use only its own node.
 fn waits_for_room(state: &State, vm: &VmRecord) -> bool {
-    vm.upkeep.leaving.is_some_and(|leaving| leaving.released)
-        && matches!(place(state.view(), &scheduling::request(vm)), Decision::Refused(_))
+    if vm.is_parked() && vm.has_volume {
+        return vm.is_released() && scheduling::refuses_again(state.view(), vm).is_some();
+    }
+    vm.is_released() && matches!(place(state.view(), &scheduling::request(vm)), Decision::Refused(_))
 }
 
 /// Whether a fork is as it must be if its host went down before the cluster saw it run: it has failed in its

@@ -8,20 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_api::VmId;
-use blixard_api::vm::Desired;
 use tokio_util::sync::CancellationToken;
 
 use super::lead;
+use crate::drain::{Drain, drained};
 use crate::raft::Consensus;
 use crate::scheduler::{Request, View, find};
+use crate::state::vm::disk::Cause;
 use crate::state::{Command, Departure, NodeId, NodeStatus, State, VmChange, VmRecord, scheduling};
 
 /// Most VMs that leave a drained node at the same time.
 const LEAVING_MAX: usize = 16;
 /// Most commands of one round.
 const COMMANDS_MAX: usize = 1024;
-/// Most kinds of VMs without a possible node that are remembered during one round.
-const HOPELESS_MAX: usize = 64;
 
 /// What is remembered between two rounds. If it is lost, pauses before restarts begin again, and
 /// nothing else happens.
@@ -41,9 +40,9 @@ pub struct Round {
 impl Round {
     /// Collects what is due now. Pure, except that it changes `memory`.
     pub fn of(state: &State, memory: &mut Memory, now_ms: u64) -> Self {
-        let mut others = drains(state);
+        let (mut others, targets) = drains(state);
         others.extend(restarts(state, memory, now_ms));
-        Self { waiting: Waiting::of(state), others }
+        Self { waiting: Waiting::of(state, &targets), others }
     }
 
     /// Returns the commands of this round. `newest` returns the present record of a VM.
@@ -63,48 +62,88 @@ fn change(vm: &VmRecord, change: VmChange) -> Command {
 /// long, and a lock on the state would block all requests meanwhile.
 #[derive(Debug)]
 struct Waiting {
-    vms: Vec<Arc<VmRecord>>,
+    vms: Vec<(Arc<VmRecord>, Destination)>,
+    /// VMs that a preemption would cost their disks.
+    protected: BTreeSet<VmId>,
     view: View,
     up: BTreeSet<NodeId>,
     /// Where few nodes keep images, the others do not report which ones they lack.
     knows_images: bool,
 }
 
+/// Where a waiting VM may go.
+#[derive(Debug, Clone, Copy)]
+enum Destination {
+    Anywhere,
+    /// The node that a drain has chosen.
+    Target(NodeId),
+    /// The node that has its disk.
+    Home,
+}
+
+impl Destination {
+    fn of(state: &State, vm: &VmRecord, targets: &Targets) -> Self {
+        match state.cause_to_move(vm) {
+            _ if !vm.has_node() => Self::Anywhere,
+            Cause::Drain => targets.get(&vm.id).copied().map_or(Self::Home, Self::Target),
+            cause if state.may_give_up_disk(vm, cause).is_ok() => Self::Anywhere,
+            _ => Self::Home,
+        }
+    }
+}
+
 impl Waiting {
-    fn of(state: &State) -> Self {
-        let vms: Vec<_> = state.vms().filter(|vm| state.may_be_placed(vm)).cloned().collect();
+    fn of(state: &State, targets: &Targets) -> Self {
+        let waiting = state.vms().filter(|vm| state.may_be_placed(vm));
+        let vms: Vec<_> = waiting.map(|vm| (Arc::clone(vm), Destination::of(state, vm, targets))).collect();
+        let mut protected = BTreeSet::new();
+        if !vms.is_empty() {
+            protected.extend(state.vms().filter(|vm| !state.may_preempt(vm)).map(|vm| vm.id));
+        }
         let view = if vms.is_empty() { View::default() } else { state.view().clone() };
         let up = state.nodes().filter(|node| node.offer.status == NodeStatus::Up).map(|node| node.id);
-        Self { vms, view, up: up.collect(), knows_images: state.all_keep_images() }
+        Self { vms, protected, view, up: up.collect(), knows_images: state.all_keep_images() }
     }
 
     /// Places the VMs: those of the highest priority first, then the oldest. Each decision takes the previous
     /// ones into account. Each command is checked again when it is applied, by the state of that moment.
     fn place(self, newest: impl Fn(VmId) -> Option<Arc<VmRecord>>) -> Vec<Command> {
-        let Self { mut vms, mut view, up, knows_images } = self;
-        vms.sort_by_key(|vm| (Reverse(vm.spec.placement.priority), vm.id));
+        let Self { mut vms, protected, mut view, up, knows_images } = self;
+        vms.sort_by_key(|(vm, _)| (Reverse(vm.spec.placement.priority), vm.id));
         let mut commands = Vec::new();
-        // Thousands of similar VMs may wait for room. Trying each of them would take long.
-        let mut hopeless: Vec<&VmRecord> = Vec::new();
-        for vm in &vms {
+        let mut hopeless = scheduling::Hopeless::default();
+        for (vm, destination) in &vms {
             if commands.len() >= COMMANDS_MAX {
                 break;
             }
+            let fixed = match *destination {
+                Destination::Anywhere => None,
+                Destination::Target(node) => Some(node),
+                Destination::Home
+                    if up.contains(&vm.node) && scheduling::refuses_again(&view, vm).is_none() =>
+                {
+                    Some(vm.node)
+                }
+                Destination::Home => continue,
+            };
             // The VM may still count on its old node. Taking it away there makes room for others if that node
             // is up, and no longer keeps members of its groups away.
             let makes_room = up.contains(&vm.node) || !vm.spec.placement.anti_affinity.is_empty();
             if view.take(vm.node, vm.id) && makes_room {
                 hopeless.clear();
             }
-            if hopeless.iter().any(|other| are_alike(other, vm)) {
+            if fixed.is_none() && hopeless.has_one_like(vm) {
                 continue;
             }
             let request = scheduling::request(vm);
             let image = request.image.filter(|_| knows_images);
-            let Some((node, victims)) = find(&view, &Request { image, ..request }) else {
-                if hopeless.len() < HOPELESS_MAX {
-                    hopeless.push(vm);
-                }
+            let found = match fixed {
+                Some(node) => Some((node, Vec::new())),
+                None => find(&view, &Request { image, ..request }),
+            };
+            let found = found.filter(|(_, victims)| !victims.iter().any(|id| protected.contains(id)));
+            let Some((node, victims)) = found else {
+                hopeless.add(vm);
                 continue;
             };
             if victims.is_empty() {
@@ -133,41 +172,32 @@ impl Waiting {
     }
 }
 
-/// Returns true if the same nodes are possible for both.
-fn are_alike(a: &VmRecord, b: &VmRecord) -> bool {
-    let (x, y) = (scheduling::request(a), scheduling::request(b));
-    let same_place = x.placement == y.placement && x.avoid == y.avoid && x.data == y.data;
-    same_place && x.size == y.size && x.project == y.project
-}
+/// The nodes for the VMs that are leaving drained nodes.
+type Targets = BTreeMap<VmId, NodeId>;
 
-/// Moves VMs away from drained nodes, a few at a time.
-fn drains(state: &State) -> Vec<Command> {
-    let draining: BTreeMap<NodeId, (u64, bool)> = state
-        .nodes()
-        .filter(|node| node.offer.status == NodeStatus::Up)
-        .filter_map(|node| Some((node.id, (node.offer.drain_grace_ms?, node.offer.drain_grace_is_default))))
-        .collect();
-    if draining.is_empty() {
-        return Vec::new();
+/// Evicts the VMs of drained nodes that have a target, a few at a time.
+fn drains(state: &State) -> (Vec<Command>, Targets) {
+    let (mut commands, mut targets) = (Vec::new(), Targets::new());
+    let nodes: BTreeSet<NodeId> = drained(state).collect();
+    if nodes.is_empty() {
+        return (commands, targets);
     }
     let mut leaving: BTreeMap<NodeId, usize> = BTreeMap::new();
-    let here = || state.vms().filter(|vm| draining.contains_key(&vm.node) && vm.desired != Desired::Gone);
-    let unfinished = |vm: &VmRecord| vm.upkeep.leaving.is_some_and(|leaving| !leaving.released);
-    for vm in here().filter(|vm| unfinished(vm)) {
-        *leaving.entry(vm.node).or_default() += 1;
-    }
-    // The disk of a VM stays behind, and its copy could not be completed.
-    let copied: BTreeSet<VmId> = draining.keys().flat_map(|node| state.copied_on(*node)).collect();
-    let mut commands = Vec::new();
-    for vm in here().filter(|vm| vm.can_be_moved() && !copied.contains(&vm.id)) {
+    let (mut drain, vms) = Drain::of(state, &nodes);
+    for vm in vms {
+        let Some(offer) = state.node(vm.node).map(|node| &node.offer) else { continue };
         let under_way = leaving.entry(vm.node).or_default();
-        if let Some((grace_ms, is_default)) = draining.get(&vm.node).filter(|_| *under_way < LEAVING_MAX) {
+        if vm.upkeep.leaving.is_some() {
+            *under_way += usize::from(!vm.is_released());
+            targets.extend(drain.target(vm).ok().map(|node| (vm.id, node)));
+        } else if offer.status == NodeStatus::Up && *under_way < LEAVING_MAX && drain.target(vm).is_ok() {
             *under_way += 1;
-            let grace_ms = vm.spec.stop_grace_ms.filter(|_| *is_default).unwrap_or(*grace_ms);
+            let own = vm.spec.stop_grace_ms.filter(|_| offer.drain_grace_is_default);
+            let grace_ms = own.or(offer.drain_grace_ms).unwrap_or_default();
             commands.push(change(vm, VmChange::Evict { why: Departure::Drained, grace_ms }));
         }
     }
-    commands
+    (commands, targets)
 }
 
 /// Restarts VMs that have ended or are unhealthy, if their policy asks for it and the pause is over.
@@ -185,28 +215,13 @@ fn restarts(state: &State, memory: &mut Memory, now_ms: u64) -> Vec<Command> {
                 if vm.has_ended() {
                     VmChange::Restart { start: vm.start }
                 } else {
-                    handle_unhealthy(state, vm)
+                    VmChange::Unhealthy { start: vm.start }
                 },
             ));
         }
     }
     memory.ended = ended;
     commands
-}
-
-/// Decides what happens to an unhealthy VM: it is restarted or, if several restarts have not helped and
-/// another node has room, moved.
-fn handle_unhealthy(state: &State, vm: &VmRecord) -> VmChange {
-    if vm.leaves_for_health() {
-        let avoid = [vm.upkeep.avoid.as_slice(), &[vm.node]].concat();
-        let elsewhere = Request { avoid: &avoid, ..scheduling::request(vm) };
-        let mut view = state.view().clone();
-        view.take(vm.node, vm.id);
-        if find(&view, &elsewhere).is_some_and(|(_, victims)| victims.is_empty()) {
-            return VmChange::Evict { why: Departure::Unhealthy, grace_ms: vm.spec.grace_ms(None) };
-        }
-    }
-    VmChange::Unhealthy { start: vm.start }
 }
 
 /// Does this work while this node leads, until `stop`.

@@ -56,7 +56,7 @@ fn agents(cluster: &mut Cluster) {
         if !up || vm.upkeep.leaving.is_some_and(|leaving| leaving.released) {
             continue;
         }
-        if vm.unlisted_since > 0 {
+        if vm.halted_since() > 0 {
             cluster.run(change(&vm, VmChange::Released)).unwrap();
             continue;
         }
@@ -102,9 +102,40 @@ fn a_drained_node_keeps_only_vms_that_wait_for_it() {
 }
 
 #[test]
+fn a_drain_stops_only_as_many_vms_as_have_room_and_they_return_if_their_target_vanishes() {
+    for vanishes in [false, true] {
+        let mut cluster = cluster(2);
+        for (number, node) in [(1, 1), (2, 1), (3, 2)] {
+            make(&mut cluster, number, node, false, |spec| spec.memory_mib = 512).unwrap();
+        }
+        settle(&mut cluster);
+        cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 5 } }).unwrap();
+        for command in due(&cluster.state, &mut Memory::default(), 0) {
+            cluster.run(command).unwrap();
+        }
+        if vanishes {
+            cluster.lose(2).unwrap();
+        }
+        settle(&mut cluster);
+        let vms: Vec<_> = cluster.state.vms().map(|vm| (vm.node, vm.epoch, vm.start)).collect();
+        assert_eq!(vms[..2], [if vanishes { (1, 1, 2) } else { (2, 2, 2) }, (1, 1, 1)]);
+    }
+}
+
+#[test]
+fn a_drained_vm_does_not_keep_itself_out_of_its_zone() {
+    let mut cluster = cluster(2);
+    let apart = |spec: &mut VmSpec| spec.placement.anti_affinity = vec!["web:zone".parse().unwrap()];
+    make(&mut cluster, 1, 1, false, apart).unwrap();
+    settle(&mut cluster);
+    cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 5 } }).unwrap();
+    assert_eq!(settle(&mut cluster), [(2, Phase::Running)]);
+}
+
+#[test]
 fn an_evicted_vm_has_its_own_grace_time_unless_another_one_is_named() {
     let grace_after = |cause: &dyn Fn(&mut Cluster) -> Outcome| {
-        let mut cluster = cluster(1);
+        let mut cluster = cluster(2);
         let memory_mib = cluster.state.node(1).unwrap().offer.capacity.unwrap().memory_mib * 2 / 3;
         let large = |spec: &mut VmSpec| {
             (spec.memory_mib, spec.stop_grace_ms) = (memory_mib.try_into().unwrap(), Some(7))
@@ -126,6 +157,7 @@ fn an_evicted_vm_has_its_own_grace_time_unless_another_one_is_named() {
             let memory_mib = cluster.state.vm(id(1)).unwrap().spec.memory_mib;
             make(cluster, 2, 1, true, |spec| {
                 (spec.memory_mib, spec.placement.priority) = (memory_mib, 900);
+                spec.placement.constraints = vec!["node=one".parse().unwrap()];
                 spec.placement.preemption =
                     Preemption { policy: PreemptionPolicy::LowerPriority, grace_ms, within_project: false };
             })
@@ -297,12 +329,12 @@ fn with_check(spec: &mut VmSpec) {
 }
 
 #[test]
-fn an_unhealthy_vm_restarts_after_growing_pauses_and_then_moves_to_another_node() {
+fn an_unhealthy_vm_restarts_after_growing_pauses_and_stays_with_its_disk() {
     let mut cluster = cluster(2);
     make(&mut cluster, 1, 1, false, with_check).unwrap();
     let mut memory = Memory::default();
     let mut now = 0;
-    for pause in [1_000, 2_000, 4_000] {
+    for pause in [1_000, 2_000, 4_000, 8_000, 16_000] {
         health(&mut cluster, HealthState::Unhealthy);
         assert!(due(&cluster.state, &mut memory, now).is_empty());
         assert!(due(&cluster.state, &mut memory, now + pause - 1).is_empty());
@@ -312,36 +344,6 @@ fn an_unhealthy_vm_restarts_after_growing_pauses_and_then_moves_to_another_node(
         assert_eq!(commands, [change(cluster.state.vm(id(1)).unwrap(), VmChange::Unhealthy { start })]);
         cluster.run(commands[0].clone()).unwrap();
     }
-    health(&mut cluster, HealthState::Unhealthy);
-    due(&cluster.state, &mut memory, now);
-    let commands = due(&cluster.state, &mut memory, now + 8_000);
-    assert!(matches!(
-        &commands[..],
-        [Command::Vm { change: VmChange::Evict { why: Departure::Unhealthy, .. }, .. }]
-    ));
-    cluster.run(commands[0].clone()).unwrap();
-    assert_eq!(settle(&mut cluster), [(2, Phase::Running)]);
-    let vm = cluster.state.vm(id(1)).unwrap();
-    assert_eq!((vm.epoch, vm.start, vm.upkeep.avoid.as_slice()), (2, 5, [1].as_slice()));
-}
-
-#[test]
-fn an_unhealthy_vm_restarts_on_its_node_if_no_other_one_has_room() {
-    let mut cluster = cluster(2);
-    make(&mut cluster, 1, 1, false, with_check).unwrap();
-    make(&mut cluster, 2, 2, false, |spec| spec.memory_mib = 1024).unwrap();
-    let mut memory = Memory::default();
-    for round in 1..=6 {
-        health(&mut cluster, HealthState::Unhealthy);
-        due(&cluster.state, &mut memory, round * 1_000_000);
-        let commands = due(&cluster.state, &mut memory, round * 1_000_000 + 300_000);
-        assert!(
-            matches!(&commands[..], [Command::Vm { change: VmChange::Unhealthy { .. }, .. }]),
-            "{commands:?}"
-        );
-        cluster.run(commands[0].clone()).unwrap();
-    }
-    assert_eq!(cluster.state.vm(id(1)).unwrap().node, 1);
 }
 
 #[test]

@@ -293,7 +293,7 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     commands.extend(node_news(state, node, report));
     commands.extend(lack_news(state, node, report));
     commands.extend(volume_news(state, node, report));
-    let there: BTreeSet<VmId> = report.vms.iter().map(|vm| vm.vm).collect();
+    let there: BTreeMap<VmId, AgentPhase> = report.vms.iter().map(|vm| (vm.vm, vm.phase)).collect();
     // After a boot of the host, VMs are started again in the order of their last starts.
     let mut vms: Vec<&VmReport> = report.vms.iter().collect();
     vms.sort_by_key(|reported| reported.started_at_ms);
@@ -321,14 +321,14 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     }
     for vm in state.vms_on(node).filter(|vm| vm.desired == Desired::Gone) {
         let confirmed = report.generation.0 >= vm.unlisted_since;
-        if confirmed && !there.contains(&vm.id) {
+        if confirmed && !there.contains_key(&vm.id) {
             commands.push(Command::ForgetVm { id: vm.id, epoch: vm.epoch });
         }
     }
-    for vm in state.vms_on(node).filter(|vm| vm.desired != Desired::Gone && vm.unlisted_since > 0) {
-        let waits = vm.upkeep.leaving.is_some_and(|leaving| !leaving.released);
-        let confirmed = report.generation.0 >= vm.unlisted_since;
-        if waits && confirmed && !there.contains(&vm.id) {
+    for vm in state.vms_on(node).filter(|vm| vm.halted_since() > 0 && !vm.is_released()) {
+        let rests =
+            |phase: &AgentPhase| vm.is_parked() && matches!(phase, AgentPhase::Stopped | AgentPhase::Failed);
+        if report.generation.0 >= vm.halted_since() && there.get(&vm.id).is_none_or(rests) {
             commands.push(Command::Vm { id: vm.id, epoch: vm.epoch, change: VmChange::Released });
         }
     }

@@ -14,9 +14,9 @@ use blixard_vmm_api::guest::frame::ExecRequest;
 use super::query::Parameters;
 use crate::service::Failure;
 use crate::service::options::{
-    Condition, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream, NewVm, PatchVm,
-    ReadAudit, ReadEvents, ReadJobOutput, ReadLog, ReadRollout, ReadStats, ReadVm, ReadVolume, RemoveVm,
-    UploadName, WatchChanges, WithSnapshots,
+    Condition, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream, NewVm,
+    OtherNodes, PatchVm, ReadAudit, ReadEvents, ReadJobOutput, ReadLog, ReadRollout, ReadStats, ReadVm,
+    ReadVolume, RemoveVm, UploadName, WatchChanges, WithSnapshots,
 };
 use crate::service::vms::GRACE_MS_MAX;
 use crate::telemetry::text::Format;
@@ -67,6 +67,12 @@ impl FromHead for Labelled {
             &["limit", "cursor", "linearizable", "min_revision", "timeout_ms", "label"],
         )?;
         listing(&parameters).map(Self)
+    }
+}
+
+impl FromHead for OtherNodes {
+    fn read(head: &Parts) -> Result<Self, Failure> {
+        Ok(Self(Parameters::of(&head.uri, &["with"])?.all("with").map(str::to_owned).collect()))
     }
 }
 

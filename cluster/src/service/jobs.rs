@@ -335,7 +335,13 @@ impl Api {
             details.extend(failure.body.details);
             None
         });
-        let vm = CreateVm { id: id.untyped(), name: Some(name.clone()), spec, attachments };
+        let vm = CreateVm {
+            id: id.untyped(),
+            name: Some(name.clone()),
+            spec,
+            attachments,
+            chose_node_loss: false,
+        };
         let CreateVm { mut spec, attachments, .. } =
             self.check(project, Parsed { value: Some(vm), details })?;
         if let Some(job) = self.consensus.replica().state().job_named(project, &name) {

@@ -370,6 +370,7 @@ impl Api {
         attached.map_err(|failure| {
             next_step(failure, "stop the VM, and look for the volume with blixard volume ls")
         })?;
+        self.note_given_disk(vm).await?;
         Ok(Reply::new(Empty {}))
     }
 }

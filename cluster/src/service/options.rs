@@ -46,6 +46,10 @@ impl Default for Listing {
 #[derive(Debug, Clone, Default)]
 pub struct Labelled(pub Listing);
 
+/// The nodes that are drained together with that of the path.
+#[derive(Debug, Clone, Default)]
+pub struct OtherNodes(pub Vec<String>);
+
 /// For creating a VM.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NewVm {

@@ -113,7 +113,7 @@ fn name_of(state: &State, node: NodeId) -> String {
 
 /// Number of the placement, and the node; `None` while the VM waits for one.
 fn place(vm: &VmRecord) -> Option<(u64, NodeId)> {
-    vm.upkeep.leaving.is_none_or(|leaving| !leaving.released).then_some((vm.epoch, vm.node))
+    vm.has_node().then_some((vm.epoch, vm.node))
 }
 
 fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Command) -> Vec<Happening> {
@@ -174,6 +174,9 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
             Command::RescueVm { .. } => ("starting", "without its workload".into()),
             Command::RestartVm { .. } | Command::UpdateVm { .. } => ("restarted", "requested".into()),
             Command::Vm { change: VmChange::Unhealthy { .. }, .. } => ("restarted", "it is unhealthy".into()),
+            Command::Vm { change: VmChange::Place { .. }, .. } => {
+                ("restarted", "on its node, with its disk".into())
+            }
             Command::RecordReport { observed, .. } if observed.exit == Some(ExitReason::Reset) => {
                 ("restarted", "its guest rebooted".into())
             }
@@ -204,6 +207,10 @@ fn has_begun(observed: &Observed) -> bool {
 fn add_report(before: &Observed, now: &Observed, found: &mut Vec<Happening>) {
     let nothing = Observed::nothing(now.start);
     let before = if before.start == now.start { before } else { &nothing };
+    // The end of a parked VM is reported again when a user stops it.
+    if (before.phase, now.phase) == (Phase::Stopped, Phase::Stopped) {
+        return;
+    }
     let reason = || now.reason.clone().unwrap_or_default();
     if has_begun(now) && !has_begun(before) {
         found.push(("started", String::new()));

@@ -37,7 +37,7 @@ pub const INVARIANTS: &[Invariant] = &[
         holds: unlisted_means_gone,
     },
     Invariant { name: "a fork that has not begun is on the node of its parent", holds: forks_begin_once },
-    Invariant { name: "a VM that waits for a node is on no plan", holds: released_means_unlisted },
+    Invariant { name: "a VM that waits for a node is parked or on no plan", holds: released_means_unlisted },
     Invariant {
         name: "every placed VM is in the scheduler's view, on its node alone",
         holds: view_is_the_records,
@@ -156,8 +156,11 @@ fn forks_begin_once(state: &State) -> bool {
 }
 
 fn released_means_unlisted(state: &State) -> bool {
-    let released = |vm: &crate::VmRecord| vm.upkeep.leaving.is_some_and(|leaving| leaving.released);
-    state.vms.values().all(|vm| !released(vm) || vm.unlisted_since > 0)
+    state.vms.values().all(|vm| {
+        let waits_here =
+            vm.unlisted_since == 0 && vm.upkeep.leaving.is_some() && vm.desired == Desired::Running;
+        if vm.is_parked() { waits_here } else { !vm.is_released() || vm.unlisted_since > 0 }
+    })
 }
 
 fn view_is_the_records(state: &State) -> bool {

@@ -71,6 +71,9 @@ pub const ROLLOUT_LEVEL: u32 = 18;
 /// First feature level at which the removal of a VM can keep its disk.
 pub const KEEP_DISK_LEVEL: u32 = blixard_api::removal::KEEP_DISK_LEVEL;
 
+/// First feature level at which an evicted VM keeps its disk until it is placed on another node.
+pub const OWN_DISK_LEVEL: u32 = 18;
+
 /// First feature level at which a VM has its own time to shut down.
 pub const STOP_GRACE_LEVEL: u32 = 18;
 

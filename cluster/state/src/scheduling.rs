@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use blixard_agent_api::Digest;
 use blixard_api::placement::OnNodeLoss;
-use blixard_api::vm::{Desired, VmSpec};
+use blixard_api::vm::VmSpec;
 
-use crate::scheduler::{Data, NodeInfo, Placed, Request, Size, View};
+use crate::scheduler::{Data, NodeInfo, Placed, Reason, Request, Size, View};
 use crate::{
     Capacity, MountNeeds, NodeId, NodePolicy, NodeRecord, NodeStatus, State, VmRecord, VolumeRecord,
 };
@@ -57,16 +57,16 @@ fn room(capacity: &Capacity, policy: &NodePolicy) -> Size {
 /// takes only disk. One that its restart policy will start again keeps all its room, and cannot be preempted
 /// meanwhile.
 pub fn placed(vm: &VmRecord) -> Option<Placed> {
-    if vm.upkeep.leaving.is_some_and(|leaving| leaving.released) {
+    if !vm.has_node() {
         return None;
     }
     let whole = placed_whole(vm);
-    let off_plan = vm.unlisted_since > 0 && vm.desired != Desired::Gone;
-    let runs = !vm.has_ended() && !off_plan;
+    let has_halted = vm.halted_since() > 0;
+    let runs = !vm.has_ended() && !has_halted;
     if runs {
         return Some(whole);
     }
-    if !off_plan && vm.restarts_by_itself() {
+    if !has_halted && vm.restarts_by_itself() {
         return Some(Placed { stays: true, ..whole });
     }
     let size = Size { disk_mib: whole.size.disk_mib, ..Size::default() };
@@ -109,6 +109,14 @@ pub fn put(view: &mut View, vm: &VmRecord) {
     }
 }
 
+/// What its own node lacks to start a VM again that has ended or is parked.
+pub fn refuses_again(view: &View, vm: &VmRecord) -> Option<Reason> {
+    let node = view.node(vm.node)?;
+    let own = node.vms.get(&vm.id).map(|placed| placed.size).unwrap_or_default();
+    let short = node.short_of(size(&vm.largest()), own).map(Reason::Room);
+    short.or((!node.has_accelerators(&vm.spec.placement.accelerators)).then_some(Reason::Accelerators))
+}
+
 /// The request for a node for this VM.
 pub fn request(vm: &VmRecord) -> Request<'_> {
     Request {
@@ -140,6 +148,37 @@ pub fn new_request<'a>(
         image,
         data: volumes.node.as_ref().map_or(Data::Anywhere, |node| Data::Only(std::slice::from_ref(node))),
         avoid: &[],
+    }
+}
+
+/// VMs for which a search has found no node. Thousands of similar ones may follow, and trying each of them
+/// would take long.
+#[derive(Debug, Default)]
+pub struct Hopeless<'a>(Vec<Request<'a>>);
+
+impl<'a> Hopeless<'a> {
+    /// Most kinds of VMs that are remembered.
+    const MAX: usize = 64;
+
+    /// Remembers a VM.
+    pub fn add(&mut self, vm: &'a VmRecord) {
+        if self.0.len() < Self::MAX {
+            self.0.push(request(vm));
+        }
+    }
+
+    /// Whether the same nodes are possible for this VM and a remembered one.
+    pub fn has_one_like(&self, vm: &VmRecord) -> bool {
+        let new = request(vm);
+        self.0.iter().any(|old| {
+            let same_place = old.placement == new.placement && old.avoid == new.avoid && old.data == new.data;
+            same_place && old.size == new.size && old.project == new.project
+        })
+    }
+
+    /// Forgets all, because there is new room.
+    pub fn clear(&mut self) {
+        self.0.clear();
     }
 }
 

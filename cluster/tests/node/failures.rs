@@ -226,6 +226,24 @@ fn a_drained_node_keeps_only_vms_that_wait_for_it_and_accepts_vms_after_uncordon
 }
 
 #[test]
+fn a_drain_without_a_time_gives_each_vm_its_own() {
+    let nodes = without_agents();
+    // These agents stop nothing, so the plan keeps each time.
+    let agent_of = |node: &Node| SimAgent::start(&node.agent_socket(), Manner::Manual).unwrap();
+    let (node, agent) = (&nodes[0], agent_of(&nodes[0]));
+    node.until("its room is known", || node.get("/v1/nodes/one").json()["room"].is_object());
+    let mut own = create(1, "own");
+    own["spec"]["stop_grace_ms"] = json!(70_000);
+    for vm in [own, create(2, "plain")] {
+        assert_eq!(node.post(VMS, &vm).json()["node"], "one");
+    }
+    assert_eq!(node.ask("POST", "/v1/nodes/one:drain", &[], b"").status, 200);
+    let _target = agent_of(&nodes[1]);
+    let wanted = [70_000, 30_000].map(|grace_ms| blixard_agent_api::Run::Stopped { grace_ms });
+    node.until("both have their times", || agent.plan().vms.iter().map(|vm| &vm.run).eq(&wanted));
+}
+
+#[test]
 fn a_vm_can_be_placed_on_another_node_which_fetches_the_content() {
     let cluster = Cluster::new();
     cluster.agents.iter().flatten().for_each(SimAgent::want_blobs);

@@ -59,6 +59,7 @@ pub const TABLE: &[(&str, &[&str])] = &[
     ("uoaUOA", &["PUT P/secrets/none", "DELETE P/secrets/none"]),
     ("oaA", &["GET P/policies", "GET P/policies/roles", "PUT P/policies/none", "DELETE P/policies/none"]),
     ("oaA", &["POST P/policies:test", "GET P/audit"]),
+    ("vuoa", &["GET /v1/nodes/one/drain-plan"]),
     ("vuoa", &["GET /v1/cluster", "GET /v1/nodes", "GET /v1/nodes/one", "GET /v1/nodes/one/policy"]),
     ("vuoa", &["GET /v1/nodes/none/doctor", "GET /v1/doctor", "GET /v1/volumes", "GET /metrics"]),
     ("vuoa", &["GET /v1/images:save?name=img"]),

@@ -144,12 +144,6 @@ fn a_vm_has_its_own_time_to_shut_down_unless_the_request_names_one() {
     node.until("the run has a VM", || node.get(&format!("{VMS}/late-1")).status == 200);
     good(node.ask("POST", &format!("{JOBS}/late:run"), OTHER, b""));
     stops_within("late-1", 70_000);
-
-    good(node.post(VMS, &body(5, "drained", own())));
-    node.create(6, "plain");
-    good(node.ask("POST", "/v1/nodes/one:drain", OTHER, b""));
-    stops_within("drained", 70_000);
-    stops_within("plain", 30_000);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use crate::cluster::{
     Admission, Applicant, ClusterStatus, CreateToken, DownLimit, InitCluster, JoinCluster, NodeView,
     RaiseLevel, TokenView, TransferLeader,
 };
+use crate::drain::DrainedVm;
 use crate::endpoint;
 use crate::placement::{DrainNode, NodePolicy, RebootNode};
 use crate::project::{Quota, QuotaView};
@@ -186,6 +187,14 @@ impl Client {
         let request = to(endpoint::DrainNode, [name]);
         // Older nodes refuse a body without a time.
         self.mutate(if grace_ms.is_some() { request.json(&DrainNode { grace_ms })? } else { request }).await
+    }
+
+    /// Returns what a drain of this node and the `others` does with each of their VMs.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404, also from an older node.
+    pub async fn drain_plan(&self, name: &str, others: &[String]) -> Result<Vec<DrainedVm>, ClientError> {
+        self.ask(to(endpoint::GetDrainPlan, [name]).query("with", others)).await
     }
 
     /// Announces that the host of a node reboots: for this time its VMs stay placed there. 0 withdraws the

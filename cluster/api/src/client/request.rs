@@ -5,12 +5,16 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use super::transport::{self, Call};
 use super::{ByteStream, Client, ClientError, Stream, Upload};
 use crate::Page;
 use crate::endpoint::body::{self, Binary, Json, JsonBody, NoBody, OrDryRun, PageOf, RawStream};
 use crate::endpoint::{Endpoint, escape};
+use crate::placement::OnNodeLoss;
+use crate::update::merge;
+use crate::vm::CreateVm;
 
 /// A call whose request has the body `I`, and whose response has the body `O`.
 pub(super) struct Request<I, O> {
@@ -67,6 +71,21 @@ impl<I, O> Request<I, O> {
 impl<I: JsonBody<Value: Serialize>, O> Request<I, O> {
     pub fn json(self, body: &I::Value) -> Result<Self, ClientError> {
         self.call.json(body).map(Self::of)
+    }
+}
+
+impl<O> Request<Json<CreateVm>, O> {
+    /// Adds the body for a new VM, which has `on_node_loss` only if the node must not choose it.
+    pub fn new_vm(self, vm: &CreateVm) -> Result<Self, ClientError> {
+        let body = serde_json::to_value(super::stored(vm, |vm| &mut vm.spec));
+        let mut body = body.map_err(|error| ClientError::BadRequest(error.to_string()))?;
+        let placement = &vm.spec.placement;
+        if vm.chose_node_loss || !placement.is_default() {
+            let chosen = Some(placement.on_node_loss)
+                .filter(|what| vm.chose_node_loss || *what != OnNodeLoss::Restart);
+            merge(&mut body, json!({ "spec": { "placement": { "on_node_loss": chosen } } }));
+        }
+        self.call.json(&body).map(Self::of)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The endpoints for nodes.
 
 use super::prelude::*;
-use crate::{cluster, placement, server};
+use crate::{cluster, drain, placement, server};
 
 const GROUP: Group = Group { name: "nodes", description: "The members of the cluster." };
 
@@ -25,6 +25,13 @@ endpoints! {
     /// Move the VMs of a node away
     DrainNode: POST "/v1/nodes/{name}:drain", NodeDrain,
         OptionalJson<placement::DrainNode> => Json<cluster::NodeView>, [Keyed, Conditional, Tagged];
+
+    /// Read what a drain does with each VM of a node
+    GetDrainPlan: GET "/v1/nodes/{name}/drain-plan", NodeRead,
+        NoBody => ArrayOf<drain::DrainedVm>, [
+            Note("It works before and during a drain. The plan changes when the free room does."),
+            Query("with", Texts(None), "Further nodes that are drained. Their VMs are listed too."),
+        ];
 
     /// Announce that the host of a node reboots
     AnnounceNodeReboot: POST "/v1/nodes/{name}:reboot", NodeReboot,

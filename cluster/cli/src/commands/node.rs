@@ -6,6 +6,7 @@ use blixard_api::cluster::{NodeRole, NodeRoom, NodeState, NodeView};
 use blixard_api::placement::{NodePolicy, Taint};
 use clap::{Args, Subcommand};
 
+use super::drain;
 use crate::error::CliError;
 use crate::output::Table;
 use crate::output::results::list;
@@ -25,9 +26,14 @@ pub enum NodeCommand {
     Uncordon(NodeNames),
     /// Remove nodes permanently, even dead ones; a node must have no VMs
     Rm(NodeNames),
-    /// Start moving VMs away from nodes, and return at once: each VM is shut down and started elsewhere with
-    /// an empty disk, except those that wait for their node. `node ls` shows how many are left
+    /// Say what happens to each VM of nodes, start moving them, and return at once
+    ///
+    /// A VM that may move is shut down when another node has room, and starts there with an empty disk. All
+    /// others keep running. `node ls` shows how many are left, and `node uncordon` ends the drain.
     Drain {
+        /// Only say what would happen to each VM
+        #[arg(long)]
+        dry_run: bool,
         /// Time that each VM gets to shut down [default: its --stop-timeout, or 30s]
         #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
         grace: Option<Duration>,
@@ -146,18 +152,8 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
                 output.line(&client.cordon(name, false).await?.name)?;
             }
         }
-        NodeCommand::Drain { grace, nodes } => {
-            for name in &nodes.names {
-                let node = client.drain(name, grace.map(milliseconds)).await?;
-                output.line(&node.name)?;
-                if !node.staying.is_empty() {
-                    output.note(&format!(
-                        "VMs whose disks or volumes are only there stay until you stop them, such as {}",
-                        node.staying.join(", ")
-                    ));
-                }
-            }
-        }
+        NodeCommand::Drain { dry_run: true, nodes, .. } => drain::show(context, &nodes.names).await?,
+        NodeCommand::Drain { grace, nodes, .. } => drain::begin(context, &nodes.names, grace).await?,
         NodeCommand::Reboot { duration, nodes } => {
             for name in &nodes.names {
                 output.line(&client.announce_reboot(name, milliseconds(duration)).await?.name)?;

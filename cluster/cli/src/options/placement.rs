@@ -40,7 +40,7 @@ pub struct PlacementOptions {
     pub priority: Option<u16>,
     /// Which VMs of lower priority may be stopped to make room [new VMs: never]
     ///
-    /// They are started again where there is room.
+    /// They keep their disks, and start again when their node has room.
     #[arg(long, value_enum, value_name = "WHICH")]
     pub preempt: Option<PreemptOption>,
     /// Time that those VMs get to shut down [new VMs: 30s]
@@ -51,7 +51,7 @@ pub struct PlacementOptions {
     pub strategy: Option<StrategyOption>,
     /// What to do when the VM's node is lost: restart the VM elsewhere with a new, empty disk (the old one
     /// stays on its node for a while, see `blixard volume`), or wait for the node and its disk [new VMs:
-    /// restart]
+    /// wait with a copied folder or an image that declares a volume, otherwise restart]
     #[arg(long, value_enum, value_name = "WHAT")]
     pub on_node_loss: Option<NodeLossOption>,
     /// When to start the VM again after it has ended, besides reboots of its guest. on-failure:N gives up

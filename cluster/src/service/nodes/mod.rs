@@ -1,5 +1,6 @@
 //! Nodes: list, read, cordon, drain, declare down, remove, and what they offer to the scheduler.
 
+mod drain_plan;
 pub(super) mod view;
 
 use std::time::Duration;

@@ -1,15 +1,15 @@
 //! What users see of a node: its record, and its role in Raft.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use blixard_api::Page;
 use blixard_api::cluster::{NodeRole, NodeRoom, NodeState, NodeView};
 use blixard_api::vm::Desired;
 
+use crate::drain::Drain;
 use crate::raft::Consensus;
 use crate::scheduler::Size;
-use crate::state::{NodeId, NodeRecord, NodeStatus, State, VmRecord};
+use crate::state::{NodeId, NodeRecord, NodeStatus, State};
 
 /// Most VMs that are named when a node is drained.
 const STAYING_MAX: usize = 10;
@@ -76,12 +76,9 @@ impl Roles {
 
 /// Some of the VMs that a drain of their node leaves running.
 fn staying(state: &State, node: NodeId) -> Vec<String> {
-    let stays = |vm: &&Arc<VmRecord>| {
-        vm.desired == Desired::Running && !vm.has_ended() && vm.upkeep.leaving.is_none() && !vm.can_be_moved()
-    };
-    state
-        .vms_on(node)
-        .filter(stays)
+    let (mut drain, vms) = Drain::of(state, &[node].into());
+    vms.into_iter()
+        .filter(|vm| drain.target(vm).is_err() && vm.desired == Desired::Running && !vm.has_ended())
         .take(STAYING_MAX)
         .map(|vm| format!("{}/{}", vm.project, vm.name))
         .collect()

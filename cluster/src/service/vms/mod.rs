@@ -6,6 +6,7 @@ mod hooks;
 mod log_lines;
 mod log_source;
 pub(crate) mod logs;
+mod own_disk;
 mod placement;
 pub(super) mod privileges;
 mod steps;
@@ -83,6 +84,14 @@ impl Operation for endpoint::CreateVm {
             checked => checked?,
         };
         privileges::confine(caller, api.feature_level(), &mut wanted.spec, None)?;
+        let client = cx.conditions.client;
+        own_disk::default_node_loss(
+            &api.consensus.replica().state(),
+            project,
+            client,
+            body.bytes(),
+            &mut wanted,
+        );
         let ports = &wanted.attachments.ports;
         vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, &[])?;
         let name = wanted.name.clone().unwrap_or_else(|| default_name("vm", wanted.id));

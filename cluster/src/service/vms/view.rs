@@ -35,10 +35,7 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         phase: observed.phase,
         reason,
         reason_code: code.flatten(),
-        node: state
-            .node(vm.node)
-            .filter(|_| vm.upkeep.leaving.is_none_or(|leaving| !leaving.released))
-            .map(|node| node.name.clone()),
+        node: state.node(vm.node).filter(|_| vm.has_node()).map(|node| node.name.clone()),
         epoch: vm.epoch,
         start: vm.start,
         image_digest: vm.pins.image.digest.to_string(),
@@ -78,7 +75,8 @@ fn reason(
             return Some((trouble.reason.clone(), Some(ReasonCode::AgentTrouble)));
         }
     }
-    let text = report.and_then(|t| t.reason.as_ref()).or(vm.observed.reason.as_ref())?;
+    let text =
+        report.filter(|_| !vm.is_parked()).and_then(|t| t.reason.as_ref()).or(vm.observed.reason.as_ref())?;
     Some((text.clone(), compat::reason_code(text)))
 }
 

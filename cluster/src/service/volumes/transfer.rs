@@ -273,6 +273,7 @@ fn receive(mut source: impl Read, mut reserve: Reserve, folder: &Path, most: u64
 pub(crate) async fn restore_here(api: &Api, volume: VolumeId, vm: VmId) -> Replied<Empty> {
     let restored = api.ask_agent(move |agent| agent.restore_volume(volume, vm)).await;
     restored.map_err(|failure| next_step(failure, "stop the VM first: blixard stop VM"))?;
+    api.note_given_disk(vm).await?;
     Ok(Reply::new(Empty {}))
 }
 

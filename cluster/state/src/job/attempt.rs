@@ -10,7 +10,8 @@ use blixard_vmm_api::ExitReason;
 
 use crate::events::{departure, how_it_ended};
 use crate::level::ATTEMPT_LEVEL;
-use crate::{Departure, NodeStatus, State, VmRecord};
+use crate::vm::disk::Cause;
+use crate::{Departure, State, VmRecord};
 
 /// How an attempt has ended.
 pub(super) struct End {
@@ -52,10 +53,7 @@ impl State {
     /// Whether the node of a VM is down, and the VM is known not to run there any more.
     pub fn is_lost_with_node(&self, vm: &VmRecord) -> bool {
         let freezes = vm.spec.placement.on_node_loss == OnNodeLoss::Restart && !vm.may_run_on();
-        freezes
-            && self.nodes.get(&vm.node).is_some_and(|node| {
-                node.offer.status == NodeStatus::Down && (node.offer.leased || node.offer.vouched)
-            })
+        freezes && self.cause_to_move(vm) == Cause::NodeLost
     }
 
     /// The result of the attempt with this VM; `None` while it may still run.

@@ -62,9 +62,10 @@ fn after_a_confirmed_removal_of_a_vm_a_lease_requires_no_newer_plan() {
     cluster.run(create(1, "a")).unwrap();
     cluster.run(report(1, 1, 1, Phase::Running)).unwrap();
     let (first, _) = lease(&cluster);
+    cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 1 } }).unwrap();
     cluster.run(change(1, VmChange::Evict { why: Departure::Drained, grace_ms: 1 })).unwrap();
     cluster.run(report(1, 1, 1, Phase::Stopped)).unwrap();
-    let confirmed = cluster.state.vm(id(1)).unwrap().unlisted_since;
+    let confirmed = cluster.state.vm(id(1)).unwrap().halted_since();
     cluster.run(Command::PutImage(Box::new(image("other")))).unwrap();
     cluster.run(change(1, VmChange::Released)).unwrap();
     assert_eq!(lease(&cluster).0, first, "it is not placed elsewhere yet");

@@ -12,5 +12,5 @@ mod preempt;
 mod view;
 
 pub use model::{Data, Decision, Explanation, NodeId, NodeInfo, Placed, Reason, Request, Resource, Size};
-pub use place::{explain, find, place, refuses};
+pub use place::{explain, find, find_free, place, refuses};
 pub use view::View;

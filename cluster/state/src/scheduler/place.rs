@@ -53,6 +53,11 @@ pub fn find(view: &View, request: &Request<'_>) -> Option<(NodeId, Vec<VmId>)> {
     }
 }
 
+/// Like [`find`], but without preemption.
+pub fn find_free(view: &View, request: &Request<'_>) -> Option<NodeId> {
+    Search::new(view, request, Weights::DEFAULT).best()
+}
+
 /// Checks every node, and returns how many are possible and how many each constraint refuses.
 pub fn explain(view: &View, request: &Request<'_>) -> Explanation {
     let search = Search::new(view, request, Weights::DEFAULT);

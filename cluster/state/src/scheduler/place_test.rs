@@ -16,7 +16,9 @@ fn size(memory_mib: u64) -> Size {
 }
 
 fn node(id: NodeId, memory: u64) -> NodeInfo {
-    NodeInfo { id, name: format!("n{id}"), room: Some(size(memory)), up: true, ..NodeInfo::default() }
+    // The disks of preempted VMs stay beside that of the new one.
+    let room = Size { disk_mib: 2 * memory, ..size(memory) };
+    NodeInfo { id, name: format!("n{id}"), room: Some(room), up: true, ..NodeInfo::default() }
 }
 
 fn vm(number: u128, memory: u64, placement: &Placement) -> Placed {
@@ -156,6 +158,17 @@ fn preemption_within_a_project_passes_over_cheaper_vms_of_others() {
     placement.preemption.within_project = true;
     assert_eq!(find(&view, &request(60, &placement)), Some((100, vec![VmId::from_u128(500)])));
     assert_eq!(find(&view, &request(61, &placement)), None);
+}
+
+#[test]
+fn no_vm_is_preempted_for_its_disk() {
+    let (mut view, mut important) = (View::default(), Placement { priority: 900, ..Placement::default() });
+    important.preemption.policy = PreemptionPolicy::LowerPriority;
+    view.set_node(node(1, 100));
+    view.put(1, vm(1, 100, &Placement::default()));
+    assert!(find(&view, &request(100, &important)).is_some());
+    view.set_node(NodeInfo { room: Some(size(100)), ..node(1, 100) });
+    assert_eq!(find(&view, &request(100, &important)), None);
 }
 
 #[test]

@@ -70,12 +70,17 @@ fn first_enough(
     let mut freed = Size::default();
     let devices = !request.placement.accelerators.is_empty();
     for (priority, size) in sums {
-        freed = freed.plus(size);
+        freed = freed.plus(without_disk(size));
         if node.short_of(request.size, freed).is_none() && (!devices || fits(node, request, priority)) {
             return Some(priority);
         }
     }
     None
+}
+
+/// The room that a preempted VM frees. Its disk stays.
+fn without_disk(size: Size) -> Size {
+    Size { disk_mib: 0, ..size }
 }
 
 /// Whether stopping all VMs up to this priority frees enough devices.
@@ -87,7 +92,7 @@ fn fits(node: &NodeState, request: &Request<'_>, priority: u16) -> bool {
 
 /// Whether the request fits once these VMs are gone.
 fn enough(node: &NodeState, request: &Request<'_>, gone: &[&Arc<Placed>]) -> bool {
-    let freed = gone.iter().fold(Size::default(), |sum, vm| sum.plus(vm.size));
+    let freed = gone.iter().fold(Size::default(), |sum, vm| sum.plus(without_disk(vm.size)));
     if node.short_of(request.size, freed).is_some() {
         return false;
     }

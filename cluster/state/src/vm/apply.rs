@@ -155,6 +155,7 @@ impl State {
         if vm.desired != Desired::Stopped || (vm.grace_ms != grace_ms && ends) {
             vm.desired = Desired::Stopped;
             vm.grace_ms = grace_ms;
+            self.cancel_eviction(&mut vm);
             if vm.unlisted_since > 0 {
                 // It has no node on which it could stop.
                 vm.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(vm.start) };
@@ -188,6 +189,7 @@ impl State {
         if vm.desired == Desired::Stopped || vm.observed.phase == Phase::Stopped {
             self.give_up_replica(&vm);
         }
+        self.cancel_eviction(&mut vm);
         if vm.unlisted_since > 0 {
             // It was off the plan already, so nothing of it runs.
             vm.observed = Observed { phase: Phase::Stopped, ..Observed::nothing(vm.start) };

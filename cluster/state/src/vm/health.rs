@@ -1,13 +1,13 @@
-//! Restarts VMs whose workload is unhealthy, by their restart policy, and moves them if that does not help.
+//! Restarts VMs whose workload is unhealthy, by their restart policy.
 //!
-//! VMs that have ended are restarted by the same policy and after the same pauses (`vm/place.rs`). If a VM
-//! has been restarted [`RESTARTS_HERE_MAX`] times on one node without becoming healthy, the node is treated
-//! as if it had refused the VM.
+//! VMs that have ended are restarted by the same policy and after the same pauses (`vm/place.rs`). Older
+//! leaders move a VM after [`RESTARTS_HERE_MAX`] restarts, and their commands must still be applied.
 
 use blixard_api::placement::RestartWhen;
 use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::health::HealthState;
 
+use crate::vm::disk::Cause;
 use crate::{Departure, Leaving, Outcome, State, VmRecord};
 
 /// How often a VM is restarted on one node without becoming healthy, before it is moved.
@@ -28,7 +28,7 @@ impl State {
 
     /// Begins to move a VM that has not become healthy on its node.
     pub(crate) fn evict_unhealthy(&mut self, mut vm: VmRecord, grace_ms: u64) -> Outcome {
-        if !vm.leaves_for_health() {
+        if !vm.leaves_for_health() || self.is_tied(&vm, Cause::Trouble) {
             return Self::unchanged(vm);
         }
         crate::vm::place::avoid(&mut vm);
@@ -55,7 +55,7 @@ impl VmRecord {
     }
 
     /// Whether it has been restarted often enough on its node without becoming healthy.
-    pub fn leaves_for_health(&self) -> bool {
+    fn leaves_for_health(&self) -> bool {
         self.restarts_for_health() && self.can_be_moved() && self.upkeep.unhealthy_starts >= RESTARTS_HERE_MAX
     }
 }

@@ -48,8 +48,12 @@ fn restart(cluster: &mut Cluster) -> bool {
     cluster.vm(command).start > start
 }
 
+/// Returns whether an older cluster moves the VM.
 fn evict(cluster: &mut Cluster) -> bool {
     let command = change(cluster, VmChange::Evict { why: Departure::Unhealthy, grace_ms: 1 });
+    cluster.state.cluster.edit(()).unwrap().feature_level = crate::level::OWN_DISK_LEVEL;
+    assert_eq!(cluster.vm(command.clone()).upkeep.leaving, None, "bad health costs no disk");
+    cluster.state.cluster.edit(()).unwrap().feature_level -= 1;
     cluster.vm(command).upkeep.leaving.is_some()
 }
 
@@ -97,7 +101,7 @@ fn the_restart_pause_is_reset_after_a_long_run() {
 }
 
 #[test]
-fn after_three_failed_restarts_an_unhealthy_vm_may_move_and_avoids_the_node() {
+fn after_three_failed_restarts_only_an_older_cluster_moves_an_unhealthy_vm_and_avoids_the_node() {
     let mut cluster = with_check(RestartWhen::OnFailure, |_| ());
     for _ in 0..RESTARTS_HERE_MAX {
         tell(&mut cluster, HealthState::Unhealthy);

@@ -2,9 +2,11 @@
 
 pub(crate) mod apply;
 pub mod auto_remove;
+pub mod disk;
 pub(crate) mod fork;
 mod health;
 pub(crate) mod indexes;
+mod parked;
 mod place;
 mod reboot;
 pub mod running;
@@ -214,8 +216,11 @@ impl VmRecord {
     /// Whether a report is about the current situation. Reports about an older start are ignored: the end of
     /// start 1 must not look like the end of start 2, nor a fork that could not be suspended like one that
     /// cannot start. There are two exceptions: preparations always count, and so does every report about a VM
-    /// that is to stop, to be deleted or to leave its node.
+    /// that is to stop, to be deleted or to leave its node. No report counts while it is parked.
     pub fn is_news(&self, observed: &Observed) -> bool {
+        if self.is_parked() {
+            return false;
+        }
         let preparing = matches!(observed.phase, Phase::Pending | Phase::Preparing);
         let leaves = self.upkeep.leaving.is_some();
         observed.start >= self.start || preparing || self.desired != Desired::Running || leaves

@@ -1,5 +1,5 @@
 //! Applies commands that move and restart VMs. A VM never runs on two nodes: it is placed again only after
-//! its node has confirmed that nothing of it is left, or is down and its lease has ended.
+//! its node has confirmed that it no longer runs, or is down and its lease has ended.
 
 use std::sync::Arc;
 
@@ -7,11 +7,10 @@ use blixard_api::VmId;
 use blixard_api::placement::{OnNodeLoss, RestartWhen};
 use blixard_api::vm::{Desired, Phase};
 
-use crate::level::UNSTARTED_LEVEL;
-use crate::scheduler::Reason;
+use crate::vm::disk::Cause;
 use crate::{
-    Answer, Departure, Leaving, NODE_VMS_MAX, NodeId, NodeStatus, Observed, Outcome, PLAN_BYTES_MAX, Refusal,
-    State, VmChange, VmRecord, scheduler, scheduling,
+    Answer, Departure, Leaving, NODE_VMS_MAX, NodeId, Observed, Outcome, PLAN_BYTES_MAX, Refusal, State,
+    VmChange, VmRecord, scheduler, scheduling,
 };
 
 /// Maximum number of nodes that a VM avoids. Beyond that, the oldest may be tried again.
@@ -32,6 +31,7 @@ impl State {
             VmChange::Place { node } => self.place(vm, *node),
             VmChange::Restart { start } => self.restart(vm, *start),
             VmChange::Unhealthy { start } => self.unhealthy(vm, *start, now_ms),
+            VmChange::GivenDisk => self.note_given_disk(vm),
             VmChange::Hold => self.hold(vm),
             VmChange::Remove(ending) => self.auto_remove(vm, *ending),
         }
@@ -46,7 +46,7 @@ impl State {
     }
 
     fn evict(&mut self, mut vm: VmRecord, why: Departure, grace_ms: u64) -> Outcome {
-        if !vm.can_be_moved() {
+        if !vm.can_be_moved() || (why == Departure::Drained && self.is_tied(&vm, Cause::Drain)) {
             return Self::unchanged(vm);
         }
         vm.upkeep.leaving = Some(Leaving { why, grace_ms, released: false });
@@ -54,19 +54,20 @@ impl State {
         self.changed_vm(vm)
     }
 
-    /// Whether a VM that its node refuses to start is moved. It stays if it must wait for a disk that may
-    /// contain data, or if no other node is left.
+    /// Whether a VM that its node refuses to start is moved. Otherwise it fails with the node's reason.
     pub fn goes_elsewhere(&self, vm: &VmRecord, start: u64) -> bool {
+        self.may_give_up_disk(vm, Cause::Trouble).is_ok() && self.may_try_another_node(vm, start)
+    }
+
+    /// The conditions for that which hold at every feature level.
+    fn may_try_another_node(&self, vm: &VmRecord, start: u64) -> bool {
         // Each placement causes one start, so there was no other one.
         let never_ran = vm.start <= vm.epoch;
         let has_volumes = !vm.attachments.mounts.is_empty();
         let waits = vm.spec.placement.on_node_loss == OnNodeLoss::Wait && (!never_ran || has_volumes);
-        let current = vm.start == start && vm.desired == Desired::Running && vm.unlisted_since == 0;
-        // On another node it would begin with its workload, and without its disk.
-        let is_rescue = vm.is_rescue() && self.feature_level() >= UNSTARTED_LEVEL;
+        let current = vm.start == start && vm.desired == Desired::Running && vm.halted_since() == 0;
         current
             && !waits
-            && !is_rescue
             && !vm.never_forked()
             && self
                 .nodes
@@ -75,7 +76,7 @@ impl State {
     }
 
     fn refused(&mut self, mut vm: VmRecord, start: u64) -> Outcome {
-        if !self.goes_elsewhere(&vm, start) {
+        if !self.may_try_another_node(&vm, start) || self.is_tied(&vm, Cause::Trouble) {
             return Self::unchanged(vm);
         }
         avoid(&mut vm);
@@ -86,9 +87,9 @@ impl State {
     }
 
     fn release(&mut self, mut vm: VmRecord) -> Outcome {
-        let off_plan = vm.unlisted_since > 0 && vm.desired != Desired::Gone;
+        let has_halted = vm.halted_since() > 0;
         match &mut vm.upkeep.leaving {
-            Some(leaving) if off_plan && !leaving.released => leaving.released = true,
+            Some(leaving) if has_halted && !leaving.released => leaving.released = true,
             _ => return Self::unchanged(vm),
         }
         self.changed_vm(vm)
@@ -101,12 +102,23 @@ impl State {
         if !self.may_be_placed(&vm) {
             return Err(Refusal::NotReleased(vm.name));
         }
-        self.has_room(&vm, node)?;
+        if vm.is_parked() && vm.is_released() && node == vm.node {
+            return self.resume(vm);
+        }
+        if vm.has_node() && self.is_tied(&vm, self.cause_to_move(&vm)) {
+            return Err(Refusal::NotReleased(vm.name));
+        }
+        self.has_room_to_move(&vm, node)?;
         let left = vm.node;
-        let confirmed = vm.upkeep.leaving.filter(|leaving| leaving.released).map(|_| vm.unlisted_since);
+        let confirmed = vm.is_released().then(|| vm.halted_since());
         self.unindex(&vm);
+        // With the same epoch, the agent returns the disk that it kept when the VM left its plan.
+        if !(self.keeps_own_disks() && node == left && self.has_disk(&vm)) {
+            vm.epoch = vm.epoch.saturating_add(1);
+            vm.has_volume = false;
+        }
         vm.node = node;
-        vm.epoch = vm.epoch.saturating_add(1);
+        vm.upkeep.parked_since = 0;
         vm.upkeep.leaving = None;
         vm.unlisted_since = 0;
         vm.running = None;
@@ -119,7 +131,6 @@ impl State {
         if vm.desired == Desired::Running || vm.attachments.mounts.is_empty() {
             vm.observed = Observed::nothing(vm.observed.start);
         }
-        vm.has_volume = false;
         self.index(&vm);
         let without = self.touch_plan(left);
         self.give_away(left, confirmed.unwrap_or(without));
@@ -127,24 +138,29 @@ impl State {
         self.changed_vm(vm)
     }
 
-    /// Whether it may be placed on another node. Nothing of it may run on the old one any more: that node has
+    /// Whether it may be placed again. Nothing of it may run on its old node any more: that node has
     /// released it, or is down and either enforced leases or is vouched for by an operator. A VM that has
     /// ended or is not to run stays on a node that is down, with its disk. A fork that has not begun can only
     /// begin where it is.
     pub fn may_be_placed(&self, vm: &VmRecord) -> bool {
-        if vm.desired == Desired::Gone || vm.never_forked() {
+        if vm.desired == Desired::Gone || vm.never_forked() || self.runs_once(vm) {
             return false;
         }
-        if vm.upkeep.leaving.is_some_and(|leaving| leaving.released) {
+        if vm.is_released() {
             return true;
         }
         let runs = vm.desired == Desired::Running && (!vm.has_ended() || vm.restarts_by_itself());
-        runs && vm.spec.placement.on_node_loss == OnNodeLoss::Restart
-            && !vm.may_run_on()
-            && !vm.is_rescue()
-            && self.nodes.get(&vm.node).is_some_and(|node| {
-                node.offer.status == NodeStatus::Down && (node.offer.leased || node.offer.vouched)
-            })
+        runs && self.is_lost_with_node(vm) && self.may_give_up_disk(vm, Cause::NodeLost).is_ok()
+    }
+
+    /// Like [`Self::has_room`], but the VM's old place does not count against its own anti-affinity.
+    fn has_room_to_move(&mut self, vm: &VmRecord, node: NodeId) -> Result<(), Refusal> {
+        if self.keeps_own_disks() {
+            self.view.take(vm.node, vm.id);
+        }
+        let checked = self.has_room(vm, node);
+        scheduling::put(&mut self.view, vm);
+        checked
     }
 
     /// Checks whether the node can take this VM. This is the final check, whatever was planned before.
@@ -154,6 +170,14 @@ impl State {
             let why = scheduler::Explanation::words(reason, &vm.spec.placement);
             return Err(Refusal::NoRoom { node: record.name.clone(), why });
         }
+        self.fits_plan(vm, node)
+    }
+
+    /// Checks the limits of a node's plan, which the scheduler does not know.
+    ///
+    /// # Errors
+    /// The plan has no room for this VM.
+    pub fn fits_plan(&self, vm: &VmRecord, node: NodeId) -> Result<(), Refusal> {
         if self.vm_count_on(node) >= NODE_VMS_MAX {
             return Err(Refusal::TooMany(NODE_VMS_MAX));
         }
@@ -167,11 +191,7 @@ impl State {
     /// Checks whether its node has room to start a VM again that has ended.
     pub(crate) fn has_room_again(&self, vm: &VmRecord) -> Result<(), Refusal> {
         let Some(node) = self.view.node(vm.node) else { return Ok(()) };
-        let own = node.vms.get(&vm.id).map(|placed| placed.size).unwrap_or_default();
-        let short = node.short_of(scheduling::size(&vm.largest()), own).map(Reason::Room);
-        let devices =
-            (!node.has_accelerators(&vm.spec.placement.accelerators)).then_some(Reason::Accelerators);
-        match short.or(devices) {
+        match scheduling::refuses_again(&self.view, vm) {
             Some(reason) => {
                 let why = scheduler::Explanation::words(reason, &vm.spec.placement);
                 Err(Refusal::NoRoom { node: node.info.name.clone(), why })
@@ -200,11 +220,14 @@ impl State {
         self.touch_plan(vm.node);
     }
 
-    /// Takes a VM that leaves its node off the plan, once a report shows that it has ended. If it is to run,
-    /// it is shown as pending and not as ended.
+    /// Parks a VM that leaves its node, once a report shows that it has ended. Below the level for that, it
+    /// is taken off the plan.
     pub(crate) fn note_departure(&mut self, vm: &mut VmRecord) {
         if vm.upkeep.leaving.is_none() || vm.unlisted_since > 0 || !vm.has_ended() {
             return;
+        }
+        if self.keeps_own_disks() {
+            return self.park(vm);
         }
         vm.unlisted_since = self.touch_plan(vm.node);
         if vm.desired == Desired::Running {
@@ -225,8 +248,7 @@ pub(crate) fn avoid(vm: &mut VmRecord) {
 }
 
 impl VmRecord {
-    /// Whether it may be stopped and placed on another node with a new disk: it runs, and is not set to wait
-    /// for its node.
+    /// Whether it may be evicted: it runs, and is not set to wait for its node.
     pub fn can_be_moved(&self) -> bool {
         self.desired == Desired::Running
             && !self.has_ended()

@@ -110,17 +110,18 @@ fn a_failed_vm_that_will_restart_keeps_its_reservation_and_is_not_preempted() {
 }
 
 #[test]
-fn a_vm_moves_only_after_its_old_node_has_confirmed_the_removal() {
+fn a_vm_moves_only_after_its_old_node_has_confirmed_its_end() {
     let mut cluster = cluster(2);
     cluster.run(create_on(1, 1, |_| ())).unwrap();
     cluster.run(report(1, 1, 1, 1, Phase::Running)).unwrap();
     let place = || vm_change(1, 1, VmChange::Place { node: 2 });
     assert!(matches!(cluster.run(place()), Err(Refusal::NotReleased(_))));
+    cluster.run(node_change(1, NodeChange::Drain { grace_ms: 7 })).unwrap();
     cluster.run(vm_change(1, 1, VmChange::Evict { why: Departure::Drained, grace_ms: 7 })).unwrap();
     assert_eq!(listed(&cluster, 1), [id(1)], "it still has its grace time");
     assert!(matches!(cluster.run(place()), Err(Refusal::NotReleased(_))));
     cluster.run(report(1, 1, 1, 1, Phase::Stopped)).unwrap();
-    assert!(listed(&cluster, 1).is_empty());
+    assert_eq!(listed(&cluster, 1), [id(1)], "it keeps its disk until it has another node");
     assert_eq!(
         cluster.state.vm(id(1)).unwrap().observed.phase,
         Phase::Pending,
@@ -130,7 +131,7 @@ fn a_vm_moves_only_after_its_old_node_has_confirmed_the_removal() {
     cluster.run(vm_change(1, 1, VmChange::Released)).unwrap();
     let vm = cluster.vm(place());
     assert_eq!((vm.node, vm.epoch, vm.start), (2, 2, 2));
-    assert_eq!(listed(&cluster, 2), [id(1)]);
+    assert_eq!((listed(&cluster, 1), listed(&cluster, 2)), (vec![], vec![id(1)]));
     assert!(matches!(cluster.run(place()), Err(Refusal::Epoch { now: 2 })), "it is placed only once");
     cluster.run(report(1, 1, 1, 1, Phase::Failed)).unwrap();
     assert_eq!(
@@ -294,6 +295,7 @@ fn changes() -> impl Strategy<Value = Vec<Command>> {
     let vm = prop_oneof![
         2 => Just(VmChange::Evict { why: Departure::Drained, grace_ms: 1 }),
         1 => (1u64..4).prop_map(|start| VmChange::Refused { start }),
+        2 => Just(VmChange::Evict { why: Departure::Preempted, grace_ms: 1 }),
         3 => Just(VmChange::Released),
         5 => node().prop_map(|node| VmChange::Place { node }),
         1 => (1u64..5).prop_map(|start| VmChange::Restart { start }),
@@ -373,6 +375,11 @@ proptest! {
                 let Some(old) = before.vm(vm.id) else { continue };
                 prop_assert!(vm.epoch >= old.epoch && vm.start >= old.start);
                 prop_assert_eq!(vm.epoch == old.epoch, vm.node == old.node || vm.epoch == old.epoch);
+                if old.has_volume && vm.epoch != old.epoch {
+                    let offer = &before.node(old.node).unwrap().offer;
+                    prop_assert!(offer.status == crate::NodeStatus::Down || offer.drain_grace_ms.is_some());
+                    prop_assert_ne!(vm.node, old.node);
+                }
                 if vm.node != old.node {
                     prop_assert_eq!(vm.epoch, old.epoch + 1);
                     prop_assert!(before.may_be_placed(old), "its old node had not released it");

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{OnNodeLoss, Placement};
-use blixard_api::vm::{Desired, VmSpec};
+use blixard_api::vm::VmSpec;
 use blixard_vmm_api::cmdline::parameters_not_in;
 use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::health::HealthCheck;
@@ -156,11 +156,10 @@ impl VmRecord {
 
     /// Whether a start with another configuration than the wanted one may run.
     fn may_run_otherwise(&self) -> bool {
-        let off_plan = self.unlisted_since > 0 && self.desired != Desired::Gone;
         let has_next_start =
             self.running.as_ref().is_some_and(|running| self.start.min(self.observed.start) > running.start);
         // A fork continues with the configuration of its snapshot until its guest has run.
-        self.never_forked() || !(off_plan || has_next_start || self.has_ended())
+        self.never_forked() || !(self.halted_since() > 0 || has_next_start || self.has_ended())
     }
 
     /// Keeps what the newest start of the VM `before` runs with, as far as that differs from this record.

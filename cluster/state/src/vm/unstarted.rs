@@ -3,9 +3,9 @@
 //! Such a VM stays on a node that is drained or down, because a user may have attached a kept disk to it.
 //! Once it is started, it moves like any other VM.
 
-use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::Desired;
 
+use crate::vm::disk::Cause;
 use crate::{Departure, Leaving, Outcome, State, VmRecord};
 
 impl VmRecord {
@@ -22,7 +22,7 @@ impl State {
         let is_drained = || self.node(vm.node).is_some_and(|node| node.offer.drain_grace_ms.is_some());
         vm.is_unstarted()
             && vm.desired == Desired::Stopped
-            && vm.spec.placement.on_node_loss == OnNodeLoss::Restart
+            && !self.is_tied(vm, Cause::Trouble)
             && (is_drained() || self.has_room_again(vm).is_err())
             && self.nodes.keys().any(|node| self.has_room(vm, *node).is_ok())
     }

@@ -243,8 +243,8 @@ impl State {
         if more > 0 && bytes.saturating_add(more) > PLAN_BYTES_MAX {
             return Err(Refusal::PlanFull);
         }
-        // A VM that leaves its node gets its new room elsewhere.
-        if vm.upkeep.leaving.is_some() {
+        // A VM that leaves its node gets its new room elsewhere. One that is still planned may stay.
+        if vm.upkeep.leaving.is_some() && (vm.unlisted_since > 0 || !self.keeps_own_disks()) {
             return Ok(());
         }
         let (Some(node), Some(old), Some(new)) =

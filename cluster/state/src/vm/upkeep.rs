@@ -12,6 +12,9 @@ use crate::vm::auto_remove::Ending;
 pub struct Upkeep {
     /// Set while it leaves its node, and until it is placed again.
     pub leaving: Option<Leaving>,
+    /// Generation of its node's plan when it was parked (`vm/parked.rs`); 0 if it is not.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub parked_since: u64,
     /// How often in a row it was restarted automatically.
     pub restarts: u32,
     /// The last start that ended although the VM had not: its guest rebooted, or its host went down. If it is
@@ -35,15 +38,15 @@ impl Upkeep {
     }
 }
 
-/// A VM that leaves its node: it is stopped, taken off the plan, and placed again once its node has confirmed
-/// that nothing of it is left.
+/// A VM that leaves its node: it is stopped, then parked or taken off the plan, and placed again once its
+/// node has confirmed that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaving {
     /// The reason.
     pub why: Departure,
     /// Time that the guest has to shut down, in milliseconds.
     pub grace_ms: u64,
-    /// Its node has confirmed that nothing of it is left, so it may be placed.
+    /// Its node has confirmed that it no longer runs, so it may be placed.
     #[serde(default)]
     pub released: bool,
 }
@@ -60,7 +63,7 @@ pub enum Departure {
     Refused,
     /// It waits for its first node.
     Waiting,
-    /// It did not become healthy there.
+    /// It did not become healthy there. Only older leaders propose this.
     Unhealthy,
 }
 
@@ -82,7 +85,7 @@ pub enum VmChange {
         /// The start that failed.
         start: u64,
     },
-    /// Its node has confirmed that nothing of it is left. No effect unless it is leaving and off the plan.
+    /// Its node has confirmed that it no longer runs. No effect unless it is parked or off the plan.
     Released,
     /// It is placed on this node. Legal if its old node has released it. If that node is down, it is enough
     /// that it enforced leases or that an operator vouches for it.
@@ -100,6 +103,8 @@ pub enum VmChange {
         /// The start that is unhealthy.
         start: u64,
     },
+    /// A user has put a kept disk or a snapshot in place of its disk, so it has data even if it never ran.
+    GivenDisk,
     /// A client still reads its output, so the delay before its automatic removal begins again.
     Hold,
     /// The delay before its automatic removal is over. No effect if it was started, changed or held since.

@@ -42,12 +42,14 @@ pub fn members<'a>(group: &[&ServiceSpec], vms: &'a [VmView]) -> Vec<&'a VmView>
     found
 }
 
+/// The groups that each have to be on one node. A compose file is one group.
+pub fn all_groups(wanted: &ApplicationSpec) -> Vec<Group<'_>> {
+    if wanted.together { vec![wanted.services.iter().chain(&wanted.jobs).collect()] } else { groups(wanted) }
+}
+
 /// The services and jobs that have to be on the node of this one, if there are any.
 pub fn group_of<'a>(wanted: &'a ApplicationSpec, service: &ServiceSpec) -> Option<Group<'a>> {
-    if wanted.together {
-        return Some(wanted.services.iter().chain(&wanted.jobs).collect());
-    }
-    groups(wanted).into_iter().find(|group| group.iter().any(|known| known.name == service.name))
+    all_groups(wanted).into_iter().find(|group| group.iter().any(|known| known.name == service.name))
 }
 
 /// The node of the first volume of these services that has one.

@@ -62,7 +62,13 @@ impl Template<'_> {
         let mut spec = self.spec();
         spec.awaits_files = !self.service.files.is_empty();
         spec.labels.extend(data_label(self.wanted, self.data(images), None));
-        CreateVm { id, name: Some(name.to_owned()), spec, attachments: self.service.attachments.clone() }
+        let chose_node_loss = self.service.on_node_loss.is_some();
+        // The node does not see the anonymous volumes of a file.
+        if !chose_node_loss && self.data(images).is_some() {
+            spec.placement.on_node_loss = OnNodeLoss::Wait;
+        }
+        let attachments = self.service.attachments.clone();
+        CreateVm { id, name: Some(name.to_owned()), spec, attachments, chose_node_loss }
     }
 
     /// The data that file and image put on the disk of a VM. The image may be gone when the VM is removed.

@@ -8,6 +8,9 @@ pub const ALL: &[Case] = &[
     case!(2, a_start_fails_and_keeps_the_disk_if_the_port_is_taken),
     case!(3, a_host_that_boots_late_after_a_power_failure_keeps_its_vms),
     case!(1, a_preempted_vm_comes_back_with_its_disk),
+    case!(2, a_drain_does_what_it_has_said_and_can_be_interrupted),
+    case!(1, new_vms_with_signs_of_state_wait_for_their_node),
+    case!(3, an_operator_can_end_the_wait_for_a_host_after_a_power_failure),
 ];
 
 fn a_drain_without_a_target_leaves_the_vm_running(c: &Cluster) {
@@ -29,11 +32,10 @@ services:
     c.good("blixard compose up -d; blixard exec shop-web-1 put /file uploads");
     let home = c.host_of("shop-db-1");
     c.good(format!("blixard node drain n{home}"));
-    stays(5, "web exists", || c.vm("shop-web-1")["desired"] == "running");
-    c.until_phase("shop-web-1", "running");
+    stays(3, "both run", || ["shop-db-1", "shop-web-1"].iter().all(|vm| c.vm(vm)["phase"] == "running"));
     c.good(format!("blixard node uncordon n{home}; blixard compose up -d"));
     assert_eq!(c.host_of("shop-web-1"), c.host_of("shop-db-1"));
-    c.has("shop-web-1", "/file", if c.host_of("shop-web-1") == home { "uploads" } else { "-" });
+    c.has("shop-web-1", "/file", "uploads");
 }
 
 fn a_start_fails_and_keeps_the_disk_if_the_port_is_taken(c: &Cluster) {
@@ -52,7 +54,7 @@ fn a_host_that_boots_late_after_a_power_failure_keeps_its_vms(c: &Cluster) {
     c.good("blixard node uncordon n1 n2; blixard exec db put /file orders; blixard exec db sync");
     c.power_off(&[1, 2, 3]);
     c.boot(&[1, 2]);
-    stays(20, "db waits for n3", || c.vm("db")["node"] == "n3");
+    stays(12, "db waits for n3", || c.vm("db")["node"] == "n3");
     c.boot(&[3]);
     until("db has started again", || c.vm("db")["start"] == 2);
     c.has("db", "/file", "orders");
@@ -63,7 +65,89 @@ fn a_preempted_vm_comes_back_with_its_disk(c: &Cluster) {
     c.good(format!("{run} --name db img serve; blixard exec db put /file orders"));
     let other = c.in_project("test");
     other.good(format!("{run} --priority 501 --preempt lower-priority --name build img serve"));
-    assert_ne!(c.vm("db")["phase"], "running");
+    c.says("blixard inspect db", "has preempted it");
+    c.restart("agent", 1);
     other.good("blixard rm -f build");
     c.has("db", "/file", "orders");
+}
+
+fn a_drain_does_what_it_has_said_and_can_be_interrupted(c: &Cluster) {
+    let run = "blixard run -d --wait ready --pull never -m 1500M";
+    c.good(format!("{run} --name other --constraint node=n2 img serve; blixard node cordon n2"));
+    c.good(format!("{run} --name first img stubborn; {run} --name second img serve"));
+    c.good("blixard exec first put /file orders; blixard exec first sync; blixard node uncordon n2");
+    c.says("blixard node drain --dry-run n1 | grep first", "moves to n2 with an empty disk");
+    c.says("blixard node drain --dry-run n1 | grep second", "no other node can take it");
+    c.says("blixard node drain --dry-run n1 n2 | grep first", "no other node can take it");
+    c.fails("blixard node drain n1 n9", "n9");
+    assert_eq!(c.get("/v1/nodes/n1")["cordoned"], false);
+
+    // Otherwise it would take the room that the stop frees.
+    c.good("blixard update --on-node-loss wait second");
+    let uncordon = "blixard node uncordon n1";
+    for interruption in [uncordon, &format!("blixard stop -t 1 first; {uncordon}; blixard start first")] {
+        assert_eq!(c.good("blixard node drain --grace 4s n1 2>plan"), "n1");
+        c.until_phase("first", "stopping");
+        c.good(interruption);
+        c.has("first", "/file", "orders");
+        c.says("cat plan", "moves to n2");
+    }
+    c.good("blixard node drain --grace 0s n1");
+    until("it has moved", || c.vm("first")["node"] == "n2");
+    c.has("first", "/file", "-");
+    assert_eq!(c.vm("second")["start"], 1);
+    assert!(c.is_stored("orders"));
+}
+
+fn new_vms_with_signs_of_state_wait_for_their_node(c: &Cluster) {
+    c.write("manifest.json", r#"[{"Config": "config.json", "Layers": ["layer.tar"]}]"#);
+    let layer = c.good("mkdir folder; tar -cf layer.tar folder; sha256sum layer.tar | cut -c-64");
+    let config = serde_json::json!({
+        "architecture": "amd64", "os": "linux", "config": {"Volumes": {"/rows": {}}},
+        "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{layer}")]},
+    });
+    c.write("config.json", config.to_string());
+    c.good("tar -c manifest.json config.json layer.tar | blixard image import - --name rows");
+    c.run("--name plain img serve");
+    c.run("--name image --priority 7 rows serve");
+    c.run("--name folder -v ./folder:/rows img serve");
+    c.run("--name chosen --on-node-loss restart rows serve");
+    c.good("blixard create --name created rows serve");
+    let body = br#"{"id": "01KAJXG0RG000000000000001A", "name": "api", "spec": {"image": "rows"}}"#;
+    for _ in 0..2 {
+        assert_eq!(c.request("POST", "/v1/projects/default/vms", body)["name"], "api");
+    }
+    c.write(
+        "compose.yaml",
+        "name: a
+services:
+  plain: {image: img, command: serve}
+  image: {image: rows, command: serve}
+  old: {image: rows, command: serve}
+  anonymous: {image: img, command: serve, volumes: [/rows]}
+  chosen: {image: rows, command: serve, x-on_node_loss: restart}",
+    );
+    c.good("blixard compose up -d; blixard update --now --on-node-loss restart a-old-1");
+    let generations = || ["a-image-1", "a-old-1"].map(|vm| c.vm(vm)["generation"].take());
+    let before = generations();
+    c.good("blixard compose up -d");
+    assert_eq!(generations(), before);
+    let mut vms = c.list("ps -a");
+    vms.retain(|vm| vm["spec"]["placement"]["on_node_loss"] == "wait");
+    let mut names: Vec<_> = vms.iter().filter_map(|vm| vm["name"].as_str()).collect();
+    names.sort_unstable();
+    assert_eq!(names, ["a-anonymous-1", "a-image-1", "api", "created", "folder", "image"]);
+}
+
+fn an_operator_can_end_the_wait_for_a_host_after_a_power_failure(c: &Cluster) {
+    c.good("blixard node cordon n1 n2");
+    c.run("--name web img serve");
+    c.good("blixard node uncordon n1 n2");
+    c.power_off(&[2, 3]);
+    stays(4, "there is no majority", || c.vm("web")["node"] == "n3");
+    c.boot(&[2]);
+    c.until("grep -rq --include='*.log' 'missing since an outage' 1 2");
+    assert_eq!(c.vm("web")["node"], "n3");
+    c.good("blixard node down --force n3");
+    until("web has moved", || c.vm("web")["node"] != "n3");
 }

@@ -21,7 +21,7 @@ pub async fn create(
 ) -> Result<u8, CliError> {
     let has_schedule = settings.schedule.is_some();
     check(options, has_schedule)?;
-    let CreateVm { id, name, mut spec, attachments } = request;
+    let CreateVm { id, name, mut spec, attachments, .. } = request;
     spec.restart = Restart::default();
     let job = CreateJob { id: JobId::from_untyped(id), name, spec, attachments, settings };
     let (client, project) = (&context.client, context.project.as_str());

@@ -41,6 +41,7 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         name: options.name.clone(),
         spec: spec(&options)?,
         attachments: options.settings.attachments()?,
+        chose_node_loss: options.settings.placement.on_node_loss.is_some(),
     };
     if let Some(settings) =
         options.job.settings().filter(|_| !options.explain.explain && !options.explain.dry_run)

@@ -69,7 +69,7 @@ impl Trial<'_> {
             ..VmSpec::of_image(&self.name)
         };
         let name = Some(format!("{}-{role}", self.name));
-        Ok(CreateVm { id: new_id()?, name, spec, attachments: Default::default() })
+        Ok(CreateVm { id: new_id()?, name, spec, attachments: Default::default(), chose_node_loss: false })
     }
 
     /// Creates a VM, and waits until it runs.

@@ -1,0 +1,102 @@
+//! Decides whether a VM may give up its disk, which it does when it is placed on another node.
+
+use blixard_api::compat;
+use blixard_api::placement::OnNodeLoss;
+
+use crate::level::OWN_DISK_LEVEL;
+use crate::{NodeStatus, Outcome, State, VmRecord};
+
+/// Why a VM would go to another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    /// Its node is down, and nothing runs there any more.
+    NodeLost,
+    /// An operator drains its node.
+    Drain,
+    /// A problem that can pass: a refused start, a preemption, bad health or a full node.
+    Trouble,
+}
+
+/// What keeps a VM on its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Tie {
+    /// Named volumes never move.
+    #[error("its volumes are on this node")]
+    Volumes,
+    /// On another node it would do its work again.
+    #[error("it runs a job, which may finish")]
+    Job,
+    /// Its memory is on this node.
+    #[error("it continues from a snapshot on this node")]
+    Snapshot,
+    /// On another node it would begin with its workload.
+    #[error("it is in rescue mode")]
+    Rescue,
+    /// It has `on_node_loss: wait`.
+    #[error("it waits for its node (--on-node-loss wait)")]
+    Waits,
+    /// With an empty disk, its workload would wait for files that only a client has.
+    #[error("it needs the files that were copied to its disk")]
+    Files,
+    /// The cause does not justify the loss of its data.
+    #[error("its disk is on this node")]
+    Disk,
+}
+
+impl State {
+    /// Checks whether a VM may go to another node for this cause. Proposers ask this at every feature level.
+    ///
+    /// # Errors
+    /// What keeps it on its node.
+    pub fn may_give_up_disk(&self, vm: &VmRecord, cause: Cause) -> Result<(), Tie> {
+        match cause {
+            Cause::Drain | Cause::NodeLost if self.runs_once(vm) => Err(Tie::Job),
+            _ if !vm.attachments.mounts.is_empty() => Err(Tie::Volumes),
+            _ if vm.never_forked() => Err(Tie::Snapshot),
+            _ if vm.is_rescue() => Err(Tie::Rescue),
+            Cause::Trouble if self.has_disk(vm) => Err(Tie::Disk),
+            Cause::Trouble => Ok(()),
+            _ if vm.spec.placement.on_node_loss != OnNodeLoss::Restart => Err(Tie::Waits),
+            Cause::Drain if compat::typed(&vm.spec).awaits_files => Err(Tie::Files),
+            Cause::Drain | Cause::NodeLost => Ok(()),
+        }
+    }
+
+    /// Whether the state itself refuses to move this VM. Below the level it must act as older members do.
+    pub(crate) fn is_tied(&self, vm: &VmRecord, cause: Cause) -> bool {
+        self.keeps_own_disks() && self.may_give_up_disk(vm, cause).is_err()
+    }
+
+    pub(crate) fn keeps_own_disks(&self) -> bool {
+        self.feature_level() >= OWN_DISK_LEVEL
+    }
+
+    /// The strongest cause that the present state of its node gives for moving a VM.
+    pub fn cause_to_move(&self, vm: &VmRecord) -> Cause {
+        match self.nodes.get(&vm.node).map(|node| &node.offer) {
+            Some(node) if node.status == NodeStatus::Down && (node.leased || node.vouched) => Cause::NodeLost,
+            Some(node) if node.drain_grace_ms.is_some() => Cause::Drain,
+            _ => Cause::Trouble,
+        }
+    }
+
+    /// Whether a preemption of this VM loses no data. Below the level, each one ends with a new disk.
+    pub fn may_preempt(&self, vm: &VmRecord) -> bool {
+        self.keeps_own_disks() || self.may_give_up_disk(vm, Cause::Trouble).is_ok()
+    }
+
+    /// Whether its node may have a disk with data of this placement.
+    pub(crate) fn has_disk(&self, vm: &VmRecord) -> bool {
+        // Each placement causes one start, so a further start may have followed a run.
+        vm.has_volume || (!self.tracks_agents() && (vm.has_run() || vm.start > vm.epoch))
+    }
+
+    pub(crate) fn note_given_disk(&mut self, vm: VmRecord) -> Outcome {
+        self.touch_plan(vm.node);
+        self.changed_vm(VmRecord { has_volume: true, ..vm })
+    }
+}
+
+#[cfg(test)]
+#[path = "disk_test.rs"]
+mod tests;
