@@ -45,6 +45,7 @@ fn setup() -> Result<Vec<Command>> {
     };
     let image = ImageRecord {
         name: "img".into(),
+        project: String::new(),
         blob: blob(1),
         fs: "erofs".into(),
         created_at_ms: 1,

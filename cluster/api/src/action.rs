@@ -118,6 +118,8 @@ actions! {
     JobList = "job:list", Read, Project;
     SecretList = "secret:list", Read, Project;
     QuotaRead = "quota:read", Read, Project;
+    ProjectImageRead = "project-image:read", Read, Project;
+    ProjectImageSave = "project-image:save", Read, Project;
     VmRead = "vm:read", Read, Vm;
     VmLogs = "vm:logs", Read, Vm;
     VolumeRead = "volume:read", Read, Volume;
@@ -135,6 +137,11 @@ actions! {
     VolumeCreate = "volume:create", Write, Project;
     NetworkCreate = "network:create", Write, Project;
     JobCreate = "job:create", Write, Project;
+    ProjectImageImport = "project-image:import", Write, Project;
+    ProjectImagePull = "project-image:pull", Write, Project;
+    ProjectImageTag = "project-image:tag", Write, Project;
+    ProjectImagePrune = "project-image:prune", Write, Project;
+    ProjectImageDelete = "project-image:delete", Write, Project;
     VmUpdate = "vm:update", Write, Vm;
     VmDelete = "vm:delete", Write, Vm;
     VmStart = "vm:start", Write, Vm;

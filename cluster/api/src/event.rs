@@ -21,7 +21,7 @@ pub struct Event {
     pub action: Cow<'static, str>,
     /// Name of the VM, node or image.
     pub name: String,
-    /// Project of the VM.
+    /// Project of the VM or the image.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
     /// Id of the VM.

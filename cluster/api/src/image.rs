@@ -7,12 +7,20 @@ use serde::{Deserialize, Serialize};
 use crate::health::HealthSpec;
 use crate::tolerant::open_enum;
 
+/// Stands in place of a project for the images that all projects can use.
+pub const COMMON: &str = "";
+/// First feature level at which images can belong to a project.
+pub const PROJECT_IMAGE_LEVEL: u32 = 18;
+
 /// An image: a read-only root file system, identified by its digest, and what to run from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageView {
     /// Name.
     pub name: String,
+    /// The project that owns it. Absent if it is common to all projects.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub project: String,
     /// `sha256:…` of the file system image.
     pub digest: String,
     /// Size of the file system image in bytes.

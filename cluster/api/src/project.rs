@@ -46,6 +46,22 @@ pub struct QuotaView {
     pub quota: Quota,
     /// What its VMs use.
     pub used: Usage,
+    /// The limit of its own images in MiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub images_limit_mib: Option<u64>,
+    /// The size of its own images in MiB. Absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub images_used_mib: Option<u64>,
+}
+
+/// The limit of a project's own images. Clients that replace the other limits leave it as it is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ImageQuota {
+    /// Their size in MiB. Absent means no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit_mib: Option<u64>,
 }
 
 /// A limit that is exceeded.

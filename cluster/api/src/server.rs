@@ -14,6 +14,10 @@ pub struct Version {
     pub node: String,
     /// Feature level of the cluster.
     pub feature_level: u32,
+    /// Those of `image:import`, `image:pull` and `image:prune` that the caller may not take. A client then
+    /// uses the images of a project instead of the common ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub denied: Vec<String>,
 }
 
 /// Health of the node.

@@ -332,11 +332,14 @@ fn an_image_is_imported_from_a_file_a_pipe_or_a_folder() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("busybox.tar");
     std::fs::write(&file, "content of a tar").unwrap();
-    let asked = node(folder.path(), vec![answer("201 Created", view), answer("201 Created", view)]);
+    let asked = node(
+        folder.path(),
+        vec![images::older(), answer("201 Created", view), images::older(), answer("201 Created", view)],
+    );
     let (code, out, err) =
         code_out_err(&blixard(folder.path(), &["image", "import", file.to_str().unwrap()]));
     assert_eq!((code, out.as_str(), err.as_str()), (0, "busybox\n", ""));
-    let request = asked.recv().unwrap();
+    let request = asked.iter().nth(1).unwrap();
     assert!(request.starts_with("POST /v1/images?name=busybox HTTP/1.1"), "{request}");
     assert!(request.ends_with("\r\n\r\ncontent of a tar"), "{request}");
     let layout = folder.path().join("layout");
@@ -344,7 +347,7 @@ fn an_image_is_imported_from_a_file_a_pipe_or_a_folder() {
     std::fs::write(layout.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#).unwrap();
     let (code, ..) = code_out_err(&blixard(folder.path(), &["image", "import", layout.to_str().unwrap()]));
     assert_eq!(code, 0);
-    let request = asked.recv().unwrap();
+    let request = asked.iter().nth(1).unwrap();
     assert!(request.contains("imageLayoutVersion") && request.contains("oci-layout"), "a tar of the folder");
 }
 

@@ -23,6 +23,23 @@ pub(crate) fn is_allowed(ip: IpAddr, local: bool) -> bool {
     !special && !METADATA.contains(&ip)
 }
 
+/// Whether `ip` is in a range that the internet does not route (RFC 6890), other than those for examples.
+pub(crate) fn is_private(ip: IpAddr) -> bool {
+    match embedded(ip) {
+        IpAddr::V4(ip) => {
+            ip.is_private()
+                || matches!(
+                    ip.octets(),
+                    [100, 64..=127, ..] | [192, 0, 0, _] | [198, 18 | 19, ..] | [240..=255, ..]
+                )
+        }
+        // Teredo and 6to4 lead to any IPv4 address.
+        IpAddr::V6(ip) => {
+            matches!(ip.segments(), [0..=0x1fff | 0x2002 | 0x4000..=0xffff, ..] | [0x2001, 0, ..])
+        }
+    }
+}
+
 /// Whether connections to `ip` reach this host itself. Linux connects to it for the unspecified address too.
 pub(crate) fn is_loopback(ip: IpAddr) -> bool {
     match embedded(ip) {

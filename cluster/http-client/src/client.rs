@@ -10,7 +10,7 @@ use hyper::{Request, Response, StatusCode};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use crate::address::{is_allowed, is_loopback};
+use crate::address::{is_allowed, is_loopback, is_private};
 use crate::dial::dial;
 use crate::error::Error;
 use crate::exchange::{Body, Stream, exchange};
@@ -41,6 +41,8 @@ pub struct Options {
 pub struct Reach {
     /// Connections to this host itself.
     pub local: bool,
+    /// Connections to private addresses, and through a proxy, which may reach such addresses.
+    pub private: bool,
     /// Connections to any other host without TLS.
     pub plain: bool,
 }
@@ -168,6 +170,9 @@ impl Client {
     /// Checks a server that only a proxy connects to, with the addresses that this host knows. The proxy may
     /// choose any of them.
     fn check_behind_proxy(&self, url: &Url, found: &[SocketAddr], reach: Reach) -> Result<(), Error> {
+        if !reach.private {
+            return Err(Error::Private);
+        }
         found.iter().try_for_each(|address| self.check(url, *address, reach))?;
         self.check_plain(url, reach)
     }
@@ -176,6 +181,9 @@ impl Client {
         let ip = address.ip();
         if !is_allowed(ip, reach.local) {
             return Err(if is_loopback(ip) { Error::Local(ip) } else { Error::Forbidden(ip) });
+        }
+        if !reach.private && is_private(ip) {
+            return Err(Error::Private);
         }
         if is_loopback(ip) { Ok(()) } else { self.check_plain(url, reach) }
     }
@@ -232,7 +240,7 @@ mod tests {
         let plain_http = ["http://minio.example:9000", "http://plain.example:80"];
         let plain_http = plain_http.map(|url| Url::parse(url).unwrap()).into();
         let client = Client::new(Options { plain_http, ..Options::default() });
-        let network = Reach { local: false, plain: false };
+        let network = Reach { local: false, private: true, plain: false };
         let refused = |url: &str, address: &str, reach: Reach| {
             let url = Url::parse(url).unwrap();
             client.check(&url, address.parse().unwrap(), reach).is_err()
@@ -241,8 +249,16 @@ mod tests {
         assert!(refused("https://r.example", "127.0.0.1:443", network));
         assert!(refused("https://r.example", "169.254.1.1:443", network));
         assert!(refused("http://r.example", "192.0.2.1:80", network));
-        assert!(!refused("http://r.example", "192.0.2.1:80", Reach { local: false, plain: true }));
-        assert!(!refused("http://localhost", "127.0.0.1:80", Reach { local: true, plain: false }));
+        assert!(!refused(
+            "http://r.example",
+            "192.0.2.1:80",
+            Reach { local: false, private: true, plain: true }
+        ));
+        assert!(!refused(
+            "http://localhost",
+            "127.0.0.1:80",
+            Reach { local: true, private: true, plain: false }
+        ));
         // `plain-http` allows a server without TLS, but no forbidden address.
         assert!(!refused("http://minio.example:9000", "192.0.2.1:9000", network));
         assert!(!refused("http://plain.example", "192.0.2.1:80", network));
@@ -251,11 +267,26 @@ mod tests {
     }
 
     #[test]
+    fn private_addresses_and_proxies_can_be_excluded() {
+        let (client, url) = (Client::new(Options::default()), Url::parse("https://r.example").unwrap());
+        let reach = |private| Reach { local: false, private, plain: false };
+        let allowed = |ip: &str, private| {
+            client.check(&url, SocketAddr::new(ip.parse().unwrap(), 443), reach(private)).is_ok()
+        };
+        for ip in ["10.0.0.1", "172.16.0.1", "100.64.0.1", "fd00::1", "::ffff:192.168.0.1", "64:ff9b::a00:1"]
+        {
+            assert!(allowed(ip, true) && !allowed(ip, false), "{ip}");
+        }
+        assert!(allowed("192.0.2.1", false) && allowed("2001:db8::1", false));
+        assert!(client.check_behind_proxy(&url, &[], reach(false)).is_err());
+    }
+
+    #[test]
     fn a_proxy_is_not_used_for_servers_that_may_have_a_forbidden_address() {
         let client = Client::new(Options::default());
         let refused = |url: &str, found: &[&str]| {
             let found: Vec<_> = found.iter().map(|address| address.parse().unwrap()).collect();
-            let reach = Reach { local: false, plain: false };
+            let reach = Reach { local: false, private: true, plain: false };
             let checked = client.check_behind_proxy(&Url::parse(url).unwrap(), &found, reach);
             checked.is_err()
         };

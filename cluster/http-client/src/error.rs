@@ -24,6 +24,9 @@ pub enum Error {
     /// The filter refuses this address for all callers.
     #[error("{0} is a link-local, multicast or metadata address")]
     Forbidden(IpAddr),
+    /// The filter allows only direct connections to public addresses.
+    #[error("the server has a private address or is behind a proxy")]
+    Private,
     /// The filter refuses a URL without TLS.
     #[error("http:// is not allowed for this server")]
     Plain,

@@ -32,6 +32,8 @@ pub(crate) fn explain(url: &Url, error: &Error) -> RegistryError {
         Error::Forbidden(ip) => {
             refused(format!("{host} has the address {ip}, a link-local, multicast or metadata address"))
         }
+        Error::Private => refused(format!("{host} has a private address or is behind the node's proxy"))
+            .suggest("ask an admin to add the registry to `for-projects` in [registries] of node.toml"),
         Error::Plain => {
             refused(format!("a redirect or the token service of the registry uses http:// for {host}"))
                 .suggest(format!(

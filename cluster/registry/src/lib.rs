@@ -55,6 +55,8 @@ pub struct Settings {
     /// Registries without TLS, and other servers without TLS that registries lead to, such as their storage.
     /// Each as `host` or `host:port`.
     pub plain_http: Vec<String>,
+    /// Registries for which [`Wanted::confined`] has no effect, as they are named in images.
+    pub for_projects: Vec<String>,
     /// Files with further certificate authorities, or with registries' own certificates (PEM).
     pub ca_files: Vec<PathBuf>,
     /// Proxy for registries without TLS, as `http://user:password@host:port`.
@@ -92,6 +94,7 @@ pub const CACHE_MIB: u32 = 10_240;
 pub struct Registries {
     client: Client,
     mirrors: Arc<BTreeMap<String, Vec<Url>>>,
+    for_projects: Arc<[String]>,
     rules: Arc<dyn Rules>,
     cache: Option<Cache>,
 }
@@ -107,6 +110,8 @@ pub struct Wanted {
     pub credentials: Option<Credentials>,
     /// The caller may name registries on this host's loopback addresses.
     pub local: bool,
+    /// The caller gets no private addresses, mirrors or proxies. These may trust the node, but not its users.
+    pub confined: bool,
     /// Bytes of the disk that stay free.
     pub free_bytes: u64,
 }
@@ -153,6 +158,7 @@ impl Registries {
         Ok(Self {
             client: Client::new(settings, patience)?,
             mirrors: Arc::new(mirrors.collect::<Result<_, _>>()?),
+            for_projects: settings.for_projects.as_slice().into(),
             rules: Arc::new(DefaultRules),
             cache: None,
         })
@@ -207,20 +213,24 @@ impl Registries {
         let server = plain.or_else(|| url("https")).ok_or_else(|| {
             RegistryError::new(Kind::Invalid, format!("{registry:?} is not the name of a registry"))
         })?;
-        let mirrors = self.mirrors.get(registry).into_iter().flatten().map(|url| {
+        let private =
+            !wanted.confined || self.for_projects.iter().any(|open| open.eq_ignore_ascii_case(registry));
+        let mirrors = self.mirrors.get(registry).filter(|_| private).into_iter().flatten().map(|url| {
             let folder = url.path.trim_matches('/');
             let repository =
                 if folder.is_empty() { repository.clone() } else { format!("{folder}/{repository}") };
             // The operator chose it, so it may be on this host.
-            self.source(url.authority(), url.clone(), repository, None, true)
+            self.source(
+                url.authority(),
+                url.clone(),
+                repository,
+                None,
+                Reach { local: true, private, plain: !url.tls },
+            )
         });
-        let itself = self.source(
-            registry.clone(),
-            server,
-            repository.clone(),
-            wanted.credentials.clone(),
-            wanted.local,
-        );
+        let reach = Reach { local: wanted.local, private, plain: !server.tls };
+        let itself =
+            self.source(registry.clone(), server, repository.clone(), wanted.credentials.clone(), reach);
         Ok(mirrors.chain([itself]).map(Arc::new).collect())
     }
 
@@ -230,9 +240,8 @@ impl Registries {
         server: Url,
         repository: String,
         credentials: Option<Credentials>,
-        local: bool,
+        reach: Reach,
     ) -> Source {
-        let reach = Reach { local, plain: !server.tls };
         let client = Client { http: self.client.http.fresh(), patience: self.client.patience };
         let (policy, tries) = (self.rules.policy(), self.rules.tries());
         let (authorizations, cache) = (Mutex::default(), self.cache.clone());

@@ -108,6 +108,7 @@ pub fn blob(number: u64) -> BlobRef {
 pub fn image(name: &str, number: u64) -> Command {
     Command::PutImage(Box::new(ImageRecord {
         name: name.into(),
+        project: String::new(),
         blob: blob(number),
         fs: "erofs".into(),
         created_at_ms: 1,

@@ -47,7 +47,7 @@ fn waiting(api: &Api) -> Vec<(Arc<JobRecord>, u64)> {
 /// Converts the image of a job, or ends the run if that is impossible. Returns false if another try may
 /// succeed. `jobs.rs` limits how long the run waits.
 async fn convert(api: &Api, job: &JobRecord, run: u64) -> bool {
-    let converted = api.ensure_readable(&job.spec.image, job.spec.kernel.as_deref()).await;
+    let converted = api.ensure_readable(&job.project, &job.spec.image, job.spec.kernel.as_deref()).await;
     let Err(failure) = converted else { return true };
     if failure.status != StatusCode::UNPROCESSABLE_ENTITY {
         return false;

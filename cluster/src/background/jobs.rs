@@ -165,8 +165,10 @@ fn forget_lost_attempt(state: &State, job: &JobRecord) -> Option<Command> {
 /// Whether the image of a job has to be converted first, because the kernel of its VMs has no EROFS
 /// (`job_images.rs`).
 pub fn needs_conversion(state: &State, job: &JobRecord) -> bool {
-    let kernel = state.kernel(state.kernel_for(&job.spec.image, job.spec.kernel.as_deref()));
-    let image = state.image(&job.spec.image).filter(|_| kernel.is_some_and(|kernel| kernel.lacks_erofs));
+    let kernel = state.kernel(state.kernel_for(&job.project, &job.spec.image, job.spec.kernel.as_deref()));
+    let image = state
+        .image_in(&job.project, &job.spec.image)
+        .filter(|_| kernel.is_some_and(|kernel| kernel.lacks_erofs));
     image.is_some_and(|image| image.for_guest(true).1 == "erofs")
 }
 
@@ -182,7 +184,7 @@ fn place(state: &State, job: &JobRecord) -> Option<(NodeId, bool)> {
     let needs = state.attempt_needs(job);
     // The state refuses the VM for the same reason, and keeps that for users.
     let Ok(needs) = needs else { return Some((any, false)) };
-    let image = state.image(&job.spec.image).filter(|_| state.all_keep_images());
+    let image = state.image_in(&job.project, &job.spec.image).filter(|_| state.all_keep_images());
     let image = image.map(|image| image.blob.digest);
     let request = scheduling::new_request(&job.project, &job.spec, image, &needs);
     match find(state.view(), &request) {

@@ -67,6 +67,7 @@ pub fn router(api: Shared) -> Router {
         .route("/v1/projects/{project}/volumes/{name}", post(volume))
         .route("/v1/projects/{project}/secrets", get(secrets_in_use))
         .route("/v1/images:{verb}", post(images))
+        .route("/v1/projects/{project}/images:pull", post(pull_image))
         .route("/v1/audit/chain", get(audit_chain))
         .route("/v1/audit/part", get(audit_part))
         .route("/v1/volumes", get(kept_disks))
@@ -163,6 +164,7 @@ async fn volume(
 
 async fn images(
     State(api): State<Shared>,
+    caller: Extension<Grant>,
     Path(verb): Path<String>,
     request: Request,
 ) -> Result<Response, Failure> {
@@ -172,15 +174,22 @@ async fn images(
             api.clear_layers().await;
             Ok(().into_response())
         }
-        "pull" => {
-            let conditions = adapter::conditions(&request);
-            let (head, content) = request.into_parts();
-            know(&api, &head.headers).await?;
-            let wanted = Input::from_json(body::read(&head.headers, content).await?);
-            Ok(respond::stream(respond::LINES, pull::for_member(api, conditions, wanted).await?))
-        }
+        "pull" => pull_image(State(api), caller, Path(String::new()), request).await,
         other => Err(not_forwarded(other)),
     }
+}
+
+async fn pull_image(
+    State(api): State<Shared>,
+    Extension(caller): Extension<Grant>,
+    Path(owner): Path<String>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let conditions = adapter::conditions(&request);
+    let (head, content) = request.into_parts();
+    know(&api, &head.headers).await?;
+    let wanted = Input::from_json(body::read(&head.headers, content).await?);
+    Ok(respond::stream(respond::LINES, pull::for_member(api, &caller, owner, conditions, wanted).await?))
 }
 
 async fn secrets_in_use(

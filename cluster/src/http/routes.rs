@@ -17,6 +17,7 @@ use crate::service::{Failure, Operation};
 
 /// The route of one image. Its name may contain slashes and colons.
 pub(super) const IMAGE: &str = "/v1/images/{*name}";
+const PROJECT_IMAGE: &str = "/v1/projects/{project}/images/{*name}";
 /// The paths whose verb is a part of their route. Routes are labels of metrics, so they cannot change.
 const WITH_VERB: [&str; 2] = ["/v1/config:reload", "/v1/projects/{project}/vms:check"];
 
@@ -77,6 +78,7 @@ fn pattern_of(path: &str) -> (String, Option<&str>) {
     let (base, verb) = parted(path, path.split_once(':').filter(|_| !WITH_VERB.contains(&path)));
     let pattern = match base {
         "/v1/images/{name}" => IMAGE.to_owned(),
+        "/v1/projects/{project}/images/{name}" => PROJECT_IMAGE.to_owned(),
         _ if verb.is_some() && !base.ends_with('}') => format!("{base}:{{verb}}"),
         _ => base.to_owned(),
     };
@@ -98,7 +100,7 @@ impl Route {
         let method = if method == Method::HEAD { &Method::GET } else { method };
         let project = parameter("project").unwrap_or_default();
         let word = parameter("name").or_else(|| parameter("id")).unwrap_or_default();
-        let parts = match (self.pattern == IMAGE, method) {
+        let parts = match (matches!(self.pattern.as_str(), IMAGE | PROJECT_IMAGE), method) {
             (true, &Method::POST) => word.rsplit_once(':'),
             (false, &Method::GET | &Method::POST) => word.split_once(':'),
             _ => None,

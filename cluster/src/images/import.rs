@@ -20,6 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::blobs::{BlobError, BlobStore};
 use super::pull::Pulls;
+use super::room::Room;
 use crate::clock;
 use crate::state::ImageRecord;
 use crate::state::content::keepers::Needed;
@@ -62,6 +63,9 @@ pub enum ImportFailure {
         /// Needed bytes, as far as known.
         wanted: u64,
     },
+    /// The image is far larger than the bytes that a quota leaves.
+    #[error("the image does not fit into the {} MiB that the quota of its project leaves", .0 >> 20)]
+    OverQuota(u64),
     /// The upload is not a valid image.
     #[error("cannot import this image")]
     Image(#[source] blixard_images::ImportError),
@@ -118,7 +122,7 @@ impl ImportFailure {
             Self::Convert(_) => {
                 Some("use a kernel with EROFS: blixard kernel import --kernel FILE --modules DIR".into())
             }
-            Self::NoSpace { .. } | Self::Keep(_) | Self::Temporary(_) | Self::ImageKernel(_) => None,
+            Self::NoSpace { .. } | Self::OverQuota(_) | Self::Keep(_) | Self::Temporary(_) | Self::ImageKernel(_) => None,
         }
     }
 
@@ -178,6 +182,8 @@ pub struct Importer {
 pub struct Import {
     importer: Importer,
     kept: Vec<Digest>,
+    /// What the quota leaves for the image.
+    pub(crate) room: Room,
     /// Released when the import is dropped.
     _place: Option<OwnedSemaphorePermit>,
 }
@@ -215,7 +221,7 @@ impl Importer {
     }
 
     fn begin_at(&self, place: Option<OwnedSemaphorePermit>) -> Import {
-        Import { importer: self.clone(), kept: Vec::new(), _place: place }
+        Import { importer: self.clone(), kept: Vec::new(), room: Room(None), _place: place }
     }
 
     /// Begins the import of an upload or a pulled image, and waits for its turn if necessary. Returns `None`
@@ -382,7 +388,8 @@ impl Import {
         let mut out: File = temporary.reopen().map_err(ImportFailure::Temporary)?;
         let limits =
             Limits { source_bytes: UPLOAD_BYTES_MAX, free_bytes: FREE_BYTES_MIN, ..Limits::default() };
-        let made = read(self.blobs().spool(), &limits, &mut out).map_err(ImportFailure::Image);
+        let made = read(self.blobs().spool(), &self.room.narrow(limits), &mut out)
+            .map_err(|error| self.room.explain(error));
         if made.as_ref().is_err_and(ImportFailure::is_full_disk) {
             // The unpacked size is not known in advance, so the next attempt gets all the space.
             self.blobs().layers().clear();
@@ -395,6 +402,7 @@ impl Import {
         let blob = self.keep(digest, temporary)?;
         Ok(ImageRecord {
             name: String::new(),
+            project: String::new(),
             blob,
             fs: "erofs".into(),
             created_at_ms: clock::now_ms(),

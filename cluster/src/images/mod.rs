@@ -8,6 +8,7 @@ pub(crate) mod import;
 mod kernel;
 pub(crate) mod pull;
 pub mod registries;
+pub(crate) mod room;
 pub(crate) mod save;
 mod tasks;
 pub(crate) mod upload;

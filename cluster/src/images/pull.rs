@@ -1,4 +1,4 @@
-//! Pulls images from registries. Requests for the same image share one download.
+//! Pulls images from registries. Requests of one owner for the same image share one download.
 
 use std::fs::File;
 use std::sync::{Arc, Mutex};
@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::import::{Import, ImportFailure, Importer};
 use super::registries::LiveRegistries;
+use super::room::Room;
 use super::tasks::{Tasks, Waiter};
 use crate::resilience::Breakers;
 use crate::state::ImageRecord;
@@ -63,8 +64,9 @@ pub struct Pulls {
     registries: LiveRegistries,
     rules: Arc<dyn Rules>,
     resolved: Shared<Question, Resolved>,
-    /// By digest of the manifest.
-    contents: Shared<String, Pulled>,
+    /// By owner and digest of the manifest. Owners share no download, because any registry can send a
+    /// manifest whose layers only another one has.
+    contents: Shared<(String, String), Pulled>,
     /// Held while a pulled image is recorded, so that only one of several requests does it.
     pub recording: tokio::sync::Mutex<()>,
 }
@@ -78,6 +80,7 @@ struct Question {
     /// Digest of the credentials, because a question stays in memory for longer than its request.
     credentials: Option<[u8; 32]>,
     local: bool,
+    confined: bool,
 }
 
 /// The node's retry policy and circuit breakers, for the registry client.
@@ -128,6 +131,7 @@ impl Pulls {
             platform: wanted.platform.clone(),
             credentials: wanted.credentials.as_ref().map(digest_of),
             local: wanted.local,
+            confined: wanted.confined,
         };
         let (pulls, wanted) = (Arc::clone(self), wanted.clone());
         let cache = importer.blobs().layers().clone();
@@ -146,11 +150,13 @@ impl Pulls {
         importer: &Importer,
         wanted: Wanted,
         image: Arc<Resolved>,
+        owner: &str,
+        room: Room,
     ) -> Step<Pulled> {
         let (pulls, importer) = (Arc::clone(self), importer.clone());
-        self.contents.join(image.digest.clone(), |progress| async move {
+        self.contents.join((owner.to_owned(), image.digest.clone()), |progress| async move {
             let begin = Instant::now();
-            let pulled = pulls.import(importer, wanted, &image, &progress).await;
+            let pulled = pulls.import(importer, wanted, &image, room, &progress).await;
             meters::PULLS.add(&[meters::result(&pulled)], 1);
             if pulled.is_ok() {
                 meters::PULL_TIME.took(&[], begin.elapsed());
@@ -165,8 +171,10 @@ impl Pulls {
         importer: Importer,
         wanted: Wanted,
         image: &Resolved,
+        room: Room,
         progress: &watch::Sender<PullProgress>,
     ) -> Result<Pulled, PullFailure> {
+        room.check(image.bytes)?;
         progress.send_modify(|now| now.total_bytes = image.bytes);
         let folder = tempfile::Builder::new().prefix("pull-").tempdir_in(importer.blobs().spool());
         let layers = Layers { folder: Arc::new(folder.map_err(ImportFailure::Temporary)?) };
@@ -191,6 +199,7 @@ impl Pulls {
         }
         // Not before the download, because a slow registry would keep the place from others.
         let mut import = importer.begin_upload().await.ok_or(PullFailure::Busy)?;
+        import.room = room;
         progress.send_modify(|now| now.importing = true);
         // The thread does not end when this task does, but then it stores nothing.
         let given_up = CancellationToken::new();

@@ -35,6 +35,12 @@ pub fn described() -> Vec<Described> {
             "For each registry, the mirrors that are asked first",
         ),
         text("registries.plain-http", "a list of `HOST[:PORT]`", "none", "Registries without TLS"),
+        text(
+            "registries.for-projects",
+            "a list of `HOST[:PORT]`",
+            "none",
+            "Registries that users of projects may reach at private addresses, and through mirrors and proxies",
+        ),
         text("registries.ca-files", "a list of `FILE`", "none", "Further certificate authorities (PEM)"),
         text("registries.http-proxy", "`URL`", "`HTTP_PROXY`", "Proxy for registries without TLS"),
         text("registries.https-proxy", "`URL`", "`HTTPS_PROXY`", "Proxy for registries with TLS"),

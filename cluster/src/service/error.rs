@@ -9,6 +9,10 @@ use crate::errors::chain;
 use crate::raft::ProposeError;
 use crate::state::{NetworkRefusal, Refusal, UpdateRefusal};
 
+/// What a user can do about an image that exceeds a quota.
+pub(super) const OVER_IMAGE_QUOTA: &str =
+    "blixard image prune --private removes unused images, blixard quota set --images SIZE raises the quota";
+
 /// The error code of [`Failure::unknown`].
 const OUTCOME_UNKNOWN: &str = "outcome_unknown";
 
@@ -240,8 +244,12 @@ impl From<Refusal> for Failure {
             Refusal::OverQuota { project, .. } => Self::no_capacity(text).suggest(format!(
                 "remove VMs of the project, or let an operator raise its quota: blixard quota set -p {project}"
             )),
+            Refusal::OverImageQuota { .. } => Self::no_capacity(text).suggest(OVER_IMAGE_QUOTA),
+            Refusal::TooManyImages { .. } => {
+                Self::no_capacity(text).suggest("remove unused images: blixard image prune --private")
+            }
             Refusal::QuotaBelowUse { .. } => {
-                Self::conflict(text).suggest("set a limit that covers the current use, or remove VMs first")
+                Self::conflict(text).suggest("set a limit that covers the current use, or reduce the use first")
             }
             Refusal::TooManyProjects(_) | Refusal::TooMuchApplied(_) | Refusal::TooManyRollouts(_) => Self::no_capacity(text),
             Refusal::Generation { .. } => {

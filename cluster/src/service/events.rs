@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blixard_api::endpoint;
 use blixard_api::event::{Event, Subject};
+use blixard_policy::Action;
 use bytes::Bytes;
 use futures::stream;
 use tokio::time::Instant;
@@ -105,7 +106,11 @@ impl Reader {
                     && self.caller.reads_vm(event.id, &event.project, &event.name)
             }
             Subject::Node => self.caller.sees_nodes(),
-            // Everyone with a token may see images.
+            Subject::Image if !event.project.is_empty() => {
+                self.project.as_ref().is_none_or(|wanted| *wanted == event.project)
+                    && self.caller.may(Action::ProjectImageRead, &event.project, "")
+            }
+            // Everyone with a token may see common images.
             Subject::Image | Subject::History | Subject::Other => true,
         };
         is_visible && (self.since_ms..self.until_ms).contains(&event.at_ms)

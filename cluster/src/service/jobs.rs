@@ -163,8 +163,8 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
     )?;
     let subject = || Subject::job(project, &new.name, new.id, &new.spec, &new.attachments);
     api.hooks.before(Event::BeforeCreate, subject, project).await?;
-    api.ensure_kernel(&new.spec).await?;
-    api.ensure_readable(&new.spec.image, new.spec.kernel.as_deref()).await?;
+    api.ensure_kernel(project, &new.spec).await?;
+    api.ensure_readable(project, &new.spec.image, new.spec.kernel.as_deref()).await?;
     api.ensure_network(project, &new.spec).await?;
     // Preparing the image may have taken minutes.
     new.next_ms = next(&new.settings, api.consensus.clock().now_ms())?;

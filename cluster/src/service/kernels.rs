@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::sync::Arc;
 
-use blixard_api::image::KernelView;
+use blixard_api::image::{COMMON, KernelView};
 use blixard_api::vm::VmSpec;
 use blixard_api::{Page, endpoint};
 use http::StatusCode;
@@ -40,11 +40,11 @@ impl Content for KernelRecord {
     type View = KernelView;
     const IS_IMAGE: bool = false;
 
-    fn all(state: &State) -> impl Iterator<Item = &Arc<Self>> {
+    fn all<'a>(state: &'a State, _project: &'a str) -> impl Iterator<Item = &'a Arc<Self>> {
         state.kernels()
     }
 
-    fn find<'a>(state: &'a State, name: &str) -> Option<&'a Arc<Self>> {
+    fn find<'a>(state: &'a State, _owner: &str, name: &str) -> Option<&'a Arc<Self>> {
         state.kernel(name)
     }
 
@@ -60,15 +60,20 @@ impl Content for KernelRecord {
         if let Answer::Kernel(record) = done { Some(record) } else { None }
     }
 
-    fn name(&self) -> &String {
-        &self.name
+    fn key(&self) -> String {
+        self.name.clone()
     }
 
     fn view(&self) -> KernelView {
         view(self)
     }
 
-    fn import(import: &mut Import, name: String, source: &mut dyn Read) -> Result<Self, ImportFailure> {
+    fn import(
+        import: &mut Import,
+        _owner: String,
+        name: String,
+        source: &mut dyn Read,
+    ) -> Result<Self, ImportFailure> {
         import.kernel(name, source)
     }
 
@@ -85,7 +90,7 @@ impl Operation for endpoint::ListKernels {
     type Options = Listing;
 
     async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<KernelView>> {
-        content::list::<KernelRecord>(cx, listing).await
+        content::list::<KernelRecord>(cx, listing, |_| true).await
     }
 }
 
@@ -121,8 +126,8 @@ impl Operation for endpoint::ImportImageKernel {
         let expected = cx.expected()?;
         let (revision, done) = cx
             .once(async |key, _| {
-                let found = api.name_of::<ImageRecord>(&cx.name).await?;
-                let found = found.and_then(|name| api.consensus.replica().state().image(&name).cloned());
+                // All projects can use a kernel, so it must not come from the image of one.
+                let found = api.find_content::<ImageRecord>(COMMON, &cx.name).await?;
                 let image = found.ok_or_else(|| Refusal::NoImage(cx.name.clone()))?;
                 let is_taken = image.name == DEFAULT_KERNEL || {
                     let state = api.consensus.replica().state();
@@ -180,10 +185,10 @@ impl Api {
     ///
     /// # Errors
     /// 404 with the reason why the host's kernel cannot be used, 507 if it exceeds `limits.images-mib`.
-    pub(super) async fn ensure_kernel(&self, spec: &VmSpec) -> Result<(), Failure> {
+    pub(super) async fn ensure_kernel(&self, project: &str, spec: &VmSpec) -> Result<(), Failure> {
         let known = || {
             let state = self.consensus.replica().state();
-            let name = state.kernel_for(&spec.image, spec.kernel.as_deref());
+            let name = state.kernel_for(project, &spec.image, spec.kernel.as_deref());
             name != DEFAULT_KERNEL || state.kernel(DEFAULT_KERNEL).is_some()
         };
         if known() {

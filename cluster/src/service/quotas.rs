@@ -2,19 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use blixard_api::project::{Quota, QuotaView};
+use blixard_api::project::{ImageQuota, Quota, QuotaView};
 use blixard_api::{Page, check_name, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
 
 use super::authz::Grant;
 use super::options::Freshness;
-use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions};
+use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions};
 use crate::state::{Command, Resource, State as ClusterState};
 
-fn view(state: &ClusterState, project: &str) -> QuotaView {
+pub(super) fn view(state: &ClusterState, project: &str) -> QuotaView {
     let (quota, used) = (state.quota(project), state.usage(project));
-    QuotaView { project: project.to_owned(), quota, used }
+    QuotaView {
+        project: project.to_owned(),
+        quota,
+        used,
+        images_limit_mib: state.image_quota(project),
+        images_used_mib: Some(state.image_usage(project)).filter(|mib| *mib > 0),
+    }
 }
 
 impl Operation for endpoint::ListQuotas {
@@ -46,7 +52,7 @@ impl Operation for endpoint::GetQuota {
     async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<QuotaView> {
         let project = &cx.project;
         cx.api.at_least(freshness).await?;
-        check(project)?;
+        check_project(project)?;
         let state = cx.api.consensus.replica().state();
         Ok(conditions::read_answer(&state, &Resource::Quota(project.clone()), view(&state, project)))
     }
@@ -56,19 +62,30 @@ impl Operation for endpoint::PutQuota {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<Quota>) -> Replied<QuotaView> {
-        let project = &cx.project;
-        check(project)?;
-        let quota: Quota = body.value()?;
-        let key = cx.key(body.bytes())?;
-        let (resource, command) =
-            (Resource::Quota(project.clone()), Command::SetQuota { project: project.clone(), quota });
-        let command = cx.guarded(resource.clone(), command)?;
-        let (revision, _) = cx.api.propose(key, command).await?;
-        let state = cx.api.consensus.replica().state();
-        Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, view(&state, project)))
+        check_project(&cx.project)?;
+        set(cx, body.bytes(), Command::SetQuota { project: cx.project.clone(), quota: body.value()? }).await
     }
 }
 
-fn check(project: &str) -> Result<(), Failure> {
+impl Operation for endpoint::PutImageQuota {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<ImageQuota>) -> Replied<QuotaView> {
+        check_project(&cx.project)?;
+        let quota: ImageQuota = body.value()?;
+        set(cx, body.bytes(), Command::SetImageQuota { project: cx.project.clone(), mib: quota.limit_mib })
+            .await
+    }
+}
+
+async fn set(cx: &Context, body: &[u8], command: Command) -> Replied<QuotaView> {
+    let (key, resource) = (cx.key(body)?, Resource::Quota(cx.project.clone()));
+    let command = cx.guarded(resource.clone(), command)?;
+    let (revision, _) = cx.api.propose(key, command).await?;
+    let state = cx.api.consensus.replica().state();
+    Ok(conditions::change_answer(&state, &resource, StatusCode::OK, revision, view(&state, &cx.project)))
+}
+
+pub(super) fn check_project(project: &str) -> Result<(), Failure> {
     check_name(project, false).map_err(|form| Failure::field("project", "bad_format", form))
 }

@@ -83,7 +83,7 @@ async fn order(cx: &Context, request: StartRollout) -> Result<Order, Failure> {
 }
 
 fn previous(cx: &Context, state: &State) -> Result<ApplicationSpec, Failure> {
-    let images = Images(state.images().map(|image| images::view(image)).collect());
+    let images = Images(state.images_in(&cx.project).map(|image| images::view(image)).collect());
     let known = applications::view(cx, state);
     let restored = revision::previous(&known).and_then(|revision| revision::restore(revision, &images));
     let (application, warnings) = restored.map_err(|error| Failure::not_found(error.to_string()))?;

@@ -3,6 +3,7 @@
 use blixard_agent_api::reserve;
 use blixard_api::endpoint;
 use blixard_api::server::{Health, Version};
+use blixard_policy::Action;
 use http::StatusCode;
 
 use super::{Api, Call, Operation, Replied, Reply};
@@ -16,10 +17,13 @@ impl Operation for endpoint::GetVersion {
             let state = cx.api.consensus.replica().state();
             (state.revision(), state.feature_level())
         };
+        let actions = [Action::ImageImport, Action::ImagePull, Action::ImagePrune].into_iter();
+        let denied = actions.filter(|action| !cx.caller.may(*action, "", ""));
         let version = Version {
             version: env!("CARGO_PKG_VERSION").into(),
             node: cx.api.node_name.clone(),
             feature_level,
+            denied: denied.map(|action| action.name().to_owned()).collect(),
         };
         Ok(Reply::at(revision, version))
     }

@@ -182,6 +182,7 @@ fn may_read(caller: &Grant, item: &Item) -> bool {
         Item::Quota(..) => reads(Action::QuotaRead),
         Item::Node(_) => reads(Action::NodeRead),
         Item::Cluster { .. } => reads(Action::ClusterRead),
+        Item::Image(_) if !project.is_empty() => may(Action::ProjectImageRead),
         Item::Image(_) => may(Action::ImageRead),
         Item::Kernel(_) => may(Action::KernelRead),
         Item::Policy(_) => may(Action::PolicyRead),
@@ -201,9 +202,9 @@ fn item_view(api: &Api, item: &Item) -> Option<watch::Change> {
             watch::Change::Secret(Box::new(views.pop()?))
         }
         Item::Application(application, _) => watch::Change::Application(Box::new(application.clone())),
-        Item::Quota(project, quota) => {
-            let used = state().usage(project);
-            watch::Change::Quota(Box::new(QuotaView { project: project.clone(), quota: *quota, used }))
+        Item::Quota(project, quota, images_mib) => {
+            let now = super::quotas::view(&state(), project);
+            watch::Change::Quota(Box::new(QuotaView { quota: *quota, images_limit_mib: *images_mib, ..now }))
         }
         Item::Image(image) => watch::Change::Image(Box::new(images::view(image))),
         Item::Kernel(kernel) => watch::Change::Kernel(Box::new(kernels::view(kernel))),

@@ -52,8 +52,8 @@ pub enum Item {
     Secret(Arc<SecretRecord>),
     /// An application, and its version.
     Application(ApplicationChange, u64),
-    /// A project, and its limits.
-    Quota(String, Quota),
+    /// A project, the limits of its VMs, and that of its images.
+    Quota(String, Quota, #[serde(default, skip_serializing_if = "Option::is_none")] Option<u64>),
     /// An image.
     Image(Arc<ImageRecord>),
     /// A kernel.
@@ -86,8 +86,8 @@ impl Item {
             Self::Job(job) => (Kind::Job, &job.project, &job.name),
             Self::Secret(secret) => (Kind::Secret, &secret.project, &secret.name),
             Self::Application(application, _) => (Kind::Application, &application.project, &application.name),
-            Self::Quota(project, _) => (Kind::Quota, project, ""),
-            Self::Image(image) => (Kind::Image, "", &image.name),
+            Self::Quota(project, ..) => (Kind::Quota, project, ""),
+            Self::Image(image) => (Kind::Image, &image.project, &image.name),
             Self::Kernel(kernel) => (Kind::Kernel, "", &kernel.name),
             Self::Node(node) => (Kind::Node, "", &node.name),
             Self::Policy(policy) => {

@@ -19,11 +19,13 @@ use serde_json::json;
 
 use crate::access::AccessCommand;
 use crate::application::rollout::RolloutCommand;
+use crate::content::image::{image_key, split_image_key};
 use crate::level::{
     ATTACHMENT_LEVEL, AUTO_REMOVE_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL,
-    ROLLOUT_LEVEL, UNSTARTED_LEVEL,
+    PROJECT_IMAGE_LEVEL, ROLLOUT_LEVEL, UNSTARTED_LEVEL,
 };
 use crate::secret::SecretCommand;
+use crate::table::Record;
 use crate::vm::apply::Place;
 use crate::vm::fork::Forked;
 use crate::{
@@ -247,7 +249,7 @@ pub enum Command {
     PutImage(Box<ImageRecord>),
     /// Gives an image a further name. An existing name refers to this content from then on.
     TagImage {
-        /// Name or digest of the image.
+        /// The [`image_key`] of its name or digest. The further name gets the same owner.
         image: String,
         /// The further name.
         name: String,
@@ -262,7 +264,7 @@ pub enum Command {
     /// Removes an image by name or digest. Legal if no VM was created from it, or, from feature level 10 on,
     /// if its content has another name.
     DeleteImage {
-        /// Name or digest.
+        /// The [`image_key`] of its name or digest.
         name: String,
     },
     /// Registers a kernel by name. An existing name refers to the new content from then on.
@@ -278,6 +280,13 @@ pub enum Command {
         project: String,
         /// The limits. Without any, the project has no quota.
         quota: Quota,
+    },
+    /// Sets how much the images of a project may have together. Legal if they do not have more already.
+    SetImageQuota {
+        /// The project.
+        project: String,
+        /// The limit in MiB, if any.
+        mib: Option<u64>,
     },
     /// Keeps what was applied of an application, so that its users can go back.
     KeepRevision {
@@ -362,7 +371,7 @@ impl Command {
             Self::DeleteImage { .. } => "delete_image",
             Self::PutKernel(_) => "put_kernel",
             Self::DeleteKernel { .. } => "delete_kernel",
-            Self::SetQuota { .. } => "set_quota",
+            Self::SetQuota { .. } | Self::SetImageQuota { .. } => "set_quota",
             Self::KeepRevision { .. } => "keep_revision",
             Self::Node { .. } => "node",
             Self::Vm { .. } => "vm",
@@ -435,6 +444,12 @@ impl Command {
             Self::PutKernel(kernel) => kernel.level(),
             Self::DeleteVmKeepingDisk { .. } => KEEP_DISK_LEVEL,
             Self::CreateStoppedVm { .. } => UNSTARTED_LEVEL,
+            Self::TagImage { image, .. } | Self::DeleteImage { name: image }
+                if !split_image_key(image).0.is_empty() =>
+            {
+                PROJECT_IMAGE_LEVEL
+            }
+            Self::SetImageQuota { .. } => PROJECT_IMAGE_LEVEL,
             Self::TagImage { .. } => IMAGE_LEVEL,
             Self::Job(command) => command.level(),
             Self::Rollout(_) => ROLLOUT_LEVEL,
@@ -460,11 +475,15 @@ impl Command {
     /// the command.
     pub(crate) fn configures(&self, state: &State) -> Option<Resource> {
         match self {
-            Self::PutImage(image) => Some(Resource::Image(image.name.clone())),
-            Self::TagImage { name, .. } => Some(Resource::Image(name.clone())),
-            Self::DeleteImage { name } => Some(Resource::Image(state.image(name)?.name.clone())),
+            Self::PutImage(image) => Some(Resource::Image(image.key())),
+            Self::TagImage { image, name } => {
+                Some(Resource::Image(image_key(split_image_key(image).0, name)))
+            }
+            Self::DeleteImage { name } => Some(Resource::Image(state.image_at(name)?.key())),
             Self::PutKernel(kernel) => Some(Resource::Kernel(kernel.name.clone())),
-            Self::SetQuota { project, .. } => Some(Resource::Quota(project.clone())),
+            Self::SetQuota { project, .. } | Self::SetImageQuota { project, .. } => {
+                Some(Resource::Quota(project.clone()))
+            }
             Self::KeepRevision { project, application, .. } => {
                 Some(Resource::Application(project.clone(), application.clone()))
             }
@@ -550,13 +569,14 @@ impl State {
                 self.record_report(*id, *node, *epoch, observed);
                 Ok(Answer::Done)
             }
-            Command::PutImage(image) => Ok(self.put_image(image.as_ref().clone())),
+            Command::PutImage(image) => self.put_image(image.as_ref().clone()),
             Command::TagImage { image, name } => self.tag_image(image, name),
             Command::ConvertImage { digest, ext4 } => Ok(self.convert_image(*digest, *ext4)),
             Command::DeleteImage { name } => self.delete_image(name),
             Command::PutKernel(kernel) => Ok(self.put_kernel(kernel.as_ref().clone())),
             Command::DeleteKernel { name } => self.delete_kernel(name),
             Command::SetQuota { project, quota } => self.set_quota(project, quota),
+            Command::SetImageQuota { project, mib } => self.set_image_quota(project, *mib),
             Command::KeepRevision { project, application, revision } => {
                 let done = self.keep_revision(project, application, revision.as_ref(), now_ms)?;
                 self.yield_to_client(project, application);

@@ -11,9 +11,10 @@ use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::HealthState;
 
+use crate::table::Record;
 use crate::{
     Command, Departure, ImageRecord, NodeId, NodeRecord, NodeStatus, Observed, Proposal, RecordKey, State,
-    VmChange, VmRecord,
+    VmChange, VmRecord, split_image_key,
 };
 
 /// Most characters of a reason.
@@ -36,21 +37,25 @@ impl Chronicle {
         Self {
             vms: state.vms().map(|vm| (vm.id, Arc::clone(vm))).collect(),
             nodes: state.nodes().map(|node| (node.id, Arc::clone(node))).collect(),
-            images: state.images().map(|image| (image.name.clone(), Arc::clone(image))).collect(),
+            images: state.images().map(|image| (image.key(), Arc::clone(image))).collect(),
         }
     }
 
     /// The events of a command that has just been applied and has changed these records.
     pub fn note(&mut self, state: &State, proposal: &Proposal, changed: &BTreeSet<RecordKey>) -> Vec<Event> {
         let mut events = Vec::new();
-        let mut add = |subject, name: &str, vm: Option<&VmRecord>, happenings: Vec<Happening>| {
+        let mut add = |subject: Subject, name: &str, vm: Option<&VmRecord>, happenings: Vec<Happening>| {
+            let (project, name) = match subject {
+                Subject::Image => split_image_key(name),
+                _ => (vm.map_or("", |vm| vm.project.as_str()), name),
+            };
             events.extend(happenings.into_iter().map(|(action, reason)| Event {
                 revision: state.revision(),
                 at_ms: proposal.now_ms,
                 subject,
                 action: action.into(),
                 name: name.to_owned(),
-                project: vm.map(|vm| vm.project.clone()).unwrap_or_default(),
+                project: project.to_owned(),
                 id: vm.map(|vm| vm.id),
                 node: vm.and_then(place).map(|(_, node)| name_of(state, node)).unwrap_or_default(),
                 image: vm.map(|vm| vm.spec.image.clone()).unwrap_or_default(),
@@ -85,7 +90,7 @@ impl Chronicle {
                         }
                     }
                 },
-                RecordKey::Image(name) => match state.images().find(|image| image.name == *name) {
+                RecordKey::Image(name) => match state.images.get(name) {
                     Some(image) => {
                         let before = self.images.insert(name.clone(), Arc::clone(image));
                         let old = before.map(|before| before.blob.digest);

@@ -47,7 +47,7 @@ pub use apply::{ANSWERS_MAX, KeptAnswer};
 pub use blixard_api::cluster::DownLimit;
 pub use blixard_api::placement::NodePolicy;
 pub use command::{Command, Key, Proposal};
-pub use content::image::ImageRecord;
+pub use content::image::{ImageRecord, image_key, split_image_key};
 pub use content::kernel::{DEFAULT_KERNEL, KernelRecord, Pins};
 pub use job::{JobCommand, JobRecord, JobRefusal, NewJob};
 pub use level::feature_level;
@@ -79,7 +79,7 @@ table::define_state! {
         Node(NodeId) = "node" in nodes: NodeRecord,
         /// A network by name.
         Network(String) = "network" in networks: NetworkRecord,
-        /// An image by name.
+        /// An image by its [`image_key`].
         Image(String) = "image" in images: ImageRecord,
         /// A kernel by name.
         Kernel(String) = "kernel" in kernels: KernelRecord,

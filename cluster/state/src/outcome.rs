@@ -175,6 +175,24 @@ pub enum Refusal {
         /// How much the project would use.
         total: u64,
     },
+    /// The image would exceed the project's quota.
+    #[error("project {project:?} may have {limit} MiB of images, with this one there would be {total}")]
+    OverImageQuota {
+        /// Its name.
+        project: String,
+        /// The limit.
+        limit: u64,
+        /// How much the project would use.
+        total: u64,
+    },
+    /// The maximum number of images is reached.
+    #[error("the limit of {limit} images of {of} is reached")]
+    TooManyImages {
+        /// Whose limit it is, in words.
+        of: String,
+        /// The limit.
+        limit: usize,
+    },
     /// The project already uses more than the requested quota allows.
     #[error("project {project:?} already has {total} {what}, more than the requested limit of {limit}")]
     QuotaBelowUse {

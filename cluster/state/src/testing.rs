@@ -21,6 +21,7 @@ pub fn blob(number: u8) -> BlobRef {
 pub fn image(name: &str) -> ImageRecord {
     ImageRecord {
         name: name.into(),
+        project: String::new(),
         blob: blob(1),
         fs: "erofs".into(),
         created_at_ms: 1,

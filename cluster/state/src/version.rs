@@ -8,12 +8,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-use blixard_api::project::Quota;
+use blixard_api::image::COMMON;
 use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{CONTROL_LEVEL, FIRST_LEVEL, LIST_LEVEL, ROLLOUT_LEVEL};
+use crate::level::{CONTROL_LEVEL, FIRST_LEVEL, LIST_LEVEL, PROJECT_IMAGE_LEVEL, ROLLOUT_LEVEL};
 use crate::table::{KeyPart, Record};
 use crate::{NodeId, Refusal, State};
 
@@ -41,7 +41,7 @@ pub enum Resource {
     Quota(String),
     /// A policy by project and name. The project is empty for the cluster.
     Policy(String, String),
-    /// An image by the name of its record.
+    /// An image by its [`crate::image_key`].
     Image(String),
     /// A kernel by name.
     Kernel(String),
@@ -57,15 +57,22 @@ pub enum Resource {
     Networks(String),
     /// The list of the jobs of a project.
     Jobs(String),
-    /// The list of the images.
+    /// The list of the common images.
     Images,
     /// The list of the join tokens.
     JoinTokens,
     /// The rollout of an application by project and name. Its version is its fence.
     Rollout(String, String),
+    /// The list of the images that a project can use.
+    ProjectImages(String),
 }
 
 impl Resource {
+    /// The list of the images that a project can use, or of the common ones.
+    pub fn images(project: &str) -> Self {
+        if project == COMMON { Self::Images } else { Self::ProjectImages(project.to_owned()) }
+    }
+
     /// The lowest feature level at which the resource has a version.
     pub fn level(&self) -> u32 {
         match self {
@@ -77,6 +84,7 @@ impl Resource {
             | Self::Images
             | Self::JoinTokens => LIST_LEVEL,
             Self::Rollout(..) => ROLLOUT_LEVEL,
+            Self::ProjectImages(_) => PROJECT_IMAGE_LEVEL,
             Self::Cluster
             | Self::Node(_)
             | Self::Network(_)
@@ -115,6 +123,7 @@ impl fmt::Display for Resource {
             Self::Networks(project) => write!(f, "networks/{project}"),
             Self::Jobs(project) => write!(f, "jobs/{project}"),
             Self::Images => f.write_str("images"),
+            Self::ProjectImages(project) => write!(f, "images/{project}"),
             Self::JoinTokens => f.write_str("join-tokens"),
             Self::Rollout(project, name) => write!(f, "rollout/{project}/{name}"),
         }
@@ -175,14 +184,15 @@ impl State {
             Resource::Volumes(project) => return self.volumes_version(project),
             Resource::Networks(project) => return self.networks_version(project),
             Resource::Jobs(project) => return self.jobs_version(project),
-            Resource::Images => return self.images_version(),
+            Resource::Images => return self.images_version(COMMON),
+            Resource::ProjectImages(project) => return self.images_version(project),
             Resource::JoinTokens => return self.join_tokens_version(),
             Resource::Cluster => self.cluster.one().is_some(),
             Resource::Node(id) => self.nodes.contains_key(id),
             Resource::Network(name) => self.networks.contains_key(name),
             Resource::Job(project, name) => self.job_named(project, name).is_some(),
             Resource::Application(project, name) => self.applied(project, name).next().is_some(),
-            Resource::Quota(project) => self.quota(project) != Quota::default(),
+            Resource::Quota(project) => self.projects.get(project).is_some_and(|record| record.has_limits()),
             Resource::Policy(project, name) => {
                 self.policies().get(project).is_some_and(|record| record.policies.contains_key(name))
             }
@@ -232,6 +242,8 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use blixard_api::project::Quota;
+
     use blixard_api::application::KeepRevision;
 
     use super::*;

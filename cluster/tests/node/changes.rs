@@ -28,6 +28,7 @@ const NOT_HERE: &[&str] = &[
     "POST /v1/policies:test",
     "POST P/policies:test",
     "POST /v1/images:pull",
+    "POST P/images:pull",
     "POST /v1/config:reload",
     "POST /v1/cluster:init",
     "POST /v1/cluster:join",
@@ -35,7 +36,8 @@ const NOT_HERE: &[&str] = &[
 ];
 
 const KEPT: &str = "kept disk";
-const LISTS: [&str; 6] = ["P/vms", "P/volumes", "P/networks", "P/jobs", "/v1/images", "/v1/join-tokens"];
+const LISTS: [&str; 7] =
+    ["P/images", "P/vms", "P/volumes", "P/networks", "P/jobs", "/v1/images", "/v1/join-tokens"];
 
 pub fn full(path: &str) -> String {
     path.strip_prefix("P/").map_or_else(|| path.to_owned(), |rest| format!("/v1/projects/default/{rest}"))
@@ -118,6 +120,15 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("DELETE /v1/kernels/debian", none(), "/v1/kernels/debian"),
         ("POST /v1/images/debian:tag", json!({"name": "linux"}), debian),
         ("DELETE /v1/images/debian", none(), debian),
+    ]);
+
+    changes.bytes("POST P/images?name=own", &image_with_kernel(), "P/images/own");
+    changes.all(&[
+        ("POST P/images/own:tag", json!({"name": "mine"}), "P/images/own"),
+        ("DELETE P/images/own", none(), "P/images/own"),
+        ("POST P/images:prune", json!({}), "P/images"),
+        ("PUT P/quota/images", json!({"limit_mib": 9}), "P/quota"),
+        ("PUT P/quota/images", json!({}), "P/quota"),
     ]);
 
     let web = "P/vms/web";

@@ -8,6 +8,7 @@ use blixard_tests::sim_agent::{Manner, SimAgent};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::common::port::{Port, token};
 use crate::common::registry::Registry;
 use crate::common::three::{free_address, leader_of, without_agents_with};
 use crate::common::{Answer, Node, VMS, id, read_chunk, read_head};
@@ -35,6 +36,39 @@ fn pulled(answer: &Answer) -> Value {
 /// Files that imports have not removed.
 fn left(node: &Node) -> usize {
     std::fs::read_dir(node.folder.path().join("state/spool")).unwrap().count()
+}
+
+#[test]
+fn a_project_gets_no_layers_that_its_registry_does_not_offer() {
+    let (registry, _folder, node) = with_registry();
+    let pull = |project: &str, path: &str| {
+        let body = json!({"reference": format!("{}/{path}", registry.address)});
+        node.post(&format!("/v1/projects/{project}/images:pull"), &body)
+    };
+    assert_eq!(pulled(&pull("a", "app"))["project"], "a");
+    // This repository has the same manifest.
+    let refused = pull("b", "busy-layer/app").text();
+    assert!(!refused.contains("\"done\""), "{refused}");
+    pulled(&pull("a", "busy-layer/app"));
+}
+
+#[test]
+fn the_users_of_a_project_get_a_mirror_only_if_the_settings_allow_it() {
+    let (registry, folder) = (Registry::start(), TempDir::new().unwrap());
+    let (file, mirror) = (folder.path().join("node.toml"), format!("['http://{}']", registry.address));
+    let unused = Registry::start();
+    let [open, closed] = ["localhost", "127.0.0.1"].map(|host| format!("{host}:{}", unused.address.port()));
+    let mirrors = format!("mirrors = {{ '{open}' = {mirror}, '{closed}' = {mirror} }}");
+    std::fs::write(&file, format!("[registries]\nfor-projects = ['{open}']\n{mirrors}")).unwrap();
+    let (node, _agent) = crate::common::three::founder_with_agent_and(&["--config", file.to_str().unwrap()]);
+    let user = token(&node, "user", &json!({"role": "user", "projects": ["a"]}));
+    let pull = |host: &str| {
+        let body = json!({"reference": format!("{host}/app")}).to_string();
+        Port::of(&node).ask(&user, "POST", "/v1/projects/a/images:pull", &body)
+    };
+    assert_eq!((pull(&closed).status, registry.asked("/v2/")), (422, 0));
+    assert_eq!(pulled(&pull(&open))["project"], "a");
+    assert_eq!(unused.asked("/v2/"), 0);
 }
 
 #[test]

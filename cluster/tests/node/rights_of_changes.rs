@@ -230,10 +230,18 @@ fn images(roles: &mut Roles<'_>) {
     roles.send(Action::ImageImport, "POST /v1/images?name=debian", &image_with_kernel());
     // A pull that fails after its first line has the status 200 too.
     let pull = br#"{"reference": "registry.test/app"}"#;
-    let lines = roles.send(Action::ImagePull, "POST /v1/images:pull", pull).text();
-    let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
-    assert!(last["done"].is_object(), "{lines}");
+    for (action, request) in
+        [(Action::ProjectImagePull, "POST P/images:pull"), (Action::ImagePull, "POST /v1/images:pull")]
+    {
+        let lines = roles.send(action, request, pull).text();
+        let last: Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
+        assert!(last["done"].is_object(), "{lines}");
+    }
+    roles.send(Action::ProjectImageImport, "POST P/images?name=own", &image_with_kernel());
     roles.all(&[
+        (Action::ProjectImageTag, "POST P/images/own:tag", json!({"name": "mine"})),
+        (Action::ProjectImageDelete, "DELETE P/images/own", NONE),
+        (Action::ProjectImagePrune, "POST P/images:prune", json!({})),
         (Action::KernelImport, "POST /v1/images/debian:kernel", NONE),
         (Action::ImageTag, "POST /v1/images/debian:tag", json!({"name": "linux"})),
         (Action::ImageDelete, "DELETE /v1/images/debian", NONE),

@@ -25,8 +25,11 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
     let (wanted, is_removal) = (&order.application, order.goal == Goal::Remove);
     // First, because a rollout that has ended by now has made all its changes.
     let application = application(client, project, &wanted.name).await?;
-    let (vms, images, jobs) =
-        futures::try_join!(vms(client, project, &wanted.name), images(client), jobs(client, project, order))?;
+    let (vms, images, jobs) = futures::try_join!(
+        vms(client, project, &wanted.name),
+        images(client, project),
+        jobs(client, project, order)
+    )?;
     let mut present = Present { application, vms, images, jobs, ..Present::default() };
     let needs_volumes = if is_removal {
         order.options.volumes && !wanted.volumes.is_empty()
@@ -82,12 +85,12 @@ pub async fn vms(client: &Client, project: &str, name: &str) -> Result<Vec<VmVie
     Ok(client.list_vms(project, &[format!("{APP_LABEL}={name}")]).await?.items)
 }
 
-/// The images, if the caller may list them.
+/// The images that a project can use, if the caller may list them.
 ///
 /// # Errors
 /// The node does not answer.
-pub async fn images(client: &Client) -> Result<Images, ClientError> {
-    Ok(Images(unless(403, client.list_images().await)?.map(|page| page.items).unwrap_or_default()))
+pub async fn images(client: &Client, project: &str) -> Result<Images, ClientError> {
+    Ok(Images(unless(403, client.list_images(project).await)?.map(|page| page.items).unwrap_or_default()))
 }
 
 pub(crate) async fn application(

@@ -10,7 +10,7 @@ use crate::cluster::{
 use crate::drain::DrainedVm;
 use crate::endpoint;
 use crate::placement::{DrainNode, NodePolicy, RebootNode};
-use crate::project::{Quota, QuotaView};
+use crate::project::{ImageQuota, Quota, QuotaView};
 use crate::server::Reloaded;
 
 impl Client {
@@ -102,6 +102,18 @@ impl Client {
     /// See [`ClientError`]; 409 if the project uses more.
     pub async fn set_quota(&self, project: &str, quota: &Quota) -> Result<QuotaView, ClientError> {
         self.mutate(to(endpoint::PutQuota, [project]).json(quota)?).await
+    }
+
+    /// Sets the limit of a project's images, or removes it.
+    ///
+    /// # Errors
+    /// As [`Self::set_quota`].
+    pub async fn set_image_quota(
+        &self,
+        project: &str,
+        limit_mib: Option<u64>,
+    ) -> Result<QuotaView, ClientError> {
+        self.mutate(to(endpoint::PutImageQuota, [project]).json(&ImageQuota { limit_mib })?).await
     }
 
     /// Changes the quota of a project. Limits that this version does not know stay.

@@ -1,4 +1,4 @@
-//! Calls about images.
+//! Calls about images. An `owner` is a project, or [`COMMON`].
 
 use std::time::Duration;
 
@@ -7,7 +7,9 @@ use super::stream::{ByteStream, Lines};
 use super::{Client, ClientError, Refusal, Upload, within_limit};
 use crate::Page;
 use crate::endpoint;
-use crate::image::{ImageView, KernelView, PruneImages, PullEvent, PullImage, PullProgress, TagImage};
+use crate::image::{
+    COMMON, ImageView, KernelView, PruneImages, PullEvent, PullImage, PullProgress, TagImage,
+};
 
 /// A pull that sends no line for this long is broken: nodes send one at least every 10 s.
 const SILENCE: Duration = Duration::from_secs(45);
@@ -17,37 +19,70 @@ const SAVE_TIME: Duration = Duration::from_secs(10 * 60);
 /// wait for other imports.
 const KERNEL_TIME: Duration = Duration::from_secs(20 * 60);
 
+/// A request to the endpoint for common images, or to that for the images of a project.
+macro_rules! of {
+    ($owner:expr, $common:ident, $project:ident $(, $name:expr)?) => {
+        if $owner == COMMON {
+            to(endpoint::$common, [$($name)?])
+        } else {
+            to(endpoint::$project, [$owner $(, $name)?])
+        }
+    };
+}
+
+/// Whether the common images may still be readable after this answer about a project. An older node does not
+/// know the path, and a caller may have no rights in the project.
+fn leaves_common(error: &ClientError) -> bool {
+    matches!(error.status(), Some(403 | 404))
+}
+
 impl Client {
     /// Imports an image: a tar of a root file system, of a docker archive or of an OCI layout.
     ///
     /// # Errors
     /// See [`ClientError`]; 409, 413, 422.
-    pub async fn import_image(&self, name: &str, upload: Upload) -> Result<ImageView, ClientError> {
-        self.ask(to(endpoint::ImportImage, []).query("name", [name]).upload(within_limit(upload)?)).await
+    pub async fn import_image(
+        &self,
+        owner: &str,
+        name: &str,
+        upload: Upload,
+    ) -> Result<ImageView, ClientError> {
+        self.ask(
+            of!(owner, ImportImage, ImportProjectImage).query("name", [name]).upload(within_limit(upload)?),
+        )
+        .await
     }
 
-    /// Lists all images, sorted by name.
+    /// Lists the common images, and then those of the project.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn list_images(&self) -> Result<Page<ImageView>, ClientError> {
-        self.list(to(endpoint::ListImages, [])).await
+    pub async fn list_images(&self, project: &str) -> Result<Page<ImageView>, ClientError> {
+        match self.list(to(endpoint::ListProjectImages, [project])).await {
+            Err(error) if leaves_common(&error) => self.list(to(endpoint::ListImages, [])).await,
+            listed => listed,
+        }
     }
 
-    /// Returns one image.
+    /// Returns the image that a name means in a project. With `newest`, the node first asks the leader.
     ///
     /// # Errors
     /// See [`ClientError`]; 404.
-    pub async fn image(&self, name: &str) -> Result<ImageView, ClientError> {
-        self.ask(to(endpoint::GetImage, [name])).await
+    pub async fn image(&self, project: &str, name: &str, newest: bool) -> Result<ImageView, ClientError> {
+        match self.ask(to(endpoint::GetProjectImage, [project, name]).flag("linearizable", newest)).await {
+            Err(error) if leaves_common(&error) => {
+                self.ask(to(endpoint::GetImage, [name]).flag("linearizable", newest)).await
+            }
+            found => found,
+        }
     }
 
     /// Removes an image.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if a VM needs it.
-    pub async fn delete_image(&self, name: &str) -> Result<(), ClientError> {
-        self.delete(to(endpoint::DeleteImage, [name])).await
+    pub async fn delete_image(&self, owner: &str, name: &str) -> Result<(), ClientError> {
+        self.delete(of!(owner, DeleteImage, DeleteProjectImage, name)).await
     }
 
     /// Lets the cluster pull an image from a registry, and returns the image once it is there. Calls
@@ -60,10 +95,11 @@ impl Client {
     /// the disk is full.
     pub async fn pull_image(
         &self,
+        owner: &str,
         pull: &PullImage,
         mut progress: impl FnMut(PullProgress),
     ) -> Result<ImageView, ClientError> {
-        let request = to(endpoint::PullImage, []).json(pull)?.repeatable();
+        let request = of!(owner, PullImage, PullProjectImage).json(pull)?.repeatable();
         let mut lines = Lines::new(self.download(request).await?);
         loop {
             let line = tokio::time::timeout(SILENCE, lines.next(&self.host)).await;
@@ -82,16 +118,20 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404.
-    pub async fn save_images(&self, names: &[String]) -> Result<ByteStream, ClientError> {
-        self.download(to(endpoint::SaveImages, []).query("name", names).within(SAVE_TIME).slow()?).await
+    pub async fn save_images(&self, owner: &str, names: &[String]) -> Result<ByteStream, ClientError> {
+        self.download(
+            of!(owner, SaveImages, SaveProjectImages).query("name", names).within(SAVE_TIME).slow()?,
+        )
+        .await
     }
 
     /// Gives an image a further name.
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 422 if the name has the wrong form.
-    pub async fn tag_image(&self, image: &str, name: &str) -> Result<ImageView, ClientError> {
-        self.mutate(to(endpoint::TagImage, [image]).json(&TagImage { name: name.to_owned() })?).await
+    pub async fn tag_image(&self, owner: &str, image: &str, name: &str) -> Result<ImageView, ClientError> {
+        self.mutate(of!(owner, TagImage, TagProjectImage, image).json(&TagImage { name: name.to_owned() })?)
+            .await
     }
 
     /// Imports the kernel that is installed in an image, so that its VMs start with it.
@@ -107,8 +147,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn prune_images(&self, dry_run: bool) -> Result<Page<ImageView>, ClientError> {
-        self.prune(PruneImages { dry_run, cache_only: false }).await
+    pub async fn prune_images(&self, owner: &str, dry_run: bool) -> Result<Page<ImageView>, ClientError> {
+        self.prune(owner, PruneImages { dry_run, cache_only: false }).await
     }
 
     /// Empties the nodes' caches of downloaded layers.
@@ -116,14 +156,14 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn prune_layers(&self) -> Result<(), ClientError> {
-        match self.prune(PruneImages { dry_run: false, cache_only: true }).await {
+        match self.prune(COMMON, PruneImages { dry_run: false, cache_only: true }).await {
             // An older node has no cache, and refuses the field.
             Err(error) if error.status() == Some(422) => Ok(()),
             result => result.map(drop),
         }
     }
 
-    async fn prune(&self, wanted: PruneImages) -> Result<Page<ImageView>, ClientError> {
-        self.mutate(to(endpoint::PruneImages, []).json(&wanted)?).await
+    async fn prune(&self, owner: &str, wanted: PruneImages) -> Result<Page<ImageView>, ClientError> {
+        self.mutate(of!(owner, PruneImages, PruneProjectImages).json(&wanted)?).await
     }
 }

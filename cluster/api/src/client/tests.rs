@@ -249,8 +249,8 @@ async fn an_upload_arrives_whole_and_reports_its_progress() {
     let upload = Upload::new(std::io::Cursor::new(body.clone().into_bytes()))
         .with_length(600_000)
         .with_progress(move |n| log.lock().unwrap().push(n));
-    server.client.import_image("a:b", upload).await.unwrap();
-    server.client.import_image("c", Upload::new(std::io::Cursor::new(b"abc".to_vec()))).await.unwrap();
+    server.client.import_image("", "a:b", upload).await.unwrap();
+    server.client.import_image("", "c", Upload::new(std::io::Cursor::new(b"abc".to_vec()))).await.unwrap();
     let seen = server.seen();
     assert!(seen[0].starts_with("POST /v1/images?name=a%3Ab HTTP/1.1"));
     assert!(seen[0].ends_with(&format!("\r\n\r\n{body}")));
@@ -273,13 +273,13 @@ async fn an_upload_that_is_refused_early_returns_the_reason_and_a_shrinking_file
         let _open = (stream, listener.accept().await);
     });
     let client = Client::new(Host::Unix(path));
-    let error = client.import_image("i", Upload::new(tokio::io::repeat(7))).await.unwrap_err();
+    let error = client.import_image("", "i", Upload::new(tokio::io::repeat(7))).await.unwrap_err();
     assert_eq!(error.status(), Some(413), "{error}");
     let short = Upload::new(std::io::Cursor::new(vec![0; 10])).with_length(20);
     let server = Server::with(vec![]);
-    assert!(server.client.import_image("i", short).await.is_err());
+    assert!(server.client.import_image("", "i", short).await.is_err());
     let huge = Upload::new(tokio::io::empty()).with_length(UPLOAD_BYTES_MAX + 1);
-    assert!(matches!(server.client.import_image("i", huge).await, Err(ClientError::BadRequest(_))));
+    assert!(matches!(server.client.import_image("", "i", huge).await, Err(ClientError::BadRequest(_))));
 }
 
 #[tokio::test]

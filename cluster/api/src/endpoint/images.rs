@@ -15,7 +15,7 @@ const GROUP: Group =
     Group { name: "images", description: "Root file systems. In a path, write the `/` of a name as `%2F`." };
 
 endpoints! {
-    /// List the images
+    /// List the common images
     ListImages: GET "/v1/images", ImageRead,
         NoBody => PageOf<image::ImageView>, [Paged, Consistent, Tagged];
 
@@ -62,5 +62,50 @@ endpoints! {
 
     /// Remove the images that nothing uses, and list them
     PruneImages: POST "/v1/images:prune", ImagePrune,
+        Json<image::PruneImages> => PageOf<image::ImageView>, [Keyed, Conditional];
+
+    /// List the common images, and then those of a project
+    ListProjectImages: GET "/v1/projects/{project}/images", ProjectImageRead,
+        NoBody => PageOf<image::ImageView>, [Paged, Consistent, Tagged];
+
+    /// Upload an image for a project
+    ImportProjectImage: POST "/v1/projects/{project}/images", ProjectImageImport,
+        Upload => Json<image::ImageView>, [
+            Note("The body is a tar with a root file system, a docker archive or an OCI layout."),
+            NeedsQuery("name", Text, "The name that it gets."),
+            Keyed, Conditional, Tagged, Created, Fails(&[507]),
+        ];
+
+    /// Read the image that a name means in a project
+    GetProjectImage: GET "/v1/projects/{project}/images/{name}", ProjectImageRead,
+        NoBody => Json<image::ImageView>, [Consistent, Tagged];
+
+    /// Give an image of a project a further name
+    TagProjectImage: POST "/v1/projects/{project}/images/{name}:tag", ProjectImageTag,
+        Json<image::TagImage> => Json<image::ImageView>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Remove an image of a project
+    DeleteProjectImage: DELETE "/v1/projects/{project}/images/{name}", ProjectImageDelete,
+        NoBody => Json<image::ImageView>, [Keyed, Conditional, Tagged];
+
+    /// Download images that a project can use
+    SaveProjectImages: GET "/v1/projects/{project}/images:save", ProjectImageSave,
+        NoBody => Archive, [
+            Slow,
+            NeedsQuery("name", Texts(Some(100)), "The names of the images."),
+            Status(200, "A docker archive."),
+            Fails(&[404, 409, 507]),
+        ];
+
+    /// Download an image from a registry for a project
+    PullProjectImage: POST "/v1/projects/{project}/images:pull", ProjectImagePull,
+        Json<image::PullImage> => Lines<image::PullEvent>, [
+            Keyed, Conditional,
+            Status(200, "One event on each line. The last one is `done` or `failed`."),
+            Fails(&[404, 507]),
+        ];
+
+    /// Remove the images of a project that nothing uses, and list them
+    PruneProjectImages: POST "/v1/projects/{project}/images:prune", ProjectImagePrune,
         Json<image::PruneImages> => PageOf<image::ImageView>, [Keyed, Conditional];
 }

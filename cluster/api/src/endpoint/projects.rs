@@ -6,7 +6,7 @@ use crate::{application, project, rollout};
 const GROUP: Group = Group { name: "projects", description: "Quotas, and what was applied to a project." };
 
 endpoints! {
-    /// List the projects that have VMs or limits
+    /// List the projects that have VMs, images or limits
     ListQuotas: GET "/v1/quotas", QuotaList,
         NoBody => PageOf<project::QuotaView>, [Consistent];
 
@@ -17,6 +17,10 @@ endpoints! {
     /// Set the limits of a project
     PutQuota: PUT "/v1/projects/{project}/quota", QuotaSet,
         Json<project::Quota> => Json<project::QuotaView>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Set the limit of the images of a project
+    PutImageQuota: PUT "/v1/projects/{project}/quota/images", QuotaSet,
+        Json<project::ImageQuota> => Json<project::QuotaView>, [Keyed, Conditional, Tagged, Fails(&[507])];
 
     /// Read the kept revisions of an application
     GetApplication: GET "/v1/projects/{project}/applications/{name}", ApplicationRead,

@@ -43,6 +43,9 @@ pub struct QuotaSetOptions {
     /// Writable disks of all VMs, volumes and snapshots, for example 1T
     #[arg(long, value_name = "SIZE", value_parser = size)]
     disk: Option<Limit>,
+    /// Images of the project, for example 20G
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    images: Option<Limit>,
 }
 
 fn limit(text: &str, read: impl Fn(&str) -> Result<u64, String>) -> Result<Limit, String> {
@@ -79,8 +82,16 @@ pub async fn quota(context: &Context, command: QuotaCommand) -> Result<u8, CliEr
             return Ok(0);
         }
         QuotaCommand::Show => client.quota(project).await?,
-        QuotaCommand::Set(set) => client.change_quota(project, |quota| set.change(quota)).await?,
-        QuotaCommand::Rm => client.set_quota(project, &Quota::default()).await?,
+        QuotaCommand::Set(set) => {
+            if let Some(Limit(mib)) = set.images {
+                client.set_image_quota(project, mib).await?;
+            }
+            client.change_quota(project, |quota| set.change(quota)).await?
+        }
+        QuotaCommand::Rm => match client.set_quota(project, &Quota::default()).await? {
+            left if left.images_limit_mib.is_some() => client.set_image_quota(project, None).await?,
+            left => left,
+        },
     };
     if context.output.structured() {
         context.output.value(&one)?;
@@ -95,8 +106,8 @@ fn show(context: &Context, views: &[QuotaView]) -> Result<(), CliError> {
 }
 
 fn table(views: &[QuotaView]) -> String {
-    let mut table = Table::new(&["PROJECT", "VMS", "VCPUS", "MEMORY", "DISK"]);
-    for QuotaView { project, quota, used } in views {
+    let mut table = Table::new(&["PROJECT", "VMS", "VCPUS", "MEMORY", "DISK", "IMAGES"]);
+    for QuotaView { project, quota, used, images_limit_mib, images_used_mib } in views {
         let of = |used: u64, limit: Option<u64>, unit: &str| match limit {
             Some(limit) => format!("{used}/{limit}{unit}"),
             None => format!("{used}{unit}"),
@@ -107,6 +118,7 @@ fn table(views: &[QuotaView]) -> String {
             of(used.vcpus, quota.vcpus, ""),
             of(used.memory_mib, quota.memory_mib, " MiB"),
             of(used.disk_mib, quota.disk_mib, " MiB"),
+            of(images_used_mib.unwrap_or(0), *images_limit_mib, " MiB"),
         ]);
     }
     table.render()
@@ -125,6 +137,7 @@ mod tests {
             vcpus: None,
             memory: Some(size("2G").unwrap()),
             disk: None,
+            images: None,
         };
         let before = Quota { vms: Some(1), vcpus: Some(2), memory_mib: Some(3), disk_mib: None };
         let after = Quota { vms: None, vcpus: Some(2), memory_mib: Some(2048), disk_mib: None };
@@ -136,7 +149,13 @@ mod tests {
     fn the_table_shows_usage_and_limits() {
         let used = Usage { vms: 2, vcpus: 3, memory_mib: 512, disk_mib: 2048 };
         let quota = Quota { vms: Some(10), ..Quota::default() };
-        let text = table(&[QuotaView { project: "web".into(), quota, used }]);
-        assert!(text.contains("web       2/10   3       512 MiB   2048 MiB"), "{text}");
+        let text = table(&[QuotaView {
+            project: "web".into(),
+            quota,
+            used,
+            images_limit_mib: Some(9),
+            images_used_mib: None,
+        }]);
+        assert!(text.contains("web       2/10   3       512 MiB   2048 MiB   0/9 MiB"), "{text}");
     }
 }

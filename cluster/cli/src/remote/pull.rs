@@ -3,15 +3,17 @@
 use std::path::Path;
 use std::time::Duration;
 
+use blixard_api::action::Action;
 use blixard_api::client::{ClientError, Host};
-use blixard_api::image::{Credentials, ImageView, PullImage, PullProgress};
-use blixard_api::is_loopback;
+use blixard_api::image::{COMMON, Credentials, ImageView, PullImage, PullProgress};
 use blixard_api::reference::{BadReference, Reference};
 use blixard_api::vm::{CreateVm, VmView};
+use blixard_api::{DEFAULT_PROJECT, is_loopback};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::context::Context;
+use super::images::{self, Owners};
 use crate::error::{CliError, code};
 use crate::local::credentials::{self, Places};
 use crate::options::pull::PullWhen;
@@ -22,11 +24,42 @@ use crate::units::show_bytes;
 /// How long a pull may stand still before the user is told.
 const STALL: Duration = Duration::from_secs(4);
 
+/// Why an image is pulled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// The user asks for the image itself.
+    Plain,
+    /// The user asks for an image of the project.
+    Private,
+    /// VMs of the project must get it.
+    Vms,
+}
+
+/// Downloads an image for VMs of the project.
+pub async fn download(context: &Context, pull: PullImage) -> Result<ImageView, CliError> {
+    download_for(context, Purpose::Vms, pull).await
+}
+
 /// Lets the cluster download an image, with the user's credentials for its registry.
-pub async fn download(context: &Context, mut pull: PullImage) -> Result<ImageView, CliError> {
+pub async fn download_for(
+    context: &Context,
+    purpose: Purpose,
+    mut pull: PullImage,
+) -> Result<ImageView, CliError> {
     let image: Reference =
         pull.reference.parse().map_err(|error| not_a_reference(&pull.reference, &error))?;
     pull.credentials = credentials(context, &image).await;
+    let owners = images::owners(context, Action::ImagePull).await?;
+    let is_private = match owners {
+        _ if purpose == Purpose::Private => true,
+        Owners::Common => false,
+        Owners::Project => true,
+        Owners::Both if pull.credentials.is_some() && context.project != DEFAULT_PROJECT => true,
+        Owners::Both => {
+            purpose == Purpose::Vms && pull.always && images::is_own(context, &pull.reference).await
+        }
+    };
+    let owner = if is_private { context.project.as_str() } else { COMMON };
     let progress = Progress::start(context.output, &format!("pulling {}", pull.reference));
     let latest = watch::Sender::new(PullProgress::default());
     let shown = |now: PullProgress| {
@@ -36,7 +69,7 @@ pub async fn download(context: &Context, mut pull: PullImage) -> Result<ImageVie
             progress.step("unpacking");
         }
     };
-    let mut pulling = Box::pin(context.client.pull_image(&pull, shown));
+    let mut pulling = Box::pin(context.client.pull_image(owner, &pull, shown));
     let pulled = tokio::select! {
         pulled = &mut pulling => pulled,
         () = stalled(&latest, STALL) => {
@@ -51,6 +84,9 @@ pub async fn download(context: &Context, mut pull: PullImage) -> Result<ImageVie
     drop(pulling);
     let view = pulled.map_err(|error| or_import(error, &image))?;
     progress.finish(&format!("pulled {} ({})", view.name, show_bytes(view.size_bytes)));
+    if owners == Owners::Both && purpose == Purpose::Plain {
+        images::warn_if_hidden(context, &view).await;
+    }
     Ok(view)
 }
 

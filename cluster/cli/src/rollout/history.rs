@@ -16,11 +16,14 @@ pub async fn before(context: &Context, name: &str) -> Result<Restored, CliError>
         context.note("This repeats an interrupted rollback. Another rollback would undo it.");
     }
     let revision = revision::previous(&known)?;
-    Ok(revision::restore(revision, &survey::images(&context.client).await?)?)
+    Ok(revision::restore(revision, &survey::images(&context.client, &context.project).await?)?)
 }
 
 /// What was applied last.
 pub async fn newest(context: &Context, name: &str) -> Result<Restored, CliError> {
     let known = context.client.application(&context.project, name).await?;
-    Ok(revision::restore(revision::newest(&known)?, &survey::images(&context.client).await?)?)
+    Ok(revision::restore(
+        revision::newest(&known)?,
+        &survey::images(&context.client, &context.project).await?,
+    )?)
 }

@@ -11,6 +11,15 @@ use super::{ID, answer, blixard, code_out_err, node, read_request, refusal, vm, 
 
 const PULL: &str = "POST /v1/images:pull HTTP/1.1";
 
+/// The version of a cluster that has only common images.
+pub fn older() -> String {
+    answer("200 OK", r#"{"version":"1","node":"a","feature_level":17}"#)
+}
+
+fn found() -> String {
+    answer("200 OK", &view("a").to_string())
+}
+
 fn no_image() -> String {
     let detail =
         json!({ "field": "spec.image", "code": "not_found", "message": "there is no image \"ngnix\"" });
@@ -37,7 +46,7 @@ fn body(request: &str) -> Value {
 fn a_run_pulls_a_missing_image_and_prints_only_the_id() {
     let folder = tempfile::tempdir().unwrap();
     let created = answer("201 Created", &vm("pending", ""));
-    let answers = vec![no_image(), pulled(&json!({ "done": view("nginx") })), created];
+    let answers = vec![no_image(), older(), pulled(&json!({ "done": view("nginx") })), created];
     let asked = node(folder.path(), answers);
     // The shell writes the helper: a file that this process has open for writing could be inherited by a
     // program that another test starts, and could not be executed then.
@@ -65,17 +74,17 @@ fn a_run_pulls_a_missing_image_and_prints_only_the_id() {
         .unwrap();
     assert_eq!(code_out_err(&output), (0, format!("{ID}\n"), String::new()));
     let requests: Vec<String> = asked.try_iter().collect();
-    assert!(requests[1].starts_with(PULL), "{requests:?}");
+    assert!(requests[2].starts_with(PULL), "{requests:?}");
     let credentials = json!({ "username": "https://index.docker.io/v1/", "password": "geheim" });
     assert_eq!(
-        body(&requests[1]),
+        body(&requests[2]),
         json!({
             "reference": "docker.io/library/nginx", "always": false, "platform": "linux/amd64/v3",
             "credentials": { "password": credentials }
         })
     );
-    assert_eq!(body(&requests[2])["spec"]["image"], "nginx", "the name that the cluster has for it");
-    assert_eq!(body(&requests[0])["id"], body(&requests[2])["id"]);
+    assert_eq!(body(&requests[3])["spec"]["image"], "nginx", "the name that the cluster has for it");
+    assert_eq!(body(&requests[0])["id"], body(&requests[3])["id"]);
 }
 
 #[test]
@@ -85,7 +94,7 @@ fn an_image_that_neither_the_cluster_nor_the_registry_has_is_reported() {
         "suggestion": "check the name"
     });
     let failed = json!({ "failed": { "status": 404, "error": error } });
-    let ((code, out, err), _) = with(vec![no_image(), pulled(&failed)], &["run", "ngnix"]);
+    let ((code, out, err), _) = with(vec![no_image(), older(), pulled(&failed)], &["run", "ngnix"]);
     assert_eq!((code, out.as_str()), (3, ""));
     assert_eq!(
         err,
@@ -102,20 +111,23 @@ fn an_image_that_neither_the_cluster_nor_the_registry_has_is_reported() {
 
 #[test]
 fn without_a_connection_to_the_registry_an_import_is_suggested() {
-    let ((code, _, err), asked) = with(vec![refusal("503 Away", "unavailable")], &["pull", "nginx:1.27"]);
-    assert_eq!((code, asked.len()), (1, 1));
+    let ((code, _, err), asked) =
+        with(vec![older(), refusal("503 Away", "unavailable")], &["pull", "nginx:1.27"]);
+    assert_eq!((code, asked.len()), (1, 2));
     let import = "import the image from a file: blixard image import FILE --name nginx:1.27";
     assert!(err.ends_with(&format!("Try: try that; or {import}\n")), "{err}");
 }
 
 #[test]
 fn a_pull_asks_the_registry_even_if_the_cluster_has_the_image() {
-    let ((code, out, err), asked) = with(vec![pulled(&json!({ "done": view("nginx") }))], &["pull", "nginx"]);
+    let ((code, out, err), asked) =
+        with(vec![older(), pulled(&json!({ "done": view("nginx") }))], &["pull", "nginx"]);
     assert_eq!((code, out.as_str(), err.as_str()), (0, "nginx\n", ""));
-    assert_eq!(asked, ["POST /v1/images:pull"]);
-    let answers = vec![pulled(&json!({ "done": view("nginx") })), refusal("507 Full", "no_capacity")];
+    assert_eq!(asked[1..], ["POST /v1/images:pull"]);
+    let answers =
+        vec![older(), pulled(&json!({ "done": view("nginx") })), refusal("507 Full", "no_capacity")];
     let ((code, ..), asked) = with(answers, &["run", "--pull", "always", "nginx"]);
-    assert_eq!((code, asked[0].as_str(), asked.len()), (5, "POST /v1/images:pull", 2));
+    assert_eq!((code, asked[1].as_str(), asked.len()), (5, "POST /v1/images:pull", 3));
 }
 
 #[test]
@@ -130,10 +142,11 @@ fn an_import_with_the_kernel_prints_the_image_even_if_that_has_none() {
         "modules": [], "created_at_ms": 1
     });
     let ((code, out, err), asked) =
-        with(vec![imported(), answer("201 Created", &kernel.to_string())], &import);
+        with(vec![older(), imported(), answer("201 Created", &kernel.to_string())], &import);
     assert_eq!((code, out.as_str(), err.as_str()), (0, "debian\n", ""));
-    assert_eq!(asked, ["POST /v1/images?name=debian", "POST /v1/images/debian:kernel"]);
-    let ((code, out, err), _) = with(vec![imported(), refusal("422 None", "unprocessable")], &import);
+    assert_eq!(asked[1..], ["POST /v1/images?name=debian", "POST /v1/images/debian:kernel"]);
+    let ((code, out, err), _) =
+        with(vec![older(), imported(), refusal("422 None", "unprocessable")], &import);
     assert_eq!((code, out.as_str()), (1, "debian\n"));
     assert!(err.ends_with("Try: try that\n"), "{err}");
 }
@@ -156,6 +169,9 @@ fn an_import_from_a_pipe_asks_the_node_only_when_the_first_bytes_are_there() {
     listener.set_nonblocking(false).unwrap();
     import.stdin.take().unwrap().write_all(b"an archive").unwrap();
     let (mut stream, _) = listener.accept().unwrap();
+    read_request(&mut stream);
+    stream.write_all(older().as_bytes()).unwrap();
+    let (mut stream, _) = listener.accept().unwrap();
     let request = read_request(&mut stream);
     assert!(request.contains("\r\nan archive\r\n"), "{request}");
     stream.write_all(answer("201 Created", &view("late").to_string()).as_bytes()).unwrap();
@@ -166,10 +182,10 @@ fn an_import_from_a_pipe_asks_the_node_only_when_the_first_bytes_are_there() {
 #[test]
 fn images_are_pruned_only_after_a_confirmation() {
     let page = || answer("200 OK", &json!({ "items": [view("a"), view("b")], "revision": 1 }).to_string());
-    let ((code, out, err), asked) = with(vec![page()], &["image", "prune"]);
-    assert_eq!((code, out.as_str(), asked.len()), (2, "", 1));
+    let ((code, out, err), asked) = with(vec![older(), page()], &["image", "prune"]);
+    assert_eq!((code, out.as_str(), asked.len()), (2, "", 2));
     assert!(err.contains("blixard image prune --force"), "{err}");
-    let ((code, out, _), _) = with(vec![page()], &["image", "prune", "-f"]);
+    let ((code, out, _), _) = with(vec![older(), page()], &["image", "prune", "-f"]);
     assert_eq!((code, out.as_str()), (0, "a\nb\n"));
 }
 
@@ -177,9 +193,9 @@ fn images_are_pruned_only_after_a_confirmation() {
 fn a_prune_without_unused_images_still_empties_the_cache_and_works_with_older_nodes() {
     let none = || answer("200 OK", &json!({ "items": [], "revision": 1 }).to_string());
     for second in [none(), refusal("422 Invalid", "validation_error")] {
-        let ((code, out, err), asked) = with(vec![none(), second], &["image", "prune"]);
+        let ((code, out, err), asked) = with(vec![older(), none(), second], &["image", "prune"]);
         assert_eq!((code, out.as_str()), (0, ""), "{err}");
-        assert_eq!(asked, ["POST /v1/images:prune"; 2]);
+        assert_eq!(asked[1..], ["POST /v1/images:prune"; 2]);
     }
 }
 
@@ -188,14 +204,17 @@ fn an_archive_is_written_to_a_file_or_to_standard_output() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a.tar");
     std::fs::write(&file, "old").unwrap();
-    let asked = node(folder.path(), vec![answer("200 OK", "archive"), answer("200 OK", "archive")]);
+    let asked = node(
+        folder.path(),
+        vec![found(), found(), answer("200 OK", "archive"), found(), answer("200 OK", "archive")],
+    );
     let saved = blixard(folder.path(), &["image", "save", "a/b", "c", "-o", file.to_str().unwrap()]);
     assert_eq!(code_out_err(&saved), (0, String::new(), String::new()));
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "archive");
     let saved = blixard(folder.path(), &["-o", "json", "save", "c"]);
     assert_eq!(code_out_err(&saved), (0, "archive".into(), String::new()));
     let requests: Vec<String> = asked.try_iter().collect();
-    assert!(requests[0].starts_with("GET /v1/images:save?name=a%2Fb&name=c HTTP/1.1"), "{requests:?}");
+    assert!(requests[2].starts_with("GET /v1/images:save?name=a%2Fb&name=c HTTP/1.1"), "{requests:?}");
 }
 
 #[test]
@@ -203,7 +222,8 @@ fn an_interrupted_save_keeps_the_old_file_and_leaves_no_other() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a.tar");
     std::fs::write(&file, "old").unwrap();
-    let _asked = node(folder.path(), vec!["HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\narch".into()]);
+    let _asked =
+        node(folder.path(), vec![found(), "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\narch".into()]);
     let saved = blixard(folder.path(), &["image", "save", "c", "-o", file.to_str().unwrap()]);
     assert_eq!(saved.status.code(), Some(1), "{saved:?}");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "old");

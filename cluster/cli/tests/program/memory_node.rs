@@ -77,7 +77,7 @@ impl Node {
             let body = json!({ "error": "invalid", "message": "unknown", "request_id": "r" });
             return ("400 Bad Request", body);
         }
-        if path == "/v1/images" && method == "GET" {
+        if path == "/v1/projects/default/images" && method == "GET" {
             return ("200 OK", json!({ "items": self.known_images, "revision": 1 }));
         }
         if path.ends_with("vms:check") {
@@ -93,7 +93,7 @@ impl Node {
             let items: Vec<Value> = self.hosts.iter().map(view).collect();
             return ("200 OK", json!({ "items": items, "revision": 1 }));
         }
-        if path == "/v1/images" && method == "POST" {
+        if path == "/v1/projects/default/images" && method == "POST" {
             let view = json!({
                 "name": "shop-web", "digest": "sha256:1", "size_bytes": 1, "fs": "erofs", "created_at_ms": 1,
                 "config": {},

@@ -76,7 +76,14 @@ fn registries(settings: &Settings) -> Registries {
 }
 
 fn wanted(name: &str) -> Wanted {
-    Wanted { reference: name.parse().unwrap(), platform: None, credentials: None, local: true, free_bytes: 0 }
+    Wanted {
+        reference: name.parse().unwrap(),
+        platform: None,
+        credentials: None,
+        local: true,
+        confined: false,
+        free_bytes: 0,
+    }
 }
 
 /// Resolves and downloads. Returns the last progress.

@@ -114,7 +114,7 @@ impl Registry {
             body,
             patience: Duration::from_secs(30),
         };
-        let reach = Reach { local: true, plain: false };
+        let reach = Reach { local: true, private: true, plain: false };
         let (head, body) = registries.client.send(call, reach, &[]).await.unwrap().response.into_parts();
         let body = registries.client.read(&url, body, 1 << 20).await.unwrap();
         assert!(head.status.is_success(), "{url:?} {head:?} {body:?}");

@@ -15,7 +15,9 @@ use http::StatusCode;
 use crate::auth::sha256_hex;
 use crate::service::Api;
 use crate::state::access::AccessCommand;
-use crate::state::{Command, JobCommand, MemberCommand, NetworkCommand, State, VolumeCommand};
+use crate::state::{
+    Command, JobCommand, MemberCommand, NetworkCommand, State, VolumeCommand, split_image_key,
+};
 
 /// Longest name or detail in characters.
 const TEXT_MAX: usize = 512;
@@ -35,7 +37,15 @@ pub fn shown(action: Action, name: &str) -> String {
         check_name(part, false).is_ok()
             || check_name(&part.to_ascii_lowercase().replace(['_', '.'], "-"), false).is_ok()
     };
-    let is_of_image = matches!(action, Action::ImageTag | Action::ImageDelete | Action::KernelImport);
+    let is_of_image = matches!(
+        action,
+        Action::ImageTag
+            | Action::ImageDelete
+            | Action::ProjectImageRead
+            | Action::ProjectImageTag
+            | Action::ProjectImageDelete
+            | Action::KernelImport
+    );
     match action {
         Action::JoinTokenDelete => plain(name.to_owned()).chars().take(DIGEST_SHOWN).collect(),
         _ if name.is_empty() || name.splitn(2, '@').all(is_name) => name.to_owned(),
@@ -116,9 +126,12 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
             (None, format!("{}kept disk {}", if *force { "forced, " } else { "" }, keep.word()))
         }
         Command::PutImage(image) => (Some(image.name.clone()), image.blob.digest.to_string()),
-        Command::TagImage { image, name } => (Some(image.clone()), format!("as {name}")),
+        Command::TagImage { image, name } => {
+            (Some(split_image_key(image).1.to_owned()), format!("as {name}"))
+        }
         Command::PutKernel(kernel) => (Some(kernel.name.clone()), kernel.kernel.digest.to_string()),
-        Command::DeleteImage { name } | Command::DeleteKernel { name } => (Some(name.clone()), String::new()),
+        Command::DeleteImage { name } => (Some(split_image_key(name).1.to_owned()), String::new()),
+        Command::DeleteKernel { name } => (Some(name.clone()), String::new()),
         Command::Volume(VolumeCommand::Create(volume)) => {
             activity.project.clone_from(&volume.project);
             (Some(volume.name.clone()), volume.copy_of.map(|id| format!("copy of {id}")).unwrap_or_default())
@@ -175,6 +188,8 @@ impl<'a> Witness<'a> {
                 | Action::KeptVolumeDelete
                 | Action::ImagePull
                 | Action::ImageSave
+                | Action::ProjectImagePull
+                | Action::ProjectImageSave
                 | Action::ClusterInit
                 | Action::ClusterTransferLeader
                 | Action::ConfigReload

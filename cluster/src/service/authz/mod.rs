@@ -243,7 +243,10 @@ pub(super) async fn permit<R, F: Future<Output = Result<R, Failure>>>(
 ) -> Result<R, Failure> {
     let grant = decide(api, sender, &mut asked).await?;
     let is_limited = grant.principal().is_some();
-    let is_recorded = matches!(asked.action, Action::ImageSave | Action::VmExec | Action::VmConsole);
+    let is_recorded = matches!(
+        asked.action,
+        Action::ImageSave | Action::ProjectImageSave | Action::VmExec | Action::VmConsole
+    );
     let only_reads = asked.is_safe && !is_recorded;
     let behalf = Behalf::of(&grant);
     let handler = || delegation::scope(behalf.clone(), Box::pin(handler(grant.clone())));

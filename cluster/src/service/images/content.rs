@@ -24,18 +24,18 @@ pub trait Content: Sized + Send + Sync + 'static {
     type View: Send;
     /// Whether it has the name of an image.
     const IS_IMAGE: bool;
-    /// All of them in order of name.
-    fn all(state: &ClusterState) -> impl Iterator<Item = &Arc<Self>>;
-    /// The one that a user calls by this name.
-    fn find<'a>(state: &'a ClusterState, name: &str) -> Option<&'a Arc<Self>>;
+    /// Those that a project can use, in order of key.
+    fn all<'a>(state: &'a ClusterState, project: &'a str) -> impl Iterator<Item = &'a Arc<Self>>;
+    /// The one of this owner that a user calls by this name.
+    fn find<'a>(state: &'a ClusterState, owner: &str, name: &str) -> Option<&'a Arc<Self>>;
     /// The refusal when there is none of this name.
     fn missing(name: &str) -> Refusal;
-    /// The one whose record has this name, for conditions.
+    /// The one whose record has this key, for conditions.
     fn resource(name: &str) -> Resource;
     /// The one that a command has stored or removed.
     fn in_answer(done: Answer) -> Option<Arc<Self>>;
-    /// Its name.
-    fn name(&self) -> &String;
+    /// How commands refer to it.
+    fn key(&self) -> String;
     /// What users see of it in a list.
     fn view(&self) -> Self::View;
     /// What users see when they ask for this one only.
@@ -46,7 +46,12 @@ pub trait Content: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     /// See [`ImportFailure`].
-    fn import(import: &mut Import, name: String, source: &mut dyn Read) -> Result<Self, ImportFailure>;
+    fn import(
+        import: &mut Import,
+        owner: String,
+        name: String,
+        source: &mut dyn Read,
+    ) -> Result<Self, ImportFailure>;
     /// The command that stores it in a cluster of this feature level.
     fn put(self, level: u32) -> Command;
     /// The command that deletes it.
@@ -63,26 +68,33 @@ pub(in crate::service) fn content_answer<C: Content>(
     let state = api.consensus.replica().state();
     let record = C::in_answer(done)
         .ok_or_else(|| Failure::internal("the state answered with something else than content"))?;
-    Ok(conditions::change_answer(&state, &C::resource(record.name()), status, revision, record.view()))
+    Ok(conditions::change_answer(&state, &C::resource(&record.key()), status, revision, record.view()))
 }
 
-pub async fn list<C: Content>(cx: &Context, listing: Listing) -> Replied<Page<C::View>> {
+pub async fn list<C: Content>(
+    cx: &Context,
+    listing: Listing,
+    is_shown: impl Fn(&C) -> bool + Send,
+) -> Replied<Page<C::View>> {
     cx.api.at_least(listing.freshness).await?;
     let (limit, after) = (listing.limit, listing.after.as_deref());
     let state = cx.api.consensus.replica().state();
-    let records = C::all(&state).filter(|record| after.is_none_or(|after| record.name().as_str() > after));
-    let Page { items, cursor, revision } =
-        items::page(records, limit, state.revision(), |record| record.name());
-    let views = Page { items: items.into_iter().map(|record| record.view()).collect(), cursor, revision };
-    let version = if C::IS_IMAGE { conditions::list_tag(&state, &Resource::Images, after) } else { None };
+    let records =
+        C::all(&state, &cx.project).filter(|record| is_shown(record)).map(|record| (record.key(), record));
+    let records = records.filter(|(key, _)| after.is_none_or(|after| key.as_str() > after));
+    let Page { items, cursor, revision } = items::page(records, limit, state.revision(), |(key, _)| key);
+    let views =
+        Page { items: items.into_iter().map(|(_, record)| record.view()).collect(), cursor, revision };
+    let version =
+        if C::IS_IMAGE { conditions::list_tag(&state, &Resource::images(&cx.project), after) } else { None };
     Ok(Reply::at(revision, views).tagged(version))
 }
 
 pub async fn get<C: Content>(cx: &Context, freshness: Freshness) -> Replied<C::View> {
     cx.api.at_least(freshness).await?;
     let state = cx.api.consensus.replica().state();
-    let record = C::find(&state, &cx.name).ok_or_else(|| C::missing(&cx.name))?;
-    Ok(conditions::read_answer(&state, &C::resource(record.name()), record.details(&state)))
+    let record = C::find(&state, &cx.project, &cx.name).ok_or_else(|| C::missing(&cx.name))?;
+    Ok(conditions::read_answer(&state, &C::resource(&record.key()), record.details(&state)))
 }
 
 pub async fn delete<C: Content>(cx: &Context) -> Replied<C::View> {
@@ -91,14 +103,15 @@ pub async fn delete<C: Content>(cx: &Context) -> Replied<C::View> {
     if let Some((revision, kept)) = api.recall(key.as_ref())? {
         return content_answer::<C>(api, StatusCode::OK, revision, kept);
     }
-    let (revision, done) = match api.name_of::<C>(&cx.name).await? {
-        Some(name) => {
-            let command = cx.guarded(C::resource(&name), C::delete(name))?;
-            api.propose(key, command).await?
-        }
-        // An earlier attempt of this request may have removed it.
-        None => api.recall(key.as_ref())?.ok_or_else(|| C::missing(&cx.name))?,
-    };
+    let (revision, done) =
+        match api.find_content::<C>(&cx.project, &cx.name).await?.map(|record| record.key()) {
+            Some(name) => {
+                let command = cx.guarded(C::resource(&name), C::delete(name))?;
+                api.propose(key, command).await?
+            }
+            // An earlier attempt of this request may have removed it.
+            None => api.recall(key.as_ref())?.ok_or_else(|| C::missing(&cx.name))?,
+        };
     sweep_after(api, &done);
     content_answer::<C>(api, StatusCode::OK, revision, done)
 }
@@ -110,18 +123,24 @@ pub async fn upload<C: Content>(cx: &Context, name: String, body: ByteStream) ->
     if let Some((revision, kept)) = api.recall(key.as_ref())?.filter(|(_, kept)| api.has_content(kept)) {
         return content_answer::<C>(api, StatusCode::CREATED, revision, kept);
     }
-    api.check_below_image_limit::<C>(&name).await?;
-    let read = move |import: &mut Import, source: &mut dyn Read| C::import(import, name, source);
+    api.check_below_image_limit::<C>(&cx.project, &name).await?;
+    let room = api.room_for_image(&cx.project, &name).await?;
+    room.check(body.length().unwrap_or(0)).map_err(|failure| uploads::refused(&failure))?;
+    let owner = cx.project.clone();
+    let read = move |import: &mut Import, source: &mut dyn Read| {
+        import.room = room;
+        C::import(import, owner, name, source)
+    };
     let (record, kept) = uploads::import(api, body, read).await?;
-    tracing::info!(name = record.name(), "upload imported");
-    let resource = C::resource(record.name());
+    tracing::info!(name = record.key(), "upload imported");
+    let resource = C::resource(&record.key());
     let put = record.put(api.feature_level());
-    let _kept = api.check_image_limit(&put, kept).await?;
-    let command = conditions::only_if(expected, resource, put);
-    let (revision, done) = api.propose(key, command).await?;
+    let kept = api.check_image_limit(&put, kept).await?;
+    let proposed = api.propose(key, conditions::only_if(expected, resource, put.clone())).await;
+    let (revision, done) = api.discard_if_refused(proposed, &put, kept).await?;
     sweep_after(api, &done);
     match &done {
-        Answer::Image(image) => api.prepare_new(&image.name).await,
+        Answer::Image(image) => api.prepare_new(image).await,
         Answer::Kernel(kernel) => api.convert_for_jobs(&kernel.name).await,
         _ => {}
     }
@@ -149,12 +168,13 @@ impl Api {
         self.consensus.replica().state().feature_level()
     }
 
-    /// The name of the image or kernel that a user calls by this name. Another node may just have added it.
-    pub(in crate::service) async fn name_of<C: Content>(
+    /// The image or kernel of an owner that a user calls by this name. Another node may just have added it.
+    pub(in crate::service) async fn find_content<C: Content>(
         &self,
+        owner: &str,
         name: &str,
-    ) -> Result<Option<String>, Failure> {
-        let known = || C::find(&self.consensus.replica().state(), name).map(|record| record.name().clone());
+    ) -> Result<Option<Arc<C>>, Failure> {
+        let known = || C::find(&self.consensus.replica().state(), owner, name).cloned();
         if let Some(known) = known() {
             return Ok(Some(known));
         }

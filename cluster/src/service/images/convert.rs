@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use blixard_api::vm::VmSpec;
 
+use super::content::Content;
 use super::{save, uploads};
 use crate::errors::chain;
 use crate::images::ImportFailure;
@@ -18,15 +19,20 @@ impl Api {
     ///
     /// # Errors
     /// 503 if no node that answers has the content, 507 if there is no room, 422 if ext4 cannot store it.
-    pub(crate) async fn ensure_readable(&self, image: &str, kernel: Option<&str>) -> Result<(), Failure> {
-        let kernel = &self.consensus.replica().state().kernel_for(image, kernel).to_owned();
-        if self.unreadable(image, kernel).await.is_none() {
+    pub(crate) async fn ensure_readable(
+        &self,
+        project: &str,
+        image: &str,
+        kernel: Option<&str>,
+    ) -> Result<(), Failure> {
+        let kernel = &self.consensus.replica().state().kernel_for(project, image, kernel).to_owned();
+        if self.unreadable(project, image, kernel).await.is_none() {
             return Ok(());
         }
         let _step = self.controls.progress.enter(Step::ConvertImage);
         let _turn = self.importer.begin_conversion().await;
         // Another request may have converted it meanwhile.
-        let Some(image) = self.unreadable(image, kernel).await else { return Ok(()) };
+        let Some(image) = self.unreadable(project, image, kernel).await else { return Ok(()) };
         save::fetch(self, image.blob).await?;
         let mut import = self.importer.begin();
         let blob = image.blob;
@@ -50,52 +56,62 @@ impl Api {
     /// a kernel that needs that. Imports the default kernel if jobs need it now: a kernel that was found in
     /// the earlier image of this name is removed with that. Failures are only logged, because other VMs can
     /// use the image.
-    pub(in crate::service) async fn prepare_new(&self, image: &str) {
+    pub(in crate::service) async fn prepare_new(&self, image: &ImageRecord) {
         let (kernel, job) = {
             let state = self.consensus.replica().state();
-            let needs_default = |spec: &VmSpec| {
-                state.image(&spec.image).is_some_and(|found| found.name == image)
-                    && state.kernel_for(&spec.image, spec.kernel.as_deref()) == DEFAULT_KERNEL
+            let needs_default = |project: &str, spec: &VmSpec| {
+                state.image_in(project, &spec.image).is_some_and(|found| found.key() == image.key())
+                    && state.kernel_for(project, &spec.image, spec.kernel.as_deref()) == DEFAULT_KERNEL
             };
             let kernel = state.kernels().find(|kernel| kernel.lacks_erofs).map(|kernel| kernel.name.clone());
-            (kernel, state.jobs().find(|job| job.creates_vms() && needs_default(&job.spec)).cloned())
+            (
+                kernel,
+                state.jobs().find(|job| job.creates_vms() && needs_default(&job.project, &job.spec)).cloned(),
+            )
         };
         if let Some(kernel) = kernel {
-            self.try_to_convert(image, &kernel).await;
+            self.try_to_convert(&image.project, &image.name, &kernel).await;
         }
         if let Some(job) = job
-            && let Err(failure) = self.ensure_kernel(&job.spec).await
+            && let Err(failure) = self.ensure_kernel(&job.project, &job.spec).await
         {
-            tracing::warn!(image, job = job.name, "a job has no kernel: {}", failure.body.message);
+            tracing::warn!(
+                image = image.name,
+                job = job.name,
+                "a job has no kernel: {}",
+                failure.body.message
+            );
         }
     }
 
     /// Converts the images of jobs with this new kernel, since jobs create VMs without a request.
     pub(in crate::service) async fn convert_for_jobs(&self, kernel: &str) {
-        let images: BTreeSet<String> = {
+        let images: BTreeSet<(String, String)> = {
             let state = self.consensus.replica().state();
-            let has_it = |spec: &VmSpec| state.kernel_for(&spec.image, spec.kernel.as_deref()) == kernel;
-            let jobs = state.jobs().filter(|job| job.creates_vms() && has_it(&job.spec));
-            jobs.map(|job| job.spec.image.clone()).collect()
+            let has_it = |project: &str, spec: &VmSpec| {
+                state.kernel_for(project, &spec.image, spec.kernel.as_deref()) == kernel
+            };
+            let jobs = state.jobs().filter(|job| job.creates_vms() && has_it(&job.project, &job.spec));
+            jobs.map(|job| (job.project.clone(), job.spec.image.clone())).collect()
         };
-        for image in images {
-            self.try_to_convert(&image, kernel).await;
+        for (project, image) in images {
+            self.try_to_convert(&project, &image, kernel).await;
         }
     }
 
-    async fn try_to_convert(&self, image: &str, kernel: &str) {
-        if let Err(failure) = self.ensure_readable(image, Some(kernel)).await {
+    async fn try_to_convert(&self, project: &str, image: &str, kernel: &str) {
+        if let Err(failure) = self.ensure_readable(project, image, Some(kernel)).await {
             tracing::warn!(image, kernel, "cannot convert the image: {}", failure.body.message);
         }
     }
 
     /// The image, if guests with this kernel need it as ext4 and no node has that: it was never converted, or
     /// a disk has lost the result.
-    async fn unreadable(&self, image: &str, kernel: &str) -> Option<Arc<ImageRecord>> {
+    async fn unreadable(&self, project: &str, image: &str, kernel: &str) -> Option<Arc<ImageRecord>> {
         let image = {
             let state = self.consensus.replica().state();
             state.kernel(kernel).filter(|kernel| kernel.lacks_erofs)?;
-            state.image_called(image).filter(|image| image.fs == "erofs").cloned()?
+            state.image_called(project, image).filter(|image| image.fs == "erofs").cloned()?
         };
         let Some(ext4) = image.ext4 else { return Some(image) };
         let is_there = self.consensus.has_content(ext4.digest, self.importer.blobs()).await

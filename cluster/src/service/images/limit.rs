@@ -1,18 +1,38 @@
-//! The setting `limits.images-mib`. Images and kernels belong to no project, so no quota counts them.
+//! The setting `limits.images-mib`, which counts all images and kernels, and early checks of quotas.
 //!
-//! Each node checks before it proposes, so imports that end at the same time can exceed the limit together.
+//! Each node checks before it proposes, so imports that end at the same time can exceed the setting together.
 
 use std::collections::BTreeSet;
 
+use blixard_api::image::COMMON;
 use http::StatusCode;
 
 use super::content::Content;
+use crate::images::room::Room;
+use crate::raft::ProposeError;
 use crate::service::{Api, Failure};
 use crate::state::Command;
+use crate::state::level::PROJECT_IMAGE_LEVEL;
 
 const MIB: u64 = 1 << 20;
+/// Largest configuration of the image of a project. All nodes have it in memory.
+const CONFIG_BYTES_MAX: usize = 256 << 10;
 
 impl Api {
+    /// What the quota of its owner leaves for an image. Refuses it before its content is read, if the owner
+    /// cannot have another one.
+    pub(super) async fn room_for_image(&self, owner: &str, name: &str) -> Result<Room, Failure> {
+        if owner == COMMON {
+            return Ok(Room(None));
+        }
+        self.catch_up().await?;
+        let has = self.feature_level();
+        if has < PROJECT_IMAGE_LEVEL {
+            return Err(ProposeError::Level { needs: PROJECT_IMAGE_LEVEL, has }.into());
+        }
+        Ok(Room(self.consensus.replica().state().room_for_image(owner, name)?))
+    }
+
     /// The limit in bytes, if there is one. Then this also catches up, because another node may just have
     /// added or removed content.
     async fn image_limit(&self) -> Result<Option<u64>, Failure> {
@@ -28,12 +48,13 @@ impl Api {
     /// its replacement may free space.
     pub(in crate::service) async fn check_below_image_limit<C: Content>(
         &self,
+        owner: &str,
         name: &str,
     ) -> Result<(), Failure> {
         let Some(limit) = self.image_limit().await? else { return Ok(()) };
         let state = self.consensus.replica().state();
         let used = state.content_bytes();
-        if used >= limit && C::find(&state, name).is_none() {
+        if used >= limit && C::find(&state, owner, name).is_none() {
             return Err(refusal(limit, used, "there is no room for more"));
         }
         Ok(())
@@ -46,6 +67,14 @@ impl Api {
         put: &Command,
         held: H,
     ) -> Result<H, Failure> {
+        if let Command::PutImage(image) = put
+            && image.project != COMMON
+            && serde_json::to_vec(&image.config).is_ok_and(|json| json.len() > CONFIG_BYTES_MAX)
+        {
+            self.discard(put, held).await;
+            let text = format!("the configuration of the image has more than {CONFIG_BYTES_MAX} bytes");
+            return Err(Failure::unprocessable(text).suggest("move large labels and variables into files"));
+        }
         let Some(limit) = self.image_limit().await? else { return Ok(held) };
         let (used, after) = {
             let state = self.consensus.replica().state();
@@ -58,15 +87,16 @@ impl Api {
         Err(refusal(limit, used, &format!("would use {} MiB with this one", after.div_ceil(MIB))))
     }
 
-    /// Returns the result of proposing `put`. Removes its content first if its condition did not hold,
-    /// because the limit does not count content without a record.
-    pub(in crate::service) async fn discard_if_outdated<T: Send, H: Send>(
+    /// Returns the result of proposing `put`. Removes its content first if it was refused, because no limit
+    /// counts content without a record.
+    pub(in crate::service) async fn discard_if_refused<T: Send, H: Send>(
         &self,
         result: Result<T, Failure>,
         put: &Command,
         held: H,
     ) -> Result<T, Failure> {
-        if result.as_ref().is_err_and(|failure| failure.status == StatusCode::PRECONDITION_FAILED) {
+        let refusals = [StatusCode::PRECONDITION_FAILED, StatusCode::INSUFFICIENT_STORAGE];
+        if result.as_ref().is_err_and(|failure| refusals.contains(&failure.status)) {
             self.discard(put, held).await;
         }
         result

@@ -2,6 +2,7 @@
 
 pub(super) mod content;
 mod convert;
+mod endpoints;
 mod limit;
 pub(crate) mod pull;
 pub(super) mod save;
@@ -11,21 +12,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::sync::Arc;
 
-use blixard_api::image::{ImageView, PruneImages, TagImage};
+use blixard_api::image::{COMMON, ImageView, PruneImages, TagImage};
 use blixard_api::reference::Reference;
-use blixard_api::{Page, check_name, endpoint};
+use blixard_api::{Page, check_name};
 use http::{Method, StatusCode};
 
 use self::content::{Content, content_answer, sweep_after};
-use super::options::{Freshness, Listing, UploadName};
-use super::{Api, Call, Failure, Input, Operation, Replied, Reply, Shared, conditions};
-use crate::byte_stream::ByteStream;
+use super::{Api, Context, Failure, Input, Replied, Reply, Shared, conditions};
 use crate::images::{Import, ImportFailure};
-use crate::state::{Answer, Command, Expected, ImageRecord, Key, Refusal, Resource, State as ClusterState};
+use crate::state::{
+    Answer, Command, Expected, ImageRecord, Key, Refusal, Resource, State as ClusterState, image_key,
+};
 
 pub(super) fn view(image: &ImageRecord) -> ImageView {
     ImageView {
         name: image.name.clone(),
+        project: image.project.clone(),
         digest: image.blob.digest.to_string(),
         size_bytes: image.blob.size_bytes,
         fs: image.fs.clone(),
@@ -41,12 +43,12 @@ impl Content for ImageRecord {
     type View = ImageView;
     const IS_IMAGE: bool = true;
 
-    fn all(state: &ClusterState) -> impl Iterator<Item = &Arc<Self>> {
-        state.images()
+    fn all<'a>(state: &'a ClusterState, project: &'a str) -> impl Iterator<Item = &'a Arc<Self>> {
+        state.images_in(project)
     }
 
-    fn find<'a>(state: &'a ClusterState, name: &str) -> Option<&'a Arc<Self>> {
-        state.image_called(name)
+    fn find<'a>(state: &'a ClusterState, owner: &str, name: &str) -> Option<&'a Arc<Self>> {
+        state.own_image_called(owner, name)
     }
 
     fn missing(name: &str) -> Refusal {
@@ -61,8 +63,8 @@ impl Content for ImageRecord {
         if let Answer::Image(record) = done { Some(record) } else { None }
     }
 
-    fn name(&self) -> &String {
-        &self.name
+    fn key(&self) -> String {
+        image_key(&self.project, &self.name)
     }
 
     fn view(&self) -> ImageView {
@@ -78,8 +80,13 @@ impl Content for ImageRecord {
         }
     }
 
-    fn import(import: &mut Import, name: String, source: &mut dyn Read) -> Result<Self, ImportFailure> {
-        import.image(name, source)
+    fn import(
+        import: &mut Import,
+        owner: String,
+        name: String,
+        source: &mut dyn Read,
+    ) -> Result<Self, ImportFailure> {
+        Ok(Self { project: owner, ..import.image(name, source)? })
     }
 
     fn put(self, level: u32) -> Command {
@@ -91,77 +98,38 @@ impl Content for ImageRecord {
     }
 }
 
-impl Operation for endpoint::ListImages {
-    type Options = Listing;
-
-    async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<ImageView>> {
-        content::list::<ImageRecord>(cx, listing).await
-    }
+async fn tag(cx: &Context, body: Input<TagImage>) -> Replied<ImageView> {
+    let api = &cx.api;
+    let wanted: TagImage = body.value()?;
+    check_name(&wanted.name, true).map_err(|form| Failure::field("name", "bad_format", form))?;
+    let key = cx.key(body.bytes())?;
+    let (revision, done) = match api.recall(key.as_ref())? {
+        Some(kept) => kept,
+        None => {
+            let found = api.find_content::<ImageRecord>(&cx.project, &cx.name).await?;
+            let image = found.ok_or_else(|| Refusal::NoImage(cx.name.clone()))?.key();
+            let name = api.name_for(&cx.project, &wanted.name);
+            let resource = Resource::Image(image.clone());
+            let command = cx.guarded(resource, Command::TagImage { image, name })?;
+            api.propose(key, command).await?
+        }
+    };
+    sweep_after(api, &done);
+    content_answer::<ImageRecord>(api, StatusCode::OK, revision, done)
 }
 
-impl Operation for endpoint::GetImage {
-    type Options = Freshness;
-
-    async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<ImageView> {
-        content::get::<ImageRecord>(cx, freshness).await
-    }
-}
-
-impl Operation for endpoint::ImportImage {
-    type Options = UploadName;
-
-    async fn run(cx: &Call<Self>, UploadName(name): UploadName, body: ByteStream) -> Replied<ImageView> {
-        content::upload::<ImageRecord>(cx, name, body).await
-    }
-}
-
-impl Operation for endpoint::DeleteImage {
-    type Options = ();
-
-    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<ImageView> {
-        content::delete::<ImageRecord>(cx).await
-    }
-}
-
-impl Operation for endpoint::TagImage {
-    type Options = ();
-
-    async fn run(cx: &Call<Self>, (): (), body: Input<TagImage>) -> Replied<ImageView> {
-        let api = &cx.api;
-        let wanted: TagImage = body.value()?;
-        check_name(&wanted.name, true).map_err(|form| Failure::field("name", "bad_format", form))?;
-        let key = cx.key(body.bytes())?;
-        let (revision, done) = match api.recall(key.as_ref())? {
-            Some(kept) => kept,
-            None => {
-                let found = api.name_of::<ImageRecord>(&cx.name).await?;
-                let image = found.ok_or_else(|| Refusal::NoImage(cx.name.clone()))?;
-                let name = api.name_for(&wanted.name);
-                let resource = Resource::Image(image.clone());
-                let command = cx.guarded(resource, Command::TagImage { image, name })?;
-                api.propose(key, command).await?
-            }
-        };
-        sweep_after(api, &done);
-        content_answer::<ImageRecord>(api, StatusCode::OK, revision, done)
-    }
-}
-
-impl Operation for endpoint::PruneImages {
-    type Options = ();
-
-    async fn run(cx: &Call<Self>, (): (), body: Input<PruneImages>) -> Replied<Page<ImageView>> {
-        let wanted: PruneImages = body.value()?;
-        let key = cx.key(body.bytes())?.filter(|_| !wanted.dry_run);
-        let expected = cx.expected()?;
-        cx.api.remembered(key.clone(), remove_unused(&cx.api, key.as_ref(), expected, wanted)).await
-    }
+async fn prune(cx: &Context, body: Input<PruneImages>) -> Replied<Page<ImageView>> {
+    let wanted: PruneImages = body.value()?;
+    let key = cx.key(body.bytes())?.filter(|_| !wanted.dry_run);
+    let expected = cx.expected()?;
+    cx.api.remembered(key.clone(), remove_unused(&cx.api, &cx.project, key.as_ref(), expected, wanted)).await
 }
 
 /// The first removal carries the condition, and changes the list. Each later one then requires that its image
 /// is still the one that was in that list.
 async fn remove_unused(
     api: &Shared,
+    owner: &str,
     key: Option<&Key>,
     expected: Option<Expected>,
     wanted: PruneImages,
@@ -169,10 +137,10 @@ async fn remove_unused(
     api.catch_up().await?;
     let (mut chosen, versions) = {
         let state = api.consensus.replica().state();
-        conditions::check(&state, expected, &Resource::Images)?;
+        conditions::check(&state, expected, &Resource::images(owner))?;
         let chosen: Vec<ImageView> =
-            unused(&state).iter().filter(|_| !wanted.cache_only).map(|image| view(image)).collect();
-        let version = |name: &str| Expected::Version(state.version(&Resource::Image(name.to_owned())));
+            unused(&state, owner).iter().filter(|_| !wanted.cache_only).map(|image| view(image)).collect();
+        let version = |name: &str| Expected::Version(state.version(&Resource::Image(image_key(owner, name))));
         let versions: BTreeMap<String, Expected> =
             chosen.iter().map(|image| (image.name.clone(), version(&image.name))).collect();
         (chosen, versions)
@@ -181,18 +149,18 @@ async fn remove_unused(
     if let Some(first) = api.earlier_intent::<Vec<ImageView>>(key) {
         chosen.retain(|image| first.iter().any(|one| one.name == image.name && one.digest == image.digest));
         let state = api.consensus.replica().state();
-        removed.extend(first.into_iter().filter(|image| state.image(&image.name).is_none()));
+        removed.extend(first.into_iter().filter(|image| state.image_of(owner, &image.name).is_none()));
     } else if !chosen.is_empty() {
         api.keep_intent(key, &chosen).await?;
     }
     for image in chosen {
         if !wanted.dry_run {
-            let delete = Command::DeleteImage { name: image.name.clone() };
+            let delete = Command::DeleteImage { name: image_key(owner, &image.name) };
             let command = if has_begun {
                 let seen = expected.and(versions.get(&image.name).copied());
-                conditions::only_if(seen, Resource::Image(image.name.clone()), delete)
+                conditions::only_if(seen, Resource::Image(image_key(owner, &image.name)), delete)
             } else {
-                conditions::only_if(expected, Resource::Images, delete)
+                conditions::only_if(expected, Resource::images(owner), delete)
             };
             match api.propose_raw(None, command).await? {
                 (_, Ok(done)) => {
@@ -207,7 +175,7 @@ async fn remove_unused(
         }
         removed.push(image);
     }
-    if !wanted.dry_run {
+    if !wanted.dry_run && owner == COMMON {
         // Each node that has been the leader may have layers.
         tokio::join!(api.clear_layers(), api.tell_others(Method::POST, "/v1/images:prune"));
     }
@@ -215,12 +183,20 @@ async fn remove_unused(
     Ok(Reply::at(revision, Page { items: removed, cursor: None, revision }))
 }
 
-fn unused(state: &ClusterState) -> Vec<Arc<ImageRecord>> {
-    let jobs = state.jobs().filter(|job| job.creates_vms()).filter_map(|job| state.image(&job.spec.image));
-    let vms = state.vms().flat_map(|vm| vm.all_pins()).map(|pins| pins.image.digest);
+fn unused(state: &ClusterState, owner: &str) -> Vec<Arc<ImageRecord>> {
+    let can_use = |project: &str| owner == COMMON || owner == project;
+    let jobs = state
+        .jobs()
+        .filter(|job| job.creates_vms() && can_use(&job.project))
+        .filter_map(|job| state.image_in(&job.project, &job.spec.image));
+    let vms = state
+        .vms()
+        .filter(|vm| can_use(&vm.project))
+        .flat_map(|vm| vm.all_pins())
+        .map(|pins| pins.image.digest);
     let used: BTreeSet<_> = vms.chain(jobs.map(|image| image.blob.digest)).collect();
     let is_used = |image: &Arc<ImageRecord>| image.blobs().any(|blob| used.contains(&blob.digest));
-    state.images().filter(|image| !is_used(image)).cloned().collect()
+    state.images_of(owner).filter(|image| !is_used(image)).cloned().collect()
 }
 
 impl Api {
@@ -230,9 +206,19 @@ impl Api {
         tokio::task::spawn_blocking(move || layers.clear()).await.ok();
     }
 
+    /// The image that a user means by this name in a project. Another node may just have added it.
+    async fn usable_image(&self, project: &str, name: &str) -> Result<Option<Arc<ImageRecord>>, Failure> {
+        let known = || self.consensus.replica().state().image_called(project, name).cloned();
+        if known().is_none() {
+            self.catch_up().await?;
+        }
+        Ok(known())
+    }
+
     /// The name under which an image is stored that a user calls by this name.
-    pub(super) fn name_for(&self, name: &str) -> String {
-        let known = self.consensus.replica().state().image_called(name).map(|image| image.name.clone());
+    pub(super) fn name_for(&self, owner: &str, name: &str) -> String {
+        let known =
+            self.consensus.replica().state().own_image_called(owner, name).map(|image| image.name.clone());
         known.unwrap_or_else(|| {
             name.parse::<Reference>().map_or_else(|_| name.to_owned(), |reference| reference.name())
         })
@@ -266,6 +252,6 @@ mod tests {
         };
         let update = Command::UpdateVm { id: id(1), update: Box::new(update), if_generation: None };
         cluster.run(update).unwrap();
-        assert!(unused(&cluster.state).is_empty());
+        assert!(unused(&cluster.state, COMMON).is_empty());
     }
 }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::endpoint::{self, Endpoint};
-use blixard_api::image::{ImageSource, ImageView, PullEvent, PullImage, PullProgress};
+use blixard_api::image::{COMMON, ImageSource, ImageView, PullEvent, PullImage, PullProgress};
 use blixard_api::reference::Reference;
 use blixard_api::{IDEMPOTENCY_HEADER, check_name, is_loopback};
+use blixard_policy::Action;
 use blixard_registry::{Kind, RegistryError, Wanted};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -15,7 +16,7 @@ use futures::stream;
 use http::Method;
 use tokio::time::Instant;
 
-use super::content::sweep_after;
+use super::content::{Content, sweep_after};
 use super::uploads;
 use crate::byte_stream::ByteStream;
 use crate::errors::chain;
@@ -23,10 +24,8 @@ use crate::images::pull::PullFailure;
 use crate::images::{FREE_BYTES_MIN, ImportFailure};
 use crate::member_client::Question;
 use crate::service::audit::witness;
-use crate::service::authz::delegation;
-use crate::service::{
-    Api, Call, Conditions, Failure, Input, Operation, Replied, Reply, Shared, conditions, images,
-};
+use crate::service::authz::{Grant, delegation};
+use crate::service::{Api, Conditions, Context, Failure, Input, Replied, Reply, Shared, conditions, images};
 use crate::state::level::IMAGE_LEVEL;
 use crate::state::{Answer, Command, Expected, ImageRecord, Key, NodeId, Refusal, Resource};
 use crate::watch;
@@ -36,51 +35,64 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Longest time between two lines, and until the first one.
 const BEAT: Duration = Duration::from_secs(10);
 
-impl Operation for endpoint::PullImage {
-    type Options = ();
+/// For whom an image is pulled.
+struct Target {
+    owner: String,
+    /// The condition on the list of images.
+    expected: Option<Expected>,
+}
 
-    async fn run(cx: &Call<Self>, (): (), body: Input<PullImage>) -> Replied<ByteStream> {
-        let api = &cx.api;
-        let wanted = parse(&body)?;
-        if let Ok(reference) = reference(&wanted) {
-            witness::about(&reference.name());
+pub(super) async fn pull(cx: &Context, body: Input<PullImage>) -> Replied<ByteStream> {
+    let api = &cx.api;
+    let wanted = parse(&body)?;
+    if let Ok(reference) = reference(&wanted) {
+        witness::about(&reference.name());
+    }
+    let key = key(&cx.conditions, &wanted)?;
+    if key.is_some() {
+        // The first attempt may have ended at another node. A known image needs no majority.
+        api.catch_up().await.ok();
+    }
+    let expected = cx.expected()?;
+    api.recall_or_check(key.as_ref(), expected, Resource::images(&cx.project)).await?;
+    if let Some(first) = api.recall_pull(key.as_ref())? {
+        return Ok(Reply::new(ByteStream::Whole(line(&done(first)))));
+    }
+    if !wanted.always
+        && let Some(image) = api.usable_image(&cx.project, &wanted.reference).await?
+    {
+        let image = api.keep_pull(key, &image).await?;
+        return Ok(Reply::new(ByteStream::Whole(line(&done(image)))));
+    }
+    let reference = reference(&wanted)?;
+    match api.puller(&reference) {
+        Some(leader) => {
+            let path = match cx.project.as_str() {
+                COMMON => endpoint::PullImage.path([]),
+                project => endpoint::PullProjectImage.path([project]),
+            };
+            let question = Question::new(Method::POST, path)
+                .header(IDEMPOTENCY_HEADER, key.map(|key| key.text))
+                .header("if-match", expected.map(conditions::text))
+                .body(ByteStream::Whole(Bytes::copy_from_slice(body.bytes())));
+            api.forward_stream("images are pulled by", leader, question).await
         }
-        let key = key(&cx.conditions, &wanted)?;
-        if key.is_some() {
-            // The first attempt may have ended at another node. A known image needs no majority.
-            api.catch_up().await.ok();
-        }
-        let expected = cx.expected()?;
-        api.recall_or_check(key.as_ref(), expected, Resource::Images).await?;
-        if let Some(first) = api.recall_pull(key.as_ref())? {
-            return Ok(Reply::new(ByteStream::Whole(line(&done(first)))));
-        }
-        if !wanted.always
-            && let Some(name) = api.name_of::<ImageRecord>(&wanted.reference).await?
-        {
-            let known = api.consensus.replica().state().image(&name).cloned();
-            if let Some(image) = known {
-                let image = api.keep_pull(key, &image).await?;
-                return Ok(Reply::new(ByteStream::Whole(line(&done(image)))));
-            }
-        }
-        let reference = reference(&wanted)?;
-        match api.puller(&reference) {
-            Some(leader) => {
-                let question = Question::new(Method::POST, Self.path([]))
-                    .header(IDEMPOTENCY_HEADER, key.map(|key| key.text))
-                    .header("if-match", expected.map(conditions::text))
-                    .body(ByteStream::Whole(Bytes::copy_from_slice(body.bytes())));
-                api.forward_stream("images are pulled by", leader, question).await
-            }
-            None => {
-                // In a cluster of several nodes, only names such as `localhost` mean a registry on this host.
-                // Names that resolve to a loopback address do not: usually another node pulls the image.
-                let is_here =
-                    is_loopback(&reference.registry) || api.consensus.replica().state().nodes().count() == 1;
-                pull_here(Arc::clone(api), key, expected, wanted, reference, is_here && cx.caller.is_host())
-                    .await
-            }
+        None => {
+            // In a cluster of several nodes, only names such as `localhost` mean a registry on this host.
+            // Names that resolve to a loopback address do not: usually another node pulls the image.
+            let is_here =
+                is_loopback(&reference.registry) || api.consensus.replica().state().nodes().count() == 1;
+            let target = Target { owner: cx.project.clone(), expected };
+            pull_here(
+                Arc::clone(api),
+                &cx.caller,
+                key,
+                target,
+                wanted,
+                reference,
+                is_here && cx.caller.is_host(),
+            )
+            .await
         }
     }
 }
@@ -89,6 +101,8 @@ impl Operation for endpoint::PullImage {
 /// worst case is a second download.
 pub(crate) async fn for_member(
     api: Shared,
+    caller: &Grant,
+    owner: String,
     conditions: Conditions,
     body: Input<PullImage>,
 ) -> Replied<ByteStream> {
@@ -96,7 +110,7 @@ pub(crate) async fn for_member(
     let reference = reference(&wanted)?;
     let key = key(&conditions, &wanted)?;
     let expected = conditions.expected.transpose()?;
-    pull_here(api, key, expected, wanted, reference, false).await
+    pull_here(api, caller, key, Target { owner, expected }, wanted, reference, false).await
 }
 
 /// The idempotency key. Its fingerprint omits the credentials, because all nodes store it, and a password
@@ -125,8 +139,9 @@ fn reference(wanted: &PullImage) -> Result<Reference, Failure> {
 
 async fn pull_here(
     api: Shared,
+    caller: &Grant,
     key: Option<Key>,
-    expected: Option<Expected>,
+    target: Target,
     wanted: PullImage,
     reference: Reference,
     local: bool,
@@ -136,12 +151,13 @@ async fn pull_here(
         platform: wanted.platform,
         credentials: wanted.credentials,
         local,
+        confined: target.owner != COMMON && !caller.may(Action::ImagePull, COMMON, ""),
         free_bytes: FREE_BYTES_MIN,
     };
     let progress = watch::Sender::new(PullProgress::default());
     let seen = progress.subscribe();
     // After the first line, the body of the response drives the work.
-    let work = Box::pin(delegation::carry(Arc::clone(&api).pulled_once(key, expected, wanted, progress)));
+    let work = Box::pin(delegation::carry(Arc::clone(&api).pulled_once(key, target, wanted, progress)));
     let mut pull = Pull { api, work, progress: seen, last: Instant::now() };
     let first = pull.next().await?;
     let lines = stream::unfold((Some(first), Some(pull)), |(ready, pull)| async move {
@@ -231,11 +247,11 @@ impl Api {
     async fn pulled_once(
         self: Arc<Self>,
         key: Option<Key>,
-        expected: Option<Expected>,
+        target: Target,
         wanted: Wanted,
         progress: watch::Sender<PullProgress>,
     ) -> Result<ImageView, Failure> {
-        let pulled = Arc::clone(&self).pulled(key.clone(), expected, wanted, progress).await;
+        let pulled = Arc::clone(&self).pulled(key.clone(), target, wanted, progress).await;
         match pulled {
             Ok(image) => self.keep_pull(key, &image).await,
             Err(failure) => self.recall_pull(key.as_ref())?.ok_or(failure),
@@ -246,49 +262,54 @@ impl Api {
     async fn pulled(
         self: Arc<Self>,
         key: Option<Key>,
-        expected: Option<Expected>,
+        target: Target,
         wanted: Wanted,
         progress: watch::Sender<PullProgress>,
     ) -> Result<Arc<ImageRecord>, Failure> {
         let pulls = self.importer.pulls().ok_or_else(|| Failure::internal("this node pulls no images"))?;
+        let Target { owner, expected } = target;
+        let name = self.name_for(&owner, &wanted.reference.canonical());
+        let room = self.room_for_image(&owner, &name).await?;
         // Held to the end, so that later requests for this name get the same image.
         let mut question = pulls.resolve(&self.importer, &wanted);
         let resolved = ended(question.end(|_| ()).await)?;
         let source = ImageSource { reference: wanted.reference.canonical(), digest: resolved.digest.clone() };
-        let name = self.name_for(&source.reference);
         let one = pulls.recording.lock().await;
-        if let Some(known) = self.known(key.clone(), expected, &name, &source).await? {
+        if let Some(known) = self.known(key.clone(), expected, &owner, &name, &source).await? {
             return Ok(known);
         }
         drop(one);
-        self.check_below_image_limit::<ImageRecord>(&name).await?;
-        let mut content = pulls.fetch(&self.importer, wanted, resolved);
+        self.check_below_image_limit::<ImageRecord>(&owner, &name).await?;
+        let mut content = pulls.fetch(&self.importer, wanted, resolved, &owner, room);
         let pulled = ended(content.end(|now| progress.send_replace(now)).await)?;
-        let image = ImageRecord { name, source: Some(source), ..pulled.image.clone() };
+        let image = ImageRecord { name, project: owner, source: Some(source), ..pulled.image.clone() };
         let image = image.at_level(self.feature_level());
         let one = pulls.recording.lock().await;
         let same = |known: &&Arc<ImageRecord>| ImageRecord { ext4: known.ext4, ..image.clone() } == ***known;
-        let known = self.consensus.replica().state().image(&image.name).filter(same).cloned();
+        let known =
+            self.consensus.replica().state().image_of(&image.project, &image.name).filter(same).cloned();
         let image = match known {
             Some(known) => known,
             None => {
                 let put = Command::PutImage(Box::new(image.clone()));
                 let held = self.check_image_limit(&put, (content, pulled)).await?;
                 let recorded = self.record(key, expected, image).await;
-                self.discard_if_outdated(recorded, &put, held).await?
+                self.discard_if_refused(recorded, &put, held).await?
             }
         };
         // Other pulls need not wait for this.
         drop(one);
-        self.prepare_new(&image.name).await;
+        self.prepare_new(&image).await;
         Ok(image)
     }
 
-    /// The image, if the cluster has the content of this source already.
+    /// The image, if its owner has the content of this source already. Images of others do not count: a
+    /// registry that sends their manifest need not have their layers.
     async fn known(
         self: &Arc<Self>,
         key: Option<Key>,
         expected: Option<Expected>,
+        owner: &str,
         name: &str,
         source: &ImageSource,
     ) -> Result<Option<Arc<ImageRecord>>, Failure> {
@@ -297,7 +318,7 @@ impl Api {
         };
         let (named, other) = {
             let state = self.consensus.replica().state();
-            (state.image(name).filter(same).cloned(), state.images().find(same).cloned())
+            (state.image_of(owner, name).filter(same).cloned(), state.images_of(owner).find(same).cloned())
         };
         // A node that was lost may have had the only copy of the content.
         let blobs = self.importer.blobs();
@@ -311,8 +332,8 @@ impl Api {
             return Ok(None);
         }
         // Once the content has this name too, it stays when the other name is removed.
-        let tag = Command::TagImage { image: other.name.clone(), name: name.to_owned() };
-        match self.propose_raw(None, conditions::only_if(expected, Resource::Images, tag)).await? {
+        let tag = Command::TagImage { image: other.key(), name: name.to_owned() };
+        match self.propose_raw(None, conditions::only_if(expected, Resource::images(owner), tag)).await? {
             (_, Ok(Answer::Image(tagged))) => {
                 let image = ImageRecord { source: Some(source.clone()), ..tagged.as_ref().clone() };
                 self.record(key, None, image).await.map(Some)
@@ -328,7 +349,11 @@ impl Api {
         expected: Option<Expected>,
         image: ImageRecord,
     ) -> Result<Arc<ImageRecord>, Failure> {
-        let put = conditions::only_if(expected, Resource::Images, Command::PutImage(Box::new(image)));
+        let put = conditions::only_if(
+            expected,
+            Resource::images(&image.project),
+            Command::PutImage(Box::new(image)),
+        );
         let (_, done) = self.propose(key, put).await?;
         sweep_after(self, &done);
         let Answer::Image(image) = done else {

@@ -6,6 +6,7 @@ use crate::byte_stream::ByteStream;
 use crate::errors::chain;
 use crate::images::upload::upload;
 use crate::images::{Import, ImportFailure, UPLOADS_MAX};
+use crate::service::error::OVER_IMAGE_QUOTA;
 use crate::service::{Api, Failure};
 
 /// Seconds after which a client may retry an import that found no free place.
@@ -25,7 +26,9 @@ pub(super) async fn check(api: &Api, name: &str, length: u64, image: bool) -> Re
 /// Why an import failed.
 pub(in crate::service) fn refused(failure: &ImportFailure) -> Failure {
     let text = chain(failure);
-    if failure.is_full_disk() {
+    if matches!(failure, ImportFailure::OverQuota(_)) {
+        Failure::no_capacity(text).suggest(OVER_IMAGE_QUOTA)
+    } else if failure.is_full_disk() {
         Failure::no_capacity(text).suggest("remove images that are no longer needed: blixard image rm NAME")
     } else if failure.is_timeout() {
         Failure::timeout(text)

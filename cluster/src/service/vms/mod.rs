@@ -106,8 +106,8 @@ impl Operation for endpoint::CreateVm {
         }
         let subject = || Subject::new_vm(project, &name, wanted.id, &wanted.spec, &wanted.attachments);
         api.before_create(project, wanted.id, subject).await?;
-        api.ensure_kernel(&wanted.spec).await?;
-        api.ensure_readable(&wanted.spec.image, wanted.spec.kernel.as_deref()).await?;
+        api.ensure_kernel(project, &wanted.spec).await?;
+        api.ensure_readable(project, &wanted.spec.image, wanted.spec.kernel.as_deref()).await?;
         api.ensure_network(project, &wanted.spec).await?;
         let config = (wanted.spec, wanted.attachments);
         let (revision, done) = api
@@ -443,11 +443,11 @@ impl Api {
         let state = self.consensus.replica().state();
         // A digest stays as it is: the name may refer to another version later.
         if wanted.spec.image.parse::<Digest>().is_err()
-            && let Some(image) = state.image_called(&wanted.spec.image)
+            && let Some(image) = state.image_called(project, &wanted.spec.image)
         {
             wanted.spec.image.clone_from(&image.name);
         }
-        validate::spec(&state, &wanted.spec, &known, &mut details);
+        validate::spec(&state, project, &wanted.spec, &known, &mut details);
         secrets::check(&state, project, &wanted.spec, &wanted.attachments.secrets, &mut details);
         vm_network::check(&state, project, &wanted.spec, &mut wanted.attachments, &mut details);
         drop(state);

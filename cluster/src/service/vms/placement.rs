@@ -43,7 +43,7 @@ impl Plan {
         (spec, attachments): (&VmSpec, &Attachments),
     ) -> Result<Self, Refusal> {
         // Where few nodes keep images, the others do not report which ones they lack.
-        let image = state.image(&spec.image).filter(|_| state.all_keep_images());
+        let image = state.image_in(project, &spec.image).filter(|_| state.all_keep_images());
         let volumes = state.mount_needs(id, project, attachments, spec.disk_mib)?;
         Ok(Self { view: state.view().clone(), image: image.map(|image| image.blob.digest), volumes })
     }

@@ -84,12 +84,12 @@ impl Operation for endpoint::UpdateVm {
                 }
             }
             if update.renew_kernel {
-                api.ensure_kernel(&update.spec).await?;
+                api.ensure_kernel(project, &update.spec).await?;
             }
             if update.renew_kernel || update.renew_image {
                 let present = vm.pins.image.digest.to_string();
                 let image = if update.renew_image { &update.spec.image } else { &present };
-                api.ensure_readable(image, update.spec.kernel.as_deref()).await?;
+                api.ensure_readable(project, image, update.spec.kernel.as_deref()).await?;
             }
             api.ensure_network(project, &update.spec).await?;
             let command =
@@ -148,7 +148,7 @@ impl Api {
         let (renew_image, renew_kernel) = (names("/spec/image"), names("/spec/kernel"));
         let mut spec = vm.spec.as_ref().clone();
         // The name may have been removed, while other names still refer to the image of the VM.
-        if self.consensus.replica().state().image(&spec.image).is_none() {
+        if self.consensus.replica().state().image_in(&vm.project, &spec.image).is_none() {
             spec.image = vm.pins.image.digest.to_string();
         }
         let mut wanted = client.merged(vm, spec, patch);
@@ -164,7 +164,9 @@ impl Api {
         // A kernel that was found in an image starts only VMs of that image.
         let state = self.consensus.replica().state();
         let has_kernel = |image: &str| {
-            state.image(image).is_some_and(|found| state.kernel_of(found.blob.digest).is_some())
+            state
+                .image_in(&vm.project, image)
+                .is_some_and(|found| state.kernel_of(found.blob.digest).is_some())
         };
         let is_other = || has_kernel(&vm.pins.image.digest.to_string()) || has_kernel(&wanted.spec.image);
         let renew_kernel = renew_kernel || (renew_image && wanted.spec.kernel.is_none() && is_other());

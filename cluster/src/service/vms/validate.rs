@@ -44,7 +44,7 @@ pub fn names(project: &str, name: Option<&str>, found: &mut Vec<Detail>) {
 }
 
 /// Checks a spec against the limits and the state. `without` lists fields that are already known to be wrong.
-pub fn spec(state: &State, spec: &VmSpec, without: &[String], found: &mut Vec<Detail>) {
+pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], found: &mut Vec<Detail>) {
     let mut wrong = |field: &str, code: &str, message: String| {
         let field = format!("spec.{field}");
         if !without.contains(&field) {
@@ -60,7 +60,7 @@ pub fn spec(state: &State, spec: &VmSpec, without: &[String], found: &mut Vec<De
         wrong("memory_mib", "out_of_range", text);
     }
     disk_size(Some(spec.disk_mib), "disk_mib", &mut wrong);
-    let image = state.image(&spec.image);
+    let image = state.image_in(project, &spec.image);
     if image.is_none() {
         wrong("image", "not_found", format!("there is no image {:?}", spec.image));
     }

@@ -51,10 +51,7 @@ impl State {
         revision: Option<&KeepRevision>,
         now_ms: u64,
     ) -> Outcome {
-        let mut record = self.projects.get(project).map_or_else(
-            || ProjectRecord { name: project.to_owned(), ..ProjectRecord::default() },
-            |record| record.as_ref().clone(),
-        );
+        let mut record = self.project_record(project);
         let applied = &mut record.applied;
         let mut dropped: BTreeSet<String> = applied.iter().map(|known| known.application.clone()).collect();
         applied.retain(|known| {

@@ -3,23 +3,30 @@
 use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, Digest};
-use blixard_api::vm::VmSpec;
 
+use super::image::split_image_key;
 use crate::level::{ATTACHMENT_LEVEL, IMAGE_LEVEL};
+use crate::table::Record;
 use crate::{Answer, DEFAULT_KERNEL, ImageRecord, KernelRecord, Outcome, Refusal, Resource, State, VmRecord};
 
 /// Maximum number of names that a refusal lists.
 const NAMED_MAX: usize = 5;
 
+fn is_made_of(vm: &VmRecord, image: &ImageRecord) -> bool {
+    image.is_usable_in(&vm.project) && vm.all_pins().any(|pins| image.blobs().any(|blob| blob == pins.image))
+}
+
 impl State {
-    pub(crate) fn put_image(&mut self, mut image: ImageRecord) -> Answer {
+    pub(crate) fn put_image(&mut self, mut image: ImageRecord) -> Outcome {
         if image.ext4.is_none() {
             image.ext4 = self.images.values().find(|o| o.blob == image.blob).and_then(|other| other.ext4);
         }
-        let old = self.images.get(&image.name).cloned();
+        let old = self.images.get(&image.key()).cloned();
+        let kept = old.as_ref().filter(|old| old.blob != image.blob).and_then(|old| self.kept_replaced(old));
+        self.check_image_quota(&image, kept.as_ref())?;
         let image = self.images.put(image);
-        if let Some(old) = &old {
-            self.keep_replaced(old);
+        if let Some(kept) = kept {
+            self.images.put(kept);
         }
         for blob in old.iter().flat_map(|old| old.blobs()).chain(image.blobs()) {
             self.touch_keepers(blob.digest);
@@ -27,24 +34,29 @@ impl State {
         if let Some(old) = old {
             self.delete_kernels_of(&old);
         }
-        Answer::Image(image)
+        Ok(Answer::Image(image))
     }
 
-    /// Keeps an image that has lost its name under its digest while VMs use it, so that they can be changed
+    /// An image that loses its last name stays under its digest while VMs use it, so that they can be changed
     /// and can go back to it. Jobs may have the digest instead of a name. `image prune` removes it later.
-    fn keep_replaced(&mut self, old: &ImageRecord) {
+    fn kept_replaced(&self, old: &ImageRecord) -> Option<ImageRecord> {
         let is_known = self.feature_level() >= ATTACHMENT_LEVEL;
         let is_used = || {
-            self.vms.values().any(|vm| vm.all_pins().any(|pins| old.blobs().any(|blob| blob == pins.image)))
+            self.vms.values().any(|vm| is_made_of(vm, old))
                 || self.jobs().any(|job| {
                     let has = |digest: Digest| digest == old.blob.digest;
-                    job.creates_vms() && job.spec.image.parse().is_ok_and(has)
+                    job.creates_vms()
+                        && old.is_usable_in(&job.project)
+                        && job.spec.image.parse().is_ok_and(has)
                 })
         };
-        if is_known && !self.images.values().any(|other| other.blob == old.blob) && is_used() {
-            let name = old.blob.digest.to_string();
-            self.images.put(ImageRecord { name, ..old.clone() });
-        }
+        (is_known && !self.has_other_name(old) && is_used())
+            .then(|| ImageRecord { name: old.blob.digest.to_string(), ..old.clone() })
+    }
+
+    /// Whether its owner has the content of an image under a further name.
+    pub(crate) fn has_other_name(&self, image: &ImageRecord) -> bool {
+        self.images_of(&image.project).any(|other| other.blob == image.blob && other.name != image.name)
     }
 
     /// Adds the same files as ext4 to all images with this content.
@@ -57,31 +69,38 @@ impl State {
     }
 
     pub(crate) fn tag_image(&mut self, image: &str, name: &str) -> Outcome {
-        let found = self.image(image).ok_or_else(|| Refusal::NoImage(image.to_owned()))?;
+        let found = self.image_to_change(image)?;
         let tagged = ImageRecord { name: name.to_owned(), ..found.as_ref().clone() };
-        Ok(self.put_image(tagged))
+        self.put_image(tagged)
+    }
+
+    fn image_to_change(&self, key: &str) -> Result<Arc<ImageRecord>, Refusal> {
+        self.image_at(key).cloned().ok_or_else(|| Refusal::NoImage(split_image_key(key).1.to_owned()))
     }
 
     pub(crate) fn delete_image(&mut self, name: &str) -> Outcome {
-        let image = self.image(name).cloned().ok_or_else(|| Refusal::NoImage(name.to_owned()))?;
+        let image = self.image_to_change(name)?;
         let has_tags = self.feature_level() >= IMAGE_LEVEL;
-        let mut others = self.images.values().filter(|other| other.name != image.name);
-        let is_last = !(has_tags && others.any(|other| other.blob == image.blob));
+        let is_last = !(has_tags && self.has_other_name(&image));
         if is_last {
-            self.check_unused(|vm| vm.all_pins().any(|pins| image.blobs().any(|blob| blob == pins.image)))?;
+            self.check_unused(|vm| is_made_of(vm, &image))?;
         }
-        let is_it = |spec: &VmSpec| self.image(&spec.image).is_some_and(|found| found.blob == image.blob);
-        self.check_no_job(|spec| spec.image == image.name || (is_last && is_it(spec)))?;
-        self.images.remove(&image.name);
+        self.check_no_job(|project, spec| {
+            self.image_in(project, &spec.image).is_some_and(|found| {
+                found.project == image.project
+                    && (spec.image == image.name || (is_last && found.blob == image.blob))
+            })
+        })?;
+        self.images.remove(&image.key());
         image.blobs().for_each(|blob| self.touch_keepers(blob.digest));
         self.delete_kernels_of(&image);
         Ok(Answer::Image(image))
     }
 
     /// The kernel with which a VM of this image starts. `named` is the one that it asks for.
-    pub fn kernel_for<'a>(&'a self, image: &str, named: Option<&'a str>) -> &'a str {
+    pub fn kernel_for<'a>(&'a self, project: &str, image: &str, named: Option<&'a str>) -> &'a str {
         named.unwrap_or_else(|| {
-            let own = self.image(image).and_then(|image| self.kernel_of(image.blob.digest));
+            let own = self.image_in(project, image).and_then(|image| self.kernel_of(image.blob.digest));
             own.map_or(DEFAULT_KERNEL, |kernel| &kernel.name)
         })
     }
@@ -114,7 +133,9 @@ impl State {
     pub(crate) fn delete_kernel(&mut self, name: &str) -> Outcome {
         let kernel = self.kernels.get(name).cloned().ok_or_else(|| Refusal::NoKernel(name.to_owned()))?;
         self.check_unused(|vm| vm.all_pins().any(|pins| pins.initramfs.digest == kernel.initramfs.digest))?;
-        self.check_no_job(|spec| self.kernel_for(&spec.image, spec.kernel.as_deref()) == name)?;
+        self.check_no_job(|project, spec| {
+            self.kernel_for(project, &spec.image, spec.kernel.as_deref()) == name
+        })?;
         self.kernels.remove(name);
         self.forget_version(Resource::Kernel(name.to_owned()));
         self.touch_all_plans();
@@ -149,7 +170,7 @@ mod tests {
         cluster.vm(create(1, "a"));
         cluster.run(delete("img")).unwrap();
         assert!(matches!(cluster.run(delete("other")), Err(Refusal::InUse { .. })));
-        assert_eq!(cluster.state.image("other").unwrap().blob, image("img").blob);
+        assert_eq!(cluster.state.image_in("default", "other").unwrap().blob, image("img").blob);
     }
 
     #[test]
@@ -244,7 +265,7 @@ mod tests {
         for name in ["nginx", "app:latest", "ghcr.io/a/b:1.2"] {
             cluster.run(Command::PutImage(Box::new(image(name)))).unwrap();
         }
-        let called = |name: &str| cluster.state.image_called(name).map(|image| image.name.clone());
+        let called = |name: &str| cluster.state.image_called("default", name).map(|image| image.name.clone());
         for (name, found) in [
             ("nginx:latest", Some("nginx")),
             ("docker.io/library/nginx", Some("nginx")),

@@ -3,20 +3,41 @@
 use std::sync::Arc;
 
 use blixard_agent_api::BlobRef;
-use blixard_api::image::{ImageConfig, ImageSource};
+use blixard_api::image::{COMMON, ImageConfig, ImageSource};
 use blixard_api::reference::Reference;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{ATTACHMENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL};
+use crate::level::{ATTACHMENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, PROJECT_IMAGE_LEVEL};
 use crate::table::Record;
 use crate::{Resource, State, list_version};
+
+/// Begins the keys of the images of projects. No name has it, and it sorts after all names.
+const OWNED: char = '~';
+
+/// How the table, commands and versions refer to an image. For a common image that is its name.
+pub fn image_key(owner: &str, name: &str) -> String {
+    if owner == COMMON { name.to_owned() } else { format!("{OWNED}{owner}/{name}") }
+}
+
+/// The owner and the name in an [`image_key`].
+pub fn split_image_key(key: &str) -> (&str, &str) {
+    key.strip_prefix(OWNED).and_then(|rest| rest.split_once('/')).unwrap_or((COMMON, key))
+}
+
+/// The owners of the images that a project can use, in the order in which names are looked up.
+fn owners(project: &str) -> impl DoubleEndedIterator<Item = &str> {
+    std::iter::once(project).chain((project != COMMON).then_some(COMMON))
+}
 
 /// An image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
     /// Name.
     pub name: String,
+    /// The project that owns it, or [`COMMON`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub project: String,
     /// The file system image.
     pub blob: BlobRef,
     /// File system: `erofs`.
@@ -37,7 +58,7 @@ impl Record for ImageRecord {
     type Key = String;
 
     fn key(&self) -> String {
-        self.name.clone()
+        image_key(&self.project, &self.name)
     }
 
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
@@ -59,6 +80,11 @@ impl ImageRecord {
         self
     }
 
+    /// Whether the VMs of a project can use it.
+    pub fn is_usable_in(&self, project: &str) -> bool {
+        owners(project).any(|owner| owner == self.project)
+    }
+
     /// Its content.
     pub fn blobs(&self) -> impl Iterator<Item = BlobRef> + use<> {
         [self.blob].into_iter().chain(self.ext4)
@@ -74,6 +100,9 @@ impl ImageRecord {
 
     /// The lowest feature level at which all members store the whole record.
     pub fn level(&self) -> u32 {
+        if self.project != COMMON {
+            return PROJECT_IMAGE_LEVEL;
+        }
         if self.ext4.is_some() {
             return ATTACHMENT_LEVEL;
         }
@@ -85,36 +114,64 @@ impl ImageRecord {
 }
 
 impl State {
-    /// Images in order of name.
+    /// The images of all owners.
     pub fn images(&self) -> impl Iterator<Item = &Arc<ImageRecord>> {
         self.images.values()
     }
 
-    /// An image by name, or else by digest.
-    pub fn image(&self, name: &str) -> Option<&Arc<ImageRecord>> {
-        self.images.get(name).or_else(|| {
+    /// The images of one project, or the common ones, in order of name.
+    pub fn images_of<'a>(&'a self, owner: &str) -> impl Iterator<Item = &'a Arc<ImageRecord>> + use<'a> {
+        let owner = owner.to_owned();
+        let from_first = self.images.range(image_key(&owner, "")..).map(|(_, image)| image);
+        from_first.take_while(move |image| image.project == owner)
+    }
+
+    /// The images that a project can use, in order of key.
+    pub fn images_in<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a Arc<ImageRecord>> {
+        owners(project).rev().flat_map(|owner| self.images_of(owner))
+    }
+
+    /// The image that a name or a digest means in a project: its own one, or else a common one.
+    pub fn image_in(&self, project: &str, name: &str) -> Option<&Arc<ImageRecord>> {
+        owners(project).find_map(|owner| self.image_of(owner, name))
+    }
+
+    /// An image of this owner by name, or else by digest.
+    pub fn image_of(&self, owner: &str, name: &str) -> Option<&Arc<ImageRecord>> {
+        // A user may give the key of another owner's image as a name.
+        self.images.get(&image_key(owner, name)).filter(|image| image.project == owner).or_else(|| {
             let digest = name.parse().ok()?;
-            self.images.values().find(|image| image.blobs().any(|blob| blob.digest == digest))
+            self.images_of(owner).find(|image| image.blobs().any(|blob| blob.digest == digest))
         })
     }
 
-    /// An image by any name that Docker has for it: `nginx:latest` is also `nginx`. Only for requests:
-    /// members of different versions must apply a command alike, so commands contain the name of the record.
-    pub fn image_called(&self, name: &str) -> Option<&Arc<ImageRecord>> {
-        self.image(name).or_else(|| {
+    /// The image with this [`image_key`], which may have a digest in place of the name.
+    pub(crate) fn image_at(&self, key: &str) -> Option<&Arc<ImageRecord>> {
+        let (owner, name) = split_image_key(key);
+        self.image_of(owner, name)
+    }
+
+    /// Like [`Self::image_in`], by any name that Docker has for it: `nginx:latest` is also `nginx`. Only for
+    /// requests: members of different versions must apply a command alike, so commands contain the name of
+    /// the record.
+    pub fn image_called(&self, project: &str, name: &str) -> Option<&Arc<ImageRecord>> {
+        owners(project).find_map(|owner| self.own_image_called(owner, name))
+    }
+
+    /// Like [`Self::image_called`], among the images of one owner.
+    pub fn own_image_called(&self, owner: &str, name: &str) -> Option<&Arc<ImageRecord>> {
+        self.image_of(owner, name).or_else(|| {
             let wanted: Reference = name.parse().ok()?;
-            self.images.get(&wanted.name()).or_else(|| {
-                self.images
-                    .values()
+            self.image_of(owner, &wanted.name()).or_else(|| {
+                self.images_of(owner)
                     .find(|image| image.name.parse().is_ok_and(|known: Reference| known == wanted))
             })
         })
     }
 
-    /// The version of the images.
-    pub(crate) fn images_version(&self) -> u64 {
-        list_version::hash(
-            self.images.keys().map(|name| (name, self.configured_at(&Resource::Image(name.clone())))),
-        )
+    /// The version of the list of the images that a project can use.
+    pub(crate) fn images_version(&self, project: &str) -> u64 {
+        let version = |image: &Arc<ImageRecord>| self.configured_at(&Resource::Image(image.key()));
+        list_version::hash(self.images_in(project).map(|image| (image.key(), version(image))))
     }
 }

@@ -72,8 +72,8 @@ impl State {
     }
 
     /// Checks whether content can be removed: jobs create more VMs from it.
-    pub(crate) fn check_no_job(&self, uses: impl Fn(&VmSpec) -> bool) -> Result<(), Refusal> {
-        let mut users = self.jobs().filter(|job| job.creates_vms() && uses(&job.spec));
+    pub(crate) fn check_no_job(&self, uses: impl Fn(&str, &VmSpec) -> bool) -> Result<(), Refusal> {
+        let mut users = self.jobs().filter(|job| job.creates_vms() && uses(&job.project, &job.spec));
         let Some(first) = users.next() else { return Ok(()) };
         Err(Refusal::InUse { vms: vec![format!("the job {}", first.name)], more: users.count() })
     }

@@ -391,7 +391,7 @@ fn a_job_without_a_schedule_is_not_paused() {
 #[test]
 fn a_job_keeps_its_kernel_and_its_image_even_by_digest() {
     let mut cluster = Cluster::new(16);
-    let digest = cluster.state.image("img").unwrap().blob.digest.to_string();
+    let digest = cluster.state.image_in("default", "img").unwrap().blob.digest.to_string();
     let mut new = job(|_| ());
     new.spec.image.clone_from(&digest);
     put(&mut cluster, new);
@@ -402,5 +402,5 @@ fn a_job_keeps_its_kernel_and_its_image_even_by_digest() {
     assert_eq!(cluster.run(Command::DeleteImage { name: "img".into() }), in_use);
     let newer = ImageRecord { blob: blob(9), ..image("img") };
     cluster.run(Command::PutImage(Box::new(newer))).unwrap();
-    assert!(cluster.state.image(&digest).is_some(), "its name refers to another image by now");
+    assert!(cluster.state.image_in("default", &digest).is_some(), "its name refers to another image by now");
 }

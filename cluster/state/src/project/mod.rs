@@ -1,5 +1,7 @@
 //! Projects: how much their VMs use together, and how much they may use.
 
+mod images;
+
 use std::sync::Arc;
 
 use blixard_api::project::{Quota, Usage};
@@ -21,9 +23,18 @@ pub struct ProjectRecord {
     pub name: String,
     /// How much its VMs may use together.
     pub quota: Quota,
+    /// How many MiB its images may have together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub images_mib: Option<u64>,
     /// What was applied of its applications, the newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub applied: Vec<Applied>,
+}
+
+impl ProjectRecord {
+    pub(crate) fn has_limits(&self) -> bool {
+        self.quota != Quota::default() || self.images_mib.is_some()
+    }
 }
 
 impl Record for ProjectRecord {
@@ -34,7 +45,7 @@ impl Record for ProjectRecord {
     }
 
     fn items(self: &Arc<Self>, state: &State) -> Vec<Item> {
-        let quota = (self.quota != Quota::default()).then(|| Item::Quota(self.name.clone(), self.quota));
+        let quota = self.has_limits().then(|| Item::Quota(self.name.clone(), self.quota, self.images_mib));
         state.application_items(self).chain(quota).collect()
     }
 }
@@ -60,11 +71,16 @@ impl State {
         self.usage.get(project).copied().unwrap_or_default()
     }
 
-    /// Names of projects that have VMs or limits, in order.
+    /// Names of projects that have VMs, images or limits, in order.
     pub fn projects(&self) -> Vec<&str> {
-        let limited = self.projects.values().filter(|record| record.quota != Quota::default());
-        let names: std::collections::BTreeSet<&str> =
-            limited.map(|record| &record.name).chain(self.usage.keys()).map(String::as_str).collect();
+        let limited = self.projects.values().filter(|record| record.has_limits());
+        let owners = self.images().map(|image| &image.project).filter(|owner| !owner.is_empty());
+        let names: std::collections::BTreeSet<&str> = limited
+            .map(|record| &record.name)
+            .chain(self.usage.keys())
+            .chain(owners)
+            .map(String::as_str)
+            .collect();
         names.into_iter().collect()
     }
 
@@ -100,13 +116,18 @@ impl State {
                 total: excess.total,
             });
         }
-        let applied = self.projects.get(project).map(|record| record.applied.clone()).unwrap_or_default();
-        self.put_project(ProjectRecord { name: project.to_owned(), quota: *quota, applied })
+        self.put_project(ProjectRecord { quota: *quota, ..self.project_record(project) })
+    }
+
+    /// A copy of the record of a project, or an empty one.
+    pub(crate) fn project_record(&self, project: &str) -> ProjectRecord {
+        let known = self.projects.get(project).map(|record| record.as_ref().clone());
+        known.unwrap_or_else(|| ProjectRecord { name: project.to_owned(), ..ProjectRecord::default() })
     }
 
     /// Stores the record of a project, or removes it if there is nothing to remember.
     pub(crate) fn put_project(&mut self, record: ProjectRecord) -> Outcome {
-        if record.quota == Quota::default() && record.applied.is_empty() {
+        if !record.has_limits() && record.applied.is_empty() {
             self.projects.remove(&record.name);
         } else if self.projects.len() >= PROJECTS_MAX && !self.projects.contains_key(&record.name) {
             return Err(Refusal::TooManyProjects(PROJECTS_MAX));

@@ -260,7 +260,7 @@ impl State {
             return Ok(());
         }
         self.check_secrets_exist(&job.project, &job.attachments.secrets)?;
-        let name = self.kernel_for(&job.spec.image, job.spec.kernel.as_deref());
+        let name = self.kernel_for(&job.project, &job.spec.image, job.spec.kernel.as_deref());
         let Some(own) = self.kernel(name) else { return Ok(()) };
         let takes_them =
             self.kernels().any(|kernel| kernel.initramfs == own.initramfs && kernel.takes_secrets);

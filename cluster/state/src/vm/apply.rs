@@ -38,8 +38,11 @@ impl State {
         if !self.nodes.contains_key(&node) {
             return Err(Refusal::NoNode(node));
         }
-        let image = self.image(&spec.image).cloned().ok_or_else(|| Refusal::NoImage(spec.image.clone()))?;
-        let kernel_name = self.kernel_for(&spec.image, spec.kernel.as_deref());
+        let image = self
+            .image_in(project, &spec.image)
+            .cloned()
+            .ok_or_else(|| Refusal::NoImage(spec.image.clone()))?;
+        let kernel_name = self.kernel_for(project, &spec.image, spec.kernel.as_deref());
         let kernel = self
             .kernels
             .get(kernel_name)

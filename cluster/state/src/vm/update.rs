@@ -169,7 +169,7 @@ impl State {
         }
         self.renew_content(&before, &mut vm, update)?;
         self.check_secrets(Some(&before), &vm)?;
-        let image = self.image(&vm.pins.image.digest.to_string()).cloned();
+        let image = self.image_in(&before.project, &vm.pins.image.digest.to_string()).cloned();
         self.give_ports(&mut vm, image.as_ref().map_or(&[], |image| &image.config.exposed_ports))?;
         vm.keep_running(&before);
         let ended = before.has_ended() && before.unlisted_since == 0 && !before.never_forked();
@@ -196,10 +196,10 @@ impl State {
         let (old, new) = (&before.spec, &vm.spec);
         let has_other_image = update.renew_image || new.image != old.image;
         if update.renew_kernel || new.kernel != old.kernel {
-            let name = self.kernel_for(&new.image, new.kernel.as_deref());
+            let name = self.kernel_for(&before.project, &new.image, new.kernel.as_deref());
             let kernel = self.kernel(name).ok_or_else(|| Refusal::NoKernel(name.to_owned()))?;
             let Pins { image, image_fs, .. } = before.pins.as_ref().clone();
-            let pins = match self.image(&image.digest.to_string()) {
+            let pins = match self.image_in(&before.project, &image.digest.to_string()) {
                 Some(image) => Pins::new(image, kernel),
                 None if kernel.lacks_erofs && image_fs == "erofs" && !has_other_image => {
                     let (name, image) = (before.name.clone(), new.image.clone());
@@ -210,7 +210,9 @@ impl State {
             vm.pins = pins.into();
         }
         let image = if has_other_image {
-            let image = self.image(&new.image).ok_or_else(|| Refusal::NoImage(new.image.clone()))?;
+            let image = self
+                .image_in(&before.project, &new.image)
+                .ok_or_else(|| Refusal::NoImage(new.image.clone()))?;
             let pins = Arc::make_mut(&mut vm.pins);
             (pins.image, pins.image_fs) = image.for_guest(pins.lacks_erofs);
             image
@@ -222,7 +224,7 @@ impl State {
             if runs(old) == runs(new) {
                 return Ok(());
             }
-            let known = self.image(&before.pins.image.digest.to_string());
+            let known = self.image_in(&before.project, &before.pins.image.digest.to_string());
             known.ok_or_else(|| UpdateRefusal::ImageReplaced {
                 name: before.name.clone(),
                 image: new.image.clone(),

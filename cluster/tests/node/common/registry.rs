@@ -78,7 +78,7 @@ impl Registry {
     pub fn settings(&self, folder: &Path) -> PathBuf {
         let (file, address) = (folder.join("registries.toml"), self.address);
         let text = format!(
-            "[registries]\nplain-http = [\"{address}\"]\nmirrors = {{ \"registry.test\" = [\"http://{address}\"] }}\n"
+            "[registries]\nfor-projects = [\"registry.test\"]\nplain-http = [\"{address}\"]\nmirrors = {{ \"registry.test\" = [\"http://{address}\"] }}\n"
         );
         std::fs::write(&file, text).unwrap();
         file

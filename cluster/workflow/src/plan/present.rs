@@ -19,7 +19,7 @@ pub struct Present {
     pub vms: Vec<VmView>,
     /// The jobs of the project.
     pub jobs: Vec<JobView>,
-    /// The images of the cluster.
+    /// The images that the project can use.
     pub images: Images,
     /// The networks of the project by name, and whether they have IPv6 names.
     pub networks: HashMap<String, bool>,
@@ -36,15 +36,16 @@ impl Present {
     }
 }
 
-/// The images of a cluster.
+/// The images that a project can use.
 #[derive(Debug, Default)]
 pub struct Images(pub Vec<ImageView>);
 
 impl Images {
-    /// The image with this name, in any of its forms.
+    /// The image with this name, in any of its forms. The project's own one hides a common one.
     pub fn named(&self, name: &str) -> Option<&ImageView> {
-        let find = |name: &str| self.0.iter().find(|image| image.name == name);
-        find(&short(name)).or_else(|| find(name))
+        let short = short(name);
+        let named = self.0.iter().filter(|image| image.name == short || image.name == name);
+        named.min_by_key(|image| (image.project.is_empty(), image.name != short))
     }
 
     /// An image with this content.

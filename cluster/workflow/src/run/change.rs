@@ -17,7 +17,7 @@ use crate::wait::VmRef;
 impl Runner<'_> {
     /// A VM as it is now, and the patch that it still needs.
     async fn compared(&self, vm: VmRef<'_>, name: &str) -> Result<(VmView, Value), Error> {
-        let images = survey::images(self.client).await?;
+        let images = survey::images(self.client, self.project).await?;
         let view = vm.client.vm(vm.project, vm.name).await?;
         let patch = self.template(name)?.patch(&view, &images);
         Ok((view, patch))

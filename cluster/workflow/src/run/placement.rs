@@ -31,7 +31,7 @@ impl Neighbours {
     }
 
     pub async fn images(&self, runner: &Runner<'_>) -> Result<&Images, Error> {
-        Ok(self.images.get_or_try_init(|| survey::images(runner.client)).await?)
+        Ok(self.images.get_or_try_init(|| survey::images(runner.client, runner.project)).await?)
     }
 
     pub async fn constraint(

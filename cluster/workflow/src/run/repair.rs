@@ -20,7 +20,7 @@ impl Runner<'_> {
     /// # Errors
     /// The first refusal. The other services are still repaired.
     pub async fn repair(&self, nodes: &BTreeSet<String>, trials: &Trials) -> Result<(), Error> {
-        let (vms, images) = (self.vms().await?, survey::images(self.client).await?);
+        let (vms, images) = (self.vms().await?, survey::images(self.client, self.project).await?);
         let (wanted, mut result) = (&self.order.application, Ok(()));
         for service in &wanted.services {
             let neighbours = Neighbours::of(&[]);

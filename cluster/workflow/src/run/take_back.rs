@@ -54,7 +54,7 @@ impl Runner<'_> {
 
     /// Takes back a change. What another user has changed since stays.
     async fn go_back(&self, id: VmId, trial: &Trial, before: &RunningConfig) -> Result<(), Error> {
-        let (id, images) = (id.to_string(), survey::images(self.client).await?);
+        let (id, images) = (id.to_string(), survey::images(self.client, self.project).await?);
         let vm = self.vm(&id);
         let image =
             images.reference(&before.spec.image, &before.image_digest).unwrap_or(&before.image_digest);

@@ -133,8 +133,9 @@ async fn compare(
     let compared = async {
         let wanted = wanted?;
         warn(context, &wanted);
-        let order = Order { goal: Goal::Apply, application: wanted.spec(), options };
+        let mut order = Order { goal: Goal::Apply, application: wanted.spec(), options };
         let present = survey::present(&context.client, &context.project, &order).await?;
+        order.application = build::with_builds(&context.project, &wanted, &present.images);
         let plan = plan(&order, &present)?;
         report::what_stays(context, &plan, PRUNE);
         results::lines(context.output, &lines(&plan))?;
@@ -174,7 +175,7 @@ pub async fn deploy(
     rebuild: bool,
     prune: &str,
 ) -> Result<u8, CliError> {
-    let order = Order { goal, application: wanted.spec(), options };
+    let mut order = Order { goal, application: wanted.spec(), options };
     let is_update = matches!(goal, Goal::Apply | Goal::Rollback);
     if is_update {
         warn(context, wanted);
@@ -182,6 +183,9 @@ pub async fn deploy(
     let mut present = survey::present(&context.client, &context.project, &order).await?;
     if is_update && build::missing(context, wanted, &present.images, rebuild).await? {
         present = survey::present(&context.client, &context.project, &order).await?;
+    }
+    if goal == Goal::Apply {
+        order.application = build::with_builds(&context.project, wanted, &present.images);
     }
     let mut folders = Folders::default();
     for service in wanted.services.iter().filter(|service| !service.folders.is_empty()) {

@@ -1,9 +1,13 @@
 //! Images that a compose file only says how to build. Docker or Podman on this computer builds them, and the
-//! cluster gets a copy.
+//! project gets a copy.
 
 use std::io;
 use std::process::{Command, Stdio};
 
+use blixard_api::DEFAULT_PROJECT;
+use blixard_api::action::Action;
+use blixard_api::application_spec::ApplicationSpec;
+use blixard_api::image::COMMON;
 use blixard_workflow::plan::present::{Images, short};
 
 use crate::error::{CliError, code};
@@ -11,10 +15,32 @@ use crate::local::upload;
 use crate::manifest::names::usual_image;
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
-use crate::remote::images;
+use crate::remote::images::{self, Owners};
 
 /// Programs that build images, the first choice first.
 const PROGRAMS: [&str; 2] = ["docker", "podman"];
+
+/// The name of a build in a cluster that has only common images.
+fn common_name(project: &str, image: &str) -> String {
+    let name = short(image);
+    if project == DEFAULT_PROJECT { name } else { format!("build.local/{project}/{}", name.to_lowercase()) }
+}
+
+/// The name under which the cluster has an image, which may be a build with a [`common_name`].
+fn stored_name(project: &str, image: &str, images: &Images) -> String {
+    let is_own = images.named(image).is_some_and(|found| found.project != COMMON);
+    let built = images.named(&common_name(project, image)).filter(|_| !is_own && project != DEFAULT_PROJECT);
+    built.map_or(image, |built| built.name.as_str()).to_owned()
+}
+
+/// The application with the names under which the cluster has its builds.
+pub fn with_builds(project: &str, wanted: &Wanted, images: &Images) -> ApplicationSpec {
+    let mut application = wanted.spec();
+    for entry in application.services.iter_mut().chain(&mut application.jobs) {
+        entry.spec.image = stored_name(project, &entry.spec.image, images);
+    }
+    application
+}
 
 /// Builds the images that the cluster lacks, or with `all` every image that can be built. Returns whether it
 /// has built any.
@@ -27,7 +53,9 @@ pub async fn missing(
     images: &Images,
     all: bool,
 ) -> Result<bool, CliError> {
-    let lacks = |service: &&Service| all || images.named(&service.spec.image).is_none();
+    let lacks = |service: &&Service| {
+        all || images.named(&stored_name(&context.project, &service.spec.image, images)).is_none()
+    };
     let mut services: Vec<&Service> =
         wanted.services.iter().filter(|service| service.builds).filter(lacks).collect();
     if !all && !services.is_empty() && program().is_none() {
@@ -82,13 +110,17 @@ pub async fn build(
             code: code::ERROR,
         });
     }
+    let owners = images::owners(context, Action::ImageImport).await?;
     let mut built = vec![];
     for service in services {
-        let name = short(&service.spec.image);
+        let (owner, name) = match owners {
+            Owners::Common => (COMMON, common_name(&context.project, &service.spec.image)),
+            Owners::Project | Owners::Both => (context.project.as_str(), short(&service.spec.image)),
+        };
         let archive = saved(program, service.spec.image.clone()).await;
         let archive =
             archive.map_err(|error| CliError::local(format!("cannot read the image {name}"), error))?;
-        images::import_upload(context, &name, archive).await?;
+        images::import_upload(context, owner, &name, archive).await?;
         built.push(name);
     }
     Ok(built)

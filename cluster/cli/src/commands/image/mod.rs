@@ -5,7 +5,9 @@ mod save;
 
 use std::path::{Path, PathBuf};
 
-use blixard_api::image::{ImageSource, ImageView};
+use blixard_api::action::Action;
+use blixard_api::image::{COMMON, ImageSource, ImageView};
+use blixard_workflow::error::unless;
 use clap::{Args, Subcommand};
 
 use crate::error::CliError;
@@ -14,7 +16,7 @@ use crate::output::Table;
 use crate::output::results::{change_each, created, inspect_each, lines, list, short_digest};
 use crate::output::terminal::confirm;
 use crate::remote::context::Context;
-use crate::remote::images::import_upload;
+use crate::remote::images::{Owners, import_upload, owner_of, owners, warn_if_hidden};
 use crate::remote::kernels;
 use crate::units::{now_ms, show_age, show_bytes};
 use pull::PullOptions;
@@ -41,12 +43,15 @@ pub enum ImageCommand {
         /// This does the same as `blixard kernel import --from-image`.
         #[arg(long)]
         with_kernel: bool,
+        /// Store it for the project only, even if you may change the common images
+        #[arg(long, conflicts_with = "with_kernel")]
+        private: bool,
         /// File, folder or -
         source: PathBuf,
     },
     /// Write images into an archive, which `docker load`, `podman load` and `image import` read
     Save(SaveOptions),
-    /// List images
+    /// List the common images and those of the project
     #[command(visible_alias = "list")]
     Ls,
     /// Give an image a further name
@@ -57,7 +62,7 @@ pub enum ImageCommand {
         #[arg(required = true, value_name = "IMAGE")]
         names: Vec<String>,
     },
-    /// Remove all images that no VM uses
+    /// Remove the common images and those of the project that no VM uses
     Prune(PruneOptions),
     /// Show all details of images as a JSON array
     Inspect {
@@ -105,7 +110,9 @@ impl From<DockerCommand> for ImageCommand {
             DockerCommand::Rmi { names } => Self::Rm { names },
             DockerCommand::Tag(options) => Self::Tag(options),
             DockerCommand::Save(options) => Self::Save(options),
-            DockerCommand::Load { name, input } => Self::Import { name, with_kernel: false, source: input },
+            DockerCommand::Load { name, input } => {
+                Self::Import { name, with_kernel: false, private: false, source: input }
+            }
         }
     }
 }
@@ -130,6 +137,9 @@ pub struct PruneOptions {
     /// Only list them
     #[arg(long)]
     pub dry_run: bool,
+    /// Remove only images of the project, even if you may change the common ones
+    #[arg(long)]
+    pub private: bool,
     /// Docker needs this for images with a name.
     #[arg(short, long, hide = true)]
     pub all: bool,
@@ -140,28 +150,31 @@ pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliEr
     match command {
         ImageCommand::Pull(options) => pull::pull(context, options).await,
         ImageCommand::Save(options) => save::save(context, options).await,
-        ImageCommand::Import { name, with_kernel, source } => {
-            import(context, name, with_kernel, &source).await
+        ImageCommand::Import { name, with_kernel, private, source } => {
+            import(context, name, with_kernel, private, &source).await
         }
         ImageCommand::Ls => {
-            show(context, &context.client.list_images().await?.items)?;
+            show(context, &context.client.list_images(&context.project).await?.items)?;
             Ok(0)
         }
         ImageCommand::Tag(TagOptions { source, new }) => {
-            let view = context.client.tag_image(&source, &new).await?;
+            let view =
+                context.client.tag_image(&owner_of(context, &source, true).await?, &source, &new).await?;
             created(context.output, &view, &view.name)
         }
         ImageCommand::Prune(options) => prune(context, &options).await,
         ImageCommand::Rm { names } => {
             change_each(context.output, &names, async |name: String| {
-                context.client.delete_image(&name).await?;
+                context.client.delete_image(&owner_of(context, &name, true).await?, &name).await?;
                 Ok(name)
             })
             .await
         }
         ImageCommand::Inspect { names } => {
-            inspect_each(context.output, &names, async |name: String| Ok(context.client.image(&name).await?))
-                .await
+            inspect_each(context.output, &names, async |name: String| {
+                Ok(context.client.image(&context.project, &name, false).await?)
+            })
+            .await
         }
     }
 }
@@ -170,6 +183,7 @@ async fn import(
     context: &Context,
     name: Option<String>,
     with_kernel: bool,
+    private: bool,
     source: &Path,
 ) -> Result<u8, CliError> {
     let name = name.or_else(|| upload::name_from(source)).ok_or_else(|| CliError::Usage {
@@ -177,7 +191,15 @@ async fn import(
         suggestion: "give one with --name".into(),
     })?;
     check_name(&name)?;
-    let view = import_upload(context, &name, upload::open(source).await?).await?;
+    let upload = upload::open(source).await?;
+    let owners = owners(context, Action::ImageImport).await?;
+    // Kernels are common, so they come from common images only.
+    let is_private = private || (owners == Owners::Project && !with_kernel);
+    let owner = if is_private { context.project.as_str() } else { COMMON };
+    let view = import_upload(context, owner, &name, upload).await?;
+    if owners == Owners::Both {
+        warn_if_hidden(context, &view).await;
+    }
     // Before the kernel: the image can be used even if it has none.
     let code = created(context.output, &view, &view.name)?;
     if with_kernel {
@@ -188,16 +210,29 @@ async fn import(
 
 async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError> {
     let client = &context.client;
+    let owners = if options.private { Owners::Project } else { owners(context, Action::ImagePrune).await? };
+    let remove = async |dry_run: bool| -> Result<Vec<ImageView>, CliError> {
+        let first = if owners == Owners::Project { context.project.as_str() } else { COMMON };
+        let mut images = client.prune_images(first, dry_run).await?.items;
+        if owners == Owners::Both {
+            // A policy may permit only the first.
+            let own = unless(403, client.prune_images(&context.project, dry_run).await)?;
+            images.extend(own.into_iter().flat_map(|page| page.items));
+        }
+        Ok(images)
+    };
     if options.dry_run {
-        show(context, &client.prune_images(true).await?.items)?;
+        show(context, &remove(true).await?)?;
         return Ok(0);
     }
     if !options.force {
-        let unused = client.prune_images(true).await?.items;
+        let unused = remove(true).await?;
         let names: Vec<&str> = unused.iter().map(|image| image.name.as_str()).collect();
         let question = match names.as_slice() {
             [] => {
-                client.prune_layers().await?;
+                if owners != Owners::Project {
+                    client.prune_layers().await?;
+                }
                 if context.output.progress() {
                     context.output.note("There are no unused images.");
                 }
@@ -213,7 +248,7 @@ async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError
             return Ok(0);
         }
     }
-    let removed = client.prune_images(false).await?.items;
+    let removed = remove(false).await?;
     lines(context.output, &removed.into_iter().map(|image| image.name).collect::<Vec<_>>())?;
     Ok(0)
 }
@@ -223,18 +258,23 @@ fn show(context: &Context, images: &[ImageView]) -> Result<(), CliError> {
 }
 
 fn table(images: &[ImageView], wide: bool, now_ms: u64) -> String {
-    let mut table = Table::new(&["NAME", "DIGEST", "SIZE", "RUNS", "AGE", "SOURCE"]);
+    let has_projects = images.iter().any(|image| image.project != COMMON);
+    let mut columns = vec!["NAME", "DIGEST", "SIZE", "RUNS", "AGE", "SOURCE"];
+    columns.extend(has_projects.then_some("PROJECT"));
+    let mut table = Table::new(&columns);
     for image in images {
         let config = &image.config;
         let runs: Vec<&str> = config.entrypoint.iter().chain(&config.command).map(String::as_str).collect();
-        table.row(vec![
+        let mut row = vec![
             image.name.clone(),
             short_digest(&image.digest, wide),
             show_bytes(image.size_bytes),
             runs.join(" ").chars().take(if wide { 200 } else { 40 }).collect(),
             show_age(now_ms.saturating_sub(image.created_at_ms)),
             image.source.as_ref().map(|source| show_source(source, wide)).unwrap_or_default(),
-        ]);
+        ];
+        row.extend(has_projects.then(|| image.project.clone()));
+        table.row(row);
     }
     table.render()
 }

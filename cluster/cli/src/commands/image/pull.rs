@@ -6,7 +6,7 @@ use clap::Args;
 use crate::error::CliError;
 use crate::output::results::created;
 use crate::remote::context::Context;
-use crate::remote::pull::download;
+use crate::remote::pull::{Purpose, download_for};
 
 /// Options of `pull`.
 #[derive(Debug, Args)]
@@ -16,6 +16,9 @@ pub struct PullOptions {
     /// The default is linux/amd64.
     #[arg(long)]
     pub platform: Option<String>,
+    /// Store it for the project only, even if you may change the common images
+    #[arg(long)]
+    pub private: bool,
     /// Image, named as in Docker: nginx, nginx:1.27, ghcr.io/org/app or app@sha256:…
     pub image: String,
 }
@@ -24,6 +27,7 @@ pub struct PullOptions {
 pub async fn pull(context: &Context, options: PullOptions) -> Result<u8, CliError> {
     let pull =
         PullImage { reference: options.image, always: true, platform: options.platform, credentials: None };
-    let view = download(context, pull).await?;
+    let purpose = if options.private { Purpose::Private } else { Purpose::Plain };
+    let view = download_for(context, purpose, pull).await?;
     created(context.output, &view, &view.name)
 }

@@ -8,6 +8,7 @@ use crate::options::global::Target;
 use crate::output::progress::Progress;
 use crate::remote::context::Context;
 use crate::remote::download::{target, write};
+use crate::remote::images::owner_of;
 
 /// Options of `image save`.
 #[derive(Debug, Args)]
@@ -28,6 +29,12 @@ pub async fn save(context: &Context, options: SaveOptions) -> Result<u8, CliErro
     let path = target(options.target, || format!("blixard image save {} -o FILE", options.names.join(" ")))?;
     let what = options.names.join(", ");
     let progress = Progress::start(context.output, &format!("saving {what}"));
-    let archive = context.client.save_images(&options.names).await?;
+    let mut owner = String::new();
+    for name in &options.names {
+        if owner.is_empty() {
+            owner = owner_of(context, name, false).await?;
+        }
+    }
+    let archive = context.client.save_images(&owner, &options.names).await?;
     write(archive, path.as_deref(), &format!("saved {what}"), progress).await
 }

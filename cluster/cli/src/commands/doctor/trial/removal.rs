@@ -34,9 +34,9 @@ pub async fn remove(context: &Context, select: &dyn Fn(&str, Duration) -> bool) 
             results.push(unless_gone(client.delete_named_volume(project, &volume.name, false).await));
         }
     }
-    for image in client.list_images().await?.items {
+    for image in client.list_images(project).await?.items {
         if select(&image.name, age(image.created_at_ms)) {
-            results.push(unless_gone(client.delete_image(&image.name).await));
+            results.push(unless_gone(client.delete_image(&image.project, &image.name).await));
         }
     }
     results.into_iter().try_fold(0, |count, result| result.map(|()| count + 1))

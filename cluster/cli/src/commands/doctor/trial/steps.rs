@@ -37,7 +37,13 @@ pub async fn all(trial: &Trial<'_>, node: &str, folder: Option<&Path>) -> Result
     }
 
     trial.begin("image");
-    trial.create(client.import_image(&trial.name, guest::image(folder, trial.name.clone())?)).await?;
+    trial
+        .create(client.import_image(
+            blixard_api::image::COMMON,
+            &trial.name,
+            guest::image(folder, trial.name.clone())?,
+        ))
+        .await?;
     trial.pass("the node has imported an image");
 
     trial.begin("cold start");
