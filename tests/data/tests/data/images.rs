@@ -1,27 +1,82 @@
 //! Images can belong to a project.
 
 use crate::harness::{Case, Cluster, case};
+use crate::stand_in::VERSION_MARK;
 
 pub const ALL: &[Case] = &[
     case!(1, a_project_cannot_use_the_image_of_another),
+    case!(1, a_project_hides_a_common_image_and_cannot_change_it),
     case!(1, a_build_for_one_project_is_not_deployed_in_another),
+    case!(1, the_images_of_a_project_stay_within_its_quota),
 ];
 
 fn a_project_cannot_use_the_image_of_another(c: &Cluster) {
-    let (name, tester) = ("registry.example/shop/private:1", c.member("test", "user"));
-    c.in_project("shop").image(name, "private");
-    tester.fails(format!("blixard image save {name} -o saved.tar"), "");
-    tester.fails(format!("blixard run -d --pull never {name} serve"), name);
-    assert!(!tester.good("blixard image ls").contains("private"));
+    let (name, shop, tester) =
+        ("registry.example/hidden:1", c.member("shop", "admin"), c.member("test", "admin"));
+    shop.image(name, "secret");
+    shop.run(format!("--name web {name} serve"));
+    let digest = shop.vm("web")["image_digest"].as_str().unwrap().to_owned();
+    for image in [name, &digest, &format!("'~shop/{name}'")] {
+        for words in ["run -d --pull never", "image save -o saved.tar", "image rm", "image inspect"] {
+            tester.fails(format!("blixard {words} {image}"), "no image");
+        }
+        tester.fails(format!("blixard image tag {image} mine"), "no image");
+        c.fails(format!("blixard kernel import --from-image {image}"), "no image");
+    }
+    for words in ["image ls", "events --since 1h --until 0s", "audit"] {
+        shop.until(format!("blixard {words} | grep hidden"));
+        assert!(!tester.good(format!("blixard {words}")).contains("hidden"), "{words}");
+    }
+    // The same content in another project neither needs nor names the VM.
+    tester.image(name, "secret");
+    assert_eq!(tester.good("blixard image prune -f"), name);
+    shop.fails(format!("blixard image rm {name}"), "web");
+    c.restart("node", 1);
+    shop.good(format!("blixard tag {name} next; blixard rmi {name}; blixard save next -o saved.tar"));
+}
+
+fn a_project_hides_a_common_image_and_cannot_change_it(c: &Cluster) {
+    let shop = c.member("shop", "user");
+    shop.fails("blixard image rm img", "image:delete");
+    assert_eq!(shop.good("blixard image prune -f"), "");
+    shop.image("img", "own");
+    c.in_project("shop").image("img", "common");
+    for (user, version) in [(&shop, "own"), (&c.in_project("test"), "common")] {
+        user.run("--name web img:latest serve");
+        user.has("web", "/version", version);
+    }
 }
 
 fn a_build_for_one_project_is_not_deployed_in_another(c: &Cluster) {
     c.write("compose.yaml", "{name: shop, services: {web: {build: ., command: serve}}}");
-    let prod = c.in_project("prod");
-    // `compose build` imports under this name.
-    prod.image("shop-web", "released");
-    prod.good("blixard compose up -d");
-    c.in_project("staging").image("shop-web", "untested");
-    prod.good("blixard compose up -d");
+    c.write("docker", "#!/bin/sh\n[ $1 != save ] || tar -c version");
+    let (prod, compose) = (c.member("prod", "user"), "chmod +x docker; PATH=$PWD:$PATH blixard compose");
+    c.write("version", format!("{VERSION_MARK}released\n"));
+    c.in_project("prod").good(format!("{compose} up -d"));
+    c.write("version", format!("{VERSION_MARK}untested\n"));
+    c.in_project("staging").good(format!("{compose} build"));
+    prod.good(format!("{compose} up -d"));
     prod.has("shop-web-1", "/version", "released");
+    prod.good(format!("{compose} up -d --build"));
+    prod.has("shop-web-1", "/version", "untested");
+    prod.good("blixard apply --rollback=shop");
+    prod.has("shop-web-1", "/version", "released");
+}
+
+fn the_images_of_a_project_stay_within_its_quota(c: &Cluster) {
+    let shop = c.member("shop", "user");
+    let import = |name: &str| {
+        format!("head -c 2M /dev/urandom >file; tar -c file | blixard image import - --name {name}")
+    };
+    c.good("blixard quota set -p shop --images 3M");
+    assert_eq!(c.request("PUT", "/v1/projects/shop/quota", br#"{"vms": 5}"#)["images_limit_mib"], 3);
+    shop.good(import("one"));
+    shop.good(import("one"));
+    shop.fails(import("two"), "may have 3 MiB of images");
+    shop.fails("truncate -s 40M zeros; tar -cz zeros | blixard image import - --name two", "does not fit");
+    shop.says("blixard tag one same; blixard quota show", "3/3 MiB");
+    shop.fails("blixard quota set --images 1G", "quota:set");
+    c.fails("blixard quota set -p shop --images 1M", "already has 3");
+    c.good("blixard quota rm -p shop");
+    shop.good(import("two"));
 }
