@@ -37,6 +37,10 @@ const RUNS_WITH_ATTACHMENTS: Run = Run::Stopped { grace_ms: u64::MAX };
 pub struct NewerFields {
     /// See [`HostPlan::cluster`].
     cluster: u64,
+    /// See [`HostPlan::restored_at_ms`].
+    restored_at_ms: u64,
+    /// See [`HostPlan::keeps_all`].
+    keeps_all: bool,
     /// VMs that users removed and that are still here.
     removed: Vec<VmId>,
     /// Placements that have a volume according to the cluster, but no record in the ledger.
@@ -121,6 +125,8 @@ impl NewerFields {
             |volume: &NamedVolumePlan| NamedVolumePlan { project: String::new(), ..volume.without_saved() };
         Self {
             cluster: plan.cluster,
+            restored_at_ms: plan.restored_at_ms,
+            keeps_all: plan.keeps_all,
             removed: plan.removed.iter().copied().filter(|vm| is_here(*vm)).collect(),
             has_volume: unknown.map(|vm| (vm.vm, vm.epoch)).collect(),
             names,
@@ -215,6 +221,7 @@ pub fn store(
 pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
     let Some((mut plan, mut newer)) = read_both(state)? else { return Ok(None) };
     plan.cluster = newer.cluster;
+    (plan.restored_at_ms, plan.keeps_all) = (newer.restored_at_ms, newer.keeps_all);
     plan.removed = newer.removed;
     plan.name_options = newer.name_options;
     plan.volumes = newer.volumes;
@@ -306,6 +313,8 @@ mod tests {
             volumes: vec![named],
             generation: Generation(5),
             cluster: 77,
+            restored_at_ms: 78,
+            keeps_all: true,
             removed: vec![VmId::from_u128(3)],
             leased: true,
             vms: vec![VmPlan { has_volume: true, module_image: Some(vm.image), ..vm }],

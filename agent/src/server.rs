@@ -194,6 +194,10 @@ impl Server {
                 self.apply(plan, node)?;
                 Ok((Reply::Report(Box::new(host.report_after(0, 0, Instant::now()))), None))
             }
+            Request::StoredPlan => {
+                let plan = host.core().plan.clone();
+                Ok((Reply::Plan(Box::new(plan.as_deref().cloned().unwrap_or_default())), None))
+            }
             Request::Observe { agent_instance, revision, wait_ms } => {
                 let wait = Duration::from_millis(wait_ms.min(OBSERVE_WAIT_MS_MAX));
                 let report = host.report_after(agent_instance, revision, Instant::now() + wait);

@@ -620,6 +620,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             world.usages += 1;
             plain(Reply::Usage(world.usage(scope)))
         }
+        Request::StoredPlan => plain(Reply::Plan(Box::new(shared.world().plan.clone()))),
         Request::StopAll { .. } => refused(ProblemKind::Invalid, "this agent has no host"),
         Request::Doctor => plain(Reply::Findings(vec![Finding {
             check: "simulation".into(),

@@ -64,6 +64,17 @@ impl AgentClient {
         report(self.call(&Request::Apply(plan), None, CALL_TIME_MAX)?)
     }
 
+    /// See [`Request::StoredPlan`].
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn stored_plan(&self) -> Result<HostPlan, AgentError> {
+        match self.call(&Request::StoredPlan, None, CALL_TIME_MAX)? {
+            (Reply::Plan(plan), _) => Ok(*plan),
+            _ => Err(AgentError::Confused),
+        }
+    }
+
     /// See [`Request::Observe`].
     ///
     /// # Errors

@@ -83,6 +83,13 @@ pub struct HostPlan {
     /// waits for one before it starts such VMs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leased: bool,
+    /// When the cluster was last restored, in milliseconds of Unix time; 0 if it never was. The agent only
+    /// stores it for [`Request::StoredPlan`](crate::Request::StoredPlan).
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub restored_at_ms: u64,
+    /// The cluster may not know all that it needs, so no content, snapshot or kept volume expires.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_all: bool,
     /// Search domains and options for the resolvers of all guests.
     #[serde(default, skip_serializing_if = "NameOptions::is_empty")]
     pub name_options: NameOptions,

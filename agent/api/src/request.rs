@@ -18,6 +18,8 @@ pub const OBSERVE_WAIT_MS_MAX: u64 = 60_000;
 pub enum Request {
     /// Store this plan and make the host match it. Returns [`Reply::Report`] at once.
     Apply(HostPlan),
+    /// Returns [`Reply::Plan`]. Only agents that report [`has_keep`](crate::HostReport::has_keep) know this.
+    StoredPlan,
     /// Returns [`Reply::Report`] as soon as the report is newer than (`agent_instance`, `revision`), or after
     /// `wait_ms`. The progress of a start within its phase may be reported up to a second late.
     Observe {
@@ -152,6 +154,8 @@ pub enum Reply {
     Done,
     /// The observed state of the host.
     Report(Box<HostReport>),
+    /// The stored plan; an empty one before the first.
+    Plan(Box<HostPlan>),
     /// The message carries a descriptor.
     Stream,
     /// The metrics of a VM.

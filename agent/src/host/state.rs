@@ -290,6 +290,11 @@ impl Core {
         })
     }
 
+    /// See [`HostPlan::keeps_all`].
+    pub fn keeps_all(&self) -> bool {
+        self.plan.as_ref().is_some_and(|plan| plan.keeps_all)
+    }
+
     /// Replaces the stored plan.
     pub fn set_plan(&mut self, plan: HostPlan) {
         self.freezer.set_plan(&plan);

@@ -428,6 +428,7 @@ pub fn clean(host: &Host) {
             }
         }
         let now_ms = host.kept.age_clock(unix_ms(), boottime_ms());
+        let (now_ms, is_crowded) = if core.keeps_all() { (0, false) } else { (now_ms, is_crowded) };
         let suspended = core.planned.iter().filter_map(|(vm, plan)| {
             let recorded = core.vms.get(vm)?.recorded.as_ref()?;
             Some((plan.fork?.snapshot, *vm)).filter(|_| recorded.suspended && !recorded.ran)
