@@ -171,7 +171,7 @@ pub fn keep(host: &Host, vm: VmId) -> Result<(), KeptError> {
         (stays, core.name_of(vm).unwrap_or_default().to_owned(), core.recorded_project(vm).to_owned())
     };
     keep_as(host, vm, stays)?;
-    for id in host.kept.surplus(&name, &project) {
+    for id in host.kept.surplus(&name, &project).into_iter().filter(|_| !host.core().keeps_all()) {
         if let Err(problem) = delete(host, id) {
             tracing::warn!(%id, %problem, "cannot delete an earlier disk of a removed VM");
         }
@@ -370,6 +370,9 @@ fn delete_reserved(host: &Host, volume: &KeptVolume) -> Result<(), Problem> {
 
 /// Deletes the oldest disks of a VM that was restored several times.
 pub fn drop_outdated(host: &Host, vm: VmId) {
+    if host.core().keeps_all() {
+        return;
+    }
     let Some(recorded) = host.core().recorded(vm).cloned() else { return };
     for id in host.kept.outdated(vm, recorded.epoch, &recorded.project) {
         if let Err(problem) = delete(host, id) {
@@ -381,6 +384,9 @@ pub fn drop_outdated(host: &Host, vm: VmId) {
 /// Deletes replaced volumes that were kept for long enough, and the oldest of them if space is short. Returns
 /// true if more may have to go soon.
 pub fn clean(host: &Host) -> bool {
+    if host.core().keeps_all() {
+        return false;
+    }
     loop {
         let (over, oldest) = host.kept.oldest(host.kept.age_clock(unix_ms(), boottime_ms()));
         let crowded =

@@ -82,8 +82,18 @@ enum RestartReason {
 pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) -> Result<(), NodeError> {
     if config.force_new_cluster {
         let node = Keys::load(&config.state)?.map_or(FIRST_NODE, |keys| keys.identity.node);
-        let done = recover::force_new_cluster(&config.state.join("raft"), node).await?;
+        let done = recover::force_new_cluster(&config.state.join("raft"), node, config.raise_level).await?;
         tracing::warn!(last_log = done.last_log, removed = ?done.removed, "this node is the only voter now");
+        if done.adopts {
+            tracing::warn!(
+                "schedules and failover are paused: start the node, and see blixard cluster restore status"
+            );
+        } else {
+            tracing::warn!(
+                "at its feature level, this state replaces what the hosts run: to adopt that instead, restore the \
+                 state again and add --raise-level"
+            );
+        }
         return Ok(());
     }
     let (mut ready, mut incarnation) = (Some(ready), 0);

@@ -15,6 +15,7 @@ pub const OBSERVE_WAIT_MS_MAX: u64 = 60_000;
 /// A request of the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[expect(clippy::large_enum_variant, reason = "requests are handled one by one, and are not stored")]
 pub enum Request {
     /// Store this plan and make the host match it. Returns [`Reply::Report`] at once.
     Apply(HostPlan),

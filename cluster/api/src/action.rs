@@ -203,6 +203,8 @@ actions! {
     ClusterRotateSecretKey = "cluster:rotate-secret-key", Administer, Cluster;
     ClusterRaiseLevel = "cluster:raise-level", Administer, Cluster;
     ClusterLimitDown = "cluster:limit-down", Administer, Cluster;
+    ClusterReadRestore = "cluster:read-restore", Administer, Cluster;
+    ClusterFinishRestore = "cluster:finish-restore", Administer, Cluster;
     TokenList = "token:list", Administer, Cluster;
     TokenCreate = "token:create", Administer, Cluster;
     TokenDelete = "token:delete", Administer, Cluster;

@@ -156,6 +156,9 @@ pub struct ClusterStatus {
     pub changing_voters: bool,
     /// The certificate authority is being replaced.
     pub rotating: bool,
+    /// The cluster was restored, and automatic work is paused until an operator finishes the restore.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restored: bool,
     /// Index of the newest entry that this node has applied.
     pub applied: u64,
     /// Index of the newest entry in its log.

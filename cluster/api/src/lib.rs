@@ -79,6 +79,7 @@ pub mod port;
 pub mod project;
 pub mod reference;
 pub mod removal;
+pub mod restore;
 pub mod retry;
 pub mod rights;
 pub mod rollout;

@@ -46,7 +46,7 @@ impl Delays {
             let known = before.get(&vm.id).filter(|(known, _)| *known == ending);
             let left_ms = known.map_or(wanted.delay_ms, |(_, left_ms)| left_ms.saturating_sub(step_ms));
             self.left_ms.insert(vm.id, (ending, left_ms));
-            if left_ms == 0 {
+            if left_ms == 0 && !state.is_restored() {
                 due.push((Arc::clone(vm), ending));
             }
         }

@@ -40,7 +40,9 @@ struct Ended {
 fn ended_on(state: &State, node: NodeId) -> Vec<Ended> {
     let runs = state.jobs().flat_map(|job| job.active().map(move |run| (job.id, run)));
     let ended = runs.filter_map(|(job, run)| {
-        let vm = state.vm(run.vm?).filter(|vm| vm.node == node && state.attempt_has_ended(vm))?;
+        let vm = state
+            .vm(run.vm?)
+            .filter(|vm| vm.node == node && !state.is_unheard(node) && state.attempt_has_ended(vm))?;
         let is_running = run.run.phase == RunPhase::Running;
         is_running.then_some(Ended {
             job,

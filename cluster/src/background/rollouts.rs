@@ -38,7 +38,10 @@ pub async fn run(api: Shared, clients: Clients, stop: CancellationToken) {
         let mut obsolete = std::mem::take(&mut by_id);
         if api.consensus.leads() {
             let state = api.consensus.replica().state();
-            for record in state.rollouts().filter(|record| record.ended_at_ms.is_none()) {
+            let is_paused = |id| state.is_restored() && state.is_before_restore(id);
+            for record in
+                state.rollouts().filter(|record| record.ended_at_ms.is_none() && !is_paused(record.id))
+            {
                 // A failure may come from outside, while the task waits for a VM.
                 let id = (record.id, record.progress.error.is_some());
                 let task = obsolete.remove(&id).filter(|task| !task.is_finished());

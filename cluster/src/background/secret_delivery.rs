@@ -43,7 +43,10 @@ fn wanted(state: &State, node: NodeId, seen: &Seen) -> Vec<Wanted> {
     let of_vm = |vm: &Arc<VmRecord>| {
         let report = seen.vm(vm.id)?;
         let is_ready = report.guest_ready && report.phase == Phase::Running;
-        if !is_ready || (report.epoch.0, report.start.0) != start(vm) {
+        if !is_ready
+            || (report.epoch.0, report.start.0) != start(vm)
+            || state.withheld_secrets(vm).next().is_some()
+        {
             return None;
         }
         let find =

@@ -10,6 +10,7 @@
 //! * `content`: images and kernels in the agent's store
 //! * `preparations`: keeps short preparations of VMs out of the log; pure
 //! * `replaced`: tells the agent which kept volumes may expire
+//! * `restore`: compares a restored state with the plan that the agent has stored
 //! * [`sync`]: the loops that exchange plans, reports and content
 
 mod agent_trouble;
@@ -19,6 +20,7 @@ pub mod local;
 pub mod names;
 mod preparations;
 mod replaced;
+mod restore;
 pub mod sync;
 pub(crate) mod usage;
 
@@ -44,6 +46,10 @@ pub type Asked<T> = BoxFuture<'static, Result<T, AgentError>>;
 pub trait Agent: Send + Sync + 'static {
     /// Store this plan and work toward it.
     fn apply(&self, plan: HostPlan) -> Asked<HostReport>;
+    /// Return the stored plan. Older agents refuse.
+    fn stored_plan(&self) -> Asked<HostPlan> {
+        std::future::ready(Err(AgentError::Confused)).boxed()
+    }
     /// Return the report as soon as it is newer than this one, or after `wait_ms`.
     fn observe(&self, agent_instance: u64, revision: u64, wait_ms: u64) -> Asked<HostReport>;
     /// Allow VMs that may be started elsewhere to run until this moment of CLOCK_BOOTTIME, if the agent's
@@ -155,6 +161,11 @@ impl Agent for AgentClient {
     fn apply(&self, plan: HostPlan) -> Asked<HostReport> {
         let agent = self.clone();
         blocking(move || agent.apply(plan))
+    }
+
+    fn stored_plan(&self) -> Asked<HostPlan> {
+        let agent = self.clone();
+        blocking(move || agent.stored_plan())
     }
 
     fn observe(&self, agent_instance: u64, revision: u64, wait_ms: u64) -> Asked<HostReport> {

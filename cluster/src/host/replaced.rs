@@ -14,7 +14,7 @@ const REQUESTS_MAX: usize = 16;
 /// Some of the kept volumes that do not expire yet, although their VMs have had a later placement. Pure.
 pub(super) fn find(state: &State, here: NodeId, report: &HostReport) -> Vec<VmId> {
     let is_replaced = |kept: &&KeptVolume| state.vm(kept.vm).is_some_and(|vm| has_moved(vm, here, kept));
-    let staying = report.kept.iter().filter(|kept| kept.stays);
+    let staying = report.kept.iter().filter(|kept| !state.awaits_operator() && kept.stays);
     staying.filter(is_replaced).take(REQUESTS_MAX).map(|kept| kept.id).collect()
 }
 

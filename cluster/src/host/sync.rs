@@ -33,6 +33,7 @@ use super::names::{NameService, Names, RunningGuests};
 use super::plan::Understood;
 use super::preparations::Preparations;
 use super::replaced;
+use super::restore;
 use crate::errors::chain;
 use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
@@ -94,8 +95,10 @@ impl HostSync {
     pub async fn run(self, mask: Arc<dyn HealthMask>, stop: CancellationToken) {
         let feed = ReplicaFeed::new(self.consensus.clone());
         let tell = agent_trouble::report(&self.consensus, &self.local, self.agent.as_ref());
-        let all =
-            async { tokio::join!(self.send_plans(feed), self.watch_reports(), self.record(&mask), tell) };
+        let compare = restore::run(&self.consensus, &self.local, self.agent.as_ref());
+        let all = async {
+            tokio::join!(self.send_plans(feed), self.watch_reports(), self.record(&mask), tell, compare)
+        };
         stop.run_until_cancelled(all).await;
     }
 
@@ -224,6 +227,11 @@ impl HostSync {
             }
             again = false;
             let Some(seen) = hosts.borrow_and_update().seen.clone() else { continue };
+            // The report is about a plan that the restored state does not know. The first new plan brings
+            // another report.
+            if self.consensus.replica().state().is_unheard(self.consensus.node()) {
+                continue;
+            }
             let mut news = news(&self.consensus.replica().state(), self.consensus.node(), &seen.report);
             preparations.hold_back(&mut news, &self.consensus.replica().state(), Instant::now());
             let results = futures::stream::iter(news).map(|command| self.propose(command, Arc::clone(mask)));
@@ -398,7 +406,7 @@ fn differs(vm: &VmRecord, observed: &Observed) -> bool {
 }
 
 /// What is replicated of a report. Below feature level 11 this leaves out whether the VM was interrupted.
-fn observed(reported: &VmReport, with_interruption: bool) -> Observed {
+pub(super) fn observed(reported: &VmReport, with_interruption: bool) -> Observed {
     Observed {
         start: reported.start.0,
         phase: phase(reported.phase),

@@ -59,7 +59,8 @@ pub(super) fn verb(route: &Route, method: &Method, word: &str, verb: Option<&str
         "/v1/nodes/{name}" => none(format!("{verb:?} for nodes")).suggest(verbs(method)),
         "/v1/node:{verb}" => none(format!("{verb:?} for this node")).suggest(verbs(method)),
         "/v1/cluster:{verb}" => none(format!("{verb:?} for the cluster")).suggest(
-            ":init :join :transfer-leader :rotate-authority :rotate-secret-key :raise-level :limit-down",
+            ":init :join :transfer-leader :rotate-authority :rotate-secret-key :raise-level :limit-down \
+             :finish-restore",
         ),
         _ => {
             let group = route.entries.first().map_or("this path", |entry| entry.declaration.group.name);

@@ -112,11 +112,16 @@ pub struct Options {
     #[serde(default)]
     #[garde(inner(custom(parses(checks::label))))]
     pub labels: Vec<String>,
-    /// After the loss of a majority of the voters: make this node the only voter, and exit; the node must
-    /// not be running
+    /// After a restore, or the loss of a majority of the voters: make this node the only voter, and exit; the
+    /// node must not be running
     #[arg(long)]
     #[serde(skip)]
     pub force_new_cluster: bool,
+    /// With --force-new-cluster: raise the feature level of an older state, so that the cluster adopts what
+    /// its hosts run; all nodes need this version then
+    #[arg(long, requires = "force_new_cluster")]
+    #[serde(skip)]
+    pub raise_level: bool,
     /// Name of this node [default: the host's name]
     #[arg(long, value_name = "NAME")]
     #[garde(inner(custom(is_name)))]
@@ -246,6 +251,8 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     /// Make this node the only voter, and exit.
     pub force_new_cluster: bool,
+    /// Raise the feature level before that.
+    pub raise_level: bool,
     /// Name of this node.
     pub name: String,
     /// Program that becomes PID 1 of guests.
@@ -349,6 +356,7 @@ impl Options {
             join: self.join.and_then(|text| checks::token(&text).ok()),
             labels: self.labels.iter().filter_map(|text| checks::label(text).ok()).collect(),
             force_new_cluster: self.force_new_cluster,
+            raise_level: self.raise_level,
             name,
             init: self.init.unwrap_or_else(beside_us),
             tuning: Live::new(tuning),
@@ -404,6 +412,7 @@ impl Options {
             join: self.join.or(file.join),
             labels: if self.labels.is_empty() { file.labels } else { self.labels },
             force_new_cluster: self.force_new_cluster,
+            raise_level: self.raise_level,
             name: self.name.or(file.name),
             init: self.init.or(file.init),
             resolvers: if self.resolvers.is_empty() { file.resolvers } else { self.resolvers },

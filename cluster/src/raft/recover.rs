@@ -2,7 +2,7 @@
 //!
 //! This happens offline, by an explicit command. Everything in the member's log counts as agreed from then
 //! on, and what only the lost members had is lost. The member becomes the only voter. The other nodes are
-//! removed, except for those with VMs.
+//! removed, except for those with VMs. The hosts may be ahead of this state ([`state::restore`]).
 //!
 //! Other members may still be alive and have other entries, with the same indexes as the next ones of the new
 //! cluster. So the cluster gets a new incarnation. Members compare it in each handshake to find out whether
@@ -26,7 +26,8 @@ use super::state_store::StateStore;
 use super::storage::Folder;
 use super::types::{LeaderId, Vote};
 use crate::clock::{self, Clock};
-use crate::state::{self, MemberCommand, NodeId, Proposal};
+use crate::schedule::Schedule;
+use crate::state::{self, Command, JobCommand, MemberCommand, NodeId, Proposal, State};
 
 /// No other member is ahead of the remaining one by this many entries or terms.
 const AHEAD_MAX: u64 = 1 << 32;
@@ -38,23 +39,34 @@ pub struct Recovered {
     pub last_log: u64,
     /// Names of the removed nodes. Nodes with VMs are not removed.
     pub removed: Vec<String>,
+    /// Whether the feature level lets the cluster adopt what its hosts run.
+    pub adopts: bool,
 }
 
 /// Makes the member in this folder the only voter of its cluster. The member must not be running.
 ///
 /// # Errors
 /// See [`ConsensusError`].
-pub async fn force_new_cluster(folder: &Path, node: NodeId) -> Result<Recovered, ConsensusError> {
+pub async fn force_new_cluster(
+    folder: &Path,
+    node: NodeId,
+    raise_level: bool,
+) -> Result<Recovered, ConsensusError> {
     let (mut log, log_closed) = LogStore::open(&Folder::new(folder))?;
     let (mut state, state_closed) = StateStore::open(&Folder::new(folder), Clock::default())?;
-    let result = rewrite(&mut log, &mut state, node).await;
+    let result = rewrite(&mut log, &mut state, node, raise_level).await;
     drop((log, state));
     log_closed.wait().await;
     state_closed.wait().await;
     result.map_err(|error| ConsensusError::Raft { what: "rewrite the log", reason: error.to_string() })
 }
 
-async fn rewrite(log: &mut LogStore, state: &mut StateStore, node: NodeId) -> io::Result<Recovered> {
+async fn rewrite(
+    log: &mut LogStore,
+    state: &mut StateStore,
+    node: NodeId,
+    raise_level: bool,
+) -> io::Result<Recovered> {
     let known = log.get_log_state().await?;
     let vote = log.read_vote().await?;
     let (applied, _) = state.applied_state().await?;
@@ -71,18 +83,60 @@ async fn rewrite(log: &mut LogStore, state: &mut StateStore, node: NodeId) -> io
     // If the process crashes after this step, only the vote is new, and the next attempt begins where this
     // one did.
     log.save_vote(&Vote::from_leader_id(leader, false)).await?;
-    let mut removed = Vec::new();
+    let (mut removed, mut adopts) = (Vec::new(), false);
     state.recreate(at, members.map_err(io::Error::other)?, |state| {
         let now_ms = clock::now_ms();
-        state.begin_incarnation(at.index, now_ms);
+        if raise_level {
+            raise(state, now_ms);
+        }
+        state.begin_restore(at.index, now_ms);
+        adopts = state.is_restored();
+        if !adopts {
+            skip_due_runs(state, now_ms);
+        }
         let others: Vec<_> = state.nodes().filter(|other| other.id != node).cloned().collect();
         for other in others {
-            let command = state::Command::Member(Box::new(MemberCommand::Remove { node: other.id }));
-            if state.apply(at.index, &Proposal { now_ms, key: None, by: None, command }).is_ok() {
+            let command = Command::Member(Box::new(MemberCommand::Remove { node: other.id }));
+            if apply(state, command, now_ms) {
                 removed.push(other.name.clone());
             }
         }
     })?;
     log.purge(at).await?;
-    Ok(Recovered { last_log: last.index, removed })
+    Ok(Recovered { last_log: last.index, removed, adopts })
+}
+
+/// Applies a command outside the log. Returns false if it is refused.
+fn apply(state: &mut State, command: Command, now_ms: u64) -> bool {
+    state.apply(state.revision(), &Proposal { now_ms, key: None, by: None, command }).is_ok()
+}
+
+/// Each command records that one node supports the level, so the last one succeeds.
+fn raise(state: &mut State, now_ms: u64) {
+    let level = state::feature_level();
+    for node in state.nodes().map(|node| node.id).collect::<Vec<_>>() {
+        apply(
+            state,
+            Command::Member(Box::new(MemberCommand::RaiseLevel { level, node, knows: level })),
+            now_ms,
+        );
+    }
+}
+
+/// Moves each schedule past the runs that may have taken place since this state.
+fn skip_due_runs(state: &mut State, now_ms: u64) {
+    let due = state.jobs().filter_map(|job| {
+        let planned_ms = job.next_ms.filter(|next| *next <= now_ms)?;
+        let times =
+            Schedule::new(job.settings.schedule.as_deref()?, job.settings.timezone.as_deref()).ok()?;
+        Some(JobCommand::Move {
+            id: job.id,
+            planned_ms,
+            next_ms: times.next(now_ms)?,
+            schedule: job.schedule(),
+        })
+    });
+    for command in due.collect::<Vec<_>>() {
+        apply(state, Command::Job(command), now_ms);
+    }
 }

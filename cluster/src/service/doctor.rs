@@ -81,6 +81,7 @@ impl Api {
         findings.extend(authority.map(|failure| failed("authority", failure)));
         findings.extend(audit::obstacle(self).map(|failure| failed("audit files", failure)));
         findings.extend(chain);
+        findings.extend(super::restore::reminder(&self.consensus.replica().state()));
         findings
     }
 

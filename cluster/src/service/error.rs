@@ -313,6 +313,7 @@ impl From<Refusal> for Failure {
             },
             Refusal::Secret(refusal) => refusal.into(),
             Refusal::Job(refusal) => refusal.into(),
+            Refusal::Restore(refusal) => refusal.into(),
             Refusal::KeyReused => Self::conflict(text).suggest("use a new key for a new request"),
         }
     }

@@ -44,6 +44,7 @@ mod progress;
 mod quotas;
 pub(crate) mod rates;
 mod reply;
+mod restore;
 mod rollouts;
 pub(crate) mod secrets;
 mod server;

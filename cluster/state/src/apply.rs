@@ -63,7 +63,11 @@ impl State {
             }
         }
         let configured = proposal.command.configures(self);
-        let outcome = self.run(&proposal.command, proposal.now_ms);
+        let allowed = self.check_restore(&proposal.command).map_err(Refusal::from);
+        let outcome = allowed.and_then(|()| self.run(&proposal.command, proposal.now_ms));
+        if let Ok(answer) = &outcome {
+            self.follow_restore(&proposal.command, answer);
+        }
         if let (Some(resource), Ok(_)) = (configured, &outcome) {
             self.note_version(resource);
         }

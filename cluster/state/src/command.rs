@@ -22,8 +22,9 @@ use crate::application::rollout::RolloutCommand;
 use crate::content::image::{image_key, split_image_key};
 use crate::level::{
     ATTACHMENT_LEVEL, AUTO_REMOVE_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL,
-    PROJECT_IMAGE_LEVEL, ROLLOUT_LEVEL, UNSTARTED_LEVEL,
+    PROJECT_IMAGE_LEVEL, RESTORE_LEVEL, ROLLOUT_LEVEL, UNSTARTED_LEVEL,
 };
+use crate::restore::RestoreCommand;
 use crate::secret::SecretCommand;
 use crate::table::Record;
 use crate::vm::apply::Place;
@@ -327,6 +328,8 @@ pub enum Command {
     Job(JobCommand),
     /// Changes the rollout of an application.
     Rollout(Box<RolloutCommand>),
+    /// Adopts what a host runs after a restore, or ends the restored state.
+    Restore(Box<RestoreCommand>),
     /// Applies another command if a resource is as the client expects it.
     If {
         /// The resource.
@@ -382,6 +385,7 @@ impl Command {
             Self::Network(command) => command.kind(),
             Self::Job(command) => command.kind(),
             Self::Rollout(command) => command.kind(),
+            Self::Restore(command) => command.kind(),
             Self::If { command, .. } => command.kind(),
             Self::KeepResponse(_) => "keep_response",
         }
@@ -453,6 +457,7 @@ impl Command {
             Self::TagImage { .. } => IMAGE_LEVEL,
             Self::Job(command) => command.level(),
             Self::Rollout(_) => ROLLOUT_LEVEL,
+            Self::Restore(_) => RESTORE_LEVEL,
             Self::Network(command) => command.level(),
             Self::Volume(_) | Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
             Self::InitCluster { .. }
@@ -491,6 +496,7 @@ impl Command {
             Self::Access(command) => command.configures(),
             Self::Node { node, change } => change.configures(*node),
             Self::Network(command) => command.configures(),
+            Self::Restore(command) => command.configures(),
             Self::Job(command) => command.configures(state),
             Self::If { command, .. } => command.configures(state),
             Self::InitCluster { .. }
@@ -583,6 +589,7 @@ impl State {
                 Ok(done)
             }
             Command::Rollout(command) => self.run_rollout(command, now_ms),
+            Command::Restore(command) => self.run_restore(command, now_ms),
             Command::Member(command) => self.run_member(command, now_ms),
             Command::Access(command) => self.run_access(command, now_ms),
             Command::Node { node, change } => self.change_node(*node, change, now_ms),

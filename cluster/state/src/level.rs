@@ -77,6 +77,9 @@ pub const KEEP_DISK_LEVEL: u32 = blixard_api::removal::KEEP_DISK_LEVEL;
 /// First feature level at which an evicted VM keeps its disk until it is placed on another node.
 pub const OWN_DISK_LEVEL: u32 = 18;
 
+/// First feature level at which a restored cluster adopts what its hosts run.
+pub const RESTORE_LEVEL: u32 = 18;
+
 /// First feature level at which a VM has its own time to shut down.
 pub const STOP_GRACE_LEVEL: u32 = 18;
 

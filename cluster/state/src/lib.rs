@@ -26,6 +26,7 @@ mod node;
 mod outcome;
 pub mod plan;
 mod project;
+pub mod restore;
 pub mod scheduler;
 pub mod scheduling;
 pub mod secret;
@@ -111,6 +112,12 @@ table::define_state! {
         Version(Resource) = "version" in versions: version::VersionRecord,
         /// The newest rollout of an application by project and name.
         Rollout((String, String)) = "rollout" in rollouts: application::rollout::RolloutRecord,
+        /// The newest restore.
+        Restore(()) = "restore" in restore: restore::RestoreRecord,
+        /// A host that was not compared with the restored state.
+        Unheard(NodeId) = "unheard" in unheard: restore::UnheardRecord,
+        /// How an object differs between the restored state and the hosts.
+        Difference(restore::Subject) = "difference" in differences: restore::DifferenceRecord,
     }
     compared {
         /// Index of the newest applied log entry.

@@ -9,6 +9,7 @@ use blixard_api::VmId;
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessRefusal;
+use crate::restore::RestoreRefusal;
 use crate::secret::SecretRefusal;
 use crate::{
     ImageRecord, JobRecord, JobRefusal, KernelRecord, NetworkRecord, NetworkRefusal, NodeId, NodeRecord,
@@ -269,6 +270,9 @@ pub enum Refusal {
     /// It is not possible for this job.
     #[error("{0}")]
     Job(JobRefusal),
+    /// The cluster was restored, and this must wait.
+    #[error("{0}")]
+    Restore(RestoreRefusal),
 }
 
 fn version(now: u64) -> String {

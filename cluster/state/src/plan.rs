@@ -24,14 +24,14 @@ use crate::{DEFAULT_NETWORK, NetworkRecord, NicRecord, NodeId, State, VmRecord, 
 /// Maximum size of a plan in bytes: what an agent accepts in one message, less room for networks and content.
 pub const PLAN_BYTES_MAX: u64 = 15 << 20;
 
-/// The plan of a node; `None` while the node is unknown.
+/// The plan of a node; `None` while the node is unknown, or its host must be compared with a restored state.
 ///
 /// Equal generations mean equal plans: every command that changes what is read here also changes the
 /// generation. Below feature level 9 there is one exception: a removed VM disappears from `removed` once the
 /// agent has confirmed the removal.
 pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
-    let record = state.node(node)?;
-    let listed = || state.vms_on(node).filter(|vm| vm.unlisted_since == 0);
+    let record = state.node(node).filter(|_| !state.is_unheard(node))?;
+    let listed = || state.vms_on(node).filter(|vm| vm.unlisted_since == 0 && !state.is_missing_vm(vm.id));
     // A list that grows step by step would need twice the memory.
     let mut vms = Vec::with_capacity(listed().count());
     vms.extend(listed().map(|vm| vm_plan(state, vm)));
@@ -65,10 +65,12 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
         keep: keep.collect(),
         // VMs are started elsewhere without the agent's confirmation only where this is recorded.
         leased: state.tracks_agents() && record.offer.leased,
+        restored_at_ms: state.restored_at_ms().unwrap_or(0),
+        keeps_all: state.awaits_operator(),
         name_options: NameOptions::default(),
         volumes: state
             .volumes_on(node)
-            .filter(|volume| volume.removed_since == 0)
+            .filter(|volume| volume.removed_since == 0 && !state.is_missing_volume(volume.id))
             .map(|volume| volume_plan(volume))
             .collect(),
     })
@@ -145,6 +147,7 @@ impl Understood {
         if !self.keep {
             // The agent keeps the disk of a VM that is merely missing in the plan.
             plan.keep.clear();
+            (plan.restored_at_ms, plan.keeps_all) = (0, false);
         }
         if !self.removed_projects {
             plan.removed_projects.clear();
@@ -200,7 +203,7 @@ fn network_spec(state: &State, network: &NetworkRecord) -> NetworkSpec {
     }
 }
 
-fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
+pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
     let nic = vm.nic.as_ref().and_then(|nic| Some(nic_plan(vm, nic, state.network(&nic.network)?)));
     // The configuration of a start never changes: the agent may be about to begin it.
     let config = vm.config();
@@ -228,7 +231,7 @@ fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         module_image: config.pins.module_image,
         cmdline: if is_rescue {
             format!("{cmdline} {RESCUE_WORD}").trim_start().to_owned()
-        } else if !vm.secrets().is_empty() {
+        } else if !vm.secrets().is_empty() || state.is_incomplete(vm.id) {
             format!("{cmdline} {SECRETS_WORD}").trim_start().to_owned()
         } else {
             cmdline

@@ -54,6 +54,9 @@ fn filled() -> State {
     let key = Some(Key { text: "a/b".into(), fingerprint: blob(1).digest });
     let by = Some(r#"{"by":"user:a"}"#.into());
     cluster.state.apply(100, &Proposal { now_ms: 1, key, by, command: create_with_volume(1, "a") }).unwrap();
+    let command = Command::Job(JobCommand::Run { id: job_id(100) });
+    cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
+    cluster.state.begin_restore(102, 1);
     cluster.state
 }
 
@@ -70,7 +73,8 @@ fn stored_keys_and_their_order_are_those_of_the_releases() {
         "cluster node/1 network/default image/img kernel/default vm/{vm} answer/a/b trust join-token/ab \
          api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \
          job-output/{job}/1 version/cluster version/job/default/backup version/quota/shop version/policy//p \
-         version/image/img version/kernel/default version/api-token/ci rollout/shop/web"
+         version/image/img version/kernel/default version/api-token/ci rollout/shop/web restore unheard/1 \
+         difference/job/{job}"
     );
     let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
     assert_eq!(keys.join(" "), expected);

@@ -221,6 +221,13 @@ impl Cluster {
         self.run(Command::Node { node, change: NodeChange::Down { suspicion, settled } })
     }
 
+    /// Continues from an earlier state, as after `--force-new-cluster`.
+    pub fn restore(&mut self, backup: &State) {
+        (self.state, self.revision) = (backup.clone(), backup.revision() + (1 << 32));
+        self.now_ms += 1000;
+        self.state.begin_restore(self.revision, self.now_ms);
+    }
+
     /// Applies a command.
     pub fn run(&mut self, command: Command) -> Outcome {
         self.propose(command, None)

@@ -263,6 +263,8 @@ fn nodes_and_cluster(roles: &mut Roles<'_>) {
         (Action::NodeDelete, "DELETE /v1/nodes/two", NONE),
         (Action::ClusterTransferLeader, "POST /v1/cluster:transfer-leader", json!({"to": "one"})),
         (Action::ClusterLimitDown, "POST /v1/cluster:limit-down", json!({"percent": 50, "within_ms": 1000})),
+        (Action::ClusterReadRestore, "GET /v1/cluster/restore", NONE),
+        (Action::ClusterFinishRestore, "POST /v1/cluster:finish-restore", json!({})),
         (Action::ClusterRaiseLevel, "POST /v1/cluster:raise-level", json!({})),
         (Action::ClusterRotateAuthority, "POST /v1/cluster:rotate-authority", NONE),
     ]);

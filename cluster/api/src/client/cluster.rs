@@ -11,6 +11,7 @@ use crate::drain::DrainedVm;
 use crate::endpoint;
 use crate::placement::{DrainNode, NodePolicy, RebootNode};
 use crate::project::{ImageQuota, Quota, QuotaView};
+use crate::restore::{FinishRestore, RestoreStatus};
 use crate::server::Reloaded;
 
 impl Client {
@@ -20,6 +21,22 @@ impl Client {
     /// See [`ClientError`].
     pub async fn cluster(&self) -> Result<ClusterStatus, ClientError> {
         self.ask(to(endpoint::GetCluster, [])).await
+    }
+
+    /// Returns how the hosts differ from a restored state.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn restore_status(&self) -> Result<RestoreStatus, ClientError> {
+        self.ask(to(endpoint::GetRestore, [])).await
+    }
+
+    /// Ends the restored state.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 409 while a decision is open.
+    pub async fn finish_restore(&self, options: &FinishRestore) -> Result<RestoreStatus, ClientError> {
+        self.mutate(to(endpoint::FinishRestore, []).json(options)?).await
     }
 
     /// Lets the node read its settings again.

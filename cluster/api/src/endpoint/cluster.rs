@@ -1,7 +1,7 @@
 //! The endpoints for the cluster as a whole.
 
 use super::prelude::*;
-use crate::cluster;
+use crate::{cluster, restore};
 
 const GROUP: Group = Group { name: "cluster", description: "The cluster as a whole." };
 const LOCAL: Property = Note("Tokens cannot do this. Use the Unix socket of the node.");
@@ -45,4 +45,12 @@ endpoints! {
     /// Limit how many nodes are declared down
     LimitDown: POST "/v1/cluster:limit-down", ClusterLimitDown,
         Json<cluster::DownLimit> => Json<cluster::ClusterStatus>, [Keyed, Conditional, Tagged];
+
+    /// List how the hosts differ from a restored state
+    GetRestore: GET "/v1/cluster/restore", ClusterReadRestore,
+        NoBody => Json<restore::RestoreStatus>, [Consistent, Tagged];
+
+    /// End the restored state
+    FinishRestore: POST "/v1/cluster:finish-restore", ClusterFinishRestore,
+        Json<restore::FinishRestore> => Json<restore::RestoreStatus>, [Keyed, Conditional, Tagged];
 }

@@ -39,6 +39,9 @@ pub fn show_status(output: Output, status: &ClusterStatus) -> Result<(), CliErro
     ] {
         output.line(&format!("{what:<14} {value}"))?;
     }
+    if status.restored {
+        output.line("restored       schedules and failover are paused: blixard cluster restore status")?;
+    }
     Ok(())
 }
 

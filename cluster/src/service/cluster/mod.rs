@@ -414,6 +414,7 @@ impl Api {
                 .collect(),
             changing_voters: self.consensus.electorate().sets.len() > 1,
             rotating: state.trust().is_some_and(|trust| trust.authorities.len() > 1),
+            restored: state.is_restored(),
             applied: numbers.applied,
             last_log: numbers.last_log,
         }

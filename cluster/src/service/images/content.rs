@@ -195,6 +195,13 @@ impl Api {
         if consensus.recovered().await.is_err() {
             return;
         }
+        let keeps_all = {
+            let state = consensus.replica().state();
+            state.awaits_operator() || state.is_unheard(consensus.node())
+        };
+        if keeps_all {
+            return;
+        }
         let needed = move || consensus.replica().state().needed_on(consensus.node());
         let mut have = BTreeSet::new();
         let elsewhere = needed().elsewhere;

@@ -34,6 +34,8 @@ pub(in crate::service) fn write(api: &Api, text: &mut Text) {
     leases(api, text);
     limits(api, text);
     let state = api.consensus.replica().state();
+    let help = "1 until an operator finishes the restore of the cluster";
+    text.single("blixard_cluster_restored", help, u8::from(state.awaits_operator()));
     nodes(&state, text);
     workloads(&state, text);
     super::job_metrics::write(&state, text);

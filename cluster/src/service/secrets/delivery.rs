@@ -148,7 +148,10 @@ impl Api {
                 // Created before the look, so that it sees an attempt that ends in between.
                 let noted = self.secrets.noted.notified();
                 let vm = self.consensus.replica().state().vm(id).cloned();
-                if vm.is_some_and(|vm| self.secrets.is_supplied(&vm)) {
+                // A guest from before a restore has got its secrets from the newer state.
+                let has_newer =
+                    |vm: &VmRecord| self.consensus.replica().state().withheld_secrets(vm).count() > 0;
+                if vm.is_some_and(|vm| self.secrets.is_supplied(&vm) || has_newer(&vm)) {
                     return;
                 }
                 noted.await;

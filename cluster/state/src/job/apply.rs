@@ -200,7 +200,10 @@ impl State {
         let active = job.active().count();
         if job.runs.iter().any(|run| run.run.planned_ms == planned_ms) {
             // The schedule was changed by a node that evaluated it before this run was added.
-        } else if (active > 0 && job.settings.overlap == Overlap::Skip) || active >= ACTIVE_RUNS_MAX {
+        } else if self.was_due_in_restore(planned_ms)
+            || (active > 0 && job.settings.overlap == Overlap::Skip)
+            || active >= ACTIVE_RUNS_MAX
+        {
             job.skipped = job.skipped.saturating_add(1);
         } else {
             self.replace_active(&mut job, now_ms);

@@ -113,6 +113,14 @@ impl PortIndex {
         })
     }
 
+    /// The VMs that have some of these ports.
+    pub(crate) fn owners(&self, port: &Port) -> impl Iterator<Item = VmId> {
+        let (first, last) = (port.host, port.last_host());
+        self.meeting(port).flat_map(move |ranges| {
+            ranges.range(..=last).rev().take_while(move |(_, (end, _))| *end >= first).map(|(_, (_, vm))| *vm)
+        })
+    }
+
     /// The ranges of other VMs that contain ports from `first` to `last`, and that would meet `port`.
     fn between(&self, (first, last): (u16, u16), port: &Port, but: VmId) -> impl Iterator<Item = (u16, u16)> {
         self.meeting(port).flat_map(move |ranges| {

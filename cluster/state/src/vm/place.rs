@@ -143,7 +143,11 @@ impl State {
     /// ended or is not to run stays on a node that is down, with its disk. A fork that has not begun can only
     /// begin where it is.
     pub fn may_be_placed(&self, vm: &VmRecord) -> bool {
-        if vm.desired == Desired::Gone || vm.never_forked() || self.runs_once(vm) {
+        if self.stays_for_restore(vm)
+            || vm.desired == Desired::Gone
+            || vm.never_forked()
+            || self.runs_once(vm)
+        {
             return false;
         }
         if vm.is_released() {

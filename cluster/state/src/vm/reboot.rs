@@ -19,7 +19,7 @@ impl State {
     /// good. A VM whose guest reboots again and again, and one that could not start after a boot, first pause
     /// like VMs that have failed. The leader starts them afterwards.
     pub(crate) fn start_interrupted(&mut self, vm: &mut VmRecord) {
-        if !self.starts_interrupted() || !vm.has_ended_unasked() {
+        if !self.starts_interrupted() || !vm.has_ended_unasked() || self.is_incomplete(vm.id) {
             return;
         }
         let has_rebooted = vm.has_rebooted();

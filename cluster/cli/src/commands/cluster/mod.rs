@@ -1,11 +1,14 @@
 //! `cluster`: commands for the cluster as a whole.
 
+mod restore;
+
 use std::time::Duration;
 
 use blixard_api::cluster::{Authorities, DownLimit, InitCluster, RaiseLevel, TransferLeader};
 use clap::Subcommand;
 
-use super::token::{self, JoinTokenCommand};
+use self::restore::RestoreCommand;
+use crate::commands::token::{self, JoinTokenCommand};
 use crate::error::CliError;
 use crate::options::addresses::{HostAddresses, OUTSIDE};
 use crate::output::cluster::show_status;
@@ -55,6 +58,9 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "TIME", default_value = "1m", value_parser = units::parse_duration)]
         within: Duration,
     },
+    /// After --force-new-cluster: list what differs, and let automatic work continue
+    #[command(subcommand)]
+    Restore(RestoreCommand),
     /// Join tokens: create, list, revoke
     #[command(subcommand)]
     Token(JoinTokenCommand),
@@ -96,6 +102,7 @@ pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, C
         ClusterCommand::LimitDown { percent, within } => {
             client.limit_down(&DownLimit { percent, within_ms: milliseconds(within) }).await?
         }
+        ClusterCommand::Restore(command) => return restore::restore(context, command).await,
         ClusterCommand::Token(command) => return token::join_token(context, command).await,
     };
     show_status(context.output, &status)?;

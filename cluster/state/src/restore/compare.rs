@@ -1,0 +1,66 @@
+//! Derives the commands that compare one host with the state. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_agent_api::{HostPlan, NamedVolumePlan, VmPlan};
+
+use super::{HostVm, NewerPlan, RestoreCommand};
+use crate::{Command, NodeId, Observed, State};
+
+/// Most VMs or volumes in one log entry.
+const BATCH: usize = 32;
+
+impl State {
+    /// Whether the stored plan of a host that was not compared yet has changes that this state has lost.
+    pub fn is_behind(&self, node: NodeId, stored: &HostPlan) -> bool {
+        let is_ours = self.cluster().is_some_and(|cluster| [0, cluster.plan_base].contains(&stored.cluster));
+        // A host that was compared, removed and added again has VMs that have moved or were removed.
+        let is_lost = stored.restored_at_ms != self.incarnation();
+        is_ours
+            && is_lost
+            && self.unheard.get(&node).is_some_and(|host| stored.generation.0 > host.generation)
+    }
+}
+
+/// The commands for a host with this stored plan, which must be applied in order.
+pub fn commands(
+    state: &State,
+    node: NodeId,
+    stored: &HostPlan,
+    observed: impl Fn(&VmPlan) -> Option<Observed>,
+) -> Vec<Command> {
+    let command = |step| Command::Restore(Box::new(step));
+    if !state.is_behind(node, stored) {
+        return vec![command(RestoreCommand::Compared { node, newer: None })];
+    }
+    let networks: BTreeMap<_, _> = stored.networks.iter().map(|network| (&network.name, network)).collect();
+    let host_vm = |plan: &VmPlan| HostVm {
+        plan: plan.clone(),
+        network: plan.nic.as_ref().and_then(|nic| networks.get(&nic.spec.network).copied().cloned()),
+        observed: observed(plan).unwrap_or(Observed::nothing(0)),
+    };
+    // A VM needs the volumes that it mounts, and a snapshot needs its volume or VM.
+    let mounted: BTreeSet<_> =
+        stored.vms.iter().flat_map(|vm| &vm.mounts).map(|mount| mount.volume).collect();
+    let (mut first, last): (Vec<_>, Vec<_>) = stored
+        .volumes
+        .iter()
+        .cloned()
+        .partition(|volume| mounted.contains(&volume.id) || !is_snapshot(volume));
+    first.sort_by_key(is_snapshot);
+    let volumes = |part: &[NamedVolumePlan]| RestoreCommand::Volumes(node, part.to_vec());
+    let vms = |part: &[VmPlan]| RestoreCommand::Vms(node, part.iter().map(&host_vm).collect());
+    let used: BTreeSet<_> = stored.vms.iter().filter_map(|vm| Some(&vm.nic.as_ref()?.spec.network)).collect();
+    let newer = NewerPlan {
+        generation: stored.generation.0,
+        networks: stored.networks.iter().filter(|network| used.contains(&network.name)).cloned().collect(),
+        blobs: stored.blobs.clone(),
+    };
+    let steps = first.chunks(BATCH).map(volumes).chain(stored.vms.chunks(BATCH).map(vms));
+    let steps = steps.chain(last.chunks(BATCH).map(volumes));
+    steps.chain([RestoreCommand::Compared { node, newer: Some(newer) }]).map(command).collect()
+}
+
+pub(super) fn is_snapshot(volume: &NamedVolumePlan) -> bool {
+    volume.name.contains('@')
+}

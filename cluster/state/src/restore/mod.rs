@@ -1,0 +1,275 @@
+//! A cluster that was created again from an older state: a backup, or the data of one member.
+//!
+//! Its hosts may be ahead of that state. A host gets no plan until its node has compared the state with the
+//! plan that the agent has stored, and the state has adopted what is newer. `DESIGN.md` gives the reasons.
+//!
+//! * `apply`: begins and ends the restored state, and ends the comparison of a host
+//! * `compare`: derives the commands for one host
+//! * `vms`, `config`, `volumes`, `networks`: turn the parts of a plan into records
+//! * `pause`: what must wait meanwhile
+//! * `differences`: what the operator sees, and has to decide
+
+mod apply;
+pub mod compare;
+mod config;
+mod differences;
+mod networks;
+mod pause;
+#[cfg(test)]
+mod tests;
+mod vms;
+mod volumes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use blixard_agent_api::{BlobRef, NamedVolumePlan, VmPlan};
+use blixard_api::restore::FinishRestore;
+use blixard_api::{JobId, VmId, VolumeId};
+use blixard_netd_api::NetworkSpec;
+use serde::{Deserialize, Serialize};
+
+use crate::changes::Item;
+use crate::table::{KeyPart, Record};
+use crate::{NodeId, Observed, Refusal, Resource, State};
+
+/// The newest restore. The record stays after its end, for hosts that return later.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoreRecord {
+    /// The revision at which it began. What has a lower one is from the older state.
+    revision: u64,
+    /// When the operator ended it, in milliseconds of Unix time.
+    finished_at_ms: Option<u64>,
+    /// Images and kernels that hosts were to keep, and that no record named.
+    content: BTreeSet<BlobRef>,
+    /// The starts of guests that may have newer values of secrets than the state.
+    guests: BTreeMap<VmId, u64>,
+}
+
+impl Record for RestoreRecord {
+    type Key = ();
+
+    fn key(&self) {}
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        Vec::new()
+    }
+}
+
+/// A host that was not compared with the state yet. The record outlives the removal of its node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UnheardRecord {
+    node: NodeId,
+    name: String,
+    /// Generation of its plan in the older state; 0 for a node that has joined since.
+    generation: u64,
+    /// Its VMs and volumes in the older state, as far as no host has confirmed them.
+    awaited: BTreeSet<VmId>,
+    /// What users have asked of these VMs since. That is newer than any stored plan.
+    orders: BTreeMap<VmId, Order>,
+    /// What was adopted from it. A node that restarts repeats its comparison.
+    adopted: BTreeSet<VmId>,
+    /// The operator does not wait for it.
+    is_given_up: bool,
+}
+
+impl Record for UnheardRecord {
+    type Key = NodeId;
+
+    fn key(&self) -> NodeId {
+        self.node
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        Vec::new()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Order {
+    Start,
+    Restart,
+    Stop,
+}
+
+/// How one object differs between the older state and the hosts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DifferenceRecord {
+    subject: Subject,
+    notes: BTreeSet<Note>,
+}
+
+impl Record for DifferenceRecord {
+    type Key = Subject;
+
+    fn key(&self) -> Subject {
+        self.subject.clone()
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        Vec::new()
+    }
+}
+
+/// What a difference is about.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Subject {
+    /// A VM.
+    Vm(VmId),
+    /// A named volume.
+    Volume(VolumeId),
+    /// A network by its full name.
+    Network(String),
+    /// A job.
+    Job(JobId),
+    /// An application by project and name.
+    Application(String, String),
+    /// The quota of a project.
+    Quota(String),
+    /// A node.
+    Node(NodeId),
+}
+
+impl KeyPart for Subject {}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Vm(id) => write!(f, "vm/{id}"),
+            Self::Volume(id) => write!(f, "volume/{id}"),
+            Self::Network(name) => write!(f, "network/{name}"),
+            Self::Job(id) => write!(f, "job/{id}"),
+            Self::Application(project, name) => write!(f, "application/{project}/{name}"),
+            Self::Quota(project) => write!(f, "quota/{project}"),
+            Self::Node(id) => write!(f, "node/{id}"),
+        }
+    }
+}
+
+/// One difference. `differences.rs` has the texts.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Note {
+    /// It is newer than the state.
+    New,
+    /// These properties are now as on its host.
+    Adopted(String),
+    /// It has lost this to another object.
+    Yielded(String),
+    /// Its host no longer has it. It is on no plan.
+    Missing,
+    /// It was stopped for this reason.
+    Stopped(String),
+    /// Plans do not name the secrets of a VM.
+    UnknownSecrets,
+    /// The plan of a rescue has no workload.
+    UnknownWorkload,
+    /// The node has a VM or volume with this name that was not adopted.
+    LeftOut(String),
+    /// This run of a job may have taken place.
+    RunDropped(u64),
+    /// The cluster no longer maintains the application.
+    Unmaintained,
+    QuotaRaised,
+    DrainEnded,
+}
+
+/// A VM as its host has it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostVm {
+    plan: VmPlan,
+    /// The network of its nic.
+    network: Option<NetworkSpec>,
+    observed: Observed,
+}
+
+/// A step after a restore. The first three have no effect once the host has been compared.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestoreCommand {
+    /// Adopts volumes from the stored plan of a node's agent.
+    Volumes(NodeId, Vec<NamedVolumePlan>),
+    /// Adopts VMs from it.
+    Vms(NodeId, Vec<HostVm>),
+    /// Ends the comparison, so that the host gets plans.
+    Compared {
+        /// The node.
+        node: NodeId,
+        /// The rest of the stored plan, if that is newer than the state.
+        newer: Option<NewerPlan>,
+    },
+    /// Ends the restored state. Legal if the options cover each difference that needs a decision.
+    Finish(FinishRestore),
+}
+
+/// A stored plan without its VMs and volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewerPlan {
+    generation: u64,
+    /// The networks that have VMs on the host.
+    networks: Vec<NetworkSpec>,
+    blobs: Vec<BlobRef>,
+}
+
+impl RestoreCommand {
+    /// Name of the variant, for logs and metrics.
+    pub fn kind(&self) -> &'static str {
+        if matches!(self, Self::Finish(_)) { "finish_restore" } else { "compare_host" }
+    }
+
+    /// See [`Command::configures`](crate::Command::configures).
+    pub(crate) fn configures(&self) -> Option<Resource> {
+        matches!(self, Self::Finish(_)).then_some(Resource::Cluster)
+    }
+}
+
+/// Why a restored cluster refuses a command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum RestoreRefusal {
+    /// The record may be outdated.
+    #[error("the cluster was restored, and no host has confirmed {0:?} since")]
+    Unconfirmed(String),
+    /// The VM may run on a host that was not compared.
+    #[error("the cluster was restored, and {vm:?} may have moved to {host}, which has not answered since")]
+    MayRunElsewhere {
+        /// Name of the VM.
+        vm: String,
+        /// Name of such a host.
+        host: String,
+    },
+    /// The VM would start without a part of its configuration.
+    #[error("the cluster was restored, and does not know the secrets or the command of {0:?}")]
+    Incomplete(String),
+    /// The cluster does not do this by itself now.
+    #[error("this is paused until the restore is finished")]
+    Paused,
+    /// The operator has named a host for which the cluster does not wait.
+    #[error("the cluster does not wait for a host {0:?}")]
+    NoHost(String),
+    /// Differences need a decision.
+    #[error("{first}; open decisions in all: {count}")]
+    Undecided {
+        /// One of them.
+        first: String,
+        /// How many there are.
+        count: usize,
+    },
+}
+
+impl From<RestoreRefusal> for Refusal {
+    fn from(refusal: RestoreRefusal) -> Self {
+        Self::Restore(refusal)
+    }
+}
+
+/// A name for an object that cannot keep its own. It ends with the id, and has at most 63 characters.
+fn other_name(name: &str, id: VmId, is_taken: impl Fn(&str) -> bool) -> String {
+    let stem: String = name.chars().take(48).collect();
+    let with = |number: u32| format!("{stem}-{:06x}", (id.to_u128() & 0xff_ffff) + u128::from(number));
+    (0..u32::MAX).map(with).find(|name| !is_taken(name)).unwrap_or_else(|| with(0))
+}

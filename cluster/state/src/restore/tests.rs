@@ -1,0 +1,164 @@
+//! Restores a state, and compares it with the plans of the state that was lost.
+
+use blixard_agent_api::{HostPlan, Run, VmPlan};
+use blixard_api::project::Quota;
+use blixard_api::restore::FinishRestore;
+use blixard_api::vm::{Desired, Phase};
+
+use super::{RestoreCommand, RestoreRefusal, compare};
+use crate::job::apply::tests::job;
+use crate::plan::plan_for;
+use crate::secret::{Sealed, SecretChange, SecretCommand};
+use crate::testing::{Cluster, create, create_with_volume, id, job_id, kernel, tell};
+use crate::{Command, JobCommand, KernelRecord, NodeChange, NodeId, Observed, Outcome, State, VmChange};
+
+fn two_nodes() -> Cluster {
+    let mut cluster = Cluster::with_nodes(16, 2);
+    run(&mut cluster, [tell(2), Command::Node { node: 1, change: NodeChange::Leased(true) }]);
+    cluster
+}
+
+fn run(cluster: &mut Cluster, commands: impl IntoIterator<Item = Command>) {
+    for command in commands {
+        cluster.run(command).unwrap();
+    }
+}
+
+/// The commands for a host whose guests have followed the plan of this state.
+fn comparison(cluster: &Cluster, node: NodeId, lost: &State) -> Vec<Command> {
+    let observed = |plan: &VmPlan| {
+        let phase = if plan.run == Run::Running { Phase::Running } else { Phase::Stopped };
+        Some(Observed { phase, guest_ready: true, ..Observed::nothing(plan.start.0) })
+    };
+    compare::commands(&cluster.state, node, &plan_for(lost, node).unwrap(), observed)
+}
+
+fn hear(cluster: &mut Cluster, node: NodeId, lost: &State) -> HostPlan {
+    assert_eq!(plan_for(&cluster.state, node), None);
+    // A node that restarts repeats commands.
+    let commands = comparison(cluster, node, lost);
+    run(cluster, commands.into_iter().flat_map(|command| [command.clone(), command]));
+    plan_for(&cluster.state, node).unwrap()
+}
+
+/// Runs commands, and goes back to the state before them. Returns the lost state.
+fn lose(cluster: &mut Cluster, commands: impl IntoIterator<Item = Command>) -> State {
+    let backup = cluster.state.clone();
+    run(cluster, commands);
+    let lost = cluster.state.clone();
+    cluster.restore(&backup);
+    lost
+}
+
+fn finish(cluster: &mut Cluster, options: FinishRestore) -> Outcome {
+    cluster.run(Command::Restore(Box::new(RestoreCommand::Finish(options))))
+}
+
+fn restart(number: u128) -> Command {
+    Command::RestartVm { id: id(number), grace_ms: 1, if_generation: None }
+}
+
+#[test]
+fn a_vm_that_was_created_again_gets_the_name_the_volume_and_room_in_the_quota() {
+    let mut cluster = Cluster::new(16);
+    let quota =
+        Command::SetQuota { project: "default".into(), quota: Quota { vms: Some(1), ..Quota::default() } };
+    run(&mut cluster, [quota, create_with_volume(1, "db")]);
+    let remove = Command::DeleteVm { id: id(1), force: true, if_generation: None };
+    let lost =
+        lose(&mut cluster, [remove, Command::ForgetVm { id: id(1), epoch: 1 }, create_with_volume(2, "db")]);
+    let (plan, stored) = (hear(&mut cluster, 1, &lost), plan_for(&lost, 1).unwrap());
+    assert_eq!(plan.vms, [VmPlan { has_volume: true, ..stored.vms[0].clone() }]);
+    assert_eq!((plan.volumes, plan.keeps_all), (stored.volumes, true));
+    finish(&mut cluster, FinishRestore::default()).unwrap_err();
+    finish(&mut cluster, FinishRestore { forget_missing: true, ..FinishRestore::default() }).unwrap();
+    let plan = plan_for(&cluster.state, 1).unwrap();
+    assert!(plan.removed.is_empty() && plan.keep[&id(1)].stays && !plan.keeps_all);
+}
+
+#[test]
+fn a_vm_that_has_failed_over_is_on_one_plan_in_whichever_order_the_hosts_answer() {
+    for (order, desired) in [([2, 1], Desired::Running), ([1, 2], Desired::Stopped)] {
+        let mut cluster = two_nodes();
+        run(&mut cluster, [create(1, "web")]);
+        let cut_off = cluster.state.clone();
+        let down = Command::Node { node: 1, change: NodeChange::ForceDown };
+        let lost = lose(
+            &mut cluster,
+            [down, Command::Vm { id: id(1), epoch: 1, change: VmChange::Place { node: 2 } }],
+        );
+        for node in order {
+            hear(&mut cluster, node, if node == 1 { &cut_off } else { &lost });
+        }
+        let vm = cluster.state.vm(id(1)).unwrap();
+        assert_eq!((vm.node, vm.epoch, vm.desired), (2, 2, desired));
+        assert!(plan_for(&cluster.state, 1).unwrap().vms.is_empty());
+        assert_eq!(finish(&mut cluster, FinishRestore::default()).is_ok(), desired == Desired::Running);
+    }
+}
+
+#[test]
+fn what_users_ask_before_the_comparison_is_not_undone() {
+    let mut cluster = Cluster::new(16);
+    run(&mut cluster, [create(1, "a"), create(2, "b"), create(3, "c")]);
+    let lost = lose(&mut cluster, [restart(1), restart(1), restart(2)]);
+    let stop = Command::StopVm { id: id(2), grace_ms: 1, if_generation: None };
+    run(&mut cluster, [restart(1), stop, Command::DeleteVm { id: id(3), force: true, if_generation: None }]);
+    let planned: Vec<_> = hear(&mut cluster, 1, &lost).vms.iter().map(|vm| (vm.start.0, vm.run)).collect();
+    assert_eq!(planned, [(4, Run::Running), (2, Run::Stopped { grace_ms: 1 })]);
+}
+
+#[test]
+fn after_a_lost_majority_failover_waits_for_the_operator_and_due_runs_are_skipped() {
+    let mut cluster = two_nodes();
+    let mut new = job(|_| ());
+    new.next_ms = Some(cluster.now_ms);
+    run(&mut cluster, [create(1, "web"), Command::Job(JobCommand::Put(Box::new(new)))]);
+    let lost = lose(&mut cluster, []);
+    hear(&mut cluster, 2, &lost);
+    cluster.lose(1).unwrap();
+    assert_eq!(cluster.state.restore_differences(), []);
+    assert!(!cluster.state.may_be_placed(cluster.state.vm(id(1)).unwrap()));
+    finish(&mut cluster, FinishRestore { without: vec!["one".into()], ..FinishRestore::default() }).unwrap();
+    assert!(cluster.state.may_be_placed(cluster.state.vm(id(1)).unwrap()));
+    for runs in [0, 1] {
+        let job = cluster.state.jobs().next().unwrap();
+        let (planned_ms, next_ms) = (job.next_ms.unwrap(), Some(cluster.now_ms + 1));
+        let plan = JobCommand::Plan { id: job_id(100), planned_ms, next_ms, schedule: job.schedule() };
+        run(&mut cluster, [Command::Job(plan)]);
+        assert_eq!(cluster.state.jobs().next().unwrap().last_run, runs);
+    }
+}
+
+#[test]
+fn guests_keep_their_secrets_and_a_vm_does_not_start_without_unknown_ones() {
+    let change = SecretChange::Set(Sealed { key: "k".into(), data: "d".into() });
+    let set = SecretCommand { project: "default".into(), name: "db".into(), if_generation: None, change };
+    let set = Command::Secret(Box::new(set));
+    let with_secret = |number, name| {
+        let mut command = create(number, name);
+        let Command::CreateVm { attachments, .. } = &mut command else { panic!() };
+        attachments.secrets = serde_json::from_str(r#"[{"name":"db"}]"#).unwrap();
+        command
+    };
+    let mut cluster = Cluster::new(16);
+    let kernel = Command::PutKernel(Box::new(KernelRecord { takes_secrets: true, ..kernel("default") }));
+    run(&mut cluster, [kernel, set.clone(), with_secret(1, "older")]);
+    let lost = lose(&mut cluster, [with_secret(2, "newer")]);
+    assert_eq!(hear(&mut cluster, 1, &lost).vms[1].run, Run::Running);
+    assert_eq!(cluster.run(restart(2)), Err(RestoreRefusal::Incomplete("newer".into()).into()));
+    let options = FinishRestore { accept_vms: true, ..FinishRestore::default() };
+    assert_eq!(cluster.state.withheld_secrets(cluster.state.vm(id(1)).unwrap()).count(), 1);
+    finish(&mut cluster, options.clone()).unwrap_err();
+    run(&mut cluster, [set]);
+    finish(&mut cluster, options).unwrap();
+}
+
+#[test]
+fn an_older_level_gets_no_records_that_its_release_cannot_load() {
+    let mut cluster = Cluster::at_level(16, 17);
+    run(&mut cluster, [Command::Job(JobCommand::Put(Box::new(job(|settings| settings.schedule = None))))]);
+    let lost = lose(&mut cluster, []);
+    assert_eq!(cluster.state.keys(), lost.keys());
+    assert_eq!(cluster.state.jobs().next().unwrap().failed, 1, "the waiting run may have taken place");
+}

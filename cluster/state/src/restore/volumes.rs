@@ -1,0 +1,115 @@
+//! Adopts a named volume from the stored plan of its host.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use blixard_agent_api::NamedVolumePlan;
+use blixard_api::VolumeId;
+
+use super::compare::is_snapshot;
+use super::{Note, Subject, other_name};
+use crate::volume::Original;
+use crate::{NodeId, State, VmRecord, VolumeRecord};
+
+impl State {
+    pub(super) fn adopt_volume(&mut self, node: NodeId, plan: &NamedVolumePlan, now_ms: u64) {
+        let id = VolumeId::from_untyped(plan.id);
+        let known = self.volume(id).cloned();
+        let fits = known.as_ref().map_or(!plan.project.is_empty() && !self.has_disk_id(plan.id), |known| {
+            (plan.project.is_empty() || known.project == plan.project)
+                && known.node.is_none_or(|it| it == node)
+        });
+        if !fits || self.was_removed(plan.id) {
+            return self.note(Subject::Node(node), Note::LeftOut(format!("{}/{}", plan.project, plan.name)));
+        }
+        self.confirm(node, plan.id);
+        self.settle(&Subject::Volume(id), |note| matches!(note, Note::Missing | Note::Yielded(_)));
+        let mut volume = known.as_deref().cloned().unwrap_or_else(|| self.newer_volume(plan, now_ms));
+        (volume.node, volume.name) = (Some(node), plan.name.clone());
+        volume.size_mib = volume.size_mib.max(plan.size_bytes >> 20);
+        volume.exists |= plan.exists;
+        let note = self.claim_name(node, &mut volume).or(match known {
+            None => Some(Note::New),
+            Some(known) => (known.name != volume.name || known.size_mib != volume.size_mib)
+                .then(|| Note::Adopted("name or size".into())),
+        });
+        if let Some(note) = note {
+            self.note(Subject::Volume(id), note);
+        }
+        let project = volume.project.clone();
+        self.replace_volume(volume);
+        self.fit_quota(&project);
+    }
+
+    fn newer_volume(&self, plan: &NamedVolumePlan, now_ms: u64) -> VolumeRecord {
+        VolumeRecord {
+            id: VolumeId::from_untyped(plan.id),
+            project: plan.project.clone(),
+            name: plan.name.clone(),
+            size_mib: 0,
+            node: None,
+            generation: 1,
+            created_at_ms: now_ms,
+            labels: BTreeMap::new(),
+            exists: false,
+            problem: None,
+            copy_of: self.original_of(plan),
+            snapshot: is_snapshot(plan),
+            import: plan.import,
+            removed_since: 0,
+        }
+    }
+
+    /// A plan names the original only until the copy exists. After that, the name of a snapshot shows it.
+    fn original_of(&self, plan: &NamedVolumePlan) -> Option<Original> {
+        let source = plan.name.split_once('@').map(|(source, _)| source);
+        let by_name = || {
+            let volume = self.volume_named(&plan.project, source?).map(|volume| volume.id.untyped());
+            volume.or(self.vm_named(&plan.project, source?).map(|vm| vm.id))
+        };
+        let id = plan.copy_of.or(plan.saved.map(|saved| saved.snapshot)).or_else(by_name)?;
+        let (name, is_vm) = (source.unwrap_or_default().to_owned(), self.vm(id).is_some());
+        Some(Original { id, name, is_vm, saved: plan.saved })
+    }
+
+    /// Frees the name of a volume, or gives it another one if a confirmed volume has that name.
+    fn claim_name(&mut self, node: NodeId, volume: &mut VolumeRecord) -> Option<Note> {
+        let rival =
+            self.volume_named(&volume.project, &volume.name).filter(|it| it.id != volume.id).cloned()?;
+        let is_unconfirmed = self.is_unconfirmed(rival.id.untyped());
+        // VMs that were created for this host after the restore also mean the volume that it has.
+        if rival.node.is_none() || (rival.node == Some(node) && (is_unconfirmed || !rival.exists)) {
+            volume.labels.clone_from(&rival.labels);
+            self.confirm(node, rival.id.untyped());
+            self.set_aside(&rival, volume.id);
+            return Some(Note::Adopted("the newer volume with this name".into()));
+        }
+        let note = Note::Yielded(format!("its name {}", rival.name));
+        let free = |id: VolumeId| {
+            other_name(&rival.name, id.untyped(), |name| self.volume_named(&rival.project, name).is_some())
+        };
+        if !is_unconfirmed {
+            volume.name = free(volume.id);
+            return Some(note);
+        }
+        let name = free(rival.id);
+        self.replace_volume(VolumeRecord { name, ..VolumeRecord::clone(&rival) });
+        self.note(Subject::Volume(rival.id), note);
+        None
+    }
+
+    /// Stores a record. Its VMs follow a change of its name.
+    fn replace_volume(&mut self, volume: VolumeRecord) {
+        if let Some(before) = self.volume(volume.id).filter(|before| before.name != volume.name).cloned() {
+            for user in self.users_of(&before.project, &before.name).cloned().collect::<Vec<_>>() {
+                let mut vm = VmRecord::clone(&user);
+                let mounts = Arc::make_mut(&mut vm.attachments).mounts.iter_mut();
+                mounts
+                    .filter(|it| it.volume == before.name)
+                    .for_each(|it| it.volume.clone_from(&volume.name));
+                self.replace_vm(vm);
+            }
+        }
+        self.put_volume(volume);
+    }
+}
