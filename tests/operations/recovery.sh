@@ -142,6 +142,10 @@ one_of_three_voters_continues() {
     # rig2 stays listed, because it has a VM.
     try holds '(map(.name) | sort) == ["rig0", "rig2"]' node ls
     soon 60 blixard token create after-recovery
+    try holds .restored cluster status
+    refused blixard cluster restore finish
+    soon 120 documented rig0 how-to/repair.md 'blixard cluster restore finish --without NODE' \
+        'NODE=rig1 --without rig2'
     kept_running steady
 }
 
@@ -152,38 +156,32 @@ a_backup_is_made() {
     try grep -q '^node/identity/.' "$folder/backup"
     try test -d $node_folder/secret-keys
     refused grep -e secret-keys -e blixard.reserve "$folder/backup"
+    is 600 stat -c %a /root/images.tar
+    digest=$(blixard inspect steady | jq -r '.[0].image_digest')
+    try has "agent/blobs/${digest#sha256:}" tar -tf /root/images.tar
 }
 
 the_backup_is_restored() {
     start_vm newer rig0 -v fresh:/data
     try blixard exec newer sh -c 'echo fresh >/data/marker && sync'
-    note_boots steady
+    note_boots steady newer
     rm -rf $node_folder/raft.old
     try as_written rig0 how-to/back-up.md '-xzf node.tar.gz'
-    kept_running steady
-    refused blixard inspect newer
+    try as_written rig0 how-to/back-up.md '-xf images.tar'
+    kept_running steady newer
     try test -d $node_folder/raft.old/audit
 }
 
-# kept_disk NAME: prints the id of the newest kept disk of this VM or volume on rig0.
-kept_disk() {
-    blixard volume ls --kept --node rig0 -o json |
-        jq -er --arg name "$1" 'map(select(.vm_name == $name and .stays)) | max_by(.kept_at_ms) | .id'
-}
-# `steady` takes the disk and the volume, which saves the start of another VM.
-newer_disks_are_used_again() {
-    soon 300 kept_disk newer
-    if ! blixard volume inspect fresh >/dev/null 2>&1; then
-        soon 300 kept_disk fresh
-        try documented rig0 how-to/back-up.md 'blixard volume adopt ID' "ID=$(kept_disk fresh)"
-    fi
-    disk=$(kept_disk newer)
-    try logged rig0 agent "blixard volume attach $disk VM"
-    try blixard stop steady
-    try blixard update -v fresh:/data steady
-    try blixard volume attach "$disk" steady
-    try blixard start steady
-    is "$(printf 'newer\nfresh')" blixard exec steady cat /marker /data/marker
+the_restore_is_finished() {
+    try holds 'any(.differences[]; .name == "newer")' cluster restore status
+    # The node of rig2 is still stopped.
+    refused blixard cluster restore finish
+    try blixard node down --force rig2
+    try as_written rig0 how-to/back-up.md 'cluster restore finish'
+    try holds '.restored | not' cluster status
+    soon 300 blixard restart newer
+    is "$(printf 'newer\nfresh')" blixard exec newer cat /marker /data/marker
+    try blixard rm -f newer
 }
 
 has_the_kept_disk() {

@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
-use crate::harness::{Case, Cluster, case, stays, within};
+use crate::harness::{Case, Cluster, case, stays, until, within};
 
 pub const ALL: &[Case] = &[
     case!(2, a_vm_that_was_restarted_since_the_backup_is_thawed),
     case!(1, a_vm_that_went_back_to_a_snapshot_since_the_backup_obeys),
     case!(1, a_vm_does_not_go_back_to_a_volume_that_was_replaced),
-    case!(1, a_restore_repeats_no_job_and_revives_no_token).long(),
+    case!(1, newer_vms_volumes_and_networks_are_adopted_each_time),
+    case!(1, a_restore_ends_only_when_each_decision_is_made),
+    case!(2, a_host_that_answers_after_the_end_is_adopted_too),
+    case!(2, a_vm_that_has_moved_to_a_removed_node_runs_once),
+    case!(1, a_restore_repeats_no_job_and_lists_revived_tokens).long(),
     case!(1, a_backup_has_the_images_and_a_restore_deletes_no_newer_ones).long(),
 ];
 
@@ -45,7 +49,7 @@ fn a_vm_does_not_go_back_to_a_volume_that_was_replaced(c: &Cluster) {
     c.has("db", "/data/file", "newest");
 }
 
-fn a_restore_repeats_no_job_and_revives_no_token(c: &Cluster) {
+fn a_restore_repeats_no_job_and_lists_revived_tokens(c: &Cluster) {
     let former = c.member("default", "user");
     let monthly = c.good("date -u -d '+75 sec' '+%-M %-H %-d * *'");
     c.good(format!("blixard run --pull never --name invoices --schedule '{monthly}' img exit 0"));
@@ -54,7 +58,11 @@ fn a_restore_repeats_no_job_and_revives_no_token(c: &Cluster) {
     within(Duration::from_secs(120), "the job has run", || c.get("jobs/invoices")["succeeded"] == 1);
     c.restore_backup(|| ());
     stays(10, "the job has run once", || c.starts("invoices-1") == 1);
+    c.good("blixard cluster restore status | grep 'token rm default-user' | sh");
     former.fails("blixard ps", "token");
+    c.good("blixard cluster restore finish");
+    until("the run is skipped", || c.get("jobs/invoices")["skipped"] == 1);
+    assert_eq!(c.starts("invoices-1"), 1);
 }
 
 fn a_backup_has_the_images_and_a_restore_deletes_no_newer_ones(c: &Cluster) {
@@ -73,4 +81,95 @@ fn a_backup_has_the_images_and_a_restore_deletes_no_newer_ones(c: &Cluster) {
     stays(760, "the newer images exist", || c.quietly(&both).is_good);
     c.good("blixard restart web");
     c.has("web", "/version", "two");
+}
+
+fn until_compared(c: &Cluster, host: &str) {
+    until("the host is compared", || {
+        let status = c.json("cluster restore status");
+        status["unheard_hosts"].as_array().unwrap().iter().all(|unheard| unheard["name"] != host)
+    });
+}
+
+fn newer_vms_volumes_and_networks_are_adopted_each_time(c: &Cluster) {
+    let shop = c.in_project("shop");
+    c.run("--name web -e MODE=old img serve");
+    c.run("--name idle img serve");
+    c.back_up();
+    c.image("app:2", "two");
+    c.good("blixard update --now --pull never --image app:2 -e MODE=new -m 96M web; blixard stop idle");
+    shop.run("--name db -v data:/data --publish 8080:80 img serve");
+    shop.good("blixard exec db put /data/file good; blixard volume snapshot data good");
+    let address = shop.vm("db")["addresses"].clone();
+    for starts in 1..=2 {
+        c.restore_backup(|| ());
+        until_compared(c, "n1");
+        c.good("blixard restart web");
+        c.has("web", "/version", "two");
+        c.says("blixard exec web env MODE", "new");
+        assert_eq!(c.vm("web")["spec"]["memory_mib"], 96);
+        assert_eq!((c.starts("idle"), c.starts("db")), (1, starts));
+        assert_eq!(shop.vm("db")["addresses"], address);
+        shop.good("blixard exec db put /data/file bad; blixard stop db; blixard volume restore data good");
+        shop.good("blixard start db");
+        shop.has("db", "/data/file", "good");
+        c.good("blixard cluster restore finish");
+    }
+}
+
+fn a_restore_ends_only_when_each_decision_is_made(c: &Cluster) {
+    c.run("--name gone -v old:/data img serve");
+    c.back_up();
+    c.good("blixard rm -f gone; blixard volume rm old");
+    c.image("unused", "unused");
+    c.run("--name newer img serve");
+    c.restore_backup(|| ());
+    until_compared(c, "n1");
+    c.says("blixard cluster status", "paused");
+    c.says("blixard doctor || true", "cluster restore status");
+    c.good("blixard restart newer");
+    c.fails("blixard cluster restore finish", "vm gone");
+    c.fails("blixard cluster restore finish --forget-missing", "image sha256:");
+    c.fails("blixard cluster restore finish --without n9", "n9");
+    c.good("grep -q '\"keeps_all\":true' 1/agent/plan-more.json");
+    c.good("blixard cluster restore finish --forget-missing --delete-images; blixard cluster restore finish");
+    until("only the newer VM is left", || c.list("ps -a").len() == 1 && c.list("volume ls").is_empty());
+    assert_eq!((c.starts("gone"), c.starts("newer")), (1, 2));
+}
+
+fn a_host_that_answers_after_the_end_is_adopted_too(c: &Cluster) {
+    c.run("--name db --constraint node=n2 -v data:/data img serve");
+    c.good("blixard volume snapshot data empty");
+    c.back_up();
+    c.good("blixard stop db; blixard volume restore data empty; blixard start db");
+    c.good("blixard exec db put /data/file newest");
+    c.stop("node", 2);
+    c.restore_backup(|| ());
+    until_compared(c, "n1");
+    c.fails("blixard update -m 96M db", "no host has confirmed");
+    c.fails("blixard cluster restore finish", "host n2");
+    c.good("blixard cluster restore finish --without n2");
+    c.start("node", 2);
+    until_compared(c, "n2");
+    c.says("blixard cluster restore status", "the newer volume");
+    c.until("blixard restart db");
+    c.has("db", "/data/file", "newest");
+}
+
+fn a_vm_that_has_moved_to_a_removed_node_runs_once(c: &Cluster) {
+    c.good("blixard node cordon n2");
+    c.run("--name web img serve");
+    c.back_up();
+    c.good("blixard node uncordon n2; blixard node drain n1");
+    until("it has moved", || c.vm("web")["node"] == "n2" && c.vm("web")["phase"] == "running");
+    c.good("blixard exec web put /file moved");
+    c.stop("node", 2);
+    c.restore_backup(|| ());
+    until_compared(c, "n1");
+    c.fails("blixard start web", "may have moved to n2");
+    let token = c.good("mv 2/node 2/node.old; blixard -q cluster token create");
+    c.start_with("node", 2, &format!("--join {token}"));
+    until_compared(c, "n2");
+    c.until("blixard exec web get /file | grep moved");
+    c.good("blixard cluster restore finish");
+    assert_eq!((c.host_of("web"), c.starts("web")), (2, 2));
 }
