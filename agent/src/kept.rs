@@ -128,7 +128,8 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
 /// # Errors
 /// See [`KeptError`].
 pub fn put(host: &Host, id: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
-    put_in_state(host, describe(host, id, vm, false), saved, State::Leaving)
+    // The copy may be older than the VM's present image. The next plan names the right one.
+    put_in_state(host, KeptVolume { image: None, ..describe(host, id, vm, false) }, saved, State::Leaving)
 }
 
 /// Turns a saved copy into the kept volume with this description.
@@ -246,6 +247,7 @@ fn describe(host: &Host, id: VmId, vm: VmId, stays: bool) -> KeptVolume {
         went_back: core.planned.get(&vm).and_then(|plan| plan.fork).is_some_and(|fork| fork.of == vm),
         vm_removed: core.keep_plan(vm).is_some(),
         stays,
+        image: recorded.and_then(|recorded| recorded.image),
     }
 }
 
@@ -381,7 +383,7 @@ pub fn drop_outdated(host: &Host, vm: VmId) {
     }
 }
 
-/// Deletes replaced volumes that were kept for long enough, and the oldest of them if space is short. Returns
+/// Deletes replaced volumes that were kept for long enough, and more of them if space is short. Returns
 /// true if more may have to go soon.
 pub fn clean(host: &Host) -> bool {
     if host.core().keeps_all() {
@@ -486,7 +488,7 @@ fn exchange(host: &Host, volume: &KeptVolume, vm: VmId) -> Result<(), Failure> {
     host.change(vm, Vm::lost_volume);
     let recorded = host.core().vms.get(&vm).and_then(|entry| entry.recorded.clone()).unwrap_or_default();
     // From now on the volume holds a user's data, even if no VMM of this VM has ever run.
-    host.record(Recorded { ran: true, ..recorded }.admission(vm))?;
+    host.record(Recorded { ran: true, image: volume.image, ..recorded }.admission(vm))?;
     let given = rename(host, volume.id, vm).map_err(wrong)?;
     let size_bytes = given.ok_or_else(|| Failure::new(format!("the volume {} is gone", volume.id), false))?;
     host.change(vm, |entry| entry.got_volume(size_bytes));

@@ -302,8 +302,14 @@ mod tests {
 
     fn records(count: u32) -> Vec<Record> {
         let vm = |n| VmId::from_u128(u128::from(n));
-        let admit =
-            |slot| Record::Admit { vm: vm(slot), epoch: Epoch(1), slot, ran: false, project: String::new() };
+        let admit = |slot| Record::Admit {
+            vm: vm(slot),
+            epoch: Epoch(1),
+            slot,
+            ran: false,
+            project: String::new(),
+            image: None,
+        };
         let begin = |slot| Record::Begin { vm: vm(slot), start: Start(1), at_ms: 5 };
         (0..count).flat_map(|slot| [admit(slot), begin(slot)]).collect()
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_agent_api::{Epoch, Start};
+use blixard_agent_api::{BlobRef, Epoch, Start};
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::{ExitReason, VmId};
@@ -35,6 +35,9 @@ pub enum Record {
         /// The project to which its volume belongs. Older agents neither write nor keep this.
         #[serde(default, skip_serializing_if = "String::is_empty")]
         project: String,
+        /// See [`Recorded::image`]. Older agents neither write nor keep this.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        image: Option<BlobRef>,
     },
     /// The volume is complete and has its final name. From now on a missing volume counts as lost and is not
     /// created again.
@@ -158,6 +161,8 @@ pub struct Recorded {
     pub slot: Slot,
     /// The project to which its volume belongs; empty if no plan has named it.
     pub project: String,
+    /// The image with which its volume was last used. The plan may name another one for the next start.
+    pub image: Option<BlobRef>,
     /// Size of its volume in bytes, once the volume is complete.
     pub volume_bytes: Option<u64>,
     /// A VMM of it has run, or may have, so the volume holds its own data. Until then a fork can start over.
@@ -190,7 +195,8 @@ pub struct Launch {
 impl Recorded {
     /// The record that admits the VM as it is recorded here.
     pub fn admission(&self, vm: VmId) -> Record {
-        Record::Admit { vm, epoch: self.epoch, slot: self.slot, ran: self.ran, project: self.project.clone() }
+        let Self { epoch, slot, ran, image, .. } = *self;
+        Record::Admit { vm, epoch, slot, ran, project: self.project.clone(), image }
     }
 
     /// Whether the newest launch was in another boot of the host than `boot`.
@@ -230,11 +236,12 @@ impl Record {
     pub fn apply(self, recorded: Option<Recorded>) -> Option<Recorded> {
         let mut now = recorded.unwrap_or_default();
         match self {
-            Self::Admit { epoch, slot, ran, project, .. } => {
+            Self::Admit { epoch, slot, ran, project, image, .. } => {
                 now.ran |= ran;
                 now.epoch = epoch;
                 now.slot = slot;
                 now.project = project;
+                now.image = image;
             }
             Self::Volume { size_bytes, .. } => now.volume_bytes = Some(size_bytes),
             Self::Suspended { .. } => now.suspended = true,

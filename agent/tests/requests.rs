@@ -56,7 +56,7 @@ fn host(folder: &std::path::Path) -> Arc<Host> {
 fn record_launching(host: &Host, plan: &VmPlan) {
     let (vm, start) = (plan.vm, plan.start);
     for record in [
-        Record::Admit { vm, epoch: plan.epoch, slot: 0, ran: false, project: String::new() },
+        Record::Admit { vm, epoch: plan.epoch, slot: 0, ran: false, project: String::new(), image: None },
         Record::Begin { vm, start, at_ms: 1 },
         Record::Launching { vm, start, boot: host.boot_id.clone(), writes: vec![] },
     ] {

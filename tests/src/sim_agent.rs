@@ -158,6 +158,7 @@ impl World {
                 size_bytes: vm.volume.size_bytes,
                 since_ms: next.generation.0,
                 went_back: false,
+                image: None,
                 vm_removed: true,
                 stays: keep.stays,
             });

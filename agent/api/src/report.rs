@@ -123,9 +123,17 @@ pub struct KeptVolume {
     /// expire.
     #[serde(default)]
     pub stays: bool,
+    /// The image to which it holds the changes. Absent for a named volume, and if an older agent kept it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<BlobRef>,
 }
 
 impl KeptVolume {
+    /// False if the user who removed its VM has said that it has no data worth keeping.
+    pub fn may_have_data(&self) -> bool {
+        self.stays || !self.vm_removed
+    }
+
     /// Whether the agent found it without any record. It still has the identity of its VM or named volume,
     /// and nothing else is known about that.
     pub fn is_stray(&self) -> bool {

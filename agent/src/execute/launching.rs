@@ -88,6 +88,11 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     }
     // If the agent dies before it records the process, the next one finds out here whether the VMM has run.
     launch::clear_exit_record(&host.config.files_of(vm))?;
+    let outdated = host.core().recorded(vm).filter(|recorded| recorded.image != Some(plan.image)).cloned();
+    if let Some(mut recorded) = outdated {
+        recorded.image = Some(plan.image);
+        host.record(recorded.admission(vm))?;
+    }
     let (boot, writes) = (host.boot_id.clone(), disks::to_record(&plan));
     let position = host.record(Record::Launching { vm, start, boot, writes })?;
     // If a power loss erased this record, the start could run twice.

@@ -141,7 +141,8 @@ fn admit(host: &Host, vm: VmId) -> Result<(), Failure> {
         free.ok_or_else(|| Failure::refused_by_host("all user ids for VMs are taken (see --uid-count)"))?;
     // Append under the same lock, so that no other worker finds the same slot free.
     let ran = desired.is_some_and(|desired| has_history(desired, &observed));
-    let record = Record::Admit { vm, epoch: plan.epoch, slot, ran, project: plan.project.clone() };
+    let (project, image) = (plan.project.clone(), Some(plan.image));
+    let record = Record::Admit { vm, epoch: plan.epoch, slot, ran, project, image };
     host.ledger.append(&record)?;
     let entry = core.vms.entry(vm).or_default();
     entry.recorded = record.apply(entry.recorded.take());

@@ -1,5 +1,6 @@
 //! The list of kept volumes: which there are, and which have to go first. `kept.rs` keeps and deletes them.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
@@ -62,17 +63,23 @@ impl Kept {
         ignore_poison(self.volumes.lock())
     }
 
-    /// The kept volumes for the report: the newest ones, oldest first. If there are too many, those that
-    /// stay and those that expire can each have half of the list, so that neither kind hides the other.
+    /// The kept volumes for the report: the newest ones, oldest first. If there are too many, each project
+    /// has an equal share for those that stay and for those that expire, so that none hides the others.
     pub fn list(&self) -> Vec<KeptVolume> {
         let volumes = self.volumes();
         let here = volumes.values().filter(|(_, state)| *state != State::Arriving);
         let mut here: Vec<&KeptVolume> = here.map(|(volume, _)| volume).collect();
-        here.sort_by_key(|volume| (volume.since_ms, volume.id));
-        let newest = |stays: bool| here.iter().rev().copied().filter(move |volume| volume.stays == stays);
-        let for_expiring = newest(false).take(LISTED_MAX / 2).count();
-        let staying = newest(true).take(LISTED_MAX - for_expiring);
-        let mut listed: Vec<KeptVolume> = staying.chain(newest(false)).take(LISTED_MAX).cloned().collect();
+        here.sort_by_key(|volume| Reverse((volume.since_ms, volume.id)));
+        let mut counts: BTreeMap<(&str, bool), usize> = BTreeMap::new();
+        let mut ranked = Vec::with_capacity(here.len());
+        for volume in here {
+            let rank = counts.entry((&volume.project, volume.stays)).or_default();
+            *rank += 1;
+            ranked.push((*rank, volume));
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let mut listed: Vec<KeptVolume> =
+            ranked.into_iter().take(LISTED_MAX).map(|(_, volume)| volume.clone()).collect();
         listed.sort_by_key(|volume| (volume.since_ms, volume.id));
         listed
     }
@@ -95,6 +102,7 @@ impl Kept {
             size_bytes,
             since_ms: now_ms,
             went_back: false,
+            image: None,
             vm_removed: false,
             stays: true,
         };
@@ -166,7 +174,7 @@ impl Kept {
     pub fn surplus(&self, name: &str, project: &str) -> Vec<VmId> {
         let volumes = self.volumes();
         let here = volumes.values().filter(|(_, state)| *state == State::Here).map(|(volume, _)| volume);
-        let expiring = here.filter(|volume| volume.vm_removed && !volume.stays);
+        let expiring = here.filter(|volume| !volume.may_have_data());
         let of_it = expiring.filter(|volume| volume.name == name && volume.project == project);
         let mut found: Vec<(u64, VmId)> = of_it.map(|volume| (volume.since_ms, volume.id)).collect();
         found.sort_unstable();
@@ -210,16 +218,27 @@ impl Kept {
     }
 
     /// The volume to delete next because of its age or the number of volumes, and the one to delete if space
-    /// is short. Expiring disks of removed VMs go first, so that routine removals do not displace others.
+    /// is short. Disks without data go first, and then the oldest of the project that has most.
     pub fn oldest(&self, now_ms: u64) -> (Option<VmId>, Option<VmId>) {
         let volumes = self.volumes();
         let expiring = || volumes.values().filter(|(volume, _)| !volume.stays);
         let here = || expiring().filter(|(_, state)| *state == State::Here).map(|(volume, _)| volume);
         let oldest = here().min_by_key(|volume| (volume.since_ms, volume.id));
-        let first = here().min_by_key(|volume| (!volume.vm_removed, volume.since_ms, volume.id));
-        let expired = oldest.filter(|volume| is_expired(volume.since_ms, now_ms));
-        let over = expired.or_else(|| first.filter(|_| expiring().count() > KEPT_MAX));
-        (over.map(|volume| volume.id), first.map(|volume| volume.id))
+        let first_by = |weight: fn(&KeptVolume) -> u64| {
+            let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
+            for (volume, _) in volumes.values() {
+                let total = totals.entry(&volume.project).or_default();
+                *total = total.saturating_add(weight(volume));
+            }
+            let first = here().min_by_key(|volume| {
+                let total = totals.get(volume.project.as_str()).copied();
+                (volume.may_have_data(), Reverse(total), volume.since_ms, volume.id)
+            });
+            first.map(|volume| volume.id)
+        };
+        let expired = oldest.filter(|volume| is_expired(volume.since_ms, now_ms)).map(|volume| volume.id);
+        let surplus = || if expiring().count() > KEPT_MAX { first_by(|_| 1) } else { None };
+        (expired.or_else(surplus), first_by(|volume| volume.size_bytes))
     }
 }
 
@@ -248,6 +267,7 @@ mod tests {
                 size_bytes: 1,
                 since_ms,
                 went_back: false,
+                image: None,
                 vm_removed: false,
                 stays: false,
             };
@@ -266,6 +286,16 @@ mod tests {
         assert!(kept.surplus("db", "shop").is_empty() && kept.surplus("web", "bank").is_empty());
         assert_eq!(kept.oldest(NOW + 7), (None, Some(id(3))));
         assert_eq!(kept.oldest(NOW + 1 + KEPT_MS).0, Some(id(1)));
+    }
+
+    #[test]
+    fn the_project_that_has_most_loses_disks_first_and_hides_none_of_another() {
+        let (kept, id) = (kept((0..=10_000).map(|number| NOW + number)), VmId::from_u128);
+        kept.volumes().get_mut(&id(1)).unwrap().0.project = "bank".into();
+        assert_eq!(kept.oldest(NOW), (Some(id(2)), Some(id(2))));
+        assert_eq!(kept.list()[0].id, id(1));
+        kept.volumes().get_mut(&id(1)).unwrap().0.size_bytes = 10_001;
+        assert_eq!(kept.oldest(NOW), (Some(id(2)), Some(id(1))), "by number, and by size");
     }
 
     #[test]

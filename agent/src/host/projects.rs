@@ -82,18 +82,23 @@ impl Core {
 }
 
 impl Host {
-    /// Records the projects of VMs that were admitted without one. If that fails, the next plan tries again.
+    /// Records project and image of VMs whose records lack them. If that fails, the next plan tries again.
     pub fn record_projects(&self, plan: &HostPlan) {
         let mut core = self.core();
         for planned in plan.vms.iter().filter(|planned| !planned.project.is_empty()) {
             let recorded = core.vms.get_mut(&planned.vm).and_then(|entry| entry.recorded.as_mut());
-            let Some(recorded) = recorded.filter(|recorded| recorded.project.is_empty()) else { continue };
-            let with_project = Recorded { project: planned.project.clone(), ..recorded.clone() };
-            if let Err(error) = self.ledger.append(&with_project.admission(planned.vm)) {
+            let Some(recorded) = recorded else { continue };
+            let lacks_image = recorded.image.is_none() && recorded.project == planned.project;
+            if !recorded.project.is_empty() && !lacks_image {
+                continue;
+            }
+            let image = recorded.image.or(Some(planned.image));
+            let complete = Recorded { project: planned.project.clone(), image, ..recorded.clone() };
+            if let Err(error) = self.ledger.append(&complete.admission(planned.vm)) {
                 tracing::warn!(vm = %planned.vm, error = sentence(&error), "cannot record the VM's project");
                 return;
             }
-            *recorded = with_project;
+            *recorded = complete;
         }
     }
 }

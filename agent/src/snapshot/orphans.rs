@@ -7,8 +7,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use blixard_agent_api::KeptVolume;
 use blixard_agent_api::plan::MOUNTS_MAX;
+use blixard_agent_api::{BlobRef, KeptVolume};
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +32,8 @@ struct Label {
     /// The VM has got another disk, for example by a restore, so these are not the only copies of its data.
     #[serde(default)]
     replaced: bool,
+    #[serde(default)]
+    image: Option<BlobRef>,
 }
 
 fn label_path(folder: &Path, vm: VmId) -> PathBuf {
@@ -49,7 +51,8 @@ pub(super) fn write_label(host: &Host, folder: &Path, vm: VmId) -> io::Result<()
         let replaced = core.is_replaced(vm) && epochs.is_some_and(|(old, new)| new > old);
         (name, core.recorded_project(vm).to_owned(), replaced)
     };
-    let label = Label { name: name.unwrap_or_else(|| read_label(folder, vm).name), project, replaced };
+    let image = host.core().recorded(vm).and_then(|recorded| recorded.image);
+    let label = Label { name: name.unwrap_or_else(|| read_label(folder, vm).name), project, replaced, image };
     durable::replace(&label_path(folder, vm), &serde_json::to_vec(&label)?)
 }
 
@@ -64,19 +67,25 @@ fn read_label(folder: &Path, vm: VmId) -> Label {
 pub(super) fn keep_disks(host: &Host, snapshot: VmId, owners: &[VmId]) -> Result<(), SnapshotError> {
     let own = Saved { snapshot, folder: folder_of(host, snapshot) };
     let label = owners.iter().map(|owner| read_label(&own.folder, *owner)).find(|label| !label.replaced);
-    let Some(Label { name, project, .. }) = label else { return Ok(()) };
+    let Some(Label { name, project, image, .. }) = label else { return Ok(()) };
     let memory = own.folder.join(MEMORY);
     durable::remove_file(&memory)
         .and_then(|()| durable::sync_folder_of(&memory))
         .map_err(failed("delete the memory of the snapshot"))?;
-    keep_copy(host, &own, &name, &project)?;
+    keep_copy(host, &own, &name, &project, image)?;
     (0..MOUNTS_MAX).try_for_each(|index| {
-        keep_copy(host, &mounts::of_mount(&own, index), &name_of_mount(&name, index), &project)
+        keep_copy(host, &mounts::of_mount(&own, index), &name_of_mount(&name, index), &project, None)
     })
 }
 
 /// Turns a copy into a kept volume, unless it has left its snapshot already.
-pub(super) fn keep_copy(host: &Host, saved: &Saved, name: &str, project: &str) -> Result<(), SnapshotError> {
+pub(super) fn keep_copy(
+    host: &Host,
+    saved: &Saved,
+    name: &str,
+    project: &str,
+    image: Option<BlobRef>,
+) -> Result<(), SnapshotError> {
     match host.volumes.open_saved(saved).map(drop) {
         Err(VolumeError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(()),
         opened => opened.map_err(SnapshotError::Volume)?,
@@ -94,6 +103,7 @@ pub(super) fn keep_copy(host: &Host, saved: &Saved, name: &str, project: &str) -
         size_bytes: 0,
         since_ms: unix_ms(),
         went_back: false,
+        image,
         vm_removed: false,
         stays: true,
     };

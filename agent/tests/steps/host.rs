@@ -169,7 +169,14 @@ impl Host {
         match step {
             Step::Admit => {
                 let ran = has_history(desired, &self.observed(agent, Some(desired), true));
-                let admit = Record::Admit { vm, epoch: desired.epoch, slot: 0, ran, project: String::new() };
+                let admit = Record::Admit {
+                    vm,
+                    epoch: desired.epoch,
+                    slot: 0,
+                    ran,
+                    project: String::new(),
+                    image: None,
+                };
                 part!(self.records.push(admit));
             }
             Step::Begin(start) => {

@@ -56,6 +56,7 @@ mod tests {
             size_bytes: 1,
             since_ms: 1,
             went_back: false,
+            image: None,
             vm_removed: false,
             stays: true,
         };

@@ -166,6 +166,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
             size_bytes: 1 << 30,
             since_ms: 5,
             went_back: false,
+            image: None,
             stays: false,
             vm_removed: false,
         });

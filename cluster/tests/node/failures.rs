@@ -186,6 +186,7 @@ fn a_kept_disk_expires_after_its_vm_has_moved_and_not_if_the_state_is_older() {
             size_bytes: 1 << 30,
             since_ms: 5,
             went_back: false,
+            image: None,
             vm_removed: false,
             stays: true,
         });

@@ -71,6 +71,7 @@ pub fn kept_disk(number: u128, vm: u128) -> KeptVolume {
         size_bytes: 1 << 30,
         since_ms: 5,
         went_back: false,
+        image: None,
         vm_removed: false,
         stays: false,
     }
@@ -135,6 +136,7 @@ fn a_kept_disk_can_become_the_named_volume_that_it_was() {
             size_bytes: 64 << 20,
             since_ms: 5,
             went_back: false,
+            image: None,
             vm_removed: false,
             stays: false,
         });
@@ -168,6 +170,7 @@ fn kept_in_shop(number: u128, name: &str) -> KeptVolume {
         size_bytes: 64 << 20,
         since_ms: 5,
         went_back: false,
+        image: None,
         vm_removed: false,
         stays: false,
     }
@@ -229,6 +232,7 @@ fn no_new_volume_vm_or_fork_gets_a_kept_disk_without_a_project_by_its_id() {
             size_bytes: 64 << 20,
             since_ms: 5,
             went_back: false,
+            image: None,
             vm_removed: false,
             stays: false,
         });
