@@ -114,6 +114,7 @@ actions! {
     VmWatch = "vm:watch", Public, Cluster;
     VmList = "vm:list", Read, Project;
     VolumeList = "volume:list", Read, Project;
+    KeptDiskList = "kept-disk:list", Read, Project;
     NetworkList = "network:list", Read, Project;
     JobList = "job:list", Read, Project;
     SecretList = "secret:list", Read, Project;
@@ -135,6 +136,9 @@ actions! {
     KeptVolumeList = "kept-volume:list", Read, Cluster;
     VmCreate = "vm:create", Write, Project;
     VolumeCreate = "volume:create", Write, Project;
+    KeptDiskAttach = "kept-disk:attach", Write, Project;
+    KeptDiskAdopt = "kept-disk:adopt", Write, Project;
+    KeptDiskDelete = "kept-disk:delete", Write, Project;
     NetworkCreate = "network:create", Write, Project;
     JobCreate = "job:create", Write, Project;
     ProjectImageImport = "project-image:import", Write, Project;

@@ -46,6 +46,9 @@ pub struct QuotaView {
     pub quota: Quota,
     /// What its VMs use.
     pub used: Usage,
+    /// The part of `used.disk_mib` that kept disks take. Absent if none counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept_mib: Option<u64>,
     /// The limit of its own images in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub images_limit_mib: Option<u64>,

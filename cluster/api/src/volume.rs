@@ -76,6 +76,25 @@ pub struct AdoptVolume {
     pub name: Option<String>,
 }
 
+/// Body of a request that attaches a kept disk to a stopped VM of the same project and node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AttachDisk {
+    /// Name or id of the VM.
+    pub vm: String,
+}
+
+/// Body of a request that makes a kept disk a named volume of its project again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AdoptDisk {
+    /// Its name. Absent: the one that it had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+}
+
 fn default_project() -> String {
     DEFAULT_PROJECT.to_owned()
 }

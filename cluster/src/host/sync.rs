@@ -233,6 +233,14 @@ impl HostSync {
                 continue;
             }
             let mut news = news(&self.consensus.replica().state(), self.consensus.node(), &seen.report);
+            // First, because the record of a removed VM holds its quota and image until its disk has one.
+            let kept = self.consensus.replica().state().kept_news(self.consensus.node(), &seen.report);
+            if let Some(kept) = kept
+                && !self.propose(Command::Volume(kept), Arc::clone(mask)).await
+            {
+                news.retain(|command| !matches!(command, Command::ForgetVm { .. }));
+                again = true;
+            }
             preparations.hold_back(&mut news, &self.consensus.replica().state(), Instant::now());
             let results = futures::stream::iter(news).map(|command| self.propose(command, Arc::clone(mask)));
             let all_done = results.buffer_unordered(PROPOSALS_AT_ONCE).fold(true, async |a, b| a && b).await;

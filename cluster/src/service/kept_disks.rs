@@ -1,7 +1,8 @@
 //! Kept volumes: list, delete, attach to a VM, make a named volume again.
 //!
-//! They are not in the replicated state. Each node knows those of its own host from the newest report of its
-//! agent, and forwards requests about others to their nodes.
+//! Each node knows those of its own host from the newest report of its agent, and forwards requests about
+//! others to their nodes. That works at every feature level, and without a majority. Each operation has an
+//! endpoint for the cluster and one for a project, which finds only the disks of that project.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,15 +10,18 @@ use std::time::Duration;
 use blixard_agent_api::{Epoch, KeptVolume};
 use blixard_api::endpoint::body::Empty;
 use blixard_api::volume::{
-    AdoptVolume, AttachVolume, NamedVolume, VolumeList, VolumeView, check_volume_name,
+    AdoptDisk, AdoptVolume, AttachDisk, AttachVolume, NamedVolume, VolumeList, VolumeView, check_volume_name,
 };
 use blixard_api::{VmId, VolumeId, endpoint};
+use blixard_policy::Action;
 use http::{Method, StatusCode};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::authz::delegation::{as_node, check_not_refused};
+use super::call::Context;
 use super::error::detail;
+use super::input::Parsed;
 use super::options::ListKept;
 use super::vms::validate;
 use super::volumes::refusals::volume_failure;
@@ -33,28 +37,46 @@ const PREFIX_MIN: usize = 4;
 const KEPT_VERSION: u64 = 1;
 /// Time between two questions to the nodes while a request waits for a change of the list.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
+/// Longest wait until the state has recorded a change of the kept disks.
+const RECORD_MAX: Duration = Duration::from_secs(2);
+
+/// The only project whose disks a request can find; `None` for all disks.
+type Scope<'a> = Option<&'a str>;
 
 impl Operation for endpoint::ListKeptVolumes {
     type Options = ListKept;
 
-    async fn run(cx: &Call<Self>, ListKept { node, after, time }: ListKept, (): ()) -> Replied<VolumeList> {
-        let api = &cx.api;
-        let end = Instant::now() + time;
-        let node = match &node {
-            Some(name) => Some(api.node_id(name).await?),
-            None => None,
-        };
-        loop {
-            let list = api.kept(node).await;
-            let version = version(&list);
-            let is_known = after.as_ref().is_some_and(|after| *after == version.to_string());
-            if !is_known || Instant::now() >= end || api.stop.is_cancelled() {
-                return Ok(Reply::new(list).tagged(Some(version)));
-            }
-            api.stop
-                .run_until_cancelled(tokio::time::sleep_until(end.min(Instant::now() + LOOK_PAUSE)))
-                .await;
+    async fn run(cx: &Call<Self>, options: ListKept, (): ()) -> Replied<VolumeList> {
+        list_kept(&cx.api, None, options).await
+    }
+}
+
+impl Operation for endpoint::ListKeptDisks {
+    type Options = ListKept;
+
+    async fn run(cx: &Call<Self>, options: ListKept, (): ()) -> Replied<VolumeList> {
+        list_kept(&cx.api, Some(&cx.project), options).await
+    }
+}
+
+async fn list_kept(
+    api: &Api,
+    scope: Scope<'_>,
+    ListKept { node, after, time }: ListKept,
+) -> Replied<VolumeList> {
+    let end = Instant::now() + time;
+    let node = match &node {
+        Some(name) => Some(api.node_id(name).await?),
+        None => None,
+    };
+    loop {
+        let list = api.kept(scope, node).await;
+        let version = version(&list);
+        let is_known = after.as_ref().is_some_and(|after| *after == version.to_string());
+        if !is_known || Instant::now() >= end || api.stop.is_cancelled() {
+            return Ok(Reply::new(list).tagged(Some(version)));
         }
+        api.stop.run_until_cancelled(tokio::time::sleep_until(end.min(Instant::now() + LOOK_PAUSE))).await;
     }
 }
 
@@ -71,7 +93,16 @@ impl Operation for endpoint::DeleteKeptVolume {
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Empty> {
         let expected = cx.expected()?;
-        cx.api.remembered(cx.key(&[])?, remove_kept(&cx.api, &cx.name, expected)).await
+        cx.api.remembered(cx.key(&[])?, remove_kept(&cx.api, None, &cx.name, expected)).await
+    }
+}
+
+impl Operation for endpoint::DeleteKeptDisk {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Empty> {
+        let expected = cx.expected()?;
+        cx.api.remembered(cx.key(&[])?, remove_kept(&cx.api, Some(&cx.project), &cx.name, expected)).await
     }
 }
 
@@ -83,8 +114,8 @@ fn check_version(expected: Option<Expected>) -> Result<(), Refusal> {
     }
 }
 
-async fn remove_kept(api: &Api, id: &str, expected: Option<Expected>) -> Replied<Empty> {
-    let (node, volume) = api.find_kept(id).await?;
+async fn remove_kept(api: &Api, scope: Scope<'_>, id: &str, expected: Option<Expected>) -> Replied<Empty> {
+    let (node, volume) = api.find_kept(scope, id).await?;
     check_version(expected)?;
     if node == api.consensus.node() {
         return api.drop_here(volume.id).await;
@@ -93,70 +124,88 @@ async fn remove_kept(api: &Api, id: &str, expected: Option<Expected>) -> Replied
     api.forward_json("the volume is on", node, request).await
 }
 
-/// Gives a kept volume its record again. The agent then finds the volume by its former id.
 impl Operation for endpoint::AdoptKeptVolume {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<AdoptVolume>) -> Replied<NamedVolume> {
-        let api = &cx.api;
-        let mut parsed = body.parse()?;
-        if let Some(wanted) = &parsed.value {
-            validate::names(&wanted.project, None, &mut parsed.details);
-            if let Some(Err(form)) = wanted.name.as_deref().map(check_volume_name) {
-                parsed.details.push(detail("name", "bad_format", form));
-            }
-        }
-        let AdoptVolume { project, name } = parsed.complete()?;
-        let (key, kept) = cx.recall(body.bytes())?;
-        if let Some((revision, kept)) = kept {
-            return api.volume_answer(StatusCode::CREATED, revision, kept);
-        }
-        let (node, volume) = api.find_kept(&cx.name).await?;
-        check_version(cx.expected()?)?;
-        if !volume.named {
-            return Err(Failure::conflict(format!(
-                "the kept disk {} belonged to the VM {:?}",
-                volume.id, volume.vm_name
-            ))
-            .suggest(format!("attach it to a stopped VM: blixard volume attach {} VM", volume.id)));
-        }
-        let new = NewVolume {
-            id: VolumeId::from_untyped(volume.vm),
-            project,
-            // Only names of snapshots contain the character.
-            snapshot: name.is_none() && volume.vm_name.contains('@'),
-            name: name.unwrap_or(volume.vm_name),
-            size_mib: Some(volume.size_bytes.div_ceil(1 << 20)),
-            node: Some(node),
-            labels: BTreeMap::new(),
-            copy_of: None,
-            import: false,
-            kept: true,
-            replace: false,
-        };
-        if new.name.is_empty() {
-            return Err(Failure::field("name", "required", "the node does not know the former name"));
-        }
-        let moves = !volume.project.is_empty() && volume.project != new.project;
-        if moves {
-            // The disk must move before the plan lists the volume, or its agent would report a loss.
-            api.catch_up().await?;
-            api.consensus.replica().state().check_new_volume(&new).map_err(volume_failure)?;
-            assign(api, node, volume.id, &new.project).await?;
-        }
-        let command = Command::Volume(VolumeCommand::Create(Box::new(new.clone())));
-        let proposed = api.propose_raw(key, command).await;
-        // If the outcome is unknown, the volume may still be created and need its disk in the new project.
-        let is_refused = match &proposed {
-            Ok((_, outcome)) => outcome.is_err(),
-            Err(failure) => !failure.is_outcome_unknown(),
-        };
-        if moves && is_refused {
-            as_node(move_back(api, node, volume.id, &volume.project, &new)).await;
-        }
-        let (revision, outcome) = proposed?;
-        api.volume_answer(StatusCode::CREATED, revision, outcome.map_err(volume_failure)?)
+        adopt_kept(cx, None, body.parse()?, body.bytes()).await
     }
+}
+
+impl Operation for endpoint::AdoptKeptDisk {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<AdoptDisk>) -> Replied<NamedVolume> {
+        let Parsed { value, details } = body.parse()?;
+        let value = value.map(|AdoptDisk { name }| AdoptVolume { project: cx.project.clone(), name });
+        adopt_kept(cx, Some(&cx.project), Parsed { value, details }, body.bytes()).await
+    }
+}
+
+/// Gives a kept volume its record again. The agent then finds the volume by its former id.
+async fn adopt_kept(
+    cx: &Context,
+    scope: Scope<'_>,
+    mut parsed: Parsed<AdoptVolume>,
+    body: &[u8],
+) -> Replied<NamedVolume> {
+    let api = &cx.api;
+    if let Some(wanted) = &parsed.value {
+        validate::names(&wanted.project, None, &mut parsed.details);
+        if let Some(Err(form)) = wanted.name.as_deref().map(check_volume_name) {
+            parsed.details.push(detail("name", "bad_format", form));
+        }
+    }
+    let AdoptVolume { project, name } = parsed.complete()?;
+    let (key, kept) = cx.recall(body)?;
+    if let Some((revision, kept)) = kept {
+        return api.volume_answer(StatusCode::CREATED, revision, kept);
+    }
+    let (node, volume) = api.find_kept(scope, &cx.name).await?;
+    check_version(cx.expected()?)?;
+    if !volume.named {
+        return Err(Failure::conflict(format!(
+            "the kept disk {} belonged to the VM {:?}",
+            volume.id, volume.vm_name
+        ))
+        .suggest(format!("attach it to a stopped VM: blixard volume attach {} VM", volume.id)));
+    }
+    let new = NewVolume {
+        id: VolumeId::from_untyped(volume.vm),
+        project,
+        // Only names of snapshots contain the character.
+        snapshot: name.is_none() && volume.vm_name.contains('@'),
+        name: name.unwrap_or(volume.vm_name),
+        size_mib: Some(volume.size_bytes.div_ceil(1 << 20)),
+        node: Some(node),
+        labels: BTreeMap::new(),
+        copy_of: None,
+        import: false,
+        kept: true,
+        replace: false,
+    };
+    if new.name.is_empty() {
+        return Err(Failure::field("name", "required", "the node does not know the former name"));
+    }
+    let moves = !volume.project.is_empty() && volume.project != new.project;
+    if moves {
+        // The disk must move before the plan lists the volume, or its agent would report a loss.
+        api.catch_up().await?;
+        api.consensus.replica().state().check_new_volume(&new).map_err(volume_failure)?;
+        assign(api, node, volume.id, &new.project).await?;
+    }
+    let command = Command::Volume(VolumeCommand::Create(Box::new(new.clone())));
+    let proposed = api.propose_raw(key, command).await;
+    // If the outcome is unknown, the volume may still be created and need its disk in the new project.
+    let is_refused = match &proposed {
+        Ok((_, outcome)) => outcome.is_err(),
+        Err(failure) => !failure.is_outcome_unknown(),
+    };
+    if moves && is_refused {
+        as_node(move_back(api, node, volume.id, &volume.project, &new)).await;
+    }
+    let (revision, outcome) = proposed?;
+    api.volume_answer(StatusCode::CREATED, revision, outcome.map_err(volume_failure)?)
 }
 
 /// Returns a kept volume to its project, because `new` was refused or has reached no leader.
@@ -184,20 +233,35 @@ impl Operation for endpoint::AttachKeptVolume {
     async fn run(cx: &Call<Self>, (): (), body: Input<AttachVolume>) -> Replied<Empty> {
         let wanted: AttachVolume = body.value()?;
         let expected = cx.expected()?;
-        cx.api.remembered(cx.key(body.bytes())?, attach_kept(&cx.api, &cx.name, wanted, expected)).await
+        cx.api.remembered(cx.key(body.bytes())?, attach_kept(cx, None, wanted, expected)).await
+    }
+}
+
+impl Operation for endpoint::AttachKeptDisk {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<AttachDisk>) -> Replied<Empty> {
+        let AttachDisk { vm } = body.value()?;
+        let (wanted, expected) = (AttachVolume { vm, project: cx.project.clone() }, cx.expected()?);
+        cx.api.remembered(cx.key(body.bytes())?, attach_kept(cx, Some(&cx.project), wanted, expected)).await
     }
 }
 
 async fn attach_kept(
-    api: &Api,
-    id: &str,
+    cx: &Context,
+    scope: Scope<'_>,
     wanted: AttachVolume,
     expected: Option<Expected>,
 ) -> Replied<Empty> {
-    let (node, volume) = api.find_kept(id).await?;
+    let api = &cx.api;
+    let (node, volume) = api.find_kept(scope, &cx.name).await?;
     check_version(expected)?;
     let vm = api.find_newest(&wanted.project, &wanted.vm).await?;
+    if scope.is_some() {
+        cx.caller.need_for(Action::VmRestore, &vm.name, &vm.spec.labels)?;
+    }
     check_attach(&api.consensus.replica().state(), &vm, node, &volume)?;
+    api.check_exchange(&vm, volume.size_bytes >> 20, Some(volume.id)).await?;
     if node == api.consensus.node() {
         return api.attach_here(volume.id, vm.id).await;
     }
@@ -300,12 +364,51 @@ impl Api {
     }
 
     /// The volumes that all nodes have kept, or only one of them.
-    async fn kept(&self, only: Option<NodeId>) -> VolumeList {
+    async fn kept(&self, scope: Scope<'_>, only: Option<NodeId>) -> VolumeList {
         let is_wanted = only.is_none_or(|only| only == self.consensus.node());
         let (answers, unanswered) = self.ask_others::<VolumeList>(only, "/v1/volumes").await;
         let mut items = if is_wanted { self.kept_here() } else { Vec::new() };
         items.extend(answers.into_iter().flat_map(|list| list.items));
+        items.retain(|disk| scope.is_none_or(|project| !project.is_empty() && disk.project == project));
         VolumeList { items, unanswered }
+    }
+
+    /// Checks the quota before a VM gets another disk of this size, and its own is kept. `kept` is the id of
+    /// the other disk if that is a kept one.
+    pub(super) async fn check_exchange(
+        &self,
+        vm: &VmRecord,
+        size_mib: u64,
+        kept: Option<VmId>,
+    ) -> Result<(), Failure> {
+        if self.consensus.replica().state().kept_limit(&vm.project).is_none() {
+            return Ok(());
+        }
+        let (name, has) = (&vm.name, vm.spec.disk_mib);
+        if size_mib > has {
+            let text =
+                format!("the disk has {size_mib} MiB, and the quota counts only {has} for the VM {name:?}");
+            return Err(Failure::conflict(text).suggest(format!("blixard update --disk {size_mib}M {name}")));
+        }
+        self.catch_up().await?;
+        let state = self.consensus.replica().state();
+        let counts_already = state
+            .kept_disks_on(vm.node)
+            .any(|disk| Some(disk.id) == kept && disk.project == vm.project && disk.may_have_data);
+        Ok(state.check_beside_kept(&vm.project, if counts_already { 0 } else { has })?)
+    }
+
+    /// Waits until the state has the kept disks of this host, so that the caller's next request finds the
+    /// right use of the quota. The change is made already, so this cannot fail.
+    pub(super) async fn await_kept(&self) {
+        let recorded = async {
+            self.local.see(self.agent.observe(0, 0, 0).await.ok()?);
+            let missing = |state: &ClusterState| {
+                state.kept_news(self.consensus.node(), &self.local.host().seen?.report).map(|_| String::new())
+            };
+            self.wait_until(RECORD_MAX, missing).await.ok()
+        };
+        tokio::time::timeout(RECORD_MAX, recorded).await.ok();
     }
 
     /// Checks the id that a client has chosen for a new VM or volume on this node, or on any node. An agent
@@ -316,7 +419,7 @@ impl Api {
     /// 409, or 503 if no leader can be asked.
     pub(super) async fn check_not_kept(&self, id: VmId, node: Option<NodeId>) -> Result<(), Failure> {
         let is_at_risk = |kept: &VolumeView| kept.project.is_empty() && (kept.vm == id || kept.id == id);
-        if !self.kept(node).await.items.iter().any(is_at_risk) {
+        if !self.kept(None, node).await.items.iter().any(is_at_risk) {
             return Ok(());
         }
         // If the object exists, the state decides whether the request is a repetition.
@@ -329,9 +432,9 @@ impl Api {
     }
 
     /// The volume with this id, or whose id is the only one with this prefix, and its node.
-    async fn find_kept(&self, text: &str) -> Result<(NodeId, VolumeView), Failure> {
+    async fn find_kept(&self, scope: Scope<'_>, text: &str) -> Result<(NodeId, VolumeView), Failure> {
         let wanted = text.to_ascii_uppercase();
-        let VolumeList { items, unanswered } = self.kept(None).await;
+        let VolumeList { items, unanswered } = self.kept(scope, None).await;
         // No other node checks what the caller then does to a disk of this node.
         check_not_refused()?;
         let mut matching = items
@@ -356,6 +459,7 @@ impl Api {
     pub(crate) async fn drop_here(&self, id: VmId) -> Replied<Empty> {
         let dropped = self.ask_agent(move |agent| agent.drop_volume(id)).await;
         dropped.map_err(|failure| next_step(failure, "blixard volume ls"))?;
+        self.await_kept().await;
         Ok(Reply::new(Empty {}))
     }
 
@@ -371,6 +475,7 @@ impl Api {
             next_step(failure, "stop the VM, and look for the volume with blixard volume ls")
         })?;
         self.note_given_disk(vm).await?;
+        self.await_kept().await;
         Ok(Reply::new(Empty {}))
     }
 }

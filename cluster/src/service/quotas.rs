@@ -13,11 +13,13 @@ use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, condi
 use crate::state::{Command, Resource, State as ClusterState};
 
 pub(super) fn view(state: &ClusterState, project: &str) -> QuotaView {
-    let (quota, used) = (state.quota(project), state.usage(project));
+    let (quota, mut used, kept_mib) = (state.quota(project), state.usage(project), state.kept_mib(project));
+    used.disk_mib = used.disk_mib.saturating_add(kept_mib);
     QuotaView {
         project: project.to_owned(),
         quota,
         used,
+        kept_mib: (kept_mib > 0).then_some(kept_mib),
         images_limit_mib: state.image_quota(project),
         images_used_mib: Some(state.image_usage(project)).filter(|mib| *mib > 0),
     }

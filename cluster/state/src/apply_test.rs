@@ -363,6 +363,9 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
             }
         ),
         1 => number().prop_map(|n| VolumeCommand::Forget { id: volume_id(n) }),
+        1 => (1u64..3, number(), number()).prop_map(|(node, put, gone)| {
+            crate::volume::kept::tests::change(node, put, gone)
+        }),
         2 => (number(), 1u64..3, any::<bool>()).prop_map(|(n, node, exists)| {
             let problem = (!exists).then(|| "full".into());
             VolumeCommand::Report { id: volume_id(n), node, exists, problem }

@@ -459,7 +459,8 @@ impl Command {
             Self::Rollout(_) => ROLLOUT_LEVEL,
             Self::Restore(_) => RESTORE_LEVEL,
             Self::Network(command) => command.level(),
-            Self::Volume(_) | Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
+            Self::Volume(command) => command.level(),
+            Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
             Self::InitCluster { .. }
             | Self::RenameNode { .. }
             | Self::CreateVm { .. }

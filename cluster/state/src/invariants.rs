@@ -12,6 +12,7 @@ use crate::network::address::HostRange;
 use crate::network::apply::overlap;
 use crate::scheduler::Size;
 use crate::volume::apply::disk_usage;
+use crate::volume::kept;
 use crate::{ANSWERS_MAX, State, VMS_MAX, project, scheduling};
 
 /// A property of the state.
@@ -30,6 +31,7 @@ pub const INVARIANTS: &[Invariant] = &[
     Invariant { name: "no two networks share an address", holds: networks_are_apart },
     Invariant { name: "no two VMs share a port of a host", holds: ports_are_unique },
     Invariant { name: "no project has more than its quota", holds: quotas_are_kept },
+    Invariant { name: "kept disks are on known nodes, and are counted", holds: kept::are_counted },
     Invariant { name: "every VM is on a known node", holds: nodes_are_known },
     Invariant { name: "placements, starts and generations are counted from 1", holds: counters_have_begun },
     Invariant {

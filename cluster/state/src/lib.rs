@@ -67,6 +67,7 @@ pub use version::{Expected, Resource};
 pub use vm::update::{UpdateRefusal, VmUpdate};
 pub use vm::upkeep::{Departure, Leaving, Upkeep, VmChange};
 pub use vm::{Fork, NODE_VMS_MAX, Observed, VMS_MAX, VmRecord, labels_match};
+pub use volume::kept::KeptRecord;
 pub use volume::mounts::MountNeeds;
 pub use volume::{NewVolume, VolumeCommand, VolumeRecord, VolumeRefusal};
 
@@ -118,6 +119,8 @@ table::define_state! {
         Unheard(NodeId) = "unheard" in unheard: restore::UnheardRecord,
         /// How an object differs between the restored state and the hosts.
         Difference(restore::Subject) = "difference" in differences: restore::DifferenceRecord,
+        /// A kept disk by node and id.
+        Kept((NodeId, VmId)) = "kept" in kept: KeptRecord,
     }
     compared {
         /// Index of the newest applied log entry.
@@ -138,6 +141,8 @@ table::define_state! {
         plan_bytes: BTreeMap<NodeId, u64>,
         /// VMs by node.
         node_vms: BTreeMap<NodeId, BTreeSet<VmId>>,
+        /// What the kept disks of each project count for its quota, in MiB.
+        kept_mib: BTreeMap<String, u64>,
         volume_index: volume::VolumeIndex,
         job_index: job::JobIndex,
         /// The records of `policies` in a map that requests can keep after they have unlocked the state.

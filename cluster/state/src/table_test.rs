@@ -37,6 +37,7 @@ fn filled() -> State {
         Command::Access(AccessCommand::PutPolicy { project: "".into(), name: "p".into(), text: "t".into() }),
         Command::SetQuota { project: "shop".into(), quota: Quota { vms: Some(1), ..Quota::default() } },
         Command::Secret(Box::new(secret)),
+        Command::Volume(crate::volume::kept::tests::change(1, 1, 2)),
         begin("shop", "web", serde_json::json!({ "services": [] })),
         Command::Job(JobCommand::Put(Box::new(job(|settings| settings.schedule = None)))),
         Command::Job(JobCommand::Begin { id: job_id(100), run: 1, attempt: 1, node: 1, waits: false }),
@@ -69,12 +70,13 @@ fn loaded<'a>(state: &State, keys: impl Iterator<Item = &'a RecordKey>) -> State
 fn stored_keys_and_their_order_are_those_of_the_releases() {
     let state = filled();
     let (vm, job, volume) = (id(1), job_id(100), state.volume_named("default", "data").unwrap().id);
+    let kept = id(101);
     let expected = format!(
         "cluster node/1 network/default image/img kernel/default vm/{vm} answer/a/b trust join-token/ab \
          api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \
          job-output/{job}/1 version/cluster version/job/default/backup version/quota/shop version/policy//p \
          version/image/img version/kernel/default version/api-token/ci rollout/shop/web restore unheard/1 \
-         difference/job/{job}"
+         difference/job/{job} kept/1/{kept}"
     );
     let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
     assert_eq!(keys.join(" "), expected);

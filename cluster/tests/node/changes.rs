@@ -176,6 +176,20 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
     changes.bytes(&format!("DELETE /v1/volumes/{}", id(101)), b"", KEPT);
     changes.bytes(&format!("POST /v1/volumes/{}:adopt", id(102)), b"{}", KEPT);
 
+    for (number, epoch) in [(103, 1), (104, 1), (105, 0)] {
+        let (name, project) = ("own".into(), "default".into());
+        agent.keep(KeptVolume {
+            name,
+            project,
+            epoch: Epoch(epoch),
+            ..crate::volumes::kept_disk(number, number + 100)
+        });
+    }
+    node.until("they are listed", || node.get("/v1/volumes").text().contains(&id(105)));
+    changes.bytes(&format!("POST P/kept-disks/{}:attach", id(103)), br#"{"vm": "web"}"#, KEPT);
+    changes.bytes(&format!("DELETE P/kept-disks/{}", id(104)), b"", KEPT);
+    changes.bytes(&format!("POST P/kept-disks/{}:adopt", id(105)), b"{}", KEPT);
+
     agent.set_manner(Manner::Manual);
     assert!(agent.happen(vm_id(2), |vm| vm.phase = Phase::Suspended));
     changes.wait("P/vms/copy?wait=suspended");

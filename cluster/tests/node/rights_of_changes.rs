@@ -166,6 +166,15 @@ fn volumes(roles: &mut Roles<'_>, agent: &SimAgent) {
     );
     roles.send(Action::KeptVolumeDelete, &format!("DELETE /v1/volumes/{}", id(101)), b"");
     roles.send(Action::KeptVolumeAdopt, &format!("POST /v1/volumes/{}:adopt", id(102)), b"{}");
+
+    for (number, epoch) in [(103, 1), (104, 1), (105, 0)] {
+        let (name, project) = ("own".into(), "default".into());
+        agent.keep(KeptVolume { name, project, epoch: Epoch(epoch), ..kept_disk(number, number + 100) });
+    }
+    node.until("they are listed", || node.get("/v1/volumes").text().contains(&id(105)));
+    roles.send(Action::KeptDiskAttach, &format!("POST P/kept-disks/{}:attach", id(103)), br#"{"vm": "web"}"#);
+    roles.send(Action::KeptDiskDelete, &format!("DELETE P/kept-disks/{}", id(104)), b"");
+    roles.send(Action::KeptDiskAdopt, &format!("POST P/kept-disks/{}:adopt", id(105)), b"{}");
 }
 
 fn access(roles: &mut Roles<'_>) {

@@ -67,8 +67,8 @@ pub async fn facts(client: &Client, project: &str, plan: &Plan<'_>) -> Result<Fa
     }
     let new = plan.new_vms();
     if !new.is_empty() {
-        // Only administrators may list them, and the plan does not depend on them.
-        let mut all = client.list_volumes(None).await.map(|list| list.items).unwrap_or_default();
+        // The caller may lack the right to list them, and the plan does not depend on them.
+        let mut all = client.list_volumes(project, None).await.map(|list| list.items).unwrap_or_default();
         all.retain(|disk| disk.stays && !disk.named && disk.project == project);
         all.sort_by_key(|disk| disk.kept_at_ms);
         let mut newest: HashMap<_, _> = all.into_iter().map(|disk| (disk.vm_name.clone(), disk)).collect();

@@ -1,4 +1,5 @@
-//! Calls about named and kept volumes.
+//! Calls about named and kept volumes. A caller who has no right to the kept volumes of the whole cluster
+//! reaches those of the project instead.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use super::stream::ByteStream;
 use super::{Client, ClientError, Upload, WAIT_SLACK};
 use crate::endpoint;
 use crate::volume::{
-    AdoptVolume, AttachVolume, CreateVolume, GrowVolume, NamedVolume, RestoreSnapshot, VolumeList,
+    AdoptDisk, AdoptVolume, AttachDisk, AttachVolume, CreateVolume, GrowVolume, NamedVolume, RestoreSnapshot,
+    VolumeList,
 };
 use crate::{Page, WAIT_MS_MAX};
 
@@ -19,16 +21,26 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404 if there is no such node.
-    pub async fn list_volumes(&self, node: Option<&str>) -> Result<VolumeList, ClientError> {
-        self.ask(to(endpoint::ListKeptVolumes, []).query("node", node)).await
+    pub async fn list_volumes(&self, project: &str, node: Option<&str>) -> Result<VolumeList, ClientError> {
+        match self.ask(to(endpoint::ListKeptVolumes, []).query("node", node)).await {
+            Err(error) if error.status() == Some(403) => {
+                self.ask(to(endpoint::ListKeptDisks, [project]).query("node", node)).await
+            }
+            other => other,
+        }
     }
 
     /// Deletes a kept volume.
     ///
     /// # Errors
     /// See [`ClientError`]; 404.
-    pub async fn delete_volume(&self, id: &str) -> Result<(), ClientError> {
-        self.delete(to(endpoint::DeleteKeptVolume, [id])).await
+    pub async fn delete_volume(&self, project: &str, id: &str) -> Result<(), ClientError> {
+        match self.delete(to(endpoint::DeleteKeptVolume, [id])).await {
+            Err(error) if error.status() == Some(403) => {
+                self.delete(to(endpoint::DeleteKeptDisk, [project, id])).await
+            }
+            other => other,
+        }
     }
 
     /// Attaches a kept volume to a VM.
@@ -36,7 +48,13 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM is not stopped or is on another node.
     pub async fn attach_volume(&self, id: &str, wanted: &AttachVolume) -> Result<(), ClientError> {
-        self.mutate(to(endpoint::AttachKeptVolume, [id]).json(wanted)?).await.map(drop)
+        match self.mutate(to(endpoint::AttachKeptVolume, [id]).json(wanted)?).await.map(drop) {
+            Err(error) if error.status() == Some(403) => {
+                let request = to(endpoint::AttachKeptDisk, [wanted.project.as_str(), id]);
+                self.mutate(request.json(&AttachDisk { vm: wanted.vm.clone() })?).await.map(drop)
+            }
+            other => other,
+        }
     }
 
     /// Makes a kept volume a named volume again.
@@ -44,7 +62,13 @@ impl Client {
     /// # Errors
     /// See [`ClientError`]; 404, 409 if it was the disk of a VM or the name is taken.
     pub async fn adopt_volume(&self, id: &str, wanted: &AdoptVolume) -> Result<NamedVolume, ClientError> {
-        self.mutate(to(endpoint::AdoptKeptVolume, [id]).json(wanted)?).await
+        match self.mutate(to(endpoint::AdoptKeptVolume, [id]).json(wanted)?).await {
+            Err(error) if error.status() == Some(403) => {
+                let request = to(endpoint::AdoptKeptDisk, [wanted.project.as_str(), id]);
+                self.mutate(request.json(&AdoptDisk { name: wanted.name.clone() })?).await
+            }
+            other => other,
+        }
     }
 
     /// Creates a named volume, a clone or a snapshot. Returns before its node has made it.

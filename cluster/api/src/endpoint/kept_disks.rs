@@ -29,4 +29,29 @@ endpoints! {
         Json<volume::AdoptVolume> => Json<volume::NamedVolume>, [
             Keyed, Conditional, Tagged, Created, Fails(&[507]),
         ];
+
+    /// List the kept disks of a project
+    ListKeptDisks: GET "/v1/projects/{project}/kept-disks", KeptDiskList,
+        NoBody => Json<volume::VolumeList>, [
+            Query("node", Text, "Only those of this node."),
+            Query("after", Text, "As for the kept volumes of the cluster."),
+            Waits, Tagged, Fails(&[404]),
+        ];
+
+    /// Remove a kept disk of a project
+    DeleteKeptDisk: DELETE "/v1/projects/{project}/kept-disks/{id}", KeptDiskDelete,
+        NoBody => Empty, [Keyed, Conditional];
+
+    /// Give a kept disk to a VM of its project
+    AttachKeptDisk: POST "/v1/projects/{project}/kept-disks/{id}:attach", KeptDiskAttach,
+        Json<volume::AttachDisk> => Empty, [
+            Note("The caller also needs `vm:restore` for the VM."),
+            Keyed, Conditional, Fails(&[507]),
+        ];
+
+    /// Turn a kept disk into a named volume of its project
+    AdoptKeptDisk: POST "/v1/projects/{project}/kept-disks/{id}:adopt", KeptDiskAdopt,
+        Json<volume::AdoptDisk> => Json<volume::NamedVolume>, [
+            Keyed, Conditional, Tagged, Created, Fails(&[507]),
+        ];
 }

@@ -40,7 +40,7 @@ pub struct QuotaSetOptions {
     /// Memory of all VMs, for example 64G
     #[arg(short, long, value_name = "SIZE", value_parser = size)]
     memory: Option<Limit>,
-    /// Writable disks of all VMs, volumes and snapshots, for example 1T
+    /// Writable disks of all VMs, volumes, snapshots and kept disks, for example 1T
     #[arg(long, value_name = "SIZE", value_parser = size)]
     disk: Option<Limit>,
     /// Images of the project, for example 20G
@@ -107,7 +107,8 @@ fn show(context: &Context, views: &[QuotaView]) -> Result<(), CliError> {
 
 fn table(views: &[QuotaView]) -> String {
     let mut table = Table::new(&["PROJECT", "VMS", "VCPUS", "MEMORY", "DISK", "IMAGES"]);
-    for QuotaView { project, quota, used, images_limit_mib, images_used_mib } in views {
+    for QuotaView { project, quota, used, images_limit_mib, images_used_mib, kept_mib } in views {
+        let kept = kept_mib.map(|mib| format!(" ({mib} kept)")).unwrap_or_default();
         let of = |used: u64, limit: Option<u64>, unit: &str| match limit {
             Some(limit) => format!("{used}/{limit}{unit}"),
             None => format!("{used}{unit}"),
@@ -117,7 +118,7 @@ fn table(views: &[QuotaView]) -> String {
             of(used.vms, quota.vms, ""),
             of(used.vcpus, quota.vcpus, ""),
             of(used.memory_mib, quota.memory_mib, " MiB"),
-            of(used.disk_mib, quota.disk_mib, " MiB"),
+            of(used.disk_mib, quota.disk_mib, " MiB") + &kept,
             of(images_used_mib.unwrap_or(0), *images_limit_mib, " MiB"),
         ]);
     }
@@ -155,7 +156,8 @@ mod tests {
             used,
             images_limit_mib: Some(9),
             images_used_mib: None,
+            kept_mib: Some(64),
         }]);
-        assert!(text.contains("web       2/10   3       512 MiB   2048 MiB   0/9 MiB"), "{text}");
+        assert!(text.contains("web       2/10   3       512 MiB   2048 MiB (64 kept)   0/9 MiB"), "{text}");
     }
 }

@@ -10,7 +10,7 @@ pub async fn report_disks(context: &Context, steps: &[StepView]) {
     if steps.iter().all(|step| step.keep_disk.is_none()) {
         return;
     }
-    let list = context.client.list_volumes(None).await.ok();
+    let list = context.client.list_volumes(&context.project, None).await.ok();
     let is_complete = list.as_ref().is_some_and(|list| list.unanswered.is_empty());
     for step in steps.iter().filter(|step| step.keep_disk.is_some()) {
         let own = list.iter().flat_map(|list| &list.items).filter(|disk| Some(disk.vm) == step.vm);
@@ -30,5 +30,5 @@ pub fn note_disk(context: &Context, vm: &str, id: &str, stays: bool) {
     let vm = format!("-p {} {vm}", context.project);
     let attach = format!("blixard stop {vm} && blixard volume attach {id} {vm} && blixard start {vm}");
     context.note(&format!("  Get the data back, once the VM exists again: {attach}"));
-    context.note(&format!("  Delete it: blixard volume rm {id}"));
+    context.note(&format!("  Delete it: blixard volume rm {id} -p {}", context.project));
 }

@@ -184,6 +184,8 @@ impl<'a> Witness<'a> {
                 | Action::VolumeExport
                 | Action::VolumeImport
                 | Action::VolumeRestore
+                | Action::KeptDiskAttach
+                | Action::KeptDiskDelete
                 | Action::KeptVolumeAttach
                 | Action::KeptVolumeDelete
                 | Action::ImagePull

@@ -77,6 +77,14 @@ impl From<VolumeRefusal> for Failure {
             VolumeRefusal::Shared { vm, .. } => Self::conflict(text).suggest(format!("blixard stop {vm}")),
             VolumeRefusal::SameSerial { other, .. } => Self::conflict(text)
                 .suggest(format!("use a copy of one of them: blixard volume clone {other} NEW-NAME")),
+            VolumeRefusal::KeptOverQuota { project, kept, total, .. } => {
+                let raise = format!("let an operator raise the quota: blixard quota set -p {project} --disk {total}M");
+                Self::no_capacity(text).suggest(if kept == 0 {
+                    format!("the replaced disk is kept and needs room: delete a snapshot or volume, or {raise}")
+                } else {
+                    format!("delete kept disks that you no longer need (blixard volume ls --kept -p {project}, blixard volume rm -p {project} ID), or {raise}")
+                })
+            }
             VolumeRefusal::OnNode { project, volume, .. } => Self::conflict(text).suggest(format!(
                 "export what is still needed, then delete it: blixard volume rm -p {project} {volume}"
             )),

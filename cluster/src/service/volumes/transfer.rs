@@ -75,6 +75,7 @@ impl Operation for endpoint::RestoreSnapshot {
             let vm = api.find_newest(project, &vm).await?;
             check_not_run_since(api.earlier_intent(key.as_ref()), &vm)?;
             check_restore(api, &vm, &volume)?;
+            api.check_exchange(&vm, volume.size_mib, None).await?;
             api.keep_intent(key.as_ref(), &(vm.id, vm.start)).await?;
             if node == api.consensus.node() {
                 return restore_here(api, volume.id, vm.id).await;
@@ -274,6 +275,7 @@ pub(crate) async fn restore_here(api: &Api, volume: VolumeId, vm: VmId) -> Repli
     let restored = api.ask_agent(move |agent| agent.restore_volume(volume, vm)).await;
     restored.map_err(|failure| next_step(failure, "stop the VM first: blixard stop VM"))?;
     api.note_given_disk(vm).await?;
+    api.await_kept().await;
     Ok(Reply::new(Empty {}))
 }
 

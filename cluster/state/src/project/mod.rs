@@ -71,13 +71,14 @@ impl State {
         self.usage.get(project).copied().unwrap_or_default()
     }
 
-    /// Names of projects that have VMs, images or limits, in order.
+    /// Names of projects that have VMs, disks, images or limits, in order.
     pub fn projects(&self) -> Vec<&str> {
         let limited = self.projects.values().filter(|record| record.has_limits());
         let owners = self.images().map(|image| &image.project).filter(|owner| !owner.is_empty());
         let names: std::collections::BTreeSet<&str> = limited
             .map(|record| &record.name)
             .chain(self.usage.keys())
+            .chain(self.kept_mib.keys())
             .chain(owners)
             .map(String::as_str)
             .collect();
@@ -94,6 +95,12 @@ impl State {
 
     /// Checks whether the project's quota allows this in addition.
     pub(crate) fn check_usage(&self, project: &str, more: Usage) -> Result<(), Refusal> {
+        self.check_without_kept(project, more)?;
+        self.check_beside_kept(project, more.disk_mib)
+    }
+
+    /// The part of [`Self::check_usage`] that holds at all feature levels.
+    pub(crate) fn check_without_kept(&self, project: &str, more: Usage) -> Result<(), Refusal> {
         let together = self.usage(project).plus(more);
         match self.quota(project).passed_by(&together) {
             Some(excess) => Err(Refusal::OverQuota {
@@ -106,7 +113,7 @@ impl State {
         }
     }
 
-    /// Sets a quota. One below the current use is refused, so that no project ever exceeds its quota.
+    /// Sets a quota. One below the current use is refused, so that only kept disks can exceed a quota.
     pub(crate) fn set_quota(&mut self, project: &str, quota: &Quota) -> Outcome {
         if let Some(excess) = quota.passed_by(&self.usage(project)) {
             return Err(Refusal::QuotaBelowUse {

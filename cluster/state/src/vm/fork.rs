@@ -19,7 +19,7 @@ use blixard_api::vm::{Desired, Phase, VmSpec};
 
 use crate::secret::SecretRefusal;
 use crate::vm::apply::{Content, repeated};
-use crate::{Fork, Outcome, Refusal, State, UpdateRefusal, VmRecord};
+use crate::{Fork, KeptRecord, Outcome, Refusal, State, UpdateRefusal, VmRecord};
 
 /// A request to fork a VM.
 pub(crate) struct Forked {
@@ -154,10 +154,13 @@ impl State {
         self.has_room_to_change(&before, &vm)?;
         if with_volumes {
             self.restore_volumes(&before, &vm, from, fork.snapshot, now_ms)?;
+        } else {
+            self.check_beside_kept(&vm.project, before.spec.disk_mib)?;
         }
         self.unindex(&before);
         self.index(&vm);
         self.touch_plan(vm.node);
+        self.expect_kept(KeptRecord::of_vm(&before));
         self.changed_vm(vm)
     }
 }

@@ -11,6 +11,7 @@ use blixard_api::volume::VOLUME_MIB;
 use blixard_api::{VmId, VolumeId};
 
 use crate::scheduler::{Explanation, Reason, Size};
+use crate::volume::kept::KeptRecord;
 use crate::volume::{NODE_VOLUMES_MAX, Original, VOLUME_PLAN_BYTES, VOLUMES_MAX};
 use crate::{
     Answer, JobRecord, JobRefusal, NewVolume, NodeId, Outcome, PLAN_BYTES_MAX, Refusal, State, VmRecord,
@@ -39,6 +40,10 @@ impl State {
                 {
                     self.forget_volume(&volume);
                 }
+                Ok(Answer::Done)
+            }
+            VolumeCommand::ReportKept { node, put, gone } => {
+                self.report_kept(*node, put, gone);
                 Ok(Answer::Done)
             }
             VolumeCommand::Report { id, node, exists, problem } => {
@@ -119,9 +124,10 @@ impl State {
             }
         }
         let node = found.as_ref().map(|of| of.node).or(new.node);
-        // The volume that this one replaces no longer counts, but it stays on the disk of its node.
         let more = size_mib.saturating_sub(old.as_ref().map_or(0, |old| old.size_mib));
-        self.check_usage(&new.project, disk_usage(more))?;
+        self.check_without_kept(&new.project, disk_usage(more))?;
+        // The volume that this one replaces becomes a kept disk.
+        self.check_beside_kept(&new.project, size_mib.saturating_sub(self.adopted_mib(new)))?;
         if let Some(node) = node {
             if !self.nodes.contains_key(&node) {
                 return Err(Refusal::NoNode(node));
@@ -176,6 +182,9 @@ impl State {
     /// keeps it. Its snapshots belong to the new one from now on.
     pub(crate) fn set_aside(&mut self, old: &VolumeRecord, new: VolumeId) {
         self.forget_volume(old);
+        if let Some(kept) = KeptRecord::of_volume(old) {
+            self.expect_kept(kept);
+        }
         let is_of = |volume: &&Arc<VolumeRecord>| volume.copy_of.as_ref().is_some_and(|of| of.is(old.id));
         let snapshots: Vec<_> = self.volumes_of(&old.project, None).filter(is_of).cloned().collect();
         for snapshot in snapshots {
@@ -334,8 +343,9 @@ impl State {
         }
     }
 
-    /// Forgets the deleted volumes of a node that is removed.
+    /// Forgets the deleted volumes and the kept disks of a node that is removed.
     pub(crate) fn forget_volumes_on(&mut self, node: NodeId) {
+        self.forget_kept_on(node);
         let volumes: Vec<_> = self.volumes_on(node).cloned().collect();
         for volume in volumes {
             self.forget_volume(&volume);

@@ -419,7 +419,8 @@ fn a_restored_volume_keeps_its_name_and_snapshots_and_the_old_content_becomes_a_
     assert_eq!(refusal(cluster.run(back())), copying);
     exists(&mut cluster, 12, 1);
 
-    let quota = Quota { disk_mib: Some(cluster.state.usage("default").disk_mib), ..Quota::default() };
+    // The old volume continues to count, as a kept disk.
+    let quota = Quota { disk_mib: Some(cluster.state.usage("default").disk_mib + 2048), ..Quota::default() };
     cluster.run(Command::SetQuota { project: "default".into(), quota }).unwrap();
     let before = plan_for(&cluster.state, 1).unwrap().generation;
     cluster.run(back()).unwrap();

@@ -1,6 +1,7 @@
 //! Named volumes: their records, the commands that change them, and why those are refused.
 
 pub(crate) mod apply;
+pub(crate) mod kept;
 pub(crate) mod mounts;
 pub mod saved;
 
@@ -13,6 +14,7 @@ use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
+use crate::level::{ATTACHMENT_LEVEL, KEEP_DISK_LEVEL};
 use crate::table::{Record, is_zero};
 use crate::{NodeId, Refusal, State, VmRecord, list_version};
 
@@ -147,7 +149,7 @@ pub struct NewVolume {
     pub replace: bool,
 }
 
-/// A change of named volumes. All are legal from feature level 12 on.
+/// A change of named volumes or kept disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeCommand {
@@ -193,6 +195,15 @@ pub enum VolumeCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         problem: Option<String>,
     },
+    /// Records how the kept disks of a node have changed.
+    ReportKept {
+        /// The reporting node.
+        node: NodeId,
+        /// New and changed disks.
+        put: Vec<kept::KeptRecord>,
+        /// Disks that are no longer kept.
+        gone: BTreeSet<VmId>,
+    },
 }
 
 impl VolumeCommand {
@@ -204,12 +215,17 @@ impl VolumeCommand {
             Self::Delete { .. } => "delete_volume",
             Self::Forget { .. } => "forget_volume",
             Self::Report { .. } => "report_volume",
+            Self::ReportKept { .. } => "report_kept_disks",
         }
+    }
+
+    pub(crate) fn level(&self) -> u32 {
+        if matches!(self, Self::ReportKept { .. }) { KEEP_DISK_LEVEL } else { ATTACHMENT_LEVEL }
     }
 
     /// See [`Command::may_be_repeated`](crate::Command::may_be_repeated).
     pub fn may_be_repeated(&self) -> bool {
-        matches!(self, Self::Create(_) | Self::Forget { .. } | Self::Report { .. })
+        !matches!(self, Self::Grow { .. } | Self::Delete { .. })
     }
 }
 
@@ -339,6 +355,20 @@ pub enum VolumeRefusal {
         volume: String,
         /// Name of the other volume.
         other: String,
+    },
+    /// Together with its kept disks, the project would exceed its quota.
+    #[error(
+        "project {project:?} has a quota of {limit} MiB of disk, and would have {total} with its kept disks"
+    )]
+    KeptOverQuota {
+        /// Its name.
+        project: String,
+        /// The limit in MiB.
+        limit: u64,
+        /// How much it would use, in MiB.
+        total: u64,
+        /// How much of that is kept already, in MiB.
+        kept: u64,
     },
     /// A node that is to be removed has volumes.
     #[error("the node has the volume {volume:?} of project {project:?}, and {more} more")]

@@ -125,7 +125,7 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
                     Err(error)
                         if error.status() == Some(404) && name.starts_with(|c: char| c.is_ascii_digit()) =>
                     {
-                        client.delete_volume(&name).await?;
+                        client.delete_volume(project, &name).await?;
                     }
                     deleted => deleted?,
                 }
@@ -252,7 +252,7 @@ async fn ls(
     let here = named.into_iter().filter(|volume| node.is_none() || volume.node.as_deref() == node);
     let mut all: Vec<Listed> = here.map(Listed::of).collect();
     if labels.is_empty() {
-        match context.client.list_volumes(node).await {
+        match context.client.list_volumes(&context.project, node).await {
             Ok(kept) => {
                 all.extend(kept.items.into_iter().map(Listed::Kept));
                 if !kept.unanswered.is_empty() {
@@ -262,7 +262,7 @@ async fn ls(
                     ));
                 }
             }
-            // Kept disks belong to no project, so a token for some projects does not show them.
+            // Older nodes do not show kept disks to the users of a project.
             Err(error) if error.status() == Some(403) && !only_kept => {}
             Err(error) => return Err(error.into()),
         }

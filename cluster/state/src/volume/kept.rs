@@ -1,0 +1,247 @@
+//! Kept disks as their nodes report them, and their share of the quotas.
+//!
+//! A command that replaces a disk records it at once as *expected*, because further commands may come before
+//! the report. The node then exchanges that record for the real one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use blixard_agent_api::{BlobRef, HostReport, KeptVolume};
+use blixard_api::VmId;
+use serde::{Deserialize, Serialize};
+
+use crate::changes::Item;
+use crate::level::KEEP_DISK_LEVEL;
+use crate::table::{Record, is_zero};
+use crate::{NewVolume, NodeId, Refusal, State, VmRecord, VolumeCommand, VolumeRecord, VolumeRefusal};
+
+/// Maximum number of records in the cluster. Further disks are recorded when there is room.
+pub(crate) const KEPT_MAX: usize = 200_000;
+
+/// A disk that has lost its VM or volume, and is still on its host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptRecord {
+    /// Identity on its node. An expected disk has that of its VM or volume.
+    pub id: VmId,
+    /// Its node.
+    pub node: NodeId,
+    /// Its project; empty if its host does not know it.
+    pub project: String,
+    /// Name of its former VM or volume.
+    pub name: String,
+    /// Identity of that VM or volume.
+    pub of: VmId,
+    /// Placement of that VM; 0 for a volume.
+    pub epoch: u64,
+    /// Size in MiB.
+    pub size_mib: u64,
+    /// The image to which it holds the changes, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<BlobRef>,
+    /// See [`KeptVolume::may_have_data`]. Only such disks count for the quota.
+    pub may_have_data: bool,
+    /// For an expected disk, the generation of the first plan that gives it up. Otherwise 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub expected_since: u64,
+}
+
+impl Record for KeptRecord {
+    type Key = (NodeId, VmId);
+
+    fn key(&self) -> Self::Key {
+        (self.node, self.id)
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        Vec::new()
+    }
+
+    fn index(self: &Arc<Self>, state: &mut State) {
+        state.count_kept(self, u64::saturating_add);
+    }
+}
+
+impl KeptRecord {
+    /// The present disk of a VM, once it is kept.
+    pub fn of_vm(vm: &VmRecord) -> Self {
+        Self {
+            id: vm.id,
+            node: vm.node,
+            project: vm.project.clone(),
+            name: vm.name.clone(),
+            of: vm.id,
+            epoch: vm.epoch,
+            size_mib: vm.spec.disk_mib,
+            image: Some(vm.config().pins.image),
+            may_have_data: true,
+            expected_since: 0,
+        }
+    }
+
+    /// A volume without a node leaves no disk.
+    pub(crate) fn of_volume(volume: &VolumeRecord) -> Option<Self> {
+        Some(Self {
+            id: volume.id.untyped(),
+            node: volume.node?,
+            project: volume.project.clone(),
+            name: volume.name.clone(),
+            of: volume.id.untyped(),
+            epoch: 0,
+            size_mib: volume.size_mib,
+            image: None,
+            may_have_data: true,
+            expected_since: 0,
+        })
+    }
+
+    fn reported(node: NodeId, kept: &KeptVolume) -> Self {
+        Self {
+            id: kept.id,
+            node,
+            project: kept.project.clone(),
+            name: kept.name.clone(),
+            of: kept.vm,
+            epoch: kept.epoch.0,
+            size_mib: kept.size_bytes.div_ceil(1 << 20),
+            image: kept.image,
+            may_have_data: kept.may_have_data(),
+            expected_since: 0,
+        }
+    }
+
+    fn counted_mib(&self) -> u64 {
+        if self.may_have_data && !self.project.is_empty() { self.size_mib } else { 0 }
+    }
+
+    /// Whether it is expected, and the agent has not taken it from its VM or volume yet.
+    fn is_awaited(&self, report: &HostReport) -> bool {
+        let has_owner = || {
+            report.volumes.iter().any(|volume| volume.id == self.of)
+                || report.vms.iter().any(|vm| vm.vm == self.of && vm.epoch.0 <= self.epoch)
+        };
+        self.expected_since > 0 && (report.generation.0 < self.expected_since || has_owner())
+    }
+}
+
+impl State {
+    /// The kept disks of all nodes. There are none below feature level 18.
+    pub fn kept_disks(&self) -> impl Iterator<Item = &KeptRecord> {
+        self.kept.values().map(Arc::as_ref)
+    }
+
+    /// The kept disks of one node.
+    pub fn kept_disks_on(&self, node: NodeId) -> impl Iterator<Item = &KeptRecord> {
+        let all = (node, VmId::from_u128(0))..=(node, VmId::from_u128(u128::MAX));
+        self.kept.range(all).map(|(_, kept)| kept.as_ref())
+    }
+
+    /// Size in MiB of the kept disks that count for the quota of a project.
+    pub fn kept_mib(&self, project: &str) -> u64 {
+        self.kept_mib.get(project).copied().unwrap_or(0)
+    }
+
+    /// The disk quota of a project in MiB, if kept disks count for it.
+    pub fn kept_limit(&self, project: &str) -> Option<u64> {
+        self.quota(project).disk_mib.filter(|_| self.records_kept())
+    }
+
+    /// Checks whether the quota has room for more MiB of disk beside the kept disks. Failovers and removals
+    /// can take a project beyond its quota, so what adds nothing is always allowed.
+    ///
+    /// # Errors
+    /// [`VolumeRefusal::KeptOverQuota`].
+    pub fn check_beside_kept(&self, project: &str, more_mib: u64) -> Result<(), Refusal> {
+        let Some(limit) = self.kept_limit(project).filter(|_| more_mib > 0) else { return Ok(()) };
+        let kept = self.kept_mib(project);
+        let total = self.usage(project).disk_mib.saturating_add(kept).saturating_add(more_mib);
+        if total <= limit {
+            return Ok(());
+        }
+        Err(VolumeRefusal::KeptOverQuota { project: project.to_owned(), limit, total, kept }.into())
+    }
+
+    /// What the kept disk that a new volume adopts counts for its project already, in MiB.
+    pub(crate) fn adopted_mib(&self, new: &NewVolume) -> u64 {
+        let Some(node) = new.node.filter(|_| new.kept) else { return 0 };
+        let is_it = |kept: &&KeptRecord| kept.of == new.id.untyped() && kept.project == new.project;
+        self.kept_disks_on(node).find(is_it).map_or(0, KeptRecord::counted_mib)
+    }
+
+    /// The command for the differences between the kept disks in a report and those of the state.
+    pub fn kept_news(&self, node: NodeId, report: &HostReport) -> Option<VolumeCommand> {
+        if !self.records_kept() || !self.nodes.contains_key(&node) {
+            return None;
+        }
+        let mut new: BTreeMap<VmId, KeptRecord> =
+            report.kept.iter().map(|kept| (kept.id, KeptRecord::reported(node, kept))).collect();
+        let (mut put, mut gone) = (Vec::new(), BTreeSet::new());
+        for known in self.kept_disks_on(node) {
+            // An adopted volume has its old id again, and would be awaited for ever.
+            let is_adopted = known.epoch == 0 && self.has_disk_id(known.of);
+            match new.remove(&known.id) {
+                Some(now) => put.extend((now != *known).then_some(now)),
+                None => gone.extend((is_adopted || !known.is_awaited(report)).then_some(known.id)),
+            }
+        }
+        put.extend(new.into_values().take((KEPT_MAX + gone.len()).saturating_sub(self.kept.len())));
+        (!put.is_empty() || !gone.is_empty()).then_some(VolumeCommand::ReportKept { node, put, gone })
+    }
+
+    pub(crate) fn report_kept(&mut self, node: NodeId, put: &[KeptRecord], gone: &BTreeSet<VmId>) {
+        for id in gone {
+            self.remove_kept((node, *id));
+        }
+        for kept in put {
+            self.put_kept(KeptRecord { node, ..kept.clone() });
+        }
+    }
+
+    /// Records a disk that the newest plan of its node gives up.
+    pub(crate) fn expect_kept(&mut self, kept: KeptRecord) {
+        let expected_since = self.nodes.get(&kept.node).map_or(0, |node| node.plan_generation);
+        self.put_kept(KeptRecord { expected_since, ..kept });
+    }
+
+    /// Forgets the kept disks of a node that is removed.
+    pub(crate) fn forget_kept_on(&mut self, node: NodeId) {
+        let all = self.kept_disks_on(node).map(|kept| kept.id).collect();
+        self.report_kept(node, &[], &all);
+    }
+
+    fn records_kept(&self) -> bool {
+        self.feature_level() >= KEEP_DISK_LEVEL
+    }
+
+    fn put_kept(&mut self, kept: KeptRecord) {
+        self.remove_kept(kept.key());
+        if self.records_kept() && self.nodes.contains_key(&kept.node) && self.kept.len() < KEPT_MAX {
+            self.kept.put(kept).index(self);
+        }
+    }
+
+    fn remove_kept(&mut self, key: (NodeId, VmId)) {
+        if let Some(kept) = self.kept.remove(&key) {
+            self.count_kept(&kept, u64::saturating_sub);
+        }
+    }
+
+    fn count_kept(&mut self, kept: &KeptRecord, count: fn(u64, u64) -> u64) {
+        match count(self.kept_mib(&kept.project), kept.counted_mib()) {
+            0 => self.kept_mib.remove(&kept.project),
+            total => self.kept_mib.insert(kept.project.clone(), total),
+        };
+    }
+}
+
+/// An invariant of the state.
+pub(crate) fn are_counted(state: &State) -> bool {
+    let mut totals: BTreeMap<String, u64> = BTreeMap::new();
+    for kept in state.kept_disks().filter(|kept| kept.counted_mib() > 0) {
+        *totals.entry(kept.project.clone()).or_default() += kept.size_mib;
+    }
+    totals == state.kept_mib && state.kept_disks().all(|kept| state.nodes.contains_key(&kept.node))
+}
+
+#[cfg(test)]
+#[path = "kept_test.rs"]
+pub(crate) mod tests;
