@@ -56,6 +56,9 @@ pub struct NewerFields {
     /// See [`NamedVolumePlan::saved`]. Older agents refuse that field in `volumes`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     saved: BTreeMap<VmId, SavedPlan>,
+    /// The ids in [`HostPlan::copy_by`]. Their times are over for the agent that reads this file.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    copies: Vec<VmId>,
     /// The projects of VMs and named volumes. Older agents refuse that field in `volumes`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     projects: BTreeMap<VmId, String>,
@@ -135,6 +138,7 @@ impl NewerFields {
             volumes: plan.volumes.iter().map(for_older).collect(),
             projects: projects.filter(|(_, project)| !project.is_empty()).collect(),
             saved: plan.volumes.iter().filter_map(|volume| Some((volume.id, volume.saved?))).collect(),
+            copies: plan.copy_by.keys().copied().collect(),
             vms: plan.vms.iter().filter_map(NewerVmFields::of).collect(),
             allowed: plan
                 .networks
@@ -225,6 +229,7 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
     plan.removed = newer.removed;
     plan.name_options = newer.name_options;
     plan.volumes = newer.volumes;
+    plan.copy_by = newer.copies.into_iter().map(|id| (id, 0)).collect();
     for volume in &mut plan.volumes {
         volume.saved = newer.saved.remove(&volume.id);
         volume.project = newer.projects.remove(&volume.id).unwrap_or_default();

@@ -139,6 +139,7 @@ impl World {
         let is_here = self.volumes.contains_key(&planned.id);
         VolumeReport {
             id: planned.id,
+            copied_at_ms: None,
             size_bytes: if is_here { planned.size_bytes } else { 0 },
             problem: None,
             lost: false,

@@ -87,12 +87,15 @@ pub struct VolumeReport {
     /// must say [`exists`](crate::plan::NamedVolumePlan::exists).
     pub size_bytes: u64,
     /// Why it does not exist, does not have its planned size, or is not removed yet. One sentence for people.
-    /// The agent keeps trying, unless the volume is lost.
+    /// The agent keeps trying, unless the volume is lost, or is a copy that has missed its moment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// It existed and is missing. If its storage comes back while the agent is stopped, so does the volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
+    /// When this run of the agent copied its data from the original, in milliseconds of Unix time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copied_at_ms: Option<u64>,
 }
 
 /// A volume that was kept when its VM left this host.

@@ -189,6 +189,9 @@ fn begin(host: &Host, vm: VmId, start: Start) -> Result<(), Failure> {
 fn take_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
     let plan = plan(host, vm)?;
     let Some(fork) = plan.fork else { return Ok(()) };
+    if let Some(reason) = host.core().named.moments.missed(vm) {
+        return Err(Failure::permanent(reason));
+    }
     let is_suspended = plan.start == Start(0);
     snapshot::take(host, &fork, is_suspended).map_err(|error| match error {
         SnapshotError::NotRunning(_)

@@ -24,6 +24,7 @@ use crate::vmm_watch::Watch;
 use crate::volume::{self, Space, VolumeDriver};
 
 pub(crate) mod kept;
+pub(crate) mod moments;
 pub(crate) mod named;
 pub(crate) mod projects;
 pub(crate) mod snapshots;

@@ -7,9 +7,11 @@ use std::time::Instant;
 use blixard_agent_api::{Epoch, HostPlan, NamedVolumePlan, VmPlan, VolumeReport};
 use blixard_vmm_api::VmId;
 
+use super::moments::Moments;
 use crate::disks;
 use crate::failure::Cause;
 use crate::record::projects_differ;
+use crate::system::unix_ms;
 use crate::vm::Failing;
 use crate::volume_steps::{Known, Next, next};
 
@@ -29,6 +31,8 @@ pub struct Named {
     pub pending: BTreeSet<VmId>,
     /// Number of threads that carry out steps.
     pub workers: usize,
+    /// Copies that must be made at their moment, also those of suspended forks.
+    pub moments: Moments,
 }
 
 /// A named volume.
@@ -50,6 +54,8 @@ pub struct Volume {
     pub lost: bool,
     /// The plan that gave it up had a new copy with its name, which is how a restore replaces a volume.
     pub replaced: bool,
+    /// See [`VolumeReport::copied_at_ms`].
+    pub copied_at_ms: Option<u64>,
 }
 
 impl Volume {
@@ -77,7 +83,7 @@ impl Volume {
         self.size_bytes.filter(|_| self.recorded && !self.is_displaced())
     }
 
-    /// Why it cannot be created until someone repairs the host.
+    /// Why it cannot be created until someone repairs the host, or not at all.
     pub fn refusal(&self) -> Option<&str> {
         self.failing.as_ref().filter(|f| f.cause == Cause::Permanent).map(|f| f.reason.as_str())
     }
@@ -91,13 +97,14 @@ impl Volume {
         } else {
             self.failing.as_ref().map(|failing| failing.reason.clone())
         };
-        VolumeReport { id, size_bytes, problem, lost: self.lost }
+        VolumeReport { id, size_bytes, problem, lost: self.lost, copied_at_ms: self.copied_at_ms }
     }
 }
 
 impl Named {
     /// Takes over a new plan. `strays` has the volumes without a record.
     pub fn set_plan(&mut self, plan: &HostPlan, strays: &mut BTreeMap<VmId, u64>) {
+        self.moments.set_plan(&plan.copy_by, unix_ms());
         let planned: BTreeMap<VmId, &NamedVolumePlan> = plan.volumes.iter().map(|v| (v.id, v)).collect();
         for id in planned.keys() {
             let volume = self.volumes.entry(*id).or_default();
@@ -181,7 +188,9 @@ impl Named {
     /// Forgets why the volumes of a VM could not be created, because the host may have been repaired since.
     pub fn retry_for(&mut self, plan: &VmPlan) {
         for mount in &plan.mounts {
-            if let Some(volume) = self.volumes.get_mut(&mount.volume) {
+            if let Some(volume) = self.volumes.get_mut(&mount.volume)
+                && self.moments.missed(mount.volume).is_none()
+            {
                 volume.failing.take_if(|failing| failing.cause == Cause::Permanent);
             }
         }

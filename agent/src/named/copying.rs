@@ -17,6 +17,7 @@ use crate::error::{refused, sentence};
 use crate::host::{Core, Host};
 use crate::record::projects_differ;
 use crate::snapshot::{self, DiskCopy};
+use crate::system::unix_ms;
 use crate::volume::Saved;
 use crate::volume_steps::{Next, Step};
 use crate::{durable, kept};
@@ -96,6 +97,7 @@ pub fn group(host: &Host, core: &Core, id: VmId, of: VmId) -> Vec<VmId> {
     let mut originals = BTreeSet::from([first]);
     for other in core.named.pending.iter().filter(|other| **other != id && !core.named.is_locked(**other)) {
         if let Next::Step(Step::Copy(of)) = core.next_for_volume(host, *other)
+            && core.named.moments.missed(*other).is_none()
             && let Ok(volume) = original(host, core, *other, of)
             && owner(core, volume) == Some(vm)
             && originals.insert(volume)
@@ -198,16 +200,28 @@ impl Drop for Reserved<'_> {
     }
 }
 
-/// Creates named volumes as copies of others at one moment. Each is given with its original. Returns their
-/// sizes in bytes.
+/// A new volume that is a copy.
+#[derive(Debug)]
+pub struct Created {
+    /// Identity.
+    pub id: VmId,
+    /// Size in bytes.
+    pub size_bytes: u64,
+    /// The moment of its data, in milliseconds of Unix time.
+    pub at_ms: u64,
+}
+
+/// Creates named volumes as copies of others at one moment. Each is given with its original.
 ///
 /// # Errors
 /// Why it is not possible now, as one sentence.
-pub fn create(host: &Host, wanted: &[(VmId, VmId)]) -> Result<Vec<(VmId, u64)>, String> {
+pub fn create(host: &Host, wanted: &[(VmId, VmId)]) -> Result<Vec<Created>, String> {
     let create = |reserved: &Reserved<'_>| {
+        let mut moment = None;
         reserved.copy(|id, saved| {
+            let at_ms = *moment.get_or_insert_with(unix_ms);
             let size_bytes = host.volumes.adopt(saved, id).map_err(|error| sentence(&error))?;
-            Ok((id, size_bytes))
+            Ok(Created { id, size_bytes, at_ms })
         })
     };
     let reserve = || Reserved::wait(host, wanted).map_err(|problem| problem.message);

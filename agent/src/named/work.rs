@@ -129,6 +129,13 @@ pub fn dispatch(host: &Arc<Host>, core: &mut Core) {
         if failing.is_some_and(|failing| failing.retry_at > now) {
             continue;
         }
+        if let (Step::Copy(_), Some(reason)) = (step, core.named.moments.missed(id)) {
+            core.note_failure(id, Failure::permanent(reason));
+            core.named.pending.remove(&id);
+            core.check_users_of(&[id]);
+            host.notify_report();
+            continue;
+        }
         let ids = match step {
             // Another thread is busy with the original. This is not a failure, and that thread wakes this
             // loop when it is done.
@@ -196,12 +203,20 @@ fn copy(host: &Host, ids: &[VmId]) {
     let copied = begun.and_then(|()| copying::create(host, &wanted));
     let mut core = host.core();
     match copied {
-        Ok(sizes) => {
-            for (id, size_bytes) in sizes {
-                core.change_volume(id, |volume| volume.size_bytes = Some(size_bytes));
+        Ok(copies) => {
+            for copying::Created { id, size_bytes, at_ms } in copies {
+                core.change_volume(id, |volume| {
+                    (volume.size_bytes, volume.copied_at_ms) = (Some(size_bytes), Some(at_ms));
+                });
             }
         }
-        Err(reason) => wanted.iter().for_each(|(id, _)| core.note_failure(*id, reason.clone().into())),
+        Err(reason) => {
+            for (id, _) in wanted {
+                core.named.moments.fail(id, &reason);
+                let missed = core.named.moments.missed(id).map(Failure::permanent);
+                core.note_failure(id, missed.unwrap_or_else(|| reason.clone().into()));
+            }
+        }
     }
 }
 

@@ -118,7 +118,7 @@ pub struct NamedVolume {
     pub node: Option<String>,
     /// Counts its changes by users, from 1.
     pub generation: u64,
-    /// When it was created, in milliseconds of Unix time.
+    /// When it was created, in milliseconds of Unix time. For a complete copy: when its data was copied.
     pub created_at_ms: u64,
     /// Labels.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -37,6 +37,7 @@ use super::restore;
 use crate::errors::chain;
 use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
+use crate::state::level::COPY_TIME_LEVEL;
 use crate::state::{
     Capacity, Command, LACKS_MAX, NodeChange, Observed, Proposal, State, VmChange, VmRecord, VolumeCommand,
     VolumeRecord,
@@ -367,6 +368,11 @@ fn volume_news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
         }
         let reported = reported?;
         let exists = volume.exists || reported.size_bytes > 0;
+        if let Some(at_ms) = reported.copied_at_ms.filter(|_| exists != volume.exists)
+            && state.feature_level() >= COPY_TIME_LEVEL
+        {
+            return Some(VolumeCommand::Copied { id: volume.id, node, at_ms });
+        }
         let problem: Option<String> =
             reported.problem.as_ref().map(|text| text.chars().take(REASON_MAX).collect());
         let differs = exists != volume.exists || problem != volume.problem;

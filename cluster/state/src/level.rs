@@ -80,6 +80,9 @@ pub const OWN_DISK_LEVEL: u32 = 18;
 /// First feature level at which a restored cluster adopts what its hosts run.
 pub const RESTORE_LEVEL: u32 = 18;
 
+/// First feature level at which a snapshot or clone has the time at which its data was copied.
+pub const COPY_TIME_LEVEL: u32 = 18;
+
 /// First feature level at which a VM has its own time to shut down.
 pub const STOP_GRACE_LEVEL: u32 = 18;
 

@@ -8,11 +8,11 @@ use blixard_agent_api::{
     Epoch, ForkPlan, Generation, HostPlan, HostReport, LimitsPlan, MountPlan, NamedVolumePlan, Run, Start,
     VmPlan, VolumePlan,
 };
-use blixard_api::attachments;
 use blixard_api::attachments::{HostAddress, Mount, Port};
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::removal::KeepDisk;
 use blixard_api::vm::{Desired, grace_default};
+use blixard_api::{VmId, VolumeId, attachments};
 use blixard_netd_api::{NetworkSpec, NicId, NicSpec, PortSpec, Protocol};
 use blixard_vmm_api::guest::RESCUE_WORD;
 use blixard_vmm_api::guest::secret::SECRETS_WORD;
@@ -23,6 +23,9 @@ use crate::{DEFAULT_NETWORK, NetworkRecord, NicRecord, NodeId, State, VmRecord, 
 
 /// Maximum size of a plan in bytes: what an agent accepts in one message, less room for networks and content.
 pub const PLAN_BYTES_MAX: u64 = 15 << 20;
+/// Longest time from the request for a snapshot until its agent has the plan, in milliseconds. It allows for
+/// an election, and for clocks that differ a little.
+const COPY_DELAY_MS_MAX: u64 = 30_000;
 
 /// The plan of a node; `None` while the node is unknown, or its host must be compared with a restored state.
 ///
@@ -73,7 +76,21 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
             .filter(|volume| volume.removed_since == 0 && !state.is_missing_volume(volume.id))
             .map(|volume| volume_plan(volume))
             .collect(),
+        copy_by: copy_by(state, node),
     })
+}
+
+/// The snapshots and clones of data that can change, and by when the agent must have heard of them.
+fn copy_by(state: &State, node: NodeId) -> BTreeMap<VmId, u64> {
+    let is_snapshot = |id| state.volume(VolumeId::from_untyped(id)).is_some_and(|of| of.snapshot);
+    let volumes = state.volumes_on(node).filter(|volume| {
+        let original = volume.copy_of.as_ref().filter(|_| !volume.exists && volume.removed_since == 0);
+        original.is_some_and(|of| of.saved.is_none() && !is_snapshot(of.id))
+    });
+    let forks = state.vms_on(node).filter(|vm| vm.start == 0 && vm.fork.is_some() && vm.unlisted_since == 0);
+    let volumes = volumes.map(|volume| (volume.id.untyped(), volume.created_at_ms));
+    let all = volumes.chain(forks.map(|vm| (vm.id, vm.created_at_ms)));
+    all.map(|(id, asked_ms)| (id, asked_ms.saturating_add(COPY_DELAY_MS_MAX))).collect()
 }
 
 /// The networks that a node needs. The default network is always there: a host takes seconds to load the
@@ -148,6 +165,7 @@ impl Understood {
             // The agent keeps the disk of a VM that is merely missing in the plan.
             plan.keep.clear();
             (plan.restored_at_ms, plan.keeps_all) = (0, false);
+            plan.copy_by.clear();
         }
         if !self.removed_projects {
             plan.removed_projects.clear();

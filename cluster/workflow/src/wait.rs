@@ -269,7 +269,7 @@ pub async fn wait_for_volume(client: &Client, project: &str, id: &str) -> Result
         Some(problem) if !volume.exists => Err(Error::State {
             message: format!("{} cannot be made now: {problem}", volume.name),
             suggestion: format!(
-                "its node tries again; blixard volume inspect {0} shows the result, blixard volume rm {0} gives up",
+                "remove the cause; blixard volume inspect {0} shows whether its node tries again, blixard volume rm {0} gives up",
                 volume.name
             ),
             kind: Kind::Other,

@@ -74,6 +74,7 @@ impl Volumes {
         let reports: Vec<VolumeReport> = reports
             .map(|(id, volume)| VolumeReport {
                 id: *id,
+                copied_at_ms: None,
                 size_bytes: size(id, volume),
                 problem: None,
                 lost: false,

@@ -42,6 +42,16 @@ impl State {
                 }
                 Ok(Answer::Done)
             }
+            VolumeCommand::Copied { id, node, at_ms } => {
+                if let Some(copy) = self.volumes.edit_if(id, |copy| copy.node == Some(*node) && !copy.exists)
+                {
+                    copy.created_at_ms = *at_ms;
+                }
+                self.run_volume(
+                    &VolumeCommand::Report { id: *id, node: *node, exists: true, problem: None },
+                    now_ms,
+                )
+            }
             VolumeCommand::ReportKept { node, put, gone } => {
                 self.report_kept(*node, put, gone);
                 Ok(Answer::Done)

@@ -14,7 +14,7 @@ use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{ATTACHMENT_LEVEL, KEEP_DISK_LEVEL};
+use crate::level::{ATTACHMENT_LEVEL, COPY_TIME_LEVEL, KEEP_DISK_LEVEL};
 use crate::table::{Record, is_zero};
 use crate::{NodeId, Refusal, State, VmRecord, list_version};
 
@@ -41,7 +41,7 @@ pub struct VolumeRecord {
     pub node: Option<NodeId>,
     /// Counts its changes by users, from 1.
     pub generation: u64,
-    /// When it was created, in milliseconds of Unix time.
+    /// When it was created, in milliseconds of Unix time. For a complete copy: when its data was copied.
     pub created_at_ms: u64,
     /// Labels.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -195,6 +195,15 @@ pub enum VolumeCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         problem: Option<String>,
     },
+    /// Records that a copy exists, and when its data was copied.
+    Copied {
+        /// The volume.
+        id: VolumeId,
+        /// The reporting node.
+        node: NodeId,
+        /// The moment, in milliseconds of Unix time.
+        at_ms: u64,
+    },
     /// Records how the kept disks of a node have changed.
     ReportKept {
         /// The reporting node.
@@ -215,12 +224,17 @@ impl VolumeCommand {
             Self::Delete { .. } => "delete_volume",
             Self::Forget { .. } => "forget_volume",
             Self::Report { .. } => "report_volume",
+            Self::Copied { .. } => "report_copy",
             Self::ReportKept { .. } => "report_kept_disks",
         }
     }
 
     pub(crate) fn level(&self) -> u32 {
-        if matches!(self, Self::ReportKept { .. }) { KEEP_DISK_LEVEL } else { ATTACHMENT_LEVEL }
+        match self {
+            Self::Copied { .. } => COPY_TIME_LEVEL,
+            Self::ReportKept { .. } => KEEP_DISK_LEVEL,
+            _ => ATTACHMENT_LEVEL,
+        }
     }
 
     /// See [`Command::may_be_repeated`](crate::Command::may_be_repeated).

@@ -1,6 +1,8 @@
 //! `volume`: named volumes, and disks that stayed on a node when their VM left it.
 
 use blixard_api::volume::{AdoptVolume, AttachVolume, CreateVolume, NamedVolume, VolumeSource, VolumeView};
+use blixard_workflow::error::Error;
+use blixard_workflow::wait::wait_for_volume;
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -183,7 +185,15 @@ pub async fn copy(
     let progress = Progress::start(context.output, &format!("{what} {}", of.name()));
     let wanted = CreateVolume { snapshot, ..CreateVolume::snapshot(new_id()?, of, name) };
     let copy = context.client.create_volume(&context.project, &wanted).await?;
-    let copy = until_there(context, &copy.id.to_string()).await?;
+    let id = copy.id.to_string();
+    let mut copy = wait_for_volume(&context.client, &context.project, &id).await;
+    // A failed copy would keep its name and its quota, and an older agent would fill it with newer data.
+    if let Err(Error::State { suggestion, .. }) = &mut copy
+        && context.client.delete_named_volume(&context.project, &id, false).await.is_ok()
+    {
+        *suggestion = "remove the cause, and repeat the command".into();
+    }
+    let copy = copy?;
     drop(progress);
     created(context.output, &copy, &copy.name)
 }
