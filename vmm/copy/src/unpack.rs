@@ -149,6 +149,10 @@ impl<R: Read> Unpacker<'_, R> {
             file.set_len(entry.size)?;
         }
         self.describe(&file, entry)?;
+        // Otherwise a power failure could cost both files. In guests, ext4 itself orders such a rename.
+        if self.destination.is_careful && rustix::fs::statat(above, name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
+            file.sync_data()?;
+        }
         new.finish()
     }
 

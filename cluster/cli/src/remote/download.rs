@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::task::{self, Poll};
@@ -36,10 +37,24 @@ pub async fn write(
 ) -> Result<u8, CliError> {
     let bytes = match path {
         Some(path) => write_file(stream, path, &progress).await?,
-        None => copy(stream, &mut tokio::io::stdout(), "standard output", &progress).await?,
+        None => {
+            let bytes = copy(stream, &mut tokio::io::stdout(), "standard output", &progress).await?;
+            sync(io::stdout()).map_err(|error| CliError::local("cannot write standard output", error))?;
+            bytes
+        }
     };
     progress.finish(&format!("{done} ({})", show_bytes(bytes)));
     Ok(0)
+}
+
+/// Waits until a file or folder is on disk. Pipes, most devices and some file systems cannot do that.
+fn sync(file: impl AsFd) -> io::Result<()> {
+    match fs::File::from(file.as_fd().try_clone_to_owned()?).sync_all() {
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
+            Ok(())
+        }
+        other => other,
+    }
 }
 
 /// A file in which zeros take no room.
@@ -74,7 +89,7 @@ impl Drop for Unfinished {
     }
 }
 
-/// Writes the archive beside `path`, and gives it this name when it is complete. Devices and pipes are
+/// Writes the archive beside `path`, and gives it this name when it is on disk. Devices and pipes are
 /// written directly.
 async fn write_file(archive: ByteStream, path: &Path, progress: &Progress) -> Result<u64, CliError> {
     let shown = path.display().to_string();
@@ -83,7 +98,8 @@ async fn write_file(archive: ByteStream, path: &Path, progress: &Progress) -> Re
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
         let mut file = tokio::fs::File::options().write(true).open(&path).await.map_err(cannot)?;
-        return copy(archive, &mut file, &shown, progress).await;
+        let bytes = copy(archive, &mut file, &shown, progress).await?;
+        return sync(file).map(|()| bytes).map_err(cannot);
     }
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.part", std::process::id()));
@@ -94,9 +110,13 @@ async fn write_file(archive: ByteStream, path: &Path, progress: &Progress) -> Re
         copied = copy(archive, &mut file, &shown, progress) => copied?,
         _ = tokio::signal::ctrl_c() => return Err(cannot(std::io::ErrorKind::Interrupted.into())),
     };
-    file.0.finish().map_err(cannot)?;
+    file.0.finish().and_then(sync).map_err(cannot)?;
     fs::rename(&part, &path).map_err(cannot)?;
     unfinished.0 = None;
+    // A user may be allowed to write into a folder, and not to open it.
+    if let Ok(folder) = fs::File::open(path.with_file_name(".")) {
+        sync(folder).map_err(cannot)?;
+    }
     Ok(bytes)
 }
 

@@ -13,7 +13,7 @@ const EXTENDED: [u8; 3] = [0x05, 0x0f, 0x85];
 /// Returns the partitions in the order of the table. A disk without a table is one partition.
 ///
 /// # Errors
-/// The disk cannot be read.
+/// The disk cannot be read, or lacks a partition.
 pub fn find(disk: Region, spool: &Spool) -> Result<Vec<Region>, DiskError> {
     let mut head = vec![0; 1024];
     if disk.length < 1024 {
@@ -44,9 +44,18 @@ fn gpt(disk: Region, spool: &Spool, head: &Fields<'_>) -> Result<Vec<Region>, Di
         let entry = Fields(entry);
         let (first, last) = (entry.u64(32), entry.u64(40));
         let is_used = !entry.has(0, &[0; 16]) && first <= last;
-        found.extend(is_used.then(|| sectors(disk, first, (last - first).saturating_add(1))).flatten());
+        found.extend(is_used.then(|| sectors(disk, first, (last - first).saturating_add(1))));
     }
-    Ok(found)
+    complete(found)
+}
+
+/// Refuses a disk that ends before one of its partitions begins, because that may be the one with `/boot`. A
+/// table that has no partition inside the disk is probably no table.
+fn complete(found: Vec<Option<Region>>) -> Result<Vec<Region>, DiskError> {
+    if found.iter().all(Option::is_none) {
+        return Ok(vec![]);
+    }
+    found.into_iter().collect::<Option<_>>().ok_or_else(|| DiskError::damaged("a partition is missing"))
 }
 
 /// Reads a table of an MBR. An extended partition begins with a table of its own, whose second entry leads to
@@ -61,16 +70,20 @@ fn mbr(disk: Region, spool: &Spool, entries: &[u8]) -> Result<Vec<Region>, DiskE
             continue;
         }
         if !EXTENDED.contains(&kind) {
-            found.extend(sectors(disk, first, count));
+            found.push(sectors(disk, first, count));
             continue;
         }
         let (base, mut next) = (first, first);
         for _ in 0..PARTITIONS_MAX {
             let mut table = [0; 512];
-            let Some(place) = disk.part(next.saturating_mul(SECTOR), SECTOR) else { break };
+            let Some(place) = disk.part(next.saturating_mul(SECTOR), SECTOR) else {
+                found.push(None);
+                break;
+            };
             spool.read(place, 0, &mut table)?;
             let table = Fields(&table);
-            found.extend(sectors(disk, next.saturating_add(table.u32(454).into()), table.u32(458).into()));
+            let (first, count) = (next.saturating_add(table.u32(454).into()), u64::from(table.u32(458)));
+            found.extend((count > 0).then(|| sectors(disk, first, count)));
             if !table.has(510, b"\x55\xaa") || table.u32(470) == 0 {
                 break;
             }
@@ -78,7 +91,7 @@ fn mbr(disk: Region, spool: &Spool, entries: &[u8]) -> Result<Vec<Region>, DiskE
         }
     }
     found.truncate(PARTITIONS_MAX);
-    Ok(found)
+    complete(found)
 }
 
 /// Returns a partition. If the copy of the disk is truncated, the partition ends with it.

@@ -222,7 +222,8 @@ pub(crate) async fn import_here(
         io::ErrorKind::TimedOut => Failure::timeout(error.to_string()),
         io::ErrorKind::InvalidData => Failure::field("body", "bad_format", error.to_string())
             .suggest("make one: mkfs.ext4 -d FOLDER FILE SIZE"),
-        io::ErrorKind::UnexpectedEof => Failure::malformed(format!("the disk is not complete: {error}")),
+        io::ErrorKind::UnexpectedEof => Failure::malformed(format!("the disk is not complete: {error}"))
+            .suggest("export it again, and check the exit code of the export"),
         _ => Failure::internal(format!("cannot store the disk: {}", chain(&error))),
     })?;
     let id = volume.id;
@@ -244,14 +245,14 @@ pub(crate) async fn import_here(
 fn receive(mut source: impl Read, mut reserve: Reserve, folder: &Path, most: u64) -> io::Result<File> {
     let mut start = vec![];
     source.by_ref().take(4096).read_to_end(&mut start)?;
-    match ext4_bytes(&start) {
+    let needed = match ext4_bytes(&start) {
         None => {
             let text = "the disk has no ext4 file system at its beginning (partitions are not possible)";
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         Some(bytes) if bytes > most => return Err(io::ErrorKind::FileTooLarge.into()),
-        Some(_) => {}
-    }
+        Some(bytes) => bytes,
+    };
     let mut source = io::Cursor::new(start).chain(source).take(most.saturating_add(1));
     let mut disk = SparseWriter::new(tempfile::tempfile_in(folder)?);
     let mut length = 0;
@@ -264,6 +265,10 @@ fn receive(mut source: impl Read, mut reserve: Reserve, folder: &Path, most: u64
     }
     if length > most {
         return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    if length < needed {
+        let text = format!("it ends after {length} bytes, and its file system has {needed}");
+        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
     }
     disk.flush()?;
     let mut disk = disk.finish()?;

@@ -74,9 +74,14 @@ pub async fn import(context: &Context, options: ImportOptions) -> Result<u8, Cli
     let volume = context.client.create_volume(&context.project, &wanted).await?;
     let progress = Progress::start(context.output, &format!("importing {shown}"));
     let counter = progress.counter(Some(bytes));
-    // What follows the file system has no meaning.
-    let mut disk = Cursor::new(head).chain(source).take(bytes);
-    let disk = piped(move |out| io::copy(&mut disk, out).map(drop));
+    let disk = piped(move |out| {
+        // What follows the file system has no meaning, but the checksum of a compressed file comes last.
+        io::copy(&mut Cursor::new(head).chain(&mut source).take(bytes), out)?;
+        if source.is_compressed() {
+            io::copy(&mut source, &mut io::sink())?;
+        }
+        Ok(())
+    });
     let disk = Upload::new(disk).with_progress(move |bytes| counter.set(bytes));
     let id = volume.id.to_string();
     let imported = tokio::select! {
