@@ -119,6 +119,10 @@ impl Executor {
             }
             Err(reason) => reason,
         };
+        // This may be the request to flush, and the host kills the VM after any reply to that.
+        if self.volumes.get().is_some() {
+            nix::unistd::sync();
+        }
         wire.send(&Frame::Refused(refusal.into()));
         // A new connection has room for one small frame. If not, the client still sees it close.
         let _sent = wire.flush();
