@@ -63,6 +63,9 @@ impl std::str::FromStr for KeepDisk {
 pub struct CheckSteps {
     /// The changes. Each is checked as if those before it were complete.
     pub steps: Vec<VmStep>,
+    /// Jobs that are created or replaced afterwards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub jobs: Vec<crate::job::CreateJob>,
 }
 
 /// One change of a VM.
@@ -96,4 +99,6 @@ pub enum VmAction {
     Stop,
     /// Removes it.
     Remove,
+    /// Removes it, and keeps its disk until a user deletes that.
+    RemoveKeepingDisk,
 }

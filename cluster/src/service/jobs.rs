@@ -293,7 +293,7 @@ impl Api {
     }
 
     /// Checks everything about a job that can be checked before it is proposed.
-    fn check_job(
+    pub(super) fn check_job(
         &self,
         project: &str,
         replaces: Option<&str>,

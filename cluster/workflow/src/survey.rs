@@ -1,17 +1,18 @@
 //! Asks the cluster what exists of an application.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use blixard_api::Client;
 use blixard_api::application::{APP_LABEL, Application};
+use blixard_api::application_spec::ApplicationSpec;
 use blixard_api::client::{self, ClientError};
 use blixard_api::job::JobView;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::vm::VmView;
 
-use crate::error::{Error, unless};
+use crate::error::{Error, Kind, unless};
 use crate::owner;
 use crate::plan::compare::{Plan, unmounted};
 use crate::plan::present::{Images, Present};
@@ -58,8 +59,9 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
 /// What else the steps of a plan depend on.
 ///
 /// # Errors
-/// The node does not answer.
-pub async fn facts(client: &Client, project: &str, plan: &Plan<'_>) -> Result<Facts, Error> {
+/// The node does not answer, or an external volume or network is missing.
+pub async fn facts(client: &Client, project: &str, order: &Order, plan: &Plan<'_>) -> Result<Facts, Error> {
+    check_external(client, project, &order.application, plan).await?;
     let mut facts =
         Facts { project: project.to_owned(), now_ms: now_ms(), seed: client::random()?, ..Facts::default() };
     if !plan.leaving().is_empty() {
@@ -69,12 +71,55 @@ pub async fn facts(client: &Client, project: &str, plan: &Plan<'_>) -> Result<Fa
     if !new.is_empty() {
         // The caller may lack the right to list them, and the plan does not depend on them.
         let mut all = client.list_volumes(project, None).await.map(|list| list.items).unwrap_or_default();
+        if all.iter().any(|disk| disk.project == project)
+            && let Ok(view) = client.quota(project).await
+        {
+            let limit = plan.quota.unwrap_or(view.quota).disk_mib;
+            facts.kept_disks_count = limit.is_some() && view.kept_mib.is_some();
+        }
         all.retain(|disk| disk.stays && !disk.named && disk.project == project);
         all.sort_by_key(|disk| disk.kept_at_ms);
         let mut newest: HashMap<_, _> = all.into_iter().map(|disk| (disk.vm_name.clone(), disk)).collect();
         facts.earlier_disks = new.into_iter().filter_map(|name| newest.remove(name)).collect();
     }
     Ok(facts)
+}
+
+/// Checks that the volumes and networks exist that a compose file uses and does not own. The cluster would
+/// create an empty volume, and would refuse a network only after other VMs have changed.
+async fn check_external(
+    client: &Client,
+    project: &str,
+    wanted: &ApplicationSpec,
+    plan: &Plan<'_>,
+) -> Result<(), Error> {
+    if !wanted.together {
+        return Ok(());
+    }
+    let (mut volumes, mut networks) = (BTreeSet::new(), BTreeSet::new());
+    let services = plan.services.iter().map(|(service, _)| service);
+    for service in services.chain(plan.jobs.put.iter().map(|(job, _)| job)) {
+        volumes.extend(service.attachments.mounts.iter().map(|mount| mount.volume.as_str()));
+        networks.extend(service.spec.network.as_deref().filter(|name| !["default", "none"].contains(name)));
+    }
+    volumes.retain(|name| wanted.volumes.iter().all(|own| own.name != *name));
+    networks.retain(|name| wanted.networks.iter().all(|own| own.name != *name));
+    for name in volumes {
+        exists("volume", name, client.named_volume(project, name).await)?;
+    }
+    for name in networks {
+        exists("network", name, client.network(project, name).await)?;
+    }
+    Ok(())
+}
+
+fn exists<T>(kind: &str, name: &str, answer: Result<T, ClientError>) -> Result<(), Error> {
+    // A user may be allowed to use it, and not to read it.
+    unless(404, unless(403, answer))?.map(drop).ok_or_else(|| Error::State {
+        message: format!("nothing was changed: the external {kind} {name:?} does not exist"),
+        suggestion: format!("check its name with blixard {kind} ls, or blixard {kind} create {name}"),
+        kind: Kind::NotFound,
+    })
 }
 
 /// The VMs of an application.

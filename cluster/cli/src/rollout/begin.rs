@@ -30,7 +30,7 @@ pub async fn roll_out(
     let plan = plan(order, present)?;
     report::what_stays(context, &plan, prune);
     folders.check(&plan)?;
-    let facts = survey::facts(&context.client, &context.project, &plan).await?;
+    let facts = survey::facts(&context.client, &context.project, order, &plan).await?;
     let trials: Trials = present.application.as_ref().map(revision::trials).unwrap_or_default();
     let steps = steps(order, present, &plan, &trials, &facts)?;
     let kept = with_kept_disks(&steps).join(", ");

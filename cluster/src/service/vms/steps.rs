@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use blixard_api::endpoint::body::Empty;
+use blixard_api::job::CreateJob;
 use blixard_api::removal::{CheckSteps, VmAction, VmStep};
 use blixard_api::vm::{Desired, Phase};
 use blixard_api::{VmId, endpoint};
@@ -15,7 +16,10 @@ use super::{placement, privileges, vm_network};
 use crate::service::authz::Grant;
 use crate::service::compat::Client;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, vms};
-use crate::state::{Command, Observed, Proposal, Refusal, State as ClusterState, VmRecord};
+use crate::state::{
+    Command, JobCommand, KeptRecord, Observed, Proposal, Refusal, State as ClusterState, VmRecord,
+    VolumeCommand,
+};
 
 /// Limits the number of copies of the state.
 static COPIES: Semaphore = Semaphore::const_new(2);
@@ -27,7 +31,7 @@ impl Operation for endpoint::CheckVmSteps {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<CheckSteps>) -> Replied<Empty> {
         let api = &cx.api;
-        let CheckSteps { steps } = body.value()?;
+        let CheckSteps { steps, jobs } = body.value()?;
         api.catch_up().await?;
         let _copy = COPIES.acquire().await;
         let state = ClusterState::clone(&api.consensus.replica().state());
@@ -38,8 +42,18 @@ impl Operation for endpoint::CheckVmSteps {
             trial.step(step)?;
             tokio::task::yield_now().await;
         }
+        for job in jobs {
+            let name = job.name.clone().unwrap_or_default();
+            trial.job(&name, &job).map_err(|failure| about("job", &name, failure))?;
+            tokio::task::yield_now().await;
+        }
         Ok(Reply::at(revision, Empty {}))
     }
+}
+
+fn about(kind: &str, name: &str, mut failure: Failure) -> Failure {
+    failure.body.message = format!("{kind} {name:?}: {}", failure.body.message);
+    failure
 }
 
 struct Trial<'a> {
@@ -63,19 +77,36 @@ impl Trial<'_> {
         let name = name.map_or_else(|| id.to_string(), str::to_owned);
         let command = match (action, known) {
             (VmAction::Create, _) => self.creation(id, config),
-            (VmAction::Stop | VmAction::Remove, None) => return Ok(()),
+            (VmAction::Stop | VmAction::Remove | VmAction::RemoveKeepingDisk, None) => return Ok(()),
             (VmAction::Update | VmAction::Start, None) => Err(Refusal::NoVm.into()),
             (VmAction::Update, Some(vm)) => self.update(&vm, config),
             (VmAction::Start, Some(_)) => Ok(Command::StartVm { id, if_generation: None }),
             (VmAction::Stop, Some(_)) => Ok(Command::StopVm { id, grace_ms: 0, if_generation: None }),
-            (VmAction::Remove, Some(_)) => Ok(Command::DeleteVm { id, force: true, if_generation: None }),
+            (VmAction::Remove, Some(vm)) => self.removal(&vm, false),
+            (VmAction::RemoveKeepingDisk, Some(vm)) => self.removal(&vm, true),
         };
-        command.and_then(|command| self.apply(command)).and_then(|()| self.complete(id)).map_err(
-            |mut failure| {
-                failure.body.message = format!("VM {name:?}: {}", failure.body.message);
-                failure
-            },
-        )
+        let done = command.and_then(|command| self.apply(command)).and_then(|()| self.complete(id));
+        done.map_err(|failure| about("VM", &name, failure))
+    }
+
+    fn removal(&mut self, vm: &VmRecord, keeps_disk: bool) -> Result<Command, Failure> {
+        if vm.desired != Desired::Gone {
+            self.caller.need_for(Action::VmDelete, &vm.name, &vm.spec.labels)?;
+        }
+        if keeps_disk && vm.has_volume {
+            let (node, put) = (vm.node, vec![KeptRecord::of_vm(vm)]);
+            self.apply(Command::Volume(VolumeCommand::ReportKept { node, put, gone: [].into() }))?;
+        }
+        Ok(Command::DeleteVm { id: vm.id, force: true, if_generation: None })
+    }
+
+    fn job(&mut self, name: &str, job: &CreateJob) -> Result<(), Failure> {
+        let body = Input::from_json(json!(job).to_string().into_bytes());
+        let mut new = self.api.check_job(self.project, Some(name), &body)?;
+        vm_network::refuse_administration(self.caller, &self.state, &new.attachments.ports, &[])?;
+        let before = self.state.job_named(self.project, name).map(|job| &job.spec);
+        privileges::confine(self.caller, self.state.feature_level(), &mut new.spec, before)?;
+        self.apply(Command::Job(JobCommand::Put(Box::new(new))))
     }
 
     fn creation(&mut self, id: VmId, config: Map<String, Value>) -> Result<Command, Failure> {
@@ -99,6 +130,7 @@ impl Trial<'_> {
     }
 
     fn update(&mut self, vm: &Arc<VmRecord>, patch: Map<String, Value>) -> Result<Command, Failure> {
+        self.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels)?;
         let mut update = self.api.patched(vm, &Value::Object(patch), Client::Current)?;
         self.count(&json!(update).to_string())?;
         update.restart_grace_ms = Some(0);

@@ -30,6 +30,8 @@ pub struct Facts {
     pub level: u32,
     /// The newest disk with data that each new VM has left earlier.
     pub earlier_disks: Vec<VolumeView>,
+    /// Kept disks use a part of the quota, so VMs that have fitted before may no longer fit.
+    pub kept_disks_count: bool,
     /// The time for new ids, in milliseconds of Unix time.
     pub now_ms: u64,
     /// Random bits for new ids.
@@ -57,7 +59,8 @@ pub fn steps(
         list.remove_resources(plan);
     } else {
         list.create_resources(plan);
-        if !leaving.is_empty() && !plan.services.is_empty() && facts.level >= KEEP_DISK_LEVEL {
+        let has_changes = !plan.services.is_empty() || !plan.jobs.put.is_empty();
+        if (!leaving.is_empty() && has_changes && facts.level >= KEEP_DISK_LEVEL) || facts.kept_disks_count {
             list.add(&order.application.name, Task::CheckSteps);
         }
         // New VMs may need their ports and volumes.

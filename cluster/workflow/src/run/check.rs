@@ -4,12 +4,12 @@ use std::collections::HashMap;
 
 use blixard_api::VmId;
 use blixard_api::application_spec::Until;
-use blixard_api::removal::{CheckSteps, VmAction, VmStep};
-use blixard_api::rollout::progress::{Step, Task, VmTask};
+use blixard_api::removal::{CheckSteps, KeepDisk, VmAction, VmStep};
+use blixard_api::rollout::progress::{Disposal, Step, Task, VmTask};
 use serde_json::{Value, json};
 
 use super::Runner;
-use crate::error::Error;
+use crate::error::{Error, unless};
 use crate::plan::patch::must_stop;
 use crate::survey;
 
@@ -27,11 +27,16 @@ impl Runner<'_> {
         let present = survey::present(self.client, self.project, self.order).await?;
         let vms: HashMap<_, _> = present.vms.iter().map(|vm| (vm.id, vm)).collect();
         let (mut all, mut removed, mut last_created) = (vec![], vec![], None);
+        let mut jobs = vec![];
         for Step { name, task, .. } in steps {
+            if matches!(task, Task::CreateJob | Task::ChangeJob) {
+                jobs.push(self.job(name).await?);
+            }
             let &Task::Vm(id, ref task) = task else { continue };
             match task {
                 VmTask::Remove(_) | VmTask::AwaitRemoval => {
-                    all.push(plain(VmAction::Remove, id));
+                    let stays = matches!(task, VmTask::Remove(Disposal::Keep(KeepDisk::Stays)));
+                    all.push(plain(if stays { VmAction::RemoveKeepingDisk } else { VmAction::Remove }, id));
                     removed.push(id);
                     continue;
                 }
@@ -69,9 +74,13 @@ impl Runner<'_> {
                 all.push(plain(VmAction::Stop, id));
             }
         }
-        match self.client.check_steps(self.project, &CheckSteps { steps: all }).await {
+        match self.client.check_steps(self.project, &CheckSteps { steps: all, jobs }).await {
             // The check needs the right to create VMs, and these steps do not.
-            Err(error) if error.status() == Some(403) && last_created.is_none() => Ok(()),
+            Err(error) if error.status() == Some(403) && last_created.is_none() => {
+                let nothing = CheckSteps { steps: vec![], jobs: vec![] };
+                let may_check = unless(403, self.client.check_steps(self.project, &nothing).await)?.is_some();
+                if may_check { Err(error.into()) } else { Ok(()) }
+            }
             other => Ok(other?),
         }
     }

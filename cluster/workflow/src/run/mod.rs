@@ -70,7 +70,7 @@ impl<'a> Runner<'a> {
     async fn plan(&self, progress: &Progress) -> Result<Advance, Error> {
         let present = survey::present(self.client, self.project, self.order).await?;
         let plan = plan(self.order, &present)?;
-        let facts = survey::facts(self.client, self.project, &plan).await?;
+        let facts = survey::facts(self.client, self.project, self.order, &plan).await?;
         let steps = steps(self.order, &present, &plan, &progress.trials, &facts)?;
         Ok(self.planned(steps, &present, &progress.trials))
     }

@@ -38,7 +38,9 @@ impl Runner<'_> {
             Task::CheckSteps => self.check(progress.remaining()).await?,
             Task::AwaitService(until) => self.await_service(name, until).await?,
             Task::AwaitClient | Task::Vm(..) => {}
-            Task::CreateJob | Task::ChangeJob => self.put_job(name).await?,
+            Task::CreateJob | Task::ChangeJob => {
+                drop(client.put_job(project, name, &self.job(name).await?).await?)
+            }
             Task::RemoveJob => self.remove_job(name).await?,
             Task::RemoveNetwork => match client.delete_network(project, name).await {
                 // Forks and VMs that were kept may be in it.
@@ -68,20 +70,19 @@ impl Runner<'_> {
         if exists { Ok(()) } else { Err(error.into()) }
     }
 
-    async fn put_job(&self, name: &str) -> Result<(), Error> {
+    /// The request for the job with this name.
+    pub(super) async fn job(&self, name: &str) -> Result<CreateJob, Error> {
         let job = entry(&self.order.application.jobs, name)?;
         let mut spec = jobs::spec(job);
         spec.labels.extend(jobs::labels(job, &self.order.application.name));
         spec.placement.constraints.extend(self.beside_others(job, &[]).await?);
-        let request = CreateJob {
+        Ok(CreateJob {
             id: JobId::from_parts(now_ms(), client::random()?),
             name: Some(name.to_owned()),
             spec,
             attachments: job.attachments.clone(),
             settings: job.job.clone().unwrap_or_default(),
-        };
-        self.client.put_job(self.project, name, &request).await?;
-        Ok(())
+        })
     }
 
     async fn remove_job(&self, name: &str) -> Result<(), Error> {
