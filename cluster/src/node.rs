@@ -4,6 +4,7 @@ pub mod config;
 mod damaged;
 mod error;
 mod first_start;
+mod locked;
 pub mod reference;
 
 use std::path::{Path, PathBuf};
@@ -30,7 +31,8 @@ use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
     audit, audit_notes, auto_remove, events, heartbeats, job_images, job_results, jobs, keep, membership,
-    replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys, sweep, telemetry, upkeep,
+    replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys, stored_values, sweep, telemetry,
+    upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -82,7 +84,8 @@ enum RestartReason {
 pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) -> Result<(), NodeError> {
     if config.force_new_cluster {
         let node = Keys::load(&config.state)?.map_or(FIRST_NODE, |keys| keys.identity.node);
-        let done = recover::force_new_cluster(&config.state.join("raft"), node, config.raise_level).await?;
+        let (raft, discards) = (config.state.join("raft"), config.discard_encrypted_values);
+        let done = recover::force_new_cluster(&raft, node, config.raise_level, discards).await?;
         tracing::warn!(last_log = done.last_log, removed = ?done.removed, "this node is the only voter now");
         if done.adopts {
             tracing::warn!(
@@ -103,7 +106,7 @@ pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) 
                 ready();
             }
         };
-        incarnation = match start(&config, Folder::make, incarnation, &stop, tell).await? {
+        incarnation = match start(&config, Folder::of_node, incarnation, &stop, tell).await? {
             None => {
                 process::stopped();
                 return Ok(());
@@ -153,22 +156,24 @@ async fn start<S: Storage>(
         (keys.identity.address, keys.identity.bind) = (address, bind);
     }
     let tls = keys.map(Tls::new).transpose()?;
-    let opening = Opening {
-        storage: &storage(raft.as_path())?,
-        node: tls.as_ref().map_or(FIRST_NODE, |tls| tls.identity().node),
-        founder: tls.is_none(),
-        others: member_addresses(config, tls.as_ref()).map(|known| known.others),
-        snapshot_after: config.snapshot_after,
-        election_timeout_ms: config.election_timeout_ms,
-        connector: tls.clone().map(|tls| Arc::new(tls) as Arc<dyn Connect>),
-        clock: Clock::default(),
+    let opened = async {
+        let opening = Opening {
+            storage: &storage(raft.as_path())?,
+            node: tls.as_ref().map_or(FIRST_NODE, |tls| tls.identity().node),
+            founder: tls.is_none(),
+            others: member_addresses(config, tls.as_ref()).map(|known| known.others),
+            snapshot_after: config.snapshot_after,
+            election_timeout_ms: config.election_timeout_ms,
+            connector: tls.clone().map(|tls| Arc::new(tls) as Arc<dyn Connect>),
+            clock: Clock::default(),
+        };
+        match incarnation {
+            0 => Consensus::open(opening).await,
+            incarnation => Err(ConsensusError::Outdated { incarnation }),
+        }
     };
-    let opened = match incarnation {
-        0 => Consensus::open(opening).await,
-        incarnation => Err(ConsensusError::Outdated { incarnation }),
-    };
-    let consensus = match opened {
-        Err(damage) if damage.is_damage() => {
+    let consensus = match opened.await {
+        Err(damage) if damage.is_damage() || damage.missing_keys().is_some() => {
             drop((tcp, for_names));
             return rebuild_state(config, damage, tls, unix, stop).await;
         }
@@ -304,6 +309,7 @@ async fn start<S: Storage>(
     driver.start("job images", |stop| job_images::run(Arc::clone(&api), stop));
     driver.start("job results", |stop| job_results::run(Arc::clone(&api), stop));
     driver.start("secret keys", |stop| secret_keys::run(Arc::clone(&api), stop));
+    driver.start("stored values", |stop| stored_values::run(Arc::clone(&api), stop));
     driver.start("secret delivery", |stop| secret_delivery::run(Arc::clone(&api), stop));
     driver.start("kept content", |stop| keep::run(consensus.clone(), Arc::clone(&api.local), blobs, stop));
     if let Some(listener) = tcp {

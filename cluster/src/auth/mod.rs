@@ -9,6 +9,7 @@
 //! * `vouch`: checks which keys belong to a member
 //! * `access`: who may use the API over TLS
 //! * `local`: what users of this host may do
+//! * `cipher`: AES-256-GCM
 //! * `secret_keys`: the keys with which secrets are encrypted
 //! * [`sealing`]: encrypts the authority's key with such a key
 //!
@@ -18,6 +19,7 @@
 pub(crate) mod access;
 pub(crate) mod api_certificate;
 pub mod authority;
+pub(crate) mod cipher;
 pub mod identity;
 pub(crate) mod local;
 pub(crate) mod renewal;

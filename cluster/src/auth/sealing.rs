@@ -18,7 +18,7 @@ pub(crate) fn seal(authority: &mut Authority, level: u32) -> Result<Option<Secre
     if level < AUTHORITY_LEVEL {
         return Ok(None);
     }
-    let key = SecretKey::for_authority()?;
+    let key = SecretKey::permanent()?;
     let sealed = key.seal(NO_PROJECT, &authority.sha256, authority.key_pem.reveal().as_bytes());
     authority.sealed = Some(sealed.ok_or(AuthError::Random)?);
     authority.key_pem = String::new().into();
@@ -63,7 +63,7 @@ mod tests {
         let key = seal(&mut trust.authorities[0], AUTHORITY_LEVEL).unwrap().unwrap();
         assert_eq!((trust.authorities[0].key_pem.reveal(), level(&trust)), ("", AUTHORITY_LEVEL));
         assert_eq!(opened_with(&trust, &key), Some(plain));
-        assert_eq!(opened_with(&trust, &SecretKey::for_authority().unwrap()), None);
+        assert_eq!(opened_with(&trust, &SecretKey::permanent().unwrap()), None);
     }
 
     #[test]

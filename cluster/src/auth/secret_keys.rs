@@ -11,10 +11,9 @@ use std::sync::Mutex;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use blixard_util::locks::ignore_poison;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
-use ring::rand::{SecureRandom, SystemRandom};
 
+use super::cipher::{Cipher, random};
 use super::{AuthError, hex, identity};
 use crate::state::secret::{Sealed, SecretRecord};
 
@@ -39,12 +38,6 @@ impl fmt::Debug for SecretKey {
     }
 }
 
-fn random<const N: usize>() -> Result<[u8; N], AuthError> {
-    let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| AuthError::Random)?;
-    Ok(bytes)
-}
-
 /// The number in the name of a key; `None` if the name has another form.
 fn number(name: &str) -> Option<u32> {
     let (number, fingerprint) = name.split_once('-')?;
@@ -53,8 +46,8 @@ fn number(name: &str) -> Option<u32> {
 }
 
 /// Binds an encrypted value to its secret, so that it cannot be decrypted as that of another project.
-fn context(project: &str, name: &str) -> Aad<String> {
-    Aad::from(format!("{project}/{name}"))
+fn context(project: &str, name: &str) -> Vec<u8> {
+    format!("{project}/{name}").into_bytes()
 }
 
 impl SecretKey {
@@ -66,12 +59,12 @@ impl SecretKey {
         Ok(Self::numbered(newest.and_then(number).unwrap_or(0).saturating_add(1), random()?))
     }
 
-    /// Creates a key for one certificate authority. It has the number 0, which no key of secrets has, so that
-    /// an operator who deletes old keys of secrets can tell it from them.
+    /// Creates a key for a certificate authority or for a node's files. It has the number 0, which no key of
+    /// secrets has, so that an operator who deletes old keys of secrets can tell it from them.
     ///
     /// # Errors
     /// [`AuthError::Random`].
-    pub fn for_authority() -> Result<Self, AuthError> {
+    pub fn permanent() -> Result<Self, AuthError> {
         Ok(Self::numbered(0, random()?))
     }
 
@@ -97,14 +90,25 @@ impl SecretKey {
         &self.name
     }
 
+    /// Whether it is from [`Self::permanent`].
+    pub fn is_permanent(&self) -> bool {
+        number(&self.name) == Some(0)
+    }
+
+    /// Whether it is a key of secrets that has replaced no other one.
+    pub fn is_first(&self) -> bool {
+        number(&self.name) == Some(1)
+    }
+
     /// Derives a value for one purpose, so that no two algorithms use the same key.
     fn derive(&self, purpose: &str, data: &[u8]) -> hmac::Tag {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.bytes);
         hmac::sign(&key, &[purpose.as_bytes(), b"\0", data].concat())
     }
 
-    fn cipher(&self) -> Option<LessSafeKey> {
-        UnboundKey::new(&AES_256_GCM, self.derive("cipher", b"").as_ref()).ok().map(LessSafeKey::new)
+    /// Prepares it for encryption.
+    pub fn cipher(&self) -> Option<Cipher> {
+        Cipher::new(self.derive("cipher", b"").as_ref())
     }
 
     /// A digest of a value. Without the key it does not help to guess the value.
@@ -114,10 +118,8 @@ impl SecretKey {
 
     /// Encrypts the value of a secret. `None` if the operating system returns no random numbers.
     pub fn seal(&self, project: &str, name: &str, value: &[u8]) -> Option<Sealed> {
-        let (nonce, mut data) = (random::<NONCE_LEN>().ok()?, value.to_vec());
-        let unique = Nonce::assume_unique_for_key(nonce);
-        self.cipher()?.seal_in_place_append_tag(unique, context(project, name), &mut data).ok()?;
-        Some(Sealed { key: self.name.clone(), data: BASE64.encode([nonce.as_slice(), &data].concat()) })
+        let data = self.cipher()?.seal(&context(project, name), value.to_vec()).ok()?;
+        Some(Sealed { key: self.name.clone(), data: BASE64.encode(data) })
     }
 
     /// Decrypts the value of a secret. `None` if it was changed, or encrypted with another key.
@@ -127,10 +129,7 @@ impl SecretKey {
 
     /// Reverses [`Self::seal`].
     pub fn unseal(&self, project: &str, name: &str, sealed: &Sealed) -> Option<Vec<u8>> {
-        let mut bytes = BASE64.decode(&sealed.data).ok()?;
-        let (nonce, data) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
-        let (nonce, context) = (Nonce::assume_unique_for_key(*nonce), context(project, name));
-        Some(self.cipher()?.open_in_place(nonce, context, data).ok()?.to_vec())
+        self.cipher()?.open(&context(project, name), BASE64.decode(&sealed.data).ok()?)
     }
 
     /// Loads a key from the state folder. `None` if its file is missing or damaged.

@@ -17,6 +17,7 @@
 //! * `job_images`, `job_results`: convert the images of jobs, and record how their VMs have ended
 //! * `secret_keys`, `secret_delivery`: fetch the keys of secrets, and give guests their secrets
 //! * `audit`, `audit_notes`: trim and complete the audit log, and add requests that change nothing
+//! * `stored_values`: keeps the encryption of this node's files up to date
 //! * `sweep`, `reserve`: remove content that is not needed, and keep a reserve of disk space
 //! * `telemetry`, `vm_metrics`, `starts`: metrics and spans of the host, its VMs and their starts
 //!
@@ -46,6 +47,7 @@ pub(crate) mod rollouts;
 pub(crate) mod secret_delivery;
 pub(crate) mod secret_keys;
 mod starts;
+pub(crate) mod stored_values;
 pub(crate) mod sweep;
 pub(crate) mod telemetry;
 pub mod upkeep;

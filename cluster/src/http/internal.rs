@@ -84,6 +84,7 @@ pub fn router(api: Shared) -> Router {
 fn for_nodes() -> Router<Shared> {
     Router::new()
         .route("/v1/secret-keys/{name}", get(give_key).put(take_key))
+        .route("/v1/wrapping-keys", get(wrapping_keys))
         .route("/v1/secret-deliveries/{vm}", get(secret_delivery))
         .route("/v1/subnets", get(async || json(StatusCode::OK, &subnet::foreign())))
         .route("/v1/starts/{vm}/{start}", post(traced_start))
@@ -250,6 +251,10 @@ async fn stats(State(api): State<Shared>, uri: Uri) -> Response {
 async fn give_key(State(api): State<Shared>, Path(name): Path<String>) -> Result<Response, Failure> {
     let key = api.stored_key(&name).await.ok_or_else(|| Failure::not_found("this node lacks the key too"))?;
     Ok(json(StatusCode::OK, &key.reveal()))
+}
+
+async fn wrapping_keys(State(api): State<Shared>) -> Response {
+    json(StatusCode::OK, &api.consensus.vault().wrapping_keys())
 }
 
 async fn take_key(

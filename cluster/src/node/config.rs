@@ -122,6 +122,11 @@ pub struct Options {
     #[arg(long, requires = "force_new_cluster")]
     #[serde(skip)]
     pub raise_level: bool,
+    /// With --force-new-cluster, after the loss of all copies of the folder secret-keys: give up the
+    /// environment values and cloud-init data that cannot be decrypted
+    #[arg(long, requires = "force_new_cluster")]
+    #[serde(skip)]
+    pub discard_encrypted_values: bool,
     /// Name of this node [default: the host's name]
     #[arg(long, value_name = "NAME")]
     #[garde(inner(custom(is_name)))]
@@ -253,6 +258,8 @@ pub struct Config {
     pub force_new_cluster: bool,
     /// Raise the feature level before that.
     pub raise_level: bool,
+    /// Give up the values that cannot be decrypted when doing that.
+    pub discard_encrypted_values: bool,
     /// Name of this node.
     pub name: String,
     /// Program that becomes PID 1 of guests.
@@ -357,6 +364,7 @@ impl Options {
             labels: self.labels.iter().filter_map(|text| checks::label(text).ok()).collect(),
             force_new_cluster: self.force_new_cluster,
             raise_level: self.raise_level,
+            discard_encrypted_values: self.discard_encrypted_values,
             name,
             init: self.init.unwrap_or_else(beside_us),
             tuning: Live::new(tuning),
@@ -413,6 +421,7 @@ impl Options {
             labels: if self.labels.is_empty() { file.labels } else { self.labels },
             force_new_cluster: self.force_new_cluster,
             raise_level: self.raise_level,
+            discard_encrypted_values: self.discard_encrypted_values,
             name: self.name.or(file.name),
             init: self.init.or(file.init),
             resolvers: if self.resolvers.is_empty() { file.resolvers } else { self.resolvers },

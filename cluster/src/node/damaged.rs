@@ -1,4 +1,4 @@
-//! What a node does instead of its start when its stored state is damaged.
+//! What a node does instead of its start when its stored state is damaged, or its keys are missing.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Config;
-use super::{NodeError, RestartReason};
+use super::{NodeError, RestartReason, locked};
 use crate::auth::identity::Identity;
 use crate::auth::tls::Tls;
 use crate::errors::chain;
@@ -34,6 +34,7 @@ pub(super) fn member_addresses(config: &Config, tls: Option<&Tls>) -> Option<Mem
 
 /// Replaces the damaged state of this node: asks the other members to remove this node and to send their
 /// state, and moves the damaged files away (`raft/rebuild.rs`). Meanwhile, users get the reason as an error.
+/// If only keys are missing, the state is replaced only when no member has one of them.
 pub(super) async fn rebuild_state(
     config: &Config,
     damage: ConsensusError,
@@ -42,15 +43,25 @@ pub(super) async fn rebuild_state(
     stop: &CancellationToken,
 ) -> Result<Option<RestartReason>, NodeError> {
     let known = member_addresses(config, tls.as_ref()).filter(|known| !known.others.is_empty());
-    let Some((tls, members)) = tls.zip(known) else { return Err(NodeError::Lost(damage)) };
+    let Some((tls, members)) = tls.zip(known) else {
+        return Err(if damage.is_damage() { NodeError::Lost(damage) } else { damage.into() });
+    };
     let incarnation = if let ConsensusError::Outdated { incarnation } = damage { incarnation } else { 0 };
     let reason = chain(&damage);
-    tracing::error!(
-        "what this node has stored is damaged: {reason}; asking the other members for their state"
-    );
-    let message = format!(
-        "what this node has stored is damaged ({reason}); it is fetching a copy from the other nodes"
-    );
+    let missing = damage.missing_keys().unwrap_or_default();
+    let has_key = || locked::find_key(missing, &config.state, &tls, &members);
+    if has_key().await {
+        return Ok(Some(RestartReason::Replaced));
+    }
+    let message = if damage.is_damage() {
+        tracing::error!(
+            "what this node has stored is damaged: {reason}; asking the other members for their state"
+        );
+        format!("what this node has stored is damaged ({reason}); it is fetching a copy from the other nodes")
+    } else {
+        tracing::error!("{reason}");
+        reason
+    };
     let refuse = move || {
         let refusal = Failure::unavailable(message.clone()).retryable();
         async { http::refused(refusal.suggest("use another node, or try again later")) }
@@ -61,16 +72,19 @@ pub(super) async fn rebuild_state(
     remove_folder(&next).map_err(NodeError::Aside)?;
     let fetched = stop.run_until_cancelled(async {
         let mut known = String::new();
-        let new = Folder::make(&next)?;
+        let new = Folder::of_node(&next)?;
         loop {
             match rebuild::fetch(tls.identity().node, &members.others, incarnation, &tls, &next).await {
-                Ok(fetched) => return rebuild::install(&new, fetched).await,
+                Ok(fetched) => return rebuild::install(&new, fetched).await.map(|()| true),
                 Err(reason) => {
                     if reason != known {
                         tracing::warn!("cannot get the state from the other members yet: {reason}");
                     }
                     known = reason;
                     tokio::time::sleep(FORGET_PAUSE).await;
+                    if has_key().await {
+                        return Ok(false);
+                    }
                 }
             }
         }
@@ -79,8 +93,11 @@ pub(super) async fn rebuild_state(
     serving.cancel();
     refusing.await.ok();
     std::fs::remove_file(&config.socket).ok();
-    let Some(fetched) = fetched else { return Ok(None) };
-    fetched?;
+    let is_rebuilt = fetched.transpose()?;
+    if is_rebuilt != Some(true) {
+        remove_folder(&next).map_err(NodeError::Aside)?;
+        return Ok(is_rebuilt.map(|_| RestartReason::Replaced));
+    }
     let aside = config.state.join("raft.damaged");
     let set_aside = || {
         remove_folder(&aside)?;

@@ -12,7 +12,7 @@ use blixard_util::locks::ignore_poison;
 use openraft::raft::AppendEntriesRequest;
 use openraft::type_config::async_runtime::watch::WatchReceiver;
 use openraft::{EntryPayload, Raft};
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 
 use super::Consensus;
 use super::db::Db;
@@ -36,16 +36,23 @@ pub(super) struct Target(EntryId);
 impl Target {
     /// Reads the target of this log. Without one it is the default, which every log reaches.
     pub(super) fn read(log: &LogStore) -> Result<Self, LogError> {
-        let read = || -> Result<Self, redb::Error> {
-            let transaction = log.db().begin_read()?;
-            let table = match transaction.open_table(TARGET) {
-                Err(redb::TableError::TableDoesNotExist(_)) => return Ok(Self::default()),
-                table => table?,
-            };
-            let until = table.get(UNTIL)?.map(|until| until.value());
-            Ok(Self(until.unwrap_or_default()))
+        let read = |db: &Database| Self::stored(&db.begin_read()?);
+        log.db().with(|db| read(db).map_err(io_error)).map_err(LogError::Read)
+    }
+
+    fn stored(transaction: &ReadTransaction) -> Result<Self, redb::Error> {
+        let table = match transaction.open_table(TARGET) {
+            Err(redb::TableError::TableDoesNotExist(_)) => return Ok(Self::default()),
+            table => table?,
         };
-        read().map_err(|error| LogError::Read(io_error(error)))
+        let until = table.get(UNTIL)?.map(|until| until.value());
+        Ok(Self(until.unwrap_or_default()))
+    }
+
+    /// Copies the target to another database.
+    pub(super) fn copy(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), redb::Error> {
+        to.open_table(TARGET)?.insert(UNTIL, Self::stored(from)?.0)?;
+        Ok(())
     }
 
     /// Stores the target durably, unless a later one is stored.
@@ -93,7 +100,7 @@ impl CatchingUp {
     async fn store(&self, target: Target) -> io::Result<()> {
         // Without the database openraft has stopped, and stores no entries either.
         let Some(db) = self.db.upgrade() else { return Ok(()) };
-        blocking(move || target.raise(&db).map_err(io_error)).await
+        blocking(move || db.with(|db| target.raise(db).map_err(io_error))).await
     }
 }
 

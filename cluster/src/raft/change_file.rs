@@ -9,10 +9,13 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::Deserialize;
 
 use super::change_delta::{Deltas, Stored};
+use super::storage;
+use super::vault::Vault;
 use crate::state::changes::Change;
 
 /// Name of the file that is written, in the folder of log and state.
@@ -76,10 +79,10 @@ impl Span<Stored> {
 impl Span {
     /// Its line, or `None` if that is too long for a file. The line end comes first, so that an incomplete
     /// line does not spoil the next one.
-    fn line(&self) -> io::Result<Option<Vec<u8>>> {
+    fn line(&self, vault: &Vault) -> io::Result<Option<Vec<u8>>> {
         let Self { incarnation, after, until, changes } = self;
         let (mut text, mut deltas) = (Vec::new(), Deltas::default());
-        write!(text, "\n{{\"incarnation\":{incarnation},\"after\":{after},\"until\":{until},\"changes\":[")?;
+        write!(text, "{{\"incarnation\":{incarnation},\"after\":{after},\"until\":{until},\"changes\":[")?;
         for (number, change) in changes.iter().enumerate() {
             text.extend((number > 0).then_some(b','));
             serde_json::to_writer(&mut text, &deltas.shorten(change))?;
@@ -88,7 +91,8 @@ impl Span {
             }
         }
         text.extend(b"]}");
-        Ok(Some(text))
+        let line = [b"\n".as_slice(), &vault.seal(text)?].concat();
+        Ok((line.len() <= BYTES_MAX).then_some(line))
     }
 }
 
@@ -96,16 +100,26 @@ impl Span {
 #[derive(Debug)]
 pub(super) struct ChangeFile {
     folder: PathBuf,
+    vault: Arc<Vault>,
     /// Changes up to this revision need not be written.
     until: u64,
 }
 
 impl ChangeFile {
     /// Returns up to `most` stored changes that lead up to a state without a gap, if there are any.
-    pub fn open(folder: PathBuf, incarnation: u64, revision: u64, most: usize) -> (Self, Option<Span>) {
-        let spans = [OLDER, NEWER].into_iter().flat_map(|name| spans(&folder.join(name)));
+    pub fn open(
+        folder: PathBuf,
+        vault: Arc<Vault>,
+        incarnation: u64,
+        revision: u64,
+        most: usize,
+    ) -> (Self, Option<Span>) {
+        let spans = [OLDER, NEWER].into_iter().flat_map(|name| spans(&folder.join(name), &vault));
         let newest = spans.filter(|span| span.incarnation == incarnation).reduce(Span::followed_by);
-        (Self { folder, until: revision }, newest.and_then(|span| span.up_to(revision)?.restored(most)))
+        (
+            Self { folder, vault, until: revision },
+            newest.and_then(|span| span.up_to(revision)?.restored(most)),
+        )
     }
 
     /// The revision after which the next line begins.
@@ -113,9 +127,15 @@ impl ChangeFile {
         self.until
     }
 
+    /// Removes both files. The next line has all changes that are still in memory.
+    pub fn clear(&mut self) -> io::Result<()> {
+        self.until = 0;
+        [OLDER, NEWER].into_iter().try_for_each(|name| storage::remove_file(&self.folder.join(name)))
+    }
+
     /// Adds a line. If the newer file is full, it replaces the older one.
     pub fn append(&mut self, span: &Span) -> io::Result<()> {
-        if let Some(line) = span.line()? {
+        if let Some(line) = span.line(&self.vault)? {
             let (newer, older) = (self.folder.join(NEWER), self.folder.join(OLDER));
             let length = std::fs::metadata(&newer).map_or(0, |metadata| metadata.len());
             if usize::try_from(length).unwrap_or(usize::MAX).saturating_add(line.len()) > BYTES_MAX {
@@ -131,7 +151,7 @@ impl ChangeFile {
 }
 
 /// The lines of a file that can be read.
-fn spans(path: &Path) -> Vec<Span<Stored>> {
+fn spans(path: &Path, vault: &Vault) -> Vec<Span<Stored>> {
     let mut text = Vec::new();
     let most = u64::try_from(BYTES_MAX).unwrap_or(u64::MAX);
     match File::open(path).and_then(|file| file.take(most).read_to_end(&mut text)) {
@@ -142,15 +162,13 @@ fn spans(path: &Path) -> Vec<Span<Stored>> {
     }
     let lines = text.split(|byte| *byte == b'\n');
     lines
-        .filter_map(|line| serde_json::from_slice::<Span<Stored>>(line).ok())
+        .filter_map(|line| serde_json::from_slice::<Span<Stored>>(&vault.unseal(line).ok()?).ok())
         .filter(Span::is_in_order)
         .collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use blixard_api::vm::{Desired, Phase};
 
     use super::*;
@@ -163,12 +181,12 @@ mod tests {
         Arc::make_mut(&mut vm.spec).env.insert("A".into(), "x".repeat(bytes));
         let what = Changed::Vm(Arc::new(vm));
         let changes = (after + 1..=until).map(|revision| Change { revision, what: what.clone() }).collect();
-        let mut file = ChangeFile { folder: folder.to_owned(), until: after };
+        let mut file = ChangeFile { folder: folder.to_owned(), vault: Arc::default(), until: after };
         file.append(&Span { incarnation: 7, after, until, changes }).unwrap();
     }
 
     fn revisions(folder: &Path, incarnation: u64, state: u64) -> Option<Vec<u64>> {
-        let span = ChangeFile::open(folder.to_owned(), incarnation, state, usize::MAX).1?;
+        let span = ChangeFile::open(folder.to_owned(), Arc::default(), incarnation, state, usize::MAX).1?;
         Some(span.changes.iter().map(|change| change.revision).collect())
     }
 
@@ -240,7 +258,7 @@ mod tests {
     #[test]
     fn steps_of_a_life_cycle_take_little_room_and_are_loaded_as_whole_records() {
         let (folder, changes) = (tempfile::tempdir().unwrap(), life());
-        let open = |state, most| ChangeFile::open(folder.path().to_owned(), 7, state, most);
+        let open = |state, most| ChangeFile::open(folder.path().to_owned(), Arc::default(), 7, state, most);
         let span = Span { incarnation: 7, after: 0, until: 12, changes: changes.clone() };
         open(0, 0).0.append(&span).unwrap();
         let text = std::fs::read_to_string(folder.path().join(NEWER)).unwrap();
@@ -255,7 +273,7 @@ mod tests {
         let (folder, changes) = (tempfile::tempdir().unwrap(), json(&life()));
         let line = format!("\n{{\"incarnation\":7,\"after\":0,\"until\":12,\"changes\":{changes}}}");
         std::fs::write(folder.path().join(NEWER), line).unwrap();
-        let (_, span) = ChangeFile::open(folder.path().to_owned(), 7, 12, 100);
+        let (_, span) = ChangeFile::open(folder.path().to_owned(), Arc::default(), 7, 12, 100);
         assert_eq!(json(&span.unwrap().changes), changes);
     }
 

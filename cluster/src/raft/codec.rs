@@ -1,7 +1,7 @@
 //! Encoding of entries and append requests, in the log and between nodes.
 //!
 //! Numbers are little-endian. A command is JSON inside an entry. The node that proposes it writes this JSON
-//! once, and every log stores the same bytes. All input may come from an untrusted peer or a damaged disk.
+//! once, and every member gets the same bytes. All input may come from an untrusted peer or a damaged disk.
 //!
 //! | value | bytes |
 //! |---|---|
@@ -22,6 +22,10 @@ use super::types::{Command, Entry, LeaderId, LogId, Types, Vote};
 
 /// Most entries of one append request; openraft sends fewer.
 const ENTRIES_MAX: u32 = 65_536;
+/// Position of the kind in an entry.
+const KIND: usize = 24;
+/// Bytes of an entry before its JSON.
+const HEAD: usize = 29;
 
 /// Reads values one after the other from bytes.
 pub struct Reader<'a>(pub &'a [u8]);
@@ -170,7 +174,6 @@ fn put_vote(out: &mut Vec<u8>, vote: &Vote) {
 
 /// The length of an entry in bytes, without the members if it has any.
 pub(super) fn entry_bytes(entry: &Entry) -> usize {
-    const HEAD: usize = 29;
     HEAD + if let EntryPayload::Normal(command) = &entry.payload { command.bytes().len() } else { 0 }
 }
 
@@ -192,6 +195,19 @@ pub fn put_entry(out: &mut Vec<u8>, entry: &Entry) -> io::Result<()> {
     out.push(kind);
     out.extend_from_slice(&u32::try_from(content.len()).map_err(io::Error::other)?.to_le_bytes());
     out.extend_from_slice(content);
+    Ok(())
+}
+
+/// The command of an encoded entry, if it has one.
+pub(super) fn command_of(entry: &[u8]) -> Option<&[u8]> {
+    entry.get(HEAD..).filter(|_| entry.get(KIND) == Some(&1))
+}
+
+/// Replaces what [`command_of`] returns.
+pub(super) fn replace_command(entry: &mut Vec<u8>, command: &[u8]) -> io::Result<()> {
+    entry.truncate(KIND + 1);
+    entry.extend_from_slice(&u32::try_from(command.len()).map_err(io::Error::other)?.to_le_bytes());
+    entry.extend_from_slice(command);
     Ok(())
 }
 

@@ -3,13 +3,18 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::ops::{Bound, Deref, Range};
+use std::ops::{Bound, Range};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use blixard_util::locks::ignore_poison;
-use redb::{BackendError, Database, DatabaseError, StorageBackend};
+use redb::{
+    BackendError, Database, DatabaseError, ReadTransaction, ReadableDatabase, StorageBackend,
+    WriteTransaction,
+};
 use tokio::sync::oneshot;
+
+use super::log_store::io_error;
 
 /// Page cache in bytes for the check of all pages. Each page is read once.
 const CHECK_CACHE_BYTES: usize = 1 << 20;
@@ -17,7 +22,7 @@ const CHECK_CACHE_BYTES: usize = 1 << 20;
 /// An open database. It is closed when its last owner drops it.
 pub(super) struct Db {
     // Dropped before `_open`, so that the file is free when waiting tasks are notified.
-    database: Database,
+    database: RwLock<Option<Database>>,
     _open: oneshot::Sender<Infallible>,
 }
 
@@ -27,16 +32,36 @@ pub struct Closed(oneshot::Receiver<Infallible>);
 impl Db {
     pub(super) fn new(database: Database) -> (Arc<Self>, Closed) {
         let (open, closed) = oneshot::channel();
-        (Arc::new(Self { database, _open: open }), Closed(closed))
+        (Arc::new(Self { database: RwLock::new(Some(database)), _open: open }), Closed(closed))
+    }
+
+    /// Uses the database. It is not replaced meanwhile.
+    pub(super) fn with<T>(&self, work: impl FnOnce(&Database) -> io::Result<T>) -> io::Result<T> {
+        work(ignore_poison(self.database.read()).as_ref().ok_or_else(unusable)?)
+    }
+
+    /// The caller must keep [`Self::replace`] from running before the commit.
+    pub(super) fn begin_write(&self) -> io::Result<WriteTransaction> {
+        self.with(|db| db.begin_write().map_err(io_error))
+    }
+
+    /// Continues with the database that `copy` returns. Older read transactions fail from then on. If `flush`
+    /// fails, a restart may find either file, so neither is used any more.
+    pub(super) fn replace(
+        &self,
+        copy: impl FnOnce(ReadTransaction) -> io::Result<Database>,
+        flush: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut database = ignore_poison(self.database.write());
+        let new = copy(database.as_ref().ok_or_else(unusable)?.begin_read().map_err(io_error)?)?;
+        let flushed = flush();
+        *database = flushed.is_ok().then_some(new);
+        flushed
     }
 }
 
-impl Deref for Db {
-    type Target = Database;
-
-    fn deref(&self) -> &Database {
-        &self.database
-    }
+fn unusable() -> io::Error {
+    io::Error::other("the database was replaced, and its folder could not be flushed")
 }
 
 impl Closed {

@@ -136,17 +136,10 @@ impl Journal {
             if sectors.any(|from| any_record(from).is_some()) {
                 return Err(damaged("the database that it belongs to is gone"));
             }
-            let zeros = vec![0; FILL.min(capacity)];
             file.set_len(0)?;
             file.set_len(whole)?;
             // Write every block once: at a hole, a flush would have to change metadata.
-            let mut at = 0;
-            while at < capacity {
-                let length = zeros.len().min(capacity - at);
-                file.write(place(at)?, zeros.get(..length).unwrap_or_default())?;
-                at += length;
-            }
-            file.sync_data()?;
+            fill(&*file, capacity)?;
         } else if file.len()? != whole {
             return Err(damaged("it is missing or has the wrong size"));
         }
@@ -230,6 +223,20 @@ impl Journal {
         self.generation = self.generation.saturating_add(1);
         (self.number, self.at) = (0, 0);
     }
+
+    /// Overwrites the records of earlier generations. The journal must be empty.
+    pub(super) fn erase(&self) -> io::Result<()> {
+        fill(&*self.file, self.capacity)
+    }
+}
+
+/// Writes zeros to the whole file, and flushes it.
+fn fill(file: &dyn StorageBackend, capacity: usize) -> io::Result<()> {
+    let zeros = vec![0; FILL.min(capacity)];
+    for at in (0..capacity).step_by(FILL) {
+        file.write(place(at)?, zeros.get(..capacity - at).unwrap_or(&zeros))?;
+    }
+    file.sync_data()
 }
 
 fn place(at: usize) -> io::Result<u64> {

@@ -5,6 +5,7 @@
 //! That cannot deadlock, because the writer waits only for the disk.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use openraft::storage::IOFlushed;
@@ -30,6 +31,8 @@ pub(super) struct Job {
 pub(super) enum Then {
     Flushed(IOFlushed<Types>),
     Done(oneshot::Sender<io::Result<()>>),
+    /// The writer first removes the plain text from the log in this folder.
+    Migrated(PathBuf, oneshot::Sender<io::Result<()>>),
 }
 
 /// The sending end of the queue.
@@ -54,6 +57,26 @@ impl Queue {
         let bytes = u32::try_from(bytes).map_err(io::Error::other)?;
         let room = Arc::clone(&self.room).acquire_many_owned(bytes).await.map_err(|_| gone())?;
         self.jobs.send(Job { ops, then, _room: room }).map_err(|_| gone())
+    }
+
+    pub fn weak(&self) -> WeakQueue {
+        WeakQueue { jobs: self.jobs.downgrade(), room: Arc::clone(&self.room) }
+    }
+}
+
+/// A sending end that does not keep the writer running.
+pub(super) struct WeakQueue {
+    jobs: mpsc::WeakUnboundedSender<Job>,
+    room: Arc<Semaphore>,
+}
+
+impl WeakQueue {
+    /// See [`Then::Migrated`].
+    pub async fn migrate(&self, folder: PathBuf) -> io::Result<()> {
+        let queue = Queue { jobs: self.jobs.upgrade().ok_or_else(gone)?, room: Arc::clone(&self.room) };
+        let (done, answer) = oneshot::channel();
+        queue.send(Vec::new(), Then::Migrated(folder, done)).await?;
+        answer.await.map_err(|_| gone())?
     }
 }
 

@@ -8,6 +8,8 @@
 //! After a write that failed nothing more is written: entries that were queued behind it would be in the log
 //! without those before them.
 
+mod sealing;
+
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
@@ -21,6 +23,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use tokio::sync::{mpsc, oneshot};
 
+use self::sealing::decode;
 use super::codec::{self, Reader};
 use super::db::{self, Closed, Db};
 use super::journal::{Journal, Op};
@@ -28,6 +31,7 @@ use super::log_queue::{Job, Queue, Then, gone};
 use super::log_size::Sizes;
 use super::storage::{self, Storage, blocking};
 use super::types::{Entry, LogId, Types, Vote};
+use super::vault::Vault;
 use super::writes::Writes;
 
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
@@ -118,6 +122,7 @@ struct Shared {
     db: Arc<Db>,
     memory: Mutex<Memory>,
     sizes: Sizes,
+    vault: Arc<Vault>,
     writes: Arc<Writes>,
 }
 
@@ -176,10 +181,12 @@ impl LogStore {
             commit(&db, &lacking, &journal).map_err(io_error).map_err(LogError::Replay)?;
             journal.stored();
         }
-        let (memory, sizes) = recall(&db).map_err(LogError::Read)?;
+        let vault = storage.vault();
+        let (memory, sizes) = recall(&db, &vault).map_err(LogError::Read)?;
         let (db, closed) = Db::new(db);
         let last_written = memory.stored;
-        let shared = Arc::new(Shared { db, memory: Mutex::new(memory), sizes, writes: Arc::default() });
+        let shared =
+            Arc::new(Shared { db, memory: Mutex::new(memory), sizes, vault, writes: Arc::default() });
         let (jobs, queue) = Queue::open();
         let writer = Writer {
             shared: Arc::clone(&shared),
@@ -266,24 +273,21 @@ fn encode(entry: &Entry) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn decode(bytes: &[u8]) -> io::Result<Entry> {
-    Reader(bytes).entry()
-}
-
-fn recall(db: &Database) -> io::Result<(Memory, Sizes)> {
+fn recall(db: &Database, vault: &Vault) -> io::Result<(Memory, Sizes)> {
     let transaction = db.begin_read().map_err(io_error)?;
     let meta = transaction.open_table(META).map_err(io_error)?;
     let log = transaction.open_table(LOG).map_err(io_error)?;
     let vote = meta.get(VOTE).map_err(io_error)?;
     let purged = meta.get(PURGED).map_err(io_error)?;
     let last = log.last().map_err(io_error)?;
-    let last = last.map(|(_, value)| decode(value.value())).transpose()?;
+    let last = last.map(|(_, value)| Reader(value.value()).entry()).transpose()?;
     let purged: Option<LogId> =
         purged.map(|v| serde_json::from_slice(v.value())).transpose().map_err(json_error)?;
     let last = last.map(|entry| entry.log_id()).or(purged);
     let sizes = Sizes::default();
     for item in log.iter().map_err(io_error)? {
         let (index, value) = item.map_err(io_error)?;
+        codec::command_of(value.value()).map_or(Ok(()), |command| vault.check(command))?;
         sizes.add(index.value(), value.value().len());
     }
     sizes.purge_before(purged.map_or(0, |id| id.index.saturating_add(1)));
@@ -362,16 +366,20 @@ impl Writer {
                 Then::Flushed(flushed) => flushed.io_completed(answer),
                 // The receiver is gone when the node is stopping.
                 Then::Done(done) => drop(done.send(answer)),
+                Then::Migrated(folder, done) => drop(done.send(answer.and_then(|()| self.migrate(&folder)))),
             }
         }
     }
 
     /// Makes the operations from `old` on durable. Those before it already are.
     fn make_durable(&mut self, old: usize) -> io::Result<()> {
-        let new = self.lacking.get(old..).unwrap_or_default();
-        for op in new {
+        let new = self.lacking.get_mut(old..).unwrap_or_default();
+        for op in new.iter_mut() {
             match op {
-                Op::Entry(index, _) => self.last_written = *index,
+                Op::Entry(index, entry) => {
+                    self.last_written = *index;
+                    sealing::seal(&self.shared.vault, entry)?;
+                }
                 Op::TruncateFrom(index) => {
                     self.last_written = index.saturating_sub(1);
                     let mut memory = self.shared.memory();
@@ -386,7 +394,7 @@ impl Writer {
 
     /// Writes everything that the database lacks to it.
     fn store(&mut self) -> io::Result<()> {
-        commit(&self.shared.db, &self.lacking, &self.journal).map_err(io_error)?;
+        self.shared.db.with(|db| commit(db, &self.lacking, &self.journal).map_err(io_error))?;
         self.lacking.clear();
         self.journal.stored();
         let mut memory = self.shared.memory();
@@ -485,7 +493,8 @@ impl RaftLogReader<Types> for LogStore {
             return Ok(recent);
         }
         let shared = Arc::clone(&self.shared);
-        let mut entries = blocking(move || read(&shared.db, begin, end.min(known_from))).await?;
+        let older = move || shared.db.with(|db| read(db, &shared.vault, begin, end.min(known_from)));
+        let mut entries = blocking(older).await?;
         entries.extend(recent);
         let mut pairs = entries.iter().zip(entries.iter().skip(1));
         let hole = pairs.find(|(last, next)| last.log_id.index.saturating_add(1) != next.log_id.index);
@@ -505,13 +514,13 @@ impl RaftLogReader<Types> for LogStore {
     }
 }
 
-fn read(db: &Database, begin: u64, end: u64) -> io::Result<Vec<Entry>> {
+fn read(db: &Database, vault: &Vault, begin: u64, end: u64) -> io::Result<Vec<Entry>> {
     let transaction = db.begin_read().map_err(io_error)?;
     let log = transaction.open_table(LOG).map_err(io_error)?;
     let mut entries = Vec::new();
     for item in log.range(begin..end).map_err(io_error)? {
         let (_, value) = item.map_err(io_error)?;
-        entries.push(decode(value.value())?);
+        entries.push(decode(vault, value.value())?);
     }
     Ok(entries)
 }

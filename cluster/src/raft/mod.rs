@@ -9,6 +9,7 @@
 //! * `state_store`: applies entries to the state, and stores it in redb
 //! * `snapshot_data`: the records of a snapshot, as they are read and sent
 //! * [`storage`]: where log and state are stored, and how disk work is run
+//! * [`vault`]: encrypts environment values in these files
 //! * `writes`: notices a disk that hangs
 //! * [`runtime`]: the runtime for openraft, with the random numbers for elections
 //! * `replica`: the state as the rest of the process sees it
@@ -53,6 +54,7 @@ mod snapshot_data;
 pub(crate) mod state_store;
 pub mod storage;
 mod types;
+pub mod vault;
 pub(crate) mod writes;
 
 use std::collections::BTreeMap;
@@ -75,6 +77,8 @@ use self::replica::Replica;
 use self::state_store::{StateError, StateStore};
 use self::storage::Storage;
 use self::types::Types;
+use self::vault::migration::Migration;
+use self::vault::{Vault, VaultError};
 use self::writes::Writes;
 use crate::clock::Clock;
 use crate::liveness::Pulse;
@@ -105,6 +109,9 @@ pub enum ConsensusError {
         #[source]
         source: std::io::Error,
     },
+    /// See [`VaultError`].
+    #[error(transparent)]
+    Keys(#[from] VaultError),
     /// See [`LogError`].
     #[error("cannot open the Raft log")]
     Log(#[from] LogError),
@@ -156,11 +163,17 @@ pub enum ConsensusError {
 }
 
 impl ConsensusError {
+    /// The names of the keys of which the files need one, if that is the reason.
+    pub fn missing_keys(&self) -> Option<&[String]> {
+        if let Self::Keys(VaultError::Locked(names)) = self { Some(names) } else { None }
+    }
+
     /// Whether the files do not hold what was written to them. This member may then have forgotten votes and
     /// entries that it confirmed to others. A disk that fails or is full is no damage, nor are files of a
     /// newer version.
     pub fn is_damage(&self) -> bool {
         match self {
+            Self::Keys(error) => matches!(error, VaultError::Damaged),
             Self::Log(error) => error.is_damage(),
             Self::State(error) => error.is_damage(),
             Self::Empty
@@ -237,6 +250,8 @@ pub struct Consensus {
     /// A later incarnation of the cluster that another member has reported; 0 when there is none.
     later: watch::Sender<u64>,
     catching_up: CatchingUp,
+    vault: Arc<Vault>,
+    migration: Arc<Migration>,
     tuning: Live,
     /// Only copies of content use the breakers.
     breakers: Breakers,
@@ -371,6 +386,7 @@ impl Consensus {
             open_both(storage, node, others.is_some(), &clock).await?;
         let (replica, writes) = (state.replica(), [log.writes(), state.writes()]);
         let (sizes, target, catching_up) = (log.sizes(), Target::read(&log)?, CatchingUp::new(&log));
+        let migration = Migration::new(&log, &state);
         let peers = Peers::new(node, Arc::clone(&replica), connector);
         let failed = |what| move |error: String| ConsensusError::Raft { what, reason: error };
         let mut config = settings(snapshot_after, election_timeout_ms);
@@ -417,6 +433,8 @@ impl Consensus {
             writes,
             later,
             catching_up,
+            vault: storage.vault(),
+            migration,
             tuning: Live::default(),
             breakers: Breakers::default(),
         })

@@ -105,10 +105,7 @@ impl MemberAddresses {
     /// # Errors
     /// The file cannot be removed.
     pub fn forget(folder: &Path) -> io::Result<()> {
-        match std::fs::remove_file(folder.join(FILE)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        super::storage::remove_file(&folder.join(FILE))
     }
 }
 

@@ -23,8 +23,9 @@ use openraft::{BasicNode, LogId as RaftLogId, Membership};
 use super::ConsensusError;
 use super::log_store::LogStore;
 use super::state_store::StateStore;
-use super::storage::Folder;
+use super::storage::{Folder, Storage};
 use super::types::{LeaderId, Vote};
+use super::vault::Vault;
 use crate::clock::{self, Clock};
 use crate::schedule::Schedule;
 use crate::state::{self, Command, JobCommand, MemberCommand, NodeId, Proposal, State};
@@ -44,6 +45,7 @@ pub struct Recovered {
 }
 
 /// Makes the member in this folder the only voter of its cluster. The member must not be running.
+/// With `discards`, values that cannot be decrypted become lost.
 ///
 /// # Errors
 /// See [`ConsensusError`].
@@ -51,13 +53,17 @@ pub async fn force_new_cluster(
     folder: &Path,
     node: NodeId,
     raise_level: bool,
+    discards: bool,
 ) -> Result<Recovered, ConsensusError> {
-    let (mut log, log_closed) = LogStore::open(&Folder::new(folder))?;
-    let (mut state, state_closed) = StateStore::open(&Folder::new(folder), Clock::default())?;
+    let vault = if discards { Vault::discarding(folder) } else { Vault::open(folder) };
+    let storage = Folder::new(folder).with_vault(vault?);
+    let (mut log, log_closed) = LogStore::open(&storage)?;
+    let (mut state, state_closed) = StateStore::open(&storage, Clock::default())?;
     let result = rewrite(&mut log, &mut state, node, raise_level).await;
     drop((log, state));
     log_closed.wait().await;
     state_closed.wait().await;
+    let result = result.and_then(|done| storage.vault().end_discarding(folder).map(|()| done));
     result.map_err(|error| ConsensusError::Raft { what: "rewrite the log", reason: error.to_string() })
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use blixard_api::VmId;
 use blixard_util::locks::ignore_poison;
@@ -11,6 +11,7 @@ use blixard_util::locks::ignore_poison;
 use super::change_file::{ChangeFile, Span};
 use super::event_file::{self, EventFile};
 use super::history::Events;
+use super::vault::Vault;
 use crate::audit::AuditLog;
 use crate::clock::Clock;
 use crate::state::State;
@@ -99,10 +100,11 @@ impl Replica {
     }
 
     /// The same with the changes that earlier processes have stored in this folder.
-    pub(super) fn with_changes(self, folder: Option<std::path::PathBuf>) -> Self {
+    pub(super) fn with_changes(self, folder: Option<std::path::PathBuf>, vault: &Arc<Vault>) -> Self {
         let Some(folder) = folder else { return self };
         let incarnation = self.state().incarnation();
-        let (file, stored) = ChangeFile::open(folder, incarnation, self.stored(), HISTORY_MAX);
+        let (file, stored) =
+            ChangeFile::open(folder, Arc::clone(vault), incarnation, self.stored(), HISTORY_MAX);
         if let Some(Span { after, changes, .. }) = stored {
             let mut history = self.history();
             history.forgotten = after;
@@ -159,6 +161,13 @@ impl Replica {
         if let Err(error) = file.append(&span) {
             tracing::warn!(%error, "cannot store the newest changes for watchers");
         }
+    }
+
+    /// Replaces the files of changes by new ones.
+    pub(super) fn rewrite_changes(&self) -> std::io::Result<()> {
+        self.file.iter().try_for_each(|file| ignore_poison(file.lock()).clear())?;
+        self.store_changes();
+        Ok(())
     }
 
     /// Finds the changes of each entry. Lock it after the state.
@@ -267,8 +276,6 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
 
     #[test]

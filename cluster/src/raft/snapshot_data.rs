@@ -1,12 +1,15 @@
 //! The records of a snapshot, and the form in which they are sent to another member.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek};
+use std::io::{self, Read, Seek, Write};
 use std::ops::Bound;
+use std::sync::Arc;
 
 use redb::{ReadTransaction, ReadableTable, TableDefinition};
 
 use super::log_store::io_error;
+use super::vault::Vault;
+use crate::auth::cipher::Cipher;
 
 /// The table of the state's database that has the records.
 pub(super) const RECORDS: TableDefinition<&str, &[u8]> = TableDefinition::new("records");
@@ -14,9 +17,49 @@ pub(super) const RECORDS: TableDefinition<&str, &[u8]> = TableDefinition::new("r
 /// The content of a snapshot.
 pub enum SnapshotData {
     /// A view of this node's records.
-    View(Box<ReadTransaction>),
-    /// Records from another node, one after the other as [`put_record`] writes them.
-    Spool(File),
+    View(Box<ReadTransaction>, Arc<Vault>),
+    /// Records from another node.
+    Spool(Box<Spool>),
+}
+
+/// A temporary file for the parts of a snapshot. They have plain values, so the file has a key of its own.
+pub struct Spool {
+    file: File,
+    cipher: Cipher,
+    /// The bytes of each part in the file.
+    lengths: Vec<usize>,
+}
+
+impl Spool {
+    pub(super) fn new(file: File) -> io::Result<Box<Self>> {
+        let cipher = Cipher::temporary().map_err(io::Error::other)?;
+        Ok(Box::new(Self { file, cipher, lengths: Vec::new() }))
+    }
+
+    /// Adds whole records, as [`put_record`] writes them.
+    pub(super) fn add(&mut self, part: Vec<u8>) -> io::Result<()> {
+        let sealed = self.cipher.seal(&[], part).map_err(io::Error::other)?;
+        self.lengths.push(sealed.len());
+        self.file.write_all(&sealed)
+    }
+
+    fn for_each(&self, mut each: impl FnMut(&str, &[u8]) -> io::Result<()>) -> io::Result<()> {
+        let mut file = &self.file;
+        file.rewind()?;
+        for length in &self.lengths {
+            let mut sealed = vec![0; *length];
+            file.read_exact(&mut sealed)?;
+            let part = self.cipher.open(&[], sealed).ok_or(io::ErrorKind::InvalidData)?;
+            let mut reader = part.as_slice();
+            while let Some(key) = next_part(&mut reader)? {
+                let key =
+                    String::from_utf8(key).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+                let value = next_part(&mut reader)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+                each(&key, &value)?;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Largest record in bytes.
@@ -63,13 +106,13 @@ impl SnapshotData {
     /// # Errors
     /// The records cannot be read, or came from another node: those are not sent on.
     pub fn part(&self, after: Option<&str>, bytes: usize) -> io::Result<Option<(Vec<u8>, String)>> {
-        let Self::View(transaction) = self else { return Err(io::ErrorKind::Unsupported.into()) };
+        let Self::View(transaction, vault) = self else { return Err(io::ErrorKind::Unsupported.into()) };
         let table = transaction.open_table(RECORDS).map_err(io_error)?;
         let begin = after.map_or(Bound::Unbounded, Bound::Excluded);
         let (mut part, mut last) = (Vec::with_capacity(bytes), None);
         for item in table.range::<&str>((begin, Bound::Unbounded)).map_err(io_error)? {
             let (key, value) = item.map_err(io_error)?;
-            put_record(&mut part, key.value(), value.value())?;
+            put_record(&mut part, key.value(), &vault.unseal(value.value())?)?;
             last = Some(key.value().to_owned());
             if part.len() >= bytes {
                 break;
@@ -84,26 +127,15 @@ impl SnapshotData {
     /// The file cannot be read or is damaged, or `each` returns an error.
     pub fn for_each(&self, mut each: impl FnMut(&str, &[u8]) -> io::Result<()>) -> io::Result<()> {
         match self {
-            Self::View(transaction) => {
+            Self::View(transaction, vault) => {
                 let table = transaction.open_table(RECORDS).map_err(io_error)?;
                 for item in table.iter().map_err(io_error)? {
                     let (key, value) = item.map_err(io_error)?;
-                    each(key.value(), value.value())?;
+                    each(key.value(), &vault.unseal(value.value())?)?;
                 }
                 Ok(())
             }
-            Self::Spool(file) => {
-                let mut file = file;
-                file.rewind()?;
-                let mut reader = BufReader::new(file);
-                while let Some(key) = next_part(&mut reader)? {
-                    let key =
-                        String::from_utf8(key).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-                    let value = next_part(&mut reader)?.ok_or(io::ErrorKind::UnexpectedEof)?;
-                    each(&key, &value)?;
-                }
-                Ok(())
-            }
+            Self::Spool(spool) => spool.for_each(each),
         }
     }
 }

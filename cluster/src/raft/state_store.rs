@@ -8,6 +8,8 @@
 //!
 //! A snapshot is not a copy but a read transaction: a view of the records at one instant.
 
+mod migration;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -20,12 +22,14 @@ use openraft::{BasicNode, EntryPayload, Membership, OptionalSend};
 use redb::{Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::de::DeserializeOwned;
 
+pub(super) use self::migration::WeakStore;
 use super::db::{self, Closed, Db};
 use super::log_store::{io_error, missing_after};
 use super::replica::Replica;
 use super::snapshot_data::{RECORDS, SnapshotData};
 use super::storage::{self, Storage, blocking, blocking_here};
 use super::types::{Applied, Entry, LogId, SnapshotMeta, StoredMembership, Types};
+use super::vault::Vault;
 use super::writes::Writes;
 use crate::clock::Clock;
 use crate::state::level::{FIRST_LEVEL, feature_level};
@@ -36,8 +40,10 @@ const APPLIED: &str = "applied";
 const MEMBERSHIP: &str = "membership";
 const SNAPSHOT: &str = "snapshot";
 const SCHEMA: &str = "schema";
-/// Version of the tables.
-const SCHEMA_VERSION: u32 = 1;
+/// Version of the tables in a new file.
+const FIRST_SCHEMA: u32 = 1;
+/// Their version after the migration to encrypted values, so that older programs ask for a newer one.
+const SCHEMA_VERSION: u32 = 2;
 /// Page cache of the state file in bytes. All records are in memory anyway, so it holds the pages that
 /// are written next.
 const CACHE_BYTES: usize = 24 << 20;
@@ -106,6 +112,7 @@ pub struct StateStore {
 /// replica's state.
 struct Shared {
     db: Arc<Db>,
+    vault: Arc<Vault>,
     replica: Arc<Replica>,
     pending: Mutex<Pending>,
     /// Held from taking the pending changes until they are in the database, so that they get there in order.
@@ -175,12 +182,13 @@ impl StateStore {
         if found > SCHEMA_VERSION {
             return Err(StateError::Newer { found });
         }
+        let vault = storage.vault();
         let read = || -> io::Result<(State, Option<LogId>, StoredMembership)> {
             let transaction = db.begin_read().map_err(io_error)?;
             let applied: Option<LogId> = meta(&transaction, APPLIED)?.flatten();
             let revision = applied.map_or(0, |id| id.index);
             let membership = meta(&transaction, MEMBERSHIP)?.unwrap_or_default();
-            let state = state_of(revision, &SnapshotData::View(Box::new(transaction)))?;
+            let state = state_of(revision, &SnapshotData::View(Box::new(transaction), Arc::clone(&vault)))?;
             Ok((state, applied, membership))
         };
         let (state, applied, membership) = read().map_err(StateError::Read)?;
@@ -190,12 +198,13 @@ impl StateStore {
             let text = format!("these invariants do not hold for the stored state: {}", broken.join("; "));
             return Err(StateError::Read(io::Error::new(io::ErrorKind::InvalidData, text)));
         }
+        vault.start_at(state.feature_level()).map_err(StateError::Read)?;
         let replica =
-            Replica::new(state, clock).with_changes(storage.history()).with_events(storage.history());
+            Replica::new(state, clock).with_changes(storage.history(), &vault).with_events(storage.history());
         let replica = Arc::new(replica.with_audit(storage.audit()).map_err(StateError::Audit)?);
         let (db, closed) = Db::new(db);
         let pending = Mutex::new(Pending::nothing(applied, membership));
-        let shared = Shared { db, replica, pending, writing: Mutex::new(()), writes: Arc::default() };
+        let shared = Shared { db, vault, replica, pending, writing: Mutex::new(()), writes: Arc::default() };
         Ok((Self { shared: Arc::new(shared) }, closed))
     }
 
@@ -221,6 +230,9 @@ impl StateStore {
             let mut state = self.shared.replica.state_mut();
             change(&mut state);
             pending.records.extend(state.take_changed());
+            if self.shared.vault.discards() {
+                pending.records.extend(state.keys());
+            }
             pending.applied = Some(at);
             pending.membership = StoredMembership::new(Some(at), members);
         }
@@ -286,6 +298,7 @@ impl Shared {
                 // an entry that counts as applied is never applied again.
                 pending.applied = Some(log_id);
                 check_level(&state).map_err(io::Error::other)?;
+                self.vault.note_level(state.feature_level());
                 if let Some(responder) = responder {
                     answers.push((
                         responder,
@@ -363,7 +376,7 @@ impl Shared {
                 let mut table = transaction.open_table(RECORDS)?;
                 for (key, value) in &records {
                     match value {
-                        Some(value) => table.insert(key.as_str(), value.as_slice())?,
+                        Some(value) => table.insert(key.as_str(), &*self.vault.seal(value)?)?,
                         None => table.remove(key.as_str())?,
                     };
                 }
@@ -389,17 +402,19 @@ impl Shared {
         check_level(&state).map_err(io::Error::other)?;
         let (applied, membership) = (json(&snapshot.last_log_id)?, json(&snapshot.last_membership)?);
         let _writing = self.writing();
+        self.vault.note_level(state.feature_level());
         self.replica.audit().flush();
         // A large snapshot takes long even if the disk works, so each record counts as a write of its own.
         let writes = &self.writes;
-        let mut transaction = self.db.begin_write().map_err(io_error)?;
+        let mut transaction = self.db.begin_write()?;
         transaction.set_durability(Durability::Immediate).map_err(io_error)?;
         transaction.set_quick_repair(true);
         transaction.delete_table(RECORDS).map_err(io_error)?;
         {
             let mut table = transaction.open_table(RECORDS).map_err(io_error)?;
             data.for_each(|key, value| {
-                writes.count(|| table.insert(key, value).map(drop)).map_err(io_error)
+                let value = self.vault.seal(value)?;
+                writes.count(|| table.insert(key, &*value).map(drop)).map_err(io_error)
             })?;
             let mut meta = transaction.open_table(META).map_err(io_error)?;
             meta.insert(APPLIED, applied.as_slice()).map_err(io_error)?;
@@ -426,21 +441,21 @@ fn prepare(db: &Database) -> Result<u32, redb::Error> {
         let mut meta = transaction.open_table(META)?;
         let found = meta.get(SCHEMA)?.and_then(|v| v.value().try_into().ok().map(u32::from_le_bytes));
         if found.is_none() {
-            meta.insert(SCHEMA, SCHEMA_VERSION.to_le_bytes().as_slice())?;
+            meta.insert(SCHEMA, FIRST_SCHEMA.to_le_bytes().as_slice())?;
         }
-        found.unwrap_or(SCHEMA_VERSION)
+        found.unwrap_or(FIRST_SCHEMA)
     };
     transaction.commit()?;
     Ok(version)
 }
 
-fn view(db: &Database) -> io::Result<openraft::alias::SnapshotOf<Types, SnapshotData>> {
+fn view(db: &Database, vault: &Arc<Vault>) -> io::Result<openraft::alias::SnapshotOf<Types, SnapshotData>> {
     let transaction = db.begin_read().map_err(io_error)?;
     let meta = SnapshotMeta {
         last_log_id: meta(&transaction, APPLIED)?.flatten(),
         last_membership: meta(&transaction, MEMBERSHIP)?.unwrap_or_default(),
     };
-    Ok(openraft::Snapshot { meta, snapshot: SnapshotData::View(Box::new(transaction)) })
+    Ok(openraft::Snapshot { meta, snapshot: SnapshotData::View(Box::new(transaction), Arc::clone(vault)) })
 }
 
 /// Makes snapshots while the state continues to change.
@@ -456,7 +471,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         let build = move || {
             let writing = shared.writing();
             shared.write(&writing, true)?;
-            view(&shared.db)
+            shared.db.with(|db| view(db, &shared.vault))
         };
         blocking(build).await
     }
@@ -502,11 +517,9 @@ impl RaftStateMachine<Types> for StateStore {
     async fn get_current_snapshot(
         &mut self,
     ) -> io::Result<Option<openraft::alias::SnapshotOf<Types, SnapshotData>>> {
-        let transaction = self.shared.db.begin_read().map_err(io_error)?;
-        let made: Option<bool> = meta(&transaction, SNAPSHOT)?;
-        if made.is_none() {
-            return Ok(None);
-        }
-        view(&self.shared.db).map(Some)
+        self.shared.db.with(|db| {
+            let made: Option<bool> = meta(&db.begin_read().map_err(io_error)?, SNAPSHOT)?;
+            made.map(|_| view(db, &self.shared.vault)).transpose()
+        })
     }
 }

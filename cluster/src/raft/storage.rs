@@ -3,6 +3,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use blixard_api::BODY_BYTES_MAX;
 use redb::backends::FileBackend;
@@ -12,6 +13,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use super::ConsensusError;
 use super::log_store::Writer;
 use super::reserved::Reserved;
+use super::vault::Vault;
 
 /// Name of the log's journal.
 pub const JOURNAL: &str = "log.journal";
@@ -65,6 +67,11 @@ pub trait Storage: Send + Sync {
         None
     }
 
+    /// What encrypts the stored values. By default they are not encrypted.
+    fn vault(&self) -> Arc<Vault> {
+        Arc::default()
+    }
+
     /// Starts the log's writer and does not wait for its end.
     ///
     /// # Errors
@@ -74,12 +81,12 @@ pub trait Storage: Send + Sync {
 
 /// A folder of the host, and threads for disk work.
 #[derive(Debug, Clone)]
-pub struct Folder(PathBuf);
+pub struct Folder(PathBuf, Arc<Vault>);
 
 impl Folder {
     /// Storage in this folder, which exists.
     pub fn new(path: &Path) -> Self {
-        Self(path.to_owned())
+        Self(path.to_owned(), Arc::default())
     }
 
     /// Storage in this folder, which is created when there is none.
@@ -91,9 +98,25 @@ impl Folder {
         made.map_err(|source| ConsensusError::Folder { path: path.to_owned(), source })?;
         Ok(Self::new(path))
     }
+
+    /// Like [`Self::make`], in the folder of a node, whose keys encrypt the stored values.
+    ///
+    /// # Errors
+    /// [`ConsensusError::Folder`] or [`ConsensusError::Keys`].
+    pub fn of_node(path: &Path) -> Result<Self, ConsensusError> {
+        Ok(Self::make(path)?.with_vault(Vault::open(path)?))
+    }
+
+    pub(super) fn with_vault(self, vault: Vault) -> Self {
+        Self(self.0, Arc::new(vault))
+    }
 }
 
 impl Storage for Folder {
+    fn vault(&self) -> Arc<Vault> {
+        Arc::clone(&self.1)
+    }
+
     fn audit(&self) -> Option<PathBuf> {
         Some(self.0.join(crate::audit::FOLDER))
     }
@@ -125,6 +148,14 @@ impl Storage for Folder {
 
     fn run(&self, writer: Writer) -> io::Result<()> {
         std::thread::Builder::new().name("raft-log".into()).spawn(move || writer.run()).map(drop)
+    }
+}
+
+/// Removes a file if it exists.
+pub(super) fn remove_file(path: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
     }
 }
 

@@ -80,6 +80,7 @@ impl Api {
         let authority = ahead.map(|identity| self.ahead_failure(&identity)).or(trust.err());
         findings.extend(authority.map(|failure| failed("authority", failure)));
         findings.extend(audit::obstacle(self).map(|failure| failed("audit files", failure)));
+        findings.extend(self.stored_value_findings());
         findings.extend(chain);
         findings.extend(super::restore::reminder(&self.consensus.replica().state()));
         findings

@@ -86,6 +86,9 @@ pub const COPY_TIME_LEVEL: u32 = 18;
 /// First feature level at which a VM has its own time to shut down.
 pub const STOP_GRACE_LEVEL: u32 = 18;
 
+/// First feature level at which nodes encrypt environment values and cloud-init data in their files.
+pub const ENCRYPTION_LEVEL: u32 = 18;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 

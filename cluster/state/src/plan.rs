@@ -16,9 +16,11 @@ use blixard_api::{VmId, VolumeId, attachments};
 use blixard_netd_api::{NetworkSpec, NicId, NicSpec, PortSpec, Protocol};
 use blixard_vmm_api::guest::RESCUE_WORD;
 use blixard_vmm_api::guest::secret::SECRETS_WORD;
+use blixard_vmm_api::health::HealthCheck;
 use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::process_1::needs_process_1;
 
+use crate::secret::lost;
 use crate::{DEFAULT_NETWORK, NetworkRecord, NicRecord, NodeId, State, VmRecord, VolumeRecord};
 
 /// Maximum size of a plan in bytes: what an agent accepts in one message, less room for networks and content.
@@ -260,8 +262,12 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         // Other VMs get those of their host: see `names`.
         resolvers: config.attachments.dns.clone(),
         nic,
-        workload: config.workload.filter(|_| !is_rescue).cloned(),
-        health: config.health.filter(|_| !is_rescue).cloned(),
+        workload: config.workload.filter(|_| !is_rescue).cloned().map(lost::planned),
+        health: config
+            .health
+            .filter(|_| !is_rescue)
+            .cloned()
+            .map(|check| HealthCheck { command: lost::planned(check.command), ..check }),
         on_lease_end: match config.spec.placement.on_node_loss {
             OnNodeLoss::Restart | OnNodeLoss::Unknown(_) => OnLeaseEnd::Freeze,
             OnNodeLoss::Wait => OnLeaseEnd::RunOn,

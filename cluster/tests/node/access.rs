@@ -98,7 +98,7 @@ fn local_only_requests_are_refused_over_tcp_even_if_escaped() {
 
 /// What a removed member still has: the cluster's authority with its key.
 pub async fn trust_of(node: &Node) -> TrustRecord {
-    let storage = Folder::make(&node.folder.path().join("state/raft")).unwrap();
+    let storage = Folder::of_node(&node.folder.path().join("state/raft")).unwrap();
     let consensus = Consensus::open(Opening {
         storage: &storage,
         node: 1,

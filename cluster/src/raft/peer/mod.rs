@@ -186,6 +186,17 @@ impl Consensus {
     }
 }
 
+/// Like [`Consensus::requests_to`], for a node that cannot read its state.
+pub(crate) async fn requests_without_state(
+    connector: &dyn Connect,
+    node: NodeId,
+    address: SocketAddr,
+) -> io::Result<Box<dyn Stream>> {
+    let mut stream = connector.connect(node, address).await?.greet(0).await?;
+    frame::write(&mut stream, frame::Kind::Requests, 0, &[]).await?;
+    Ok(stream)
+}
+
 #[cfg(test)]
 mod tests {
     use rustls::pki_types::CertificateDer;

@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::future::Future;
-use std::io::{self, Write};
+use std::io;
 use std::time::Duration;
 
 use openraft::errors::ReplicationClosed;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::frame::{self, Kind};
-use crate::raft::snapshot_data::SnapshotData;
+use crate::raft::snapshot_data::{SnapshotData, Spool};
 use crate::raft::storage::blocking;
 use crate::raft::types::{SnapshotMeta, Types, Vote};
 
@@ -93,7 +93,7 @@ pub(super) async fn send(
 
 /// Receives the parts of a snapshot into one file.
 pub async fn receive(stream: &mut (impl AsyncRead + Unpin), file: File) -> io::Result<SnapshotData> {
-    let mut file = file;
+    let mut spool = Spool::new(file)?;
     let mut length = 0_u64;
     loop {
         let part = timed_out(tokio::time::timeout(PART_MAX, frame::read(stream)).await)?;
@@ -104,14 +104,10 @@ pub async fn receive(stream: &mut (impl AsyncRead + Unpin), file: File) -> io::R
                 if length > SNAPSHOT_BYTES_MAX {
                     return Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot is too large"));
                 }
-                file = blocking(move || {
-                    file.write_all(&part.content)?;
-                    Ok(file)
-                })
-                .await?;
+                spool = blocking(move || spool.add(part.content).map(|()| spool)).await?;
             }
             Kind::SnapshotEnd => {
-                return Ok(SnapshotData::Spool(file));
+                return Ok(SnapshotData::Spool(spool));
             }
             other => {
                 let text = format!("unexpected frame within a snapshot: {other:?}");

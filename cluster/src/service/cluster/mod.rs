@@ -301,7 +301,10 @@ impl Operation for endpoint::RaiseLevel {
         }
         let command =
             MemberCommand::RaiseLevel { level, node: cx.api.consensus.node(), knows: feature_level() };
-        change(cx, key, command).await
+        let raised = change(cx, key, command).await?;
+        // A backup may follow. The background task reports a failure, and tries again.
+        cx.api.protect_stored_values().await.ok();
+        Ok(raised)
     }
 }
 

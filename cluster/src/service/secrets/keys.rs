@@ -60,6 +60,8 @@ async fn rotate(cx: &Context) -> Replied<RotatedKey> {
     if !left.is_empty() {
         return Err(not_rotated(key, &left));
     }
+    // The old key may be deleted next. The background task reports a failure, and tries again.
+    api.protect_stored_values().await.ok();
     let state = api.consensus.replica().state();
     let secrets = state.secrets().map(|secret| u64::from(secret.sealed.key == key.name())).sum();
     Ok(Reply::at(state.revision(), RotatedKey { key: key.name().to_owned(), secrets }))

@@ -4,6 +4,7 @@
 pub(crate) mod delivery;
 mod keys;
 mod mask;
+mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +27,9 @@ use crate::state::{Command, Expected, NodeId, Resource, State as ClusterState, V
 
 /// Nodes that are asked at once which of their VMs have the secrets.
 const NODES_AT_ONCE: usize = 64;
+/// What helps a VM or a job whose environment values are lost.
+const SET_VALUES_AGAIN: &str =
+    "set them again: blixard update -e NAME=VALUE VM, or blixard apply -f FILE; create other jobs again";
 
 /// What one node knows about a secret.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -264,6 +268,7 @@ impl From<SecretRefusal> for Failure {
             SecretRefusal::OldKernel => Self::conflict(text).suggest(
                 "import the kernel again (sudo blixard kernel import); for a VM that exists, also add --kernel NAME",
             ),
+            SecretRefusal::LostValues(_) => Self::conflict(text).suggest(SET_VALUES_AGAIN),
             SecretRefusal::Fork(_) => Self::conflict(text)
                 .suggest("fork a VM without secrets, or take a snapshot of the disk only"),
         }

@@ -14,6 +14,7 @@ use blixard_vmm_api::guest::Command as Workload;
 
 use super::{GRACE_MS_MAX, auto_remove, placement};
 use crate::service::error::detail;
+use crate::state::secret::lost;
 use crate::state::vm::workload;
 use crate::state::{DEFAULT_KERNEL, State};
 
@@ -88,7 +89,10 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
         let shell = || Workload { args: vec!["sh".into()], env: spec.env.clone(), ..Workload::default() };
         workload::effective(&config, spec).unwrap_or_else(shell).validate("command")
     };
-    if let Err(error) = check(spec) {
+    let lost = lost::names(spec);
+    if let Some(names) = &lost {
+        wrong("env", "missing", format!("the values of {names} are lost: set or remove all of them"));
+    } else if let Err(error) = check(spec) {
         let field = match error.field.as_str() {
             // The guest gets the data for cloud-init with the workload, so they share its limits.
             _ if check(&compat::typed(spec)).is_ok() => "cloud_init",
@@ -97,7 +101,9 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
         };
         wrong(field, "bad_format", error.problem);
     }
-    health(&config, spec, &mut wrong);
+    if lost.is_none() {
+        health(&config, spec, &mut wrong);
+    }
     labels(&spec.labels, &mut wrong);
     placement::check(spec, &mut wrong);
     auto_remove::check(spec, &mut wrong);

@@ -18,6 +18,7 @@ use blixard_vmm_api::template::has_word;
 
 use super::Note;
 use crate::plan::{port_spec, vm_plan};
+use crate::secret::lost;
 use crate::vm::apply::Content;
 use crate::vm::running::SpecialStart;
 use crate::vm::workload;
@@ -61,7 +62,9 @@ impl State {
             vm.special = Some(SpecialStart { start: vm.start, rescue: true, grace_ms: None });
             unknown.extend(has_other_image.then_some(Note::UnknownWorkload));
         } else {
-            if has_other_image || (&vm.workload, &vm.health) != (&plan.workload, &plan.health) {
+            let differs = has_other_image || (&vm.workload, &vm.health) != (&plan.workload, &plan.health);
+            let is_lost = vm.workload.is_some() && plan.workload.as_ref().is_some_and(lost::is_replaced);
+            if differs && !is_lost {
                 let image = self.record_of_image(vm);
                 adopt_workload(vm, plan, image.as_ref().map(|image| &image.config));
             }

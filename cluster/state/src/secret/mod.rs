@@ -1,6 +1,8 @@
 //! Secrets of projects. The state has only their encrypted values. The keys stay with the nodes
 //! (`cluster/src/auth/secret_keys.rs`).
 
+pub mod lost;
+
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -129,6 +131,9 @@ pub enum SecretRefusal {
     /// A fork would write the secrets to the host's disk.
     #[error("the VM {0:?} has secrets, and a fork or a snapshot of its memory would write them to a disk")]
     Fork(String),
+    /// See [`lost`].
+    #[error("the values of {0} were lost with the keys of the cluster")]
+    LostValues(String),
 }
 
 impl From<SecretRefusal> for Refusal {

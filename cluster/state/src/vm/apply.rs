@@ -11,6 +11,7 @@ use blixard_vmm_api::guest::Command as Workload;
 use blixard_vmm_api::health::{HealthCheck, HealthState};
 
 use crate::network::ports;
+use crate::secret::lost;
 use crate::vm::fork::note_begin;
 use crate::vm::workload;
 use crate::{
@@ -81,6 +82,7 @@ impl State {
         if let Some(vm) = self.vm_named(project, name) {
             return Err(Refusal::NameTaken { name: name.to_owned(), id: vm.id });
         }
+        lost::check(spec)?;
         if self.vms.len() >= VMS_MAX {
             return Err(Refusal::TooMany(VMS_MAX));
         }
@@ -116,6 +118,7 @@ impl State {
 
     pub(crate) fn start_vm(&mut self, id: VmId, if_generation: Option<u64>) -> Outcome {
         let vm = self.changeable(id, if_generation)?;
+        lost::check(&vm.spec)?;
         if self.starts_elsewhere(&vm) { self.start_elsewhere(vm) } else { self.start_here(vm) }
     }
 

@@ -10,6 +10,7 @@ use blixard_api::vm::{Desired, VmSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::scheduler::{Explanation, Reason, Size};
+use crate::secret::lost;
 use crate::vm::apply::with_attachments;
 use crate::vm::indexes::vm_plan_bytes;
 use crate::vm::running::SpecialStart;
@@ -286,6 +287,7 @@ impl State {
         if vm.desired != Desired::Running || vm.has_ended() {
             return self.start_vm(id, if_generation);
         }
+        lost::check(&vm.spec)?;
         self.begin_restart(VmRecord { generation: vm.generation.saturating_add(1), ..vm }, grace_ms)
     }
 
