@@ -1,5 +1,174 @@
 //! Environment values and cloud-init data are encrypted at rest.
 
-use crate::harness::Case;
+use crate::harness::{Case, Cluster, case, until};
 
-pub const ALL: &[Case] = &[];
+pub const ALL: &[Case] = &[
+    case!(0, raising_the_level_removes_the_plain_text),
+    case!(2, values_are_in_no_file_and_survive_rotations_and_a_restore),
+    case!(3, a_node_without_keys_recovers_from_the_others),
+    case!(2, after_the_loss_of_all_keys_only_the_values_are_lost),
+];
+
+/// It repeats after four bytes, so its Base64 contains the same text wherever it begins.
+const VALUE: &str = "Zq7xZq7xZq7xZq7xZq7xZq7x";
+const FORMS: &str = "-e Zq7xZq7x -e WnE3eFpxN3hacTd4 -e 5a7137785a713778";
+const RECOVER: &str = "blixard-node --state $PWD/1/node --force-new-cluster";
+
+/// The files below these paths that contain the value, also if they are compressed.
+fn files_with_value(c: &Cluster, paths: &str) -> String {
+    c.quietly(format!("find {paths} -type f ! -name blixard.reserve | LC_ALL=C xargs zgrep -laF {FORMS}")).out
+}
+
+#[track_caller]
+fn assert_hidden(c: &Cluster) {
+    assert_ne!(files_with_value(c, "?/agent -size -1024k"), "", "the search finds the plan of an agent");
+    assert_eq!(files_with_value(c, "?/node ?/node.log"), "");
+}
+
+/// Creates the VM `NAME`, the job `NAME-job`, and two revisions of an application with the VM `NAME-web`.
+fn store_values(c: &Cluster, name: &str) {
+    c.write("user-data", format!("#cloud-config\npassword: {VALUE}\n"));
+    c.run(format!("--name {name} -e A=old{VALUE} --health-cmd true img serve"));
+    c.good(format!(
+        "blixard update --now -e A={VALUE} {name}; blixard update -e B={VALUE} {name}
+        blixard run --name {name}-job --schedule @yearly -m 64M --disk 64M -e A={VALUE} --user-data user-data img work"
+    ));
+    for prefix in ["", "new"] {
+        let service =
+            format!("{{image: img, command: serve, memory: 64M, disk: 64M, env: {{A: {prefix}{VALUE}}}}}");
+        c.write("app.yaml", format!("name: {name}\nvms:\n  {name}-web: {service}"));
+        c.good("blixard apply -f app.yaml");
+    }
+    c.good("blixard apply --rollback -f app.yaml");
+}
+
+#[track_caller]
+fn assert_values(c: &Cluster, host: u32, name: &str) {
+    for path in [format!("vms/{name}"), format!("vms/{name}-web"), format!("jobs/{name}-job")] {
+        until(&format!("n{host} has the value of {path}"), || {
+            c.on(host).get(&path)["spec"]["env"]["A"] == VALUE
+        });
+    }
+    assert!(c.on(host).get(format!("applications/{name}")).to_string().contains(VALUE));
+}
+
+fn raising_the_level_removes_the_plain_text(c: &Cluster) {
+    c.write("release.tar.gz", include_bytes!("../../../release/dc91829f/node.tar.gz"));
+    c.good("mkdir 1; tar -xf release.tar.gz ./state; mv state 1/node; ls 1/node/secret-keys >keys");
+    c.form(1);
+    until("join tokens have the new address", || c.get("/v1/nodes/n1")["address"] == "127.0.0.1:7441");
+    [2, 3].into_iter().for_each(|host| c.add_host(host));
+    c.until_formed(3);
+    store_values(c, "early");
+    // This moves the journal's entries to the log's database.
+    c.restart("node", 2);
+    until("level 17 has plain text", || {
+        let found = files_with_value(c, "?/node");
+        let files =
+            ["1/node/raft/log.journal", "2/node/raft/log.redb", "3/node/raft/state.redb", "changes.jsonl"];
+        files.iter().all(|file| found.contains(file))
+    });
+    c.good("test ! -e 1/node/raft/keyring.json");
+
+    // The migration of n2 fails after its first database, and n3 learns of the level later.
+    c.good("mkdir 2/node/raft/log.redb.new");
+    c.kill("node", 3);
+    c.good("blixard cluster raise-level");
+    assert_eq!(files_with_value(c, "1/node"), "");
+    c.run(format!("--name late --constraint node=n1 -e A={VALUE} img serve"));
+    c.start("node", 3);
+    c.until("grep -q 'cannot update the encryption' 2/node.log");
+    assert!(c.on(2).get("/v1/doctor").to_string().contains("in plain text"));
+    c.kill("node", 2);
+    c.good("cd 2/node/raft; rmdir log.redb.new; head -c 9999 log.redb >log.redb.new");
+    c.start("node", 2);
+    c.until("grep -q 'are encrypted now' 2/node.log; grep -q 'are encrypted now' 3/node.log");
+    for host in 1..=3 {
+        c.restart("node", host);
+        assert_values(c, host, "early");
+    }
+    assert_hidden(c);
+    c.good("ls 1/node/secret-keys | cmp - keys; ! ls -d ?/node/raft.damaged");
+}
+
+fn values_are_in_no_file_and_survive_rotations_and_a_restore(c: &Cluster) {
+    c.good("echo value | blixard secret set password");
+    store_values(c, "db");
+    c.good("blixard job run db-job");
+    c.kill("node", 1);
+    c.start("node", 1);
+    c.until_serves(1);
+    assert_values(c, 1, "db");
+    assert_hidden(c);
+
+    c.good("cp -a 1/node/secret-keys old-keys; blixard secret rotate-key; blixard cluster rotate-authority");
+    c.until("ls old-keys >names; ! grep -qFf names ?/node/raft/keyring.json");
+    c.good("for key in $(cat names); do rm ?/node/secret-keys/$key; done; cp -a 2/node/secret-keys keys");
+    c.back_up();
+    assert_eq!(files_with_value(c, "node.tar"), "");
+    c.stop("node", 1);
+    c.good("rm -r 1/node; tar -C 1 -xf node.tar node; cp -a old-keys 1/node/secret-keys");
+    c.fails(RECOVER, "without the file secret-keys/");
+    c.good(format!("cp keys/* 1/node/secret-keys; {RECOVER}"));
+    c.start("node", 1);
+    c.until_serves(1);
+    // After a restore, a new member gets a snapshot.
+    c.add_host(3);
+    c.restart("node", 3);
+    [1, 3].into_iter().for_each(|host| assert_values(c, host, "db"));
+    assert_hidden(c);
+}
+
+fn a_node_without_keys_recovers_from_the_others(c: &Cluster) {
+    store_values(c, "db");
+    c.stop("node", 3);
+    c.good("rm -r 3/node/secret-keys");
+    c.start("node", 3);
+    assert_values(c, 3, "db");
+    c.good("test ! -e 3/node/raft.damaged");
+
+    // No member has a key of these files, as after a rotation that the node has missed.
+    c.stop("node", 3);
+    c.good("sed -i s/00000000-/00000009-/g 3/node/raft/keyring.json");
+    c.start("node", 3);
+    assert_values(c, 3, "db");
+    c.good("test -e 3/node/raft.damaged");
+    assert_hidden(c);
+}
+
+fn after_the_loss_of_all_keys_only_the_values_are_lost(c: &Cluster) {
+    c.run("--name plain --constraint node=n2 --on-node-loss wait img serve");
+    c.good("blixard node cordon n2");
+    store_values(c, "db");
+    c.good("blixard exec db put /file orders");
+    [2, 1].into_iter().for_each(|host| c.stop("node", host));
+    c.good(
+        "mv 2/node/secret-keys keys; rm -r 1/node/secret-keys; find 1/node/raft -type f | xargs md5sum >sums",
+    );
+    c.start("node", 1);
+    until("the node refuses", || c.get("vms").to_string().contains("--discard-encrypted-values"));
+    c.stop("node", 1);
+    c.fails(RECOVER, "--discard-encrypted-values");
+    c.good("md5sum --quiet -c sums; test ! -e 1/node/secret-keys");
+
+    // n2 returns with its keys and its values, and must give the values up.
+    c.good(format!("{RECOVER} --discard-encrypted-values; mv keys 2/node/secret-keys"));
+    [1, 2].into_iter().for_each(|host| c.start("node", host));
+    until("the replicas are equal", || {
+        [1, 2].iter().all(|host| c.on(*host).vm("db")["spec"]["env"]["A"] == "\0lost")
+    });
+    c.until_serves(1);
+    c.has("db", "/file", "orders");
+    assert_eq!(c.good("blixard exec db env A"), VALUE);
+    assert!(c.get("/v1/doctor").to_string().contains("default/db-job"));
+    c.fails("blixard restart db", "values of A, B were lost");
+    c.fails("blixard update --now -e A=new db", "values of B are lost");
+    c.good("blixard job run db-job");
+    until("the run says why it waits", || c.get("jobs/db-job").to_string().contains("were lost"));
+    c.until("grep -raq environment-values-are-lost --exclude-dir=volumes --exclude=blixard.reserve 1/agent");
+
+    c.good("blixard update --now -e A=new -e B- db; blixard apply -f app.yaml; blixard restart plain");
+    c.has("db", "/file", "orders");
+    assert_eq!(c.good("blixard exec db env A; blixard exec db-web env A"), format!("new\nnew{VALUE}"));
+    assert_hidden(c);
+}
