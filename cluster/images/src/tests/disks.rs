@@ -207,3 +207,13 @@ fn a_damaged_disk_never_causes_a_panic() {
     let packed = qcow2(&whole);
     assert!(import_with(&Limits::default(), &packed[..packed.len() / 2]).is_err());
 }
+
+#[test]
+fn a_disk_that_ends_before_its_second_partition_is_refused() {
+    let mut disk = partitioned(&[0; 4096]);
+    for (at, number) in [(1152, 1_u64), (1184, 4096), (1192, 8191)] {
+        disk[at..at + 8].copy_from_slice(&number.to_le_bytes());
+    }
+    let error = import_with(&Limits::default(), &disk).err().unwrap();
+    assert!(format!("{error:?}").contains("a partition is missing"), "{error:?}");
+}
