@@ -62,6 +62,7 @@ fn a_preempted_attempt_keeps_its_result_and_only_retries_repeat_it() {
 fn a_reboot_of_the_guest_ends_the_attempt_from_its_level_on() {
     for (level, expected) in [(ATTEMPT_LEVEL, (1, RunPhase::Failed)), (17, (2, RunPhase::Running))] {
         let (mut cluster, id) = begun(Cluster::at_level(16, level), once(0));
+        assert!(cluster.state.may_give_up_disk(&attempt(&cluster), Cause::Drain).is_err(), "a drain waits");
         report_end(&mut cluster, id, ExitReason::Reset);
         assert_eq!((attempt(&cluster).start, result(&mut cluster).phase), expected);
     }

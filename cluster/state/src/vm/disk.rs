@@ -50,7 +50,8 @@ impl State {
     /// What keeps it on its node.
     pub fn may_give_up_disk(&self, vm: &VmRecord, cause: Cause) -> Result<(), Tie> {
         match cause {
-            Cause::Drain | Cause::NodeLost if self.runs_once(vm) => Err(Tie::Job),
+            Cause::Drain if self.is_attempt(vm.id) && vm.has_node() => Err(Tie::Job),
+            Cause::NodeLost if self.runs_once(vm) => Err(Tie::Job),
             _ if !vm.attachments.mounts.is_empty() => Err(Tie::Volumes),
             _ if vm.never_forked() => Err(Tie::Snapshot),
             _ if vm.is_rescue() => Err(Tie::Rescue),
