@@ -293,7 +293,13 @@ pub struct NodeView {
     /// Milliseconds since it last replied to the leader. Only the leader knows this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub heard_ms_ago: Option<u64>,
+    /// In the response to its removal: the images and kernels that no other node was found to have.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_content: Vec<String>,
 }
+
+/// The code of the details that name what only a node has, if its removal is refused for that.
+pub const LAST_COPY: &str = "last_copy";
 
 /// Body of a request that makes another node the leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use blixard_vmm_api::guest::frame::ExecRequest;
 use super::query::Parameters;
 use crate::service::Failure;
 use crate::service::options::{
-    Condition, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream, NewVm,
+    Condition, Forced, Freshness, IgnoredOptions, ImageNames, Labelled, ListKept, Listing, LogStream, NewVm,
     OtherNodes, PatchVm, ReadAudit, ReadEvents, ReadJobOutput, ReadLog, ReadRollout, ReadStats, ReadVm,
     ReadVolume, RemoveVm, UploadName, WatchChanges, WithSnapshots,
 };
@@ -113,6 +113,12 @@ impl FromHead for RemoveVm {
             force: parameters.flag("force")?,
             keep: parameters.value("keep_disk", "stays or expires")?,
         })
+    }
+}
+
+impl FromHead for Forced {
+    fn read(head: &Parts) -> Result<Self, Failure> {
+        Parameters::of(&head.uri, &["force"])?.flag("force").map(Self)
     }
 }
 

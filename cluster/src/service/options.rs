@@ -88,6 +88,10 @@ pub struct RemoveVm {
     pub keep: Option<KeepDisk>,
 }
 
+/// Whether a node is removed even if content is lost with it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Forced(pub bool);
+
 /// For the log of a VM.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReadLog {

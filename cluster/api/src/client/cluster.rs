@@ -272,9 +272,9 @@ impl Client {
     /// Removes a node from the cluster forever.
     ///
     /// # Errors
-    /// See [`ClientError`]; 404, 409 if VMs are placed there.
-    pub async fn remove_node(&self, name: &str) -> Result<NodeView, ClientError> {
-        self.ask(to(endpoint::DeleteNode, [name])).await
+    /// See [`ClientError`]; 404, 409 if VMs are placed there, or without `force` while it has last copies.
+    pub async fn remove_node(&self, name: &str, force: bool) -> Result<NodeView, ClientError> {
+        self.ask(to(endpoint::DeleteNode, [name]).flag("force", force)).await
     }
 }
 

@@ -49,7 +49,12 @@ endpoints! {
 
     /// Remove a node from the cluster
     DeleteNode: DELETE "/v1/nodes/{name}", NodeDelete,
-        NoBody => Json<cluster::NodeView>, [Keyed, Conditional, Tagged];
+        NoBody => Json<cluster::NodeView>, [
+            Note("While a living node has the last copy of an image or a kernel, the request waits for 10 s. \
+                  It then gets 409 with details of the code `last_copy`, and can be repeated."),
+            Query("force", Flag, "Do not wait for copies of images and kernels."),
+            Keyed, Conditional, Tagged,
+        ];
 
     /// Check the host of a node
     CheckNode: GET "/v1/nodes/{name}/doctor", NodeRead,

@@ -11,6 +11,7 @@ use crate::error::CliError;
 use crate::output::Table;
 use crate::output::results::list;
 use crate::remote::context::Context;
+use crate::remote::node_removal::remove_node;
 use crate::units::{self, milliseconds};
 
 /// `node …`
@@ -25,7 +26,18 @@ pub enum NodeCommand {
     /// Allow new VMs on nodes again
     Uncordon(NodeNames),
     /// Remove nodes permanently, even dead ones; a node must have no VMs
-    Rm(NodeNames),
+    ///
+    /// The command waits until other nodes have the images and kernels of a living node.
+    Rm {
+        /// Do not wait: give up the images and kernels that no other node has
+        #[arg(long)]
+        force: bool,
+        /// Longest time to wait for each node
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = units::parse_duration)]
+        timeout: Duration,
+        #[command(flatten)]
+        nodes: NodeNames,
+    },
     /// Say what happens to each VM of nodes, start moving them, and return at once
     ///
     /// A VM that may move is shut down when another node has room, and starts there with an empty disk. All
@@ -171,10 +183,15 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
             }
         }
         NodeCommand::Set(options) => return set(context, *options).await,
-        NodeCommand::Rm(nodes) => {
+        NodeCommand::Rm { force, timeout, nodes } => {
             for name in &nodes.names {
-                let removed = client.remove_node(name).await?;
+                let removed = remove_node(context, name, force, timeout).await?;
                 output.line(&removed.name)?;
+                if !removed.lost_content.is_empty() {
+                    let lost = removed.lost_content.join(", ");
+                    output
+                        .note(&format!("No other node that responds has {lost}. Pull or import them again."));
+                }
                 if removed.role != NodeRole::Learner {
                     output.note(&format!(
                         "{name} still votes, because too few other nodes respond to vote in its place: keep it running until \
@@ -287,6 +304,7 @@ mod tests {
             used: NodeRoom { cpu_milli: 1500, memory_mib: 384, disk_mib: 0 },
             room: Some(NodeRoom { cpu_milli: 200_000, memory_mib: 7680, disk_mib: 102_400 }),
             heard_ms_ago: None,
+            lost_content: vec![],
         };
         let text = table(std::slice::from_ref(&node), false);
         assert!(

@@ -9,6 +9,7 @@ pub mod images;
 pub mod job_runs;
 pub mod kernels;
 pub mod lifecycle;
+pub mod node_removal;
 pub mod poll;
 pub mod pull;
 pub mod pump;

@@ -217,9 +217,16 @@ impl Consensus {
         false
     }
 
+    /// Asks another member whether it has this content.
+    ///
+    /// # Errors
+    /// It does not answer.
+    pub async fn ask_for_content(&self, node: NodeId, digest: Digest) -> io::Result<bool> {
+        ask(&mut in_time(self.peers.dialer.connect(node, None)).await?, digest).await
+    }
+
     async fn has(&self, node: NodeId, digest: Digest) -> bool {
-        let asked = async { ask(&mut in_time(self.peers.dialer.connect(node, None)).await?, digest).await };
-        asked.await.unwrap_or_else(|error| {
+        self.ask_for_content(node, digest).await.unwrap_or_else(|error| {
             tracing::debug!(%digest, node, "cannot ask another node for content: {error}");
             false
         })

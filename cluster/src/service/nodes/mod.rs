@@ -1,9 +1,8 @@
 //! Nodes: list, read, cordon, drain, declare down, remove, and what they offer to the scheduler.
 
 mod drain_plan;
+mod removal;
 pub(super) mod view;
-
-use std::time::Duration;
 
 use blixard_api::cluster::NodeView;
 use blixard_api::placement::{DrainNode, EVICTION_GRACE_MS, REBOOT_MS_MAX, RebootNode};
@@ -16,9 +15,6 @@ use super::vms::GRACE_MS_MAX;
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions};
 use crate::state::level::STOP_GRACE_LEVEL;
 use crate::state::{Answer, Command, MemberCommand, NodeChange, NodeId, NodePolicy, Resource};
-
-/// Longest wait until a removed node no longer votes.
-const VOTES_MAX: Duration = Duration::from_secs(5);
 
 /// The failure for an unknown node.
 pub fn no_node(name: &str) -> Failure {
@@ -74,27 +70,6 @@ async fn cordon(cx: &Context, body: &[u8], cordoned: bool) -> Replied<NodeView> 
     let command = cx.guarded(Resource::Node(node), command)?;
     let (revision, done) = api.propose(key, command).await?;
     api.node_answer(revision, &done)
-}
-
-impl Operation for endpoint::DeleteNode {
-    type Options = ();
-
-    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<NodeView> {
-        let api = &cx.api;
-        let expected = cx.expected()?;
-        let (revision, done) = cx
-            .once(async |key, _| {
-                let node = api.node_id(&cx.name).await?;
-                let command = Command::Member(Box::new(MemberCommand::Remove { node }));
-                api.propose(key, conditions::only_if(expected, Resource::Node(node), command)).await
-            })
-            .await?;
-        if let Answer::Node(node) = &done {
-            // Wait, because the answer shows the node's role: as long as it votes, its host is needed.
-            api.consensus.votes_no_more(node.id, VOTES_MAX).await;
-        }
-        api.node_answer(revision, &done)
-    }
 }
 
 impl Api {

@@ -70,6 +70,7 @@ impl Roles {
             used: seen.map(|seen| room(seen.used)).unwrap_or_default(),
             room: seen.and_then(|seen| seen.info.room).map(room),
             heard_ms_ago: self.heard.get(&node.id).copied(),
+            lost_content: Vec::new(),
         }
     }
 }

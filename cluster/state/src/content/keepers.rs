@@ -3,7 +3,7 @@
 //! Every node derives the same choice from the numbers of the members, so nothing about it is recorded. When
 //! a node joins or leaves, only the images that it keeps move (rendezvous hashing).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_agent_api::{BlobRef, Digest};
 
@@ -110,6 +110,22 @@ impl State {
         self.kernels.values().flat_map(|kernel| kernel.blobs()).chain(pinned).collect()
     }
 
+    /// All content of images and kernels, with a name for messages.
+    pub fn content_names(&self) -> BTreeMap<BlobRef, String> {
+        let named = |blob: BlobRef, kind: &str, name: &str| (blob, format!("the {kind} {name}"));
+        let mut all = BTreeMap::new();
+        for (kind, content) in [("image", self.image_content()), ("kernel", self.kernel_content())] {
+            all.extend(content.into_iter().map(|blob| named(blob, kind, &blob.digest.to_string())));
+        }
+        for image in self.images.values() {
+            all.extend(image.blobs().map(|blob| named(blob, "image", &image.name)));
+        }
+        for kernel in self.kernels.values() {
+            all.extend(kernel.blobs().map(|blob| named(blob, "kernel", &kernel.name)));
+        }
+        all
+    }
+
     /// The size of all distinct content of images and kernels.
     pub fn content_bytes(&self) -> u64 {
         let (images, kernels) = (self.image_content(), self.kernel_content());
@@ -146,8 +162,6 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::plan::plan_for;
     use crate::testing::{Cluster, blob, create, image};

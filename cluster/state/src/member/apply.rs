@@ -142,7 +142,11 @@ impl State {
         Ok(Answer::Node(self.put_node(record)))
     }
 
-    fn remove_node(&mut self, node: NodeId) -> Outcome {
+    /// The record of a node that can be removed.
+    ///
+    /// # Errors
+    /// It is unknown or the only one, or it has VMs or volumes.
+    pub fn removable_node(&self, node: NodeId) -> Result<NodeRecord, Refusal> {
         let record = self.known_node(node)?;
         if self.nodes.len() == 1 {
             return Err(Refusal::LastNode);
@@ -153,6 +157,11 @@ impl State {
             return Err(Refusal::InUse { vms, more: placed.count() });
         }
         self.check_volumes_left(node)?;
+        Ok(record)
+    }
+
+    fn remove_node(&mut self, node: NodeId) -> Outcome {
+        let record = self.removable_node(node)?;
         if let Some(cluster) = self.cluster.edit_if(&(), |cluster| cluster.feature_level >= ATTACHMENT_LEVEL)
         {
             cluster.removed_plans = cluster.removed_plans.max(record.plan_generation);

@@ -1,0 +1,155 @@
+//! Removes a node, once it does not have the last copy of an image or a kernel.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use blixard_agent_api::{BlobRef, Digest};
+use blixard_api::cluster::{LAST_COPY, NodeView};
+use blixard_api::endpoint;
+use tokio::time::Instant;
+
+use crate::service::error::detail;
+use crate::service::options::Forced;
+use crate::service::{Api, Call, Failure, Operation, Replied, conditions};
+use crate::state::{Answer, Command, MemberCommand, NodeId, NodeRecord, NodeStatus, Resource};
+
+/// Longest wait until a removed node no longer votes.
+const VOTES_MAX: Duration = Duration::from_secs(5);
+/// Longest wait of one request for copies. Older clients do not repeat a removal that is refused.
+const COPIES_MAX: Duration = Duration::from_secs(10);
+/// Time between two searches for copies.
+const LOOK_PAUSE: Duration = Duration::from_millis(500);
+/// Longest wait for the answer of one node.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
+
+/// Content, and what users call it.
+type Named = (BlobRef, String);
+
+impl Operation for endpoint::DeleteNode {
+    type Options = Forced;
+
+    async fn run(cx: &Call<Self>, Forced(force): Forced, (): ()) -> Replied<NodeView> {
+        let api = &cx.api;
+        let expected = cx.expected()?;
+        let mut lost_content = Vec::new();
+        let (revision, done) = cx
+            .once(async |key, _| {
+                let node = api.node_id(&cx.name).await?;
+                lost_content = await_copies(api, node, force).await?;
+                let command = Command::Member(Box::new(MemberCommand::Remove { node }));
+                api.propose(key, conditions::only_if(expected, Resource::Node(node), command)).await
+            })
+            .await?;
+        if let Answer::Node(node) = &done {
+            if !lost_content.is_empty() {
+                tracing::warn!(node = node.name, ?lost_content, "removed a node with last copies of content");
+            }
+            // Wait, because the answer shows the node's role: as long as it votes, its host is needed.
+            api.consensus.votes_no_more(node.id, VOTES_MAX).await;
+        }
+        Ok(api.node_answer(revision, &done)?.map(|view| NodeView { lost_content, ..view }))
+    }
+}
+
+/// Waits until other nodes have the content of a node. Returns what is lost if the node is dead, or with
+/// `force`. The keepers fetch their content without a request.
+async fn await_copies(api: &Api, node: NodeId, force: bool) -> Result<Vec<String>, Failure> {
+    let end = Instant::now() + COPIES_MAX;
+    let mut copied = BTreeSet::new();
+    api.catch_up().await?;
+    loop {
+        // The command is refused for the same reason, and that gives the request its audit line.
+        let Ok(record) = api.consensus.replica().state().removable_node(node) else { return Ok(Vec::new()) };
+        let mut search = Search { api, silent: BTreeSet::new() };
+        let last = search.last_copies(&record, &mut copied).await;
+        let is_dead = search.silent.contains(&node)
+            && record.offer.status != NodeStatus::Up
+            && record.offer.expected_by_ms <= api.consensus.clock().now_ms();
+        if last.is_empty() || force || is_dead {
+            return Ok(names(&last));
+        }
+        if Instant::now() >= end {
+            return Err(refusal(&record.name, &last));
+        }
+        tokio::time::sleep(LOOK_PAUSE).await;
+    }
+}
+
+fn names(content: &[Named]) -> Vec<String> {
+    let names: BTreeSet<&String> = content.iter().map(|(_, name)| name).collect();
+    names.into_iter().cloned().collect()
+}
+
+fn refusal(node: &str, last: &[Named]) -> Failure {
+    let mib = last.iter().map(|(blob, _)| blob.size_bytes).fold(0, u64::saturating_add).div_ceil(1 << 20);
+    let mut failure =
+        Failure::conflict(format!("{mib} MiB of images and kernels are only on the node {node} so far")).suggest(format!(
+            "keep it running and try again; blixard doctor checks the other hosts. To give them up: blixard node rm --force {node}"
+        ));
+    failure.body.details = names(last).into_iter().map(|name| detail("content", LAST_COPY, name)).collect();
+    failure
+}
+
+/// Asks nodes what they have. The state knows only what they should have.
+struct Search<'a> {
+    api: &'a Api,
+    /// Nodes that have not answered. They are not asked again.
+    silent: BTreeSet<NodeId>,
+}
+
+impl Search<'_> {
+    /// The content that may be on this node and is on no other. `copied` is what earlier searches have found.
+    async fn last_copies(&mut self, leaving: &NodeRecord, copied: &mut BTreeSet<BlobRef>) -> Vec<Named> {
+        let (all, kept) = {
+            let state = self.api.consensus.replica().state();
+            (state.content_names(), state.kept_on(leaving.id))
+        };
+        let mut last = Vec::new();
+        for (blob, name) in all {
+            if copied.contains(&blob) || self.is_elsewhere(leaving.id, blob.digest).await {
+                copied.insert(blob);
+                continue;
+            }
+            // While its agent is away, a node does not find the content that it has left to the agent.
+            let should_have = kept.contains(&blob) && !leaving.offer.lacks.contains(&blob.digest);
+            if self.has(leaving.id, blob.digest).await != Some(false) || should_have {
+                last.push((blob, name));
+            }
+        }
+        last
+    }
+
+    async fn is_elsewhere(&mut self, leaving: NodeId, digest: Digest) -> bool {
+        let others = {
+            let state = self.api.consensus.replica().state();
+            let (keepers, own) = (state.keepers(digest), self.api.consensus.node());
+            let others =
+                state.nodes().filter(|node| node.id != leaving && node.offer.status == NodeStatus::Up);
+            let mut others: Vec<NodeId> = others.map(|node| node.id).collect();
+            others.sort_by_key(|node| (*node != own, !keepers.contains(node)));
+            others
+        };
+        for node in others {
+            if self.has(node, digest).await == Some(true) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns `None` if the node does not answer.
+    async fn has(&mut self, node: NodeId, digest: Digest) -> Option<bool> {
+        if node == self.api.consensus.node() {
+            return Some(self.api.importer.blobs().has(digest));
+        }
+        if self.silent.contains(&node) {
+            return None;
+        }
+        let answer = tokio::time::timeout(ANSWER_MAX, self.api.consensus.ask_for_content(node, digest)).await;
+        let answer = answer.ok().and_then(Result::ok);
+        if answer.is_none() {
+            self.silent.insert(node);
+        }
+        answer
+    }
+}
