@@ -229,7 +229,7 @@ fn check_host(host: &Host) {
         let all: Vec<VmId> = core.vms.keys().copied().collect();
         core.dirty.extend(all);
         host.wake.notify_one();
-        (core.plan.is_some() && !core.keeps_all()).then(|| host.planned_digests(&core))
+        (core.plan.is_some() && !core.keeps_all()).then(|| host.needed_digests(&core))
     };
     if let Some(named) = named
         && host.store.clean(|digest| named.contains(digest), Instant::now())

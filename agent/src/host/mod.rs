@@ -375,9 +375,13 @@ impl Host {
         }
     }
 
-    /// The digests of all content that the stored plan names.
-    pub fn planned_digests(&self, core: &Core) -> BTreeSet<Digest> {
-        core.plan.iter().flat_map(|plan| planned_content(plan)).map(|blob| blob.digest).collect()
+    /// The digests of all content that the stored plan names, and of the images below all disks.
+    pub fn needed_digests(&self, core: &Core) -> BTreeSet<Digest> {
+        let planned = core.plan.iter().flat_map(|plan| planned_content(plan));
+        let below_vms = core.vms.values().filter_map(|vm| vm.recorded.as_ref()?.image);
+        let kept = self.kept.volumes();
+        let below_kept = kept.values().filter_map(|(volume, _)| volume.image);
+        planned.chain(below_vms).chain(below_kept).map(|blob| blob.digest).collect()
     }
 }
 
@@ -392,6 +396,16 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::config::Settings;
+
+    #[test]
+    fn the_image_below_a_kept_volume_is_needed_although_no_plan_names_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let (host, id) = (host(folder.path()), VmId::from_u128(1));
+        let image = BlobRef { digest: Digest::from_bytes([1; 32]), size_bytes: 1 };
+        host.kept.add_stray(id, 1, 1);
+        host.kept.volumes().get_mut(&id).unwrap().0.image = Some(image);
+        assert_eq!(host.needed_digests(&host.core()), [image.digest].into());
+    }
 
     /// A host without cgroups, whose folders are in `folder`.
     pub fn host(folder: &Path) -> Host {
