@@ -137,7 +137,7 @@ pub struct TagImage {
     pub name: String,
 }
 
-/// Removes the images that no VM uses.
+/// Removes the images that nothing needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -59,6 +59,7 @@ pub async fn run(api: Shared, clients: Clients, stop: CancellationToken) {
             if census.iter().all(Option::is_none) {
                 let is_old = api.consensus.clock().now_ms().saturating_sub(ended_at_ms) > KEPT_MS;
                 if is_old
+                    && record.baseline.iter().all(|baseline| baseline.scaled_to_zero.is_empty())
                     && record
                         .progress
                         .trials

@@ -157,7 +157,7 @@ async fn volume(
         "restore" => {
             let vm = Parameters::of(&head.uri, &["vm"])?.value("vm", "the id of a VM")?;
             let vm = vm.ok_or_else(|| Failure::field("vm", "required", "is required"))?;
-            transfer::restore_here(&api, volume.id, vm).await.map(respond::value)
+            transfer::restore_here(&api, &volume, vm).await.map(respond::value)
         }
         _ => Err(not_forwarded(verb)),
     }

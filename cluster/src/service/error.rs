@@ -263,7 +263,10 @@ impl From<Refusal> for Failure {
             }
             Refusal::NotRunning(name) => Self::conflict(text).suggest(format!("blixard start {name}")),
             Refusal::Leaving(_) => Self::conflict(text).suggest("wait until it is gone"),
-            Refusal::InUse { .. } => Self::conflict(text).suggest("remove them first"),
+            Refusal::InUse { step: None, .. } => Self::conflict(text).suggest("remove them first"),
+            Refusal::InUse { step: Some(step), .. } => {
+                Self::conflict(text).suggest(format!("remove them first: {step}"))
+            }
             Refusal::NoRoom { .. } => Self::no_capacity(text).suggest(
                 "remove or stop VMs there, or see where there is room: blixard run --dry-run --explain IMAGE",
             ),

@@ -5,6 +5,7 @@
 //! endpoint for the cluster and one for a project, which finds only the disks of that project.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent_api::{Epoch, KeptVolume};
@@ -23,7 +24,7 @@ use super::call::Context;
 use super::error::detail;
 use super::input::Parsed;
 use super::options::ListKept;
-use super::vms::validate;
+use super::vms::{disk_image, validate};
 use super::volumes::refusals::volume_failure;
 use super::{Api, Call, Failure, Input, Operation, Replied, Reply};
 use crate::member_client::Question;
@@ -262,11 +263,22 @@ async fn attach_kept(
     }
     check_attach(&api.consensus.replica().state(), &vm, node, &volume)?;
     api.check_exchange(&vm, volume.size_bytes >> 20, Some(volume.id)).await?;
+    let image = api
+        .consensus
+        .replica()
+        .state()
+        .kept_disks()
+        .find(|kept| kept.id == volume.id)
+        .and_then(|kept| kept.image);
+    disk_image::admit(api, &vm, image.map(Into::into).as_ref()).await?;
     if node == api.consensus.node() {
         return api.attach_here(volume.id, vm.id).await;
     }
     let path = format!("/v1/volumes/{}:attach?vm={}", volume.id, vm.id);
-    api.forward_json("the volume is on", node, Question::new(Method::POST, path)).await
+    let reply = api.forward_json("the volume is on", node, Question::new(Method::POST, path)).await?;
+    // The client reads the VM next, which may have another image now.
+    api.catch_up().await.ok();
+    Ok(reply)
 }
 
 /// Checks whether this VM can take the volume, as far as the state shows. The agent checks again.
@@ -469,11 +481,17 @@ impl Api {
         Ok(Reply::new(Empty {}))
     }
 
-    pub(crate) async fn attach_here(&self, id: VmId, vm: VmId) -> Replied<Empty> {
-        let attached = self.ask_agent(move |agent| agent.attach_volume(id, vm)).await;
-        attached.map_err(|failure| {
-            next_step(failure, "stop the VM, and look for the volume with blixard volume ls")
-        })?;
+    pub(crate) async fn attach_here(self: &Arc<Self>, id: VmId, vm: VmId) -> Replied<Empty> {
+        let seen = self.local.host().seen;
+        let image = seen.and_then(|seen| seen.report.kept.iter().find(|kept| kept.id == id)?.image);
+        let api = Arc::clone(self);
+        let attach = async move {
+            let attached = api.ask_agent(move |agent| agent.attach_volume(id, vm)).await;
+            attached.map_err(|failure| {
+                next_step(failure, "stop the VM, and look for the volume with blixard volume ls")
+            })
+        };
+        disk_image::with_image(self, vm, image.map(Into::into), attach).await?;
         self.note_given_disk(vm).await?;
         self.await_kept().await;
         Ok(Reply::new(Empty {}))

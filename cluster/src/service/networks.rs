@@ -14,7 +14,7 @@ use super::error::detail;
 use super::options::{Freshness, Listing};
 use super::vms::validate;
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, conditions, items};
-use crate::state::level::IPV4_NAMES_LEVEL;
+use crate::state::level::{IPV4_NAMES_LEVEL, NEEDS_LEVEL};
 use crate::state::network::{overlap, show};
 use crate::state::{
     Answer, Command, DEFAULT_NETWORK, Expected, Key, NO_NETWORK, NetworkCommand, NetworkRecord,
@@ -122,6 +122,10 @@ impl Operation for endpoint::DeleteNetwork {
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<NetworkView> {
         let key = cx.key(&[])?;
         let name = full_name(&cx.project, &cx.name);
+        if cx.api.feature_level() < NEEDS_LEVEL && cx.api.recall(key.as_ref())?.is_none() {
+            cx.api.catch_up().await?;
+            cx.api.consensus.replica().state().check_before_network_removal(&name)?;
+        }
         let command = Command::Network(NetworkCommand::Delete { name: name.clone() });
         cx.api.change_network(key, cx.guarded(Resource::Network(name), command)?).await
     }

@@ -208,7 +208,8 @@ fn refusals_are_not_stored_as_responses() {
 fn content_in_use_cannot_be_deleted() {
     let mut cluster = Cluster::new(16);
     cluster.run(create(1, "a")).unwrap();
-    let in_use = Err(Refusal::InUse { vms: vec!["a".into()], more: 0 });
+    let in_use =
+        Err(Refusal::InUse { vms: vec!["a".into()], more: 0, step: Some("blixard -p default rm a".into()) });
     assert_eq!(cluster.run(Command::DeleteImage { name: "img".into() }), in_use);
     assert_eq!(cluster.run(Command::DeleteKernel { name: "default".into() }), in_use);
     cluster.run(delete(1, true)).unwrap();

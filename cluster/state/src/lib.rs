@@ -21,6 +21,7 @@ pub mod job;
 pub mod level;
 mod list_version;
 pub mod member;
+mod needs;
 pub mod network;
 mod node;
 mod outcome;

@@ -120,13 +120,16 @@ pub enum Refusal {
     /// The VM is being deleted.
     #[error("the VM {0:?} is being deleted")]
     Leaving(String),
-    /// VMs still use it.
+    /// VMs or other records still need it.
     #[error("in use by {}", names(vms, *more))]
     InUse {
         /// Some of their names.
         vms: Vec<String>,
         /// How many more there are.
         more: usize,
+        /// The command that removes the first one. Older members do not send it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        step: Option<String>,
     },
     /// There is no such token, or it was used.
     #[error("there is no such token: it was mistyped, used or revoked")]

@@ -143,7 +143,7 @@ impl Client {
         self.mutate(to(endpoint::ImportImageKernel, [image]).within(KERNEL_TIME).slow()?).await
     }
 
-    /// Removes the images that no VM uses, and returns them. With `dry_run` they stay.
+    /// Removes the images that nothing needs, and returns them. With `dry_run` they stay.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -1,6 +1,7 @@
 //! Lists named volumes, and waits for new ones.
 
 use blixard_api::client::ClientError;
+use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::wait::wait_for_volume;
 
@@ -18,5 +19,14 @@ pub async fn named(context: &Context, labels: &[(String, String)]) -> Result<Vec
     match context.client.list_named_volumes(&context.project, &units::show_labels(labels)).await {
         Err(error) if error.status() == Some(404) => Ok(Vec::new()),
         page => Ok(page?.items),
+    }
+}
+
+/// Says so if a VM has got another image with another disk. A view is absent if it could not be read.
+pub fn note_other_image(context: &Context, before: Option<&VmView>, now: Option<&VmView>) {
+    let Some((before, now)) = before.zip(now) else { return };
+    let (name, old, new) = (&now.name, &before.spec.image, &now.spec.image);
+    if old != new || before.image_digest != now.image_digest {
+        context.output.note(&format!("{name} now has the image of this disk, {new}, instead of {old}"));
     }
 }

@@ -1,4 +1,4 @@
-//! Images: further names, and the removal of those that no VM uses.
+//! Images: further names, and the removal of those that nothing needs.
 
 pub(super) mod content;
 mod convert;
@@ -8,7 +8,7 @@ pub(crate) mod pull;
 pub(super) mod save;
 pub(super) mod uploads;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::Arc;
 
@@ -138,8 +138,12 @@ async fn remove_unused(
     let (mut chosen, versions) = {
         let state = api.consensus.replica().state();
         conditions::check(&state, expected, &Resource::images(owner))?;
-        let chosen: Vec<ImageView> =
-            unused(&state, owner).iter().filter(|_| !wanted.cache_only).map(|image| view(image)).collect();
+        let chosen: Vec<ImageView> = state
+            .unneeded_images(owner)
+            .iter()
+            .filter(|_| !wanted.cache_only)
+            .map(|image| view(image))
+            .collect();
         let version = |name: &str| Expected::Version(state.version(&Resource::Image(image_key(owner, name))));
         let versions: BTreeMap<String, Expected> =
             chosen.iter().map(|image| (image.name.clone(), version(&image.name))).collect();
@@ -181,22 +185,6 @@ async fn remove_unused(
     }
     let revision = *api.consensus.replica().revisions().borrow();
     Ok(Reply::at(revision, Page { items: removed, cursor: None, revision }))
-}
-
-fn unused(state: &ClusterState, owner: &str) -> Vec<Arc<ImageRecord>> {
-    let can_use = |project: &str| owner == COMMON || owner == project;
-    let jobs = state
-        .jobs()
-        .filter(|job| job.creates_vms() && can_use(&job.project))
-        .filter_map(|job| state.image_in(&job.project, &job.spec.image));
-    let vms = state
-        .vms()
-        .filter(|vm| can_use(&vm.project))
-        .flat_map(|vm| vm.all_pins())
-        .map(|pins| pins.image.digest);
-    let used: BTreeSet<_> = vms.chain(jobs.map(|image| image.blob.digest)).collect();
-    let is_used = |image: &Arc<ImageRecord>| image.blobs().any(|blob| used.contains(&blob.digest));
-    state.images_of(owner).filter(|image| !is_used(image)).cloned().collect()
 }
 
 impl Api {
@@ -252,6 +240,6 @@ mod tests {
         };
         let update = Command::UpdateVm { id: id(1), update: Box::new(update), if_generation: None };
         cluster.run(update).unwrap();
-        assert!(unused(&cluster.state, COMMON).is_empty());
+        assert!(cluster.state.unneeded_images(COMMON).is_empty());
     }
 }

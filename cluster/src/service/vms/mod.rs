@@ -1,6 +1,7 @@
 //! VMs: create, fork, list, read, start, stop, delete.
 
 mod auto_remove;
+pub(super) mod disk_image;
 mod guest_names;
 mod hooks;
 mod log_lines;

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_api::VmId;
 use blixard_api::endpoint::body::Empty;
 use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::volume::{NamedVolume, RestoreSnapshot};
-use blixard_api::{VmId, VolumeId};
 use blixard_images::sparse::SparseWriter;
 use blixard_images::{Reserve, ext4_bytes};
 use http::Method;
@@ -22,7 +22,8 @@ use crate::images::{FREE_BYTES_MIN, save};
 use crate::member_client::Question;
 use crate::service::kept_disks::{check_stopped, next_step};
 use crate::service::progress::Step;
-use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, volumes};
+use crate::service::vms::disk_image;
+use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, Shared, volumes};
 use crate::state::{Expected, NodeId, Resource, VmRecord, VolumeRecord, VolumeRefusal};
 
 /// Longest time until another node answers. It may have to copy a whole disk first.
@@ -76,12 +77,16 @@ impl Operation for endpoint::RestoreSnapshot {
             check_not_run_since(api.earlier_intent(key.as_ref()), &vm)?;
             check_restore(api, &vm, &volume)?;
             api.check_exchange(&vm, volume.size_mib, None).await?;
+            disk_image::admit(api, &vm, volume.image()).await?;
             api.keep_intent(key.as_ref(), &(vm.id, vm.start)).await?;
             if node == api.consensus.node() {
-                return restore_here(api, volume.id, vm.id).await;
+                return restore_here(api, &volume, vm.id).await;
             }
             let path = format!("{}?vm={}", Self.path([project, &volume.id.to_string()]), vm.id);
-            api.forward_json("the volume is on", node, question(path)).await
+            let reply = api.forward_json("the volume is on", node, question(path)).await?;
+            // The client reads the VM next, which may have another image now.
+            api.catch_up().await.ok();
+            Ok(reply)
         };
         api.remembered(key.clone(), restore).await
     }
@@ -276,9 +281,13 @@ fn receive(mut source: impl Read, mut reserve: Reserve, folder: &Path, most: u64
     Ok(disk)
 }
 
-pub(crate) async fn restore_here(api: &Api, volume: VolumeId, vm: VmId) -> Replied<Empty> {
-    let restored = api.ask_agent(move |agent| agent.restore_volume(volume, vm)).await;
-    restored.map_err(|failure| next_step(failure, "stop the VM first: blixard stop VM"))?;
+pub(crate) async fn restore_here(api: &Shared, volume: &VolumeRecord, vm: VmId) -> Replied<Empty> {
+    let (own, id) = (Arc::clone(api), volume.id);
+    let restore = async move {
+        let restored = own.ask_agent(move |agent| agent.restore_volume(id, vm)).await;
+        restored.map_err(|failure| next_step(failure, "stop the VM first: blixard stop VM"))
+    };
+    disk_image::with_image(api, vm, volume.image().cloned(), restore).await?;
     api.note_given_disk(vm).await?;
     api.await_kept().await;
     Ok(Reply::new(Empty {}))

@@ -50,6 +50,9 @@ pub struct Baseline {
     pub application: ApplicationSpec,
     /// With whose rights they are replaced.
     pub author: Author,
+    /// The services that were rolled out without replicas. Others have none if users have removed them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub scaled_to_zero: BTreeSet<String>,
 }
 
 /// The newest rollout of an application.
@@ -129,10 +132,14 @@ impl RolloutRecord {
             return;
         }
         let mut application = self.order.application.clone();
+        let empty = application.services.iter().filter(|service| service.vms.is_empty());
+        let before = self.baseline.iter().flat_map(|baseline| &baseline.scaled_to_zero);
+        let still = before.filter(|name| application.inactive.contains_key(*name));
+        let scaled_to_zero = empty.map(|service| &service.name).chain(still).cloned().collect();
         let earlier = self.baseline.iter().flat_map(|baseline| &baseline.application.services);
         let inactive = earlier.filter(|service| application.inactive.contains_key(&service.name));
         application.services.extend(inactive.cloned());
-        self.baseline = Some(Arc::new(Baseline { application, author: self.author.clone() }));
+        self.baseline = Some(Arc::new(Baseline { application, author: self.author.clone(), scaled_to_zero }));
     }
 }
 

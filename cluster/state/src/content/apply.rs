@@ -5,16 +5,9 @@ use std::sync::Arc;
 use blixard_agent_api::{BlobRef, Digest};
 
 use super::image::split_image_key;
-use crate::level::{ATTACHMENT_LEVEL, IMAGE_LEVEL};
+use crate::level::{ATTACHMENT_LEVEL, IMAGE_LEVEL, NEEDS_LEVEL};
 use crate::table::Record;
-use crate::{Answer, DEFAULT_KERNEL, ImageRecord, KernelRecord, Outcome, Refusal, Resource, State, VmRecord};
-
-/// Maximum number of names that a refusal lists.
-const NAMED_MAX: usize = 5;
-
-fn is_made_of(vm: &VmRecord, image: &ImageRecord) -> bool {
-    image.is_usable_in(&vm.project) && vm.all_pins().any(|pins| image.blobs().any(|blob| blob == pins.image))
-}
+use crate::{Answer, DEFAULT_KERNEL, ImageRecord, KernelRecord, Outcome, Refusal, Resource, State};
 
 impl State {
     pub(crate) fn put_image(&mut self, mut image: ImageRecord) -> Outcome {
@@ -37,20 +30,11 @@ impl State {
         Ok(Answer::Image(image))
     }
 
-    /// An image that loses its last name stays under its digest while VMs use it, so that they can be changed
-    /// and can go back to it. Jobs may have the digest instead of a name. `image prune` removes it later.
+    /// An image that loses its last name stays under its digest while its content is needed. `image prune`
+    /// removes it later.
     fn kept_replaced(&self, old: &ImageRecord) -> Option<ImageRecord> {
         let is_known = self.feature_level() >= ATTACHMENT_LEVEL;
-        let is_used = || {
-            self.vms.values().any(|vm| is_made_of(vm, old))
-                || self.jobs().any(|job| {
-                    let has = |digest: Digest| digest == old.blob.digest;
-                    job.creates_vms()
-                        && old.is_usable_in(&job.project)
-                        && job.spec.image.parse().is_ok_and(has)
-                })
-        };
-        (is_known && !self.has_other_name(old) && is_used())
+        (is_known && !self.has_other_name(old) && self.needs_content_of(old))
             .then(|| ImageRecord { name: old.blob.digest.to_string(), ..old.clone() })
     }
 
@@ -82,15 +66,12 @@ impl State {
         let image = self.image_to_change(name)?;
         let has_tags = self.feature_level() >= IMAGE_LEVEL;
         let is_last = !(has_tags && self.has_other_name(&image));
-        if is_last {
-            self.check_unused(|vm| is_made_of(vm, &image))?;
+        self.check_image_unneeded(&image, is_last)?;
+        if self.feature_level() >= NEEDS_LEVEL
+            && let Some(kept) = self.kept_replaced(&image)
+        {
+            self.images.put(kept);
         }
-        self.check_no_job(|project, spec| {
-            self.image_in(project, &spec.image).is_some_and(|found| {
-                found.project == image.project
-                    && (spec.image == image.name || (is_last && found.blob == image.blob))
-            })
-        })?;
         self.images.remove(&image.key());
         image.blobs().for_each(|blob| self.touch_keepers(blob.digest));
         self.delete_kernels_of(&image);
@@ -132,20 +113,11 @@ impl State {
 
     pub(crate) fn delete_kernel(&mut self, name: &str) -> Outcome {
         let kernel = self.kernels.get(name).cloned().ok_or_else(|| Refusal::NoKernel(name.to_owned()))?;
-        self.check_unused(|vm| vm.all_pins().any(|pins| pins.initramfs.digest == kernel.initramfs.digest))?;
-        self.check_no_job(|project, spec| {
-            self.kernel_for(project, &spec.image, spec.kernel.as_deref()) == name
-        })?;
+        self.check_kernel_unneeded(&kernel)?;
         self.kernels.remove(name);
         self.forget_version(Resource::Kernel(name.to_owned()));
         self.touch_all_plans();
         Ok(Answer::Kernel(kernel))
-    }
-
-    fn check_unused(&self, uses: impl Fn(&VmRecord) -> bool) -> Result<(), Refusal> {
-        let mut users = self.vms.values().filter(|vm| uses(vm));
-        let vms: Vec<String> = users.by_ref().take(NAMED_MAX).map(|vm| vm.name.clone()).collect();
-        if vms.is_empty() { Ok(()) } else { Err(Refusal::InUse { vms, more: users.count() }) }
     }
 }
 

@@ -97,10 +97,9 @@ impl State {
         (here, elsewhere)
     }
 
-    /// The content of images that a name or a VM refers to.
+    /// The content of images that has a name or is needed.
     fn image_content(&self) -> BTreeSet<BlobRef> {
-        let pinned = self.vms.values().flat_map(|vm| vm.all_pins()).map(|pins| pins.image);
-        self.images.values().flat_map(|image| image.blobs()).chain(pinned).collect()
+        self.images.values().flat_map(|image| image.blobs()).chain(self.needed_image_content()).collect()
     }
 
     /// The content of kernels that a name or a VM refers to.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use blixard_api::job::{JOB_LABEL, JobRun, Overlap, RUN_LABEL, RunPhase};
-use blixard_api::vm::{Desired, VmSpec};
+use blixard_api::vm::Desired;
 use blixard_api::{JobId, VmId};
 
 use crate::job::attempt::End;
@@ -69,13 +69,6 @@ impl State {
                 self.end_run(*id, (*run, *attempt), output.as_deref(), now_ms)
             }
         }
-    }
-
-    /// Checks whether content can be removed: jobs create more VMs from it.
-    pub(crate) fn check_no_job(&self, uses: impl Fn(&str, &VmSpec) -> bool) -> Result<(), Refusal> {
-        let mut users = self.jobs().filter(|job| job.creates_vms() && uses(&job.project, &job.spec));
-        let Some(first) = users.next() else { return Ok(()) };
-        Err(Refusal::InUse { vms: vec![format!("the job {}", first.name)], more: users.count() })
     }
 
     fn known_job(&self, id: JobId) -> Result<JobRecord, Refusal> {

@@ -237,7 +237,11 @@ fn the_next_attempt_of_a_long_run_also_waits_for_its_vm() {
 fn a_job_keeps_the_newest_results_until_it_is_deleted_with_its_vm() {
     let mut cluster = Cluster::new(16);
     put(&mut cluster, job(|settings| settings.keep_runs = 2));
-    let in_use = Err(Refusal::InUse { vms: vec!["the job backup".into()], more: 0 });
+    let in_use = Err(Refusal::InUse {
+        vms: vec!["the job backup".into()],
+        more: 0,
+        step: Some("blixard -p default job rm backup".into()),
+    });
     assert_eq!(cluster.run(Command::DeleteImage { name: "img".into() }), in_use);
     for number in 1..=4 {
         run(&mut cluster, plan(number * 1000, (number + 1) * 1000));
@@ -395,7 +399,11 @@ fn a_job_keeps_its_kernel_and_its_image_even_by_digest() {
     let mut new = job(|_| ());
     new.spec.image.clone_from(&digest);
     put(&mut cluster, new);
-    let in_use = Err(Refusal::InUse { vms: vec!["the job backup".into()], more: 0 });
+    let in_use = Err(Refusal::InUse {
+        vms: vec!["the job backup".into()],
+        more: 0,
+        step: Some("blixard -p default job rm backup".into()),
+    });
     assert_eq!(cluster.run(Command::DeleteKernel { name: "default".into() }), in_use);
     cluster.run(Command::TagImage { image: "img".into(), name: "other".into() }).unwrap();
     cluster.run(Command::DeleteImage { name: "other".into() }).unwrap();

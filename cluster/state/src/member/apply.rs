@@ -6,13 +6,11 @@ use blixard_api::vm::Desired;
 
 use crate::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL};
 use crate::member::{NODES_MAX, TOKENS_MAX};
+use crate::needs::{User, in_use};
 use crate::{
     Answer, ApiTokenRecord, JoinTokenRecord, MemberCommand, NodeFacts, NodeId, NodeRecord, Outcome, Refusal,
     State, TrustRecord,
 };
-
-/// Maximum number of names that a refusal lists.
-const NAMED_MAX: usize = 5;
 
 impl State {
     /// Applies a command about the cluster itself.
@@ -151,11 +149,7 @@ impl State {
         if self.nodes.len() == 1 {
             return Err(Refusal::LastNode);
         }
-        let mut placed = self.vms.values().filter(|vm| vm.node == node && vm.desired != Desired::Gone);
-        let vms: Vec<String> = placed.by_ref().take(NAMED_MAX).map(|vm| vm.name.clone()).collect();
-        if !vms.is_empty() {
-            return Err(Refusal::InUse { vms, more: placed.count() });
-        }
+        in_use(self.vms_on(node).filter(|vm| vm.desired != Desired::Gone).map(|vm| User::Vm(vm)))?;
         self.check_volumes_left(node)?;
         Ok(record)
     }

@@ -96,7 +96,10 @@ fn a_node_with_vms_cannot_be_removed_and_its_number_is_not_reused() {
     cluster.run(tell(2)).unwrap();
     cluster.run(there).unwrap();
     let remove = || member(MemberCommand::Remove { node: 2 });
-    assert_eq!(cluster.run(remove()), Err(Refusal::InUse { vms: vec!["a".into()], more: 0 }));
+    assert_eq!(
+        cluster.run(remove()),
+        Err(Refusal::InUse { vms: vec!["a".into()], more: 0, step: Some("blixard -p default rm a".into()) })
+    );
     cluster.run(Command::DeleteVm { id: id(1), force: true, if_generation: None }).unwrap();
     node(cluster.run(remove()));
     assert_eq!(cluster.state.vm_count(), 0, "the removed node cannot confirm that the VM is gone");

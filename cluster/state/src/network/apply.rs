@@ -19,8 +19,6 @@ pub const MTU: u16 = 1500;
 pub const FIRST_HOST: u32 = 2;
 /// Most networks whose VMs may reach those of one network. Plans list them all.
 const ALLOWED_MAX: usize = 64;
-/// Most names in the refusal to remove a network that has VMs.
-const NAMED_MAX: usize = 5;
 
 impl State {
     pub(crate) fn run_network(&mut self, command: &NetworkCommand) -> Outcome {
@@ -94,12 +92,7 @@ impl State {
         if name == DEFAULT_NETWORK {
             return Err(NetworkRefusal::IsDefault.into());
         }
-        if let Some(hosts) = self.hosts.get(name) {
-            let vms = hosts.values().filter_map(|id| self.vms.get(id)).take(NAMED_MAX);
-            let vms: Vec<String> = vms.map(|vm| vm.name.clone()).collect();
-            let more = hosts.len().saturating_sub(vms.len());
-            return Err(Refusal::InUse { vms, more });
-        }
+        self.check_network_unneeded(&network)?;
         self.networks.remove(name);
         let open: Vec<Arc<NetworkRecord>> =
             self.networks().filter(|other| other.allowed.contains(name)).cloned().collect();

@@ -69,7 +69,7 @@ impl State {
         };
         let id = plan.copy_of.or(plan.saved.map(|saved| saved.snapshot)).or_else(by_name)?;
         let (name, is_vm) = (source.unwrap_or_default().to_owned(), self.vm(id).is_some());
-        Some(Original { id, name, is_vm, saved: plan.saved })
+        Some(Original { id, name, is_vm, saved: plan.saved, image: None })
     }
 
     /// Frees the name of a volume, or gives it another one if a confirmed volume has that name.

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use blixard_api::attachments::Attachments;
 use blixard_api::secret::SecretUse;
 use blixard_api::vm::Desired;
 use serde::{Deserialize, Serialize};
@@ -24,8 +23,6 @@ const PROJECT_BYTES_MAX: usize = 4 << 20;
 const BYTES_MAX: usize = 64 << 20;
 /// Bytes that each secret counts in addition to its value.
 const OVERHEAD: usize = 512;
-/// How many users of a secret a refusal names.
-const USERS_NAMED: usize = 5;
 
 /// An encrypted value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +93,7 @@ pub enum SecretChange {
         /// The value.
         sealed: Sealed,
     },
-    /// Removes it. Legal if no VM and no job uses it.
+    /// Removes it. Legal if nothing needs it.
     Delete,
 }
 
@@ -210,7 +207,7 @@ impl State {
             }
             SecretChange::Delete => {
                 known.ok_or_else(|| SecretRefusal::Unknown(name.clone()))?;
-                self.check_secret_unused(project, name)?;
+                self.check_secret_unneeded(project, name)?;
                 None
             }
         };
@@ -242,15 +239,6 @@ impl State {
             return Ok(());
         };
         Err(SecretRefusal::Full(limit))
-    }
-
-    fn check_secret_unused(&self, project: &str, name: &str) -> Result<(), Refusal> {
-        let vms = self.vms_of(project, None).filter(|vm| vm.needed_secrets().contains(name));
-        let uses = |attachments: &Attachments| attachments.secrets.iter().any(|used| used.name == name);
-        let jobs = self.jobs_of(project, None).filter(|job| job.creates_vms() && uses(&job.attachments));
-        let mut users = vms.map(|vm| vm.name.clone()).chain(jobs.map(|job| format!("the job {}", job.name)));
-        let vms: Vec<String> = users.by_ref().take(USERS_NAMED).collect();
-        if vms.is_empty() { Ok(()) } else { Err(Refusal::InUse { vms, more: users.count() }) }
     }
 
     /// Checks whether the secrets of a VM or a job exist.

@@ -1,5 +1,6 @@
 //! Secrets in the replicated state.
 
+use blixard_api::attachments::Attachments;
 use blixard_api::job::JobSettings;
 use blixard_vmm_api::guest::secret::SECRETS_WORD;
 
@@ -95,7 +96,8 @@ fn a_secret_stays_while_the_running_start_of_a_vm_needs_it() {
     cluster.run(Command::PutKernel(Box::new(new_kernel()))).unwrap();
     let vm = cluster.vm(create_with("a"));
     cluster.run(update(&vm, vec![], false)).unwrap();
-    let in_use = Refusal::InUse { vms: vec!["web".into()], more: 0 };
+    let in_use =
+        Refusal::InUse { vms: vec!["web".into()], more: 0, step: Some("blixard -p default rm web".into()) };
     assert_eq!(cluster.run(change("a", SecretChange::Delete)), Err(in_use));
     cluster.run(Command::DeleteVm { id: id(1), force: true, if_generation: None }).unwrap();
     cluster.run(change("a", SecretChange::Delete)).unwrap();

@@ -141,8 +141,9 @@ impl State {
         };
         vm.fork = Some(Fork { begun: None, epoch: vm.epoch, with_volumes, ..fork });
         self.begin_by_user(&mut vm);
-        // The guest continues with the configuration that it had. What was changed since stays wanted for the
-        // next start.
+        self.return_to_image_of(from, &mut vm);
+        // The guest continues with the configuration that it had. What else was changed since stays wanted
+        // for the next start.
         let then = from.config();
         vm.keep_running(&VmRecord {
             spec: VmSpec { placement: before.spec.placement.clone(), ..then.spec.clone() }.into(),

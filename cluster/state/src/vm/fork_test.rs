@@ -274,7 +274,7 @@ fn a_stopped_vm_can_be_restored_repeatedly_from_a_suspended_fork() {
     tell(&mut cluster, Phase::Stopped, &stopped);
     assert!(matches!(cluster.run(restore(1)), Err(Refusal::Update(UpdateRefusal::NoSnapshot { .. }))));
 
-    // What was changed since is wanted for the start after that.
+    // What was changed since is wanted for the start after that, except for the image.
     let mut update = crate::VmUpdate {
         name: "a".into(),
         spec: stopped.spec.as_ref().clone(),
@@ -283,7 +283,10 @@ fn a_stopped_vm_can_be_restored_repeatedly_from_a_suspended_fork() {
         renew_kernel: false,
         restart_grace_ms: None,
     };
-    update.spec.memory_mib = 512;
+    (update.spec.memory_mib, update.spec.image) = (512, "newer".into());
+    let mut newer = crate::ImageRecord { blob: crate::testing::blob(7), ..crate::testing::image("newer") };
+    newer.config.entrypoint = vec!["/newer".into()];
+    cluster.run(Command::PutImage(Box::new(newer))).unwrap();
     cluster.run(Command::UpdateVm { id: id(1), update: Box::new(update), if_generation: None }).unwrap();
     let memory = |cluster: &Cluster| crate::plan::plan_for(&cluster.state, 1).unwrap().vms[0].memory_mib;
     for epoch in 2..4 {
@@ -296,6 +299,7 @@ fn a_stopped_vm_can_be_restored_repeatedly_from_a_suspended_fork() {
         tell(&mut cluster, Phase::Stopped, &back);
         let booted = cluster.vm(start(1));
         assert_eq!((planned(&cluster, 1), memory(&cluster)), (None, 512), "it boots from its own disk");
+        assert_eq!((&booted.pins, &booted.workload), (&stopped.pins, &stopped.workload));
         cluster.run(stop(1)).unwrap();
         tell(&mut cluster, Phase::Stopped, &booted);
     }

@@ -14,8 +14,8 @@ use crate::scheduler::{Explanation, Reason, Size};
 use crate::volume::kept::KeptRecord;
 use crate::volume::{NODE_VOLUMES_MAX, Original, VOLUME_PLAN_BYTES, VOLUMES_MAX};
 use crate::{
-    Answer, JobRecord, JobRefusal, NewVolume, NodeId, Outcome, PLAN_BYTES_MAX, Refusal, State, VmRecord,
-    VolumeCommand, VolumeRecord, VolumeRefusal, scheduling,
+    Answer, JobRefusal, NewVolume, NodeId, Outcome, PLAN_BYTES_MAX, Refusal, State, VmRecord, VolumeCommand,
+    VolumeRecord, VolumeRefusal, scheduling,
 };
 
 /// What a copy is made from.
@@ -215,7 +215,8 @@ impl State {
             if !vm.has_volume || vm.unlisted_since > 0 {
                 return Err(VolumeRefusal::Empty(vm.name.clone()).into());
             }
-            let original = Original { id, name: vm.name.clone(), is_vm: true, saved: None };
+            let original =
+                Original { id, name: vm.name.clone(), is_vm: true, saved: None, image: self.image_below(vm) };
             return Ok(Found { original, size_mib: vm.spec.disk_mib, node: vm.node });
         }
         let volume = self
@@ -227,7 +228,7 @@ impl State {
         }
         let node = volume.node.filter(|_| volume.exists);
         let node = node.ok_or_else(|| VolumeRefusal::Empty(volume.name.clone()))?;
-        let original = Original { id, name: volume.name.clone(), is_vm: false, saved: None };
+        let original = Original { id, name: volume.name.clone(), is_vm: false, saved: None, image: None };
         Ok(Found { original, size_mib: volume.size_mib, node })
     }
 
@@ -279,19 +280,7 @@ impl State {
 
     fn delete_volume(&mut self, id: VolumeId, snapshots: bool, if_generation: Option<u64>) -> Outcome {
         let volume = self.changeable_volume(id, if_generation)?;
-        let is_gone = |vm: &&Arc<VmRecord>| vm.desired == Desired::Gone;
-        if let Some(vm) = self.users_of(&volume.project, &volume.name).find(|vm| !is_gone(vm)) {
-            let (vm, volume) = (vm.name.clone(), volume.name);
-            return Err(VolumeRefusal::Mounted { volume, vm }.into());
-        }
-        // Between two runs a job has no VM. The next one would get an empty volume.
-        let mounts = |job: &&Arc<JobRecord>| {
-            job.creates_vms() && job.attachments.mounts.iter().any(|mount| mount.volume == volume.name)
-        };
-        if let Some(job) = self.jobs_of(&volume.project, None).find(mounts) {
-            let (job, volume) = (job.name.clone(), volume.name);
-            return Err(VolumeRefusal::MountedByJob { volume, job }.into());
-        }
+        self.check_volume_unneeded(&volume)?;
         let of_this =
             |other: &&Arc<VolumeRecord>| other.snapshot && other.copy_of.as_ref().is_some_and(|of| of.is(id));
         let mut gone = vec![volume.clone()];

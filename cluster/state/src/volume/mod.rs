@@ -14,6 +14,7 @@ use blixard_api::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
+use crate::content::disk_image::DiskImage;
 use crate::level::{ATTACHMENT_LEVEL, COPY_TIME_LEVEL, KEEP_DISK_LEVEL};
 use crate::table::{Record, is_zero};
 use crate::{NodeId, Refusal, State, VmRecord, list_version};
@@ -105,6 +106,9 @@ pub struct Original {
     /// The VM is a snapshot with memory, and this is the copy in it. Recorded from feature level 14 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved: Option<SavedPlan>,
+    /// The image of the VM at that time. Recorded from feature level 18 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<DiskImage>,
 }
 
 impl Original {

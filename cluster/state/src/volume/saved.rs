@@ -130,6 +130,7 @@ impl State {
                 name: from.name.clone(),
                 is_vm: true,
                 saved: Some(SavedPlan { snapshot, mount }),
+                image: None,
             };
             let new = VolumeRecord {
                 id: self.id_with_serial_of(saved.id),

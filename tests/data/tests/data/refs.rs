@@ -6,6 +6,10 @@ pub const ALL: &[Case] = &[
     case!(1, a_network_stays_while_a_job_needs_it),
     case!(1, a_snapshot_keeps_its_image_and_a_restore_returns_to_it),
     case!(1, a_node_is_removed_only_when_its_images_are_elsewhere),
+    case!(2, disks_keep_the_image_of_their_project_after_its_name_is_gone),
+    case!(1, a_kept_disk_brings_its_image_into_another_project),
+    case!(1, an_application_without_replicas_keeps_what_it_needs_until_it_is_deleted),
+    case!(1, a_forced_removal_of_a_node_names_what_is_lost),
 ];
 
 fn a_network_stays_while_a_job_needs_it(c: &Cluster) {
@@ -22,16 +26,84 @@ fn a_snapshot_keeps_its_image_and_a_restore_returns_to_it(c: &Cluster) {
     c.run("--name web app:1 serve");
     c.good("blixard snapshot web before; blixard update --now --pull never --image app:2 web");
     c.has("web", "/version", "two");
-    c.good("blixard image prune -f; blixard restore --stop web before");
+    c.good("blixard image prune -f");
+    c.says("blixard restore --stop web before", "app:1, instead of app:2");
     c.has("web", "/version", "one");
 }
 
-fn a_node_is_removed_only_when_its_images_are_elsewhere(c: &Cluster) {
+fn disks_keep_the_image_of_their_project_after_its_name_is_gone(c: &Cluster) {
+    let user = c.member("team", "user");
+    user.image("app", "one");
+    user.run("--name web --constraint node=n2 app serve");
+    user.good("blixard exec web put /file old; blixard snapshot web before; blixard rm -f web");
+    user.image("app", "two");
+    user.run("--name new --constraint node=n2 app serve");
+    user.good("blixard exec new put /file new; blixard image prune -f");
+    user.says("blixard restore --stop new web@before", "instead of app");
+    user.has("new", "/version /file", "one\nold");
+
+    user.good("blixard image rm app; blixard image prune -f; blixard stop new");
+    user.fails("blixard image rm $(blixard image ls -q | grep sha256)", "the kept disk");
+    user.says("blixard volume attach $(blixard volume ls --kept -q) new", "now has the image");
+    user.good("blixard start new");
+    user.has("new", "/version /file", "two\nnew");
+
+    user.good(
+        "blixard rm -f new; blixard snapshot rm web@before; blixard volume rm $(blixard volume ls --kept -q)",
+    );
+    user.until("blixard image prune -f; test $(blixard image ls -q) = img");
+}
+
+fn a_kept_disk_brings_its_image_into_another_project(c: &Cluster) {
+    let user = c.member("team", "user");
+    user.image("app", "one");
+    user.run("--name web app serve");
+    user.good(
+        "blixard snapshot web empty; blixard exec web put /file orders; blixard restore --stop web empty",
+    );
+    let disk = user.good("blixard volume ls --kept -q");
+    c.run("--name rescue img serve");
+    c.good(format!("blixard stop rescue; blixard volume attach {disk} rescue; blixard start rescue"));
+    c.has("rescue", "/version /file", "one\norders");
+}
+
+fn an_application_without_replicas_keeps_what_it_needs_until_it_is_deleted(c: &Cluster) {
+    let web = "image: 'app:latest', command: [serve], replicas: 1, network: back, secrets: [key], volumes: ['data:/data']";
+    c.write("shop.yaml", format!("name: shop\nvms:\n  web: {{{web}}}\n"));
+    let removals = ["image rm app", "network rm back", "secret rm key", "volume rm data"];
+    for end in [
+        "blixard delete -f shop.yaml",
+        "blixard scale --app shop web=1; blixard stop web-1; blixard rm web-1",
+    ] {
+        c.image("app", "one");
+        c.good("blixard network create back; echo value | blixard secret set key");
+        c.good("blixard apply -f shop.yaml; blixard scale web=0; blixard image prune -f");
+        for removal in removals.into_iter().chain(["kernel rm default"]) {
+            c.fails(format!("blixard {removal}"), "the application shop");
+        }
+        c.good(end);
+        for removal in removals {
+            c.good(format!("blixard {removal}"));
+        }
+    }
+}
+
+/// Lets `n2` join over a link on which the image `big` takes 16 s.
+fn join_slowly(c: &Cluster) {
     c.good("head -c 8M /dev/urandom >file; tar -c file | blixard image import - --name big");
     c.good("ip link set lo mtu 1500; tc qdisc add dev lo root tbf rate 4mbit burst 256k latency 20ms");
     c.add_host(2);
     c.good("blixard node drain n1");
-    c.until("blixard node rm n1");
+}
+
+fn a_forced_removal_of_a_node_names_what_is_lost(c: &Cluster) {
+    join_slowly(c);
+    c.says("blixard node rm --force n1", "the image big");
+}
+
+fn a_node_is_removed_only_when_its_images_are_elsewhere(c: &Cluster) {
+    join_slowly(c);
+    c.good("blixard node rm n1");
     c.power_off(&[1]);
     c.on(2).good("blixard image save big -o saved.tar");
     c.on(2).run("big serve");

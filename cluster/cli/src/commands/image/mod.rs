@@ -62,7 +62,7 @@ pub enum ImageCommand {
         #[arg(required = true, value_name = "IMAGE")]
         names: Vec<String>,
     },
-    /// Remove the common images and those of the project that no VM uses
+    /// Remove the common images and those of the project that nothing needs
     Prune(PruneOptions),
     /// Show all details of images as a JSON array
     Inspect {
@@ -238,11 +238,11 @@ async fn prune(context: &Context, options: &PruneOptions) -> Result<u8, CliError
                 }
                 return lines(context.output, &[]).map(|()| 0);
             }
-            [name] => format!("Remove the image {name}, which no VM uses?"),
+            [name] => format!("Remove the image {name}, which nothing needs?"),
             names if names.len() > ASKED_NAMES_MAX => {
-                format!("Remove {} images that no VM uses (--dry-run lists them)?", names.len())
+                format!("Remove {} images that nothing needs (--dry-run lists them)?", names.len())
             }
-            names => format!("Remove {} images that no VM uses ({})?", names.len(), names.join(", ")),
+            names => format!("Remove {} images that nothing needs ({})?", names.len(), names.join(", ")),
         };
         if !confirm(&question, "blixard image prune --force")? {
             return Ok(0);

@@ -12,7 +12,7 @@ use crate::exit::ended;
 use crate::output::progress::Progress;
 use crate::output::results::change_each;
 use crate::remote::context::Context;
-use crate::remote::volumes::named;
+use crate::remote::volumes::{named, note_other_image};
 
 /// `snapshot VM [NAME]`, or another command.
 #[derive(Debug, Args)]
@@ -221,10 +221,13 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     let started =
         if runs && !continues { vm.client.start_vm(vm.project, vm.name).await.map(drop) } else { Ok(()) };
     restored.and(started)?;
-    if continues {
-        vm.wait_ready(None, &progress).await?;
-    }
+    let now = if continues {
+        Some(vm.wait_ready(None, &progress).await?)
+    } else {
+        vm.client.vm(vm.project, &id).await.ok()
+    };
     drop(progress);
+    note_other_image(context, Some(&view), now.as_ref());
     context.output.note(&format!(
         "the previous disk of {name} is kept for up to 7 days: blixard volume ls shows it, and blixard volume attach ID {name} brings it back"
     ));

@@ -13,7 +13,7 @@ use crate::output::Table;
 use crate::output::progress::Progress;
 use crate::output::results::{change_each, created, inspect_each, list};
 use crate::remote::context::{Context, new_id};
-use crate::remote::volumes::{named, until_there};
+use crate::remote::volumes::{named, note_other_image, until_there};
 use crate::units::{self, now_ms, parse_label, parse_mib};
 
 /// `volume …`
@@ -163,7 +163,9 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
         VolumeCommand::Import(options) => disk::import(context, options).await,
         VolumeCommand::Attach { id, vm } => {
             let to = AttachVolume { vm, project: project.clone() };
+            let before = client.vm(project, &to.vm).await.ok();
             client.attach_volume(&id, &to).await?;
+            note_other_image(context, before.as_ref(), client.vm(project, &to.vm).await.ok().as_ref());
             output.line(&id)?;
             Ok(0)
         }

@@ -1,0 +1,141 @@
+//! Gives a VM the image of a snapshot or a kept disk together with that disk.
+
+use std::io::Read;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_agent_api::BlobRef;
+use blixard_api::VmId;
+use blixard_api::image::COMMON;
+use blixard_api::vm::VmSpec;
+use serde_json::json;
+
+use crate::service::compat::Client;
+use crate::service::{Api, Failure, Shared};
+use crate::state::content::disk_image::DiskImage;
+use crate::state::level::{ATTACHMENT_LEVEL, PROJECT_IMAGE_LEVEL};
+use crate::state::{Command, ImageRecord, Refusal, VmRecord, VmUpdate};
+
+/// How often the change of the image is tried once the VM has the disk, and the time between two tries.
+const TRIES_MAX: usize = 10;
+const TRY_PAUSE: Duration = Duration::from_secs(1);
+/// How much of an image is read to recognise its file system.
+const HEAD: usize = 2048;
+
+/// Asks the hooks of the node that has received the request, if the VM would get another image.
+pub(in crate::service) async fn admit(
+    api: &Api,
+    vm: &VmRecord,
+    image: Option<&DiskImage>,
+) -> Result<(), Failure> {
+    let name = image.and_then(|image| api.consensus.replica().state().image_to_return_to(vm, image));
+    let Some(image) = name else { return Ok(()) };
+    let update = VmUpdate {
+        name: vm.name.clone(),
+        spec: VmSpec { image, ..VmSpec::clone(&vm.spec) },
+        attachments: vm.attachments.as_ref().clone(),
+        renew_image: true,
+        renew_kernel: false,
+        restart_grace_ms: None,
+    };
+    api.before_update(vm, &update, Some(vm.generation)).await
+}
+
+/// Runs `exchange`, which gives a VM of this node another disk, and then changes the VM's image. If that
+/// change is not possible, the VM keeps its disk.
+pub(in crate::service) async fn with_image(
+    api: &Shared,
+    vm: VmId,
+    image: Option<DiskImage>,
+    exchange: impl Future<Output = Result<(), Failure>> + Send + 'static,
+) -> Result<(), Failure> {
+    let Some(image) = image.filter(|_| api.feature_level() >= ATTACHMENT_LEVEL) else {
+        return exchange.await;
+    };
+    api.catch_up().await?;
+    prepare(api, vm, &image).await?;
+    let api = Arc::clone(api);
+    // The task continues if the client leaves between the two changes.
+    let both = tokio::spawn(async move {
+        exchange.await?;
+        for _ in 1..TRIES_MAX {
+            if change(&api, vm, &image).await.is_ok() {
+                return Ok(());
+            }
+            tokio::time::sleep(TRY_PAUSE).await;
+        }
+        change(&api, vm, &image).await.map_err(|failure| {
+            let text = format!("the VM has got the disk, but not its image: {}", failure.body.message);
+            tracing::warn!(%vm, image = %image.blob.digest, "{text}");
+            Failure::conflict(text)
+                .suggest(format!("blixard update --now --image {} {vm}", image.blob.digest))
+        })
+    });
+    both.await.map_err(|error| Failure::internal(format!("the exchange of a disk failed: {error}")))?
+}
+
+async fn change(api: &Api, vm: VmId, image: &DiskImage) -> Result<(), Failure> {
+    match prepare(api, vm, image).await? {
+        Some(command) => api.propose(None, command).await.map(drop),
+        None => Ok(()),
+    }
+}
+
+/// The checked command that gives a VM this image; `None` if it has it.
+async fn prepare(api: &Api, id: VmId, image: &DiskImage) -> Result<Option<Command>, Failure> {
+    let (vm, name, is_known) = {
+        let state = api.consensus.replica().state();
+        let vm = state.vm(id).cloned().ok_or(Refusal::NoVm)?;
+        let Some(name) = state.image_to_return_to(&vm, image) else { return Ok(None) };
+        let is_known = state.image_in(&vm.project, &name).is_some();
+        (vm, name, is_known)
+    };
+    if !is_known {
+        register(api, &vm, image.blob).await?;
+    }
+    let mut update = api.patched(&vm, &json!({ "spec": { "image": name } }), Client::Current)?;
+    // Another user may start the VM between the two changes.
+    update.restart_grace_ms = (!vm.has_ended()).then(|| vm.spec.grace_ms(None));
+    if update.renew_kernel {
+        api.ensure_kernel(&vm.project, &update.spec).await?;
+    }
+    api.ensure_readable(&vm.project, &name, update.spec.kernel.as_deref()).await?;
+    api.consensus.replica().state().updated(id, &update, None)?;
+    Ok(Some(Command::UpdateVm { id, update: Box::new(update), if_generation: Some(vm.generation) }))
+}
+
+/// Records the image below a kept disk under its digest. The disk may come from another project, or be newer
+/// than a restored backup. If no record has the image's settings, it gets those of the VM's present image.
+async fn register(api: &Api, vm: &VmRecord, blob: BlobRef) -> Result<(), Failure> {
+    let (blobs, digest) = (api.importer.blobs().clone(), blob.digest);
+    let head = tokio::task::spawn_blocking(move || {
+        let mut head = vec![0; HEAD];
+        blobs.open(digest).ok()?.read_exact(&mut head).ok().map(|()| head)
+    });
+    let head = head.await.ok().flatten().ok_or_else(|| {
+        Failure::conflict(format!(
+            "the disk holds changes to the image {digest}, which its node does not have"
+        ))
+        .suggest("pull or import that image, and try again")
+    })?;
+    let record = {
+        let state = api.consensus.replica().state();
+        let same = state.images().find(|image| image.blobs().any(|other| other == blob));
+        let model = same.or_else(|| state.image_in(&vm.project, &vm.pins.image.digest.to_string()));
+        ImageRecord {
+            name: digest.to_string(),
+            project: if state.feature_level() >= PROJECT_IMAGE_LEVEL {
+                vm.project.clone()
+            } else {
+                COMMON.into()
+            },
+            blob,
+            fs: if blixard_images::ext4_bytes(&head).is_some() { "ext4" } else { "erofs" }.into(),
+            created_at_ms: api.consensus.clock().now_ms(),
+            config: model.map(|image| image.config.clone()).unwrap_or_default(),
+            source: None,
+            ext4: None,
+        }
+    };
+    api.propose(None, Command::PutImage(Box::new(record))).await.map(drop)
+}
