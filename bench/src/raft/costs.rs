@@ -3,13 +3,12 @@
 //! before these parts can be a further peer.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use serde_json::json;
 
 use super::cluster::Blixard;
-use super::failover::Member;
-use super::{RaftError, System, load};
+use super::turns::{Sample, TURN, connect, in_turns, mean_and_error};
+use super::{RaftError, load};
 use crate::table::{machine, say, write_json};
 
 /// What the nodes of each cluster leave out (`cluster/src/comparison.rs`). The last one has the old version.
@@ -21,12 +20,6 @@ const RATIOS: [(&str, usize, usize, Option<f64>); 4] = [
     ("all parts / no audit", 0, 1, None),
     ("all parts / no telemetry", 0, 2, None),
 ];
-/// How long one cluster gets writes at a time. The speed of a machine varies by more than the goals within
-/// seconds, so the turns are short.
-const TURN: Duration = Duration::from_millis(150);
-/// Number of turns of each cluster in one round, for each number of clients. It is a multiple of the number
-/// of clusters, so that they end in their first order.
-const TURNS: usize = 12;
 
 /// Options of `costs`.
 #[derive(Debug, clap::Args)]
@@ -46,50 +39,6 @@ pub struct Options {
     /// Folder with blixard-node and examples/agent of a version from before the audit log and request logs.
     #[arg(long)]
     old: Option<PathBuf>,
-}
-
-/// What one cluster has done with one number of clients.
-#[derive(Debug, Clone, Copy, Default, serde::Serialize)]
-struct Sample {
-    per_second: f64,
-    /// Writes per clock tick of processor time of all its nodes. This includes the work that nodes do once a
-    /// second, such as flushing the audit log, which slows the turns of all clusters alike.
-    per_tick: f64,
-}
-
-/// The processor time that the nodes of a cluster have used, in clock ticks.
-fn ticks(cluster: &Blixard) -> f64 {
-    let of_process = |pid: u32| -> Option<f64> {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // `utime` and `stime`, see proc_pid_stat(5).
-        stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2).map(|field| field.parse::<f64>().ok()).sum()
-    };
-    (0..).map_while(|at| cluster.pid(at)).map(|pid| of_process(pid).unwrap_or(f64::NAN)).sum()
-}
-
-fn connect(cluster: &Blixard, clients: usize) -> Result<Vec<impl load::Client>, RaftError> {
-    (0..clients).map(|number| cluster.client(number)).collect()
-}
-
-/// Lets the clusters take turns. Returns a sample for each.
-fn in_turns(clusters: &[Blixard], clients: usize) -> Result<Vec<Sample>, RaftError> {
-    let mut all = Vec::new();
-    for cluster in clusters {
-        all.push((cluster, connect(cluster, clients)?, ticks(cluster), 0.0, 0));
-    }
-    for _ in 0..TURNS {
-        for (_, clients, _, rates, writes) in &mut all {
-            let run = load::run(clients.iter_mut().collect(), true, TURN)?;
-            (*rates, *writes) = (*rates + run.rate, *writes + run.answers);
-        }
-        // Each cluster is the first equally often.
-        all.rotate_left(1);
-    }
-    let samples = all.into_iter().map(|(cluster, _, before, rates, writes)| Sample {
-        per_second: rates / TURNS as f64,
-        per_tick: writes as f64 / (ticks(cluster) - before),
-    });
-    Ok(samples.collect())
 }
 
 /// Fails unless exactly this part is missing. A usual build leaves nothing out, and all ratios would be 1.
@@ -120,15 +69,7 @@ fn round(options: &Options, programs: &Path, number: u8) -> Result<Vec<Vec<Sampl
     variants.rotate_left(shift);
     let mut clusters: Vec<Blixard> = variants.iter().map(start).collect::<Result<_, _>>()?;
     clusters.rotate_right(shift);
-    options.clients.iter().map(|clients| in_turns(&clusters, *clients)).collect()
-}
-
-/// The mean of at least two samples, and its standard error.
-fn mean_and_error(samples: &[f64]) -> (f64, f64) {
-    let count = samples.len() as f64;
-    let mean = samples.iter().sum::<f64>() / count;
-    let squares: f64 = samples.iter().map(|sample| (sample - mean).powi(2)).sum();
-    (mean, (squares / (count - 1.0) / count).sqrt())
+    options.clients.iter().map(|clients| in_turns(&clusters, *clients, true)).collect()
 }
 
 /// Measures, prints and stores the results.
@@ -170,14 +111,4 @@ pub fn run(options: &Options, out: &Path) -> Result<(), RaftError> {
     std::fs::remove_dir_all(&options.work).ok();
     let title = "costs: audit log, metrics and logs";
     Ok(write_json(out, "costs", &json!({"title": title, "machine": machine(), "rows": rows}))?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_standard_error_is_that_of_the_mean() {
-        assert_eq!(mean_and_error(&[1.0, 3.0]), (2.0, 1.0));
-    }
 }

@@ -7,12 +7,15 @@
 //! * [`etcd`]: three members of etcd
 //! * [`load`]: clients that send one request after the other, each on its own connection
 //! * [`failover`]: kills the leader, freezes a member
+//! * [`turns`], [`versions`]: comparisons of clusters that differ by a few percent
 
 pub mod cluster;
 pub mod costs;
 mod etcd;
 mod failover;
 mod load;
+mod turns;
+mod versions;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,12 +27,18 @@ use self::etcd::Etcd;
 use self::load::Run;
 use crate::table::{TableError, machine, say, write_json};
 
+/// The kinds of requests, and whether they write.
+const KINDS: [(&str, bool); 2] = [("write", true), ("read", false)];
+
 /// Options of `raft`.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Another system to compare with.
     #[arg(long, value_enum)]
     peer: Option<Peer>,
+    /// Compare writes and reads with another version: a folder with its blixard-node and examples/agent.
+    #[arg(long, conflicts_with_all = ["peer", "seconds", "kills"])]
+    old: Option<PathBuf>,
     /// Numbers of clients.
     #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
     clients: Vec<usize>,
@@ -126,7 +135,7 @@ impl Row {
 fn measure<S: System>(options: &Options, programs: &Path, rows: &mut Vec<Row>) -> Result<(), RaftError> {
     let system = S::start(&options.work, programs)?;
     let time = Duration::from_secs(options.seconds);
-    for (what, write) in [("write", true), ("read", false)] {
+    for (what, write) in KINDS {
         for clients in &options.clients {
             let members: Result<Vec<_>, RaftError> = (0..*clients).map(|n| system.client(n)).collect();
             let run = load::run(members?, write, time)?;
@@ -153,6 +162,9 @@ fn measure<S: System>(options: &Options, programs: &Path, rows: &mut Vec<Row>) -
 pub fn run(options: &Options, out: &Path) -> Result<(), RaftError> {
     let beside = std::env::current_exe().ok().and_then(|path| path.parent().map(Path::to_owned));
     let programs = options.programs.clone().or(beside).unwrap_or_default();
+    if let Some(old) = &options.old {
+        return versions::compare(options, &programs, old, out);
+    }
     let mut rows = Vec::new();
     let load_before = load_average();
     for repeat in 1..=options.repeats {
