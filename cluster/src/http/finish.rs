@@ -57,7 +57,7 @@ pub(super) async fn finish(
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
     }
-    let revision = HeaderName::from_static(REVISION_HEADER);
+    let revision = const { HeaderName::from_static(REVISION_HEADER) };
     if !response.headers().contains_key(&revision) {
         let now = *api.consensus.replica().revisions().borrow();
         response.headers_mut().insert(revision, now.into());

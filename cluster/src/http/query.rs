@@ -1,5 +1,6 @@
 //! Query parameters. Unknown ones are refused, and each may be given only once, except labels.
 
+use std::fmt::Display;
 use std::str::FromStr;
 
 use axum::extract::Query;
@@ -57,7 +58,7 @@ impl Parameters {
     ///
     /// # Errors
     /// 422 when it is not of that type.
-    pub fn value<T: FromStr>(&self, name: &str, form: &str) -> Result<Option<T>, Failure> {
+    pub fn value<T: FromStr>(&self, name: &str, form: impl Display) -> Result<Option<T>, Failure> {
         let Some(text) = self.text(name)? else { return Ok(None) };
         let wrong = |_| Failure::field(name, "bad_format", format!("{form} is needed"));
         text.parse().map(Some).map_err(wrong)
@@ -68,8 +69,7 @@ impl Parameters {
     /// # Errors
     /// 422 when it is something else.
     pub fn number(&self, name: &str, lowest: u64, highest: u64) -> Result<Option<u64>, Failure> {
-        let form = format!("a number, {lowest} to {highest},");
-        match self.value(name, &form)? {
+        match self.value(name, format_args!("a number, {lowest} to {highest},"))? {
             Some(n) if !(lowest..=highest).contains(&n) => {
                 Err(Failure::field(name, "out_of_range", format!("{lowest} to {highest} are allowed")))
             }
@@ -86,8 +86,7 @@ impl Parameters {
     }
 
     /// All values of a parameter.
-    pub fn all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-        let name = name.to_owned();
-        self.0.iter().filter(move |(n, _)| *n == name).map(|(_, value)| value.as_str())
+    pub fn all<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
+        self.0.iter().filter(move |(n, _)| n == name).map(|(_, value)| value.as_str())
     }
 }

@@ -39,7 +39,7 @@ pub(super) fn with_headers(reply: Reply<Response>) -> Response {
     let Reply { value: mut response, revision, version, request_id, .. } = reply;
     let headers = response.headers_mut();
     if let Some(revision) = revision {
-        headers.insert(HeaderName::from_static(REVISION_HEADER), revision.into());
+        headers.insert(const { HeaderName::from_static(REVISION_HEADER) }, revision.into());
     }
     if let Some(Ok(etag)) = version.map(|version| HeaderValue::try_from(conditions::etag(version))) {
         headers.insert(header::ETAG, etag);
