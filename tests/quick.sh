@@ -11,6 +11,6 @@ if ! printf '%s\n' "$crates" | grep -qx -- "${1:-}"; then
 fi
 $cargo fmt -p "$1"
 $cargo clippy -p "$1" --all-targets -- -D warnings
-# Scenarios run the programs in target/programs.
-[ "$1" != blixard-lab ] || sh tests/build.sh
+# These tests run the programs in target/programs.
+case $1 in blixard-lab | blixard-data-tests) sh tests/build.sh ;; esac
 sh tests/nextest.sh -p "$1" --no-tests=pass

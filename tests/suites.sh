@@ -14,7 +14,7 @@ installed=$(realpath -m "${INSTALLED:-$programs}")
 paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 simulation reboot thin-pool"
 paired+=" selinux rpm api registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
-alone="lab first-hour release web-application images small-guests system-calls rig kernels cargo operations"
+alone="lab data first-hour release web-application images small-guests system-calls rig kernels cargo operations"
 
 # expand NAME...: prints the suites that these names stand for.
 expand() {
@@ -64,6 +64,13 @@ suite_kernels() { sh tests/kernels.sh cloud generic backports; }
 
 # --loss changes at most half of the seeds. The others run exactly as without it.
 suite_simulation() { "$programs/simulate" --seeds "0..${SEEDS:-100}" --loss --jobs $((($(nproc) + 1) / 2)); }
+
+# These tests wait for timers most of the time, so several share a processor.
+suite_data() {
+    sh tests/prerequisites.sh unit
+    BLIXARD_PROGRAMS=$installed DATA_SEEDS=${DATA_SEEDS:-0..2000} DATA_LOGS=$work \
+        sh tests/nextest.sh --workspace --test data --run-ignored all --test-threads $((4 * $(nproc)))
+}
 
 # With a fixed seed, a failure comes from a change of the code. `make test-api` takes a new one.
 suite_api() {

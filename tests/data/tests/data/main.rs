@@ -7,6 +7,7 @@ mod harness;
 mod images;
 mod jobs;
 mod mishaps;
+mod model;
 mod projects;
 mod refs;
 mod restore;
@@ -38,9 +39,12 @@ fn main() -> ExitCode {
         // The agent calls its VMM in these two ways.
         ["--config-fd", number, ..] => stand_in::run(number.parse().unwrap()),
         ["probe", ..] => println!(r#"{{"guests":"no_kvm","reason":"a stand-in"}}"#),
-        [enclosure::INSIDE, name] => cases.find(|case| case.name() == name).unwrap().play(),
+        [enclosure::INSIDE, name] => match name.strip_prefix(model::PREFIX) {
+            Some(seed) => model::play(seed.parse().unwrap()),
+            None => cases.find(|case| case.name() == name).unwrap().play(),
+        },
         _ => {
-            let trials = cases.map(Case::trial).collect();
+            let trials = cases.map(Case::trial).chain(model::trials()).collect();
             return libtest_mimic::run(&Arguments::from_args(), trials).exit_code();
         }
     }

@@ -54,6 +54,7 @@ impl Cluster {
 
     /// Waits until a cluster of this size has its voters and leases.
     pub fn until_formed(&self, hosts: u32) {
+        (1..=hosts).for_each(|host| self.until_serves(host));
         until("all vote", || hosts < 3 || !self.get("/v1/cluster")["voters"][2].is_null());
         for host in (1..=hosts).filter(|_| hosts > 1) {
             until("the node has a lease", || self.get(format!("/v1/nodes/n{host}"))["leased"] == true);

@@ -8,8 +8,8 @@ pub mod enclosure;
 mod patience;
 mod user;
 
-use std::thread;
 use std::time::Duration;
+use std::{env, thread};
 
 use libtest_mimic::Trial;
 
@@ -63,6 +63,11 @@ impl Case {
     }
 }
 
+/// `DATA_PATIENCE` shortens or extends all timeouts, in percent.
+fn patience(time: Duration) -> Patience {
+    Patience::new(time * env::var("DATA_PATIENCE").map_or(100, |percent| percent.parse().unwrap()) / 100)
+}
+
 #[track_caller]
 pub fn until(what: &str, holds: impl FnMut() -> bool) {
     within(PATIENCE, what, holds);
@@ -70,7 +75,7 @@ pub fn until(what: &str, holds: impl FnMut() -> bool) {
 
 #[track_caller]
 pub fn within(time: Duration, what: &str, mut holds: impl FnMut() -> bool) {
-    let (mut patience, mut pause) = (Patience::new(time), Duration::from_millis(10));
+    let (mut patience, mut pause) = (patience(time), Duration::from_millis(10));
     while !holds() {
         assert!(!patience.is_over(), "timeout while waiting until: {what}");
         thread::sleep(pause);

@@ -10,7 +10,7 @@ use std::{fs, thread};
 use serde_json::Value;
 
 use super::enclosure::FOLDER;
-use super::{PATIENCE, Patience, until};
+use super::{PATIENCE, patience, until};
 
 /// A process that is killed when this is dropped.
 pub struct Process(pub Child);
@@ -82,7 +82,7 @@ impl User {
     pub fn quietly(&self, script: impl AsRef<str>) -> Answer {
         let (mut shell, (sender, receiver)) = (self.script(script.as_ref()), mpsc::channel());
         thread::spawn(move || sender.send(shell.output().unwrap()));
-        let mut patience = Patience::new(PATIENCE);
+        let mut patience = patience(PATIENCE);
         loop {
             if let Ok(output) = receiver.recv_timeout(Duration::from_secs(1)) {
                 let [out, errors] =
@@ -182,7 +182,16 @@ impl User {
 
     #[track_caller]
     pub fn until_phase(&self, vm: &str, phase: &str) {
-        until(&format!("{vm} is {phase}"), || self.vm(vm)["phase"] == phase);
+        let mut last = String::new();
+        until(&format!("{vm} is {phase}"), || {
+            let found = self.vm(vm);
+            let now = format!("[{vm} is {}, reason {}]", found["phase"], found["reason"]);
+            if found["phase"] != phase && now != last {
+                println!("{now}");
+                last = now;
+            }
+            found["phase"] == phase
+        });
     }
 
     pub fn write(&self, file: &str, content: impl AsRef<[u8]>) {

@@ -28,20 +28,22 @@ pub fn serve(vm: &Vm, mut stream: &UnixStream) -> io::Result<()> {
 fn execute(vm: &Vm, stream: &UnixStream, command: &[&str]) -> io::Result<()> {
     let print =
         |word: Option<String>| send(stream, &Frame::Stdout((word.unwrap_or("-".into()) + "\n").into()));
-    match command {
-        ["put", path, word] => {
-            if let Err(reason) = vm.put(path, word) {
-                return send(stream, &Frame::Refused(reason.into()));
+    for step in command.split(|word| *word == "+") {
+        match step {
+            ["put", path, word] => {
+                if let Err(reason) = vm.put(path, word) {
+                    return send(stream, &Frame::Refused(reason.into()));
+                }
             }
+            ["get", paths @ ..] => paths.iter().try_for_each(|path| print(vm.get(path)))?,
+            ["env", name] => print(vm.guest().workload.as_ref().and_then(|it| it.env.get(*name).cloned()))?,
+            ["sync"] => vm.flush(),
+            ["exit", code] => {
+                send(stream, &SUCCESS)?;
+                vm.shut_down(WorkloadExit::Code(code.parse().unwrap()));
+            }
+            _ => return send(stream, &Frame::Exit(WorkloadExit::NotStarted(127))),
         }
-        ["get", paths @ ..] => paths.iter().try_for_each(|path| print(vm.get(path)))?,
-        ["env", name] => print(vm.guest().workload.as_ref().and_then(|it| it.env.get(*name).cloned()))?,
-        ["sync"] => vm.flush(),
-        ["exit", code] => {
-            send(stream, &SUCCESS)?;
-            vm.shut_down(WorkloadExit::Code(code.parse().unwrap()));
-        }
-        _ => return send(stream, &Frame::Exit(WorkloadExit::NotStarted(127))),
     }
     send(stream, &SUCCESS)
 }

@@ -1,0 +1,106 @@
+//! Drains, preemption, reboots and crashes.
+
+use crate::harness::{stays, until};
+use crate::model::expected::{PROJECTS, Vm};
+use crate::model::world::World;
+
+const URGENT: &str = "run -d --wait ready --pull never --disk 64M --priority 900 --preempt lower-priority";
+
+/// Only the VMs that the drain announces may move. Sometimes no node can take them.
+pub fn drain(w: &mut World) -> Option<()> {
+    let (c, host, has_targets) = (w.cluster, w.any_vm(|_| true)?.host?, w.dice.one_in(2));
+    if !has_targets {
+        c.good("blixard node cordon n1 n2 n3");
+    }
+    let plan = c.list(format!("node drain --dry-run n{host}"));
+    c.good(format!("blixard node drain n{host}"));
+    for entry in plan.iter().filter(|entry| !entry["target"].is_null()) {
+        let name = entry["vm"].as_str().unwrap().rsplit('/').next().unwrap();
+        let movable = w.model.vms.get(name).filter(|vm| vm.may_move && has_targets);
+        let Some(mut vm) = movable.cloned() else { panic!("this VM must stay: {entry}") };
+        let user = w.user(vm.project);
+        until("it has moved", || {
+            user.vm(name)["node"].as_str().is_some_and(|node| node != format!("n{host}"))
+        });
+        w.expect_kept(&vm);
+        vm.move_to(user.host_of(name));
+        w.expect(vm);
+    }
+    let staying = w.model.vms(|vm| vm.host == Some(host) && vm.is_running);
+    stays(1, "the others run", || {
+        staying.iter().all(|vm| w.user(vm.project).vm(&vm.name)["phase"] == "running")
+    });
+    // The drain must end before the other nodes become targets.
+    c.good(format!("blixard node uncordon n{host} n{} n{}", host % 3 + 1, (host + 1) % 3 + 1));
+    w.expect_unchanged(|vm| vm.host == Some(host));
+    Some(())
+}
+
+/// The administrator runs a VM for which others must make room, and removes it.
+pub fn preempt(w: &mut World) -> Option<()> {
+    let is_victim = |vm: &Vm| vm.is_running && vm.may_move;
+    let host = w.any_vm(is_victim)?.host?;
+    let victims = w.model.vms(|vm| is_victim(vm) && vm.host == Some(host)).len() as u64;
+    w.image(PROJECTS[0]);
+    let (name, mib) = (w.new_name("urgent"), free_mib(w, host) + 64 * victims);
+    w.cluster.good(format!("blixard {URGENT} --name {name} -m {mib}M --constraint node=n{host} app serve"));
+    w.cluster.good(format!("blixard rm -f {name}"));
+    w.expect_unchanged(|vm| vm.host == Some(host));
+    Some(())
+}
+
+/// The user asks for a whole host, on which a VM of the other project runs.
+pub fn preempt_without_permission(w: &mut World) -> Option<()> {
+    let vm = w.any_vm(|vm| vm.is_running && vm.project == PROJECTS[0])?;
+    w.image(PROJECTS[1]);
+    w.user(PROJECTS[1])
+        .fails(format!("blixard {URGENT} -m 4G --constraint node=n{} app serve", vm.host?), "memory");
+    w.expect(vm);
+    Some(())
+}
+
+fn free_mib(w: &World, host: u32) -> u64 {
+    let node = w.cluster.get(format!("/v1/nodes/n{host}"));
+    node["room"]["memory_mib"].as_u64().unwrap() - node["used"]["memory_mib"].as_u64().unwrap()
+}
+
+pub fn reboot(w: &mut World) -> Option<()> {
+    let (c, host) = (w.cluster, 1 + w.dice.below(3));
+    c.good(format!("blixard node reboot n{host}"));
+    boot_after(w, &[host], || c.shut_down(host));
+    Some(())
+}
+
+/// Only what guests have synced must survive.
+pub fn power_failure(w: &mut World) -> Option<()> {
+    let c = w.cluster;
+    for vm in w.model.vms(|vm| vm.is_running) {
+        w.blixard(vm.project, format!("exec {} sync", vm.name));
+    }
+    boot_after(w, &[1, 2, 3], || c.power_off(&[1, 2, 3]));
+    Some(())
+}
+
+/// VMs that ran on these hosts must start again by themselves.
+fn boot_after(w: &mut World, hosts: &[u32], switch_off: impl FnOnce()) {
+    let is_there = |vm: &Vm| hosts.contains(&vm.host.unwrap());
+    let start = |vm: &Vm| w.user(vm.project).vm(&vm.name)["start"].as_u64();
+    let before: Vec<_> =
+        w.model.vms(|vm| is_there(vm) && vm.is_running).into_iter().map(|vm| (start(&vm), vm)).collect();
+    switch_off();
+    w.cluster.boot(hosts);
+    w.cluster.until_formed(3);
+    for (earlier, vm) in before {
+        until(&format!("{} starts again", vm.name), || start(&vm) > earlier);
+    }
+    w.expect_unchanged(is_there);
+}
+
+pub fn crash_service(w: &mut World) -> Option<()> {
+    let (service, host) = (w.dice.pick(["node", "agent", "netd"])?, 1 + w.dice.below(3));
+    w.cluster.kill(service, host);
+    w.cluster.start(service, host);
+    w.cluster.until_formed(3);
+    w.expect_unchanged(|vm| vm.host == Some(host));
+    Some(())
+}

@@ -1,0 +1,69 @@
+//! What users and operators do. Each command acts on the cluster, and tells the model what it expects.
+
+mod applications;
+mod backups;
+mod copies;
+mod hosts;
+mod jobs;
+mod vms;
+
+use std::iter;
+
+use super::world::World;
+
+/// Returns `None`, and changes nothing, if the model has nothing for it to act on.
+type Command = fn(&mut World) -> Option<()>;
+
+/// The commands with their weights.
+const ALL: &[(Command, usize)] = &[
+    (vms::run, 2),
+    (vms::stop, 2),
+    (vms::start, 4),
+    (vms::restart, 2),
+    (vms::update, 5),
+    (vms::replace, 2),
+    (vms::prune, 3),
+    (copies::snapshot, 5),
+    (copies::restore, 6),
+    (copies::undo_restore, 3),
+    (copies::snapshot_volume, 3),
+    (copies::restore_volume, 4),
+    (applications::apply, 3),
+    (applications::compose_up, 2),
+    (applications::compose_recreate, 3),
+    (applications::compose_down, 2),
+    (jobs::begin, 2),
+    (jobs::schedule, 2),
+    (jobs::trigger, 3),
+    (jobs::end_attempt, 1),
+    (jobs::read_volume, 2),
+    (hosts::drain, 4),
+    (hosts::preempt, 5),
+    (hosts::preempt_without_permission, 2),
+    (hosts::reboot, 2),
+    (hosts::power_failure, 1),
+    (hosts::crash_service, 1),
+    (backups::back_up, 2),
+    (backups::restore, 3),
+];
+
+pub fn populate(world: &mut World) {
+    vms::run(world);
+    // After a restore of this backup, the two nodes without VMs must join again.
+    if world.dice.one_in(6) {
+        backups::back_up(world);
+    }
+    vms::run(world);
+    vms::run(world);
+    jobs::begin(world);
+}
+
+pub fn any(world: &mut World) {
+    let weighted = || ALL.iter().flat_map(|(command, weight)| iter::repeat_n(command, *weight));
+    while world.dice.pick(weighted()).unwrap()(world).is_none() {}
+}
+
+/// Uses a backup that the sequence has not restored.
+pub fn conclude(world: &mut World) {
+    backups::restore(world);
+}

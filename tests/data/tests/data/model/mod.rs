@@ -1,0 +1,53 @@
+//! Runs random sequences of public commands, and compares what guests read with a model.
+//!
+//! * `expected`: the model
+//! * `world`: the cluster beside the model, and the checks
+//! * `commands`: each changes both
+
+mod commands;
+mod dice;
+mod expected;
+mod world;
+
+use std::{env, panic};
+
+use libtest_mimic::Trial;
+
+use crate::harness::{Cluster, enclosure};
+use world::World;
+
+/// The name of a test, before its seed.
+pub const PREFIX: &str = "model::seed_";
+const COMMANDS_PER_SEED: usize = 24;
+
+/// A test for each seed of `DATA_SEEDS`.
+pub fn trials() -> impl Iterator<Item = Trial> {
+    let seeds = env::var("DATA_SEEDS").unwrap_or("0..6".into());
+    let range = || {
+        let (first, end) = seeds.split_once("..")?;
+        Some(first.parse::<u64>().ok()?..end.parse().ok()?).filter(|range| !range.is_empty())
+    };
+    let Some(range) = range() else { panic!("DATA_SEEDS is {seeds:?}, but must be a range such as 0..100") };
+    range.map(|seed| enclosure::trial(format!("{PREFIX}{seed}")))
+}
+
+pub fn play(seed: u64) {
+    let report = panic::take_hook();
+    panic::set_hook(Box::new(move |failure| {
+        report(failure);
+        println!(
+            "repeat it: DATA_SEEDS={seed}..{} sh tests/nextest.sh --workspace --test data model::",
+            seed + 1
+        );
+    }));
+    // The model loses no host. With a short lease, a busy machine would.
+    let cluster = Cluster::new("--election-timeout 1000 --lease 60000");
+    cluster.form(3);
+    let mut world = World::new(&cluster, seed);
+    commands::populate(&mut world);
+    for _ in 0..COMMANDS_PER_SEED {
+        commands::any(&mut world);
+    }
+    commands::conclude(&mut world);
+    world.check_all();
+}
