@@ -41,6 +41,8 @@ pub struct NewerFields {
     restored_at_ms: u64,
     /// See [`HostPlan::keeps_all`].
     keeps_all: bool,
+    /// See [`HostPlan::disk_images`].
+    disk_images: BTreeMap<VmId, BlobRef>,
     /// VMs that users removed and that are still here.
     removed: Vec<VmId>,
     /// Placements that have a volume according to the cluster, but no record in the ledger.
@@ -130,6 +132,7 @@ impl NewerFields {
             cluster: plan.cluster,
             restored_at_ms: plan.restored_at_ms,
             keeps_all: plan.keeps_all,
+            disk_images: plan.disk_images.clone(),
             removed: plan.removed.iter().copied().filter(|vm| is_here(*vm)).collect(),
             has_volume: unknown.map(|vm| (vm.vm, vm.epoch)).collect(),
             names,
@@ -226,6 +229,7 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
     let Some((mut plan, mut newer)) = read_both(state)? else { return Ok(None) };
     plan.cluster = newer.cluster;
     (plan.restored_at_ms, plan.keeps_all) = (newer.restored_at_ms, newer.keeps_all);
+    plan.disk_images = newer.disk_images;
     plan.removed = newer.removed;
     plan.name_options = newer.name_options;
     plan.volumes = newer.volumes;

@@ -72,6 +72,10 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
         leased: state.tracks_agents() && record.offer.leased,
         restored_at_ms: state.restored_at_ms().unwrap_or(0),
         keeps_all: state.awaits_operator(),
+        disk_images: state
+            .volumes_on(node)
+            .filter_map(|it| Some((it.id.untyped(), it.image()?.blob)))
+            .collect(),
         name_options: NameOptions::default(),
         volumes: state
             .volumes_on(node)
@@ -168,6 +172,7 @@ impl Understood {
             plan.keep.clear();
             (plan.restored_at_ms, plan.keeps_all) = (0, false);
             plan.copy_by.clear();
+            plan.disk_images.clear();
         }
         if !self.removed_projects {
             plan.removed_projects.clear();

@@ -59,9 +59,9 @@ impl State {
         let was_open = self.awaits_operator();
         match command {
             RestoreCommand::Volumes(node, volumes) => {
-                for volume in volumes {
+                for (volume, image) in volumes {
                     if self.begin_adoption(*node, volume.id) {
-                        self.adopt_volume(*node, volume, now_ms);
+                        self.adopt_volume(*node, volume, *image, now_ms);
                     }
                 }
             }

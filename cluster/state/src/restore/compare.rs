@@ -48,7 +48,9 @@ pub fn commands(
         .cloned()
         .partition(|volume| mounted.contains(&volume.id) || !is_snapshot(volume));
     first.sort_by_key(is_snapshot);
-    let volumes = |part: &[NamedVolumePlan]| RestoreCommand::Volumes(node, part.to_vec());
+    let with_image = |volume: &NamedVolumePlan| (volume.clone(), stored.disk_images.get(&volume.id).copied());
+    let volumes =
+        |part: &[NamedVolumePlan]| RestoreCommand::Volumes(node, part.iter().map(&with_image).collect());
     let vms = |part: &[VmPlan]| RestoreCommand::Vms(node, part.iter().map(&host_vm).collect());
     let used: BTreeSet<_> = stored.vms.iter().filter_map(|vm| Some(&vm.nic.as_ref()?.spec.network)).collect();
     let newer = NewerPlan {

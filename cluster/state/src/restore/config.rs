@@ -79,6 +79,30 @@ impl State {
         unknown
     }
 
+    /// Gives a newer image a record in the VM's project, without which the VM could not be changed. Its
+    /// settings are unknown, so it gets those of the VM's earlier image. The specification makes up for that.
+    pub(super) fn adopt_image(&mut self, vm: &VmRecord, plan: &VmPlan, now_ms: u64) {
+        let is_same = !vm.spec.image.is_empty() && vm.pins.image == plan.image;
+        let name = plan.image.digest.to_string();
+        if is_same || has_word(&plan.cmdline, RESCUE_WORD) || self.image_in(&vm.project, &name).is_some() {
+            return;
+        }
+        let Workload { volumes, stop_signal, .. } = plan.workload.clone().unwrap_or_default();
+        let earlier = self.record_of_image(vm).map(|image| image.config.clone()).unwrap_or_default();
+        let stop_signal = stop_signal.map(|number| number.to_string()).unwrap_or_default();
+        self.images.put(ImageRecord {
+            project: vm.project.clone(),
+            name,
+            blob: plan.image,
+            fs: plan.image_fs.clone(),
+            created_at_ms: now_ms,
+            config: ImageConfig { volumes, stop_signal, ..earlier },
+            source: None,
+            ext4: None,
+        });
+        self.touch_all_plans();
+    }
+
     /// A record of the VM's image, if possible the one that its specification names.
     fn record_of_image(&self, vm: &VmRecord) -> Option<Arc<ImageRecord>> {
         let same =

@@ -192,8 +192,8 @@ pub struct HostVm {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreCommand {
-    /// Adopts volumes from the stored plan of a node's agent.
-    Volumes(NodeId, Vec<NamedVolumePlan>),
+    /// Adopts volumes from the stored plan of a node's agent. A snapshot of a VM's disk has its image.
+    Volumes(NodeId, Vec<(NamedVolumePlan, Option<BlobRef>)>),
     /// Adopts VMs from it.
     Vms(NodeId, Vec<HostVm>),
     /// Ends the comparison, so that the host gets plans.

@@ -31,6 +31,7 @@ impl State {
         let order = self.confirm(vm.node, vm.id);
         self.settle(&subject, |note| matches!(note, Note::Missing | Note::Yielded(_) | Note::Stopped(_)));
         adopt_start(&mut vm, node, host);
+        self.adopt_image(&vm, plan, now_ms);
         for note in self.adopt_config(&mut vm, plan, mounts) {
             self.note(subject.clone(), note);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use blixard_agent_api::NamedVolumePlan;
+use blixard_agent_api::{BlobRef, NamedVolumePlan};
 use blixard_api::VolumeId;
 
 use super::compare::is_snapshot;
@@ -12,7 +12,13 @@ use crate::volume::Original;
 use crate::{NodeId, State, VmRecord, VolumeRecord};
 
 impl State {
-    pub(super) fn adopt_volume(&mut self, node: NodeId, plan: &NamedVolumePlan, now_ms: u64) {
+    pub(super) fn adopt_volume(
+        &mut self,
+        node: NodeId,
+        plan: &NamedVolumePlan,
+        image: Option<BlobRef>,
+        now_ms: u64,
+    ) {
         let id = VolumeId::from_untyped(plan.id);
         let known = self.volume(id).cloned();
         let fits = known.as_ref().map_or(!plan.project.is_empty() && !self.has_disk_id(plan.id), |known| {
@@ -24,7 +30,7 @@ impl State {
         }
         self.confirm(node, plan.id);
         self.settle(&Subject::Volume(id), |note| matches!(note, Note::Missing | Note::Yielded(_)));
-        let mut volume = known.as_deref().cloned().unwrap_or_else(|| self.newer_volume(plan, now_ms));
+        let mut volume = known.as_deref().cloned().unwrap_or_else(|| self.newer_volume(plan, image, now_ms));
         (volume.node, volume.name) = (Some(node), plan.name.clone());
         volume.size_mib = volume.size_mib.max(plan.size_bytes >> 20);
         volume.exists |= plan.exists;
@@ -41,7 +47,7 @@ impl State {
         self.fit_quota(&project);
     }
 
-    fn newer_volume(&self, plan: &NamedVolumePlan, now_ms: u64) -> VolumeRecord {
+    fn newer_volume(&self, plan: &NamedVolumePlan, image: Option<BlobRef>, now_ms: u64) -> VolumeRecord {
         VolumeRecord {
             id: VolumeId::from_untyped(plan.id),
             project: plan.project.clone(),
@@ -53,7 +59,7 @@ impl State {
             labels: BTreeMap::new(),
             exists: false,
             problem: None,
-            copy_of: self.original_of(plan),
+            copy_of: self.original_of(plan, image),
             snapshot: is_snapshot(plan),
             import: plan.import,
             removed_since: 0,
@@ -61,15 +67,17 @@ impl State {
     }
 
     /// A plan names the original only until the copy exists. After that, the name of a snapshot shows it.
-    fn original_of(&self, plan: &NamedVolumePlan) -> Option<Original> {
+    fn original_of(&self, plan: &NamedVolumePlan, image: Option<BlobRef>) -> Option<Original> {
         let source = plan.name.split_once('@').map(|(source, _)| source);
         let by_name = || {
             let volume = self.volume_named(&plan.project, source?).map(|volume| volume.id.untyped());
-            volume.or(self.vm_named(&plan.project, source?).map(|vm| vm.id))
+            let vm = self.vm_named(&plan.project, source?).map(|vm| vm.id);
+            // The VM of a snapshot may have been removed.
+            if image.is_some() { vm.or(Some(plan.id)) } else { volume.or(vm) }
         };
         let id = plan.copy_of.or(plan.saved.map(|saved| saved.snapshot)).or_else(by_name)?;
-        let (name, is_vm) = (source.unwrap_or_default().to_owned(), self.vm(id).is_some());
-        Some(Original { id, name, is_vm, saved: plan.saved, image: None })
+        let (name, is_vm) = (source.unwrap_or_default().to_owned(), image.is_some() || self.vm(id).is_some());
+        Some(Original { id, name, is_vm, saved: plan.saved, image: image.map(Into::into) })
     }
 
     /// Frees the name of a volume, or gives it another one if a confirmed volume has that name.

@@ -95,6 +95,8 @@ fn newer_vms_volumes_and_networks_are_adopted_each_time(c: &Cluster) {
     c.run("--name web -e MODE=old img serve");
     c.run("--name idle img serve");
     c.back_up();
+    c.good("blixard snapshot web first");
+    let first = c.vm("web")["image_digest"].clone();
     c.image("app:2", "two");
     c.good("blixard update --now --pull never --image app:2 -e MODE=new -m 96M web; blixard stop idle");
     shop.run("--name db -v data:/data --publish 8080:80 img serve");
@@ -114,6 +116,10 @@ fn newer_vms_volumes_and_networks_are_adopted_each_time(c: &Cluster) {
         shop.has("db", "/data/file", "good");
         c.good("blixard cluster restore finish");
     }
+    c.good("blixard update --now -e OTHER=1 web");
+    c.says("blixard exec web env MODE", "new");
+    c.good("blixard restore --stop web first");
+    assert_eq!(c.vm("web")["image_digest"], first);
 }
 
 fn a_restore_ends_only_when_each_decision_is_made(c: &Cluster) {
