@@ -164,6 +164,20 @@ fn a_policy_hides_a_vm_on_all_nodes_whatever_it_is_called_and_from_all_lists() {
 }
 
 #[test]
+fn a_watch_shows_no_image_of_another_project() {
+    let (node, _agent, port) = with_vms();
+    let ci = token(&node, "ci", &json!({"role": "admin", "projects": ["a"]}));
+    let (_, mut watch) =
+        port.stream(&ci, "GET", &format!("/v1/watch?kinds=image&after={}", node.get(VMS).revision()));
+    for project in ["b", "a"] {
+        let path = format!("/v1/projects/{project}/images?name=own");
+        assert_eq!(node.ask("POST", &path, &[], &crate::common::tar(&[("file", b"content")])).status, 201);
+    }
+    let event: Value = serde_json::from_slice(&read_chunk(&mut watch).unwrap()).unwrap();
+    assert_eq!(event["change"]["image"]["project"], "a", "{event}");
+}
+
+#[test]
 fn a_cursor_does_not_name_a_hidden_vm() {
     let (node, _agent, port) = with_vms();
     assert_eq!(node.post(VMS, &create(3, "api")).status, 201);

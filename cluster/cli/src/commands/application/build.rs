@@ -154,3 +154,27 @@ async fn saved(program: &'static str, image: String) -> io::Result<blixard_api::
     }))
     .await
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_project_uses_its_build_among_the_common_images_until_it_has_its_own() {
+        let image = |project: &str, name: &str| {
+            let view = json!({
+                "name": name, "project": project, "digest": "", "size_bytes": 1, "fs": "erofs",
+                "created_at_ms": 1, "config": {},
+            });
+            serde_json::from_value(view).unwrap()
+        };
+        let mut images =
+            Images(vec![image(COMMON, "web"), image(COMMON, &common_name("prod", "web:latest"))]);
+        assert_eq!(stored_name("prod", "web", &images), "build.local/prod/web");
+        assert_eq!(stored_name("staging", "web", &images), "web");
+        images.0.push(image("prod", "web"));
+        assert_eq!(stored_name("prod", "web", &images), "web");
+    }
+}
