@@ -1,6 +1,6 @@
 //! Removes a node, once it does not have the last copy of an image or a kernel.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_agent_api::{BlobRef, Digest};
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::service::error::detail;
 use crate::service::options::Forced;
 use crate::service::{Api, Call, Failure, Operation, Replied, conditions};
-use crate::state::{Answer, Command, MemberCommand, NodeId, NodeRecord, NodeStatus, Resource};
+use crate::state::{Answer, Command, Expected, MemberCommand, NodeId, NodeRecord, NodeStatus, Resource};
 
 /// Longest wait until a removed node no longer votes.
 const VOTES_MAX: Duration = Duration::from_secs(5);
@@ -21,7 +21,11 @@ const COPIES_MAX: Duration = Duration::from_secs(10);
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
 /// Longest wait for the answer of one node.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
+/// Most nested conditions of a command. The JSON of a log entry may have 128 levels, and each takes two.
+const CONDITIONS_MAX: usize = 32;
 
+/// Content, and another node that has it.
+type Copies = BTreeMap<BlobRef, NodeId>;
 /// Content, and what users call it.
 type Named = (BlobRef, String);
 
@@ -35,9 +39,18 @@ impl Operation for endpoint::DeleteNode {
         let (revision, done) = cx
             .once(async |key, _| {
                 let node = api.node_id(&cx.name).await?;
-                lost_content = await_copies(api, node, force).await?;
-                let command = Command::Member(Box::new(MemberCommand::Remove { node }));
-                api.propose(key, conditions::only_if(expected, Resource::Node(node), command)).await
+                loop {
+                    let mut copies = Copies::new();
+                    lost_content = await_copies(api, node, force, &mut copies).await?;
+                    let holders: BTreeSet<NodeId> = copies.into_values().collect();
+                    let command =
+                        conditions::only_if(expected, Resource::Node(node), removal(api, node, &holders));
+                    let (revision, outcome) = api.propose_raw(key.clone(), command).await?;
+                    let state = api.consensus.replica().state();
+                    if outcome.is_ok() || holders.iter().all(|holder| state.node(*holder).is_some()) {
+                        return Ok((revision, outcome?));
+                    }
+                }
             })
             .await?;
         if let Answer::Node(node) = &done {
@@ -51,17 +64,30 @@ impl Operation for endpoint::DeleteNode {
     }
 }
 
+/// The command requires that the nodes with the copies are still members. Otherwise two nodes that are
+/// removed at the same time could rely on each other.
+fn removal(api: &Api, node: NodeId, holders: &BTreeSet<NodeId>) -> Command {
+    let exists = api.consensus.replica().state().has_versions().then_some(Expected::Exists);
+    let remove = Command::Member(Box::new(MemberCommand::Remove { node }));
+    let holders = holders.iter().take(CONDITIONS_MAX);
+    holders.fold(remove, |command, holder| conditions::only_if(exists, Resource::Node(*holder), command))
+}
+
 /// Waits until other nodes have the content of a node. Returns what is lost if the node is dead, or with
 /// `force`. The keepers fetch their content without a request.
-async fn await_copies(api: &Api, node: NodeId, force: bool) -> Result<Vec<String>, Failure> {
+async fn await_copies(
+    api: &Api,
+    node: NodeId,
+    force: bool,
+    copies: &mut Copies,
+) -> Result<Vec<String>, Failure> {
     let end = Instant::now() + COPIES_MAX;
-    let mut copied = BTreeSet::new();
     api.catch_up().await?;
     loop {
         // The command is refused for the same reason, and that gives the request its audit line.
         let Ok(record) = api.consensus.replica().state().removable_node(node) else { return Ok(Vec::new()) };
         let mut search = Search { api, silent: BTreeSet::new() };
-        let last = search.last_copies(&record, &mut copied).await;
+        let last = search.last_copies(&record, copies).await;
         let is_dead = search.silent.contains(&node)
             && record.offer.status != NodeStatus::Up
             && record.offer.expected_by_ms <= api.consensus.clock().now_ms();
@@ -98,16 +124,19 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// The content that may be on this node and is on no other. `copied` is what earlier searches have found.
-    async fn last_copies(&mut self, leaving: &NodeRecord, copied: &mut BTreeSet<BlobRef>) -> Vec<Named> {
+    /// The content that may be on this node and is on no other. Adds all other content to `copies`.
+    async fn last_copies(&mut self, leaving: &NodeRecord, copies: &mut Copies) -> Vec<Named> {
         let (all, kept) = {
             let state = self.api.consensus.replica().state();
             (state.content_names(), state.kept_on(leaving.id))
         };
         let mut last = Vec::new();
         for (blob, name) in all {
-            if copied.contains(&blob) || self.is_elsewhere(leaving.id, blob.digest).await {
-                copied.insert(blob);
+            if copies.contains_key(&blob) {
+                continue;
+            }
+            if let Some(holder) = self.other_holder(leaving.id, blob.digest).await {
+                copies.insert(blob, holder);
                 continue;
             }
             // While its agent is away, a node does not find the content that it has left to the agent.
@@ -119,7 +148,7 @@ impl Search<'_> {
         last
     }
 
-    async fn is_elsewhere(&mut self, leaving: NodeId, digest: Digest) -> bool {
+    async fn other_holder(&mut self, leaving: NodeId, digest: Digest) -> Option<NodeId> {
         let others = {
             let state = self.api.consensus.replica().state();
             let (keepers, own) = (state.keepers(digest), self.api.consensus.node());
@@ -131,10 +160,10 @@ impl Search<'_> {
         };
         for node in others {
             if self.has(node, digest).await == Some(true) {
-                return true;
+                return Some(node);
             }
         }
-        false
+        None
     }
 
     /// Returns `None` if the node does not answer.
