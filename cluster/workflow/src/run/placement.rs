@@ -54,9 +54,9 @@ impl Runner<'_> {
         let wanted = &self.order.application;
         let group = group_of(wanted, service).filter(|_| service.spec.placement.constraints.is_empty());
         let Some(group) = group else { return Ok(None) };
-        // Some tokens may not see nodes.
+        // Some tokens may not see nodes. The services of their compose files must still reach each other.
         let nodes = unless(403, self.client.list_nodes().await)?.map(|page| page.items).unwrap_or_default();
-        if nodes.len() < 2 {
+        if nodes.len() == 1 || (nodes.is_empty() && !wanted.together) {
             return Ok(None);
         }
         let mut vms = self.vms().await?;

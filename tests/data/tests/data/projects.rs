@@ -1,8 +1,11 @@
-//! Lists, events, watches and errors show a project nothing of another one.
+//! What the token of one project sees and gets.
 
 use crate::harness::{Case, Cluster, case};
 
-pub const ALL: &[Case] = &[case!(1, a_project_sees_and_changes_nothing_of_another)];
+pub const ALL: &[Case] = &[
+    case!(1, a_project_sees_and_changes_nothing_of_another),
+    case!(2, the_compose_file_of_a_user_runs_on_one_node),
+];
 
 fn a_project_sees_and_changes_nothing_of_another(c: &Cluster) {
     let (tester, other) = (c.member("test", "admin"), c.in_project("other"));
@@ -46,4 +49,12 @@ fn a_project_sees_and_changes_nothing_of_another(c: &Cluster) {
     tester.shell("blixard image tag img new");
     tester.shell("blixard image prune -f");
     assert_eq!(other.good("blixard -o name image ls"), images);
+}
+
+fn the_compose_file_of_a_user_runs_on_one_node(c: &Cluster) {
+    let (user, service) = (c.member("test", "user"), "{image: img, command: serve}");
+    c.write("compose.yaml", format!("name: shop\nservices: {{db: {service}, web: {service}}}"));
+    user.good("blixard compose up -d");
+    assert_eq!(user.host_of("shop-web-1"), user.host_of("shop-db-1"));
+    user.says("blixard compose up -d", "up to date");
 }
