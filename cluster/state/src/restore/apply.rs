@@ -117,6 +117,7 @@ impl State {
     /// Takes a VM or volume off the plan of a host that no longer has it. It was removed, or has moved.
     fn note_missing(&mut self, node: NodeId, id: VmId) {
         if let Some(vm) = self.vms.get(&id).filter(|vm| vm.node == node && vm.unlisted_since == 0).cloned() {
+            self.settle(&Subject::Vm(id), |note| matches!(note, Note::Stopped(_)));
             self.note(Subject::Vm(id), Note::Missing);
             self.drop_rollout_of(&vm);
             self.replace_vm(super::vms::halted(VmRecord::clone(&vm)));

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use blixard_agent_api::{Run, VmPlan};
 use blixard_api::application_spec::DATA;
 use blixard_api::attachments::Mount;
+use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::{Desired, Phase};
 use blixard_api::{VmId, VolumeId};
 
@@ -34,6 +35,10 @@ impl State {
         self.adopt_image(&vm, plan, now_ms);
         for note in self.adopt_config(&mut vm, plan, mounts) {
             self.note(subject.clone(), note);
+        }
+        if known.is_none() {
+            // It may be the attempt of a job, or be linked to other VMs. A plan shows neither.
+            Arc::make_mut(&mut vm.spec).placement.on_node_loss = OnNodeLoss::Wait;
         }
         self.note_changes(known.as_deref(), &vm);
         self.follow_order(&mut vm, order);

@@ -12,6 +12,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_restore_ends_only_when_each_decision_is_made),
     case!(2, a_host_that_answers_after_the_end_is_adopted_too),
     case!(2, a_vm_that_has_moved_to_a_removed_node_runs_once),
+    case!(2, a_job_that_is_newer_than_the_backup_is_not_moved),
     case!(1, a_restore_repeats_no_job_and_lists_revived_tokens).long(),
     case!(1, a_backup_has_the_images_and_a_restore_deletes_no_newer_ones).long(),
 ];
@@ -140,6 +141,23 @@ fn a_restore_ends_only_when_each_decision_is_made(c: &Cluster) {
     c.good("blixard cluster restore finish --forget-missing --delete-images; blixard cluster restore finish");
     until("only the newer VM is left", || c.list("ps -a").len() == 1 && c.list("volume ls").is_empty());
     assert_eq!((c.starts("gone"), c.starts("newer")), (1, 2));
+}
+
+fn a_job_that_is_newer_than_the_backup_is_not_moved(c: &Cluster) {
+    c.run("--name old --constraint node=n2 -v data:/data img serve");
+    c.back_up();
+    c.good("blixard run -d --pull never --name pay --retries 0 img work; blixard rm -f old");
+    c.run("--name new -v data:/data img serve");
+    c.until_phase("pay-1", "running");
+    c.restore_backup(|| ());
+    c.until_formed(2);
+    ["n1", "n2"].into_iter().for_each(|host| until_compared(c, host));
+    // That the missing VM has lost its volume needs no second decision.
+    c.good("blixard cluster restore finish --forget-missing");
+    c.says(
+        format!("blixard node drain --dry-run n{} | grep pay-1", c.host_of("pay-1")),
+        "waits for its node",
+    );
 }
 
 fn a_host_that_answers_after_the_end_is_adopted_too(c: &Cluster) {
