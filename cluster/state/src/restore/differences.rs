@@ -68,8 +68,13 @@ impl State {
         let mut all = Vec::new();
         for record in self.differences.values() {
             let Some(named) = self.named(&record.subject) else { continue };
-            let is_used = matches!(record.subject, Subject::Volume(id) if !self.is_missing_volume(id));
-            let notes = record.notes.iter().filter(|note| !(is_used && **note == Note::Missing));
+            let is_missing = match record.subject {
+                Subject::Vm(id) => self.is_missing_vm(id),
+                Subject::Volume(id) => self.is_missing_volume(id),
+                _ => false,
+            };
+            // The other notes of a missing object matter only once it is used again.
+            let notes = record.notes.iter().filter(|note| (**note == Note::Missing) == is_missing);
             all.extend(notes.map(|note| describe(named, note)));
         }
         let guests = restore.guests.keys().filter_map(|id| self.vm(*id));

@@ -124,11 +124,11 @@ fn newer_vms_volumes_and_networks_are_adopted_each_time(c: &Cluster) {
 }
 
 fn a_restore_ends_only_when_each_decision_is_made(c: &Cluster) {
-    c.run("--name gone -v old:/data img serve");
+    c.run("--name gone -v old:/data -v shared:/shared img serve");
     c.back_up();
     c.good("blixard rm -f gone; blixard volume rm old");
     c.image("unused", "unused");
-    c.run("--name newer img serve");
+    c.run("--name newer -v shared:/shared img serve");
     c.restore_backup(|| ());
     until_compared(c, "n1");
     c.says("blixard cluster status", "paused");
@@ -139,7 +139,7 @@ fn a_restore_ends_only_when_each_decision_is_made(c: &Cluster) {
     c.fails("blixard cluster restore finish --without n9", "n9");
     c.good("grep -q '\"keeps_all\":true' 1/agent/plan-more.json");
     c.good("blixard cluster restore finish --forget-missing --delete-images; blixard cluster restore finish");
-    until("only the newer VM is left", || c.list("ps -a").len() == 1 && c.list("volume ls").is_empty());
+    until("only the newer VM is left", || c.list("ps -a").len() == 1 && c.list("volume ls").len() == 1);
     assert_eq!((c.starts("gone"), c.starts("newer")), (1, 2));
 }
 
