@@ -144,7 +144,7 @@ fn kept_disks_count_for_their_project_and_only_its_users_reach_them(c: &Cluster)
     assert!(bank.list("volume ls --kept").is_empty());
     for words in [format!("rm {id}"), format!("attach {id} db"), format!("adopt {id}")] {
         bank.fails(format!("blixard volume {words}"), "there is no");
-        bank.fails(format!("blixard volume {words} -p shop"), "kept-disk:");
+        bank.fails(format!("blixard volume {words} -p shop"), "no policy permits");
     }
     shop.good(format!("blixard stop db; blixard volume attach {id} db; blixard start db"));
     shop.has("db", "/file", "orders");
@@ -186,7 +186,7 @@ fn a_wrong_job_or_a_missing_right_is_found_before_the_first_removal(c: &Cluster)
     let vms = "name: app\nvms:\n  web: {image: img, command: serve}\n";
     c.write("app.yaml", format!("{vms}  db: {{image: img, command: serve}}"));
     shop.good("blixard apply -f app.yaml");
-    c.write("app.yaml", format!("{vms}jobs:\n  dump: {{image: img, command: work, network: missing}}"));
+    c.write("app.yaml", format!("{vms}  dump: {{image: img, schedule: '0 3 * * *', network: missing}}"));
     shop.fails("blixard apply --prune -f app.yaml", "job \"dump\"");
     c.write("frozen.cedar", r#"forbid (principal, action == Action::"vm:update", resource);"#);
     c.good("blixard policy put -p shop frozen.cedar");
