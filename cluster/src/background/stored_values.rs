@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::errors::chain;
@@ -18,7 +19,7 @@ const LAST_MAX: Duration = Duration::from_secs(1);
 pub async fn run(api: Shared, stop: CancellationToken) {
     let mut revisions = api.consensus.replica().revisions();
     let work = async {
-        let mut pause = PAUSE_MIN;
+        let (mut pause, mut next_share) = (PAUSE_MIN, Instant::now());
         loop {
             revisions.mark_unchanged();
             if let Err(error) = api.protect_stored_values().await {
@@ -26,6 +27,9 @@ pub async fn run(api: Shared, stop: CancellationToken) {
                 pause = (pause * 2).min(PAUSE_MAX);
                 tokio::time::sleep(pause).await;
                 continue;
+            }
+            if Instant::now() >= next_share && api.share_keys_of_first_node().await {
+                next_share = Instant::now() + PAUSE_MAX;
             }
             tokio::time::sleep(PAUSE_MIN).await;
             pause = match tokio::time::timeout(pause, revisions.changed()).await {

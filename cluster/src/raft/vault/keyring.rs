@@ -81,6 +81,9 @@ impl Keyring {
             None if wrapping.is_empty() => return Err(VaultError::Locked(names().collect())),
             None => return Err(VaultError::Damaged),
         };
+        if wrapping.len() < stored.copies.len() {
+            tracing::warn!("a key of this node's files is missing: copy secret-keys again for later backups");
+        }
         Ok(Self { is_complete: stored.is_complete, wrapping, data, ..empty })
     }
 

@@ -22,6 +22,7 @@ use blixard_util::locks::ignore_poison;
 use self::format::Parts;
 use self::keyring::{DataKey, FILE, Keyring, Stored};
 use super::storage;
+use crate::auth::secret_keys;
 use crate::state::level::ENCRYPTION_LEVEL;
 use crate::state::{Command, Proposal};
 
@@ -36,6 +37,11 @@ pub enum VaultError {
         .0.join(" or secret-keys/")
     )]
     Locked(Vec<String>),
+    /// The file of this key may exist, so its values are not given up.
+    #[error(
+        "cannot read the file secret-keys/{0}, so no value is discarded: make this node's user its owner"
+    )]
+    Unreadable(String, #[source] io::Error),
     /// The keyring does not hold what was written to it.
     #[error("the file raft/keyring.json is damaged")]
     Damaged,
@@ -71,7 +77,18 @@ impl Vault {
     /// stored with it, because other members may still have the values.
     pub(super) fn discarding(folder: &Path) -> Result<Self, VaultError> {
         let vault = match Self::open(folder) {
-            Err(VaultError::Locked(_) | VaultError::Damaged) => Self::default(),
+            Err(VaultError::Locked(names)) => {
+                for name in names {
+                    match std::fs::read(folder.with_file_name(secret_keys::FOLDER).join(&name)) {
+                        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                            return Err(VaultError::Unreadable(name, error));
+                        }
+                        _ => {}
+                    }
+                }
+                Self::default()
+            }
+            Err(VaultError::Damaged) => Self::default(),
             opened => opened?,
         };
         Ok(Self { discards: true, ..vault })
@@ -141,8 +158,8 @@ impl Vault {
         }
     }
 
-    /// Protects the data keys with the keys that the state names, and with the `shared` ones of another node.
-    pub(crate) fn follow(&self, named: &[String], shared: &[String]) -> io::Result<()> {
+    /// Protects the data keys with the keys that the state names.
+    pub(crate) fn follow(&self, named: &[String]) -> io::Result<()> {
         let Some(mut keyring) = self.keyring() else { return Ok(()) };
         if !self.is_on() && keyring.data.is_empty() {
             // The first value may follow the new level at once. The file is written then.
@@ -150,9 +167,15 @@ impl Vault {
             keyring.add(named);
             return Ok(());
         }
+        keyring.change(|keyring| keyring.follow(named))
+    }
+
+    /// Protects the data keys with these keys of another node too.
+    pub(crate) fn share(&self, names: &[String]) -> io::Result<()> {
+        let Some(mut keyring) = self.keyring() else { return Ok(()) };
         keyring.change(|keyring| {
-            keyring.add(shared);
-            keyring.follow(named)
+            keyring.add(names);
+            Ok(())
         })
     }
 

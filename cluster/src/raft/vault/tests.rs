@@ -29,7 +29,7 @@ impl Node {
 
     fn follow(&self, vault: &Vault, keys: &[&SecretKey]) {
         keys.iter().for_each(|key| key.store(self.0.path()).unwrap());
-        vault.follow(&keys.iter().map(|key| key.name().to_owned()).collect::<Vec<_>>(), &[]).unwrap();
+        vault.follow(&keys.iter().map(|key| key.name().to_owned()).collect::<Vec<_>>()).unwrap();
     }
 
     /// Whether a backup of this node and one key give the value.

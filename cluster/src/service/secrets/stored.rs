@@ -17,9 +17,8 @@ impl Api {
     /// Protects this node's files with the keys that the cluster uses now, and removes old plain text.
     pub(crate) async fn protect_stored_values(&self) -> io::Result<()> {
         let Some(named) = self.named_keys() else { return Ok(()) };
-        let shared = if named.is_empty() { self.keys_of_first_node().await } else { Vec::new() };
         let vault = Arc::clone(self.consensus.vault());
-        tokio::task::spawn_blocking(move || vault.follow(&named, &shared)).await??;
+        tokio::task::spawn_blocking(move || vault.follow(&named)).await??;
         self.consensus.encrypt_old_values().await
     }
 
@@ -32,18 +31,24 @@ impl Api {
         Some(names.into_iter().map(str::to_owned).collect())
     }
 
-    /// Fetches the keys of the first node's files. A cluster with an unencrypted authority and no secrets
-    /// has no other common key, and a copy of any node's keys must open the backups of all.
-    async fn keys_of_first_node(&self) -> Vec<String> {
+    /// Also protects this node's files with the keys of the first node's files. A cluster with an unencrypted
+    /// authority and no secrets has no other common key, and a copy of any node's keys must open the backups
+    /// of all. Returns whether this node has got such a key.
+    pub(crate) async fn share_keys_of_first_node(&self) -> bool {
+        if self.feature_level() < ENCRYPTION_LEVEL || self.named_keys().is_none_or(|named| !named.is_empty())
+        {
+            return false;
+        }
         let first = self.consensus.replica().state().nodes().next().map(|node| node.id);
-        if self.feature_level() < ENCRYPTION_LEVEL {
-            return Vec::new();
+        let mut found = Vec::new();
+        for name in self.ask_others::<Vec<String>>(first, "/v1/wrapping-keys").await.0.concat() {
+            if self.find_key(&name).await.is_some() {
+                found.push(name);
+            }
         }
-        let names = self.ask_others::<Vec<String>>(first, "/v1/wrapping-keys").await.0.concat();
-        for name in &names {
-            self.find_key(name).await;
-        }
-        names
+        let vault = Arc::clone(self.consensus.vault());
+        !found.is_empty()
+            && matches!(tokio::task::spawn_blocking(move || vault.share(&found)).await, Ok(Ok(())))
     }
 
     /// Reports values that are lost, and folders that may still have values in plain text.

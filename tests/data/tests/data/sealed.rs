@@ -149,7 +149,9 @@ fn after_the_loss_of_all_keys_only_the_values_are_lost(c: &Cluster) {
     until("the node refuses", || c.get("vms").to_string().contains("--discard-encrypted-values"));
     c.stop("node", 1);
     c.fails(RECOVER, "--discard-encrypted-values");
-    c.good("md5sum --quiet -c sums; test ! -e 1/node/secret-keys");
+    c.good("test ! -e 1/node/secret-keys; touch 1/node/secret-keys");
+    c.fails(format!("{RECOVER} --discard-encrypted-values"), "so no value is discarded");
+    c.good("md5sum --quiet -c sums; rm 1/node/secret-keys");
 
     // n2 returns with its keys and its values, and must give the values up.
     c.good(format!("{RECOVER} --discard-encrypted-values; mv keys 2/node/secret-keys"));
