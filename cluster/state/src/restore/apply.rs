@@ -120,7 +120,8 @@ impl State {
             self.settle(&Subject::Vm(id), |note| matches!(note, Note::Stopped(_)));
             self.note(Subject::Vm(id), Note::Missing);
             self.drop_rollout_of(&vm);
-            self.replace_vm(super::vms::halted(VmRecord::clone(&vm)));
+            // It may have run since, so it must not start with an empty disk.
+            self.replace_vm(super::vms::halted(VmRecord { has_volume: true, ..VmRecord::clone(&vm) }));
         }
         let id = VolumeId::from_untyped(id);
         if let Some(volume) = self.volumes.edit_if(&id, |volume| volume.removed_since == 0) {

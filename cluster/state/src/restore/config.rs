@@ -16,7 +16,7 @@ use blixard_vmm_api::guest::{Command as Workload, RESCUE_WORD};
 use blixard_vmm_api::health::HealthCheck;
 use blixard_vmm_api::template::has_word;
 
-use super::Note;
+use super::{Note, Subject};
 use crate::plan::{port_spec, vm_plan};
 use crate::secret::lost;
 use crate::vm::apply::Content;
@@ -100,7 +100,12 @@ impl State {
             source: None,
             ext4: None,
         });
-        self.touch_all_plans();
+        self.touch_keepers(plan.image.digest);
+        let used = self.image_usage(&vm.project);
+        if self.image_quota(&vm.project).is_some_and(|limit| limit < used) {
+            self.set_image_quota(&vm.project, Some(used)).ok();
+            self.note(Subject::Quota(vm.project.clone()), Note::QuotaRaised);
+        }
     }
 
     /// A record of the VM's image, if possible the one that its specification names.

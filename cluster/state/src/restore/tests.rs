@@ -2,6 +2,7 @@
 
 use blixard_agent_api::{HostPlan, Run, VmPlan};
 use blixard_api::project::Quota;
+use blixard_api::removal::AutoRemove;
 use blixard_api::restore::FinishRestore;
 use blixard_api::vm::{Desired, Phase};
 
@@ -10,7 +11,9 @@ use crate::job::apply::tests::job;
 use crate::plan::plan_for;
 use crate::secret::{Sealed, SecretChange, SecretCommand};
 use crate::testing::{Cluster, create, create_with_volume, id, job_id, kernel, tell};
-use crate::{Command, JobCommand, KernelRecord, NodeChange, NodeId, Observed, Outcome, State, VmChange};
+use crate::{
+    Command, Departure, JobCommand, KernelRecord, NodeChange, NodeId, Observed, Outcome, State, VmChange,
+};
 
 fn two_nodes() -> Cluster {
     let mut cluster = Cluster::with_nodes(16, 2);
@@ -161,4 +164,22 @@ fn an_older_level_gets_no_records_that_its_release_cannot_load() {
     let lost = lose(&mut cluster, []);
     assert_eq!(cluster.state.keys(), lost.keys());
     assert_eq!(cluster.state.jobs().next().unwrap().failed, 1, "the waiting run may have taken place");
+}
+
+#[test]
+fn a_preempted_vm_is_not_removed_as_if_a_user_had_stopped_it() {
+    let mut cluster = Cluster::new(16);
+    for (number, name) in [(1, "before"), (2, "after")] {
+        let mut command = create(number, name);
+        let Command::CreateVm { spec, .. } = &mut command else { panic!() };
+        spec.auto_remove = Some(AutoRemove { delay_ms: 0 });
+        run(&mut cluster, [command]);
+    }
+    let change = VmChange::Evict { why: Departure::Preempted, grace_ms: 1 };
+    let evict = |number| Command::Vm { id: id(number), epoch: 1, change: change.clone() };
+    run(&mut cluster, [evict(1)]);
+    let lost = lose(&mut cluster, [evict(2)]);
+    hear(&mut cluster, 1, &lost);
+    let found: Vec<_> = cluster.state.vms().map(|vm| (vm.desired, vm.spec.auto_remove.is_some())).collect();
+    assert_eq!(found, [(Desired::Running, true), (Desired::Stopped, false)]);
 }

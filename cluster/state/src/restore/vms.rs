@@ -61,7 +61,8 @@ impl State {
             Some(vm) if vm.project != plan.project && !plan.project.is_empty() => false,
             // After the end of the restore, users rely on the copy that the cluster runs.
             Some(vm) if is_twice => plan.epoch.0 > vm.epoch && self.is_restored(),
-            Some(vm) => plan.epoch.0 > vm.epoch || (plan.epoch.0 == vm.epoch && vm.unlisted_since == 0),
+            Some(vm) if vm.unlisted_since > 0 => (plan.epoch.0, plan.start.0) > (vm.epoch, vm.start),
+            Some(vm) => plan.epoch.0 >= vm.epoch,
             None => !plan.project.is_empty() && !self.has_disk_id(plan.vm),
         };
         fits && !self.was_removed(plan.vm)
@@ -235,6 +236,13 @@ impl State {
 /// Takes over placement, start and phase.
 fn adopt_start(vm: &mut VmRecord, node: NodeId, HostVm { plan, observed, .. }: &HostVm) {
     let is_same_disk = vm.epoch == plan.epoch.0;
+    if plan.run != Run::Running && vm.desired == Desired::Running {
+        // An evicted VM is planned like one that a user has stopped.
+        if vm.upkeep.leaving.is_some() && is_same_disk && (vm.node, vm.start) == (node, plan.start.0) {
+            return;
+        }
+        Arc::make_mut(&mut vm.spec).auto_remove = None;
+    }
     if !is_same_disk || vm.start != plan.start.0 {
         vm.upkeep = Upkeep::default();
     }
@@ -267,13 +275,14 @@ fn adopt_start(vm: &mut VmRecord, node: NodeId, HostVm { plan, observed, .. }: &
     vm.running = vm.running.take().filter(|running| continues && running.start == plan.start.0);
 }
 
-/// The VM after its end, without a claim to its volumes.
+/// The VM after its end, without a claim to its volumes. No user has stopped it, so `--rm` does not apply.
 pub(super) fn halted(mut vm: VmRecord) -> VmRecord {
     if vm.desired == Desired::Running {
         vm.desired = Desired::Stopped;
     }
     vm.upkeep.leaving = vm.upkeep.leaving.filter(|_| vm.unlisted_since > 0);
     vm.upkeep.parked_since = 0;
+    Arc::make_mut(&mut vm.spec).auto_remove = None;
     vm.fork = vm.fork.map(|fork| Fork { with_volumes: false, ..fork });
     let reason = Some("the cluster was restored: see blixard cluster restore status".to_owned());
     vm.observed = Observed { phase: Phase::Stopped, reason, ..Observed::nothing(vm.start) };

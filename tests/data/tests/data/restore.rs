@@ -58,12 +58,13 @@ fn a_restore_repeats_no_job_and_lists_revived_tokens(c: &Cluster) {
     c.good("blixard token rm default-user");
     within(Duration::from_secs(120), "the job has run", || c.get("jobs/invoices")["succeeded"] == 1);
     c.restore_backup(|| ());
-    stays(10, "the job has run once", || c.starts("invoices-1") == 1);
+    let starts = || c.good("grep -c 'VMM started' 1/agent.log");
+    stays(10, "the job has run once", || starts() == "1");
     c.good("blixard cluster restore status | grep 'token rm default-user' | sh");
     former.fails("blixard ps", "token");
     c.good("blixard cluster restore finish");
     until("the run is skipped", || c.get("jobs/invoices")["skipped"] == 1);
-    assert_eq!(c.starts("invoices-1"), 1);
+    assert_eq!(starts(), "1");
 }
 
 fn a_backup_has_the_images_and_a_restore_deletes_no_newer_ones(c: &Cluster) {
