@@ -14,6 +14,7 @@ use super::lead;
 use crate::drain::{Drain, drained};
 use crate::raft::Consensus;
 use crate::scheduler::{Request, View, find};
+use crate::state::level::OWN_DISK_LEVEL;
 use crate::state::vm::disk::Cause;
 use crate::state::{Command, Departure, NodeId, NodeStatus, State, VmChange, VmRecord, scheduling};
 
@@ -97,7 +98,7 @@ impl Waiting {
         let waiting = state.vms().filter(|vm| state.may_be_placed(vm));
         let vms: Vec<_> = waiting.map(|vm| (Arc::clone(vm), Destination::of(state, vm, targets))).collect();
         let mut protected = BTreeSet::new();
-        if !vms.is_empty() {
+        if !vms.is_empty() && state.feature_level() < OWN_DISK_LEVEL {
             protected.extend(state.vms().filter(|vm| !state.may_preempt(vm)).map(|vm| vm.id));
         }
         let view = if vms.is_empty() { View::default() } else { state.view().clone() };

@@ -9,6 +9,7 @@ use blixard_api::VmId;
 use blixard_api::vm::Desired;
 
 use crate::scheduler::{NodeInfo, Request, View, find_free};
+use crate::state::level::OWN_DISK_LEVEL;
 use crate::state::vm::disk::{Cause, Tie};
 use crate::state::{NodeId, State, VmRecord, scheduling};
 
@@ -19,8 +20,12 @@ pub enum Stay {
     Tied(#[from] Tie),
     #[error("other VMs of its application must be on the same node")]
     Linked,
-    #[error("it does not run; if it starts during the drain, it moves")]
+    #[error("it does not run")]
     Ended,
+    #[error("it does not run; it moves when it starts again")]
+    UntilStart,
+    #[error("it was started during the drain")]
+    Started,
     #[error("its disk is being copied; it moves afterwards")]
     Copied,
     #[error("no other node can take it; it moves as soon as one can")]
@@ -37,6 +42,8 @@ pub struct Drain<'a> {
     state: &'a State,
     /// The cluster with the VMs at the targets that they have got so far.
     view: View,
+    /// The nodes for which it plans a new request, instead of continuing the present one.
+    pub renewed: BTreeSet<NodeId>,
     linked: BTreeSet<VmId>,
     copied: BTreeSet<VmId>,
     hopeless: scheduling::Hopeless<'a>,
@@ -56,7 +63,17 @@ impl<'a> Drain<'a> {
         vms.sort_by_key(|vm| (vm.upkeep.leaving.is_none(), Reverse(vm.spec.placement.priority), vm.id));
         let copied = nodes.iter().flat_map(|node| state.copied_on(*node)).collect();
         let linked = linked::among(state, &vms);
-        (Self { state, view, linked, copied, hopeless: scheduling::Hopeless::default() }, vms)
+        (
+            Self {
+                state,
+                view,
+                renewed: BTreeSet::new(),
+                linked,
+                copied,
+                hopeless: scheduling::Hopeless::default(),
+            },
+            vms,
+        )
     }
 
     /// Chooses the node to which a VM moves, and reserves its room there.
@@ -66,7 +83,13 @@ impl<'a> Drain<'a> {
             return Err(Stay::Linked);
         }
         if vm.desired != Desired::Running || vm.has_ended() {
-            return Err(Stay::Ended);
+            let is_spared = self.state.feature_level() >= OWN_DISK_LEVEL && !vm.restarts_by_itself();
+            return Err(if is_spared { Stay::Ended } else { Stay::UntilStart });
+        }
+        // The operator was told that it stays, and its user has asked only for a start.
+        let request = self.state.node(vm.node).map_or(0, |node| node.offer.drain_revision);
+        if request > 0 && request == vm.upkeep.started_after_drain && !self.renewed.contains(&vm.node) {
+            return Err(Stay::Started);
         }
         if self.copied.contains(&vm.id) {
             return Err(Stay::Copied);

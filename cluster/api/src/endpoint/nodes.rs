@@ -29,7 +29,7 @@ endpoints! {
     /// Read what a drain does with each VM of a node
     GetDrainPlan: GET "/v1/nodes/{name}/drain-plan", NodeRead,
         NoBody => ArrayOf<drain::DrainedVm>, [
-            Note("It works before and during a drain. The plan changes when the free room does."),
+            Note("This is the plan for a drain that is requested now. It changes when the free room does."),
             Query("with", Texts(None), "Further nodes that are drained. Their VMs are listed too."),
         ];
 

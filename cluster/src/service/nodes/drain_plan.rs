@@ -23,6 +23,7 @@ impl Operation for endpoint::GetDrainPlan {
         let state = api.consensus.replica().state();
         let name = |node| state.node(node).map(|node| node.name.clone());
         let (mut drain, vms) = Drain::of(&state, &drained(&state).chain(asked.iter().copied()).collect());
+        drain.renewed.clone_from(&asked);
         let mut plan = Vec::new();
         for vm in vms {
             // The VMs of all drained nodes compete for the same room.

@@ -20,6 +20,9 @@ impl State {
             NodeChange::Capacity(capacity) => offer.capacity = Some(*capacity),
             NodeChange::Drain { grace_ms } | NodeChange::DrainWithDefault { grace_ms } => {
                 node.cordoned = true;
+                if self.keeps_own_disks() {
+                    offer.drain_revision = self.revision;
+                }
                 offer.drain_grace_ms = Some(*grace_ms);
                 offer.drain_grace_is_default = matches!(change, NodeChange::DrainWithDefault { .. });
             }

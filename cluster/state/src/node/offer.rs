@@ -24,6 +24,9 @@ pub struct NodeOffer {
     /// That time applies only to VMs without `stop_grace_ms`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub drain_grace_is_default: bool,
+    /// Revision of the newest request to drain it. Recorded from feature level 18 on.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub drain_revision: u64,
     /// Its status.
     pub status: NodeStatus,
     /// Revision at which it was suspected; 0 while it is up.

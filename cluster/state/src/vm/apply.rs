@@ -144,6 +144,7 @@ impl State {
         vm.upkeep.restarts = 0;
         vm.upkeep.unfinished = 0;
         vm.upkeep.avoid.clear();
+        vm.upkeep.started_after_drain = self.node(vm.node).map_or(0, |node| node.offer.drain_revision);
         vm.upkeep.unhealthy_starts = 0;
         vm.desired = Desired::Running;
         vm.start = self.next_start(vm);

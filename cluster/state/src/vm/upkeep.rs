@@ -15,6 +15,9 @@ pub struct Upkeep {
     /// Generation of its node's plan when it was parked (`vm/parked.rs`); 0 if it is not.
     #[serde(skip_serializing_if = "is_zero")]
     pub parked_since: u64,
+    /// The [`drain_revision`](crate::NodeOffer::drain_revision) of its node when a user last started it.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub started_after_drain: u64,
     /// How often in a row it was restarted automatically.
     pub restarts: u32,
     /// The last start that ended although the VM had not: its guest rebooted, or its host went down. If it is

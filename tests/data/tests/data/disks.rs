@@ -92,7 +92,9 @@ fn a_drain_does_what_it_has_said_and_can_be_interrupted(c: &Cluster) {
         c.has("first", "/file", "orders");
         c.says("cat plan", "moves to n2");
     }
-    c.good("blixard node drain --grace 0s n1");
+    c.good("blixard stop -t 0 first; blixard node drain --grace 0s n1; blixard start first");
+    stays(2, "a start costs no disk", || c.vm("first")["node"] == "n1");
+    c.says("blixard node drain --grace 0s n1 2>&1", "moves to n2");
     until("it has moved", || c.vm("first")["node"] == "n2");
     c.has("first", "/file", "-");
     assert_eq!(c.vm("second")["start"], 1);
