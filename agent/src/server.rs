@@ -20,12 +20,14 @@ use crate::error::{refused, sentence};
 use crate::freezer::Terms;
 use crate::guest_stream;
 use crate::host::Host;
+use crate::host::moments::Contact;
 use crate::launch;
 use crate::lease;
 use crate::named::{copying, work};
 use crate::permits::{Permit, Permits};
 use crate::plan_file::{self, NewerFields};
 use crate::store::StoreError;
+use crate::system::boottime_ms;
 use crate::{disks, doctor, kept, shutdown, usage, vmm_stats};
 
 /// Maximum number of connections at a time: twice as many as a node has threads for requests, so that no
@@ -48,6 +50,8 @@ const BLOBS_MAX: usize = 100_000;
 /// The server.
 #[derive(Debug)]
 pub struct Server {
+    /// Apart from the shared state, because a renewal must not wait for that.
+    contact: Mutex<Contact>,
     host: Arc<Host>,
     connections: AtomicUsize,
     copies: AtomicUsize,
@@ -82,6 +86,7 @@ impl Server {
     pub fn new(host: Arc<Host>) -> Arc<Self> {
         Arc::new(Self {
             host,
+            contact: Mutex::default(),
             connections: AtomicUsize::new(0),
             copies: AtomicUsize::new(0),
             volume_copies: AtomicUsize::new(0),
@@ -207,7 +212,9 @@ impl Server {
                 if !host.freezer.accepts_renewals_from(node) {
                     return Err(refused(ProblemKind::NotNow, "this node has sent no plan yet"));
                 }
-                lease::renew(host, until_ms, generation).map(|()| (Reply::Done, None))
+                lease::renew(host, until_ms, generation)?;
+                ignore_poison(self.contact.lock()).renew(boottime_ms());
+                Ok((Reply::Done, None))
             }
             Request::PutBlob(blob) => {
                 let (Some(file), None) = (passed.next(), passed.next()) else {
@@ -398,7 +405,12 @@ impl Server {
             .publish(&self.host.config.run)
             .map_err(|e| refused(ProblemKind::Host, format!("cannot write the guard's terms: {e}")))?;
         tracing::info!(generation = plan.generation.0, vms = plan.vms.len(), "plan stored");
-        self.host.core().set_plan(plan);
+        let is_in_time = ignore_poison(self.contact.lock()).is_steady(boottime_ms());
+        let mut core = self.host.core();
+        if is_in_time {
+            core.named.moments.accept(&plan.copy_by);
+        }
+        core.set_plan(plan);
         self.host.wake.notify_one();
         Ok(())
     }

@@ -103,8 +103,8 @@ pub struct HostPlan {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<NamedVolumePlan>,
     /// New volumes and suspended forks that are copies of data that can change, each with a time in
-    /// milliseconds of Unix time. Such a copy fails for good if the agent first hears of it after this time,
-    /// or restarts before it is complete. A volume also does if its first attempt fails.
+    /// milliseconds of Unix time. Such a copy fails for good if the host was away until after this time, or
+    /// the agent restarts before it is complete. A volume also does if its first attempt fails.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub copy_by: BTreeMap<VmId, u64>,
 }

@@ -5,7 +5,32 @@ use std::collections::BTreeMap;
 
 use blixard_vmm_api::VmId;
 
-const LATE: &str = "the agent or node of its host was away, or the clocks of the hosts differ";
+const LATE: &str = "the agent or node of its host was away";
+/// A longer pause between two leases means that the host was away, in milliseconds.
+const AWAY_MS: u64 = 30_000;
+/// How long after its return a host may get plans that have waited for it, in milliseconds.
+const CATCH_UP_MS: u64 = 10_000;
+
+/// The first and the last of the newest series of leases, in milliseconds of CLOCK_BOOTTIME. A node passes a
+/// lease on only when it has applied the cluster's changes up to that lease.
+#[derive(Debug, Default)]
+pub struct Contact(Option<(u64, u64)>);
+
+impl Contact {
+    /// Notes that a lease has arrived.
+    pub fn renew(&mut self, now_ms: u64) {
+        self.0 = Some((self.since(now_ms).unwrap_or(now_ms), now_ms));
+    }
+
+    /// Whether a plan that arrives now cannot have waited for this host.
+    pub fn is_steady(&self, now_ms: u64) -> bool {
+        self.since(now_ms).is_some_and(|since_ms| now_ms.saturating_sub(since_ms) >= CATCH_UP_MS)
+    }
+
+    fn since(&self, now_ms: u64) -> Option<u64> {
+        self.0.filter(|(_, last_ms)| now_ms.saturating_sub(*last_ms) <= AWAY_MS).map(|(first_ms, _)| first_ms)
+    }
+}
 
 /// The copies in [`HostPlan::copy_by`](blixard_agent_api::HostPlan::copy_by), each with its failure.
 #[derive(Debug, Default)]
@@ -18,6 +43,11 @@ impl Moments {
         for (id, by_ms) in copy_by {
             self.0.entry(*id).or_insert_with(|| (now_ms > *by_ms).then(|| LATE.to_owned()));
         }
+    }
+
+    /// Notes that the new copies of the next plan are in time, whatever the clock of their proposer says.
+    pub fn accept(&mut self, copy_by: &BTreeMap<VmId, u64>) {
+        self.set_plan(copy_by, 0);
     }
 
     /// Notes that an attempt has failed. This has no effect on a copy whose original never changes.
@@ -37,6 +67,22 @@ impl Moments {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_clock_of_another_host_matters_only_after_an_absence() {
+        let mut contact = Contact::default();
+        let steady = [0, 10_000, 40_000, 70_001, 80_001].map(|now_ms| {
+            contact.renew(now_ms);
+            contact.is_steady(now_ms)
+        });
+        assert_eq!(steady, [false, true, true, false, true]);
+        assert!(!contact.is_steady(120_000), "the plan may come before the next lease");
+
+        let (mut moments, id) = (Moments::default(), VmId::from_u128(1));
+        moments.accept(&[(id, 1)].into());
+        moments.set_plan(&[(id, 1)].into(), 600_000);
+        assert_eq!(moments.missed(id), None);
+    }
 
     #[test]
     fn a_copy_that_arrives_late_or_fails_stays_failed_and_one_that_waits_does_not_fail() {

@@ -57,8 +57,8 @@ impl From<VolumeRefusal> for Failure {
             VolumeRefusal::Importing(name) => Self::conflict(text).suggest(format!(
                 "wait for it; if it was broken off: blixard volume rm {name}, and import it again"
             )),
-            VolumeRefusal::Copied { .. } => Self::conflict(text)
-                .suggest("try again when the copy is complete, or delete the copy if it fails"),
+            VolumeRefusal::Copied { copy, .. } => Self::conflict(text)
+                .suggest(format!("try again when the copy is complete; if it has failed: blixard volume rm {copy}")),
             VolumeRefusal::TooMany(_) => {
                 Self::no_capacity(text).suggest("delete volumes and snapshots that are no longer needed")
             }
