@@ -218,7 +218,7 @@ impl Kept {
     }
 
     /// The volume to delete next because of its age or the number of volumes, and the one to delete if space
-    /// is short. Disks without data go first, and then the oldest of the project that has most.
+    /// is short. Disks without data go first, and then the oldest of the project that has most to expire.
     pub fn oldest(&self, now_ms: u64) -> (Option<VmId>, Option<VmId>) {
         let volumes = self.volumes();
         let expiring = || volumes.values().filter(|(volume, _)| !volume.stays);
@@ -226,7 +226,7 @@ impl Kept {
         let oldest = here().min_by_key(|volume| (volume.since_ms, volume.id));
         let first_by = |weight: fn(&KeptVolume) -> u64| {
             let mut totals: BTreeMap<&str, u64> = BTreeMap::new();
-            for (volume, _) in volumes.values() {
+            for (volume, _) in expiring() {
                 let total = totals.entry(&volume.project).or_default();
                 *total = total.saturating_add(weight(volume));
             }
@@ -296,6 +296,9 @@ mod tests {
         assert_eq!(kept.list()[0].id, id(1));
         kept.volumes().get_mut(&id(1)).unwrap().0.size_bytes = 10_001;
         assert_eq!(kept.oldest(NOW), (Some(id(2)), Some(id(1))), "by number, and by size");
+        kept.volumes().get_mut(&id(1)).unwrap().0.stays = true;
+        kept.volumes().get_mut(&id(2)).unwrap().0.project = "bank".into();
+        assert_eq!(kept.oldest(NOW).1, Some(id(3)), "a disk that stays does not count");
     }
 
     #[test]
