@@ -220,6 +220,24 @@ actions! {
 }
 
 impl Action {
+    /// The action that does the same for the whole cluster. A `forbid` that names it also covers this one.
+    pub fn of_cluster(self) -> Option<Self> {
+        Some(match self {
+            Self::ProjectImageRead => Self::ImageRead,
+            Self::ProjectImageSave => Self::ImageSave,
+            Self::ProjectImageImport => Self::ImageImport,
+            Self::ProjectImagePull => Self::ImagePull,
+            Self::ProjectImageTag => Self::ImageTag,
+            Self::ProjectImagePrune => Self::ImagePrune,
+            Self::ProjectImageDelete => Self::ImageDelete,
+            Self::KeptDiskList => Self::KeptVolumeList,
+            Self::KeptDiskAttach => Self::KeptVolumeAttach,
+            Self::KeptDiskAdopt => Self::KeptVolumeAdopt,
+            Self::KeptDiskDelete => Self::KeptVolumeDelete,
+            _ => return None,
+        })
+    }
+
     /// The action with this name.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|action| action.name() == name)

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use cedar_policy::{ActionConstraint, AuthorizationError, Authorizer, EntityUid, Policy, PolicySet};
+use cedar_policy::{ActionConstraint, AuthorizationError, Authorizer, Effect, EntityUid, Policy, PolicySet};
 
 use crate::text::{ROLES, ROLES_NAME, parse};
 use crate::{Action, Principal, Resource, entities};
@@ -40,6 +40,8 @@ pub struct Policies {
     unreadable: Option<(String, String)>,
     /// Cedar evaluates each statement of a set, so each action has a set of only those that can apply.
     by_action: Vec<OnceLock<PolicySet>>,
+    /// For each action, the `forbid` statements that have its name.
+    naming: Vec<OnceLock<Self>>,
 }
 
 impl Policies {
@@ -54,8 +56,7 @@ impl Policies {
     }
 
     fn new<'a>(prefix: &str, policies: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
-        let by_action = Action::ALL.iter().map(|_| OnceLock::new()).collect();
-        let mut all = Self { statements: Vec::new(), unreadable: None, by_action };
+        let mut all = Self::of(Vec::new());
         for (name, text) in policies {
             let name = format!("{prefix}{name}");
             match parse(&name, text) {
@@ -64,6 +65,21 @@ impl Policies {
             }
         }
         all
+    }
+
+    fn of(statements: Vec<Policy>) -> Self {
+        let (by_action, naming) = Action::ALL.iter().map(|_| (OnceLock::new(), OnceLock::new())).unzip();
+        Self { statements, unreadable: None, by_action, naming }
+    }
+
+    /// The `forbid` statements that name an action in their scope or in a condition, if there are any.
+    fn forbidding(&self, action: Action) -> Option<&Self> {
+        let found = self.naming.get(action as usize)?.get_or_init(|| {
+            let name = format!("\"{action}\"");
+            let names_it = |one: &&Policy| one.effect() == Effect::Forbid && one.to_string().contains(&name);
+            Self::of(self.statements.iter().filter(names_it).cloned().collect())
+        });
+        (!found.statements.is_empty()).then_some(found)
     }
 
     fn about(&self, action: Action) -> Result<&PolicySet, Decision> {
@@ -97,6 +113,14 @@ pub fn decide(
     action: Action,
     resource: &Resource,
 ) -> Decision {
+    if let Some(wider) = action.of_cluster()
+        && let Some(forbidding) = cluster.forbidding(wider)
+    {
+        let decision = decide(forbidding, None, principal, wider, &Resource::of(wider, "", ""));
+        if decision != Decision::Unpermitted {
+            return decision;
+        }
+    }
     let (request, entities) = match entities::request(principal, action, resource) {
         Ok(both) => both,
         Err(reason) => return Decision::Failed { policy: ROLES_NAME.into(), reason },

@@ -8,6 +8,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_project_hides_a_common_image_and_cannot_change_it),
     case!(1, a_build_for_one_project_is_not_deployed_in_another),
     case!(1, the_images_of_a_project_stay_within_its_quota),
+    case!(1, a_forbid_that_names_an_action_of_the_cluster_also_holds_in_projects),
 ];
 
 fn a_project_cannot_use_the_image_of_another(c: &Cluster) {
@@ -79,4 +80,16 @@ fn the_images_of_a_project_stay_within_its_quota(c: &Cluster) {
     c.fails("blixard quota set -p shop --images 1M", "already has 3");
     c.good("blixard quota rm -p shop");
     shop.good(import("two"));
+}
+
+fn a_forbid_that_names_an_action_of_the_cluster_also_holds_in_projects(c: &Cluster) {
+    let (shop, tester) = (c.member("shop", "user"), c.member("test", "user"));
+    let text = r#"forbid (principal, action in Action::"administer", resource);
+        forbid (principal == Token::"shop-user", action, resource is Cluster)
+        when { action in [Action::"image:import", Action::"kept-volume:list"] };"#;
+    c.request("PUT", "/v1/policies/strict", serde_json::json!({ "text": text }).to_string().as_bytes());
+    tester.image("own", "own");
+    tester.good("blixard volume ls --kept");
+    shop.fails("tar -c version | blixard image import - --name own", "forbids project-image:import");
+    shop.fails("blixard volume ls --kept", "forbids kept-");
 }
