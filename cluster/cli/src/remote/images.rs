@@ -52,7 +52,7 @@ pub async fn is_own(context: &Context, name: &str) -> bool {
 pub async fn warn_if_hidden(context: &Context, image: &ImageView) {
     if image.project == COMMON && is_own(context, &image.name).await {
         context.output.note(&format!(
-            "Warning: project {} continues to use its own image {}; --private replaces that one",
+            "Warning: project {} continues to use its own image {}; replace or remove that one",
             context.project, image.name
         ));
     }

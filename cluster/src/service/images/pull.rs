@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::image::{COMMON, ImageSource, ImageView, PullEvent, PullImage, PullProgress};
 use blixard_api::reference::Reference;
-use blixard_api::{IDEMPOTENCY_HEADER, check_name, is_loopback};
+use blixard_api::{DEFAULT_PROJECT, IDEMPOTENCY_HEADER, check_name, is_loopback};
 use blixard_policy::Action;
 use blixard_registry::{Kind, RegistryError, Wanted};
 use bytes::Bytes;
@@ -318,7 +318,12 @@ impl Api {
         };
         let (named, other) = {
             let state = self.consensus.replica().state();
-            (state.image_of(owner, name).filter(same).cloned(), state.images_of(owner).find(same).cloned())
+            // A common image is recorded again, so that it gets its name back from the default project.
+            let is_hidden = owner == COMMON && state.own_image_called(DEFAULT_PROJECT, name).is_some();
+            (
+                state.image_of(owner, name).filter(same).filter(|_| !is_hidden).cloned(),
+                state.images_of(owner).find(same).cloned(),
+            )
         };
         // A node that was lost may have had the only copy of the content.
         let blobs = self.importer.blobs();

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, Digest};
+use blixard_api::DEFAULT_PROJECT;
+use blixard_api::image::COMMON;
 
 use super::image::split_image_key;
 use crate::level::{ATTACHMENT_LEVEL, IMAGE_LEVEL, NEEDS_LEVEL};
@@ -27,7 +29,22 @@ impl State {
         if let Some(old) = old {
             self.delete_kernels_of(&old);
         }
+        if image.project == COMMON {
+            self.uncover(&image.name);
+        }
         Ok(Answer::Image(image))
+    }
+
+    /// Takes the name of a new common image from the default project. Scripts and older clients that select
+    /// no project expect an import to replace their earlier build. That build stays under its digest.
+    fn uncover(&mut self, name: &str) {
+        let own = self.own_image_called(DEFAULT_PROJECT, name).filter(|_| name.parse::<Digest>().is_err());
+        let Some(own) = own.cloned() else { return };
+        self.images.remove(&own.key());
+        self.forget_version(Resource::Image(own.key()));
+        if !self.has_other_name(&own) {
+            self.images.put(ImageRecord { name: own.blob.digest.to_string(), ..own.as_ref().clone() });
+        }
     }
 
     /// An image that loses its last name stays under its digest while its content is needed. `image prune`

@@ -80,11 +80,6 @@ impl ImageRecord {
         self
     }
 
-    /// Whether the VMs of a project can use it.
-    pub fn is_usable_in(&self, project: &str) -> bool {
-        owners(project).any(|owner| owner == self.project)
-    }
-
     /// Its content.
     pub fn blobs(&self) -> impl Iterator<Item = BlobRef> + use<> {
         [self.blob].into_iter().chain(self.ext4)

@@ -46,6 +46,11 @@ fn a_project_hides_a_common_image_and_cannot_change_it(c: &Cluster) {
         user.run("--name web img:latest serve");
         user.has("web", "/version", version);
     }
+    c.good("tar -c version | blixard image import - --private --name built");
+    c.image("built", "imported");
+    c.run("--name web built serve");
+    c.has("web", "/version", "imported");
+    assert!(c.list("image ls").iter().any(|image| image["project"] == "default"), "it stays without a name");
 }
 
 fn a_build_for_one_project_is_not_deployed_in_another(c: &Cluster) {

@@ -160,6 +160,7 @@ pub async fn image(context: &Context, command: ImageCommand) -> Result<u8, CliEr
         ImageCommand::Tag(TagOptions { source, new }) => {
             let view =
                 context.client.tag_image(&owner_of(context, &source, true).await?, &source, &new).await?;
+            warn_if_hidden(context, &view).await;
             created(context.output, &view, &view.name)
         }
         ImageCommand::Prune(options) => prune(context, &options).await,
