@@ -293,7 +293,7 @@ pub struct NodeView {
     /// Milliseconds since it last replied to the leader. Only the leader knows this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub heard_ms_ago: Option<u64>,
-    /// In the response to its removal: the images and kernels that no other node was found to have.
+    /// In the response to its removal: the images, kernels and kept disks that no other node has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost_content: Vec<String>,
 }

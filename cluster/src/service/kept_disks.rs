@@ -376,7 +376,7 @@ impl Api {
     }
 
     /// The volumes that all nodes have kept, or only one of them.
-    async fn kept(&self, scope: Scope<'_>, only: Option<NodeId>) -> VolumeList {
+    pub(in crate::service) async fn kept(&self, scope: Scope<'_>, only: Option<NodeId>) -> VolumeList {
         let is_wanted = only.is_none_or(|only| only == self.consensus.node());
         let (answers, unanswered) = self.ask_others::<VolumeList>(only, "/v1/volumes").await;
         let mut items = if is_wanted { self.kept_here() } else { Vec::new() };

@@ -29,7 +29,7 @@ pub enum NodeCommand {
     ///
     /// The command waits until other nodes have the images and kernels of a living node.
     Rm {
-        /// Do not wait: give up the images and kernels that no other node has
+        /// Do not wait: give up the images, kernels and kept disks that no other node has
         #[arg(long)]
         force: bool,
         /// Longest time to wait for each node
@@ -189,8 +189,9 @@ pub async fn node(context: &Context, command: NodeCommand) -> Result<u8, CliErro
                 output.line(&removed.name)?;
                 if !removed.lost_content.is_empty() {
                     let lost = removed.lost_content.join(", ");
-                    output
-                        .note(&format!("No other node that responds has {lost}. Pull or import them again."));
+                    output.note(&format!(
+                        "No other node that responds has {lost}. Keep its disk until you have replaced them."
+                    ));
                 }
                 if removed.role != NodeRole::Learner {
                     output.note(&format!(

@@ -88,17 +88,31 @@ async fn await_copies(
         let Ok(record) = api.consensus.replica().state().removable_node(node) else { return Ok(Vec::new()) };
         let mut search = Search { api, silent: BTreeSet::new() };
         let last = search.last_copies(&record, copies).await;
-        let is_dead = search.silent.contains(&node)
-            && record.offer.status != NodeStatus::Up
-            && record.offer.expected_by_ms <= api.consensus.clock().now_ms();
-        if last.is_empty() || force || is_dead {
-            return Ok(names(&last));
+        let is_dead = search.silent.contains(&node) && record.offer.status == NodeStatus::Down;
+        let disks = staying_disks(api, &record).await;
+        if (last.is_empty() && disks.is_empty()) || force || is_dead {
+            return Ok([names(&last), disks].concat());
         }
+        // The disk of a VM that has just moved begins to expire within that time.
         if Instant::now() >= end {
-            return Err(refusal(&record.name, &last));
+            let name = &record.name;
+            let Some(first) = disks.first() else { return Err(refusal(name, &last)) };
+            let text = format!("the node has {first}, which does not expire, and {} more", disks.len() - 1);
+            return Err(Failure::conflict(text).suggest(format!(
+                "save or delete them: blixard volume ls --kept --node {name}; or: blixard node rm --force {name}"
+            )));
         }
         tokio::time::sleep(LOOK_PAUSE).await;
     }
+}
+
+/// The kept disks of a node that may be the only copies of their data.
+async fn staying_disks(api: &Api, node: &NodeRecord) -> Vec<String> {
+    if node.offer.status == NodeStatus::Down {
+        return Vec::new();
+    }
+    let disks = api.kept(None, Some(node.id)).await.items;
+    disks.iter().filter(|disk| disk.stays).map(|disk| format!("the kept disk {}", disk.id)).collect()
 }
 
 fn names(content: &[Named]) -> Vec<String> {
