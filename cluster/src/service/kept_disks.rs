@@ -483,7 +483,8 @@ impl Api {
 
     pub(crate) async fn attach_here(self: &Arc<Self>, id: VmId, vm: VmId) -> Replied<Empty> {
         let seen = self.local.host().seen;
-        let image = seen.and_then(|seen| seen.report.kept.iter().find(|kept| kept.id == id)?.image);
+        let kept = seen.and_then(|seen| seen.report.kept.iter().find(|kept| kept.id == id).cloned());
+        let (image, project) = kept.map(|kept| (kept.image, kept.project)).unwrap_or_default();
         let api = Arc::clone(self);
         let attach = async move {
             let attached = api.ask_agent(move |agent| agent.attach_volume(id, vm)).await;
@@ -491,8 +492,7 @@ impl Api {
                 next_step(failure, "stop the VM, and look for the volume with blixard volume ls")
             })
         };
-        disk_image::with_image(self, vm, image.map(Into::into), attach).await?;
-        self.note_given_disk(vm).await?;
+        disk_image::with_image(self, vm, image.map(Into::into), project, attach).await?;
         self.await_kept().await;
         Ok(Reply::new(Empty {}))
     }

@@ -42,47 +42,55 @@ pub(in crate::service) async fn admit(
 }
 
 /// Runs `exchange`, which gives a VM of this node another disk, and then changes the VM's image. If that
-/// change is not possible, the VM keeps its disk.
+/// change is not possible, the VM keeps its disk. `project` is that of the other disk.
 pub(in crate::service) async fn with_image(
     api: &Shared,
     vm: VmId,
     image: Option<DiskImage>,
+    project: String,
     exchange: impl Future<Output = Result<(), Failure>> + Send + 'static,
 ) -> Result<(), Failure> {
-    let Some(image) = image.filter(|_| api.feature_level() >= ATTACHMENT_LEVEL) else {
-        return exchange.await;
-    };
-    api.catch_up().await?;
-    prepare(api, vm, &image).await?;
+    let image = image.filter(|_| api.feature_level() >= ATTACHMENT_LEVEL);
+    if let Some(image) = &image {
+        api.catch_up().await?;
+        prepare(api, vm, image, &project).await?;
+    }
     let api = Arc::clone(api);
-    // The task continues if the client leaves between the two changes.
-    let both = tokio::spawn(async move {
+    // The task continues if the client leaves between the changes.
+    let all = tokio::spawn(async move {
         exchange.await?;
-        for _ in 1..TRIES_MAX {
-            if change(&api, vm, &image).await.is_ok() {
-                return Ok(());
-            }
-            tokio::time::sleep(TRY_PAUSE).await;
-        }
-        change(&api, vm, &image).await.map_err(|failure| {
-            let text = format!("the VM has got the disk, but not its image: {}", failure.body.message);
-            tracing::warn!(%vm, image = %image.blob.digest, "{text}");
-            Failure::conflict(text)
-                .suggest(format!("blixard update --now --image {} {vm}", image.blob.digest))
-        })
+        let changed = match &image {
+            Some(image) => change(&api, vm, image, &project).await,
+            None => Ok(()),
+        };
+        changed.and(api.note_given_disk(vm).await)
     });
-    both.await.map_err(|error| Failure::internal(format!("the exchange of a disk failed: {error}")))?
+    all.await.map_err(|error| Failure::internal(format!("the exchange of a disk failed: {error}")))?
 }
 
-async fn change(api: &Api, vm: VmId, image: &DiskImage) -> Result<(), Failure> {
-    match prepare(api, vm, image).await? {
+async fn change(api: &Api, vm: VmId, image: &DiskImage, project: &str) -> Result<(), Failure> {
+    for _ in 1..TRIES_MAX {
+        if try_change(api, vm, image, project).await.is_ok() {
+            return Ok(());
+        }
+        tokio::time::sleep(TRY_PAUSE).await;
+    }
+    try_change(api, vm, image, project).await.map_err(|failure| {
+        let text = format!("the VM has got the disk, but not its image: {}", failure.body.message);
+        tracing::warn!(%vm, image = %image.blob.digest, "{text}");
+        Failure::conflict(text).suggest(format!("blixard update --now --image {} {vm}", image.blob.digest))
+    })
+}
+
+async fn try_change(api: &Api, vm: VmId, image: &DiskImage, project: &str) -> Result<(), Failure> {
+    match prepare(api, vm, image, project).await? {
         Some(command) => api.propose(None, command).await.map(drop),
         None => Ok(()),
     }
 }
 
 /// The checked command that gives a VM this image; `None` if it has it.
-async fn prepare(api: &Api, id: VmId, image: &DiskImage) -> Result<Option<Command>, Failure> {
+async fn prepare(api: &Api, id: VmId, image: &DiskImage, project: &str) -> Result<Option<Command>, Failure> {
     let (vm, name, is_known) = {
         let state = api.consensus.replica().state();
         let vm = state.vm(id).cloned().ok_or(Refusal::NoVm)?;
@@ -91,7 +99,7 @@ async fn prepare(api: &Api, id: VmId, image: &DiskImage) -> Result<Option<Comman
         (vm, name, is_known)
     };
     if !is_known {
-        register(api, &vm, image.blob).await?;
+        register(api, &vm, image.blob, project).await?;
     }
     let mut update = api.patched(&vm, &json!({ "spec": { "image": name } }), Client::Current)?;
     // Another user may start the VM between the two changes.
@@ -106,7 +114,7 @@ async fn prepare(api: &Api, id: VmId, image: &DiskImage) -> Result<Option<Comman
 
 /// Records the image below a kept disk under its digest. The disk may come from another project, or be newer
 /// than a restored backup. If no record has the image's settings, it gets those of the VM's present image.
-async fn register(api: &Api, vm: &VmRecord, blob: BlobRef) -> Result<(), Failure> {
+async fn register(api: &Api, vm: &VmRecord, blob: BlobRef, project: &str) -> Result<(), Failure> {
     let (blobs, digest) = (api.importer.blobs().clone(), blob.digest);
     let head = tokio::task::spawn_blocking(move || {
         let mut head = vec![0; HEAD];
@@ -120,7 +128,7 @@ async fn register(api: &Api, vm: &VmRecord, blob: BlobRef) -> Result<(), Failure
     })?;
     let record = {
         let state = api.consensus.replica().state();
-        let same = state.images().find(|image| image.blobs().any(|other| other == blob));
+        let same = state.image_in(project, &digest.to_string());
         let model = same.or_else(|| state.image_in(&vm.project, &vm.pins.image.digest.to_string()));
         ImageRecord {
             name: digest.to_string(),

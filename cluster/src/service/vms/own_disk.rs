@@ -39,7 +39,13 @@ pub(super) fn default_node_loss(
 impl Api {
     /// Records that the agent has given a disk to a VM. Reports show only the disks of VMs that have run.
     pub(in crate::service) async fn note_given_disk(&self, id: VmId) -> Result<(), Failure> {
-        let epoch = self.consensus.replica().state().vm(id).filter(|vm| !vm.has_volume).map(|vm| vm.epoch);
+        let epoch = self
+            .consensus
+            .replica()
+            .state()
+            .vm(id)
+            .filter(|vm| !vm.has_volume || vm.ran_with.is_some())
+            .map(|vm| vm.epoch);
         if let Some(epoch) = epoch.filter(|_| self.feature_level() >= OWN_DISK_LEVEL) {
             self.propose(None, Command::Vm { id, epoch, change: VmChange::GivenDisk }).await?;
         }

@@ -287,8 +287,7 @@ pub(crate) async fn restore_here(api: &Shared, volume: &VolumeRecord, vm: VmId) 
         let restored = own.ask_agent(move |agent| agent.restore_volume(id, vm)).await;
         restored.map_err(|failure| next_step(failure, "stop the VM first: blixard stop VM"))
     };
-    disk_image::with_image(api, vm, volume.image().cloned(), restore).await?;
-    api.note_given_disk(vm).await?;
+    disk_image::with_image(api, vm, volume.image().cloned(), volume.project.clone(), restore).await?;
     api.await_kept().await;
     Ok(Reply::new(Empty {}))
 }

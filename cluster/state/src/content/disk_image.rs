@@ -34,6 +34,9 @@ impl VolumeRecord {
 impl State {
     /// The image below the present disk of a VM, if the feature level allows to record it.
     pub(crate) fn image_below(&self, vm: &VmRecord) -> Option<DiskImage> {
+        if let Some((_, image)) = vm.ran_with.as_deref().filter(|(start, _)| *start == vm.start) {
+            return Some(image.clone());
+        }
         let config = vm.config();
         (self.feature_level() >= NEEDS_LEVEL)
             .then(|| DiskImage { blob: config.pins.image, name: config.spec.image.clone() })

@@ -47,7 +47,8 @@ pub(crate) fn in_use<'a>(mut users: impl Iterator<Item = User<'a>>) -> Result<()
 impl State {
     /// The users that can refer to the images of this owner.
     fn users<'a>(&'a self, owner: &'a str) -> impl Iterator<Item = User<'a>> {
-        let vms = self.vms().map(|vm| User::Vm(vm));
+        let everywhere = (owner == COMMON).then(|| self.vms()).into_iter().flatten();
+        let vms = everywhere.chain(self.vms_of(owner, None)).map(|vm| User::Vm(vm));
         let jobs = self.jobs().map(|job| User::Job(job));
         let applications = self.rollouts().map(|record| User::Application(record));
         let snapshots = self.volumes.values().map(|volume| User::Snapshot(volume));

@@ -1,3 +1,5 @@
+//! What rollouts and jobs need.
+
 use blixard_api::image::COMMON;
 use blixard_api::rollout::progress::{Advance, Trial};
 use serde_json::{Value, json};

@@ -322,6 +322,7 @@ impl Content {
             running: None,
             special: None,
             saved_volumes: Vec::new(),
+            ran_with: None,
         }
     }
 }

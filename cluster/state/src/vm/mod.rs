@@ -28,6 +28,7 @@ use blixard_vmm_api::health::{Health, HealthCheck};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
+use crate::content::disk_image::DiskImage;
 use crate::table::Record;
 use crate::vm::running::{Running, SpecialStart};
 use crate::volume::saved::SavedVolume;
@@ -156,6 +157,10 @@ pub struct VmRecord {
     /// The named volumes of its parent, if it is a suspended fork. Recorded from feature level 14 on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub saved_volumes: Vec<SavedVolume>,
+    /// The start after which its image was changed, and the image that its disk has until the next one.
+    /// Recorded from feature level 18 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ran_with: Option<Box<(u64, DiskImage)>>,
 }
 
 impl Record for VmRecord {

@@ -31,7 +31,7 @@ impl State {
             VmChange::Place { node } => self.place(vm, *node),
             VmChange::Restart { start } => self.restart(vm, *start),
             VmChange::Unhealthy { start } => self.unhealthy(vm, *start, now_ms),
-            VmChange::GivenDisk => self.note_given_disk(vm),
+            VmChange::GivenDisk => self.note_given_disk(VmRecord { ran_with: None, ..vm }),
             VmChange::Hold => self.hold(vm),
             VmChange::Remove(ending) => self.auto_remove(vm, *ending),
         }

@@ -169,6 +169,9 @@ impl State {
             return Err(UpdateRefusal::Shrinks { name: before.name, has: before.spec.disk_mib }.into());
         }
         self.renew_content(&before, &mut vm, update)?;
+        if before.has_volume && vm.pins.image != before.pins.image {
+            vm.ran_with = self.image_below(&before).map(|image| Box::new((before.start, image)));
+        }
         self.check_secrets(Some(&before), &vm)?;
         let image = self.image_in(&before.project, &vm.pins.image.digest.to_string()).cloned();
         self.give_ports(&mut vm, image.as_ref().map_or(&[], |image| &image.config.exposed_ports))?;

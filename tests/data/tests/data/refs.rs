@@ -10,6 +10,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_kept_disk_brings_its_image_into_another_project),
     case!(1, an_application_without_replicas_keeps_what_it_needs_until_it_is_deleted),
     case!(1, a_forced_removal_of_a_node_names_what_is_lost),
+    case!(2, a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force),
 ];
 
 fn a_network_stays_while_a_job_needs_it(c: &Cluster) {
@@ -28,6 +29,12 @@ fn a_snapshot_keeps_its_image_and_a_restore_returns_to_it(c: &Cluster) {
     c.has("web", "/version", "two");
     c.good("blixard image prune -f");
     c.says("blixard restore --stop web before", "app:1, instead of app:2");
+    c.has("web", "/version", "one");
+
+    // Until its next start, a stopped VM has a disk over its earlier image, or over that of a snapshot.
+    c.good("blixard stop web; blixard update --pull never --image app:2 web; blixard snapshot web stopped");
+    c.good("blixard start web; blixard stop web; blixard restore web stopped; blixard snapshot web restored");
+    c.good("blixard restore web restored; blixard start web");
     c.has("web", "/version", "one");
 }
 
@@ -107,4 +114,12 @@ fn a_node_is_removed_only_when_its_images_are_elsewhere(c: &Cluster) {
     c.power_off(&[1]);
     c.on(2).good("blixard image save big -o saved.tar");
     c.on(2).run("big serve");
+}
+
+fn a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force(c: &Cluster) {
+    c.run("--name db --constraint node=n2 img serve");
+    c.request("DELETE", "/v1/projects/default/vms/db?force=true&keep_disk=stays", &[]);
+    c.until("blixard volume ls --kept | grep db");
+    c.fails("blixard node rm n2", "does not expire");
+    c.says("blixard node rm --force n2", "the kept disk");
 }
