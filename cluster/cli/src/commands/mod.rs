@@ -8,7 +8,6 @@ pub mod console;
 pub mod cp;
 pub mod dev;
 pub mod doctor;
-mod drain;
 pub mod events;
 pub mod exec;
 pub mod fork;

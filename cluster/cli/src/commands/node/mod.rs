@@ -1,12 +1,13 @@
 //! `node`: the nodes of the cluster.
 
+mod drain;
+
 use std::time::Duration;
 
 use blixard_api::cluster::{NodeRole, NodeRoom, NodeState, NodeView};
 use blixard_api::placement::{NodePolicy, Taint};
 use clap::{Args, Subcommand};
 
-use super::drain;
 use crate::error::CliError;
 use crate::output::Table;
 use crate::output::results::list;
