@@ -62,7 +62,7 @@ pub struct QuotaView {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageQuota {
-    /// Their size in MiB. Absent means no limit.
+    /// Their size in MiB. Without it, images may have as much as `disk_mib` of the quota.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit_mib: Option<u64>,
 }

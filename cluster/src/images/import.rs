@@ -21,6 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::blobs::{BlobError, BlobStore};
 use super::pull::Pulls;
 use super::room::Room;
+use super::turns::Turns;
 use crate::clock;
 use crate::state::ImageRecord;
 use crate::state::content::keepers::Needed;
@@ -175,6 +176,7 @@ pub struct Importer {
     /// Limits how many images are converted at the same time.
     conversions: Arc<Semaphore>,
     pulls: Option<Arc<Pulls>>,
+    pub(crate) turns: Turns,
 }
 
 /// One import. Sweeps do not remove its content until it is dropped, which must be after a record
@@ -196,7 +198,19 @@ impl Importer {
                 .map(|places| Arc::new(Semaphore::new(places)));
         let conversions = Arc::new(Semaphore::new(CONVERSIONS_MAX));
         let (init, unnamed) = (Arc::new(init), Arc::default());
-        Self { blobs, init, unnamed, uploads, saves, fetches, imports, exports, conversions, pulls: None }
+        Self {
+            blobs,
+            init,
+            unnamed,
+            uploads,
+            saves,
+            fetches,
+            imports,
+            exports,
+            conversions,
+            pulls: None,
+            turns: Turns::default(),
+        }
     }
 
     /// Lets the importer also pull images.

@@ -11,6 +11,7 @@ pub mod registries;
 pub(crate) mod room;
 pub(crate) mod save;
 mod tasks;
+mod turns;
 pub(crate) mod upload;
 
 pub use import::{FREE_BYTES_MIN, Import, ImportFailure, Importer, UPLOADS_MAX};

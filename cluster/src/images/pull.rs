@@ -154,7 +154,9 @@ impl Pulls {
         room: Room,
     ) -> Step<Pulled> {
         let (pulls, importer) = (Arc::clone(self), importer.clone());
-        self.contents.join((owner.to_owned(), image.digest.clone()), |progress| async move {
+        let owner = owner.to_owned();
+        self.contents.join((owner.clone(), image.digest.clone()), |progress| async move {
+            let _turn = importer.turns.take(&owner).await;
             let begin = Instant::now();
             let pulled = pulls.import(importer, wanted, &image, room, &progress).await;
             meters::PULLS.add(&[meters::result(&pulled)], 1);

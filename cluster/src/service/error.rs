@@ -245,6 +245,7 @@ impl From<Refusal> for Failure {
                 "remove VMs of the project, or let an operator raise its quota: blixard quota set -p {project}"
             )),
             Refusal::OverImageQuota { .. } => Self::no_capacity(text).suggest(OVER_IMAGE_QUOTA),
+            Refusal::DigestAsName(_) => Self::conflict(text).suggest("choose another name"),
             Refusal::TooManyImages { .. } => {
                 Self::no_capacity(text).suggest("remove unused images: blixard image prune --private")
             }

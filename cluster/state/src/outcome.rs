@@ -189,6 +189,9 @@ pub enum Refusal {
         /// How much the project would use.
         total: u64,
     },
+    /// The name for an image is the digest of other content.
+    #[error("{0} is the digest of another image")]
+    DigestAsName(String),
     /// The maximum number of images is reached.
     #[error("the limit of {limit} images of {of} is reached")]
     TooManyImages {

@@ -43,7 +43,7 @@ pub struct QuotaSetOptions {
     /// Writable disks of all VMs, volumes, snapshots and kept disks, for example 1T
     #[arg(long, value_name = "SIZE", value_parser = size)]
     disk: Option<Limit>,
-    /// Images of the project, for example 20G
+    /// Images of the project, for example 20G [default: as much as --disk]
     #[arg(long, value_name = "SIZE", value_parser = size)]
     images: Option<Limit>,
 }
@@ -119,7 +119,7 @@ fn table(views: &[QuotaView]) -> String {
             of(used.vcpus, quota.vcpus, ""),
             of(used.memory_mib, quota.memory_mib, " MiB"),
             of(used.disk_mib, quota.disk_mib, " MiB") + &kept,
-            of(images_used_mib.unwrap_or(0), *images_limit_mib, " MiB"),
+            of(images_used_mib.unwrap_or(0), images_limit_mib.or(quota.disk_mib), " MiB"),
         ]);
     }
     table.render()

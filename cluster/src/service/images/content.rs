@@ -124,6 +124,7 @@ pub async fn upload<C: Content>(cx: &Context, name: String, body: ByteStream) ->
         return content_answer::<C>(api, StatusCode::CREATED, revision, kept);
     }
     api.check_below_image_limit::<C>(&cx.project, &name).await?;
+    let _turn = api.importer.turns.take(&cx.project).await;
     let room = api.room_for_image(&cx.project, &name).await?;
     room.check(body.length().unwrap_or(0)).map_err(|failure| uploads::refused(&failure))?;
     let owner = cx.project.clone();

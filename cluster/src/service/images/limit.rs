@@ -95,7 +95,8 @@ impl Api {
         put: &Command,
         held: H,
     ) -> Result<T, Failure> {
-        let refusals = [StatusCode::PRECONDITION_FAILED, StatusCode::INSUFFICIENT_STORAGE];
+        let refusals =
+            [StatusCode::CONFLICT, StatusCode::PRECONDITION_FAILED, StatusCode::INSUFFICIENT_STORAGE];
         if result.as_ref().is_err_and(|failure| refusals.contains(&failure.status)) {
             self.discard(put, held).await;
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use blixard_agent_api::BlobRef;
+use blixard_agent_api::{BlobRef, Digest};
 use blixard_api::image::COMMON;
 
 use super::ProjectRecord;
@@ -25,6 +25,11 @@ impl State {
         self.projects.get(project)?.images_mib
     }
 
+    /// A project whose disks are limited must not fill the hosts with images instead.
+    fn image_limit(&self, project: &str) -> Option<u64> {
+        self.image_quota(project).or(self.quota(project).disk_mib)
+    }
+
     /// How many MiB the images of a project have together.
     pub fn image_usage(&self, project: &str) -> u64 {
         bytes(self.images_of(project).map(|image| image.blob)).div_ceil(MIB)
@@ -38,7 +43,7 @@ impl State {
         let replaced = self.image_of(project, name).map(|image| image.blob);
         self.check_image_count(project, usize::from(replaced.is_none()))?;
         let others = self.images_of(project).map(|image| image.blob).filter(|blob| Some(*blob) != replaced);
-        Ok(self.image_quota(project).map(|mib| mib.saturating_mul(MIB).saturating_sub(bytes(others))))
+        Ok(self.image_limit(project).map(|mib| mib.saturating_mul(MIB).saturating_sub(bytes(others))))
     }
 
     /// Checks whether its owner may store an image. `kept` is what stays of the one that it replaces.
@@ -48,9 +53,13 @@ impl State {
         kept: Option<&ImageRecord>,
     ) -> Result<(), Refusal> {
         let project = &image.project;
+        // An image that is kept under that digest would replace the record, whose content would not count.
+        if project != COMMON && image.name.parse().is_ok_and(|named: Digest| named != image.blob.digest) {
+            return Err(Refusal::DigestAsName(image.name.clone()));
+        }
         let is_new = self.images_of(project).all(|other| other.name != image.name);
         self.check_image_count(project, usize::from(is_new || kept.is_some()))?;
-        let Some(limit) = self.image_quota(project) else { return Ok(()) };
+        let Some(limit) = self.image_limit(project) else { return Ok(()) };
         let others = self.images_of(project).filter(|other| other.name != image.name).map(|other| other.blob);
         let total = bytes(others.chain([image.blob]).chain(kept.map(|kept| kept.blob))).div_ceil(MIB);
         if total > limit {

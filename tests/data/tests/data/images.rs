@@ -85,6 +85,9 @@ fn the_images_of_a_project_stay_within_its_quota(c: &Cluster) {
     c.fails("blixard quota set -p shop --images 1M", "already has 3");
     c.good("blixard quota rm -p shop");
     shop.good(import("two"));
+    shop.fails(import(&format!("sha256:{:064}", 1)), "digest of another image");
+    c.good("blixard quota set -p shop --disk 5M");
+    shop.fails(import("three"), "may have 5 MiB of images");
 }
 
 fn a_forbid_that_names_an_action_of_the_cluster_also_holds_in_projects(c: &Cluster) {
