@@ -54,7 +54,8 @@ fn a_host_that_boots_late_after_a_power_failure_keeps_its_vms(c: &Cluster) {
     c.good("blixard node uncordon n1 n2; blixard exec db put /file orders; blixard exec db sync");
     c.power_off(&[1, 2, 3]);
     c.boot(&[1, 2]);
-    stays(12, "db waits for n3", || c.vm("db")["node"] == "n3");
+    c.until("grep -rq --include='*.log' 'missing since an outage' 1 2");
+    stays(3, "db waits for n3", || c.vm("db")["node"] == "n3");
     c.boot(&[3]);
     until("db has started again", || c.vm("db")["start"] == 2);
     c.has("db", "/file", "orders");
