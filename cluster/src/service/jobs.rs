@@ -155,6 +155,10 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
     )?;
     let before =
         api.consensus.replica().state().job_named(project, &new.name).filter(|_| new.replace).cloned();
+    // These settings decide how many VMs with the job's privileges run at once.
+    let before = before.filter(|job| {
+        job.settings.overlap == new.settings.overlap && job.settings.schedule == new.settings.schedule
+    });
     privileges::confine(
         &cx.caller,
         api.feature_level(),

@@ -76,6 +76,17 @@ fn tolerations_need_a_permission(c: &Cluster) {
         admin.fails(format!("blixard {words}"), "vm:tolerate");
     }
     admin.good("blixard update --now -m 128M old");
+    c.in_project("test")
+        .good("blixard run --pull never --name train --schedule @yearly --toleration gpu img");
+    let job = admin.get("jobs/train");
+    for (overlap, answer) in [("skip", r#""name":"train""#), ("allow", "vm:tolerate")] {
+        let mut changed =
+            serde_json::json!({"id": job["id"], "spec": job["spec"], "settings": job["settings"]});
+        changed["settings"]["overlap"] = overlap.into();
+        admin.write("job", changed.to_string());
+        let put = r#"curl -sk -X PUT --data-binary @job -H "Authorization: Bearer $BLIXARD_TOKEN""#;
+        admin.says(format!("{put} $BLIXARD_HOST/v1/projects/test/jobs/train"), answer);
+    }
     let policy =
         serde_json::json!({"text": r#"permit (principal, action == Action::"vm:tolerate", resource);"#});
     c.request("PUT", "/v1/policies/taints", policy.to_string().as_bytes());
