@@ -73,6 +73,7 @@ const REMOVALS: &[&str] = &[
     "token rm admin viewer expired",
     "cluster token rm $(blixard cluster token ls -q)",
     "quota rm",
+    "volume rm $(blixard volume ls --kept -q)",
     "image prune -f",
     "kernel rm default",
 ];
