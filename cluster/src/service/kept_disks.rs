@@ -407,7 +407,7 @@ impl Api {
         let counts_already = state
             .kept_disks_on(vm.node)
             .any(|disk| Some(disk.id) == kept && disk.project == vm.project && disk.may_have_data);
-        Ok(state.check_beside_kept(&vm.project, if counts_already { 0 } else { has })?)
+        if counts_already { Ok(()) } else { Ok(state.check_replacement(&vm.project, 0)?) }
     }
 
     /// Waits until the state has the kept disks of this host, so that the caller's next request finds the

@@ -80,7 +80,7 @@ impl From<VolumeRefusal> for Failure {
             VolumeRefusal::KeptOverQuota { project, kept, total, .. } => {
                 let raise = format!("let an operator raise the quota: blixard quota set -p {project} --disk {total}M");
                 Self::no_capacity(text).suggest(if kept == 0 {
-                    format!("the replaced disk is kept and needs room: delete a snapshot or volume, or {raise}")
+                    format!("delete a snapshot or volume, or {raise}")
                 } else {
                     format!("delete kept disks that you no longer need (blixard volume ls --kept -p {project}, blixard volume rm -p {project} ID), or {raise}")
                 })

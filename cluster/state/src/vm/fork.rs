@@ -153,10 +153,9 @@ impl State {
             ..vm.clone()
         });
         self.has_room_to_change(&before, &vm)?;
+        self.check_replacement(&vm.project, 0)?;
         if with_volumes {
             self.restore_volumes(&before, &vm, from, fork.snapshot, now_ms)?;
-        } else {
-            self.check_beside_kept(&vm.project, before.spec.disk_mib)?;
         }
         self.unindex(&before);
         self.index(&vm);

@@ -136,8 +136,11 @@ impl State {
         let node = found.as_ref().map(|of| of.node).or(new.node);
         let more = size_mib.saturating_sub(old.as_ref().map_or(0, |old| old.size_mib));
         self.check_without_kept(&new.project, disk_usage(more))?;
-        // The volume that this one replaces becomes a kept disk.
-        self.check_beside_kept(&new.project, size_mib.saturating_sub(self.adopted_mib(new)))?;
+        if old.is_some() {
+            self.check_replacement(&new.project, more)?;
+        } else {
+            self.check_beside_kept(&new.project, size_mib.saturating_sub(self.adopted_mib(new)))?;
+        }
         if let Some(node) = node {
             if !self.nodes.contains_key(&node) {
                 return Err(Refusal::NoNode(node));

@@ -151,7 +151,16 @@ impl State {
     /// # Errors
     /// [`VolumeRefusal::KeptOverQuota`].
     pub fn check_beside_kept(&self, project: &str, more_mib: u64) -> Result<(), Refusal> {
-        let Some(limit) = self.kept_limit(project).filter(|_| more_mib > 0) else { return Ok(()) };
+        if more_mib == 0 { Ok(()) } else { self.check_replacement(project, more_mib) }
+    }
+
+    /// Checks whether a project may replace disks by ones that are `more_mib` larger. The replaced disks need
+    /// no room, so that a project with a full quota can restore once.
+    ///
+    /// # Errors
+    /// [`VolumeRefusal::KeptOverQuota`].
+    pub fn check_replacement(&self, project: &str, more_mib: u64) -> Result<(), Refusal> {
+        let Some(limit) = self.kept_limit(project) else { return Ok(()) };
         let kept = self.kept_mib(project);
         let total = self.usage(project).disk_mib.saturating_add(kept).saturating_add(more_mib);
         if total <= limit {

@@ -57,13 +57,14 @@ fn is_over(outcome: &Outcome) -> bool {
 #[test]
 fn a_replaced_volume_counts_once_before_and_after_its_report() {
     let mut cluster = Cluster::new(16);
-    limit(&mut cluster, 128);
+    limit(&mut cluster, 64);
     volume(&mut cluster, 1, "data", "replace").unwrap();
     volume(&mut cluster, 2, "data", "replace").unwrap();
     report(&mut cluster, 0, vec![]);
     assert!(is_over(&volume(&mut cluster, 3, "data", "replace")));
     report(&mut cluster, u64::MAX, vec![disk(1)]);
     assert_eq!(cluster.state.kept_mib("default"), 64);
+    limit(&mut cluster, 128);
     assert!(is_over(&volume(&mut cluster, 9, "other", "kept")));
     volume(&mut cluster, 1, "old", "kept").unwrap();
     report(&mut cluster, u64::MAX, vec![]);

@@ -148,8 +148,6 @@ impl State {
             replaced.push((old, new));
         }
         self.check_usage(&vm.project, more)?;
-        // The old volumes and the VM's own disk become kept disks.
-        self.check_beside_kept(&vm.project, total_mib.saturating_add(before.spec.disk_mib))?;
         self.check_disk(vm.node, total_mib, 0)?;
         for (old, new) in replaced {
             self.set_aside(&old, new.id);

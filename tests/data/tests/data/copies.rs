@@ -13,6 +13,7 @@ pub const ALL: &[Case] = &[
     case!(1, snapshots_fail_if_the_agent_was_away).long(),
     case!(0, restores_of_one_project_do_not_evict_the_kept_disks_of_another).long(),
     case!(2, kept_disks_count_for_their_project_and_only_its_users_reach_them),
+    case!(1, a_vm_runs_after_a_restore_with_a_full_quota),
     case!(1, a_quota_stops_no_routine_cycle_and_no_rollout_halfway),
     case!(1, a_wrong_job_or_a_missing_right_is_found_before_the_first_removal),
     case!(1, a_forced_removal_flushes_the_volumes),
@@ -134,11 +135,12 @@ fn a_guest_that_ignores_a_stop_flushes_before_it_is_killed(c: &Cluster) {
 fn kept_disks_count_for_their_project_and_only_its_users_reach_them(c: &Cluster) {
     let (shop, bank) = (c.member("shop", "user"), c.member("bank", "user"));
     let kept = || shop.good("blixard -q volume ls --kept").trim().to_owned();
-    c.good("blixard quota set -p shop --disk 192M");
+    c.good("blixard quota set -p shop --disk 128M");
     shop.run("--name db --constraint node=n2 img serve");
     shop.good("blixard snapshot db s; blixard exec db put /file orders; blixard restore --stop db s");
+    shop.has("db", "/file", "-");
     shop.fails("blixard restore --stop db s", "volume ls --kept");
-    shop.says("blixard quota show", "192/192 MiB (64 kept)");
+    shop.says("blixard quota show", "192/128 MiB (64 kept)");
 
     let id = kept();
     assert!(bank.list("volume ls --kept").is_empty());
@@ -156,6 +158,7 @@ fn kept_disks_count_for_their_project_and_only_its_users_reach_them(c: &Cluster)
     shop.good("blixard volume restore data s");
     shop.fails("blixard volume restore data s", "quota");
     until("the old volume is listed", || !kept().is_empty());
+    c.good("blixard quota set -p shop --disk 192M");
     shop.good(format!("blixard volume adopt {} old", kept()));
     until("it counts once", || shop.get("quota")["used"]["disk_mib"] == 192);
 }
@@ -193,4 +196,20 @@ fn a_wrong_job_or_a_missing_right_is_found_before_the_first_removal(c: &Cluster)
     c.write("app.yaml", vms.replace("serve", "work"));
     shop.fails("blixard apply --prune -f app.yaml", "vm:update");
     assert_eq!(shop.vm("db")["phase"], "running");
+}
+
+fn a_vm_runs_after_a_restore_with_a_full_quota(c: &Cluster) {
+    c.good("blixard volume create --size 64M data");
+    c.run("--name db -v data:/data img serve");
+    c.good("blixard exec db put /data/file good; blixard volume snapshot data s");
+    c.good("blixard snapshot --memory db all");
+    c.good(format!("blixard quota set --disk {}M", c.get("quota")["used"]["disk_mib"]));
+    for restore in ["volume restore data s", "restore db all"] {
+        c.good(format!("blixard exec db put /data/file bad; blixard stop db; blixard {restore}"));
+        c.good("blixard start db");
+        c.has("db", "/data/file", "good");
+        c.fails(format!("blixard stop db; blixard {restore}"), "volume ls --kept");
+        c.until("blixard volume rm $(blixard -q volume ls --kept)");
+        c.good("blixard start db");
+    }
 }
