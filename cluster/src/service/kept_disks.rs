@@ -492,7 +492,7 @@ impl Api {
                 next_step(failure, "stop the VM, and look for the volume with blixard volume ls")
             })
         };
-        disk_image::with_image(self, vm, image.map(Into::into), project, attach).await?;
+        disk_image::with_image_first(self, vm, image.map(Into::into), project, attach).await?;
         self.await_kept().await;
         Ok(Reply::new(Empty {}))
     }

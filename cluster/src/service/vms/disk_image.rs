@@ -11,6 +11,7 @@ use blixard_api::vm::VmSpec;
 use serde_json::json;
 
 use crate::service::compat::Client;
+use crate::service::kept_disks::check_stopped;
 use crate::service::{Api, Failure, Shared};
 use crate::state::content::disk_image::DiskImage;
 use crate::state::level::{ATTACHMENT_LEVEL, PROJECT_IMAGE_LEVEL};
@@ -68,6 +69,35 @@ pub(in crate::service) async fn with_image(
     all.await.map_err(|error| Failure::internal(format!("the exchange of a disk failed: {error}")))?
 }
 
+/// Like [`with_image`] for an exchange that is quick and consumes the other disk. The image changes first,
+/// because after a crash of this node a repeated request must still find that disk.
+pub(in crate::service) async fn with_image_first(
+    api: &Shared,
+    vm: VmId,
+    image: Option<DiskImage>,
+    project: String,
+    exchange: impl Future<Output = Result<(), Failure>> + Send + 'static,
+) -> Result<(), Failure> {
+    let Some(image) = image.filter(|_| api.feature_level() >= ATTACHMENT_LEVEL) else {
+        return with_image(api, vm, None, project, exchange).await;
+    };
+    api.catch_up().await?;
+    let before = api.consensus.replica().state().vm(vm).cloned().ok_or(Refusal::NoVm)?;
+    check_stopped(&before)?;
+    let (own, command) = (Arc::clone(api), prepare(api, vm, &image, &project).await?);
+    let both = async move {
+        let Some(command) = command else { return exchange.await };
+        own.propose(None, command).await?;
+        let exchanged = exchange.await;
+        if exchanged.is_err() {
+            let image = DiskImage { blob: before.pins.image, name: before.spec.image.clone() };
+            change(&own, vm, &image, &before.project).await?;
+        }
+        exchanged
+    };
+    with_image(api, vm, None, project, both).await
+}
+
 async fn change(api: &Api, vm: VmId, image: &DiskImage, project: &str) -> Result<(), Failure> {
     for _ in 1..TRIES_MAX {
         if try_change(api, vm, image, project).await.is_ok() {
@@ -76,7 +106,7 @@ async fn change(api: &Api, vm: VmId, image: &DiskImage, project: &str) -> Result
         tokio::time::sleep(TRY_PAUSE).await;
     }
     try_change(api, vm, image, project).await.map_err(|failure| {
-        let text = format!("the VM has got the disk, but not its image: {}", failure.body.message);
+        let text = format!("the VM has not got the image of its disk: {}", failure.body.message);
         tracing::warn!(%vm, image = %image.blob.digest, "{text}");
         Failure::conflict(text).suggest(format!("blixard update --now --image {} {vm}", image.blob.digest))
     })
