@@ -11,7 +11,7 @@ use blixard_api::VmId;
 use tokio_util::sync::CancellationToken;
 
 use super::lead;
-use crate::drain::{Drain, drained};
+use crate::drain::{Drain, drained, linked};
 use crate::raft::Consensus;
 use crate::scheduler::{Request, View, find};
 use crate::state::level::OWN_DISK_LEVEL;
@@ -96,7 +96,11 @@ impl Destination {
 impl Waiting {
     fn of(state: &State, targets: &Targets) -> Self {
         let waiting = state.vms().filter(|vm| state.may_be_placed(vm));
-        let vms: Vec<_> = waiting.map(|vm| (Arc::clone(vm), Destination::of(state, vm, targets))).collect();
+        let mut vms: Vec<_> =
+            waiting.map(|vm| (Arc::clone(vm), Destination::of(state, vm, targets))).collect();
+        let lost = vms.iter().filter(|(vm, _)| state.cause_to_move(vm) == Cause::NodeLost);
+        let held = linked::waiting_for(state, &lost.map(|(vm, _)| vm.node).collect());
+        vms.retain(|(vm, _)| !vm.has_node() || !held.contains(&vm.id));
         let mut protected = BTreeSet::new();
         if !vms.is_empty() && state.feature_level() < OWN_DISK_LEVEL {
             protected.extend(state.vms().filter(|vm| !state.may_preempt(vm)).map(|vm| vm.id));

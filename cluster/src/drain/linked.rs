@@ -4,20 +4,56 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::VmId;
 use blixard_api::application::APP_LABEL;
-use blixard_api::application_spec::{ApplicationSpec, SERVICE};
-use blixard_workflow::plan::links::all_groups;
+use blixard_api::application_spec::{ApplicationSpec, DATA, SERVICE};
+use blixard_api::vm::Desired;
+use blixard_workflow::plan::links::{all_groups, on_node};
 
-use crate::state::{State, VmRecord};
+use crate::state::vm::disk::Cause;
+use crate::state::{NodeId, State, VmRecord};
 
 /// Those of these VMs that are linked to another VM of their node, or to a job.
 pub(super) fn among(state: &State, vms: &[&VmRecord]) -> BTreeSet<VmId> {
+    groups(state, vms).into_iter().flatten().map(|vm| vm.id).collect()
+}
+
+/// The VMs of these lost nodes that wait for them, because a linked VM cannot go to another node.
+pub(crate) fn waiting_for(state: &State, nodes: &BTreeSet<NodeId>) -> BTreeSet<VmId> {
+    let all = nodes.iter().flat_map(|node| state.vms_on(*node));
+    let mut vms: Vec<&VmRecord> = all.map(AsRef::as_ref).collect();
+    vms.retain(|vm| vm.desired == Desired::Running && (!vm.has_ended() || vm.restarts_by_itself()));
+    let stays = |vm: &&VmRecord| {
+        let pin = state.node(vm.node).map(|node| on_node(&node.name));
+        let is_pinned = pin.is_some_and(|pin| vm.spec.placement.constraints.contains(&pin));
+        state.may_give_up_disk(vm, Cause::NodeLost).is_err() || (is_pinned && !is_replaceable(state, vm))
+    };
+    groups(state, &vms)
+        .into_iter()
+        .filter(|group| group.iter().any(stays))
+        .flatten()
+        .map(|vm| vm.id)
+        .collect()
+}
+
+/// Whether it is a replica without data, which the repair of its application binds to another node.
+fn is_replaceable(state: &State, vm: &VmRecord) -> bool {
+    let labels = &vm.spec.labels;
+    let baseline = labels.get(APP_LABEL).and_then(|name| state.rollout(&vm.project, name)?.baseline.as_ref());
+    let mut services = baseline.into_iter().flat_map(|known| &known.application.services);
+    let service = services.find(|service| labels.get(SERVICE) == Some(&service.name));
+    let image = state.image_in(&vm.project, &vm.pins.image.digest.to_string());
+    service.is_some_and(|service| service.series.is_some() && service.spec.placement.constraints.is_empty())
+        && labels.get(DATA).is_some_and(|data| data == "none")
+        && image.is_some_and(|image| image.config.volumes.is_empty())
+}
+
+fn groups<'a>(state: &State, vms: &[&'a VmRecord]) -> Vec<Vec<&'a VmRecord>> {
     let mut applications: BTreeMap<_, Vec<&VmRecord>> = BTreeMap::new();
     for vm in vms {
         if let Some(name) = vm.spec.labels.get(APP_LABEL) {
             applications.entry((vm.node, &vm.project, name)).or_default().push(vm);
         }
     }
-    let mut linked = BTreeSet::new();
+    let mut linked = Vec::new();
     for ((_, project, name), vms) in applications {
         let record = state.rollout(project, name);
         // The newest order may name only some services, and the baseline lacks those of a running rollout.
@@ -25,7 +61,7 @@ pub(super) fn among(state: &State, vms: &[&VmRecord]) -> BTreeSet<VmId> {
         let files = || record.map(|record| &record.order.application).into_iter().chain(baseline);
         // The cluster does not have the files that older versions have applied, so any VMs may be linked.
         if vms.len() > 1 && files().all(|file| file.together) {
-            linked.extend(vms.iter().map(|vm| vm.id));
+            linked.push(vms);
         } else {
             linked.extend(files().flat_map(|file| by_file(file, &vms)));
         }
@@ -33,17 +69,17 @@ pub(super) fn among(state: &State, vms: &[&VmRecord]) -> BTreeSet<VmId> {
     linked
 }
 
-fn by_file(file: &ApplicationSpec, vms: &[&VmRecord]) -> Vec<VmId> {
-    let mut services: BTreeMap<_, Vec<VmId>> = BTreeMap::new();
+fn by_file<'a>(file: &ApplicationSpec, vms: &[&'a VmRecord]) -> Vec<Vec<&'a VmRecord>> {
+    let mut services: BTreeMap<_, Vec<&VmRecord>> = BTreeMap::new();
     for vm in vms {
-        services.entry(vm.spec.labels.get(SERVICE)).or_default().push(vm.id);
+        services.entry(vm.spec.labels.get(SERVICE)).or_default().push(vm);
     }
     let mut linked = Vec::new();
     for group in all_groups(file) {
-        let members: Vec<VmId> =
+        let members: Vec<&VmRecord> =
             group.iter().filter_map(|service| services.remove(&Some(&service.name))).flatten().collect();
         if members.len() > 1 || group.iter().any(|service| service.job.is_some()) {
-            linked.extend(members);
+            linked.push(members);
         }
     }
     linked

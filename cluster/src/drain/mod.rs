@@ -1,6 +1,6 @@
 //! Decides what a drain does with each VM. Pure. The leader acts on these decisions, and the API shows them.
 
-mod linked;
+pub(crate) mod linked;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -58,7 +58,7 @@ impl State {
             Cause::Trouble if self.has_disk(vm) => Err(Tie::Disk),
             Cause::Trouble => Ok(()),
             _ if vm.spec.placement.on_node_loss != OnNodeLoss::Restart => Err(Tie::Waits),
-            Cause::Drain if compat::typed(&vm.spec).awaits_files => Err(Tie::Files),
+            _ if compat::typed(&vm.spec).awaits_files => Err(Tie::Files),
             Cause::Drain | Cause::NodeLost => Ok(()),
         }
     }

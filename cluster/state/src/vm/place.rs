@@ -154,7 +154,10 @@ impl State {
             return true;
         }
         let runs = vm.desired == Desired::Running && (!vm.has_ended() || vm.restarts_by_itself());
-        runs && self.is_lost_with_node(vm) && self.may_give_up_disk(vm, Cause::NodeLost).is_ok()
+        // Below the level, older members accept the move of a VM that needs files.
+        let is_ignored = |tie| tie == super::disk::Tie::Files && !self.keeps_own_disks();
+        runs && self.is_lost_with_node(vm)
+            && self.may_give_up_disk(vm, Cause::NodeLost).err().is_none_or(is_ignored)
     }
 
     /// Like [`Self::has_room`], but the VM's old place does not count against its own anti-affinity.

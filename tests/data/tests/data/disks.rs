@@ -5,6 +5,7 @@ use crate::harness::{Case, Cluster, case, stays, until};
 pub const ALL: &[Case] = &[
     case!(1, a_drain_without_a_target_leaves_the_vm_running),
     case!(3, a_drain_keeps_a_compose_application_together),
+    case!(3, vms_with_files_or_tied_peers_wait_for_a_lost_node),
     case!(2, a_start_fails_and_keeps_the_disk_if_the_port_is_taken),
     case!(3, a_host_that_boots_late_after_a_power_failure_keeps_its_vms),
     case!(1, a_preempted_vm_comes_back_with_its_disk),
@@ -153,4 +154,21 @@ fn an_operator_can_end_the_wait_for_a_host_after_a_power_failure(c: &Cluster) {
     assert_eq!(c.vm("web")["node"], "n3");
     c.good("blixard node down --force n3");
     until("web has moved", || c.vm("web")["node"] != "n3");
+}
+
+fn vms_with_files_or_tied_peers_wait_for_a_lost_node(c: &Cluster) {
+    c.good("blixard node cordon n1 n2; mkdir folder; touch folder/file");
+    c.run("--name files --on-node-loss restart -v ./folder:/rows img serve");
+    for (name, more) in [("free", ""), ("tied", ", volumes: [/rows], x-on_node_loss: restart")] {
+        let usual = "image: img, command: serve, mem_limit: 128m";
+        let services = format!("{{a: {{{usual}}}, b: {{{usual}, depends_on: [a]{more}}}}}");
+        c.write("compose.yaml", format!("name: {name}\nservices: {services}"));
+        c.good("blixard compose up -d");
+    }
+    c.good("blixard node uncordon n1 n2");
+    c.power_off(&[3]);
+    c.until("blixard node down --force n3");
+    let has_moved = |vm| matches!(c.vm(vm)["node"].as_str(), Some("n1" | "n2"));
+    until("the group without data has moved", || has_moved("free-a-1") && has_moved("free-b-1"));
+    assert_eq!(["files", "tied-a-1", "tied-b-1"].map(has_moved), [false; 3]);
 }
