@@ -10,6 +10,7 @@ tests:
       - {series: 'blixard_lease_majority_reachable{job="blixard",instance="a"}', values: 1+0x40}
       - {series: 'blixard_nodes{job="blixard",instance="a",status="down"}', values: 0+0x40}
       - {series: 'blixard_nodes{job="blixard",instance="a",status="up"}', values: 3+0x40}
+      - {series: 'blixard_cluster_restored{job="blixard",instance="a"}', values: 0+0x40}
       - {series: 'blixard_agent_up{job="blixard",instance="a"}', values: 1+0x40}
       - {series: 'blixard_host_problems{job="blixard",instance="a"}', values: 0+0x40}
       - {series: 'blixard_agent_plan_refused{job="blixard",instance="a"}', values: 0+0x40}
@@ -82,6 +83,16 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{alertname="BlixardNodeDown"}', value: 1}]
+  - name: BlixardClusterRestored
+    interval: 1m
+    input_series:
+      - {series: 'blixard_cluster_restored{job="blixard",instance="a"}', values: 1+0x40}
+      - {series: 'blixard_cluster_restored{job="blixard",instance="b"}', values: 1+0x40}
+      - {series: 'blixard_cluster_restored{job="blixard-recent",instance="c"}', values: 0+0x20 1+0x19}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardClusterRestored"}', value: 1}]
   - name: BlixardAgentDown
     interval: 1m
     input_series:

@@ -33,6 +33,13 @@ groups:
         annotations:
           summary: 'Nodes are down or suspected'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardnodedown
+      - alert: BlixardClusterRestored
+        expr: max by (job) (blixard_cluster_restored) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A restore is not finished, so failover and schedules may be paused'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardclusterrestored
       - alert: BlixardAgentDown
         expr: blixard_agent_up == 0
         for: 1m

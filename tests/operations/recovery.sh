@@ -172,6 +172,19 @@ the_backup_is_restored() {
     try test -d $node_folder/raft.old/audit
 }
 
+# This replaces `holds` for the rest of a step. Only the node of rig0 runs.
+use_prometheus() {
+    . "$tests/operations/alerts/prometheus.sh"
+    . "$tests/operations/alerts/tools.sh"
+    hosts=rig0
+}
+the_restore_causes_an_alert() {
+    use_prometheus
+    monitor_hosts
+    fires ClusterRestored
+    shows newer rig0 'blixard cluster restore status'
+}
+
 the_restore_is_finished() {
     try holds 'any(.differences[]; .name == "newer")' cluster restore status
     # The node of rig2 is still stopped.
@@ -182,6 +195,13 @@ the_restore_is_finished() {
     soon 300 blixard restart newer
     is "$(printf 'newer\nfresh')" blixard exec newer cat /marker /data/marker
     try blixard rm -f newer
+}
+
+the_alert_of_the_restore_ends() {
+    use_prometheus
+    awaited 120 "blixard_cluster_restored == 0 unless on () $(firing ClusterRestored)"
+    end_monitoring
+    soon 120 boot_of steady
 }
 
 has_the_kept_disk() {

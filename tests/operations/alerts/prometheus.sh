@@ -46,7 +46,7 @@ quiet() {
     awaited 120 "count(up == 1) == 3 unless on () ALERTS{alertname=~\"Blixard($(echo "$*" | tr ' ' '|'))\"}"
 }
 
-start_prometheus() {
+monitor_hosts() {
     stop_unit rig0 alerts-prometheus
     rm -rf "$monitoring"
     mkdir "$monitoring"
@@ -65,6 +65,10 @@ start_prometheus() {
     try systemd-run -q --collect --unit alerts-prometheus /opt/work/bin/prometheus \
         "--config.file=$monitoring/prometheus.yml" "--storage.tsdb.path=$monitoring/data" \
         "--web.listen-address=$prometheus"
+}
+
+start_prometheus() {
+    monitor_hosts
     soon 120 cluster_is_whole
     all_alerts_have_ended
 }
@@ -78,12 +82,18 @@ all_alerts_have_ended() {
 all_alerts_have_fired() {
     sed -n 's/^ *- alert: //p' "$rules" | sort >"$monitoring/all"
     try test -s "$monitoring/all"
-    sort -u "$fired" | diff "$monitoring/all" - || fail "these alerts have not fired"
+    # A restore breaks up the cluster, so the part `recovery` causes and checks its alert.
+    sed -n 's/^ *fires /Blixard/p' "$tests/operations/recovery.sh" | sort -u - "$fired" |
+        diff "$monitoring/all" - || fail "these alerts have not fired"
 }
 
-stop_prometheus() {
+end_monitoring() {
     stop_unit rig0 alerts-prometheus
     rm -rf "$monitoring/data"
     try on_all "$(without_settings metrics)"
+}
+
+stop_prometheus() {
+    end_monitoring
     soon 120 cluster_is_whole
 }
