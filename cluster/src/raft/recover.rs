@@ -28,6 +28,7 @@ use super::types::{LeaderId, Vote};
 use super::vault::Vault;
 use crate::clock::{self, Clock};
 use crate::schedule::Schedule;
+use crate::state::level::RESTORE_LEVEL;
 use crate::state::{self, Command, JobCommand, MemberCommand, NodeId, Proposal, State};
 
 /// No other member is ahead of the remaining one by this many entries or terms.
@@ -82,6 +83,15 @@ async fn rewrite(
     // The stored state may be older than the log, and nodes that joined since must be removed, too.
     let behind = applied.map_or(0, |id| id.index.saturating_add(1));
     state.catch_up(log.try_get_log_entries(behind..=last.index).await?)?;
+    // An earlier run has moved the plan generations beyond those of the hosts, so none would count as newer.
+    let own_vote = Vote::from_leader_id(LeaderId { term: last.leader_id.term, node_id: node }, false);
+    let is_repeated = known.last_purged_log_id == Some(last) && vote == Some(own_vote);
+    if raise_level && is_repeated && state.replica().state().feature_level() < RESTORE_LEVEL {
+        return Err(io::Error::other(
+            "after a run without --raise-level, this state cannot adopt what the hosts run: put back the \
+             folder raft from the backup, and repeat this command",
+        ));
+    }
     let term = vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term).saturating_add(AHEAD_MAX);
     let leader = LeaderId { term, node_id: node };
     let at = RaftLogId::new(leader.to_committed(), last.index.saturating_add(AHEAD_MAX));

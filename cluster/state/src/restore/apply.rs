@@ -19,6 +19,10 @@ impl State {
         if self.feature_level() >= RESTORE_LEVEL {
             self.restore.put(RestoreRecord { revision, ..RestoreRecord::default() });
             self.await_hosts();
+        } else {
+            // An unfinished copy would replace a newer volume with its name, which would then expire.
+            let copies = self.volumes.edit_where(|volume| volume.copy_of.is_some() && !volume.exists);
+            copies.for_each(|copy| copy.exists = true);
         }
         self.begin_incarnation(revision, now_ms);
         // A run without a node may have begun on any host.

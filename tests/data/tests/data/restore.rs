@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
+
 use crate::harness::{Case, Cluster, case, stays, until, within};
 
 pub const ALL: &[Case] = &[
@@ -13,6 +15,9 @@ pub const ALL: &[Case] = &[
     case!(2, a_host_that_answers_after_the_end_is_adopted_too),
     case!(2, a_vm_that_has_moved_to_a_removed_node_runs_once),
     case!(2, a_job_that_is_newer_than_the_backup_is_not_moved),
+    case!(0, a_backup_of_level_17_adopts_if_its_level_is_raised),
+    case!(0, a_backup_of_level_17_deletes_no_disk),
+    case!(1, paused_work_continues_after_the_end).long(),
     case!(1, a_restore_repeats_no_job_and_lists_revived_tokens).long(),
     case!(1, a_backup_has_the_images_and_a_restore_deletes_no_newer_ones).long(),
 ];
@@ -197,4 +202,93 @@ fn a_vm_that_has_moved_to_a_removed_node_runs_once(c: &Cluster) {
     c.until("blixard exec web get /file | grep moved");
     c.good("blixard cluster restore finish");
     assert_eq!((c.host_of("web"), c.starts("web")), (2, 2));
+}
+
+fn restored_metric(c: &Cluster) -> String {
+    c.good("curl -sS --unix-socket 1/api.sock http://node/metrics | sed -n 's/^blixard_cluster_restored //p'")
+}
+
+fn paused_work_continues_after_the_end(c: &Cluster) {
+    let service = "{image: img, command: serve, memory: 64M, disk: 64M, replicas: 2}";
+    c.write("app.yaml", format!("name: site\nvms:\n  site: {service}"));
+    c.good("blixard apply -f app.yaml; blixard run -d --pull never --name pay --retries 1 img work");
+    c.run("--name once --rm img serve");
+    c.until("blixard exec pay-1 sync");
+    c.back_up();
+    c.restore_backup(|| ());
+    until_compared(c, "n1");
+    c.good("blixard exec pay-1 exit 1; blixard exec once exit 0; blixard rm -f site-2");
+    let existing = || ["once", "site-2", "pay-1-2"].map(|vm| c.vm(vm)["name"] == vm);
+    // A replica is replaced after at most 14 seconds.
+    stays(16, "the work is paused", || existing() == [true, false, false]);
+    c.good("blixard cluster restore finish");
+    until("the work is done", || existing() == [false, true, true]);
+    c.until("blixard exec site-2 sync; blixard exec pay-1-2 sync");
+    assert_eq!((c.starts("site-1"), c.starts("pay-1")), (1, 1));
+}
+
+/// Makes a backup at level 17, and then writes to a replaced disk, a replaced volume and a newer VM.
+fn outdate_a_backup_of_level_17(c: &Cluster) {
+    c.write("release.tar.gz", include_bytes!("../../../release/dc91829f/node.tar.gz"));
+    c.good("mkdir 1; tar -xf release.tar.gz ./state; mv state 1/node");
+    c.form(1);
+    c.run("--name db -e KEY=Zq7xZq7x -v rows:/data img serve");
+    c.run("--name back img serve");
+    c.good("blixard volume snapshot rows empty; blixard snapshot --memory back warm; blixard stop db");
+    // The backup has a copy that is not finished.
+    let old = c.get("volumes/rows")["id"].clone();
+    c.signal("agent", 1, Signal::SIGSTOP);
+    let client = c.spawn("blixard volume restore rows empty");
+    until("the copy has a record", || c.get("volumes/rows")["id"].as_str().is_some_and(|id| old != id));
+    drop(client);
+    c.kill("node", 1);
+    c.good("tar -C 1 -cf node.tar node/raft");
+    c.signal("agent", 1, Signal::SIGCONT);
+    c.start("node", 1);
+    c.until_serves(1);
+    c.good("blixard start db");
+    c.good("blixard stop db; blixard volume restore rows empty; blixard start db");
+    c.good("blixard restore --stop back warm");
+    c.run("--name newer -v fresh:/data img serve");
+    for (vm, path, word) in WRITTEN {
+        c.until(format!("blixard exec {vm} put {path} {word} + sync"));
+    }
+}
+
+const WRITTEN: [(&str, &str, &str); 4] = [
+    ("db", "/data/file", "one"),
+    ("back", "/file", "two"),
+    ("newer", "/file", "three"),
+    ("newer", "/data/file", "four"),
+];
+
+fn a_backup_of_level_17_adopts_if_its_level_is_raised(c: &Cluster) {
+    outdate_a_backup_of_level_17(c);
+    c.restore_backup(|| {
+        let raise = "blixard-node --state $PWD/1/node --force-new-cluster --raise-level";
+        c.fails(raise, "put back the folder raft");
+        c.good(format!("rm -r 1/node/raft; tar -C 1 -xf node.tar node/raft; {raise}; {raise}"));
+    });
+    until_compared(c, "n1");
+    assert_eq!(restored_metric(c), "1");
+    c.good("blixard cluster restore finish; blixard restart db");
+    assert_eq!(restored_metric(c), "0");
+    WRITTEN.into_iter().for_each(|(vm, path, word)| c.has(vm, path, word));
+    assert_eq!(c.starts("newer"), 1);
+    c.until("! grep -rq Zq7xZq7x 1/node/raft");
+    c.restart("node", 1);
+    assert_eq!(c.vm("db")["spec"]["env"]["KEY"], "Zq7xZq7x");
+}
+
+fn a_backup_of_level_17_deletes_no_disk(c: &Cluster) {
+    outdate_a_backup_of_level_17(c);
+    c.restore_backup(|| ());
+    assert_eq!(c.get("/v1/cluster")["feature_level"], 17);
+    assert_eq!(restored_metric(c), "0");
+    until("the newer disks are kept without a time limit", || {
+        let kept = c.list("volume ls --kept");
+        let is_kept = |name| kept.iter().any(|disk| disk["vm_name"] == name && disk["stays"] == true);
+        ["newer", "fresh", "rows"].into_iter().all(is_kept)
+    });
+    stays(2, "all data exists", || WRITTEN.iter().all(|(.., word)| c.is_stored(word)));
 }
