@@ -5,7 +5,7 @@ use crate::harness::{Case, Cluster, case, stays, until};
 pub const ALL: &[Case] = &[
     case!(1, a_drain_without_a_target_leaves_the_vm_running),
     case!(3, a_drain_keeps_a_compose_application_together),
-    case!(3, vms_with_files_or_tied_peers_wait_for_a_lost_node),
+    case!(3, vms_with_files_or_tied_peers_wait_for_a_lost_node).long(),
     case!(2, a_start_fails_and_keeps_the_disk_if_the_port_is_taken),
     case!(3, a_host_that_boots_late_after_a_power_failure_keeps_its_vms),
     case!(1, a_preempted_vm_comes_back_with_its_disk),
