@@ -15,6 +15,7 @@ mod apply;
 pub mod changes;
 mod command;
 pub mod content;
+mod dispatch;
 pub mod events;
 pub mod invariants;
 pub mod job;
