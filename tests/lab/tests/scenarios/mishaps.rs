@@ -54,12 +54,15 @@ const WRITE_AND_COMPARE: &str = r#"head -c 524288 /dev/urandom >/run/part; n=0
 /// Moves the state to a small disk. In the lab, filling the usual one would take 8 GiB of memory.
 const SMALL_DISK: &str = "set -e; systemctl stop blixard-node blixard-agent
     mount -t tmpfs -o size=1G,mode=755 small /mnt; cp -a /var/lib/blixard/. /mnt
-    mount --bind /mnt /var/lib/blixard; systemctl start blixard-node";
+    mount --bind /mnt /var/lib/blixard";
 
 fn a_guest_that_fills_the_disk_of_its_host_is_paused_and_loses_nothing(cluster: &Cluster) {
     let [first, host] = cluster.hosts();
     if is_lab() {
         host.sh(SMALL_DISK).good();
+        // Otherwise the suspicion could reach the log after the node has returned.
+        until("the node is suspected", || first.node(host)["status"] != "up");
+        host.sh("systemctl start blixard-node").good();
         cluster.until_up(host);
     }
     workers::run_movable(cluster, host, "web");
