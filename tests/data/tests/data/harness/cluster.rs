@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::ops::Deref;
 use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 use std::{env, thread};
 
 use nix::sched::{CloneFlags, setns};
@@ -59,6 +60,17 @@ impl Cluster {
         for host in (1..=hosts).filter(|_| hosts > 1) {
             until("the node has a lease", || self.get(format!("/v1/nodes/n{host}"))["leased"] == true);
         }
+        // The suspicion of a node that was away can reach the log just after its return.
+        let are_up = || {
+            (1..=hosts).all(|host| self.get(format!("/v1/nodes/n{host}?linearizable=true"))["status"] == "up")
+        };
+        until("all nodes stay up", || {
+            hosts == 1
+                || (0..4).all(|_| {
+                    thread::sleep(Duration::from_millis(250));
+                    are_up()
+                })
+        });
     }
 
     pub fn add_host(&self, host: u32) {
