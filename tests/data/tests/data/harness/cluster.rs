@@ -12,6 +12,7 @@ use std::{env, thread};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::Value;
 
 use super::enclosure::FOLDER;
 use super::user::Process;
@@ -223,7 +224,11 @@ impl Cluster {
     pub fn starts(&self, vm: &str) -> usize {
         let events = self.quietly(format!("grep -hF '\"{vm}\"' ?/node*/raft*/events.jsonl")).out;
         let ids = self.quietly(r"sed -n 's/.*VMM started vm=\([^ ]*\).*/\1/p' ?/agent.log").out;
-        ids.lines().filter(|id| events.contains(id)).count()
+        // Nodes write their events with a delay.
+        let listed: Vec<Value> =
+            serde_json::from_str(&self.quietly("blixard -o json ps -a -A").out).unwrap_or_default();
+        let is_listed = |id: &str| listed.iter().any(|it| it["name"] == vm && it["id"] == id);
+        ids.lines().filter(|id| events.contains(id) || is_listed(id)).count()
     }
 }
 

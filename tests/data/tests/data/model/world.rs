@@ -113,8 +113,8 @@ impl<'a> World<'a> {
         for vm in self.model.vms(|_| true) {
             let before = self.cluster.starts(&vm.name);
             self.blixard(vm.project, format!("restart {}", vm.name));
+            self.expect(Vm { is_running: true, ..vm.clone() });
             assert_eq!(self.cluster.starts(&vm.name), before + 1, "starts of {}", vm.name);
-            self.expect(Vm { is_running: true, ..vm });
         }
         for job in self.model.jobs.values() {
             let (starts, most) = (self.starts(job), job.starts_max);
