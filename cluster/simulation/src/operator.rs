@@ -183,7 +183,8 @@ impl Operator {
             }
             Action::Cordon(node) => (Method::POST, node, ":cordon", None),
             Action::Uncordon(node) => (Method::POST, node, ":uncordon", None),
-            Action::Remove(node) => (Method::DELETE, node, "", None),
+            // Simulated images have no content, so a removal would wait for their copies for ever.
+            Action::Remove(node) => (Method::DELETE, node, "?force=true", None),
             Action::Drain(node) => {
                 let grace_ms = self.dice.pick(&[0, 300, 2_000]).unwrap_or(0);
                 (Method::POST, node, ":drain", Some(json!({ "grace_ms": grace_ms })))
