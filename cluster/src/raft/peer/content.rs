@@ -73,7 +73,7 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let Begin { digest } = serde_json::from_slice(request)?;
     let store = blobs.clone();
-    let opened = tokio::task::spawn_blocking(move || store.open(digest)).await.map_err(io::Error::other)?;
+    let opened = crate::raft::storage::blocking(move || Ok(store.open(digest))).await?;
     let end = match opened {
         Err(_) => End::Missing,
         Ok(mut file) => loop {
