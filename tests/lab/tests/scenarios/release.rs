@@ -315,7 +315,7 @@ fn a_cluster_of_both_versions_works_at_each_step_of_an_upgrade(cluster: &Cluster
     assert_ne!(boots(first)[0], before[0]);
 
     assert_ne!(last.install(RELEASED_HOST).code, 0, "the released node must not start");
-    assert!(last.log().contains(&format!("the cluster has feature level {newest}, ")));
+    assert!(last.log().contains("this program knows up to 1: install a newer one"));
     install(last, PROGRAMS);
     assert_eq!(boots(last)[1], before[1]);
 }
