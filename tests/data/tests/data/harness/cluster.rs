@@ -27,6 +27,8 @@ pub struct Cluster {
     root: User,
     node_options: &'static str,
     services: RefCell<BTreeMap<(&'static str, u32), Process>>,
+    /// The names of all VMs that were listed so far, by id.
+    names: RefCell<BTreeMap<String, Value>>,
 }
 
 impl Deref for Cluster {
@@ -40,7 +42,7 @@ impl Deref for Cluster {
 impl Cluster {
     pub fn new(node_options: &'static str) -> Self {
         fs::write("init", "an init program").unwrap();
-        Self { root: User::root(), node_options, services: RefCell::default() }
+        Self { root: User::root(), node_options, services: RefCell::default(), names: RefCell::default() }
     }
 
     /// Creates the cluster, with a kernel and the image `img`.
@@ -227,7 +229,9 @@ impl Cluster {
         // Nodes write their events with a delay.
         let listed: Vec<Value> =
             serde_json::from_str(&self.quietly("blixard -o json ps -a -A").out).unwrap_or_default();
-        let is_listed = |id: &str| listed.iter().any(|it| it["name"] == vm && it["id"] == id);
+        let mut names = self.names.borrow_mut();
+        names.extend(listed.iter().map(|it| (it["id"].as_str().unwrap().to_owned(), it["name"].clone())));
+        let is_listed = |id: &str| names.get(id).is_some_and(|name| name == vm);
         ids.lines().filter(|id| events.contains(id) || is_listed(id)).count()
     }
 }

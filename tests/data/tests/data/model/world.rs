@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::dice::Dice;
 use super::expected::{Job, Model, PROJECTS, Project, Vm};
-use crate::harness::{Cluster, User};
+use crate::harness::{Cluster, User, until};
 
 pub struct World<'a> {
     pub cluster: &'a Cluster,
@@ -101,7 +101,9 @@ impl<'a> World<'a> {
     /// Checks that a host still has the disk that this VM has left.
     #[track_caller]
     pub fn expect_kept(&self, vm: &Vm) {
-        assert!(self.cluster.is_stored(&vm.disk.word), "no disk has {} of {}", vm.disk.word, vm.name);
+        // The search misses a disk that the agent renames at that moment.
+        let word = &vm.disk.word;
+        until(&format!("a disk has {word} of {}", vm.name), || self.cluster.is_stored(word));
     }
 
     pub fn starts(&self, job: &Job) -> usize {
