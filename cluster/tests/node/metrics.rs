@@ -261,8 +261,11 @@ fn the_served_metrics_are_valid_and_are_those_that_the_manual_the_dashboard_and_
     node.create(1, "web");
     let series = format!(r#"blixard_vm_memory_used_bytes{{name="web",project="default",vm="{}"}}"#, id(1));
     node.until("the VM has metrics", || metric(node, &series) == Some(f64::from(32 << 20)));
+    let scrape = || curl(&format!("http://{address}/metrics"), &[]);
+    // The node reads the counters of devices separately from the usage.
+    node.until("its devices have metrics", || scrape().contains("blixard_vm_device_histogram_count{"));
 
-    let text = curl(&format!("http://{address}/metrics"), &[]);
+    let text = scrape();
     let served = families(&text);
     assert!(served.len() >= 60);
     assert_eq!(served, named_metrics(&read("docs/reference/metrics.md")));
