@@ -19,8 +19,8 @@ printf '%s\n' "$messages" | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p' | while
     case $name in
     # The rig runs these test programs. Their names end with a hash.
     stock_kernels-* | guests-* | syscalls-* | thin_pool-*) name=${name%-*} ;;
-    # The simulation, and the example that is a simulated agent.
-    simulate | agent) ;;
+    # The example that is a simulated agent.
+    agent) ;;
     *) case " $names " in *" $name "*) ;; *) continue ;; esac ;;
     esac
     copy=target/programs/$name

@@ -11,10 +11,11 @@ programs=$PWD/target/programs images=$PWD/target/guest-images logs=$PWD/target/s
 installed=$(realpath -m "${INSTALLED:-$programs}")
 
 # Each of these suites uses one processor, so two run at a time. The longest ones come first.
-paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 simulation reboot thin-pool"
+paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 reboot thin-pool"
 paired+=" selinux rpm api registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
-alone="lab data first-hour release web-application images small-guests system-calls rig kernels cargo operations"
+alone="simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
+alone+=" cargo operations"
 
 # expand NAME...: prints the suites that these names stand for.
 expand() {
@@ -63,7 +64,7 @@ suite_rig() {
 suite_kernels() { sh tests/kernels.sh cloud generic backports; }
 
 # --loss changes at most half of the seeds. The others run exactly as without it.
-suite_simulation() { "$programs/simulate" --seeds "0..${SEEDS:-100}" --loss --jobs $((($(nproc) + 1) / 2)); }
+suite_simulation() { sh tests/simulate.sh --seeds "0..${SEEDS:-1000}" --loss; }
 
 # These tests wait for timers most of the time, so several share a processor.
 suite_data() {
@@ -224,7 +225,7 @@ main() {
     [ $# -gt 0 ] || refuse "no suite is named"
     wanted=$(expand "$@")
     sh tests/prerequisites.sh rig
-    sh tests/build.sh --bin simulate --example agent --test guests --test syscalls --test thin_pool
+    sh tests/build.sh --example agent --test guests --test syscalls --test thin_pool
     "$programs/blixard-rig" guest-images "$images"
     # An emulated processor is fastest if it is the only one of its host, because it never waits for another.
     case $("$programs/blixard-rig" doctor 2>&1) in
