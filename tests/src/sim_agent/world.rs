@@ -1,0 +1,198 @@
+//! The VMs, volumes and content of a simulated agent, and how they follow its plan.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+
+use blixard_agent_api::report::Capacity;
+use blixard_agent_api::usage::{HostUsage, Scope, VmUsage};
+use blixard_agent_api::{
+    BlobRef, Digest, HostPlan, HostReport, KeptVolume, NamedVolumePlan, Phase, Run, VmPlan, VmReport,
+    VolumeReport,
+};
+use blixard_vmm_api::health::{Health, HealthState};
+use blixard_vmm_api::{ExitReason, VmId};
+
+use super::Manner;
+
+pub(super) struct World {
+    pub(super) manner: Manner,
+    pub(super) instance: u64,
+    pub(super) revision: u64,
+    pub(super) plan: HostPlan,
+    pub(super) vms: BTreeMap<VmId, VmReport>,
+    pub(super) blobs: BTreeSet<BlobRef>,
+    pub(super) contents: BTreeMap<Digest, File>,
+    /// Report missing content. Otherwise all content counts as present.
+    pub(super) wants_blobs: bool,
+    pub(super) capacity: Capacity,
+    pub(super) problems: Vec<String>,
+    pub(super) logs: BTreeMap<VmId, File>,
+    pub(super) outputs: BTreeMap<VmId, File>,
+    pub(super) plans: usize,
+    /// How many times the usage of VMs was read.
+    pub(super) usages: u64,
+    /// VMs whose metrics are not answered.
+    pub(super) hanging: BTreeSet<VmId>,
+    pub(super) lease: Option<u64>,
+    pub(super) kept: Vec<KeptVolume>,
+    /// Kept volumes that were attached to VMs: volume and VM.
+    pub(super) attached: Vec<(VmId, VmId)>,
+    /// Content of the named volumes that exist.
+    pub(super) volumes: BTreeMap<VmId, Vec<u8>>,
+    /// Snapshots that became the disks of VMs: volume and VM.
+    pub(super) restored: Vec<(VmId, VmId)>,
+    /// See [`super::SimAgent::know_new_fields`].
+    pub(super) knows_new_fields: bool,
+}
+
+impl World {
+    fn missing(&self) -> Vec<BlobRef> {
+        if !self.wants_blobs {
+            return Vec::new();
+        }
+        let of_vms = self.plan.vms.iter().flat_map(VmPlan::blobs);
+        let wanted: BTreeSet<BlobRef> = of_vms.chain(self.plan.blobs.iter().copied()).collect();
+        wanted.difference(&self.blobs).copied().collect()
+    }
+
+    pub(super) fn report(&self) -> HostReport {
+        HostReport {
+            revision: self.revision,
+            agent_instance: self.instance,
+            generation: self.plan.generation,
+            vms: self.vms.values().cloned().collect(),
+            missing: self.missing(),
+            blobs: self.blobs.iter().copied().collect(),
+            capacity: self.capacity,
+            problems: self.problems.clone(),
+            leased: self.lease.is_some(),
+            keeps_volumes: self.knows_new_fields,
+            has_module_images: self.knows_new_fields,
+            has_name_options: self.knows_new_fields,
+            has_attachments: self.knows_new_fields,
+            has_saved_volumes: self.knows_new_fields,
+            has_projects: self.knows_new_fields,
+            has_removed_projects: self.knows_new_fields,
+            has_keep: self.knows_new_fields,
+            has_ipv4_names: self.knows_new_fields,
+            volumes: self.plan.volumes.iter().map(|planned| self.volume_report(planned)).collect(),
+            kept: self.kept.clone(),
+        }
+    }
+
+    fn volume_report(&self, planned: &NamedVolumePlan) -> VolumeReport {
+        let is_here = self.volumes.contains_key(&planned.id);
+        VolumeReport {
+            id: planned.id,
+            copied_at_ms: None,
+            size_bytes: if is_here { planned.size_bytes } else { 0 },
+            problem: None,
+            lost: false,
+        }
+    }
+
+    /// Keeps the disks of the VMs that the next plan removes, if it asks for that.
+    pub(super) fn keep_disks(&mut self, next: &HostPlan) {
+        for vm in &self.plan.vms {
+            let Some(keep) = next.keep.get(&vm.vm) else { continue };
+            self.kept.push(KeptVolume {
+                id: VmId::from_u128(vm.vm.to_u128() ^ (1 << 64)),
+                vm: vm.vm,
+                name: vm.name.clone(),
+                project: keep.project.clone(),
+                epoch: vm.epoch,
+                size_bytes: vm.volume.size_bytes,
+                since_ms: next.generation.0,
+                went_back: false,
+                image: None,
+                vm_removed: true,
+                stays: keep.stays,
+            });
+        }
+    }
+
+    /// Creates and removes named volumes as planned. Those of an import come with their content.
+    fn settle_volumes(&mut self) {
+        for planned in self.plan.volumes.iter().filter(|planned| !planned.import) {
+            if !self.volumes.contains_key(&planned.id) {
+                let original = planned.copy_of.and_then(|of| self.volumes.get(&of));
+                let content = original.cloned().unwrap_or_default();
+                self.volumes.insert(planned.id, content);
+            }
+        }
+        let planned: BTreeSet<VmId> = self.plan.volumes.iter().map(|planned| planned.id).collect();
+        self.volumes.retain(|id, _| planned.contains(id));
+    }
+
+    /// Each VM that runs has used another millisecond of processor time since the usage was last read.
+    pub(super) fn usage(&self, scope: Scope) -> HostUsage {
+        let running = self.vms.values().filter(|vm| vm.phase == Phase::Running);
+        let cpu = |vm| VmUsage { after_us: 7, cpu_us: Some(self.usages * 1000), ..VmUsage::unknown(vm) };
+        let usage = |vm: &VmReport| match scope {
+            Scope::Cpu => cpu(vm.vm),
+            Scope::All => VmUsage {
+                memory_bytes: vm.memory_bytes,
+                used_bytes: vm.memory_bytes.map(|bytes| bytes / 2),
+                read_bytes: Some(self.usages * 4096),
+                written_bytes: Some(self.usages * 8192),
+                disk_bytes: Some(1 << 20),
+                ..cpu(vm.vm)
+            },
+        };
+        HostUsage { at_us: self.usages * 100_000, vms: running.map(usage).collect() }
+    }
+
+    /// Moves VMs toward the plan, as far as the manner allows.
+    pub(super) fn settle(&mut self) {
+        self.settle_volumes();
+        let missing = self.missing();
+        for plan in &self.plan.vms {
+            let vm = self.vms.entry(plan.vm).or_insert_with(|| VmReport::pending(plan.vm, plan.epoch));
+            vm.epoch = plan.epoch;
+            if self.manner == Manner::Manual {
+                continue;
+            }
+            let waits = plan.blobs().any(|blob| missing.contains(&blob));
+            match plan.run {
+                Run::Running if vm.start >= plan.start => {}
+                Run::Running if waits => {
+                    vm.phase = Phase::Preparing;
+                    vm.reason = Some("waits for content".into());
+                }
+                Run::Running => *vm = running(plan),
+                Run::Stopped { .. } => {
+                    if vm.phase == Phase::Running {
+                        vm.exit = Some(ExitReason::PowerOff);
+                        vm.ended_at_ms = vm.started_at_ms;
+                    }
+                    vm.phase = Phase::Stopped;
+                    vm.guest_ready = false;
+                }
+            }
+        }
+        if self.manner == Manner::Prompt {
+            let planned: BTreeSet<VmId> = self.plan.vms.iter().map(|vm| vm.vm).collect();
+            self.vms.retain(|id, _| planned.contains(id));
+        }
+    }
+}
+
+/// A VM whose health check ends in the name of a state has that state.
+fn running(plan: &VmPlan) -> VmReport {
+    let state = match plan.health.as_ref().and_then(|check| check.command.args.last()).map(String::as_str) {
+        Some("starting") => Some(HealthState::Starting),
+        Some("healthy") => Some(HealthState::Healthy),
+        Some("unhealthy") => Some(HealthState::Unhealthy),
+        _ => None,
+    };
+    VmReport {
+        health: state.map(|state| Health { state, output: String::new() }),
+        start: plan.start,
+        phase: Phase::Running,
+        guest_ready: true,
+        vmm_pid: Some(1),
+        started_at_ms: Some(1_795_000_000_000),
+        memory_bytes: Some(64 << 20),
+        ..VmReport::pending(plan.vm, plan.epoch)
+    }
+}
