@@ -2,6 +2,9 @@
 //!
 //! The file has one copy of all data keys for each wrapping key, which is a key in `secret-keys`. So any one
 //! of those opens it, and a rotation replaces only this file.
+//!
+//! A second file has the data keys in plain text, so that a copy of the folder needs no other key. A backup
+//! that leaves out this file does not reveal the values.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,6 +20,7 @@ use crate::auth::{AuthError, identity};
 use crate::state::secret::Sealed;
 
 pub(super) const FILE: &str = "keyring.json";
+pub(super) const PLAIN_FILE: &str = "value-keys";
 
 /// The content of the file.
 #[derive(Serialize, Deserialize)]
@@ -34,14 +38,26 @@ impl Stored {
         match std::fs::read(folder.join(FILE)) {
             Ok(json) => serde_json::from_slice(&json).map(Some).map_err(|_| VaultError::Damaged),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(VaultError::Read(error)),
+            Err(error) => Err(VaultError::Read(FILE, error)),
         }
     }
 
     fn data_keys(&self, wrapping: &SecretKey) -> Option<Vec<Arc<DataKey>>> {
         let copy = self.copies.iter().find(|copy| copy.key == wrapping.name())?;
-        let text = String::from_utf8(wrapping.unseal("", FILE, copy)?).ok()?;
-        let mut lines = text.lines();
+        self.parse(&wrapping.unseal("", FILE, copy)?)
+    }
+
+    /// The data keys from [`PLAIN_FILE`]. `None` if it is missing or has other keys.
+    fn plain_keys(&self, folder: &Path) -> Result<Option<Vec<Arc<DataKey>>>, VaultError> {
+        match std::fs::read(folder.join(PLAIN_FILE)) {
+            Ok(text) => Ok(self.parse(&text)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(VaultError::Read(PLAIN_FILE, error)),
+        }
+    }
+
+    fn parse(&self, text: &[u8]) -> Option<Vec<Arc<DataKey>>> {
+        let mut lines = std::str::from_utf8(text).ok()?.lines();
         self.keys.iter().map(|name| DataKey::new(SecretKey::from_text(name, lines.next()?)?)).collect()
     }
 }
@@ -78,8 +94,11 @@ impl Keyring {
         let data = match wrapping.iter().find_map(|key| stored.data_keys(key)) {
             Some(data) => data,
             None if stored.keys.is_empty() => Vec::new(),
-            None if wrapping.is_empty() => return Err(VaultError::Locked(names().collect())),
-            None => return Err(VaultError::Damaged),
+            None => match stored.plain_keys(folder)? {
+                Some(data) => data,
+                None if wrapping.is_empty() => return Err(VaultError::Locked(names().collect())),
+                None => return Err(VaultError::Damaged),
+            },
         };
         if wrapping.len() < stored.copies.len() {
             tracing::warn!("a key of this node's files is missing: copy secret-keys again for later backups");
@@ -149,6 +168,8 @@ impl Keyring {
     pub fn change(&mut self, change: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<()> {
         let mut next = self.clone();
         change(&mut next)?;
+        // Keys are only appended, so after a crash the new plain file still opens the old keyring.
+        next.store_plain()?;
         let summary = |ring: &Self| (ring.is_complete, ring.wrapping_names(), ring.data.len());
         if summary(&next) != summary(self) {
             next.store()?;
@@ -157,8 +178,21 @@ impl Keyring {
         Ok(())
     }
 
+    fn data_text(&self) -> String {
+        self.data.iter().map(|data| data.key.reveal()).collect()
+    }
+
+    /// Compares with the file itself, because a restored backup may lack it.
+    fn store_plain(&self) -> io::Result<()> {
+        let (path, text) = (self.folder.join(PLAIN_FILE), self.data_text());
+        if text.is_empty() || std::fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
+            return Ok(());
+        }
+        self.write(|| identity::replace(&path, &text))
+    }
+
     fn store(&self) -> io::Result<()> {
-        let text: String = self.data.iter().map(|data| data.key.reveal()).collect();
+        let text = self.data_text();
         let copies: Option<_> = self.wrapping.iter().map(|key| key.seal("", FILE, text.as_bytes())).collect();
         let json = serde_json::to_string(&Stored {
             is_complete: self.is_complete,

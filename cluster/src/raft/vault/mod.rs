@@ -31,9 +31,9 @@ use crate::state::{Command, Proposal};
 pub enum VaultError {
     /// This node has none of the keys with these names.
     #[error(
-        "cannot decrypt the stored environment values without the file secret-keys/{}: restore it with this \
-         node's user as its owner, or start a node that has it; if all copies are lost, stop all nodes and \
-         run one of them once with --force-new-cluster --discard-encrypted-values",
+        "cannot decrypt the stored environment values without the file secret-keys/{} or raft/value-keys: \
+         restore it with this node's user as its owner, or start a node that has it; if all copies are lost, \
+         stop all nodes and run one of them once with --force-new-cluster --discard-encrypted-values",
         .0.join(" or secret-keys/")
     )]
     Locked(Vec<String>),
@@ -45,9 +45,9 @@ pub enum VaultError {
     /// The keyring does not hold what was written to it.
     #[error("the file raft/keyring.json is damaged")]
     Damaged,
-    /// The keyring cannot be read.
-    #[error("cannot read the file raft/keyring.json")]
-    Read(#[source] io::Error),
+    /// This file of the keyring cannot be read.
+    #[error("cannot read the file raft/{0}")]
+    Read(&'static str, #[source] io::Error),
 }
 
 /// The encryption of one member's files. The default has no keys and never encrypts.

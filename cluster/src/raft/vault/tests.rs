@@ -5,6 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::keyring::PLAIN_FILE;
 use super::*;
 use crate::auth::secret_keys::{FOLDER, SecretKey};
 use crate::state::secret::lost::LOST;
@@ -32,7 +33,7 @@ impl Node {
         vault.follow(&keys.iter().map(|key| key.name().to_owned()).collect::<Vec<_>>()).unwrap();
     }
 
-    /// Whether a backup of this node and one key give the value.
+    /// Whether a backup without the plain keys, and one key, give the value.
     fn restores(&self, key: &SecretKey, stored: &[u8]) -> bool {
         let (other, _) = Self::new();
         fs::copy(self.raft().join(FILE), other.raft().join(FILE)).unwrap();
@@ -97,6 +98,8 @@ fn without_an_authority_a_copy_stays_valid_while_secrets_come_and_go() {
 
     // A node that runs still has its data keys.
     fs::remove_dir_all(node.0.path().join(FOLDER)).unwrap();
+    assert_eq!(Vault::open(&node.raft()).unwrap().unseal(&stored).unwrap(), JSON);
+    fs::remove_file(node.raft().join(PLAIN_FILE)).unwrap();
     assert!(matches!(Vault::open(&node.raft()), Err(VaultError::Locked(_))));
     node.follow(&vault, &[]);
     assert_eq!(Vault::open(&node.raft()).unwrap().unseal(&stored).unwrap(), JSON);

@@ -5,6 +5,7 @@ use crate::harness::{Case, Cluster, case, until};
 pub const ALL: &[Case] = &[
     case!(0, raising_the_level_removes_the_plain_text),
     case!(2, values_are_in_no_file_and_survive_rotations_and_a_restore),
+    case!(1, a_backup_has_the_values_but_no_secrets_without_other_keys),
     case!(3, a_node_without_keys_recovers_from_the_others),
     case!(2, after_the_loss_of_all_keys_only_the_values_are_lost),
 ];
@@ -89,6 +90,11 @@ fn raising_the_level_removes_the_plain_text(c: &Cluster) {
     }
     assert_hidden(c);
     c.good("ls 1/node/secret-keys | cmp - keys; ! ls -d ?/node/raft.damaged");
+
+    c.stop("node", 1);
+    c.good(format!("rm -r 1/node/secret-keys; {RECOVER}"));
+    c.start("node", 1);
+    assert_values(c, 1, "early");
 }
 
 fn values_are_in_no_file_and_survive_rotations_and_a_restore(c: &Cluster) {
@@ -107,11 +113,14 @@ fn values_are_in_no_file_and_survive_rotations_and_a_restore(c: &Cluster) {
     c.back_up();
     assert_eq!(files_with_value(c, "node.tar"), "");
     c.stop("node", 1);
-    c.good("rm -r 1/node; tar -C 1 -xf node.tar node; cp -a old-keys 1/node/secret-keys");
+    c.good("rm -r 1/node; tar -C 1 --exclude=value-keys -xf node.tar node; mv 1/node/raft/keyring.json .");
+    c.fails(RECOVER, "no key in keyring.json");
+    c.good("mv keyring.json 1/node/raft; cp -a old-keys 1/node/secret-keys");
     c.fails(RECOVER, "without the file secret-keys/");
     c.good(format!("cp keys/* 1/node/secret-keys; {RECOVER}"));
     c.start("node", 1);
     c.until_serves(1);
+    c.until("test -s 1/node/raft/value-keys");
     // After a restore, a new member gets a snapshot.
     c.add_host(3);
     c.restart("node", 3);
@@ -119,17 +128,35 @@ fn values_are_in_no_file_and_survive_rotations_and_a_restore(c: &Cluster) {
     assert_hidden(c);
 }
 
+fn a_backup_has_the_values_but_no_secrets_without_other_keys(c: &Cluster) {
+    c.good("echo value | blixard secret set password");
+    store_values(c, "early");
+    // The rotation adds a data key.
+    c.good("blixard secret rotate-key");
+    store_values(c, "late");
+    assert_eq!(c.good("stat -c %a 1/node/raft/value-keys"), "600");
+    c.back_up();
+    c.good("cat 1/node/secret-keys/* >keys; ! grep -qaFf keys node.tar");
+    c.stop("node", 1);
+    c.good(format!("rm -r 1/node; tar -C 1 -xf node.tar node/raft; {RECOVER}"));
+    c.start("node", 1);
+    c.until_serves(1);
+    ["early", "late"].into_iter().for_each(|name| assert_values(c, 1, name));
+    c.fails("blixard secret rotate-key", "cannot be decrypted");
+    assert_hidden(c);
+}
+
 fn a_node_without_keys_recovers_from_the_others(c: &Cluster) {
     store_values(c, "db");
     c.stop("node", 3);
-    c.good("rm -r 3/node/secret-keys");
+    c.good("rm -r 3/node/secret-keys 3/node/raft/value-keys");
     c.start("node", 3);
     assert_values(c, 3, "db");
     c.good("test ! -e 3/node/raft.damaged");
 
     // No member has a key of these files, as after a rotation that the node has missed.
     c.stop("node", 3);
-    c.good("sed -i s/00000000-/00000009-/g 3/node/raft/keyring.json");
+    c.good("sed -i s/00000000-/00000009-/g 3/node/raft/keyring.json; rm 3/node/raft/value-keys");
     c.start("node", 3);
     assert_values(c, 3, "db");
     c.good("test -e 3/node/raft.damaged");
@@ -142,6 +169,7 @@ fn after_the_loss_of_all_keys_only_the_values_are_lost(c: &Cluster) {
     store_values(c, "db");
     c.good("blixard exec db put /file orders");
     [2, 1].into_iter().for_each(|host| c.stop("node", host));
+    c.good("rm ?/node/raft/value-keys");
     c.good(
         "mv 2/node/secret-keys keys; rm -r 1/node/secret-keys; find 1/node/raft -type f | xargs md5sum >sums",
     );

@@ -98,13 +98,7 @@ pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, C
                 .await?
             }
         }
-        ClusterCommand::RaiseLevel { level } => {
-            let status = client.raise_level(&RaiseLevel { level }).await?;
-            context
-                .output
-                .note("Keep a copy of a node's folder secret-keys: from level 18 on, backups need it.");
-            status
-        }
+        ClusterCommand::RaiseLevel { level } => client.raise_level(&RaiseLevel { level }).await?,
         ClusterCommand::LimitDown { percent, within } => {
             client.limit_down(&DownLimit { percent, within_ms: milliseconds(within) }).await?
         }
