@@ -85,17 +85,21 @@ pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) 
     if config.force_new_cluster {
         let node = Keys::load(&config.state)?.map_or(FIRST_NODE, |keys| keys.identity.node);
         let (raft, discards) = (config.state.join("raft"), config.discard_encrypted_values);
-        let done = recover::force_new_cluster(&raft, node, config.raise_level, discards).await?;
+        let done =
+            recover::force_new_cluster(&raft, node, config.keep_level_and_revert_vms, discards).await?;
         tracing::warn!(last_log = done.last_log, removed = ?done.removed, "this node is the only voter now");
+        if let Some(from) = done.raised_from {
+            tracing::warn!(
+                from,
+                "the feature level was raised to adopt what the hosts run: upgrade hosts with an older version"
+            );
+        }
         if done.adopts {
             tracing::warn!(
                 "schedules and failover are paused: start the node, and see blixard cluster restore status"
             );
         } else {
-            tracing::warn!(
-                "at its feature level, this state replaces what the hosts run: to adopt that instead, restore the \
-                 state again and add --raise-level"
-            );
+            tracing::warn!("at its feature level, this state replaces what the hosts run");
         }
         return Ok(());
     }

@@ -117,11 +117,11 @@ pub struct Options {
     #[arg(long)]
     #[serde(skip)]
     pub force_new_cluster: bool,
-    /// With --force-new-cluster: raise the feature level of an older state, so that the cluster adopts what
-    /// its hosts run; all nodes need this version then
+    /// With --force-new-cluster: do not raise a feature level below 18, so that older versions still run; the
+    /// hosts then stop newer VMs, and changed VMs go back to this state
     #[arg(long, requires = "force_new_cluster")]
     #[serde(skip)]
-    pub raise_level: bool,
+    pub keep_level_and_revert_vms: bool,
     /// With --force-new-cluster, after the loss of all copies of the folder secret-keys: give up the
     /// environment values and cloud-init data that cannot be decrypted
     #[arg(long, requires = "force_new_cluster")]
@@ -256,8 +256,8 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     /// Make this node the only voter, and exit.
     pub force_new_cluster: bool,
-    /// Raise the feature level before that.
-    pub raise_level: bool,
+    /// Keep a feature level at which the state replaces what the hosts run.
+    pub keep_level_and_revert_vms: bool,
     /// Give up the values that cannot be decrypted when doing that.
     pub discard_encrypted_values: bool,
     /// Name of this node.
@@ -363,7 +363,7 @@ impl Options {
             join: self.join.and_then(|text| checks::token(&text).ok()),
             labels: self.labels.iter().filter_map(|text| checks::label(text).ok()).collect(),
             force_new_cluster: self.force_new_cluster,
-            raise_level: self.raise_level,
+            keep_level_and_revert_vms: self.keep_level_and_revert_vms,
             discard_encrypted_values: self.discard_encrypted_values,
             name,
             init: self.init.unwrap_or_else(beside_us),
@@ -420,7 +420,7 @@ impl Options {
             join: self.join.or(file.join),
             labels: if self.labels.is_empty() { file.labels } else { self.labels },
             force_new_cluster: self.force_new_cluster,
-            raise_level: self.raise_level,
+            keep_level_and_revert_vms: self.keep_level_and_revert_vms,
             discard_encrypted_values: self.discard_encrypted_values,
             name: self.name.or(file.name),
             init: self.init.or(file.init),

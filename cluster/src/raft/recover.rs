@@ -2,11 +2,11 @@
 //!
 //! This happens offline, by an explicit command. Everything in the member's log counts as agreed from then
 //! on, and what only the lost members had is lost. The member becomes the only voter. The other nodes are
-//! removed, except for those with VMs. The hosts may be ahead of this state ([`state::restore`]).
+//! removed, except for those with VMs. The hosts may be ahead of this state ([`crate::state::restore`]).
 //!
 //! Other members may still be alive and have other entries, with the same indexes as the next ones of the new
 //! cluster. So the cluster gets a new incarnation. Members compare it in each handshake to find out whether
-//! they belong together ([`state::State::incarnation`]). A member of an earlier incarnation treats its data
+//! they belong together ([`State::incarnation`]). A member of an earlier incarnation treats its data
 //! as damaged and is rebuilt ([`super::rebuild`]). The indexes, terms and plan generations of the new cluster
 //! begin far beyond all that any member can have, and so does its log. Therefore each follower gets a
 //! snapshot first, even if its program does not know incarnations. Removed members that come back with their
@@ -29,7 +29,7 @@ use super::vault::Vault;
 use crate::clock::{self, Clock};
 use crate::schedule::Schedule;
 use crate::state::level::RESTORE_LEVEL;
-use crate::state::{self, Command, JobCommand, MemberCommand, NodeId, Proposal, State};
+use crate::state::{Command, JobCommand, MemberCommand, NodeId, Proposal, State};
 
 /// No other member is ahead of the remaining one by this many entries or terms.
 const AHEAD_MAX: u64 = 1 << 32;
@@ -43,9 +43,12 @@ pub struct Recovered {
     pub removed: Vec<String>,
     /// Whether the feature level lets the cluster adopt what its hosts run.
     pub adopts: bool,
+    /// The earlier feature level, if it was raised for that.
+    pub raised_from: Option<u32>,
 }
 
 /// Makes the member in this folder the only voter of its cluster. The member must not be running.
+/// Without `keeps_level`, an older state gets [`RESTORE_LEVEL`].
 /// With `discards`, values that cannot be decrypted become lost.
 ///
 /// # Errors
@@ -53,14 +56,14 @@ pub struct Recovered {
 pub async fn force_new_cluster(
     folder: &Path,
     node: NodeId,
-    raise_level: bool,
+    keeps_level: bool,
     discards: bool,
 ) -> Result<Recovered, ConsensusError> {
     let vault = if discards { Vault::discarding(folder) } else { Vault::open(folder) };
     let storage = Folder::new(folder).with_vault(vault?);
     let (mut log, log_closed) = LogStore::open(&storage)?;
     let (mut state, state_closed) = StateStore::open(&storage, Clock::default())?;
-    let result = rewrite(&mut log, &mut state, node, raise_level).await;
+    let result = rewrite(&mut log, &mut state, node, keeps_level).await;
     drop((log, state));
     log_closed.wait().await;
     state_closed.wait().await;
@@ -72,7 +75,7 @@ async fn rewrite(
     log: &mut LogStore,
     state: &mut StateStore,
     node: NodeId,
-    raise_level: bool,
+    keeps_level: bool,
 ) -> io::Result<Recovered> {
     let known = log.get_log_state().await?;
     let vote = log.read_vote().await?;
@@ -83,13 +86,15 @@ async fn rewrite(
     // The stored state may be older than the log, and nodes that joined since must be removed, too.
     let behind = applied.map_or(0, |id| id.index.saturating_add(1));
     state.catch_up(log.try_get_log_entries(behind..=last.index).await?)?;
+    let level = state.replica().state().feature_level();
+    let raised_from = (level < RESTORE_LEVEL && !keeps_level).then_some(level);
     // An earlier run has moved the plan generations beyond those of the hosts, so none would count as newer.
     let own_vote = Vote::from_leader_id(LeaderId { term: last.leader_id.term, node_id: node }, false);
     let is_repeated = known.last_purged_log_id == Some(last) && vote == Some(own_vote);
-    if raise_level && is_repeated && state.replica().state().feature_level() < RESTORE_LEVEL {
+    if raised_from.is_some() && is_repeated {
         return Err(io::Error::other(
-            "after a run without --raise-level, this state cannot adopt what the hosts run: put back the \
-             folder raft from the backup, and repeat this command",
+            "after a run that kept the feature level, this state cannot adopt what the hosts run: put back \
+             the folder raft from the backup and repeat this command, or add --keep-level-and-revert-vms",
         ));
     }
     let term = vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term).saturating_add(AHEAD_MAX);
@@ -102,7 +107,7 @@ async fn rewrite(
     let (mut removed, mut adopts) = (Vec::new(), false);
     state.recreate(at, members.map_err(io::Error::other)?, |state| {
         let now_ms = clock::now_ms();
-        if raise_level {
+        if raised_from.is_some() {
             raise(state, now_ms);
         }
         state.begin_restore(at.index, now_ms);
@@ -119,7 +124,7 @@ async fn rewrite(
         }
     })?;
     log.purge(at).await?;
-    Ok(Recovered { last_log: last.index, removed, adopts })
+    Ok(Recovered { last_log: last.index, removed, adopts, raised_from })
 }
 
 /// Applies a command outside the log. Returns false if it is refused.
@@ -129,7 +134,7 @@ fn apply(state: &mut State, command: Command, now_ms: u64) -> bool {
 
 /// Each command records that one node supports the level, so the last one succeeds.
 fn raise(state: &mut State, now_ms: u64) {
-    let level = state::feature_level();
+    let level = RESTORE_LEVEL;
     for node in state.nodes().map(|node| node.id).collect::<Vec<_>>() {
         apply(
             state,

@@ -15,8 +15,8 @@ pub const ALL: &[Case] = &[
     case!(2, a_host_that_answers_after_the_end_is_adopted_too),
     case!(2, a_vm_that_has_moved_to_a_removed_node_runs_once),
     case!(2, a_job_that_is_newer_than_the_backup_is_not_moved),
-    case!(0, a_backup_of_level_17_adopts_if_its_level_is_raised),
-    case!(0, a_backup_of_level_17_deletes_no_disk),
+    case!(0, a_backup_of_level_17_adopts_what_the_host_runs),
+    case!(0, a_backup_of_level_17_that_keeps_its_level_deletes_no_disk),
     case!(1, paused_work_continues_after_the_end).long(),
     case!(1, a_restore_repeats_no_job_and_lists_revived_tokens).long(),
     case!(1, a_backup_has_the_images_and_a_restore_deletes_no_newer_ones).long(),
@@ -255,6 +255,8 @@ fn outdate_a_backup_of_level_17(c: &Cluster) {
     }
 }
 
+const RECOVER: &str = "blixard-node --state $PWD/1/node --force-new-cluster";
+
 const WRITTEN: [(&str, &str, &str); 4] = [
     ("db", "/data/file", "one"),
     ("back", "/file", "two"),
@@ -262,13 +264,11 @@ const WRITTEN: [(&str, &str, &str); 4] = [
     ("newer", "/data/file", "four"),
 ];
 
-fn a_backup_of_level_17_adopts_if_its_level_is_raised(c: &Cluster) {
+fn a_backup_of_level_17_adopts_what_the_host_runs(c: &Cluster) {
     outdate_a_backup_of_level_17(c);
-    c.restore_backup(|| {
-        let raise = "blixard-node --state $PWD/1/node --force-new-cluster --raise-level";
-        c.fails(raise, "put back the folder raft");
-        c.good(format!("rm -r 1/node/raft; tar -C 1 -xf node.tar node/raft; {raise}; {raise}"));
-    });
+    // A second run must not hide that the host is ahead.
+    c.restore_backup(|| drop(c.good(RECOVER)));
+    assert_eq!(c.get("/v1/cluster")["feature_level"], 18);
     until_compared(c, "n1");
     assert_eq!(restored_metric(c), "1");
     c.good("blixard cluster restore finish; blixard restart db");
@@ -280,9 +280,13 @@ fn a_backup_of_level_17_adopts_if_its_level_is_raised(c: &Cluster) {
     assert_eq!(c.vm("db")["spec"]["env"]["KEY"], "Zq7xZq7x");
 }
 
-fn a_backup_of_level_17_deletes_no_disk(c: &Cluster) {
+fn a_backup_of_level_17_that_keeps_its_level_deletes_no_disk(c: &Cluster) {
     outdate_a_backup_of_level_17(c);
-    c.restore_backup(|| ());
+    c.stop("node", 1);
+    c.good(format!("rm -r 1/node/raft; tar -C 1 -xf node.tar; {RECOVER} --keep-level-and-revert-vms"));
+    c.fails(RECOVER, "put back the folder raft");
+    c.start("node", 1);
+    c.until_serves(1);
     assert_eq!(c.get("/v1/cluster")["feature_level"], 17);
     assert_eq!(restored_metric(c), "0");
     until("the newer disks are kept without a time limit", || {
