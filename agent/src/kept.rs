@@ -122,14 +122,15 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
     Ok(())
 }
 
-/// Turns a saved copy into the kept volume `id`, as if it came from `vm`. It is reserved for [`attach_copy`],
-/// because a VM without a volume would take it for its own.
+/// Turns a saved copy of `of` into the kept volume `id`, as if it came from `vm`. It is reserved for
+/// [`attach_copy`], because a VM without a volume would take it for its own.
 ///
 /// # Errors
 /// See [`KeptError`].
-pub fn put(host: &Host, id: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
-    // The copy may be older than the VM's present image. The next plan names the right one.
-    put_in_state(host, KeptVolume { image: None, ..describe(host, id, vm, false) }, saved, State::Leaving)
+pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
+    // The copy may be older than the VM's present image. If its own is unknown, the next plan names one.
+    let image = host.core().plan.as_ref().and_then(|plan| plan.disk_images.get(&of).copied());
+    put_in_state(host, KeptVolume { image, ..describe(host, id, vm, false) }, saved, State::Leaving)
 }
 
 /// Turns a saved copy into the kept volume with this description.

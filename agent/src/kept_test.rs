@@ -47,7 +47,7 @@ fn a_copy_that_cannot_be_kept_leaves_no_description() {
     let place = tempfile::tempdir().unwrap();
     let (host, id) = (with_kept(place.path()).0, VmId::from_u128(1));
     let missing = Saved { snapshot: id, folder: place.path().into() };
-    assert!(matches!(put(&host, id, VM, &missing), Err(KeptError::Volume(_))));
+    assert!(matches!(put(&host, id, VM, VM, &missing), Err(KeptError::Volume(_))));
     assert!(!description(&host, id).exists() && !host.kept.contains(id));
 }
 

@@ -272,7 +272,9 @@ pub fn restore(host: &Host, of: VmId, vm: VmId) -> Result<(), Problem> {
     }
     let id = kept::new_id().map_err(|e| failed(e.to_string()))?;
     let reserved = Reserved::wait(host, &[(id, of)])?;
-    reserved.copy(|id, saved| kept::put(host, id, vm, saved).map_err(|e| sentence(&e))).map_err(failed)?;
+    reserved
+        .copy(|id, saved| kept::put(host, id, of, vm, saved).map_err(|e| sentence(&e)))
+        .map_err(failed)?;
     // The original may be the disk of this VM.
     drop(reserved);
     kept::attach_copy(host, id, vm)?;
