@@ -46,17 +46,29 @@ pub async fn beat(consensus: Consensus, stop: CancellationToken) {
     // Send the first one at once: after a restart the node's lease is running out.
     loop {
         while replies.try_join_next().is_some() {}
-        if is_watched(&consensus) {
-            send(&consensus, &mut replies);
-        }
-        if stop.run_until_cancelled(clock.beat(period)).await.is_none() {
-            return;
+        let was_cut_off = is_watched(&consensus) && !send(&consensus, &mut replies);
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            () = clock.beat(period) => {}
+            // The leader counts this node as silent until a heartbeat says that a majority replies.
+            true = connects(&consensus, &mut replies), if was_cut_off => {}
         }
     }
 }
 
-/// Sends a heartbeat to each voter.
-fn send(consensus: &Consensus, replies: &mut JoinSet<()>) {
+/// Waits until a majority has replied. Returns false if all heartbeats have ended without that.
+async fn connects(consensus: &Consensus, replies: &mut JoinSet<()>) -> bool {
+    while replies.join_next().await.is_some() {
+        if consensus.pulse().holder().is_connected(consensus.clock().boottime_ms()) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Sends a heartbeat to each voter. Returns whether it says that a majority replies to this node.
+fn send(consensus: &Consensus, replies: &mut JoinSet<()>) -> bool {
     let voters = consensus.electorate();
     let (number, connected) = {
         let settings = Settings::of(&consensus.replica().state());
@@ -75,6 +87,7 @@ fn send(consensus: &Consensus, replies: &mut JoinSet<()>) {
             }
         });
     }
+    connected
 }
 
 /// How long the set of given-up nodes is used again while the state stays the same. Time alone may
