@@ -34,6 +34,8 @@ pub struct Controls {
     pub probes: Probes,
     /// The idempotency keys of the changes of several steps that are under way.
     pub held_keys: HeldKeys,
+    /// The VMs of this node whose disks are being exchanged.
+    pub(crate) exchanges: super::vms::disk_image::Exchanges,
     /// The slow steps of the requests that are under way.
     pub progress: Progress,
 }

@@ -304,6 +304,10 @@ impl From<Refusal> for Failure {
                 UpdateRefusal::ImageReplaced { image, .. } => {
                     Self::conflict(text).suggest(format!("to use the newer one, add: --image {image}"))
                 }
+                UpdateRefusal::Exchanging { name, image } => Self::conflict(text).suggest(format!(
+                    "wait for that command, or repeat it; if `volume attach` no longer finds the disk, the VM \
+                     has it: blixard update --image {image} {name}"
+                )),
                 UpdateRefusal::NothingToRescue(name) => {
                     Self::conflict(text).suggest(format!("blixard start {name}"))
                 }

@@ -485,14 +485,10 @@ impl Api {
         let seen = self.local.host().seen;
         let kept = seen.and_then(|seen| seen.report.kept.iter().find(|kept| kept.id == id).cloned());
         let (image, project) = kept.map(|kept| (kept.image, kept.project)).unwrap_or_default();
-        let api = Arc::clone(self);
-        let attach = async move {
-            let attached = api.ask_agent(move |agent| agent.attach_volume(id, vm)).await;
-            attached.map_err(|failure| {
-                next_step(failure, "stop the VM, and look for the volume with blixard volume ls")
-            })
-        };
-        disk_image::with_image_first(self, vm, image.map(Into::into), project, attach).await?;
+        let advice = "stop the VM, and look for the volume with blixard volume ls";
+        let image = image.map(Into::into);
+        disk_image::with_image(self, vm, image, project, advice, move |agent| agent.attach_volume(id, vm))
+            .await?;
         self.await_kept().await;
         Ok(Reply::new(Empty {}))
     }

@@ -430,7 +430,9 @@ impl Command {
         match self {
             Self::Member(command) => command.level(),
             Self::Vm { change: VmChange::Hold | VmChange::Remove(_), .. } => AUTO_REMOVE_LEVEL,
-            Self::Vm { change: VmChange::GivenDisk, .. } => crate::level::OWN_DISK_LEVEL,
+            Self::Vm { change: VmChange::GivenDisk | VmChange::Exchange(_), .. } => {
+                crate::level::OWN_DISK_LEVEL
+            }
             Self::If { resource, command, .. } => command.level().max(resource.level()).max(CONTROL_LEVEL),
             Self::Access(_) | Self::Secret(_) | Self::KeepResponse(_) => CONTROL_LEVEL,
             Self::Node { change, .. } => change.level(),

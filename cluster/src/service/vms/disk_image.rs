@@ -1,21 +1,25 @@
 //! Gives a VM the image of a snapshot or a kept disk together with that disk.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_agent_api::BlobRef;
+use blixard_agent_api::{AgentError, BlobRef};
 use blixard_api::VmId;
 use blixard_api::image::COMMON;
 use blixard_api::vm::VmSpec;
+use blixard_ipc::IpcError;
 use serde_json::json;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use crate::host::Agent;
 use crate::service::compat::Client;
-use crate::service::kept_disks::check_stopped;
+use crate::service::kept_disks::next_step;
 use crate::service::{Api, Failure, Shared};
 use crate::state::content::disk_image::DiskImage;
-use crate::state::level::{ATTACHMENT_LEVEL, PROJECT_IMAGE_LEVEL};
-use crate::state::{Command, ImageRecord, Refusal, VmRecord, VmUpdate};
+use crate::state::level::{ATTACHMENT_LEVEL, OWN_DISK_LEVEL, PROJECT_IMAGE_LEVEL};
+use crate::state::{Command, ImageRecord, Refusal, VmChange, VmRecord, VmUpdate};
 
 /// How often the change of the image is tried once the VM has the disk, and the time between two tries.
 const TRIES_MAX: usize = 10;
@@ -42,60 +46,72 @@ pub(in crate::service) async fn admit(
     api.before_update(vm, &update, Some(vm.generation)).await
 }
 
+/// Lets the exchanges of one VM take turns, because its record notes only one.
+#[derive(Default)]
+pub(crate) struct Exchanges(Mutex<BTreeMap<VmId, Arc<Mutex<()>>>>);
+
+impl Exchanges {
+    async fn turn(&self, vm: VmId) -> OwnedMutexGuard<()> {
+        let mut locks = self.0.lock().await;
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        let lock = Arc::clone(locks.entry(vm).or_default());
+        drop(locks);
+        lock.lock_owned().await
+    }
+}
+
 /// Runs `exchange`, which gives a VM of this node another disk, and then changes the VM's image. If that
-/// change is not possible, the VM keeps its disk. `project` is that of the other disk.
+/// change is not possible, the VM keeps its disk. `project` is that of the other disk. `advice` is the next
+/// step if the agent refuses.
 pub(in crate::service) async fn with_image(
     api: &Shared,
     vm: VmId,
     image: Option<DiskImage>,
     project: String,
-    exchange: impl Future<Output = Result<(), Failure>> + Send + 'static,
+    advice: &'static str,
+    exchange: impl FnOnce(&dyn Agent) -> Result<(), AgentError> + Send + 'static,
 ) -> Result<(), Failure> {
+    let turn = api.controls.exchanges.turn(vm).await;
     let image = image.filter(|_| api.feature_level() >= ATTACHMENT_LEVEL);
+    let mut is_other = false;
     if let Some(image) = &image {
         api.catch_up().await?;
-        prepare(api, vm, image, &project).await?;
+        is_other = prepare(api, vm, image, &project).await?.is_some();
     }
+    let earlier = api.consensus.replica().state().vm(vm).and_then(|vm| vm.awaited_image().cloned());
     let api = Arc::clone(api);
     // The task continues if the client leaves between the changes.
     let all = tokio::spawn(async move {
-        exchange.await?;
+        let _turn = turn;
+        if image.is_some() && (is_other || earlier.is_some()) {
+            note_exchange(&api, vm, image.as_ref()).await?;
+        }
+        if let Err(error) = api.ask_agent(move |agent| Ok(exchange(agent))).await? {
+            // An agent that has not replied may have exchanged the disk.
+            if matches!(error, AgentError::Refused(_) | AgentError::Unreachable(IpcError::Connect { .. })) {
+                note_exchange(&api, vm, earlier.as_ref()).await?;
+            }
+            return Err(next_step(error.into(), advice));
+        }
         let changed = match &image {
             Some(image) => change(&api, vm, image, &project).await,
             None => Ok(()),
         };
-        changed.and(api.note_given_disk(vm).await)
+        changed.and(api.note_given_disk(vm).await)?;
+        note_exchange(&api, vm, None).await
     });
     all.await.map_err(|error| Failure::internal(format!("the exchange of a disk failed: {error}")))?
 }
 
-/// Like [`with_image`] for an exchange that is quick and consumes the other disk. The image changes first,
-/// because after a crash of this node a repeated request must still find that disk.
-pub(in crate::service) async fn with_image_first(
-    api: &Shared,
-    vm: VmId,
-    image: Option<DiskImage>,
-    project: String,
-    exchange: impl Future<Output = Result<(), Failure>> + Send + 'static,
-) -> Result<(), Failure> {
-    let Some(image) = image.filter(|_| api.feature_level() >= ATTACHMENT_LEVEL) else {
-        return with_image(api, vm, None, project, exchange).await;
-    };
-    api.catch_up().await?;
-    let before = api.consensus.replica().state().vm(vm).cloned().ok_or(Refusal::NoVm)?;
-    check_stopped(&before)?;
-    let (own, command) = (Arc::clone(api), prepare(api, vm, &image, &project).await?);
-    let both = async move {
-        let Some(command) = command else { return exchange.await };
-        own.propose(None, command).await?;
-        let exchanged = exchange.await;
-        if exchanged.is_err() {
-            let image = DiskImage { blob: before.pins.image, name: before.spec.image.clone() };
-            change(&own, vm, &image, &before.project).await?;
-        }
-        exchanged
-    };
-    with_image(api, vm, None, project, both).await
+/// Records the image of a disk that the VM may have, which keeps it from starting. `None` lets it start.
+async fn note_exchange(api: &Api, id: VmId, image: Option<&DiskImage>) -> Result<(), Failure> {
+    let epoch =
+        api.consensus.replica().state().vm(id).filter(|vm| vm.awaited_image() != image).map(|vm| vm.epoch);
+    if let Some(epoch) = epoch.filter(|_| api.feature_level() >= OWN_DISK_LEVEL) {
+        let change = VmChange::Exchange(image.cloned().map(Box::new));
+        api.propose(None, Command::Vm { id, epoch, change }).await?;
+    }
+    Ok(())
 }
 
 async fn change(api: &Api, vm: VmId, image: &DiskImage, project: &str) -> Result<(), Failure> {
@@ -132,7 +148,7 @@ async fn prepare(api: &Api, id: VmId, image: &DiskImage, project: &str) -> Resul
         register(api, &vm, image.blob, project).await?;
     }
     let mut update = api.patched(&vm, &json!({ "spec": { "image": name } }), Client::Current)?;
-    // Another user may start the VM between the two changes.
+    // Below the level that records an exchange, another user may start the VM between the two changes.
     update.restart_grace_ms = (!vm.has_ended()).then(|| vm.spec.grace_ms(None));
     if update.renew_kernel {
         api.ensure_kernel(&vm.project, &update.spec).await?;

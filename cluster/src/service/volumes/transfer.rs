@@ -20,7 +20,7 @@ use crate::errors::chain;
 use crate::images::upload::upload;
 use crate::images::{FREE_BYTES_MIN, save};
 use crate::member_client::Question;
-use crate::service::kept_disks::{check_stopped, next_step};
+use crate::service::kept_disks::check_stopped;
 use crate::service::progress::Step;
 use crate::service::vms::disk_image;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, Shared, volumes};
@@ -282,12 +282,10 @@ fn receive(mut source: impl Read, mut reserve: Reserve, folder: &Path, most: u64
 }
 
 pub(crate) async fn restore_here(api: &Shared, volume: &VolumeRecord, vm: VmId) -> Replied<Empty> {
-    let (own, id) = (Arc::clone(api), volume.id);
-    let restore = async move {
-        let restored = own.ask_agent(move |agent| agent.restore_volume(id, vm)).await;
-        restored.map_err(|failure| next_step(failure, "stop the VM first: blixard stop VM"))
-    };
-    disk_image::with_image(api, vm, volume.image().cloned(), volume.project.clone(), restore).await?;
+    let (id, image, project) = (volume.id, volume.image().cloned(), volume.project.clone());
+    let advice = "stop the VM first: blixard stop VM";
+    disk_image::with_image(api, vm, image, project, advice, move |agent| agent.restore_volume(id, vm))
+        .await?;
     api.await_kept().await;
     Ok(Reply::new(Empty {}))
 }

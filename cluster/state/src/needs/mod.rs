@@ -69,6 +69,7 @@ impl State {
                 for pins in vm.all_pins() {
                     needs.extend([Need::Image(pins.image), Need::Kernel(pins.initramfs.digest)]);
                 }
+                needs.extend(vm.awaited_image().map(|image| Need::Image(image.blob)));
                 needs.extend(vm.nic.iter().map(|nic| Need::Network(nic.network.as_str().into())));
                 needs.extend(vm.needed_secrets().into_iter().map(Need::Secret));
                 if vm.desired != Desired::Gone {

@@ -119,6 +119,7 @@ impl State {
     pub(crate) fn start_vm(&mut self, id: VmId, if_generation: Option<u64>) -> Outcome {
         let vm = self.changeable(id, if_generation)?;
         lost::check(&vm.spec)?;
+        self.check_no_exchange(&vm)?;
         if self.starts_elsewhere(&vm) { self.start_elsewhere(vm) } else { self.start_here(vm) }
     }
 
@@ -323,6 +324,7 @@ impl Content {
             special: None,
             saved_volumes: Vec::new(),
             ran_with: None,
+            exchange: None,
         }
     }
 }

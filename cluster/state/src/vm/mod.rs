@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 pub mod auto_remove;
 pub mod disk;
+mod exchange;
 pub(crate) mod fork;
 mod health;
 pub(crate) mod indexes;
@@ -161,6 +162,10 @@ pub struct VmRecord {
     /// Recorded from feature level 18 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_with: Option<Box<(u64, DiskImage)>>,
+    /// The start after which an unfinished exchange of its disk began, and the image below the other disk.
+    /// Recorded from feature level 18 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exchange: Option<Box<(u64, DiskImage)>>,
 }
 
 impl Record for VmRecord {

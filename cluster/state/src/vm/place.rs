@@ -32,6 +32,7 @@ impl State {
             VmChange::Restart { start } => self.restart(vm, *start),
             VmChange::Unhealthy { start } => self.unhealthy(vm, *start, now_ms),
             VmChange::GivenDisk => self.note_given_disk(VmRecord { ran_with: None, ..vm }),
+            VmChange::Exchange(image) => self.note_exchange(vm, image.as_deref()),
             VmChange::Hold => self.hold(vm),
             VmChange::Remove(ending) => self.auto_remove(vm, *ending),
         }

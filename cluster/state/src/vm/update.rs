@@ -67,6 +67,14 @@ pub enum UpdateRefusal {
         /// Name of the image.
         image: String,
     },
+    /// It is unknown which of two disks the VM has.
+    #[error("the VM {name:?} may have a disk of the image {image}: a restore or attach has not finished")]
+    Exchanging {
+        /// The VM.
+        name: String,
+        /// Name or digest of the image below the other disk.
+        image: String,
+    },
     /// The VM has no disk.
     #[error("the VM {0:?} has never run on its node, so there is nothing to rescue")]
     NothingToRescue(String),
@@ -169,7 +177,13 @@ impl State {
             return Err(UpdateRefusal::Shrinks { name: before.name, has: before.spec.disk_mib }.into());
         }
         self.renew_content(&before, &mut vm, update)?;
-        if before.has_volume && vm.pins.image != before.pins.image {
+        if !update.renew_image && vm.spec.image == before.spec.image {
+            // Another restart policy could start it.
+            self.check_no_exchange(&before)?;
+        }
+        if before.awaited_image().is_some() {
+            (vm.exchange, vm.ran_with) = (None, None);
+        } else if before.has_volume && vm.pins.image != before.pins.image {
             vm.ran_with = self.image_below(&before).map(|image| Box::new((before.start, image)));
         }
         self.check_secrets(Some(&before), &vm)?;
@@ -321,6 +335,7 @@ impl State {
         if vm.desired != Desired::Gone && !vm.has_ended() {
             return Err(Refusal::Runs(vm.name));
         }
+        self.check_no_exchange(&vm)?;
         self.start_here(vm)?;
         let mut vm = self.changeable(id, None)?;
         vm.special = Some(SpecialStart { start: vm.start, rescue: true, grace_ms: None });

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
+use crate::content::disk_image::DiskImage;
 use crate::table::is_zero;
 use crate::vm::auto_remove::Ending;
 
@@ -108,6 +109,8 @@ pub enum VmChange {
     },
     /// A user has put a kept disk or a snapshot in place of its disk, so it has data even if it never ran.
     GivenDisk,
+    /// Its agent is about to give it a disk over this image. `None` withdraws that.
+    Exchange(Option<Box<DiskImage>>),
     /// A client still reads its output, so the delay before its automatic removal begins again.
     Hold,
     /// The delay before its automatic removal is over. No effect if it was started, changed or held since.

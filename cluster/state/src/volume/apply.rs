@@ -218,6 +218,7 @@ impl State {
             if !vm.has_volume || vm.unlisted_since > 0 {
                 return Err(VolumeRefusal::Empty(vm.name.clone()).into());
             }
+            self.check_no_exchange(vm)?;
             let original =
                 Original { id, name: vm.name.clone(), is_vm: true, saved: None, image: self.image_below(vm) };
             return Ok(Found { original, size_mib: vm.spec.disk_mib, node: vm.node });

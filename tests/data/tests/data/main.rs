@@ -3,6 +3,7 @@
 
 mod copies;
 mod disks;
+mod exchanges;
 mod harness;
 mod images;
 mod jobs;
@@ -23,6 +24,7 @@ use harness::{Case, enclosure};
 const ALL: &[&[Case]] = &[
     copies::ALL,
     disks::ALL,
+    exchanges::ALL,
     images::ALL,
     jobs::ALL,
     mishaps::ALL,

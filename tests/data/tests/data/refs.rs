@@ -1,8 +1,6 @@
 //! What a VM, job, application, snapshot or kept disk refers to exists.
 
-use nix::sys::signal::Signal;
-
-use crate::harness::{Case, Cluster, case, until};
+use crate::harness::{Case, Cluster, case};
 
 pub const ALL: &[Case] = &[
     case!(1, a_network_stays_while_a_job_needs_it),
@@ -10,7 +8,6 @@ pub const ALL: &[Case] = &[
     case!(1, a_node_is_removed_only_when_its_images_are_elsewhere),
     case!(2, disks_keep_the_image_of_their_project_after_its_name_is_gone),
     case!(1, a_kept_disk_brings_its_image_into_another_project),
-    case!(1, a_repeated_command_gives_disk_and_image_after_a_crash),
     case!(1, an_application_without_replicas_keeps_what_it_needs_until_it_is_deleted),
     case!(1, a_forced_removal_of_a_node_names_what_is_lost),
     case!(2, a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force),
@@ -125,27 +122,4 @@ fn a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force(c: &Clu
     c.until("blixard volume ls --kept | grep db");
     c.fails("blixard node rm n2", "does not expire");
     c.says("blixard node rm --force n2", "the kept disk");
-}
-
-fn a_repeated_command_gives_disk_and_image_after_a_crash(c: &Cluster) {
-    c.image("app:1", "one");
-    c.image("app:2", "two");
-    c.run("--name web app:1 serve");
-    c.good("blixard snapshot web s; blixard update --now --pull never --image app:2 web");
-    c.good("blixard exec web put /file orders; blixard stop web; blixard restore web s");
-    let attach = format!("blixard volume attach {} web", c.good("blixard volume ls --kept -q"));
-    // A crash within a restore leaves the snapshot's disk with the later image.
-    c.good("blixard update --pull never --image app:2 web; blixard restore web s; blixard start web");
-    c.has("web", "/version /file", "one\n-");
-
-    c.good("blixard stop web");
-    c.signal("agent", 1, Signal::SIGSTOP);
-    let client = c.spawn(&attach);
-    until("the image has changed", || c.vm("web")["spec"]["image"] == "app:2");
-    drop(client);
-    c.power_off(&[1]);
-    c.boot(&[1]);
-    c.until(&attach);
-    c.good("blixard start web");
-    c.has("web", "/version /file", "two\norders");
 }

@@ -1,0 +1,102 @@
+//! A VM gets a disk and its image together, also if its node crashes.
+
+use nix::sys::signal::Signal;
+
+use crate::harness::{Case, Cluster, case, until};
+
+pub const ALL: &[Case] = &[
+    case!(1, a_vm_does_not_start_until_an_interrupted_restore_is_repeated),
+    case!(1, a_vm_that_got_a_kept_disk_during_a_crash_starts_once_it_has_the_image),
+    case!(1, an_attach_that_the_agent_never_saw_can_be_repeated),
+    case!(1, a_vm_starts_as_before_if_the_agent_refuses_the_disk),
+];
+
+const UNFINISHED: &str = "has not finished";
+
+/// Leaves `web` stopped with `app:2`, and with the snapshot `s` over `app:1`.
+fn upgrade(c: &Cluster) {
+    c.image("app:1", "one");
+    c.image("app:2", "two");
+    c.run("--name web app:1 serve");
+    c.good("blixard exec web put /file old; blixard snapshot web s");
+    c.good("blixard update --now --pull never --image app:2 web");
+    c.good("blixard exec web put /file new; blixard stop web");
+}
+
+/// Restores that snapshot too. Returns the id of the disk over `app:2`.
+fn roll_back(c: &Cluster) -> String {
+    upgrade(c);
+    c.good("blixard restore web s");
+    kept(c)
+}
+
+fn kept(c: &Cluster) -> String {
+    c.good("blixard volume ls --kept -q")
+}
+
+/// Kills the node while the stopped agent has its request.
+fn crash_during(c: &Cluster, command: &str) {
+    c.signal("agent", 1, Signal::SIGSTOP);
+    let client = c.spawn(command);
+    until("the exchange has begun", || c.quietly("blixard update --label a=b web").all.contains(UNFINISHED));
+    c.fails("blixard start web", UNFINISHED);
+    drop(client);
+    c.kill("node", 1);
+}
+
+/// Lets the agent give `web` the disk with this word while the node is dead.
+fn exchange_without_node(c: &Cluster, command: &str, word: &str) {
+    let disk = format!("1/agent/volumes/{}.img", c.vm("web")["id"].as_str().unwrap());
+    crash_during(c, command);
+    c.signal("agent", 1, Signal::SIGCONT);
+    c.until(format!("head -c 1024 {disk} | grep -aq '\"{word}\"'"));
+    c.start("node", 1);
+    c.until_serves(1);
+}
+
+fn a_vm_does_not_start_until_an_interrupted_restore_is_repeated(c: &Cluster) {
+    upgrade(c);
+    exchange_without_node(c, "blixard restore web s", "old");
+    for words in
+        ["start web", "restart web", "start --rescue web", "snapshot web t", "update --restart always web"]
+    {
+        c.fails(format!("blixard {words}"), UNFINISHED);
+    }
+    let first = kept(c);
+    c.good("blixard restore web s; blixard start web");
+    c.has("web", "/version /file", "one\nold");
+
+    // The copy of the interrupted attempt is a kept disk now.
+    c.good(format!("blixard stop web; blixard volume rm {first}"));
+    c.good(format!("blixard volume attach {} web; blixard start web", kept(c)));
+    c.has("web", "/version /file", "one\nold");
+}
+
+fn a_vm_that_got_a_kept_disk_during_a_crash_starts_once_it_has_the_image(c: &Cluster) {
+    let attach = format!("blixard volume attach {} web", roll_back(c));
+    exchange_without_node(c, &attach, "new");
+    c.fails(&attach, "there is no");
+    c.good("blixard image prune -f");
+    c.fails("blixard start web", "blixard update --image app:2 web");
+    c.good("blixard update --pull never --image app:2 web; blixard start web");
+    c.has("web", "/version /file", "two\nnew");
+}
+
+fn an_attach_that_the_agent_never_saw_can_be_repeated(c: &Cluster) {
+    let attach = format!("blixard volume attach {} web", roll_back(c));
+    crash_during(c, &attach);
+    c.power_off(&[1]);
+    c.boot(&[1]);
+    c.fails("blixard start web", UNFINISHED);
+    c.until(&attach);
+    c.good("blixard start web");
+    c.has("web", "/version /file", "two\nnew");
+}
+
+fn a_vm_starts_as_before_if_the_agent_refuses_the_disk(c: &Cluster) {
+    upgrade(c);
+    c.good("rmdir 1/agent/kept; touch 1/agent/kept");
+    c.fails("blixard restore web s", "cannot write the description");
+    c.good("blixard start web");
+    c.has("web", "/version /file", "two\nnew");
+}
