@@ -175,21 +175,11 @@ async fn register(api: &Api, vm: &VmRecord, blob: BlobRef, project: &str) -> Res
     let record = {
         let state = api.consensus.replica().state();
         let same = state.image_in(project, &digest.to_string());
-        let model = same.or_else(|| state.image_in(&vm.project, &vm.pins.image.digest.to_string()));
-        ImageRecord {
-            name: digest.to_string(),
-            project: if state.feature_level() >= PROJECT_IMAGE_LEVEL {
-                vm.project.clone()
-            } else {
-                COMMON.into()
-            },
-            blob,
-            fs: if blixard_images::ext4_bytes(&head).is_some() { "ext4" } else { "erofs" }.into(),
-            created_at_ms: api.consensus.clock().now_ms(),
-            config: model.map(|image| image.config.clone()).unwrap_or_default(),
-            source: None,
-            ext4: None,
-        }
+        let model = same.cloned().or_else(|| state.record_of_image(vm));
+        let config = model.map(|image| image.config.clone()).unwrap_or_default();
+        let owner = if state.feature_level() >= PROJECT_IMAGE_LEVEL { vm.project.as_str() } else { COMMON };
+        let fs = if blixard_images::ext4_bytes(&head).is_some() { "ext4" } else { "erofs" };
+        ImageRecord::unnamed(owner, blob, fs, config, api.consensus.clock().now_ms())
     };
     api.propose(None, Command::PutImage(Box::new(record))).await.map(drop)
 }

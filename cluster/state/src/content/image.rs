@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::changes::Item;
 use crate::level::{ATTACHMENT_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, PROJECT_IMAGE_LEVEL};
 use crate::table::Record;
-use crate::{Resource, State, list_version};
+use crate::{Resource, State, VmRecord, list_version};
 
 /// Begins the keys of the images of projects. No name has it, and it sorts after all names.
 const OWNED: char = '~';
@@ -67,6 +67,20 @@ impl Record for ImageRecord {
 }
 
 impl ImageRecord {
+    /// The record for content that a host has and the state does not know. Its name is its digest.
+    pub fn unnamed(owner: &str, blob: BlobRef, fs: &str, config: ImageConfig, now_ms: u64) -> Self {
+        Self {
+            name: blob.digest.to_string(),
+            project: owner.to_owned(),
+            blob,
+            fs: fs.to_owned(),
+            created_at_ms: now_ms,
+            config,
+            source: None,
+            ext4: None,
+        }
+    }
+
     /// Removes what members do not store below this feature level.
     #[must_use]
     pub fn at_level(mut self, level: u32) -> Self {
@@ -129,6 +143,13 @@ impl State {
     /// The image that a name or a digest means in a project: its own one, or else a common one.
     pub fn image_in(&self, project: &str, name: &str) -> Option<&Arc<ImageRecord>> {
         owners(project).find_map(|owner| self.image_of(owner, name))
+    }
+
+    /// A record of the VM's image, if possible the one that its specification names.
+    pub fn record_of_image(&self, vm: &VmRecord) -> Option<Arc<ImageRecord>> {
+        let same =
+            self.images_in(&vm.project).filter(|image| image.blobs().any(|blob| blob == vm.pins.image));
+        same.min_by_key(|image| image.name != vm.spec.image).cloned()
     }
 
     /// An image of this owner by name, or else by digest.

@@ -90,29 +90,14 @@ impl State {
         let Workload { volumes, stop_signal, .. } = plan.workload.clone().unwrap_or_default();
         let earlier = self.record_of_image(vm).map(|image| image.config.clone()).unwrap_or_default();
         let stop_signal = stop_signal.map(|number| number.to_string()).unwrap_or_default();
-        self.images.put(ImageRecord {
-            project: vm.project.clone(),
-            name,
-            blob: plan.image,
-            fs: plan.image_fs.clone(),
-            created_at_ms: now_ms,
-            config: ImageConfig { volumes, stop_signal, ..earlier },
-            source: None,
-            ext4: None,
-        });
+        let config = ImageConfig { volumes, stop_signal, ..earlier };
+        self.images.put(ImageRecord::unnamed(&vm.project, plan.image, &plan.image_fs, config, now_ms));
         self.touch_keepers(plan.image.digest);
         let used = self.image_usage(&vm.project);
         if self.image_quota(&vm.project).is_some_and(|limit| limit < used) {
             self.set_image_quota(&vm.project, Some(used)).ok();
             self.note(Subject::Quota(vm.project.clone()), Note::QuotaRaised);
         }
-    }
-
-    /// A record of the VM's image, if possible the one that its specification names.
-    fn record_of_image(&self, vm: &VmRecord) -> Option<Arc<ImageRecord>> {
-        let same =
-            self.images_in(&vm.project).filter(|image| image.blobs().any(|blob| blob == vm.pins.image));
-        same.min_by_key(|image| image.name != vm.spec.image).cloned()
     }
 
     /// Takes over image and kernel. Returns whether the image is another one.
