@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::VmId;
 use blixard_api::application::APP_LABEL;
-use blixard_api::application_spec::{ApplicationSpec, DATA, SERVICE};
+use blixard_api::application_spec::{ApplicationSpec, SERVICE};
 use blixard_api::vm::Desired;
+use blixard_workflow::plan::disks::Disk;
 use blixard_workflow::plan::links::{all_groups, on_node};
+use blixard_workflow::plan::repair;
 
+use crate::service::images;
 use crate::state::vm::disk::Cause;
 use crate::state::{NodeId, State, VmRecord};
 
@@ -38,12 +41,9 @@ pub(crate) fn waiting_for(state: &State, nodes: &BTreeSet<NodeId>) -> BTreeSet<V
 fn is_replaceable(state: &State, vm: &VmRecord) -> bool {
     let labels = &vm.spec.labels;
     let baseline = labels.get(APP_LABEL).and_then(|name| state.rollout(&vm.project, name)?.baseline.as_ref());
-    let mut services = baseline.into_iter().flat_map(|known| &known.application.services);
-    let service = services.find(|service| labels.get(SERVICE) == Some(&service.name));
-    let image = state.image_in(&vm.project, &vm.pins.image.digest.to_string());
-    service.is_some_and(|service| service.series.is_some() && service.spec.placement.constraints.is_empty())
-        && labels.get(DATA).is_some_and(|data| data == "none")
-        && image.is_some_and(|image| image.config.volumes.is_empty())
+    let image = state.image_in(&vm.project, &vm.pins.image.digest.to_string()).map(|it| images::view(it));
+    let disk = Disk { vm: &vm.name, spec: &vm.spec, attachments: &vm.attachments, image: image.as_ref() };
+    baseline.is_some_and(|known| repair::is_replaceable(&known.application, disk))
 }
 
 fn groups<'a>(state: &State, vms: &[&'a VmRecord]) -> Vec<Vec<&'a VmRecord>> {

@@ -185,7 +185,7 @@ fn scaling<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
 fn removal<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
     let Order { application: wanted, options, .. } = order;
     let (removed, left) =
-        present.vms.iter().partition(|vm| options.prune || super::disks::is_in_file(wanted, vm));
+        present.vms.iter().partition(|vm| options.prune || super::disks::is_in_file(wanted, &vm.spec));
     let volumes = wanted
         .volumes
         .iter()

@@ -9,7 +9,7 @@ use blixard_api::image::ImageView;
 use blixard_api::removal::{KEEP_DISK_LEVEL, KeepDisk};
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::{Disposal, Order};
-use blixard_api::vm::VmView;
+use blixard_api::vm::{VmSpec, VmView};
 
 use super::present::Images;
 use crate::error::{Error, Kind};
@@ -17,9 +17,29 @@ use crate::error::{Error, Kind};
 /// The first feature level with snapshots of disks.
 pub const SNAPSHOT_LEVEL: u32 = 12;
 
+/// The parts of a VM that show which data its disk may have.
+#[derive(Debug, Clone, Copy)]
+pub struct Disk<'a> {
+    /// The name of the VM.
+    pub vm: &'a str,
+    /// Its specification.
+    pub spec: &'a VmSpec,
+    /// Its volumes.
+    pub attachments: &'a Attachments,
+    /// Its image, if that is known.
+    pub image: Option<&'a ImageView>,
+}
+
+impl<'a> Disk<'a> {
+    pub(super) fn of(vm: &'a VmView, images: &'a Images) -> Self {
+        let image = images.with_digest(&vm.image_digest).or_else(|| images.named(&vm.spec.image));
+        Self { vm: &vm.name, spec: &vm.spec, attachments: &vm.attachments, image }
+    }
+}
+
 /// The data that the label [`DATA`] of a VM names.
-fn labelled(vm: &VmView) -> Option<DiskData> {
-    match vm.spec.labels.get(DATA)?.as_str() {
+fn labelled(spec: &VmSpec) -> Option<DiskData> {
+    match spec.labels.get(DATA)?.as_str() {
         "none" => None,
         "volume" => Some(DiskData::Volume),
         _ => Some(DiskData::Folder),
@@ -32,7 +52,7 @@ pub fn data_label(
     data: Option<DiskData>,
     old: Option<&VmView>,
 ) -> Option<(String, String)> {
-    let word = match data.max(old.and_then(labelled)) {
+    let word = match data.max(old.and_then(|vm| labelled(&vm.spec))) {
         _ if old.is_some_and(|vm| !vm.spec.labels.contains_key(DATA)) => return None,
         None if wanted.data_unknown => return None,
         None => "none",
@@ -43,24 +63,29 @@ pub fn data_label(
 }
 
 /// Whether the file has the service of a VM, also in a profile that does not take part.
-pub fn is_in_file(wanted: &ApplicationSpec, vm: &VmView) -> bool {
+pub fn is_in_file(wanted: &ApplicationSpec, spec: &VmSpec) -> bool {
     let mut names = wanted.services.iter().map(|service| &service.name).chain(wanted.inactive.keys());
-    names.any(|name| Some(name) == vm.spec.labels.get(SERVICE))
+    names.any(|name| Some(name) == spec.labels.get(SERVICE))
 }
 
 /// The data that a VM without the label [`DATA`] may have from an earlier version of its file.
-fn possible_data(wanted: &ApplicationSpec, vm: &VmView) -> Option<DiskData> {
+fn possible_data(wanted: &ApplicationSpec, spec: &VmSpec) -> Option<DiskData> {
     // Only a compose file may name a folder that does not exist, and that leaves no label for files either.
-    let data = if wanted.together && !is_in_file(wanted, vm) { DiskData::Folder } else { DiskData::Volume };
-    (!vm.spec.labels.contains_key(DATA)).then_some(data)
+    let data = if wanted.together && !is_in_file(wanted, spec) { DiskData::Folder } else { DiskData::Volume };
+    (!spec.labels.contains_key(DATA)).then_some(data)
 }
 
 /// The data that a VM may have on its disk, according to its file, its labels and its image.
 pub fn data_of(wanted: &ApplicationSpec, vm: &VmView, images: &Images) -> Option<DiskData> {
-    let name = vm.spec.labels.get(SERVICE).unwrap_or(&vm.name);
+    data_on(wanted, Disk::of(vm, images))
+}
+
+pub(super) fn data_on(wanted: &ApplicationSpec, disk: Disk<'_>) -> Option<DiskData> {
+    let Disk { vm, spec, attachments, image } = disk;
+    let name = spec.labels.get(SERVICE).map_or(vm, String::as_str);
     // Older versions did not record whether the files that they copied are writable.
-    let unknown_files = vm.spec.labels.contains_key(FILES).then_some(DiskData::Folder);
-    let by_file = match wanted.services.iter().find(|service| service.name == *name) {
+    let unknown_files = spec.labels.contains_key(FILES).then_some(DiskData::Folder);
+    let by_file = match wanted.services.iter().find(|service| service.name == name) {
         Some(service) if service.files.is_empty() => service.data_on_disk.max(unknown_files),
         // Revisions that an older version stored have only `files`.
         Some(service) if service.files.iter().any(|files| !files.read_only) => Some(DiskData::Folder),
@@ -68,11 +93,10 @@ pub fn data_of(wanted: &ApplicationSpec, vm: &VmView, images: &Images) -> Option
         None => wanted.inactive.get(name).map_or(unknown_files, |service| service.data_on_disk),
     };
     // Outside of compose files, a VM that is not a replica is a machine that may have data anywhere.
-    let is_machine = !wanted.together && vm.name == *name;
-    let by_label = labelled(vm).max(possible_data(wanted, vm));
-    let image = images.with_digest(&vm.image_digest).or_else(|| images.named(&vm.spec.image));
+    let is_machine = !wanted.together && vm == name;
+    let by_label = labelled(spec).max(possible_data(wanted, spec));
     let is_unknown = is_machine || image.is_none();
-    by_file.max(by_label).max(is_unknown.then_some(DiskData::Volume)).max(image_data(image, &vm.attachments))
+    by_file.max(by_label).max(is_unknown.then_some(DiskData::Volume)).max(image_data(image, attachments))
 }
 
 /// The data of an image's `VOLUME` at which no named volume is mounted.
@@ -88,7 +112,7 @@ pub fn disposal(order: &Order, vm: &VmView, images: &Images, level: u32, snapsho
         Some(DiskData::Folder) => KeepDisk::Stays,
         _ if order.goal == Goal::Remove && order.options.volumes => return Disposal::Delete,
         None if level < KEEP_DISK_LEVEL => return Disposal::Delete,
-        None if is_in_file(&order.application, vm) => KeepDisk::Expires,
+        None if is_in_file(&order.application, &vm.spec) => KeepDisk::Expires,
         Some(DiskData::Volume) | None => KeepDisk::Stays,
     };
     if level < KEEP_DISK_LEVEL { Disposal::Snapshot(snapshot) } else { Disposal::Keep(keep) }

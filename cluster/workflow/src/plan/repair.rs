@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use blixard_api::application_spec::{ApplicationSpec, FILES, ServiceSpec};
+use blixard_api::application_spec::{ApplicationSpec, FILES, SERVICE, ServiceSpec};
 use blixard_api::placement::{Condition, Constraint, OnNodeLoss};
 use blixard_api::rollout::progress::Trials;
 use blixard_api::vm::{Phase, VmView};
 
-use super::disks::data_of;
+use super::disks::{Disk, data_on};
 use super::links::{group_of, members};
 use super::present::Images;
 use crate::exit::{runs, works};
@@ -30,8 +30,7 @@ pub fn repairs<'a>(
     nodes: &BTreeSet<String>,
     trials: &Trials,
 ) -> Vec<Repair<'a>> {
-    // Only the client has the files for a new disk.
-    if service.series.is_none() || !service.files.is_empty() {
+    if !is_repaired(service) {
         return vec![];
     }
     let replicas = members(&[service], vms);
@@ -55,12 +54,11 @@ pub fn repairs<'a>(
     let node = |vm: &'a VmView| vm.node.as_deref().filter(|node| nodes.contains(*node));
     // The group stays together, so one VM that waits for the lost node keeps all others there.
     let waits = |vm: &&'a VmView| {
-        let has_data = data_of(wanted, vm, images).is_some() || vm.spec.labels.contains_key(FILES);
+        let has_data = needs_disk(wanted, Disk::of(vm, images));
         node(vm).is_none()
             && (vm.spec.placement.on_node_loss == OnNodeLoss::Wait || (pin(vm).is_some() && has_data))
     };
-    if linked.iter().any(waits) || group.iter().any(|service| !service.spec.placement.constraints.is_empty())
-    {
+    if linked.iter().any(waits) || group.iter().any(|service| has_constraints(service)) {
         return repairs;
     }
     if let Some(target) = linked.iter().find_map(|vm| node(vm)) {
@@ -72,6 +70,26 @@ pub fn repairs<'a>(
             .extend(stranded.into_iter().filter(|vm| Some(vm.id) == first).map(|vm| Repair::Move(vm, None)));
     }
     repairs
+}
+
+/// Whether [`repairs`] may bind this VM to another node, where it gets an empty disk.
+pub fn is_replaceable(wanted: &ApplicationSpec, disk: Disk<'_>) -> bool {
+    let service = disk.spec.labels.get(SERVICE).and_then(|name| wanted.service(name));
+    service.is_some_and(|service| is_repaired(service) && !has_constraints(service))
+        && !needs_disk(wanted, disk)
+}
+
+fn is_repaired(service: &ServiceSpec) -> bool {
+    // Only the client has the files for a new disk.
+    service.series.is_some() && service.files.is_empty()
+}
+
+fn has_constraints(service: &ServiceSpec) -> bool {
+    !service.spec.placement.constraints.is_empty()
+}
+
+fn needs_disk(wanted: &ApplicationSpec, disk: Disk<'_>) -> bool {
+    data_on(wanted, disk).is_some() || disk.spec.labels.contains_key(FILES)
 }
 
 /// The node that a rollout has bound a VM to.
