@@ -293,8 +293,8 @@ impl Api {
         let (id, name, node) = match source {
             VolumeSource::Vm(name) => {
                 let vm = self.find_newest(project, name).await?;
-                if let Some(root) = vm.attachments.mounts.iter().find(|mount| mount.path == "/") {
-                    let (name, volume) = (&vm.name, &root.volume);
+                if let Some(volume) = vm.root_volume() {
+                    let name = &vm.name;
                     return Err(Failure::conflict(format!(
                         "the VM {name:?} has all its files on the volume {volume:?}"
                     ))

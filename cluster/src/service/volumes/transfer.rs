@@ -160,8 +160,8 @@ fn check_restore(api: &Api, vm: &VmRecord, volume: &VolumeRecord) -> Result<(), 
     if !volume.exists {
         return Err(VolumeRefusal::Empty(from.clone()).into());
     }
-    if let Some(root) = vm.attachments.mounts.iter().find(|mount| mount.path == "/") {
-        let text = format!("the VM {name:?} has its files on the volume {:?}", root.volume);
+    if let Some(root) = vm.root_volume() {
+        let text = format!("the VM {name:?} has its files on the volume {root:?}");
         return Err(Failure::conflict(text)
             .suggest(format!("blixard volume clone {from} NEW-NAME, and create a VM with -v NEW-NAME:/")));
     }

@@ -25,7 +25,7 @@ impl From<BlobRef> for DiskImage {
 }
 
 impl VolumeRecord {
-    /// The image below it, if it is a snapshot of a VM's disk that has recorded it.
+    /// The image below it, if it is a snapshot that has recorded one.
     pub fn image(&self) -> Option<&DiskImage> {
         self.copy_of.as_ref().filter(|_| self.snapshot && self.removed_since == 0)?.image.as_ref()
     }

@@ -1,4 +1,4 @@
-//! What VMs, jobs, applications, snapshots and kept disks need. `removal.rs` derives from that what can be
+//! What VMs, jobs, applications, volumes and kept disks need. `removal.rs` derives from that what can be
 //! removed.
 
 mod removal;
@@ -24,7 +24,8 @@ pub(crate) enum User<'a> {
     Vm(&'a VmRecord),
     Job(&'a JobRecord),
     Application(&'a RolloutRecord),
-    Snapshot(&'a VolumeRecord),
+    /// Also a snapshot without memory.
+    Volume(&'a VolumeRecord),
     KeptDisk(&'a KeptRecord),
 }
 
@@ -50,7 +51,7 @@ impl<'a> User<'a> {
             Self::Vm(vm) => &vm.project,
             Self::Job(job) => &job.project,
             Self::Application(record) => &record.project,
-            Self::Snapshot(volume) => &volume.project,
+            Self::Volume(volume) => &volume.project,
             Self::KeptDisk(kept) => &kept.project,
         }
     }
@@ -97,7 +98,7 @@ impl State {
                     }
                 }
             }
-            User::Snapshot(volume) => needs.extend(volume.image().map(|image| Need::Image(image.blob))),
+            User::Volume(volume) => needs.extend(volume.base_image().map(|image| Need::Image(image.blob))),
             User::KeptDisk(kept) => needs.extend(kept.image.map(Need::Image)),
         }
         needs

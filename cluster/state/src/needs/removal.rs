@@ -25,7 +25,8 @@ impl User<'_> {
         let (kind, name, command) = match self {
             Self::Vm(vm) => ("", vm.name.clone(), "rm"),
             Self::Job(job) => ("the job ", job.name.clone(), "job rm"),
-            Self::Snapshot(volume) => ("the snapshot ", volume.name.clone(), "snapshot rm"),
+            Self::Volume(volume) if volume.snapshot => ("the snapshot ", volume.name.clone(), "snapshot rm"),
+            Self::Volume(volume) => ("the volume ", volume.name.clone(), "volume rm"),
             Self::KeptDisk(kept) => ("the kept disk ", kept.id.to_string(), "volume rm"),
             Self::Application(record) => {
                 return (format!("the application {}", record.name()), format!("{blixard} delete -f FILE"));
@@ -51,9 +52,9 @@ impl State {
         let vms = everywhere.chain(self.vms_of(owner, None)).map(|vm| User::Vm(vm));
         let jobs = self.jobs().map(|job| User::Job(job));
         let applications = self.rollouts().map(|record| User::Application(record));
-        let snapshots = self.volumes.values().map(|volume| User::Snapshot(volume));
+        let volumes = self.volumes.values().map(|volume| User::Volume(volume));
         let all =
-            vms.chain(jobs).chain(applications).chain(snapshots).chain(self.kept_disks().map(User::KeptDisk));
+            vms.chain(jobs).chain(applications).chain(volumes).chain(self.kept_disks().map(User::KeptDisk));
         all.filter(move |user| owner == COMMON || user.project() == owner)
     }
 
@@ -70,12 +71,12 @@ impl State {
         all.filter(move |user| self.needs(*user).contains(&need))
     }
 
-    /// Checks whether a name of an image can be removed. Snapshots and kept disks need no name, so they only
+    /// Checks whether a name of an image can be removed. Volumes and kept disks need no name, so they only
     /// prevent the removal of an image that has none.
     pub(crate) fn check_image_unneeded(&self, image: &ImageRecord, is_last: bool) -> Result<(), Refusal> {
         let has_name = image.name != image.blob.digest.to_string();
         let is_lost = |user: User<'_>, need: &Need<'_>| match need {
-            Need::Image(_) if has_name && matches!(user, User::Snapshot(_) | User::KeptDisk(_)) => false,
+            Need::Image(_) if has_name && matches!(user, User::Volume(_) | User::KeptDisk(_)) => false,
             Need::Image(needed) => is_last && image.blobs().any(|blob| blob == *needed),
             Need::ImageName(name) => self.image_in(user.project(), name).is_some_and(|found| {
                 found.project == image.project

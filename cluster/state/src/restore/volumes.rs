@@ -60,6 +60,7 @@ impl State {
             exists: false,
             problem: None,
             copy_of: self.original_of(plan, image),
+            root_image: None,
             snapshot: is_snapshot(plan),
             import: plan.import,
             removed_since: 0,
@@ -70,13 +71,18 @@ impl State {
     fn original_of(&self, plan: &NamedVolumePlan, image: Option<BlobRef>) -> Option<Original> {
         let source = plan.name.split_once('@').map(|(source, _)| source);
         let by_name = || {
-            let volume = self.volume_named(&plan.project, source?).map(|volume| volume.id.untyped());
-            let vm = self.vm_named(&plan.project, source?).map(|vm| vm.id);
+            let volume = self.volume_named(&plan.project, source?);
+            let volume =
+                volume.filter(|it| image.is_none() || it.base_image().is_some()).map(|it| it.id.untyped());
+            let vm =
+                self.vm_named(&plan.project, source?).filter(|vm| vm.root_volume().is_none()).map(|vm| vm.id);
             // The VM of a snapshot may have been removed.
-            if image.is_some() { vm.or(Some(plan.id)) } else { volume.or(vm) }
+            if image.is_some() { vm.or(volume).or(Some(plan.id)) } else { volume.or(vm) }
         };
         let id = plan.copy_of.or(plan.saved.map(|saved| saved.snapshot)).or_else(by_name)?;
-        let (name, is_vm) = (source.unwrap_or_default().to_owned(), image.is_some() || self.vm(id).is_some());
+        let is_volume = id != plan.id && self.volume(VolumeId::from_untyped(id)).is_some();
+        let is_vm = !is_volume && (image.is_some() || self.vm(id).is_some());
+        let name = source.unwrap_or_default().to_owned();
         Some(Original { id, name, is_vm, saved: plan.saved, image: image.map(Into::into) })
     }
 

@@ -248,6 +248,7 @@ impl State {
     pub(crate) fn put_vm(&mut self, mut vm: VmRecord) -> Arc<VmRecord> {
         self.forget_ended(&mut vm);
         scheduling::put(&mut self.view, &vm);
+        self.note_root_image(&vm);
         self.vms.put(vm)
     }
 

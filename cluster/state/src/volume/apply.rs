@@ -161,6 +161,7 @@ impl State {
             exists: new.kept,
             problem: None,
             copy_of: found.map(|of| of.original),
+            root_image: self.adopted(new).and_then(|kept| kept.image).map(Into::into),
             snapshot: new.snapshot,
             import: new.import,
             removed_since: 0,
@@ -232,7 +233,8 @@ impl State {
         }
         let node = volume.node.filter(|_| volume.exists);
         let node = node.ok_or_else(|| VolumeRefusal::Empty(volume.name.clone()))?;
-        let original = Original { id, name: volume.name.clone(), is_vm: false, saved: None, image: None };
+        let image = self.image_below_volume(volume);
+        let original = Original { id, name: volume.name.clone(), is_vm: false, saved: None, image };
         Ok(Found { original, size_mib: volume.size_mib, node })
     }
 

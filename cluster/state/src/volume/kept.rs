@@ -88,7 +88,7 @@ impl KeptRecord {
             of: volume.id.untyped(),
             epoch: 0,
             size_mib: volume.size_mib,
-            image: None,
+            image: volume.base_image().map(|image| image.blob),
             may_have_data: true,
             expected_since: 0,
         })
@@ -171,9 +171,14 @@ impl State {
 
     /// What the kept disk that a new volume adopts counts for its project already, in MiB.
     pub(crate) fn adopted_mib(&self, new: &NewVolume) -> u64 {
-        let Some(node) = new.node.filter(|_| new.kept) else { return 0 };
+        self.adopted(new).map_or(0, KeptRecord::counted_mib)
+    }
+
+    /// The kept disk that becomes this volume.
+    pub(crate) fn adopted(&self, new: &NewVolume) -> Option<&KeptRecord> {
+        let node = new.node.filter(|_| new.kept)?;
         let is_it = |kept: &&KeptRecord| kept.of == new.id.untyped() && kept.project == new.project;
-        self.kept_disks_on(node).find(is_it).map_or(0, KeptRecord::counted_mib)
+        self.kept_disks_on(node).find(is_it)
     }
 
     /// The command for the differences between the kept disks in a report and those of the state.
@@ -183,6 +188,12 @@ impl State {
         }
         let mut new: BTreeMap<VmId, KeptRecord> =
             report.kept.iter().map(|kept| (kept.id, KeptRecord::reported(node, kept))).collect();
+        // An agent does not know the image below a named volume.
+        let volumes = self.kept_disks_on(node).filter(|known| known.epoch == 0);
+        let images: BTreeMap<_, _> = volumes.filter_map(|known| Some((known.of, known.image?))).collect();
+        for kept in new.values_mut() {
+            kept.image = kept.image.or(images.get(&kept.of).copied());
+        }
         let (mut put, mut gone) = (Vec::new(), BTreeSet::new());
         for known in self.kept_disks_on(node) {
             // An adopted volume has its old id again, and would be awaited for ever.

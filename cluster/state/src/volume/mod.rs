@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 pub(crate) mod kept;
 pub(crate) mod mounts;
+mod root;
 pub mod saved;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,6 +57,9 @@ pub struct VolumeRecord {
     /// What it was copied from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_of: Option<Original>,
+    /// The image of the last VM that had it at `/`. Recorded from feature level 18 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub root_image: Option<DiskImage>,
     /// It is a snapshot, which no VM can mount.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snapshot: bool,
@@ -106,7 +110,7 @@ pub struct Original {
     /// The VM is a snapshot with memory, and this is the copy in it. Recorded from feature level 14 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved: Option<SavedPlan>,
-    /// The image of the VM at that time. Recorded from feature level 18 on.
+    /// The image below it at that time. Recorded from feature level 18 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<DiskImage>,
 }

@@ -174,6 +174,7 @@ impl State {
                 exists: false,
                 problem: None,
                 copy_of: None,
+                root_image: None,
                 snapshot: false,
                 import: false,
                 removed_since: 0,

@@ -11,6 +11,7 @@ pub const ALL: &[Case] = &[
     case!(1, an_application_without_replicas_keeps_what_it_needs_until_it_is_deleted),
     case!(1, a_forced_removal_of_a_node_names_what_is_lost),
     case!(2, a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force),
+    case!(1, a_root_volume_and_its_copies_keep_their_images),
 ];
 
 fn a_network_stays_while_a_job_needs_it(c: &Cluster) {
@@ -122,4 +123,27 @@ fn a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force(c: &Clu
     c.until("blixard volume ls --kept | grep db");
     c.fails("blixard node rm n2", "does not expire");
     c.says("blixard node rm --force n2", "the kept disk");
+}
+
+fn a_root_volume_and_its_copies_keep_their_images(c: &Cluster) {
+    c.image("app:1", "one");
+    c.run("--name web -v root:/ app:1 serve");
+    c.good("blixard exec web put /file old; blixard rm -f web; blixard image prune -f");
+    c.run("--name web -v root:/ app:1 serve");
+    c.has("web", "/version /file", "one\nold");
+
+    c.image("app:2", "two");
+    c.good("blixard volume snapshot root before; blixard update --now --pull never --image app:2 web");
+    c.good("blixard exec web put /file new; blixard rm -f web");
+    for step in [
+        "blixard volume ls",
+        "blixard volume restore root before; blixard snapshot rm root@before",
+        "blixard volume adopt $(blixard volume ls --kept -q) newer",
+    ] {
+        c.good(step);
+        assert_eq!(c.good("blixard image prune -f"), "");
+    }
+    c.run("--name web -v newer:/ app:2 serve");
+    c.has("web", "/version /file", "two\nnew");
+    assert_eq!(c.good("blixard volume rm root >/dev/null; blixard image prune -f"), "app:1");
 }
