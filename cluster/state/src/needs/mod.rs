@@ -2,6 +2,7 @@
 //! removed.
 
 mod removal;
+mod spare;
 
 use std::borrow::Cow;
 

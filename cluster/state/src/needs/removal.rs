@@ -92,16 +92,20 @@ impl State {
 
     /// Whether the content of an image is needed even if its name is removed, or refers to other content.
     pub(crate) fn needs_content_of(&self, image: &ImageRecord) -> bool {
-        self.users(&image.project).flat_map(|user| self.needs(user)).any(|need| match need {
+        let is_needed = self.users(&image.project).flat_map(|user| self.needs(user)).any(|need| match need {
             Need::Image(needed) => image.blobs().any(|blob| blob == needed),
             Need::ImageName(name) => name.parse().is_ok_and(|digest: Digest| digest == image.blob.digest),
             _ => false,
-        })
+        });
+        let digests: Vec<String> = image.blobs().map(|blob| blob.digest.to_string()).collect();
+        let is_spare = || self.spare_images(&image.project).iter().any(|(_, name)| digests.contains(name));
+        is_needed || (self.feature_level() >= NEEDS_LEVEL && is_spare())
     }
 
     /// The images of an owner whose content nothing needs.
     pub fn unneeded_images(&self, owner: &str) -> Vec<Arc<ImageRecord>> {
-        let needed = self.images_needed_by(self.users(owner));
+        let mut needed = self.images_needed_by(self.users(owner));
+        needed.extend(self.spare_content(owner));
         self.images_of(owner)
             .filter(|image| !image.blobs().any(|blob| needed.contains(&blob)))
             .cloned()

@@ -12,6 +12,8 @@ pub const ALL: &[Case] = &[
     case!(1, a_forced_removal_of_a_node_names_what_is_lost),
     case!(2, a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force),
     case!(1, a_root_volume_and_its_copies_keep_their_images),
+    case!(1, a_rollback_finds_its_image_after_a_clean_up),
+    case!(1, a_finished_job_keeps_its_image_from_a_prune),
 ];
 
 fn a_network_stays_while_a_job_needs_it(c: &Cluster) {
@@ -146,4 +148,29 @@ fn a_root_volume_and_its_copies_keep_their_images(c: &Cluster) {
     c.run("--name web -v newer:/ app:2 serve");
     c.has("web", "/version /file", "two\nnew");
     assert_eq!(c.good("blixard volume rm root >/dev/null; blixard image prune -f"), "app:1");
+}
+
+fn a_rollback_finds_its_image_after_a_clean_up(c: &Cluster) {
+    for version in ["one", "two", "three"] {
+        c.image(version, version);
+        c.write("shop.yaml", format!("name: shop\nvms:\n  web: {{image: {version}, command: [serve]}}\n"));
+        c.good("blixard apply -f shop.yaml");
+    }
+    assert_eq!(c.good("blixard image prune -f"), "img\none");
+    c.good("blixard image rm two; blixard image prune -f; blixard apply --rollback=shop");
+    c.has("web", "/version", "two");
+    c.good("blixard image prune -f; blixard apply --rollback=shop");
+    c.has("web", "/version", "three");
+    c.good("blixard image rm $(blixard image ls -q | grep sha256)");
+    assert_eq!(c.good("blixard image ls -q"), "three");
+}
+
+fn a_finished_job_keeps_its_image_from_a_prune(c: &Cluster) {
+    c.good("blixard run -d --pull never --name once --retries 0 --deadline 10m img work");
+    c.until_phase("once-1", "running");
+    c.shell("blixard exec once-1 exit 0");
+    c.until("! blixard inspect once-1");
+    assert_eq!(c.good("blixard image prune -f"), "");
+    c.good("blixard job run once");
+    c.until_phase("once-2", "running");
 }
