@@ -1,6 +1,7 @@
 //! All hosts are upgraded one after the other.
 
 use std::cell::Cell;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use blixard_lab::{Cluster, Host, PROGRAMS, eventually};
 
@@ -22,6 +23,12 @@ const MAKE_NEXT: &str = r"cp -rs /opt/blixard /root/next &&
 pub fn levels(host: Host) -> [u64; 2] {
     let status = host.get("/v1/cluster");
     ["feature_level", "feature_level_known"].map(|key| status[key].as_u64().unwrap_or_default())
+}
+
+/// For how many more seconds the cluster waits for a host whose restart was announced.
+fn awaited_seconds(asked: Host, host: Host) -> u64 {
+    let end = Duration::from_millis(asked.node(host)["expected_by_ms"].as_u64().unwrap_or_default());
+    (UNIX_EPOCH + end).duration_since(SystemTime::now()).unwrap_or_default().as_secs()
 }
 
 fn a_rolling_upgrade_keeps_vms_running_and_can_be_reverted_until_the_level_is_raised(cluster: &Cluster) {
@@ -67,7 +74,9 @@ fn a_rolling_upgrade_keeps_vms_running_and_can_be_reverted_until_the_level_is_ra
         --address 10.77.0.2:7441 --join {token}"
     ));
     assert!(late.code != 0 && late.err.contains(&why), "{late:?}");
+    assert!(awaited_seconds(first, last) <= 15, "a successful upgrade must not delay failover for long");
     assert_ne!(last.install(PROGRAMS).code, 0, "the unit must not start");
     assert!(last.log().contains(&why));
+    eventually("VMs wait after a failed upgrade", || awaited_seconds(first, last), |left| *left > 300);
     replace(last, NEXT, [new, new]);
 }
