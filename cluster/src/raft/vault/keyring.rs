@@ -156,8 +156,11 @@ impl Keyring {
     }
 
     pub fn add_data_key(&mut self) -> io::Result<()> {
-        if !self.wrapping.iter().any(|key| self.load(key.name()).is_some()) {
-            self.ensure_permanent_key()?;
+        // An error would stop the log. The plain file has the data key, and `follow` tries again.
+        if !self.wrapping.iter().any(|key| self.load(key.name()).is_some())
+            && let Err(error) = self.ensure_permanent_key()
+        {
+            tracing::warn!(%error, "cannot create a key in secret-keys, so backups need raft/value-keys");
         }
         let key = SecretKey::after(self.data.last().map(|newest| newest.key.name()));
         self.data.push(key.ok().and_then(DataKey::new).ok_or_else(|| io::Error::other(AuthError::Random))?);

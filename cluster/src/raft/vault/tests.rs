@@ -107,6 +107,19 @@ fn without_an_authority_a_copy_stays_valid_while_secrets_come_and_go() {
 }
 
 #[test]
+fn the_first_value_is_stored_although_the_folder_of_the_keys_is_unusable() {
+    let (node, vault) = Node::new();
+    fs::write(node.0.path().join(FOLDER), "not a folder").unwrap();
+    let stored = vault.seal(JSON).unwrap();
+    assert!(!String::from_utf8_lossy(&stored).contains("hidden"));
+    assert_eq!(Vault::open(&node.raft()).unwrap().unseal(&stored).unwrap(), JSON);
+
+    fs::remove_file(node.0.path().join(FOLDER)).unwrap();
+    node.follow(&vault, &[]);
+    assert!(node.restores(&SecretKey::load(node.0.path(), &vault.wrapping_keys()[0]).unwrap(), &stored));
+}
+
+#[test]
 fn an_older_state_beside_a_keyring_is_plain_until_it_is_migrated_again() {
     let (node, _) = Node::new();
     let vault = Vault::open(&node.raft()).unwrap();
