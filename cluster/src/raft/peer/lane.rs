@@ -49,6 +49,8 @@ pub struct Lane {
     /// A connection that is being made. It outlives the session that asked for it, because a heartbeat waits
     /// for less time than a handshake may take on a busy host.
     connecting: Option<JoinHandle<io::Result<Box<dyn Connection>>>>,
+    /// The member has sent no answer on the last connection.
+    is_unanswered: bool,
 }
 
 fn gone() -> io::Error {
@@ -75,7 +77,7 @@ async fn read_answers(mut reader: impl AsyncRead + Unpin, answered: mpsc::Sender
 
 impl Lane {
     pub(super) fn new(dialer: Dialer, node: NodeId, known: String) -> Self {
-        Self { dialer, node, known, line: None, connecting: None }
+        Self { dialer, node, known, line: None, connecting: None, is_unanswered: false }
     }
 
     /// Connects, unless there is a connection that works as far as we know.
@@ -86,7 +88,15 @@ impl Lane {
         self.line = None;
         let connecting = self.connecting.get_or_insert_with(|| {
             let (dialer, node, known) = (self.dialer.clone(), self.node, self.known.clone());
-            tokio::spawn(async move { dialer.connect(node, Some(&known)).await })
+            let was_unanswered = std::mem::take(&mut self.is_unanswered);
+            tokio::spawn(async move {
+                // A member that refuses this node closes the connection after the handshake, and openraft
+                // tries again at once.
+                if was_unanswered {
+                    tokio::time::sleep(RETRY).await;
+                }
+                dialer.connect(node, Some(&known)).await
+            })
         });
         let connected = connecting.await;
         self.connecting = None;
@@ -112,6 +122,7 @@ impl Lane {
             }
         });
         self.line = Some(Line { frames, answers, next: 0, awaited: 0 });
+        self.is_unanswered = true;
         Ok(())
     }
 
@@ -175,6 +186,7 @@ where
                 biased;
                 frame = line.answers.recv() => {
                     let frame = frame.ok_or_else(gone)?;
+                    self.lane.is_unanswered = false;
                     if frame.number != line.awaited {
                         return Err(io::Error::new(io::ErrorKind::InvalidData, "an answer out of order"));
                     }
@@ -202,7 +214,39 @@ where
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+    use std::sync::Arc;
+
+    use futures::future::BoxFuture;
+
     use super::*;
+    use crate::clock::Clock;
+    use crate::raft::peer::{Connect, Connected};
+    use crate::raft::replica::Replica;
+    use crate::state::testing::Cluster;
+
+    /// A member that closes each connection.
+    struct Closes;
+
+    impl Connect for Closes {
+        fn connect(&self, _: NodeId, _: SocketAddr) -> BoxFuture<'_, io::Result<Connected>> {
+            let stream = Box::new(tokio::io::duplex(1).0);
+            Box::pin(async move { Ok(Connected { stream, greeted: false, certificate: None }) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_that_ends_without_an_answer_is_followed_by_a_pause() {
+        let replica = Arc::new(Replica::new(Cluster::new(16).state, Clock::default()));
+        let dialer = Dialer { replica, connector: Some(Arc::new(Closes)) };
+        let mut lane = Lane::new(dialer, 1, "192.0.2.1:7440".into());
+        for has_pause in [false, true, true] {
+            let begun = tokio::time::Instant::now();
+            let mut answers = lane.session(stream::pending()).await.unwrap();
+            assert!(answers.next().await.unwrap().is_err());
+            assert_eq!(begun.elapsed() >= RETRY, has_pause);
+        }
+    }
 
     #[tokio::test]
     async fn a_member_that_sends_more_answers_than_can_be_due_loses_its_connection() {
