@@ -9,6 +9,8 @@ use std::ffi::OsString;
 
 use clap::{ArgMatches, Args, CommandFactory};
 
+use crate::commands::exec::ExecOptions;
+use crate::commands::lifecycle::{RemoveOptions, RestartOptions, StartOptions, StopOptions};
 use crate::commands::run::options::RunOptions;
 use crate::options::global::Global;
 use cli::Cli;
@@ -22,15 +24,22 @@ pub fn definition() -> clap::Command {
 
 /// Parses a command line. The first word is the name of the program.
 pub fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
-    parse_run(words).map_or_else(|| parse_with(Cli::command(), words), Ok)
+    parse_alone(words).map_or_else(|| parse_with(Cli::command(), words), Ok)
 }
 
-/// Parses a valid `blixard run …` alone, because building the options of all commands takes milliseconds.
+/// Parses a frequent command alone, because building the options of all commands takes milliseconds.
 /// Returns `None` for other commands, help and errors.
-fn parse_run(words: &[OsString]) -> Option<ArgMatches> {
-    words.get(1).filter(|word| *word == "run")?;
-    let run = RunOptions::augment_args(clap::Command::new("run"));
-    parse_with(Global::augment_args(clap::Command::new("blixard")).subcommand(run), words).ok()
+fn parse_alone(words: &[OsString]) -> Option<ArgMatches> {
+    let command = match words.get(1)?.to_str()? {
+        "exec" => ExecOptions::augment_args(clap::Command::new("exec")),
+        "restart" => RestartOptions::augment_args(clap::Command::new("restart")),
+        "rm" => RemoveOptions::augment_args(clap::Command::new("rm")),
+        "run" => RunOptions::augment_args(clap::Command::new("run")),
+        "start" => StartOptions::augment_args(clap::Command::new("start")),
+        "stop" => StopOptions::augment_args(clap::Command::new("stop")),
+        _ => return None,
+    };
+    parse_with(Global::augment_args(clap::Command::new("blixard")).subcommand(command), words).ok()
 }
 
 fn parse_with(program: clap::Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {

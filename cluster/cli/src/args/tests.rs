@@ -247,7 +247,7 @@ fn everything_after_the_name_of_a_vm_is_the_command() {
 }
 
 #[test]
-fn run_means_the_same_whether_it_is_parsed_alone_or_among_all_commands() {
+fn a_command_means_the_same_whether_it_is_parsed_alone_or_among_all_commands() {
     let words = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
     let meaning =
         |matches| format!("{:?}", <Cli as clap::FromArgMatches>::from_arg_matches(&matches).unwrap());
@@ -255,9 +255,14 @@ fn run_means_the_same_whether_it_is_parsed_alone_or_among_all_commands() {
         "blixard run busybox",
         "blixard run -dp 8080:80 -p shop -o json -q -H unix:///run/x -e A=1 --memory 1G nginx",
         "blixard run --rm -it busybox sh -p 80 --help",
+        "blixard exec -i -p shop web sh -p 80 --help",
+        "blixard restart web db",
+        "blixard rm -f -q web",
+        "blixard start web -o json",
+        "blixard stop -t 0 web",
     ] {
         let among_all = parse_with(Cli::command(), &words(line)).unwrap();
-        assert_eq!(meaning(parse_run(&words(line)).unwrap()), meaning(among_all), "{line}");
+        assert_eq!(meaning(parse_alone(&words(line)).unwrap()), meaning(among_all), "{line}");
     }
     for line in ["blixard run", "blixard run --help", "blixard run --memory x busybox"] {
         let among_all = parse_with(Cli::command(), &words(line)).unwrap_err();
