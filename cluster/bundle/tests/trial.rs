@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::Phase;
+use blixard_tests::kernel::fake_kernel;
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -38,24 +39,12 @@ fn until(mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// The header of a bzImage.
-fn kernel() -> Vec<u8> {
-    let mut kernel = vec![0; 8192];
-    let mut put = |at: usize, bytes: &[u8]| kernel[at..at + bytes.len()].copy_from_slice(bytes);
-    put(0x1f1, &[1]);
-    put(0x1fe, b"\x55\xaa\xeb\x66HdrS\x0f\x02");
-    put(0x20e, &[0, 0x10, 0, 1]);
-    put(0x236, &[1]);
-    put(0x1200, b"6.1.0-test (builder)\0");
-    kernel
-}
-
 impl Host {
     fn new(manner: Manner) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name);
         fs::write(path("blixard-init"), "a program").unwrap();
-        fs::write(path("kernel"), kernel()).unwrap();
+        fs::write(path("kernel"), fake_kernel()).unwrap();
         let drivers = "virtio_pci vmw_vsock_virtio_transport virtio_blk erofs overlay ext4 virtio_net";
         let built_in: Vec<String> = drivers.split(' ').map(|name| format!("kernel/{name}.ko\n")).collect();
         fs::create_dir(path("6.1.0-test")).unwrap();

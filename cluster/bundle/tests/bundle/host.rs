@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use blixard_agent_api::Phase;
+use blixard_tests::kernel::fake_kernel;
 use blixard_tests::patience::Patience;
 use blixard_tests::sim_agent::{Manner, SimAgent};
 use blixard_vmm_api::guest::WorkloadExit;
@@ -127,19 +128,7 @@ impl Host {
     /// The node `n1` of a new cluster, with a kernel, the image `img` and the file [`SHOP`].
     pub fn first(options: &[&str]) -> Self {
         let host = Self::start("n1", options);
-        // The fields of the Linux boot protocol that a node checks.
-        let header: [(usize, &[u8]); 5] = [
-            (0x1f1, &[1]),
-            (0x1fe, b"\x55\xaa\xeb\x66HdrS\x0f\x02"),
-            (0x20e, &[0, 0x10, 0, 1]),
-            (0x236, &[1]),
-            (0x1200, b"6.1.0-test (builder)"),
-        ];
-        let mut kernel = vec![0; 8192];
-        for (at, bytes) in header {
-            kernel[at..at + bytes.len()].copy_from_slice(bytes);
-        }
-        host.write("kernel", kernel);
+        host.write("kernel", fake_kernel());
         host.good("echo 6.1.0-test >release; tar -cf all.tar kernel release");
         host.good("blixard image import all.tar --name img");
         let tar = fs::read(host.folder.path().join("all.tar")).unwrap();

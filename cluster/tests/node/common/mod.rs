@@ -286,17 +286,7 @@ pub fn image() -> Vec<u8> {
 /// The smallest kernel that is accepted: a header of the Linux boot protocol with a version text, and a
 /// release.
 pub fn kernel() -> Vec<u8> {
-    let mut kernel = vec![0; 8192];
-    let mut put = |at: usize, bytes: &[u8]| kernel[at..at + bytes.len()].copy_from_slice(bytes);
-    put(0x1f1, &[1]);
-    put(0x1fe, &[0x55, 0xaa]);
-    put(0x200, &[0xeb, 0x66]);
-    put(0x202, b"HdrS");
-    put(0x206, &0x020f_u16.to_le_bytes());
-    put(0x20e, &0x1000_u16.to_le_bytes());
-    put(0x211, &[1]);
-    put(0x236, &[1, 0]);
-    put(0x1200, b"6.1.0-test (builder)\0");
+    let kernel = blixard_tests::kernel::fake_kernel();
     tar(&[("kernel", &kernel), ("release", b"6.1.0-test\n")])
 }
 

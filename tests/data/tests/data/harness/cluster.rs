@@ -15,6 +15,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 use super::enclosure::FOLDER;
+use super::kernel::fake_kernel;
 use super::user::Process;
 use super::{User, until};
 
@@ -49,7 +50,7 @@ impl Cluster {
     pub fn form(&self, hosts: u32) {
         (1..=hosts).for_each(|host| self.add_host(host));
         self.until_formed(hosts);
-        self.write("kernel", kernel());
+        self.write("kernel", fake_kernel());
         self.good("echo 6.1.0-test >release; tar -cf kernel.tar kernel release");
         let kernel = self.request("POST", "/v1/kernels?name=default", &fs::read("kernel.tar").unwrap());
         assert_eq!(kernel["name"], "default", "{kernel}");
@@ -246,20 +247,4 @@ fn vmms(host: u32) -> impl Iterator<Item = Pid> {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
         (first_uid(host)..first_uid(host + 1)).contains(&entry.metadata().ok()?.uid()).then_some(pid)
     })
-}
-
-/// A file with the fields of the Linux boot protocol that a node checks.
-fn kernel() -> Vec<u8> {
-    let header: [(usize, &[u8]); 5] = [
-        (0x1f1, &[1]),
-        (0x1fe, b"\x55\xaa\xeb\x66HdrS\x0f\x02"),
-        (0x20e, &[0, 0x10, 0, 1]),
-        (0x236, &[1]),
-        (0x1200, b"6.1.0-test (builder)"),
-    ];
-    let mut kernel = vec![0; 8192];
-    for (at, bytes) in header {
-        kernel[at..at + bytes.len()].copy_from_slice(bytes);
-    }
-    kernel
 }

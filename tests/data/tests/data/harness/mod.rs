@@ -2,7 +2,9 @@
 
 mod cluster;
 pub mod enclosure;
-// Its crate would make this program depend on the agent's API.
+// The crate of these two would make this program depend on the agent's API.
+#[path = "../../../../src/kernel.rs"]
+mod kernel;
 #[path = "../../../../src/patience.rs"]
 #[allow(unused_imports, reason = "its unit test is not built here")]
 mod patience;
