@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::TcpListener;
 use std::ops::Deref;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::time::Duration;
 use std::{env, thread};
 
@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use super::enclosure::FOLDER;
+use super::enclosure::{FOLDER, ON_DISK};
 use super::kernel::fake_kernel;
 use super::user::Process;
 use super::{User, until};
@@ -44,6 +44,15 @@ impl Cluster {
     pub fn new(node_options: &'static str) -> Self {
         fs::write("init", "an init program").unwrap();
         Self { root: User::root(), node_options, services: RefCell::default(), names: RefCell::default() }
+    }
+
+    /// Gives all services one reserve of disk space. Each would otherwise fill 16 MiB of memory at each
+    /// start and twice a minute. Call this first, and only if the test fills no disk.
+    pub fn share_reserve(hosts: u32) {
+        for folder in (1..=hosts).flat_map(|host| [format!("{host}/agent"), format!("{host}/node")]) {
+            fs::create_dir_all(&folder).unwrap();
+            symlink(ON_DISK, format!("{folder}/blixard.reserve")).unwrap();
+        }
     }
 
     /// Creates the cluster, with a kernel and the image `img`.
@@ -225,15 +234,38 @@ impl Cluster {
 
     /// How often the agents have started VMs of this name. That includes VMs that the cluster has forgotten.
     pub fn starts(&self, vm: &str) -> usize {
-        let events = self.quietly(format!("grep -hF '\"{vm}\"' ?/node*/raft*/events.jsonl")).out;
-        let ids = self.quietly(r"sed -n 's/.*VMM started vm=\([^ ]*\).*/\1/p' ?/agent.log").out;
+        self.starts_of_all(&[vm.into()])
+    }
+
+    /// The sum of [`Self::starts`] for these names.
+    pub fn starts_of_all(&self, vms: &[String]) -> usize {
+        let ids = self.started_ids();
+        let events =
+            self.quietly(format!("grep -hE '\"({})\"' ?/node*/raft*/events.jsonl", vms.join("|"))).out;
         // Nodes write their events with a delay.
-        let listed: Vec<Value> =
-            serde_json::from_str(&self.quietly("blixard -o json ps -a -A").out).unwrap_or_default();
-        let mut names = self.names.borrow_mut();
-        names.extend(listed.iter().map(|it| (it["id"].as_str().unwrap().to_owned(), it["name"].clone())));
-        let is_listed = |id: &str| names.get(id).is_some_and(|name| name == vm);
-        ids.lines().filter(|id| events.contains(id) || is_listed(id)).count()
+        if ids.iter().any(|id| !self.names.borrow().contains_key(id)) {
+            let listed: Vec<Value> =
+                serde_json::from_str(&self.quietly("blixard -o json ps -a -A").out).unwrap_or_default();
+            listed.iter().for_each(|vm| self.note_name(vm));
+        }
+        let names = self.names.borrow();
+        let is_listed = |id: &str| names.get(id).is_some_and(|name| vms.iter().any(|vm| name == vm));
+        ids.iter().filter(|id| events.contains(*id) || is_listed(id)).count()
+    }
+
+    /// Lets [`Self::starts`] count this VM even if it is removed and its events are lost.
+    pub fn note_name(&self, vm: &Value) {
+        self.names.borrow_mut().insert(vm["id"].as_str().unwrap().into(), vm["name"].clone());
+    }
+
+    /// The id of the VM for each start. An agent may log a start a moment after the VM runs.
+    pub fn started_ids(&self) -> Vec<String> {
+        let logs: String =
+            (1..=9).filter_map(|host| fs::read_to_string(format!("{host}/agent.log")).ok()).collect();
+        logs.split("VMM started vm=")
+            .skip(1)
+            .filter_map(|rest| Some(rest.split_once(' ')?.0.into()))
+            .collect()
     }
 }
 

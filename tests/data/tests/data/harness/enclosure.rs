@@ -10,6 +10,8 @@ use libtest_mimic::{Failed, Trial};
 pub const INSIDE: &str = "--inside-namespaces";
 /// The working directory of a test.
 pub const FOLDER: &str = "/run/test";
+/// An empty file that takes no memory when it grows.
+pub const ON_DISK: &str = "/run/on-disk";
 
 /// The shell stays as process 1, because it collects the VMMs of killed agents. `/run` is shared, so that
 /// services see what a test mounts later.
@@ -20,6 +22,7 @@ mkdir "$HOME"
 cd "$HOME"
 printf '%s: 4194304 kB\n' MemTotal MemFree MemAvailable >/run/meminfo
 mount --bind /run/meminfo /proc/meminfo
+file=$(mktemp -p /var/tmp); : >/run/on-disk; mount --bind "$file" /run/on-disk; rm "$file"
 "$@" && exit
 tail -n 12 ?/*.log
 [ -z "$DATA_LOGS" ] || { mkdir -p "$DATA_LOGS/$3"; cp --parents ?/*.log "$DATA_LOGS/$3"; }
@@ -58,6 +61,10 @@ fn run(name: &str) -> Result<(), Failed> {
     }
     command.env("PATH", format!("{}:{}", programs.display(), env::var("PATH")?)).env("HOME", FOLDER);
     command.env("RUST_BACKTRACE", "0");
+    // Programs start faster without a locale and without the certificate authorities of this machine.
+    command.env("LC_ALL", "C").env("SSL_CERT_FILE", "/dev/null").env_remove("SSL_CERT_DIR");
+    // Memory that mimalloc returns to the kernel costs page faults when it is needed again.
+    command.env("MIMALLOC_PURGE_DELAY", "-1");
     if env::args().any(|word| word == "--nocapture") {
         command.stdout(Stdio::inherit());
     }

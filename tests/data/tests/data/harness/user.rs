@@ -63,8 +63,14 @@ impl User {
     }
 
     pub(super) fn script(&self, script: &str) -> Command {
-        let mut shell = Command::new("sh");
-        shell.args(["-ec", script]).env("BLIXARD_PROJECT", &self.project).env("BLIXARD_HOST", self.socket());
+        // Most scripts are one plain command, which is faster without a shell.
+        let is_plain = script.chars().all(|it| it.is_ascii_alphanumeric() || " +-./:=".contains(it));
+        let (program, words) = match script.strip_prefix("blixard ") {
+            Some(words) if is_plain => ("blixard", words.split_whitespace().collect()),
+            _ => ("sh", vec!["-ec", script]),
+        };
+        let mut shell = Command::new(program);
+        shell.args(words).env("BLIXARD_PROJECT", &self.project).env("BLIXARD_HOST", self.socket());
         if let Some(token) = &self.token {
             shell
                 .env("BLIXARD_HOST", format!("https://127.0.0.1:744{}", self.host))
@@ -175,6 +181,12 @@ impl User {
         self.get(format!("vms/{name}"))
     }
 
+    /// Waits until the user's node has all changes that were made through other nodes.
+    #[track_caller]
+    pub fn catch_up(&self) {
+        until("the node is up to date", || self.get("/v1/nodes/n1?linearizable=true")["name"] == "n1");
+    }
+
     #[track_caller]
     pub fn host_of(&self, vm: &str) -> u32 {
         host_in(&self.vm(vm))
@@ -227,7 +239,7 @@ impl User {
 }
 
 #[track_caller]
-fn host_in(object: &Value) -> u32 {
+pub fn host_in(object: &Value) -> u32 {
     let Some(node) = object["node"].as_str() else { panic!("it has no node: {object}") };
     node.trim_start_matches('n').parse().unwrap()
 }

@@ -40,6 +40,7 @@ pub fn play(seed: u64) {
             seed + 1
         );
     }));
+    Cluster::share_reserve(3);
     // The model loses no host. With a short lease, a busy machine would.
     let cluster = Cluster::new("--election-timeout 1000 --lease 60000");
     cluster.form(3);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::dice::Dice;
 use super::expected::{Job, Model, PROJECTS, Project, Vm};
-use crate::harness::{Cluster, User, until};
+use crate::harness::{Cluster, User, host_in, until};
 
 pub struct World<'a> {
     pub cluster: &'a Cluster,
@@ -25,6 +25,11 @@ impl<'a> World<'a> {
 
     pub fn user(&self, project: Project) -> &User {
         if project == PROJECTS[0] { self.cluster } else { &self.member }
+    }
+
+    /// The two users talk to different nodes. After this, each sees what the other has done.
+    pub fn catch_up(&self) {
+        PROJECTS.into_iter().for_each(|project| self.user(project).catch_up());
     }
 
     pub fn new_name(&mut self, prefix: &str) -> String {
@@ -76,7 +81,9 @@ impl<'a> World<'a> {
         let (word, name) = (self.new_name("word"), vm.name.clone());
         let user = self.user(vm.project);
         user.until_phase(&name, if vm.is_running { "running" } else { "stopped" });
-        let (id, host) = (user.vm(&name)["id"].to_string(), user.host_of(&name));
+        let found = user.vm(&name);
+        self.cluster.note_name(&found);
+        let (id, host) = (found["id"].as_str().unwrap().to_owned(), host_in(&found));
         assert_eq!(id, *vm.id.get_or_insert(id.clone()), "{name} was created again");
         assert_eq!(host, *vm.host.get_or_insert(host), "{name} has moved");
         if vm.is_running {
@@ -93,6 +100,7 @@ impl<'a> World<'a> {
 
     #[track_caller]
     pub fn expect_unchanged(&mut self, fits: impl Fn(&Vm) -> bool) {
+        self.catch_up();
         for vm in self.model.vms(fits) {
             self.expect(vm);
         }
@@ -107,16 +115,25 @@ impl<'a> World<'a> {
     }
 
     pub fn starts(&self, job: &Job) -> usize {
-        job.attempts().iter().map(|vm| self.cluster.starts(vm)).sum()
+        self.cluster.starts_of_all(&job.attempts())
+    }
+
+    /// The attempts of jobs that run, each with its project and name.
+    pub fn running_attempts(&self) -> Vec<(Project, String)> {
+        let all = self.model.jobs.values().flat_map(|job| job.attempts().map(|vm| (job.project, vm)));
+        all.filter(|(project, vm)| self.user(project).vm(vm)["phase"] == "running").collect()
     }
 
     /// Every VM obeys `restart` and has its data, and no job has run too often.
     pub fn check_all(&mut self) {
         for vm in self.model.vms(|_| true) {
-            let before = self.cluster.starts(&vm.name);
+            let cluster = self.cluster;
+            let starts = || cluster.started_ids().iter().filter(|id| Some(*id) == vm.id.as_ref()).count();
+            let before = starts();
             self.blixard(vm.project, format!("restart {}", vm.name));
             self.expect(Vm { is_running: true, ..vm.clone() });
-            assert_eq!(self.cluster.starts(&vm.name), before + 1, "starts of {}", vm.name);
+            until(&format!("the start of {} is logged", vm.name), || starts() > before);
+            assert_eq!(starts(), before + 1, "starts of {}", vm.name);
         }
         for job in self.model.jobs.values() {
             let (starts, most) = (self.starts(job), job.starts_max);

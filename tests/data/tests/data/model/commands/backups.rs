@@ -8,6 +8,8 @@ use crate::model::world::World;
 
 pub fn back_up(w: &mut World) -> Option<()> {
     w.backup.is_none().then_some(())?;
+    // The backup must have what the model has.
+    w.cluster.catch_up();
     w.cluster.back_up();
     w.cluster.until_formed(3);
     w.backup = Some(w.model.clone());
@@ -32,6 +34,7 @@ pub fn restore(w: &mut World) -> Option<()> {
     c.good("blixard cluster restore status");
     w.expect_unchanged(|_| true);
     c.good("blixard cluster restore finish --forget-missing --delete-images");
+    w.catch_up();
     for vm in w.model.vms(|vm| vm.is_single() && !backup.vms.contains_key(&vm.name)) {
         w.blixard(vm.project, format!("update --restart after-boot {}", vm.name));
     }

@@ -12,6 +12,7 @@ pub fn drain(w: &mut World) -> Option<()> {
     if !has_targets {
         c.good("blixard node cordon n1 n2 n3");
     }
+    c.catch_up();
     let plan = c.list(format!("node drain --dry-run n{host}"));
     c.good(format!("blixard node drain n{host}"));
     for entry in plan.iter().filter(|entry| !entry["target"].is_null()) {
@@ -60,6 +61,7 @@ pub fn preempt_without_permission(w: &mut World) -> Option<()> {
 }
 
 fn free_mib(w: &World, host: u32) -> u64 {
+    w.cluster.catch_up();
     let node = w.cluster.get(format!("/v1/nodes/n{host}"));
     node["room"]["memory_mib"].as_u64().unwrap() - node["used"]["memory_mib"].as_u64().unwrap()
 }
@@ -87,11 +89,16 @@ fn boot_after(w: &mut World, hosts: &[u32], switch_off: impl FnOnce()) {
     let start = |vm: &Vm| w.user(vm.project).vm(&vm.name)["start"].as_u64();
     let before: Vec<_> =
         w.model.vms(|vm| is_there(vm) && vm.is_running).into_iter().map(|vm| (start(&vm), vm)).collect();
+    let mut attempts = w.running_attempts();
+    attempts.retain(|(project, vm)| hosts.contains(&w.user(project).host_of(vm)));
     switch_off();
     w.cluster.boot(hosts);
     w.cluster.until_formed(3);
     for (earlier, vm) in before {
         until(&format!("{} starts again", vm.name), || start(&vm) > earlier);
+    }
+    for (project, vm) in attempts {
+        until(&format!("the end of {vm} is known"), || w.user(project).vm(&vm)["phase"] != "running");
     }
     w.expect_unchanged(is_there);
 }

@@ -12,7 +12,11 @@ fn create(w: &mut World, project: Project, options: &str) -> Job {
 }
 
 fn expect_running(w: &mut World, job: Job, starts_max: usize) {
-    w.user(job.project).until_phase(&job.attempts()[0], "running");
+    let (user, name) = (w.user(job.project), &job.attempts()[0]);
+    user.until_phase(name, "running");
+    let vm = user.vm(name);
+    w.cluster.note_name(&vm);
+    until("its start is logged", || w.cluster.started_ids().iter().any(|id| vm["id"] == *id));
     w.model.jobs.insert(job.name.clone(), Job { starts_max, waits_in: None, ..job });
 }
 
