@@ -31,10 +31,10 @@ use crate::state::{Command, Proposal};
 pub enum VaultError {
     /// This node has none of the keys with these names.
     #[error(
-        "cannot decrypt the stored environment values without the file secret-keys/{} or raft/value-keys: \
+        "cannot decrypt the stored environment values without the file {}raft/value-keys: \
          restore it with this node's user as its owner, or start a node that has it; if all copies are lost, \
          stop all nodes and run one of them once with --force-new-cluster --discard-encrypted-values",
-        .0.join(" or secret-keys/")
+        .0.iter().flat_map(|name| ["secret-keys/", name.as_str(), " or "]).collect::<String>()
     )]
     Locked(Vec<String>),
     /// The file of this key may exist, so its values are not given up.

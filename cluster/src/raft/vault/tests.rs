@@ -107,6 +107,13 @@ fn without_an_authority_a_copy_stays_valid_while_secrets_come_and_go() {
 }
 
 #[test]
+fn the_error_about_missing_keys_names_each_file_that_would_help() {
+    let text = |names| VaultError::Locked(names).to_string();
+    assert!(text(vec![]).contains("the file raft/value-keys:"));
+    assert!(text(vec!["a".into()]).contains("the file secret-keys/a or raft/value-keys:"));
+}
+
+#[test]
 fn the_first_value_is_stored_although_the_folder_of_the_keys_is_unusable() {
     let (node, vault) = Node::new();
     fs::write(node.0.path().join(FOLDER), "not a folder").unwrap();
