@@ -85,6 +85,7 @@ impl State {
         let is_last = !(has_tags && self.has_other_name(&image));
         self.check_image_unneeded(&image, is_last)?;
         if self.feature_level() >= NEEDS_LEVEL
+            && image.name != image.blob.digest.to_string()
             && let Some(kept) = self.kept_replaced(&image)
         {
             self.images.put(kept);

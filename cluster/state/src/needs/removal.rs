@@ -98,7 +98,9 @@ impl State {
             _ => false,
         });
         let digests: Vec<String> = image.blobs().map(|blob| blob.digest.to_string()).collect();
-        let is_spare = || self.spare_images(&image.project).iter().any(|(_, name)| digests.contains(name));
+        let may_match = |text: &str| digests.iter().any(|digest| text.contains(digest.as_str()));
+        let is_spare =
+            || self.spare_images(&image.project, &may_match).iter().any(|(_, name)| digests.contains(name));
         is_needed || (self.feature_level() >= NEEDS_LEVEL && is_spare())
     }
 

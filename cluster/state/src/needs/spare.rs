@@ -39,12 +39,13 @@ struct Spec {
 }
 
 /// The digests of the images that rollbacks return to, or their names for jobs and services without VMs.
-fn rollback_images(project: &ProjectRecord) -> BTreeSet<String> {
+fn rollback_images(project: &ProjectRecord, may_match: &dyn Fn(&str) -> bool) -> BTreeSet<String> {
     let (mut counts, mut images) = (BTreeMap::<&str, usize>::new(), BTreeSet::new());
     for applied in project.applied.iter().filter(|applied| applied.revision.complete) {
         let count = counts.entry(&applied.application).or_default();
         *count += 1;
         if *count <= REACHABLE_REVISIONS
+            && may_match(&applied.revision.content)
             && let Ok(Content { mut digests, wanted }) = serde_json::from_str(&applied.revision.content)
         {
             images.extend(
@@ -57,20 +58,27 @@ fn rollback_images(project: &ProjectRecord) -> BTreeSet<String> {
 }
 
 impl State {
-    /// The project and the name or digest of each spare image that may belong to this owner.
-    pub(super) fn spare_images(&self, owner: &str) -> BTreeSet<(&str, String)> {
+    /// The project and the name or digest of each spare image that may belong to this owner. Revisions can
+    /// be large, so only those whose text `may_match` are parsed.
+    pub(super) fn spare_images(
+        &self,
+        owner: &str,
+        may_match: &dyn Fn(&str) -> bool,
+    ) -> BTreeSet<(&str, String)> {
         let may_use = |project: &str| owner == COMMON || project == owner;
         let jobs = self.jobs().filter(|job| may_use(&job.project) && !job.creates_vms());
         let mut all: BTreeSet<_> = jobs.map(|job| (job.project.as_str(), job.spec.image.clone())).collect();
         for project in self.projects.values().filter(|project| may_use(&project.name)) {
-            all.extend(rollback_images(project).into_iter().map(|image| (project.name.as_str(), image)));
+            all.extend(
+                rollback_images(project, may_match).into_iter().map(|image| (project.name.as_str(), image)),
+            );
         }
         all
     }
 
     /// The content of [`Self::spare_images`].
     pub(super) fn spare_content(&self, owner: &str) -> BTreeSet<BlobRef> {
-        let all = self.spare_images(owner).into_iter();
+        let all = self.spare_images(owner, &|_| true).into_iter();
         all.filter_map(|(project, name)| Some(self.image_called(project, &name)?.blob)).collect()
     }
 }
