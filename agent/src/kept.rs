@@ -493,7 +493,10 @@ fn exchange(host: &Host, volume: &KeptVolume, vm: VmId) -> Result<(), Failure> {
     let given = rename(host, volume.id, vm).map_err(wrong)?;
     let size_bytes = given.ok_or_else(|| Failure::new(format!("the volume {} is gone", volume.id), false))?;
     host.change(vm, |entry| entry.got_volume(size_bytes));
-    host.record(Record::Volume { vm, size_bytes })?;
+    // A refusal would tell the node that the VM has not got the volume.
+    if let Err(error) = host.record(Record::Volume { vm, size_bytes }) {
+        tracing::warn!(%vm, %error, "cannot record the size of the attached volume");
+    }
     tracing::info!(%vm, id = %volume.id, "attached a kept volume");
     Ok(())
 }

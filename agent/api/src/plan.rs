@@ -90,7 +90,7 @@ pub struct HostPlan {
     /// The cluster may not know all that it needs, so no content, snapshot or kept volume expires.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_all: bool,
-    /// The image below each volume that is a snapshot of a VM's disk. A restored cluster reads it back.
+    /// The image below each volume that holds the changes to one. A restored cluster reads it back.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub disk_images: BTreeMap<VmId, BlobRef>,
     /// Search domains and options for the resolvers of all guests.

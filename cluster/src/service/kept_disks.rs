@@ -263,13 +263,7 @@ async fn attach_kept(
     }
     check_attach(&api.consensus.replica().state(), &vm, node, &volume)?;
     api.check_exchange(&vm, volume.size_bytes >> 20, Some(volume.id)).await?;
-    let image = api
-        .consensus
-        .replica()
-        .state()
-        .kept_disks()
-        .find(|kept| kept.id == volume.id)
-        .and_then(|kept| kept.image);
+    let image = api.consensus.replica().state().image_below_kept(node, volume.id, volume.vm);
     disk_image::admit(api, &vm, image.map(Into::into).as_ref()).await?;
     if node == api.consensus.node() {
         return api.attach_here(volume.id, vm.id).await;
@@ -484,7 +478,10 @@ impl Api {
     pub(crate) async fn attach_here(self: &Arc<Self>, id: VmId, vm: VmId) -> Replied<Empty> {
         let seen = self.local.host().seen;
         let kept = seen.and_then(|seen| seen.report.kept.iter().find(|kept| kept.id == id).cloned());
-        let (image, project) = kept.map(|kept| (kept.image, kept.project)).unwrap_or_default();
+        // An agent does not know the image below a named volume.
+        let recorded = |of| self.consensus.replica().state().image_below_kept(self.consensus.node(), id, of);
+        let (image, project) =
+            kept.map(|kept| (kept.image.or(recorded(kept.vm)), kept.project)).unwrap_or_default();
         let advice = "stop the VM, and look for the volume with blixard volume ls";
         let image = image.map(Into::into);
         disk_image::with_image(self, vm, image, project, advice, move |agent| agent.attach_volume(id, vm))

@@ -74,7 +74,7 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
         keeps_all: state.awaits_operator(),
         disk_images: state
             .volumes_on(node)
-            .filter_map(|it| Some((it.id.untyped(), it.image()?.blob)))
+            .filter_map(|it| Some((it.id.untyped(), it.base_image()?.blob)))
             .collect(),
         name_options: NameOptions::default(),
         volumes: state

@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::host::Agent;
 use crate::service::compat::Client;
-use crate::service::kept_disks::next_step;
+use crate::service::kept_disks::{check_stopped, next_step};
 use crate::service::{Api, Failure, Shared};
 use crate::state::content::disk_image::DiskImage;
 use crate::state::level::{ATTACHMENT_LEVEL, OWN_DISK_LEVEL, PROJECT_IMAGE_LEVEL};
@@ -60,7 +60,7 @@ impl Exchanges {
     }
 }
 
-/// Runs `exchange`, which gives a VM of this node another disk, and then changes the VM's image. If that
+/// Runs `exchange`, which gives a VM of this node another disk, and changes the VM's image. If that
 /// change is not possible, the VM keeps its disk. `project` is that of the other disk. `advice` is the next
 /// step if the agent refuses.
 pub(in crate::service) async fn with_image(
@@ -73,23 +73,38 @@ pub(in crate::service) async fn with_image(
 ) -> Result<(), Failure> {
     let turn = api.controls.exchanges.turn(vm).await;
     let image = image.filter(|_| api.feature_level() >= ATTACHMENT_LEVEL);
-    let mut is_other = false;
+    let mut command = None;
     if let Some(image) = &image {
         api.catch_up().await?;
-        is_other = prepare(api, vm, image, &project).await?.is_some();
+        command = prepare(api, vm, image, &project).await?;
     }
-    let earlier = api.consensus.replica().state().vm(vm).and_then(|vm| vm.awaited_image().cloned());
+    let before = api.consensus.replica().state().vm(vm).cloned();
+    let earlier = before.as_ref().and_then(|vm| vm.awaited_image().cloned());
+    let image = image.filter(|_| command.is_some() || earlier.is_some());
+    // Lower levels cannot record an exchange. There the image changes first, so that a request that is
+    // repeated after a crash still finds the kept disk.
+    let (first, before) = command.zip(before).filter(|_| api.feature_level() < OWN_DISK_LEVEL).unzip();
+    let image = image.filter(|_| first.is_none());
+    if let Some(before) = &before {
+        check_stopped(before)?;
+    }
     let api = Arc::clone(api);
     // The task continues if the client leaves between the changes.
     let all = tokio::spawn(async move {
         let _turn = turn;
-        if image.is_some() && (is_other || earlier.is_some()) {
+        if let Some(command) = first {
+            api.propose(None, command).await?;
+        } else if image.is_some() {
             note_exchange(&api, vm, image.as_ref()).await?;
         }
         if let Err(error) = api.ask_agent(move |agent| Ok(exchange(agent))).await? {
             // An agent that has not replied may have exchanged the disk.
             if matches!(error, AgentError::Refused(_) | AgentError::Unreachable(IpcError::Connect { .. })) {
                 note_exchange(&api, vm, earlier.as_ref()).await?;
+                if let Some(before) = before {
+                    let own = DiskImage { blob: before.pins.image, name: before.spec.image.clone() };
+                    change(&api, vm, &own, &before.project).await?;
+                }
             }
             return Err(next_step(error.into(), advice));
         }

@@ -77,7 +77,7 @@ impl Operation for endpoint::RestoreSnapshot {
             check_not_run_since(api.earlier_intent(key.as_ref()), &vm)?;
             check_restore(api, &vm, &volume)?;
             api.check_exchange(&vm, volume.size_mib, None).await?;
-            disk_image::admit(api, &vm, volume.image()).await?;
+            disk_image::admit(api, &vm, volume.base_image()).await?;
             api.keep_intent(key.as_ref(), &(vm.id, vm.start)).await?;
             if node == api.consensus.node() {
                 return restore_here(api, &volume, vm.id).await;
@@ -282,7 +282,7 @@ fn receive(mut source: impl Read, mut reserve: Reserve, folder: &Path, most: u64
 }
 
 pub(crate) async fn restore_here(api: &Shared, volume: &VolumeRecord, vm: VmId) -> Replied<Empty> {
-    let (id, image, project) = (volume.id, volume.image().cloned(), volume.project.clone());
+    let (id, image, project) = (volume.id, volume.base_image().cloned(), volume.project.clone());
     let advice = "stop the VM first: blixard stop VM";
     disk_image::with_image(api, vm, image, project, advice, move |agent| agent.restore_volume(id, vm))
         .await?;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::level::NEEDS_LEVEL;
 use crate::vm::workload;
-use crate::{ImageRecord, State, VmRecord, VolumeRecord};
+use crate::{ImageRecord, State, VmRecord};
 
 /// The image to which a disk holds the changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,13 +21,6 @@ pub struct DiskImage {
 impl From<BlobRef> for DiskImage {
     fn from(blob: BlobRef) -> Self {
         Self { blob, name: String::new() }
-    }
-}
-
-impl VolumeRecord {
-    /// The image below it, if it is a snapshot that has recorded one.
-    pub fn image(&self) -> Option<&DiskImage> {
-        self.copy_of.as_ref().filter(|_| self.snapshot && self.removed_since == 0)?.image.as_ref()
     }
 }
 

@@ -34,6 +34,9 @@ impl State {
         (volume.node, volume.name) = (Some(node), plan.name.clone());
         volume.size_mib = volume.size_mib.max(plan.size_bytes >> 20);
         volume.exists |= plan.exists;
+        if image.is_some() && volume.base_image().map(|it| it.blob) != image {
+            volume.root_image = image.map(Into::into);
+        }
         let note = self.claim_name(node, &mut volume).or(match known {
             None => Some(Note::New),
             Some(known) => (known.name != volume.name || known.size_mib != volume.size_mib)
@@ -59,7 +62,7 @@ impl State {
             labels: BTreeMap::new(),
             exists: false,
             problem: None,
-            copy_of: self.original_of(plan, image),
+            copy_of: self.original_of(plan, image.filter(|_| is_snapshot(plan))),
             root_image: None,
             snapshot: is_snapshot(plan),
             import: plan.import,

@@ -135,6 +135,12 @@ impl State {
         self.kept.range(all).map(|(_, kept)| kept.as_ref())
     }
 
+    /// The image below the kept disk `id` of the VM or volume `of`. That of a volume may still be expected.
+    pub fn image_below_kept(&self, node: NodeId, id: VmId, of: VmId) -> Option<BlobRef> {
+        let expected = || self.kept.get(&(node, of)).filter(|kept| kept.epoch == 0);
+        self.kept.get(&(node, id)).or_else(expected)?.image
+    }
+
     /// Size in MiB of the kept disks that count for the quota of a project.
     pub fn kept_mib(&self, project: &str) -> u64 {
         self.kept_mib.get(project).copied().unwrap_or(0)

@@ -12,7 +12,7 @@ impl VmRecord {
 
 impl VolumeRecord {
     /// The image to which it holds the changes: that of its last VM, or else that of its original.
-    pub(crate) fn base_image(&self) -> Option<&DiskImage> {
+    pub fn base_image(&self) -> Option<&DiskImage> {
         let image = self.root_image.as_ref().or_else(|| self.copy_of.as_ref()?.image.as_ref());
         image.filter(|_| self.removed_since == 0)
     }
@@ -31,6 +31,9 @@ impl State {
             && let Some(volume) = self.volumes.edit(id)
         {
             volume.root_image = image;
+            if let Some(node) = volume.node {
+                self.touch_plan(node);
+            }
         }
     }
 

@@ -2,13 +2,17 @@
 
 use nix::sys::signal::Signal;
 
-use crate::harness::{Case, Cluster, case, until};
+use crate::harness::{Case, Cluster, case, stays, until};
+use crate::restore::form_at_level_17;
 
 pub const ALL: &[Case] = &[
     case!(1, a_vm_does_not_start_until_an_interrupted_restore_is_repeated),
     case!(1, a_vm_that_got_a_kept_disk_during_a_crash_starts_once_it_has_the_image),
     case!(1, an_attach_that_the_agent_never_saw_can_be_repeated),
     case!(1, a_vm_starts_as_before_if_the_agent_refuses_the_disk),
+    case!(0, at_level_17_a_vm_gets_the_image_before_the_kept_disk),
+    case!(1, a_clone_and_a_kept_root_volume_bring_their_image),
+    case!(1, a_restore_over_the_same_image_does_not_undo_an_update),
 ];
 
 const UNFINISHED: &str = "has not finished";
@@ -99,4 +103,52 @@ fn a_vm_starts_as_before_if_the_agent_refuses_the_disk(c: &Cluster) {
     c.fails("blixard restore web s", "cannot write the description");
     c.good("blixard start web");
     c.has("web", "/version /file", "two\nnew");
+}
+
+fn at_level_17_a_vm_gets_the_image_before_the_kept_disk(c: &Cluster) {
+    form_at_level_17(c);
+    let attach = format!("blixard volume attach {} web", roll_back(c));
+    c.good("blixard update --pull never --image app:1 web");
+    c.good("mv 1/agent/kept aside; touch 1/agent/kept");
+    c.fails(&attach, "cannot write the description");
+    assert_eq!(c.vm("web")["spec"]["image"], "app:1");
+    c.good("rm 1/agent/kept; mv aside 1/agent/kept");
+
+    c.signal("agent", 1, Signal::SIGSTOP);
+    let client = c.spawn(&attach);
+    until("the image has changed", || c.vm("web")["spec"]["image"] == "app:2");
+    drop(client);
+    c.power_off(&[1]);
+    c.boot(&[1]);
+    c.until(&attach);
+    c.good("blixard start web");
+    c.has("web", "/version /file", "two\nnew");
+}
+
+fn a_clone_and_a_kept_root_volume_bring_their_image(c: &Cluster) {
+    upgrade(c);
+    c.good("blixard volume clone web@s copy");
+    c.run("--name other -v root:/ app:2 serve");
+    c.good("blixard volume snapshot root empty; blixard exec other put /file root; blixard rm -f other");
+    c.good("blixard volume restore root empty");
+    until("the volume is kept", || !kept(c).is_empty());
+    let root = kept(c);
+    c.request("POST", "/v1/projects/default/volumes/copy:restore", br#"{"vm": "web"}"#);
+    c.good("blixard start web");
+    c.has("web", "/version /file", "one\nold");
+    c.good(format!("blixard stop web; blixard volume attach {root} web; blixard start web"));
+    c.has("web", "/version /file", "two\nroot");
+}
+
+fn a_restore_over_the_same_image_does_not_undo_an_update(c: &Cluster) {
+    upgrade(c);
+    c.good("blixard snapshot web t");
+    c.signal("agent", 1, Signal::SIGSTOP);
+    let _client = c.spawn("sh -c 'blixard restore web t && touch restored'");
+    stays(2, "the restore waits for the agent", || c.good("find . -maxdepth 1 -name restored").is_empty());
+    let _update = c.spawn("blixard update --pull never --image app:1 web");
+    until("the image has changed", || c.vm("web")["spec"]["image"] == "app:1");
+    c.signal("agent", 1, Signal::SIGCONT);
+    c.until("test -e restored");
+    assert_eq!(c.vm("web")["spec"]["image"], "app:1");
 }

@@ -12,6 +12,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_forced_removal_of_a_node_names_what_is_lost),
     case!(2, a_node_with_a_kept_disk_that_does_not_expire_is_removed_only_by_force),
     case!(1, a_root_volume_and_its_copies_keep_their_images),
+    case!(1, root_volumes_keep_their_images_after_a_backup_is_restored),
     case!(1, a_rollback_finds_its_image_after_a_clean_up),
     case!(1, a_finished_job_keeps_its_image_from_a_prune),
 ];
@@ -148,6 +149,21 @@ fn a_root_volume_and_its_copies_keep_their_images(c: &Cluster) {
     c.run("--name web -v newer:/ app:2 serve");
     c.has("web", "/version /file", "two\nnew");
     assert_eq!(c.good("blixard volume rm root >/dev/null; blixard image prune -f"), "app:1");
+}
+
+fn root_volumes_keep_their_images_after_a_backup_is_restored(c: &Cluster) {
+    c.image("known", "one");
+    c.image("newer", "two");
+    c.good("blixard volume create known");
+    c.back_up();
+    for name in ["known", "newer"] {
+        c.run(format!("--name {name} -v {name}:/ {name} serve"));
+        c.good(format!("blixard rm -f {name}"));
+    }
+    c.restore_backup(|| ());
+    c.until("blixard volume ls -q | grep newer");
+    c.until("blixard cluster restore finish");
+    assert_eq!(c.good("blixard image prune -f"), "img");
 }
 
 fn a_rollback_finds_its_image_after_a_clean_up(c: &Cluster) {

@@ -227,11 +227,15 @@ fn paused_work_continues_after_the_end(c: &Cluster) {
     assert_eq!((c.starts("site-1"), c.starts("pay-1")), (1, 1));
 }
 
-/// Makes a backup at level 17, and then writes to a replaced disk, a replaced volume and a newer VM.
-fn outdate_a_backup_of_level_17(c: &Cluster) {
+pub fn form_at_level_17(c: &Cluster) {
     c.write("release.tar.gz", include_bytes!("../../../release/dc91829f/node.tar.gz"));
     c.good("mkdir 1; tar -xf release.tar.gz ./state; mv state 1/node");
     c.form(1);
+}
+
+/// Makes a backup at level 17, and then writes to a replaced disk, a replaced volume and a newer VM.
+fn outdate_a_backup_of_level_17(c: &Cluster) {
+    form_at_level_17(c);
     c.run("--name db -e KEY=Zq7xZq7x -v rows:/data img serve");
     c.run("--name back img serve");
     c.good("blixard volume snapshot rows empty; blixard snapshot --memory back warm; blixard stop db");
