@@ -107,6 +107,7 @@ fn a_vm_starts_as_before_if_the_agent_refuses_the_disk(c: &Cluster) {
 
 fn at_level_17_a_vm_gets_the_image_before_the_kept_disk(c: &Cluster) {
     form_at_level_17(c);
+    c.good("blixard rm -f web");
     let attach = format!("blixard volume attach {} web", roll_back(c));
     c.good("blixard update --pull never --image app:1 web");
     c.good("mv 1/agent/kept aside; touch 1/agent/kept");
