@@ -66,11 +66,12 @@ suite_kernels() { sh tests/kernels.sh cloud generic backports; }
 # --loss changes at most half of the seeds. The others run exactly as without it.
 suite_simulation() { sh tests/simulate.sh --seeds "0..${SEEDS:-1000}" --loss; }
 
-# These tests wait for timers most of the time, so several share a processor.
+# These tests wait for timers most of the time, so several share a processor. With more of them, each would
+# take longer, and its idle services would use more processor time.
 suite_data() {
     sh tests/prerequisites.sh unit
     BLIXARD_PROGRAMS=$installed DATA_SEEDS=${DATA_SEEDS:-0..2000} DATA_LOGS=$work \
-        sh tests/nextest.sh --workspace --test data --run-ignored all --test-threads $((4 * $(nproc)))
+        sh tests/nextest.sh --workspace --test data --run-ignored all --test-threads $((6 * $(nproc)))
 }
 
 # With a fixed seed, a failure comes from a change of the code. `make test-api` takes a new one.

@@ -31,6 +31,8 @@ pub struct Vm {
     pub may_move: bool,
     pub is_running: bool,
     pub disk: Disk,
+    /// The image from an update. Until the next start, copies of the disk have the earlier one.
+    pub next_image: Option<String>,
     pub volume: Option<Volume>,
     pub snapshot: Option<Snapshot>,
     /// The kept disk from its last restore.
@@ -96,8 +98,14 @@ impl Vm {
         self.snapshot = Some(Snapshot { name, disk: self.disk.clone(), has_memory, volume_word });
     }
 
+    /// Takes this disk with its image, and returns the previous one.
+    pub fn attach(&mut self, disk: Disk) -> Disk {
+        self.next_image = None;
+        std::mem::replace(&mut self.disk, disk)
+    }
+
     pub fn restore(&mut self, snapshot: Snapshot) {
-        self.replaced = Some(std::mem::replace(&mut self.disk, snapshot.disk));
+        self.replaced = Some(self.attach(snapshot.disk));
         self.is_running |= snapshot.has_memory;
         if let (Some(volume), Some(word)) = (&mut self.volume, snapshot.volume_word) {
             volume.word = word;

@@ -87,6 +87,7 @@ impl<'a> World<'a> {
         assert_eq!(id, *vm.id.get_or_insert(id.clone()), "{name} was created again");
         assert_eq!(host, *vm.host.get_or_insert(host), "{name} has moved");
         if vm.is_running {
+            vm.disk.image = vm.next_image.take().unwrap_or(vm.disk.image);
             let expected = vm.view().join("\n");
             vm.write(&word);
             let [_, disk, volume] = vm.view();

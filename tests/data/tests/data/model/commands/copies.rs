@@ -31,7 +31,8 @@ pub fn undo_restore(w: &mut World) -> Option<()> {
     let newest =
         kept.iter().filter(|disk| disk["vm_name"] == vm.name).max_by_key(|disk| disk["kept_at_ms"].as_u64());
     let attach = format!("volume attach {} {}", newest.unwrap()["id"], vm.name);
-    vm.disk = vm.replaced.take()?;
+    let disk = vm.replaced.take()?;
+    vm.attach(disk);
     while_stopped(w, vm, &attach);
     Some(())
 }

@@ -53,7 +53,7 @@ pub fn restart(w: &mut World) -> Option<()> {
 /// Prefers a VM with a snapshot, which then is of another image.
 pub fn update(w: &mut World) -> Option<()> {
     let mut vm = w.any_vm(|vm| vm.snapshot.is_some()).or_else(|| w.any_vm(Vm::is_single))?;
-    vm.disk.image = w.new_image(vm.project);
+    vm.next_image = Some(w.new_image(vm.project));
     w.repeatable(vm.project, format!("update --now --pull never --image app {}", vm.name));
     w.expect(vm);
     Some(())
