@@ -10,7 +10,6 @@ use blixard_workflow::plan::disks::Disk;
 use blixard_workflow::plan::links::{all_groups, on_node};
 use blixard_workflow::plan::repair;
 
-use crate::service::images;
 use crate::state::vm::disk::Cause;
 use crate::state::{NodeId, State, VmRecord};
 
@@ -41,8 +40,8 @@ pub(crate) fn waiting_for(state: &State, nodes: &BTreeSet<NodeId>) -> BTreeSet<V
 fn is_replaceable(state: &State, vm: &VmRecord) -> bool {
     let labels = &vm.spec.labels;
     let baseline = labels.get(APP_LABEL).and_then(|name| state.rollout(&vm.project, name)?.baseline.as_ref());
-    let image = state.image_in(&vm.project, &vm.pins.image.digest.to_string()).map(|it| images::view(it));
-    let disk = Disk { vm: &vm.name, spec: &vm.spec, attachments: &vm.attachments, image: image.as_ref() };
+    let image = state.image_in(&vm.project, &vm.pins.image.digest.to_string()).map(|it| &it.config);
+    let disk = Disk { vm: &vm.name, spec: &vm.spec, attachments: &vm.attachments, image };
     baseline.is_some_and(|known| repair::is_replaceable(&known.application, disk))
 }
 

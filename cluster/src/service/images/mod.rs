@@ -24,7 +24,7 @@ use crate::state::{
     Answer, Command, Expected, ImageRecord, Key, Refusal, Resource, State as ClusterState, image_key,
 };
 
-pub(crate) fn view(image: &ImageRecord) -> ImageView {
+pub(super) fn view(image: &ImageRecord) -> ImageView {
     ImageView {
         name: image.name.clone(),
         project: image.project.clone(),

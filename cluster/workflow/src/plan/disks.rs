@@ -5,7 +5,7 @@ use std::path::Path;
 use blixard_api::VolumeId;
 use blixard_api::application_spec::{ApplicationSpec, DATA, DiskData, FILES, SERVICE};
 use blixard_api::attachments::Attachments;
-use blixard_api::image::ImageView;
+use blixard_api::image::ImageConfig;
 use blixard_api::removal::{KEEP_DISK_LEVEL, KeepDisk};
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::{Disposal, Order};
@@ -26,14 +26,14 @@ pub struct Disk<'a> {
     pub spec: &'a VmSpec,
     /// Its volumes.
     pub attachments: &'a Attachments,
-    /// Its image, if that is known.
-    pub image: Option<&'a ImageView>,
+    /// The configuration of its image, if that is known.
+    pub image: Option<&'a ImageConfig>,
 }
 
 impl<'a> Disk<'a> {
     pub(super) fn of(vm: &'a VmView, images: &'a Images) -> Self {
         let image = images.with_digest(&vm.image_digest).or_else(|| images.named(&vm.spec.image));
-        Self { vm: &vm.name, spec: &vm.spec, attachments: &vm.attachments, image }
+        Self { vm: &vm.name, spec: &vm.spec, attachments: &vm.attachments, image: image.map(|it| &it.config) }
     }
 }
 
@@ -100,10 +100,10 @@ pub(super) fn data_on(wanted: &ApplicationSpec, disk: Disk<'_>) -> Option<DiskDa
 }
 
 /// The data of an image's `VOLUME` at which no named volume is mounted.
-pub fn image_data(image: Option<&ImageView>, attachments: &Attachments) -> Option<DiskData> {
+pub fn image_data(image: Option<&ImageConfig>, attachments: &Attachments) -> Option<DiskData> {
     let is_mounted =
         |path: &String| attachments.mounts.iter().any(|mount| Path::new(path) == Path::new(&mount.path));
-    (!image?.config.volumes.iter().all(is_mounted)).then_some(DiskData::Volume)
+    (!image?.volumes.iter().all(is_mounted)).then_some(DiskData::Volume)
 }
 
 /// What the removal of a VM does with its disk, at this feature level. `snapshot` is an unused id.

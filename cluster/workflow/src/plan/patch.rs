@@ -74,8 +74,8 @@ impl Template<'_> {
     /// The data that file and image put on the disk of a VM. The image may be gone when the VM is removed.
     fn data(&self, images: &Images) -> Option<DiskData> {
         let ServiceSpec { spec, attachments, data_on_disk, .. } = self.service;
-        image_data(images.named(&spec.image).or_else(|| images.with_digest(&spec.image)), attachments)
-            .max(*data_on_disk)
+        let image = images.named(&spec.image).or_else(|| images.with_digest(&spec.image));
+        image_data(image.map(|image| &image.config), attachments).max(*data_on_disk)
     }
 
     pub(crate) fn spec(&self) -> VmSpec {
@@ -105,7 +105,8 @@ impl Template<'_> {
         spec.labels.retain(|label, _| label != FILES && label != DATA);
         // The VM has the files that it was created with.
         spec.labels.extend(view.spec.labels.get(FILES).map(|digest| (FILES.to_owned(), digest.clone())));
-        let data = self.data(images).max(image_data(images.with_digest(&view.image_digest), &has));
+        let config = images.with_digest(&view.image_digest).map(|image| &image.config);
+        let data = self.data(images).max(image_data(config, &has));
         spec.labels.extend(data_label(self.wanted, data, Some(view)));
         spec.cmdline = self.cmdline(&view.spec.cmdline);
         spec.placement = self.placement(&view.spec.placement);
