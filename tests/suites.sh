@@ -63,8 +63,11 @@ suite_rig() {
 }
 suite_kernels() { sh tests/kernels.sh cloud generic backports; }
 
-# --loss changes at most half of the seeds. The others run exactly as without it.
-suite_simulation() { sh tests/simulate.sh --seeds "0..${SEEDS:-1000}" --loss; }
+suite_simulation() {
+    sh tests/nextest.sh --workspace --test simulation --run-ignored only
+    # --loss changes at most half of the seeds. The others run exactly as without it.
+    sh tests/simulate.sh --seeds "0..${SEEDS:-1000}" --loss
+}
 
 # These tests wait for timers most of the time, so several share a processor. With more of them, each would
 # take longer, and its idle services would use more processor time.

@@ -27,7 +27,7 @@ fn the_same_seed_gives_the_same_run() {
 
 #[test]
 fn after_any_failures_acknowledged_writes_remain_no_vm_runs_twice_and_the_cluster_recovers() {
-    // A seed takes many seconds in a development build. `make test-full` runs a hundred more.
+    // A seed takes many seconds in a development build. `make test-full` runs a thousand more.
     for seed in 1000..1003 {
         let outcome = simulate(seed);
         assert_eq!(outcome.wrong, None, "seed {seed}: simulate --seed {seed} --print shows all events");
@@ -93,6 +93,7 @@ const FOUND: [(u64, &str); 14] = [
 ];
 
 #[test]
+#[ignore = "takes minutes; the suite `simulation` runs it"]
 fn seeds_that_once_found_bugs_pass() {
     for (seed, mistake) in FOUND {
         assert_eq!(simulate(seed).wrong, None, "seed {seed} once found: {mistake}");
