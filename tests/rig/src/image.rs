@@ -73,7 +73,7 @@ fn build(suite: Suite, new: &Path, leash: &Leash) -> Result<(), Error> {
     let mut command = builder.mmdebstrap();
     command.args(["--variant=minbase", "--components=main", "--format=directory"]);
     command.arg(leave_out(&recipe::left_out()));
-    command.arg(format!("--include={}", recipe::packages().join(",")));
+    command.arg(format!("--include={}", recipe::packages(suite).join(",")));
     command.arg(suite.name()).arg(&root).args(sources(suite));
     builder.step("install the packages", &mut command)?;
     builder.step("prepare the root file system", &mut builder.inside(&finish_script(&root, &out)))?;

@@ -45,8 +45,12 @@ const IMAGE_VERSION: &str = "1";
 const GUESTS_VERSION: &str = "1";
 
 /// Packages of the host.
-pub fn packages() -> Vec<&'static str> {
-    lines(PACKAGES).flat_map(str::split_whitespace).collect()
+pub fn packages(suite: Suite) -> Vec<&'static str> {
+    let in_suite = |word: &'static str| match word.split_once('/') {
+        Some((package, only)) => (only == suite.name()).then_some(package),
+        None => Some(word),
+    };
+    lines(PACKAGES).flat_map(str::split_whitespace).filter_map(in_suite).collect()
 }
 
 /// Patterns of paths that are left out of the host image. dpkg compares them with the paths in a package,
@@ -100,8 +104,10 @@ mod tests {
 
     #[test]
     fn package_lists_are_parsed_without_comments_and_blank_lines() {
-        assert!(packages().contains(&"linux-image-cloud-amd64"));
-        assert!(packages().iter().all(|p| !p.is_empty() && !p.contains(['#', ',', ' '])));
+        assert!(packages(Suite::Trixie).contains(&"linux-image-cloud-amd64"));
+        assert!(packages(Suite::Trixie).iter().all(|p| !p.is_empty() && !p.contains(['#', ',', ' '])));
+        assert!(packages(Suite::Trixie).contains(&"virtiofsd"));
+        assert!(!packages(Suite::Bookworm).contains(&"virtiofsd"));
         assert!(left_out().iter().all(|p| p.starts_with('/')));
     }
 }
