@@ -31,6 +31,10 @@ pub const CMDLINE_MAX: usize = 2047;
 pub const DISKS_MAX: usize = 16;
 /// Maximum number of persistent memories of one VM.
 pub const PMEMS_MAX: usize = 8;
+/// Maximum number of virtio-fs devices of one VM.
+pub const FILE_SYSTEMS_MAX: usize = 16;
+/// Longest tag of a virtio-fs device in bytes (virtio 1.3 section 5.11.4).
+pub const TAG_MAX: usize = 36;
 /// Maximum number of nics of one VM.
 pub const NICS_MAX: usize = 8;
 /// Maximum number of TAP queues of one nic. Each has its own pair of virtio queues.
@@ -81,6 +85,10 @@ pub struct VmConfig {
     /// Persistent memories, in the order in which the guest finds them (`/dev/pmem0`, …).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pmem: Vec<PmemConfig>,
+    /// File systems that daemons of the host serve. With any, the memory is a shared file, and the VM can be
+    /// neither saved nor restored.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub file_systems: Vec<FileSystemConfig>,
     /// Entropy device.
     #[serde(default)]
     pub rng: bool,
@@ -136,6 +144,7 @@ impl VmConfig {
             nics: vec![],
             vsock: None,
             pmem: vec![],
+            file_systems: vec![],
             rng: false,
             rng_limit: RateLimit::default(),
             balloon: None,
@@ -189,6 +198,16 @@ pub struct PmemConfig {
     /// descriptor may then be read-only.
     #[serde(default)]
     pub read_only: bool,
+}
+
+/// One virtio-fs device, whose queues a vhost-user daemon such as virtiofsd serves.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FileSystemConfig {
+    /// The name by which the guest mounts it: 1 to [`TAG_MAX`] printable ASCII characters.
+    pub tag: String,
+    /// STREAM socket that is connected to the daemon. The VM fails when the daemon closes it.
+    pub socket: DescriptorName,
 }
 
 /// The virtio-balloon device, through which the guest lends memory back to the host.

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    CMDLINE_MAX, DISKS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN, NAME_MAX, NICS_MAX, NicConfig, PMEMS_MAX,
-    QUEUE_PAIRS_MAX, VCPUS_MAX, VmConfig,
+    CMDLINE_MAX, DISKS_MAX, FILE_SYSTEMS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN, NAME_MAX, NICS_MAX, NicConfig,
+    PMEMS_MAX, QUEUE_PAIRS_MAX, TAG_MAX, VCPUS_MAX, VmConfig,
 };
 use crate::guest::LinkRecord;
 
@@ -94,7 +94,26 @@ impl VmConfig {
         check(self.handover.is_none() || (self.is_warm() && !is_tracked), "handover", || {
             "needs restore.template, and excludes memory.track_writes and memory.write_rings".into()
         })?;
+        self.validate_file_systems()?;
         self.validate_descriptors()
+    }
+
+    fn validate_file_systems(&self) -> Result<(), ConfigError> {
+        let count = self.file_systems.len();
+        check(count <= FILE_SYSTEMS_MAX, "file_systems", || format!("more than {FILE_SYSTEMS_MAX}"))?;
+        let is_tracked = self.memory.track_writes || self.memory.write_rings;
+        let is_excluded = self.restore.is_some() || self.memory.merge || is_tracked;
+        check(count == 0 || !is_excluded, "file_systems", || {
+            "excludes restore, memory.merge, memory.track_writes and memory.write_rings".into()
+        })?;
+        let mut tags = BTreeSet::new();
+        for (i, tag) in self.file_systems.iter().map(|one| &one.tag).enumerate() {
+            let field = format!("file_systems[{i}].tag");
+            let is_valid = (1..=TAG_MAX).contains(&tag.len()) && tag.bytes().all(|b| b.is_ascii_graphic());
+            check(is_valid, &field, || format!("1 to {TAG_MAX} printable ASCII characters are allowed"))?;
+            check(tags.insert(tag), &field, || "used twice".into())?;
+        }
+        Ok(())
     }
 
     fn validate_descriptors(&self) -> Result<(), ConfigError> {
@@ -149,6 +168,9 @@ impl VmConfig {
         }
         for (i, pmem) in self.pmem.iter().enumerate() {
             uses.push((format!("pmem[{i}].backing"), &pmem.backing));
+        }
+        for (i, file_system) in self.file_systems.iter().enumerate() {
+            uses.push((format!("file_systems[{i}].socket"), &file_system.socket));
         }
         for (i, nic) in self.nics.iter().enumerate() {
             if !nic.tap.is_empty() {
