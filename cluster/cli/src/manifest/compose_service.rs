@@ -1,13 +1,11 @@
 //! The settings of a service that only compose files have.
 
-use blixard_api::application_spec::CopiedFiles;
-use blixard_api::secret::{SecretUse, check_secret_name};
-
-use super::fields::{items, map, pairs, parsed, text, texts, truth, vcpus};
-use super::service::{Draft, Reader, Source};
-use super::tree::{Entry, Node, Problem, Value, problem};
-use super::values::{memory, replicas, restart};
-use super::wanted::Service;
+use super::fields::{map, pairs, parsed, text, texts, truth};
+use super::service::{Draft, Reader};
+use super::storage::secrets;
+use super::tree::{Entry, Node, Problem, problem};
+use super::values::{replicas, restart};
+use super::{networks, sizes};
 
 /// Fields that are ignored: VMs behave that way anyway, or only other tools read them.
 const MEANINGLESS: [&str; 16] = [
@@ -98,27 +96,11 @@ impl Reader<'_> {
                     service.spec.stdio = blixard_api::vm::Stdio::Console;
                 }
             }
-            "networks" => self.networks(draft, node)?,
-            "network_mode" => match text(node, key)? {
-                "none" => service.spec.network = Some("none".into()),
-                "bridge" | "default" => {}
-                other => {
-                    let why = "a VM has a network of its own; leave it out, and publish ports";
-                    return Err(problem(
-                        entry.line,
-                        format!("{place}.network_mode: {other:?} is not possible: {why}"),
-                    ));
-                }
-            },
+            _ if networks::read(service, &mut draft.membership, place, entry, &mut self.notes)? => {}
             "deploy" => self.deploy(draft, place, node)?,
-            "secrets" => self.secrets(service, node, "/run/secrets/")?,
-            "configs" => self.secrets(service, node, "/")?,
+            "secrets" => secrets::read(&self.secrets, service, node, "/run/secrets/")?,
+            "configs" => secrets::read(&self.secrets, service, node, "/")?,
             "build" => service.builds = true,
-            "links" => {
-                let links = texts(node, key)?;
-                let named = links.iter().filter_map(|link| link.split_once(':'));
-                draft.links.extend(named.map(|(service, name)| (service.to_owned(), name.to_owned())));
-            }
             "privileged" => {
                 let note = "has no meaning: root in a VM has all rights there, and none on the host";
                 self.notes.add(entry.line, &format!("{place}.{key}"), note);
@@ -155,30 +137,6 @@ impl Reader<'_> {
         }
     }
 
-    fn networks(&mut self, draft: &mut Draft, node: &Node) -> Result<(), Problem> {
-        if let Value::List(_) = node.value {
-            draft.networks = Some(texts(node, "networks")?);
-            return Ok(());
-        }
-        let mut names = vec![];
-        for network in map(node, "networks")? {
-            names.push(network.key.clone());
-            let attachments = &mut draft.service.attachments;
-            for entry in map(&network.node, &network.key)? {
-                match entry.key.as_str() {
-                    "aliases" => attachments.aliases.extend(texts(&entry.node, "aliases")?),
-                    "ipv4_address" => {
-                        attachments.address = Some(parsed(&entry.node, "ipv4_address", str::parse)?);
-                    }
-                    "priority" | "gw_priority" => {}
-                    other => self.notes.unknown(entry.line, "networks", other),
-                }
-            }
-        }
-        draft.networks = Some(names);
-        Ok(())
-    }
-
     fn deploy(&mut self, draft: &mut Draft, place: &str, node: &Node) -> Result<(), Problem> {
         let place = format!("{place}.deploy");
         for entry in map(node, &place)? {
@@ -187,20 +145,7 @@ impl Reader<'_> {
                 "replicas" => draft.replicas = Some(parsed(node, key, replicas)?),
                 "labels" | "update_config" | "rollback_config" | "endpoint_mode" | "placement" => {}
                 "mode" if text(node, key)? == "replicated" => {}
-                "resources" => {
-                    let limit = |kind: &str, name: &str| node.get(kind).and_then(|part| part.get(name));
-                    if let Some(cpus) = limit("limits", "cpus").or_else(|| limit("reservations", "cpus")) {
-                        draft.service.spec.vcpus = vcpus(cpus, "cpus")?;
-                    }
-                    if let Some(size) = limit("limits", "memory").or_else(|| limit("reservations", "memory"))
-                    {
-                        draft.service.spec.memory_mib = memory(size, "memory")?;
-                    }
-                    if let Some(devices) = limit("reservations", "devices") {
-                        let text = format!("{place}.resources: a VM does not see devices of the host");
-                        return Err(problem(devices.line, text));
-                    }
-                }
+                "resources" => sizes::resources(&mut draft.service.spec, &place, node)?,
                 "restart_policy" => {
                     let condition = node.get("condition").map(|node| text(node, "condition")).transpose()?;
                     let policy = match condition.unwrap_or("any") {
@@ -216,41 +161,6 @@ impl Reader<'_> {
                     }
                 }
                 _ => self.notes.unknown(entry.line, &place, key),
-            }
-        }
-        Ok(())
-    }
-
-    fn secrets(&self, service: &mut Service, node: &Node, folder: &str) -> Result<(), Problem> {
-        for item in items(node) {
-            let name = text(item.get("source").unwrap_or(item), "source")?;
-            let target = item.get("target").map_or(Ok(name), |node| text(node, "target"))?;
-            let Some(from) = self.secrets.get(name) else {
-                return Err(problem(
-                    item.line,
-                    format!(
-                        "{name:?} needs a `file`, or as a secret `external: true`; variables and inline contents are not possible"
-                    ),
-                ));
-            };
-            let to = if target.starts_with('/') { target.to_owned() } else { format!("{folder}{target}") };
-            match from {
-                Source::File(from) => {
-                    service.files.push(CopiedFiles { from: from.clone(), to, read_only: true })
-                }
-                Source::Secret(secret) => {
-                    let file =
-                        to.strip_prefix("/run/secrets/").filter(|file| check_secret_name(file).is_ok());
-                    let wrong = || {
-                        problem(item.line, format!("the target of {name:?} must be a file in /run/secrets"))
-                    };
-                    let file = Some(file.ok_or_else(wrong)?.to_owned()).filter(|file| file != secret);
-                    service.attachments.secrets.push(SecretUse {
-                        name: secret.clone(),
-                        file,
-                        ..SecretUse::default()
-                    });
-                }
             }
         }
         Ok(())

@@ -104,7 +104,7 @@ fn service(reader: &mut Reader<'_>, name: &str, line: usize, node: &Node) -> Res
     for vm in std::iter::once(name).chain(service.vms.iter().map(String::as_str)) {
         check_name(vm, false).map_err(|why| problem(line, format!("vms.{name}: the name {why}")))?;
     }
-    match draft.networks.as_deref() {
+    match draft.membership.networks.as_deref() {
         None | Some([]) => {}
         Some([one]) => service.spec.network = Some(one.clone()),
         Some(_) => return Err(problem(line, format!("vms.{name}: a VM is in one network"))),

@@ -2,21 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use blixard_api::application_spec::{CopiedFiles, DiskData, ServiceSpec};
-use blixard_api::attachments::Mount;
+use blixard_api::application_spec::ServiceSpec;
 use blixard_api::health::HealthSpec;
 use blixard_api::vm::{Stdio, VmSpec};
 
-use super::fields::{
-    command, items, map, mib, milliseconds, pairs, parsed, text, texts, truth, unknown, vcpus,
-};
+use super::fields::{command, items, map, milliseconds, pairs, parsed, text, texts, truth, unknown};
 use super::jobs;
+use super::networks::Membership;
 use super::notes::Notes;
+use super::sizes;
+use super::storage::mounts;
+use super::storage::secrets::Source;
 use super::tree::{Entry, Node, Problem, Value, problem};
-use super::values::{after, hosts, limit, memory, on_node_loss, port, replicas, restart};
+use super::values::{after, hosts, limit, on_node_loss, port, replicas, restart};
 use super::wanted::Service;
-use crate::local::folder::is_path;
-use crate::options::mounts::parse_volume;
 use crate::options::placement::RestartOption;
 use crate::options::secrets;
 use crate::units::parse_seconds;
@@ -86,22 +85,12 @@ pub struct Draft {
     pub replicas: Option<u32>,
     /// `container_name`.
     pub own_name: Option<String>,
-    /// Networks by their names in the file. `None`: the usual one.
-    pub networks: Option<Vec<String>>,
+    /// Its networks and links.
+    pub membership: Membership,
     /// Only with one of these profiles, unless there are none.
     pub profiles: Vec<String>,
     /// Further words for the kernel's command line.
     pub sysctls: Vec<String>,
-    /// Links to other services: the name of the service, and the alias that this one uses for it.
-    pub links: Vec<(String, String)>,
-}
-
-/// Where a secret or a config of a compose file comes from.
-pub enum Source {
-    /// A file of this computer, which is copied.
-    File(String),
-    /// The secret of the project with this name.
-    Secret(String),
 }
 
 /// Reads services.
@@ -127,18 +116,16 @@ impl Reader<'_> {
         let mut spec = VmSpec { stdio: Stdio::Recorded, ..VmSpec::of_image("") };
         spec.restart = RestartOption::AfterBoot.policy();
         if self.format == Format::Compose {
-            // Containers have no limit. What a guest does not use costs nothing.
-            spec.memory_mib = 512;
+            sizes::set_compose_defaults(&mut spec);
         }
         let service = Service { line, ..ServiceSpec::new(name, spec).into() };
         let mut draft = Draft {
             service,
             replicas: None,
             own_name: None,
-            networks: None,
+            membership: Membership::default(),
             profiles: vec![],
             sysctls: vec![],
-            links: vec![],
         };
         for entry in map(node, &place)? {
             if !self.common(&mut draft, entry)? {
@@ -191,9 +178,7 @@ impl Reader<'_> {
                     service.env_files.push((path.into(), required));
                 }
             }
-            "vcpus" | "cpus" => spec.vcpus = vcpus(node, key)?,
-            "memory" | "mem_limit" => spec.memory_mib = memory(node, key)?,
-            "disk" => spec.disk_mib = mib(node, key)?,
+            _ if sizes::read(spec, entry)? => {}
             "user" => spec.user = Some(text(node, key)?.to_owned()),
             "workdir" | "working_dir" => spec.cwd = Some(text(node, key)?.to_owned()),
             "cold" => spec.cold = truth(node, key)?,
@@ -206,7 +191,7 @@ impl Reader<'_> {
             }
             "volumes" => {
                 for item in items(node) {
-                    self.volume(service, item)?;
+                    mounts::read(service, item, &mut self.notes)?;
                 }
             }
             "secrets" if self.format == Format::Own => {
@@ -214,7 +199,7 @@ impl Reader<'_> {
                     attachments.secrets.push(parsed(item, key, secrets::parse_use)?);
                 }
             }
-            "network" => draft.networks = Some(texts(node, key)?),
+            "network" => draft.membership.networks = Some(texts(node, key)?),
             "aliases" => attachments.aliases.extend(texts(node, key)?),
             "hostname" => attachments.hostname = Some(text(node, key)?.to_owned()),
             "dns" => {
@@ -254,67 +239,6 @@ impl Reader<'_> {
             _ => return Ok(limit(&mut attachments.limits, entry)? || jobs::read(&mut service.job, entry)?),
         }
         Ok(true)
-    }
-
-    fn volume(&mut self, service: &mut Service, node: &Node) -> Result<(), Problem> {
-        let short = match &node.value {
-            Value::Map(_) => {
-                let part = |name: &str| node.get(name).map(|node| text(node, name)).transpose();
-                let kind = part("type")?.unwrap_or("volume");
-                if kind == "tmpfs" {
-                    self.notes.add(
-                        node.line,
-                        "volumes",
-                        "of type tmpfs are left out: the files are on the disk of the VM",
-                    );
-                    return Ok(());
-                }
-                let target = part("target")?.ok_or_else(|| problem(node.line, "the volume has no target"))?;
-                let Some(source) = part("source")? else {
-                    service.data_on_disk.get_or_insert(DiskData::Volume);
-                    return Ok(());
-                };
-                let source = if kind == "bind" && !is_path(source) {
-                    format!("./{source}")
-                } else {
-                    source.to_owned()
-                };
-                let read_only = node.get("read_only").map_or(Ok(false), |node| truth(node, "read_only"))?;
-                let size = part("size")?.map(|size| format!(",size={size}")).unwrap_or_default();
-                format!("{source}:{target}:{}{size}", if read_only { "ro" } else { "rw" })
-            }
-            _ => text(node, "volumes")?.to_owned(),
-        };
-        if short.starts_with('/') && !short.contains(':') {
-            // The disk of the VM keeps it.
-            service.data_on_disk.get_or_insert(DiskData::Volume);
-            return Ok(());
-        }
-        let source =
-            parse_volume(&short).map_err(|why| problem(node.line, format!("volumes: {short:?}: {why}")))?;
-        if !is_path(&source.from) {
-            let (read_only, size_mib) = (source.read_only, source.size_mib);
-            service.attachments.mounts.push(Mount {
-                volume: source.from,
-                path: source.to,
-                read_only,
-                size_mib,
-            });
-            return Ok(());
-        }
-        if source.from.ends_with("docker.sock") {
-            return Err(problem(
-                node.line,
-                format!("volumes: {short:?}: there is no Docker that the VM could use"),
-            ));
-        }
-        if !source.read_only {
-            service.data_on_disk = Some(DiskData::Folder);
-            let note = "are copied into new VMs; what a VM changes does not come back";
-            self.notes.add(node.line, "volumes: folders of this computer", note);
-        }
-        service.files.push(CopiedFiles { from: source.from, to: source.to, read_only: source.read_only });
-        Ok(())
     }
 
     fn health(&mut self, node: &Node, place: &str) -> Result<Option<HealthSpec>, Problem> {

@@ -5,19 +5,11 @@ use blixard_api::attachments::{HostAddress, Port};
 use blixard_api::limits::Limits;
 use blixard_api::placement::{OnNodeLoss, Restart};
 
-use super::fields::{items, mib, parsed, text, texts};
+use super::fields::{items, parsed, text, texts};
 use super::tree::{Entry, Node, Problem, Value, problem};
 use crate::options::guest_names::parse_host;
 use crate::options::limits::{parse_count, parse_rate};
 use crate::options::placement::parse_restart;
-
-/// Memory in MiB.
-///
-/// # Errors
-/// It is no size, or too large.
-pub fn memory(node: &Node, what: &str) -> Result<u32, Problem> {
-    u32::try_from(mib(node, what)?).map_err(|_| problem(node.line, format!("{what} is too large")))
-}
 
 /// Number of VMs of a service.
 ///

@@ -12,7 +12,8 @@ use clap::Args;
 
 use super::build;
 use crate::error::CliError;
-use crate::manifest::load::{Choice, Loaded, find_again, load};
+use crate::manifest::load::{Choice, Loaded, load};
+use crate::manifest::storage::files::find_again;
 use crate::manifest::wanted::Wanted;
 use crate::output::results;
 use crate::remote::context::Context;

@@ -1,0 +1,6 @@
+//! Reads what gives a service files: volumes, folders, secrets and configs.
+
+pub mod files;
+pub mod mounts;
+pub mod secrets;
+pub mod volumes;
