@@ -13,6 +13,8 @@ use crate::vm::{VmSpec, VmView};
 
 /// Label with the name of a VM's service.
 pub const SERVICE: &str = "blixard.service";
+/// Label of a VM of `compose run`, with the name of the service that it was modelled on.
+pub const ONE_OFF: &str = "blixard.one-off";
 /// Label with the digest of the files that were copied into a VM.
 pub const FILES: &str = "blixard.files";
 /// The value of [`FILES`] while the workload waits for its files.

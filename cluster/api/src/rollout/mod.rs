@@ -60,7 +60,18 @@ pub struct RolloutOptions {
     pub take_over: bool,
     /// A removal deletes the volumes that were created for the application, and disks without a folder.
     pub volumes: bool,
-    /// The services that are scaled or created again. Empty: all.
+    /// Leave the configuration of VMs that exist as it is.
+    pub no_recreate: bool,
+    /// Start no VM. Those that are created or changed are stopped afterwards.
+    pub no_start: bool,
+    /// Give the selected services new anonymous volumes.
+    pub renew_anonymous: bool,
+    /// The services whose VMs start again even if their work has ended with exit code 0.
+    pub rerun: Vec<String>,
+    /// Time that guests get to shut down in milliseconds, instead of that of their services.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_grace_ms: Option<u64>,
+    /// The services that are scaled, created again or removed. Empty: all.
     pub services: Vec<String>,
     /// Longest wait for each VM in milliseconds. Absent: as long as it makes progress.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::{
-    ApplicationSpec, FILES, FILES_AWAITED, NetworkSpec, SERVICE, ServiceSpec, VolumeSpec,
+    ApplicationSpec, FILES, FILES_AWAITED, NetworkSpec, ONE_OFF, SERVICE, ServiceSpec, VolumeSpec,
 };
 use blixard_api::project::Quota;
 use blixard_api::rollout::Goal;
@@ -17,7 +17,7 @@ use super::jobs::{self, JobPlan};
 use super::patch::{Template, is_behind, is_only_grace};
 use super::present::Present;
 use crate::error::Error;
-use crate::exit::has_failed;
+use crate::exit::{ended, has_failed, runs};
 
 /// What has to be done.
 #[derive(Debug, Default)]
@@ -122,10 +122,10 @@ fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
                 plan.other_grace.push(view);
                 patch = json!({});
             }
-            if patch != json!({}) || is_behind(view) {
+            let runs_again = ended(view) && options.rerun.contains(&service.name);
+            if (patch != json!({}) || is_behind(view)) && !options.no_recreate {
                 changes.push(VmChange { vm, action: Action::Change(view, patch) });
-            } else if view.desired == Desired::Stopped || has_failed(view) {
-                // Work that is done is not repeated.
+            } else if view.desired == Desired::Stopped || has_failed(view) || runs_again {
                 changes.push(VmChange { vm, action: Action::Start(view) });
             }
         }
@@ -137,6 +137,7 @@ fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
     let is_inactive =
         |vm: &VmView| vm.spec.labels.get(SERVICE).is_some_and(|name| wanted.inactive.contains_key(name));
     let others = present.vms.iter().filter(|vm| !names.contains(&vm.name) && !is_inactive(vm));
+    let others = others.filter(|vm| !(vm.spec.labels.contains_key(ONE_OFF) && runs(vm)));
     (plan.removed, plan.left) = others.partition(|vm| options.prune || is_surplus(vm, wanted));
     plan
 }
@@ -184,8 +185,15 @@ fn scaling<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
 /// VMs that are not in the file stay, unless `prune` is set: another file may have the same name.
 fn removal<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
     let Order { application: wanted, options, .. } = order;
-    let (removed, left) =
-        present.vms.iter().partition(|vm| options.prune || super::disks::is_in_file(wanted, &vm.spec));
+    let is_spared = |vm: &VmView| {
+        let service = vm.spec.labels.get(SERVICE);
+        super::disks::is_in_file(wanted, &vm.spec) && service.is_some_and(|name| !options.selects(name))
+    };
+    let (removed, left) = present
+        .vms
+        .iter()
+        .filter(|vm| !is_spared(vm))
+        .partition(|vm| options.prune || super::disks::is_in_file(wanted, &vm.spec));
     let volumes = wanted
         .volumes
         .iter()
@@ -193,7 +201,9 @@ fn removal<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
         .filter_map(|volume| present.volumes.get(&volume.name));
     let (removed_volumes, foreign_volumes) =
         volumes.partition(|volume| volume.labels.get(APP_LABEL) == Some(&wanted.name));
-    let jobs = jobs::without(wanted, &present.jobs, options.prune);
+    let is_whole = options.services.is_empty();
+    let jobs =
+        if is_whole { jobs::without(wanted, &present.jobs, options.prune) } else { JobPlan::default() };
     Plan { removed, left, removed_volumes, foreign_volumes, jobs, ..Plan::default() }
 }
 

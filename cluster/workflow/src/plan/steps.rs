@@ -60,7 +60,10 @@ pub fn steps(
     } else {
         list.create_resources(plan);
         let has_changes = !plan.services.is_empty() || !plan.jobs.put.is_empty();
-        if (!leaving.is_empty() && has_changes && facts.level >= KEEP_DISK_LEVEL) || facts.kept_disks_count {
+        let may_lose = !leaving.is_empty() && has_changes && facts.level >= KEEP_DISK_LEVEL;
+        // A refusal of a later VM would leave a part of a compose file running.
+        let may_halt = order.application.together && present.runs_rollouts() && plan.services.len() > 1;
+        if may_lose || may_halt || facts.kept_disks_count {
             list.add(&order.application.name, Task::CheckSteps);
         }
         // New VMs may need their ports and volumes.
@@ -77,11 +80,26 @@ pub fn steps(
             list.add(&vm.name, Task::Vm(vm.id, VmTask::Verify));
         }
     }
+    list.steps.retain(|step| !(order.options.no_start && needs_start(&step.task)));
     let kept = with_kept_disks(&list.steps);
     if facts.level < SNAPSHOT_LEVEL && !kept.is_empty() {
         return Err(cannot_keep(&facts.project, &kept, facts.level));
     }
     Ok(list.steps)
+}
+
+/// Whether a task starts a VM, or needs one that runs.
+fn needs_start(task: &Task) -> bool {
+    use VmTask::{AwaitReady, CheckReplicas, CopyFiles, PrepareChange, Start, Verify, VerifyChange};
+    matches!(
+        task,
+        Task::AwaitService(_)
+            | Task::AwaitClient
+            | Task::Vm(
+                _,
+                Start(_) | CopyFiles | AwaitReady | CheckReplicas | PrepareChange | Verify | VerifyChange
+            )
+    )
 }
 
 /// The VMs that these steps remove without deleting their disks.
@@ -184,7 +202,10 @@ impl List<'_> {
         let mut begun = vec![];
         for service in &self.order.application.services {
             let changes = planned.get(&service.name).copied().unwrap_or_default();
-            for after in service.after.iter().filter(|_| !changes.is_empty()) {
+            let rerun = &self.order.options.rerun;
+            for after in
+                service.after.iter().filter(|after| !changes.is_empty() || rerun.contains(&after.service))
+            {
                 self.add(&after.service, Task::AwaitService(after.until));
             }
             begun.extend(self.creations(service, changes));

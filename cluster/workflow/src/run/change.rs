@@ -76,6 +76,11 @@ impl Runner<'_> {
         trial: &mut Option<Trial>,
     ) -> Result<(), Error> {
         let (view, patch) = self.compared(vm, name).await?;
+        if self.order.options.no_start {
+            self.stop(vm, &view).await?;
+            vm.client.update_vm(vm.project, vm.name, &patch, UpdateOptions::default()).await?;
+            return Ok(());
+        }
         // An earlier attempt of this step may have started work that has ended by now.
         let has_run = patch == json!({}) && view.start > start;
         let starts = view.desired == Desired::Stopped || (ended(&view) && !has_run);

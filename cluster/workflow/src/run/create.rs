@@ -62,13 +62,21 @@ impl Runner<'_> {
         if creation.address.is_some() {
             let mut with_address = request.clone();
             with_address.attachments.address = creation.address;
-            match self.client.create_vm(self.project, &with_address).await {
+            match self.send_new(&with_address).await {
                 // Another user may have the address by now.
                 Err(error @ ClientError::Refused(_)) if !error.retryable() => {}
                 other => return other,
             }
         }
-        self.client.create_vm(self.project, &request).await
+        self.send_new(&request).await
+    }
+
+    async fn send_new(&self, request: &CreateVm) -> Result<VmView, ClientError> {
+        if self.order.options.no_start {
+            self.client.create_stopped_vm(self.project, request).await
+        } else {
+            self.client.create_vm(self.project, request).await
+        }
     }
 
     pub(super) async fn set_constraints(&self, id: VmId, constraints: &[Constraint]) -> Result<(), Error> {

@@ -140,7 +140,9 @@ impl<'a> Runner<'a> {
             VmTask::AwaitRemoval => self.await_removal(vm, name).await,
             VmTask::Create(creation) => {
                 let created = Box::pin(self.create(*id, name, creation, neighbours)).await;
-                created.map(|()| trial = creation.replaces.then(Trial::default))
+                created.map(|()| {
+                    trial = (creation.replaces && !self.order.options.no_start).then(Trial::default)
+                })
             }
             VmTask::CopyFiles => self.check_files(vm, name).await,
             VmTask::Start(after) => self.start(vm, *after).await,
@@ -180,7 +182,7 @@ impl<'a> Runner<'a> {
     fn grace_ms(&self, view: &VmView) -> u64 {
         let of_file =
             self.order.application.stop_grace_seconds(view).map(|seconds| u64::from(seconds) * 1000);
-        of_file.or(view.spec.stop_grace_ms).unwrap_or_else(grace_default)
+        self.order.options.stop_grace_ms.or(of_file).or(view.spec.stop_grace_ms).unwrap_or_else(grace_default)
     }
 }
 
