@@ -118,6 +118,7 @@ actions! {
     NetworkList = "network:list", Read, Project;
     JobList = "job:list", Read, Project;
     SecretList = "secret:list", Read, Project;
+    ShareList = "share:list", Read, Project;
     QuotaRead = "quota:read", Read, Project;
     ProjectImageRead = "project-image:read", Read, Project;
     ProjectImageSave = "project-image:save", Read, Project;
@@ -136,6 +137,7 @@ actions! {
     KeptVolumeList = "kept-volume:list", Read, Cluster;
     VmCreate = "vm:create", Write, Project;
     VolumeCreate = "volume:create", Write, Project;
+    ShareMount = "share:mount", Write, Project;
     KeptDiskAttach = "kept-disk:attach", Write, Project;
     KeptDiskAdopt = "kept-disk:adopt", Write, Project;
     KeptDiskDelete = "kept-disk:delete", Write, Project;

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::Limits;
 use crate::secret::SecretUse;
+use crate::share::ShareMount;
 use crate::tolerant::{UnknownName, open_enum};
 
 /// Ports, names, volumes and limits of a VM.
@@ -45,6 +46,9 @@ pub struct Attachments {
     /// Limits for its disk and network traffic.
     #[serde(skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
+    /// Folders of the host, and where the guest sees them. The VM stays on that host.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shares: Vec<ShareMount>,
     /// Secrets of the project that the workload gets. Responses have them beside the attachments.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SecretUse>,

@@ -18,6 +18,7 @@ mod progress;
 mod removal;
 mod request;
 mod secret;
+mod share;
 mod stream;
 mod tls;
 mod transport;

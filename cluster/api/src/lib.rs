@@ -85,6 +85,7 @@ pub mod rights;
 pub mod rollout;
 pub mod secret;
 pub mod server;
+pub mod share;
 pub mod stats;
 pub mod token;
 pub mod tolerant;

@@ -99,8 +99,8 @@ fn default_project() -> String {
     DEFAULT_PROJECT.to_owned()
 }
 
-/// A named volume. It belongs to no VM, and one VM at a time writes to it. Snapshots and clones are named
-/// volumes too.
+/// A named volume. It belongs to no VM, and one VM at a time writes to it unless it is shared. Snapshots and
+/// clones are named volumes too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NamedVolume {
@@ -131,6 +131,9 @@ pub struct NamedVolume {
     /// It is a snapshot: no VM can mount it, but it can be cloned or restored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snapshot: bool,
+    /// Several VMs of its node can write to it at the same time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
     /// What it was copied from. That may be gone by now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_of: Option<VolumeSource>,
@@ -207,6 +210,9 @@ pub struct CreateVolume {
     /// Create a snapshot of `copy_of`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snapshot: bool,
+    /// Several VMs of one node can write to it at the same time. A copy is shared if its original is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
     /// The content comes with a request `:import`. Until then no VM can use the volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub import: bool,
@@ -227,6 +233,7 @@ impl CreateVolume {
             labels: BTreeMap::new(),
             copy_of: None,
             snapshot: false,
+            shared: false,
             import: false,
             replace: false,
         }

@@ -190,6 +190,7 @@ mod tests {
         assert_eq!(
             unused,
             [
+                Action::ShareMount,
                 Action::NetworkChooseAddresses,
                 Action::VmPublishSsh,
                 Action::VmTolerate,

@@ -56,6 +56,7 @@ mod probes;
 mod projects;
 mod secrets;
 mod server;
+mod shares;
 mod streams;
 mod tokens;
 mod vms;
@@ -83,6 +84,7 @@ pub use self::probes::*;
 pub use self::projects::*;
 pub use self::secrets::*;
 pub use self::server::*;
+pub use self::shares::*;
 pub use self::streams::*;
 pub use self::tokens::*;
 pub use self::vms::*;
@@ -96,6 +98,7 @@ pub type Guarded = list!(
     jobs::List,
     volumes::List,
     kept_disks::List,
+    shares::List,
     images::List,
     kernels::List,
     secrets::List,

@@ -13,5 +13,6 @@ pub mod node_removal;
 pub mod poll;
 pub mod pull;
 pub mod pump;
+pub mod shares;
 pub mod transfer;
 pub mod volumes;

@@ -52,6 +52,7 @@ impl MemorySnapshots {
                 problem: vm.reason.clone(),
                 snapshot: true,
                 copy_of: Some(VolumeSource::Vm(parent.unwrap_or_else(gone))),
+                shared: false,
                 used_by: Vec::new(),
             }
         })
