@@ -10,6 +10,7 @@ fuzz_target!(|data: &[u8]| {
     let limits = Limits {
         source_bytes: 1 << 20,
         expanded_bytes: 4 << 20,
+        hole_bytes: 64 << 20,
         image_bytes: 16 << 20,
         entries: 1000,
         memory_bytes: 1 << 20,

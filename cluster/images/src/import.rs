@@ -70,7 +70,8 @@ pub fn import_rootfs(
     out: &mut File,
     progress: &mut dyn FnMut(u64),
 ) -> Result<ImportedImage, ImportError> {
-    let mut spool = Spool::new(source.spool, limits.expanded_bytes, limits.free_bytes);
+    let mut spool =
+        Spool::new(source.spool, limits.expanded_bytes, limits.free_bytes).allowing_holes(limits.hole_bytes);
     let mut metered = Metered {
         stream: source.stream,
         budget: Budget::new("bytes in the source", limits.source_bytes),
@@ -125,7 +126,8 @@ pub fn import_layout(
     progress: &mut dyn FnMut(u64),
 ) -> Result<ImportedImage, ImportError> {
     let directory = spool;
-    let mut spool = Spool::new(directory, limits.expanded_bytes, limits.free_bytes);
+    let mut spool =
+        Spool::new(directory, limits.expanded_bytes, limits.free_bytes).allowing_holes(limits.hole_bytes);
     let (tree, config) = oci::read_folder(layout, &mut spool, limits, progress)?;
     let image = write_image(&tree, &spool, directory, config, limits, out)?;
     spool.close_later();

@@ -24,6 +24,7 @@ pub mod kernel;
 mod layer;
 mod limits;
 mod oci;
+mod parts;
 pub mod save;
 pub mod sparse;
 mod spool;

@@ -11,6 +11,8 @@ pub struct Limits {
     /// Most bytes of all layers together after decompression. This limits the space used in the
     /// spool directory.
     pub expanded_bytes: u64,
+    /// Most bytes in holes and long runs of zeros, which take no room. With 0, they are treated as data.
+    pub hole_bytes: u64,
     /// Most bytes of the finished image.
     pub image_bytes: u64,
     /// Most entries of all archives together.
@@ -28,6 +30,8 @@ impl Default for Limits {
         Self {
             source_bytes: 32 * GIB,
             expanded_bytes: 64 * GIB,
+            // `/var/log/lastlog` has 1.2 TiB with the highest user id.
+            hole_bytes: 2048 * GIB,
             image_bytes: 64 * GIB,
             entries: 2_000_000,
             memory_bytes: GIB / 2,

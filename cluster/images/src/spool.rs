@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use blixard_util::locks::ignore_poison;
+use nix::errno::Errno;
+use nix::unistd::{Whence, lseek};
 use ring::digest::{Context, SHA256};
 
 use crate::hash::{self, Buffers, Hasher};
@@ -60,6 +62,8 @@ pub enum SpoolError {
 
 /// Most bytes that are stored, and hashed, at once.
 const PIECE: usize = 256 << 10;
+/// The block size of most file systems.
+const BLOCK: u64 = 4096;
 
 /// All data of one import: an unnamed file for what is stored, and files that are read where they are.
 #[derive(Debug)]
@@ -71,6 +75,8 @@ pub struct Spool {
     adopted: Vec<File>,
     /// Shared with the spools of other threads.
     budget: Arc<Mutex<Budget>>,
+    /// Absent: holes count as data.
+    holes: Option<Arc<Mutex<Budget>>>,
     reserve: Reserve,
     buffers: Buffers,
 }
@@ -87,9 +93,21 @@ impl Spool {
             end: 0,
             adopted: vec![],
             budget,
+            holes: None,
             reserve,
             buffers: Buffers::default(),
         }
+    }
+
+    /// Gives holes a limit of their own, unless `bytes` is 0.
+    pub fn allowing_holes(self, bytes: u64) -> Self {
+        let holes = (bytes > 0).then(|| Arc::new(Mutex::new(Budget::new("bytes in holes", bytes))));
+        Self { holes, ..self }
+    }
+
+    /// Whether holes are told from data.
+    pub fn keeps_holes(&self) -> bool {
+        self.holes.is_some()
     }
 
     /// Creates an empty spool for another thread, with the same limits.
@@ -100,6 +118,7 @@ impl Spool {
             end: 0,
             adopted: vec![],
             budget: Arc::clone(&self.budget),
+            holes: self.holes.clone(),
             reserve: self.reserve.clone(),
             buffers: Buffers::default(),
         }
@@ -119,6 +138,10 @@ impl Spool {
 
     fn count(&self, bytes: u64) -> Result<(), LimitReached> {
         ignore_poison(self.budget.lock()).take(bytes)
+    }
+
+    fn count_hole(&self, bytes: u64) -> Result<(), LimitReached> {
+        ignore_poison(self.holes.as_ref().unwrap_or(&self.budget).lock()).take(bytes)
     }
 
     /// Stores all of `source`.
@@ -157,13 +180,13 @@ impl Spool {
                 hasher.add(&buffer).map_err(SpoolError::Hash)?;
             }
             let length = u64::try_from(piece.len()).unwrap_or(u64::MAX);
-            self.count(length)?;
-            // Disks are mostly empty.
-            if piece.iter().any(|byte| *byte != 0) {
+            if is_zero(piece) {
+                self.count_hole(length)?;
+                self.hollow(length)?;
+            } else {
+                self.count(length)?;
                 self.write(piece, self.end)?;
                 self.end += length;
-            } else {
-                self.hollow(length)?;
             }
         }
     }
@@ -193,13 +216,16 @@ impl Spool {
         self.write(bytes, part.offset)
     }
 
-    /// Stores a file with holes: its parts with their positions in it. The holes take no room on the disk,
-    /// but count as data.
+    /// Stores a file with holes: its parts with their positions in it.
     ///
     /// # Errors
     /// The directory is full, a part cannot be read, or the limit is exceeded.
     pub fn with_holes(&mut self, length: u64, parts: &[(u64, Region)]) -> Result<Region, SpoolError> {
-        self.count(length)?;
+        // Even the smallest part takes a block of the disk.
+        let data =
+            parts.iter().map(|(_, part)| part.length.max(BLOCK)).fold(0, u64::saturating_add).min(length);
+        self.count(data)?;
+        self.count_hole(length - data)?;
         let whole = self.hollow(length)?;
         let mut buffer = vec![0; PIECE];
         for (at, part) in parts {
@@ -283,6 +309,18 @@ impl Spool {
         self.of(part)?.read_exact_at(buffer, part.offset).map_err(SpoolError::Read)
     }
 
+    /// Returns the first position in `region` from `offset` on that may have data.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn skip_hole(&self, region: Region, offset: u64) -> Result<Option<u64>, SpoolError> {
+        match lseek(self.of(region)?, (region.offset + offset).cast_signed(), Whence::SeekData) {
+            Ok(at) => Ok(Some(at.cast_unsigned() - region.offset).filter(|at| *at < region.length)),
+            Err(Errno::ENXIO) => Ok(None),
+            Err(errno) => Err(SpoolError::Read(errno.into())),
+        }
+    }
+
     /// Returns all bytes of a short region.
     ///
     /// # Errors
@@ -342,6 +380,11 @@ impl Spool {
             }
         }
     }
+}
+
+/// Whether all bytes are zero. The inner loop has no exit, so that the compiler vectorises it.
+pub fn is_zero(bytes: &[u8]) -> bool {
+    bytes.chunks(1024).all(|piece| piece.iter().fold(0, |all, byte| all | byte) == 0)
 }
 
 /// Reads until `buffer` is full or the source ends, and returns the number of bytes. `read_to_end` would

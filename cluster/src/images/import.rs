@@ -235,7 +235,7 @@ impl Importer {
     }
 
     fn begin_at(&self, place: Option<OwnedSemaphorePermit>) -> Import {
-        Import { importer: self.clone(), kept: Vec::new(), room: Room(None), _place: place }
+        Import { importer: self.clone(), kept: Vec::new(), room: Room::default(), _place: place }
     }
 
     /// Begins the import of an upload or a pulled image, and waits for its turn if necessary. Returns `None`

@@ -9,13 +9,18 @@ use crate::errors::chain;
 const FACTOR: u64 = 4;
 const EXTRA_BYTES: u64 = 16 << 20;
 
-/// The bytes that a quota leaves for an image, if there is a quota.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room(pub Option<u64>);
+/// What the cluster allows an image.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Room {
+    /// The bytes that a quota leaves, if there is a quota.
+    pub bytes: Option<u64>,
+    /// All nodes can read images with holes.
+    pub holes: bool,
+}
 
 impl Room {
     fn bytes_max(self) -> u64 {
-        self.0.map_or(u64::MAX, |room| room.saturating_mul(FACTOR).saturating_add(EXTRA_BYTES))
+        self.bytes.map_or(u64::MAX, |room| room.saturating_mul(FACTOR).saturating_add(EXTRA_BYTES))
     }
 
     /// Checks the announced size of a source.
@@ -23,7 +28,7 @@ impl Room {
     /// # Errors
     /// [`ImportFailure::OverQuota`].
     pub fn check(self, bytes: u64) -> Result<(), ImportFailure> {
-        match self.0 {
+        match self.bytes {
             Some(room) if room == 0 || bytes > self.bytes_max() => Err(ImportFailure::OverQuota(room)),
             _ => Ok(()),
         }
@@ -34,6 +39,7 @@ impl Room {
             source_bytes: limits.source_bytes.min(self.bytes_max()),
             expanded_bytes: limits.expanded_bytes.min(self.bytes_max()),
             image_bytes: limits.image_bytes.min(self.bytes_max()),
+            hole_bytes: if self.holes { limits.hole_bytes } else { 0 },
             ..limits
         }
     }
@@ -42,7 +48,7 @@ impl Room {
     pub(super) fn explain(self, error: ImportError) -> ImportFailure {
         // The errors around a limit are transparent, so only the text shows it.
         let reached = LimitReached { what: "", limit: self.bytes_max() }.to_string();
-        match self.0 {
+        match self.bytes {
             Some(room) if chain(&error).contains(&reached) => ImportFailure::OverQuota(room),
             _ => ImportFailure::Image(error),
         }

@@ -59,6 +59,9 @@ pub const PREEMPTION_LEVEL: u32 = 18;
 /// First feature level at which images can belong to a project.
 pub const PROJECT_IMAGE_LEVEL: u32 = blixard_api::image::PROJECT_IMAGE_LEVEL;
 
+/// First feature level at which the files of an image can have holes.
+pub const HOLE_LEVEL: u32 = 18;
+
 /// First feature level at which snapshots record their image, and jobs keep their network.
 pub const NEEDS_LEVEL: u32 = 18;
 

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use blixard_tar::header::BLOCK;
 use blixard_tar::pax::EXTRA_MAX;
-use blixard_tar::write::{Head, NAME_MAX, record};
+use blixard_tar::write::{Head, NAME_MAX, record, sparse_map, sparse_records};
 
 use crate::entry::{Entry, Kind};
 
@@ -22,13 +22,7 @@ pub fn head(out: &mut impl Write, entry: &Entry) -> io::Result<()> {
     }
     let mut extra = vec![];
     if map.is_some() {
-        // Released readers need these records before that of the path.
-        record(&mut extra, b"GNU.sparse.major", b"1");
-        record(&mut extra, b"GNU.sparse.minor", b"0");
-        record(&mut extra, b"GNU.sparse.name", &path);
-        record(&mut extra, b"GNU.sparse.realsize", entry.size.to_string().as_bytes());
-        // Programs that do not know the format write its map into a file of this name.
-        path = [b"GNUSparseFile.0/", path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()].concat();
+        (extra, path) = sparse_records(&path, entry.size);
     }
     let link: &[u8] = match &entry.kind {
         Kind::Link(to) | Kind::Same(to) => to,
@@ -86,19 +80,6 @@ pub fn stored(entry: &Entry) -> u64 {
 
 fn length(bytes: &[u8]) -> u64 {
     u64::try_from(bytes.len()).unwrap_or(u64::MAX)
-}
-
-/// The map that precedes the content of a sparse file.
-fn sparse_map(parts: &[(u64, u64)], size: u64) -> Vec<u8> {
-    // GNU tar takes the size of a file from its last part.
-    let last = parts.last().is_none_or(|(offset, length)| offset + length < size).then_some((size, 0));
-    let mut text = format!("{}\n", parts.len() + usize::from(last.is_some()));
-    for (offset, length) in parts.iter().copied().chain(last) {
-        text.push_str(&format!("{offset}\n{length}\n"));
-    }
-    let mut map = text.into_bytes();
-    map.resize(map.len().next_multiple_of(BLOCK), 0);
-    map
 }
 
 #[cfg(test)]

@@ -85,6 +85,31 @@ pub fn record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     records.extend([key, b"=", value, b"\n"].concat());
 }
 
+/// Returns the records of a sparse file in GNU's format 1.0, and the path for its header.
+pub fn sparse_records(path: &[u8], size: u64) -> (Vec<u8>, Vec<u8>) {
+    let mut records = vec![];
+    // Released readers need these records before that of the path.
+    record(&mut records, b"GNU.sparse.major", b"1");
+    record(&mut records, b"GNU.sparse.minor", b"0");
+    record(&mut records, b"GNU.sparse.name", path);
+    record(&mut records, b"GNU.sparse.realsize", size.to_string().as_bytes());
+    // Programs that do not know the format write its map into a file of this name.
+    (records, [b"GNUSparseFile.0/", path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()].concat())
+}
+
+/// The map that precedes the content of a sparse file.
+pub fn sparse_map(parts: &[(u64, u64)], size: u64) -> Vec<u8> {
+    // GNU tar takes the size of a file from its last part.
+    let last = parts.last().is_none_or(|(offset, length)| offset + length < size).then_some((size, 0));
+    let mut text = format!("{}\n", parts.len() + usize::from(last.is_some()));
+    for (offset, length) in parts.iter().copied().chain(last) {
+        text.push_str(&format!("{offset}\n{length}\n"));
+    }
+    let mut map = text.into_bytes();
+    map.resize(map.len().next_multiple_of(BLOCK), 0);
+    map
+}
+
 struct Header {
     block: [u8; BLOCK],
     /// Records for the pax header.

@@ -20,6 +20,14 @@ pub const BLOCK_BITS: u8 = 12;
 pub const EXTENDED: u16 = 1;
 /// Added to the format if the last part of the data follows the inode.
 pub const FLAT_INLINE: u16 = 2 << 1;
+/// Added to the format if a map of chunks follows the inode.
+pub const CHUNKED: u16 = 4 << 1;
+/// `EROFS_FEATURE_INCOMPAT_CHUNKED_FILE`
+pub const HAS_CHUNKS: u32 = 4;
+/// Length of an entry in a map of chunks.
+pub const CHUNK_ENTRY: u64 = 4;
+/// The entry of a hole (`EROFS_NULL_ADDR`).
+pub const NO_BLOCK: u32 = u32::MAX;
 /// Length of `erofs_dirent`.
 pub const DIRENT: usize = 12;
 
@@ -40,7 +48,7 @@ pub const SYMLINK: FileKind = (0o120_000, 7);
 
 /// Encodes the superblock without its checksum. Inode numbers count from the start of the image
 /// (`meta_blkaddr` 0). The root's inode is the first, so that its number fits into 16 bits.
-pub fn superblock(root_nid: u64, inodes: u64, blocks: u64) -> Vec<u8> {
+pub fn superblock(root_nid: u64, inodes: u64, blocks: u64, has_chunks: bool) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(128);
     bytes.extend(MAGIC.to_le_bytes());
     bytes.extend([0; 4]); // checksum
@@ -50,6 +58,8 @@ pub fn superblock(root_nid: u64, inodes: u64, blocks: u64) -> Vec<u8> {
     bytes.extend(inodes.to_le_bytes());
     bytes.extend([0; 12]); // build time: the same input must give the same bytes
     bytes.extend(u32::try_from(blocks).unwrap_or(u32::MAX).to_le_bytes());
+    bytes.resize(80, 0);
+    bytes.extend(if has_chunks { HAS_CHUNKS } else { 0 }.to_le_bytes());
     bytes.resize(128, 0);
     bytes
 }
@@ -81,15 +91,15 @@ fn crc32c(bytes: &[u8]) -> u32 {
 pub struct Record {
     /// File type.
     pub kind: FileKind,
-    /// The last part of the data follows the inode.
-    pub inline: bool,
+    /// [`FLAT_INLINE`], [`CHUNKED`] or 0.
+    pub layout: u16,
     /// Length of the attributes that follow the inode, in bytes.
     pub xattrs: usize,
     /// Permission bits.
     pub mode: u16,
     /// Length of the data in bytes.
     pub size: u64,
-    /// First block of the data, or the device number.
+    /// First block of the data, the format of its chunks, or the device number.
     pub place: u32,
     /// Number for `stat`, counted from 1.
     pub number: u32,
@@ -107,7 +117,7 @@ pub struct Record {
 
 /// Encodes an extended inode.
 pub fn inode(record: &Record) -> Vec<u8> {
-    let format = EXTENDED | if record.inline { FLAT_INLINE } else { 0 };
+    let format = EXTENDED | record.layout;
     // 1 for the header of 12 bytes, and 1 for each 4 bytes after it.
     let xattr_count = if record.xattrs == 0 { 0 } else { (record.xattrs - XATTR_HEADER) / 4 + 1 };
     let mut bytes = Vec::with_capacity(64);

@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt;
 
 use super::encode::{self, BLOCK, DIRENT, INODE, MAGIC, SUPERBLOCK_AT, XATTR_HEADER, XATTR_PREFIXES};
 use super::{BLOCK_BYTES, SLOT};
+use crate::parts::DataParts;
 use crate::tar::Meta;
 
 /// Metadata is read in pieces of this size, because inodes of one directory follow each other.
@@ -54,6 +55,8 @@ pub struct Inode {
     /// How much of the data follows the inode, and where.
     tail: u64,
     tail_at: u64,
+    /// The size of its chunks, whose map is at `tail_at`.
+    chunk_bytes: Option<u64>,
 }
 
 fn number(bytes: &[u8], range: Range<usize>) -> u64 {
@@ -81,7 +84,7 @@ impl ImageFile {
         let known = small(superblock, 0) == MAGIC
             && superblock.get(12) == Some(&encode::BLOCK_BITS)
             && small(superblock, 40) == 0
-            && small(superblock, 80) == 0;
+            && small(superblock, 80) & !encode::HAS_CHUNKS == 0;
         let root = u64::from(short(superblock, 14));
         if !known {
             return Err(ImageError::Damaged("its first block is not that of an image"));
@@ -116,9 +119,11 @@ impl ImageFile {
         let at = nid.checked_mul(SLOT).ok_or(ImageError::Damaged("an inode lies outside"))?;
         let bytes = self.metadata(at, 64)?;
         let (format, mode) = (short(bytes, 0), short(bytes, 4));
-        let is_inline = match format {
-            encode::EXTENDED => false,
-            format if format == encode::EXTENDED | encode::FLAT_INLINE => true,
+        let place = small(bytes, 16);
+        let (is_inline, chunk_bytes) = match format ^ encode::EXTENDED {
+            0 => (false, None),
+            encode::FLAT_INLINE => (true, None),
+            encode::CHUNKED if place < 32 => (false, Some(BLOCK_BYTES << place)),
             _ => return Err(ImageError::Damaged("an inode has an unknown form")),
         };
         let xattrs = match usize::from(short(bytes, 2)) {
@@ -140,7 +145,8 @@ impl ImageFile {
             meta,
             size,
             links: small(bytes, 44),
-            place: small(bytes, 16),
+            place,
+            chunk_bytes,
             tail: if is_inline { size % BLOCK_BYTES } else { 0 },
             tail_at: at + INODE + u64::try_from(xattrs).unwrap_or(0),
         };
@@ -159,6 +165,9 @@ impl ImageFile {
         if at.checked_add(length).is_none_or(|end| end > inode.size) {
             return Err(ImageError::Damaged("a file is shorter than its inode says"));
         }
+        if let Some(chunk_bytes) = inode.chunk_bytes {
+            return self.read_chunks(inode.tail_at, chunk_bytes, at, buffer);
+        }
         let in_blocks = (inode.size - inode.tail).saturating_sub(at).min(length);
         let split = usize::try_from(in_blocks).unwrap_or(usize::MAX).min(buffer.len());
         let (blocks, tail) = buffer.split_at_mut(split);
@@ -170,6 +179,43 @@ impl ImageFile {
             }
         }
         Ok(())
+    }
+
+    fn read_chunks(
+        &self,
+        map: u64,
+        chunk: u64,
+        mut at: u64,
+        mut buffer: &mut [u8],
+    ) -> Result<(), ImageError> {
+        let read = |to: &mut [u8], from| self.file.read_exact_at(to, from).map_err(ImageError::Read);
+        while !buffer.is_empty() {
+            let count = usize::try_from(chunk - at % chunk).unwrap_or(usize::MAX).min(buffer.len());
+            let (piece, rest) = buffer.split_at_mut(count);
+            let mut entry = [0; 4];
+            read(&mut entry, map + at / chunk * encode::CHUNK_ENTRY)?;
+            match u32::from_le_bytes(entry) {
+                encode::NO_BLOCK => piece.fill(0),
+                block => read(piece, u64::from(block) * BLOCK_BYTES + at % chunk)?,
+            }
+            (at, buffer) = (at + crate::limits::length(piece), rest);
+        }
+        Ok(())
+    }
+
+    /// Returns the parts of an inode that are not holes. Each begins at a multiple of the block size.
+    ///
+    /// # Errors
+    /// See [`ImageError`].
+    pub fn parts(&mut self, inode: &Inode) -> Result<DataParts, ImageError> {
+        let Some(chunk) = inode.chunk_bytes else { return Ok(DataParts::whole(inode.size)) };
+        let mut parts = DataParts::default();
+        for index in 0..inode.size.div_ceil(chunk) {
+            if small(self.metadata(inode.tail_at + index * encode::CHUNK_ENTRY, 4)?, 0) != encode::NO_BLOCK {
+                parts.push(index * chunk..(index + 1).saturating_mul(chunk).min(inode.size));
+            }
+        }
+        Ok(parts)
     }
 
     /// Returns the names in one block of a directory with the numbers of their inodes, without `.` and `..`.

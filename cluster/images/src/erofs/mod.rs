@@ -12,12 +12,13 @@
 //! Format: Linux `Documentation/filesystems/erofs.rst` and `fs/erofs/erofs_fs.h`. The writer uses 4 KiB
 //! blocks, extended inodes (64 bytes, the only ones with a time), and attributes that follow their inode.
 //! File data is in blocks of its own or, if it is small, follows the inode. Kernels since 5.4 can read
-//! all of this.
+//! all of this. Files with large holes consist of chunks, which need Linux 5.15.
 //!
 //! Layout: superblock at byte 1024, then all inodes from the root on, then the blocks of directories and
 //! files in the same order. Regular files get whole blocks unless they are small, because a guest can
 //! directly map only whole blocks.
 
+mod chunks;
 pub(crate) mod encode;
 pub(crate) mod image;
 #[cfg(test)]
@@ -29,8 +30,10 @@ use std::io::{self, Write};
 use std::ops::Range;
 
 use crate::limits::{Budget, LimitReached, length};
+use crate::parts::DataParts;
 use crate::spool::{Spool, SpoolError};
 use crate::tree::{Kind, Node, NodeId, Tree};
+use chunks::Chunks;
 use encode::{DirEntry, INODE, Record, SUPERBLOCK_AT, SUPERBLOCK_END};
 use sink::Sink;
 
@@ -81,14 +84,23 @@ struct Placed<'a> {
     size: u64,
     /// How much of the data follows the inode.
     inline: u64,
+    chunks: Option<Box<Chunks>>,
     position: u64,
     /// First block of the rest of the data.
     block: u64,
 }
 
 impl Placed<'_> {
+    /// The data that is stored in blocks.
+    fn parts(&self) -> DataParts {
+        self.chunks.as_ref().map_or_else(|| DataParts::whole(self.size - self.inline), |c| c.parts.clone())
+    }
+
     fn blocks(&self) -> u64 {
-        (self.size - self.inline).div_ceil(BLOCK_BYTES)
+        self.chunks
+            .as_ref()
+            .map_or(self.size - self.inline, |chunks| chunks.parts.bytes())
+            .div_ceil(BLOCK_BYTES)
     }
 
     fn nid(&self) -> u64 {
@@ -101,23 +113,28 @@ impl Placed<'_> {
 /// # Errors
 /// See [`ErofsError`].
 pub fn write(tree: &Tree, spool: &Spool, bytes_max: u64, out: &mut dyn Write) -> Result<Written, ErofsError> {
-    let image = Image::lay_out(tree, bytes_max)?;
+    let image = Image::lay_out(tree, spool, bytes_max)?;
     let mut sink = Sink::new(out)?;
     sink.pad_to(SUPERBLOCK_AT)?;
     let inodes = u64::try_from(image.inodes.len()).unwrap_or(u64::MAX);
     let root = image.inodes.first().map_or(0, Placed::nid);
-    sink.write(&encode::superblock(root, inodes, image.blocks))?;
+    let has_chunks = image.inodes.iter().any(|inode| inode.chunks.is_some());
+    sink.write(&encode::superblock(root, inodes, image.blocks, has_chunks))?;
     for (number, inode) in (1..).zip(&image.inodes) {
         sink.pad_to(inode.position)?;
         sink.write(&encode::inode(&record(inode, number)))?;
         sink.write(&inode.xattrs)?;
-        if inode.inline > 0 {
+        if let Some(chunks) = &inode.chunks {
+            chunks.write_map(inode.block, &mut sink)?;
+        } else if inode.inline > 0 {
             image.write_data(inode, inode.size - inode.inline..inode.size, spool, &mut sink)?;
         }
     }
     for inode in image.inodes.iter().filter(|inode| inode.blocks() > 0) {
         sink.pad_to(inode.block * BLOCK_BYTES)?;
-        image.write_data(inode, 0..inode.size - inode.inline, spool, &mut sink)?;
+        for part in inode.parts().0 {
+            image.write_data(inode, part, spool, &mut sink)?;
+        }
     }
     let bytes = image.blocks * BLOCK_BYTES;
     sink.pad_to(bytes)?;
@@ -127,7 +144,7 @@ pub fn write(tree: &Tree, spool: &Spool, bytes_max: u64, out: &mut dyn Write) ->
 fn record(inode: &Placed<'_>, number: u32) -> Record {
     let (kind, special) = match &inode.node.kind {
         Kind::Directory(_) => (encode::DIRECTORY, None),
-        Kind::File(_) => (encode::FILE, None),
+        Kind::File(_) => (encode::FILE, inode.chunks.as_deref().map(Chunks::format)),
         Kind::Symlink(_) => (encode::SYMLINK, None),
         Kind::Character(major, minor) => (encode::CHARACTER, Some(encode::device(*major, *minor))),
         Kind::Block(major, minor) => (encode::BLOCK_DEVICE, Some(encode::device(*major, *minor))),
@@ -138,7 +155,11 @@ fn record(inode: &Placed<'_>, number: u32) -> Record {
     let meta = &inode.node.meta;
     Record {
         kind,
-        inline: inode.inline > 0,
+        layout: match (&inode.chunks, inode.inline) {
+            (Some(_), _) => encode::CHUNKED,
+            (None, 1..) => encode::FLAT_INLINE,
+            (None, 0) => 0,
+        },
         xattrs: inode.xattrs.len(),
         mode: meta.mode,
         size: inode.size,
@@ -160,7 +181,7 @@ struct Image<'a> {
 }
 
 impl<'a> Image<'a> {
-    fn lay_out(tree: &'a Tree, bytes_max: u64) -> Result<Self, ErofsError> {
+    fn lay_out(tree: &'a Tree, spool: &Spool, bytes_max: u64) -> Result<Self, ErofsError> {
         let mut image = Self { inodes: vec![], indices: vec![None; tree.len()], blocks: 0 };
         image.collect(tree);
         let mut position = SUPERBLOCK_END;
@@ -168,6 +189,10 @@ impl<'a> Image<'a> {
             position = place(inode, position);
             inode.position = position;
             position += INODE + length(&inode.xattrs) + inode.inline;
+            if let Kind::File(contents) = inode.node.kind {
+                inode.chunks = Chunks::of(contents, spool)?.map(Box::new);
+                position += inode.chunks.as_deref().map_or(0, Chunks::map_bytes);
+            }
         }
         let mut block = position.div_ceil(BLOCK_BYTES);
         for inode in &mut image.inodes {
@@ -224,7 +249,17 @@ impl<'a> Image<'a> {
             *index = Some(self.inodes.len());
         }
         let links = if is_directory { 2 } else { 1 };
-        self.inodes.push(Placed { node, parent, links, xattrs, size, inline, position: 0, block: 0 });
+        self.inodes.push(Placed {
+            node,
+            parent,
+            links,
+            xattrs,
+            size,
+            inline,
+            chunks: None,
+            position: 0,
+            block: 0,
+        });
         is_directory
     }
 

@@ -1,6 +1,8 @@
 //! Encodes the structures of ext4 (Linux `Documentation/filesystems/ext4/`). All numbers are little-endian.
 
+use super::BLOCK_BYTES;
 use crate::erofs::encode::{self as erofs, FileKind};
+use crate::parts::DataParts;
 use crate::tar::Meta;
 
 /// Block size in bytes.
@@ -132,10 +134,10 @@ pub fn bitmap(used: u64, count: u64) -> Vec<u8> {
     (0..GROUP_MAX / 8).map(byte).collect()
 }
 
-/// Returns the number of blocks that list the extents of a file with this many blocks, or `None` if the file
-/// is too large.
-pub fn leaves(blocks: u64) -> Option<u64> {
-    let extents = blocks.div_ceil(EXTENT_MAX);
+/// Returns the number of blocks that list the extents of a file, or `None` if the file is too large.
+pub fn leaves(parts: &DataParts) -> Option<u64> {
+    let extents: u64 =
+        parts.0.iter().map(|part| (part.end - part.start).div_ceil(EXTENT_MAX * BLOCK_BYTES)).sum();
     let leaves = if extents <= 4 { 0 } else { extents.div_ceil(340) };
     (leaves <= 4).then_some(leaves)
 }
@@ -152,25 +154,27 @@ fn extent_node(entries: &[[u8; 12]], most: usize, depth: u16) -> Vec<u8> {
     bytes
 }
 
-/// Returns the extents of `blocks` blocks that follow each other from block `first` on.
-fn extents(first: u64, blocks: u64) -> Vec<[u8; 12]> {
+/// Returns the extents of parts that are stored one after the other from block `next` on.
+fn extents(mut next: u64, parts: &DataParts) -> Vec<[u8; 12]> {
     let mut found = vec![];
-    let mut at = 0;
-    while at < blocks {
-        let count = (blocks - at).min(EXTENT_MAX);
-        let mut fields = Fields(vec![0; 12]);
-        fields.u32(0, at);
-        fields.u16(4, count);
-        fields.u32(8, first + at);
-        found.push(fields.0.try_into().unwrap_or_default());
-        at += count;
+    for part in &parts.0 {
+        let (mut at, end) = (part.start / BLOCK_BYTES, part.end.div_ceil(BLOCK_BYTES));
+        while at < end {
+            let count = (end - at).min(EXTENT_MAX);
+            let mut fields = Fields(vec![0; 12]);
+            fields.u32(0, at);
+            fields.u16(4, count);
+            fields.u32(8, next);
+            found.push(fields.0.try_into().unwrap_or_default());
+            (at, next) = (at + count, next + count);
+        }
     }
     found
 }
 
 /// Encodes the blocks that list the extents of a file, if it needs some. The data follows them.
-pub fn leaf_blocks(first: u64, blocks: u64) -> Vec<Vec<u8>> {
-    let extents = extents(first, blocks);
+pub fn leaf_blocks(first: u64, parts: &DataParts) -> Vec<Vec<u8>> {
+    let extents = extents(first, parts);
     if extents.len() <= EXTENTS_IN_INODE {
         return vec![];
     }
@@ -183,17 +187,22 @@ pub fn leaf_blocks(first: u64, blocks: u64) -> Vec<Vec<u8>> {
 }
 
 /// Encodes the root of a file's extents: `leaves` blocks from `first` on, then the data.
-fn extent_root(first: u64, leaves: u64, blocks: u64) -> Vec<u8> {
+fn extent_root(first: u64, leaves: u64, parts: &DataParts) -> Vec<u8> {
+    let extents = extents(first + leaves, parts);
     if leaves == 0 {
-        return extent_node(&extents(first, blocks), EXTENTS_IN_INODE, 0);
+        return extent_node(&extents, EXTENTS_IN_INODE, 0);
     }
-    let index = |leaf: u64| {
+    let index = |(leaf, extent): (u64, &[u8; 12])| {
         let mut fields = Fields(vec![0; 12]);
-        fields.u32(0, leaf * 340 * EXTENT_MAX);
+        fields.put(0, &extent[..4]);
         fields.u32(4, first + leaf);
         fields.0.try_into().unwrap_or_default()
     };
-    extent_node(&(0..leaves).map(index).collect::<Vec<_>>(), EXTENTS_IN_INODE, 1)
+    extent_node(
+        &(0..leaves).zip(extents.iter().step_by(EXTENTS_IN_BLOCK)).map(index).collect::<Vec<_>>(),
+        EXTENTS_IN_INODE,
+        1,
+    )
 }
 
 /// What the blocks of an inode hold.
@@ -204,8 +213,8 @@ pub enum Data<'a> {
         first: u64,
         /// Number of blocks with extents.
         leaves: u64,
-        /// Number of blocks with data.
-        blocks: u64,
+        /// The data.
+        parts: DataParts,
     },
     /// The target of a symbolic link, in the inode itself.
     Target(&'a [u8]),
@@ -256,11 +265,11 @@ pub fn inode(record: &Record<'_>) -> Vec<u8> {
     fields.u16(0x1a, if record.links > LINKS_MAX { most } else { record.links });
     let mut blocks = u64::from(record.attribute_block > 0);
     match &record.data {
-        Data::Blocks { first, leaves, blocks: count } => {
-            blocks += leaves + count;
+        Data::Blocks { first, leaves, parts } => {
+            blocks += leaves + parts.bytes().div_ceil(BLOCK_BYTES);
             // The data is described by extents.
             fields.u32(0x20, 0x8_0000_u32);
-            fields.put(0x28, &extent_root(*first, *leaves, *count));
+            fields.put(0x28, &extent_root(*first, *leaves, parts));
         }
         Data::Target(target) => fields.put(0x28, target),
         Data::Device(number) => {
@@ -379,15 +388,17 @@ mod tests {
     #[test]
     fn a_file_of_more_than_four_extents_has_a_block_that_lists_them() {
         let blocks = 4 * EXTENT_MAX + 7;
+        let file = |blocks: u64| DataParts::whole(blocks * BLOCK_BYTES);
+        let leaves = |blocks| leaves(&file(blocks));
         assert_eq!((leaves(blocks - 7), leaves(blocks), leaves(1 << 40)), (Some(0), Some(1), None));
-        let leaf = leaf_blocks(101, blocks).remove(0);
+        let leaf = leaf_blocks(101, &file(blocks)).remove(0);
         assert_eq!((leaf.len(), leaf[2], leaf[6]), (BLOCK, 5, 0), "five extents, depth 0");
         let last = 12 + 4 * 12;
         assert_eq!(
             (number(&leaf, last), leaf[last + 4], number(&leaf, last + 8)),
             (4 << 15, 7, 101 + (4 << 15))
         );
-        let root = extent_root(100, 1, blocks);
+        let root = extent_root(100, 1, &file(blocks));
         assert_eq!((root[2], root[6], number(&root, 12), number(&root, 16)), (1, 1, 0, 100));
     }
 

@@ -18,6 +18,7 @@ use crate::erofs::sink::Sink;
 use crate::erofs::{ErofsError, Written};
 use crate::import::Modest;
 use crate::limits::{Budget, LimitReached, Limits, length};
+use crate::parts::DataParts;
 use attributes::Place;
 use encode::{
     DESCRIPTOR, Data, Directory, DirectorySize, FIRST, GROUP_MAX, Group, INODES_PER_BLOCK, ROOT, Record,
@@ -25,6 +26,8 @@ use encode::{
 };
 
 const BLOCK_BYTES: u64 = 4096;
+/// Most parts of a sparse file. An inode gets at most 1,360 extents, of which 64 GiB of data need 512.
+const PARTS_MAX: usize = 800;
 
 /// Why an image cannot be converted.
 #[derive(Debug, thiserror::Error)]
@@ -114,6 +117,14 @@ fn for_names(
     Ok(())
 }
 
+/// Returns the parts of an inode that are stored. Unless it is a regular file, they fill `blocks`.
+fn stored(image: &mut ImageFile, inode: &Inode, blocks: u64) -> Result<DataParts, ImageError> {
+    if inode.kind == erofs::FILE.0 {
+        return Ok(image.parts(inode)?.at_most(PARTS_MAX));
+    }
+    Ok(DataParts::whole(blocks.saturating_mul(BLOCK_BYTES)))
+}
+
 /// Finds all inodes, directory by directory.
 fn find(image: &mut ImageFile, limits: &Limits) -> Result<Vec<Placed>, ConvertError> {
     let mut entries = Budget::new("files", limits.entries);
@@ -144,7 +155,9 @@ fn find(image: &mut ImageFile, limits: &Limits) -> Result<Vec<Placed>, ConvertEr
             Place::Block(_) => true,
             Place::None => return Err(ConvertError::File("more than 4 KiB of extended attributes")),
         };
-        let leaves = encode::leaves(blocks).ok_or(ConvertError::File("more than 170 GiB"))?;
+        let parts = stored(image, &inode, blocks)?;
+        let blocks = parts.bytes().div_ceil(BLOCK_BYTES);
+        let leaves = encode::leaves(&parts).ok_or(ConvertError::File("more than 170 GiB"))?;
         placed.push(Placed { nid, parent, blocks, leaves, has_attribute_block, first: 0 });
     }
     Ok(placed)
@@ -249,7 +262,11 @@ fn encode_inode(image: &mut ImageFile, placed: &Placed) -> Result<Vec<u8>, Conve
             Data::Target(&target)
         }
         (kind, blocks) if [erofs::FILE.0, erofs::DIRECTORY.0, erofs::SYMLINK.0].contains(&kind) => {
-            Data::Blocks { first: placed.data_at(), leaves: placed.leaves, blocks }
+            Data::Blocks {
+                first: placed.data_at(),
+                leaves: placed.leaves,
+                parts: stored(image, &inode, blocks)?,
+            }
         }
         (kind, _) if kind == erofs::FIFO.0 => Data::None,
         _ => Data::Device(inode.place),
@@ -280,7 +297,8 @@ fn write_data(
     if let Place::Block(block) = attributes::place(&inode.meta.xattrs) {
         sink.write(&block)?;
     }
-    for leaf in encode::leaf_blocks(placed.data_at() + placed.leaves, placed.blocks) {
+    let parts = stored(image, &inode, placed.blocks)?;
+    for leaf in encode::leaf_blocks(placed.data_at() + placed.leaves, &parts) {
         sink.write(&leaf)?;
     }
     if inode.kind == erofs::DIRECTORY.0 {
@@ -302,12 +320,14 @@ fn write_data(
             Ok(())
         })?;
         sink.write(&directory.finish())?;
-    } else if placed.blocks > 0 {
-        let mut at = 0;
-        while at < inode.size {
-            let room = sink.room(inode.size - at)?;
-            image.read(&inode, at, room)?;
-            at += length(room);
+    } else {
+        for part in parts.0 {
+            let (mut at, end) = (part.start, part.end.min(inode.size));
+            while at < end {
+                let room = sink.room(end - at)?;
+                image.read(&inode, at, room)?;
+                at += length(room);
+            }
         }
     }
     Ok(sink.pad_to((placed.data_at() + placed.leaves + placed.blocks) * BLOCK_BYTES)?)

@@ -23,6 +23,8 @@ pub(super) const MODULE_MAX: u64 = 128 << 20;
 pub(super) const DEPTH_MAX: usize = 32;
 
 const EROFS: &str = "erofs";
+/// The first release that can read every image.
+const EROFS_WITH_HOLES: &str = "5.15";
 
 /// The modules that a guest needs, in load order. Those for the connection to the host come first, so that
 /// init can report early, then those for the root file system.
@@ -191,7 +193,7 @@ pub(super) fn choose(
         room: Budget::new("bytes of modules", KernelLimits::default().module_bytes),
         chosen: vec![],
     };
-    let mut lacks_erofs = false;
+    let mut lacks_erofs = converts && super::newest::is_older(&release, EROFS_WITH_HOLES);
     for (name, need) in WANTED {
         match (choice.take(name)?, need) {
             (true, _) | (false, Need::IfThere) => {}

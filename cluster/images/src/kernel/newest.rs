@@ -22,6 +22,12 @@ pub fn newest(kernels: &[String], modules: &BTreeSet<String>) -> Option<usize> {
     usable.max_by(|(_, a), (_, b)| parts(a).cmp(&parts(b))).map(|(index, _)| index)
 }
 
+/// Whether `release` comes before `other`.
+pub fn is_older(release: &str, other: &str) -> bool {
+    parts(release).first().is_some_and(|first| matches!(first, Part::Number(_)))
+        && parts(release) < parts(other)
+}
+
 fn parts(mut version: &str) -> Vec<Part<'_>> {
     let mut parts = vec![];
     while let Some(first) = version.chars().next() {
@@ -43,6 +49,12 @@ fn parts(mut version: &str) -> Vec<Part<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn releases_are_compared_by_their_numbers() {
+        let releases = ["5.4.0-1-generic", "5.10.0-9-amd64", "5.15.0-1-generic", "6.1.0", "custom"];
+        assert_eq!(releases.map(|release| is_older(release, "5.15")), [true, true, false, false, false]);
+    }
 
     #[test]
     fn versions_are_sorted_as_boot_loaders_do() {

@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::io::Write;
+use std::ops::Range;
 
 use blixard_tar::pax::Time;
-use blixard_tar::write::Head;
+use blixard_tar::write::{Head, sparse_map, sparse_records};
 use ring::digest::{Context, SHA256};
 
 use super::SaveError;
@@ -18,6 +19,8 @@ use crate::tar::Meta;
 const PIECE: usize = 256 << 10;
 /// Contents are padded to a multiple of this.
 const PADDING: u64 = 512;
+/// Most parts of a sparse file. Docker refuses a map of more than 1 MiB.
+const PARTS_MAX: usize = 30_000;
 /// More levels of directories than an import accepts.
 const DEPTH_MAX: usize = 600;
 /// Most bytes of the paths that are kept for links. The path of a file deep in an image can be very long.
@@ -46,16 +49,31 @@ impl<'a> Sink<'a> {
         Ok(())
     }
 
-    fn contents(&mut self, image: &ImageFile, file: &Inode) -> Result<(), SaveError> {
-        let padding = file.size.next_multiple_of(PADDING) - file.size;
+    fn file(&mut self, image: &mut ImageFile, path: &[u8], file: &Inode) -> Result<(), SaveError> {
+        let parts = image.parts(file)?.at_most(PARTS_MAX);
+        if parts.bytes() == file.size {
+            self.write(&head(path, file, &[])?)?;
+        } else {
+            let map: Vec<_> = parts.0.iter().map(|part| (part.start, part.end - part.start)).collect();
+            let (map, (records, path)) = (sparse_map(&map, file.size), sparse_records(path, file.size));
+            let head =
+                Head { kind: b'0', path: &path, size: length(&map) + parts.bytes(), ..Head::default() };
+            self.write(&encode_head(head, records, &file.meta))?;
+            self.write(&map)?;
+        }
+        parts.0.into_iter().try_for_each(|part| self.contents(image, file, part))
+    }
+
+    fn contents(&mut self, image: &ImageFile, file: &Inode, part: Range<u64>) -> Result<(), SaveError> {
+        let padding = part.end.next_multiple_of(PADDING) - part.end;
         if self.out.is_none() {
-            self.bytes = self.bytes.saturating_add(file.size).saturating_add(padding);
+            self.bytes = self.bytes.saturating_add(part.end - part.start).saturating_add(padding);
             return Ok(());
         }
         let mut buffer = vec![0; usize::try_from(file.size).unwrap_or(PIECE).min(PIECE)];
-        let mut at = 0;
-        while at < file.size {
-            let count = usize::try_from(file.size - at).unwrap_or(PIECE).min(PIECE);
+        let mut at = part.start;
+        while at < part.end {
+            let count = usize::try_from(part.end - at).unwrap_or(PIECE).min(PIECE);
             let piece = buffer.get_mut(..count).unwrap_or_default();
             image.read(file, at, piece)?;
             self.write(piece)?;
@@ -132,7 +150,7 @@ pub fn write(image: &mut ImageFile, sink: &mut Sink<'_>) -> Result<(), SaveError
         }
         if let Some((first, left)) = linked.get_mut(&nid) {
             let link = Head { kind: b'1', path: &path, target: first, ..Head::default() };
-            sink.write(&encode_head(link, &inode.meta))?;
+            sink.write(&encode_head(link, vec![], &inode.meta))?;
             *left -= 1;
             if *left == 0 {
                 linked_bytes.give_back(length(first));
@@ -145,9 +163,10 @@ pub fn write(image: &mut ImageFile, sink: &mut Sink<'_>) -> Result<(), SaveError
             target = vec![0; usize::try_from(inode.size).unwrap_or(usize::MAX).min(encode::BLOCK)];
             image.read(&inode, 0, &mut target)?;
         }
-        sink.write(&head(&path, &inode, &target)?)?;
         if inode.kind == encode::FILE.0 {
-            sink.contents(image, &inode)?;
+            sink.file(image, &path, &inode)?;
+        } else {
+            sink.write(&head(&path, &inode, &target)?)?;
         }
         if inode.links > 1 {
             linked_bytes.take(length(&path)).map_err(SaveError::Limit)?;
@@ -171,11 +190,11 @@ fn head(path: &[u8], inode: &Inode, target: &[u8]) -> Result<Vec<u8>, ImageError
     let (_, kind) = *kind.ok_or(ImageError::Damaged("a file has an unknown type"))?;
     let device = if matches!(kind, b'3' | b'4') { encode::device_parts(inode.place) } else { (0, 0) };
     let size = if kind == b'0' { inode.size } else { 0 };
-    Ok(encode_head(Head { kind, path, target, size, device, ..Head::default() }, &inode.meta))
+    Ok(encode_head(Head { kind, path, target, size, device, ..Head::default() }, vec![], &inode.meta))
 }
 
-fn encode_head(head: Head<'_>, meta: &Meta) -> Vec<u8> {
+fn encode_head(head: Head<'_>, records: Vec<u8>, meta: &Meta) -> Vec<u8> {
     let time = Time { seconds: meta.mtime, nanoseconds: meta.mtime_nanos };
     let head = Head { mode: meta.mode.into(), owner: (meta.uid, meta.gid), time, ..head };
-    head.encode(vec![], meta.xattrs.iter())
+    head.encode(records, meta.xattrs.iter())
 }

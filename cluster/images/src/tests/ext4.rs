@@ -4,7 +4,7 @@ use super::disks::{has_e2fsprogs, partitioned, run, system};
 use super::*;
 use crate::convert_to_ext4;
 
-fn convert(image: &[u8]) -> Vec<u8> {
+pub fn convert(image: &[u8]) -> Vec<u8> {
     let spool = tempfile::tempdir().unwrap();
     let mut from = tempfile::tempfile().unwrap();
     std::io::Write::write_all(&mut from, image).unwrap();

@@ -151,9 +151,9 @@ fn a_size_beyond_the_archive_is_refused() {
 #[test]
 fn a_decompression_bomb_is_stopped_at_the_limit() {
     let mut gzip = flate2::write::GzEncoder::new(vec![], flate2::Compression::best());
-    let zeros = vec![0; 1 << 20];
+    let ones = vec![1; 1 << 20];
     for _ in 0..64 {
-        gzip.write_all(&zeros).unwrap();
+        gzip.write_all(&ones).unwrap();
     }
     let limits = Limits { expanded_bytes: 1 << 20, ..Limits::default() };
     let text = refusal_with(&limits, &gzip.finish().unwrap());

@@ -289,7 +289,7 @@ fn a_whiteout_that_names_no_file_is_refused_instead_of_removing_its_directory() 
 
 #[test]
 fn a_decompression_bomb_in_a_layer_is_stopped() {
-    let layer = Tar::new().file("zeros", &vec![0; 4 << 20]).finish();
+    let layer = Tar::new().file("ones", &vec![1; 4 << 20]).finish();
     let archive = one_image(&config(std::slice::from_ref(&layer)), &[gzip(&layer)]);
     let limits = Limits { expanded_bytes: 1 << 20, ..Limits::default() };
     assert!(refusal_with(&limits, &archive).contains("after decompression"));

@@ -3,6 +3,7 @@
 mod disks;
 mod ext4;
 mod folder;
+mod holes;
 mod hostile;
 mod images;
 mod kernels;

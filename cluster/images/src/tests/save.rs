@@ -29,14 +29,14 @@ fn config() -> ImageConfig {
     }
 }
 
-fn saved(image: &[u8], names: &[&str], config: ImageConfig) -> SavedImage {
+pub fn saved(image: &[u8], names: &[&str], config: ImageConfig) -> SavedImage {
     let mut file = tempfile::tempfile().unwrap();
     std::io::Write::write_all(&mut file, image).unwrap();
     let names = names.iter().map(|name| (*name).to_owned()).collect();
     SavedImage { file, names, config, created_at_ms: 1_000_000_000_000, architecture: "amd64" }
 }
 
-fn archive(images: Vec<SavedImage>) -> Vec<u8> {
+pub fn archive(images: Vec<SavedImage>) -> Vec<u8> {
     let mut archive = Archive::new(images).unwrap();
     let mut bytes = vec![];
     archive.write(&mut bytes).unwrap();

@@ -121,5 +121,5 @@ fn a_huge_hole_is_refused() {
     let records: [(&str, &[u8]); 2] =
         [("GNU.sparse.size", b"9000000000000000000"), ("GNU.sparse.map", b"0,1")];
     let text = refusal(&Tar::new().with_pax(&records, "holes", b"x").finish());
-    assert!(text.contains("after decompression"), "{text}");
+    assert!(text.contains("bytes in holes"), "{text}");
 }

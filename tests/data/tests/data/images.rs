@@ -79,7 +79,8 @@ fn the_images_of_a_project_stay_within_its_quota(c: &Cluster) {
     shop.good(import("one"));
     shop.good(import("one"));
     shop.fails(import("two"), "may have 3 MiB of images");
-    shop.fails("truncate -s 40M zeros; tar -cz zeros | blixard image import - --name two", "does not fit");
+    shop.fails("yes | head -c 40M >text; tar -cz text | blixard image import - --name two", "does not fit");
+    shop.good("truncate -s 40M zeros; tar -cz zeros | blixard image import - --name holes");
     shop.says("blixard tag one same; blixard quota show", "3/3 MiB");
     shop.fails("blixard quota set --images 1G", "quota:set");
     c.fails("blixard quota set -p shop --images 1M", "already has 3");
