@@ -25,11 +25,15 @@ pub struct HealthSpec {
     /// Time limit of one check in milliseconds: 100 to a day, by default 30,000.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
-    /// Number of failures in a row that make the VM unhealthy: 1 to 100, by default 3.
+    /// Number of failures in a row that make the VM unhealthy: 1 to 1,000,000, by default 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retries: Option<u32>,
     /// Time after the start in which failures before the first success do not count, in milliseconds: at most
     /// a day, by default 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_period_ms: Option<u64>,
+    /// Pause between checks in that time, until the first success, in milliseconds: 100 to a day, by default
+    /// 5,000 or the interval if that is shorter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_interval_ms: Option<u64>,
 }

@@ -77,8 +77,10 @@ pub fn difference(from: &Value, to: &Value) -> Value {
 /// default, because that object may have fields that this version does not know.
 pub fn spec_difference(from: &VmSpec, to: &VmSpec) -> Value {
     let complete = |spec: &VmSpec| {
-        let VmSpec { placement, restart, cloud_init, .. } = spec;
-        let mut value = json!({ "placement": placement, "restart": restart, "cloud_init": cloud_init });
+        let VmSpec { placement, restart, cloud_init, process, .. } = spec;
+        let mut value = json!({
+            "placement": placement, "restart": restart, "cloud_init": cloud_init, "process": process,
+        });
         merge(&mut value, json!(spec));
         value
     };

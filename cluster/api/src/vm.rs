@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::guest::WorkloadExit;
+use blixard_vmm_api::process::ProcessSettings;
 use blixard_vmm_api::{ExitReason, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -102,6 +103,9 @@ pub struct VmSpec {
     /// `user[:group]`, instead of the image's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// Limits, privileges, kernel settings and stop signal of the workload.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub process: ProcessSettings,
     /// Name of the network, or `none`. Absent: `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
@@ -125,7 +129,7 @@ pub struct VmSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
     pub stop_grace_ms: Option<u64>,
-    /// Labels for selection: at most 64, keys and values up to 128 characters.
+    /// Labels for selection: at most 1,024, with up to 64 KiB together.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
     /// Requirements for the node, and what happens when the node fails.
@@ -161,6 +165,7 @@ impl VmSpec {
             env: BTreeMap::new(),
             cwd: None,
             user: None,
+            process: ProcessSettings::default(),
             network: None,
             cmdline: String::new(),
             stdio: Stdio::default(),

@@ -29,8 +29,8 @@ use commands::application::{apply, compose, scale};
 use commands::image::{self, pull};
 use commands::storage::{snapshot, volume};
 use commands::{
-    audit, cluster, config, console, cp, dev, doctor, events, exec, fork, job, join, kernel, lifecycle, logs,
-    network, node, policy, port, ps, quota, run, secret, stats, token, top, update, version,
+    audit, cluster, config, console, cp, dev, doctor, events, exec, fork, job, join, kernel, kill, lifecycle,
+    logs, network, node, policy, port, ps, quota, run, secret, stats, token, top, update, version,
 };
 use error::{CliError, code};
 use output::{Format, Output, progress};
@@ -108,6 +108,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Exec(options) => exec::exec(&context, options).await,
         Command::Cp(options) => cp::cp(&context, &options).await,
         Command::Stop(options) => lifecycle::stop(&context, &options).await,
+        Command::Kill(options) => kill::kill(&context, &options.vms.vms, options.signal).await,
         Command::Start(options) => lifecycle::start(&context, &options).await,
         Command::Restart(options) => lifecycle::restart(&context, &options).await,
         Command::Update(options) => update::update(&context, &options).await,

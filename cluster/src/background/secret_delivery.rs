@@ -10,6 +10,7 @@ use blixard_agent_api::Phase;
 use blixard_api::secret::{SECRETS_MAX, SecretUse};
 use blixard_vmm_api::guest::frame::{self, Frame};
 use blixard_vmm_api::guest::secret::Secret;
+use blixard_vmm_api::signal;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -21,7 +22,6 @@ use crate::host::local::Seen;
 use crate::service::secrets::delivery::{PAUSE, Version, Wanted, start};
 use crate::service::vms::streams::Kind;
 use crate::service::{Api, Shared};
-use crate::state::vm::workload::signal;
 use crate::state::{NodeId, State, VmRecord};
 
 /// Guests that get their secrets at once.

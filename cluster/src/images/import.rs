@@ -14,7 +14,7 @@ use blixard_api::health::HealthSpec;
 use blixard_api::image::ImageConfig;
 use blixard_images::{ImageSource, ImportError, ImportedImage, Limits};
 use blixard_util::locks::ignore_poison;
-use blixard_vmm_api::health::{RETRIES_MAX, TIME_MS_MAX, TIME_MS_MIN};
+use blixard_vmm_api::health::{RELEASED_RETRIES_MAX, TIME_MS_MAX, TIME_MS_MIN};
 use tempfile::NamedTempFile;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -468,7 +468,9 @@ fn health(found: blixard_images::Healthcheck) -> HealthSpec {
         command: Some(found.command),
         interval_ms: found.interval.map(clamped),
         timeout_ms: found.timeout.map(clamped),
-        retries: found.retries.map(|retries| retries.clamp(1, RETRIES_MAX)),
+        retries: found.retries.map(|retries| retries.clamp(1, RELEASED_RETRIES_MAX)),
         start_period_ms: found.start_period.map(|time| ms(time).min(TIME_MS_MAX)),
+        // An image must also run with the inits of released versions, which refuse this field.
+        start_interval_ms: None,
     }
 }

@@ -89,6 +89,9 @@ pub const RESTORE_LEVEL: u32 = 18;
 /// First feature level at which a snapshot or clone has the time at which its data was copied.
 pub const COPY_TIME_LEVEL: u32 = 18;
 
+/// First feature level at which VMs have process settings, and higher limits for labels and variables.
+pub const PROCESS_LEVEL: u32 = 18;
+
 /// First feature level at which a VM has its own time to shut down.
 pub const STOP_GRACE_LEVEL: u32 = 18;
 
@@ -102,6 +105,8 @@ const NEWEST_LEVEL: u32 = 18;
 /// needs the newest level, so it cannot reach a member that would refuse it.
 const FIELD_LEVELS: &[(&str, u32)] = &[
     ("spec.stop_grace_ms", STOP_GRACE_LEVEL),
+    ("spec.process", PROCESS_LEVEL),
+    ("spec.health.start_interval_ms", PROCESS_LEVEL),
     ("spec.auto_remove", AUTO_REMOVE_LEVEL),
     ("spec.placement.preemption.within_project", PREEMPTION_LEVEL),
 ];

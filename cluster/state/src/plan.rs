@@ -183,6 +183,14 @@ impl Understood {
             vm.ipv4_names_only &= self.ipv4_names;
             vm.mounts.iter_mut().for_each(|mount| mount.private &= self.keep);
             vm.module_image = vm.module_image.filter(|_| self.module_images);
+            if !self.keep {
+                // Such an agent would drop the process settings, or refuse the whole plan. The VM waits.
+                let workload = vm.workload.take_if(|workload| workload.is_beyond_release());
+                let health = vm.health.take_if(|check| check.is_beyond_release());
+                if (workload.is_some() || health.is_some()) && vm.run == Run::Running {
+                    vm.run = Run::Stopped { grace_ms: grace_default() };
+                }
+            }
             if !self.saved_volumes && vm.fork.is_some() && !vm.mounts.is_empty() {
                 // Such an agent would refuse the whole plan. A VM that has not continued from its snapshot
                 // yet waits for a newer agent.

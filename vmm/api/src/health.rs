@@ -10,7 +10,11 @@ pub const TIME_MS_MIN: u64 = 100;
 /// Longest interval, timeout and start period in milliseconds (a day).
 pub const TIME_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// Largest value of [`HealthCheck::retries`].
-pub const RETRIES_MAX: u32 = 100;
+pub const RETRIES_MAX: u32 = 1_000_000;
+/// The same for the programs of released versions.
+pub const RELEASED_RETRIES_MAX: u32 = 100;
+/// Default pause between checks in the start period, in milliseconds (as in Docker).
+pub const START_INTERVAL_MS_DEFAULT: u64 = 5_000;
 /// Most bytes that are kept from the end of a check's output. They and the state fit into one record of the
 /// guest link.
 pub const OUTPUT_MAX: usize = 511;
@@ -33,9 +37,19 @@ pub struct HealthCheck {
     /// check succeeds.
     #[serde(default)]
     pub start_period_ms: u64,
+    /// Replaces the interval in the start period. Absent: 5 s, or the interval if that is shorter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_interval_ms: Option<u64>,
 }
 
 impl HealthCheck {
+    /// Whether the programs of released versions would refuse it, or ignore a part of it.
+    pub fn is_beyond_release(&self) -> bool {
+        self.start_interval_ms.is_some()
+            || self.retries > RELEASED_RETRIES_MAX
+            || self.command.is_beyond_release()
+    }
+
     /// Checks the command and the ranges of the times.
     ///
     /// # Errors
@@ -43,7 +57,8 @@ impl HealthCheck {
     pub fn validate(&self, field: &str) -> Result<(), ConfigError> {
         self.command.validate(&format!("{field}.command"))?;
         let times = TIME_MS_MIN..=TIME_MS_MAX;
-        for (name, value) in [("interval_ms", self.interval_ms), ("timeout_ms", self.timeout_ms)] {
+        let early = ("start_interval_ms", self.start_interval_ms.unwrap_or(START_INTERVAL_MS_DEFAULT));
+        for (name, value) in [("interval_ms", self.interval_ms), ("timeout_ms", self.timeout_ms), early] {
             check(times.contains(&value), &format!("{field}.{name}"), || {
                 format!("{value} ms asked for, {TIME_MS_MIN} to {TIME_MS_MAX} are allowed")
             })?;
@@ -132,7 +147,14 @@ mod tests {
 
     fn check() -> HealthCheck {
         let command = Command { args: vec!["true".into()], ..Command::default() };
-        HealthCheck { command, interval_ms: 1000, timeout_ms: 1000, retries: 3, start_period_ms: 0 }
+        HealthCheck {
+            command,
+            interval_ms: 1000,
+            timeout_ms: 1000,
+            retries: 3,
+            start_period_ms: 0,
+            start_interval_ms: None,
+        }
     }
 
     #[test]

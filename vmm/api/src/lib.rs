@@ -12,6 +12,7 @@
 //! * [`names`]: how a guest resolves names; [`cloud_init`]: data for cloud-init
 //! * [`health`]: health checks of the workload; [`mask`]: hides secrets in output that is stored
 //! * [`streams`]: where the streams of a workload lead; [`output`]: the file that records its output
+//! * [`process`]: limits and privileges of a workload; [`signal`]: names of signals
 //! * [`rate`]: rate limits of devices
 //! * [`stats`]: counters of a VMM, and the events of its flight recorder
 #![forbid(unsafe_code)]
@@ -29,8 +30,10 @@ pub mod identity;
 pub mod mask;
 pub mod names;
 pub mod output;
+pub mod process;
 pub mod process_1;
 pub mod rate;
+pub mod signal;
 pub mod snapshot;
 pub mod spare;
 pub mod stats;

@@ -295,6 +295,7 @@ mod tests {
             timeout_ms: 10_000,
             retries: 2,
             start_period_ms: 0,
+            start_interval_ms: None,
         }
     }
 

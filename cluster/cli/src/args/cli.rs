@@ -22,6 +22,7 @@ use crate::commands::image::{DockerCommand, ImageCommand};
 use crate::commands::job::JobCommand;
 use crate::commands::join::JoinOptions;
 use crate::commands::kernel::KernelCommand;
+use crate::commands::kill::KillOptions;
 use crate::commands::lifecycle::{RemoveOptions, RestartOptions, StartOptions, StopOptions, WaitForOptions};
 use crate::commands::logs::LogsOptions;
 use crate::commands::network::NetworkCommand;
@@ -86,6 +87,8 @@ pub enum Command {
     Console(VmArg),
     /// Stop VMs gracefully
     Stop(StopOptions),
+    /// End VMs at once, or send a signal to their workloads
+    Kill(KillOptions),
     /// Start stopped VMs
     Start(StartOptions),
     /// Stop VMs gracefully and start them again

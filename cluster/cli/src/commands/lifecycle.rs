@@ -12,11 +12,8 @@ use crate::exit::{ended, exit_code, failed};
 use crate::options::vm::VmArgs;
 use crate::options::wait::{StartWait, WaitOptions};
 use crate::remote::context::Context;
-use crate::remote::lifecycle::{LONG_GRACE, each, started};
+use crate::remote::lifecycle::{AUTO_REMOVE_TIME, LONG_GRACE, await_auto_removal, each, started};
 use crate::units;
-
-/// Longest wait of `stop` for an automatic removal. A hook or an attached client can delay that for longer.
-const AUTO_REMOVE_TIME: Duration = Duration::from_secs(20);
 
 /// Options of `stop`.
 #[derive(Debug, Args)]
@@ -140,15 +137,6 @@ pub async fn stop_each(
         Ok(Some(view.name))
     })
     .await
-}
-
-/// Waits until a stopped VM with `--rm` is gone, so that the next command can use its name and its ports.
-async fn await_auto_removal(context: &Context, view: &VmView, time: Duration) {
-    let is_soon = view.spec.auto_remove.is_some_and(|after| Duration::from_millis(after.delay_ms) < time);
-    let goes = is_soon && view.start > 0 && !view.rescue;
-    if goes && context.vm(&view.id.to_string()).wait_gone(time).await.is_err() {
-        context.output.note(&format!("{0} has stopped, but is not removed yet: blixard rm {0}", view.name));
-    }
 }
 
 /// `start`.

@@ -15,6 +15,7 @@ pub mod image;
 pub mod job;
 pub mod join;
 pub mod kernel;
+pub mod kill;
 pub mod lifecycle;
 pub mod logs;
 pub mod network;

@@ -31,6 +31,9 @@ pub struct HealthOptions {
     /// image, or 0s]
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     pub health_start_period: Option<Duration>,
+    /// Pause between checks in the start period, until the first success [default: 5s, or a shorter interval]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_duration, conflicts_with = "no_healthcheck")]
+    pub health_start_interval: Option<Duration>,
     /// Disable health checks, even if the image defines one
     #[arg(
         long,
@@ -52,6 +55,7 @@ impl HealthOptions {
             timeout_ms: ms(&self.health_timeout).or(known.timeout_ms),
             retries: self.health_retries.or(known.retries),
             start_period_ms: ms(&self.health_start_period).or(known.start_period_ms),
+            start_interval_ms: ms(&self.health_start_interval).or(known.start_interval_ms),
         };
         *health = (spec != HealthSpec::default()).then_some(spec);
     }

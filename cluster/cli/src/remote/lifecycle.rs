@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use blixard_api::vm::VmView;
 use blixard_workflow::wait::{VmRef, check_not_cancelled};
 use futures::StreamExt;
 
@@ -15,6 +16,17 @@ use crate::output::results::{lines, report_errors};
 
 /// A shutdown that takes longer could be mistaken for a start that makes no progress.
 pub const LONG_GRACE: Duration = Duration::from_secs(30);
+/// Longest wait of `stop` for an automatic removal. A hook or an attached client can delay that for longer.
+pub const AUTO_REMOVE_TIME: Duration = Duration::from_secs(20);
+
+/// Waits until a stopped VM with `--rm` is gone, so that the next command can use its name and its ports.
+pub async fn await_auto_removal(context: &Context, view: &VmView, time: Duration) {
+    let is_soon = view.spec.auto_remove.is_some_and(|after| Duration::from_millis(after.delay_ms) < time);
+    let goes = is_soon && view.start > 0 && !view.rescue;
+    if goes && context.vm(&view.id.to_string()).wait_gone(time).await.is_err() {
+        context.output.note(&format!("{0} has stopped, but is not removed yet: blixard rm {0}", view.name));
+    }
+}
 
 /// Waits for a requested start, if `wait` asks for that. Shows no progress line.
 pub async fn started(

@@ -115,6 +115,7 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
                 (old.env != new.env).then(|| "environment".to_owned()),
                 (old.command != new.command || old.entrypoint != new.entrypoint)
                     .then(|| "command".to_owned()),
+                (old.process != new.process).then(|| "process".to_owned()),
                 (old.labels != new.labels).then(|| "labels".to_owned()),
                 (old.auto_remove != new.auto_remove).then(|| "auto_remove".to_owned()),
                 (*vm.attachments != update.attachments).then(|| "attachments".to_owned()),

@@ -14,6 +14,7 @@ use blixard_api::secret::{SECRETS_MAX, SecretUse, SecretView, VALUE_BYTES_MAX, c
 use blixard_api::vm::{Phase, VmSpec};
 use blixard_api::{Detail, Page, check_name, endpoint};
 use blixard_vmm_api::guest::secret::is_variable_name;
+use blixard_vmm_api::signal;
 use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,6 @@ use super::options::{Freshness, Listing};
 use super::{Api, Call, Failure, Operation, Replied, Reply, conditions, items};
 use crate::state::level::CONTROL_LEVEL;
 use crate::state::secret::{SecretChange, SecretCommand, SecretRecord, SecretRefusal};
-use crate::state::vm::workload::signal;
 use crate::state::{Command, Expected, NodeId, Resource, State as ClusterState, VmRecord};
 
 /// Nodes that are asked at once which of their VMs have the secrets.

@@ -14,6 +14,7 @@ use blixard_vmm_api::guest::Command as Workload;
 
 use super::{GRACE_MS_MAX, auto_remove, placement};
 use crate::service::error::detail;
+use crate::state::level::PROCESS_LEVEL;
 use crate::state::secret::lost;
 use crate::state::vm::workload;
 use crate::state::{DEFAULT_KERNEL, State};
@@ -22,10 +23,6 @@ use crate::state::{DEFAULT_KERNEL, State};
 pub const MEMORY_MIB_MIN: u32 = 32;
 /// Smallest and largest disk in MiB.
 pub const DISK_MIB: (u64, u64) = (16, 16 << 20);
-/// Maximum number of labels.
-const LABELS_MAX: usize = 64;
-/// Longest key or value of a label in characters.
-const LABEL_CHARS_MAX: usize = 128;
 /// Longest text that users may add to the kernel's command line; the parameters of Blixard need the rest.
 const CMDLINE_USER_MAX: usize = CMDLINE_MAX / 2;
 /// Longest path: Linux's `PATH_MAX` without the final NUL.
@@ -83,6 +80,14 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
     if spec.user.as_ref().is_some_and(|user| user.len() > USER_MAX || user.contains(char::is_whitespace)) {
         wrong("user", "bad_format", format!("user or user:group of at most {USER_MAX} characters is needed"));
     }
+    for (field, problem) in spec.process.problems() {
+        wrong(&format!("process.{field}"), "bad_format", problem);
+    }
+    if state.feature_level() < PROCESS_LEVEL {
+        released_limits(spec, &mut wrong);
+    }
+    // The commands below contain the process settings, whose problems would be reported again.
+    let spec = &VmSpec { process: Default::default(), ..spec.clone() };
     let config = image.map(|image| image.config.clone()).unwrap_or_default();
     // Without a program the guest runs its own shell. The other settings are checked anyway.
     let check = |spec: &VmSpec| {
@@ -208,14 +213,16 @@ pub(in crate::service) fn labels(
     labels: &BTreeMap<String, String>,
     wrong: &mut impl FnMut(&str, &str, String),
 ) {
-    if labels.len() > LABELS_MAX {
-        wrong("labels", "out_of_range", format!("{} labels, at most {LABELS_MAX} are allowed", labels.len()));
+    for (code, message) in blixard_api::labels::problems(labels) {
+        wrong("labels", code, message);
     }
-    let good = |text: &str| text.chars().count() <= LABEL_CHARS_MAX && !text.contains(char::is_control);
-    if labels.iter().any(|(key, value)| key.is_empty() || !good(key) || !good(value)) {
-        let form = format!(
-            "keys need 1 to {LABEL_CHARS_MAX} characters, values at most as many, both without control characters"
-        );
-        wrong("labels", "bad_format", form);
+}
+
+/// Refuses values that older members would refuse at the next change of the VM.
+fn released_limits(spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
+    let labels = (!blixard_api::labels::fit_release(&spec.labels)).then_some("labels");
+    for field in blixard_api::process::above_released_limits(spec).into_iter().chain(labels) {
+        let step = "upgrade all nodes, then: blixard cluster raise-level";
+        wrong(field, "out_of_range", format!("is too large below feature level {PROCESS_LEVEL}; {step}"));
     }
 }

@@ -178,7 +178,10 @@ fn adopt_workload(vm: &mut VmRecord, plan: &VmPlan, image: Option<&ImageConfig>)
     (vm.workload, vm.health) = (plan.workload.clone(), plan.health.clone());
     let spec = Arc::make_mut(&mut vm.spec);
     let expected = expected.unwrap_or_default();
-    let Workload { args, env, cwd, user, .. } = plan.workload.clone().unwrap_or_default();
+    let Workload { args, env, cwd, user, process, .. } = plan.workload.clone().unwrap_or_default();
+    if process != expected.process {
+        spec.process = *process;
+    }
     if args != expected.args {
         let rest = image.and_then(|image| args.strip_prefix(image.entrypoint.as_slice()));
         spec.entrypoint = rest.is_none().then(Vec::new);
@@ -198,6 +201,7 @@ fn adopt_workload(vm: &mut VmRecord, plan: &VmPlan, image: Option<&ImageConfig>)
         timeout_ms: check.map(|check| check.timeout_ms),
         retries: check.map(|check| check.retries),
         start_period_ms: check.map(|check| check.start_period_ms),
+        start_interval_ms: check.and_then(|check| check.start_interval_ms),
     };
     if as_spec(check.as_ref()) != as_spec(plan.health.as_ref()) {
         spec.health = Some(as_spec(plan.health.as_ref()));

@@ -236,8 +236,8 @@ impl State {
             image
         } else {
             let runs = |spec: &VmSpec| {
-                let VmSpec { entrypoint, command, env, cwd, user, health, .. } = spec.clone();
-                (entrypoint, command, env, cwd, user, health)
+                let VmSpec { entrypoint, command, env, cwd, user, process, health, .. } = spec.clone();
+                (entrypoint, command, env, cwd, user, process, health)
             };
             if runs(old) == runs(new) {
                 return Ok(());

@@ -69,6 +69,17 @@ fn a_vm_has_its_image_as_ext4_while_its_kernel_lacks_erofs() {
     }
 }
 
+#[test]
+fn changed_process_settings_reach_the_next_start() {
+    let mut cluster = running();
+    let program = update(&cluster, 1, |update| update.spec.command = Some(vec!["serve".into()]));
+    cluster.run(program).unwrap();
+    let signal = update(&cluster, 1, |update| update.spec.process.stop_signal = Some("INT".into()));
+    cluster.run(signal).unwrap();
+    cluster.run(restart(1)).unwrap();
+    assert_eq!(planned(&cluster, 1).workload.unwrap().stop_signal, Some(2));
+}
+
 /// The command that changes a VM from its present record.
 fn update(cluster: &Cluster, number: u128, change: impl FnOnce(&mut VmUpdate)) -> Command {
     let vm = cluster.state.vm(id(number)).unwrap();

@@ -5,8 +5,7 @@ use blixard_api::image::ImageConfig;
 use blixard_api::vm::VmSpec;
 use blixard_vmm_api::guest::{Command as Workload, VOLUMES_MAX};
 use blixard_vmm_api::health::HealthCheck;
-
-pub mod signal;
+use blixard_vmm_api::signal;
 
 /// The program with its environment, directory, user, stop signal and volumes; `None` if neither image nor
 /// spec names a program (the guest then runs a shell on its console).
@@ -17,9 +16,15 @@ pub fn effective(image: &ImageConfig, spec: &VmSpec) -> Option<Workload> {
     let inherited = if spec.entrypoint.is_none() { image.command.as_slice() } else { &[] };
     let entrypoint = spec.entrypoint.as_ref().unwrap_or(&image.entrypoint);
     let arguments = spec.command.as_deref().unwrap_or(inherited);
-    let args: Vec<String> = entrypoint.iter().chain(arguments).cloned().collect();
+    let mut args: Vec<String> = entrypoint.iter().chain(arguments).cloned().collect();
+    let mut stop_signal = image.stop_signal.as_str();
+    if args.is_empty() && !spec.process.for_init().is_empty() {
+        // The guest's own shell would not get the settings. An interactive shell ignores SIGTERM.
+        (args, stop_signal) = (vec!["/bin/sh".into()], "HUP");
+    }
+    let of_image = signal::number(stop_signal).filter(|number| *number != signal::SIGTERM);
     (!args.is_empty()).then(|| Workload {
-        stop_signal: signal::number(&image.stop_signal).filter(|number| *number != signal::SIGTERM),
+        stop_signal: spec.process.stop_signal.as_deref().and_then(signal::number).or(of_image),
         volumes: image.volumes.iter().take(VOLUMES_MAX).cloned().collect(),
         ..surrounded(args, image, spec)
     })
@@ -37,6 +42,7 @@ pub fn health(image: &ImageConfig, spec: &VmSpec) -> Option<HealthCheck> {
         timeout_ms: ours.timeout_ms.or(theirs.timeout_ms).unwrap_or(TIMEOUT_MS_DEFAULT),
         retries: ours.retries.or(theirs.retries).unwrap_or(RETRIES_DEFAULT),
         start_period_ms: ours.start_period_ms.or(theirs.start_period_ms).unwrap_or(0),
+        start_interval_ms: ours.start_interval_ms,
     })
 }
 
@@ -45,7 +51,7 @@ fn surrounded(args: Vec<String>, image: &ImageConfig, spec: &VmSpec) -> Workload
     env.extend(spec.env.iter().map(|(k, v)| (k.clone(), v.clone())));
     let or = |ours: &Option<String>, theirs: &String| ours.clone().unwrap_or_else(|| theirs.clone());
     let (cwd, user) = (or(&spec.cwd, &image.cwd), or(&spec.user, &image.user));
-    Workload { args, env, cwd, user, ..Workload::default() }
+    Workload { args, env, cwd, user, process: Box::new(spec.process.clone()), ..Workload::default() }
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ const FILE_FIELDS: &[&str] = &[
     "spec.env",
     "spec.cwd",
     "spec.user",
+    "spec.process",
     "spec.network",
     "spec.labels",
     "spec.restart",

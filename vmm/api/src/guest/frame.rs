@@ -34,7 +34,7 @@ pub enum Frame {
     Stdin(Vec<u8>),
     /// Host → guest: the terminal has a new size (columns, rows).
     Resize(u16, u16),
-    /// Host → guest: send this signal to the command.
+    /// Host → guest: send this signal to the command. As the first frame: to the workload.
     Signal(u8),
     /// Host → guest, first: follow the workload instead of running a command.
     Attach {

@@ -25,6 +25,7 @@ use crate::config::{ConfigError, MacAddr, check};
 use crate::health::HealthCheck;
 pub use crate::identity::Identity;
 use crate::names::{NameOptions, SERVERS_MAX};
+use crate::process::ProcessSettings;
 use crate::streams::StreamMode;
 
 pub mod frame;
@@ -53,7 +54,9 @@ pub const RESCUE_WORD: &str = "blixard.rescue";
 /// start waits until a client has copied them and sends [`frame::Frame::Begin`].
 pub const FILES_WORD: &str = "blixard.files=awaited";
 /// Most arguments and environment entries of a command together.
-pub const WORDS_MAX: usize = 1024;
+pub const WORDS_MAX: usize = 8192;
+/// The same for the programs of released versions.
+pub const RELEASED_WORDS_MAX: usize = 1024;
 /// Most bytes of all arguments and environment entries of a command together.
 pub const WORDS_BYTES_MAX: usize = 128 << 10;
 /// Most names in [`GuestConfig::hosts`].
@@ -153,7 +156,7 @@ pub struct NicAddresses {
 pub struct Command {
     /// Program and arguments; at least one. A program without `/` is searched in `PATH`.
     pub args: Vec<String>,
-    /// Environment. `PATH`, `HOME` and `TERM` have defaults.
+    /// Environment. `PATH`, `HOME`, `HOSTNAME` and `TERM` have defaults.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
     /// Working directory; empty means `/`.
@@ -169,6 +172,9 @@ pub struct Command {
     /// not on the overlay over the image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// Limits and privileges. Commands of `exec` always get those of the workload.
+    #[serde(default, skip_serializing_if = "ProcessSettings::is_default")]
+    pub process: Box<ProcessSettings>,
 }
 
 /// How a workload or an exec command ended.
@@ -249,6 +255,11 @@ impl GuestConfig {
 }
 
 impl Command {
+    /// Whether the programs of released versions would refuse it, or ignore a part of it.
+    pub fn is_beyond_release(&self) -> bool {
+        self.args.len() + self.env.len() > RELEASED_WORDS_MAX || !self.process.for_init().is_empty()
+    }
+
     /// Checks number and lengths of the words.
     ///
     /// # Errors
@@ -257,8 +268,10 @@ impl Command {
         check(self.args.first().is_some_and(|p| !p.is_empty()), &format!("{field}.args"), || {
             "the program is missing".into()
         })?;
-        check(self.args.len() + self.env.len() <= WORDS_MAX, field, || {
-            format!("more than {WORDS_MAX} words")
+        let env_field = format!("{field}.env");
+        let larger = if self.env.len() > self.args.len() { env_field.as_str() } else { field };
+        check(self.args.len() + self.env.len() <= WORDS_MAX, larger, || {
+            format!("more than {WORDS_MAX} arguments and variables")
         })?;
         let signal = self.stop_signal.is_none_or(|number| (1..=SIGNAL_MAX).contains(&number));
         check(signal, &format!("{field}.stop_signal"), || format!("1 to {SIGNAL_MAX} are allowed"))?;
@@ -273,10 +286,13 @@ impl Command {
             bytes += word.len();
             nul |= word.contains('\0');
         }
-        check(bytes <= WORDS_BYTES_MAX, field, || format!("longer than {WORDS_BYTES_MAX} bytes"))?;
+        check(bytes <= WORDS_BYTES_MAX, field, || {
+            format!("arguments and variables together are longer than {WORDS_BYTES_MAX} bytes")
+        })?;
         check(!nul, field, || "contains a NUL character".into())?;
         let names = self.env.keys().all(|k| !k.is_empty() && !k.contains('='));
-        check(names, &format!("{field}.env"), || "a name is empty or contains =".into())
+        check(names, &env_field, || "a name is empty or contains =".into())?;
+        self.process.validate(&format!("{field}.process"))
     }
 }
 

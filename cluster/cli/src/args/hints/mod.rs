@@ -88,7 +88,6 @@ mod tests {
             ("create -f app.yaml", "blixard apply -f"),
             ("create --gpus all img", "leave out"),
             ("start -a web", "blixard logs -f"),
-            ("kill web", "blixard stop -t 0"),
             ("edit web", "blixard update VM"),
             ("config set box limits.cpu=2", "blixard update VM"),
             ("config use-context prod", "BLIXARD_HOST"),

@@ -188,11 +188,6 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard compose down; blixard image prune",
     },
     Hint {
-        words: &["kill"],
-        reason: "`stop` kills VMs that get no time to shut down",
-        instead: "blixard stop -t 0 VM",
-    },
-    Hint {
         words: &["edit", "patch", "set", "config set", "config edit", "config device", "label", "annotate"],
         reason: "VMs are changed by `update`",
         instead: "blixard update VM -m 1G -e NAME=VALUE --label KEY=VALUE",

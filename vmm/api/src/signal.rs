@@ -1,7 +1,9 @@
-//! Names of signals, as images write them.
+//! Names of signals, as images and users write them.
 
 /// The signal that ends a program that names no other.
 pub const SIGTERM: u8 = 15;
+/// The signal that no program can handle.
+pub const SIGKILL: u8 = 9;
 /// Names of the signals from 1 on (signal(7), x86).
 const NAMES: [&str; 31] = [
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE",
@@ -31,6 +33,15 @@ pub fn number(text: &str) -> Option<u8> {
         (1..).zip(NAMES).find(|(_, known)| *known == name).map(|(number, _)| number)
     };
     found.filter(|number| (1..=RTMAX).contains(number))
+}
+
+/// Like [`number`], with a message for users.
+///
+/// # Errors
+/// There is no such signal.
+pub fn parse(text: &str) -> Result<u8, String> {
+    number(text)
+        .ok_or_else(|| format!("there is no signal {text:?}; use a name such as HUP, or 1 to {RTMAX}"))
 }
 
 #[cfg(test)]

@@ -1,0 +1,44 @@
+//! The limits for the labels of VMs and volumes.
+
+use std::collections::BTreeMap;
+
+/// Most labels.
+const COUNT_MAX: usize = 1024;
+/// Most bytes of all keys and values together.
+const BYTES_MAX: usize = 64 << 10;
+/// Most labels below feature level 18.
+const RELEASED_COUNT_MAX: usize = 64;
+/// Longest key or value below feature level 18, in characters.
+const RELEASED_CHARS_MAX: usize = 128;
+
+/// What is wrong with these labels: the codes and messages for the details of an error.
+pub fn problems(labels: &BTreeMap<String, String>) -> Vec<(&'static str, String)> {
+    let mut found = Vec::new();
+    let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if labels.len() > COUNT_MAX {
+        found.push(("out_of_range", format!("{} labels, at most {COUNT_MAX} are allowed", labels.len())));
+    } else if bytes > BYTES_MAX {
+        found.push(("out_of_range", format!("{bytes} bytes of labels, at most {BYTES_MAX} are allowed")));
+    }
+    // Rules for reverse proxies often have several lines.
+    let is_wrong = |c: char| c.is_control() && !matches!(c, '\n' | '\t');
+    if labels
+        .iter()
+        .any(|(key, value)| key.is_empty() || key.contains(char::is_control) || value.contains(is_wrong))
+    {
+        let form =
+            "keys must not be empty; the only allowed control characters are line breaks and tabs in values";
+        found.push(("bad_format", form.into()));
+    }
+    found
+}
+
+/// Whether nodes below feature level 18 accept this key or value.
+pub fn is_short(text: &str) -> bool {
+    text.chars().count() <= RELEASED_CHARS_MAX && !text.contains(char::is_control)
+}
+
+/// Whether nodes below feature level 18 accept these labels.
+pub fn fit_release(labels: &BTreeMap<String, String>) -> bool {
+    labels.len() <= RELEASED_COUNT_MAX && labels.iter().all(|(key, value)| is_short(key) && is_short(value))
+}
