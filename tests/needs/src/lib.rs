@@ -25,6 +25,18 @@ pub fn program(name: &str) -> bool {
     check(env::split_paths(&path).any(|folder| folder.join(name).is_file()), &format!("the program {name}"))
 }
 
+/// The path of virtiofsd: the installed one, or that of `tests/virtiofsd.sh`. Calls [`missing`] otherwise.
+#[must_use]
+#[track_caller]
+pub fn virtiofsd() -> Option<&'static str> {
+    let places = ["/usr/libexec/virtiofsd", "/var/cache/blixard-tests/virtiofsd/virtiofsd"];
+    let found = places.into_iter().find(|path| fs::metadata(path).is_ok());
+    if found.is_none() {
+        missing("virtiofsd (sudo sh tests/virtiofsd.sh)");
+    }
+    found
+}
+
 /// Returns `is_there`. Calls [`missing`] if that is false.
 #[must_use]
 #[track_caller]
