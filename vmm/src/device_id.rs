@@ -11,6 +11,8 @@ pub enum DeviceId {
     Nic(String),
     /// A persistent memory.
     Pmem(String),
+    /// A virtio-fs device, by its tag.
+    FileSystem(String),
     /// The vsock device.
     Vsock,
     /// The entropy source.
@@ -26,6 +28,7 @@ impl fmt::Display for DeviceId {
             Self::Disk(id) => write!(to, "blk.{id}"),
             Self::Nic(id) => write!(to, "net.{id}"),
             Self::Pmem(id) => write!(to, "pmem.{id}"),
+            Self::FileSystem(tag) => write!(to, "fs.{tag}"),
             Self::Vsock => to.write_str("vsock"),
             Self::Rng => to.write_str("rng"),
             Self::Balloon => to.write_str("balloon"),

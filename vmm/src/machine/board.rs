@@ -96,8 +96,11 @@ impl Source {
     fn ram(&self, config: &VmConfig) -> Result<(Ram, Option<Userfault>), StartError> {
         match self {
             Self::Kernel { .. } => {
-                let (memory, file) = memory::create_as(config.memory_mib, config.memory)?;
-                Ok((Ram::new(&memory, file, config.memory), None))
+                let mut options = config.memory;
+                // The daemons map the memory, so it needs a file, as for forks.
+                options.fork_ready |= !config.file_systems.is_empty();
+                let (memory, file) = memory::create_as(config.memory_mib, options)?;
+                Ok((Ram::new(&memory, file, options), None))
             }
             Self::Snapshot(restore) => Ok(restore.memory()?),
         }

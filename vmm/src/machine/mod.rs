@@ -14,7 +14,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
-use blixard_vmm_api::config::{ConfigError, NicConfig};
+use blixard_vmm_api::config::{ConfigError, FileSystemConfig, NicConfig};
 use blixard_vmm_api::control::Phase;
 use blixard_vmm_api::guest::Identity;
 use blixard_vmm_api::stats::FlightEvent;
@@ -34,7 +34,7 @@ use crate::devices::serial::Serial;
 use crate::extras::{self, Extras};
 use crate::interrupt::Routes;
 use crate::kvm::KvmError;
-use crate::mailbox::Mailbox;
+use crate::mailbox::{Mailbox, Message};
 use crate::memory::MemoryError;
 use crate::memory::ram::Ram;
 use crate::memory::userfault::Userfault;
@@ -50,6 +50,7 @@ use crate::vcpu_thread::WaitingThread;
 use crate::virtio::balloon::{Balloon, BalloonError};
 use crate::virtio::block::{Block, BlockError};
 use crate::virtio::device::{Device, GuestMemory};
+use crate::virtio::fs::{self, DaemonError, FileSystem};
 use crate::virtio::net::tap::Tap;
 use crate::virtio::net::vhost::Vhost;
 use crate::virtio::net::{self, Net, NetError};
@@ -111,6 +112,9 @@ pub enum StartError {
     /// No guest address is left for a persistent memory.
     #[error("pmem.{0}: no guest address is left for it")]
     PmemPlace(String),
+    /// The daemon of a virtio-fs device has failed. This also ends a VM that runs.
+    #[error("shared file system {0}")]
+    FileSystem(String, #[source] DaemonError),
     /// The balloon cannot be created.
     #[error("balloon")]
     Balloon(#[source] BalloonError),
@@ -174,6 +178,7 @@ impl StartError {
             | Self::Rng(_)
             | Self::Generation(_)
             | Self::Balloon(_)
+            | Self::FileSystem(..)
             | Self::Spare(_)
             | Self::Vcpu(_)
             | Self::Sandbox(_)
@@ -342,6 +347,7 @@ impl<P: Processor> Platform<P> {
         let guest = Guest::default();
         let (mut devices, notifier) = devices(config, &mut given, &guest, &console, &times, ram.memory())?;
         devices.extend(pmems);
+        devices.extend(file_systems(config, &mut given, &mailbox)?);
         let devices = from.in_order(devices)?;
         let slots = slots(devices, routes, kernel.as_ref(), ram.memory(), &mailbox)?;
         let functions = slots.iter().map(|slot| slot.transport.clone() as Arc<dyn Function>).collect();
@@ -462,6 +468,22 @@ fn devices(
         devices.push((DeviceId::Balloon, Box::new(balloon)));
     }
     Ok((devices, notifier))
+}
+
+fn file_systems(
+    config: &VmConfig,
+    given: &mut Descriptors,
+    mailbox: &Arc<Mailbox>,
+) -> Result<NamedDevices, StartError> {
+    let mut devices: NamedDevices = vec![];
+    for FileSystemConfig { tag, socket } in &config.file_systems {
+        let (name, mailbox) = (tag.clone(), mailbox.clone());
+        let end = move |error| mailbox.post(Message::Exit(StartError::FileSystem(name, error).exit_reason()));
+        let device = FileSystem::new(tag, given.take(socket)?, fs::PATIENCE, Box::new(end));
+        let device = device.map_err(|error| StartError::FileSystem(tag.clone(), error))?;
+        devices.push((DeviceId::FileSystem(tag.clone()), Box::new(device)));
+    }
+    Ok(devices)
 }
 
 fn net_parts(nic: &NicConfig, given: &mut Descriptors) -> Result<net::Parts, StartError> {

@@ -29,7 +29,7 @@ blixard-vmm --config-fd N        run the VM that the JSON configuration in descr
 blixard-vmm run --kernel PATH    run a VM on this terminal; paths are opened before the sandbox is entered
     [--initramfs PATH] [--cmdline TEXT] [--vcpus N] [--memory MIB]
     [--disk PATH[,ro]]... [--pmem PATH[,ro]]... [--tap NAME[,QUEUES][,vhost]]... [--vsock PATH,CID] [--rng]
-    [--balloon MIB[,oom][,reporting][,hinting][,statistics=SECONDS]]
+    [--balloon MIB[,oom][,reporting][,hinting][,statistics=SECONDS]] [--fs TAG,SOCKET]...
     [--guest CONFIG] [--control PATH] [--boot-timer] [--no-stdin] [--log-syscalls]
     [--cpu BASELINE] [--track-writes] [--write-rings] [--huge-pages] [--thp] [--merge] [--fork-ready]
 blixard-vmm run --restore STATE,MEMORY [--base STATE,MEMORY]...

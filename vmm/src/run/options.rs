@@ -2,12 +2,13 @@
 
 use std::fs::File;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 
 use blixard_vmm::Descriptors;
 use blixard_vmm::snapshot::file::State;
 use blixard_vmm::snapshot::sections::Machine;
 use blixard_vmm_api::config::{
-    BalloonConfig, ConsoleConfig, DiskConfig, MacAddr, NicConfig, PmemConfig, VsockConfig,
+    BalloonConfig, ConsoleConfig, DiskConfig, FileSystemConfig, MacAddr, NicConfig, PmemConfig, VsockConfig,
 };
 use blixard_vmm_api::cpu::CpuBaseline;
 use blixard_vmm_api::guest::GuestConfig;
@@ -27,6 +28,8 @@ pub struct Options {
     memory: u32,
     disks: Vec<(String, bool)>,
     pmems: Vec<(String, bool)>,
+    /// Tags, and paths of the sockets of their daemons.
+    file_systems: Vec<(String, String)>,
     balloon: Option<BalloonConfig>,
     taps: Vec<TapOption>,
     vsock: Option<(String, u32)>,
@@ -72,6 +75,11 @@ impl Options {
                 "--memory" => options.memory = number(word, &value()?)?,
                 "--disk" => options.disks.push(path_and_mode(&value()?)),
                 "--pmem" => options.pmems.push(path_and_mode(&value()?)),
+                "--fs" => {
+                    let text = value()?;
+                    let (tag, path) = text.split_once(',').ok_or(format!("{word}: TAG,SOCKET expected"))?;
+                    options.file_systems.push((tag.to_owned(), path.to_owned()));
+                }
                 "--balloon" => options.balloon = Some(balloon(word, &value()?)?),
                 "--tap" => options.taps.push(TapOption::parse(word, &value()?)?),
                 "--vsock" => {
@@ -204,6 +212,11 @@ impl Options {
         for (number, (path, read_only)) in self.pmems.iter().enumerate() {
             let backing = opened.keep(&format!("pmem{number}"), open(path, *read_only)?);
             config.pmem.push(PmemConfig { id: format!("pmem{number}"), backing, read_only: *read_only });
+        }
+        for (number, (tag, path)) in self.file_systems.iter().enumerate() {
+            let socket = UnixStream::connect(path).map_err(|e| host(&format!("--fs {tag},{path}"), &e))?;
+            let socket = opened.keep(&format!("fs{number}"), socket.into());
+            config.file_systems.push(FileSystemConfig { tag: tag.clone(), socket });
         }
         for (number, tap) in (0u8..).zip(&self.taps) {
             config.nics.push(tap.open(number, &mut opened)?);

@@ -214,7 +214,7 @@ pub const IO: &[Row] = &[
     only(libc::SYS_fcntl, &[(1, 1, Only::Equal)]), // F_GETFD: std looks before it closes, in debug builds
     any(libc::SYS_epoll_pwait),
     any(libc::SYS_epoll_ctl),
-    any(libc::SYS_poll),                 // standard output is asked before it is written to
+    any(libc::SYS_poll),                 // standard output is asked before it is written to; fs: replies
     any(libc::SYS_futex),
     unseen(any(libc::SYS_clock_gettime), "a warm guest that is late, or a host whose clock needs the kernel"),
     unseen(any(libc::SYS_restart_syscall), STOPPED),

@@ -21,6 +21,11 @@ pub enum SaveError {
     /// Something is wrong with the storage of a device.
     #[error("{0}")]
     Storage(String),
+    /// The VM has a virtio-fs device.
+    #[error(
+        "the memory of a VM with a shared file system cannot be saved, because virtiofsd has its open files"
+    )]
+    FileSystem,
     /// The state of a vCPU cannot be read.
     #[error(transparent)]
     Vcpu(#[from] VcpuError),

@@ -44,6 +44,8 @@ pub enum DeviceKind {
     Balloon = 5,
     /// Host-guest streams.
     Vsock = 19,
+    /// File system of the host.
+    FileSystem = 26,
     /// Persistent memory.
     Pmem = 27,
 }

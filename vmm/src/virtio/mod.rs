@@ -6,6 +6,7 @@ pub mod block;
 pub mod chain;
 pub mod device;
 pub mod failure;
+pub mod fs;
 #[cfg(any(test, feature = "guest-driver"))]
 pub mod guest_driver;
 pub mod iovec;

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::time::Duration;
 
 /// Which half of a stream ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +50,13 @@ pub fn receive(socket: BorrowedFd<'_>, data: &mut [u8], peek: bool) -> io::Resul
     // SAFETY: `data` is writable for its whole length while the call runs and nothing else refers to it.
     let received = unsafe { libc::recv(socket.as_raw_fd(), data.as_mut_ptr().cast(), data.len(), flags) };
     count_of(received)
+}
+
+/// Waits until there is something to receive or the stream has ended, for at most `limit`.
+pub fn wait_readable(socket: BorrowedFd<'_>, limit: Duration) {
+    let mut wanted = libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+    // SAFETY: the pointer is to one entry. After a failure the caller finds nothing to receive.
+    unsafe { libc::poll(&raw mut wanted, 1, limit.as_millis().try_into().unwrap_or(i32::MAX)) };
 }
 
 /// Ends one half of a stream.

@@ -9,6 +9,7 @@ use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
 
 use super::{Machine, Processor};
 use crate::control::Response;
+use crate::device_id::DeviceId;
 use crate::devices::generation;
 use crate::flight::{self, Subject};
 use crate::mailbox::Message;
@@ -21,7 +22,7 @@ use crate::times::now_us;
 use crate::virtio::block::Block;
 
 impl<P: Processor> Machine<P> {
-    /// Stops vCPUs, then devices. Afterwards nothing in the VM changes.
+    /// Stops vCPUs, then devices. Afterwards nothing in the VM changes, except by a virtio-fs daemon.
     pub(super) fn pause(&mut self, poll: &mut Poll) {
         if self.phase == Phase::Paused {
             return;
@@ -134,13 +135,16 @@ impl<P: Processor> Machine<P> {
         SnapshotMade { pause_us: pause_us.map(|pause| pause + before), ..made }
     }
 
-    /// Runs `act` on the paused VM and resumes the VM if it was running. Also returns the length of the pause
-    /// in microseconds, unless the VM was paused before.
+    /// Lets `act` copy the memory of the paused VM, and resumes the VM if it was running. Also returns the
+    /// length of the pause in microseconds, unless the VM was paused before.
     pub(super) fn while_paused<T>(
         &mut self,
         poll: &mut Poll,
         act: impl FnOnce(&mut Self) -> Result<T, SaveError>,
     ) -> Result<(T, Option<u64>), SaveError> {
+        if self.slots.iter().any(|slot| matches!(slot.id, DeviceId::FileSystem(_))) {
+            return Err(SaveError::FileSystem);
+        }
         let was_running = self.phase == Phase::Running;
         let start = now_us();
         self.pause_for_copy(poll)?;

@@ -59,6 +59,7 @@ impl Driver {
             (DeviceKind::Block, 1, u64::MAX),
             (DeviceKind::Net, 2, COMMON_FEATURES | NET_MAC),
             (DeviceKind::Vsock, 3, COMMON_FEATURES),
+            (DeviceKind::FileSystem, 2, COMMON_FEATURES),
             (DeviceKind::Rng, 1, COMMON_FEATURES),
         ];
         let (kind, queues, allowed) =

@@ -460,6 +460,7 @@ fn configuration(kind: DeviceKind, vectors: u16, bar: u64) -> (PciConfig, u16, u
     let class = match kind {
         DeviceKind::Net => 0x02_00_00,
         DeviceKind::Block => 0x01_00_00,
+        DeviceKind::FileSystem => 0x01_80_00,
         DeviceKind::Rng => 0x10_00_00,
         DeviceKind::Balloon | DeviceKind::Pmem => 0xFF_00_00,
         DeviceKind::Vsock => 0x07_80_00,
