@@ -17,6 +17,7 @@ use blixard_agent_api::{
 use blixard_ipc::MESSAGE_BYTES_MAX;
 use blixard_netd_api::{NetworkSpec, PortSpec};
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::guest::stack::Stack;
 use blixard_vmm_api::names::NameOptions;
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +82,7 @@ struct NewerVmFields {
     hosts: BTreeMap<String, IpAddr>,
     ipv4_names_only: bool,
     mounts: Vec<MountPlan>,
+    stack: Stack,
     ports: Vec<PortSpec>,
     replace_grace_ms: Option<u64>,
     limits: LimitsPlan,
@@ -93,6 +95,7 @@ impl NewerVmFields {
             hosts: plan.hosts.clone(),
             ipv4_names_only: plan.ipv4_names_only,
             mounts: plan.mounts.clone(),
+            stack: plan.stack.clone(),
             ports: plan.nic.as_ref().map(|nic| nic.spec.ports.clone()).unwrap_or_default(),
             replace_grace_ms: plan.replace_grace_ms,
             limits: plan.limits,
@@ -104,6 +107,7 @@ impl NewerVmFields {
     fn put_into(self, plan: &mut VmPlan) {
         plan.hostname = self.hostname;
         plan.hosts = self.hosts;
+        plan.stack = self.stack;
         plan.ipv4_names_only = self.ipv4_names_only;
         // If `plan.json` lets the VM run, it is from an older agent, and the VM had neither volumes nor
         // limits any more.
@@ -204,6 +208,7 @@ pub fn store(
             hostname: String::new(),
             hosts: BTreeMap::new(),
             ipv4_names_only: false,
+            stack: Default::default(),
             mounts: vec![],
             replace_grace_ms: None,
             limits: LimitsPlan::default(),

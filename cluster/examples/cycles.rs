@@ -63,6 +63,7 @@ fn setup() -> Result<Vec<Command>> {
         module_image: None,
         lacks_erofs: false,
         takes_secrets: false,
+        stacks_mounts: false,
         image: None,
         parameters: vec![],
     };

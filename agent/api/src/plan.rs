@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use blixard_netd_api::{NetworkSpec, NicSpec};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::guest::Command;
+use blixard_vmm_api::guest::stack::Stack;
 use blixard_vmm_api::health::HealthCheck;
 use blixard_vmm_api::names::NameOptions;
 use serde::{Deserialize, Serialize};
@@ -204,6 +205,9 @@ pub struct VmPlan {
     /// with mounts is a VM that goes back to such a snapshot of itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<MountPlan>,
+    /// Parts of these volumes and all other mounts, for the guest. Only for agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "Stack::is_empty")]
+    pub stack: Stack,
     /// Limits for its disk and network traffic. A running VM keeps those with which it was started.
     #[serde(default, skip_serializing_if = "LimitsPlan::is_default")]
     pub limits: LimitsPlan,

@@ -238,6 +238,7 @@ pub fn config(
         disk: disks::serial(mount.volume),
         path: mount.path.clone(),
         read_only: mount.read_only,
+        shared: false,
     };
     let restore = restores.then(|| restore(is_warm));
     let config = VmConfig {
@@ -262,6 +263,7 @@ pub fn config(
             hosts: plan.hosts.clone(),
             ipv4_names_only: plan.ipv4_names_only,
             mounts: disks::mounts(plan).map(mount).collect(),
+            stack: plan.stack.clone(),
         }),
         disks,
         nics: plan

@@ -87,6 +87,7 @@ impl Guests<'_> {
             streams: None,
             hosts: BTreeMap::new(),
             ipv4_names_only: false,
+            stack: Default::default(),
             mounts: vec![],
         };
         // `TEMPLATE_WORD` gives the VMM the process name of a template. `RESCUE_WORD` makes init run a

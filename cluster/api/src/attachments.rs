@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+pub use blixard_vmm_api::guest::stack::{DiskCopy, Tmpfs};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::Limits;
 use crate::secret::SecretUse;
 use crate::share::ShareMount;
 use crate::tolerant::{UnknownName, open_enum};
+
+/// First feature level at which VMs mount more than whole volumes.
+pub const STACK_LEVEL: u32 = 18;
 
 /// Ports, names, volumes and limits of a VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +29,21 @@ pub struct Attachments {
     /// Volumes and where the guest sees them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<Mount>,
+    /// Folders in the guest's memory.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tmpfs: Vec<Tmpfs>,
+    /// Copies of a client's folders and files on the VM's disk.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<DiskCopy>,
+    /// Absolute paths of anonymous volumes: folders on the VM's disk that start with the image's content.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub anonymous: Vec<String>,
+    /// Size of `/dev/shm`. Absent: half of the VM's memory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shm_bytes: Option<u64>,
+    /// The workload can write only to its mounts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub read_only_root: bool,
     /// The IPv4 address that the VM gets in its network. Absent: a free one.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
@@ -184,8 +203,8 @@ impl std::fmt::Display for Protocol {
     }
 }
 
-/// A volume that the guest mounts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A volume that the guest mounts. A VM can mount one volume at several paths.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Mount {
@@ -199,4 +218,20 @@ pub struct Mount {
     /// Size in MiB of a volume that is created. Absent: that of the VM's disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_mib: Option<u64>,
+    /// Relative path of the folder or file in the volume that is mounted. Absent: the whole volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subpath: Option<String>,
+    /// A missing subpath becomes a folder. Otherwise the start fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub create_subpath: bool,
+    /// An empty volume does not get what the image has at the path.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_copy: bool,
+    /// Identifies files of a client. The workload waits until they are delivered to the subpath.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<String>,
+    /// Absolute path in the guest. The volume or its subpath is filled once with what the VM has there,
+    /// before the guest is ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fill_from: Option<String>,
 }

@@ -202,6 +202,9 @@ pub struct KernelView {
     pub size_bytes: u64,
     /// Modules in the initramfs, which guests need to start.
     pub modules: Vec<String>,
+    /// Its init knows the mounts and process settings of feature level 18.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stacks_mounts: bool,
     /// Parameters that its VMs get from the boot loader of the disk that it was found in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parameters: Vec<String>,

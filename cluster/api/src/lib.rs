@@ -73,6 +73,7 @@ pub mod job;
 pub mod labels;
 pub mod limits;
 pub mod moment;
+mod mounts;
 pub mod network;
 pub mod placement;
 pub mod policy;

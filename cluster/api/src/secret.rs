@@ -20,9 +20,26 @@ pub struct SecretUse {
     /// Signal that the workload gets when the file has changed, such as `HUP`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signal: Option<String>,
+    /// Absolute path of the file, instead of one in `/run/secrets`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    /// Owner of the file. Absent: root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uid: Option<u32>,
+    /// Group of the file. Absent: root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gid: Option<u32>,
+    /// Permissions of the file. Absent: octal 444.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mode: Option<u32>,
 }
 
 impl SecretUse {
+    /// Whether the file has its own path, owner or mode.
+    pub fn has_file_options(&self) -> bool {
+        self.path.is_some() || self.uid.or(self.gid).or(self.mode).is_some()
+    }
+
     /// Name of the variable or of the file.
     pub fn target(&self) -> &str {
         self.env.as_deref().or(self.file.as_deref()).unwrap_or(&self.name)

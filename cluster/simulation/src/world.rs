@@ -364,6 +364,7 @@ impl World {
             module_image: None,
             lacks_erofs: false,
             takes_secrets: false,
+            stacks_mounts: false,
             image: None,
             parameters: vec![],
         };

@@ -62,6 +62,7 @@ impl Import {
             module_image,
             lacks_erofs: bundle.lacks_erofs,
             takes_secrets: true,
+            stacks_mounts: true,
             image: None,
             parameters: Vec::new(),
         })

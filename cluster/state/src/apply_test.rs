@@ -283,7 +283,7 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         4 => (number(), "[ab]", "[pq]", "[xy]", prop::bool::weighted(0.3)).prop_map(
             |(n, name, project, volume, read_only)| {
                 let Command::CreateVm { id, spec, node, .. } = create(n, &name) else { panic!() };
-                let mounts = vec![Mount { volume, path: "/data".into(), read_only, size_mib: None }];
+                let mounts = vec![Mount { volume, path: "/data".into(), read_only, size_mib: None, ..Mount::default() }];
                 let attachments = Box::new(Attachments { mounts, ..Attachments::default() });
                 Command::CreateVm { id, project, name, spec, node, waits: false, attachments }
             }

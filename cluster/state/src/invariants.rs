@@ -221,10 +221,10 @@ fn volumes_are_with_their_vms(state: &State) -> bool {
 }
 
 fn volumes_have_one_writer(state: &State) -> bool {
-    let mut users: BTreeMap<(&str, &str), (usize, usize)> = BTreeMap::new();
+    let mut users: BTreeMap<(&str, String), (usize, usize)> = BTreeMap::new();
     for vm in state.vms.values().filter(|vm| vm.holds_volumes()) {
-        for mount in &vm.attachments.mounts {
-            let (all, writers) = users.entry((&vm.project, &mount.volume)).or_default();
+        for mount in vm.attachments.disks() {
+            let (all, writers) = users.entry((&vm.project, mount.volume)).or_default();
             *all += 1;
             *writers += usize::from(!mount.read_only);
         }

@@ -92,6 +92,9 @@ pub const COPY_TIME_LEVEL: u32 = 18;
 /// First feature level at which VMs have process settings, and higher limits for labels and variables.
 pub const PROCESS_LEVEL: u32 = 18;
 
+/// First feature level at which VMs mount more than whole volumes.
+pub const STACK_LEVEL: u32 = blixard_api::attachments::STACK_LEVEL;
+
 /// First feature level at which a VM has its own time to shut down.
 pub const STOP_GRACE_LEVEL: u32 = 18;
 
@@ -105,6 +108,20 @@ const NEWEST_LEVEL: u32 = 18;
 /// needs the newest level, so it cannot reach a member that would refuse it.
 const FIELD_LEVELS: &[(&str, u32)] = &[
     ("spec.stop_grace_ms", STOP_GRACE_LEVEL),
+    ("attachments.tmpfs", STACK_LEVEL),
+    ("attachments.copies", STACK_LEVEL),
+    ("attachments.anonymous", STACK_LEVEL),
+    ("attachments.shm_bytes", STACK_LEVEL),
+    ("attachments.read_only_root", STACK_LEVEL),
+    ("attachments.mounts.subpath", STACK_LEVEL),
+    ("attachments.mounts.create_subpath", STACK_LEVEL),
+    ("attachments.mounts.no_copy", STACK_LEVEL),
+    ("attachments.mounts.digest", STACK_LEVEL),
+    ("attachments.mounts.fill_from", STACK_LEVEL),
+    ("attachments.secrets.path", STACK_LEVEL),
+    ("attachments.secrets.uid", STACK_LEVEL),
+    ("attachments.secrets.gid", STACK_LEVEL),
+    ("attachments.secrets.mode", STACK_LEVEL),
     ("spec.process", PROCESS_LEVEL),
     ("spec.health.start_interval_ms", PROCESS_LEVEL),
     ("spec.auto_remove", AUTO_REMOVE_LEVEL),

@@ -76,6 +76,9 @@ pub enum Refusal {
     /// There is no such kernel.
     #[error("there is no kernel {0:?}")]
     NoKernel(String),
+    /// The init in the VM's kernel would ignore this setting.
+    #[error("the kernel was imported before feature level 18, so its guests cannot have {0}")]
+    OldInit(String),
     /// There is no such network.
     #[error("there is no network {0:?}")]
     NoNetwork(String),

@@ -16,11 +16,13 @@ use blixard_api::{VmId, VolumeId, attachments};
 use blixard_netd_api::{NetworkSpec, NicId, NicSpec, PortSpec, Protocol};
 use blixard_vmm_api::guest::RESCUE_WORD;
 use blixard_vmm_api::guest::secret::SECRETS_WORD;
+use blixard_vmm_api::guest::stack::Stack;
 use blixard_vmm_api::health::HealthCheck;
 use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::process_1::needs_process_1;
 
 use crate::secret::lost;
+use crate::volume::stack;
 use crate::{DEFAULT_NETWORK, NetworkRecord, NicRecord, NodeId, State, VmRecord, VolumeRecord};
 
 /// Maximum size of a plan in bytes: what an agent accepts in one message, less room for networks and content.
@@ -191,6 +193,10 @@ impl Understood {
                     vm.run = Run::Stopped { grace_ms: grace_default() };
                 }
             }
+            // Without its mounts a VM would write its data elsewhere. It waits for a newer agent.
+            if !self.keep && !std::mem::take(&mut vm.stack).is_empty() && vm.run == Run::Running {
+                vm.run = Run::Stopped { grace_ms: grace_default() };
+            }
             if !self.saved_volumes && vm.fork.is_some() && !vm.mounts.is_empty() {
                 // Such an agent would refuse the whole plan. A VM that has not continued from its snapshot
                 // yet waits for a newer agent.
@@ -297,7 +303,8 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         hostname: config.attachments.hostname.clone().unwrap_or_default(),
         hosts: hosts(state, vm),
         ipv4_names_only: state.has_ipv4_names_only(vm),
-        mounts: vm.attachments.mounts.iter().filter_map(|mount| mount_plan(state, vm, mount)).collect(),
+        stack: Stack { volumes: stack::parts(&vm.attachments), ..stack::planned(config.attachments) },
+        mounts: vm.attachments.disks().iter().filter_map(|mount| mount_plan(state, vm, mount)).collect(),
         limits: LimitsPlan {
             disk_bps: config.attachments.limits.disk_bps,
             disk_iops: config.attachments.limits.disk_iops,

@@ -43,6 +43,7 @@ pub fn kernel(name: &str) -> KernelRecord {
         module_image: None,
         lacks_erofs: false,
         takes_secrets: false,
+        stacks_mounts: false,
         image: None,
         parameters: vec![],
     }
@@ -121,7 +122,8 @@ pub fn create_with_volume(number: u128, name: &str) -> Command {
     let mut command = create(number, name);
     if let Command::CreateVm { attachments, .. } = &mut command {
         let (volume, path) = ("data".to_owned(), "/data".to_owned());
-        attachments.mounts = vec![Mount { volume, path, read_only: false, size_mib: None }];
+        attachments.mounts =
+            vec![Mount { volume, path, read_only: false, size_mib: None, ..Mount::default() }];
     }
     command
 }

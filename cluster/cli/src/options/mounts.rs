@@ -134,6 +134,7 @@ impl MountOptions {
             path: source.to.clone(),
             read_only: source.read_only,
             size_mib: source.size_mib,
+            ..Mount::default()
         }));
     }
 

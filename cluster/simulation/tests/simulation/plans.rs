@@ -53,6 +53,7 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         hostname: host_name(memory_mib),
         hosts: BTreeMap::new(),
         ipv4_names_only: false,
+        stack: Default::default(),
         mounts: vec![],
         limits: Default::default(),
     }

@@ -223,7 +223,7 @@ pub fn check(
     }
     let mut targets = BTreeSet::new();
     for used in uses {
-        let SecretUse { name, file, env, signal } = used;
+        let SecretUse { name, file, env, signal, .. } = used;
         // A user may have given the value instead of the name, so a name of another form is not repeated.
         if let Err(form) = check_secret_name(name) {
             wrong("bad_format", format!("the name of a secret {form}"));
@@ -242,7 +242,7 @@ pub fn check(
             if spec.env.contains_key(env) {
                 wrong("bad_format", format!("the variable {env} has both a value and the secret {name:?}"));
             }
-            if file.is_some() || signal.is_some() {
+            if file.is_some() || signal.is_some() || used.has_file_options() {
                 wrong(
                     "bad_format",
                     format!("{name:?} is passed as a variable, so it has no file and no signal"),

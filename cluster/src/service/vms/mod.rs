@@ -437,7 +437,7 @@ impl Api {
         blixard_api::compat::store(&mut wanted.spec);
         let known: Vec<String> = details.iter().map(|d| d.field.clone()).collect();
         validate::names(project, wanted.name.as_deref(), &mut details);
-        validate::mounts(&wanted.attachments.mounts, &mut details);
+        validate::mounts(&wanted.attachments, self.feature_level(), &mut details);
         validate::limits(wanted.attachments.limits, &mut details);
         let has_network = wanted.spec.network.as_deref() != Some(NO_NETWORK);
         guest_names::check(&wanted.attachments, has_network, &mut details);

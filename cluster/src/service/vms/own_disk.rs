@@ -24,6 +24,8 @@ pub(super) fn default_node_loss(
         None => {
             state.image_in(project, &vm.spec.image).is_some_and(|image| !image.config.volumes.is_empty())
                 || compat::typed(&vm.spec).awaits_files
+                || !vm.attachments.copies.is_empty()
+                || !vm.attachments.anonymous.is_empty()
         }
     };
     let has_choice = || {

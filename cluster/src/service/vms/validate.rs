@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use blixard_agent_api::plan::{MOUNT_PATH_MAX, MOUNTS_MAX};
-use blixard_api::attachments::Mount;
+use blixard_agent_api::plan::MOUNTS_MAX;
+use blixard_api::attachments::{Attachments, Mount, STACK_LEVEL};
 use blixard_api::image::ImageConfig;
 use blixard_api::limits::{DISK_BPS_MIN, DISK_IOPS_MIN, Limits, NET_BPS_MIN};
 use blixard_api::vm::VmSpec;
@@ -27,8 +27,6 @@ pub const DISK_MIB: (u64, u64) = (16, 16 << 20);
 const CMDLINE_USER_MAX: usize = CMDLINE_MAX / 2;
 /// Longest path: Linux's `PATH_MAX` without the final NUL.
 const PATH_MAX: usize = 4095;
-/// Where the guest's kernel shows its own files.
-const SYSTEM_PATHS: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// Longest `user:group`.
 const USER_MAX: usize = 128;
 
@@ -144,14 +142,19 @@ pub(in crate::service) fn disk_size(
     }
 }
 
-/// Checks the volumes of a new VM.
-pub(in crate::service) fn mounts(mounts: &[Mount], found: &mut Vec<Detail>) {
+/// Checks the mounts of a new VM. Members below [`STACK_LEVEL`] would attach a volume once for each mount.
+pub(in crate::service) fn mounts(attachments: &Attachments, level: u32, found: &mut Vec<Detail>) {
+    let problems = attachments.check_mounts().into_iter();
+    found.extend(problems.map(|(field, text)| detail(format!("attachments.{field}"), "bad_format", text)));
+    let mounts = attachments.disks();
     let mut wrong = |code: &str, text: String| found.push(detail("attachments.mounts", code, text));
     if mounts.len() > MOUNTS_MAX {
         wrong("out_of_range", format!("{} volumes, at most {MOUNTS_MAX} are allowed", mounts.len()));
     }
-    for (number, mount) in mounts.iter().enumerate() {
-        let Mount { volume, path, read_only, size_mib } = mount;
+    if level < STACK_LEVEL && mounts.len() < attachments.mounts.len() {
+        wrong("bad_format", format!("a volume is named twice, which needs feature level {STACK_LEVEL}"));
+    }
+    for Mount { volume, size_mib, .. } in &mounts {
         // The state refuses snapshots with a better reason.
         if let Err(form) = check_volume_name(volume).or_else(|form| {
             if volume.contains('@') {
@@ -161,34 +164,6 @@ pub(in crate::service) fn mounts(mounts: &[Mount], found: &mut Vec<Detail>) {
             }
         }) {
             wrong("bad_format", format!("the name of the volume {volume:?} {form}"));
-        }
-        let is_path = path.starts_with('/')
-            && path.len() <= MOUNT_PATH_MAX
-            && !path.contains(char::is_control)
-            && (path == "/" || path.split('/').skip(1).all(|part| !matches!(part, "" | "." | "..")));
-        if !is_path {
-            let text =
-                format!("{path:?} is not an absolute path in the guest without . and .. and / at the end");
-            wrong("bad_format", text);
-        }
-        let system = SYSTEM_PATHS.iter().find(|system| {
-            path.strip_prefix(**system).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        });
-        if let Some(system) = system {
-            wrong(
-                "bad_format",
-                format!("a volume cannot be at {path:?}: the guest's kernel serves {system}"),
-            );
-        }
-        if path == "/" && *read_only {
-            wrong("bad_format", "a volume at / cannot be read-only".into());
-        }
-        let before = mounts.iter().take(number);
-        if before.clone().any(|other| other.path == *path) {
-            wrong("bad_format", format!("two volumes are at {path:?}"));
-        }
-        if before.clone().any(|other| other.volume == *volume) {
-            wrong("bad_format", format!("the volume {volume:?} is named twice, and a VM mounts it once"));
         }
         disk_size(*size_mib, "size_mib", &mut |_, code, text| wrong(code, text));
     }

@@ -6,7 +6,9 @@ use blixard_agent_api::{BlobRef, Digest};
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{ATTACHMENT_LEVEL, CONTENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, PARAMETER_LEVEL};
+use crate::level::{
+    ATTACHMENT_LEVEL, CONTENT_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, PARAMETER_LEVEL, STACK_LEVEL,
+};
 use crate::table::Record;
 use crate::{ImageRecord, State};
 
@@ -37,6 +39,9 @@ pub struct KernelRecord {
     /// Its init waits for secrets. Kernels that were imported below feature level 13 do not have it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub takes_secrets: bool,
+    /// Its init knows the mounts and process settings of feature level 18.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stacks_mounts: bool,
     /// The image that it was found in. VMs of that image start with it unless they name another kernel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Digest>,
@@ -64,12 +69,14 @@ impl KernelRecord {
         let takes_secrets = self.takes_secrets && level >= CONTROL_LEVEL;
         let module_image = self.module_image.filter(|_| level >= CONTENT_LEVEL);
         let parameters = if level >= PARAMETER_LEVEL { self.parameters } else { Vec::new() };
-        Self { module_image, takes_secrets, parameters, ..self }
+        let stacks_mounts = self.stacks_mounts && level >= STACK_LEVEL;
+        Self { module_image, takes_secrets, stacks_mounts, parameters, ..self }
     }
 
     /// The lowest feature level at which all members store the whole record.
     pub fn level(&self) -> u32 {
         match self.module_image {
+            _ if self.stacks_mounts => STACK_LEVEL,
             _ if !self.parameters.is_empty() => PARAMETER_LEVEL,
             _ if self.takes_secrets => CONTROL_LEVEL,
             _ if self.lacks_erofs || self.image.is_some() => ATTACHMENT_LEVEL,

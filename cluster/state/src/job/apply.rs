@@ -78,6 +78,7 @@ impl State {
 
     fn put_new_job(&mut self, new: &NewJob, now_ms: u64) -> Outcome {
         self.check_secrets_of_job(new)?;
+        self.check_init_of_job(&new.project, &new.spec, &new.attachments)?;
         if let Some(known) = self.job_named(&new.project, &new.name).cloned() {
             let same = known.spec == new.spec
                 && known.attachments == new.attachments

@@ -20,12 +20,12 @@ use crate::{JobRecord, MountNeeds, NewVolume, Outcome, Refusal, State, VmRecord,
 
 impl State {
     /// The mounts for which the next attempt of a job gets snapshots, with their volumes.
-    pub(super) fn mounts_to_snapshot<'a>(&'a self, job: &'a JobRecord) -> Vec<(&'a Mount, &'a VolumeRecord)> {
+    pub(super) fn mounts_to_snapshot<'a>(&'a self, job: &'a JobRecord) -> Vec<(Mount, &'a VolumeRecord)> {
         if self.feature_level() < ATTEMPT_LEVEL {
             return Vec::new();
         }
-        let read = job.attachments.mounts.iter().filter(|mount| mount.read_only);
-        read.filter_map(|mount| Some((mount, self.volume_named(&job.project, &mount.volume)?.as_ref())))
+        let read = job.attachments.disks().into_iter().filter(|mount| mount.read_only);
+        read.filter_map(|mount| self.volume_named(&job.project, &mount.volume).map(|it| (mount, it.as_ref())))
             .filter(|(_, volume)| volume.node.is_some() && self.has_writer(volume))
             .collect()
     }
@@ -33,7 +33,7 @@ impl State {
     /// Stopped VMs and jobs count too, because a reader of the volume itself would keep them from starting.
     fn has_writer(&self, volume: &VolumeRecord) -> bool {
         let writes = |attachments: &Attachments| {
-            attachments.mounts.iter().any(|mount| mount.volume == volume.name && !mount.read_only)
+            attachments.mounts.iter().any(|mount| mount.volume == volume.name && mount.writes())
         };
         self.users_of(&volume.project, &volume.name).any(|vm| writes(&vm.attachments))
             || self.jobs_of(&volume.project, None).any(|job| job.creates_vms() && writes(&job.attachments))
@@ -77,8 +77,8 @@ impl State {
                 replace: false,
             };
             snapshots.push(self.record_for(&new, now_ms)?.0);
-            direct.mounts.retain(|other| other != mount);
-            mounts.push(Mount { volume: new.name, ..mount.clone() });
+            let moved = direct.mounts.extract_if(.., |other| other.volume == mount.volume);
+            mounts.extend(moved.map(|other| Mount { volume: new.name.clone(), ..other }));
         }
         if snapshots.is_empty() {
             return self.create_vm(id, &job.project, name, (spec, &direct), place, now_ms);
@@ -86,10 +86,11 @@ impl State {
         if self.vms.contains_key(&id) {
             return Err(Refusal::IdTaken(id));
         }
+        self.check_init_of_job(&job.project, spec, &job.attachments)?;
         let needs = self.attempt_needs(job)?;
         let new_mib = snapshots.iter().map(|new| new.size_mib).fold(needs.missing_mib(), u64::saturating_add);
         self.check_usage(&job.project, usage(spec).plus(disk_usage(new_mib)))?;
-        self.check_count(place.node, job.attachments.mounts.len())?;
+        self.check_count(place.node, job.attachments.disks().len())?;
         self.check_disk(place.node, needs.disk_mib, spec.disk_mib)?;
         let spec = with_attachments(spec, &job.attachments);
         self.create_vm(id, &job.project, name, (&spec, &direct), place, now_ms)?;
@@ -109,7 +110,7 @@ impl State {
     }
 
     fn temporary_snapshots<'a>(&'a self, vm: &'a VmRecord) -> impl Iterator<Item = &'a Arc<VolumeRecord>> {
-        let mounts = vm.attachments.mounts.iter();
+        let mounts = vm.attachments.disks().into_iter();
         mounts
             .filter_map(|mount| self.volume_named(&vm.project, &mount.volume))
             .filter(|volume| volume.snapshot)

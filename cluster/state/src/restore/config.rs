@@ -22,6 +22,7 @@ use crate::secret::lost;
 use crate::vm::apply::Content;
 use crate::vm::running::SpecialStart;
 use crate::vm::workload;
+use crate::volume::stack;
 use crate::{DEFAULT_KERNEL, ImageRecord, Pins, State, VmRecord};
 
 /// The content of a VM that has no record. The image has no name yet.
@@ -130,6 +131,7 @@ fn adopt_ports_and_mounts(attachments: &mut Attachments, plan: &VmPlan, mounts: 
     if attachments.ports.iter().map(port_spec).collect::<Vec<_>>() != ports {
         attachments.ports = ports.iter().map(port).collect();
     }
+    let mounts = stack::mounts(mounts, &plan.stack.volumes);
     let known = attachments.mounts.iter().map(|mount| Mount { size_mib: None, ..mount.clone() });
     if known.collect::<Vec<_>>() != mounts {
         attachments.mounts = mounts;
@@ -159,6 +161,7 @@ fn adopt_settings(vm: &mut VmRecord, plan: &VmPlan, derived: &VmPlan) {
         spec.cmdline = plan.cmdline.split(' ').filter(|word| !is_added(word)).collect::<Vec<_>>().join(" ");
     }
     let attachments = Arc::make_mut(&mut vm.attachments);
+    stack::adopt(attachments, &plan.stack);
     attachments.hostname = Some(plan.hostname.clone()).filter(|name| !name.is_empty());
     if derived.hosts != plan.hosts {
         let hosts = plan.hosts.iter().map(|(name, address)| (name.clone(), HostAddress::Address(*address)));

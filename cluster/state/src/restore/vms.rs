@@ -78,6 +78,7 @@ impl State {
                 path: mount.path.clone(),
                 read_only: mount.read_only,
                 size_mib: None,
+                ..Mount::default()
             })
         });
         mounts.collect()
@@ -293,7 +294,7 @@ pub(super) fn halted(mut vm: VmRecord) -> VmRecord {
 fn share_a_volume(one: &VmRecord, other: &VmRecord) -> bool {
     let clashes = |ours: &Mount| {
         let mut theirs = other.attachments.mounts.iter();
-        theirs.any(|theirs| theirs.volume == ours.volume && !(theirs.read_only && ours.read_only))
+        theirs.any(|theirs| theirs.volume == ours.volume && (theirs.writes() || ours.writes()))
     };
     let both_hold = one.project == other.project && one.holds_volumes() && other.holds_volumes();
     both_hold && one.attachments.mounts.iter().any(clashes)

@@ -58,6 +58,7 @@ impl State {
         let mut vm = content.vm(id, project, name, node, now_ms);
         vm.attachments = attachments.clone().into();
         self.check_secrets(None, &vm)?;
+        self.check_init(None, &vm)?;
         self.give_ports(&mut vm, &image.config.exposed_ports)?;
         let volumes = self.check_mounts(&vm, node, waits)?;
         if waits {
@@ -204,7 +205,7 @@ impl State {
         }
         self.remove_temporary_snapshots(&mut vm);
         vm.desired = Desired::Gone;
-        vm.keep_disk = keep;
+        vm.keep_disk = keep.or(vm.keeps_copied_data());
         vm.generation = vm.generation.saturating_add(1);
         vm.unlisted_since = self.touch_plan(vm.node);
         Ok(Answer::Vm { vm: self.put_vm(vm), created: false })

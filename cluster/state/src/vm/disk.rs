@@ -2,6 +2,7 @@
 
 use blixard_api::compat;
 use blixard_api::placement::OnNodeLoss;
+use blixard_api::removal::KeepDisk;
 
 use crate::level::OWN_DISK_LEVEL;
 use crate::{NodeStatus, Outcome, State, VmRecord};
@@ -43,6 +44,16 @@ pub enum Tie {
     Disk,
 }
 
+impl VmRecord {
+    /// How a removal keeps a disk with the writable copy of a client's folder, which Docker would not delete.
+    /// Forks and VMs with `--rm` are meant to be thrown away, so their disks must not use up the quota.
+    pub(crate) fn keeps_copied_data(&self) -> Option<KeepDisk> {
+        let is_fork = self.fork.is_some_and(|fork| fork.of != self.id);
+        let keep = if self.spec.auto_remove.is_some() { KeepDisk::Expires } else { KeepDisk::Stays };
+        (self.attachments.has_writable_copy() && !is_fork).then_some(keep)
+    }
+}
+
 impl State {
     /// Checks whether a VM may go to another node for this cause. Proposers ask this at every feature level.
     ///
@@ -58,7 +69,7 @@ impl State {
             Cause::Trouble if self.has_disk(vm) => Err(Tie::Disk),
             Cause::Trouble => Ok(()),
             _ if vm.spec.placement.on_node_loss != OnNodeLoss::Restart => Err(Tie::Waits),
-            _ if compat::typed(&vm.spec).awaits_files => Err(Tie::Files),
+            _ if compat::typed(&vm.spec).awaits_files || vm.attachments.awaits_copies() => Err(Tie::Files),
             Cause::Drain | Cause::NodeLost => Ok(()),
         }
     }

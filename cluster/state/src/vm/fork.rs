@@ -78,7 +78,8 @@ impl State {
         };
         let node = of.node;
         let fork = Fork { of: of.id, start: of.start, snapshot, begun: None, epoch: 1, with_volumes: false };
-        let attachments = Attachments { limits: parent.attachments.limits, ..Attachments::default() };
+        let attachments =
+            Attachments { limits: parent.attachments.limits, ..parent.attachments.own_mounts() };
         let mut vm = VmRecord {
             fork: Some(fork),
             attachments: attachments.into(),

@@ -187,6 +187,7 @@ impl State {
             vm.ran_with = self.image_below(&before).map(|image| Box::new((before.start, image)));
         }
         self.check_secrets(Some(&before), &vm)?;
+        self.check_init(Some(&before), &vm)?;
         let image = self.image_in(&before.project, &vm.pins.image.digest.to_string()).cloned();
         self.give_ports(&mut vm, image.as_ref().map_or(&[], |image| &image.config.exposed_ports))?;
         vm.keep_running(&before);

@@ -20,6 +20,7 @@ fn vm_with(number: u128, name: &str, node: NodeId, volumes: &[&str]) -> Command 
         path: format!("/{}", text.trim_end_matches(":ro")),
         read_only: text.ends_with(":ro"),
         size_mib: None,
+        ..Mount::default()
     };
     let attachments =
         Box::new(Attachments { mounts: volumes.iter().map(mount).collect(), ..Attachments::default() });

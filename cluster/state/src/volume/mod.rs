@@ -5,6 +5,7 @@ pub(crate) mod kept;
 pub(crate) mod mounts;
 mod root;
 pub mod saved;
+pub(crate) mod stack;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -58,7 +58,7 @@ impl State {
     ) -> Result<MountNeeds, Refusal> {
         let mut needs = MountNeeds::default();
         let mut first: Option<(&VolumeRecord, NodeId)> = None;
-        for mount in &attachments.mounts {
+        for mount in &attachments.disks() {
             let Some(volume) = self.volume_named(project, &mount.volume) else {
                 let size_mib = mount.size_mib.unwrap_or(default_mib);
                 needs.disk_mib = needs.disk_mib.saturating_add(size_mib);
@@ -96,14 +96,11 @@ impl State {
     pub(crate) fn check_free(&self, vm: VmId, project: &str, mounts: &[Mount]) -> Result<(), Refusal> {
         for mount in mounts {
             let writes = |user: &VmRecord| {
-                user.attachments
-                    .mounts
-                    .iter()
-                    .any(|theirs| theirs.volume == mount.volume && !theirs.read_only)
+                user.attachments.mounts.iter().any(|theirs| theirs.volume == mount.volume && theirs.writes())
             };
             let holder = self
                 .users_of(project, &mount.volume)
-                .find(|user| user.id != vm && user.holds_volumes() && (!mount.read_only || writes(user)));
+                .find(|user| user.id != vm && user.holds_volumes() && (mount.writes() || writes(user)));
             if let Some(holder) = holder {
                 let (volume, vm) = (mount.volume.clone(), holder.name.clone());
                 return Err(VolumeRefusal::InUse { volume, vm }.into());

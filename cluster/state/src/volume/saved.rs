@@ -58,7 +58,7 @@ impl State {
     ) -> Result<Vec<SavedVolume>, Refusal> {
         let may_save = suspended && self.saves_volumes();
         let mut saved = Vec::new();
-        for mount in &of.attachments.mounts {
+        for mount in &of.attachments.disks() {
             let volume = self.volume_named(&of.project, &mount.volume).filter(|_| may_save);
             let volume = volume.ok_or_else(|| VolumeRefusal::Fork(of.name.clone()))?;
             saved.push(SavedVolume { mount: mount.clone(), id: volume.id, size_mib: volume.size_mib });
@@ -113,7 +113,7 @@ impl State {
     ) -> Result<(), Refusal> {
         let then: BTreeSet<String> =
             from.saved_volumes.iter().map(|saved| as_written(&saved.mount)).collect();
-        let now: BTreeSet<String> = vm.attachments.mounts.iter().map(as_written).collect();
+        let now: BTreeSet<String> = vm.attachments.disks().iter().map(as_written).collect();
         if now != then {
             let (vm, snapshot) = (vm.name.clone(), from.name.clone());
             return Err(

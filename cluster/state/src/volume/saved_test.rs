@@ -14,7 +14,13 @@ use crate::{Command, NewVolume, Observed, Outcome, Proposal, VmUpdate, VolumeCom
 fn mounts(volumes: &[&str]) -> Attachments {
     let mount = |text: &&str| {
         let volume = text.trim_end_matches(":ro").to_owned();
-        Mount { path: format!("/{volume}"), volume, read_only: text.ends_with(":ro"), size_mib: Some(100) }
+        Mount {
+            path: format!("/{volume}"),
+            volume,
+            read_only: text.ends_with(":ro"),
+            size_mib: Some(100),
+            ..Mount::default()
+        }
     };
     Attachments { mounts: volumes.iter().map(mount).collect(), ..Attachments::default() }
 }

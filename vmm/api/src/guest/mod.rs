@@ -31,6 +31,7 @@ use crate::streams::StreamMode;
 pub mod frame;
 mod link;
 pub mod secret;
+pub mod stack;
 
 pub use link::{HostTime, LinkRecord, NotALinkRecord};
 
@@ -107,9 +108,12 @@ pub struct GuestConfig {
     /// Disks to mount, besides the root file system.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<MountConfig>,
+    /// All other mounts.
+    #[serde(default, skip_serializing_if = "stack::Stack::is_empty")]
+    pub stack: stack::Stack,
 }
 
-/// A disk with an ext4 file system that the guest mounts.
+/// A volume that the guest mounts: a disk with an ext4 file system, or a virtio-fs device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountConfig {
     /// Serial number of the disk.
@@ -119,6 +123,9 @@ pub struct MountConfig {
     /// Mount it read-only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
+    /// `disk` is the tag of a virtio-fs device.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
 }
 
 /// The root file system: a shared read-only image with the VM's own writable layer on top.

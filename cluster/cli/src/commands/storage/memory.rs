@@ -87,7 +87,7 @@ pub fn check_volumes(vm: &VmView, snapshot: &VmView, all: &[NamedVolume]) -> Res
         mounts.iter().map(option).collect()
     };
     let (name, then) = (&vm.name, options(&snapshot.saved_volumes));
-    if options(&vm.attachments.mounts) != then {
+    if options(&vm.attachments.disks()) != then {
         let then: String = then.into_iter().collect();
         return refused(
             format!("the VM {name:?} had different mounts when the snapshot {:?} was made", snapshot.name),

@@ -49,7 +49,13 @@ pub fn read(service: &mut Service, node: &Node, notes: &mut Notes) -> Result<(),
         parse_volume(&short).map_err(|why| problem(node.line, format!("volumes: {short:?}: {why}")))?;
     if !is_path(&source.from) {
         let (read_only, size_mib) = (source.read_only, source.size_mib);
-        service.attachments.mounts.push(Mount { volume: source.from, path: source.to, read_only, size_mib });
+        service.attachments.mounts.push(Mount {
+            volume: source.from,
+            path: source.to,
+            read_only,
+            size_mib,
+            ..Mount::default()
+        });
         return Ok(());
     }
     if source.from.ends_with("docker.sock") {

@@ -82,7 +82,8 @@ async fn boot(trial: &Trial<'_>, node: &str, placement: &Placement) -> Result<Vm
         ..CreateVolume::new(context::new_id()?, &trial.name)
     };
     let volume = trial.create(client.create_volume(project, &volume)).await?.name;
-    let mount = Mount { volume, path: MOUNT_PATH.into(), read_only: false, size_mib: None };
+    let mount =
+        Mount { volume, path: MOUNT_PATH.into(), read_only: false, size_mib: None, ..Mount::default() };
     request.attachments.mounts.push(mount);
     request.spec.cold = true;
     let vm = trial.start(&request).await?;
