@@ -56,6 +56,9 @@ pub struct ProcessSettings {
     /// How readily the guest's kernel kills these processes when memory runs out, from -1000 to 1000.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oom_score_adj: Option<i32>,
+    /// With the `stdio` mode `recorded`, standard input never ends. Some servers exit at its end.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stdin_open: bool,
 }
 
 /// A resource limit, in the units of setrlimit(2).
@@ -163,6 +166,7 @@ impl ProcessSettings {
             ("sysctls", !self.sysctls.is_empty()),
             ("pids_limit", self.pids_limit.is_some()),
             ("oom_score_adj", self.oom_score_adj.is_some()),
+            ("stdin_open", self.stdin_open),
         ];
         all.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name).collect()
     }

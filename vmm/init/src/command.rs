@@ -8,20 +8,16 @@ use std::path::{Path, PathBuf};
 use std::process;
 
 use blixard_vmm_api::guest::{Command, WorkloadExit};
-use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::stat::{Mode, fchmod};
 use nix::unistd::{Gid, Uid};
 
-use crate::sys;
 use crate::users::{self, Identity};
+use crate::{confine, sys};
 
 /// `PATH` if the environment has none: the value that container engines use.
 pub const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Mode of terminals. Only the owner can read them, but all users can write, for example to `/dev/stderr`.
 pub const TERMINAL_MODE: u32 = 0o622;
-/// Soft and hard limit of open files, as in container engines. Some programs close all descriptors up to the
-/// soft limit, and take long if it is high.
-const OPEN_FILES: (u64, u64) = (1024, 524_288);
 /// Exit code for a program that exists but cannot be executed (POSIX, Shell Command Language, section 2.8.2).
 const NOT_EXECUTABLE: u8 = 126;
 /// Exit code for a program that does not exist (the same section).
@@ -81,7 +77,10 @@ pub fn surrounded(request: &Command, workload: &Command) -> Command {
     env.extend(request.env.iter().map(|(name, value)| (name.clone(), value.clone())));
     let or = |ours: &String, theirs: &String| if ours.is_empty() { theirs.clone() } else { ours.clone() };
     let (cwd, user) = (or(&request.cwd, &workload.cwd), or(&request.user, &workload.user));
-    Command { args: request.args.clone(), env, cwd, user, ..Command::default() }
+    // A copy must set owners and write large files, whatever the workload may do.
+    let is_copy = request.args.first().is_some_and(|name| name == blixard_copy::program::NAME);
+    let process = if is_copy { Box::default() } else { workload.process.clone() };
+    Command { args: request.args.clone(), env, cwd, user, process, ..Command::default() }
 }
 
 /// Opens a pipe for a standard stream. Programs of all users can open it again, for example as `/dev/stdout`.
@@ -99,8 +98,9 @@ pub fn pipe() -> io::Result<(PipeReader, PipeWriter)> {
 /// # Errors
 /// User, directory or program do not exist or cannot be used.
 pub fn prepare(wanted: &Command, options: SpawnOptions) -> Result<(process::Command, Identity), NotStarted> {
-    let identity =
-        users::look_up(Path::new("/"), &wanted.user).map_err(|error| NotStarted::found(error.to_string()))?;
+    let identity = users::look_up(Path::new("/"), &wanted.user)
+        .and_then(|identity| identity.with_groups(Path::new("/"), &wanted.process.group_add))
+        .map_err(|error| NotStarted::found(error.to_string()))?;
     let env = environment(wanted, &identity, options.terminal);
     let cwd = if wanted.cwd.is_empty() { Path::new("/") } else { Path::new(&wanted.cwd) };
     if options.make_directory
@@ -122,13 +122,11 @@ pub fn prepare(wanted: &Command, options: SpawnOptions) -> Result<(process::Comm
     command.arg0(name).args(arguments).current_dir(cwd).env_clear().envs(&env);
     let groups = identity.groups.iter().map(|gid| Gid::from_raw(*gid)).collect();
     let (uid, gid) = (Uid::from_raw(identity.uid), Gid::from_raw(identity.gid));
-    // Lowering a limit is always allowed.
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or(OPEN_FILES);
-    let open_files = (OPEN_FILES.0.min(most), OPEN_FILES.1.min(most));
     if options.is_process_1 {
         sys::mount_own_proc(&mut command);
     }
-    sys::begin_session_as(&mut command, options.terminal.is_some(), open_files, (uid, gid, groups));
+    confine::apply(&mut command, &wanted.process);
+    sys::begin_session_as(&mut command, options.terminal.is_some(), (uid, gid, groups));
     Ok((command, identity))
 }
 
@@ -146,6 +144,9 @@ fn environment(wanted: &Command, identity: &Identity, terminal: Option<&str>) ->
     };
     default("PATH", PATH_DEFAULT);
     default("HOME", &identity.home);
+    if let Ok(name) = nix::unistd::gethostname() {
+        default("HOSTNAME", &name.to_string_lossy());
+    }
     if let Some(terminal) = terminal {
         default("TERM", terminal);
     }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::WorkloadExit;
-use blixard_vmm_api::health::{Health, HealthCheck, HealthState, OUTPUT_MAX};
+use blixard_vmm_api::health::{Health, HealthCheck, HealthState, OUTPUT_MAX, START_INTERVAL_MS_DEFAULT};
 use libc::{POLLHUP, POLLIN};
 
 use crate::children::Children;
@@ -77,8 +77,8 @@ impl Checks {
     ) {
         let mut tracker = HealthTracker::new(check, begin);
         let mut hangs: Option<PipeReader> = None;
-        let interval = Duration::from_millis(check.interval_ms);
         loop {
+            let interval = tracker.pause(check, Instant::now());
             let open = self.changed.wait_timeout_while(self.lock(), interval, |closed| !*closed);
             if *ignore_poison(open).0 {
                 return;
@@ -261,6 +261,16 @@ impl HealthTracker {
         Self { state: HealthState::Starting, failures: 0, retries: check.retries, counts_from }
     }
 
+    /// The pause before the next check. As in Docker, a check runs at the end of the start period.
+    fn pause(&self, check: &HealthCheck, now: Instant) -> Duration {
+        let left = self.counts_from.saturating_duration_since(now);
+        if self.state != HealthState::Starting || left.is_zero() {
+            return Duration::from_millis(check.interval_ms);
+        }
+        let usual = START_INTERVAL_MS_DEFAULT.min(check.interval_ms);
+        Duration::from_millis(check.start_interval_ms.unwrap_or(usual)).min(left)
+    }
+
     /// Takes the result of a check that started at `begun`. Returns the state if it has changed.
     fn record(&mut self, success: bool, begun: Instant) -> Option<HealthState> {
         let before = self.state;
@@ -331,6 +341,18 @@ mod tests {
         assert_eq!(states(1, 100, &[(10, false), (99, false)]), []);
         assert_eq!(states(1, 100, &[(10, false), (100, false)]), [Unhealthy]);
         assert_eq!(states(1, 100, &[(10, true), (20, false)]), [Healthy, Unhealthy]);
+    }
+
+    #[test]
+    fn the_start_interval_applies_until_the_first_success_or_the_end_of_the_start_period() {
+        let (begin, seconds) = (Instant::now(), Duration::from_secs);
+        let usual = HealthCheck { interval_ms: 3_600_000, start_period_ms: 60_000, ..check("true") };
+        let own = HealthCheck { start_interval_ms: Some(2000), ..usual.clone() };
+        let mut tracker = HealthTracker::new(&usual, begin);
+        assert_eq!([0, 57, 60].map(|at| tracker.pause(&usual, begin + seconds(at)).as_secs()), [5, 3, 3600]);
+        assert_eq!(tracker.pause(&own, begin), seconds(2));
+        tracker.record(true, begin);
+        assert_eq!(tracker.pause(&own, begin), seconds(3600));
     }
 
     #[test]

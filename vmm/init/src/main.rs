@@ -5,7 +5,8 @@
 //! * [`modules`], [`root`], [`volumes`] with [`copy`], [`devices`]: kernel modules, disks, mounts
 //! * [`mounts`], [`grow`]: further disks; file systems that grow with their disks
 //! * [`modprobe`]: modules that programs need later
-//! * [`settings`]: kernel settings
+//! * [`settings`]: kernel settings; [`conventions`]: files that containers have
+//! * [`process`], [`confine`]: sysctls, limits and capabilities of the workload
 //! * [`names`], [`network`] over [`netlink`]: host name, addresses, routes
 //! * [`cloud_init`]: data for cloud-init
 //! * [`link`] over [`vsock`]: messages between guest and host; [`identity`]: the new identity of a restored
@@ -22,8 +23,10 @@ mod clock;
 mod cloud_init;
 mod cmdline;
 mod command;
+mod confine;
 mod console;
 mod console_mask;
+mod conventions;
 mod copy;
 mod devices;
 mod exec;
@@ -40,6 +43,7 @@ mod namespace;
 mod netlink;
 mod network;
 mod power;
+mod process;
 mod root;
 mod secrets;
 mod settings;
@@ -115,6 +119,8 @@ enum Problem {
     Mounts(#[from] mounts::MountError),
     #[error("network")]
     Network(#[from] network::NetworkError),
+    #[error(transparent)]
+    Process(#[from] process::ProcessError),
     #[error("workload")]
     Workload(#[from] NotStarted),
 }
@@ -198,6 +204,8 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     root::mount_kernel(|minor| console::line(&console::chain(minor)))?;
     // If the kernel refuses it, the lower limit stays.
     let _lower = setrlimit(Resource::RLIMIT_NOFILE, OPEN_FILES, OPEN_FILES);
+    // The kernel derives this limit from the memory. Containers have none, and all programs inherit it.
+    let _lower = setrlimit(Resource::RLIMIT_NPROC, libc::RLIM_INFINITY, libc::RLIM_INFINITY);
     let (send, events) = mpsc::channel();
     signals.pass_on(send.clone()).map_err(Problem::Thread)?;
     load_modules(guest, &send)?;
@@ -218,6 +226,9 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
         guest.volume = root::enter(root, folders, &mut disks)?;
     }
     root::make_folders()?;
+    if let Some(workload) = &config.workload {
+        conventions::add(workload);
+    }
     if !config.mounts.is_empty() {
         guest.mounted = mounts::mount_all(&config.mounts, &mut disks)?;
         if let Some(link) = &guest.link {
@@ -236,6 +247,9 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     let configures = !cloud_init::configures_nics(&config, Path::new("/"));
     let nics = Nics::set_up(&config.nics, configures, &announcements)?;
     guest.identity.set(config.clone(), nics);
+    if let Some(workload) = &config.workload {
+        process::set_up(&workload.process)?;
+    }
     let growing = guest.volume.iter().chain(&guest.mounted).map(root::Volume::growing);
     let growing = growing.collect::<io::Result<Vec<_>>>();
     if let Err(error) = growing.and_then(|disks| grow::follow(disks, announcements)) {
@@ -271,6 +285,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     if awaits_secrets && !executor.secrets.wait(&mut config, &events, &send)? {
         return Ok(());
     }
+    executor.pass_signals(send.clone());
     let _trial_memory = is_template.then(template::simulate_workload);
     let workload = match &config.workload {
         Some(command) => {
@@ -338,7 +353,13 @@ fn start(
         Arc::new(move || executor.secrets.index())
     });
     let opened = Streams::open(mode, streams::PATIENCE, secrets, || vsock::connect_to(OUTPUT_PORT));
-    let (streams, theirs) = opened.map_err(Problem::Thread)?;
+    let (streams, mut theirs) = opened.map_err(Problem::Thread)?;
+    if command.process.stdin_open && mode == StreamMode::Recorded {
+        let (input, writer) = command::pipe().map_err(Problem::Thread)?;
+        // The pipe stays open as long as the guest runs.
+        std::mem::forget(writer);
+        theirs.stdin = input.into();
+    }
     let streams = guest.streams.get_or_init(|| streams);
     let started = Workload::start(children, command, Some(theirs), send);
     Ok(started.inspect_err(|refusal| streams.refuse(&format!("{refusal}\n"), refusal.exit()))?)

@@ -159,7 +159,10 @@ pub fn mount_kernel(minor: impl Fn(&RootError)) -> Result<(), RootError> {
     if let Err(error) = groups {
         minor(&error);
     }
+    // Small kernels have no message queues.
+    let _unsupported = mount_on("mqueue", "mqueue", "/dev/mqueue", safe | MsFlags::MS_NODEV, "");
     for (name, target) in [
+        ("core", "/proc/kcore"),
         ("fd", "/proc/self/fd"),
         ("stdin", "/proc/self/fd/0"),
         ("stdout", "/proc/self/fd/1"),

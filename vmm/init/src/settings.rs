@@ -6,6 +6,9 @@ use std::path::Path;
 /// Any user may listen on low ports and send pings. Path below `/proc/sys` and value.
 const SETTINGS: [(&str, &str); 2] =
     [("net/ipv4/ip_unprivileged_port_start", "0"), ("net/ipv4/ping_group_range", "0 2147483647")];
+/// The values of usual hosts, which containers inherit. Search engines refuse to start with the kernel's
+/// default of mappings, and its default of open files is small in a VM with little memory.
+const OF_HOSTS: [(&str, &str); 2] = [("vm/max_map_count", "1048576"), ("fs/file-max", "9223372036854775807")];
 /// Proactive compaction wakes an idle guest twice a second, which is most of its processor time. Without it,
 /// the kernel still compacts memory when an allocation needs that.
 const COMPACTION: (&str, &str) = ("vm/compaction_proactiveness", "0");
@@ -19,9 +22,9 @@ pub fn make(proc: &Path) -> Vec<String> {
     let cmdline = std::fs::read_to_string(proc.join("cmdline")).unwrap_or_default();
     let configures_watchdog = cmdline.contains("watchdog") || cmdline.contains("softlockup");
     let for_idling = [&COMPACTION].into_iter().chain((!configures_watchdog).then_some(&WATCHDOG));
-    // Whether these two exist depends on the kernel's version and configuration.
-    let for_idling = for_idling.filter(|(name, _)| proc.join("sys").join(name).exists());
-    let wanted = SETTINGS.iter().chain(for_idling).filter(|(name, _)| !is_given(&cmdline, name));
+    // Whether these exist depends on the kernel's version and configuration.
+    let optional = for_idling.chain(&OF_HOSTS).filter(|(name, _)| proc.join("sys").join(name).exists());
+    let wanted = SETTINGS.iter().chain(optional).filter(|(name, _)| !is_given(&cmdline, name));
     let make = |(name, value): &(&str, &str)| -> io::Result<()> {
         std::fs::write(proc.join("sys").join(name), value)
     };

@@ -1,5 +1,5 @@
 //! System calls without a safe wrapper: reaping with any signal number, terminals, and what a child does
-//! before it executes its program. All `unsafe` code of this crate is here.
+//! before it executes its program. Only [`crate::confine`] has further `unsafe` code.
 
 use std::ffi::CStr;
 use std::io;
@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use blixard_vmm_api::guest::WorkloadExit;
 use nix::mount::{MsFlags, mount};
-use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{self, SigHandler, SigSet, Signal};
 use nix::unistd::{Gid, Uid};
 
@@ -214,15 +213,9 @@ pub fn mount_own_proc(command: &mut Command) {
 }
 
 /// Makes the child of `command` the leader of a new session, with its standard input as controlling terminal
-/// if `terminal` is set, limits its open files (soft, hard), and then switches it from root to this user. No
-/// signal is blocked, and all get their default action: an ignored signal would stay ignored over fork and
-/// exec, and Ctrl-C would do nothing.
-pub fn begin_session_as(
-    command: &mut Command,
-    terminal: bool,
-    open_files: (u64, u64),
-    (uid, gid, groups): (Uid, Gid, Vec<Gid>),
-) {
+/// if `terminal` is set, and then switches it from root to this user. No signal is blocked, and all get their
+/// default action: an ignored signal would stay ignored over fork and exec, and Ctrl-C would do nothing.
+pub fn begin_session_as(command: &mut Command, terminal: bool, (uid, gid, groups): (Uid, Gid, Vec<Gid>)) {
     let steps = move || {
         nix::unistd::setsid()?;
         for signal in Signal::iterator().filter(|s| !matches!(s, Signal::SIGKILL | Signal::SIGSTOP)) {
@@ -237,7 +230,6 @@ pub fn begin_session_as(
                 return Err(io::Error::last_os_error());
             }
         }
-        setrlimit(Resource::RLIMIT_NOFILE, open_files.0, open_files.1)?;
         // An ordinary user (in tests) cannot set groups, and has no privileges to drop.
         if nix::unistd::geteuid().is_root() {
             nix::unistd::setgroups(&groups)?;
@@ -247,7 +239,7 @@ pub fn begin_session_as(
         Ok(())
     };
     // SAFETY: between fork and exec the closure makes system calls only (setsid, sigaction, sigprocmask,
-    // ioctl, setrlimit, geteuid, setgroups, setgid, setuid): it takes no lock and allocates nothing.
+    // ioctl, geteuid, setgroups, setgid, setuid): it takes no lock and allocates nothing.
     // `groups` was allocated before the fork and is only read.
     unsafe { command.pre_exec(steps) };
 }

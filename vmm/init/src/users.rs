@@ -22,6 +22,22 @@ pub struct Identity {
     pub home: String,
 }
 
+impl Identity {
+    /// Adds groups by name or number. Names are looked up below `root`.
+    ///
+    /// # Errors
+    /// A group does not exist.
+    pub fn with_groups(mut self, root: &Path, names: &[String]) -> Result<Self, UserError> {
+        let known = if names.is_empty() { String::new() } else { read(&root.join("etc/group")) };
+        for name in names {
+            self.groups.push(group_id(&known, name)?);
+        }
+        self.groups.sort_unstable();
+        self.groups.dedup();
+        Ok(self)
+    }
+}
+
 /// A user or group that cannot be found.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UserError {
@@ -71,10 +87,7 @@ fn identity(spec: &str, passwd: &str, group: &str) -> Result<Identity, UserError
     let own_group = entry.as_ref().map_or(0, |e| e.gid);
     let mut groups = vec![];
     let gid = match wanted_group {
-        Some(name) => {
-            let found = group_entries(group).find(|g| g.name == name).map(|g| g.gid);
-            found.or_else(|| number(name)).ok_or_else(|| UserError::NoGroup(name.into()))?
-        }
+        Some(name) => group_id(group, name)?,
         None => {
             let name = entry.as_ref().map_or("", |e| e.name);
             groups.extend(group_entries(group).filter(|g| g.has(name)).map(|g| g.gid));
@@ -87,6 +100,11 @@ fn identity(spec: &str, passwd: &str, group: &str) -> Result<Identity, UserError
     groups.truncate(GROUPS_MAX);
     let home = entry.map(|e| e.home).filter(|h| h.starts_with('/')).unwrap_or("/").to_owned();
     Ok(Identity { uid, gid, groups, home })
+}
+
+fn group_id(group: &str, name: &str) -> Result<u32, UserError> {
+    let found = group_entries(group).find(|g| g.name == name).map(|g| g.gid);
+    found.or_else(|| number(name)).ok_or_else(|| UserError::NoGroup(name.into()))
 }
 
 struct PasswdEntry<'a> {

@@ -1,7 +1,7 @@
 //! Exec streams: one connection, one command and one thread each. This file accepts streams and limits their
 //! number; [`wire`] moves frames, [`stream`] runs a command, [`input`] is its standard input. Instead of a
 //! command, a stream can follow the workload ([`crate::streams`]), let it begin ([`crate::files`]), bring
-//! its secrets ([`crate::secrets`]) or replace `/etc/resolv.conf`.
+//! its secrets ([`crate::secrets`]), send it a signal or replace `/etc/resolv.conf`.
 
 pub mod input;
 mod stream;
@@ -11,6 +11,7 @@ pub mod wire;
 
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+use std::sync::mpsc::Sender;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,7 @@ use blixard_vmm_api::guest::frame::Frame;
 use crate::children::Children;
 use crate::secrets::Secrets;
 use crate::streams::Streams;
+use crate::workload::Event;
 use wire::Wire;
 
 /// Maximum number of commands at once.
@@ -40,6 +42,8 @@ pub struct Executor {
     streams: OnceLock<Arc<Streams>>,
     /// The top folders of the writable named volumes.
     volumes: OnceLock<Vec<PathBuf>>,
+    /// Takes the signals for the workload, once it starts.
+    signals: OnceLock<Sender<Event>>,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -73,6 +77,7 @@ impl Executor {
             secrets,
             streams,
             volumes: OnceLock::new(),
+            signals: OnceLock::new(),
             state: Mutex::default(),
             changed: Condvar::new(),
         })
@@ -86,6 +91,16 @@ impl Executor {
     /// Names the top folders of the volumes whose journals a flush empties.
     pub fn set_volumes(&self, tops: Vec<PathBuf>) {
         let _mounted_once = self.volumes.set(tops);
+    }
+
+    /// Lets clients send signals to the workload.
+    pub fn pass_signals(&self, send: Sender<Event>) {
+        let _only_one_workload = self.signals.set(send);
+    }
+
+    /// Returns false if there is no workload.
+    fn signal(&self, number: u8) -> bool {
+        self.signals.get().is_some_and(|send| send.send(Event::Signal(number.into())).is_ok())
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

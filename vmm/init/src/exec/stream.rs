@@ -78,6 +78,8 @@ fn serve(executor: &Executor, wire: &mut Wire) -> Result<(), WireError> {
             executor.begin(read_only);
             Frame::Exit(WorkloadExit::Code(0))
         }
+        Ok(First::Signal(number)) if executor.signal(number) => Frame::Exit(WorkloadExit::Code(0)),
+        Ok(First::Signal(_)) => Frame::Refused("the workload does not run".into()),
         Ok(First::Flush) => {
             nix::unistd::sync();
             for top in executor.volumes.get().into_iter().flatten() {
@@ -112,6 +114,7 @@ fn admit(executor: &Executor, first: First) -> Result<First, String> {
     let limit = match &first {
         // The workload may wait for these files too.
         First::Run(request) if !is_copy(&request.command) => ADMISSION_LIMITS.0,
+        First::Signal(_) => ADMISSION_LIMITS.0,
         First::Follow { .. } => ADMISSION_LIMITS.1,
         _ => return Ok(first),
     };
@@ -134,6 +137,8 @@ enum First {
     Secrets(Vec<Secret>),
     /// Write everything to the disks.
     Flush,
+    /// Send this signal to the workload.
+    Signal(u8),
     /// Follow the workload, of whose output the host has `from` bytes.
     Follow { from: u64, stdin: bool },
 }
@@ -158,6 +163,7 @@ fn first_frame(wire: &mut Wire) -> Result<Result<First, String>, WireError> {
             }
             Ok(Some(Frame::ResolvConf(text))) => return Ok(Ok(First::ResolvConf(text))),
             Ok(Some(Frame::Begin(read_only))) => return Ok(Ok(First::Begin(read_only))),
+            Ok(Some(Frame::Signal(number))) => return Ok(Ok(First::Signal(number))),
             Ok(Some(Frame::Flush)) => return Ok(Ok(First::Flush)),
             Ok(Some(Frame::Attach { from, stdin })) => return Ok(Ok(First::Follow { from, stdin })),
             Ok(Some(_)) => return Ok(Err("the first frame must be the request".into())),
