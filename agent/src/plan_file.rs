@@ -11,6 +11,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use blixard_agent_api::plan::{DomainsPlan, NicPlan};
 use blixard_agent_api::{
     BlobRef, Epoch, Generation, HostPlan, LimitsPlan, MountPlan, NamedVolumePlan, Run, SavedPlan, VmPlan,
 };
@@ -81,6 +82,8 @@ struct NewerVmFields {
     hostname: String,
     hosts: BTreeMap<String, IpAddr>,
     ipv4_names_only: bool,
+    more_nics: Vec<NicPlan>,
+    domains: Option<Box<DomainsPlan>>,
     mounts: Vec<MountPlan>,
     stack: Stack,
     ports: Vec<PortSpec>,
@@ -94,6 +97,8 @@ impl NewerVmFields {
             hostname: plan.hostname.clone(),
             hosts: plan.hosts.clone(),
             ipv4_names_only: plan.ipv4_names_only,
+            more_nics: plan.more_nics.clone(),
+            domains: plan.domains.clone(),
             mounts: plan.mounts.clone(),
             stack: plan.stack.clone(),
             ports: plan.nic.as_ref().map(|nic| nic.spec.ports.clone()).unwrap_or_default(),
@@ -109,6 +114,7 @@ impl NewerVmFields {
         plan.hosts = self.hosts;
         plan.stack = self.stack;
         plan.ipv4_names_only = self.ipv4_names_only;
+        plan.domains = self.domains;
         // If `plan.json` lets the VM run, it is from an older agent, and the VM had neither volumes nor
         // limits any more.
         if plan.run != Run::Running {
@@ -120,6 +126,7 @@ impl NewerVmFields {
         plan.replace_grace_ms = self.replace_grace_ms;
         if let Some(nic) = &mut plan.nic {
             nic.spec.ports = self.ports;
+            plan.more_nics = self.more_nics;
         }
     }
 }
@@ -208,6 +215,8 @@ pub fn store(
             hostname: String::new(),
             hosts: BTreeMap::new(),
             ipv4_names_only: false,
+            more_nics: vec![],
+            domains: None,
             stack: Default::default(),
             mounts: vec![],
             replace_grace_ms: None,

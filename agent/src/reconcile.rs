@@ -162,8 +162,10 @@ fn work(host: &Host, vm: VmId) {
 fn no_network(host: &Host, vm: VmId) -> Failure {
     let core = host.core();
     let waits_since = core.vms.get(&vm).and_then(|entry| Some(entry.failing.as_ref()?.since));
-    let last =
-        core.planned.get(&vm).and_then(|plan| core.network_failures.get(&plan.nic.as_ref()?.spec.network));
+    let last = core
+        .planned
+        .get(&vm)
+        .and_then(|plan| plan.nics().find_map(|nic| core.network_failures.get(&nic.spec.network)));
     match last {
         // A refusal from before this start does not count, because the host may have been repaired since.
         Some((begun, failure))
@@ -281,7 +283,7 @@ fn check_networks(host: &Host) -> Result<(), String> {
     let there: BTreeSet<NicId> = inventory.nics.iter().map(|(id, _)| id.clone()).collect();
     let whole = there.iter().filter(|id| !inventory.damaged.contains(id)).cloned().collect();
     let (ours, lost) = nics(host, &whole);
-    for id in there.difference(&ours) {
+    for id in there.iter().filter(|id| !ours.contains(&id.sibling(0))) {
         tracing::info!(nic = %id, "removing a nic that belongs to no VM");
         note(host.netd.remove_nic(id));
     }
@@ -300,7 +302,7 @@ fn check_networks(host: &Host) -> Result<(), String> {
 
 /// Whether netd has no network or nic that is about to be removed.
 fn is_all_planned(inventory: &Inventory, plan: &HostPlan) -> bool {
-    let nics: BTreeSet<&NicId> = plan.vms.iter().filter_map(|vm| Some(&vm.nic.as_ref()?.spec.id)).collect();
+    let nics: BTreeSet<&NicId> = plan.vms.iter().flat_map(VmPlan::nics).map(|nic| &nic.spec.id).collect();
     inventory.nics.iter().all(|(id, _)| nics.contains(id))
         && inventory.networks.iter().all(|name| plan.networks.iter().any(|network| network.name == *name))
 }
@@ -322,7 +324,7 @@ fn network_checked(host: &Host, network: &NetworkSpec, failure: Option<(Instant,
         core.network_failures.remove(&network.name);
         core.networks.insert(network.name.clone(), network.clone());
     }
-    let on_it = |plan: &VmPlan| plan.nic.as_ref().is_some_and(|nic| nic.spec.network == network.name);
+    let on_it = |plan: &VmPlan| plan.nics().any(|nic| nic.spec.network == network.name);
     let waiting: Vec<VmId> = core.planned.iter().filter(|(_, plan)| on_it(plan)).map(|(vm, _)| *vm).collect();
     for vm in waiting {
         if let Some(failing) = core.vms.get_mut(&vm).and_then(|entry| entry.failing.as_mut()) {
@@ -341,17 +343,18 @@ fn nic_ready(host: &Host, spec: &NicSpec) {
     republished.retain(|vm| differs(vm).unwrap_or(false));
 }
 
-/// Returns the nics of all VMs on this host, and those of running VMs that are missing from `whole` or have
-/// other ports now.
+/// Returns the first nic of each VM on this host, and the nics of running VMs that are missing from `whole`
+/// or have other ports now.
 fn nics(host: &Host, whole: &BTreeSet<NicId>) -> (BTreeSet<NicId>, Vec<NicSpec>) {
     let core = host.core();
     let ours = core.vms.keys().map(|vm| NicId::new(*vm, 0)).collect();
     let running = core.vms.iter().filter(|(_, v)| v.vmm.is_running()).map(|(vm, _)| vm);
-    let lost = running.filter_map(|vm| {
-        let spec = &core.planned.get(vm)?.nic.as_ref()?.spec;
-        (core.republished.contains(vm) || !whole.contains(&spec.id)).then(|| spec.clone())
-    });
-    (ours, lost.collect())
+    let mut lost = Vec::new();
+    for plan in running.filter_map(|vm| core.planned.get(vm)) {
+        let is_lost = |spec: &&NicSpec| core.republished.contains(&plan.vm) || !whole.contains(&spec.id);
+        lost.extend(plan.nics().map(|nic| &nic.spec).filter(is_lost).cloned());
+    }
+    (ours, lost)
 }
 
 #[cfg(test)]

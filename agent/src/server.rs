@@ -258,12 +258,13 @@ impl Server {
                 let _permit = self.permit(vm)?;
                 let mut samples = vmm_stats::read(&host.config.sockets_of(vm))
                     .map_err(|error| refused(ProblemKind::Host, sentence(&error)))?;
-                let nic =
-                    host.core().planned.get(&vm).and_then(|plan| Some(plan.nic.as_ref()?.spec.id.clone()));
-                if let Some(nic) = nic.filter(|_| vmm_stats::is_kernel_served(&samples))
-                    && let Ok(traffic) = host.netd.traffic(&nic)
-                {
-                    vmm_stats::set_traffic(&mut samples, &traffic);
+                let plan = host.core().planned.get(&vm).cloned();
+                for (index, nic) in plan.iter().flat_map(|plan| plan.nics()).enumerate() {
+                    if vmm_stats::is_kernel_served(&samples)
+                        && let Ok(traffic) = host.netd.traffic(&nic.spec.id)
+                    {
+                        vmm_stats::set_traffic(&mut samples, index, &traffic);
+                    }
                 }
                 Ok((Reply::Metrics(samples), None))
             }
@@ -511,11 +512,14 @@ fn check_project(project: &str) -> Result<(), String> {
 fn check_vm(vm: &VmPlan, networks: &BTreeSet<&str>) -> Result<(), String> {
     check_project(&vm.project)?;
     check_size(vm.volume.size_bytes).map_err(|problem| format!("volume.{problem}"))?;
-    if let Some(nic) = &vm.nic {
+    if vm.nic.is_none() && !vm.more_nics.is_empty() {
+        return Err("more_nics: the VM has no first nic".into());
+    }
+    for (index, nic) in (0..=u8::MAX).zip(vm.nics()) {
         if !networks.contains(nic.spec.network.as_str()) {
             return Err(format!("nic.spec.network: the plan has no network {:?}", nic.spec.network));
         }
-        if nic.spec.id != NicId::new(vm.vm, 0) {
+        if nic.spec.id != NicId::new(vm.vm, index) {
             return Err("nic.spec.id: not the id of this VM's nic".into());
         }
     }

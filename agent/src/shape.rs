@@ -21,8 +21,8 @@ pub struct Shape {
     pub memory_mib: u32,
     /// For each disk, in the order of the bus: whether it is read-only.
     pub disks: Vec<bool>,
-    /// There is a nic.
-    pub nic: bool,
+    /// Number of nics.
+    pub nics: usize,
 }
 
 impl Shape {
@@ -40,7 +40,7 @@ impl Shape {
             vcpus: plan.vcpus,
             memory_mib: plan.memory_mib,
             disks: image.chain(volumes).chain(modules).collect(),
-            nic: plan.nic.is_some(),
+            nics: plan.nics().count(),
         })
     }
 

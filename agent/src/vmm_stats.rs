@@ -43,17 +43,18 @@ pub fn read(sockets: &Path) -> Result<Vec<Sample>, CallError> {
     }
 }
 
-/// The VMM's name for the nic that the agent gives it.
+/// The VMM's name for the first nic that the agent gives it.
 const NIC: &str = "net.nic0";
 
-/// Whether the kernel passes the frames of the nic, so that the VMM counts none.
+/// Whether the kernel passes the frames of the nics, so that the VMM counts none.
 pub fn is_kernel_served(samples: &[Sample]) -> bool {
     samples.iter().any(|s| s.device == NIC && s.name == "kernel_served" && s.value == Value::Count(1))
 }
 
-/// Sets the nic's counters to what the host counted at the TAP, because the VMM has not counted these frames.
-pub fn set_traffic(samples: &mut [Sample], traffic: &Traffic) {
-    for sample in samples.iter_mut().filter(|sample| sample.device == NIC && sample.queue.is_none()) {
+/// Sets a nic's counters to what the host counted at the TAP, because the VMM has not counted these frames.
+pub fn set_traffic(samples: &mut [Sample], index: usize, traffic: &Traffic) {
+    let device = format!("net.nic{index}");
+    for sample in samples.iter_mut().filter(|sample| sample.device == device && sample.queue.is_none()) {
         let count = match sample.name.as_str() {
             "received_frames" => traffic.received_frames,
             "received_bytes" => traffic.received_bytes,
@@ -156,7 +157,7 @@ mod tests {
         samples[4] = count("kernel_served", 1);
         assert!(is_kernel_served(&samples));
         let traffic = Traffic { received_bytes: 1, sent_frames: 2, ..Traffic::default() };
-        set_traffic(&mut samples, &traffic);
+        set_traffic(&mut samples, 0, &traffic);
         let counts: Vec<_> = samples.iter().map(|sample| sample.value.clone()).collect();
         assert_eq!(counts, [1, 2, 3, 4, 1].map(Value::Count));
     }

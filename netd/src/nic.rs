@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 
 use blixard_netd_api::spec::{bridge_name, validate_network_name};
 use blixard_netd_api::{NicId, NicSpec, Protocol, Subnet, Traffic, listening};
-use blixard_vmm_api::config::MacAddr;
+use blixard_vmm_api::config::{MacAddr, NICS_MAX};
 
 use crate::error::ChangeError;
 use crate::firewall::{Firewall, NicRules, Ports, link_local};
@@ -73,18 +73,31 @@ impl Node {
         if result.is_err() && known.is_none() {
             // Return the original error. What cannot be undone now is removed by the next request about this
             // nic.
-            if let Err(error) = self.remove_nic(&spec.id) {
+            if let Err(error) = self.remove_one_nic(&spec.id) {
                 tracing::warn!(nic = %spec.id, %error, "cannot remove a nic that was only partly created");
             }
         }
         result.map(|()| tap.filter(|_| open))
     }
 
-    /// Removes a nic, even if its TAP is open.
+    /// Removes a nic, even if its TAP is open. The first nic of a VM takes the others with it, because the
+    /// agent does not record how many a VM had.
     ///
     /// # Errors
     /// The kernel's error.
     pub fn remove_nic(&self, id: &NicId) -> Result<(), ChangeError> {
+        if *id == id.sibling(0) {
+            for other in (1..).take(NICS_MAX - 1).map(|index| id.sibling(index)) {
+                let is_known = self.nics.borrow().contains_key(&other);
+                if is_known || self.known_tap(&other)?.is_some() {
+                    self.remove_one_nic(&other)?;
+                }
+            }
+        }
+        self.remove_one_nic(id)
+    }
+
+    fn remove_one_nic(&self, id: &NicId) -> Result<(), ChangeError> {
         let link = self.known_tap(id)?;
         // This must come first: after an interruption, the agent repeats the request only while the TAP
         // exists.

@@ -131,7 +131,7 @@ fn is_zero(number: &u64) -> bool {
 pub struct VmPlan {
     /// Identity.
     pub vm: VmId,
-    /// Name for people and host name of the guest, 1 to 63 letters, digits and hyphens.
+    /// Name for people and host name of the guest.
     pub name: String,
     /// Its project; empty if the node does not send it. The agent stores it with the VM's disk, and a VM of
     /// another project with the same identity does not get that disk.
@@ -163,9 +163,15 @@ pub struct VmPlan {
     pub image_fs: String,
     /// The VM's own writable layer.
     pub volume: VolumePlan,
-    /// Its nic, if any.
+    /// Its first nic, if any. Only this one has published ports.
     #[serde(default)]
     pub nic: Option<NicPlan>,
+    /// Its nics in further networks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_nics: Vec<NicPlan>,
+    /// Domain and resolver settings of the guest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domains: Option<Box<DomainsPlan>>,
     /// Name servers for the guest, at most 3.
     #[serde(default)]
     pub resolvers: Vec<IpAddr>,
@@ -223,7 +229,7 @@ pub struct LimitsPlan {
     /// Reads and writes per second of each disk, together.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_iops: Option<u64>,
-    /// Bytes per second of the nic, in each direction.
+    /// Bytes per second of each nic, in each direction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nic_bps: Option<u64>,
 }
@@ -242,6 +248,11 @@ impl VmPlan {
         !self.mounts.is_empty() || !self.limits.is_default()
     }
 
+    /// All its nics, in the order of the bus.
+    pub fn nics(&self) -> impl Iterator<Item = &NicPlan> {
+        self.nic.iter().chain(&self.more_nics)
+    }
+
     /// The content that the VM needs.
     pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {
         [self.kernel, self.initramfs, self.image].into_iter().chain(self.module_image)
@@ -249,7 +260,7 @@ impl VmPlan {
 }
 
 /// Where a fork comes from. Its volume is a copy of the parent's, from the same moment as the memory.
-/// Processors, memory, image and the presence of a nic are the same as the parent's.
+/// Processors, memory, image and the number of nics are the same as the parent's.
 ///
 /// A VM can also go back to a suspended fork of itself, with memory and disk: plan it in a newer placement
 /// (`epoch`) with a new start, `has_volume` false, and the `fork` of the suspended VM. That VM stays as it
@@ -386,6 +397,16 @@ pub struct MountPlan {
     /// the guest can replay the journal. Only for agents with `has_keep`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
+}
+
+/// Domain and resolver settings that a user has given a guest.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DomainsPlan {
+    /// Domain of the host name, or empty.
+    pub domainname: String,
+    /// What replaces [`HostPlan::name_options`].
+    pub name_options: NameOptions,
 }
 
 /// A nic and its configuration in the guest.

@@ -115,8 +115,10 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         volumes,
         module_image,
         // The TAP is used up: after a failed attempt the nic is opened again.
-        tap: host.change(vm, |entry| entry.tap.take()),
-        vhost: (launch::can_use_vhost(&plan) && !host.config.no_vhost_net).then(launch::vhost_net).flatten(),
+        taps: host.change(vm, |entry| std::mem::take(&mut entry.taps)),
+        vhost: (launch::can_use_vhost(&plan) && !host.config.no_vhost_net)
+            .then(|| plan.nics().map(|_| launch::vhost_net()).collect::<Option<Vec<_>>>())
+            .flatten(),
         mtu: mtu(host, &plan),
         name_options: name_options(host),
     };

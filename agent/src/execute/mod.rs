@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use blixard_agent_api::report::StepTime;
 use blixard_agent_api::{Run, Start, VmPlan};
-use blixard_netd_api::{NetdError, NicId, ProblemKind};
+use blixard_netd_api::{NetdError, NicId, NicSpec, ProblemKind};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::Request;
 
@@ -276,26 +276,32 @@ fn make_folders(host: &Host, vm: VmId) -> Result<(), Failure> {
 
 fn open_nic(host: &Host, vm: VmId) -> Result<(), Failure> {
     let plan = plan(host, vm)?;
-    let Some(nic) = &plan.nic else { return Ok(()) };
+    if plan.nic.is_none() {
+        return Ok(());
+    }
     // Record the nic before it can exist, so that a later removal looks for it.
     let noted = host.core().vms.get(&vm).is_some_and(|v| v.recorded.as_ref().is_some_and(|k| k.nic));
     if !noted {
         host.record(Record::Nic { vm, exists: true })?;
     }
     host.change(vm, |entry| entry.observed.nic = true);
-    let tap = host.netd.open_nic(&nic.spec).map_err(|error| {
+    let taps = plan.nics().map(|nic| open_tap(host, &nic.spec)).collect::<Result<Vec<_>, _>>()?;
+    host.change(vm, |entry| entry.taps = taps);
+    Ok(())
+}
+
+fn open_tap(host: &Host, nic: &NicSpec) -> Result<std::os::fd::OwnedFd, Failure> {
+    host.netd.open_nic(nic).map_err(|error| {
         if let NetdError::Refused(problem) = &error {
             if problem.kind == ProblemKind::NoNetwork {
-                lost_network(host, &nic.spec.network);
+                lost_network(host, &nic.network);
             }
             if matches!(problem.kind, ProblemKind::Full | ProblemKind::PortTaken) {
                 return Failure::refused_by_host(sentence(&error));
             }
         }
         Failure::of(&error)
-    })?;
-    host.change(vm, |entry| entry.tap = Some(tap));
-    Ok(())
+    })
 }
 
 fn lost_network(host: &Host, name: &str) {
@@ -322,7 +328,7 @@ fn make_cgroup(host: &Host, vm: VmId) -> Result<(), Failure> {
 /// The largest packet of a VM: that of its network, or of the host's way to the outside if that is smaller.
 fn mtu(host: &Host, plan: &VmPlan) -> u16 {
     let core = host.core();
-    let network = plan.nic.as_ref().and_then(|nic| core.networks.get(&nic.spec.network));
+    let network = plan.nics().filter_map(|nic| core.networks.get(&nic.spec.network)).max_by_key(|it| it.nat);
     let Some(network) = network else { return 1500 };
     let path = core.path_mtu.filter(|_| network.nat).and_then(|mtu| u16::try_from(mtu).ok());
     // IPv6 needs 1280 (RFC 8200 section 5).
@@ -401,7 +407,7 @@ fn ask_to_stop(host: &Host, vm: VmId) -> Result<(), Failure> {
 
 fn remove_nic(host: &Host, vm: VmId) -> Result<(), Failure> {
     // Close the TAP too: it does not work without its nic.
-    drop(host.change(vm, |entry| entry.tap.take()));
+    drop(host.change(vm, |entry| std::mem::take(&mut entry.taps)));
     host.netd.remove_nic(&NicId::new(vm, 0)).map_err(|e| Failure::temporary(&e))?;
     let recorded = host.core().vms.get(&vm).is_some_and(|v| v.recorded.is_some());
     if recorded {

@@ -140,8 +140,7 @@ impl Core {
         let plan = self.planned.get(&vm).filter(|_| !self.is_displaced(vm));
         let open = self.closes_at.is_none();
         let desired = plan.map(|plan| Desired::of(plan)).map(|d| Desired { run: d.run && open, ..d });
-        let network =
-            plan.and_then(|p| p.nic.as_ref()).is_none_or(|n| self.networks.contains_key(&n.spec.network));
+        let network = plan.is_none_or(|p| p.nics().all(|n| self.networks.contains_key(&n.spec.network)));
         let Some(entry) = self.vms.get(&vm) else {
             return (desired, Observed::default());
         };
@@ -160,7 +159,7 @@ impl Core {
             stop: entry.stop_progress(Instant::now()),
             // A VMM that has ended did run, even if the ledger could not store its process.
             launch_over: rebooted || launches_once || matches!(entry.vmm, VmmState::Exited(_)),
-            tap: entry.tap.is_some(),
+            tap: !entry.taps.is_empty(),
             content: plan.is_some_and(|p| host.store.has_content_of(p)),
             network,
             snapshot: plan

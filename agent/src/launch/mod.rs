@@ -210,12 +210,11 @@ pub fn config(
     // Serial numbers of named volumes have no lower-case letters, so they differ from all other names.
     names.extend(volumes.iter().map(|disk| disk.id.as_str()));
     names.extend(plan.module_image.is_some().then_some("disk-modules"));
-    names.extend(plan.nic.is_some().then_some("nic-0"));
-    let vhost = (vhost && plan.nic.is_some()).then_some("vhost-0");
-    names.extend(vhost);
+    let nics = nics(plan, mtu, vhost);
+    names.extend(nics.iter().map(|nic| nic.tap.as_str()));
+    names.extend(nics.iter().flat_map(|nic| &nic.vhost).map(String::as_str));
     let disk_limit =
         RateLimit { bytes: bucket(plan.limits.disk_bps), operations: bucket(plan.limits.disk_iops) };
-    let nic_limit = plan.limits.nic_bps.map(|rate| RateLimit { bytes: bucket(Some(rate)), operations: None });
     let streams = StreamMode::in_cmdline(&plan.cmdline);
     names.extend(streams.map(|_| OUTPUT));
     let disk = |id: &str, backing: &str, read_only| DiskConfig {
@@ -253,7 +252,8 @@ pub fn config(
                 volume_disk: Some(VOLUME_DISK.into()),
                 modules_disk: plan.module_image.map(|_| MODULES_DISK.into()),
             }),
-            nics: plan.nic.iter().map(addresses).collect(),
+            nics: plan.nics().map(addresses).collect(),
+            domainname: plan.domains.as_ref().map(|own| own.domainname.clone()).unwrap_or_default(),
             resolvers: plan.resolvers.clone(),
             name_options: NameOptions::default(),
             workload: plan.workload.clone(),
@@ -266,25 +266,27 @@ pub fn config(
             stack: plan.stack.clone(),
         }),
         disks,
-        nics: plan
-            .nic
-            .iter()
-            .map(|nic| NicConfig {
-                id: "nic0".into(),
-                tap: "nic-0".into(),
-                more_taps: vec![],
-                vhost: vhost.into_iter().map(Into::into).collect(),
-                mac: nic.spec.mac,
-                mtu,
-                receive_limit: nic_limit,
-                send_limit: nic_limit,
-            })
-            .collect(),
+        nics: nics.clone(),
         restore,
         ..machine((plan.vm, slot), plan.vcpus, plan.memory_mib, &plan.cmdline, &names)
     };
     config.validate()?;
     Ok(config)
+}
+
+fn nics(plan: &VmPlan, mtu: u16, vhost: bool) -> Vec<NicConfig> {
+    let limit = plan.limits.nic_bps.map(|rate| RateLimit { bytes: bucket(Some(rate)), operations: None });
+    let config = |(index, nic): (usize, &NicPlan)| NicConfig {
+        id: format!("nic{index}"),
+        tap: format!("nic-{index}"),
+        more_taps: vec![],
+        vhost: vhost.then(|| format!("vhost-{index}")).into_iter().collect(),
+        mac: nic.spec.mac,
+        mtu,
+        receive_limit: limit,
+        send_limit: limit,
+    };
+    plan.nics().enumerate().map(config).collect()
 }
 
 /// A bucket that lets this many pass per second. It is full after a second without traffic.
@@ -324,10 +326,10 @@ pub struct Resources<'a> {
     pub volumes: Vec<OwnedFd>,
     /// All modules of the kernel, open for reading, when the plan has them.
     pub module_image: Option<OwnedFd>,
-    /// The TAP, when the plan has a nic.
-    pub tap: Option<OwnedFd>,
-    /// The result of [`vhost_net`], when [`can_use_vhost`] allows it.
-    pub vhost: Option<OwnedFd>,
+    /// The TAP of each nic.
+    pub taps: Vec<OwnedFd>,
+    /// The result of [`vhost_net`] for each nic, when [`can_use_vhost`] allows it.
+    pub vhost: Option<Vec<OwnedFd>>,
     /// MTU of the nic's network in bytes.
     pub mtu: u16,
     /// Search domains and options for the guest's resolver.
@@ -356,7 +358,10 @@ pub fn invocation(plan: &VmPlan, resources: Resources) -> Result<Invocation, Lau
         config(plan, resources.slot, resources.mtu, resources.vhost.is_some(), resources.is_warm)
             .map_err(LaunchError::Config)?;
     if let Some(guest) = &mut config.guest {
-        guest.name_options = resources.name_options;
+        guest.name_options = match &plan.domains {
+            Some(own) => resources.name_options.replaced_by(&own.name_options),
+            None => resources.name_options,
+        };
     }
     // A VMM writes to its volumes, and to a file for the memory when that is copied. A disk has length 0
     // here, and this limit does not apply to it.
@@ -371,8 +376,8 @@ pub fn invocation(plan: &VmPlan, resources: Resources) -> Result<Invocation, Lau
     descriptors.push(image);
     descriptors.extend(volumes.into_iter().map(OwnedFd::from));
     descriptors.extend(resources.module_image);
-    descriptors.extend(resources.tap);
-    descriptors.extend(resources.vhost);
+    descriptors.extend(resources.taps);
+    descriptors.extend(resources.vhost.into_iter().flatten());
     if StreamMode::in_cmdline(&plan.cmdline).is_some() {
         descriptors.push(output_log(&resources.files.join(OUTPUT_LOG))?.into());
     }

@@ -20,9 +20,8 @@ use crate::jail::JailedProcess;
 use crate::record::Slot;
 use crate::shape::Shape;
 
-/// Settings of the nic. It has no TAP, so nothing sees them. The addresses are reserved for documentation
+/// Settings of the nics. They have no TAP, so nothing sees them. The addresses are reserved for documentation
 /// (RFC 5737, RFC 3849).
-const MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 0]);
 const MTU: u16 = 1500;
 const ADDRESSES: [(IpAddr, u8); 2] = [
     (IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 24),
@@ -30,6 +29,10 @@ const ADDRESSES: [(IpAddr, u8); 2] = [
 ];
 const GATEWAYS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
+
+fn mac(index: u8) -> MacAddr {
+    MacAddr([2, 0, 0, 0, 0, index])
+}
 
 /// What the guests for one template have in common. They run one after the other, and end with the thread
 /// that has started them.
@@ -73,12 +76,18 @@ impl Guests<'_> {
             volume_disk: Some(disk_id(1)),
             modules_disk: self.shape.modules.map(|_| disk_id(self.shape.disks.len() - 1)),
         };
-        let nic = NicAddresses { mac: MAC, addresses: ADDRESSES.into(), gateways: GATEWAYS.into(), mtu: MTU };
+        let nic = |index| NicAddresses {
+            mac: mac(index),
+            addresses: ADDRESSES.into(),
+            gateways: GATEWAYS.into(),
+            mtu: MTU,
+        };
         let guest = GuestConfig {
             hostname: "trial".into(),
+            domainname: String::new(),
             vm: None,
             root: Some(root),
-            nics: self.shape.nic.then_some(nic).into_iter().collect(),
+            nics: (0..).take(self.shape.nics).map(nic).collect(),
             resolvers: GATEWAYS.into(),
             name_options: NameOptions::default(),
             workload: None,
@@ -112,19 +121,19 @@ impl Guests<'_> {
             read_only: *read_only,
             limit: RateLimit::default(),
         };
-        let nic = NicConfig {
-            id: "nic0".into(),
+        let nic = |index: u8| NicConfig {
+            id: format!("nic{index}"),
             tap: String::new(),
             more_taps: vec![],
             vhost: vec![],
-            mac: MAC,
+            mac: mac(index),
             mtu: MTU,
             receive_limit: None,
             send_limit: None,
         };
         VmConfig {
             disks: ids.iter().zip(&shape.disks).map(disk).collect(),
-            nics: shape.nic.then_some(nic).into_iter().collect(),
+            nics: (0..).take(shape.nics).map(nic).collect(),
             ..machine(self.guest, shape.vcpus, shape.memory_mib, words, &names)
         }
     }

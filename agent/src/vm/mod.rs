@@ -45,8 +45,8 @@ pub struct Vm {
     pub observed: Observed,
     /// The state of its VMM.
     pub vmm: VmmState,
-    /// The nic's TAP until it is passed to the VMM.
-    pub tap: Option<OwnedFd>,
+    /// The TAPs of the nics until they are passed to the VMM.
+    pub taps: Vec<OwnedFd>,
     /// Set while a step keeps failing.
     pub failing: Option<Failing>,
     /// Its snapshot is on disk and recorded, so it is suspended.

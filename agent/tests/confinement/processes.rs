@@ -55,7 +55,7 @@ fn failed_launch(stage: &Stage, plan: &VmPlan) -> String {
         working_set: None,
         volumes: vec![file()],
         module_image: None,
-        tap: None,
+        taps: vec![],
         vhost: None,
         mtu: 1500,
         name_options: NameOptions::default(),

@@ -230,6 +230,8 @@ pub fn vm(number: u128, name: &str) -> VmPlan {
         hostname: String::new(),
         hosts: BTreeMap::new(),
         ipv4_names_only: false,
+        more_nics: vec![],
+        domains: None,
         stack: Default::default(),
         mounts: vec![],
         limits: Default::default(),

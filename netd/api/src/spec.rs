@@ -38,6 +38,13 @@ impl NicId {
         Self(format!("{INTERFACE_PREFIX}v{low}-{}", index % 10))
     }
 
+    /// The nic of the same VM with this index.
+    #[must_use]
+    pub fn sibling(&self, index: u8) -> Self {
+        let vm = self.0.split('-').next().unwrap_or_default();
+        Self(format!("{vm}-{}", index % 10))
+    }
+
     /// The name of the interface.
     pub fn interface(&self) -> &str {
         &self.0

@@ -37,6 +37,21 @@ impl NameOptions {
         self.search.is_empty() && self.options.is_empty()
     }
 
+    /// These options of a host, with what a VM has in their place. The search domain `.` stands for none.
+    #[must_use]
+    pub fn replaced_by(mut self, own: &Self) -> Self {
+        if !own.search.is_empty() {
+            // The domain of VMs stays first, so that a wildcard in another domain does not hide them.
+            self.search.retain(|domain| domain == NAMES_DOMAIN);
+            self.search.extend(own.search.iter().filter(|domain| *domain != ".").cloned());
+            self.search.truncate(WORDS_MAX);
+        }
+        if !own.options.is_empty() {
+            self.options.clone_from(&own.options);
+        }
+        self
+    }
+
     /// Returns the text of `/etc/resolv.conf`.
     pub fn resolv_conf(&self, servers: &[IpAddr]) -> String {
         let mut text: String = servers.iter().map(|address| format!("nameserver {address}\n")).collect();

@@ -49,7 +49,7 @@ impl CurrentIdentity {
         }
         let mut current = ignore_poison(self.current.lock());
         let Some((config, nics)) = current.as_mut() else { return };
-        let before = (config.hostname.clone(), config.nics.clone());
+        let before = config.clone();
         if !identity.hostname.is_empty() {
             config.hostname.clone_from(&identity.hostname);
         }
@@ -61,8 +61,8 @@ impl CurrentIdentity {
         }
         // The host repeats the identity on each connection of the guest link. Without a change, keep what the
         // guest itself has written to these files.
-        if before != (config.hostname.clone(), config.nics.clone()) {
-            for failed in names::write(config, Path::new("/etc")) {
+        if before != *config {
+            for failed in names::rewrite(&before, config, Path::new("/etc")) {
                 console::line(&failed);
             }
         }

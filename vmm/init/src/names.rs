@@ -1,5 +1,6 @@
 //! Writes `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf` of the guest.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::IpAddr;
@@ -18,9 +19,13 @@ static GIVEN: Mutex<Option<ResolvConf>> = Mutex::new(None);
 /// The text of `/etc/hosts` (hosts(5)).
 fn hosts(config: &GuestConfig) -> String {
     // Programs also look for the name without its domain.
-    let name = match config.hostname.split_once('.') {
-        Some((short, _)) if !short.is_empty() => format!("{} {short}", config.hostname),
-        _ => config.hostname.clone(),
+    let full = match config.domainname.as_str() {
+        "" => config.hostname.clone(),
+        domain => format!("{}.{domain}", config.hostname),
+    };
+    let name = match full.split_once('.') {
+        Some((short, _)) if !short.is_empty() => format!("{full} {short}"),
+        _ => full,
     };
     let all = config.nics.iter().flat_map(|n| &n.addresses).map(|(address, _)| *address);
     let own: Vec<IpAddr> = all.filter(|address| address.is_ipv4() || !config.ipv4_names_only).collect();
@@ -55,6 +60,10 @@ pub fn write_all(config: &GuestConfig) -> Vec<String> {
     let etc = Path::new("/etc");
     let mut failed = write(config, etc);
     failed.extend(write_resolvers(config, etc));
+    if !config.domainname.is_empty() {
+        let set = std::fs::write("/proc/sys/kernel/domainname", &config.domainname);
+        failed.extend(set.err().map(|error| format!("cannot set the domain name: {error}")));
+    }
     *ignore_poison(GIVEN.lock()) = Some(ResolvConf::read(etc));
     failed
 }
@@ -112,7 +121,22 @@ fn write_resolvers(config: &GuestConfig, etc: &Path) -> Option<String> {
 }
 
 /// Writes the names and addresses of the guest below `etc`. Returns one line for each failure.
-pub fn write(config: &GuestConfig, etc: &Path) -> Vec<String> {
+fn write(config: &GuestConfig, etc: &Path) -> Vec<String> {
+    write_with(config, &hosts(config), etc)
+}
+
+/// Like [`write()`], for a guest that had the configuration `before`. Its own lines in `/etc/hosts` stay.
+pub fn rewrite(before: &GuestConfig, config: &GuestConfig, etc: &Path) -> Vec<String> {
+    let (old, mut text) = (hosts(before), hosts(config));
+    let ours: BTreeSet<&str> = old.lines().collect();
+    let present = std::fs::read(etc.join("hosts")).unwrap_or_default();
+    for line in String::from_utf8_lossy(&present).lines().filter(|line| !ours.contains(line)) {
+        text.extend([line, "\n"]);
+    }
+    write_with(config, &text, etc)
+}
+
+fn write_with(config: &GuestConfig, hosts: &str, etc: &Path) -> Vec<String> {
     let mut failed = vec![];
     let mut note = |what: &str, result: io::Result<()>| {
         if let Err(error) = result {
@@ -121,7 +145,7 @@ pub fn write(config: &GuestConfig, etc: &Path) -> Vec<String> {
     };
     note("/etc", std::fs::create_dir_all(etc));
     note("/etc/hostname", replace(&etc.join("hostname"), &format!("{}\n", config.hostname)));
-    note("/etc/hosts", replace(&etc.join("hosts"), &hosts(config)));
+    note("/etc/hosts", replace(&etc.join("hosts"), hosts));
     failed
 }
 

@@ -1,4 +1,4 @@
-//! Just enough of rtnetlink(7) to give a guest its addresses: four kinds of message and their
+//! Just enough of rtnetlink(7) to give a guest its addresses: a few kinds of message and their
 //! acknowledgement. Layouts: Linux `include/uapi/linux/netlink.h`, `rtnetlink.h`, `if_addr.h`, `if_link.h`;
 //! all in host byte order.
 
@@ -17,6 +17,8 @@ const RTM_NEWLINK: u16 = 16;
 const RTM_NEWADDR: u16 = 20;
 const RTM_DELADDR: u16 = 21;
 const RTM_NEWROUTE: u16 = 24;
+const RTM_NEWRULE: u16 = 32;
+const RTM_DELRULE: u16 = 33;
 const NLMSG_ERROR: u16 = 2;
 /// `NLM_F_REQUEST | NLM_F_ACK`
 const REQUEST: u16 = 0x1 | 0x4;
@@ -30,6 +32,14 @@ const IFA_LOCAL: u16 = 2;
 /// No duplicate address detection: the host assigns each address only once, and waiting costs a second of
 /// every boot.
 const IFA_F_NODAD: u8 = 2;
+/// These three are from `fib_rules.h`.
+const FRA_SRC: u16 = 2;
+const FRA_PRIORITY: u16 = 6;
+const FR_ACT_TO_TBL: u8 = 1;
+/// Directly before the rule for the main table, so that rules of the workload come first.
+const RULE_PRIORITY: u32 = 32_765;
+const RT_SCOPE_LINK: u8 = 253;
+const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
 const RTA_GATEWAY: u16 = 5;
 const RT_TABLE_MAIN: u8 = 254;
@@ -119,6 +129,33 @@ impl Message {
         Self { kind: RTM_NEWROUTE, flags: REQUEST | PUT, body }
             .attribute(RTA_OIF, &index.to_ne_bytes())
             .attribute(RTA_GATEWAY, &octets(gateway))
+    }
+
+    /// Adds a route without a gateway to `table`, for the subnet of `address`.
+    pub fn link_route(index: i32, table: u8, address: IpAddr, prefix: u8) -> Self {
+        let mut subnet = octets(address);
+        for (byte, bit) in subnet.iter_mut().zip((0_u32..).step_by(8)) {
+            *byte &= !u8::MAX.checked_shr(u32::from(prefix).saturating_sub(bit)).unwrap_or(0);
+        }
+        let mut body = vec![family(address), prefix, 0, 0, table, RTPROT_STATIC, RT_SCOPE_LINK, RTN_UNICAST];
+        body.extend([0; 4]);
+        Self { kind: RTM_NEWROUTE, flags: REQUEST | PUT, body }
+            .attribute(RTA_DST, &subnet)
+            .attribute(RTA_OIF, &index.to_ne_bytes())
+    }
+
+    /// Has the kernel look into `table` first for packets from `source`.
+    pub fn rule(source: IpAddr, table: u8) -> Self {
+        let bits = if source.is_ipv4() { 32 } else { 128 };
+        let body = vec![family(source), 0, bits, 0, table, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
+        Self { kind: RTM_NEWRULE, flags: REQUEST | PUT, body }
+            .attribute(FRA_SRC, &octets(source))
+            .attribute(FRA_PRIORITY, &RULE_PRIORITY.to_ne_bytes())
+    }
+
+    /// Removes such a rule.
+    pub fn no_rule(source: IpAddr, table: u8) -> Self {
+        Self { kind: RTM_DELRULE, flags: REQUEST, ..Self::rule(source, table) }
     }
 
     fn encode(&self, sequence: u32) -> Vec<u8> {

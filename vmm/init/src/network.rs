@@ -16,6 +16,8 @@ use crate::netlink::{Message, Netlink};
 const NIC_LIMIT: Duration = Duration::from_secs(10);
 /// The loopback interface is the first one of every network namespace.
 const LOOPBACK: i32 = 1;
+/// The routing tables for the nics of a guest that has several.
+const TABLES: std::ops::Range<u8> = 240..250;
 
 /// Why the network cannot be configured.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +60,9 @@ impl Nics {
             }
             there.push((index, nic.clone()));
         }
+        if configures {
+            settings.route_by_source(&there);
+        }
         Ok(Self(there))
     }
 
@@ -69,6 +74,12 @@ impl Nics {
     /// The first setting that is refused.
     pub fn reconfigure(&mut self, nics: &[NicAddresses]) -> Result<(), NetworkError> {
         let mut settings = Settings::open()?;
+        for ((_, nic), table) in self.0.iter().zip(TABLES).filter(|_| nics.len() > 1) {
+            for (address, _) in &nic.addresses {
+                // A program in the guest may have removed the rule already.
+                let _gone = settings.0.request(&Message::no_rule(*address, table));
+            }
+        }
         for ((index, old), new) in self.0.iter_mut().zip(nics) {
             let (index, mac) = (*index, new.mac);
             settings.ask(|| format!("cannot take down {}", old.mac), &Message::down(index))?;
@@ -83,6 +94,7 @@ impl Nics {
             settings.give(index, new)?;
             old.clone_from(new);
         }
+        settings.route_by_source(&self.0);
         Ok(())
     }
 }
@@ -97,6 +109,26 @@ impl Settings {
 
     fn ask(&mut self, what: impl Fn() -> String, message: &Message) -> Result<(), NetworkError> {
         self.0.request(message).map_err(|source| NetworkError::Refused(what(), source))
+    }
+
+    /// Sends each packet through the nic that has its source address, because the host drops all others.
+    /// Otherwise a neighbour in the second network would get no reply from a published port. The host answers
+    /// for all addresses, so these routes need no gateway. A kernel without policy routing refuses them.
+    fn route_by_source(&mut self, nics: &[(i32, NicAddresses)]) {
+        let mut messages = vec![];
+        for ((index, nic), table) in nics.iter().zip(TABLES).filter(|_| nics.len() > 1) {
+            messages.extend(nic.addresses.iter().map(|(address, _)| Message::rule(*address, table)));
+            // The main table is right for the nic with the default route, except for the other subnets.
+            let others = nics.iter().filter(|(other, _)| other != index);
+            for &(address, prefix) in others.flat_map(|(_, other)| &other.addresses) {
+                let prefix = if nic.gateways.is_empty() { 0 } else { prefix };
+                messages.push(Message::link_route(*index, table, address, prefix));
+            }
+        }
+        let refused: Vec<_> = messages.iter().filter_map(|message| self.0.request(message).err()).collect();
+        if let Some(error) = refused.first() {
+            console::line(&format!("cannot route packets by their source address: {error}"));
+        }
     }
 
     /// Gives an interface its addresses and routes, and brings it up. A refused IPv6 address or route is only

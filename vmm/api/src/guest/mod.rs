@@ -70,8 +70,11 @@ const SIGNAL_MAX: u8 = 64;
 /// Instructions for `blixard-init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestConfig {
-    /// Host name: 1 to 63 letters, digits, dots and hyphens (RFC 1123 section 2.1).
+    /// Host name: 1 to 63 letters, digits, dots, hyphens and underscores.
     pub hostname: String,
+    /// Domain of the host name, or empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub domainname: String,
     /// The VM. Absent in tests, and with agents of the first release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<VmId>,
@@ -238,10 +241,12 @@ impl GuestConfig {
     /// The first field that is out of range.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let name = &self.hostname;
-        let letters = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.');
+        let letters = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
         check(!name.is_empty() && name.len() <= 63 && letters, "guest.hostname", || {
-            "1 to 63 letters, digits, dots and hyphens are allowed".into()
+            "1 to 63 letters, digits, dots, hyphens and underscores are allowed".into()
         })?;
+        let is_word = self.domainname.is_empty() || NameOptions::is_word(&self.domainname);
+        check(is_word, "guest.domainname", || "not the name of a domain".into())?;
         check(self.resolvers.len() <= SERVERS_MAX, "guest.resolvers", || "more than 3".into())?;
         self.name_options.validate("guest.name_options")?;
         // Each name stays on its line of /etc/hosts.
