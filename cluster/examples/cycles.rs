@@ -41,6 +41,7 @@ fn setup() -> Result<Vec<Command>> {
         next_host: 2,
         short_name: String::new(),
         ipv4_names_only: true,
+        ip_range: None,
         allowed: Default::default(),
     };
     let image = ImageRecord {

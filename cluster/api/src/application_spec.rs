@@ -156,7 +156,7 @@ pub enum Until {
 }
 
 /// A network of an application.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkSpec {
@@ -168,6 +168,12 @@ pub struct NetworkSpec {
     /// Whether names also resolve to IPv6 addresses. Like the subnet, it applies only to a new network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_names: Option<bool>,
+    /// Its VMs do not reach the outside through it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub internal: bool,
+    /// The part of the subnet for VMs without a fixed address, such as `10.64.8.0/21`. Absent: all of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ip_range: Option<String>,
 }
 
 /// A volume of an application.

@@ -8,6 +8,7 @@ pub use blixard_vmm_api::guest::stack::{DiskCopy, Tmpfs};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::Limits;
+use crate::nic::{MacAddr, Nic};
 use crate::secret::SecretUse;
 use crate::share::ShareMount;
 use crate::tolerant::{UnknownName, open_enum};
@@ -44,16 +45,35 @@ pub struct Attachments {
     /// The workload can write only to its mounts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only_root: bool,
-    /// The IPv4 address that the VM gets in its network. Absent: a free one.
+    /// The IPv4 address that the VM gets in its first network. Absent: a free one.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub address: Option<IpAddr>,
     /// Host name of the guest. Absent: the name of the VM.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
-    /// Further names by which other VMs of the network find it.
+    /// Further names by which other VMs of its first network find it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
+    /// The hardware address in its first network. Absent: the cluster chooses it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub mac: Option<MacAddr>,
+    /// Its nics in further networks, at most 7.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub more_nics: Vec<Nic>,
+    /// Names that only this VM resolves. Each stands for the name or alias of other VMs.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<String, String>,
+    /// Domain of the guest's host name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub domainname: Option<String>,
+    /// Search domains of the guest; `.` stands for none. Empty: those of the host.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub dns_search: Vec<String>,
+    /// Options of the guest's resolver, such as `ndots:2`. Empty: those of the host.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub dns_options: Vec<String>,
     /// Name servers of the guest, at most 3. Empty: those of the host, and the names of other VMs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]

@@ -61,11 +61,13 @@ pub mod audit;
 pub mod client;
 pub mod cluster;
 pub mod compat;
+pub mod docker_names;
 #[cfg(feature = "client")]
 pub mod drain;
 pub mod endpoint;
 mod error;
 pub mod event;
+pub mod guest_names;
 pub mod health;
 mod id;
 pub mod image;
@@ -75,6 +77,7 @@ pub mod limits;
 pub mod moment;
 mod mounts;
 pub mod network;
+pub mod nic;
 pub mod placement;
 pub mod policy;
 pub mod port;
@@ -101,7 +104,7 @@ pub mod watch;
 pub mod websocket;
 
 pub use blixard_vmm_api::VmId;
-pub use blixard_vmm_api::names::{NAMES_DOMAIN, NAMES_PORT};
+pub use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_DOMAIN, NAMES_PORT};
 #[cfg(feature = "client")]
 pub use client::{Client, ClientError};
 pub use error::{ApiError, Detail};

@@ -3,11 +3,15 @@
 //! Each project has a network `default`, which is created with its first VM. VMs of different networks cannot
 //! reach each other unless the network that is called allows it.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
 use crate::DEFAULT_PROJECT;
+
+/// Possible lengths of the IPv4 prefix of a network.
+pub const PREFIXES: RangeInclusive<u8> = 8..=30;
 
 /// Body of a request that creates a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,19 +28,29 @@ pub struct CreateNetwork {
     /// cluster is below feature level 18.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_names: Option<bool>,
+    /// Its VMs do not reach the outside through it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub internal: bool,
+    /// The part of the subnet for VMs without a fixed address, such as `10.64.8.0/21`. Absent: all of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ip_range: Option<String>,
 }
 
-/// Body of a request that changes a network.
+/// Body of a request that changes a network. What is absent stays as it is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpdateNetwork {
     /// Whether the names of its VMs also resolve to their IPv6 addresses.
-    pub ipv6_names: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_names: Option<bool>,
+    /// Whether its VMs are cut off from the outside.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub internal: Option<bool>,
 }
 
 /// A network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NetworkView {
     /// Name, unique in the project.
@@ -58,6 +72,12 @@ pub struct NetworkView {
     /// Whether the names of its VMs also resolve to their IPv6 addresses. Absent: they do.
     #[serde(default = "ipv6_names_of_older_nodes")]
     pub ipv6_names: bool,
+    /// Its VMs do not reach the outside through it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub internal: bool,
+    /// The part of the subnet for VMs without a fixed address, such as `10.64.8.0/21`. Absent: all of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ip_range: Option<String>,
 }
 
 fn ipv6_names_of_older_nodes() -> bool {
@@ -84,4 +104,44 @@ pub fn split_name<'a>(project: &'a str, name: &'a str) -> (&'a str, &'a str) {
 pub fn full_name(project: &str, name: &str) -> String {
     let is_short = project == DEFAULT_PROJECT && !name.contains('/');
     if is_short { name.to_owned() } else { format!("{project}/{name}") }
+}
+
+/// An IPv4 address with the length of its prefix, such as `10.64.0.0/20`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cidr {
+    /// Any address of the block.
+    pub address: Ipv4Addr,
+    /// Length of the prefix in bits.
+    pub prefix: u8,
+}
+
+impl Cidr {
+    /// The first and the last address, as numbers.
+    pub fn bounds(self) -> (u32, u32) {
+        let hosts = u32::MAX.checked_shr(self.prefix.into()).unwrap_or(0);
+        (self.address.to_bits() & !hosts, self.address.to_bits() | hosts)
+    }
+
+    /// Whether it has all addresses of `other`.
+    pub fn covers(self, other: Self) -> bool {
+        self.bounds().0 <= other.bounds().0 && other.bounds().1 <= self.bounds().1
+    }
+}
+
+impl std::str::FromStr for Cidr {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let read = || {
+            let (address, prefix) = text.split_once('/')?;
+            Some(Self { address: address.parse().ok()?, prefix: prefix.parse().ok()? })
+        };
+        read().filter(|cidr| cidr.prefix <= 32).ok_or("IPv4 addresses such as 10.64.0.0/20 are needed")
+    }
+}
+
+impl std::fmt::Display for Cidr {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.address, self.prefix)
+    }
 }

@@ -61,6 +61,11 @@ impl Port {
         Self { address: self.address.map(|address| address.to_canonical()), ..self }
     }
 
+    /// Whether its address is `::1`. Linux forwards no connections from there to a VM.
+    pub fn is_unreachable(&self) -> bool {
+        self.address.is_some_and(|address| address.is_ipv6() && address.is_loopback())
+    }
+
     /// Checks the numbers.
     ///
     /// # Errors

@@ -327,13 +327,16 @@ pub struct VmView {
     /// started nor forked: only its parent can be restored from it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub saved_volumes: Vec<Mount>,
-    /// Its addresses.
+    /// Its addresses in its first network.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub addresses: Vec<IpAddr>,
     /// Its names do not resolve to its IPv6 address, because `ipv6_names` of its network is false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ipv4_names_only: bool,
+    /// Its addresses and names in each of its networks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nics: Vec<crate::nic::NicView>,
     /// When the newest start began, in milliseconds of Unix time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at_ms: Option<u64>,

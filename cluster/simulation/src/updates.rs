@@ -236,9 +236,11 @@ fn network_command(dice: &mut Dice) -> Command {
             v4,
             v6: Subnet { gateway: v6.into(), prefix: 64 },
             ipv4_names_only: true,
+            ip_range: None,
+            internal: false,
         },
         5..=6 => NetworkCommand::Allow { name, from, allowed: dice.chance(700) },
-        7 => NetworkCommand::Update { name, ipv4_names_only: false },
+        7 => NetworkCommand::Update { name, ipv4_names_only: Some(false), internal: None },
         _ => NetworkCommand::Delete { name },
     })
 }

@@ -352,6 +352,7 @@ impl World {
             next_host: 2,
             short_name: String::new(),
             ipv4_names_only: true,
+            ip_range: None,
             allowed: Default::default(),
         };
         let kernel = KernelRecord {

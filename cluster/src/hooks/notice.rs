@@ -43,6 +43,8 @@ pub struct Subject {
     mounts: Vec<Mount>,
     #[serde(skip_serializing_if = "Option::is_none")]
     network: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    more_networks: Vec<String>,
     ports: Vec<Port>,
     publish_exposed: bool,
     addresses: Vec<IpAddr>,
@@ -70,6 +72,7 @@ impl Subject {
             labels: spec.labels.clone(),
             mounts: attachments.mounts.clone(),
             network: spec.network.clone(),
+            more_networks: attachments.more_nics.iter().map(|nic| nic.network.clone()).collect(),
             ports: attachments.ports.clone(),
             publish_exposed: attachments.publish_exposed,
             addresses: Vec::new(),
@@ -92,7 +95,7 @@ impl Subject {
     /// A VM that exists, with another configuration.
     pub fn changed(vm: &VmRecord, name: &str, spec: &VmSpec, attachments: &Attachments) -> Self {
         Self {
-            addresses: vm.nic.as_ref().map(NicRecord::addresses).unwrap_or_default(),
+            addresses: vm.nics().flat_map(NicRecord::addresses).collect(),
             start: Some(vm.start),
             ..Self::new_vm(&vm.project, name, vm.id, spec, attachments)
         }

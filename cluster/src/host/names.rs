@@ -49,6 +49,10 @@ impl Names {
             } else {
                 others.insert(vm.vm);
             }
+            // The text for running guests has the host's search domains and options.
+            if vm.domains.as_ref().is_some_and(|own| !own.name_options.is_empty()) {
+                others.insert(vm.vm);
+            }
         }
         plan.name_options.clone_from(&self.options);
         others

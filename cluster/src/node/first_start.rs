@@ -69,6 +69,7 @@ pub(super) async fn begin(consensus: &Consensus, config: &Config) -> Result<(), 
             next_host: FIRST_HOST,
             short_name: String::new(),
             ipv4_names_only: true,
+            ip_range: None,
             allowed: Default::default(),
         };
         let spec = blixard_netd_api::NetworkSpec {

@@ -169,7 +169,7 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
     api.hooks.before(Event::BeforeCreate, subject, project).await?;
     api.ensure_kernel(project, &new.spec).await?;
     api.ensure_readable(project, &new.spec.image, new.spec.kernel.as_deref()).await?;
-    api.ensure_network(project, &new.spec).await?;
+    api.ensure_network(project, &new.spec, &new.attachments).await?;
     // Preparing the image may have taken minutes.
     new.next_ms = next(&new.settings, api.consensus.clock().now_ms())?;
     let command = conditions::only_if(expected, target, Command::Job(JobCommand::Put(Box::new(new))));

@@ -37,7 +37,9 @@ pub fn vms(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply
 pub fn without_secrets(view: VmView) -> VmView {
     // A new field must not get here: it may be secret, and a name server of 0.1.0 would refuse it.
     let spec = VmSpec { network: view.spec.network, ..VmSpec::of_image(&view.spec.image) };
-    let attachments = Attachments { aliases: view.attachments.aliases, ..Attachments::default() };
+    // Links need feature level 18, at which no such server runs.
+    let Attachments { aliases, hostname, dns, links, .. } = view.attachments;
+    let attachments = Attachments { aliases, hostname, dns, links, ..Attachments::default() };
     let health = view.health.map(|health| blixard_api::health::Health { output: String::new(), ..health });
     VmView {
         spec,

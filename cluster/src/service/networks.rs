@@ -2,9 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use blixard_api::network::{CreateNetwork, NetworkAccess, NetworkView, UpdateNetwork, full_name, split_name};
+use blixard_api::attachments::Attachments;
+use blixard_api::network::{
+    Cidr, CreateNetwork, NetworkAccess, NetworkView, PREFIXES, UpdateNetwork, full_name, split_name,
+};
 use blixard_api::vm::VmSpec;
-use blixard_api::{DEFAULT_PROJECT, Page, check_name, endpoint};
+use blixard_api::{DEFAULT_PROJECT, Page, check_name, docker_names, endpoint};
 use blixard_netd_api::Subnet;
 use blixard_policy::Action;
 use http::StatusCode;
@@ -24,8 +27,6 @@ use crate::subnet;
 
 /// Length of the IPv4 prefix of networks for which users choose none.
 const PREFIX: u8 = 20;
-/// Possible lengths of IPv4 prefixes.
-const PREFIXES: std::ops::RangeInclusive<u8> = 8..=30;
 /// How often another subnet is chosen, if another node takes the same one at that moment.
 const TRIES_MAX: usize = 8;
 
@@ -77,11 +78,17 @@ impl Operation for endpoint::CreateNetwork {
         let expected = cx.expected()?;
         let mut parsed = body.parse()?;
         let mut wanted = Wanted::Size(PREFIX);
-        if let Some(CreateNetwork { name, subnet, .. }) = &parsed.value {
+        if let Some(CreateNetwork { name, subnet, ip_range, .. }) = &parsed.value {
             validate::names(&cx.project, Some(name), &mut parsed.details);
             if name == NO_NETWORK {
                 let text = format!("{NO_NETWORK:?} stands for VMs without a network");
                 parsed.details.push(detail("name", "bad_format", text));
+            }
+            let cidr = |text: &Option<String>| text.as_ref()?.parse::<Cidr>().ok();
+            let fits = cidr(subnet).zip(cidr(ip_range)).is_some_and(|(subnet, range)| subnet.covers(range));
+            if ip_range.is_some() && !fits {
+                let text = "a part of `subnet` is needed, such as 10.64.8.0/21 of 10.64.0.0/20".to_owned();
+                parsed.details.push(detail("ip_range", "bad_format", text));
             }
             match subnet.as_deref().map_or(Ok(Wanted::Size(PREFIX)), read_subnet) {
                 Ok(read) => wanted = read,
@@ -98,7 +105,7 @@ impl Operation for endpoint::CreateNetwork {
             cx.caller.need(Action::NetworkChooseAddresses)?;
         }
         let name = full_name(&cx.project, &network.name);
-        let (revision, done) = api.new_network(key, expected, &name, wanted, network.ipv6_names).await?;
+        let (revision, done) = api.new_network(key, expected, &name, wanted, &network).await?;
         api.network_answer(StatusCode::CREATED, revision, done)
     }
 }
@@ -107,11 +114,14 @@ impl Operation for endpoint::UpdateNetwork {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<UpdateNetwork>) -> Replied<NetworkView> {
-        let UpdateNetwork { ipv6_names } = body.value()?;
+        let UpdateNetwork { ipv6_names, internal } = body.value()?;
         let key = cx.key(body.bytes())?;
         let name = full_name(&cx.project, &cx.name);
-        let command =
-            Command::Network(NetworkCommand::Update { name: name.clone(), ipv4_names_only: !ipv6_names });
+        let command = Command::Network(NetworkCommand::Update {
+            name: name.clone(),
+            ipv4_names_only: ipv6_names.map(|both| !both),
+            internal,
+        });
         cx.api.change_network(key, cx.guarded(Resource::Network(name), command)?).await
     }
 }
@@ -151,7 +161,7 @@ async fn set_access(cx: &Context, body: Input<NetworkAccess>, allowed: bool) -> 
     let project = &cx.project;
     let NetworkAccess { from } = body.value()?;
     let (other, from) = split_name(project, &from);
-    if [other, from].into_iter().any(|name| check_name(name, false).is_err()) {
+    if check_name(other, false).is_err() || docker_names::check(from).is_err() {
         return Err(Failure::field("from", "bad_format", "NAME or PROJECT/NAME is needed"));
     }
     // Access can be ended without rights in the other project.
@@ -183,6 +193,8 @@ pub(super) fn view(state: &ClusterState, network: &NetworkRecord) -> NetworkView
         vms: u64::try_from(state.vms_in(&network.name)).unwrap_or(u64::MAX),
         allowed: network.allowed.iter().map(named).collect(),
         ipv6_names: !network.ipv4_names_only,
+        internal: !network.nat,
+        ip_range: network.ip_range.map(|range| range.to_string()),
     }
 }
 
@@ -236,8 +248,13 @@ impl Api {
     ///
     /// # Errors
     /// See [`Self::propose`]; 507 if all subnets are taken.
-    pub(super) async fn ensure_network(&self, project: &str, spec: &VmSpec) -> Result<(), Failure> {
-        if spec.network.as_deref().unwrap_or(DEFAULT_NETWORK) != DEFAULT_NETWORK {
+    pub(super) async fn ensure_network(
+        &self,
+        project: &str,
+        spec: &VmSpec,
+        attachments: &Attachments,
+    ) -> Result<(), Failure> {
+        if attachments.nics(spec).iter().all(|nic| nic.network != DEFAULT_NETWORK) {
             return Ok(());
         }
         let name = full_name(project, DEFAULT_NETWORK);
@@ -252,7 +269,7 @@ impl Api {
         if !is_missing() {
             return Ok(());
         }
-        match self.new_network(None, None, &name, Wanted::Size(PREFIX), None).await {
+        match self.new_network(None, None, &name, Wanted::Size(PREFIX), &CreateNetwork::default()).await {
             // Another request has just created it.
             Err(_) if !is_missing() => Ok(()),
             done => done.map(drop),
@@ -266,13 +283,13 @@ impl Api {
         expected: Option<Expected>,
         name: &str,
         wanted: Wanted,
-        ipv6_names: Option<bool>,
+        settings: &CreateNetwork,
     ) -> Result<(u64, Answer), Failure> {
         // On a host that does not answer, netd refuses a network that overlaps with others.
         let (others, _) = self.ask_others::<Vec<Subnet>>(None, "/v1/subnets").await;
         let mut used = subnet::foreign();
         used.extend(others.into_iter().flatten());
-        let ipv4_names_only = !ipv6_names.unwrap_or(self.feature_level() < IPV4_NAMES_LEVEL);
+        let ipv4_names_only = !settings.ipv6_names.unwrap_or(self.feature_level() < IPV4_NAMES_LEVEL);
         let mut tries = 0;
         loop {
             tries += 1;
@@ -292,6 +309,8 @@ impl Api {
                 name: name.to_owned(),
                 v4,
                 v6: subnet::random_v6(),
+                internal: settings.internal,
+                ip_range: settings.ip_range.as_ref().and_then(|range| range.parse().ok()),
                 ipv4_names_only,
             };
             let list = Resource::Networks(split_name(DEFAULT_PROJECT, name).0.to_owned());

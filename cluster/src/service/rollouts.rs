@@ -7,7 +7,7 @@ use blixard_api::application_spec::{ApplicationSpec, ServiceSpec};
 use blixard_api::endpoint::body::Empty;
 use blixard_api::rollout::progress::{Order, Trials};
 use blixard_api::rollout::{AcknowledgeRollout, Goal, RolloutError, RolloutView, StartRollout};
-use blixard_api::{ApiError, Detail, check_name, compat, endpoint};
+use blixard_api::{ApiError, Detail, compat, docker_names, endpoint};
 use blixard_policy::{Action, Principal};
 use blixard_workflow::plan::present::Images;
 use blixard_workflow::revision;
@@ -120,7 +120,7 @@ fn problems(application: &ApplicationSpec, name: &str) -> Vec<Detail> {
                 wrong("vms", "must have only the name of the job".into());
             }
             for vm in &entry.vms {
-                if let Err(form) = check_name(vm, false) {
+                if let Err(form) = docker_names::check(vm) {
                     wrong("vms", format!("{vm:?}: {form}"));
                 } else if !vms.insert(vm) {
                     wrong("vms", format!("{vm:?} occurs twice"));

@@ -319,8 +319,8 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         1 => Just(Command::DeleteKernel { name: "default".into() }),
         1 => Just(init(16)),
         1 => "[pqr]".prop_map(|project| network(&project)),
-        1 => ("[pqr]/default", any::<bool>()).prop_map(|(name, ipv4_names_only)| {
-            Command::Network(NetworkCommand::Update { name, ipv4_names_only })
+        1 => ("[pqr]/default", any::<[Option<bool>; 2]>()).prop_map(|(name, [ipv4_names_only, internal])| {
+            Command::Network(NetworkCommand::Update { name, ipv4_names_only, internal })
         }),
         1 => "[pqr]/default".prop_map(|name| Command::Network(NetworkCommand::Delete { name })),
         1 => ("[pqr]/default", "[pqr]/default", any::<bool>()).prop_map(|(name, from, allowed)| {

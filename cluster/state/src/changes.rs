@@ -108,7 +108,8 @@ impl Item {
                     && (&a.labels, &a.version, &a.offer) == (&b.labels, &b.version, &b.offer)
             }
             (Self::Network(a), Self::Network(b)) => {
-                (a.v4, a.v6, &a.allowed, a.ipv4_names_only) == (b.v4, b.v6, &b.allowed, b.ipv4_names_only)
+                (a.v4, a.v6, &a.allowed, a.ipv4_names_only, a.nat)
+                    == (b.v4, b.v6, &b.allowed, b.ipv4_names_only, b.nat)
             }
             (Self::Token(a), Self::Token(b)) => a.sha256 == b.sha256,
             _ => self == other,

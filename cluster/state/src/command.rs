@@ -421,9 +421,25 @@ impl Command {
             }
             Self::UpdateVm { update, .. } => json!(update),
             Self::Job(JobCommand::Put(job)) => json!(job),
-            _ => return self.level_of_kind(),
+            _ => return self.level_of_kind().max(self.level_of_names()),
         };
-        self.level_of_kind().max(crate::level::of_fields(config))
+        self.level_of_kind().max(self.level_of_names()).max(crate::level::of_fields(config))
+    }
+
+    /// Older members would put names with upper case, dots or underscores into plans that agents refuse.
+    fn level_of_names(&self) -> u32 {
+        let (name, hostname) = match self {
+            Self::CreateVm { name, attachments, .. } | Self::CreateStoppedVm { name, attachments, .. } => {
+                (name, attachments.hostname.as_ref())
+            }
+            Self::UpdateVm { update, .. } => (&update.name, update.attachments.hostname.as_ref()),
+            Self::Job(JobCommand::Put(job)) => (&job.name, job.attachments.hostname.as_ref()),
+            Self::ForkVm { name, .. } | Self::Network(NetworkCommand::Create { name, .. }) => (name, None),
+            _ => return FIRST_LEVEL,
+        };
+        let is_new = name.split('/').any(|part| blixard_api::check_name(part, false).is_err())
+            || hostname.is_some_and(|name| name.contains('_'));
+        if is_new { crate::level::NICS_LEVEL } else { FIRST_LEVEL }
     }
 
     fn level_of_kind(&self) -> u32 {

@@ -80,7 +80,7 @@ fn names_are_unique(state: &State) -> bool {
 
 fn addresses_are_unique(state: &State) -> bool {
     let mut seen = BTreeSet::new();
-    let nics = || state.vms.values().filter_map(|vm| vm.nic.as_ref());
+    let nics = || state.vms.values().flat_map(|vm| vm.nics());
     nics().flat_map(crate::NicRecord::addresses).all(|address| seen.insert(address))
         && state.hosts.values().map(std::collections::BTreeMap::len).sum::<usize>() == nics().count()
 }
@@ -101,7 +101,7 @@ fn quotas_are_kept(state: &State) -> bool {
 }
 
 fn addresses_are_in_range(state: &State) -> bool {
-    state.vms.values().filter_map(|vm| vm.nic.as_ref()).all(|nic| {
+    state.vms.values().flat_map(|vm| vm.nics()).all(|nic| {
         state.networks.get(&nic.network).is_some_and(|network| {
             HostRange::of(network).is_some_and(|range| range.holds(nic.host))
                 && network.v4.contains(nic.v4.into())

@@ -50,6 +50,10 @@ pub const BASIS_LEVEL: u32 = 17;
 /// First feature level at which the names of a network's VMs can resolve to IPv4 addresses only.
 pub const IPV4_NAMES_LEVEL: u32 = 18;
 
+/// First feature level at which VMs have several networks, networks can be internal, and names are as free as
+/// in Docker.
+pub const NICS_LEVEL: u32 = 18;
+
 /// First feature level at which the leader removes VMs that have ended.
 pub const AUTO_REMOVE_LEVEL: u32 = 18;
 
@@ -108,6 +112,12 @@ const NEWEST_LEVEL: u32 = 18;
 /// needs the newest level, so it cannot reach a member that would refuse it.
 const FIELD_LEVELS: &[(&str, u32)] = &[
     ("spec.stop_grace_ms", STOP_GRACE_LEVEL),
+    ("attachments.mac", NICS_LEVEL),
+    ("attachments.more_nics", NICS_LEVEL),
+    ("attachments.links", NICS_LEVEL),
+    ("attachments.domainname", NICS_LEVEL),
+    ("attachments.dns_search", NICS_LEVEL),
+    ("attachments.dns_options", NICS_LEVEL),
     ("attachments.tmpfs", STACK_LEVEL),
     ("attachments.copies", STACK_LEVEL),
     ("attachments.anonymous", STACK_LEVEL),

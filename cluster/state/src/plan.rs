@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use blixard_agent_api::plan::{KeepPlan, NicPlan, OnLeaseEnd, VOLUME_BYTES_MIN};
+use blixard_agent_api::plan::{DomainsPlan, KeepPlan, NicPlan, OnLeaseEnd, VOLUME_BYTES_MIN};
 use blixard_agent_api::{
     Epoch, ForkPlan, Generation, HostPlan, HostReport, LimitsPlan, MountPlan, NamedVolumePlan, Run, Start,
     VmPlan, VolumePlan,
@@ -23,7 +23,7 @@ use blixard_vmm_api::process_1::needs_process_1;
 
 use crate::secret::lost;
 use crate::volume::stack;
-use crate::{DEFAULT_NETWORK, NetworkRecord, NicRecord, NodeId, State, VmRecord, VolumeRecord};
+use crate::{DEFAULT_NETWORK, NetworkRecord, NodeId, State, VmRecord, VolumeRecord};
 
 /// Maximum size of a plan in bytes: what an agent accepts in one message, less room for networks and content.
 pub const PLAN_BYTES_MAX: u64 = 15 << 20;
@@ -145,7 +145,7 @@ impl Understood {
     pub fn hold_removals(self, state: &State, plan: &mut HostPlan) {
         if !self.volumes {
             let held = plan.keep.keys().filter_map(|id| state.vm(*id));
-            plan.vms.extend(held.map(|vm| VmPlan { nic: None, ..vm_plan(state, vm) }));
+            plan.vms.extend(held.map(|vm| VmPlan { nic: None, more_nics: Vec::new(), ..vm_plan(state, vm) }));
         }
     }
 
@@ -183,6 +183,13 @@ impl Understood {
         for vm in &mut plan.vms {
             vm.has_volume &= self.volumes;
             vm.ipv4_names_only &= self.ipv4_names;
+            if !self.keep && (!vm.more_nics.is_empty() || vm.domains.is_some() || vm.hostname.contains('_')) {
+                // The VM waits for an agent that gives it all its networks and names.
+                (vm.more_nics, vm.domains, vm.hostname) = (Vec::new(), None, vm.hostname.replace('_', "-"));
+                if vm.run == Run::Running {
+                    vm.run = Run::Stopped { grace_ms: grace_default() };
+                }
+            }
             vm.mounts.iter_mut().for_each(|mount| mount.private &= self.keep);
             vm.module_image = vm.module_image.filter(|_| self.module_images);
             if !self.keep {
@@ -207,6 +214,7 @@ impl Understood {
             }
             if !self.attachments {
                 vm.hostname.clear();
+                vm.name = vm.name.replace('_', "-");
                 vm.replace_grace_ms = None;
                 vm.hosts.clear();
                 // Without its volumes a VM would write its data elsewhere, and without its limits it could
@@ -243,7 +251,7 @@ fn network_spec(state: &State, network: &NetworkRecord) -> NetworkSpec {
 }
 
 pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
-    let nic = vm.nic.as_ref().and_then(|nic| Some(nic_plan(vm, nic, state.network(&nic.network)?)));
+    let mut nics = nic_plans(state, vm).into_iter();
     // The configuration of a start never changes: the agent may be about to begin it.
     let config = vm.config();
     let is_rescue = vm.is_rescue();
@@ -280,7 +288,9 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         volume: VolumePlan { size_bytes: config.spec.disk_mib.saturating_mul(1 << 20) },
         // Other VMs get those of their host: see `names`.
         resolvers: config.attachments.dns.clone(),
-        nic,
+        nic: nics.next(),
+        more_nics: nics.collect(),
+        domains: domains(config.attachments),
         workload: config.workload.filter(|_| !is_rescue).cloned().map(lost::planned),
         health: config
             .health
@@ -300,7 +310,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
             .map(|fork| ForkPlan { of: fork.of, start: Start(fork.start), snapshot: fork.snapshot }),
         has_volume: vm.has_volume,
         replace_grace_ms: vm.special().and_then(|special| special.grace_ms).or(vm.spec.stop_grace_ms),
-        hostname: config.attachments.hostname.clone().unwrap_or_default(),
+        hostname: config.attachments.hostname.clone().unwrap_or_else(|| usual_hostname(&vm.name)),
         hosts: hosts(state, vm),
         ipv4_names_only: state.has_ipv4_names_only(vm),
         stack: Stack { volumes: stack::parts(&vm.attachments), ..stack::planned(config.attachments) },
@@ -349,22 +359,42 @@ fn hosts(state: &State, vm: &VmRecord) -> BTreeMap<String, IpAddr> {
     hosts.filter_map(|(name, to)| Some((name.clone(), address(to)?))).collect()
 }
 
-fn nic_plan(vm: &VmRecord, nic: &NicRecord, network: &NetworkRecord) -> NicPlan {
+/// The host name if it differs from the name of the VM. Older inits and many programs refuse underscores.
+fn usual_hostname(name: &str) -> String {
+    if name.contains('_') { name.replace('_', "-") } else { String::new() }
+}
+
+fn domains(attachments: &attachments::Attachments) -> Option<Box<DomainsPlan>> {
+    let (search, options) = (attachments.dns_search.clone(), attachments.dns_options.clone());
+    let domainname = attachments.domainname.clone().unwrap_or_default();
+    let plan = DomainsPlan { domainname, name_options: NameOptions { search, options } };
+    (plan != DomainsPlan::default()).then(|| Box::new(plan))
+}
+
+fn nic_plans(state: &State, vm: &VmRecord) -> Vec<NicPlan> {
     // Many network services, such as those that cloud-init of Debian 12 configures, need a gateway inside the
     // subnet. There the host answers for the neighbours.
     let has_own_init = vm.config().workload.is_some_and(|workload| needs_process_1(&workload.args));
-    let (v4, v6) = if has_own_init { (network.v4.prefix, network.v6.prefix) } else { (32, 128) };
-    NicPlan {
-        spec: NicSpec {
-            id: NicId::new(vm.id, 0),
-            network: network.plan_name().to_owned(),
-            mac: nic.mac(),
-            addresses: nic.addresses(),
-            ports: vm.attachments.ports.iter().map(port_spec).collect(),
-        },
-        addresses: vec![(nic.v4.into(), v4), (nic.v6.into(), v6)],
-        gateways: vec![network.v4.gateway, network.v6.gateway],
-    }
+    let nics = state.nics_of(vm);
+    let default_route = nics.iter().position(|(_, network, _)| network.nat).unwrap_or(0);
+    // With several nics, the prefixes tell the guest which one to use.
+    let has_prefixes = has_own_init || nics.len() > 1;
+    let plans = (0..=u8::MAX).zip(nics).map(|(index, (nic, network, wanted))| {
+        let (v4, v6) = if has_prefixes { (network.v4.prefix, network.v6.prefix) } else { (32, 128) };
+        let gateways = [network.v4.gateway, network.v6.gateway];
+        NicPlan {
+            spec: NicSpec {
+                id: NicId::new(vm.id, index),
+                network: network.plan_name().to_owned(),
+                mac: wanted.mac.unwrap_or_else(|| nic.mac_at(index)),
+                addresses: nic.addresses(),
+                ports: vm.attachments.ports.iter().filter(|_| index == 0).map(port_spec).collect(),
+            },
+            addresses: vec![(nic.v4.into(), v4), (nic.v6.into(), v6)],
+            gateways: if usize::from(index) == default_route { gateways.into() } else { Vec::new() },
+        }
+    });
+    plans.collect()
 }
 
 /// A published port for netd.

@@ -72,6 +72,7 @@ pub fn init(prefix: u8) -> Command {
         next_host: 2,
         short_name: String::new(),
         ipv4_names_only: false,
+        ip_range: None,
         allowed: Default::default(),
     };
     Command::InitCluster {
@@ -92,6 +93,8 @@ pub fn network(project: &str) -> Command {
         v4: Subnet { gateway: gateway(format!("10.64.{number}.1")), prefix: 29 },
         v6: Subnet { gateway: gateway(format!("fd01:{number}::1")), prefix: 64 },
         ipv4_names_only: false,
+        ip_range: None,
+        internal: false,
     })
 }
 

@@ -53,6 +53,8 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         hostname: host_name(memory_mib),
         hosts: BTreeMap::new(),
         ipv4_names_only: false,
+        more_nics: vec![],
+        domains: None,
         stack: Default::default(),
         mounts: vec![],
         limits: Default::default(),

@@ -56,7 +56,8 @@ impl Api {
             if self.consensus.replica().state().has_project_networks() {
                 spec.labels.retain(|label, _| !label.starts_with(OWNER_LABELS));
             }
-            Subject::new_vm(project, name, id, &spec, &Attachments::default())
+            let more_nics = parent.attachments.more_nics.clone();
+            Subject::new_vm(project, name, id, &spec, &Attachments { more_nics, ..Attachments::default() })
         };
         let (shown, parent) = (fork_of(&parent), parent.id.to_string());
         self.before_create(project, id, || shown.clone()).await?;

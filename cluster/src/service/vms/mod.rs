@@ -2,7 +2,6 @@
 
 mod auto_remove;
 pub(super) mod disk_image;
-mod guest_names;
 mod hooks;
 mod log_lines;
 mod log_source;
@@ -20,6 +19,8 @@ pub(super) mod vm_network;
 use std::sync::Arc;
 
 use blixard_agent_api::Digest;
+use blixard_api::application::APP_LABEL;
+use blixard_api::docker_names;
 use blixard_api::endpoint::body::OrDryRun;
 use blixard_api::placement::PlacementView;
 use blixard_api::vm::{CreateVm, ForkVm, RestoreVm, StartVm, StopVm, VmView};
@@ -36,7 +37,7 @@ use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, it
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::state::level::CONTROL_LEVEL;
-use crate::state::{Answer, Command, Key, NO_NETWORK, Refusal, Resource, VmRecord, labels_match};
+use crate::state::{Answer, Command, Key, Refusal, Resource, VmRecord, labels_match};
 
 /// Shortest prefix of an id that names a VM.
 const PREFIX_MIN: usize = 4;
@@ -109,7 +110,7 @@ impl Operation for endpoint::CreateVm {
         api.before_create(project, wanted.id, subject).await?;
         api.ensure_kernel(project, &wanted.spec).await?;
         api.ensure_readable(project, &wanted.spec.image, wanted.spec.kernel.as_deref()).await?;
-        api.ensure_network(project, &wanted.spec).await?;
+        api.ensure_network(project, &wanted.spec, &wanted.attachments).await?;
         let config = (wanted.spec, wanted.attachments);
         let (revision, done) = api
             .create_placed(caller, (key, expected), wanted.id, (project.clone(), name), config, stopped)
@@ -323,7 +324,7 @@ impl Operation for endpoint::DeleteVm {
 
 /// See [`Api::find`].
 pub(super) fn find(state: &crate::state::State, project: &str, name: &str) -> Result<Arc<VmRecord>, Failure> {
-    if let Some(vm) = state.vm_named(project, name) {
+    if let Some(vm) = state.vm_named(project, name).or_else(|| as_in_compose(state, project, name)) {
         return Ok(Arc::clone(vm));
     }
     if name.len() < PREFIX_MIN {
@@ -341,6 +342,15 @@ pub(super) fn find(state: &crate::state::State, project: &str, name: &str) -> Re
         }
         (None, _) => Err(no_vm(name)),
     }
+}
+
+/// The VM of an application that Docker Compose would give this name. An alias shows its `container_name`.
+fn as_in_compose<'a>(state: &'a crate::state::State, project: &str, name: &str) -> Option<&'a Arc<VmRecord>> {
+    docker_names::check(name).ok()?;
+    let vm = state.vm_named(project, &docker_names::plain(name))?;
+    let is_meant =
+        docker_names::replica(name).is_some() || vm.attachments.aliases.iter().any(|alias| alias == name);
+    (is_meant && vm.spec.labels.contains_key(APP_LABEL)).then_some(vm)
 }
 
 fn check_grace(grace_ms: Option<u64>) -> Result<(), Failure> {
@@ -439,8 +449,6 @@ impl Api {
         validate::names(project, wanted.name.as_deref(), &mut details);
         validate::mounts(&wanted.attachments, self.feature_level(), &mut details);
         validate::limits(wanted.attachments.limits, &mut details);
-        let has_network = wanted.spec.network.as_deref() != Some(NO_NETWORK);
-        guest_names::check(&wanted.attachments, has_network, &mut details);
         let state = self.consensus.replica().state();
         // A digest stays as it is: the name may refer to another version later.
         if wanted.spec.image.parse::<Digest>().is_err()
@@ -450,7 +458,7 @@ impl Api {
         }
         validate::spec(&state, project, &wanted.spec, &known, &mut details);
         secrets::check(&state, project, &wanted.spec, &wanted.attachments.secrets, &mut details);
-        vm_network::check(&state, project, &wanted.spec, &mut wanted.attachments, &mut details);
+        vm_network::check(&state, project, &mut wanted.spec, &mut wanted.attachments, &mut details);
         drop(state);
         if !details.is_empty() {
             let no_image = details.iter().any(|d| d.field == "spec.image");

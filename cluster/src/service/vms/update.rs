@@ -91,7 +91,7 @@ impl Operation for endpoint::UpdateVm {
                 let image = if update.renew_image { &update.spec.image } else { &present };
                 api.ensure_readable(project, image, update.spec.kernel.as_deref()).await?;
             }
-            api.ensure_network(project, &update.spec).await?;
+            api.ensure_network(project, &update.spec, &update.attachments).await?;
             let command =
                 Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: generation };
             match api.propose_raw(key.clone(), command).await? {

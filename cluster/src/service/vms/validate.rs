@@ -30,10 +30,11 @@ const PATH_MAX: usize = 4095;
 /// Longest `user:group`.
 const USER_MAX: usize = 128;
 
-/// Checks the path and the name of a new VM.
+/// Checks the project in the path, and the name of a new VM or network.
 pub fn names(project: &str, name: Option<&str>, found: &mut Vec<Detail>) {
-    for (field, text) in [("project", Some(project)), ("name", name)] {
-        if let Some(Err(form)) = text.map(|text| check_name(text, false)) {
+    let name = name.map_or(Ok(()), blixard_api::docker_names::check);
+    for (field, checked) in [("project", check_name(project, false)), ("name", name)] {
+        if let Err(form) = checked {
             found.push(detail(field, "bad_format", form));
         }
     }

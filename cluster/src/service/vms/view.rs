@@ -48,6 +48,7 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
             .collect(),
         addresses: vm.nic.as_ref().map(crate::state::NicRecord::addresses).unwrap_or_default(),
         ipv4_names_only: state.has_ipv4_names_only(vm),
+        nics: state.nic_views(vm),
         started_at_ms: observed.started_at_ms.filter(|_| fresh),
         ended_at_ms: observed.ended_at_ms.filter(|_| fresh),
         exit: observed.exit.clone().filter(|_| fresh),

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use blixard_api::Detail;
 use blixard_api::attachments::{Attachments, Port, Protocol};
+use blixard_api::nic::NICS_MAX;
 use blixard_api::vm::VmSpec;
+use blixard_api::{Detail, docker_names, guest_names};
 use blixard_netd_api::{PortSpec, listening};
 use blixard_policy::Action;
 use nix::unistd::User;
@@ -22,30 +23,27 @@ const SSH: u16 = 22;
 /// Most published ports of a VM. netd has the same limit.
 const PORTS_MAX: u32 = 16_384;
 
-/// Checks the network of a new VM, its address and its published ports, and writes the ports in one form.
+/// Checks the networks, names and published ports of a new VM, and writes networks and ports in one form.
 pub fn check(
     state: &ClusterState,
     project: &str,
-    spec: &VmSpec,
+    spec: &mut VmSpec,
     attachments: &mut Attachments,
     found: &mut Vec<Detail>,
 ) {
-    let network = spec.network.as_deref().unwrap_or(DEFAULT_NETWORK);
-    let is_known =
-        |name| name == DEFAULT_NETWORK || state.network(&state.network_name(project, name)).is_some();
-    if network != NO_NETWORK && !is_known(network) {
-        let mut known: BTreeSet<&str> = state.networks_of(project).map(NetworkRecord::own_name).collect();
-        known.extend([DEFAULT_NETWORK, NO_NETWORK]);
-        let known: Vec<&str> = known.into_iter().collect();
-        let text = format!("there is no network {network:?}; use one of {}", known.join(", "));
-        found.push(detail("spec.network", "not_found", text));
+    let first = spec.network.iter_mut().map(|name| ("spec.network", name));
+    let more = attachments.more_nics.iter_mut().map(|nic| ("attachments.more_nics", &mut nic.network));
+    for (field, name) in first.chain(more).take(NICS_MAX) {
+        match own_name(state, project, name) {
+            Ok(own) => *name = own,
+            Err(text) => found.push(detail(field, "not_found", text)),
+        }
     }
+    guest_names::check(spec, attachments, found);
+    let network = spec.network.as_deref().unwrap_or(DEFAULT_NETWORK);
     let mut wrong = |field: &str, code: &str, text: String| {
         found.push(detail(format!("attachments.{field}"), code, text));
     };
-    if attachments.address.is_some_and(|address| address.is_ipv6()) {
-        wrong("address", "bad_format", "an IPv4 address is needed; the IPv6 one follows from it".into());
-    }
     if network == NO_NETWORK && (attachments.address.is_some() || !attachments.ports.is_empty()) {
         let field = if attachments.address.is_some() { "address" } else { "ports" };
         wrong(field, "bad_format", "a VM without a network has neither an address nor ports".into());
@@ -76,6 +74,26 @@ pub fn check(
     attachments.ports = ports;
 }
 
+/// The name of the network that a user means, who may know it by the name that Docker gives it.
+fn own_name(state: &ClusterState, project: &str, name: &str) -> Result<String, String> {
+    let exists =
+        |name: &str| name == DEFAULT_NETWORK || state.network(&state.network_name(project, name)).is_some();
+    if name == NO_NETWORK || exists(name) {
+        return Ok(name.to_owned());
+    }
+    if name == "host" || name.starts_with("container:") {
+        return Err(format!(
+            "{name:?}: a VM cannot share its network stack; leave it out, and publish ports"
+        ));
+    }
+    docker_names::network(name).filter(|own| exists(own)).ok_or_else(|| {
+        let mut known: BTreeSet<&str> = state.networks_of(project).map(NetworkRecord::own_name).collect();
+        known.extend([DEFAULT_NETWORK, NO_NETWORK]);
+        let known: Vec<&str> = known.into_iter().collect();
+        format!("there is no network {name:?}; use one of {}", known.join(", "))
+    })
+}
+
 /// Why a command was refused, without names that the caller may not see.
 pub fn shown_to(caller: &Grant, mut refusal: Refusal) -> Refusal {
     if let Refusal::Network(network) = &mut refusal
@@ -91,13 +109,17 @@ pub fn shown_to(caller: &Grant, mut refusal: Refusal) -> Refusal {
 /// such a port while the process that listens on it restarts.
 ///
 /// # Errors
-/// 409 for the ports of nodes, 403 for that of SSH unless the caller may publish it.
+/// 409 for the ports of nodes, 403 for that of SSH unless the caller may publish it, 422 for `::1`.
 pub fn refuse_administration(
     caller: &Grant,
     state: &ClusterState,
     ports: &[Port],
     before: &[Port],
 ) -> Result<(), Failure> {
+    if let Some(port) = ports.iter().find(|port| port.is_unreachable() && !before.contains(port)) {
+        let text = format!("{port}: Linux forwards no connections from ::1 to a VM; use 127.0.0.1");
+        return Err(Failure::field("attachments.ports", "bad_format", text));
+    }
     let has = |number: u16| {
         let new = ports.iter().filter(|port| port.host > 0 && !before.contains(port));
         new.filter(|port| port.protocol == Protocol::Tcp)
@@ -161,7 +183,7 @@ mod tests {
         };
         let check = |network: &str, json: &str| {
             let (mut attachments, mut found) = (serde_json::from_str(json).unwrap(), vec![]);
-            super::check(&state, "p", &spec(network), &mut attachments, &mut found);
+            super::check(&state, "p", &mut spec(network), &mut attachments, &mut found);
             (attachments.ports, found.into_iter().map(|detail| detail.field).collect::<Vec<_>>())
         };
         let both = r#"{"ports":[{"address":"127.0.0.1","host":80,"vm":80},{"address":"::ffff:127.0.0.1","host":80,"vm":80}]}"#;

@@ -16,7 +16,7 @@ use blixard_api::vm::{Desired, VmSpec};
 pub(crate) use self::removal::in_use;
 use crate::application::rollout::RolloutRecord;
 use crate::volume::kept::KeptRecord;
-use crate::{DEFAULT_NETWORK, JobRecord, NO_NETWORK, State, VmRecord, VolumeRecord};
+use crate::{JobRecord, State, VmRecord, VolumeRecord};
 
 /// A record that refers to others.
 #[derive(Debug, Clone, Copy)]
@@ -72,7 +72,7 @@ impl State {
                     needs.extend([Need::Image(pins.image), Need::Kernel(pins.initramfs.digest)]);
                 }
                 needs.extend(vm.awaited_image().map(|image| Need::Image(image.blob)));
-                needs.extend(vm.nic.iter().map(|nic| Need::Network(nic.network.as_str().into())));
+                needs.extend(vm.nics().map(|nic| Need::Network(nic.network.as_str().into())));
                 needs.extend(vm.needed_secrets().into_iter().map(Need::Secret));
                 if vm.desired != Desired::Gone {
                     needs.extend(volumes(&vm.attachments));
@@ -114,9 +114,8 @@ impl State {
     ) -> Vec<Need<'a>> {
         let kernel = self.kernel_for(project, image, spec.kernel.as_deref());
         let mut needs = vec![Need::ImageName(image), Need::KernelName(kernel)];
-        let network = spec.network.as_deref().unwrap_or(DEFAULT_NETWORK);
-        if network != NO_NETWORK {
-            needs.push(Need::Network(self.network_name(project, network).into()));
+        for nic in attachments.nics(spec) {
+            needs.push(Need::Network(self.network_name(project, &nic.network).into()));
         }
         // A missing volume would be created again, without its data.
         needs.extend(volumes(attachments));

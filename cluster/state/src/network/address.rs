@@ -3,6 +3,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use blixard_api::network::Cidr;
+
 use crate::{NetworkRecord, NicRecord};
 
 /// The host numbers that VMs may get: all but the network's own (0), broadcast (all ones) and the gateways.
@@ -49,10 +51,13 @@ impl HostRange {
         (1..=self.last).contains(&self.gateway_v4)
     }
 
-    /// The first free number at or after `next`, wrapping around once.
-    pub fn free(self, next: u32, taken: impl Fn(u32) -> bool) -> Option<u32> {
-        let begin = if (1..=self.last).contains(&next) { next } else { 1 };
-        (begin..=self.last).chain(1..begin).find(|host| self.holds(*host) && !taken(*host))
+    /// The first free number at or after `next`, wrapping around once. `within` is a part of the subnet.
+    pub fn free(self, next: u32, within: Option<Cidr>, taken: impl Fn(u32) -> bool) -> Option<u32> {
+        let ones = self.last + 1;
+        let (first, last) =
+            within.map(Cidr::bounds).map_or((1, self.last), |(first, last)| (first & ones, last & ones));
+        let begin = if (first..=last).contains(&next) { next } else { first };
+        (begin..=last).chain(first..begin).find(|host| self.holds(*host) && !taken(*host))
     }
 }
 
@@ -86,6 +91,7 @@ mod tests {
             next_host: 0,
             short_name: String::new(),
             ipv4_names_only: false,
+            ip_range: None,
             allowed: Default::default(),
         }
     }
@@ -103,7 +109,7 @@ mod tests {
         let network = network(29, "10.88.0.3");
         let range = HostRange::of(&network).unwrap();
         let mut given = vec![];
-        while let Some(host) = range.free(given.last().map_or(0, |h| h + 1), |h| given.contains(&h)) {
+        while let Some(host) = range.free(given.last().map_or(0, |h| h + 1), None, |h| given.contains(&h)) {
             given.push(host);
         }
         assert_eq!(given, [2, 4, 5, 6], "neither 0, the gateways 1 and 3 nor broadcast 7");
@@ -114,7 +120,7 @@ mod tests {
         fn new_addresses_are_free_and_valid(next: u32, taken in proptest::collection::vec(0u32..64, 0..64)) {
             let network = network(26, "10.88.0.1");
             let range = HostRange::of(&network).unwrap();
-            match range.free(next, |h| taken.contains(&h)) {
+            match range.free(next, None, |h| taken.contains(&h)) {
                 Some(host) => prop_assert!(!taken.contains(&host) && (2..=62).contains(&host)),
                 None => prop_assert!((2..=62).all(|h| taken.contains(&h))),
             }

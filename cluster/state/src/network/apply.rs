@@ -1,4 +1,4 @@
-//! Applies commands about networks, and gives VMs their addresses.
+//! Applies commands about networks.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use blixard_netd_api::{NetworkSpec, Subnet};
 
-use crate::network::address::{HostRange, nic};
-use crate::network::{NETWORKS_MAX, Owner, PROJECT_NETWORKS_MAX, short_name};
+use crate::network::address::HostRange;
+use crate::network::{NETWORKS_MAX, PROJECT_NETWORKS_MAX, short_name};
 use crate::{
-    Answer, DEFAULT_NETWORK, NO_NETWORK, NetworkCommand, NetworkRecord, NetworkRefusal, NicRecord, NodeId,
-    Outcome, Refusal, Resource, State, VmRecord,
+    Answer, DEFAULT_NETWORK, NetworkCommand, NetworkRecord, NetworkRefusal, NodeId, Outcome, Refusal,
+    Resource, State,
 };
 
 /// Largest packet of networks in bytes.
@@ -23,34 +23,36 @@ const ALLOWED_MAX: usize = 64;
 impl State {
     pub(crate) fn run_network(&mut self, command: &NetworkCommand) -> Outcome {
         match command {
-            NetworkCommand::Create { name, v4, v6, ipv4_names_only } => {
-                self.create_network(name, *v4, *v6, *ipv4_names_only)
+            &NetworkCommand::Create { ref name, v4, v6, ipv4_names_only, internal, ip_range } => self
+                .create_network(NetworkRecord {
+                    name: name.clone(),
+                    v4,
+                    v6,
+                    nat: !internal,
+                    mtu: MTU,
+                    next_host: FIRST_HOST,
+                    short_name: short_name(name, self.revision),
+                    allowed: BTreeSet::new(),
+                    ipv4_names_only,
+                    ip_range,
+                }),
+            NetworkCommand::Update { name, ipv4_names_only, internal } => {
+                self.update_network(name, *ipv4_names_only, *internal)
             }
-            NetworkCommand::Update { name, ipv4_names_only } => self.update_network(name, *ipv4_names_only),
             NetworkCommand::Delete { name } => self.delete_network(name),
             NetworkCommand::Allow { name, from, allowed } => self.allow_network(name, from, *allowed),
         }
     }
 
-    fn create_network(&mut self, name: &str, v4: Subnet, v6: Subnet, ipv4_names_only: bool) -> Outcome {
-        if let Some(known) = self.networks.get(name) {
+    fn create_network(&mut self, network: NetworkRecord) -> Outcome {
+        let (v4, v6) = (network.v4, network.v6);
+        if let Some(known) = self.networks.get(&network.name) {
             return if known.v4 == v4 && known.v6 == v6 {
                 Ok(Answer::Network(Arc::clone(known)))
             } else {
                 Err(NetworkRefusal::NameTaken(known.own_name().to_owned()).into())
             };
         }
-        let network = NetworkRecord {
-            name: name.to_owned(),
-            v4,
-            v6,
-            nat: true,
-            mtu: MTU,
-            next_host: FIRST_HOST,
-            short_name: short_name(name, self.revision),
-            allowed: BTreeSet::new(),
-            ipv4_names_only,
-        };
         if self.networks.len() >= NETWORKS_MAX {
             return Err(NetworkRefusal::TooMany(NETWORKS_MAX).into());
         }
@@ -75,16 +77,26 @@ impl State {
         })
     }
 
-    fn update_network(&mut self, name: &str, ipv4_names_only: bool) -> Outcome {
+    fn update_network(
+        &mut self,
+        name: &str,
+        ipv4_names_only: Option<bool>,
+        internal: Option<bool>,
+    ) -> Outcome {
         let known = self.known_network(name)?;
-        if known.ipv4_names_only == ipv4_names_only {
+        let network = NetworkRecord {
+            ipv4_names_only: ipv4_names_only.unwrap_or(known.ipv4_names_only),
+            nat: internal.map_or(known.nat, |internal| !internal),
+            ..known.as_ref().clone()
+        };
+        if *known == network {
             return Ok(Answer::Network(known));
         }
-        // The views of its VMs show the setting, and name servers watch only those.
+        // The views of its VMs show the settings, and name servers watch only those.
         let vms = self.hosts.get(name).into_iter().flat_map(std::collections::BTreeMap::values);
         vms.for_each(|id| self.vms.mark(*id));
         self.touch_plans_with(name);
-        Ok(Answer::Network(self.put_network(NetworkRecord { ipv4_names_only, ..known.as_ref().clone() })))
+        Ok(Answer::Network(self.put_network(network)))
     }
 
     fn delete_network(&mut self, name: &str) -> Outcome {
@@ -146,62 +158,6 @@ impl State {
             self.touch_plan(node);
         }
     }
-
-    /// Gives a VM its addresses: the one that it asks for, or the next free one. `None` if it has no network.
-    pub(crate) fn attach(&mut self, vm: &VmRecord) -> Result<Option<NicRecord>, Refusal> {
-        let Some(name) = self.network_for(vm) else { return Ok(None) };
-        let network = self.networks.get(&name).ok_or_else(|| Refusal::NoNetwork(name.clone()))?;
-        let full = || Refusal::NetworkFull(name.clone());
-        let taken = self.hosts.get(&name);
-        let range = HostRange::of(network).ok_or_else(full)?;
-        if let Some(address) = vm.attachments.address {
-            let host = wanted_host(network, range, address)?;
-            let owner = taken.and_then(|taken| taken.get(&host)).and_then(|id| self.vms.get(id));
-            if let Some(owner) = owner.filter(|owner| owner.id != vm.id) {
-                let owner = Owner::seen_from(&vm.project, owner);
-                return Err(NetworkRefusal::AddressTaken { address, owner }.into());
-            }
-            return Ok(Some(nic(network, host).ok_or_else(full)?));
-        }
-        let host = range
-            .free(network.next_host, |host| taken.is_some_and(|t| t.contains_key(&host)))
-            .ok_or_else(full)?;
-        let attached = nic(network, host).ok_or_else(full)?;
-        if let Some(network) = self.networks.edit(name) {
-            network.next_host = host.saturating_add(1);
-        }
-        Ok(Some(attached))
-    }
-
-    /// The name of the network for a VM that gets a nic.
-    fn network_for(&self, vm: &VmRecord) -> Option<String> {
-        let name = vm.spec.network.as_deref().unwrap_or(DEFAULT_NETWORK);
-        if name == NO_NETWORK {
-            return None;
-        }
-        // Its guest continues with peers in the network of the parent, which may be older than that of the
-        // project.
-        if let Some(parent) = vm.fork.filter(|_| vm.never_forked()).and_then(|fork| self.vms.get(&fork.of)) {
-            return parent.nic.as_ref().map(|nic| nic.network.clone());
-        }
-        Some(self.network_name(&vm.project, name))
-    }
-}
-
-fn wanted_host(network: &NetworkRecord, range: HostRange, address: IpAddr) -> Result<u32, NetworkRefusal> {
-    let host = match address {
-        IpAddr::V4(v4) if network.v4.contains(address) => range.number(v4),
-        _ => None,
-    };
-    host.ok_or_else(|| {
-        let edge = |host| nic(network, host).map_or(network.v4.gateway, |nic| nic.v4.into());
-        NetworkRefusal::AddressOutside {
-            address,
-            network: network.own_name().to_owned(),
-            first: edge(range.first()),
-            last: edge(range.last()),
-        }
-    })
 }
 
 fn check_subnets(network: &NetworkRecord) -> Result<(), NetworkRefusal> {

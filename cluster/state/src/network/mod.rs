@@ -5,24 +5,26 @@
 
 pub(crate) mod address;
 pub(crate) mod apply;
+pub(crate) mod nics;
 pub(crate) mod ports;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use blixard_api::network::{full_name, split_name};
+use blixard_api::network::{Cidr, full_name, split_name};
 use blixard_api::{DEFAULT_PROJECT, port};
 use blixard_netd_api::Subnet;
 use blixard_vmm_api::config::MacAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
-use crate::level::{ATTACHMENT_LEVEL, IPV4_NAMES_LEVEL};
+use crate::level::{ATTACHMENT_LEVEL, IPV4_NAMES_LEVEL, NICS_LEVEL};
 use crate::table::Record;
 use crate::{NodeId, Refusal, Resource, State, VmRecord, list_version};
 
 pub use apply::{FIRST_HOST, MTU, overlap, show};
+pub use blixard_api::nic::{DEFAULT_NETWORK, NO_NETWORK};
 
 /// Maximum number of networks in the cluster: as many as one plan may list.
 pub const NETWORKS_MAX: usize = 1000;
@@ -30,12 +32,6 @@ pub const NETWORKS_MAX: usize = 1000;
 pub const PROJECT_NETWORKS_MAX: usize = 32;
 /// Most characters of a network's name in a plan.
 const SHORT_NAME_MAX: usize = 12;
-
-/// Name of the network for VMs whose spec names none.
-pub const DEFAULT_NETWORK: &str = "default";
-
-/// The network name in the spec of a VM without a nic.
-pub const NO_NETWORK: &str = "none";
 
 /// A network with its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +58,9 @@ pub struct NetworkRecord {
     /// The names of its VMs do not resolve to their IPv6 addresses.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ipv4_names_only: bool,
+    /// The addresses for VMs that ask for none. Absent: the whole subnet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ip_range: Option<Cidr>,
 }
 
 impl Record for NetworkRecord {
@@ -119,13 +118,21 @@ pub enum NetworkCommand {
         /// See [`NetworkRecord::ipv4_names_only`].
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         ipv4_names_only: bool,
+        /// The opposite of [`NetworkRecord::nat`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        internal: bool,
+        /// See [`NetworkRecord::ip_range`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        ip_range: Option<Cidr>,
     },
-    /// Changes the settings of a network.
+    /// Changes those settings of a network that are present.
     Update {
         /// Name.
         name: String,
         /// See [`NetworkRecord::ipv4_names_only`].
-        ipv4_names_only: bool,
+        ipv4_names_only: Option<bool>,
+        /// The opposite of [`NetworkRecord::nat`].
+        internal: Option<bool>,
     },
     /// Removes a network. Legal if it has no VMs and is not the default network of the cluster.
     Delete {
@@ -157,6 +164,7 @@ impl NetworkCommand {
     /// See [`Command::level`](crate::Command::level).
     pub fn level(&self) -> u32 {
         match self {
+            Self::Create { internal: true, .. } | Self::Create { ip_range: Some(_), .. } => NICS_LEVEL,
             Self::Create { ipv4_names_only: true, .. } | Self::Update { .. } => IPV4_NAMES_LEVEL,
             _ => ATTACHMENT_LEVEL,
         }
@@ -322,6 +330,7 @@ pub(crate) fn short_name(name: &str, revision: u64) -> String {
         rest /= 36;
     }
     let word = if own == DEFAULT_NETWORK { project } else { own };
+    let word = word.to_ascii_lowercase().replace(['_', '.'], "-");
     let word = word.trim_start_matches(|letter: char| !letter.is_ascii_lowercase());
     let room = SHORT_NAME_MAX.saturating_sub(code.len() + 1);
     let word: String = word.chars().take(room).collect();
@@ -357,7 +366,7 @@ impl State {
         self.networks().map(AsRef::as_ref).filter(move |network| network.project() == project)
     }
 
-    /// Whether the VM is in a network whose names resolve to IPv4 addresses only.
+    /// Whether the names in the VM's first network resolve to IPv4 addresses only.
     pub fn has_ipv4_names_only(&self, vm: &VmRecord) -> bool {
         let network = vm.nic.as_ref().and_then(|nic| self.networks.get(&nic.network));
         network.is_some_and(|network| network.ipv4_names_only)
@@ -372,7 +381,7 @@ impl State {
     /// them. A VM counts until its node has confirmed that nothing of it is left.
     pub fn networks_on(&self, node: NodeId) -> Vec<&NetworkRecord> {
         let mut names: std::collections::BTreeSet<&str> =
-            self.vms_on(node).filter_map(|vm| Some(vm.nic.as_ref()?.network.as_str())).collect();
+            self.vms_on(node).flat_map(|vm| vm.nics()).map(|nic| nic.network.as_str()).collect();
         let own: Vec<&NetworkRecord> =
             names.iter().filter_map(|name| self.networks.get(*name)).map(AsRef::as_ref).collect();
         names.extend(own.iter().flat_map(|network| &network.allowed).map(String::as_str));

@@ -36,7 +36,7 @@ pub fn commands(
     let networks: BTreeMap<_, _> = stored.networks.iter().map(|network| (&network.name, network)).collect();
     let host_vm = |plan: &VmPlan| HostVm {
         plan: plan.clone(),
-        network: plan.nic.as_ref().and_then(|nic| networks.get(&nic.spec.network).copied().cloned()),
+        networks: plan.nics().filter_map(|nic| networks.get(&nic.spec.network).copied().cloned()).collect(),
         observed: observed(plan).unwrap_or(Observed::nothing(0)),
     };
     // A VM needs the volumes that it mounts, and a snapshot needs its volume or VM.
@@ -52,7 +52,7 @@ pub fn commands(
     let volumes =
         |part: &[NamedVolumePlan]| RestoreCommand::Volumes(node, part.iter().map(&with_image).collect());
     let vms = |part: &[VmPlan]| RestoreCommand::Vms(node, part.iter().map(&host_vm).collect());
-    let used: BTreeSet<_> = stored.vms.iter().filter_map(|vm| Some(&vm.nic.as_ref()?.spec.network)).collect();
+    let used: BTreeSet<_> = stored.vms.iter().flat_map(VmPlan::nics).map(|nic| &nic.spec.network).collect();
     let newer = NewerPlan {
         generation: stored.generation.0,
         networks: stored.networks.iter().filter(|network| used.contains(&network.name)).cloned().collect(),

@@ -162,7 +162,13 @@ fn adopt_settings(vm: &mut VmRecord, plan: &VmPlan, derived: &VmPlan) {
     }
     let attachments = Arc::make_mut(&mut vm.attachments);
     stack::adopt(attachments, &plan.stack);
-    attachments.hostname = Some(plan.hostname.clone()).filter(|name| !name.is_empty());
+    if derived.hostname != plan.hostname {
+        attachments.hostname = Some(plan.hostname.clone()).filter(|name| !name.is_empty());
+    }
+    let domains = *plan.domains.clone().unwrap_or_default();
+    attachments.domainname = Some(domains.domainname).filter(|name| !name.is_empty());
+    attachments.dns_search = domains.name_options.search;
+    attachments.dns_options = domains.name_options.options;
     if derived.hosts != plan.hosts {
         let hosts = plan.hosts.iter().map(|(name, address)| (name.clone(), HostAddress::Address(*address)));
         attachments.hosts = hosts.collect();

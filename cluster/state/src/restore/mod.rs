@@ -183,8 +183,8 @@ enum Note {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostVm {
     plan: VmPlan,
-    /// The network of its nic.
-    network: Option<NetworkSpec>,
+    /// The networks of its nics.
+    networks: Vec<NetworkSpec>,
     observed: Observed,
 }
 

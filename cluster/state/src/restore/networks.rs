@@ -5,31 +5,57 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use blixard_api::network::full_name;
-use blixard_netd_api::NetworkSpec;
+use blixard_api::nic::Nic;
+use blixard_netd_api::{NetworkSpec, NicSpec};
 
 use super::{HostVm, Note, Subject};
 use crate::network::address::{HostRange, nic};
 use crate::network::{FIRST_HOST, overlap, short_name};
-use crate::{
-    DEFAULT_NETWORK, NO_NETWORK, NetworkCommand, NetworkRecord, NicRecord, Resource, State, VmRecord,
-};
+use crate::{DEFAULT_NETWORK, NetworkCommand, NetworkRecord, NicRecord, Resource, State, VmRecord};
 
 impl State {
-    /// Returns the planned nic of a VM, and names its network in the specification. `None` also if the
-    /// network cannot be adopted.
-    pub(super) fn adopt_nic(&mut self, vm: &mut VmRecord, host: &HostVm) -> Option<NicRecord> {
-        let network = host.network.as_ref().and_then(|spec| self.adopt_network(&vm.project, spec, host));
-        let planned = network.as_ref().zip(host.plan.nic.as_ref()).and_then(|(network, planned)| {
-            let IpAddr::V4(address) = *planned.spec.addresses.first()? else { return None };
-            nic(network, HostRange::of(network)?.number(address)?)
-        });
-        if planned != vm.nic || planned.is_none() {
-            let name = network.as_ref().map_or(NO_NETWORK, |network| network.own_name());
-            Arc::make_mut(&mut vm.spec).network = (name != DEFAULT_NETWORK).then(|| name.to_owned());
-            let fixed = &mut Arc::make_mut(&mut vm.attachments).address;
-            *fixed = fixed.and(planned.as_ref().map(|nic| nic.v4.into()));
+    /// Gives a VM its planned nics, except those whose network cannot be adopted.
+    pub(super) fn adopt_nics(&mut self, vm: &mut VmRecord, host: &HostVm) {
+        let known = vm.attachments.nics(&vm.spec);
+        let mut adopted = Vec::new();
+        for (index, planned) in (0..=u8::MAX).zip(host.plan.nics()) {
+            let Some((name, nic)) = self.adopt_nic(&vm.project, &planned.spec, host) else { continue };
+            // A plan has no aliases, and does not show whether an address is fixed.
+            let same = known.iter().find(|known| known.network == name).or(known.get(usize::from(index)));
+            let wanted = Nic {
+                address: same.and_then(|same| same.address).and(Some(nic.v4.into())),
+                mac: Some(planned.spec.mac).filter(|mac| *mac != nic.mac_at(index)),
+                aliases: same.map(|same| same.aliases.clone()).unwrap_or_default(),
+                network: name,
+            };
+            adopted.push((nic, wanted));
         }
-        planned
+        replace_nics(vm, adopted);
+    }
+
+    /// The record of a planned nic, after the name of its network.
+    fn adopt_nic(&mut self, project: &str, planned: &NicSpec, host: &HostVm) -> Option<(String, NicRecord)> {
+        let spec = host.networks.iter().find(|spec| spec.name == planned.network)?;
+        let network = self.adopt_network(project, spec, host)?;
+        let IpAddr::V4(address) = *planned.addresses.first()? else { return None };
+        Some((network.own_name().to_owned(), nic(&network, HostRange::of(&network)?.number(address)?)?))
+    }
+
+    /// Gives a VM new addresses for those that `to` has too. Returns whether there were any.
+    pub(super) fn yield_addresses(&mut self, vm: &mut VmRecord, to: &VmRecord) -> bool {
+        let is_theirs = |nic: &NicRecord| to.nics().any(|theirs| theirs == nic);
+        if !vm.nics().any(is_theirs) {
+            return false;
+        }
+        let mut all = paired(vm);
+        all.iter_mut().filter(|(nic, _)| is_theirs(nic)).for_each(|(_, wanted)| wanted.address = None);
+        replace_nics(vm, all.clone());
+        all.retain(|(nic, _)| !is_theirs(nic));
+        vm.set_nics(all.iter().map(|(nic, _)| nic.clone()).collect());
+        if self.attach(vm).is_err() {
+            replace_nics(vm, all);
+        }
+        true
     }
 
     fn planned_network(&self, name: &str) -> Option<&Arc<NetworkRecord>> {
@@ -66,6 +92,7 @@ impl State {
             short_name: spec.name.clone(),
             allowed: BTreeSet::new(),
             ipv4_names_only: host.plan.ipv4_names_only,
+            ip_range: None,
         });
         self.note_version(Resource::Network(name));
         Some(network)
@@ -93,8 +120,9 @@ impl State {
     fn remove_replaced(&mut self, network: &str) {
         let ids = self.hosts.get(network).into_iter().flat_map(BTreeMap::values);
         for vm in ids.filter_map(|id| self.vm(*id)).cloned().collect::<Vec<_>>() {
-            let mut vm = VmRecord { nic: None, ..VmRecord::clone(&vm) };
-            Arc::make_mut(&mut vm.spec).network = Some(NO_NETWORK.to_owned());
+            let others = paired(&vm).into_iter().filter(|(nic, _)| nic.network != network).collect();
+            let mut vm = VmRecord::clone(&vm);
+            replace_nics(&mut vm, others);
             self.note(Subject::Vm(vm.id), Note::Yielded("a network that has replaced its own".into()));
             self.replace_vm(vm);
         }
@@ -112,6 +140,11 @@ impl State {
         }
         for spec in specs {
             let Some(known) = self.planned_network(&spec.name).cloned() else { continue };
+            if known.nat != spec.nat {
+                let (name, internal) = (known.name.clone(), Some(!spec.nat));
+                self.note(Subject::Network(name.clone()), Note::Adopted("whether it is internal".into()));
+                self.run_network(&NetworkCommand::Update { name, ipv4_names_only: None, internal }).ok();
+            }
             let planned = spec.allowed.iter().filter_map(|name| self.planned_network(name));
             let planned: BTreeSet<String> = planned.map(|network| network.name.clone()).collect();
             for from in planned.symmetric_difference(&known.allowed) {
@@ -121,4 +154,15 @@ impl State {
             }
         }
     }
+}
+
+/// The nics of a VM, each with what the user has asked for.
+fn paired(vm: &VmRecord) -> Vec<(NicRecord, Nic)> {
+    vm.nics().cloned().zip(vm.attachments.nics(&vm.spec)).collect()
+}
+
+fn replace_nics(vm: &mut VmRecord, nics: Vec<(NicRecord, Nic)>) {
+    let (nics, wanted) = nics.into_iter().unzip();
+    vm.set_nics(nics);
+    Arc::make_mut(&mut vm.attachments).set_nics(Arc::make_mut(&mut vm.spec), wanted);
 }

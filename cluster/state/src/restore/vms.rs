@@ -28,7 +28,7 @@ impl State {
             return self.note(Subject::Node(node), Note::LeftOut(format!("{}/{}", plan.project, plan.name)));
         };
         let mut vm = known.as_deref().cloned().unwrap_or_else(|| self.newer_vm(node, plan, now_ms));
-        vm.nic = self.adopt_nic(&mut vm, host);
+        self.adopt_nics(&mut vm, host);
         let order = self.confirm(vm.node, vm.id);
         self.settle(&subject, |note| matches!(note, Note::Missing | Note::Yielded(_) | Note::Stopped(_)));
         adopt_start(&mut vm, node, host);
@@ -46,8 +46,8 @@ impl State {
             let why = format!("{} had an older copy, whose disk is kept", self.node_name(known.node));
             self.hold_back(&mut vm, why);
         }
-        if vm.nic.is_none() && plan.nic.is_some() {
-            self.hold_back(&mut vm, "another network has its subnet; it has no network now".into());
+        if vm.nics().count() < plan.nics().count() {
+            self.hold_back(&mut vm, "another network has its subnet; it has left its own".into());
         }
         self.settle_claims(&mut vm);
         self.start_interrupted(&mut vm);
@@ -95,7 +95,10 @@ impl State {
             (spec.labels, spec.restart) = (earlier.spec.labels.clone(), earlier.spec.restart.clone());
             // Without this label, an application keeps the disk of a VM that it removes.
             spec.labels.remove(DATA);
-            Arc::make_mut(&mut vm.attachments).aliases.clone_from(&earlier.attachments.aliases);
+            let attachments = Arc::make_mut(&mut vm.attachments);
+            attachments.aliases.clone_from(&earlier.attachments.aliases);
+            attachments.more_nics.clone_from(&earlier.attachments.more_nics);
+            attachments.links.clone_from(&earlier.attachments.links);
         }
         // The next run of a job must not need the name of this VM.
         if let Some((job, run)) = plan.name.rsplit_once('-')
@@ -121,7 +124,7 @@ impl State {
             ("kernel", known.pins.initramfs != vm.pins.initramfs || known.spec.cmdline != vm.spec.cmdline),
             ("sizes", size(known) != size(vm)),
             ("workload", known.workload != vm.workload || known.health != vm.health),
-            ("address", known.nic != vm.nic),
+            ("address", !known.nics().eq(vm.nics())),
             ("ports, volumes or limits", known.attachments != vm.attachments),
             ("--on-node-loss", known.spec.placement != vm.spec.placement),
         ];
@@ -172,7 +175,7 @@ impl State {
     fn rivals(&self, vm: &VmRecord) -> BTreeSet<VmId> {
         let mut ids: BTreeSet<VmId> =
             self.vm_named(&vm.project, &vm.name).map(|it| it.id).into_iter().collect();
-        ids.extend(vm.nic.as_ref().and_then(|nic| self.hosts.get(&nic.network)?.get(&nic.host)));
+        ids.extend(vm.nics().filter_map(|nic| self.hosts.get(&nic.network)?.get(&nic.host)));
         ids.extend(vm.attachments.ports.iter().flat_map(|port| self.ports.owners(port)));
         let users = vm.attachments.mounts.iter().flat_map(|mount| self.users_of(&vm.project, &mount.volume));
         ids.extend(users.filter(|user| share_a_volume(vm, user)).map(|user| user.id));
@@ -204,9 +207,7 @@ impl State {
         for what in lost {
             self.note(Subject::Vm(id), Note::Yielded(what));
         }
-        if vm.nic.is_some() && vm.nic == to.nic {
-            Arc::make_mut(&mut vm.attachments).address = None;
-            vm.nic = self.attach(vm).ok().flatten();
+        if self.yield_addresses(vm, to) {
             self.hold_back(vm, "another VM has its address; it has a new one now".into());
         }
         if share_a_volume(vm, to) {

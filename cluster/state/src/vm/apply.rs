@@ -102,7 +102,7 @@ impl State {
         if is_volume || (is_taken && self.has_project_networks()) {
             return Err(Refusal::IdTaken(vm.id));
         }
-        vm.nic = self.attach(&vm)?;
+        self.attach(&mut vm)?;
         self.index(&vm);
         self.touch_plan(vm.node);
         Ok(Answer::Vm { vm: self.put_vm(vm), created: true })
@@ -309,6 +309,7 @@ impl Content {
             workload: self.workload,
             health: self.health,
             nic: None,
+            more_nics: Vec::new(),
             generation: 1,
             created_at_ms: now_ms,
             desired: Desired::Running,

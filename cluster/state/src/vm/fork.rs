@@ -15,6 +15,7 @@
 use blixard_api::VmId;
 use blixard_api::application::OWNER_LABELS;
 use blixard_api::attachments::Attachments;
+use blixard_api::nic::Nic;
 use blixard_api::vm::{Desired, Phase, VmSpec};
 
 use crate::secret::SecretRefusal;
@@ -78,8 +79,12 @@ impl State {
         };
         let node = of.node;
         let fork = Fork { of: of.id, start: of.start, snapshot, begun: None, epoch: 1, with_volumes: false };
-        let attachments =
-            Attachments { limits: parent.attachments.limits, ..parent.attachments.own_mounts() };
+        let attachments = Attachments {
+            limits: parent.attachments.limits,
+            more_nics: parent.attachments.more_nics.iter().map(|nic| Nic::of(&nic.network)).collect(),
+            links: parent.attachments.links.clone(),
+            ..parent.attachments.own_mounts()
+        };
         let mut vm = VmRecord {
             fork: Some(fork),
             attachments: attachments.into(),
@@ -127,7 +132,7 @@ impl State {
         for (has_changed, what) in [
             (!with_volumes && !before.attachments.mounts.is_empty(), "volumes"),
             (!before.attachments.secrets.is_empty(), "secrets"),
-            (before.nic.is_some() != from.nic.is_some(), "networks"),
+            (before.nics().count() != from.nics().count(), "networks"),
         ] {
             if has_changed {
                 return Err(UpdateRefusal::OtherDevices { name, snapshot, what: what.into() }.into());

@@ -12,11 +12,13 @@ const VM_PLAN_BYTES: u64 = 1200;
 /// Bytes that the modules of its kernel add, if it has them. They count separately, because members of
 /// different versions must count alike.
 const MODULE_IMAGE_BYTES: u64 = 140;
+/// Most bytes that each further nic adds.
+const NIC_BYTES: usize = 400;
 
 impl State {
     pub(crate) fn index(&mut self, vm: &VmRecord) {
         self.names.entry(vm.project.clone()).or_default().insert(vm.name.clone(), vm.id);
-        if let Some(nic) = &vm.nic {
+        for nic in vm.nics() {
             self.hosts.entry(nic.network.clone()).or_default().insert(nic.host, vm.id);
         }
         self.count_usage(&vm.project, &vm.largest(), Usage::plus);
@@ -51,8 +53,8 @@ impl State {
                 self.names.remove(&vm.project);
             }
         }
-        let Some(nic) = &vm.nic else { return };
-        if let Some(hosts) = self.hosts.get_mut(&nic.network) {
+        for nic in vm.nics() {
+            let Some(hosts) = self.hosts.get_mut(&nic.network) else { continue };
             hosts.remove(&nic.host);
             if hosts.is_empty() {
                 self.hosts.remove(&nic.network);
@@ -82,5 +84,5 @@ fn config_bytes(config: running::Config<'_>) -> usize {
     let attached =
         if config.attachments.is_empty() { 0 } else { 2 * json(serde_json::to_vec(config.attachments)) };
     let parameters: usize = config.pins.parameters.iter().map(|word| word.len() + 1).sum();
-    words + parameters + health + attached
+    words + parameters + health + attached + config.attachments.more_nics.len() * NIC_BYTES
 }

@@ -115,9 +115,12 @@ pub struct VmRecord {
     /// Its health check: the settings of the image and the spec, merged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthCheck>,
-    /// Its nic, when it has one.
+    /// Its first nic, when it has one.
     #[serde(default)]
     pub nic: Option<NicRecord>,
+    /// Its nics in further networks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_nics: Vec<NicRecord>,
     /// Counts the changes of its desired state, from 1.
     pub generation: u64,
     /// When it was created, in milliseconds of Unix time.

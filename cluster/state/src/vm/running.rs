@@ -174,6 +174,8 @@ impl VmRecord {
                 ports: self.attachments.ports.clone(),
                 publish_exposed: self.attachments.publish_exposed,
                 aliases: self.attachments.aliases.clone(),
+                more_nics: self.attachments.more_nics.clone(),
+                links: self.attachments.links.clone(),
                 ..config.attachments.clone()
             },
             pins: config.pins.clone(),

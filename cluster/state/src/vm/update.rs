@@ -131,8 +131,8 @@ impl State {
         }
         let has_other_volumes = vm.attachments.mounts != before.attachments.mounts;
         let needs = if has_other_volumes { Some(self.check_other_mounts(&before, &vm)?) } else { None };
-        if has_other_nic(&before, &vm) {
-            vm.nic = self.attach(&vm)?;
+        if vm.wants_other_nics(&before) {
+            self.attach(&mut vm)?;
         }
         vm.generation = vm.generation.saturating_add(1);
         if vm.name != before.name {
@@ -194,7 +194,7 @@ impl State {
         let ended = before.has_ended() && before.unlisted_since == 0 && !before.never_forked();
         let has_other_volumes = vm.attachments.mounts != before.attachments.mounts;
         for (is_refused, what) in [
-            (has_other_nic(&before, &vm) && !ended, "network"),
+            (vm.wants_other_nics(&before) && !ended, "network"),
             (has_other_volumes && (!ended || before.holds_volumes()), "volumes"),
         ] {
             if is_refused {
@@ -342,11 +342,6 @@ impl State {
         vm.special = Some(SpecialStart { start: vm.start, rescue: true, grace_ms: None });
         self.changed_vm(vm)
     }
-}
-
-/// Whether an update gives the VM another network or address.
-fn has_other_nic(before: &VmRecord, vm: &VmRecord) -> bool {
-    vm.spec.network != before.spec.network || vm.attachments.address != before.attachments.address
 }
 
 #[cfg(test)]

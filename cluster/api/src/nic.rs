@@ -1,0 +1,94 @@
+//! The nics of a VM: one for each of its networks.
+//!
+//! `spec.network` and the attachments `address`, `mac` and `aliases` describe the first nic, to which
+//! published ports lead. The default route uses the first network that is not internal.
+
+use std::net::IpAddr;
+
+pub use blixard_vmm_api::config::{MacAddr, NICS_MAX};
+use serde::{Deserialize, Serialize};
+
+use crate::attachments::Attachments;
+use crate::vm::VmSpec;
+
+/// Name of the network for VMs whose spec names none.
+pub const DEFAULT_NETWORK: &str = "default";
+/// The network name in the spec of a VM without a nic.
+pub const NO_NETWORK: &str = "none";
+
+/// What a VM asks of one of its networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Nic {
+    /// Name of a network of the project.
+    pub network: String,
+    /// The IPv4 address. Absent: a free one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub address: Option<IpAddr>,
+    /// The hardware address. Absent: the cluster chooses it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub mac: Option<MacAddr>,
+    /// Further names by which other VMs of this network find the VM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
+}
+
+/// What a VM has in one of its networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NicView {
+    /// Name of the network.
+    pub network: String,
+    /// The IPv4 and the IPv6 address.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub addresses: Vec<IpAddr>,
+    /// Further names of the VM in this network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
+    /// Names do not resolve to the IPv6 address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ipv4_names_only: bool,
+    /// The network does not lead to the outside.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub internal: bool,
+}
+
+impl Nic {
+    /// A nic in this network, with nothing else set.
+    pub fn of(network: &str) -> Self {
+        Self { network: network.to_owned(), ..Self::default() }
+    }
+}
+
+impl Attachments {
+    /// All nics of a VM with these attachments.
+    pub fn nics(&self, spec: &VmSpec) -> Vec<Nic> {
+        let network = spec.network.as_deref().unwrap_or(DEFAULT_NETWORK);
+        if network == NO_NETWORK {
+            return Vec::new();
+        }
+        let first =
+            Nic { address: self.address, mac: self.mac, aliases: self.aliases.clone(), ..Nic::of(network) };
+        std::iter::once(first).chain(self.more_nics.iter().cloned()).collect()
+    }
+
+    /// Replaces all nics.
+    pub fn set_nics(&mut self, spec: &mut VmSpec, nics: Vec<Nic>) {
+        let mut nics = nics.into_iter();
+        let Nic { network, address, mac, aliases } = nics.next().unwrap_or_else(|| Nic::of(NO_NETWORK));
+        if spec.network.as_deref().unwrap_or(DEFAULT_NETWORK) != network {
+            spec.network = Some(network);
+        }
+        (self.address, self.mac, self.aliases) = (address, mac, aliases);
+        self.more_nics = nics.collect();
+    }
+
+    /// Removes the aliases and the fixed addresses of all nics, for a VM that runs beside the original.
+    pub fn forget_identity(&mut self) {
+        (self.address, self.mac, self.aliases) = (None, None, Vec::new());
+        self.more_nics.iter_mut().for_each(|nic| *nic = Nic::of(&nic.network));
+    }
+}
