@@ -10,15 +10,14 @@ use libfuzzer_sys::fuzz_target;
 
 /// 300 VMs with one alias, so that some responses do not fit into a datagram.
 static TABLE: LazyLock<Table> = LazyLock::new(|| {
-    let vm = |number: u128| Vm {
-        id: blixard_vmm_api::VmId::from_u128(number),
-        project: "p".into(),
-        name: format!("v{number}"),
-        aliases: vec!["a".into()],
-        network: "default".into(),
-        addresses: vec![IpAddr::from([10, 0, (number >> 8) as u8, number as u8]), "fd00::1".parse().unwrap()],
-        ipv4_names_only: number.is_multiple_of(2),
-        serves: true,
+    let vm = |number: u128| {
+        let id = blixard_vmm_api::VmId::from_u128(number);
+        let mut vm = Vm::new(id, "p", &format!("v{number}"), Default::default());
+        vm.nic.aliases.push("a".into());
+        vm.nic.addresses.push(IpAddr::from([10, 0, (number >> 8) as u8, number as u8]));
+        vm.nic.addresses.push("fd00::1".parse().unwrap());
+        vm.nic.ipv4_names_only = number.is_multiple_of(2);
+        vm
     };
     (1..=300).map(vm).collect()
 });

@@ -9,7 +9,7 @@ use domain::base::name::FromStrError;
 use domain::base::{Message, MessageBuilder, Name, ParsedName, Rtype, Serial, StaticCompressor, Ttl};
 use domain::rdata::{A, Aaaa, Ptr, Soa};
 
-use crate::table::{Meaning, Table, Vm};
+use crate::table::{Found, Meaning, Table, Vm};
 
 /// How long guests may keep an address. A name may soon resolve to another VM.
 const TTL: Ttl = Ttl::from_secs(5);
@@ -97,18 +97,31 @@ pub fn answer(table: &Table, query: &[u8], from: IpAddr, transport: Transport, t
     if let Some(vm) = reverse(&labels).and_then(|address| table.at(address)) {
         return reply.pointer(name, kind, vm);
     }
-    let addresses = |vms: Vec<&Vm>| {
-        let mut addresses: Vec<IpAddr> = vms.iter().flat_map(|vm| vm.named_addresses()).collect();
+    let addresses = |found: Vec<Found<'_>>| {
+        let mut addresses: Vec<IpAddr> = Vec::new();
+        for (_, nic) in found {
+            addresses
+                .extend(nic.addresses.iter().filter(|address| address.is_ipv4() || !nic.ipv4_names_only));
+        }
         let turn = turn.checked_rem(addresses.len()).unwrap_or(0);
         addresses.rotate_left(turn);
         reply.addresses(name, kind, &addresses)
     };
-    match table.meaning(asker, &labels) {
+    let verdict = match table.meaning(asker, &labels) {
         Meaning::Vms(vms) => addresses(vms),
         Meaning::VmsElsewhere(vms) => addresses(vms).after_others(),
         Meaning::Free { has_names_below } => reply.nothing(name, has_names_below).after_others(),
         Meaning::Unknown => reply.nothing(name, false),
         Meaning::Other => Verdict::Forward(None),
+    };
+    match verdict {
+        // Resolvers then ask their next server. This one must not: it would bypass the guest's packet filter.
+        Verdict::Forward(_) if asker.has_own_servers => reply.error(Rcode::SERVFAIL),
+        // Queries would be a way out of an internal network.
+        Verdict::Forward(own) if asker.is_cut_off() => {
+            own.map_or_else(|| reply.nothing(name, false), Verdict::Respond)
+        }
+        other => other,
     }
 }
 
@@ -281,15 +294,10 @@ mod tests {
 
     /// 200 VMs with the alias `all`.
     fn table() -> Table {
-        let vm = |number: u8| Vm {
-            id: blixard_api::VmId::from_u128(number.into()),
-            project: "shop".into(),
-            name: format!("vm{number}"),
-            aliases: vec!["all".into()],
-            network: "default".into(),
-            addresses: vec![[10, 0, 0, number].into()],
-            ipv4_names_only: false,
-            serves: true,
+        let vm = |number: u8| {
+            let (aliases, addresses) = (vec!["all".into()], vec![[10, 0, 0, number].into()]);
+            let nic = blixard_api::nic::NicView { aliases, addresses, ..Default::default() };
+            Vm::new(blixard_api::VmId::from_u128(number.into()), "shop", &format!("vm{number}"), nic)
         };
         (1..=200).map(vm).collect()
     }

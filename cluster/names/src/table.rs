@@ -1,15 +1,13 @@
 //! Names and addresses of all VMs, and which of them a guest means by a name. Pure.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use blixard_api::health::HealthState;
+use blixard_api::nic::{DEFAULT_NETWORK, NicView};
 use blixard_api::vm::{Desired, Phase, VmView};
-use blixard_api::{NAMES_DOMAIN, VmId};
+use blixard_api::{NAMES_ADDRESS, NAMES_DOMAIN, VmId, docker_names};
 use serde::{Deserialize, Serialize};
-
-/// The network of VMs that do not specify one.
-const DEFAULT_NETWORK: &str = "default";
 
 /// What is known of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,16 +18,21 @@ pub struct Vm {
     pub project: String,
     /// Its name.
     pub name: String,
-    /// Further names.
-    #[serde(default)]
-    pub aliases: Vec<String>,
-    /// Its network.
-    pub network: String,
-    /// Its addresses.
-    pub addresses: Vec<IpAddr>,
-    /// Its names do not resolve to its IPv6 address.
-    #[serde(default)]
-    pub ipv4_names_only: bool,
+    /// Its first nic. Files of older versions have only these fields.
+    #[serde(flatten)]
+    pub nic: NicView,
+    /// Its further nics.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_nics: Vec<NicView>,
+    /// The host name that its user has chosen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<String>,
+    /// Names that only this VM resolves, and the names that they stand for. All are in lower case.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<String, String>,
+    /// It has further name servers after this one, for all names that are not those of VMs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_own_servers: bool,
     /// It runs and is not known to be unhealthy.
     #[serde(default)]
     pub serves: bool,
@@ -38,39 +41,82 @@ pub struct Vm {
 impl From<&VmView> for Vm {
     fn from(view: &VmView) -> Self {
         let healthy = view.health.as_ref().is_none_or(|health| health.state != HealthState::Unhealthy);
+        let mut nics = view.nics.iter().cloned();
+        // Older nodes list no nics.
+        let nic = nics.next().unwrap_or_else(|| NicView {
+            network: view.spec.network.clone().unwrap_or_else(|| DEFAULT_NETWORK.into()),
+            addresses: view.addresses.clone(),
+            aliases: view.attachments.aliases.clone(),
+            ipv4_names_only: view.ipv4_names_only,
+            internal: false,
+        });
+        let links = view.attachments.links.iter();
         Self {
             id: view.id,
             project: view.project.clone(),
             name: view.name.clone(),
-            aliases: view.attachments.aliases.clone(),
-            network: view.spec.network.clone().unwrap_or_else(|| DEFAULT_NETWORK.into()),
-            addresses: view.addresses.clone(),
-            ipv4_names_only: view.ipv4_names_only,
+            nic,
+            more_nics: nics.collect(),
+            hostname: view.attachments.hostname.clone(),
+            links: links.map(|(name, to)| (name.to_ascii_lowercase(), to.to_ascii_lowercase())).collect(),
+            has_own_servers: matches!(view.attachments.dns.as_slice(), [first, _, ..] if *first == NAMES_ADDRESS),
             serves: view.phase == Phase::Running && view.desired == Desired::Running && healthy,
         }
     }
 }
 
 impl Vm {
-    /// The addresses to which its names resolve.
-    pub fn named_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.addresses.iter().copied().filter(|address| address.is_ipv4() || !self.ipv4_names_only)
+    /// A VM that serves, with one nic.
+    pub fn new(id: VmId, project: &str, name: &str, nic: NicView) -> Self {
+        Self {
+            id,
+            project: project.to_owned(),
+            name: name.to_owned(),
+            nic,
+            more_nics: Vec::new(),
+            hostname: None,
+            links: BTreeMap::new(),
+            has_own_servers: false,
+            serves: true,
+        }
     }
 
-    /// Name and aliases in lower case.
+    /// Whether all its networks are internal.
+    pub fn is_cut_off(&self) -> bool {
+        self.nics().all(|nic| nic.internal)
+    }
+
+    fn nics(&self) -> impl Iterator<Item = &NicView> {
+        [&self.nic].into_iter().chain(&self.more_nics)
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = &IpAddr> {
+        self.nics().flat_map(|nic| &nic.addresses)
+    }
+
+    /// Name, host name and aliases in lower case.
     fn names(&self) -> impl Iterator<Item = String> {
-        [&self.name].into_iter().chain(&self.aliases).map(|name| name.to_ascii_lowercase())
+        let aliases = self.nics().flat_map(|nic| &nic.aliases);
+        [&self.name].into_iter().chain(&self.hostname).chain(aliases).map(|name| name.to_ascii_lowercase())
+    }
+
+    /// Whether this is its name, or an alias on this nic.
+    fn is_called(&self, name: &str, nic: &NicView) -> bool {
+        [&self.name].into_iter().chain(&nic.aliases).any(|own| own.eq_ignore_ascii_case(name))
     }
 }
+
+/// A VM that has a name, and the nic to which the name leads.
+pub type Found<'a> = (&'a Vm, &'a NicView);
 
 /// What a name means for a guest.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Meaning<'a> {
     /// These VMs have it.
-    Vms(Vec<&'a Vm>),
+    Vms(Vec<Found<'a>>),
     /// These VMs of another project have it. A name of the internet takes precedence, because otherwise the
     /// owner of a project `com` could answer for the servers of others.
-    VmsElsewhere(Vec<&'a Vm>),
+    VmsElsewhere(Vec<Found<'a>>),
     /// No VM has it, but one could get it at any time. The host's servers may know it too.
     Free {
         /// There are names of VMs below it.
@@ -117,7 +163,7 @@ impl Table {
         for name in vm.names() {
             names.entry(name).or_default().insert(vm.id);
         }
-        self.addresses.extend(vm.addresses.iter().map(|address| (*address, vm.id)));
+        self.addresses.extend(vm.addresses().map(|address| (*address, vm.id)));
         self.vms.insert(vm.id, vm);
         true
     }
@@ -138,7 +184,7 @@ impl Table {
                 self.names.remove(&vm.project);
             }
         }
-        for address in &vm.addresses {
+        for address in vm.addresses() {
             // A new VM may have got the address already.
             if self.addresses.get(address) == Some(&id) {
                 self.addresses.remove(address);
@@ -157,9 +203,9 @@ impl Table {
         let own = asker.project.as_str();
         // An alias may have several parts.
         if labels.len() > 1
-            && let Some(ids) = self.names.get(own).and_then(|names| names.get(&labels.join(".")))
+            && let Some(found) = self.find(asker, own, &labels.join("."))
         {
-            return Meaning::Vms(self.reachable(asker, ids));
+            return Meaning::Vms(found);
         }
         let (name, project, only_ours) = match *labels {
             [name] => (name, own, false),
@@ -168,10 +214,9 @@ impl Table {
             [name, project] if self.names.contains_key(project) => (name, project, false),
             _ => return Meaning::Other,
         };
-        let named = self.names.get(project).and_then(|names| names.get(name));
-        match named {
-            Some(ids) if project != own && !only_ours => Meaning::VmsElsewhere(self.reachable(asker, ids)),
-            Some(ids) => Meaning::Vms(self.reachable(asker, ids)),
+        match self.find(asker, project, name) {
+            Some(found) if project != own && !only_ours => Meaning::VmsElsewhere(found),
+            Some(found) => Meaning::Vms(found),
             None if only_ours => Meaning::Unknown,
             None => {
                 let is_project = labels.len() == 1 || labels.get(1) == Some(&NAMES_DOMAIN);
@@ -181,19 +226,41 @@ impl Table {
         }
     }
 
-    /// Chooses among VMs with the same name. Prefers those in the asker's network, and among these the ones
-    /// that serve.
-    fn reachable(&self, asker: &Vm, ids: &BTreeSet<VmId>) -> Vec<&Vm> {
-        let all: Vec<&Vm> = ids.iter().filter_map(|id| self.vms.get(id)).collect();
-        // Each project has networks of its own.
-        let near = prefer(all, |vm| vm.network == asker.network && vm.project == asker.project);
-        prefer(near, |vm| vm.serves)
+    /// The VMs of a project that `asker` means by a name, if there are any. Prefers those that serve.
+    fn find(&self, asker: &Vm, project: &str, name: &str) -> Option<Vec<Found<'_>>> {
+        let name = asker.links.get(name).filter(|_| project == asker.project).map_or(name, String::as_str);
+        let names = self.names.get(project)?;
+        let (name, ids) =
+            names.get_key_value(name).or_else(|| names.get_key_value(&docker_names::replica(name)?))?;
+        let vms: Vec<&Vm> = ids.iter().filter_map(|id| self.vms.get(id)).collect();
+        let mut found = nearest(asker, &vms, name)?;
+        if found.iter().any(|(vm, _)| vm.serves) {
+            found.retain(|(vm, _)| vm.serves);
+        }
+        Some(found)
     }
 }
 
-fn prefer(vms: Vec<&Vm>, good: impl Fn(&Vm) -> bool) -> Vec<&Vm> {
-    let best: Vec<&Vm> = vms.iter().copied().filter(|vm| good(vm)).collect();
-    if best.is_empty() { vms } else { best }
+/// Those of `vms` that have the name in the first network of the asker in which any has it. Without such a
+/// network all count, because `network allow` may let the asker reach them.
+fn nearest<'a>(asker: &Vm, vms: &[&'a Vm], name: &str) -> Option<Vec<Found<'a>>> {
+    let matching = |fits: &dyn Fn(&Vm, &NicView) -> bool| {
+        let found = vms.iter().filter_map(|&vm| Some((vm, vm.nics().find(|nic| fits(vm, nic))?)));
+        Some(found.collect::<Vec<Found<'a>>>()).filter(|found| !found.is_empty())
+    };
+    let nearby = |fits: &dyn Fn(&Vm, &NicView) -> bool| {
+        // Each project has networks of its own.
+        asker.nics().find_map(|own| {
+            matching(&|vm, nic| vm.project == asker.project && nic.network == own.network && fits(vm, nic))
+        })
+    };
+    let is_called = |vm: &Vm, nic: &NicView| vm.is_called(name, nic);
+    // As in Docker, host names count only inside a network that a user has created.
+    let is_host = |vm: &Vm, nic: &NicView| {
+        nic.network != DEFAULT_NETWORK
+            && vm.hostname.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(name))
+    };
+    nearby(&is_called).or_else(|| nearby(&is_host)).or_else(|| matching(&is_called))
 }
 
 #[cfg(test)]
@@ -201,23 +268,26 @@ mod tests {
     use super::*;
 
     fn vm(id: u128, project: &str, name: &str) -> Vm {
-        Vm {
-            id: VmId::from_u128(id),
-            project: project.into(),
-            name: name.into(),
-            aliases: vec![],
-            network: DEFAULT_NETWORK.into(),
+        member(id, project, name, DEFAULT_NETWORK, &[])
+    }
+
+    fn member(id: u128, project: &str, name: &str, network: &str, aliases: &[&str]) -> Vm {
+        let nic = NicView {
+            network: network.into(),
             addresses: vec![format!("10.77.0.{id}").parse().unwrap()],
-            ipv4_names_only: false,
-            serves: true,
-        }
+            aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),
+            ..NicView::default()
+        };
+        Vm::new(VmId::from_u128(id), project, name, nic)
     }
 
     fn found(table: &Table, asker: u128, name: &str) -> Vec<u128> {
         let labels: Vec<&str> = name.split('.').collect();
         let asker = &table.vms[&VmId::from_u128(asker)];
         match table.meaning(asker, &labels) {
-            Meaning::Vms(vms) | Meaning::VmsElsewhere(vms) => vms.iter().map(|vm| vm.id.to_u128()).collect(),
+            Meaning::Vms(vms) | Meaning::VmsElsewhere(vms) => {
+                vms.iter().map(|(vm, _)| vm.id.to_u128()).collect()
+            }
             _ => vec![],
         }
     }
@@ -247,10 +317,8 @@ mod tests {
     #[test]
     fn an_alias_prefers_vms_in_the_network_of_the_caller() {
         let with = |id, network: &str, serves| Vm {
-            aliases: vec!["api".into()],
-            network: network.into(),
             serves,
-            ..vm(id, "shop", &format!("vm{id}"))
+            ..member(id, "shop", &format!("vm{id}"), network, &["api"])
         };
         let mut table: Table = [with(1, "default", true), with(2, "default", false), with(3, "back", true)]
             .into_iter()
@@ -260,16 +328,14 @@ mod tests {
         table.set(with(1, "default", false));
         assert_eq!(found(&table, 1, "api"), [1, 2]);
         table.remove(VmId::from_u128(3));
-        table.set(Vm { network: "back".into(), ..vm(4, "shop", "asker") });
+        table.set(member(4, "shop", "asker", "back", &[]));
         assert_eq!(found(&table, 4, "api"), [1, 2]);
     }
 
     #[test]
     fn an_alias_can_be_a_domain_name_within_its_project() {
-        let aliases = vec!["API.example.org".into()];
-        let table: Table = [Vm { aliases, ..vm(1, "shop", "web") }, vm(2, "shop", "a"), vm(3, "blog", "b")]
-            .into_iter()
-            .collect();
+        let web = member(1, "shop", "web", DEFAULT_NETWORK, &["API.example.org"]);
+        let table: Table = [web, vm(2, "shop", "a"), vm(3, "blog", "b")].into_iter().collect();
         assert_eq!(found(&table, 2, "api.example.org"), [1]);
         assert_eq!(found(&table, 3, "api.example.org"), []);
     }
@@ -281,7 +347,7 @@ mod tests {
         assert!(!table.set(vm(1, "shop", "sql")));
         assert_eq!((found(&table, 2, "db"), found(&table, 2, "sql")), (vec![], vec![1]));
         // Its address belongs to a new VM before it is known to be gone.
-        table.set(Vm { addresses: vm(1, "", "").addresses, ..vm(3, "shop", "new") });
+        table.set(Vm { nic: vm(1, "", "").nic, ..vm(3, "shop", "new") });
         assert!(table.remove(VmId::from_u128(1)));
         assert_eq!(table.at("10.77.0.1".parse().unwrap()).map(|vm| vm.name.as_str()), Some("new"));
         assert_eq!(table.at("::ffff:10.77.0.1".parse().unwrap()).map(|vm| vm.name.as_str()), Some("new"));
