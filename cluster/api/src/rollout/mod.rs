@@ -64,6 +64,8 @@ pub struct RolloutOptions {
     pub no_recreate: bool,
     /// Start no VM. Those that are created or changed are stopped afterwards.
     pub no_start: bool,
+    /// A removal leaves the VMs that have not ended.
+    pub only_ended: bool,
     /// Give the selected services new anonymous volumes.
     pub renew_anonymous: bool,
     /// The services whose VMs start again even if their work has ended with exit code 0.

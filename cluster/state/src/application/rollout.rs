@@ -370,13 +370,15 @@ fn json_bytes(value: &impl Serialize) -> usize {
 
 /// The baseline without the replicas that an order gives up. They must not come back if the rollout fails.
 fn without_surplus(baseline: &Baseline, order: &Order) -> Option<Arc<Baseline>> {
-    if order.goal == Goal::Remove {
+    if order.goal == Goal::Remove && order.options.services.is_empty() {
         return None;
     }
     let wanted: BTreeSet<&String> = order.application.vms().collect();
     let mut baseline = baseline.clone();
     for service in &mut baseline.application.services {
-        if !order.application.inactive.contains_key(&service.name) {
+        if order.goal == Goal::Remove {
+            service.vms.retain(|_| !order.options.selects(&service.name));
+        } else if !order.application.inactive.contains_key(&service.name) {
             service.vms.retain(|vm| wanted.contains(vm));
         }
     }

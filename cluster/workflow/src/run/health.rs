@@ -35,7 +35,10 @@ impl Runner<'_> {
     }
 
     /// Waits until a service has reached what another one needs.
-    pub(super) async fn await_service(&self, service: &str, until: Until) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// One of its VMs is unhealthy or has failed.
+    pub async fn await_service(&self, service: &str, until: Until) -> Result<(), Error> {
         let Some(service) = self.order.application.service(service) else { return Ok(()) };
         for name in &service.vms {
             let vm = self.vm(name);
