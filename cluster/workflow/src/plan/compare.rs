@@ -187,7 +187,9 @@ fn removal<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
     let Order { application: wanted, options, .. } = order;
     let is_spared = |vm: &VmView| {
         let service = vm.spec.labels.get(SERVICE);
-        (options.only_ended && !ended(vm)) || (super::disks::is_in_file(wanted, &vm.spec) && service.is_some_and(|name| !options.selects(name)))
+        (options.only_ended && !ended(vm))
+            || (super::disks::is_in_file(wanted, &vm.spec)
+                && service.is_some_and(|name| !options.selects(name)))
     };
     let (removed, left) = present
         .vms

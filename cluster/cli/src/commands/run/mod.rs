@@ -5,7 +5,7 @@ pub mod create;
 mod dry_run;
 mod job;
 pub mod options;
-mod removal;
+pub mod removal;
 
 use std::io::IsTerminal;
 use std::time::Instant;
@@ -66,6 +66,21 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
     if options.detach {
         return detached(context, &options, &created).await;
     }
+    let RunOptions { tty, interactive, raw, rm, .. } = options;
+    attend(context, Foreground { tty, interactive, raw, rm }, &created).await
+}
+
+/// How a command is connected to its VM. The fields are the options of `run` with these names.
+#[derive(Clone, Copy)]
+pub struct Foreground {
+    pub tty: bool,
+    pub interactive: bool,
+    pub raw: bool,
+    pub rm: bool,
+}
+
+/// Connects the workload of a new VM until it has ended, and returns its exit code.
+pub async fn attend(context: &Context, options: Foreground, created: &VmView) -> Result<u8, CliError> {
     // Use the id: another VM may get the same name later.
     let id = created.id.to_string();
     let vm = context.vm(&id);
@@ -74,8 +89,8 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         other => CliError::Own(Box::new(other)),
     };
     let followed = tokio::select! {
-        followed = foreground(context, &options, vm) => followed.map_err(own),
-        never = removal::hold(context, &created) => match never {},
+        followed = foreground(context, options, vm) => followed.map_err(own),
+        never = removal::hold(context, created) => match never {},
     };
     let Ok(Some((view, is_masked))) = followed else {
         return followed.map(|_| code::INTERRUPTED);
@@ -168,7 +183,7 @@ async fn detached(context: &Context, options: &RunOptions, created: &VmView) -> 
 /// `None` if the user left before that.
 async fn foreground(
     context: &Context,
-    options: &RunOptions,
+    options: Foreground,
     vm: VmRef<'_>,
 ) -> Result<Option<(VmView, bool)>, CliError> {
     let mut is_masked = false;

@@ -16,7 +16,7 @@ use crate::remote::pull::with_image;
 
 const FIELD: &str = "spec.auto_remove";
 /// The delay for an attached command. It bridges a restart of the node that holds the VM.
-const ATTACHED: AutoRemove = AutoRemove { delay_ms: 10_000 };
+pub const ATTACHED: AutoRemove = AutoRemove { delay_ms: 10_000 };
 /// Pause before each request that holds the VM. A short run ends before the first one.
 const HOLD_PAUSE: Duration = Duration::from_secs(1);
 /// Longest time to wait for the removal.
