@@ -61,6 +61,12 @@ pub fn to_record(plan: &VmPlan) -> Vec<VmId> {
     planned(plan).into_iter().filter(|disk| !disk.read_only).map(|disk| disk.volume).collect()
 }
 
+/// The volumes that grow, each with the serial number or tag by which the guest knows it.
+pub fn growing(plan: &VmPlan) -> impl Iterator<Item = (VmId, String)> {
+    let top = plan.mounts.iter().find(|mount| is_root(mount)).map_or(plan.vm, |mount| mount.volume);
+    plan.growing.iter().map(move |id| (*id, if *id == top { VOLUME_DISK.into() } else { serial(*id) }))
+}
+
 fn is_root(mount: &MountPlan) -> bool {
     mount.path == ROOT
 }

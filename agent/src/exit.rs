@@ -105,8 +105,7 @@ fn missed_handover(host: &Host, vm: VmId) -> Option<ExitRecord> {
         workload: None,
         guest_problem: None,
         events: vec![],
-        unassigned: true,
-    })
+        unassigned: true, out_of_memory: false })
 }
 
 /// Repeats a warm start whose guest never received its assignment. If the VMM was a spare, the VM starts warm
@@ -185,6 +184,7 @@ fn start_outcome(
     if let Some(exit_record) = exit_record {
         let guest_problem = exit_record.guest_problem.map(|text| printable(&text)).or(guest_problem);
         end.workload = exit_record.workload.or(end.workload);
+        end.out_of_memory = exit_record.out_of_memory;
         end.fault = match &exit_record.reason {
             ExitReason::PowerOff | ExitReason::Reset | ExitReason::Killed => {
                 guest_problem.map(|text| format!("the guest reported: {text}"))
@@ -231,7 +231,7 @@ mod tests {
 
     fn write_exit_record(host: &Host, vm: VmId, reason: ExitReason, events: Vec<FlightEvent>) {
         let record =
-            ExitRecord { vm, reason, workload: None, guest_problem: None, events, unassigned: false };
+            ExitRecord { vm, reason, workload: None, guest_problem: None, events, unassigned: false, out_of_memory: false };
         let files = host.config.files_of(vm);
         fs::create_dir_all(&files).unwrap();
         fs::write(files.join(launch::EXIT_RECORD), serde_json::to_vec(&record).unwrap()).unwrap();
@@ -311,8 +311,7 @@ mod tests {
                 workload: None,
                 guest_problem: None,
                 events: vec![],
-                unassigned: false,
-            };
+                unassigned: false, out_of_memory: false };
             start_outcome(&Recorded::default(), None, vmm, Some(record), false).guest_ready
         };
         assert!(was_ready(ExitReason::Reset, &VmmState::Absent));

@@ -150,6 +150,9 @@ pub struct StartOutcome {
     /// When the VM reached each stage of its boot.
     #[serde(default)]
     pub boot: BootTimes,
+    /// The workload ended for lack of memory in the guest.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub out_of_memory: bool,
 }
 
 /// The recorded state of one VM.

@@ -104,12 +104,13 @@ pub struct End {
     guest_problem: Option<String>,
     events: Vec<FlightEvent>,
     unassigned: bool,
+    out_of_memory: bool,
 }
 
 impl End {
     /// The end of a VM that did not start.
     pub fn refused(reason: ExitReason) -> Self {
-        Self { record: None, reason, workload: None, guest_problem: None, events: vec![], unassigned: false }
+        Self { record: None, reason, workload: None, guest_problem: None, events: vec![], unassigned: false, out_of_memory: false }
     }
 }
 
@@ -224,19 +225,21 @@ pub(crate) fn run_machine<P: Processor>(
         record_panics(file.as_raw_fd(), config.vm);
     }
     let started = start(&config, given);
+    let mut out_of_memory = false;
     let (reason, (workload, guest_problem), events, unassigned) = match started {
         Ok(mut running) => {
             give_back_stack();
             let reason = running.run();
             let events = if reason.is_abnormal() { running.flight_events() } else { vec![] };
             let (outcome, unassigned) = (running.guest().outcome(), running.guest().is_unassigned());
+            out_of_memory = running.guest().is_out_of_memory();
             // The process ends now, and the kernel releases everything at once instead of piece by piece.
             std::mem::forget(running);
             (reason, outcome, events, unassigned)
         }
         Err(error) => (error.exit_reason(), (None, None), vec![], config.is_warm()),
     };
-    End { record: record.map(|file| (file, config)), reason, workload, guest_problem, events, unassigned }
+    End { record: record.map(|file| (file, config)), reason, workload, guest_problem, events, unassigned, out_of_memory }
 }
 
 /// Builds the VM. This is a frame of its own, so that [`give_back_stack`] can release it.
@@ -281,7 +284,7 @@ fn record_panics(record: RawFd, vm: VmId) {
         let reason = ExitReason::Internal { detail: format!("panic: {panic}") };
         let events = flight::events_now();
         let record_of_end =
-            ExitRecord { vm, reason, workload: None, guest_problem: None, events, unassigned: false };
+            ExitRecord { vm, reason, workload: None, guest_problem: None, events, unassigned: false, out_of_memory: false };
         if let Ok(text) = serde_json::to_vec(&record_of_end) {
             // SAFETY: pointer and length are those of a slice; the descriptor is open until the process ends.
             let _too_late_to_care = unsafe { libc::write(record, text.as_ptr().cast(), text.len()) };
@@ -293,10 +296,10 @@ fn record_panics(record: RawFd, vm: VmId) {
 
 /// Writes the exit record, prints the reason of an abnormal end, and returns the exit code.
 pub fn finish(end: End) -> u8 {
-    let End { record, reason, workload, guest_problem, events, unassigned } = end;
+    let End { record, reason, workload, guest_problem, events, unassigned, out_of_memory } = end;
     if let Some((mut file, config)) = record {
         let record =
-            ExitRecord { vm: config.vm, reason: reason.clone(), workload, guest_problem, events, unassigned };
+            ExitRecord { vm: config.vm, reason: reason.clone(), workload, guest_problem, events, unassigned, out_of_memory };
         let written =
             serde_json::to_vec(&record).map_err(io::Error::other).and_then(|text| file.write_all(&text));
         if let Err(error) = written {

@@ -217,6 +217,10 @@ pub struct VmPlan {
     /// Limits for its disk and network traffic. A running VM keeps those with which it was started.
     #[serde(default, skip_serializing_if = "LimitsPlan::is_default")]
     pub limits: LimitsPlan,
+    /// The volumes that the cluster enlarges when they get full. The VM's own has the id of the VM. Only for
+    /// agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub growing: Vec<VmId>,
 }
 
 /// Limits for the disk and network traffic of a VM. What is absent is not limited.

@@ -208,6 +208,10 @@ pub struct VmReport {
     /// This start ended because the host went down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub interrupted: bool,
+    /// Those of [`VmPlan::growing`](crate::VmPlan::growing) that the guest says are getting full, each with
+    /// the capacity of its file system in MiB. It changes at most once a second.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filling: Vec<(VmId, u32)>,
 }
 
 impl VmReport {
@@ -231,6 +235,7 @@ impl VmReport {
             memory_bytes: None,
             refused: false,
             interrupted: false,
+            filling: Vec::new(),
         }
     }
 }

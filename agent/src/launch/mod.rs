@@ -262,6 +262,7 @@ pub fn config(
             streams,
             hosts: plan.hosts.clone(),
             ipv4_names_only: plan.ipv4_names_only,
+            growing: Some(disks::growing(plan).map(|(_, name)| name).collect()),
             mounts: disks::mounts(plan).map(mount).collect(),
             stack: plan.stack.clone(),
         }),

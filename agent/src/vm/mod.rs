@@ -11,6 +11,7 @@ use blixard_agent_api::{Run, Start, VmPlan, VmReport};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::control::{Phase as VmmPhase, Status};
 use blixard_vmm_api::health::Health;
+use blixard_vmm_api::shortage::Shortage;
 
 use crate::failure::{Cause, Failure};
 use crate::launch::spare::SpareOrigin;
@@ -225,6 +226,7 @@ struct VolatileStatus {
     paused: bool,
     problem: Option<String>,
     health: Option<Health>,
+    shortage: Box<Shortage>,
 }
 
 /// A step that keeps failing.
@@ -361,6 +363,7 @@ impl Vm {
             paused: status.phase == VmmPhase::Paused && !vmm.copying,
             problem: status.storage_problem.clone().or_else(|| status.guest_problem.clone()),
             health: status.health.clone(),
+            shortage: status.shortage.clone(),
         };
         // The end of a pause is reported at once, because it can happen only once for each reported pause.
         self.volatile.paused &= newest.paused;

@@ -1,9 +1,11 @@
 //! The part of the host's report that is about one VM. Does no I/O.
 
 use blixard_agent_api::{Phase, Run, Start, VmPlan, VmReport};
+use blixard_vmm_api::shortage::{Killed, PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 use blixard_vmm_api::{ExitReason, QUEUED_REASON, VmId};
 
 use super::Vm;
+use crate::disks;
 use crate::record::{Launch, Recorded};
 use crate::steps::SnapshotState;
 use crate::store::Store;
@@ -68,6 +70,7 @@ impl Vm {
         let end = recorded.and_then(|k| k.end.as_ref());
         let status = self.vmm.status();
         let (phase, reason) = self.phase(plan, store);
+        let filling = |(volume, name): (VmId, String)| Some((volume, *self.volatile.shortage.disks.get(&name)?));
         VmReport {
             vm,
             epoch: recorded.map(|k| k.epoch).or(plan.map(|p| p.epoch)).unwrap_or_default(),
@@ -86,6 +89,7 @@ impl Vm {
             memory_bytes: None,
             refused: end.is_some_and(|end| end.refused),
             interrupted: end.is_some_and(|end| end.interrupted),
+            filling: plan.into_iter().flat_map(disks::growing).filter_map(filling).collect(),
         }
     }
 
@@ -120,9 +124,10 @@ impl Vm {
             if vmm.frozen == Some(true) {
                 return (Phase::Paused, Some("it is frozen: the lease of its host has ended".into()));
             }
+            let killed = (self.volatile.shortage.killed == Killed::Process).then(|| PROCESS_KILLED_REASON.into());
             return match &vmm.status {
                 Some(_) if self.volatile.paused => (Phase::Paused, problem),
-                Some(status) if status.guest_ready => (Phase::Running, problem.or(why)),
+                Some(status) if status.guest_ready => (Phase::Running, problem.or(why).or(killed)),
                 _ => (Phase::Starting, problem.or(why)),
             };
         }
@@ -145,7 +150,8 @@ impl Vm {
                 return (Phase::Stopping, Some("its host shuts down".into()));
             }
             let phase = if end.fault.is_some() { Phase::Failed } else { Phase::Stopped };
-            return (phase, end.fault.clone().or(end.exit.as_ref().map(ExitReason::to_string)));
+            let killed = end.out_of_memory.then(|| WORKLOAD_KILLED_REASON.into());
+            return (phase, end.fault.clone().or(killed).or(end.exit.as_ref().map(ExitReason::to_string)));
         }
         if plan.fork.is_some() && plan.start == Start(0) {
             return (if self.suspended { Phase::Suspended } else { Phase::Preparing }, why);

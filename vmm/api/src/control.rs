@@ -15,6 +15,7 @@ use crate::exit::ExitReason;
 use crate::guest::WorkloadExit;
 use crate::health::Health;
 use crate::id::VmId;
+use crate::shortage::Shortage;
 use crate::snapshot::{SnapshotKind, SnapshotMade};
 use crate::stats::Samples;
 
@@ -172,6 +173,9 @@ pub struct Status {
     /// The system's error number if a disk did not get io_uring. Requests to that disk block other devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub io_uring_errno: Option<i32>,
+    /// What the guest lacks.
+    #[serde(default, skip_serializing_if = "Shortage::is_none")]
+    pub shortage: Box<Shortage>,
 }
 
 /// Whether the vCPUs of a VM run.

@@ -102,4 +102,7 @@ pub struct ExitRecord {
     /// nothing of the VM has run, and it may be booted instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unassigned: bool,
+    /// The workload ended for lack of memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub out_of_memory: bool,
 }

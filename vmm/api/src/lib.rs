@@ -13,7 +13,7 @@
 //! * [`health`]: health checks of the workload; [`mask`]: hides secrets in output that is stored
 //! * [`streams`]: where the streams of a workload lead; [`output`]: the file that records its output
 //! * [`process`]: limits and privileges of a workload; [`signal`]: names of signals
-//! * [`rate`]: rate limits of devices
+//! * [`rate`]: rate limits of devices; [`shortage`]: full disks and lack of memory
 //! * [`stats`]: counters of a VMM, and the events of its flight recorder
 #![forbid(unsafe_code)]
 
@@ -34,6 +34,7 @@ pub mod process;
 pub mod process_1;
 pub mod rate;
 pub mod signal;
+pub mod shortage;
 pub mod snapshot;
 pub mod spare;
 pub mod stats;

@@ -6,6 +6,7 @@ use std::time::Instant;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::{Identity, LinkRecord, WorkloadExit};
 use blixard_vmm_api::health::Health;
+use blixard_vmm_api::shortage::{Killed, Shortage};
 
 use super::patience::Patience;
 use crate::times::{self, Moment, Times};
@@ -21,6 +22,7 @@ pub struct GuestReports {
     pub(super) workload: Option<WorkloadExit>,
     pub(super) problem: Option<String>,
     pub(super) health: Option<Health>,
+    pub(super) shortage: Shortage,
     /// The guest has not mounted its volumes yet.
     must_mount: bool,
     /// The guest is ready and has not mounted its volumes.
@@ -81,6 +83,10 @@ impl Guest {
                     reports.health = Some(health);
                     is_new
                 }
+                LinkRecord::Shortage(mut shortage) => {
+                    shortage.killed = shortage.killed.max(reports.shortage.killed);
+                    std::mem::replace(&mut reports.shortage, shortage) != reports.shortage
+                }
                 LinkRecord::AskTime
                 | LinkRecord::Stop
                 | LinkRecord::Restored(_)
@@ -123,6 +129,11 @@ impl Guest {
     /// Whether the guest is from a template and has not asked for its assignment, so that none was sent.
     pub fn is_unassigned(&self) -> bool {
         self.with(|reports| reports.asks_by.is_some())
+    }
+
+    /// Whether the workload ended for lack of memory.
+    pub fn is_out_of_memory(&self) -> bool {
+        self.with(|reports| reports.shortage.killed == Killed::Workload)
     }
 
     /// How the workload ended, and the problem that init reported.

@@ -146,6 +146,7 @@ impl<P: Processor> Machine<P> {
             workload: reports.workload,
             guest_problem: reports.problem.clone(),
             health: reports.health.clone(),
+            shortage: reports.shortage.clone().into(),
             times: self.bus.times.all(),
             landlock: crate::sandbox::landlock_version(),
             io_uring_errno: crate::virtio::block::engine::io_uring_errno(),

@@ -3,6 +3,7 @@
 use super::WorkloadExit;
 use crate::health::Health;
 use crate::identity::Identity;
+use crate::shortage::Shortage;
 
 /// A message on the guest link: `kind u8, version u8, length u16 LE, payload`, at most
 /// [`LinkRecord::PAYLOAD_MAX`] bytes of payload.
@@ -30,6 +31,9 @@ pub enum LinkRecord {
     Booted,
     /// Guest → host: a copy of a template has taken over its devices, and waits for its assignment.
     Waiting,
+    /// Guest → host: what the guest lacks now. Sent only with
+    /// [`GuestConfig::growing`](super::GuestConfig::growing), because older hosts do not know it.
+    Shortage(Shortage),
     /// Host → guest: the next piece of an [`Assignment`](crate::template::Assignment), after
     /// [`Self::Restored`] and in reply to [`Self::Waiting`]. An empty piece ends it.
     Assignment(Vec<u8>),
@@ -88,6 +92,7 @@ impl LinkRecord {
             Self::Mounted => (8, vec![]),
             Self::Waiting => (9, vec![]),
             Self::Booted => (10, vec![]),
+            Self::Shortage(shortage) => (15, shortage.encode()),
             Self::Stop => (16, vec![]),
             Self::Restored(identity) => (17, identity.encode()),
             Self::Time(time) => (18, [time.unix_ns.to_le_bytes().as_slice(), &[time.slept.into()]].concat()),
@@ -127,6 +132,7 @@ impl LinkRecord {
             (8, []) => Self::Mounted,
             (9, []) => Self::Waiting,
             (10, []) => Self::Booted,
+            (15, bytes) => Self::Shortage(Shortage::decode(bytes).ok_or(wrong)?),
             (16, []) => Self::Stop,
             (17, bytes) => Self::Restored(Identity::decode(bytes).ok_or(wrong)?),
             (18, [time @ .., slept @ (0 | 1)]) => {

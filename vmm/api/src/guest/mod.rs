@@ -114,6 +114,10 @@ pub struct GuestConfig {
     /// All other mounts.
     #[serde(default, skip_serializing_if = "stack::Stack::is_empty")]
     pub stack: stack::Stack,
+    /// Serial numbers and tags of the file systems that the host enlarges when they get full. Absent: the
+    /// host takes no reports of a [shortage](crate::shortage).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub growing: Option<Vec<String>>,
 }
 
 /// A volume that the guest mounts: a disk with an ext4 file system, or a virtio-fs device.
