@@ -105,7 +105,9 @@ fn missed_handover(host: &Host, vm: VmId) -> Option<ExitRecord> {
         workload: None,
         guest_problem: None,
         events: vec![],
-        unassigned: true, out_of_memory: false })
+        unassigned: true,
+        out_of_memory: false,
+    })
 }
 
 /// Repeats a warm start whose guest never received its assignment. If the VMM was a spare, the VM starts warm
@@ -230,8 +232,15 @@ mod tests {
     }
 
     fn write_exit_record(host: &Host, vm: VmId, reason: ExitReason, events: Vec<FlightEvent>) {
-        let record =
-            ExitRecord { vm, reason, workload: None, guest_problem: None, events, unassigned: false, out_of_memory: false };
+        let record = ExitRecord {
+            vm,
+            reason,
+            workload: None,
+            guest_problem: None,
+            events,
+            unassigned: false,
+            out_of_memory: false,
+        };
         let files = host.config.files_of(vm);
         fs::create_dir_all(&files).unwrap();
         fs::write(files.join(launch::EXIT_RECORD), serde_json::to_vec(&record).unwrap()).unwrap();
@@ -311,7 +320,9 @@ mod tests {
                 workload: None,
                 guest_problem: None,
                 events: vec![],
-                unassigned: false, out_of_memory: false };
+                unassigned: false,
+                out_of_memory: false,
+            };
             start_outcome(&Recorded::default(), None, vmm, Some(record), false).guest_ready
         };
         assert!(was_ready(ExitReason::Reset, &VmmState::Absent));

@@ -154,7 +154,9 @@ fn a_vmm_that_says_something_else_a_thousand_times_changes_the_report_a_few_time
             health: None,
             times: BootTimes { guest_ready_us: Some(n), ..BootTimes::default() },
             landlock: None,
-            io_uring_errno: None, shortage: Default::default() };
+            io_uring_errno: None,
+            shortage: Default::default(),
+        };
         let told = serde_json::to_vec(&FromVmm::Event(Event::Changed(status))).unwrap();
         send(agent, &told, MsgFlags::empty()).unwrap();
         thread::sleep(Duration::from_micros(500));
@@ -265,8 +267,15 @@ fn a_start_that_ran_and_ended_while_there_was_no_agent_is_not_repeated() {
         next.core().next_action(vm, &next)
     };
     let reason = ExitReason::PowerOff;
-    let ended =
-        ExitRecord { vm, reason, workload: None, guest_problem: None, events: vec![], unassigned: false, out_of_memory: false };
+    let ended = ExitRecord {
+        vm,
+        reason,
+        workload: None,
+        guest_problem: None,
+        events: vec![],
+        unassigned: false,
+        out_of_memory: false,
+    };
     let ended = serde_json::to_vec(&ended).unwrap();
     assert_eq!(next_action(&ended), NextAction::Step(Step::RecordExit));
     assert_ne!(next_action(&[]), NextAction::Step(Step::RecordExit), "no VMM has run");

@@ -77,6 +77,7 @@ fn setup() -> Result<Vec<Command>> {
             node: 1,
             node_name: "n1".into(),
             lease_ms: LEASE_MS,
+            automatic_sizes: false,
         },
         Command::Node { node: 1, change: NodeChange::Capacity(capacity) },
         Command::PutImage(Box::new(image)),

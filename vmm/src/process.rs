@@ -110,7 +110,15 @@ pub struct End {
 impl End {
     /// The end of a VM that did not start.
     pub fn refused(reason: ExitReason) -> Self {
-        Self { record: None, reason, workload: None, guest_problem: None, events: vec![], unassigned: false, out_of_memory: false }
+        Self {
+            record: None,
+            reason,
+            workload: None,
+            guest_problem: None,
+            events: vec![],
+            unassigned: false,
+            out_of_memory: false,
+        }
     }
 }
 
@@ -239,7 +247,15 @@ pub(crate) fn run_machine<P: Processor>(
         }
         Err(error) => (error.exit_reason(), (None, None), vec![], config.is_warm()),
     };
-    End { record: record.map(|file| (file, config)), reason, workload, guest_problem, events, unassigned, out_of_memory }
+    End {
+        record: record.map(|file| (file, config)),
+        reason,
+        workload,
+        guest_problem,
+        events,
+        unassigned,
+        out_of_memory,
+    }
 }
 
 /// Builds the VM. This is a frame of its own, so that [`give_back_stack`] can release it.
@@ -283,8 +299,15 @@ fn record_panics(record: RawFd, vm: VmId) {
     std::panic::set_hook(Box::new(move |panic| {
         let reason = ExitReason::Internal { detail: format!("panic: {panic}") };
         let events = flight::events_now();
-        let record_of_end =
-            ExitRecord { vm, reason, workload: None, guest_problem: None, events, unassigned: false, out_of_memory: false };
+        let record_of_end = ExitRecord {
+            vm,
+            reason,
+            workload: None,
+            guest_problem: None,
+            events,
+            unassigned: false,
+            out_of_memory: false,
+        };
         if let Ok(text) = serde_json::to_vec(&record_of_end) {
             // SAFETY: pointer and length are those of a slice; the descriptor is open until the process ends.
             let _too_late_to_care = unsafe { libc::write(record, text.as_ptr().cast(), text.len()) };
@@ -298,8 +321,15 @@ fn record_panics(record: RawFd, vm: VmId) {
 pub fn finish(end: End) -> u8 {
     let End { record, reason, workload, guest_problem, events, unassigned, out_of_memory } = end;
     if let Some((mut file, config)) = record {
-        let record =
-            ExitRecord { vm: config.vm, reason: reason.clone(), workload, guest_problem, events, unassigned, out_of_memory };
+        let record = ExitRecord {
+            vm: config.vm,
+            reason: reason.clone(),
+            workload,
+            guest_problem,
+            events,
+            unassigned,
+            out_of_memory,
+        };
         let written =
             serde_json::to_vec(&record).map_err(io::Error::other).and_then(|text| file.write_all(&text));
         if let Err(error) = written {

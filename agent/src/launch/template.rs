@@ -97,7 +97,9 @@ impl Guests<'_> {
             hosts: BTreeMap::new(),
             ipv4_names_only: false,
             stack: Default::default(),
-            mounts: vec![], growing: None };
+            mounts: vec![],
+            growing: None,
+        };
         // `TEMPLATE_WORD` gives the VMM the process name of a template. `RESCUE_WORD` makes init run a
         // placeholder workload, because the image has no shell.
         let machine = self.machine(SNAPSHOT, &format!("{TEMPLATE_WORD} {RESCUE_WORD}"));

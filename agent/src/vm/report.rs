@@ -70,7 +70,8 @@ impl Vm {
         let end = recorded.and_then(|k| k.end.as_ref());
         let status = self.vmm.status();
         let (phase, reason) = self.phase(plan, store);
-        let filling = |(volume, name): (VmId, String)| Some((volume, *self.volatile.shortage.disks.get(&name)?));
+        let filling =
+            |(volume, name): (VmId, String)| Some((volume, *self.volatile.shortage.disks.get(&name)?));
         VmReport {
             vm,
             epoch: recorded.map(|k| k.epoch).or(plan.map(|p| p.epoch)).unwrap_or_default(),
@@ -124,7 +125,8 @@ impl Vm {
             if vmm.frozen == Some(true) {
                 return (Phase::Paused, Some("it is frozen: the lease of its host has ended".into()));
             }
-            let killed = (self.volatile.shortage.killed == Killed::Process).then(|| PROCESS_KILLED_REASON.into());
+            let killed =
+                (self.volatile.shortage.killed == Killed::Process).then(|| PROCESS_KILLED_REASON.into());
             return match &vmm.status {
                 Some(_) if self.volatile.paused => (Phase::Paused, problem),
                 Some(status) if status.guest_ready => (Phase::Running, problem.or(why).or(killed)),

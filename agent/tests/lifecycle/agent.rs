@@ -234,7 +234,9 @@ pub fn vm(number: u128, name: &str) -> VmPlan {
         domains: None,
         stack: Default::default(),
         mounts: vec![],
-        limits: Default::default(), growing: vec![] }
+        limits: Default::default(),
+        growing: vec![],
+    }
 }
 
 /// A plan without VMs which says that users have removed these.

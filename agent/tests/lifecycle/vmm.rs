@@ -92,7 +92,9 @@ fn end(config: &VmConfig, reason: ExitReason) -> ! {
         workload: None,
         guest_problem: None,
         events: vec![],
-        unassigned: ["spoiled", "unfit", "choosy", "liar"].contains(&name(config)), out_of_memory: false };
+        unassigned: ["spoiled", "unfit", "choosy", "liar"].contains(&name(config)),
+        out_of_memory: false,
+    };
     let number = config.descriptors[config.exit_record.as_ref().unwrap()];
     let mut file = File::from(own(number));
     file.write_all(&serde_json::to_vec(&record).unwrap()).unwrap();
@@ -397,5 +399,7 @@ fn status(config: &VmConfig) -> Status {
         health: None,
         times: BootTimes { process_start_us: Some(1), ..BootTimes::default() },
         landlock: None,
-        io_uring_errno: (name(config) == "counted").then_some(libc::ENOSYS), shortage: Default::default() }
+        io_uring_errno: (name(config) == "counted").then_some(libc::ENOSYS),
+        shortage: Default::default(),
+    }
 }

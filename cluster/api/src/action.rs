@@ -209,6 +209,7 @@ actions! {
     ClusterRotateSecretKey = "cluster:rotate-secret-key", Administer, Cluster;
     ClusterRaiseLevel = "cluster:raise-level", Administer, Cluster;
     ClusterLimitDown = "cluster:limit-down", Administer, Cluster;
+    ClusterSetDefaults = "cluster:set-defaults", Administer, Cluster;
     ClusterReadRestore = "cluster:read-restore", Administer, Cluster;
     ClusterFinishRestore = "cluster:finish-restore", Administer, Cluster;
     TokenList = "token:list", Administer, Cluster;

@@ -30,6 +30,9 @@ pub struct Application {
     /// Its newest rollout, without the steps that have ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutView>,
+    /// The default sizes of its project. Absent below feature level 18.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub defaults: Option<crate::sizes::Defaults>,
 }
 
 /// A version of an application that was applied.

@@ -39,12 +39,14 @@ pub struct Event {
 }
 
 /// All actions that this version knows.
-pub const ACTIONS: [&str; 32] = [
+pub const ACTIONS: [&str; 35] = [
     "agent-back",
     "agent-trouble",
     "changed",
     "cordoned",
     "created",
+    "disk-full",
+    "disk-grown",
     "down",
     "draining",
     "ended",
@@ -54,6 +56,7 @@ pub const ACTIONS: [&str; 32] = [
     "joined",
     "leaving",
     "moved",
+    "oom",
     "paused",
     "placed",
     "ready",

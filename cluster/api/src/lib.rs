@@ -92,6 +92,7 @@ pub mod rollout;
 pub mod secret;
 pub mod server;
 pub mod share;
+pub mod sizes;
 pub mod stats;
 pub mod token;
 pub mod tolerant;

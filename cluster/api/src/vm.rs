@@ -14,6 +14,7 @@ use crate::health::{Health, HealthSpec};
 use crate::placement::{Placement, Restart};
 use crate::removal::AutoRemove;
 use crate::secret::SecretUse;
+use crate::sizes::{Sizes, Unstated};
 use crate::tolerant::{UnknownName, open_enum};
 use crate::update::RunningConfig;
 
@@ -88,6 +89,14 @@ pub struct VmSpec {
     #[serde(default = "disk_default")]
     #[cfg_attr(feature = "openapi", schema(default = disk_default, minimum = 16, maximum = 16777216))]
     pub disk_mib: u64,
+    /// The defaults that the VM got for sizes that were not stated. If a request for a new VM or job leaves
+    /// out a size, the node takes the default of the project and notes it here. With `disk_mib` here, the
+    /// disk grows when it gets full.
+    #[serde(default, skip_serializing_if = "Sizes::is_empty")]
+    pub default_sizes: Sizes,
+    /// For the client: the sizes that it leaves to the node.
+    #[serde(skip)]
+    pub unstated: Unstated,
     /// Replaces the image's entry point.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entrypoint: Option<Vec<String>>,
@@ -160,6 +169,8 @@ impl VmSpec {
             vcpus: vcpus_default(),
             memory_mib: memory_default(),
             disk_mib: disk_default(),
+            default_sizes: Sizes::default(),
+            unstated: Unstated::default(),
             entrypoint: None,
             command: None,
             env: BTreeMap::new(),
@@ -391,6 +402,8 @@ pub enum ReasonCode {
     AgentTrouble,
     /// Its node cannot deliver its secrets.
     SecretsUndelivered,
+    /// Its workload has ended for lack of memory.
+    OutOfMemory,
     /// A value in the response of a later version.
     #[serde(skip)]
     Unknown(UnknownName),

@@ -140,6 +140,9 @@ pub struct NamedVolume {
     /// VMs that mount it, also those that do not run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub used_by: Vec<VolumeUser>,
+    /// It was created without a size, and grows when it gets full.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub grows: bool,
 }
 
 /// What a volume is copied from.
@@ -194,8 +197,8 @@ pub struct CreateVolume {
     /// Name, or for a snapshot the part after `@`. Absent only for snapshots: they get the time as a name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Size in MiB. Absent: the size of what is copied, or [`VOLUME_MIB`]. A copy cannot be smaller than what
-    /// it was copied from.
+    /// Size in MiB. Absent: the size of what is copied, or else the default disk size of the project, from
+    /// which the volume grows when it gets full. A copy cannot be smaller than what it was copied from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_mib: Option<u64>,
     /// Name of its node. Absent: the node of what is copied, or else the node of the first VM that uses it.

@@ -375,6 +375,7 @@ impl World {
             node: 1,
             node_name: "n1".into(),
             lease_ms: LEASE_MS,
+            automatic_sizes: false,
         };
         self.propose(init).await?;
         self.propose(Command::Member(Box::new(MemberCommand::Announce { node: 1, facts: facts(1) }))).await?;

@@ -19,6 +19,7 @@ use blixard_api::VmId;
 use blixard_api::health::Health;
 use blixard_api::placement::Arch;
 use blixard_api::vm::{Desired, Phase};
+use blixard_vmm_api::shortage::PROCESS_KILLED_REASON;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use tokio::task::JoinSet;
@@ -38,6 +39,7 @@ use crate::errors::chain;
 use crate::images::blobs::BlobStore;
 use crate::raft::Consensus;
 use crate::state::level::COPY_TIME_LEVEL;
+use crate::state::vm::growth::Filling;
 use crate::state::{
     Capacity, Command, LACKS_MAX, NodeChange, Observed, Proposal, State, VmChange, VmRecord, VolumeCommand,
     VolumeRecord,
@@ -246,6 +248,8 @@ impl HostSync {
             let results = futures::stream::iter(news).map(|command| self.propose(command, Arc::clone(mask)));
             let all_done = results.buffer_unordered(PROPOSALS_AT_ONCE).fold(true, async |a, b| a && b).await;
             again |= !all_done;
+            // A higher quota lets a disk grow, and brings no new report.
+            again |= seen.report.vms.iter().any(|vm| !vm.filling.is_empty());
             for blob in copies.next(&seen.report.missing, Instant::now()) {
                 sending.spawn(self.clone().send(blob));
             }
@@ -324,6 +328,11 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
         let is_news = !vm.has_ended() || vm.observed.interrupted;
         observed.interrupted |= lacks_attachments && observed.phase == Phase::Stopped && is_news;
         let current = vm.node == node && vm.epoch == reported.epoch.0 && vm.unlisted_since == 0;
+        for &(disk, capacity_mib) in reported.filling.iter().filter(|_| current) {
+            let filling = Filling { disk, capacity_mib, free_mib: report.capacity.disk_free_bytes >> 20 };
+            let command = Command::Vm { id: vm.id, epoch: vm.epoch, change: VmChange::Filling(filling) };
+            commands.extend(state.growth(vm, filling).map(|_| command));
+        }
         let refused = reported.refused && current && reported.phase == AgentPhase::Failed;
         if refused && state.goes_elsewhere(vm, reported.start.0) {
             let change = VmChange::Refused { start: reported.start.0 };
@@ -410,7 +419,9 @@ fn node_news(state: &State, node: u64, report: &HostReport) -> Option<Command> {
 /// of a copy), and this node reads it from the report. It is replicated with other changes, and with a
 /// failure, which it explains.
 fn differs(vm: &VmRecord, observed: &Observed) -> bool {
-    let reason = if observed.phase == Phase::Failed { &observed.reason } else { &vm.observed.reason };
+    // A killed process is an event, and happens once in a start.
+    let counts = observed.phase == Phase::Failed || observed.reason.as_deref() == Some(PROCESS_KILLED_REASON);
+    let reason = if counts { &observed.reason } else { &vm.observed.reason };
     // Only a change of the health state counts. The recorded output is the one with which that state began,
     // and its secrets are masked.
     let state = |observed: &Observed| observed.health.as_ref().map(|health| health.state);

@@ -164,6 +164,10 @@ pub struct Options {
     #[arg(long, value_name = "MS")]
     #[garde(inner(custom(within(LEASES_MS))))]
     pub lease: Option<u64>,
+    /// Give VMs without stated sizes 256 MiB of memory (512 MiB in compose files) and 1 GiB of disk, instead
+    /// of sizes that suit the hosts; used when the cluster is created [default: false]
+    #[arg(long, value_name = "BOOL")]
+    pub small_defaults: Option<bool>,
     /// The log.
     #[command(flatten)]
     #[serde(default)]
@@ -280,6 +284,8 @@ pub struct Config {
     pub election_timeout_ms: u64,
     /// Length of leases in milliseconds, in a cluster that this node creates.
     pub lease_ms: u64,
+    /// A cluster that this node creates has no automatic default sizes.
+    pub small_defaults: bool,
     /// Programs and endpoints that are called when something happens to a VM.
     pub hooks: Vec<HookSettings>,
     /// The certificate for clients such as curl.
@@ -375,6 +381,7 @@ impl Options {
             snapshot_after: self.snapshot_after.unwrap_or(5000).max(SNAPSHOT_AFTER_MIN),
             election_timeout_ms: self.election_timeout.unwrap_or(ELECTION_TIMEOUT_MS),
             lease_ms: self.lease.unwrap_or(LEASE_MS),
+            small_defaults: self.small_defaults.unwrap_or(false),
             hooks: self.hooks,
             tls: self.tls,
             metrics: watch::Sender::new(self.metrics),
@@ -403,6 +410,7 @@ impl Options {
             ("snapshot-after", self.snapshot_after.is_some()),
             ("election-timeout", self.election_timeout.is_some()),
             ("lease", self.lease.is_some()),
+            ("small-defaults", self.small_defaults.is_some()),
         ];
         given.into_iter().filter(|(_, given)| *given).for_each(|(key, _)| reading.overridden(key));
     }
@@ -430,6 +438,7 @@ impl Options {
             snapshot_after: self.snapshot_after.or(file.snapshot_after),
             election_timeout: self.election_timeout.or(file.election_timeout),
             lease: self.lease.or(file.lease),
+            small_defaults: self.small_defaults.or(file.small_defaults),
             log: self.log,
             limits: file.limits,
             timeouts: file.timeouts,

@@ -81,8 +81,15 @@ pub(super) async fn begin(consensus: &Consensus, config: &Config) -> Result<(), 
         };
         spec.validate().map_err(NodeError::Network)?;
         let node_name = config.name.clone();
-        let lease_ms = config.lease_ms;
-        Command::InitCluster { feature_level: feature_level(), network, node, node_name, lease_ms }
+        let (lease_ms, automatic_sizes) = (config.lease_ms, !config.small_defaults);
+        Command::InitCluster {
+            feature_level: feature_level(),
+            network,
+            node,
+            node_name,
+            lease_ms,
+            automatic_sizes,
+        }
     };
     let known = consensus.replica().state().node(node).is_some_and(|record| record.name == config.name);
     if made && known {

@@ -32,6 +32,7 @@ pub(super) fn view(cx: &Context, state: &ClusterState) -> Application {
         name: cx.name.clone(),
         revisions: state.applied(&cx.project, &cx.name).cloned().collect(),
         runs_rollouts: state.feature_level() >= ROLLOUT_LEVEL,
+        defaults: state.defaults(&cx.project),
         rollout: state.rollout(&cx.project, &cx.name).map(|record| rollouts::view(cx, record, usize::MAX)),
     }
 }

@@ -339,13 +339,18 @@ impl Api {
             details.extend(failure.body.details);
             None
         });
-        let vm = CreateVm {
+        let mut vm = CreateVm {
             id: id.untyped(),
             name: Some(name.clone()),
             spec,
             attachments,
             chose_node_loss: false,
         };
+        {
+            let state = self.consensus.replica().state();
+            let known = state.job_named(project, &name).map(|job| &job.spec);
+            vms::sizes::fill(&state, project, body.bytes(), &mut vm, known);
+        }
         let CreateVm { mut spec, attachments, .. } =
             self.check(project, Parsed { value: Some(vm), details })?;
         if let Some(job) = self.consensus.replica().state().job_named(project, &name) {

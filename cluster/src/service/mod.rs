@@ -18,6 +18,7 @@ mod cluster;
 pub mod compat;
 pub(crate) mod conditions;
 pub mod controls;
+mod defaults;
 mod doctor;
 mod error;
 mod events;

@@ -13,6 +13,7 @@ use blixard_api::application::KeepRevision;
 use blixard_api::attachments::Attachments;
 use blixard_api::project::Quota;
 use blixard_api::removal::KeepDisk;
+use blixard_api::sizes::Sizes;
 use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -22,7 +23,7 @@ use crate::application::rollout::RolloutCommand;
 use crate::content::image::{image_key, split_image_key};
 use crate::level::{
     ATTACHMENT_LEVEL, AUTO_REMOVE_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL,
-    PROJECT_IMAGE_LEVEL, RESTORE_LEVEL, ROLLOUT_LEVEL, UNSTARTED_LEVEL,
+    PROJECT_IMAGE_LEVEL, RESTORE_LEVEL, ROLLOUT_LEVEL, SIZES_LEVEL, UNSTARTED_LEVEL,
 };
 use crate::restore::RestoreCommand;
 use crate::secret::SecretCommand;
@@ -78,6 +79,9 @@ pub enum Command {
             skip_serializing_if = "crate::member::cluster::is_default_lease"
         )]
         lease_ms: u64,
+        /// See [`ClusterRecord::automatic_sizes`](crate::ClusterRecord::automatic_sizes).
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        automatic_sizes: bool,
     },
     /// Renames a node. Legal for a known node.
     RenameNode {
@@ -287,6 +291,13 @@ pub enum Command {
         /// The limit in MiB, if any.
         mib: Option<u64>,
     },
+    /// Sets the default sizes of a project or of the cluster.
+    SetDefaults {
+        /// The project. Absent: the cluster.
+        project: Option<String>,
+        /// The sizes, checked by the proposer.
+        sizes: Sizes,
+    },
     /// Keeps what was applied of an application, so that its users can go back.
     KeepRevision {
         /// The project.
@@ -373,6 +384,7 @@ impl Command {
             Self::PutKernel(_) => "put_kernel",
             Self::DeleteKernel { .. } => "delete_kernel",
             Self::SetQuota { .. } | Self::SetImageQuota { .. } => "set_quota",
+            Self::SetDefaults { .. } => "set_defaults",
             Self::KeepRevision { .. } => "keep_revision",
             Self::Node { .. } => "node",
             Self::Vm { .. } => "vm",
@@ -470,6 +482,7 @@ impl Command {
                 PROJECT_IMAGE_LEVEL
             }
             Self::SetImageQuota { .. } => PROJECT_IMAGE_LEVEL,
+            Self::SetDefaults { .. } | Self::Vm { change: VmChange::Filling(_), .. } => SIZES_LEVEL,
             Self::TagImage { .. } => IMAGE_LEVEL,
             Self::Job(command) => command.level(),
             Self::Rollout(_) => ROLLOUT_LEVEL,
@@ -505,6 +518,9 @@ impl Command {
             Self::PutKernel(kernel) => Some(Resource::Kernel(kernel.name.clone())),
             Self::SetQuota { project, .. } | Self::SetImageQuota { project, .. } => {
                 Some(Resource::Quota(project.clone()))
+            }
+            Self::SetDefaults { project, .. } => {
+                Some(project.clone().map_or(Resource::Cluster, Resource::Quota))
             }
             Self::KeepRevision { project, application, .. } => {
                 Some(Resource::Application(project.clone(), application.clone()))

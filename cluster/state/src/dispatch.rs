@@ -9,8 +9,8 @@ use crate::{Answer, Command, Outcome, State};
 impl State {
     pub(crate) fn run(&mut self, command: &Command, now_ms: u64) -> Outcome {
         match command {
-            Command::InitCluster { feature_level, network, node, node_name, lease_ms } => {
-                self.init(*feature_level, network, (*node, node_name), *lease_ms, now_ms)
+            Command::InitCluster { feature_level, network, node, node_name, lease_ms, automatic_sizes } => {
+                self.init(*feature_level, network, (*node, node_name), *lease_ms, *automatic_sizes, now_ms)
             }
             Command::RenameNode { node, name } => self.rename_node(*node, name),
             Command::CreateVm { id, project, name, spec, node, waits, attachments } => {
@@ -56,6 +56,7 @@ impl State {
             Command::PutKernel(kernel) => Ok(self.put_kernel(kernel.as_ref().clone())),
             Command::DeleteKernel { name } => self.delete_kernel(name),
             Command::SetQuota { project, quota } => self.set_quota(project, quota),
+            Command::SetDefaults { project, sizes } => self.set_defaults(project.as_deref(), *sizes),
             Command::SetImageQuota { project, mib } => self.set_image_quota(project, *mib),
             Command::KeepRevision { project, application, revision } => {
                 let done = self.keep_revision(project, application, revision.as_ref(), now_ms)?;

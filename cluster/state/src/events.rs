@@ -10,6 +10,7 @@ use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::ExitReason;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::HealthState;
+use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 
 use crate::table::Record;
 use crate::{
@@ -162,7 +163,16 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
         });
     }
     if let Command::RecordReport { observed, .. } = command {
+        let is_new = (before.observed.start, &before.observed.reason) != (observed.start, &observed.reason);
+        if let Some(reason @ (PROCESS_KILLED_REASON | WORKLOAD_KILLED_REASON)) = observed.reason.as_deref()
+            && is_new
+        {
+            found.push(("oom", format!("{reason}; {}", before.config().spec.memory_advice(&vm.name))));
+        }
         add_report(&before.observed, observed, &mut found);
+    }
+    if let Command::Vm { change: VmChange::Filling(filling), .. } = command {
+        found.extend(state.growth_event(vm, filling.disk));
     }
     if let Some(now) = place(vm).filter(|_| vm.epoch != before.epoch) {
         let why = before.upkeep.leaving.map(|leaving| leaving.why);
@@ -256,7 +266,8 @@ pub(crate) fn how_it_ended(observed: &Observed) -> String {
         WorkloadExit::NotStarted(code) => format!("its command could not be started, exit code {code}"),
     });
     let exit = observed.exit.as_ref().filter(|exit| workload.is_none() || exit.is_abnormal());
-    let parts = workload.into_iter().chain(exit.map(ToString::to_string));
+    let memory = observed.reason.clone().filter(|reason| reason == WORKLOAD_KILLED_REASON);
+    let parts = workload.into_iter().chain(memory).chain(exit.map(ToString::to_string));
     let text = parts.collect::<Vec<_>>().join("; ");
     if text.is_empty() { observed.reason.clone().unwrap_or_default() } else { text }
 }

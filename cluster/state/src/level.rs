@@ -105,6 +105,9 @@ pub const STOP_GRACE_LEVEL: u32 = 18;
 /// First feature level at which nodes encrypt environment values and cloud-init data in their files.
 pub const ENCRYPTION_LEVEL: u32 = 18;
 
+/// First feature level at which clusters and projects have default sizes, and disks grow by themselves.
+pub const SIZES_LEVEL: u32 = 18;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 
@@ -134,6 +137,7 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("attachments.secrets.mode", STACK_LEVEL),
     ("spec.process", PROCESS_LEVEL),
     ("spec.health.start_interval_ms", PROCESS_LEVEL),
+    ("spec.default_sizes", SIZES_LEVEL),
     ("spec.auto_remove", AUTO_REMOVE_LEVEL),
     ("spec.placement.preemption.within_project", PREEMPTION_LEVEL),
 ];

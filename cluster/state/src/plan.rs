@@ -174,6 +174,7 @@ impl Understood {
             plan.keep.clear();
             (plan.restored_at_ms, plan.keeps_all) = (0, false);
             plan.copy_by.clear();
+            plan.vms.iter_mut().for_each(|vm| vm.growing.clear());
             plan.disk_images.clear();
         }
         if !self.removed_projects {
@@ -309,6 +310,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
             .filter(|fork| fork.with_volumes || vm.attachments.mounts.is_empty())
             .map(|fork| ForkPlan { of: fork.of, start: Start(fork.start), snapshot: fork.snapshot }),
         has_volume: vm.has_volume,
+        growing: state.growing(vm),
         replace_grace_ms: vm.special().and_then(|special| special.grace_ms).or(vm.spec.stop_grace_ms),
         hostname: config.attachments.hostname.clone().unwrap_or_else(|| usual_hostname(&vm.name)),
         hosts: hosts(state, vm),

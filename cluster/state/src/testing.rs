@@ -81,6 +81,7 @@ pub fn init(prefix: u8) -> Command {
         node: 1,
         node_name: "one".into(),
         lease_ms: crate::LEASE_MS,
+        automatic_sizes: false,
     }
 }
 

@@ -59,7 +59,8 @@ impl Shortage {
             let (name, mib) = line.strip_suffix('\n')?.split_once(' ')?;
             name.bytes().all(|byte| byte.is_ascii_graphic()).then_some((name.to_owned(), mib.parse().ok()?))
         };
-        let disks = std::str::from_utf8(lines).ok()?.split_inclusive('\n').map(disk).collect::<Option<_>>()?;
+        let disks =
+            std::str::from_utf8(lines).ok()?.split_inclusive('\n').map(disk).collect::<Option<_>>()?;
         Some(Self { disks, killed })
     }
 }

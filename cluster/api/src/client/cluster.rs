@@ -13,6 +13,7 @@ use crate::placement::{DrainNode, NodePolicy, RebootNode};
 use crate::project::{ImageQuota, Quota, QuotaView};
 use crate::restore::{FinishRestore, RestoreStatus};
 use crate::server::Reloaded;
+use crate::sizes::{Defaults, Sizes};
 
 impl Client {
     /// Returns the status of the cluster, as the node sees it.
@@ -145,6 +146,35 @@ impl Client {
         let mut quota = self.edit(to(endpoint::GetQuota, [project]), "/quota").await?;
         quota.value = change(quota.value);
         self.mutate(quota.put(to(endpoint::PutQuota, [project]))?).await
+    }
+
+    /// Returns the default sizes of a project, or without one those of the cluster.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn defaults(&self, project: Option<&str>) -> Result<Defaults, ClientError> {
+        match project {
+            Some(project) => self.ask(to(endpoint::GetDefaults, [project])).await,
+            None => self.ask(to(endpoint::GetClusterDefaults, [])).await,
+        }
+    }
+
+    /// Changes the default sizes of a project, or without one those of the cluster.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 422 if a size is out of range.
+    pub async fn change_defaults(
+        &self,
+        project: Option<&str>,
+        change: impl FnOnce(Sizes) -> Sizes,
+    ) -> Result<Defaults, ClientError> {
+        let (get, part, put) = match project {
+            Some(name) => (to(endpoint::GetDefaults, [name]), "/project", to(endpoint::PutDefaults, [name])),
+            None => (to(endpoint::GetClusterDefaults, []), "/cluster", to(endpoint::PutClusterDefaults, [])),
+        };
+        let mut sizes = self.edit(get, part).await?;
+        sizes.value = change(sizes.value);
+        self.mutate(sizes.put(put)?).await
     }
 
     /// Raises the feature level.

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::transport::{self, Call};
 use super::{ByteStream, Client, ClientError, Stream, Upload};
 use crate::Page;
 use crate::endpoint::body::{self, Binary, Json, JsonBody, NoBody, OrDryRun, PageOf, RawStream};
 use crate::endpoint::{Endpoint, escape};
+use crate::job::CreateJob;
 use crate::placement::OnNodeLoss;
+use crate::sizes::Unstated;
 use crate::update::merge;
 use crate::vm::CreateVm;
 
@@ -77,8 +79,7 @@ impl<I: JsonBody<Value: Serialize>, O> Request<I, O> {
 impl<O> Request<Json<CreateVm>, O> {
     /// Adds the body for a new VM, which has `on_node_loss` only if the node must not choose it.
     pub fn new_vm(self, vm: &CreateVm) -> Result<Self, ClientError> {
-        let body = serde_json::to_value(super::stored(vm, |vm| &mut vm.spec));
-        let mut body = body.map_err(|error| ClientError::BadRequest(error.to_string()))?;
+        let mut body = with_stated_sizes(super::stored(vm, |vm| &mut vm.spec), vm.spec.unstated)?;
         let placement = &vm.spec.placement;
         if vm.chose_node_loss || !placement.is_default() {
             let chosen = Some(placement.on_node_loss)
@@ -87,6 +88,25 @@ impl<O> Request<Json<CreateVm>, O> {
         }
         self.call.json(&body).map(Self::of)
     }
+}
+
+impl<O> Request<Json<CreateJob>, O> {
+    /// Adds the body for a job.
+    pub fn job(self, job: &CreateJob) -> Result<Self, ClientError> {
+        let body = with_stated_sizes(super::stored(job, |job| &mut job.spec), job.spec.unstated)?;
+        self.call.json(&body).map(Self::of)
+    }
+}
+
+/// A body without the sizes that the node must choose.
+fn with_stated_sizes(body: impl Serialize, unstated: Unstated) -> Result<Value, ClientError> {
+    let mut body = serde_json::to_value(body).map_err(|error| ClientError::BadRequest(error.to_string()))?;
+    let Unstated { vcpus, memory_mib, disk } = unstated;
+    let sizes = [("vcpus", vcpus.is_some()), ("memory_mib", memory_mib.is_some()), ("disk_mib", disk)];
+    if let Some(spec) = body.get_mut("spec").and_then(Value::as_object_mut) {
+        spec.retain(|name, _| !sizes.contains(&(name.as_str(), true)));
+    }
+    Ok(body)
 }
 
 impl<O> Request<Binary, O> {

@@ -16,6 +16,7 @@ mod released;
 mod spelling;
 
 use blixard_vmm_api::QUEUED_REASON;
+use blixard_vmm_api::shortage::WORKLOAD_KILLED_REASON;
 
 pub use self::patch::{depends_on_spelling, keep_word_order, patch_base, stored_patch};
 pub use self::released::{downgrade, hide_newer_fields, keep_newer_fields, newer_fields};
@@ -25,7 +26,11 @@ use crate::vm::ReasonCode;
 
 /// The code of a reason that is only a sentence, as agents and nodes of 0.1.0 report it.
 pub fn reason_code(reason: &str) -> Option<ReasonCode> {
-    (reason == QUEUED_REASON).then_some(ReasonCode::Queued)
+    match reason {
+        QUEUED_REASON => Some(ReasonCode::Queued),
+        WORKLOAD_KILLED_REASON => Some(ReasonCode::OutOfMemory),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! The endpoints for quotas and applications.
+//! The endpoints for quotas, default sizes and applications.
 
 use super::prelude::*;
-use crate::{application, project, rollout};
+use crate::{application, project, rollout, sizes};
 
 const GROUP: Group = Group { name: "projects", description: "Quotas, and what was applied to a project." };
 
@@ -21,6 +21,22 @@ endpoints! {
     /// Set the limit of the images of a project
     PutImageQuota: PUT "/v1/projects/{project}/quota/images", QuotaSet,
         Json<project::ImageQuota> => Json<project::QuotaView>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Read the default sizes of a project
+    GetDefaults: GET "/v1/projects/{project}/defaults", QuotaRead,
+        NoBody => Json<sizes::Defaults>, [Consistent, Tagged];
+
+    /// Set the default sizes of a project
+    PutDefaults: PUT "/v1/projects/{project}/defaults", QuotaSet,
+        Json<sizes::Sizes> => Json<sizes::Defaults>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Read the default sizes of the cluster
+    GetClusterDefaults: GET "/v1/cluster/defaults", ClusterRead,
+        NoBody => Json<sizes::Defaults>, [Consistent, Tagged];
+
+    /// Set the default sizes of the cluster
+    PutClusterDefaults: PUT "/v1/cluster/defaults", ClusterSetDefaults,
+        Json<sizes::Sizes> => Json<sizes::Defaults>, [Keyed, Conditional, Tagged, Fails(&[507])];
 
     /// Read the kept revisions of an application
     GetApplication: GET "/v1/projects/{project}/applications/{name}", ApplicationRead,

@@ -58,6 +58,7 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         stack: Default::default(),
         mounts: vec![],
         limits: Default::default(),
+        growing: vec![],
     }
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod logs;
 mod own_disk;
 mod placement;
 pub(super) mod privileges;
+pub(super) mod sizes;
 mod steps;
 pub(crate) mod streams;
 mod update;
@@ -70,7 +71,7 @@ impl Operation for endpoint::CreateVm {
         if let Some((revision, kept)) = api.recall_or_check(key.as_ref(), expected, list).await? {
             return Ok(api.vm_answer(revision, kept)?.map(OrDryRun::Done));
         }
-        let mut wanted = match api.check(project, body.parse()?) {
+        let mut wanted = match api.check_new(project, &body) {
             // An image may just have been added, or a larger node may have joined, through another node.
             Err(failure)
                 if failure.status == StatusCode::INSUFFICIENT_STORAGE
@@ -81,7 +82,7 @@ impl Operation for endpoint::CreateVm {
                 if let Some((revision, kept)) = api.recall(key.as_ref())? {
                     return Ok(api.vm_answer(revision, kept)?.map(OrDryRun::Done));
                 }
-                api.check(project, body.parse()?)?
+                api.check_new(project, &body)?
             }
             checked => checked?,
         };

@@ -17,7 +17,7 @@ use crate::service::compat::Client;
 use crate::service::error::detail;
 use crate::service::options::PatchVm;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input};
-use crate::state::{Answer, Command, Refusal, VmRecord, VmUpdate};
+use crate::state::{Answer, Command, Refusal, UpdateRefusal, VmRecord, VmUpdate};
 
 /// How often a patch is applied again to a VM that others change at the same time.
 const TRIES_MAX: usize = 8;
@@ -97,6 +97,9 @@ impl Operation for endpoint::UpdateVm {
             match api.propose_raw(key.clone(), command).await? {
                 // This node has applied the refused command, so it knows the newer VM by now.
                 (_, Err(Refusal::Generation { .. })) if if_generation.is_none() && tries < TRIES_MAX => {}
+                // The disk has grown meanwhile.
+                (_, Err(Refusal::Update(UpdateRefusal::Shrinks { .. })))
+                    if patch.pointer("/spec/disk_mib").is_none() && tries < TRIES_MAX => {}
                 (revision, outcome) => {
                     let done = outcome.map_err(|refusal| vm_network::shown_to(caller, refusal))?;
                     return Ok(api.vm_answer(revision, done)?.map(OrDryRun::Done));

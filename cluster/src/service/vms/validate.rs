@@ -6,6 +6,7 @@ use blixard_agent_api::plan::MOUNTS_MAX;
 use blixard_api::attachments::{Attachments, Mount, STACK_LEVEL};
 use blixard_api::image::ImageConfig;
 use blixard_api::limits::{DISK_BPS_MIN, DISK_IOPS_MIN, Limits, NET_BPS_MIN};
+use blixard_api::sizes::Sizes;
 use blixard_api::vm::VmSpec;
 use blixard_api::volume::check_volume_name;
 use blixard_api::{Detail, check_name, compat};
@@ -22,7 +23,7 @@ use crate::state::{DEFAULT_KERNEL, State};
 /// Minimum memory in MiB: a stock kernel with its initramfs needs about that much.
 pub const MEMORY_MIB_MIN: u32 = 32;
 /// Smallest and largest disk in MiB.
-pub const DISK_MIB: (u64, u64) = (16, 16 << 20);
+pub const DISK_MIB: (u64, u64) = (16, crate::state::vm::growth::DISK_MIB_MAX);
 /// Longest text that users may add to the kernel's command line; the parameters of Blixard need the rest.
 const CMDLINE_USER_MAX: usize = CMDLINE_MAX / 2;
 /// Longest path: Linux's `PATH_MAX` without the final NUL.
@@ -48,15 +49,9 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
             found.push(detail(field, code, message));
         }
     };
-    if !(1..=VCPUS_MAX).contains(&spec.vcpus) {
-        wrong("vcpus", "out_of_range", format!("{} asked for, 1 to {VCPUS_MAX} are allowed", spec.vcpus));
-    }
-    if !(MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(&spec.memory_mib) {
-        let asked = spec.memory_mib;
-        let text = format!("{asked} MiB asked for, {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX} are allowed");
-        wrong("memory_mib", "out_of_range", text);
-    }
-    disk_size(Some(spec.disk_mib), "disk_mib", &mut wrong);
+    let (vcpus, memory_mib, disk_mib) = (Some(spec.vcpus), Some(spec.memory_mib), Some(spec.disk_mib));
+    sizes(Sizes { vcpus, memory_mib, disk_mib }, &mut wrong);
+    sizes(spec.default_sizes, &mut |field, code, text| wrong(&format!("default_sizes.{field}"), code, text));
     let image = state.image_in(project, &spec.image);
     if image.is_none() {
         wrong("image", "not_found", format!("there is no image {:?}", spec.image));
@@ -129,6 +124,18 @@ fn health(image: &ImageConfig, spec: &VmSpec, wrong: &mut impl FnMut(&str, &str,
         }
         None => {}
     }
+}
+
+/// Checks the sizes that are present.
+pub(in crate::service) fn sizes(sizes: Sizes, wrong: &mut impl FnMut(&str, &str, String)) {
+    if let Some(asked) = sizes.vcpus.filter(|vcpus| !(1..=VCPUS_MAX).contains(vcpus)) {
+        wrong("vcpus", "out_of_range", format!("{asked} asked for, 1 to {VCPUS_MAX} are allowed"));
+    }
+    if let Some(asked) = sizes.memory_mib.filter(|mib| !(MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(mib)) {
+        let text = format!("{asked} MiB asked for, {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX} are allowed");
+        wrong("memory_mib", "out_of_range", text);
+    }
+    disk_size(sizes.disk_mib, "disk_mib", wrong);
 }
 
 /// Checks the size of a disk or volume, if there is one.

@@ -4,6 +4,7 @@ use blixard_agent_api::VmReport;
 use blixard_api::attachments::Mount;
 use blixard_api::compat;
 use blixard_api::vm::{Phase, ReasonCode, Timing, VmView};
+use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 
 use super::update;
 use crate::host::local::{Host, Link};
@@ -78,7 +79,13 @@ fn reason(
     }
     let text =
         report.filter(|_| !vm.is_parked()).and_then(|t| t.reason.as_ref()).or(vm.observed.reason.as_ref())?;
-    Some((text.clone(), compat::reason_code(text)))
+    let shown = match text.as_str() {
+        PROCESS_KILLED_REASON | WORKLOAD_KILLED_REASON => {
+            format!("{text}; {}", vm.config().spec.memory_advice(&vm.name))
+        }
+        _ => text.clone(),
+    };
+    Some((shown, compat::reason_code(text)))
 }
 
 fn timing(api: &Api, vm: &VmRecord, report: Option<&VmReport>) -> Timing {

@@ -205,6 +205,7 @@ pub(super) fn view(state: &ClusterState, volume: &VolumeRecord) -> NamedVolume {
         project: volume.project.clone(),
         name: volume.name.clone(),
         size_mib: volume.size_mib,
+        grows: volume.grows && !volume.snapshot,
         node: volume.node.and_then(|node| state.node(node)).map(|node| node.name.clone()),
         generation: volume.generation,
         created_at_ms: volume.created_at_ms,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use blixard_api::cluster::DownLimit;
+use blixard_api::sizes::Sizes;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
@@ -33,6 +34,12 @@ pub struct ClusterRecord {
     /// can join again as a new one, whose plans must be newer.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub removed_plans: u64,
+    /// The default sizes that an operator has set.
+    #[serde(default, skip_serializing_if = "Sizes::is_empty")]
+    pub defaults: Sizes,
+    /// The other defaults follow hosts and quotas. Clusters of older versions keep their small ones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub automatic_sizes: bool,
 }
 
 impl Record for ClusterRecord {
@@ -90,6 +97,7 @@ impl State {
         network: &NetworkRecord,
         (node, node_name): (NodeId, &str),
         lease_ms: u64,
+        automatic_sizes: bool,
         now_ms: u64,
     ) -> Outcome {
         if self.cluster.one().is_some() {
@@ -105,6 +113,8 @@ impl State {
             lease_ms: lease_ms.clamp(*LEASES_MS.start(), *LEASES_MS.end()),
             down_limit: None,
             removed_plans: 0,
+            defaults: Sizes::default(),
+            automatic_sizes,
         };
         self.cluster.put(first);
         self.networks.put(network.clone());

@@ -1,10 +1,12 @@
 //! Projects: how much their VMs use together, and how much they may use.
 
+mod defaults;
 mod images;
 
 use std::sync::Arc;
 
 use blixard_api::project::{Quota, Usage};
+use blixard_api::sizes::Sizes;
 use blixard_api::vm::VmSpec;
 use serde::{Deserialize, Serialize};
 
@@ -29,11 +31,14 @@ pub struct ProjectRecord {
     /// What was applied of its applications, the newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub applied: Vec<Applied>,
+    /// The default sizes that are set for it.
+    #[serde(default, skip_serializing_if = "Sizes::is_empty")]
+    pub defaults: Sizes,
 }
 
 impl ProjectRecord {
     pub(crate) fn has_limits(&self) -> bool {
-        self.quota != Quota::default() || self.images_mib.is_some()
+        self.quota != Quota::default() || self.images_mib.is_some() || !self.defaults.is_empty()
     }
 }
 

@@ -36,6 +36,7 @@ impl State {
         for note in self.adopt_config(&mut vm, plan, mounts) {
             self.note(subject.clone(), note);
         }
+        self.adopt_growing(&mut vm, &plan.growing);
         if known.is_none() {
             // It may be the attempt of a job, or be linked to other VMs. A plan shows neither.
             Arc::make_mut(&mut vm.spec).placement.on_node_loss = OnNodeLoss::Wait;

@@ -67,6 +67,7 @@ impl State {
             snapshot: is_snapshot(plan),
             import: plan.import,
             removed_since: 0,
+            grows: false,
         }
     }
 

@@ -68,12 +68,16 @@ pub(crate) fn nic_part(vm: VmId) -> u128 {
     vm.to_u128() & ((1 << 50) - 1)
 }
 
+/// What a disk that grows adds to a plan.
+const GROWING_BYTES: u64 = 48;
+
 /// Upper bound of the bytes that a VM adds to its node's plan, now or after its next start.
 pub(crate) fn vm_plan_bytes(vm: &VmRecord) -> u64 {
     let running = vm.running.as_deref().map_or(0, |running| config_bytes(running.config()));
     let modules = vm.pins.module_image.map_or(0, |_| MODULE_IMAGE_BYTES);
     let bytes = u64::try_from(config_bytes(vm.wanted()).max(running)).unwrap_or(u64::MAX);
-    (VM_PLAN_BYTES + modules).saturating_add(bytes)
+    let growing = if vm.spec.disk_grows() { GROWING_BYTES } else { 0 };
+    (VM_PLAN_BYTES + modules + growing).saturating_add(bytes)
 }
 
 fn config_bytes(config: running::Config<'_>) -> usize {

@@ -5,6 +5,7 @@ pub mod auto_remove;
 pub mod disk;
 mod exchange;
 pub(crate) mod fork;
+pub mod growth;
 mod health;
 pub(crate) mod indexes;
 mod parked;

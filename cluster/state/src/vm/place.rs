@@ -33,6 +33,7 @@ impl State {
             VmChange::Unhealthy { start } => self.unhealthy(vm, *start, now_ms),
             VmChange::GivenDisk => self.note_given_disk(VmRecord { ran_with: None, ..vm }),
             VmChange::Exchange(image) => self.note_exchange(vm, image.as_deref()),
+            VmChange::Filling(filling) => self.grow_disk(vm, *filling),
             VmChange::Hold => self.hold(vm),
             VmChange::Remove(ending) => self.auto_remove(vm, *ending),
         }

@@ -1,11 +1,15 @@
 //! What moves and automatic restarts add to the record of a VM, and the changes that the leader proposes.
 
+use std::collections::BTreeMap;
+
+use blixard_api::VmId;
 use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
 use crate::content::disk_image::DiskImage;
 use crate::table::is_zero;
 use crate::vm::auto_remove::Ending;
+use crate::vm::growth::{Filling, Growth};
 
 /// What the cluster itself does with a VM, besides what users ask for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +37,9 @@ pub struct Upkeep {
     /// How often a client has delayed its automatic removal.
     #[serde(skip_serializing_if = "is_zero")]
     pub holds: u64,
+    /// What was last done about each of its disks that was getting full.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub growth: BTreeMap<VmId, Growth>,
 }
 
 impl Upkeep {
@@ -115,4 +122,6 @@ pub enum VmChange {
     Hold,
     /// The delay before its automatic removal is over. No effect if it was started, changed or held since.
     Remove(Ending),
+    /// One of its disks is getting full. No effect if the report is outdated, or was refused before.
+    Filling(Filling),
 }

@@ -23,6 +23,7 @@ struct Found {
     original: Original,
     size_mib: u64,
     node: NodeId,
+    grows: bool,
 }
 
 impl State {
@@ -119,7 +120,11 @@ impl State {
             return Err(VolumeRefusal::TooMany(VOLUMES_MAX).into());
         }
         let found = new.copy_of.map(|id| self.original(&new.project, id)).transpose()?;
-        let usual = || found.as_ref().map_or(VOLUME_MIB, |of| of.size_mib);
+        let defaults = self.defaults(&new.project).filter(|_| !new.import);
+        let default_mib = defaults.and_then(|defaults| defaults.effective.disk_mib).unwrap_or(VOLUME_MIB);
+        let inherited = old.as_ref().map(|old| old.grows).or(found.as_ref().map(|of| of.grows));
+        let grows = new.size_mib.is_none() && inherited.unwrap_or(defaults.is_some());
+        let usual = || found.as_ref().map_or(default_mib, |of| of.size_mib);
         let size_mib =
             new.size_mib.unwrap_or_else(|| usual().max(old.as_ref().map_or(0, |old| old.size_mib)));
         if let Some(of) = &found {
@@ -164,6 +169,7 @@ impl State {
             root_image: self.adopted(new).and_then(|kept| kept.image).map(Into::into),
             snapshot: new.snapshot,
             import: new.import,
+            grows,
             removed_since: 0,
         };
         Ok((volume, old))
@@ -222,7 +228,12 @@ impl State {
             self.check_no_exchange(vm)?;
             let original =
                 Original { id, name: vm.name.clone(), is_vm: true, saved: None, image: self.image_below(vm) };
-            return Ok(Found { original, size_mib: vm.spec.disk_mib, node: vm.node });
+            return Ok(Found {
+                original,
+                size_mib: vm.spec.disk_mib,
+                node: vm.node,
+                grows: vm.spec.disk_grows(),
+            });
         }
         let volume = self
             .volume(VolumeId::from_untyped(id))
@@ -235,7 +246,7 @@ impl State {
         let node = node.ok_or_else(|| VolumeRefusal::Empty(volume.name.clone()))?;
         let image = self.image_below_volume(volume);
         let original = Original { id, name: volume.name.clone(), is_vm: false, saved: None, image };
-        Ok(Found { original, size_mib: volume.size_mib, node })
+        Ok(Found { original, size_mib: volume.size_mib, node, grows: volume.grows })
     }
 
     fn changeable_volume(&self, id: VolumeId, if_generation: Option<u64>) -> Result<VolumeRecord, Refusal> {

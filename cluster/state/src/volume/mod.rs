@@ -71,6 +71,9 @@ pub struct VolumeRecord {
     /// name is free from then on.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub removed_since: u64,
+    /// It was created without a size, and grows when it gets full. A snapshot passes this on to its clones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub grows: bool,
 }
 
 impl Record for VolumeRecord {

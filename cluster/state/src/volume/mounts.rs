@@ -7,6 +7,7 @@ use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::project::Usage;
 use blixard_api::{VmId, VolumeId};
 
+use crate::level::SIZES_LEVEL;
 use crate::project::usage;
 use crate::scheduler::{Explanation, Reason};
 use crate::volume::apply::disk_usage;
@@ -159,6 +160,7 @@ impl State {
             let is_free = |id: &VolumeId| !self.has_disk_id(id.untyped());
             let mut ids = (random..).map(|random| VolumeId::from_parts(now_ms, random));
             let id = ids.find(is_free).unwrap_or(VolumeId::from_parts(now_ms, random));
+            let is_sized = vm.attachments.mounts.iter().any(|it| it.volume == name && it.size_mib.is_some());
             self.put_volume(VolumeRecord {
                 id,
                 project: vm.project.clone(),
@@ -174,6 +176,7 @@ impl State {
                 root_image: None,
                 snapshot: false,
                 import: false,
+                grows: !is_sized && self.feature_level() >= SIZES_LEVEL,
                 removed_since: 0,
             });
         }

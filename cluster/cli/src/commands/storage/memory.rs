@@ -54,6 +54,7 @@ impl MemorySnapshots {
                 copy_of: Some(VolumeSource::Vm(parent.unwrap_or_else(gone))),
                 shared: false,
                 used_by: Vec::new(),
+                grows: false,
             }
         })
     }

@@ -78,7 +78,9 @@ fn status(vm: &Vm, state: &State) -> Status {
         health: vm.guest().health.as_ref().map(|_| Health { state: health, output: String::new() }),
         times: BootTimes::default(),
         landlock: None,
-        io_uring_errno: None, shortage: Default::default() }
+        io_uring_errno: None,
+        shortage: Default::default(),
+    }
 }
 
 /// A request and the files that come with it, or nothing if the agent has closed the connection.

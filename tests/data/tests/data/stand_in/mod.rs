@@ -88,7 +88,9 @@ impl Vm {
             workload,
             guest_problem: None,
             events: vec![],
-            unassigned: false, out_of_memory: false };
+            unassigned: false,
+            out_of_memory: false,
+        };
         self.file(self.config.exit_record.as_ref().unwrap())
             .write_all(&serde_json::to_vec(&record).unwrap())
             .unwrap();
