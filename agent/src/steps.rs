@@ -215,7 +215,10 @@ pub fn steps(desired: Option<Desired>, recorded: Option<&Recorded>, observed: &O
     }
     if desired.epoch > recorded.epoch {
         // The VM has been placed again since. The new placement starts without anything of the older one.
-        return removal(Some(recorded), observed);
+        // Only a VM that returns to a snapshot keeps its logs, which show what went wrong.
+        let mut steps = removal(Some(recorded), observed);
+        steps.retain(|step| !(desired.fork && matches!(step, Step::RemoveFiles)));
+        return steps;
     }
     let mut steps = Vec::new();
     if observed.vmm {

@@ -163,6 +163,7 @@ pub fn back() {
     let stopped = VmPlan { run: Run::Stopped { grace_ms: 20_000 }, ..a.clone() };
     agent.client.apply(plan(3, &[stopped, saved.clone()])).unwrap();
     agent.until_phase(a.vm, Phase::Stopped);
+    let mut logged = "a runs\n".to_owned();
     // More than once, because the snapshot stays.
     for number in 2..7 {
         let (epoch, start, name) = (Epoch(number), Start(number), format!("back-{number}"));
@@ -171,7 +172,8 @@ pub fn back() {
         agent.until("running again", |report| {
             of(report, a.vm).is_some_and(|vm| vm.epoch == epoch && vm.phase == Phase::Running)
         });
-        assert_eq!((read(&agent, a.vm), log(&agent, a.vm)), (*b"one", format!("{name} runs as a\n")));
+        logged += &format!("{name} runs as a\n");
+        assert_eq!((read(&agent, a.vm), log(&agent, a.vm)), (*b"one", logged.clone()));
         let kept = agent.client.observe(0, 0, 0).unwrap().kept;
         let is_kept = kept.iter().any(|kept| read(&agent, kept.id) == *b"two");
         assert_eq!(

@@ -365,7 +365,7 @@ pub fn with_memory() {
         let runs = of(report, a.vm).is_some_and(|vm| vm.epoch == Epoch(2) && vm.phase == Phase::Running);
         runs && report.volumes.len() == 2 && report.kept.len() == 3
     });
-    assert_eq!(console(&agent, a.vm), "back runs as a\n");
+    assert_eq!(console(&agent, a.vm), "a runs\nback runs as a\n");
     assert_eq!([a.vm, new_look.id, new_data.id].map(|id| read(&agent, id)), [*b"own", *b"see", *b"one"]);
     assert_eq!(last(&agent, new_data.id), LAST, "it has what the guest wrote until it was paused");
     assert!(report.kept.iter().all(|kept| read(&agent, kept.id) == *b"two"));
@@ -421,7 +421,10 @@ pub fn restore_fails() {
     std::fs::rename(agent.path("away"), &copy).unwrap();
     agent.start();
     agent.until_phase(back.vm, Phase::Running);
-    assert_eq!((read(&agent, new.id), console(&agent, back.vm).as_str()), (*b"one", "back runs as a\n"));
+    assert_eq!(
+        (read(&agent, new.id), console(&agent, back.vm).as_str()),
+        (*b"one", "a runs\nback runs as a\n")
+    );
 }
 
 pub fn restore_interrupted() {
