@@ -79,6 +79,7 @@ mod mounts;
 pub mod network;
 pub mod nic;
 pub mod placement;
+pub mod platform;
 pub mod policy;
 pub mod port;
 pub mod process;

@@ -103,7 +103,7 @@ impl FromStr for Port {
             None => (None, ""),
             Some(rest) => rest.rsplit_once(':').map_or((None, rest), |(address, host)| (Some(address), host)),
         };
-        let address = address.map(read_address).transpose().map_err(bad)?;
+        let address = address.filter(|text| !text.is_empty()).map(read_address).transpose().map_err(bad)?;
         let host = match host {
             // As in `127.0.0.1::80`: any free port.
             "" | "0" => Range { first: 0, count: vm.count },

@@ -11,9 +11,7 @@ impl Platform {
     /// Reads what a user wants: `linux/amd64` or `linux/amd64/v2`.
     pub fn wanted(text: Option<&str>) -> Result<Self, RegistryError> {
         let Some(text) = text else { return Ok(Self(1)) };
-        let mut parts = text.splitn(3, '/');
-        let (os, architecture) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-        Self::new(os, architecture, parts.next()).ok_or_else(|| {
+        blixard_api::platform::amd64_level(text).map(Self).ok_or_else(|| {
             let message = format!("VMs run images for linux/amd64, not for {text:?}");
             RegistryError::new(Kind::NoPlatform, message).suggest("--platform linux/amd64")
         })

@@ -19,9 +19,9 @@ fn spec(change: &Value) -> Value {
 #[test]
 fn each_wrong_field_is_named_with_its_reason() {
     let (node, _agent) = Node::with_agent(Manner::Manual);
-    let long = "x".repeat(129);
+    let long = "x".repeat(64 << 10);
     let labels: Value =
-        (0..65).map(|n| (format!("k{n}"), json!("v"))).collect::<serde_json::Map<_, _>>().into();
+        (0..1025).map(|n| (format!("k{n}"), json!("v"))).collect::<serde_json::Map<_, _>>().into();
     for (change, field, code) in [
         (json!({"vcpus": 0}), "spec.vcpus", "out_of_range"),
         (json!({"vcpus": 33}), "spec.vcpus", "out_of_range"),
@@ -42,7 +42,10 @@ fn each_wrong_field_is_named_with_its_reason() {
         (json!({"command": ["a\u{0}b"]}), "spec.command", "bad_format"),
         (json!({"command": [1]}), "spec.command[0]", "bad_format"),
         (json!({"labels": {"": "v"}}), "spec.labels", "bad_format"),
-        (json!({"labels": {"k": long}}), "spec.labels", "bad_format"),
+        (json!({"labels": {"k": long}}), "spec.labels", "out_of_range"),
+        (json!({"labels": {"k": "\u{1b}"}}), "spec.labels", "bad_format"),
+        (json!({"process": {"cap_drop": ["FLY"]}}), "spec.process.cap_drop", "bad_format"),
+        (json!({"process": {"sysctls": {"a/../b": "1"}}}), "spec.process.sysctls", "bad_format"),
         (json!({"labels": labels}), "spec.labels", "out_of_range"),
         (json!({"cpus": 2}), "spec.cpus", "unknown"),
     ] {

@@ -1,6 +1,7 @@
 //! Parses the command line.
 
 pub mod cli;
+mod docker_forms;
 pub mod hints;
 mod project_name;
 mod publish;

@@ -8,14 +8,17 @@ use std::ffi::OsString;
 use blixard_api::attachments::Port;
 use clap::{Arg, Command};
 
+use super::docker_forms;
+
 /// The short option.
 const SHORT: char = 'p';
 /// The option that ports are given to.
 const PUBLISH: &str = "publish";
 
-/// Returns the words of a command line with `--publish` where `-p` has a port.
+/// Returns the words of a command line with `--publish` where `-p` has a port. The same pass rewrites the
+/// [other forms of Docker](docker_forms).
 pub fn with_ports(words: impl IntoIterator<Item = OsString>, program: &Command) -> Vec<OsString> {
-    let mut words = words.into_iter();
+    let mut words = words.into_iter().peekable();
     let mut done: Vec<OsString> = words.next().into_iter().collect();
     let mut command = program;
     let mut arguments = 0;
@@ -28,6 +31,18 @@ pub fn with_ports(words: impl IntoIterator<Item = OsString>, program: &Command) 
             done.push(word);
             break;
         }
+        if docker_forms::takes_image(command) {
+            if arguments > 0 && docker_forms::begins_command(&text) {
+                done.extend(["--".into(), word]);
+                break;
+            }
+            if let Some(respelled) = docker_forms::respelled(&text, words.peek(), command) {
+                let has_value = respelled.last().is_some_and(|last| last == "--hostname");
+                done.extend(respelled);
+                done.extend(words.next_if(|_| has_value));
+                continue;
+            }
+        }
         let option = |found: &dyn Fn(&Arg) -> bool| {
             command
                 .get_arguments()
@@ -38,7 +53,7 @@ pub fn with_ports(words: impl IntoIterator<Item = OsString>, program: &Command) 
         if let Some(long) = text.strip_prefix("--") {
             done.push(word);
             let has_name =
-                |arg: &Arg| arg.get_long_and_visible_aliases().is_some_and(|all| all.contains(&long));
+                |arg: &Arg| arg.get_long() == Some(long) || arg.get_all_aliases().is_some_and(|all| all.contains(&long));
             if option(&has_name) {
                 done.extend(words.next());
             }
@@ -86,7 +101,7 @@ pub fn with_ports(words: impl IntoIterator<Item = OsString>, program: &Command) 
 }
 
 fn takes_value(option: &Arg) -> bool {
-    option.get_action().takes_values()
+    option.get_action().takes_values() && !option.is_require_equals_set()
 }
 
 /// Whether a value of `-p` is meant as a port, even if it is a wrong one.

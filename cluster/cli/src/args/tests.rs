@@ -18,7 +18,7 @@ fn the_definition_of_the_command_line_is_valid() {
 #[test]
 fn command_lines_of_docker_and_kubectl_are_accepted() {
     for good in [
-        "run -d --rm=false img",
+        "kill -s SIGHUP a b",
         "run -d --rm img",
         "update --keep web",
         "run -it --rm --name x --cpus 2 -m 512M img sh",
@@ -175,9 +175,8 @@ fn command_lines_of_docker_and_kubectl_are_accepted() {
         "version",
         "completion zsh",
     ] {
-        // `--rm=false` is the one form that Blixard does not support.
         let parsed = parse(good);
-        assert_eq!(parsed.is_ok(), !good.contains("--rm=false"), "{good}: {:?}", parsed.err());
+        assert!(parsed.is_ok(), "{good}: {:?}", parsed.err());
     }
 }
 

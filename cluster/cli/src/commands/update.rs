@@ -69,7 +69,8 @@ pub struct UpdateOptions {
     /// Label to add or replace; KEY- removes it
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label_change)]
     pub label: Vec<Change>,
-    /// Remove all published ports, volumes, aliases, name servers or extra hosts; can be repeated
+    /// Remove all published ports, volumes, aliases, name servers, extra hosts or process settings; can be
+    /// repeated
     #[arg(long, value_enum, value_name = "WHAT")]
     pub clear: Vec<ListSetting>,
     /// Keep the VM when it ends, although it was created with --rm
@@ -98,6 +99,8 @@ pub enum ListSetting {
     Dns,
     /// Names from --add-host
     Hosts,
+    /// Limits, capabilities, groups, sysctls and the stop signal
+    Process,
 }
 
 /// Options of `rename`.
@@ -197,6 +200,9 @@ fn grace_ms(options: &UpdateOptions, view: &VmView) -> u64 {
 /// The merge patch for a VM.
 fn patch(options: &UpdateOptions, image: Option<&str>, view: &VmView) -> Result<Value, CliError> {
     let mut spec = view.spec.clone();
+    if options.clear.contains(&ListSetting::Process) {
+        spec.process = Default::default();
+    }
     options.settings.change(&options.command, &mut spec)?;
     // Scripts may change the data for cloud-init by the variables of the stored form.
     compat::store(&mut spec);
@@ -252,6 +258,7 @@ fn cleared(settings: &[ListSetting], present: &Attachments) -> Attachments {
             ListSetting::Aliases => old.aliases.clone_from(&present.aliases),
             ListSetting::Dns => old.dns.clone_from(&present.dns),
             ListSetting::Hosts => old.hosts.clone_from(&present.hosts),
+            ListSetting::Process => {}
         }
     }
     old

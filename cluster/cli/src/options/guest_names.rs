@@ -11,7 +11,7 @@ use crate::error::CliError;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Network")]
 pub struct NameOptions {
-    /// Host name inside the VM [default: the name of the VM]
+    /// Host name inside the VM; `run` and `create` also take -h NAME [default: the name of the VM]
     #[arg(long, value_name = "NAME")]
     pub hostname: Option<String>,
     /// Further name by which other VMs find this one; several VMs may have the same

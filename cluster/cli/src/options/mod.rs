@@ -2,6 +2,7 @@
 
 pub mod addresses;
 pub mod cloud_init;
+pub mod container;
 pub mod filter;
 pub mod global;
 pub mod guest_names;
@@ -12,6 +13,7 @@ pub mod moments;
 pub mod mounts;
 mod network;
 pub mod placement;
+pub mod process;
 pub mod pull;
 pub mod secrets;
 pub mod settings;

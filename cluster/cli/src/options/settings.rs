@@ -5,6 +5,8 @@ use blixard_api::compat;
 use blixard_api::vm::VmSpec;
 use clap::Args;
 
+use super::container::ContainerOptions;
+use super::process::ProcessOptions;
 use super::guest_names::NameOptions;
 use super::health::HealthOptions;
 use super::limits::LimitOptions;
@@ -41,7 +43,7 @@ pub struct Settings {
     pub user: Option<String>,
     /// Program to run instead of the image's entry point
     ///
-    /// The arguments that the image has for its entry point are left out too.
+    /// The arguments that the image has for its entry point are left out too. An empty value removes both.
     #[arg(long, value_name = "PROGRAM")]
     pub entrypoint: Option<String>,
     /// Seconds that the guest gets to shut down, unless a command names another time [new VMs: 10]
@@ -79,6 +81,10 @@ pub struct Settings {
     pub placement: PlacementOptions,
     #[command(flatten)]
     pub health: HealthOptions,
+    #[command(flatten)]
+    pub process: ProcessOptions,
+    #[command(flatten)]
+    pub container: ContainerOptions,
 }
 
 impl Settings {
@@ -98,7 +104,8 @@ impl Settings {
         spec.disk_mib = self.disk.unwrap_or(spec.disk_mib);
         if let Some(program) = &self.entrypoint {
             // As in docker, a different entry point does not get the image's arguments.
-            (spec.entrypoint, spec.command) = (Some(vec![program.clone()]), Some(Vec::new()));
+            let words = if program.is_empty() { vec![] } else { vec![program.clone()] };
+            (spec.entrypoint, spec.command) = (Some(words), Some(Vec::new()));
         }
         if !command.is_empty() {
             spec.command = Some(command.to_vec());
@@ -124,6 +131,7 @@ impl Settings {
             spec.restart = restart.clone();
         }
         self.health.change(&mut spec.health);
+        self.process.change(&mut spec.process);
         Ok(())
     }
 
@@ -136,6 +144,7 @@ impl Settings {
         self.network.add_to(&mut attachments);
         self.names.add_to(&mut attachments)?;
         self.mounts.add_to(&mut attachments);
+        self.container.add_to(&mut attachments);
         self.secrets.check()?;
         attachments.secrets = self.secrets.uses();
         Ok(attachments)

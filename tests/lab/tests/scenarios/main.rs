@@ -13,6 +13,7 @@ mod mishaps;
 mod networks;
 mod partitions;
 mod place;
+mod process;
 mod release;
 mod rollouts;
 mod scenario;
@@ -48,6 +49,7 @@ const ALL: &[&[Scenario]] = &[
     mishaps::ALL,
     networks::ALL,
     partitions::ALL,
+    process::ALL,
     release::ALL,
     rollouts::ALL,
     secrets::ALL,

@@ -13,6 +13,10 @@ use crate::options::settings::Settings;
 use crate::options::wait::StartWait;
 use crate::units;
 
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    if text.contains('=') { units::parse_label(text) } else { units::parse_label(&format!("{text}=")) }
+}
+
 /// Options of `run`.
 #[derive(Debug, Args)]
 pub struct RunOptions {
@@ -67,8 +71,8 @@ pub struct RunOptions {
     /// The default is linux/amd64.
     #[arg(long)]
     pub platform: Option<String>,
-    /// Label
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = units::parse_label)]
+    /// Label; a bare KEY has an empty value
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
     pub label: Vec<(String, String)>,
     /// With --detach: what to wait for before returning
     ///
