@@ -26,7 +26,8 @@ pub fn begins_command(word: &str) -> bool {
     if let Some(long) = word.strip_prefix("--") {
         return !BEHIND_IMAGE.split(' ').any(|name| long.split('=').next() == Some(name));
     }
-    word.strip_prefix('-').is_some_and(|rest| !rest.starts_with(|letter| LETTERS_BEHIND_IMAGE.contains(letter)))
+    word.strip_prefix('-')
+        .is_some_and(|rest| !rest.starts_with(|letter| LETTERS_BEHIND_IMAGE.contains(letter)))
 }
 
 /// The words that replace `-h NAME` and `--flag=BOOL`. A `-h` without a name still asks for help.
@@ -34,7 +35,8 @@ pub fn respelled(word: &str, next: Option<&OsString>, command: &Command) -> Opti
     let is_flag = |is_named: &dyn Fn(&Arg) -> bool| {
         command.get_arguments().any(|arg| is_named(arg) && !arg.get_action().takes_values())
     };
-    let are_flags = |letters: &str| letters.chars().all(|letter| is_flag(&|arg| arg.get_short() == Some(letter)));
+    let are_flags =
+        |letters: &str| letters.chars().all(|letter| is_flag(&|arg| arg.get_short() == Some(letter)));
     let rest = word.strip_prefix('-')?;
     if let Some((flags, name)) = rest.split_once('h').filter(|(flags, _)| are_flags(flags)) {
         let option = match name.strip_prefix('=').unwrap_or(name) {
@@ -68,7 +70,9 @@ mod tests {
 
     fn run(words: &str) -> Result<RunOptions, clap::Error> {
         let words: Vec<_> = ["blixard", "run"].into_iter().chain(words.split(' ')).map(Into::into).collect();
-        let Command::Run(run) = Cli::from_arg_matches(&crate::args::parse(&words)?)?.command else { panic!() };
+        let Command::Run(run) = Cli::from_arg_matches(&crate::args::parse(&words)?)?.command else {
+            panic!()
+        };
         Ok(*run)
     }
 
@@ -119,10 +123,14 @@ mod tests {
 
     #[test]
     fn harmless_options_are_accepted_unless_their_value_needs_the_host() {
-        let words = "--init --device /dev/fuse --ipc=host --memory-swap -1 -c 512 --log-opt a=b --expose 81 -P img";
+        let words =
+            "--init --device /dev/fuse --ipc=host --memory-swap -1 -c 512 --log-opt a=b --expose 81 -P img";
         assert_eq!(run(words).unwrap().settings.attachments().unwrap().ports, ["81".parse().unwrap()]);
         for wrong in ["--device /dev/dri", "--pid host", "--log-driver gelf", "--runtime nvidia"] {
-            assert!(run(&format!("{wrong} img")).unwrap_err().to_string().contains("leave it out"), "{wrong}");
+            assert!(
+                run(&format!("{wrong} img")).unwrap_err().to_string().contains("leave it out"),
+                "{wrong}"
+            );
         }
     }
 }

@@ -52,8 +52,9 @@ pub fn with_ports(words: impl IntoIterator<Item = OsString>, program: &Command) 
         };
         if let Some(long) = text.strip_prefix("--") {
             done.push(word);
-            let has_name =
-                |arg: &Arg| arg.get_long() == Some(long) || arg.get_all_aliases().is_some_and(|all| all.contains(&long));
+            let has_name = |arg: &Arg| {
+                arg.get_long() == Some(long) || arg.get_all_aliases().is_some_and(|all| all.contains(&long))
+            };
             if option(&has_name) {
                 done.extend(words.next());
             }

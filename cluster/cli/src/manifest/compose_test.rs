@@ -7,6 +7,9 @@ use blixard_api::placement::RestartWhen;
 use super::*;
 use crate::manifest::tree::yaml;
 
+#[path = "compose_fields_test.rs"]
+mod service_fields;
+
 const WEB: &str = r#"
 version: "3.8"
 x-env: &env
@@ -220,18 +223,13 @@ fn compose_settings_with_an_equivalent_for_vms_are_converted() {
     let (web, db) = (find(&wanted, "web"), find(&wanted, "db"));
     assert!(web.builds && web.spec.image == "my-shop-web");
     assert_eq!(db.attachments.aliases, ["db", "database"]);
-    assert_eq!(web.spec.cmdline, "sysctl.net.core.somaxconn=1024");
+    assert_eq!(web.spec.process.sysctls.values().collect::<Vec<_>>(), ["1024", "1 2"]);
     assert_eq!(web.spec.stdio, blixard_api::vm::Stdio::Recorded);
     assert_eq!((web.spec.restart.when, web.spec.restart.limit), (RestartWhen::Always, Some(4)));
     let limits = Limits { disk_bps: Some(50 << 20), disk_iops: None, net_bps: Some(1_000_000) };
     assert_eq!(web.attachments.limits, limits);
-    for part in [
-        "leaves out vm.list: only values of one word",
-        "tmpfs is left out: the files are on the disk",
-        "blkio_config is left out: limits of a VM are for reads and writes together",
-    ] {
-        assert!(wanted.warnings.iter().any(|line| line.contains(part)), "{part}: {:?}", wanted.warnings);
-    }
+    let part = "blkio_config is left out: limits of a VM are for reads and writes together";
+    assert!(wanted.warnings.iter().any(|line| line.contains(part)), "{:?}", wanted.warnings);
 }
 
 #[test]

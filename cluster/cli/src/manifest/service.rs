@@ -1,21 +1,21 @@
 //! Reads one service: the settings of its VMs. Our own files and compose files have most of them in common.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::application_spec::ServiceSpec;
-use blixard_api::health::HealthSpec;
+use blixard_api::platform::amd64_level;
 use blixard_api::vm::{Stdio, VmSpec};
 
-use super::fields::{command, items, map, milliseconds, pairs, parsed, text, texts, truth, unknown};
-use super::jobs;
+use super::fields::{command, items, map, pairs, parsed, text, texts, truth, unknown};
 use super::networks::Membership;
 use super::notes::Notes;
 use super::sizes;
 use super::storage::mounts;
 use super::storage::secrets::Source;
 use super::tree::{Entry, Node, Problem, Value, problem};
-use super::values::{after, hosts, limit, on_node_loss, port, replicas, restart};
+use super::values::{after, hosts, limit, on_node_loss, port, replicas, restart, restart_policy};
 use super::wanted::Service;
+use super::{health, jobs, process, support};
 use crate::options::placement::RestartOption;
 use crate::options::secrets;
 use crate::units::parse_seconds;
@@ -89,8 +89,6 @@ pub struct Draft {
     pub membership: Membership,
     /// Only with one of these profiles, unless there are none.
     pub profiles: Vec<String>,
-    /// Further words for the kernel's command line.
-    pub sysctls: Vec<String>,
 }
 
 /// Reads services.
@@ -125,14 +123,16 @@ impl Reader<'_> {
             own_name: None,
             membership: Membership::default(),
             profiles: vec![],
-            sysctls: vec![],
         };
         for entry in map(node, &place)? {
-            if !self.common(&mut draft, entry)? {
-                match self.format {
-                    Format::Own => return Err(problem(entry.line, unknown(&entry.key, &place, &OWN))),
-                    Format::Compose => self.compose_only(&mut draft, &place, entry)?,
-                }
+            let is_common =
+                process::FIELDS.contains(&entry.key.as_str()) || self.common(&mut draft, entry)?;
+            if self.format == Format::Compose {
+                let is_read = is_common || self.compose_only(&mut draft, &place, entry)?;
+                support::judge(&place, entry, is_read, &mut self.notes)?;
+            } else if !is_common {
+                let known: Vec<&str> = OWN.iter().copied().chain(process::FIELDS).collect();
+                return Err(problem(entry.line, unknown(&entry.key, &place, &known)));
             }
         }
         if draft.service.job.is_some() && draft.service.stop_grace_seconds.is_some() {
@@ -142,8 +142,12 @@ impl Reader<'_> {
         if spec.image.is_empty() && !draft.service.builds {
             return Err(problem(line, format!("{place} has no image")));
         }
-        for word in &draft.sysctls {
-            spec.cmdline = format!("{word} {}", spec.cmdline).trim_end().to_owned();
+        spec.process = process::read(node)?;
+        // The input of the console is always open.
+        spec.process.stdin_open &= spec.stdio == Stdio::Recorded;
+        // As in Docker, this replaces `restart`, whichever comes first.
+        if let Some(policy) = node.get("deploy").and_then(|deploy| deploy.get("restart_policy")) {
+            spec.restart = restart_policy(policy)?;
         }
         if spec.entrypoint.is_some() && spec.command.is_none() {
             // As in Docker, another entry point does not get the arguments of the image.
@@ -179,8 +183,11 @@ impl Reader<'_> {
                 }
             }
             _ if sizes::read(spec, entry)? => {}
-            "user" => spec.user = Some(text(node, key)?.to_owned()),
-            "workdir" | "working_dir" => spec.cwd = Some(text(node, key)?.to_owned()),
+            // A variable that is not set leaves an empty text, which Docker takes as no value.
+            "user" | "working_dir" | "restart"
+                if self.format == Format::Compose && text(node, key)?.is_empty() => {}
+            "user" => spec.user = Some(parsed(node, key, user)?),
+            "workdir" | "working_dir" => spec.cwd = Some(parsed(node, key, folder)?),
             "cold" => spec.cold = truth(node, key)?,
             "kernel" => spec.kernel = Some(text(node, key)?.to_owned()),
             "replicas" | "scale" => draft.replicas = Some(parsed(node, key, replicas)?),
@@ -188,6 +195,8 @@ impl Reader<'_> {
                 for item in items(node) {
                     attachments.ports.push(port(item)?);
                 }
+                let mut seen = BTreeSet::new();
+                attachments.ports.retain(|port| port.host == 0 || seen.insert(port.to_string()));
             }
             "volumes" => {
                 for item in items(node) {
@@ -216,8 +225,8 @@ impl Reader<'_> {
             "stop_grace_period" => {
                 service.stop_grace_seconds = Some(parsed(node, key, parse_seconds)?.min(GRACE_SECONDS_MAX));
             }
-            "health" | "healthcheck" => spec.health = self.health(node, key)?,
-            "labels" => self.labels(spec, node)?,
+            "health" | "healthcheck" => spec.health = health::read(node, key, self.format == Format::Own)?,
+            "labels" => labels(spec, node)?,
             "depends_on" => service.after = after(node)?,
             "constraints" => {
                 for item in items(node) {
@@ -229,7 +238,7 @@ impl Reader<'_> {
             }
             "platform" => {
                 let platform = text(node, key)?;
-                if !platform.starts_with("linux/amd64") {
+                if amd64_level(platform).is_none() {
                     return Err(problem(
                         node.line,
                         format!("platform {platform} is not possible; linux/amd64 is"),
@@ -240,62 +249,27 @@ impl Reader<'_> {
         }
         Ok(true)
     }
+}
 
-    fn health(&mut self, node: &Node, place: &str) -> Result<Option<HealthSpec>, Problem> {
-        const KNOWN: [&str; 7] =
-            ["command", "interval", "timeout", "retries", "start_period", "disable", "test"];
-        let shell = |line: &str| vec!["/bin/sh".to_owned(), "-c".to_owned(), line.to_owned()];
-        let mut health = HealthSpec::default();
-        if let Value::Text(line) = &node.value {
-            return Ok(Some(HealthSpec { command: Some(shell(line)), ..health }));
-        }
-        for entry in map(node, place)? {
-            let (key, node) = (entry.key.as_str(), &entry.node);
-            match key {
-                "test" | "command" => {
-                    let words = texts(node, key)?;
-                    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-                    health.command = Some(match (&node.value, words.as_slice()) {
-                        (_, ["NONE"]) => vec![],
-                        (Value::List(_), ["CMD-SHELL", line]) | (Value::Text(_), [line]) => shell(line),
-                        (_, ["CMD", rest @ ..] | rest) => {
-                            rest.iter().map(|word| (*word).to_owned()).collect()
-                        }
-                    });
-                }
-                "interval" => health.interval_ms = Some(milliseconds(node, key)?),
-                "timeout" => health.timeout_ms = Some(milliseconds(node, key)?),
-                "start_period" => health.start_period_ms = Some(milliseconds(node, key)?),
-                "retries" => health.retries = Some(parsed(node, key, str::parse)?),
-                "disable" if truth(node, key)? => health.command = Some(vec![]),
-                "disable" => {}
-                _ if self.format == Format::Own => {
-                    return Err(problem(entry.line, unknown(key, place, &KNOWN)));
-                }
-                "start_interval" => self.notes.add(entry.line, "healthcheck.start_interval", "is left out"),
-                _ => self.notes.unknown(entry.line, place, key),
-            }
-        }
-        Ok((health != HealthSpec::default()).then_some(health))
-    }
+fn user(text: &str) -> Result<String, &'static str> {
+    if text.contains(char::is_whitespace) { Err("USER or USER:GROUP is needed") } else { Ok(text.to_owned()) }
+}
 
-    fn labels(&mut self, spec: &mut VmSpec, node: &Node) -> Result<(), Problem> {
-        const LONGEST: usize = 128;
-        for (key, value) in pairs(node, "labels")? {
-            let value = value.unwrap_or_default();
-            if key.starts_with("blixard.") {
-                return Err(problem(
-                    node.line,
-                    format!("labels: {key:?}: the prefix `blixard.` is reserved"),
-                ));
-            }
-            // Tools around Docker store their settings in labels.
-            if self.format == Format::Compose && (key.len() > LONGEST || value.len() > LONGEST) {
-                self.notes.add(node.line, "labels", "with more than 128 characters are left out");
-                continue;
-            }
-            spec.labels.insert(key, value);
-        }
-        Ok(())
+fn folder(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() || text.starts_with('/') {
+        Ok(text.to_owned())
+    } else {
+        Err("an absolute path is needed")
     }
+}
+
+fn labels(spec: &mut VmSpec, node: &Node) -> Result<(), Problem> {
+    for (key, value) in pairs(node, "labels")? {
+        if key.starts_with("blixard.") {
+            return Err(problem(node.line, format!("labels: {key:?}: the prefix `blixard.` is reserved")));
+        }
+        spec.labels.insert(key, value.unwrap_or_default());
+    }
+    let problems = blixard_api::labels::problems(&spec.labels);
+    problems.first().map_or(Ok(()), |(_, why)| Err(problem(node.line, format!("labels: {why}"))))
 }

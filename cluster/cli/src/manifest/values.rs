@@ -40,6 +40,25 @@ pub fn restart(text: &str) -> Result<Restart, String> {
     parse_restart(if text == "false" { "no" } else { text })
 }
 
+/// `deploy.restart_policy` of a compose file.
+///
+/// # Errors
+/// There is no such policy.
+pub fn restart_policy(node: &Node) -> Result<Restart, Problem> {
+    let name = match node.get("condition").map_or(Ok("any"), |node| text(node, "condition"))? {
+        "none" => "no",
+        "any" => "always",
+        other => other,
+    };
+    let mut policy =
+        restart(name).map_err(|why| problem(node.line, format!("deploy.restart_policy: {why}")))?;
+    if let Some(attempts) = node.get("max_attempts") {
+        let attempts: u32 = parsed(attempts, "max_attempts", str::parse)?;
+        policy.limit = (attempts > 0).then_some(attempts);
+    }
+    Ok(policy)
+}
+
 /// Reads a limit for disk or network traffic. In compose files it may begin with `x-`, which Docker ignores.
 /// Returns false for anything else.
 ///

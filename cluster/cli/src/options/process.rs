@@ -115,7 +115,9 @@ pub fn parse_security(text: &str) -> Result<Security, String> {
     match (name, value.to_ascii_lowercase().as_str()) {
         ("no-new-privileges", "true" | "t" | "1") => Ok(Security::NoNewPrivileges(true)),
         ("no-new-privileges", "false" | "f" | "0") => Ok(Security::NoNewPrivileges(false)),
-        ("seccomp" | "apparmor" | "label" | "disable" | "systempaths" | "writable-cgroups", _) => Ok(Security::OfHost),
+        ("seccomp" | "apparmor" | "label" | "disable" | "systempaths" | "writable-cgroups", _) => {
+            Ok(Security::OfHost)
+        }
         _ => Err("expected no-new-privileges[=BOOL], seccomp=…, apparmor=…, label=… or systempaths=…".into()),
     }
 }

@@ -6,13 +6,13 @@ use blixard_api::vm::VmSpec;
 use clap::Args;
 
 use super::container::ContainerOptions;
-use super::process::ProcessOptions;
 use super::guest_names::NameOptions;
 use super::health::HealthOptions;
 use super::limits::LimitOptions;
 use super::mounts::MountOptions;
 use super::network::NetworkOptions;
 use super::placement::PlacementOptions;
+use super::process::ProcessOptions;
 use super::secrets::SecretOptions;
 use crate::error::CliError;
 use crate::units;

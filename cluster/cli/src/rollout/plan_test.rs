@@ -201,6 +201,18 @@ fn file_and_image_show_which_data_a_disk_has() {
 }
 
 #[test]
+fn sysctls_that_a_release_has_set_as_kernel_parameters_are_no_change() {
+    let mut order = wanted("name: shop\nvms: {db: {image: db, sysctls: {a.b: 1, a.c: 2}}}");
+    order.application.together = true;
+    let mut present = created(&order);
+    present.vms[0].spec.process.sysctls.clear();
+    for (cmdline, is_same) in [("sysctl.a.c=2 sysctl.a.b=1 quiet", true), ("sysctl.a.b=1", false)] {
+        present.vms[0].spec.cmdline = cmdline.into();
+        assert_eq!(lines_of(&order, &present).is_empty(), is_same, "{cmdline}");
+    }
+}
+
+#[test]
 fn a_compose_file_changes_only_its_own_kernel_parameters() {
     let mut order = wanted("name: shop\nvms: {db: {image: db}}");
     order.application.together = true;

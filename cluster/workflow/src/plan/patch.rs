@@ -1,10 +1,13 @@
 //! The configuration that a service gives to new VMs, and the merge patch for those that exist.
 
+use std::collections::BTreeSet;
+
 use blixard_api::VmId;
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::{ApplicationSpec, DATA, DiskData, FILES, SERVICE, ServiceSpec};
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::{OnNodeLoss, Placement};
+use blixard_api::process::sysctl_parameter;
 use blixard_api::update::{self, merge};
 use blixard_api::vm::{CreateVm, VmSpec, VmView};
 use serde::Serialize;
@@ -43,7 +46,7 @@ const FILE_FIELDS: &[&str] = &[
     "attachments.limits",
     "attachments.secrets",
 ];
-/// The beginning of the kernel parameters that `sysctls` of a compose file becomes.
+/// The beginning of the kernel parameters into which released versions turn `sysctls` of a compose file.
 const SYSCTL: &str = "sysctl.";
 
 /// A service as the model for its VMs.
@@ -109,7 +112,12 @@ impl Template<'_> {
         let config = images.with_digest(&view.image_digest).map(|image| &image.config);
         let data = self.data(images).max(image_data(config, &has));
         spec.labels.extend(data_label(self.wanted, data, Some(view)));
-        spec.cmdline = self.cmdline(&view.spec.cmdline);
+        if has_sysctls_as_parameters(&view.spec, &spec) {
+            spec.process.sysctls.clear();
+            spec.cmdline.clone_from(&view.spec.cmdline);
+        } else {
+            spec.cmdline = self.cmdline(&view.spec.cmdline);
+        }
         spec.placement = self.placement(&view.spec.placement);
         if !self.stores_grace {
             spec.stop_grace_ms = view.spec.stop_grace_ms;
@@ -134,7 +142,11 @@ impl Template<'_> {
                 || wanted.iter().any(|own| own.split('=').next() == key)
         };
         let (own, others): (Vec<&str>, Vec<&str>) = has.split_whitespace().partition(is_own);
-        if own == wanted { has.to_owned() } else { [wanted, others].concat().join(" ") }
+        if BTreeSet::from_iter(&own) == BTreeSet::from_iter(&wanted) {
+            has.to_owned()
+        } else {
+            [wanted, others].concat().join(" ")
+        }
     }
 
     /// The placement of the VM with what the service sets. It may have a constraint for the node of others.
@@ -150,6 +162,15 @@ impl Template<'_> {
         };
         placement
     }
+}
+
+/// Whether the VM has exactly the wanted sysctls, in the form of released versions. That is no change.
+fn has_sysctls_as_parameters(has: &VmSpec, wanted: &VmSpec) -> bool {
+    let words = has.cmdline.split_whitespace().filter(|word| word.starts_with(SYSCTL));
+    let words: BTreeSet<_> = words.map(|word| Some(word.to_owned())).collect();
+    let sysctls: BTreeSet<_> =
+        wanted.process.sysctls.iter().map(|(name, value)| sysctl_parameter(name, value)).collect();
+    !words.is_empty() && words == sysctls && wanted.cmdline.is_empty() && has.process.sysctls.is_empty()
 }
 
 /// The difference without the removals of fields that files cannot express.

@@ -13,7 +13,8 @@ pub const ALL: &[Scenario] = &[
 const LOOK: &str = "echo $(ulimit -Sn) $(ulimit -Hn) $(ulimit -l) $(ulimit -u) $(id -G) $(umask) \
     $(awk '/^(CapEff|CapBnd|NoNewPrivs)/ { print $2 }' /proc/self/status) $(env | grep ^HOSTNAME) \
     $(cat /proc/self/oom_score_adj /sys/fs/cgroup$(cut -d: -f3 /proc/self/cgroup)/pids.max)";
-const SEEN: &str = "4096 65536 unlimited unlimited 0 44 0022 0000000000001000 0000000000001000 1 HOSTNAME=box 300 50\n";
+const SEEN: &str =
+    "4096 65536 unlimited unlimited 0 44 0022 0000000000001000 0000000000001000 1 HOSTNAME=box 300 50\n";
 
 fn process_settings_and_signals_reach_the_workload(host: Host) {
     let options = "-h box --init --restart always --ulimit nofile=4096:65536 --ulimit memlock=-1 \

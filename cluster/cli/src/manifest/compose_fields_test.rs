@@ -1,0 +1,83 @@
+//! No field of a service is dropped silently.
+
+use blixard_api::placement::RestartWhen;
+use blixard_api::vm::VmSpec;
+use serde_json::json;
+
+use super::read_with;
+use crate::manifest::support::tests::SPECIFIED;
+
+/// The specification and the warnings of a service with these fields, or the error.
+fn service(fields: &str) -> Result<(VmSpec, String), String> {
+    let wanted =
+        read_with(&format!("services:\n  a: {{image: a, {fields}}}"), &[]).map_err(|it| it.message)?;
+    Ok((wanted.services.first().ok_or("its profile is off")?.spec.clone(), wanted.warnings.join("\n")))
+}
+
+#[test]
+fn each_field_that_counts_as_read_has_a_reader() {
+    let is_unread = |name: &&str| {
+        let read = ["[]", "{}", "1", "true"].map(|value| service(&format!("{name}: {value}")));
+        read.iter().flatten().any(|(_, warnings)| warnings.contains("is not known"))
+    };
+    let unread: Vec<&str> =
+        SPECIFIED.split(' ').filter(|name| !name.contains('.')).filter(is_unread).collect();
+    assert!(unread.is_empty(), "{unread:?}");
+    assert!(is_unread(&"mystery"));
+    let (_, warnings) = service("deploy: {restart_policy: {pause: 1s}}").unwrap();
+    assert!(warnings.contains("deploy.restart_policy.pause"), "{warnings}");
+}
+
+#[test]
+fn process_settings_are_read_and_lowered_to_what_a_release_made_of_them() {
+    let (mut spec, warnings) = service(
+        "ulimits: {nofile: {soft: 5, hard: 9}, memlock: -1}, cap_drop: [all], cap_add: [CAP_CHOWN], \
+         security_opt: ['no-new-privileges:true', 'seccomp:unconfined'], group_add: [44], stop_signal: INT, \
+         sysctls: [a.b=1, a.c=1 2], deploy: {resources: {limits: {pids: 7}}}, stdin_open: true",
+    )
+    .unwrap();
+    let expected = json!({
+        "ulimits": [{"name": "memlock", "soft": -1, "hard": -1}, {"name": "nofile", "soft": 5, "hard": 9}],
+        "cap_drop": ["ALL"], "cap_add": ["CHOWN"], "no_new_privileges": true, "group_add": ["44"],
+        "sysctls": {"a.b": "1", "a.c": "1 2"}, "stop_signal": "INT", "pids_limit": 7, "stdin_open": true,
+    });
+    assert_eq!((json!(spec.process), warnings), (expected, String::new()));
+    assert!(blixard_api::process::lower(&mut spec).contains(&"sysctls"));
+    assert!(spec.process.is_default() && spec.cmdline == "sysctl.a.b=1");
+}
+
+#[test]
+fn harmless_fields_change_nothing_and_cause_no_warning() {
+    let harmless = "privileged: true, cap_add: [NET_ADMIN], ipc: host, user: '', platform: linux/x86_64, \
+        devices: ['/dev/net/tun:/dev/net/tun', {source: /dev/fuse, permissions: rw}], use_api_socket: false, \
+        logging: {driver: local}, pids_limit: -1";
+    assert_eq!(service(harmless).unwrap(), service("init: true").unwrap());
+}
+
+#[test]
+fn the_order_of_fields_does_not_matter() {
+    let fields =
+        "deploy: {restart_policy: {condition: any}}, restart: 'no', healthcheck: {disable: true, test: x}";
+    let (spec, _) = service(fields).unwrap();
+    assert_eq!((spec.restart.when, spec.health.unwrap().command), (RestartWhen::Always, Some(vec![])));
+}
+
+#[test]
+fn wrong_values_and_other_meanings_are_refused_while_reading() {
+    for (field, part) in [
+        ("ulimits: {files: 5}", "nofile"),
+        ("ulimits: {nofile: {soft: 9, hard: 5}}", "soft limit"),
+        ("cap_drop: [FLY]", "no capability"),
+        ("stop_signal: SOON", "no signal"),
+        ("oom_score_adj: 2000", "1000"),
+        ("working_dir: app", "absolute"),
+        ("platform: linux/arm64", "linux/amd64"),
+        ("devices: ['/dev/fuse:/dev/other']", "another path"),
+        ("logging: {driver: gelf}", "blixard logs"),
+        ("post_start: [{command: x}]", "entry point"),
+        ("pid: host", "own processes"),
+    ] {
+        let error = service(field).unwrap_err();
+        assert!(error.contains(part), "{field}: {error}");
+    }
+}
