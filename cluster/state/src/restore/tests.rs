@@ -134,6 +134,28 @@ fn after_a_lost_majority_failover_waits_for_the_operator_and_due_runs_are_skippe
 }
 
 #[test]
+fn process_settings_are_adopted_and_wait_for_an_agent_that_knows_them() {
+    let mut command = create(1, "web");
+    let Command::CreateVm { spec, .. } = &mut command else { panic!() };
+    spec.process = serde_json::from_str(r#"{"cap_drop":["ALL"],"stop_signal":"INT"}"#).unwrap();
+    spec.health = serde_json::from_str(r#"{"command":["true"],"start_interval_ms":700}"#).unwrap();
+    let wanted = spec.process.clone();
+    let mut cluster = Cluster::new(16);
+    let kernel = Command::PutKernel(Box::new(KernelRecord { stacks_mounts: true, ..kernel("default") }));
+    run(&mut cluster, [kernel]);
+    let lost = lose(&mut cluster, [command]);
+    let plan = hear(&mut cluster, 1, &lost);
+    let spec = &cluster.state.vm(id(1)).unwrap().spec;
+    assert_eq!((&spec.process, spec.health.as_ref().unwrap().start_interval_ms), (&wanted, Some(700)));
+    assert_eq!(
+        (plan.vms[0].run, plan.vms[0].workload.as_ref().unwrap().stop_signal),
+        (Run::Running, Some(2))
+    );
+    let older = crate::plan::Understood::by(&Default::default()).part_of(plan);
+    assert!(older.vms[0].run != Run::Running && older.vms[0].health.is_none());
+}
+
+#[test]
 fn guests_keep_their_secrets_and_a_vm_does_not_start_without_unknown_ones() {
     let change = SecretChange::Set(Sealed { key: "k".into(), data: "d".into() });
     let set = SecretCommand { project: "default".into(), name: "db".into(), if_generation: None, change };

@@ -197,7 +197,12 @@ fn only_a_field_without_an_old_spelling_needs_the_new_level() {
     for refused in [patch(json!({"stop_grace_ms": 5})), job] {
         assert!(refused.text().contains("needs feature level 18"), "{}", refused.text());
     }
+    let long_label = json!({"labels": {"rule": "Host(`a`) ||\n".repeat(40)}});
+    for newer in [long_label.clone(), json!({"process": {"stop_signal": "INT"}})] {
+        assert!(patch(newer).text().contains("feature level 18"));
+    }
     opened.raise_level();
+    is_as_before(patch(long_label).json());
     is_as_before(patch(json!({"stop_grace_ms": 5})).json());
 }
 
