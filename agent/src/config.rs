@@ -57,6 +57,13 @@ pub struct Settings {
     /// Program of the VMM [default: blixard-vmm beside this program]
     #[arg(long, value_name = "FILE")]
     pub vmm: Option<PathBuf>,
+    /// Program that serves shares and shared volumes [default: virtiofsd in /usr/libexec, /usr/lib, /usr/bin
+    /// or /usr/local/bin]
+    #[arg(long, value_name = "FILE")]
+    pub virtiofsd: Option<PathBuf>,
+    /// Folder in which `blixard share add` declares shares [default: /etc/blixard/shares]
+    #[arg(long, value_name = "DIR")]
+    pub shares: Option<PathBuf>,
     /// First user id for VMs [default: the range of the user `blixard-vms` in /etc/subuid, or 700000]
     #[arg(long, value_name = "UID")]
     pub uid_base: Option<u32>,
@@ -114,6 +121,10 @@ pub struct Config {
     pub node_lease: PathBuf,
     /// Program of the VMM.
     pub vmm: PathBuf,
+    /// Program that serves shares; `None`: it is in one of the usual places.
+    pub virtiofsd: Option<PathBuf>,
+    /// Folder with the declarations of shares.
+    pub shares: PathBuf,
     /// First user id for VMs.
     pub uid_base: u32,
     /// Number of user ids for VMs.
@@ -195,6 +206,11 @@ impl Config {
                 .or(from_file.node_lease)
                 .unwrap_or_else(|| Path::new("/run/blixard-node").join(held::FILE)),
             vmm: settings.vmm.or(from_file.vmm).unwrap_or_else(beside),
+            virtiofsd: settings.virtiofsd.or(from_file.virtiofsd),
+            shares: settings
+                .shares
+                .or(from_file.shares)
+                .unwrap_or_else(|| blixard_vmm_api::share::FOLDER.into()),
             uid_base: uid_base.unwrap_or(reserved_base),
             uid_count: uid_count.unwrap_or(reserved_count),
             cgroup: settings.cgroup.or(from_file.cgroup),
@@ -217,6 +233,7 @@ impl Config {
         let paths = [
             ("state", Some(&self.state)),
             ("pool", self.pool.as_ref()),
+            ("virtiofsd", self.virtiofsd.as_ref()),
             ("run", Some(&self.run)),
             ("cgroup", self.cgroup.as_ref()),
         ];

@@ -41,7 +41,9 @@ pub fn serial(volume: VmId) -> String {
 pub fn planned(plan: &VmPlan) -> Vec<Disk> {
     let top = plan.mounts.iter().find(|mount| is_root(mount)).map_or(plan.vm, |mount| mount.volume);
     let top = Disk { id: VOLUME_DISK.into(), volume: top, read_only: false };
-    let others = mounts(plan).map(|mount| Disk::new(mount.volume, mount.read_only && !mount.private));
+    let others = mounts(plan)
+        .filter(|mount| !mount.shared)
+        .map(|mount| Disk::new(mount.volume, mount.read_only && !mount.private));
     std::iter::once(top).chain(others).collect()
 }
 
@@ -127,6 +129,7 @@ mod tests {
             path: (*path).into(),
             read_only: *read_only,
             private: false,
+            shared: false,
         };
         VmPlan { mounts: mounts.iter().map(mount).collect(), ..plan }
     }

@@ -130,7 +130,12 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
 pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
     // The copy may be older than the VM's present image. If its own is unknown, the next plan names one.
     let image = host.core().plan.as_ref().and_then(|plan| plan.disk_images.get(&of).copied());
-    put_in_state(host, KeptVolume { image, ..describe(host, id, vm, false) }, saved, State::Leaving)
+    put_in_state(
+        host,
+        KeptVolume { image, shared: false, ..describe(host, id, vm, false) },
+        saved,
+        State::Leaving,
+    )
 }
 
 /// Turns a saved copy into the kept volume with this description.
@@ -249,6 +254,7 @@ fn describe(host: &Host, id: VmId, vm: VmId, stays: bool) -> KeptVolume {
         vm_removed: core.keep_plan(vm).is_some(),
         stays,
         image: recorded.and_then(|recorded| recorded.image),
+        shared: recorded.is_none() && core.named.is_shared(vm),
     }
 }
 
@@ -269,9 +275,17 @@ fn rename(host: &Host, id: VmId, vm: VmId) -> Result<Option<u64>, KeptError> {
 /// # Errors
 /// See [`KeptError`].
 pub fn return_to_vm(host: &Host, vm: VmId, epoch: Epoch, project: &str) -> Result<Option<u64>, KeptError> {
-    let Some(id) = host.kept.newest_of(vm, epoch, project).filter(|id| host.kept.reserve(*id).is_ok()) else {
+    host.kept.newest_of(vm, epoch, project).map_or(Ok(None), |id| give_back(host, id, vm))
+}
+
+/// Like [`return_to_vm`], for the kept volume `id`.
+///
+/// # Errors
+/// See [`KeptError`].
+pub fn give_back(host: &Host, id: VmId, vm: VmId) -> Result<Option<u64>, KeptError> {
+    if host.kept.reserve(id).is_err() {
         return Ok(None);
-    };
+    }
     tracing::info!(%vm, %id, "the VM is back and gets its kept volume");
     let given = rename(host, id, vm);
     host.kept.set(id, State::Here);

@@ -39,6 +39,7 @@
 //! * `oversized`: ends VMMs whose logs or exit records are too large
 //! * `store`, [`volume`], `copy`: images and other content; volumes
 //! * `named`: named volumes, which outlive their VMs; `disks`: which volumes are the disks of a VM
+//! * [`share`]: serves folders of the host and shared volumes with virtiofsd
 //! * [`content_check`]: finds content that the disk has damaged
 //! * `kept`: kept volumes, whose VMs have left this host
 //! * [`doctor`]: checks whether the host can run VMs
@@ -69,6 +70,7 @@ pub mod process;
 pub mod reconcile;
 pub mod record;
 pub mod server;
+pub mod share;
 pub mod spare_thread;
 pub mod steps;
 pub mod system;

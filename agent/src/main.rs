@@ -17,6 +17,7 @@ use blixard_agent::guard::Guard;
 use blixard_agent::host::Host;
 use blixard_agent::plan_file::StoredPlan;
 use blixard_agent::server::Server;
+use blixard_agent::share::helper;
 use blixard_agent::{
     content_check, damage, doctor, durable, file_lock, lease, lease_file, observe, plan_file, privileges,
     reconcile, system, vmm_link,
@@ -82,6 +83,9 @@ enum Task {
 }
 
 fn main() -> ExitCode {
+    if std::env::args_os().next().is_some_and(|name| name == helper::NAME) {
+        return helper::run();
+    }
     let check = |rest: Options| Config::new(rest.settings, rest.config.as_deref()).err();
     let Options { config: file, check_config, settings, command } =
         PROGRAM.options::<Options, Settings>(check);
@@ -196,6 +200,8 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     spawn("templates", move || blixard_agent::template::run(&warming))?;
     let preparing = Arc::clone(&host);
     spawn("spares", move || blixard_agent::spare_thread::run(&preparing))?;
+    let sharing = Arc::clone(&host);
+    spawn("shares", move || sharing.follow_shares())?;
     let working = Arc::clone(&host);
     spawn("reconcile", move || reconcile::run(&working).map_err(|e| format!("cannot start workers: {e}")))?;
     let repairing = Arc::clone(&host);

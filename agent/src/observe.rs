@@ -13,6 +13,7 @@ use blixard_vmm_api::{VmId, spare};
 use crate::error::sentence;
 use crate::host::Host;
 use crate::record::{ProcessId, Record, Recorded};
+use crate::share::daemon::is_daemon;
 use crate::system::unix_ms;
 use crate::vm::{ExitedVmm, Vm, VmmState};
 use crate::vmm_watch::VmmProcess;
@@ -136,7 +137,10 @@ fn running(host: &Host, vm: VmId, recorded: Option<&Recorded>) -> Option<VmmProc
     }
     let Ok(Some(tree)) = &host.cgroups else { return None };
     let pids = tree.processes(vm);
-    let found = pids.iter().find_map(|pid| process::open(*pid).ok().map(|pidfd| (*pid, pidfd)));
+    let found = pids
+        .iter()
+        .filter(|pid| !is_daemon(**pid))
+        .find_map(|pid| process::open(*pid).ok().map(|pidfd| (*pid, pidfd)));
     // Check again after opening: a number that is still in the cgroup is a process of this VM.
     let (pid, pidfd) = found.filter(|(pid, _)| tree.processes(vm).contains(pid))?;
     let is_frozen = || tree.freeze_requested(vm).unwrap_or(false);

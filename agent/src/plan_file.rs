@@ -11,6 +11,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use blixard_agent_api::plan::SharePlan;
 use blixard_agent_api::plan::{DomainsPlan, NicPlan};
 use blixard_agent_api::{
     BlobRef, Epoch, Generation, HostPlan, LimitsPlan, MountPlan, NamedVolumePlan, Run, SavedPlan, VmPlan,
@@ -85,6 +86,7 @@ struct NewerVmFields {
     more_nics: Vec<NicPlan>,
     domains: Option<Box<DomainsPlan>>,
     mounts: Vec<MountPlan>,
+    shares: Vec<SharePlan>,
     stack: Stack,
     ports: Vec<PortSpec>,
     replace_grace_ms: Option<u64>,
@@ -100,6 +102,7 @@ impl NewerVmFields {
             more_nics: plan.more_nics.clone(),
             domains: plan.domains.clone(),
             mounts: plan.mounts.clone(),
+            shares: plan.shares.clone(),
             stack: plan.stack.clone(),
             ports: plan.nic.as_ref().map(|nic| nic.spec.ports.clone()).unwrap_or_default(),
             replace_grace_ms: plan.replace_grace_ms,
@@ -118,7 +121,7 @@ impl NewerVmFields {
         // If `plan.json` lets the VM run, it is from an older agent, and the VM had neither volumes nor
         // limits any more.
         if plan.run != Run::Running {
-            (plan.mounts, plan.limits) = (self.mounts, self.limits);
+            (plan.mounts, plan.shares, plan.limits) = (self.mounts, self.shares, self.limits);
         }
         if plan.run == RUNS_WITH_ATTACHMENTS && plan.needs_attachments() {
             plan.run = Run::Running;
@@ -219,6 +222,7 @@ pub fn store(
             domains: None,
             stack: Default::default(),
             mounts: vec![],
+            shares: vec![],
             replace_grace_ms: None,
             limits: LimitsPlan::default(),
             ..vm.clone()
@@ -317,7 +321,13 @@ mod tests {
             hostname: "db.internal".into(),
             hosts: BTreeMap::from([("web".into(), IpAddr::from([10, 0, 0, 1]))]),
             ipv4_names_only: true,
-            mounts: vec![MountPlan { volume, path: "/data".into(), read_only: true, private: false }],
+            mounts: vec![MountPlan {
+                volume,
+                path: "/data".into(),
+                read_only: true,
+                private: false,
+                shared: false,
+            }],
             replace_grace_ms: Some(5),
             limits: LimitsPlan { disk_iops: Some(500), ..LimitsPlan::default() },
             ..vm
@@ -331,6 +341,7 @@ mod tests {
             import: false,
             exists: true,
             saved: Some(SavedPlan { snapshot: VmId::from_u128(10), mount: 0 }),
+            shared: false,
         };
         HostPlan {
             volumes: vec![named],

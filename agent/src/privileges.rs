@@ -7,14 +7,17 @@ use caps::{CapSet, Capability, CapsHashSet};
 pub const KEPT: [(Capability, &str); 7] = [
     (
         Capability::CAP_SYS_ADMIN,
-        "namespaces, empty root and pivot_root of a jail; cgroup.kill across namespaces; device mapper",
+        "namespaces, empty root and pivot_root of a jail; cgroup.kill across namespaces; device mapper; mounts for virtiofsd",
     ),
     (Capability::CAP_SETUID, "the jailed process becomes the VM's user"),
     (Capability::CAP_SETGID, "the jailed process becomes the VM's group and leaves all others"),
     (Capability::CAP_SETPCAP, "the jailed process empties its bounding set"),
     (Capability::CAP_DAC_OVERRIDE, "connecting to netd's socket, which belongs to netd's user"),
     (Capability::CAP_KILL, "ending a VMM, which has another user"),
-    (Capability::CAP_SYS_RESOURCE, "raising the file size limit of a VMM whose volume grows"),
+    (
+        Capability::CAP_SYS_RESOURCE,
+        "raising the file size limit of a VMM whose volume grows; growing a shared volume",
+    ),
 ];
 
 /// Gives up all capabilities that are not in [`KEPT`].

@@ -28,7 +28,7 @@ pub struct Shape {
 impl Shape {
     /// The shape of a VM; `None` if it cannot start from a template.
     pub fn of(plan: &VmPlan) -> Option<Self> {
-        if plan.fork.is_some() || !allows_warm_start(&plan.cmdline) {
+        if plan.fork.is_some() || plan.needs_virtiofsd() || !allows_warm_start(&plan.cmdline) {
             return None;
         }
         let volumes = disks::planned(plan).into_iter().map(|disk| disk.read_only);

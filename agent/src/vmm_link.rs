@@ -97,7 +97,7 @@ fn resume_interrupted(host: &Host, vm: VmId, link: &Link) -> io::Result<()> {
     link.send(&Request::Resume)?;
     let plan = host.core().planned.get(&vm).cloned();
     if let (Some(plan), Ok(Some(tree))) = (plan, &host.cgroups) {
-        tree.limit(vm, &Limits::of(plan.vcpus, plan.memory_mib)).map_err(io::Error::other)?;
+        tree.limit(vm, &Limits::of_plan(&plan)).map_err(io::Error::other)?;
     }
     host.change(vm, |entry| entry.interrupted = false);
     Ok(())

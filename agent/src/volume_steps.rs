@@ -143,7 +143,17 @@ mod tests {
 
     fn plan(size_bytes: u64, exists: bool) -> NamedVolumePlan {
         let (id, name, project) = (VmId::from_u128(1), String::new(), String::new());
-        NamedVolumePlan { id, name, project, size_bytes, copy_of: None, import: false, exists, saved: None }
+        NamedVolumePlan {
+            id,
+            name,
+            project,
+            size_bytes,
+            copy_of: None,
+            import: false,
+            exists,
+            saved: None,
+            shared: false,
+        }
     }
 
     proptest! {

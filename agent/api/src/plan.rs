@@ -214,6 +214,9 @@ pub struct VmPlan {
     /// Parts of these volumes and all other mounts, for the guest. Only for agents with `has_keep`.
     #[serde(default, skip_serializing_if = "Stack::is_empty")]
     pub stack: Stack,
+    /// Folders of the host that the guest mounts. Only for agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shares: Vec<SharePlan>,
     /// Limits for its disk and network traffic. A running VM keeps those with which it was started.
     #[serde(default, skip_serializing_if = "LimitsPlan::is_default")]
     pub limits: LimitsPlan,
@@ -249,12 +252,17 @@ impl VmPlan {
     /// Whether an agent that does not report [`has_attachments`](crate::HostReport::has_attachments) must not
     /// run the VM: it would leave out the volumes or the limits.
     pub fn needs_attachments(&self) -> bool {
-        !self.mounts.is_empty() || !self.limits.is_default()
+        !self.mounts.is_empty() || !self.shares.is_empty() || !self.limits.is_default()
     }
 
     /// All its nics, in the order of the bus.
     pub fn nics(&self) -> impl Iterator<Item = &NicPlan> {
         self.nic.iter().chain(&self.more_nics)
+    }
+
+    /// Whether it has shares or shared volumes. Such a VM always boots, and cannot be forked.
+    pub fn needs_virtiofsd(&self) -> bool {
+        !self.shares.is_empty() || self.mounts.iter().any(|mount| mount.shared)
     }
 
     /// The content that the VM needs.
@@ -325,7 +333,7 @@ pub struct VolumePlan {
 
 /// A named volume: a disk with an ext4 file system that belongs to no VM and outlives those that mount it.
 ///
-/// VMs of this host can either all mount it read-only, or one of them can write to it. The agent and the
+/// Unless it is shared, VMs either all mount it read-only, or one of them writes to it. The agent and the
 /// kernel enforce this whatever the plan says.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -361,6 +369,10 @@ pub struct NamedVolumePlan {
     /// number, so `id` has the same [`SERIAL_BITS`] as the id of the volume that was copied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved: Option<SavedPlan>,
+    /// The host mounts it for several VMs. This has an effect only on a new volume that is empty, or a copy
+    /// of a shared one. Only for agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
 }
 
 impl NamedVolumePlan {
@@ -401,6 +413,23 @@ pub struct MountPlan {
     /// the guest can replay the journal. Only for agents with `has_keep`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
+    /// The volume is shared, so the guest gets a file system instead of a disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
+}
+
+/// A folder or file of a share that a guest mounts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SharePlan {
+    /// Name of the share. The start fails unless the host offers it to the VM's project.
+    pub share: String,
+    /// Relative path in the share; empty for all of it.
+    pub subpath: String,
+    /// Absolute path in the guest.
+    pub path: String,
+    /// The guest cannot write to it.
+    pub read_only: bool,
 }
 
 /// Domain and resolver settings that a user has given a guest.

@@ -3,6 +3,7 @@
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::Health;
+use blixard_vmm_api::share::Sharing;
 use blixard_vmm_api::{ExitReason, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -76,6 +77,9 @@ pub struct HostReport {
     /// Kept volumes, which no longer belong to a VM of this host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<KeptVolume>,
+    /// What the host can share.
+    #[serde(default, skip_serializing_if = "Sharing::is_empty")]
+    pub sharing: Sharing,
 }
 
 /// The observed state of a named volume.
@@ -129,6 +133,9 @@ pub struct KeptVolume {
     /// The image to which it holds the changes. Absent for a named volume, and if an older agent kept it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<BlobRef>,
+    /// It was a shared volume, and can become one again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
 }
 
 impl KeptVolume {

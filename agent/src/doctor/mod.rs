@@ -6,6 +6,7 @@ mod capabilities;
 mod firewall;
 mod io_uring;
 mod kvm;
+mod sharing;
 mod user_ids;
 mod vhost_net;
 
@@ -47,6 +48,7 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     ];
     findings.extend(firewall::firewall(&config.netd));
     findings.extend(capabilities::capabilities());
+    findings.extend(sharing::sharing(config));
     findings.push(files());
     findings.push(disk(&config.state));
     findings.extend(lease_guard(config));

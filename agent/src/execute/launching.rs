@@ -9,7 +9,7 @@ use blixard_agent_api::{BlobRef, VmPlan};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::names::NameOptions;
 
-use super::{mtu, plan, slot};
+use super::{mtu, plan, serving, slot};
 use crate::failure::Failure;
 use crate::host::Host;
 use crate::jail::JailedProcess;
@@ -79,6 +79,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let content = [first, second, open_content(host, &plan.image)?];
     let module_image = plan.module_image.map(|blob| open_content(host, &blob)).transpose()?;
     let volumes = attach::open_disks(host, &plan)?;
+    let file_systems = serving::start_daemons(host, &plan)?;
     // This comes after the volumes, because the launch is repeated while another VM has one of them.
     let spare = warm_from.and_then(|(shape, template)| spare::claim(host, vm, &shape, &template));
     let (start, slot) = (plan.start, slot(host, vm)?);
@@ -113,6 +114,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         is_warm,
         working_set,
         volumes,
+        file_systems,
         module_image,
         // The TAP is used up: after a failed attempt the nic is opened again.
         taps: host.change(vm, |entry| std::mem::take(&mut entry.taps)),

@@ -2,6 +2,7 @@
 
 mod killing;
 mod launching;
+mod serving;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -171,7 +172,7 @@ fn begin(host: &Host, vm: VmId, start: Start) -> Result<(), Failure> {
     if let Ok(Some(tree)) = &host.cgroups
         && has_cgroup
     {
-        let limits = Limits::of(plan.vcpus, plan.memory_mib);
+        let limits = Limits::of_plan(&plan);
         tree.create(vm, &limits).map_err(|e| Failure::of(&e))?;
     }
     let mtu = mtu(host, &plan);
@@ -317,7 +318,7 @@ fn make_cgroup(host: &Host, vm: VmId) -> Result<(), Failure> {
         Err(reason) => return Err(Failure::refused_by_host(format!("cannot create its cgroup: {reason}"))),
         Ok(None) => {}
         Ok(Some(tree)) => {
-            let limits = Limits::of(plan.vcpus, plan.memory_mib);
+            let limits = Limits::of_plan(&plan);
             tree.create(vm, &limits).map_err(|e| Failure::of(&e))?;
         }
     }

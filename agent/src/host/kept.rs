@@ -105,6 +105,7 @@ impl Kept {
             image: None,
             vm_removed: false,
             stays: true,
+            shared: false,
         };
         self.volumes().insert(id, (volume, State::Here));
     }
@@ -157,6 +158,11 @@ impl Kept {
     pub fn newest_of(&self, vm: VmId, epoch: Epoch, project: &str) -> Option<VmId> {
         let of_it = self.of(vm, project).into_iter().filter(|volume| volume.epoch == epoch);
         of_it.max_by_key(|volume| volume.since_ms).map(|volume| volume.id)
+    }
+
+    /// Whether this kept volume was a shared one.
+    pub fn is_shared(&self, id: VmId) -> bool {
+        self.volumes().get(&id).is_some_and(|(volume, _)| volume.shared)
     }
 
     /// The disks that a VM has had before it was restored, apart from the newest ones: those of this
@@ -270,6 +276,7 @@ mod tests {
                 image: None,
                 vm_removed: false,
                 stays: false,
+                shared: false,
             };
             kept.volumes().insert(id, (volume, State::Here));
         }

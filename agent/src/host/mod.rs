@@ -9,6 +9,7 @@ use blixard_agent_api::{BlobRef, Digest, HostPlan, HostReport, VmPlan};
 use blixard_netd_api::NetdClient;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::share::Sharing;
 
 use crate::cgroup::CgroupTree;
 use crate::config::Config;
@@ -17,6 +18,7 @@ use crate::freezer::Freezer;
 use crate::jail::Program;
 use crate::ledger::{Ledger, LedgerError, Position};
 use crate::record::{Record, Recorded};
+use crate::share::declared;
 use crate::store::Store;
 use crate::system;
 use crate::vm::{Change, Vm};
@@ -27,6 +29,7 @@ pub(crate) mod kept;
 pub(crate) mod moments;
 pub(crate) mod named;
 pub(crate) mod projects;
+mod sharing;
 pub(crate) mod snapshots;
 pub(crate) mod spares;
 mod start_queue;
@@ -78,6 +81,8 @@ pub struct Host {
     pub freezer: Arc<Freezer>,
     /// When the processors were last counted, and their number.
     cpus: Mutex<Option<(Instant, u32)>>,
+    /// What the report says about shares.
+    sharing: Mutex<Sharing>,
     core: Mutex<Core>,
     /// Wakes the reconcile loop.
     pub wake: Condvar,
@@ -115,6 +120,7 @@ impl Host {
             core: Mutex::new(Core::new(Arc::clone(&freezer), system::random()?)),
             freezer,
             cpus: Mutex::default(),
+            sharing: Mutex::new(declared::read(&config).0),
             wake: Condvar::new(),
             report_changed: Condvar::new(),
             lease_changed: Condvar::new(),
@@ -352,6 +358,7 @@ impl Host {
             has_ipv4_names: true,
             volumes: core.named.report(),
             kept: self.kept.list(),
+            sharing: ignore_poison(self.sharing.lock()).clone(),
         }
     }
 

@@ -46,6 +46,8 @@ pub struct Volume {
     pub project: String,
     /// A record says that it was complete.
     pub recorded: bool,
+    /// Its record says that only the host's kernel has written its blocks.
+    pub shared: bool,
     /// Its size, if it is there.
     pub size_bytes: Option<u64>,
     /// Set while a step keeps failing.
@@ -165,6 +167,13 @@ impl Named {
         self.volumes.contains_key(&id)
     }
 
+    /// Whether this is a complete volume that the host may mount.
+    pub fn is_shared(&self, id: VmId) -> bool {
+        self.volumes
+            .get(&id)
+            .is_some_and(|volume| volume.shared && volume.recorded && volume.size_bytes.is_some())
+    }
+
     /// Whether there is a named volume on disk.
     pub fn has_any(&self) -> bool {
         self.volumes.values().any(|volume| volume.recorded)
@@ -198,19 +207,19 @@ impl Named {
 
     /// Why a VM with this plan has to wait before it can start.
     pub fn wait_of(&self, plan: &VmPlan) -> Option<String> {
-        disks::planned(plan).iter().find_map(|disk| {
-            if self.is_locked(disk.volume) {
-                let own = disk.volume == plan.vm;
-                let what =
-                    if own { "its disk".into() } else { format!("the volume {}", self.label(disk.volume)) };
+        let shared = plan.mounts.iter().filter(|mount| mount.shared).map(|mount| mount.volume);
+        disks::planned(plan).iter().map(|it| it.volume).chain(shared).find_map(|id| {
+            if self.is_locked(id) {
+                let own = id == plan.vm;
+                let what = if own { "its disk".into() } else { format!("the volume {}", self.label(id)) };
                 return Some(format!("{what} is being copied or changed"));
             }
-            let volume = self.volumes.get(&disk.volume).filter(|_| disk.volume != plan.vm)?;
-            let name = self.label(disk.volume);
+            let volume = self.volumes.get(&id).filter(|_| id != plan.vm)?;
+            let name = self.label(id);
             // If it is lost or cannot be created, the start itself fails with this reason.
             let is_ready = volume.lost || volume.refusal().is_some() || volume.usable_bytes().is_some();
             (!is_ready).then(|| {
-                let why = volume.report(disk.volume).problem.map(|why| format!(": {why}"));
+                let why = volume.report(id).problem.map(|why| format!(": {why}"));
                 format!("it waits for the volume {name}{}", why.unwrap_or_default())
             })
         })

@@ -15,9 +15,10 @@ use std::path::Path;
 use blixard_agent_api::plan::NicPlan;
 use blixard_agent_api::{MountPlan, VmPlan};
 use blixard_vmm_api::config::{
-    BalloonConfig, ConfigError, ConsoleConfig, DiskConfig, NicConfig, VsockConfig,
+    BalloonConfig, ConfigError, ConsoleConfig, DiskConfig, FileSystemConfig, NicConfig, VsockConfig,
 };
 use blixard_vmm_api::exit::ExitRecord;
+use blixard_vmm_api::guest::stack::Stack;
 use blixard_vmm_api::guest::{GuestConfig, MountConfig, NicAddresses, RootConfig};
 use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::rate::{Bucket, RateLimit};
@@ -31,6 +32,7 @@ use crate::disks::{self, VOLUME_DISK};
 use crate::durable;
 use crate::jail::{self, FIRST_DESCRIPTOR, JailCommand, JailError, JailedProcess, Program};
 use crate::record::Slot;
+use crate::share::devices;
 
 /// Words of every guest kernel's command line.
 ///
@@ -203,12 +205,14 @@ pub fn config(
     is_warm: bool,
 ) -> Result<VmConfig, ConfigError> {
     let volumes = disks::planned(plan);
+    let served = devices::planned(plan);
     let restores = is_warm || plan.fork.is_some();
     let [first, second] = if restores { SNAPSHOT } else { KERNEL };
     let mut names = first_names([first, second]);
     names.push("disk-root");
     // Serial numbers of named volumes have no lower-case letters, so they differ from all other names.
     names.extend(volumes.iter().map(|disk| disk.id.as_str()));
+    names.extend(served.iter().map(|(tag, _)| tag.as_str()));
     names.extend(plan.module_image.is_some().then_some("disk-modules"));
     let nics = nics(plan, mtu, vhost);
     names.extend(nics.iter().map(|nic| nic.tap.as_str()));
@@ -237,7 +241,7 @@ pub fn config(
         disk: disks::serial(mount.volume),
         path: mount.path.clone(),
         read_only: mount.read_only,
-        shared: false,
+        shared: mount.shared,
     };
     let restore = restores.then(|| restore(is_warm));
     let config = VmConfig {
@@ -264,9 +268,13 @@ pub fn config(
             ipv4_names_only: plan.ipv4_names_only,
             growing: Some(disks::growing(plan).map(|(_, name)| name).collect()),
             mounts: disks::mounts(plan).map(mount).collect(),
-            stack: plan.stack.clone(),
+            stack: Stack { shares: devices::guest_parts(&served), ..plan.stack.clone() },
         }),
         disks,
+        file_systems: served
+            .iter()
+            .map(|(tag, _)| FileSystemConfig { tag: tag.clone(), socket: tag.clone() })
+            .collect(),
         nics: nics.clone(),
         restore,
         ..machine((plan.vm, slot), plan.vcpus, plan.memory_mib, &plan.cmdline, &names)
@@ -325,6 +333,8 @@ pub struct Resources<'a> {
     pub working_set: Option<OwnedFd>,
     /// The volumes in the order of `disks::planned`, open for writing where the VM may write.
     pub volumes: Vec<OwnedFd>,
+    /// The connections to its virtiofsd processes, in the order of `devices::planned`.
+    pub file_systems: Vec<OwnedFd>,
     /// All modules of the kernel, open for reading, when the plan has them.
     pub module_image: Option<OwnedFd>,
     /// The TAP of each nic.
@@ -376,6 +386,7 @@ pub fn invocation(plan: &VmPlan, resources: Resources) -> Result<Invocation, Lau
     let mut descriptors = first_descriptors(resources.sockets, resources.files, [first, second])?;
     descriptors.push(image);
     descriptors.extend(volumes.into_iter().map(OwnedFd::from));
+    descriptors.extend(resources.file_systems);
     descriptors.extend(resources.module_image);
     descriptors.extend(resources.taps);
     descriptors.extend(resources.vhost.into_iter().flatten());

@@ -37,24 +37,17 @@ pub fn open_disks(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
         if disk.volume == plan.vm {
             return host.volumes.open(plan.vm).map_err(|e| not_opened(&e, Fault::VolumeMissing.to_string()));
         }
-        let name = host.core().named.label(disk.volume);
-        let missing = format!("the volume {name} is missing on this host");
-        match host.core().named.volumes.get(&disk.volume) {
-            Some(volume) if volume.usable_bytes().is_some() => {}
-            Some(volume) if !volume.lost => {
-                return Err(match volume.refusal() {
-                    Some(reason) => Failure::permanent(format!("cannot create the volume {name}: {reason}")),
-                    None => Failure::new(format!("it waits for the volume {name}"), false),
-                });
-            }
-            _ => return Err(Failure::permanent(missing)),
-        }
+        let name = usable(host, disk.volume)?;
         let opened = if disk.read_only {
             host.volumes.open_to_read(disk.volume)
         } else {
             host.volumes.open(disk.volume)
         };
-        let file = File::from(opened.map_err(|e| not_opened(&e, missing))?);
+        let file = File::from(opened.map_err(|e| not_opened(&e, missing(&name)))?);
+        // After the opening, because a volume gets this mark before it exists.
+        if host.core().named.volumes.get(&disk.volume).is_none_or(|volume| volume.shared) {
+            return Err(Failure::permanent(format!("the volume {name} is shared, so it cannot be a disk")));
+        }
         if lock(&file, disk.read_only).map_err(|e| Failure::of(&e))? {
             return Ok(file.into());
         }
@@ -65,6 +58,29 @@ pub fn open_disks(host: &Host, plan: &VmPlan) -> Result<Vec<OwnedFd>, Failure> {
         ))
     };
     disks::planned(plan).into_iter().map(open).collect()
+}
+
+/// Returns the name of a named volume that VMs can use.
+///
+/// # Errors
+/// It is missing, or does not exist yet.
+pub fn usable(host: &Host, id: VmId) -> Result<String, Failure> {
+    let name = host.core().named.label(id);
+    match host.core().named.volumes.get(&id) {
+        Some(volume) if volume.usable_bytes().is_some() => {}
+        Some(volume) if !volume.lost => {
+            return Err(match volume.refusal() {
+                Some(reason) => Failure::permanent(format!("cannot create the volume {name}: {reason}")),
+                None => Failure::new(format!("it waits for the volume {name}"), false),
+            });
+        }
+        _ => return Err(Failure::permanent(missing(&name))),
+    }
+    Ok(name)
+}
+
+fn missing(name: &str) -> String {
+    format!("the volume {name} is missing on this host")
 }
 
 fn not_opened(error: &VolumeError, missing: String) -> Failure {

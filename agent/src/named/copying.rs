@@ -12,6 +12,8 @@ use blixard_agent_api::{Phase, Problem, ProblemKind, VmPlan};
 use blixard_vmm_api::VmId;
 
 use super::attach::{self, writer_of};
+use super::record::write_record;
+use super::shared;
 use crate::disks::{self, Disk};
 use crate::error::{refused, sentence};
 use crate::host::{Core, Host};
@@ -78,6 +80,10 @@ pub fn is_locked(host: &Host, core: &Core, copy: VmId, of: VmId) -> bool {
 
 /// The VM to which a volume belongs now: the one that writes to it, or would when it starts.
 fn owner(core: &Core, volume: VmId) -> Option<VmId> {
+    // A shared volume has no owner, so it is never copied together with the disks of a VM.
+    if core.named.is_shared(volume) {
+        return None;
+    }
     let mounts = || core.planned.iter().find(|(_, plan)| writes(plan, volume)).map(|(vm, _)| *vm);
     let running = writer_of(core, volume).map(|(vm, _)| vm);
     running.or_else(|| core.vms.get(&volume).map(|_| volume)).or_else(mounts)
@@ -184,8 +190,17 @@ impl<'a> Reserved<'a> {
         }
         for ((_, disk), to) in copies {
             // An older agent may have left a VM running without a record of its volumes.
-            let _unchanged = attach::open_unchanged(self.host, disk.volume)?;
-            self.host.volumes.save(disk.volume, to).map_err(|error| sentence(&error))?;
+            let unchanged = attach::open_unchanged(self.host, disk.volume);
+            let is_shared = self.host.core().named.is_shared(disk.volume);
+            let save = || self.host.volumes.save(disk.volume, to).map_err(|error| sentence(&error));
+            match unchanged {
+                Ok(_locked) => save()?,
+                Err(_) if is_shared => {
+                    let saved = shared::mount(self.host, disk.volume).and_then(|it| it.while_frozen(save));
+                    saved.map_err(|error| format!("cannot freeze its file system: {error}"))??;
+                }
+                Err(reason) => return Err(reason),
+            }
         }
         Ok(())
     }
@@ -217,6 +232,9 @@ pub struct Created {
 /// Why it is not possible now, as one sentence.
 pub fn create(host: &Host, wanted: &[(VmId, VmId)]) -> Result<Vec<Created>, String> {
     let create = |reserved: &Reserved<'_>| {
+        for (id, disk) in &reserved.copies {
+            inherit_mark(host, *id, disk.volume)?;
+        }
         let mut moment = None;
         reserved.copy(|id, saved| {
             let at_ms = *moment.get_or_insert_with(unix_ms);
@@ -235,6 +253,17 @@ pub fn create(host: &Host, wanted: &[(VmId, VmId)]) -> Result<Vec<Created>, Stri
     }
     tracing::info!(%vm, reason, "the VM has ended while its disk was copied, so the stopped disk is copied");
     create(&reserve()?)
+}
+
+/// Records whether a copy that is planned as shared may be that. Its original must be reserved.
+fn inherit_mark(host: &Host, id: VmId, of: VmId) -> Result<(), String> {
+    let plan = host.core().named.volumes.get(&id).and_then(|volume| volume.plan.clone());
+    if !plan.is_some_and(|plan| plan.shared) {
+        return Ok(());
+    }
+    let is_named = host.core().named.is_shared(of);
+    let is_clean = host.volumes.open_to_read(id).is_err();
+    write_record(host, id, true, is_clean && (is_named || host.kept.is_shared(of)))
 }
 
 /// Copies a volume and opens the copy, which is removed when the descriptor is closed.

@@ -12,6 +12,7 @@
 //!   thread of its own while it has steps
 //! * [`copying`]: copies volumes as they are at one moment, also while a VM writes to them
 //! * [`attach`]: opens volumes for VMs, and keeps others from writing to them
+//! * [`shared`]: mounts shared volumes; `record`: writes the records
 
 use blixard_agent_api::VmPlan;
 use blixard_vmm_api::VmId;
@@ -22,6 +23,8 @@ use crate::volume_steps::{Known, Next, next};
 
 pub mod attach;
 pub mod copying;
+mod record;
+pub mod shared;
 pub mod work;
 
 impl Core {

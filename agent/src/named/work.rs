@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
 use blixard_agent_api::{NamedVolumePlan, Problem, ProblemKind};
 use blixard_vmm_api::VmId;
-use serde::{Deserialize, Serialize};
 
-use super::{attach, copying};
+use super::record::{Record, folder, record, write_record};
+use super::{attach, copying, shared};
 use crate::error::{refused, sentence};
 use crate::failure::Failure;
 use crate::host::named::{NAMED_EPOCH, Volume, WORKERS_MAX};
@@ -25,44 +24,6 @@ use crate::{durable, kept, snapshot};
 
 /// Largest record in bytes.
 const FILE_BYTES_MAX: usize = 4096;
-
-/// The record of a volume.
-#[derive(Debug, Serialize, Deserialize)]
-struct Record {
-    id: VmId,
-    #[serde(default)]
-    name: String,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    project: String,
-    /// It is being created. No VM has had it, and it contains nothing that a user relies on.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    unfinished: bool,
-}
-
-fn folder(host: &Host) -> PathBuf {
-    host.config.state.join("named")
-}
-
-fn record(host: &Host, id: VmId) -> PathBuf {
-    folder(host).join(format!("{id}.json"))
-}
-
-fn write_record(host: &Host, id: VmId, unfinished: bool) -> Result<(), String> {
-    let written = {
-        let core = host.core();
-        let name = core.named.name_of(id).cloned().unwrap_or_default();
-        // A volume stays in the project for which it was created, also if the plan has changed meanwhile.
-        let own = Some(core.recorded_project(id)).filter(|own| !unfinished && !own.is_empty());
-        let project = own.or_else(|| core.planned_project(id)).unwrap_or_default().to_owned();
-        Record { id, name, project, unfinished }
-    };
-    let text = serde_json::to_vec(&written).map_err(|error| error.to_string())?;
-    durable::replace(&record(host, id), &text).map_err(|e| format!("cannot record the volume: {e}"))?;
-    if let Some(volume) = host.core().named.volumes.get_mut(&id) {
-        volume.project = written.project;
-    }
-    Ok(())
-}
 
 /// Finds the volumes that earlier agents recorded. `sizes` has the sizes of all volumes. Removes those that
 /// an agent was creating when it died, if the plan no longer lists them. It ignores each disk for which
@@ -76,12 +37,13 @@ pub fn load(host: &Host, sizes: &mut BTreeMap<VmId, u64>, is_of_vm: impl Fn(VmId
         let core = host.core();
         core.plan.is_some() && !core.named.contains(id)
     };
-    let mut recorded = vec![];
+    let (mut recorded, mut marked) = (vec![], vec![]);
     for entry in fs::read_dir(folder(host))? {
         let path = entry?.path();
         let text = durable::read_bounded(&path, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
         match serde_json::from_slice::<Record>(&text) {
             Ok(found) if path == record(host, found.id) => {
+                marked.extend((found.shared && !is_of_vm(found.id)).then_some(found.id));
                 if !found.unfinished {
                     recorded.push((found.id, found.name, found.project));
                 } else if is_of_vm(found.id) {
@@ -106,6 +68,10 @@ pub fn load(host: &Host, sizes: &mut BTreeMap<VmId, u64>, is_of_vm: impl Fn(VmId
     }
     let others = sizes.iter().map(|(id, size_bytes)| (*id, *size_bytes)).filter(|(id, _)| !is_of_vm(*id));
     host.core().named.observe(recorded, &others.collect());
+    for id in marked {
+        host.core().named.volumes.entry(id).and_modify(|volume| volume.shared = true);
+    }
+    shared::thaw_all(host);
     Ok(())
 }
 
@@ -199,7 +165,7 @@ fn copy(host: &Host, ids: &[VmId]) {
     if wanted.is_empty() {
         return;
     }
-    let begun = wanted.iter().try_for_each(|(id, _)| write_record(host, *id, true));
+    let begun = wanted.iter().try_for_each(|(id, _)| write_record(host, *id, true, false));
     let copied = begun.and_then(|()| copying::create(host, &wanted));
     let mut core = host.core();
     match copied {
@@ -244,6 +210,8 @@ fn finish(host: &Host, id: VmId) {
 
 fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) -> Result<(), Failure> {
     let planned = plan.map_or(0, |plan| plan.size_bytes);
+    let wants_shared = plan.is_some_and(|plan| plan.shared);
+    let is_marked = || host.core().named.volumes.get(&id).is_some_and(|volume| volume.shared);
     let set_size = |size_bytes| host.core().change_volume(id, |volume| volume.size_bytes = size_bytes);
     let not_created = |error: VolumeError| {
         if matches!(error, VolumeError::NoSpace { .. }) {
@@ -253,14 +221,16 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
     };
     match step {
         Step::Create => {
-            write_record(host, id, true)?;
+            // A failed import or copy may have left its blocks, which `create` would keep.
+            let is_clean = || is_marked() || host.volumes.open_to_read(id).is_err();
+            write_record(host, id, true, wants_shared && is_clean())?;
             host.volumes.create(id, planned).map_err(not_created)?;
             set_size(Some(planned));
         }
         Step::Restore(saved) => {
             let from = snapshot::saved_mount(host, saved)
                 .ok_or_else(|| Failure::new("its snapshot is not on this host", false))?;
-            write_record(host, id, true)?;
+            write_record(host, id, true, false)?;
             // The restored VM keeps waiting whatever the cause, and continues once the copy is possible.
             let temporary = |error| Failure::new(not_created(error).reason, false);
             set_size(Some(host.volumes.create_from(id, &from).map_err(temporary)?));
@@ -270,14 +240,23 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
             // This one has a user's data. A record that says otherwise must not outlive an interruption.
             forget(host, id)?;
             let project = plan.map_or("", |plan| plan.project.as_str());
-            set_size(kept::return_to_vm(host, id, NAMED_EPOCH, project).map_err(|error| sentence(&error))?);
+            let Some(from) = host.kept.newest_of(id, NAMED_EPOCH, project) else { return Ok(()) };
+            // Before the description is removed, so that an interruption does not lose the mark.
+            if wants_shared && host.kept.is_shared(from) {
+                write_record(host, id, false, true)?;
+            }
+            set_size(kept::give_back(host, from, id).map_err(|error| sentence(&error))?);
         }
         Step::Record => {
-            write_record(host, id, false)?;
+            write_record(host, id, false, is_marked())?;
             host.core().change_volume(id, |volume| volume.recorded = true);
         }
         Step::Grow => {
             attach::grow(host, id, planned).map_err(|error| sentence(&error))?;
+            if is_marked() {
+                let grown = shared::mount(host, id).and_then(|mounted| mounted.fill_volume());
+                grown.map_err(|error| format!("cannot enlarge its file system: {error}"))?;
+            }
             set_size(Some(planned));
         }
         Step::Remove | Step::Keep => {
@@ -300,7 +279,9 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
 
 fn forget(host: &Host, id: VmId) -> Result<(), String> {
     durable::remove_file(&record(host, id)).map_err(|e| format!("cannot remove the volume's record: {e}"))?;
-    host.core().change_volume(id, |volume| (volume.recorded, volume.project) = (false, String::new()));
+    host.core().change_volume(id, |volume| {
+        (volume.recorded, volume.shared, volume.project) = (false, false, String::new());
+    });
     Ok(())
 }
 
@@ -329,7 +310,7 @@ pub fn import(host: &Host, id: VmId, file: OwnedFd) -> Result<(), Problem> {
         core.named.locked.insert(id);
         size_bytes
     };
-    let begun = write_record(host, id, true);
+    let begun = write_record(host, id, true, false);
     let filled =
         begun.and_then(|()| host.volumes.import(id, size_bytes, &file).map_err(|error| sentence(&error)));
     if filled.is_ok() {
@@ -399,7 +380,7 @@ mod tests {
         let [damaged, stuck] = [1, 2].map(VmId::from_u128);
         durable::folder(&folder(&host)).unwrap();
         fs::write(record(&host, damaged), b"{").unwrap();
-        write_record(&host, stuck, true).unwrap();
+        write_record(&host, stuck, true, false).unwrap();
         let volume = host.config.state.join(format!("volumes/{stuck}.img"));
         fs::create_dir(&volume).unwrap();
         let mut sizes = BTreeMap::from([(damaged, 4), (stuck, 4)]);

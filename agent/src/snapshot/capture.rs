@@ -71,7 +71,7 @@ pub fn capture(host: &Host, saved: Saved, of: &VmPlan) -> Result<(), SnapshotErr
         }
     }
     let sizes = begin_copies(host, of.vm, &copies)?;
-    let limits = Limits::of(of.vcpus, of.memory_mib);
+    let limits = Limits::of_plan(of);
     let set_limits = |limits: &Limits| match &host.cgroups {
         Ok(Some(tree)) => tree.limit(of.vm, limits).map_err(SnapshotError::Room),
         _ => Ok(()),

@@ -106,6 +106,7 @@ pub(super) fn keep_copy(
         image,
         vm_removed: false,
         stays: true,
+        shared: false,
     };
     kept::put_as(host, volume, saved).map_err(SnapshotError::Keep)?;
     tracing::warn!(%id, name, "a disk of a snapshot is kept until you remove it");

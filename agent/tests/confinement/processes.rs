@@ -59,6 +59,7 @@ fn failed_launch(stage: &Stage, plan: &VmPlan) -> String {
         vhost: None,
         mtu: 1500,
         name_options: NameOptions::default(),
+        file_systems: vec![],
     };
     sentence(&launch::invocation(plan, resources).and_then(|vm| vm.launch(&jail)).unwrap_err())
 }

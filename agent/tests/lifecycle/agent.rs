@@ -236,6 +236,7 @@ pub fn vm(number: u128, name: &str) -> VmPlan {
         mounts: vec![],
         limits: Default::default(),
         growing: vec![],
+        shares: vec![],
     }
 }
 

@@ -18,7 +18,13 @@ use super::volumes::{named, until_size, with};
 fn suspend(agent: &Agent) -> (VmPlan, Vec<VmId>, PathBuf) {
     with_content(agent);
     let data = NamedVolumePlan { project: "shop".into(), ..named(1, "data") };
-    let mounts = vec![MountPlan { volume: data.id, path: "/data".into(), read_only: false, private: false }];
+    let mounts = vec![MountPlan {
+        volume: data.id,
+        path: "/data".into(),
+        read_only: false,
+        private: false,
+        shared: false,
+    }];
     let a = VmPlan { project: "shop".into(), mounts, ..vm(1, "a") };
     agent.client.apply(with(&[&data], plan(1, std::slice::from_ref(&a)))).unwrap();
     agent.until_phase(a.vm, Phase::Running);

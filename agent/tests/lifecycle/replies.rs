@@ -136,6 +136,7 @@ fn volume(id: VmId) -> NamedVolumePlan {
         import: false,
         exists: false,
         saved: None,
+        shared: false,
     }
 }
 

@@ -31,11 +31,13 @@ pub fn named(number: u128, name: &str) -> NamedVolumePlan {
         import: false,
         exists: false,
         saved: None,
+        shared: false,
     }
 }
 
 pub fn mounted(volume: &NamedVolumePlan, path: &str, vm: VmPlan) -> VmPlan {
-    let mount = MountPlan { volume: volume.id, path: path.into(), read_only: false, private: false };
+    let mount =
+        MountPlan { volume: volume.id, path: path.into(), read_only: false, private: false, shared: false };
     VmPlan { mounts: [vm.mounts, vec![mount]].concat(), ..vm }
 }
 

@@ -99,6 +99,11 @@ impl Attachments {
         *self == Self::default()
     }
 
+    /// Whether it has volumes or shares, which keep a VM on its node.
+    pub fn has_local_data(&self) -> bool {
+        !self.mounts.is_empty() || !self.shares.is_empty()
+    }
+
     /// The attachments for a response. Clients of earlier versions would refuse it with `secrets`.
     #[must_use]
     pub fn without_secrets(&self) -> Self {

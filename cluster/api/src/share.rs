@@ -38,7 +38,7 @@ pub struct ShareView {
     pub node: String,
     /// Absolute path of the folder on the host.
     pub path: String,
-    /// The user of the host as whom root of a guest reads and writes.
+    /// The user of the host whose files guests can change. With 0 there is none.
     pub uid: u32,
     /// No guest can write to it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

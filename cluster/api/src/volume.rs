@@ -34,6 +34,9 @@ pub struct VolumeView {
     /// It does not expire, because nothing is known to have replaced it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays: bool,
+    /// It was a shared volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
 }
 
 /// A list of kept volumes.

@@ -190,7 +190,7 @@ fn place(state: &State, job: &JobRecord) -> Option<(NodeId, bool)> {
     match find(state.view(), &request) {
         Some((node, victims)) => Some((node, !victims.is_empty())),
         // It is placed when there is room. New volumes must not be created on a node without room for them.
-        None => Some((needs.node.unwrap_or(any), needs.disk_mib == 0)),
+        None => Some((needs.node.or(needs.serving.first().copied()).unwrap_or(any), needs.disk_mib == 0)),
     }
 }
 

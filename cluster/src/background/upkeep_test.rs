@@ -183,6 +183,7 @@ fn a_drained_node_keeps_a_vm_until_the_copy_of_its_disk_is_complete() {
         import: false,
         kept: false,
         replace: false,
+        shared: false,
     };
     cluster.run(Command::Volume(VolumeCommand::Create(Box::new(copy)))).unwrap();
     cluster.run(Command::Node { node: 1, change: NodeChange::Drain { grace_ms: 5 } }).unwrap();

@@ -59,6 +59,7 @@ mod tests {
             image: None,
             vm_removed: false,
             stays: true,
+            shared: false,
         };
         assert!(has_moved(&vm, vm.node + 1, &kept));
         assert!(!has_moved(&vm, vm.node, &kept));

@@ -14,7 +14,7 @@ use super::error::detail;
 use super::input::Parsed;
 use super::options::{Freshness, Listing, ReadJobOutput};
 use super::vms::{self, privileges, vm_network};
-use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions, items};
+use super::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions, items, shares};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::schedule::{Schedule, ScheduleError};
@@ -159,6 +159,7 @@ async fn put(cx: &Context, name: Option<String>, body: Input<CreateJob>) -> Repl
     let before = before.filter(|job| {
         job.settings.overlap == new.settings.overlap && job.settings.schedule == new.settings.schedule
     });
+    shares::permit(&cx.caller, &new.attachments, None)?;
     privileges::confine(
         &cx.caller,
         api.feature_level(),

@@ -183,6 +183,7 @@ async fn adopt_kept(
         copy_of: None,
         import: false,
         kept: true,
+        shared: volume.shared,
         replace: false,
     };
     if new.name.is_empty() {
@@ -365,6 +366,7 @@ impl Api {
             reason: reason(&state, here, kept),
             named: was_named(kept),
             stays: kept.stays,
+            shared: kept.shared,
         };
         seen.report.kept.iter().map(view).collect()
     }

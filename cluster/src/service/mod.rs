@@ -49,6 +49,7 @@ mod restore;
 mod rollouts;
 pub(crate) mod secrets;
 mod server;
+mod shares;
 mod stats;
 mod tokens;
 pub(crate) mod vms;

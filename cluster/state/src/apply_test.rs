@@ -351,8 +351,7 @@ fn volume_commands() -> impl Strategy<Value = VolumeCommand> {
                     snapshot: snapshot && original.is_some(),
                     import: snapshot && original.is_none(),
                     kept: false,
-                    replace: false,
-                }))
+                    replace: false, shared: false }))
             }
         ),
         1 => (number(), 900u64..1200).prop_map(|(n, size_mib)| {

@@ -229,7 +229,9 @@ fn volumes_have_one_writer(state: &State) -> bool {
             *writers += usize::from(!mount.read_only);
         }
     }
-    users.values().all(|(all, writers)| *writers == 0 || *all == 1)
+    users
+        .iter()
+        .all(|((project, name), (all, writers))| *writers == 0 || *all == 1 || state.is_shared(project, name))
 }
 
 fn numbers_are_bounded(state: &State) -> bool {

@@ -102,6 +102,9 @@ pub const STACK_LEVEL: u32 = blixard_api::attachments::STACK_LEVEL;
 /// First feature level at which a VM has its own time to shut down.
 pub const STOP_GRACE_LEVEL: u32 = 18;
 
+/// First feature level with shares and shared volumes.
+pub const SHARE_LEVEL: u32 = blixard_api::share::SHARE_LEVEL;
+
 /// First feature level at which nodes encrypt environment values and cloud-init data in their files.
 pub const ENCRYPTION_LEVEL: u32 = 18;
 
@@ -121,6 +124,7 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("attachments.domainname", NICS_LEVEL),
     ("attachments.dns_search", NICS_LEVEL),
     ("attachments.dns_options", NICS_LEVEL),
+    ("attachments.shares", SHARE_LEVEL),
     ("attachments.tmpfs", STACK_LEVEL),
     ("attachments.copies", STACK_LEVEL),
     ("attachments.anonymous", STACK_LEVEL),

@@ -32,6 +32,7 @@ pub mod restore;
 pub mod scheduler;
 pub mod scheduling;
 pub mod secret;
+mod share;
 mod table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -64,6 +65,7 @@ pub use outcome::{Answer, KeptResponse, Outcome, Refusal};
 pub use plan::PLAN_BYTES_MAX;
 pub use project::ProjectRecord;
 pub use scheduler::NodeId;
+pub use share::ShareRefusal;
 pub use table::RecordError;
 pub use version::{Expected, Resource};
 pub use vm::update::{UpdateRefusal, VmUpdate};

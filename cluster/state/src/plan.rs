@@ -176,6 +176,10 @@ impl Understood {
             plan.copy_by.clear();
             plan.vms.iter_mut().for_each(|vm| vm.growing.clear());
             plan.disk_images.clear();
+            // It would make a disk of a shared volume. It waits for content instead.
+            for volume in &mut plan.volumes {
+                volume.import |= std::mem::take(&mut volume.shared);
+            }
         }
         if !self.removed_projects {
             plan.removed_projects.clear();
@@ -203,6 +207,11 @@ impl Understood {
             }
             // Without its mounts a VM would write its data elsewhere. It waits for a newer agent.
             if !self.keep && !std::mem::take(&mut vm.stack).is_empty() && vm.run == Run::Running {
+                vm.run = Run::Stopped { grace_ms: grace_default() };
+            }
+            if !self.keep && vm.needs_virtiofsd() {
+                vm.shares.clear();
+                vm.mounts.retain(|mount| !mount.shared);
                 vm.run = Run::Stopped { grace_ms: grace_default() };
             }
             if !self.saved_volumes && vm.fork.is_some() && !vm.mounts.is_empty() {
@@ -308,6 +317,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
             .fork
             .filter(|fork| vm.epoch == fork.epoch && fork.begun.is_none_or(|start| vm.start <= start))
             .filter(|fork| fork.with_volumes || vm.attachments.mounts.is_empty())
+            .filter(|_| !state.needs_virtiofsd(&vm.project, config.attachments))
             .map(|fork| ForkPlan { of: fork.of, start: Start(fork.start), snapshot: fork.snapshot }),
         has_volume: vm.has_volume,
         growing: state.growing(vm),
@@ -317,6 +327,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         ipv4_names_only: state.has_ipv4_names_only(vm),
         stack: Stack { volumes: stack::parts(&vm.attachments), ..stack::planned(config.attachments) },
         mounts: vm.attachments.disks().iter().filter_map(|mount| mount_plan(state, vm, mount)).collect(),
+        shares: crate::share::planned(config.attachments),
         limits: LimitsPlan {
             disk_bps: config.attachments.limits.disk_bps,
             disk_iops: config.attachments.limits.disk_iops,
@@ -335,6 +346,7 @@ fn volume_plan(volume: &VolumeRecord) -> NamedVolumePlan {
         copy_of: original.filter(|of| of.saved.is_none()).map(|of| of.id),
         import: volume.import && !volume.exists,
         exists: volume.exists,
+        shared: volume.shared,
         saved: original.and_then(|of| of.saved),
     }
 }
@@ -347,6 +359,7 @@ fn mount_plan(state: &State, vm: &VmRecord, mount: &Mount) -> Option<MountPlan> 
         path: mount.path.clone(),
         read_only: mount.read_only,
         private: volume.snapshot,
+        shared: volume.shared,
     })
 }
 

@@ -125,10 +125,10 @@ pub fn request(vm: &VmRecord) -> Request<'_> {
         placement: &vm.spec.placement,
         image: Some(vm.pins.image.digest),
         // All volumes of a VM are on its node.
-        data: if vm.attachments.mounts.is_empty() {
-            Data::Anywhere
-        } else {
+        data: if vm.attachments.has_local_data() {
             Data::Only(std::slice::from_ref(&vm.node))
+        } else {
+            Data::Anywhere
         },
         avoid: &vm.upkeep.avoid,
     }
@@ -146,7 +146,11 @@ pub fn new_request<'a>(
         size: size(spec).plus(Size { disk_mib: volumes.disk_mib, ..Size::default() }),
         placement: &spec.placement,
         image,
-        data: volumes.node.as_ref().map_or(Data::Anywhere, |node| Data::Only(std::slice::from_ref(node))),
+        data: match &volumes.node {
+            Some(node) => Data::Only(std::slice::from_ref(node)),
+            None if volumes.serving.is_empty() => Data::Anywhere,
+            None => Data::Only(&volumes.serving),
+        },
         avoid: &[],
     }
 }

@@ -169,6 +169,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
             image: None,
             stays: false,
             vm_removed: false,
+            shared: false,
         });
     }
     node.until("they are listed", || node.get("/v1/volumes").json()["items"][2].is_object());

@@ -189,6 +189,7 @@ fn a_kept_disk_expires_after_its_vm_has_moved_and_not_if_the_state_is_older() {
             image: None,
             vm_removed: false,
             stays: true,
+            shared: false,
         });
     }
     let staying = || {

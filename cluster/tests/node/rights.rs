@@ -63,7 +63,7 @@ pub const TABLE: &[(&str, &[&str])] = &[
     (ANYONE, &["GET P/applications/none:rollout"]),
     ("uoaUOA", &["POST P/applications/none:rollout", "POST P/applications/none:acknowledge"]),
     ("uoaUOA", &["PUT P/applications/none", "DELETE P/applications/none"]),
-    (ANYONE, &["GET P/secrets", "GET P/secrets/none"]),
+    (ANYONE, &["GET P/secrets", "GET P/secrets/none", "GET P/shares"]),
     ("uoaUOA", &["PUT P/secrets/none", "DELETE P/secrets/none"]),
     ("oaA", &["GET P/policies", "GET P/policies/roles", "PUT P/policies/none", "DELETE P/policies/none"]),
     ("oaA", &["POST P/policies:test", "GET P/audit"]),

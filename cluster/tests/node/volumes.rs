@@ -74,6 +74,7 @@ pub fn kept_disk(number: u128, vm: u128) -> KeptVolume {
         image: None,
         vm_removed: false,
         stays: false,
+        shared: false,
     }
 }
 
@@ -139,6 +140,7 @@ fn a_kept_disk_can_become_the_named_volume_that_it_was() {
             image: None,
             vm_removed: false,
             stays: false,
+            shared: false,
         });
     }
     let listed = || node.get("/v1/volumes").json()["items"].as_array().map_or(0, Vec::len);
@@ -173,6 +175,7 @@ fn kept_in_shop(number: u128, name: &str) -> KeptVolume {
         image: None,
         vm_removed: false,
         stays: false,
+        shared: false,
     }
 }
 
@@ -235,6 +238,7 @@ fn no_new_volume_vm_or_fork_gets_a_kept_disk_without_a_project_by_its_id() {
             image: None,
             vm_removed: false,
             stays: false,
+            shared: false,
         });
     }
     node.until("they are listed", || node.get("/v1/volumes").json()["items"][2].is_object());

@@ -77,6 +77,7 @@ impl World {
             has_ipv4_names: self.knows_new_fields,
             volumes: self.plan.volumes.iter().map(|planned| self.volume_report(planned)).collect(),
             kept: self.kept.clone(),
+            sharing: Default::default(),
         }
     }
 
@@ -107,6 +108,7 @@ impl World {
                 image: None,
                 vm_removed: true,
                 stays: keep.stays,
+                shared: false,
             });
         }
     }

@@ -14,6 +14,7 @@
 //! * [`streams`]: where the streams of a workload lead; [`output`]: the file that records its output
 //! * [`process`]: limits and privileges of a workload; [`signal`]: names of signals
 //! * [`rate`]: rate limits of devices; [`shortage`]: full disks and lack of memory
+//! * [`share`]: folders that a host offers
 //! * [`stats`]: counters of a VMM, and the events of its flight recorder
 #![forbid(unsafe_code)]
 
@@ -33,6 +34,7 @@ pub mod output;
 pub mod process;
 pub mod process_1;
 pub mod rate;
+pub mod share;
 pub mod shortage;
 pub mod signal;
 pub mod snapshot;

@@ -29,6 +29,7 @@ impl Host {
             has_ipv4_names: true,
             volumes: table.volumes.reports(),
             kept: Vec::new(),
+            sharing: Default::default(),
         }
     }
 

@@ -59,6 +59,7 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         mounts: vec![],
         limits: Default::default(),
         growing: vec![],
+        shares: vec![],
     }
 }
 
@@ -112,8 +113,13 @@ fn partial_updates_and_changes_of_a_running_start_are_found() {
 
 #[test]
 fn a_network_or_a_volume_that_is_not_in_the_plan_is_found() {
-    let mount =
-        MountPlan { volume: VmId::from_u128(9), path: "/data".into(), read_only: false, private: false };
+    let mount = MountPlan {
+        volume: VmId::from_u128(9),
+        path: "/data".into(),
+        read_only: false,
+        private: false,
+        shared: false,
+    };
     let mounts = VmPlan { mounts: vec![mount], start: Start(2), ..vm(1, 256, port(1, 1)) };
     assert!(found(vec![mounts], false).contains("volumes false"));
     let mut strange = vm(1, 256, port(1, 1));

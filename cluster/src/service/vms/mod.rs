@@ -34,7 +34,7 @@ use super::authz::Grant;
 use super::compat::Client;
 use super::input::Parsed;
 use super::options::{Condition, Labelled, Listing, NewVm, ReadVm, RemoveVm};
-use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, secrets};
+use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions, items, secrets, shares};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::state::level::CONTROL_LEVEL;
@@ -86,6 +86,7 @@ impl Operation for endpoint::CreateVm {
             }
             checked => checked?,
         };
+        shares::permit(caller, &wanted.attachments, None)?;
         privileges::confine(caller, api.feature_level(), &mut wanted.spec, None)?;
         let client = cx.conditions.client;
         own_disk::default_node_loss(
@@ -449,6 +450,7 @@ impl Api {
         let known: Vec<String> = details.iter().map(|d| d.field.clone()).collect();
         validate::names(project, wanted.name.as_deref(), &mut details);
         validate::mounts(&wanted.attachments, self.feature_level(), &mut details);
+        shares::check(&wanted.attachments, &mut details);
         validate::limits(wanted.attachments.limits, &mut details);
         let state = self.consensus.replica().state();
         // A digest stays as it is: the name may refer to another version later.

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use super::{placement, privileges, vm_network};
 use crate::service::authz::Grant;
 use crate::service::compat::Client;
-use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, vms};
+use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, shares, vms};
 use crate::state::{
     Command, JobCommand, KeptRecord, Observed, Proposal, Refusal, State as ClusterState, VmRecord,
     VolumeCommand,
@@ -106,6 +106,7 @@ impl Trial<'_> {
         vm_network::refuse_administration(self.caller, &self.state, &new.attachments.ports, &[])?;
         let before = self.state.job_named(self.project, name).map(|job| &job.spec);
         privileges::confine(self.caller, self.state.feature_level(), &mut new.spec, before)?;
+        shares::permit(self.caller, &new.attachments, None)?;
         self.apply(Command::Job(JobCommand::Put(Box::new(new))))
     }
 
@@ -117,6 +118,7 @@ impl Trial<'_> {
         let mut wanted = self.api.check(self.project, input::parse(text.as_bytes())?)?;
         vm_network::refuse_administration(self.caller, &self.state, &wanted.attachments.ports, &[])?;
         privileges::confine(self.caller, self.state.feature_level(), &mut wanted.spec, None)?;
+        shares::permit(self.caller, &wanted.attachments, None)?;
         let (node, waits) = placement::place_in(&self.state, self.project, &wanted)?;
         Ok(Command::CreateVm {
             id,
@@ -135,6 +137,7 @@ impl Trial<'_> {
         self.count(&json!(update).to_string())?;
         update.restart_grace_ms = Some(0);
         privileges::confine(self.caller, self.state.feature_level(), &mut update.spec, Some(&vm.spec))?;
+        shares::permit(self.caller, &update.attachments, Some(&*vm.attachments))?;
         let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
         vm_network::refuse_administration(self.caller, &self.state, ports, before)?;
         Ok(Command::UpdateVm { id: vm.id, update: Box::new(update), if_generation: None })

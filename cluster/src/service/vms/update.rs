@@ -16,7 +16,7 @@ use crate::hooks::settings::Event;
 use crate::service::compat::Client;
 use crate::service::error::detail;
 use crate::service::options::PatchVm;
-use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input};
+use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, shares};
 use crate::state::{Answer, Command, Refusal, UpdateRefusal, VmRecord, VmUpdate};
 
 /// How often a patch is applied again to a VM that others change at the same time.
@@ -64,6 +64,7 @@ impl Operation for endpoint::UpdateVm {
                 }
                 Err(failure) => return Err(failure),
             };
+            shares::permit(caller, &update.attachments, Some(&*vm.attachments))?;
             privileges::confine(caller, api.feature_level(), &mut update.spec, Some(&vm.spec))?;
             let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
             vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, before)?;

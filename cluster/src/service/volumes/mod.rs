@@ -213,6 +213,7 @@ pub(super) fn view(state: &ClusterState, volume: &VolumeRecord) -> NamedVolume {
         exists: volume.exists,
         problem: volume.problem.clone(),
         snapshot: volume.snapshot,
+        shared: volume.shared,
         copy_of: volume.copy_of.as_ref().map(|of| {
             // The VM may have another name by now.
             let now = state.vm(of.id).map(|vm| vm.name.clone());
@@ -279,6 +280,7 @@ impl Api {
             copy_of: original.map(|(id, _)| id),
             snapshot: wanted.snapshot,
             import: wanted.import,
+            shared: wanted.shared,
             kept: false,
             replace: wanted.replace,
         })

@@ -38,7 +38,7 @@ impl From<VolumeRefusal> for Failure {
             VolumeRefusal::Generation { .. } => Self::generation(text)
                 .suggest("read the volume again, then decide whether to repeat the request"),
             VolumeRefusal::InUse { vm, .. } => {
-                Self::conflict(text).suggest(format!("blixard stop {vm}, or use the volume as :ro in all VMs"))
+                Self::conflict(text).suggest(format!("blixard stop {vm}, or use the volume as :ro in all VMs; several VMs can write to one from: blixard volume create --shared NAME"))
             }
             VolumeRefusal::Mounted { vm, .. } => Self::conflict(text)
                 .suggest(format!("remove the VM first: blixard rm {vm}; its volumes stay")),
@@ -85,6 +85,7 @@ impl From<VolumeRefusal> for Failure {
                     format!("delete kept disks that you no longer need (blixard volume ls --kept -p {project}, blixard volume rm -p {project} ID), or {raise}")
                 })
             }
+            VolumeRefusal::Sharing(refusal) => refusal.into(),
             VolumeRefusal::OnNode { project, volume, .. } => Self::conflict(text).suggest(format!(
                 "export what is still needed, then delete it: blixard volume rm -p {project} {volume}"
             )),

@@ -11,15 +11,10 @@ use crate::{Refusal, State, VmRecord};
 
 impl State {
     /// The first setting that needs [`KernelRecord::stacks_mounts`](crate::KernelRecord::stacks_mounts).
-    fn newer_feature(
-        &self,
-        _project: &str,
-        spec: &VmSpec,
-        attachments: &Attachments,
-    ) -> Option<&'static str> {
+    fn newer_feature(&self, project: &str, spec: &VmSpec, attachments: &Attachments) -> Option<&'static str> {
         let features = [
             (attachments.read_only_root, "a read-only root"),
-            (!attachments.shares.is_empty(), "folders of the host"),
+            (self.needs_virtiofsd(project, attachments), "shares or shared volumes"),
             (!stack::planned(attachments).is_empty(), "these mounts"),
         ];
         let used = features.into_iter().filter(|(is_used, _)| *is_used).map(|(_, what)| what);

@@ -77,6 +77,7 @@ impl State {
     }
 
     fn put_new_job(&mut self, new: &NewJob, now_ms: u64) -> Outcome {
+        self.nodes_to_serve(&new.project, &new.attachments, None)?;
         self.check_secrets_of_job(new)?;
         self.check_init_of_job(&new.project, &new.spec, &new.attachments)?;
         if let Some(known) = self.job_named(&new.project, &new.name).cloned() {

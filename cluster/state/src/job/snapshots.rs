@@ -75,6 +75,7 @@ impl State {
                 import: false,
                 kept: false,
                 replace: false,
+                shared: false,
             };
             snapshots.push(self.record_for(&new, now_ms)?.0);
             let moved = direct.mounts.extract_if(.., |other| other.volume == mount.volume);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use blixard_api::vm::Desired;
 
-use crate::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL};
+use crate::level::{AGENT_LEVEL, ATTACHMENT_LEVEL, CONTENT_LEVEL, SHARE_LEVEL};
 use crate::member::{NODES_MAX, TOKENS_MAX};
 use crate::needs::{User, in_use};
 use crate::{
@@ -191,6 +191,10 @@ impl State {
             cluster.feature_level = level;
             if before < AGENT_LEVEL && level >= AGENT_LEVEL {
                 self.begin_to_track_agents();
+            }
+            // Agents answer a new plan with a report, from which the nodes record what their hosts share.
+            if before < SHARE_LEVEL && level >= SHARE_LEVEL {
+                self.touch_all_plans();
             }
             if before < CONTENT_LEVEL {
                 self.change_keepers();

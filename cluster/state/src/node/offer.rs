@@ -2,9 +2,10 @@
 
 use blixard_agent_api::Digest;
 use blixard_api::placement::{Arch, NodePolicy};
+use blixard_vmm_api::share::Sharing;
 use serde::{Deserialize, Serialize};
 
-use crate::level::{AGENT_LEVEL, FIRST_LEVEL, REBOOT_LEVEL, STOP_GRACE_LEVEL};
+use crate::level::{AGENT_LEVEL, FIRST_LEVEL, REBOOT_LEVEL, SHARE_LEVEL, STOP_GRACE_LEVEL};
 use crate::table::is_zero;
 use crate::{NodeId, Resource};
 
@@ -19,6 +20,9 @@ pub struct NodeOffer {
     /// Images of the cluster that it does not have yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lacks: Vec<Digest>,
+    /// What its host can share. Recorded from feature level 18 on.
+    #[serde(skip_serializing_if = "Sharing::is_empty")]
+    pub sharing: Sharing,
     /// Set while its VMs are being moved away: the time that each has for a clean shutdown, in milliseconds.
     pub drain_grace_ms: Option<u64>,
     /// That time applies only to VMs without `stop_grace_ms`.
@@ -144,6 +148,8 @@ pub enum NodeChange {
     Lacks(Vec<Digest>),
     /// The node reports what is wrong with its agent, or that nothing is.
     Agent(Option<AgentTrouble>),
+    /// The node reports what its host can share.
+    Sharing(Sharing),
 }
 
 impl NodeChange {
@@ -151,6 +157,7 @@ impl NodeChange {
     pub(crate) fn level(&self) -> u32 {
         match self {
             Self::Agent(_) => AGENT_LEVEL,
+            Self::Sharing(_) => SHARE_LEVEL,
             Self::Reboot { .. } => REBOOT_LEVEL,
             Self::DrainWithDefault { .. } => STOP_GRACE_LEVEL,
             _ => FIRST_LEVEL,

@@ -162,6 +162,7 @@ fn adopt_settings(vm: &mut VmRecord, plan: &VmPlan, derived: &VmPlan) {
     }
     let attachments = Arc::make_mut(&mut vm.attachments);
     stack::adopt(attachments, &plan.stack);
+    crate::share::adopt(attachments, &plan.shares);
     if derived.hostname != plan.hostname {
         attachments.hostname = Some(plan.hostname.clone()).filter(|name| !name.is_empty());
     }

@@ -179,7 +179,7 @@ impl State {
         ids.extend(vm.nics().filter_map(|nic| self.hosts.get(&nic.network)?.get(&nic.host)));
         ids.extend(vm.attachments.ports.iter().flat_map(|port| self.ports.owners(port)));
         let users = vm.attachments.mounts.iter().flat_map(|mount| self.users_of(&vm.project, &mount.volume));
-        ids.extend(users.filter(|user| share_a_volume(vm, user)).map(|user| user.id));
+        ids.extend(users.filter(|user| share_a_volume(self, vm, user)).map(|user| user.id));
         let has_moved = self.vm(vm.id).is_some_and(|known| known.epoch != vm.epoch);
         if has_moved && !vm.spec.placement.anti_affinity.is_empty() {
             ids.extend(self.vms_on(vm.node).filter(|other| share_a_group(vm, other)).map(|other| other.id));
@@ -211,7 +211,7 @@ impl State {
         if self.yield_addresses(vm, to) {
             self.hold_back(vm, "another VM has its address; it has a new one now".into());
         }
-        if share_a_volume(vm, to) {
+        if share_a_volume(self, vm, to) {
             *vm = halted(vm.clone());
             self.note(Subject::Vm(id), Note::Stopped(format!("{} uses its volume", to.name)));
         }
@@ -292,14 +292,15 @@ pub(super) fn halted(mut vm: VmRecord) -> VmRecord {
     vm
 }
 
-/// Whether one of them writes to a volume that both use.
-fn share_a_volume(one: &VmRecord, other: &VmRecord) -> bool {
+/// Whether one of them writes to a volume that both use as a disk.
+fn share_a_volume(state: &State, one: &VmRecord, other: &VmRecord) -> bool {
     let clashes = |ours: &Mount| {
         let mut theirs = other.attachments.mounts.iter();
         theirs.any(|theirs| theirs.volume == ours.volume && (theirs.writes() || ours.writes()))
     };
     let both_hold = one.project == other.project && one.holds_volumes() && other.holds_volumes();
-    both_hold && one.attachments.mounts.iter().any(clashes)
+    both_hold
+        && one.attachments.mounts.iter().filter(|it| !state.is_shared(&one.project, &it.volume)).any(clashes)
 }
 
 /// Whether they are on one node, although a group forbids that.

@@ -66,6 +66,7 @@ impl State {
             root_image: None,
             snapshot: is_snapshot(plan),
             import: plan.import,
+            shared: plan.shared,
             removed_since: 0,
             grows: false,
         }

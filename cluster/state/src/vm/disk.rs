@@ -24,6 +24,9 @@ pub enum Tie {
     /// Named volumes never move.
     #[error("its volumes are on this node")]
     Volumes,
+    /// A share with the same name on another node may have other files.
+    #[error("it uses a folder of this host")]
+    Shares,
     /// On another node it would do its work again.
     #[error("it runs a job, which may finish")]
     Job,
@@ -64,6 +67,7 @@ impl State {
             Cause::Drain if self.is_attempt(vm.id) && vm.has_node() => Err(Tie::Job),
             Cause::NodeLost if self.runs_once(vm) => Err(Tie::Job),
             _ if !vm.attachments.mounts.is_empty() => Err(Tie::Volumes),
+            _ if !vm.attachments.shares.is_empty() => Err(Tie::Shares),
             _ if vm.never_forked() => Err(Tie::Snapshot),
             _ if vm.is_rescue() => Err(Tie::Rescue),
             Cause::Trouble if self.has_disk(vm) => Err(Tie::Disk),

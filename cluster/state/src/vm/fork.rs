@@ -20,7 +20,7 @@ use blixard_api::vm::{Desired, Phase, VmSpec};
 
 use crate::secret::SecretRefusal;
 use crate::vm::apply::{Content, repeated};
-use crate::{Fork, KeptRecord, Outcome, Refusal, State, UpdateRefusal, VmRecord};
+use crate::{Fork, KeptRecord, Outcome, Refusal, ShareRefusal, State, UpdateRefusal, VmRecord};
 
 /// A request to fork a VM.
 pub(crate) struct Forked {
@@ -54,6 +54,9 @@ impl State {
                 same.ok_or_else(|| Refusal::Changed(format!("the fork {with}")))?.snapshot
             }
         };
+        if self.needs_virtiofsd(project, of.config().attachments) {
+            return Err(ShareRefusal::Memory(of.name.clone()).into());
+        }
         self.check_no_saved_volumes(of)?;
         let saved_volumes = self.volumes_to_save(of, suspended)?;
         if !of.config().attachments.secrets.is_empty() {
@@ -127,6 +130,9 @@ impl State {
         if before.node != from.node || before.unlisted_since > 0 {
             let node = self.node_name(from.node);
             return Err(UpdateRefusal::SnapshotElsewhere { name, snapshot, node }.into());
+        }
+        if self.needs_virtiofsd(&before.project, &before.attachments) {
+            return Err(ShareRefusal::Memory(name).into());
         }
         let with_volumes = !from.saved_volumes.is_empty();
         for (has_changed, what) in [

@@ -65,7 +65,7 @@ impl State {
     fn may_try_another_node(&self, vm: &VmRecord, start: u64) -> bool {
         // Each placement causes one start, so there was no other one.
         let never_ran = vm.start <= vm.epoch;
-        let has_volumes = !vm.attachments.mounts.is_empty();
+        let has_volumes = vm.attachments.has_local_data();
         let waits = vm.spec.placement.on_node_loss == OnNodeLoss::Wait && (!never_ran || has_volumes);
         let current = vm.start == start && vm.desired == Desired::Running && vm.halted_since() == 0;
         current

@@ -186,6 +186,9 @@ impl State {
         } else if before.has_volume && vm.pins.image != before.pins.image {
             vm.ran_with = self.image_below(&before).map(|image| Box::new((before.start, image)));
         }
+        if vm.attachments.shares != before.attachments.shares {
+            self.nodes_to_serve(&vm.project, &vm.attachments, Some(vm.node))?;
+        }
         self.check_secrets(Some(&before), &vm)?;
         self.check_init(Some(&before), &vm)?;
         let image = self.image_in(&before.project, &vm.pins.image.digest.to_string()).cloned();

@@ -14,8 +14,8 @@ use crate::scheduler::{Explanation, Reason, Size};
 use crate::volume::kept::KeptRecord;
 use crate::volume::{NODE_VOLUMES_MAX, Original, VOLUME_PLAN_BYTES, VOLUMES_MAX};
 use crate::{
-    Answer, JobRefusal, NewVolume, NodeId, Outcome, PLAN_BYTES_MAX, Refusal, State, VmRecord, VolumeCommand,
-    VolumeRecord, VolumeRefusal, scheduling,
+    Answer, JobRefusal, NewVolume, NodeId, Outcome, PLAN_BYTES_MAX, Refusal, ShareRefusal, State, VmRecord,
+    VolumeCommand, VolumeRecord, VolumeRefusal, scheduling,
 };
 
 /// What a copy is made from.
@@ -139,6 +139,7 @@ impl State {
             }
         }
         let node = found.as_ref().map(|of| of.node).or(new.node);
+        let shared = self.will_be_shared(new)?;
         let more = size_mib.saturating_sub(old.as_ref().map_or(0, |old| old.size_mib));
         self.check_without_kept(&new.project, disk_usage(more))?;
         if old.is_some() {
@@ -169,10 +170,31 @@ impl State {
             root_image: self.adopted(new).and_then(|kept| kept.image).map(Into::into),
             snapshot: new.snapshot,
             import: new.import,
+            shared,
             grows,
             removed_since: 0,
         };
         Ok((volume, old))
+    }
+
+    /// Whether a new volume is shared. A copy is of the same kind as its original.
+    fn will_be_shared(&self, new: &NewVolume) -> Result<bool, ShareRefusal> {
+        let shared = match new.copy_of {
+            Some(of) => self.volume(VolumeId::from_untyped(of)).is_some_and(|of| of.shared),
+            None => new.shared && !new.import,
+        };
+        if new.shared && !shared {
+            return Err(ShareRefusal::Foreign(new.name.clone()));
+        }
+        if shared
+            && self.users_of(&new.project, &new.name).any(|vm| vm.root_volume() == Some(new.name.as_str()))
+        {
+            return Err(ShareRefusal::Root(new.name.clone()));
+        }
+        if new.shared && !new.kept {
+            self.nodes_with(&new.project, &[], new.node)?;
+        }
+        Ok(shared)
     }
 
     /// Checks whether another volume can take the place of this one.

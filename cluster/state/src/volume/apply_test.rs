@@ -40,6 +40,7 @@ fn new(number: u128, name: &str) -> NewVolume {
         import: false,
         kept: false,
         replace: false,
+        shared: false,
     }
 }
 

@@ -22,6 +22,7 @@ fn disk(number: u128) -> KeptVolume {
         vm_removed: false,
         stays: false,
         image: None,
+        shared: false,
     }
 }
 

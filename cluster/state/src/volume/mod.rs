@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
 use crate::content::disk_image::DiskImage;
-use crate::level::{ATTACHMENT_LEVEL, COPY_TIME_LEVEL, KEEP_DISK_LEVEL};
+use crate::level::{ATTACHMENT_LEVEL, COPY_TIME_LEVEL, KEEP_DISK_LEVEL, SHARE_LEVEL};
 use crate::table::{Record, is_zero};
-use crate::{NodeId, Refusal, State, VmRecord, list_version};
+use crate::{NodeId, Refusal, ShareRefusal, State, VmRecord, list_version};
 
 /// Maximum number of volumes in the cluster.
 pub const VOLUMES_MAX: usize = 200_000;
@@ -67,6 +67,9 @@ pub struct VolumeRecord {
     /// Its content comes from a user.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub import: bool,
+    /// Several VMs of its node can write to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
     /// Generation of the first plan of its node in which it is removed; 0 unless a user has deleted it. Its
     /// name is free from then on.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -153,6 +156,9 @@ pub struct NewVolume {
     /// Its content comes from a user.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub import: bool,
+    /// Several VMs of its node can write to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
     /// Its node has kept it under this id, so it exists already.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub kept: bool,
@@ -243,6 +249,7 @@ impl VolumeCommand {
 
     pub(crate) fn level(&self) -> u32 {
         match self {
+            Self::Create(new) if new.shared => SHARE_LEVEL,
             Self::Copied { .. } => COPY_TIME_LEVEL,
             Self::ReportKept { .. } => KEEP_DISK_LEVEL,
             _ => ATTACHMENT_LEVEL,
@@ -396,6 +403,9 @@ pub enum VolumeRefusal {
         /// How much of that is kept already, in MiB.
         kept: u64,
     },
+    /// Something cannot be shared.
+    #[error("{0}")]
+    Sharing(ShareRefusal),
     /// A node that is to be removed has volumes.
     #[error("the node has the volume {volume:?} of project {project:?}, and {more} more")]
     OnNode {

@@ -18,6 +18,8 @@ use crate::{NodeId, Refusal, State, VmRecord, VolumeRecord, VolumeRefusal};
 pub struct MountNeeds {
     /// The node of the volumes that have one.
     pub node: Option<NodeId>,
+    /// The nodes that can serve its shares and shared volumes; empty if it has none.
+    pub serving: Vec<NodeId>,
     /// Room in MiB for the volumes that do not have a node yet.
     pub disk_mib: u64,
     /// Volumes that do not have a node yet.
@@ -90,12 +92,13 @@ impl State {
             }
         }
         needs.node = first.map(|(_, node)| node);
+        needs.serving = self.nodes_to_serve(project, attachments, needs.node)?;
         Ok(needs)
     }
 
-    /// Checks whether a VM may start with these volumes: one VM writes to a volume, or several read it.
+    /// Checks whether a VM may start with these volumes: one VM writes to a disk, or several read it.
     pub(crate) fn check_free(&self, vm: VmId, project: &str, mounts: &[Mount]) -> Result<(), Refusal> {
-        for mount in mounts {
+        for mount in mounts.iter().filter(|mount| !self.is_shared(project, &mount.volume)) {
             let writes = |user: &VmRecord| {
                 user.attachments.mounts.iter().any(|theirs| theirs.volume == mount.volume && theirs.writes())
             };
@@ -139,6 +142,7 @@ impl State {
             let why = Explanation::words(Reason::Data, &vm.spec.placement);
             return Err(Refusal::NoRoom { node: self.node_name(node), why });
         }
+        self.nodes_to_serve(&vm.project, &vm.attachments, Some(node))?;
         self.check_usage(&vm.project, more.plus(disk_usage(needs.missing_mib())))?;
         self.check_count(node, needs.missing.len().saturating_add(needs.unplaced.len()))?;
         Ok(needs)
@@ -178,6 +182,7 @@ impl State {
                 import: false,
                 grows: !is_sized && self.feature_level() >= SIZES_LEVEL,
                 removed_since: 0,
+                shared: false,
             });
         }
     }

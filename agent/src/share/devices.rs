@@ -1,0 +1,64 @@
+//! The virtio-fs devices of a VM: one for each shared volume, and one for all its parts of each share. Pure.
+
+use std::collections::BTreeMap;
+
+use blixard_agent_api::plan::SharePlan;
+use blixard_agent_api::{MountPlan, VmPlan};
+use blixard_vmm_api::guest::stack::SharePart;
+
+use crate::cgroup::Limits;
+use crate::disks;
+
+/// What a device shows.
+#[derive(Debug)]
+pub enum Source<'a> {
+    Volume(&'a MountPlan),
+    /// The name of a share, and its parts. The guest finds each under its index.
+    Share(&'a str, Vec<&'a SharePlan>),
+}
+
+/// The devices with their tags, which also name the VMM's descriptors.
+pub fn planned(plan: &VmPlan) -> Vec<(String, Source<'_>)> {
+    let mut shares: BTreeMap<&str, Vec<&SharePlan>> = BTreeMap::new();
+    for part in &plan.shares {
+        shares.entry(&part.share).or_default().push(part);
+    }
+    let shares = shares.into_iter().enumerate();
+    let volumes = disks::mounts(plan).filter(|mount| mount.shared);
+    volumes
+        .map(|mount| (disks::serial(mount.volume), Source::Volume(mount)))
+        .chain(shares.map(|(number, (name, parts))| (format!("share-{number}"), Source::Share(name, parts))))
+        .collect()
+}
+
+/// What the guest mounts of the shares among these devices.
+pub fn guest_parts(devices: &[(String, Source<'_>)]) -> Vec<SharePart> {
+    let mut found = Vec::new();
+    for (tag, source) in devices {
+        let Source::Share(_, parts) = source else { continue };
+        found.extend(parts.iter().enumerate().map(|(index, part)| SharePart {
+            tag: tag.clone(),
+            subpath: Some(index.to_string()),
+            path: part.path.clone(),
+            read_only: part.read_only,
+        }));
+    }
+    found
+}
+
+impl Limits {
+    /// The limits of a VM with its daemons.
+    ///
+    /// Each daemon has one busy thread and a few idle ones, and fills the page cache. Together they hold a
+    /// descriptor for each inode in the guest's cache. The host cannot reclaim the memory of those.
+    pub fn of_plan(plan: &VmPlan) -> Self {
+        let own = Self::of(plan.vcpus, plan.memory_mib);
+        let daemons = u8::try_from(planned(plan).len()).unwrap_or(u8::MAX);
+        let inodes_mib = if daemons == 0 { 0 } else { u64::from(plan.memory_mib) * 2 };
+        Self {
+            cpu_quota_us: Self::of(plan.vcpus.saturating_add(daemons), 0).cpu_quota_us,
+            pids: own.pids + 8 * u32::from(daemons),
+            ..own.with_room((64 * u64::from(daemons) + inodes_mib) << 20)
+        }
+    }
+}

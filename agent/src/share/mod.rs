@@ -1,0 +1,19 @@
+//! Serves shares and shared volumes to guests, with one virtiofsd for each VM and file system.
+//!
+//! The agent prepares a mount that is attached nowhere, and only the daemon's namespace gets it. So the
+//! kernel removes mounts and loop devices with the last daemon, and nothing has to be recorded.
+//!
+//! * `declared`: the shares of this host; `devices`: which file systems a VM has
+//! * `daemon`: starts a daemon; [`helper`]: what the new process does before it becomes one
+//! * `ids`: the users of guests on the host; `no_setuid`: keeps set-uid programs out of shares
+//! * `tree`, `loop_device`, `ext4`: system calls for mounts, loop devices and mounted volumes
+
+pub(crate) mod daemon;
+pub(crate) mod declared;
+pub(crate) mod devices;
+pub(crate) mod ext4;
+pub mod helper;
+mod ids;
+mod loop_device;
+mod no_setuid;
+pub(crate) mod tree;
