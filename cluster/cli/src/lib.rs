@@ -27,7 +27,7 @@ use args::hints;
 pub use args::{definition, parse};
 use commands::application::{apply, compose, scale};
 use commands::image::{self, pull};
-use commands::storage::{snapshot, volume};
+use commands::storage::{share, snapshot, volume};
 use commands::{
     audit, cluster, config, console, cp, dev, doctor, events, exec, fork, job, join, kernel, kill, lifecycle,
     logs, network, node, policy, port, ps, quota, run, secret, stats, token, top, update, version,
@@ -129,6 +129,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Join(options) => join::join(&context, options).await,
         Command::Node(command) => node::node(&context, command).await,
         Command::Quota(command) => quota::quota(&context, command).await,
+        Command::Share(options) => share::share(&context, options).await,
         Command::Volume(command) => volume::volume(&context, command).await,
         Command::Network(command) => network::network(&context, command).await,
         Command::Job(command) => job::job(&context, command).await,

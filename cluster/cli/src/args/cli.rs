@@ -35,6 +35,7 @@ use crate::commands::run::create::CreateOptions;
 use crate::commands::run::options::RunOptions;
 use crate::commands::secret::SecretCommand;
 use crate::commands::stats::StatsOptions;
+use crate::commands::storage::share::ShareOptions;
 use crate::commands::storage::snapshot::{RestoreOptions, SnapshotOptions};
 use crate::commands::storage::volume::VolumeCommand;
 use crate::commands::token::TokenCommand;
@@ -151,6 +152,8 @@ pub enum Command {
     /// Volumes, which outlive their VMs: create, list, grow, copy, export, import, delete
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Folders of a host that VMs can mount: offer, list, withdraw
+    Share(ShareOptions),
     /// Take a snapshot of a VM, or list and delete snapshots
     Snapshot(SnapshotOptions),
     /// Restore a VM from a snapshot

@@ -254,7 +254,10 @@ fn cleared(settings: &[ListSetting], present: &Attachments) -> Attachments {
                 old.ports.clone_from(&present.ports);
                 old.publish_exposed = present.publish_exposed;
             }
-            ListSetting::Volumes => old.mounts.clone_from(&present.mounts),
+            ListSetting::Volumes => {
+                old.mounts.clone_from(&present.mounts);
+                old.shares.clone_from(&present.shares);
+            }
             ListSetting::Aliases => old.aliases.clone_from(&present.aliases),
             ListSetting::Dns => old.dns.clone_from(&present.dns),
             ListSetting::Hosts => old.hosts.clone_from(&present.hosts),

@@ -4,5 +4,6 @@ pub mod credentials;
 pub mod env_file;
 pub mod folder;
 pub mod programs;
+pub mod share_files;
 pub mod signals;
 pub mod upload;

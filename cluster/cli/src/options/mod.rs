@@ -17,5 +17,6 @@ pub mod process;
 pub mod pull;
 pub mod secrets;
 pub mod settings;
+pub mod shares;
 pub mod vm;
 pub mod wait;

@@ -2,6 +2,7 @@
 
 use blixard_api::attachments::Attachments;
 use blixard_api::compat;
+use blixard_api::share::ShareMount;
 use blixard_api::vm::VmSpec;
 use clap::Args;
 
@@ -14,6 +15,7 @@ use super::network::NetworkOptions;
 use super::placement::PlacementOptions;
 use super::process::ProcessOptions;
 use super::secrets::SecretOptions;
+use super::shares::parse_share;
 use crate::error::CliError;
 use crate::units;
 
@@ -77,6 +79,11 @@ pub struct Settings {
     pub names: NameOptions,
     #[command(flatten)]
     pub mounts: MountOptions,
+    /// Folder or file of a share, which `blixard share ls` lists
+    ///
+    /// The VM runs on a node that offers the share, and stays there. Can be repeated.
+    #[arg(long, value_name = "NAME[/SUB]:/PATH[:ro]", value_parser = parse_share, help_heading = "Volumes")]
+    pub share: Vec<ShareMount>,
     #[command(flatten)]
     pub placement: PlacementOptions,
     #[command(flatten)]
@@ -145,6 +152,7 @@ impl Settings {
         self.names.add_to(&mut attachments)?;
         self.mounts.add_to(&mut attachments);
         self.container.add_to(&mut attachments);
+        attachments.shares.extend_from_slice(&self.share);
         self.secrets.check()?;
         attachments.secrets = self.secrets.uses();
         Ok(attachments)

@@ -22,8 +22,7 @@ impl Sharing {
             Err(error) if matches!(error.status(), Some(403 | 404)) => return Ok(Self::default()),
             list => list?,
         };
-        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
-        Ok(Self { is_local: boot_id.is_ok_and(|own| own.trim() == list.boot_id), list })
+        Ok(Self { is_local: is_local(&list), list })
     }
 
     /// Whether some node can have shared volumes.
@@ -51,15 +50,24 @@ impl Sharing {
     pub fn copy_note(&self, what: &str, folder: &Path) -> String {
         let folder = resolve(folder).unwrap_or_else(|| folder.to_owned());
         let folder = folder.ancestors().find(|path| path.is_dir()).unwrap_or(&folder).to_string_lossy();
-        let is_plain = folder.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
-        let word =
-            if is_plain { folder.into_owned() } else { format!("'{}'", folder.replace('\'', r"'\''")) };
+        let word = shell_word(&folder);
         let how =
             if self.is_local { "to share instead" } else { "to share, work on the node's host and run" };
         format!(
             "{what}: copied, so what the VM writes does not appear here; {how}: sudo blixard share add {word}"
         )
     }
+}
+
+/// Whether the node that has sent this list runs on this computer.
+pub fn is_local(list: &ShareList) -> bool {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").is_ok_and(|own| own.trim() == list.boot_id)
+}
+
+/// A path as users type it in a command.
+pub fn shell_word(path: &str) -> String {
+    let is_plain = path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    if is_plain { path.to_owned() } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
 /// The absolute path without links, also if its end does not exist.

@@ -20,7 +20,13 @@ use crate::units::{self, now_ms, parse_label, parse_mib};
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
     /// Create an empty volume; `run -v NAME:/PATH` does it too
-    Create(NewVolume),
+    Create {
+        #[command(flatten)]
+        wanted: NewVolume,
+        /// Let several VMs of one node write to it at the same time; the node needs virtiofsd
+        #[arg(long)]
+        shared: bool,
+    },
     /// List volumes, snapshots, and disks that were kept when their VM left them
     #[command(visible_alias = "list")]
     Ls {
@@ -109,8 +115,8 @@ pub enum VolumeCommand {
 pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, CliError> {
     let (client, output, project) = (&context.client, context.output, &context.project);
     match command {
-        VolumeCommand::Create(wanted) => {
-            let volume = client.create_volume(project, &wanted.request()?).await?;
+        VolumeCommand::Create { wanted, shared } => {
+            let volume = client.create_volume(project, &CreateVolume { shared, ..wanted.request()? }).await?;
             created(context.output, &volume, &volume.name)
         }
         VolumeCommand::Ls { node, label, kept } => ls(context, node.as_deref(), &label, kept).await,
@@ -319,6 +325,14 @@ fn users(volume: &NamedVolume) -> String {
 }
 
 fn note(volume: &NamedVolume) -> String {
+    match (volume.shared, origin(volume)) {
+        (false, origin) => origin,
+        (true, origin) if origin.is_empty() => "shared".into(),
+        (true, origin) => format!("shared; {origin}"),
+    }
+}
+
+fn origin(volume: &NamedVolume) -> String {
     if let Some(problem) = &volume.problem {
         return problem.clone();
     }
@@ -372,6 +386,7 @@ mod tests {
             reason: "its VM was started on n2".into(),
             named: false,
             stays: false,
+            shared: false,
         });
         let data = volume(serde_json::json!({
             "id": id, "project": "default", "name": "data", "size_mib": 2048, "node": "n1", "generation": 1,
