@@ -1,13 +1,14 @@
 //! Files with environment variables, as `docker run --env-file` reads them.
 
 use std::fs::File;
-use std::io::Read;
+use std::io;
 use std::path::{Path, PathBuf};
 
+use super::text_file;
 use crate::error::CliError;
 
-/// Largest file in bytes. A command's environment is smaller.
-const FILE_MAX: u64 = 1 << 20;
+/// Largest file in MiB. A command's environment is smaller.
+const FILE_MIB_MAX: u64 = 1;
 
 /// Reads the variables of all files, in this order.
 ///
@@ -26,27 +27,46 @@ pub fn read_all(paths: &[PathBuf]) -> Result<Vec<(String, String)>, CliError> {
 /// # Errors
 /// The file cannot be read, or a line is not valid.
 pub fn read(path: &Path) -> Result<Vec<(String, String)>, CliError> {
-    let mut text = vec![];
-    let length = File::open(path).and_then(|file| file.take(FILE_MAX + 1).read_to_end(&mut text));
-    length.map_err(|error| CliError::local(format!("cannot read {}", path.display()), error))?;
-    let parsed = if text.len() > usize::try_from(FILE_MAX).unwrap_or(usize::MAX) {
-        Err("the file is larger than 1 MiB".to_owned())
-    } else {
-        parse(&text, |name| std::env::var(name).ok())
-    };
-    parsed.map_err(|reason| CliError::Usage {
-        message: format!("{}: {reason}", path.display()),
-        suggestion: "one NAME=VALUE in each line, without quotes; # begins a comment".into(),
+    let lines = parse(&content(path)?).map_err(|reason| wrong(path, &reason))?;
+    Ok(inherit(lines, |name| std::env::var(name).ok()))
+}
+
+/// Gives names without a value that of `look_up`. A name that it does not know is left out.
+fn inherit(
+    lines: Vec<(String, Option<String>)>,
+    look_up: impl Fn(&str) -> Option<String>,
+) -> Vec<(String, String)> {
+    lines
+        .into_iter()
+        .filter_map(|(name, value)| value.or_else(|| look_up(&name)).map(|value| (name, value)))
+        .collect()
+}
+
+/// The bytes of a file with variables.
+///
+/// # Errors
+/// The file cannot be read, or is too large.
+pub fn content(path: &Path) -> Result<Vec<u8>, CliError> {
+    let bytes = File::open(path).and_then(|file| text_file::read(file, FILE_MIB_MAX));
+    bytes.map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => wrong(path, &error.to_string()),
+        _ => CliError::local(format!("cannot read {}", path.display()), error),
     })
 }
 
-/// Parses the lines of a file. Values are taken as they are, with quotes and spaces. `look_up` has the values
-/// for names without one; a name that it does not know is left out.
+/// The error for a file that is not valid.
+pub fn wrong(path: &Path, reason: &str) -> CliError {
+    CliError::Usage {
+        message: format!("{}: {reason}", path.display()),
+        suggestion: "one NAME=VALUE in each line, without quotes; # begins a comment".into(),
+    }
+}
+
+/// Parses the lines of a file. Values are taken as they are, with quotes and spaces.
 ///
 /// # Errors
 /// The first line that is not valid, and why.
-pub fn parse(text: &[u8], look_up: impl Fn(&str) -> Option<String>) -> Result<Vec<(String, String)>, String> {
-    let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
+pub fn parse(text: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {
     let mut variables = vec![];
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let line = str::from_utf8(line).map_err(|_| format!("line {number} is not UTF-8"))?;
@@ -66,8 +86,7 @@ pub fn parse(text: &[u8], look_up: impl Fn(&str) -> Option<String>) -> Result<Ve
         if name.contains(char::is_whitespace) {
             return Err(format!("line {number}: the name {name:?} contains a space"));
         }
-        let value = value.or_else(|| look_up(name));
-        variables.extend(value.map(|value| (name.to_owned(), value)));
+        variables.push((name.to_owned(), value));
     }
     Ok(variables)
 }
@@ -78,7 +97,7 @@ mod tests {
 
     fn parsed(text: &str) -> Result<String, String> {
         let known = |name: &str| (name == "KNOWN").then(|| "here".to_owned());
-        let variables = parse(text.as_bytes(), known)?;
+        let variables = inherit(parse(&text_file::read(text.as_bytes(), 1).unwrap())?, known);
         Ok(variables.iter().map(|(name, value)| format!("[{name}|{value}]")).collect())
     }
 
@@ -91,6 +110,7 @@ mod tests {
             ("A=\"b c\" # d ", "[A|\"b c\" # d ]"),
             ("A=b=c\nB=", "[A|b=c][B|]"),
             ("KNOWN\nUNKNOWN\nKNOWN  ", "[KNOWN|here][KNOWN|here]"),
+            ("# old Mac\rA=b\rB=c\r", "[A|b][B|c]"),
             ("", ""),
         ] {
             assert_eq!(parsed(text).as_deref(), Ok(expected), "{text:?}");
@@ -108,6 +128,6 @@ mod tests {
             let error = parsed(text).unwrap_err();
             assert!(error.contains(reason), "{text:?}: {error}");
         }
-        assert!(parse(b"A=\xff", |_| None).unwrap_err().contains("line 1 is not UTF-8"));
+        assert!(parse(b"A=\xff").unwrap_err().contains("line 1 is not UTF-8"));
     }
 }

@@ -6,4 +6,5 @@ pub mod folder;
 pub mod programs;
 pub mod share_files;
 pub mod signals;
+pub mod text_file;
 pub mod upload;

@@ -1,94 +1,61 @@
-//! Reads a compose file: <https://github.com/compose-spec/compose-spec/blob/main/spec.md>.
+//! Translates the model of a compose project to VMs, networks and volumes.
 //!
 //! An application `shop` gets a network `shop`, in which its VMs find each other by the names of their
 //! services. Its service `web` runs in the VM `shop-web-1`, and its volume `data` is called `shop-data`.
 
-use std::collections::BTreeMap;
-
+use blixard_api::application_spec::{DiskData, InactiveService};
 use blixard_api::check_name;
 
-use super::fields::{map, text};
-use super::merge::merge_services;
+use super::fields::map;
+use super::model::project::Model;
 use super::names::{plain, usual_image};
 use super::networks::{self, Membership};
-use super::notes::Notes;
-use super::order::sort;
 use super::service::{Draft, Format, Reader};
 use super::storage::{secrets, volumes};
-use super::tree::{Entry, Node, Problem, Value, problem};
+use super::tree::{Entry, Problem, problem};
 use super::wanted::{Service, Wanted};
-use super::{jobs, variables};
+use super::{dependencies, jobs};
 
-/// Longest chain of services that extend each other.
-const EXTENDS_MAX: usize = 16;
-
-/// Where a file is read, and with what.
-pub struct Surroundings<'a> {
-    /// Name of the application, if the user gave one.
-    pub name: Option<&'a str>,
-    /// Name of the folder.
-    pub folder: &'a str,
-    /// Services of these profiles take part.
-    pub profiles: &'a [String],
-    /// The environment of this process and the file `.env`.
-    pub variables: &'a dyn Fn(&str) -> Option<String>,
-}
-
-/// Reads a compose file.
+/// Translates a project.
 ///
 /// # Errors
 /// The first value that is not possible.
-pub fn read(mut document: Node, surroundings: &Surroundings<'_>) -> Result<Wanted, Problem> {
-    let missing = variables::replace(&mut document, surroundings.variables)?;
-    let given = document.get("name").map(|node| text(node, "name")).transpose()?;
-    let name = plain(surroundings.name.or(given).unwrap_or(surroundings.folder));
+pub fn read(model: &Model) -> Result<Wanted, Problem> {
+    let (document, name) = (&model.document, model.application.clone());
     check_name(&name, false).map_err(|why| {
         problem(1, format!("the name of the application {why}; give one with --project-name"))
     })?;
-    let mut notes = Notes::default();
-    for (line, variable) in missing {
-        notes.add(line, &format!("the variable {variable}"), "is not set and counts as empty");
-    }
-    let volumes = volumes::declared(&document, &name, &mut notes)?;
-    let networks = networks::declared(&document, &name, &mut notes)?;
-    let secrets = secrets::sources(&document)?;
-    let mut reader = Reader { format: Format::Compose, variables: surroundings.variables, secrets, notes };
-    for entry in map(&document, "the file")? {
+    let mut notes = model.inputs.reading.notes.clone();
+    let variables = &|name: &str| model.inputs.variables.get(name).cloned();
+    let volumes = volumes::declared(document, &name, &mut notes)?;
+    let networks = networks::declared(document, &name, &mut notes)?;
+    let secrets = secrets::sources(document)?;
+    let mut reader = Reader { format: Format::Compose, variables, secrets, notes };
+    for entry in map(document, "the file")? {
         match entry.key.as_str() {
             "name" | "version" | "services" | "networks" | "volumes" | "secrets" | "configs" => {}
             key if key.starts_with("x-") => {}
-            key => reader.notes.unknown(entry.line, "the file", key),
+            key => reader.notes.unknown(entry.line, "", key),
         }
     }
-    let services = document.get("services").ok_or_else(|| problem(1, "the file has no services"))?;
-    let (mut drafts, mut inactive) = (vec![], BTreeMap::new());
-    for entry in map(services, "services")? {
-        let node = extended(entry, services, 0)?;
-        let draft = reader.service(&entry.key, entry.line, &node)?;
-        let is_asked = |profile: &String| profile == "*" || surroundings.profiles.contains(profile);
-        if draft.profiles.is_empty()
-            || draft.profiles.iter().any(is_asked)
-            || surroundings.profiles.iter().any(|p| p == "*")
-        {
-            drafts.push(draft);
-        } else {
-            inactive.extend([draft.service.as_inactive()]);
-        }
+    let mut drafts = vec![];
+    for entry in &model.active {
+        let mut node = entry.node.clone();
+        node.remove("env_file");
+        drafts.push(reader.service(&entry.key, entry.line, &node)?);
     }
+    let inactive = model.inactive.iter().map(|entry| inactive(entry, &mut reader)).collect();
     let mut wanted = Wanted { name: name.clone(), inactive, together: true, ..Wanted::default() };
     let mut members = drafts.into_iter().map(|draft| service(draft, &name)).collect::<Result<Vec<_>, _>>()?;
     wanted.networks = networks::connect(&mut members, &networks, &name, &mut reader.notes)?;
     let mut services: Vec<Service> = members.into_iter().map(|(service, _)| service).collect();
     wanted.volumes = volumes::attach(&mut services, volumes)?;
-    // A service whose profile is not asked for cannot be waited for.
-    let present: Vec<String> = services.iter().map(|service| service.name.clone()).collect();
-    let declared = |name: &str| document.get("services").and_then(|all| all.get(name)).is_some();
-    for service in &mut services {
-        service.after.retain(|after| present.contains(&after.service) || !declared(&after.service));
-    }
+    dependencies::leave_out_inactive(&mut services, model, &mut reader.notes)?;
     let services = jobs::take(services, &mut wanted.jobs)?;
-    wanted.services = sort(services)?;
+    wanted.services = dependencies::sorted(services, model)?;
     wanted.warnings = reader.notes.lines();
+    wanted.notes = reader.notes;
+    wanted.compose_name = Some(model.name.clone());
     Ok(wanted)
 }
 
@@ -115,27 +82,16 @@ fn service(draft: Draft, app: &str) -> Result<(Service, Membership), Problem> {
     Ok((service, draft.membership))
 }
 
-/// The service with what it takes over from another one of the file.
-fn extended(entry: &Entry, services: &Node, depth: usize) -> Result<Node, Problem> {
-    let Some(extends) = entry.node.get("extends") else { return Ok(entry.node.clone()) };
-    if let Some(file) = extends.get("file") {
-        return Err(problem(
-            file.line,
-            "extends: another file is not possible; copy the service into this one",
-        ));
-    }
-    let name = text(extends.get("service").unwrap_or(extends), "extends")?;
-    let all = map(services, "services")?;
-    let base = all.iter().find(|service| service.key == name);
-    let base = base.ok_or_else(|| problem(extends.line, format!("extends: there is no service {name:?}")))?;
-    if depth >= EXTENDS_MAX {
-        return Err(problem(extends.line, "extends: services extend each other in a circle"));
-    }
-    let mut node = merge_services(extended(base, services, depth + 1)?, entry.node.clone());
-    if let Value::Map(entries) = &mut node.value {
-        entries.retain(|entry| entry.key != "extends");
-    }
-    Ok(node)
+/// What a removal needs to know about a service whose profile is off. Such a service is not judged.
+fn inactive(entry: &Entry, reader: &mut Reader<'_>) -> (String, InactiveService) {
+    let mut node = entry.node.clone();
+    node.retain(|field| ["image", "build", "volumes", "stop_grace_period"].contains(&field.key.as_str()));
+    let notes = std::mem::take(&mut reader.notes);
+    let draft = reader.service(&entry.key, entry.line, &node);
+    reader.notes = notes;
+    // If its volumes cannot be read, its disks may have any data.
+    let unknown = InactiveService { data_on_disk: Some(DiskData::Folder), ..InactiveService::default() };
+    draft.map_or_else(|_| (entry.key.clone(), unknown), |draft| draft.service.as_inactive())
 }
 
 #[cfg(test)]

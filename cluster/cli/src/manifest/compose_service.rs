@@ -1,6 +1,6 @@
 //! The settings of a service that only compose files have.
 
-use super::fields::{map, parsed, text, texts, truth};
+use super::fields::{map, parsed, text, truth};
 use super::service::{Draft, Reader};
 use super::storage::secrets;
 use super::tree::{Entry, Node, Problem};
@@ -17,7 +17,7 @@ impl Reader<'_> {
         let service = &mut draft.service;
         match key {
             "container_name" => draft.own_name = Some(text(node, key)?.to_owned()),
-            "profiles" => draft.profiles = texts(node, key)?,
+            "profiles" => {}
             "tty" => {
                 if truth(node, key)? {
                     service.spec.stdio = blixard_api::vm::Stdio::Console;

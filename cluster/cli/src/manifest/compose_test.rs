@@ -5,6 +5,7 @@ use blixard_api::limits::Limits;
 use blixard_api::placement::RestartWhen;
 
 use super::*;
+use crate::manifest::model::inputs::{Choice, Inputs};
 use crate::manifest::tree::yaml;
 
 #[path = "compose_fields_test.rs"]
@@ -72,10 +73,15 @@ volumes:
 
 fn read_with(text: &str, profiles: &[&str]) -> Result<Wanted, Problem> {
     let profiles: Vec<String> = profiles.iter().map(|name| (*name).to_owned()).collect();
-    let variables = |name: &str| (name == "TAG").then(|| "1.4".to_owned());
-    let surroundings =
-        Surroundings { name: None, folder: "My_Shop", profiles: &profiles, variables: &variables };
-    read(yaml(text)?.remove(0), &surroundings)
+    let inputs = Inputs {
+        choice: Choice { profiles, ..Choice::default() },
+        files: vec![],
+        folder: "/My_Shop".into(),
+        variables: [("TAG".into(), "1.4".into())].into(),
+        reading: Default::default(),
+    };
+    let model = Model::resolve(vec![("".into(), yaml(text)?)], inputs);
+    read(&model.map_err(|error| problem(0, error.to_string()))?)
 }
 
 fn find<'a>(wanted: &'a Wanted, name: &str) -> &'a Service {
@@ -123,7 +129,12 @@ fn unknown_fields_are_listed_once_with_their_position() {
     let warnings = read_with(WEB, &[]).unwrap().warnings;
     let about = |part: &str| warnings.iter().filter(|line| line.contains(part)).count();
     assert_eq!(about("mystery"), 1, "{warnings:?}");
-    assert!(warnings.iter().any(|line| line.contains("services.app.mystery (2 times)")), "{warnings:?}");
+    assert!(
+        warnings
+            .iter()
+            .any(|line| line.contains("services.app.mystery is not known and left out (also in line 50)")),
+        "{warnings:?}"
+    );
 }
 
 #[test]
@@ -206,7 +217,7 @@ fn less_common_forms_and_windows_line_endings_are_accepted() {
     );
     assert_eq!(app.spec.command.clone().unwrap(), ["sh", "-c", "echo 'a b' $HOME"]);
     let env: Vec<String> = app.spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    assert_eq!(env, ["DEBUG=true", "EMPTY=", "PORT=8080", "RATE=1.50"]);
+    assert_eq!(env, ["DEBUG=true", "EMPTY=", "PORT=8080", "RATE=1.5"]);
     assert_eq!((app.attachments.ports.len(), app.attachments.mounts.len(), app.files.len()), (4, 2, 1));
     assert_eq!((app.spec.restart.limit, app.attachments.hosts.len()), (Some(3), 2));
     let test = db.spec.health.clone().unwrap().command.unwrap();
@@ -267,7 +278,6 @@ fn settings_that_cannot_be_ignored_safely_are_refused_with_the_reason() {
 
 #[test]
 fn enable_ipv6_asks_for_ipv6_names() {
-    let surroundings = Surroundings { name: None, folder: "shop", profiles: &[], variables: &|_| None };
     let networks = "{six: {enable_ipv6: true}, four: {enable_ipv6: false}, odd: {enable_ipv6: x}}";
     for (used, expected) in [
         ("default", None),
@@ -277,7 +287,7 @@ fn enable_ipv6_asks_for_ipv6_names() {
         ("four, six", Some(true)),
     ] {
         let file = format!("services: {{a: {{image: a, networks: [{used}]}}}}\nnetworks: {networks}");
-        let wanted = super::read(yaml(&file).unwrap().remove(0), &surroundings).unwrap();
+        let wanted = read_with(&file, &[]).unwrap();
         assert_eq!(wanted.networks[0].ipv6_names, expected, "{used}");
     }
 }

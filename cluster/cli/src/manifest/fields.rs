@@ -46,8 +46,8 @@ pub fn parsed<T, E: std::fmt::Display>(
 /// It is something else.
 pub fn truth(node: &Node, what: &str) -> Result<bool, Problem> {
     parsed(node, what, |text| match text.to_ascii_lowercase().as_str() {
-        "true" | "yes" | "on" => Ok(true),
-        "false" | "no" | "off" => Ok(false),
+        "true" | "y" | "yes" | "on" => Ok(true),
+        "false" | "n" | "no" | "off" => Ok(false),
         _ => Err("true or false is needed"),
     })
 }

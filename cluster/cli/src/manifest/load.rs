@@ -1,16 +1,17 @@
 //! Finds and reads the file, and what it refers to on this computer.
 
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use super::compose::{self, Surroundings};
+pub use super::model::inputs::Choice;
+use super::model::inputs::{Inputs, folder_of};
+use super::model::project::Model;
 use super::storage::files;
+use super::tree::{Node, problem};
 use super::wanted::{Recipe, Wanted};
-use super::{documents, dotenv, names, own};
+use super::{compose, documents, names, own};
 use crate::error::CliError;
 use crate::local::env_file;
-
-/// The names of compose files, as in Docker.
-const COMPOSE: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 
 /// A file that was read.
 pub struct Loaded {
@@ -18,103 +19,73 @@ pub struct Loaded {
     pub wanted: Wanted,
     /// The folder that its paths start from.
     pub base: PathBuf,
-    is_compose: bool,
-    /// The variables of `.env`.
-    variables: Vec<(String, String)>,
+    /// Its project, if it is a compose file.
+    pub model: Option<Model>,
 }
 
-/// What the user says about a compose file.
-#[derive(Debug, Clone, Default)]
-pub struct Choice {
-    /// Name of the application.
-    pub name: Option<String>,
-    /// Profiles that take part.
-    pub profiles: Vec<String>,
-    /// File with variables, instead of `.env`.
-    pub env_file: Option<PathBuf>,
+/// What files say, before it is translated to VMs.
+enum Content {
+    Compose(Box<Model>),
+    Own(PathBuf, Vec<Node>),
 }
 
-/// The compose file of this folder or the next one above that has one, and the file that changes it.
+/// Reads a file in our own format, or compose files. `-` is standard input. Without `paths`, it looks for
+/// compose files as Docker does.
 ///
 /// # Errors
-/// There is none.
-pub fn find_compose() -> Result<Vec<PathBuf>, CliError> {
-    if let Some(files) = std::env::var_os("COMPOSE_FILE").filter(|files| !files.is_empty()) {
-        return Ok(std::env::split_paths(&files).collect());
-    }
-    let here =
-        std::env::current_dir().map_err(|error| CliError::local("cannot find the current folder", error))?;
-    let mut all = here.ancestors().flat_map(|folder| COMPOSE.map(|name| folder.join(name)));
-    let file = all.find(|path| path.is_file()).ok_or_else(|| CliError::Usage {
-        message: format!("neither {} nor a folder above it has a compose file", here.display()),
-        suggestion: "blixard compose -f FILE up".into(),
-    })?;
-    let changes = COMPOSE.map(|name| file.with_file_name(name.replace(".y", ".override.y")));
-    let changes = changes.into_iter().find(|path| path.is_file());
-    Ok(std::iter::once(file).chain(changes).collect())
-}
-
-/// Reads a file in our own format or that of compose. `-` is standard input. Later compose files change what
-/// the first one says.
-///
-/// # Errors
-/// It cannot be read, or asks for something that is not possible.
+/// A file cannot be read, or asks for something that is not possible.
 pub fn load(paths: &[PathBuf], choice: &Choice) -> Result<Loaded, CliError> {
-    let (path, more) = paths.split_first().ok_or_else(|| CliError::Usage {
-        message: "there is no file".into(),
-        suggestion: "name one: -f FILE".into(),
-    })?;
-    let is_stdin = path == Path::new("-");
-    let mut documents = documents::read(path)?;
-    let folder = if is_stdin { Path::new("") } else { path.parent().unwrap_or(Path::new("")) };
-    let base = std::path::absolute(if folder.as_os_str().is_empty() { Path::new(".") } else { folder })
-        .map_err(|error| CliError::local("cannot find the folder of the file", error))?;
-    let is_compose = documents.first().is_some_and(|first| first.get("services").is_some());
-    let of_process = |name: &str| std::env::var(name).ok();
-    // A path that ends in `..` has no name.
-    let real =
-        if base.file_name().is_none() { base.canonicalize().unwrap_or_default() } else { base.clone() };
-    let folder = real.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let mut file = vec![];
-    let wanted = if is_compose {
-        let env_file =
-            choice.env_file.clone().or_else(|| Some(base.join(".env")).filter(|path| path.is_file()));
-        file = env_file.map(|path| dotenv::read(&path, &of_process)).transpose()?.unwrap_or_default();
-        let variable = |name: &str| of_process(name).or_else(|| dotenv::find(&file, name));
-        let name =
-            choice.name.clone().or_else(|| variable("COMPOSE_PROJECT_NAME")).filter(|name| !name.is_empty());
-        let mut profiles = choice.profiles.clone();
-        if profiles.is_empty() {
-            let names = variable("COMPOSE_PROFILES").unwrap_or_default();
-            profiles
-                .extend(names.split(',').map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()));
-        }
-        let surroundings = Surroundings {
-            name: name.as_deref(),
-            folder: &folder,
-            profiles: &profiles,
-            variables: &variable,
-        };
-        let document = documents::joined(documents.remove(0), path, more)?;
-        let (files, env_file) = (paths.to_vec(), choice.env_file.clone());
-        let recipe = Recipe { files, env_file, profiles: profiles.clone() };
-        compose::read(document, &surroundings).map(|wanted| Wanted { recipe, ..wanted })
-    } else if let Some(other) = more.first() {
-        return Err(CliError::Usage {
-            message: format!(
-                "{} is not a compose file, so {} cannot override it",
-                path.display(),
-                other.display()
-            ),
+    match content(paths, choice)? {
+        Content::Compose(model) => Loaded::of_model(*model),
+        Content::Own(path, documents) => load_own(&path, &documents, choice),
+    }
+}
+
+/// Like [`load`], but does not judge whether VMs can run the project.
+///
+/// # Errors
+/// A file cannot be read, or is no valid compose file.
+pub fn compose_model(paths: &[PathBuf], choice: &Choice) -> Result<Model, CliError> {
+    match content(paths, choice)? {
+        Content::Compose(model) => Ok(*model),
+        Content::Own(path, _) => Err(documents::wrong(&path, &problem(1, "the file has no services"))),
+    }
+}
+
+fn content(paths: &[PathBuf], choice: &Choice) -> Result<Content, CliError> {
+    // A `.env` beside a file in our own format is not read, because it may have another syntax.
+    let searched = paths.is_empty().then(|| Inputs::find(paths, choice)).transpose()?;
+    let mut files = vec![];
+    for path in searched.as_ref().map_or(paths, |inputs| &inputs.files) {
+        files.push((path.clone(), documents::read(path)?));
+    }
+    let has = |key: &str| files.iter().flat_map(|(_, documents)| documents).any(|one| one.get(key).is_some());
+    let (is_compose, is_own) = (has("services") || has("include"), has("vms"));
+    match files.as_mut_slice() {
+        [(path, documents)] if !is_compose => Ok(Content::Own(path.clone(), std::mem::take(documents))),
+        [_, _, ..] if is_own => Err(CliError::Usage {
+            message: "a file with `vms` is not a compose file, so it cannot be merged with others".into(),
             suggestion: "name one file".into(),
-        });
-    } else {
-        let stem = path.file_stem().filter(|_| !is_stdin).map(|stem| stem.to_string_lossy());
-        let usual = stem.map(|stem| usual_name(&folder, &stem));
-        own::read(&documents, usual.as_deref(), &of_process)
-    };
-    let wanted = wanted.map_err(|error| documents::wrong(path, &error))?;
-    Ok(Loaded { wanted, base, is_compose, variables: file })
+        }),
+        _ => {
+            let inputs = searched.map_or_else(|| Inputs::find(paths, choice), Ok)?;
+            Ok(Content::Compose(Box::new(Model::resolve(files, inputs)?)))
+        }
+    }
+}
+
+fn load_own(path: &PathBuf, documents: &[Node], choice: &Choice) -> Result<Loaded, CliError> {
+    if documents.is_empty() {
+        return Err(documents::wrong(path, &problem(1, "the file is empty")));
+    }
+    let base = folder_of(std::slice::from_ref(path), choice)?;
+    let folder = base.file_name().unwrap_or_default().to_string_lossy();
+    let stem = path.file_stem().filter(|_| path != Path::new("-"));
+    let usual = stem.map(|stem| usual_name(&folder, &stem.to_string_lossy()));
+    let wanted = own::read(documents, usual.as_deref(), &|name| std::env::var(name).ok());
+    let mut wanted = wanted.map_err(|error| documents::wrong(path, &error))?;
+    wanted.notes.first_file.clone_from(path);
+    Ok(Loaded { wanted, base, model: None })
 }
 
 /// The name of an application whose file does not name it. Files of different people are often called alike,
@@ -125,24 +96,31 @@ fn usual_name(folder: &str, stem: &str) -> String {
 }
 
 impl Loaded {
+    /// Translates a compose project to VMs.
+    ///
+    /// # Errors
+    /// It asks for something that is not possible.
+    pub fn of_model(model: Model) -> Result<Self, CliError> {
+        let mut wanted = model.inputs.reading.located(compose::read(&model))?;
+        let Choice { profiles, env_files, project_directory, .. } = model.inputs.choice.clone();
+        wanted.recipe = Recipe { files: model.inputs.files.clone(), env_files, project_directory, profiles };
+        Ok(Self { wanted, base: model.inputs.folder.clone(), model: Some(model) })
+    }
+
     /// Reads the files with variables, and finds out which version of its files each VM needs.
     ///
     /// # Errors
     /// A file cannot be read.
     pub fn complete(mut self) -> Result<Wanted, CliError> {
+        if let Some(model) = &self.model {
+            add_environments(&mut self.wanted, model)?;
+        }
         for service in self.wanted.services.iter_mut().chain(&mut self.wanted.jobs) {
             let mut variables = vec![];
             for (path, required) in &service.env_files {
                 let path = self.base.join(path);
                 if *required || path.exists() {
-                    variables.extend(if self.is_compose {
-                        let known = |name: &str| {
-                            std::env::var(name).ok().or_else(|| dotenv::find(&self.variables, name))
-                        };
-                        dotenv::read(&path, &known)?
-                    } else {
-                        env_file::read(&path)?
-                    });
+                    variables.extend(env_file::read(&path)?);
                 }
             }
             // A later file wins over an earlier one, and the service itself over both.
@@ -151,9 +129,28 @@ impl Loaded {
             }
             blixard_api::compat::upgrade(&mut service.spec);
         }
-        files::complete(&mut self.wanted, &self.base, self.is_compose)?;
+        self.wanted.warnings.clear();
+        files::complete(&mut self.wanted, &self.base, self.model.is_some())?;
+        self.wanted.warnings.splice(..0, self.wanted.notes.lines());
         Ok(self.wanted)
     }
+}
+
+/// Gives the services of a compose project the variables of their env files.
+fn add_environments(wanted: &mut Wanted, model: &Model) -> Result<(), CliError> {
+    let mut reading = model.inputs.reading.clone();
+    reading.notes = std::mem::take(&mut wanted.notes);
+    let nodes: HashMap<_, _> = model.active.iter().map(|entry| (&entry.key, &entry.node)).collect();
+    for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
+        let Some(node) = nodes.get(&service.name).copied() else { continue };
+        for (name, value) in model.environment(node, &mut reading)? {
+            if let Some(value) = value {
+                service.spec.env.entry(name).or_insert(value);
+            }
+        }
+    }
+    wanted.notes = reading.notes;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -3,15 +3,16 @@
 
 mod compose;
 mod compose_service;
+mod dependencies;
 mod documents;
-mod dotenv;
 pub mod fields;
 mod health;
 mod jobs;
 pub mod load;
-mod merge;
+pub mod model;
 pub mod names;
 mod networks;
+mod node;
 mod notes;
 mod order;
 pub mod own;
@@ -22,5 +23,4 @@ pub mod storage;
 mod support;
 pub mod tree;
 pub mod values;
-mod variables;
 pub mod wanted;

@@ -87,6 +87,7 @@ pub fn read(
     let services = jobs::take(services, &mut wanted.jobs)?;
     wanted.services = sort(services)?;
     wanted.warnings = reader.notes.lines();
+    wanted.notes = reader.notes;
     Ok(wanted)
 }
 

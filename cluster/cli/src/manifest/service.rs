@@ -87,8 +87,6 @@ pub struct Draft {
     pub own_name: Option<String>,
     /// Its networks and links.
     pub membership: Membership,
-    /// Only with one of these profiles, unless there are none.
-    pub profiles: Vec<String>,
 }
 
 /// Reads services.
@@ -117,13 +115,7 @@ impl Reader<'_> {
             sizes::set_compose_defaults(&mut spec);
         }
         let service = Service { line, ..ServiceSpec::new(name, spec).into() };
-        let mut draft = Draft {
-            service,
-            replicas: None,
-            own_name: None,
-            membership: Membership::default(),
-            profiles: vec![],
-        };
+        let mut draft = Draft { service, replicas: None, own_name: None, membership: Membership::default() };
         for entry in map(node, &place)? {
             let is_common =
                 process::FIELDS.contains(&entry.key.as_str()) || self.common(&mut draft, entry)?;

@@ -2,92 +2,33 @@
 
 use std::collections::HashMap;
 
-use saphyr_parser::{Event, Parser, ScalarStyle, Span};
+use granit_parser::{Event, Options, Parser, ScalarStyle, Span, StrInput};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use super::node::NODE_BYTES;
+pub use super::node::{Entry, Node, Problem, Tag, Value, problem};
+
 /// Deepest nesting.
 const DEPTH_MAX: usize = 64;
-/// Most values in a file, counting those that aliases repeat.
-const NODES_MAX: usize = 100_000;
-
-/// A value and where it begins.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
-    /// Line, from 1.
-    pub line: usize,
-    /// The value.
-    pub value: Value,
-}
-
-/// A value.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Value {
-    /// Nothing was written.
-    Null,
-    /// Text, a number or a truth value, as it was written.
-    Text(String),
-    /// A list.
-    List(Vec<Node>),
-    /// Names with values, in the order of the file.
-    Map(Vec<Entry>),
-}
-
-/// A name with its value.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
-    /// Line of the name, from 1.
-    pub line: usize,
-    /// Name.
-    pub key: String,
-    /// Value.
-    pub node: Node,
-}
-
-/// What is wrong with a file.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {message}")]
-pub struct Problem {
-    /// Line, from 1.
-    pub line: usize,
-    /// What is wrong, and what is possible.
-    pub message: String,
-}
-
-/// A [`Problem`] at a line.
-pub fn problem(line: usize, message: impl Into<String>) -> Problem {
-    Problem { line, message: message.into() }
-}
-
-impl Node {
-    /// The value of this name, if the node is a map that has it.
-    pub fn get(&self, key: &str) -> Option<&Node> {
-        let Value::Map(entries) = &self.value else { return None };
-        entries.iter().find(|entry| entry.key == key).map(|entry| &entry.node)
-    }
-
-    /// Number of values. Long texts count as several.
-    fn size(&self) -> usize {
-        1 + match &self.value {
-            Value::Null => 0,
-            Value::Text(text) => text.len() / 64,
-            Value::List(items) => items.iter().map(Self::size).sum(),
-            Value::Map(entries) => entries.iter().map(|entry| entry.node.size()).sum(),
-        }
-    }
-}
+/// Most memory for the values of a file, counting those that aliases repeat.
+const MIB_MAX: usize = 32;
 
 /// Reads all documents of a YAML or JSON file.
 ///
 /// # Errors
 /// The file is not valid, or too large.
 pub fn yaml(text: &str) -> Result<Vec<Node>, Problem> {
-    let mut reader = Reader { parser: Parser::new_from_str(text), anchors: HashMap::new(), left: NODES_MAX };
+    let mut options = Options::default();
+    // As in Docker, a block at the end of the file gets no line break that the file lacks.
+    options.block_scalar_eof_without_line_feed = true;
+    let parser = Parser::new_from_str_with_options(text, options);
+    let mut reader = Reader { parser, anchors: HashMap::new(), left: MIB_MAX << 20 };
     let mut documents = vec![];
     loop {
         match reader.next()? {
-            (Event::StreamEnd, _) => return Ok(documents),
-            (Event::DocumentStart(_), _) => {
+            (Event::StreamEnd { .. }, _) => return Ok(documents),
+            (Event::DocumentStart { .. }, _) => {
                 let first = reader.next()?;
                 let node = reader.node(first, 0)?;
                 // `---` at the end of a file begins an empty document.
@@ -101,7 +42,7 @@ pub fn yaml(text: &str) -> Result<Vec<Node>, Problem> {
 }
 
 struct Reader<'a> {
-    parser: Parser<'a, saphyr_parser::StrInput<'a>>,
+    parser: Parser<'a, StrInput<'a>>,
     anchors: HashMap<usize, Node>,
     left: usize,
 }
@@ -111,50 +52,51 @@ impl<'a> Reader<'a> {
         match self.parser.next() {
             Some(Ok(event)) => Ok(event),
             Some(Err(error)) => Err(problem(error.marker().line(), error.info())),
-            None => Ok((Event::StreamEnd, Span::default())),
+            None => Err(problem(1, "the file ends too early")),
         }
     }
 
-    fn take(&mut self, line: usize, nodes: usize) -> Result<(), Problem> {
-        let left = self.left.checked_sub(nodes);
-        self.left =
-            left.ok_or_else(|| problem(line, format!("the file has more than {NODES_MAX} values")))?;
+    fn take(&mut self, line: usize, bytes: usize) -> Result<(), Problem> {
+        let left = self.left.checked_sub(bytes);
+        self.left = left
+            .ok_or_else(|| problem(line, format!("the values of the file take more than {MIB_MAX} MiB")))?;
         Ok(())
     }
 
     fn node(&mut self, (event, span): (Event<'a>, Span), depth: usize) -> Result<Node, Problem> {
         let line = span.start.line();
-        if depth > DEPTH_MAX {
-            return Err(problem(line, format!("values are nested more than {DEPTH_MAX} deep")));
-        }
-        self.take(line, 1)?;
-        let (value, anchor) = match event {
-            Event::Alias(anchor) => {
-                let Some(node) = self.anchors.get(&anchor).cloned() else {
+        check_depth(line, depth)?;
+        self.take(line, NODE_BYTES)?;
+        let (tag, anchor) = (tag_of(&event), event.anchor_id());
+        let value = match event {
+            Event::Alias { anchor_id, .. } => {
+                let Some(node) = self.anchors.get(&anchor_id).cloned() else {
                     return Err(problem(line, "an alias cannot be inside the value that it repeats"));
                 };
                 self.take(line, node.size())?;
+                check_depth(line, depth + node.depth())?;
                 return Ok(node);
             }
-            Event::Scalar(text, style, anchor, _) => {
-                let null = style == ScalarStyle::Plain && ["", "~", "null", "Null", "NULL"].contains(&&*text);
-                (if null { Value::Null } else { Value::Text(text.into_owned()) }, anchor)
+            Event::Scalar { value, .. } => {
+                let null = tag == Tag::Plain && ["", "~", "null", "Null", "NULL"].contains(&&*value);
+                if null { Value::Null } else { Value::Text(value.into_owned()) }
             }
-            Event::SequenceStart(anchor, _) => {
+            Event::SequenceStart { .. } => {
                 let mut items = vec![];
                 loop {
                     match self.next()? {
-                        (Event::SequenceEnd, _) => break,
+                        (Event::SequenceEnd { .. }, _) => break,
                         event => items.push(self.node(event, depth + 1)?),
                     }
                 }
-                (Value::List(items), anchor)
+                Value::List(items)
             }
-            Event::MappingStart(anchor, _) => (Value::Map(self.entries(depth)?), anchor),
+            Event::MappingStart { .. } => Value::Map(self.entries(depth)?),
             other => return Err(problem(line, format!("a value is missing ({other:?})"))),
         };
-        let node = Node { line, value };
-        if anchor > 0 {
+        let node = Node { line, value, tag };
+        if let Some(anchor) = anchor {
+            self.take(line, node.size())?;
             self.anchors.insert(anchor, node.clone());
         }
         Ok(node)
@@ -165,7 +107,7 @@ impl<'a> Reader<'a> {
         let mut known = std::collections::HashSet::new();
         loop {
             let event = self.next()?;
-            if event.0 == Event::MappingEnd {
+            if matches!(event.0, Event::MappingEnd { .. }) {
                 break;
             }
             let key = self.node(event, depth + 1)?;
@@ -198,6 +140,23 @@ impl<'a> Reader<'a> {
     }
 }
 
+fn check_depth(line: usize, depth: usize) -> Result<(), Problem> {
+    if depth > DEPTH_MAX {
+        return Err(problem(line, format!("values are nested more than {DEPTH_MAX} deep")));
+    }
+    Ok(())
+}
+
+fn tag_of(event: &Event<'_>) -> Tag {
+    match event.tag().map(granit_parser::Tag::suffix) {
+        Some("reset") => Tag::Reset,
+        Some("override") => Tag::Override,
+        Some("int" | "float" | "bool" | "null" | "timestamp") => Tag::Plain,
+        None if matches!(event.scalar(), Some((_, ScalarStyle::Plain { .. }))) => Tag::Plain,
+        _ => Tag::None,
+    }
+}
+
 /// Reads a TOML file.
 ///
 /// # Errors
@@ -209,7 +168,7 @@ pub fn toml(text: &str) -> Result<Node, Problem> {
     let table = DeTable::parse(text)
         .map_err(|error| problem(error.span().map_or(1, |span| line(span.start)), error.message()))?;
     let at = line(table.span().start);
-    Ok(Node { line: at, value: table_value(table.get_ref(), &line) })
+    Ok(Node::new(at, table_value(table.get_ref(), &line)))
 }
 
 fn table_value(table: &DeTable<'_>, line: &impl Fn(usize) -> usize) -> Value {
@@ -234,7 +193,7 @@ fn toml_node(node: &Spanned<DeValue<'_>>, line: &impl Fn(usize) -> usize) -> Nod
         DeValue::Array(items) => Value::List(items.iter().map(|item| toml_node(item, line)).collect()),
         DeValue::Table(table) => table_value(table, line),
     };
-    Node { line: line(node.span().start), value }
+    Node::new(line(node.span().start), value)
 }
 
 #[cfg(test)]
@@ -284,6 +243,10 @@ mod tests {
         assert!(yaml(&bomb).unwrap_err().message.contains("more than"));
         let long = format!("a: &a {}\nb: [{}]", "x".repeat(1 << 20), "*a, ".repeat(50));
         assert!(yaml(&long).unwrap_err().message.contains("more than"));
+        let key = format!("a: &a\n  ? {}\n  : 1\nb: [{}]", "x".repeat(50_000), "*a,".repeat(17_000));
+        assert!(yaml(&key).unwrap_err().message.contains("more than"));
+        let deep: String = (1..99).map(|n| format!("- &a{n} [*a{}]\n", n - 1)).collect();
+        assert!(yaml(&format!("- &a0 x\n{deep}")).unwrap_err().message.contains("nested"));
         assert!(yaml(&"[".repeat(100_000)).is_err());
     }
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use blixard_api::application_spec::{ApplicationSpec, InactiveService, NetworkSpec, ServiceSpec, VolumeSpec};
 use blixard_api::project::Quota;
 
+use super::notes::Notes;
 use crate::local::folder::Folder;
 
 /// An [`ApplicationSpec`] whose services still refer to this computer.
@@ -25,6 +26,10 @@ pub struct Wanted {
     pub recipe: Recipe,
     /// What was left out, or is done in another way.
     pub warnings: Vec<String>,
+    /// The source of the warnings about files.
+    pub notes: Notes,
+    /// The name of the compose project as the user wrote it.
+    pub compose_name: Option<String>,
 }
 
 /// A service with what it needs from this computer.
@@ -107,6 +112,8 @@ impl Wanted {
             data_unknown,
             recipe,
             warnings,
+            notes: Notes::default(),
+            compose_name: None,
         }
     }
 
@@ -168,8 +175,10 @@ impl Wanted {
 pub struct Recipe {
     /// The compose files.
     pub files: Vec<PathBuf>,
-    /// File with variables, if the user named one.
-    pub env_file: Option<PathBuf>,
+    /// Files with variables, if the user named any.
+    pub env_files: Vec<PathBuf>,
+    /// The folder that paths start from, if the user named one.
+    pub project_directory: Option<PathBuf>,
     /// Profiles that take part.
     pub profiles: Vec<String>,
 }
