@@ -1,6 +1,8 @@
 //! What can go wrong with a copy.
 
 use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
 /// A copy that failed.
 #[derive(Debug, thiserror::Error)]
@@ -17,6 +19,11 @@ impl CopyError {
     /// The failure of an operation on a path.
     pub(crate) fn on(operation: &str, path: &[u8], source: impl Into<io::Error>) -> Self {
         Self { what: format!("cannot {operation} {}", shown(path)), source: source.into() }
+    }
+
+    /// The same, for `map_err`.
+    pub(crate) fn at(operation: &str, path: &Path) -> impl Fn(io::Error) -> Self {
+        move |source| Self::on(operation, path.as_os_str().as_bytes(), source)
     }
 
     /// A request that is not possible.

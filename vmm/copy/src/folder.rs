@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -135,13 +136,32 @@ impl<'a> New<'a> {
         self.temporary.as_deref().unwrap_or(self.name)
     }
 
+    /// A file that is a mount cannot be replaced, so it gets the content.
+    fn overwrite(&self, temporary: &[u8]) -> io::Result<()> {
+        let open = |name: &[u8], flags: OFlags| {
+            let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            rustix::fs::openat(self.folder, name, flags, Mode::empty()).map(File::from)
+        };
+        let mut from = open(temporary, OFlags::RDONLY)?;
+        let found = from.metadata()?;
+        if !found.is_file() {
+            return Err(Errno::BUSY.into());
+        }
+        let mut to = open(self.name, OFlags::WRONLY | OFlags::TRUNC)?;
+        io::copy(&mut from, &mut to)?;
+        to.set_modified(found.modified()?)
+    }
+
     /// Renames the file to its final name.
     ///
     /// # Errors
     /// The kernel refuses it.
     pub fn finish(mut self) -> io::Result<()> {
         if let Some(temporary) = &self.temporary {
-            rustix::fs::renameat(self.folder, temporary, self.folder, self.name)?;
+            match rustix::fs::renameat(self.folder, temporary, self.folder, self.name) {
+                Err(Errno::BUSY) => self.overwrite(temporary)?,
+                renamed => renamed?,
+            }
             // If both were names of the same file, nothing was renamed.
             let _gone = rustix::fs::unlinkat(self.folder, temporary, AtFlags::empty());
         }
@@ -157,6 +177,14 @@ impl Drop for New<'_> {
             let _kept = rustix::fs::unlinkat(self.folder, self.name(), AtFlags::empty());
         }
     }
+}
+
+/// Creates a folder and those above it. Only their owner can write to them, whatever the umask is.
+///
+/// # Errors
+/// As mkdir(2).
+pub fn make_folders(path: &Path) -> io::Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o755).create(path)
 }
 
 /// Whether there is a folder of this name. A link to a folder does not count.

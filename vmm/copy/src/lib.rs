@@ -4,9 +4,11 @@
 //! * [`pack`] writes a tar, [`unpack`] creates its files; both need little memory
 //! * [`place`]: where files go, by the rules of `docker cp`
 //! * [`program`]: the program in the guest, and its arguments
+//! * [`delivery`]: keeps the copy of a mounted folder up to date; [`tree`]: folders within one machine
 //! * `entry`, [`read`], `write`: the stream, whose headers `blixard-tar` encodes and decodes
 #![forbid(unsafe_code)]
 
+pub mod delivery;
 mod entry;
 mod error;
 mod folder;
@@ -14,6 +16,7 @@ pub mod pack;
 pub mod place;
 pub mod program;
 pub mod read;
+pub mod tree;
 pub mod unpack;
 mod write;
 

@@ -92,6 +92,11 @@ pub fn name_of(path: &Path) -> Option<&[u8]> {
 /// A file cannot be read, or `out` cannot be written. A file that became shorter meanwhile is padded with
 /// zeros; this is reported after everything else has been written.
 pub fn pack(source: &Source, out: impl Write) -> Result<(), CopyError> {
+    pack_selected(source, &|_| true, out)
+}
+
+/// Like [`pack`], but of a folder only the files and folders whose relative paths are selected.
+pub(crate) fn pack_selected(source: &Source, selects: &dyn Fn(&Path) -> bool, out: impl Write) -> Result<(), CopyError> {
     let about = |error| CopyError::on("read", source.path.as_os_str().as_bytes(), error);
     let found = if source.follows { source.path.metadata() } else { source.path.symlink_metadata() };
     let found = found.map_err(about)?;
@@ -101,12 +106,12 @@ pub fn pack(source: &Source, out: impl Write) -> Result<(), CopyError> {
     let out = BufWriter::with_capacity(CHUNK, out);
     let mut packer =
         Packer { out, names: HashMap::new(), names_bytes: 0, buffer: vec![0; CHUNK], shorter: None };
-    packer.all(source, &found)?;
+    packer.all(source, &found, selects)?;
     write::end(&mut packer.out).map_err(unwritten)?;
     packer.shorter.map_or(Ok(()), Err)
 }
 
-fn unwritten(source: io::Error) -> CopyError {
+pub(crate) fn unwritten(source: io::Error) -> CopyError {
     CopyError { what: "cannot write the tar stream".into(), source }
 }
 
@@ -129,7 +134,7 @@ struct Open {
 }
 
 impl<W: Write> Packer<W> {
-    fn all(&mut self, source: &Source, found: &Metadata) -> Result<(), CopyError> {
+    fn all(&mut self, source: &Source, found: &Metadata, selects: &dyn Fn(&Path) -> bool) -> Result<(), CopyError> {
         let mut open: Vec<Open> = vec![];
         open.extend(self.one(&source.path, &source.name, found, None)?);
         while let Some(folder) = open.last_mut() {
@@ -140,6 +145,7 @@ impl<W: Write> Packer<W> {
             let path = folder.path.as_os_str().as_bytes();
             let file = next.map_err(|error| CopyError::on("list", path, error))?;
             let path = file.path();
+if !selects(path.strip_prefix(&source.path).unwrap_or(&path)) { continue; }
             let found = match path.symlink_metadata() {
                 Ok(found) => found,
                 // It was deleted meanwhile.
@@ -306,7 +312,7 @@ fn attributes(path: &Path, buffer: &mut [u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
     wanted.filter_map(value).collect()
 }
 
-fn is_virtual(path: &Path) -> bool {
+pub(crate) fn is_virtual(path: &Path) -> bool {
     let found = rustix::fs::statfs(path).ok();
     found.and_then(|found| u64::try_from(found.f_type).ok()).is_some_and(|type_| VIRTUAL.contains(&type_))
 }

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use crate::entry::{Entry, Kind};
 use crate::error::CopyError;
-use crate::folder::{Folder, New, is_folder, open_folder};
+use crate::folder::{Folder, New, is_folder, make_folders, open_folder};
 use crate::pack::CHUNK;
 use crate::place::{Mode, Place};
 use crate::read::Reader;
@@ -40,19 +40,41 @@ pub struct Destination {
 /// # Errors
 /// The stream is not complete, or a file cannot be created. Earlier files stay.
 pub fn unpack(destination: &Destination, input: impl Read) -> Result<usize, CopyError> {
-    let broken = |source| CopyError { what: "cannot read the tar stream".into(), source };
     let mut reader = Reader::new(input);
     let Some(first) = reader.next_entry().map_err(broken)? else { return Ok(0) };
     let path = &destination.path;
     let place = Place::find(path, destination.mode, &first)?;
-    let no_base = |error| CopyError::on("open the folder", place.base.as_os_str().as_bytes(), error);
     if destination.mode == Mode::Replace {
-        std::fs::create_dir_all(&place.base).map_err(no_base)?;
+        make_folders(&place.base).map_err(CopyError::at("open the folder", &place.base))?;
         clear(path).map_err(|error| CopyError::on("empty the folder", path.as_os_str().as_bytes(), error))?;
     }
+    unpack_at(destination, &place, reader, first)
+}
+
+/// Creates the one file or folder of a stream at a new path, with its owners. The path is not resolved, so it
+/// may lead out of the root through an open folder.
+pub(crate) fn unpack_as(path: &Path, input: impl Read) -> Result<(), CopyError> {
+    let mut reader = Reader::new(input);
+    let first = reader.next_entry().map_err(broken)?;
+    let first = first.ok_or_else(|| broken(io::ErrorKind::UnexpectedEof.into()))?;
+    let place = Place {
+        base: path.parent().unwrap_or(path).into(),
+        strip: usize::from(first.path != b"."),
+        root: path.file_name().map(|name| name.as_bytes().to_vec()),
+    };
+    let to = Destination { path: path.into(), mode: Mode::Copy, keeps_owners: true, is_careful: false, name: None };
+    unpack_at(&to, &place, reader, first).map(drop)
+}
+
+fn broken(source: io::Error) -> CopyError {
+    CopyError { what: "cannot read the tar stream".into(), source }
+}
+
+fn unpack_at(destination: &Destination, place: &Place, reader: Reader<impl Read>, first: Entry) -> Result<usize, CopyError> {
+    let no_base = CopyError::at("open the folder", &place.base);
     let folder = Folder::open(&place.base, !destination.is_careful).map_err(no_base)?;
     let (open, buffer) = (vec![], vec![0; CHUNK]);
-    let mut unpacker = Unpacker { destination, place: &place, reader, folder, open, buffer, left_out: 0 };
+    let mut unpacker = Unpacker { destination, place, reader, folder, open, buffer, left_out: 0 };
     let mut next = Some(first);
     while let Some(entry) = next {
         unpacker.one(entry)?;
