@@ -96,7 +96,11 @@ pub fn pack(source: &Source, out: impl Write) -> Result<(), CopyError> {
 }
 
 /// Like [`pack`], but of a folder only the files and folders whose relative paths are selected.
-pub(crate) fn pack_selected(source: &Source, selects: &dyn Fn(&Path) -> bool, out: impl Write) -> Result<(), CopyError> {
+pub(crate) fn pack_selected(
+    source: &Source,
+    selects: &dyn Fn(&Path) -> bool,
+    out: impl Write,
+) -> Result<(), CopyError> {
     let about = |error| CopyError::on("read", source.path.as_os_str().as_bytes(), error);
     let found = if source.follows { source.path.metadata() } else { source.path.symlink_metadata() };
     let found = found.map_err(about)?;
@@ -134,7 +138,12 @@ struct Open {
 }
 
 impl<W: Write> Packer<W> {
-    fn all(&mut self, source: &Source, found: &Metadata, selects: &dyn Fn(&Path) -> bool) -> Result<(), CopyError> {
+    fn all(
+        &mut self,
+        source: &Source,
+        found: &Metadata,
+        selects: &dyn Fn(&Path) -> bool,
+    ) -> Result<(), CopyError> {
         let mut open: Vec<Open> = vec![];
         open.extend(self.one(&source.path, &source.name, found, None)?);
         while let Some(folder) = open.last_mut() {
@@ -145,7 +154,9 @@ impl<W: Write> Packer<W> {
             let path = folder.path.as_os_str().as_bytes();
             let file = next.map_err(|error| CopyError::on("list", path, error))?;
             let path = file.path();
-if !selects(path.strip_prefix(&source.path).unwrap_or(&path)) { continue; }
+            if !selects(path.strip_prefix(&source.path).unwrap_or(&path)) {
+                continue;
+            }
             let found = match path.symlink_metadata() {
                 Ok(found) => found,
                 // It was deleted meanwhile.

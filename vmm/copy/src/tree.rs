@@ -81,7 +81,8 @@ pub fn copy(from: &Path, to: &Path) -> Result<(), CopyError> {
     }
     let (input, output) = io::pipe().map_err(CopyError::at("copy", from))?;
     std::thread::scope(|scope| {
-        let reading = std::thread::Builder::new().spawn_scoped(scope, || pack(&Source::new(from, true), output));
+        let reading =
+            std::thread::Builder::new().spawn_scoped(scope, || pack(&Source::new(from, true), output));
         let reading = reading.map_err(CopyError::at("copy", from))?;
         let written = unpack_as(to, input);
         match reading.join() {
@@ -109,7 +110,8 @@ pub fn merge(from: &Path, to: &Path, existing: Existing) -> io::Result<()> {
     let Some(new) = find(from)? else { return Ok(()) };
     let Some(old) = find(to)? else { return fs::rename(from, to) };
     if new.is_dir() && old.is_dir() {
-        let names = fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+        let names =
+            fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
         return names.iter().try_for_each(|name| merge(&from.join(name), &to.join(name), existing));
     }
     if existing == Existing::Stays {

@@ -62,7 +62,13 @@ pub(crate) fn unpack_as(path: &Path, input: impl Read) -> Result<(), CopyError> 
         strip: usize::from(first.path != b"."),
         root: path.file_name().map(|name| name.as_bytes().to_vec()),
     };
-    let to = Destination { path: path.into(), mode: Mode::Copy, keeps_owners: true, is_careful: false, name: None };
+    let to = Destination {
+        path: path.into(),
+        mode: Mode::Copy,
+        keeps_owners: true,
+        is_careful: false,
+        name: None,
+    };
     unpack_at(&to, &place, reader, first).map(drop)
 }
 
@@ -70,7 +76,12 @@ fn broken(source: io::Error) -> CopyError {
     CopyError { what: "cannot read the tar stream".into(), source }
 }
 
-fn unpack_at(destination: &Destination, place: &Place, reader: Reader<impl Read>, first: Entry) -> Result<usize, CopyError> {
+fn unpack_at(
+    destination: &Destination,
+    place: &Place,
+    reader: Reader<impl Read>,
+    first: Entry,
+) -> Result<usize, CopyError> {
     let no_base = CopyError::at("open the folder", &place.base);
     let folder = Folder::open(&place.base, !destination.is_careful).map_err(no_base)?;
     let (open, buffer) = (vec![], vec![0; CHUNK]);

@@ -1,23 +1,25 @@
-//! Files of the user's computer for the workload (`run -v ./folder:/path`). A client copies them before the
-//! first start of the workload. Later starts find them on the disk.
+//! Waits for the files of the user's computer (`run -v ./folder:/path`). Later starts find them on the disks.
+//!
+//! The configuration names the copies. Clients of version 0.1.0 only put a word on the kernel's command line,
+//! and name the paths when they send the files.
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use blixard_vmm_api::guest::FILES_WORD;
-use nix::mount::{MsFlags, mount};
 
-use crate::cmdline;
 use crate::exec::Executor;
 use crate::root::Volume;
+use crate::stack::Stack;
 use crate::workload::Event;
+use crate::{cmdline, console};
 
 /// How long to wait for a client that has not come yet, or was cut off.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Exists on the disk when the files are there, and contains the paths that are read-only.
+/// Exists on the disk when such a client has sent its files, and contains the paths that are read-only.
 const RECORD: &str = "copied-files";
 
 /// Why the workload does not start.
@@ -26,6 +28,9 @@ pub enum FilesError {
     /// No client came, or it was cut off.
     #[error("the files for the workload were not copied into the VM; remove it, and run it again")]
     Missing,
+    /// The same for a copy that the configuration names.
+    #[error("the files for {0} were not copied into the VM; repeat the command that created it")]
+    MissingAt(PathBuf),
     /// The disk is full or broken.
     #[error("cannot record that the files for the workload are there")]
     Record(#[from] io::Error),
@@ -33,7 +38,12 @@ pub enum FilesError {
 
 /// Whether the workload has to wait, which the kernel's command line says.
 pub fn are_awaited(disk: Option<&Volume>) -> bool {
-    cmdline::has(FILES_WORD) && !disk.is_some_and(|disk| disk.path().join(RECORD).exists())
+    cmdline::has(FILES_WORD) && !disk.is_some_and(|disk| were_copied(&disk.path()))
+}
+
+/// Whether a client of version 0.1.0 has copied files onto this disk.
+pub fn were_copied(disk: &Path) -> bool {
+    disk.join(RECORD).exists()
 }
 
 /// Waits for the files, as long as a client works on them. Returns false if the guest has to stop.
@@ -43,6 +53,7 @@ pub fn are_awaited(disk: Option<&Volume>) -> bool {
 pub fn wait(
     executor: &Executor,
     disk: Option<&Volume>,
+    stack: &mut Stack,
     events: &Receiver<Event>,
 ) -> Result<bool, FilesError> {
     let mut stops = false;
@@ -50,14 +61,20 @@ pub fn wait(
         stops |= matches!(events.try_recv(), Ok(Event::Stop | Event::Down { .. }));
         stops
     });
-    match files {
-        Some(read_only) => {
-            disk.map_or(Ok(()), |disk| record(&disk.path(), &read_only))?;
-            Ok(true)
-        }
-        None if stops => Ok(false),
-        None => Err(FilesError::Missing),
+    if stops {
+        return Ok(false);
     }
+    if let Some(path) = stack.accept_files(files.is_some()) {
+        return Err(FilesError::MissingAt(path));
+    }
+    if are_awaited(disk) {
+        let read_only = files.ok_or(FilesError::Missing)?;
+        disk.map_or(Ok(()), |disk| record(&disk.path(), &read_only))?;
+        stack.add_stored_copies();
+    } else if files.is_none() {
+        console::line("no client has sent the changed files, so the workload starts with the earlier ones");
+    }
+    Ok(true)
 }
 
 /// Records that the files are there. Returns when they and the record are on disk. After an earlier crash
@@ -73,18 +90,10 @@ fn record(disk: &Path, read_only: &[String]) -> io::Result<()> {
     folder.sync_all()
 }
 
-/// Makes files read-only that have to be. Returns one line for each that cannot be.
-pub fn protect(disk: Option<&Volume>) -> Vec<String> {
-    let recorded = disk.and_then(|disk| std::fs::read_to_string(disk.path().join(RECORD)).ok());
-    let recorded = recorded.unwrap_or_default();
-    let paths = recorded.split('\0').filter(|path| !path.is_empty());
-    let bind = |path: &str| {
-        mount(Some(path), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
-        let read_only = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-        mount(None::<&str>, path, None::<&str>, read_only, None::<&str>)
-    };
-    let failed = |path: &str| Some(format!("cannot make {path} read-only: {}", bind(path).err()?));
-    paths.filter_map(failed).collect()
+/// The paths that a client of version 0.1.0 has named as read-only.
+pub fn read_only(disk: &Path) -> Vec<PathBuf> {
+    let recorded = std::fs::read_to_string(disk.join(RECORD)).unwrap_or_default();
+    recorded.split('\0').filter(|path| !path.is_empty()).map(PathBuf::from).collect()
 }
 
 #[cfg(test)]

@@ -2,8 +2,9 @@
 //! a file of its own.
 //!
 //! * [`template`]: waits in a template until it becomes a VM; [`cmdline`]: words of the command line for init
-//! * [`modules`], [`root`], [`volumes`] with [`copy`], [`devices`]: kernel modules, disks, mounts
+//! * [`modules`], [`root`], [`volumes`], [`devices`]: kernel modules, disks, mounts
 //! * [`mounts`], [`grow`]: further disks; file systems that grow with their disks
+//! * [`stack`]: volumes, copies, tmpfs and secrets at their paths
 //! * [`modprobe`]: modules that programs need later
 //! * [`settings`]: kernel settings; [`conventions`]: files that containers have
 //! * [`process`], [`confine`]: sysctls, limits and capabilities of the workload
@@ -27,7 +28,6 @@ mod confine;
 mod console;
 mod console_mask;
 mod conventions;
-mod copy;
 mod devices;
 mod exec;
 mod files;
@@ -47,6 +47,7 @@ mod process;
 mod root;
 mod secrets;
 mod settings;
+mod stack;
 mod streams;
 mod sys;
 mod template;
@@ -64,9 +65,11 @@ use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use blixard_copy::delivery::Delivery;
 use blixard_vmm_api::config::ConfigError;
 use blixard_vmm_api::guest::{
-    CONFIG_PATH, Command, GuestConfig, LINK_PORT, LinkRecord, MASK_PORT, OUTPUT_PORT, WorkloadExit,
+    CONFIG_PATH, Command, GuestConfig, LINK_PORT, LinkRecord, MASK_PORT, OUTPUT_PORT, RESCUE_WORD,
+    WorkloadExit,
 };
 use blixard_vmm_api::streams::StreamMode;
 use blixard_vmm_api::template::TEMPLATE_WORD;
@@ -82,6 +85,7 @@ use health::Checks;
 use identity::CurrentIdentity;
 use link::Link;
 use network::Nics;
+use stack::Stack;
 use streams::{SecretIndex, Streams};
 use workload::{End, Event, Workload};
 
@@ -176,9 +180,6 @@ fn main() -> ExitCode {
 
 /// Reads or writes files for the host, which has started this program in the guest for that.
 fn copy_files() -> ExitCode {
-    let Some(request) = blixard_copy::program::Request::from_args(std::env::args_os()) else {
-        return ExitCode::from(blixard_copy::program::UNKNOWN);
-    };
     // If the connection breaks, this program gets SIGHUP and the end of its input. It then deletes the file
     // that is not complete.
     let mut hang_up = SigSet::empty();
@@ -186,14 +187,19 @@ fn copy_files() -> ExitCode {
     let _not_blocked = hang_up.thread_block();
     // Clear the umask, so that files keep their modes.
     nix::sys::stat::umask(nix::sys::stat::Mode::empty());
-    match request.run(io::stdin().lock(), io::stdout().lock()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            // If this cannot be written, the client still gets the exit code.
-            let _unread = writeln!(io::stderr(), "{}", console::chain(&error));
-            ExitCode::from(error.code())
-        }
-    }
+    let args: Vec<String> = std::env::args_os().map_while(|word| word.into_string().ok()).collect();
+    let result = if let Some(delivery) = Delivery::from_args(&args) {
+        stack::stores::receive(&delivery).map_err(|error| (console::chain(&error), 1))
+    } else if let Some(request) = blixard_copy::program::Request::from_args(std::env::args_os()) {
+        let copied = request.run(io::stdin().lock(), io::stdout().lock());
+        copied.map_err(|error| (console::chain(&error), error.code()))
+    } else {
+        return ExitCode::from(blixard_copy::program::UNKNOWN);
+    };
+    let Err((reason, code)) = result else { return ExitCode::SUCCESS };
+    // If this cannot be written, the client still gets the exit code.
+    let _unread = writeln!(io::stderr(), "{reason}");
+    ExitCode::from(code)
 }
 
 /// Runs the guest from the first mount to the end of the workload.
@@ -213,6 +219,8 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
         console::line(&failed);
     }
     let announcements = Announcements::listen().map_err(Problem::Announcements)?;
+    let resizes = Announcements::listen().map_err(Problem::Announcements)?;
+    let mut hidden = mounts::Hidden::open(Path::new(root::HIDDEN))?;
     let is_template = !Path::new(CONFIG_PATH).exists() && cmdline::has(TEMPLATE_WORD);
     let mut config = match guest.link.as_ref().filter(|_| is_template) {
         Some(link) => template::wait(link, &guest.identity, &announcements)?,
@@ -223,17 +231,21 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     let mut disks = Disks::new(Path::new("/sys"), &announcements);
     if let Some(root) = &config.root {
         let folders = config.workload.as_ref().map_or(&[][..], |workload| &workload.volumes);
-        guest.volume = root::enter(root, folders, &mut disks)?;
+        guest.volume = root::enter(root, &[folders, &config.stack.anonymous].concat(), &mut disks)?;
     }
     root::make_folders()?;
     if let Some(workload) = &config.workload {
         conventions::add(workload);
     }
-    if !config.mounts.is_empty() {
-        guest.mounted = mounts::mount_all(&config.mounts, &mut disks)?;
-        if let Some(link) = &guest.link {
-            link.report(LinkRecord::Mounted);
-        }
+    let sources = hidden.mount_all(&config.mounts, &mut disks, &mut guest.mounted)?;
+    if let Some(link) = guest.link.as_ref().filter(|_| !sources.is_empty()) {
+        link.report(LinkRecord::Mounted);
+    }
+    // A volume may have to grow while it is filled.
+    let growing = guest.volume.iter().chain(&guest.mounted).map(root::Volume::growing);
+    let growing = growing.collect::<io::Result<Vec<_>>>();
+    if let Err(error) = growing.and_then(|disks| grow::follow(disks, resizes)) {
+        console::line(&format!("cannot enlarge file systems while the VM runs: {error}"));
     }
     if let Err(error) = nix::unistd::sethostname(&config.hostname) {
         console::line(&format!("cannot set the host name: {error}"));
@@ -241,19 +253,22 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     for failed in names::write_all(&config) {
         console::line(&failed);
     }
+    let awaits_files = config.workload.is_some() && files::are_awaited(guest.volume.as_ref());
+    let mut stack = Stack::new(&config, hidden, guest.volume.as_ref(), &sources, awaits_files)?;
+    let is_rescue = cmdline::has(RESCUE_WORD);
+    if is_rescue {
+        stack.accept_files(false);
+    }
+    stack.show()?;
     for failed in cloud_init::write(&config, &user_data, Path::new("/")) {
         console::line(&failed);
     }
     let configures = !cloud_init::configures_nics(&config, Path::new("/"));
     let nics = Nics::set_up(&config.nics, configures, &announcements)?;
+    drop(announcements);
     guest.identity.set(config.clone(), nics);
     if let Some(workload) = &config.workload {
         process::set_up(&workload.process)?;
-    }
-    let growing = guest.volume.iter().chain(&guest.mounted).map(root::Volume::growing);
-    let growing = growing.collect::<io::Result<Vec<_>>>();
-    if let Err(error) = growing.and_then(|disks| grow::follow(disks, announcements)) {
-        console::line(&format!("cannot enlarge file systems while the VM runs: {error}"));
     }
 
     let executor = Executor::new(Arc::clone(&children), config.workload.clone().unwrap_or_default());
@@ -264,7 +279,8 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
             console::line(&format!("cannot serve exec streams: {error}"));
         }
     };
-    let awaits_files = config.workload.is_some() && files::are_awaited(guest.volume.as_ref());
+    let awaits_files = awaits_files || (!is_rescue && stack.is_outdated());
+    executor.accept_files(stack.stores.clone(), awaits_files);
     let awaits_secrets = secrets::are_awaited();
     if awaits_secrets {
         executor.secrets.expect(|list| console_mask::send(|| vsock::connect_to(MASK_PORT), list));
@@ -275,16 +291,19 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
             // The host refuses exec streams until the guest is ready.
             link.report(LinkRecord::Ready);
         }
-        if awaits_files && !files::wait(&executor, guest.volume.as_ref(), &events)? {
+        if awaits_files && !files::wait(&executor, guest.volume.as_ref(), &mut stack, &events)? {
             return Ok(());
         }
     }
-    for failed in files::protect(guest.volume.as_ref()) {
-        console::line(&failed);
+    stack.show()?;
+    if awaits_secrets {
+        executor.confirm_files();
+        if !executor.secrets.wait(&mut config, &mut stack, &events, &send)? {
+            return Ok(());
+        }
+        stack.show()?;
     }
-    if awaits_secrets && !executor.secrets.wait(&mut config, &events, &send)? {
-        return Ok(());
-    }
+    stack.seal(&config, is_rescue)?;
     executor.pass_signals(send.clone());
     let _trial_memory = is_template.then(template::simulate_workload);
     let workload = match &config.workload {
@@ -304,6 +323,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
         executor.connect(Arc::clone(streams));
     }
     executor.secrets.admit_clients();
+    executor.confirm_files();
     if !awaits_files && !awaits_secrets {
         // After the start of the workload, because commands run in its namespaces.
         serve();

@@ -1,101 +1,143 @@
-//! Mounts the disks of named volumes. The caller has switched to the root already, so no link leads out of
-//! it.
-//!
-//! A new volume gets content, owner and mode of the folder that the image has at its path, as in Docker. A
-//! file marks a volume whose content is incomplete, because the guest may end while it is copied. The folder
-//! `lost+found` of a new file system is removed: databases refuse a folder that is not empty.
+//! Mounts the file systems of volumes and shares where the workload does not see them. [`crate::stack`] binds
+//! them to their paths.
 
-use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use blixard_vmm_api::guest::MountConfig;
 use nix::mount::{MsFlags, mount};
 
-use crate::copy::copy_content;
 use crate::devices::Disks;
-use crate::root::{self, RootError, Volume};
-use crate::{console, sys};
+use crate::root::{self, Volume};
+use crate::{console, modprobe, sys};
 
-/// The file that marks incomplete content.
-const UNFINISHED: &str = ".blixard-unfinished";
-/// The folder for recovered files that each new file system has.
-const LOST: &str = "lost+found";
+/// Time between two attempts to mount a virtio-fs device that the kernel has not found yet.
+const PAUSE: Duration = Duration::from_millis(20);
 
-/// A volume that cannot be mounted.
+/// Something that cannot be mounted.
 #[derive(Debug, thiserror::Error)]
-pub enum MountError {
-    /// Its disk is missing.
-    #[error("cannot mount the volume at {path}")]
-    Disk {
-        /// Where it should be.
-        path: String,
-        /// Why the disk was not found.
-        source: Box<RootError>,
-    },
-    /// Something else failed.
-    #[error("cannot mount the volume at {path}: cannot {operation}")]
-    Io {
-        /// Where it should be.
-        path: String,
-        /// The operation that failed.
-        operation: &'static str,
-        /// Why.
-        source: io::Error,
-    },
+#[error("cannot mount the volume at {path}")]
+pub struct MountError {
+    path: PathBuf,
+    source: io::Error,
 }
 
-/// Mounts all volumes, outer folders before inner ones. Returns those that are written to.
-///
-/// # Errors
-/// A volume cannot be mounted. Without its data, a database would create an empty one.
-pub fn mount_all(mounts: &[MountConfig], disks: &mut Disks) -> Result<Vec<Volume>, MountError> {
-    let mut mounts: Vec<&MountConfig> = mounts.iter().collect();
-    mounts.sort_by_key(|mount| mount.path.as_str());
-    let mut written = vec![];
-    for mount in mounts {
-        let disk = root::find_disk(&mount.disk, disks);
-        let disk =
-            disk.map_err(|error| MountError::Disk { path: mount.path.clone(), source: error.into() })?;
-        written.extend(mount_one(mount, Path::new(&disk))?);
-    }
-    Ok(written)
+/// Adds the path of the mount to an error.
+pub fn at(path: impl AsRef<Path>) -> impl Fn(io::Error) -> MountError {
+    move |source| MountError { path: path.as_ref().into(), source }
 }
 
-fn mount_one(config: &MountConfig, disk: &Path) -> Result<Option<Volume>, MountError> {
-    let failed =
-        |operation| move |source: io::Error| MountError::Io { path: config.path.clone(), operation, source };
-    let open = |path: &Path| File::options().read(true).custom_flags(libc::O_DIRECTORY).open(path);
-    std::fs::create_dir_all(&config.path).map_err(failed("create the folder"))?;
-    let folder = std::fs::canonicalize(&config.path).map_err(failed("find the folder"))?;
-    // The folder below the mount, which is hidden afterwards.
-    let below = open(&folder).map_err(failed("open the folder"))?;
-    if config.read_only {
-        mount_read_only(disk, &folder).map_err(failed("mount its disk"))?;
-        return Ok(None);
-    }
-    mount(Some(disk), &folder, Some("ext4"), MsFlags::empty(), Some(root::options_for(disk)))
-        .map_err(|errno| failed("mount its disk")(errno.into()))?;
-    let top = open(&folder).map_err(failed("open its top folder"))?;
-    fill(&root::path_of(&below), &folder).map_err(failed("copy the image's folder to it"))?;
-    Ok(Some(Volume::new(top, disk)))
+/// A volume that is mounted.
+pub struct Source {
+    /// What the host says about it.
+    pub config: MountConfig,
+    /// Its top folder.
+    pub top: Arc<File>,
 }
 
-/// Mounts a disk that cannot be written. After an unclean end its journal cannot be replayed there, and the
-/// newest changes are missing.
-fn mount_read_only(disk: &Path, folder: &Path) -> io::Result<()> {
-    let try_with = |options| mount(Some(disk), folder, Some("ext4"), MsFlags::MS_RDONLY, Some(options));
-    if try_with("").is_err() {
-        try_with("noload")?;
-        console::line(&format!(
-            "the volume at {} was not unmounted cleanly: its newest changes may be missing",
-            folder.display()
-        ));
+/// A folder of the initramfs. No path leads there after the switch to the root.
+pub struct Hidden {
+    folder: File,
+    count: usize,
+}
+
+impl Hidden {
+    /// Creates and opens the folder.
+    ///
+    /// # Errors
+    /// The guest has no memory for it.
+    pub fn open(path: &Path) -> Result<Self, MountError> {
+        let folder = std::fs::create_dir_all(path).and_then(|()| File::open(path)).map_err(at(path))?;
+        Ok(Self { folder, count: 0 })
     }
-    Ok(())
+
+    /// A path to the folder for init.
+    pub fn path(&self) -> PathBuf {
+        root::path_of(&self.folder)
+    }
+
+    /// Mounts a file system, and returns its top folder.
+    ///
+    /// # Errors
+    /// As mount(2).
+    pub fn mount(&mut self, what: &str, kind: &str, flags: MsFlags, data: &str) -> io::Result<Arc<File>> {
+        let target = self.path().join(self.count.to_string());
+        std::fs::create_dir_all(&target)?;
+        mount(Some(what), &target, Some(kind), flags, Some(data))?;
+        self.count += 1;
+        File::open(target).map(Arc::new)
+    }
+
+    /// Mounts the virtio-fs device with this tag.
+    ///
+    /// # Errors
+    /// The kernel has no such device, or no driver.
+    pub fn mount_virtiofs(&mut self, tag: &str) -> io::Result<Arc<File>> {
+        let mut attempt = || self.mount(tag, "virtiofs", MsFlags::empty(), "");
+        let end = Instant::now() + root::DISK_LIMIT;
+        loop {
+            // The kernel loads the module by itself, unless the VM has no module image.
+            let error = match attempt() {
+                Err(error) if Instant::now() < end => error,
+                mounted => return mounted,
+            };
+            match error.raw_os_error() {
+                Some(libc::EINVAL) => std::thread::sleep(PAUSE),
+                Some(libc::ENODEV) if modprobe::load(&modprobe::folder()?, "virtiofs").unwrap_or(false) => {}
+                Some(libc::ENODEV) => return Err(io::Error::other("the kernel has no module virtiofs")),
+                _ => return Err(error),
+            }
+        }
+    }
+
+    /// Mounts all volumes. Those on writable disks are added to `written`.
+    ///
+    /// # Errors
+    /// A volume cannot be mounted. Without its data, a database would create an empty one.
+    pub fn mount_all(
+        &mut self,
+        mounts: &[MountConfig],
+        disks: &mut Disks,
+        written: &mut Vec<Volume>,
+    ) -> Result<Vec<Source>, MountError> {
+        let mut sources = vec![];
+        for config in mounts {
+            let top = if config.shared {
+                self.mount_virtiofs(&config.disk)
+            } else {
+                let disk = root::find_disk(&config.disk, disks).map_err(io::Error::other);
+                disk.and_then(|disk| self.mount_disk(config, &disk, written))
+            };
+            sources.push(Source { config: config.clone(), top: top.map_err(at(&config.path))? });
+        }
+        Ok(sources)
+    }
+
+    fn mount_disk(
+        &mut self,
+        config: &MountConfig,
+        disk: &str,
+        written: &mut Vec<Volume>,
+    ) -> io::Result<Arc<File>> {
+        if !config.read_only {
+            let top = self.mount(disk, "ext4", MsFlags::empty(), root::options_for(disk.as_ref()))?;
+            written.push(Volume::new(top.try_clone()?, disk.as_ref()));
+            return Ok(top);
+        }
+        // After an unclean end, the journal cannot be replayed on a disk that cannot be written.
+        self.mount(disk, "ext4", MsFlags::MS_RDONLY, "").or_else(|_| {
+            let top = self.mount(disk, "ext4", MsFlags::MS_RDONLY, "noload")?;
+            let path = &config.path;
+            console::line(&format!(
+                "the volume at {path} was not unmounted cleanly: its newest changes may be missing"
+            ));
+            Ok(top)
+        })
+    }
 }
 
 /// Empties the journal of the volume with this top folder, because a read-only mount cannot replay it. After
@@ -105,87 +147,11 @@ pub fn empty_journal(top: &Path) {
     let _older_kernel = File::open(top).and_then(|top| sys::checkpoint_ext4(top.as_fd()));
 }
 
-/// Gives a new volume the content of the image's folder.
-fn fill(image: &Path, volume: &Path) -> io::Result<()> {
-    let marker = volume.join(UNFINISHED);
-    let others = || -> io::Result<Vec<PathBuf>> {
-        let entries = std::fs::read_dir(volume)?.collect::<io::Result<Vec<_>>>()?;
-        let known = [OsStr::new(UNFINISHED), OsStr::new(LOST)];
-        Ok(entries.iter().filter(|e| !known.contains(&e.file_name().as_os_str())).map(|e| e.path()).collect())
-    };
-    if marker.exists() {
-        // Only an interrupted copy has written here so far.
-        for path in others()? {
-            if std::fs::symlink_metadata(&path)?.is_dir() {
-                std::fs::remove_dir_all(&path)?;
-            } else {
-                std::fs::remove_file(&path)?;
-            }
-        }
-    } else {
-        // A volume without this folder was filled before, even if it is empty now.
-        let is_new = std::fs::read_dir(volume.join(LOST)).is_ok_and(|mut found| found.next().is_none());
-        if !is_new || !others()?.is_empty() {
-            return Ok(());
-        }
-        File::create(&marker)?.sync_all()?;
-    }
-    let _has_files = std::fs::remove_dir(volume.join(LOST));
-    copy_content(image, volume)?;
-    // After a crash there is either all content or the marker.
-    let top = File::open(volume)?;
-    nix::unistd::syncfs(&top)?;
-    std::fs::remove_file(&marker)?;
-    top.sync_all()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
     use std::process::Command;
 
     use super::*;
-
-    struct Guest(tempfile::TempDir);
-
-    impl Guest {
-        /// An image's folder with a file, and a new file system.
-        fn new() -> Self {
-            let guest = Self(tempfile::tempdir().unwrap());
-            std::fs::create_dir_all(guest.path("image/deep")).unwrap();
-            std::fs::write(guest.path("image/deep/file"), "image").unwrap();
-            std::fs::set_permissions(guest.path("image"), std::fs::Permissions::from_mode(0o1770)).unwrap();
-            std::fs::create_dir_all(guest.path("volume").join(LOST)).unwrap();
-            guest
-        }
-
-        fn path(&self, name: &str) -> PathBuf {
-            self.0.path().join(name)
-        }
-
-        fn fill(&self) {
-            fill(&self.path("image"), &self.path("volume")).unwrap();
-        }
-
-        fn names(&self) -> Vec<String> {
-            let entries = std::fs::read_dir(self.path("volume")).unwrap().flatten();
-            let mut names: Vec<String> = entries.map(|e| e.file_name().into_string().unwrap()).collect();
-            names.sort();
-            names
-        }
-    }
-
-    #[test]
-    fn a_new_volume_starts_with_the_files_of_the_image_and_then_keeps_its_own() {
-        let guest = Guest::new();
-        guest.fill();
-        assert_eq!(std::fs::read_to_string(guest.path("volume/deep/file")).unwrap(), "image");
-        assert_eq!(std::fs::metadata(guest.path("volume")).unwrap().permissions().mode() & 0o7777, 0o1770);
-        assert_eq!(guest.names(), ["deep"]);
-        std::fs::remove_dir_all(guest.path("volume/deep")).unwrap();
-        guest.fill();
-        assert_eq!(guest.names(), [""; 0], "a volume that was emptied stays empty");
-    }
 
     /// Attaches a file as a disk until nothing uses it any more. `None` if this machine cannot do that.
     fn attach(file: &Path, options: &[&str]) -> Option<PathBuf> {
@@ -209,8 +175,8 @@ mod tests {
     fn a_real_disk_is_mounted_for_writing_and_then_for_reading_even_with_a_journal_to_replay() {
         // Only this thread sees the mounts below, and they end with it.
         let alone = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS);
-        let guest = Guest::new();
-        let image = guest.path("disk");
+        let guest = tempfile::tempdir().unwrap();
+        let image = guest.path().join("disk");
         File::create(&image).unwrap().set_len(64 << 20).unwrap();
         let made = Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&image).status();
         let disk = (alone.is_ok() && made.is_ok_and(|made| made.success())).then(|| attach(&image, &[]));
@@ -220,11 +186,18 @@ mod tests {
         };
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
-        let path = guest.path("image").into_os_string().into_string().unwrap();
-        let config = MountConfig { disk: String::new(), path: path.clone(), read_only: false };
-        let volume = mount_one(&config, &disk).unwrap().unwrap();
-        let file = Path::new(&path).join("deep/file");
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), "image");
+        let path = guest.path().join("0").into_os_string().into_string().unwrap();
+        let mount_one = |disk: &Path, read_only| {
+            let config = MountConfig { disk: String::new(), path: "/data".into(), read_only, shared: false };
+            let mut written = vec![];
+            Hidden::open(guest.path())
+                .unwrap()
+                .mount_disk(&config, disk.to_str().unwrap(), &mut written)
+                .unwrap();
+            written.pop()
+        };
+        let volume = mount_one(&disk, false).unwrap();
+        let file = Path::new(&path).join("file");
         std::fs::write(&file, "guest").unwrap();
         nix::unistd::syncfs(File::open(&path).unwrap()).unwrap();
         // `fsync` puts the name of a new file only into the journal.
@@ -232,7 +205,7 @@ mod tests {
         File::create(&newest).unwrap().sync_all().unwrap();
         empty_journal(&volume.path());
         // The disk as after a power failure.
-        let crashed = guest.path("crashed");
+        let crashed = guest.path().join("crashed");
         std::fs::copy(&image, &crashed).unwrap();
         volume.close().unwrap();
         assert!(std::fs::write(&file, "").is_err(), "it can no longer be written");
@@ -249,31 +222,11 @@ mod tests {
             disk
         });
         let disk = disk.unwrap();
-        let mounted = mount_one(&MountConfig { read_only: true, ..config }, &disk).unwrap();
+        let mounted = mount_one(&disk, true);
         assert!(mounted.is_none() && std::fs::write(&file, "").is_err());
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "guest");
         assert!(newest.exists());
         unmount(&path);
         let _detached = Command::new("losetup").arg("-d").arg(&disk).status();
-    }
-
-    #[test]
-    fn a_volume_with_files_is_not_changed() {
-        for file in ["mine", "lost+found/recovered"] {
-            let guest = Guest::new();
-            std::fs::write(guest.path("volume").join(file), "").unwrap();
-            let before = guest.names();
-            guest.fill();
-            assert_eq!(guest.names(), before);
-        }
-    }
-
-    #[test]
-    fn an_interrupted_copy_starts_again_from_the_beginning() {
-        let guest = Guest::new();
-        std::fs::write(guest.path("volume").join(UNFINISHED), "").unwrap();
-        std::fs::create_dir_all(guest.path("volume/half/copied")).unwrap();
-        guest.fill();
-        assert_eq!(guest.names(), ["deep"]);
     }
 }

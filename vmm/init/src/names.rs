@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::GuestConfig;
@@ -15,6 +15,23 @@ const CONTENT_MAX: u64 = 64 << 10;
 
 /// `/etc/resolv.conf` as the host or the image provides it. `None` until init has written the files at boot.
 static GIVEN: Mutex<Option<ResolvConf>> = Mutex::new(None);
+
+/// The files that init writes.
+pub const FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
+/// The paths that may be mounts of init's own files. A user's mount at such a path is never written.
+static OWN_MOUNTS: OnceLock<Vec<PathBuf>> = OnceLock::new();
+
+/// Sets [`OWN_MOUNTS`].
+pub fn allow_in_place(paths: Vec<PathBuf>) {
+    let _mounted_once = OWN_MOUNTS.set(paths);
+}
+
+/// Writes into a file that could not be replaced, if the reason is that init has mounted it.
+fn write_in_place(path: &Path, text: &str, error: io::Error) -> io::Result<()> {
+    let is_mount = matches!(error.kind(), io::ErrorKind::ResourceBusy | io::ErrorKind::ReadOnlyFilesystem);
+    let is_own = OWN_MOUNTS.get().is_some_and(|all| all.iter().any(|own| own == path));
+    if is_mount && is_own { std::fs::write(path, text) } else { Err(error) }
+}
 
 /// The text of `/etc/hosts` (hosts(5)).
 fn hosts(config: &GuestConfig) -> String {
@@ -49,7 +66,7 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     if let Err(error) = std::fs::remove_file(path)
         && error.kind() != io::ErrorKind::NotFound
     {
-        return Err(error);
+        return write_in_place(path, text, error);
     }
     File::options().write(true).create_new(true).open(path)?.write_all(text.as_bytes())
 }
@@ -96,8 +113,10 @@ impl ResolvConf {
         }
         // Programs may read the file at any moment.
         let new = self.path.with_file_name("resolv.conf.new");
-        replace(&new, text)?;
-        std::fs::rename(&new, &self.path)?;
+        if let Err(error) = replace(&new, text).and_then(|()| std::fs::rename(&new, &self.path)) {
+            let _may_be_missing = std::fs::remove_file(&new);
+            write_in_place(&self.path, text, error)?;
+        }
         self.content = text.into();
         Ok(())
     }

@@ -14,6 +14,8 @@ use crate::devices::{self, Disks};
 use crate::grow::Growing;
 use crate::{console, modprobe, volumes};
 
+/// The folder of the initramfs with all mounts that the workload does not see.
+pub const HIDDEN: &str = "/mnt";
 const IMAGE: &str = "/mnt/image";
 const VOLUME: &str = "/mnt/volume";
 const ROOT: &str = "/mnt/root";

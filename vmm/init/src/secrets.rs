@@ -2,23 +2,25 @@
 //! stream before the workload starts, and again when one has changed. They are never written to a disk.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use blixard_copy::tree::set_access;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::guest::GuestConfig;
 use blixard_vmm_api::guest::secret::{FOLDER, SECRETS_WORD, Secret};
+use blixard_vmm_api::guest::stack::SecretFile;
 use blixard_vmm_api::mask::{Pieces, list, mask};
-use nix::mount::{MsFlags, mount};
 
+use crate::console;
+use crate::root::path_of;
+use crate::stack::Stack;
 use crate::workload::{self, Event};
-use crate::{console, copy};
 
 /// Time between two checks whether the guest has to stop while it waits.
 const POLL_PAUSE: Duration = Duration::from_millis(200);
@@ -123,9 +125,21 @@ enum Stage {
     Installed(Installed),
 }
 
+/// Where the files are written. Init keeps the folders open, because the workload may mount others over them.
+pub struct Folders {
+    /// The one that the workload sees.
+    pub usual: File,
+    /// The one for files that are mounted one by one.
+    pub apart: File,
+    /// The names of those files.
+    pub mounted: Vec<String>,
+    /// Owners and modes.
+    pub files: Vec<SecretFile>,
+}
+
 struct Installed {
-    /// The folder, if there are files. Init keeps it open, because the workload may mount others over it.
-    folder: Option<File>,
+    /// Absent if there are no files.
+    folders: Option<Folders>,
     /// What the workload was started with.
     variables: BTreeMap<String, String>,
     events: Sender<Event>,
@@ -211,13 +225,18 @@ impl Secrets {
     pub fn wait(
         &self,
         config: &mut GuestConfig,
+        stack: &mut Stack,
         events: &Receiver<Event>,
         send: &Sender<Event>,
     ) -> Result<bool, SecretsError> {
         let args = config.workload.as_ref().map_or(&[][..], |workload| &workload.args);
         let is_system = mounts_run(Path::new("/"), args);
         let stops = || matches!(events.try_recv(), Ok(Event::Stop | Event::Down { .. }));
-        if !self.install(stops, || mount_folder(is_system), send.clone())? {
+        if !self.install(
+            stops,
+            |names| stack.add_secrets(names, &config.stack.secrets, is_system),
+            send.clone(),
+        )? {
             return Ok(false);
         }
         let checks = config.health.iter_mut().map(|check| &mut check.command);
@@ -230,7 +249,7 @@ impl Secrets {
     fn install(
         &self,
         mut stops: impl FnMut() -> bool,
-        open_folder: impl FnOnce() -> io::Result<File>,
+        open_folders: impl FnOnce(&[&str]) -> io::Result<Folders>,
         events: Sender<Event>,
     ) -> Result<bool, SecretsError> {
         let mut quiet_until = Some(Instant::now() + QUIET_TIME);
@@ -249,8 +268,10 @@ impl Secrets {
         };
         let (variables, files): (Vec<_>, Vec<_>) = secrets.iter().partition(|secret| secret.is_variable);
         let variables = variables.into_iter().map(variable).collect::<Result<_, _>>()?;
-        let folder = (!files.is_empty()).then(open_folder).transpose().map_err(SecretsError::Mount)?;
-        let installed = Installed { folder, variables, events };
+        let names: Vec<&str> = files.iter().map(|secret| secret.name.as_str()).collect();
+        let folders =
+            (!names.is_empty()).then(|| open_folders(&names)).transpose().map_err(SecretsError::Mount)?;
+        let installed = Installed { folders, variables, events };
         for secret in files {
             installed.write(secret)?;
         }
@@ -288,28 +309,34 @@ impl Installed {
         failure.map_or(Ok(outdated), Err)
     }
 
-    /// Replaces a file atomically. Returns false if it has this value already.
+    /// Replaces a file, atomically unless it is a mount. Returns false if it has this value already.
     fn write(&self, secret: &Secret) -> Result<bool, SecretsError> {
         let write = || {
-            let folder = path_of(self.folder.as_ref().ok_or(io::ErrorKind::NotFound)?);
+            let folders = self.folders.as_ref().ok_or(io::ErrorKind::NotFound)?;
+            let is_mounted = folders.mounted.contains(&secret.name);
+            let folder = path_of(if is_mounted { &folders.apart } else { &folders.usual });
             let (path, unfinished) = (folder.join(&secret.name), folder.join(UNFINISHED));
             let is_file = std::fs::symlink_metadata(&path).is_ok_and(|found| found.is_file());
             if is_file && std::fs::read(&path).is_ok_and(|has| has == secret.value) {
                 return Ok(false);
             }
+            if is_file && is_mounted {
+                return std::fs::write(path, &secret.value).map(|()| true);
+            }
             let _usually_missing = std::fs::remove_file(&unfinished);
-            let mut file = File::create_new(&unfinished)?;
-            file.write_all(&secret.value)?;
-            file.set_permissions(Permissions::from_mode(FILE_MODE))?;
+            let own = folders.files.iter().find(|file| file.name == secret.name).cloned().unwrap_or_default();
+            File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o400)
+                .open(&unfinished)?
+                .write_all(&secret.value)?;
+            set_access(&unfinished, own.uid, own.gid, own.mode.or(Some(FILE_MODE)))?;
             std::fs::rename(unfinished, path)?;
             Ok(true)
         };
         write().map_err(|error: io::Error| SecretsError::Write(secret.name.clone(), error))
     }
-}
-
-fn path_of(folder: &File) -> PathBuf {
-    PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()))
 }
 
 /// Whether a workload would mount an empty `/run`: systemd does, and so do the scripts of OpenRC and
@@ -328,27 +355,15 @@ fn mounts_run(root: &Path, args: &[String]) -> bool {
     workload::is_init_of_a_system(args) && words.any(mounts)
 }
 
-/// Mounts the folder, with a copy of what it contained, and opens it. ramfs is never written to swap space.
-fn mount_folder(is_system: bool) -> io::Result<File> {
-    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    // The init of a system mounts `/run` unless it is mounted, which would hide the secrets.
-    if is_system && std::fs::metadata("/run")?.dev() == std::fs::metadata("/")?.dev() {
-        mount(Some("run"), "/run", Some("tmpfs"), flags, Some("mode=0755"))?;
-    }
-    std::fs::create_dir_all(FOLDER)?;
-    let below = File::open(FOLDER)?;
-    mount(Some("secrets"), FOLDER, Some("ramfs"), flags | MsFlags::MS_NOEXEC, Some("mode=0755"))?;
-    copy::copy_content(&path_of(&below), Path::new(FOLDER))?;
-    File::open(FOLDER)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
     use std::sync::mpsc;
 
     use blixard_vmm_api::guest::frame::{ExecRequest, Frame};
     use blixard_vmm_api::guest::{Command, WorkloadExit};
     use blixard_vmm_api::mask::StreamMask;
+    use nix::mount::{MsFlags, mount};
 
     use super::*;
     use crate::children::tests::children;
@@ -376,7 +391,9 @@ mod tests {
 
     fn install(executor: &Executor, folder: &Path) -> (Result<bool, SecretsError>, Receiver<Event>) {
         let (send, events) = mpsc::channel();
-        (executor.secrets.install(|| false, || File::open(folder), send), events)
+        let [usual, apart] = [folder; 2].map(|it| File::open(it).unwrap());
+        let folders = Folders { usual, apart, mounted: vec![], files: vec![] };
+        (executor.secrets.install(|| false, |_| Ok(folders), send), events)
     }
 
     #[test]
@@ -463,11 +480,19 @@ mod tests {
     #[test]
     fn the_folder_is_in_memory_and_keeps_the_files_that_were_there() {
         // In a mount namespace of its own, with an empty `/run`.
-        let mounted = crate::namespace::begin(|| {
+        let alone = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).map_err(io::Error::from);
+        let mounted = alone.map(|()| {
+            let none = None::<&str>;
+            mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
             mount(Some("run"), "/run", Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
             std::fs::create_dir(FOLDER).unwrap();
             std::fs::write(format!("{FOLDER}/copied"), "a").unwrap();
-            let folder = mount_folder(true).unwrap();
+            let config = serde_json::from_str(r#"{"hostname":"a"}"#).unwrap();
+            let hidden = crate::mounts::Hidden::open(Path::new("/run/hidden")).unwrap();
+            let mut stack = Stack::new(&config, hidden, None, &[], false).unwrap();
+            stack.add_secrets(&["key"], &[], true).unwrap();
+            stack.show().unwrap();
+            let folder = Path::new(FOLDER);
             assert_ne!(folder.metadata().unwrap().dev(), std::fs::metadata("/run").unwrap().dev());
             std::fs::read(format!("{FOLDER}/copied")).unwrap()
         });
@@ -497,7 +522,7 @@ mod tests {
 
     #[test]
     fn a_guest_that_waits_for_secrets_can_be_stopped() {
-        let never = || Err(io::ErrorKind::Other.into());
+        let never = |_: &[&str]| Err(io::ErrorKind::Other.into());
         assert!(!awaiting().secrets.install(|| true, never, mpsc::channel().0).unwrap());
     }
 

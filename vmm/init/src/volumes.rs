@@ -12,10 +12,11 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use blixard_copy::tree::copy;
+use blixard_vmm_api::guest::stack::stored_name;
 use nix::mount::{MsFlags, mount};
 
 use crate::command::PATH_DEFAULT;
-use crate::copy::copy;
 use crate::{console, root};
 
 /// Folder of the volumes on the disk.
@@ -61,8 +62,8 @@ pub struct VolumeError {
 pub fn mount_all(disk: &File, declared: &[String]) -> Result<Vec<String>, VolumeError> {
     let disk = root::path_of(disk);
     // The name of the root itself is empty. It cannot be a volume.
-    let declared = declared.iter().map(|path| to_name(path)).filter(|name| !name.is_empty());
-    let mut names: BTreeSet<String> = declared.chain(of_engines(Path::new("/")).map(to_name)).collect();
+    let declared = declared.iter().map(|path| stored_name(path)).filter(|name| !name.is_empty());
+    let mut names: BTreeSet<String> = declared.chain(of_engines(Path::new("/")).map(stored_name)).collect();
     let volumes = disk.join(VOLUMES);
     let failure = |name: &str, source| VolumeError { path: to_path(Path::new("/"), name), source };
     match std::fs::read_dir(&volumes) {
@@ -146,7 +147,7 @@ fn prepare(root: &Path, disk: &Path, name: &str) -> io::Result<Option<(PathBuf, 
     if let Err(error) = copy(&folder, &unfinished) {
         // A failure is harmless: the folder is also removed before the next copy.
         let _kept = std::fs::remove_dir_all(&unfinished);
-        return Err(error);
+        return Err(io::Error::other(error));
     }
     // After a crash there is a whole copy or none.
     nix::unistd::syncfs(File::open(&unfinished)?)?;
@@ -155,13 +156,20 @@ fn prepare(root: &Path, disk: &Path, name: &str) -> io::Result<Option<(PathBuf, 
     Ok(Some((folder, volume)))
 }
 
-/// A path as the name of one file.
-fn to_name(path: &str) -> String {
-    path.trim_matches('/').replace('%', "%25").replace('/', "%2F")
+/// The names of the files in a folder, if it exists.
+pub fn names_in(folder: &Path) -> impl Iterator<Item = String> + use<> {
+    let entries = std::fs::read_dir(folder).into_iter().flatten().map_while(Result::ok);
+    entries.filter_map(|entry| entry.file_name().into_string().ok())
 }
 
-/// The path of [`to_name`], below `root`.
-fn to_path(root: &Path, name: &str) -> PathBuf {
+/// The paths of the volumes on a disk, without the folders of container engines.
+pub fn stored(disk: &Path) -> Vec<PathBuf> {
+    let paths = names_in(&disk.join(VOLUMES)).map(|name| to_path(Path::new("/"), &name));
+    paths.filter(|path| ENGINES.iter().all(|(engine, _)| path != Path::new(engine))).collect()
+}
+
+/// The path of [`stored_name`], below `root`.
+pub fn to_path(root: &Path, name: &str) -> PathBuf {
     root.join(name.replace("%2F", "/").replace("%25", "%").trim_start_matches('/'))
 }
 
@@ -189,7 +197,7 @@ mod tests {
             self.0.path().join("disk")
         }
         fn prepare(&self, path: &str) -> io::Result<Option<(PathBuf, PathBuf)>> {
-            prepare(&self.root(), &self.disk(), &to_name(path))
+            prepare(&self.root(), &self.disk(), &stored_name(path))
         }
     }
 
@@ -270,7 +278,7 @@ mod tests {
     proptest! {
         #[test]
         fn each_volume_path_has_a_unique_name(path in "(/[a-c%2F5. -]{1,6}){1,5}") {
-            let name = to_name(&path);
+            let name = stored_name(&path);
             prop_assert!(!name.contains('/'));
             prop_assert_eq!(to_path(Path::new("/"), &name), Path::new(&path));
         }

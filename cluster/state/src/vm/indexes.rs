@@ -88,5 +88,7 @@ fn config_bytes(config: running::Config<'_>) -> usize {
     let attached =
         if config.attachments.is_empty() { 0 } else { 2 * json(serde_json::to_vec(config.attachments)) };
     let parameters: usize = config.pins.parameters.iter().map(|word| word.len() + 1).sum();
-    words + parameters + health + attached + config.attachments.more_nics.len() * NIC_BYTES
+    let stack = crate::volume::stack::planned(config.attachments);
+    let stacked = if stack.is_empty() { 0 } else { json(serde_json::to_vec(&stack)) };
+    words + parameters + health + attached + stacked + config.attachments.more_nics.len() * NIC_BYTES
 }

@@ -31,6 +31,6 @@ pub fn mirrored(client: Item, delivered: Option<Item>, guest: Option<Item>) -> D
     Decision::Take {
         content: guest.is_none_or(|it| it.content != client.content),
         // The VM's configuration may have given the copy another owner or mode.
-access: guest.is_some() && delivered.is_none_or(|it| it.access != client.access),
+        access: guest.is_some() && delivered.is_none_or(|it| it.access != client.access),
     }
 }

@@ -101,7 +101,8 @@ pub fn scan(top: &Path) -> Result<Listing, CopyError> {
         for entry in std::fs::read_dir(&whole).map_err(CopyError::at("list", &whole))? {
             let entry = entry.map_err(CopyError::at("list", &whole))?;
             let (path, name) = (entry.path(), folder.join(entry.file_name()));
-            let (item, found) = match entry.metadata().and_then(|found| Ok((Item::of(&path, &found)?, found))) {
+            let (item, found) = match entry.metadata().and_then(|found| Ok((Item::of(&path, &found)?, found)))
+            {
                 // It was deleted meanwhile.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 other => other.map_err(CopyError::at("read", &path))?,

@@ -71,7 +71,8 @@ impl Delivery {
     pub fn from_args(args: &[String]) -> Option<Self> {
         let [name, word, store, subpath, digest] = <&[String; 5]>::try_from(args).ok()?.clone();
         let (step, _) = STEPS.into_iter().find(|(_, known)| *known == word)?;
-        let is_inside = !subpath.is_empty() && listing::is_plain(subpath.as_ref()) && !subpath.starts_with(RECORDS);
+        let is_inside =
+            !subpath.is_empty() && listing::is_plain(subpath.as_ref()) && !subpath.starts_with(RECORDS);
         let fits_a_line = !subpath.contains('\n') && !digest.contains(char::is_whitespace);
         (name == NAME && is_inside && fits_a_line).then_some(Self { step, store, subpath, digest })
     }

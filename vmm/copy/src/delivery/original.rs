@@ -38,7 +38,10 @@ impl Original {
 
     /// A file with this content, which all users can read.
     pub fn of_bytes(bytes: Vec<u8>) -> Self {
-        Self { listing: [(PathBuf::new(), Item::of_bytes(&bytes, INLINE))].into(), content: Content::Bytes(bytes) }
+        Self {
+            listing: [(PathBuf::new(), Item::of_bytes(&bytes, INLINE))].into(),
+            content: Content::Bytes(bytes),
+        }
     }
 
     /// Identifies names, contents, owners and modes.

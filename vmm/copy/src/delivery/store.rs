@@ -90,11 +90,13 @@ impl Store<'_> {
         let mut digests = self.digests()?;
         if let Some(files) = files {
             listing::write(files, File::create(incoming.join(FILES))?)?;
-            let inner = digests.iter_mut().filter(|(path, old)| path.starts_with(subpath) && **old == ADOPTED);
+            let inner =
+                digests.iter_mut().filter(|(path, old)| path.starts_with(subpath) && **old == ADOPTED);
             inner.for_each(|(_, old)| old.clear());
         }
         digests.insert(subpath.into(), digest.into());
-        let lines: Vec<_> = digests.iter().map(|(path, digest)| format!("{digest} {}", path.display())).collect();
+        let lines: Vec<_> =
+            digests.iter().map(|(path, digest)| format!("{digest} {}", path.display())).collect();
         fs::write(incoming.join(DIGESTS), lines.join("\n"))?;
         fs::write(incoming.join(SUBPATH), subpath.as_os_str().as_bytes())?;
         tree::sync(self.0)?;
@@ -116,7 +118,8 @@ impl Store<'_> {
         // This record is moved last.
         if tree::find(&ready.join(DIGESTS))?.is_some() {
             let subpath = PathBuf::from(fs::read_to_string(ready.join(SUBPATH))?);
-            let is_adopted = read_digests(&ready.join(DIGESTS))?.get(&subpath).is_some_and(|it| it == ADOPTED);
+            let is_adopted =
+                read_digests(&ready.join(DIGESTS))?.get(&subpath).is_some_and(|it| it == ADOPTED);
             let existing = if is_adopted { Existing::Stays } else { Existing::IsReplaced };
             let target = self.0.join(subpath);
             target.parent().map_or(Ok(()), tree::make_folders)?;

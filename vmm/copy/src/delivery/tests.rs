@@ -153,7 +153,9 @@ fn a_delivery_that_is_cut_off_changes_nothing() {
 fn a_committed_change_is_completed_after_a_crash() {
     let sides = Sides::new("/v", &[]);
     sides.write("store/a/half", "sec");
-    for (name, text) in [("content/half", "second"), ("content/new", "new"), ("subpath", "a"), ("digests", "d a")] {
+    for (name, text) in
+        [("content/half", "second"), ("content/new", "new"), ("subpath", "a"), ("digests", "d a")]
+    {
         sides.write(&format!("store/.blixard/ready/{name}"), text);
     }
     let top = sides.path("store");

@@ -29,11 +29,26 @@ pub struct Update<'a> {
 
 impl<'a> Update<'a> {
     /// Finds out what has to change. With `is_mirror` the copy becomes equal to the client's files.
-    pub fn plan(store: Store<'a>, subpath: &'a Path, offered: &'a Listing, is_mirror: bool) -> io::Result<Self> {
+    pub fn plan(
+        store: Store<'a>,
+        subpath: &'a Path,
+        offered: &'a Listing,
+        is_mirror: bool,
+    ) -> io::Result<Self> {
         let (wanted, conflicts, access, changed) = Default::default();
         let record = store.files()?;
-        let mut update =
-            Self { store, subpath, offered, is_mirror, record, wanted, conflicts, is_blocked: false, access, changed };
+        let mut update = Self {
+            store,
+            subpath,
+            offered,
+            is_mirror,
+            record,
+            wanted,
+            conflicts,
+            is_blocked: false,
+            access,
+            changed,
+        };
         let mut adopted = store.digests()?;
         adopted.retain(|_, digest| digest == ADOPTED);
         // A user may have deleted the copy to start again.
@@ -53,7 +68,13 @@ impl<'a> Update<'a> {
         Ok(update)
     }
 
-    fn add(&mut self, path: &'a Path, client: Item, delivered: Option<Item>, is_adopted: bool) -> io::Result<()> {
+    fn add(
+        &mut self,
+        path: &'a Path,
+        client: Item,
+        delivered: Option<Item>,
+        is_adopted: bool,
+    ) -> io::Result<()> {
         let whole = below(self.subpath, path);
         let (guest, is_in_the_way) = match self.store.find(&whole) {
             Err(error) if error.kind() == ErrorKind::NotADirectory => {
@@ -67,7 +88,9 @@ impl<'a> Update<'a> {
             return Ok(());
         }
         // A file that the client did not have yet became an empty folder.
-        let is_placeholder = !client.is_folder() && guest.is_some_and(|it| it.is_folder()) && tree::is_empty(&self.store.0.join(whole));
+        let is_placeholder = !client.is_folder()
+            && guest.is_some_and(|it| it.is_folder())
+            && tree::is_empty(&self.store.0.join(whole));
         let (delivered, guest) = if is_placeholder { (None, None) } else { (delivered, guest) };
         let decide = if self.is_mirror { mirrored } else { merged };
         match decide(client, delivered, guest) {
@@ -107,8 +130,9 @@ impl<'a> Update<'a> {
     }
 
     fn remove_deleted(&mut self) -> io::Result<()> {
-        let is_deleted =
-            |whole: &&PathBuf| whole.strip_prefix(self.subpath).is_ok_and(|it| !self.offered.contains_key(it));
+        let is_deleted = |whole: &&PathBuf| {
+            whole.strip_prefix(self.subpath).is_ok_and(|it| !self.offered.contains_key(it))
+        };
         for whole in self.record.keys().filter(is_deleted).cloned().collect::<Vec<_>>() {
             self.record.remove(&whole);
             if self.store.find(&whole).is_ok() {

@@ -21,6 +21,7 @@ use blixard_vmm_api::guest::frame::Frame;
 
 use crate::children::Children;
 use crate::secrets::Secrets;
+use crate::stack::stores::Stores;
 use crate::streams::Streams;
 use crate::workload::Event;
 use wire::Wire;
@@ -44,6 +45,8 @@ pub struct Executor {
     volumes: OnceLock<Vec<PathBuf>>,
     /// Takes the signals for the workload, once it starts.
     signals: OnceLock<Sender<Event>>,
+    /// Where files of clients go.
+    stores: OnceLock<Stores>,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -53,6 +56,8 @@ struct State {
     running: usize,
     /// The files of the workload are there. It cannot write to these paths.
     files: Option<Vec<String>>,
+    /// The workload waits for files, or they are not mounted yet.
+    awaits_files: bool,
     closed: bool,
 }
 
@@ -78,6 +83,7 @@ impl Executor {
             streams,
             volumes: OnceLock::new(),
             signals: OnceLock::new(),
+            stores: OnceLock::new(),
             state: Mutex::default(),
             changed: Condvar::new(),
         })
@@ -149,10 +155,29 @@ impl Executor {
         let _woken = self.changed.wait_timeout(state, limit);
     }
 
-    /// Records that the files of the workload have been copied.
+    /// Accepts files for these stores. With `are_awaited`, their client waits for [`Self::confirm_files`].
+    pub fn accept_files(&self, stores: Stores, are_awaited: bool) {
+        let _mounted_once = self.stores.set(stores);
+        self.lock().awaits_files = are_awaited;
+    }
+
+    /// Releases the client that has sent the files. Its next command will see them.
+    pub fn confirm_files(&self) {
+        self.lock().awaits_files = false;
+        self.changed.notify_all();
+    }
+
+    /// See [`Stores::redirect`].
+    fn redirect(&self, command: &Command) -> std::io::Result<Option<Command>> {
+        let waits = self.lock().awaits_files;
+        self.stores.get().map_or(Ok(None), |stores| stores.redirect(command, waits))
+    }
+
+    /// Records that the files of the workload have been copied, and waits until they are mounted.
     fn begin(&self, read_only: Vec<String>) {
         self.lock().files = Some(read_only);
         self.changed.notify_all();
+        drop(self.changed.wait_while(self.lock(), |state| state.awaits_files));
     }
 
     /// Waits until a client has copied the files of the workload. Returns the paths to which it cannot write,
@@ -177,6 +202,7 @@ impl Executor {
     /// Refuses new commands, and waits up to `limit` until the running ones have ended and reported it.
     pub fn close(&self, limit: Duration) {
         self.lock().closed = true;
+        self.confirm_files();
         self.secrets.admit_clients();
         let _ended = self.changed.wait_timeout_while(self.lock(), limit, |state| state.running > 0);
     }

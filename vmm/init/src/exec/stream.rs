@@ -87,7 +87,7 @@ fn serve(executor: &Executor, wire: &mut Wire) -> Result<(), WireError> {
             }
             Frame::Exit(WorkloadExit::Code(0))
         }
-        Ok(First::Run(request)) => match start(children, &workload, &request) {
+        Ok(First::Run(request)) => match start(executor, &workload, &request) {
             Ok(mut running) => match running.pump(children, wire) {
                 Ok(exit) => Frame::Exit(exit),
                 Err(error) => {
@@ -194,13 +194,18 @@ struct Running {
     exit: mpsc::Receiver<WorkloadExit>,
 }
 
-fn start(children: &Children, workload: &Command, request: &ExecRequest) -> Result<Running, NotStarted> {
+fn start(executor: &Executor, workload: &Command, request: &ExecRequest) -> Result<Running, NotStarted> {
     let program = request.command.args.first().map_or("", String::as_str);
     let internal = |error: io::Error| NotStarted { code: 126, reason: format!("{program}: {error}") };
-    children.join_workload().map_err(internal)?;
+    let children = &executor.children;
+    let delivery = executor.redirect(&request.command).map_err(internal)?;
+    // Init cannot reach the stores through the workload's `/proc`.
+    if delivery.is_none() {
+        children.join_workload().map_err(internal)?;
+    }
     let terminal = request.terminal.map(|_| "xterm");
     let options = SpawnOptions { terminal, make_directory: false, is_process_1: false };
-    let wanted = command::surrounded(&request.command, workload);
+    let wanted = command::surrounded(delivery.as_ref().unwrap_or(&request.command), workload);
     let (mut command, identity) = command::prepare(&wanted, options)?;
     let streams = Streams::open(&mut command, request, identity.uid).map_err(internal)?;
     let (ended, ends) = io::pipe().map_err(internal)?;
