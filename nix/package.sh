@@ -54,7 +54,7 @@ Architecture: amd64
 Maintainer: Blixard <blixard@localhost>
 Installed-Size: $size
 Depends: nftables (>= 1.0.6), e2fsprogs, passwd, systemd (>= 252), init-system-helpers (>= 1.54), util-linux
-Recommends: ca-certificates, dmsetup, tzdata
+Recommends: ca-certificates, dmsetup, tzdata, virtiofsd
 Section: admin
 Priority: optional
 Description: private microVM cloud
