@@ -16,11 +16,14 @@ use nix::sys::stat::Mode;
 
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
 use super::{
-    forks, kept, lost, network, obstacles, orphans, projects, removals, replies, reports, shutdown, spares,
-    start_queue, templates, volumes,
+    forks, kept, lost, network, obstacles, orphans, projects, removals, replies, reports, sharing, shutdown,
+    spares, start_queue, templates, volumes,
 };
 
 pub const ALL: &[(&str, fn())] = &[
+    ("a_shared_volume_is_one_file_system_for_all_vms_and_agents", sharing::one_file_system),
+    ("the_host_mounts_no_volume_whose_blocks_others_wrote_whatever_the_plan_says", sharing::foreign_blocks),
+    ("the_declaration_of_a_share_counts_and_not_the_plan", sharing::declarations),
     ("a_planned_vm_waits_for_its_content_then_runs_and_leaves_nothing", runs_and_leaves_nothing),
     ("a_jailed_process_has_what_it_was_handed_and_nothing_else", jail),
     ("files_of_a_vmm_are_limited_to_the_size_of_its_volume_or_memory", file_limit),

@@ -29,6 +29,7 @@ mod release;
 mod removals;
 mod replies;
 mod reports;
+mod sharing;
 mod shutdown;
 mod spares;
 mod start_queue;

@@ -130,3 +130,7 @@ pub(crate) fn adopt(attachments: &mut Attachments, plans: &[SharePlan]) {
         attachments.shares = plans.iter().cloned().map(mount).collect();
     }
 }
+
+#[cfg(test)]
+#[path = "share_test.rs"]
+mod tests;

@@ -7,6 +7,7 @@ pub const ALL: &[Case] = &[
     case!(1, preemption_and_a_power_failure_end_attempts),
     case!(3, only_a_retry_repeats_the_work_of_a_lost_node),
     case!(1, tolerations_need_a_permission),
+    case!(1, a_policy_can_forbid_shares),
     case!(1, a_job_reads_a_volume_that_has_a_writer),
     case!(1, a_user_does_not_preempt_other_projects),
 ];
@@ -132,4 +133,19 @@ fn a_user_does_not_preempt_other_projects(c: &Cluster) {
     c.in_project("test").good("blixard update --preempt lower-priority later-1");
     user.until_phase("later-1", "running");
     user.good(format!("{run} --priority 901 --preempt lower-priority img serve"));
+}
+
+fn a_policy_can_forbid_shares(c: &Cluster) {
+    let admin = c.member("test", "admin");
+    admin.run("--name old img serve");
+    let forbid = r#"forbid (principal, action == Action::"share:mount", resource);"#;
+    c.request("PUT", "/v1/policies/shares", serde_json::json!({ "text": forbid }).to_string().as_bytes());
+    for words in [
+        "run -d --pull never --share site:/site img",
+        "run --pull never --schedule @yearly --share site:/site img",
+        "update --share site:/site old",
+    ] {
+        admin.fails(format!("blixard {words}"), "share:mount");
+        c.in_project("test").fails(format!("blixard {words}"), "sudo blixard share add");
+    }
 }

@@ -33,6 +33,7 @@ const WITHHELD: [Capability; 11] = [
     Capability::CAP_SYS_TTY_CONFIG,
     Capability::CAP_WAKE_ALARM,
 ];
+const LOOP_DEVICES: u64 = 128;
 const DEVICES: [(&str, u64, u64); 7] = [
     ("null", 1, 3),
     ("zero", 1, 5),
@@ -137,6 +138,12 @@ fn create_devices(index: u8) -> Result<()> {
             makedev(major, minor),
         )
         .with_context(|| format!("cannot create /dev/{name}"))?;
+    }
+    // For shared volumes. The kernel hands out the lowest free device of the whole machine.
+    let loops = (0..LOOP_DEVICES).map(|number| (format!("loop{number}"), SFlag::S_IFBLK, makedev(7, number)));
+    for (name, kind, device) in loops.chain([("loop-control".into(), SFlag::S_IFCHR, makedev(10, 237))]) {
+        mknod(&Path::new("dev").join(&name), kind, Mode::S_IRUSR | Mode::S_IWUSR, device)
+            .with_context(|| format!("cannot create /dev/{name}"))?;
     }
     umask(usual);
     let console = format!("{FOLDER}/console{index}");

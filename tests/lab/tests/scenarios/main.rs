@@ -18,6 +18,7 @@ mod release;
 mod rollouts;
 mod scenario;
 mod secrets;
+mod sharing;
 mod systemd;
 mod terminal;
 mod upgrade;
@@ -53,6 +54,7 @@ const ALL: &[&[Scenario]] = &[
     release::ALL,
     rollouts::ALL,
     secrets::ALL,
+    sharing::ALL,
     systemd::ALL,
     upgrade::ALL,
     warm::ALL,

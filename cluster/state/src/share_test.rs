@@ -1,0 +1,101 @@
+//! Tests of where VMs with shares and shared volumes run, and of what is refused for them.
+
+use blixard_agent_api::Run;
+use blixard_vmm_api::share::{Share, Sharing};
+use serde_json::json;
+
+use super::*;
+use crate::plan::{Understood, plan_for};
+use crate::testing::{Cluster, create, create_with_volume, kernel, tell, volume_id};
+use crate::vm::disk::{Cause, Tie};
+use crate::{KernelRecord, NewVolume, VolumeCommand};
+
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::with_nodes(24, 3);
+    cluster
+        .run(Command::PutKernel(Box::new(KernelRecord { stacks_mounts: true, ..kernel("default") })))
+        .unwrap();
+    cluster.run(tell(2)).unwrap();
+    cluster
+}
+
+fn offer(cluster: &mut Cluster, node: NodeId, project: &str, read_only: bool) {
+    let projects = vec![project.to_owned()];
+    let share = Share { name: "site".into(), path: "/srv".into(), uid: 1, gid: 1, projects, read_only };
+    let report =
+        HostReport { sharing: Sharing { has_virtiofsd: true, shares: vec![share] }, ..HostReport::default() };
+    cluster.run(cluster.state.sharing_news(node, &report).unwrap()).unwrap();
+    assert!(cluster.state.sharing_news(node, &report).is_none());
+}
+
+fn shared(number: u128, name: &str, edit: impl FnOnce(&mut NewVolume)) -> Command {
+    let new = json!({ "id": volume_id(number), "project": "default", "name": name, "shared": true });
+    let mut new = serde_json::from_value(new).unwrap();
+    edit(&mut new);
+    Command::Volume(VolumeCommand::Create(Box::new(new)))
+}
+
+#[test]
+fn several_vms_write_to_a_shared_volume_on_a_node_with_virtiofsd() {
+    let mut cluster = cluster();
+    assert_eq!(cluster.run(shared(11, "data", |_| {})), Err(ShareRefusal::NoVirtiofsd(None).into()));
+    offer(&mut cluster, 2, "*", false);
+    let imported = cluster.run(shared(11, "data", |new| new.import = true));
+    assert_eq!(imported, Err(ShareRefusal::Foreign("data".into()).into()));
+    cluster.run(shared(11, "data", |_| {})).unwrap();
+    assert!(cluster.run(create_with_volume(1, "a")).unwrap_err().to_string().contains("virtiofsd"));
+    offer(&mut cluster, 1, "*", false);
+    cluster.vm(create_with_volume(1, "a"));
+    cluster.vm(create_with_volume(2, "b"));
+    cluster
+        .run(Command::Volume(VolumeCommand::Report {
+            id: volume_id(11),
+            node: 1,
+            exists: true,
+            problem: None,
+        }))
+        .unwrap();
+    cluster
+        .run(shared(12, "copy", |new| (new.shared, new.copy_of) = (false, Some(volume_id(11).untyped()))))
+        .unwrap();
+
+    let plan = plan_for(&cluster.state, 1).unwrap();
+    assert!(plan.volumes.iter().all(|volume| volume.shared) && plan.vms.iter().all(|vm| vm.mounts[0].shared));
+    let older = Understood::by(&HostReport { has_attachments: true, ..HostReport::default() }).part_of(plan);
+    assert!(older.vms.iter().all(|vm| vm.run != Run::Running && vm.mounts.is_empty()));
+    assert!(older.volumes.iter().all(|volume| volume.import && !volume.shared));
+}
+
+#[test]
+fn a_vm_goes_to_a_node_that_offers_its_share_and_stays_there() {
+    let mut cluster = cluster();
+    offer(&mut cluster, 1, "default", false);
+    offer(&mut cluster, 2, "*", true);
+    offer(&mut cluster, 3, "other", false);
+    let with = |read_only, node: Option<&str>| {
+        let mount = ShareMount {
+            share: "site".into(),
+            path: "/site".into(),
+            read_only,
+            node: node.map(Into::into),
+            subpath: "a".into(),
+        };
+        Attachments { shares: vec![mount], ..Attachments::default() }
+    };
+    let nodes = |read_only, node| cluster.state.nodes_to_serve("default", &with(read_only, node), None);
+    assert_eq!((nodes(true, None), nodes(false, None)), (Ok(vec![1, 2]), Ok(vec![1])));
+    assert_eq!(nodes(false, Some("n2")), Err(ShareRefusal::ReadOnly("site".into())));
+    assert_eq!(nodes(true, Some("n3")), Err(ShareRefusal::Unknown("site".into())));
+
+    let mut command = create(1, "web");
+    if let Command::CreateVm { attachments, .. } = &mut command {
+        **attachments = with(true, None);
+    }
+    let vm = cluster.vm(command);
+    for cause in [Cause::NodeLost, Cause::Drain, Cause::Trouble] {
+        assert_eq!(cluster.state.may_give_up_disk(&vm, cause), Err(Tie::Shares));
+    }
+    let mut restored = Attachments::default();
+    adopt(&mut restored, &plan_for(&cluster.state, 1).unwrap().vms[0].shares);
+    assert_eq!(restored, *vm.attachments);
+}
