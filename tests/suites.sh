@@ -12,7 +12,7 @@ installed=$(realpath -m "${INSTALLED:-$programs}")
 
 # Each of these suites uses one processor, so two run at a time. The longest ones come first.
 paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 reboot thin-pool"
-paired+=" selinux rpm api registry"
+paired+=" selinux rpm api compose-files registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
 alone+=" cargo operations"
@@ -75,6 +75,11 @@ suite_data() {
     sh tests/prerequisites.sh unit
     BLIXARD_PROGRAMS=$installed DATA_SEEDS=${DATA_SEEDS:-0..2000} DATA_LOGS=$work \
         sh tests/nextest.sh --workspace --test data --run-ignored all --test-threads $((6 * $(nproc)))
+}
+
+suite_compose_files() {
+    sh tests/docker-compose.sh
+    COMPOSE_SEEDS=${COMPOSE_SEEDS:-0..300} sh tests/nextest.sh --workspace --test program compose_reading::
 }
 
 # With a fixed seed, a failure comes from a change of the code. `make test-api` takes a new one.

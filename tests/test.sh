@@ -12,6 +12,7 @@ trap 'exit 130' INT TERM
 # Each test finds out for itself whether it has what it needs.
 sh tests/prerequisites.sh unit || :
 [ "$(id -u)" != 0 ] || sh tests/virtiofsd.sh || :
+sh tests/docker-compose.sh || :
 sh tests/build.sh --tests
 has_namespaces() { unshare --mount --net --pid --fork true 2>/dev/null; }
 selected='not binary(guests)' code=0

@@ -186,5 +186,6 @@ fn device(node: &Node) -> Json {
     }
     let Mount { source, target, options, .. } = short_form::mount(node);
     let source = if source.is_empty() { target } else { source };
-    json!({"source": source, "target": target, "permissions": if options.is_empty() { "rwm" } else { options }})
+    let permissions = if options.is_empty() { "rwm" } else { options };
+    json!({"source": source, "target": target, "permissions": permissions})
 }
