@@ -41,7 +41,8 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
     let mut drafts = vec![];
     for entry in &model.active {
         let mut node = entry.node.clone();
-        node.remove("env_file");
+        // The model reads these files.
+        node.retain(|field| field.key != "env_file" && field.key != "label_file");
         drafts.push(reader.service(&entry.key, entry.line, &node)?);
     }
     let inactive = model.inactive.iter().map(|entry| inactive(entry, &mut reader)).collect();

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use granit_parser::{Event, Options, Parser, ScalarStyle, Span, StrInput};
+use granit_parser::{ErrorKind, Event, Options, Parser, ScalarStyle, Span, StrInput};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -13,6 +13,8 @@ pub use super::node::{Entry, Node, Problem, Tag, Value, problem};
 const DEPTH_MAX: usize = 64;
 /// Most memory for the values of a file, counting those that aliases repeat.
 const MIB_MAX: usize = 32;
+/// Most text that is parsed to find comments without a space. Each one takes another pass.
+const REPAIR_BYTES_MAX: usize = 4 << 20;
 
 /// Reads all documents of a YAML or JSON file.
 ///
@@ -22,7 +24,8 @@ pub fn yaml(text: &str) -> Result<Vec<Node>, Problem> {
     let mut options = Options::default();
     // As in Docker, a block at the end of the file gets no line break that the file lacks.
     options.block_scalar_eof_without_line_feed = true;
-    let parser = Parser::new_from_str_with_options(text, options);
+    let text = with_separated_comments(text);
+    let parser = Parser::new_from_str_with_options(&text, options);
     let mut reader = Reader { parser, anchors: HashMap::new(), left: MIB_MAX << 20 };
     let mut documents = vec![];
     loop {
@@ -39,6 +42,20 @@ pub fn yaml(text: &str) -> Result<Vec<Node>, Problem> {
             _ => {}
         }
     }
+}
+
+/// Docker accepts a comment directly after a quote or a bracket, where YAML needs a space.
+fn with_separated_comments(text: &str) -> String {
+    let mut text = text.to_owned();
+    let candidates: usize = ["\"#", "'#", "]#", "}#", ",#"].iter().map(|end| text.matches(end).count()).sum();
+    for _ in 0..candidates.min(REPAIR_BYTES_MAX / text.len().max(1)) {
+        let error = Parser::new_from_str(&text).find_map(Result::err);
+        let error = error.filter(|error| matches!(error.kind(), ErrorKind::CommentNotSeparated));
+        let parts = error.and_then(|error| text.split_at_checked(error.marker().byte_offset()?));
+        let Some((before, comment)) = parts else { break };
+        text = format!("{before} {comment}");
+    }
+    text
 }
 
 struct Reader<'a> {
@@ -133,6 +150,10 @@ impl<'a> Reader<'a> {
                 }
                 _ => entries.push(Entry { line: key.line, key: name, node }),
             }
+        }
+        // As in Docker, `!reset` affects earlier files, but not what `<<` brings in.
+        for entry in entries.iter().filter(|entry| entry.node.tag == Tag::Reset) {
+            known.remove(&entry.key);
         }
         // Own entries win over merged ones, and earlier merged ones over later.
         entries.extend(merged.into_iter().filter(|entry| known.insert(entry.key.clone())));

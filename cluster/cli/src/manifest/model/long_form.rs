@@ -109,7 +109,7 @@ fn field(name: &str, node: &Node) -> Json {
         }
         ("deploy", _) => with_defaults(value(node), json!({"resources": {}, "placement": {}})),
         ("test", Some(line)) => json!(["CMD-SHELL", line]),
-        ("tmpfs" | "dns_search", Some(one)) => json!([one]),
+        ("tmpfs" | "dns_search" | "label_file", Some(one)) => json!([one]),
         ("pull_policy", Some("if_not_present")) => json!("missing"),
         ("create_host_path", _) if truth(node, name) == Ok(true) => Json::Null,
         _ => value(node),

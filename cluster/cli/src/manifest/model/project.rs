@@ -176,7 +176,7 @@ fn finish(service: &mut Entry, folder: &Path, reading: &mut Reading) -> Result<(
         let path = paths::absolute(folder, reading.located(text(file, "label_file"))?);
         dotenv::read(Path::new(&path), &[], &mut labels, reading)?;
     }
-    if let Some(Node { line, .. }) = service.node.remove("label_file") {
+    if let Some(&Node { line, .. }) = service.node.get("label_file") {
         let of_files = labels.iter().map(|(name, value)| Node::of_text(line, format!("{name}={value}")));
         let all = of_files.chain(service.node.remove("labels").into_iter().flat_map(as_list)).collect();
         service.node.set("labels", Node::new(line, Value::List(all)));

@@ -23,7 +23,7 @@ impl Discarded {
         node.retain(|entry| {
             let found = Self::take(&mut entry.node);
             if found.is_tagged || !found.below.is_empty() {
-                below.insert(entry.key.clone(), found);
+                below.entry(entry.key.clone()).or_insert(found);
             }
             entry.node.tag != Tag::Reset
         });

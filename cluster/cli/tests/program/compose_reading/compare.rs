@@ -16,7 +16,10 @@ impl Docker {
     pub fn find() -> Option<Self> {
         let installed = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/docker-compose/bin");
         let path = env::var_os("PATH").unwrap_or_default();
-        let mut programs = [installed].into_iter().chain(env::split_paths(&path)).map(|folder| folder.join("docker-compose"));
+        let mut programs = [installed]
+            .into_iter()
+            .chain(env::split_paths(&path))
+            .map(|folder| folder.join("docker-compose"));
         let found = programs.find(|program| program.is_file());
         if found.is_none() {
             blixard_needs::missing("the program docker-compose (sh tests/docker-compose.sh)");
@@ -27,7 +30,8 @@ impl Docker {
     pub fn differences(&self, project: &Project) -> Vec<String> {
         let mut found = vec![];
         for line in &project.command_lines {
-            let (line, refusal) = line.split_once(" ! ").map_or((&**line, None), |(line, part)| (line, Some(part)));
+            let (line, refusal) =
+                line.split_once(" ! ").map_or((&**line, None), |(line, part)| (line, Some(part)));
             let options = ["--format", "json"];
             match (project.blixard(line, &options), project.config(&self.0, &[], line, &options), refusal) {
                 ((0, ours, _), (0, theirs, _), None) => {
@@ -36,7 +40,9 @@ impl Docker {
                 }
                 ((2 | 3, _, message), (1.., ..), Some(part)) if message.contains(part) => {}
                 ((ours, _, our_text), (theirs, _, text), _) => {
-                    found.push(format!("{line}: Blixard exits with {ours}: {our_text}Docker with {theirs}: {text}"));
+                    found.push(format!(
+                        "{line}: Blixard exits with {ours}: {our_text}Docker with {theirs}: {text}"
+                    ));
                 }
             }
         }
@@ -62,8 +68,10 @@ fn compare_vms(project: &Project, line: &str, model: &Value, found: &mut Vec<Str
         return found.push(format!("{line}: no VMs: {err}"));
     }
     let application: Value = out.parse().unwrap();
-    let ours = list(&application["services"]).map(|service| (service["name"].as_str().unwrap(), of_vm(service)));
-    let theirs = model["services"].as_object().unwrap().iter().map(|(name, service)| (name, of_container(service)));
+    let ours =
+        list(&application["services"]).map(|service| (service["name"].as_str().unwrap(), of_vm(service)));
+    let theirs =
+        model["services"].as_object().unwrap().iter().map(|(name, service)| (name, of_container(service)));
     compare(&format!("{line} / VMs"), &ours.collect(), &theirs.collect(), found);
 }
 
@@ -78,7 +86,8 @@ fn set_variables(all: &Value) -> Map<String, Value> {
 fn of_vm(service: &Value) -> Value {
     let mut ports = BTreeSet::new();
     for port in list(&service["attachments"]["ports"]) {
-        let [host, vm, count, choice] = ["host", "vm", "count", "choice"].map(|key| port[key].as_u64().unwrap_or(0));
+        let [host, vm, count, choice] =
+            ["host", "vm", "count", "choice"].map(|key| port[key].as_u64().unwrap_or(0));
         for at in 0..count.max(1) {
             let published = match (host, choice) {
                 (0, _) => None,
@@ -96,7 +105,9 @@ fn of_vm(service: &Value) -> Value {
 }
 
 fn of_container(service: &Value) -> Value {
-    let port = |port: &Value| json!(["host_ip", "published", "target", "protocol"].map(|key| &port[key])).to_string();
+    let port = |port: &Value| {
+        json!(["host_ip", "published", "target", "protocol"].map(|key| &port[key])).to_string()
+    };
     let ports: BTreeSet<_> = list(&service["ports"]).map(port).collect();
     // The engine does not give another entry point the arguments of the image.
     let command = match (&service["entrypoint"], &service["command"]) {

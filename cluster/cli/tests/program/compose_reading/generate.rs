@@ -5,12 +5,14 @@ use std::cell::Cell;
 use serde_json::json;
 
 const NAMES: [&str; 7] = ["A", "B", "C", "long_1", "EMPTY", "OUTER", "UNSET"];
-const SCALARS: &str = "1 022 0x1F 1.50 1e3 1_000 -0.5 12345678.9 True no ~ null 2024-02-03 12:30 1.2.3 '' a#b";
+const SCALARS: &str =
+    "1 022 0x1F 1.50 1e3 1_000 -0.5 12345678.9 True no ~ null 2024-02-03 12:30 1.2.3 '' a#b";
 
 /// A project in the form that `Project::new` reads.
 pub fn project(seed: u64) -> String {
     let random = Random(Cell::new(seed));
-    let options = random.pick(&["", "", "--profile x", "--env-file a.env --env-file b.env", "-p other", "-- s3"]);
+    let options =
+        random.pick(&["", "", "--profile x", "--env-file a.env --env-file b.env", "-p other", "-- s3"]);
     let mut text = format!("$ OUTER=outer EMPTY= {options}\n");
     for file in [".env", "a.env", "b.env", "sub/.env", "sub/a.env", "sub/b.env"] {
         text += &format!(">>> {file}\n{}", random.env_file());
@@ -42,7 +44,9 @@ struct Random(Cell<u64>);
 
 impl Random {
     fn below(&self, end: usize) -> usize {
-        self.0.set(self.0.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407));
+        self.0.set(
+            self.0.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407),
+        );
         usize::try_from(self.0.get() >> 33).unwrap() % end
     }
 
@@ -118,10 +122,27 @@ impl Random {
 
     fn command(&self) -> String {
         let pieces = [
-            " ", " ", " a", "b", "\t", "\n", "#c", "'d \" \\e'", "\"f ' \\\" \\g\"", "''", "\\ ", "\\n", "$OUTER",
-            "$$(h i)", "`j k`", " && l", " 2>m", "\"(n;)\"",
+            " ",
+            " ",
+            " a",
+            "b",
+            "\t",
+            "\n",
+            "#c",
+            "'d \" \\e'",
+            "\"f ' \\\" \\g\"",
+            "''",
+            "\\ ",
+            "\\n",
+            "$OUTER",
+            "$$(h i)",
+            "`j k`",
+            " && l",
+            " 2>m",
+            "\"(n;)\"",
         ];
-        let words: Vec<_> = ["run"].into_iter().chain((0..self.below(8)).map(|_| self.pick(&pieces))).collect();
+        let words: Vec<_> =
+            ["run"].into_iter().chain((0..self.below(8)).map(|_| self.pick(&pieces))).collect();
         if self.below(4) == 0 { json!(words) } else { json!(words.concat()) }.to_string()
     }
 

@@ -22,8 +22,14 @@ fn application(project: &Project) -> (Value, String) {
 fn errors_name_the_file_and_the_line_that_caused_them() {
     for (text, part) in [
         ("  app:\n    ports: [http]\n", "compose.override.yaml, line 3: ports"),
-        ("\u{a0}\u{a0}app: {}\n", "compose.override.yaml, line 2: the line is indented with a no-break space"),
-        ("  app: {extends: {file: b.yaml, service: b}}\n>>> b.yaml\nservices: {b: {tty: x}}", "b.yaml, line 1"),
+        (
+            "\u{a0}\u{a0}app: {}\n",
+            "compose.override.yaml, line 2: the line is indented with a no-break space",
+        ),
+        (
+            "  app: {extends: {file: b.yaml, service: b}}\n>>> b.yaml\nservices: {b: {tty: x}}",
+            "b.yaml, line 1",
+        ),
     ] {
         let err = refusal(&format!("{APP}>>> compose.override.yaml\nservices:\n{text}"));
         assert!(err.contains(part), "{err}");

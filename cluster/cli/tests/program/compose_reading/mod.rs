@@ -39,6 +39,10 @@ fn generated_projects_mean_what_they_mean_in_docker() {
     for seed in first.parse().unwrap()..end.parse::<u64>().unwrap() {
         let text = generate::project(seed);
         let differences = docker.differences(&Project::new(&text)).join("\n");
-        assert!(differences.is_empty(), "{text}\n{differences}\nrepeat it: COMPOSE_SEEDS={seed}..{}", seed + 1);
+        assert!(
+            differences.is_empty(),
+            "{text}\n{differences}\nrepeat it: COMPOSE_SEEDS={seed}..{}",
+            seed + 1
+        );
     }
 }

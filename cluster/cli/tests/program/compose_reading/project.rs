@@ -21,7 +21,9 @@ impl Project {
         let command_lines: Vec<_> = parts.next().unwrap().lines().map(str::to_owned).collect();
         assert!(!command_lines.is_empty() && command_lines.iter().all(|line| line.starts_with('$')));
         let project = Self { command_lines, temporary: tempfile::tempdir().unwrap() };
-        for (name, content) in [("stdin", "")].into_iter().chain(parts.map(|file| file.split_once('\n').unwrap())) {
+        for (name, content) in
+            [("stdin", "")].into_iter().chain(parts.map(|file| file.split_once('\n').unwrap()))
+        {
             project.write(name, content);
         }
         project
@@ -43,7 +45,13 @@ impl Project {
     }
 
     /// Runs `config`. The program has an empty home folder, and can reach neither an engine nor a node.
-    pub fn config(&self, program: &Path, first: &[&str], line: &str, options: &[&str]) -> (i32, String, String) {
+    pub fn config(
+        &self,
+        program: &Path,
+        first: &[&str],
+        line: &str,
+        options: &[&str],
+    ) -> (i32, String, String) {
         let home = self.temporary.path().join("home");
         fs::create_dir_all(&home).unwrap();
         let mut command = Command::new(program);
