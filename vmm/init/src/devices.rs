@@ -112,6 +112,11 @@ pub fn supports_discard(sys: &Path, disk: &Path) -> bool {
     queue.and_then(|queue| attribute(&queue.join("discard_max_bytes"))).is_some_and(|bytes| bytes != "0")
 }
 
+/// The serial number of a disk.
+pub fn serial(sys: &Path, disk: &Path) -> Option<String> {
+    attribute(&sys.join("block").join(disk.file_name()?).join("serial"))
+}
+
 /// The size of a disk in bytes.
 pub fn size(sys: &Path, disk: &Path) -> Option<u64> {
     let sectors = attribute(&sys.join("block").join(disk.file_name()?).join("size"))?;

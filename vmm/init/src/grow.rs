@@ -6,7 +6,10 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
+
+use blixard_util::locks::ignore_poison;
 
 use crate::devices::{self, Announcements};
 use crate::{console, sys};
@@ -32,11 +35,19 @@ impl Growing {
     }
 
     fn fill_disk(&self, bytes: u64) -> io::Result<()> {
+        // Two threads follow a disk that is getting full, and ext4 refuses a second resize at a time.
+        static RESIZING: Mutex<()> = Mutex::new(());
+        let _alone = ignore_poison(RESIZING.lock());
         let mut superblock = [0; SUPERBLOCK_BYTES];
         File::open(&self.disk)?.read_exact_at(&mut superblock, SUPERBLOCK)?;
         let (count, size) = blocks(&superblock).ok_or(io::ErrorKind::InvalidData)?;
         let possible = bytes / size;
         if possible > count { sys::resize_ext4(self.top.as_fd(), possible) } else { Ok(()) }
+    }
+
+    /// Whether the size of the disk has changed since the last [`Self::grow`].
+    pub fn has_new_size(&self) -> bool {
+        devices::size(Path::new("/sys"), &self.disk).is_some_and(|bytes| bytes != self.checked_bytes.get())
     }
 
     /// Lets the file system use the whole disk, if the disk has grown. A failure is only reported: the file

@@ -1,11 +1,12 @@
 //! The guest link: reports to the host what happened, and receives its requests.
 //!
-//! Init keeps all reports, but only the newest one about health. Each new connection begins with all of them,
-//! so that a host that was away (or the host of a VM that was restored from a snapshot) receives the same as
-//! one that was connected all the time.
+//! Init keeps all reports, but only the newest about health and shortage. Each new connection begins with all
+//! of them, so that a host that was away (or the host of a VM that was restored from a snapshot) receives the
+//! same as one that was connected all the time.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write};
+use std::mem::discriminant;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -58,10 +59,9 @@ struct State {
 
 impl State {
     fn push(&mut self, record: LinkRecord) {
-        let is_health = |record: &LinkRecord| matches!(record, LinkRecord::Health(_));
-        // Keep only the newest health, so that the list stays short.
-        if is_health(&record) {
-            self.remove(is_health);
+        // Keep only the newest of these, so that the list stays short.
+        if matches!(record, LinkRecord::Health(_) | LinkRecord::Shortage(_)) {
+            self.remove(|known| discriminant(known) == discriminant(&record));
         }
         self.reports.push(record);
     }

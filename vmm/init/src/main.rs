@@ -5,6 +5,7 @@
 //! * [`modules`], [`root`], [`volumes`], [`devices`]: kernel modules, disks, mounts
 //! * [`mounts`], [`grow`]: further disks; file systems that grow with their disks
 //! * [`stack`]: volumes, copies, tmpfs and secrets at their paths
+//! * [`shortage`]: reports of full disks and of a lack of memory
 //! * [`modprobe`]: modules that programs need later
 //! * [`settings`]: kernel settings; [`conventions`]: files that containers have
 //! * [`process`], [`confine`]: sysctls, limits and capabilities of the workload
@@ -48,6 +49,7 @@ mod root;
 mod secrets;
 mod settings;
 mod stack;
+mod shortage;
 mod streams;
 mod sys;
 mod template;
@@ -227,6 +229,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
         None => read_config()?,
     };
     let user_data = cloud_init::UserData::take(&mut config);
+    shortage::begin(&config, guest.link.as_ref());
 
     let mut disks = Disks::new(Path::new("/sys"), &announcements);
     if let Some(root) = &config.root {
@@ -341,6 +344,9 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     }
     let limit = config.stop_limit_ms.map(Duration::from_millis);
     let end = workload.wait(&children, &events, limit);
+    if let End::Exit(exit) = end {
+        shortage::explain(exit);
+    }
     if let Some(streams) = guest.streams.get() {
         let exit = if let End::Exit(exit) = end { exit } else { WorkloadExit::Code(0) };
         streams.finish(exit, || matches!(events.try_recv(), Ok(Event::Stop)));

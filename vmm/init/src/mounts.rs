@@ -13,7 +13,7 @@ use nix::mount::{MsFlags, mount};
 
 use crate::devices::Disks;
 use crate::root::{self, Volume};
-use crate::{console, modprobe, sys};
+use crate::{console, modprobe, shortage, sys};
 
 /// Time between two attempts to mount a virtio-fs device that the kernel has not found yet.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -107,7 +107,7 @@ impl Hidden {
         let mut sources = vec![];
         for config in mounts {
             let top = if config.shared {
-                self.mount_virtiofs(&config.disk)
+                self.mount_virtiofs(&config.disk).inspect(|top| shortage::watch(&config.disk, top, None))
             } else {
                 let disk = root::find_disk(&config.disk, disks).map_err(io::Error::other);
                 disk.and_then(|disk| self.mount_disk(config, &disk, written))

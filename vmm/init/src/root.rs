@@ -84,6 +84,8 @@ impl Volume {
     pub fn new(top: File, disk: &Path) -> Self {
         let mut volume = Self { top, disk: disk.into(), checked_bytes: 0 };
         volume.checked_bytes = volume.growing().ok().and_then(|growing| growing.grow()).unwrap_or(0);
+        let serial = devices::serial(Path::new("/sys"), disk).unwrap_or_default();
+        crate::shortage::watch(&serial, &volume.top, volume.growing().ok());
         volume
     }
 
