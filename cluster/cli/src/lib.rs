@@ -29,8 +29,8 @@ use commands::application::{apply, compose, scale};
 use commands::image::{self, pull};
 use commands::storage::{share, snapshot, volume};
 use commands::{
-    audit, cluster, config, console, cp, dev, doctor, events, exec, fork, job, join, kernel, kill, lifecycle,
-    logs, network, node, policy, port, ps, quota, run, secret, stats, token, top, update, version,
+    audit, cluster, config, console, cp, defaults, dev, doctor, events, exec, fork, job, join, kernel, kill,
+    lifecycle, logs, network, node, policy, port, ps, quota, run, secret, stats, token, top, update, version,
 };
 use error::{CliError, code};
 use output::{Format, Output, progress};
@@ -128,6 +128,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Cluster(command) => cluster::cluster(&context, command).await,
         Command::Join(options) => join::join(&context, options).await,
         Command::Node(command) => node::node(&context, command).await,
+        Command::Defaults(command) => defaults::defaults(&context, command).await,
         Command::Quota(command) => quota::quota(&context, command).await,
         Command::Share(options) => share::share(&context, options).await,
         Command::Volume(command) => volume::volume(&context, command).await,

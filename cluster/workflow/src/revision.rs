@@ -7,6 +7,7 @@ use blixard_api::application_spec::{ApplicationSpec, InactiveService, SERVICE};
 use blixard_api::compat;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::{Order, Trials};
+use blixard_api::sizes::Sizes;
 use blixard_api::vm::VmView;
 use serde::{Deserialize, Serialize};
 
@@ -33,11 +34,16 @@ struct Content {
     /// The trials of a rollout that a command line advances.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     trials: Trials,
+    /// `default_sizes` of each service and job, which older versions would refuse in `wanted`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    default_sizes: BTreeMap<String, Sizes>,
     wanted: ApplicationSpec,
 }
 
 impl Content {
     fn of(wanted: &ApplicationSpec) -> Self {
+        let sizes =
+            wanted.services.iter().chain(&wanted.jobs).map(|it| (it.name.clone(), it.spec.default_sizes));
         Self {
             together: wanted.together,
             inactive: wanted.inactive.keys().cloned().collect(),
@@ -45,6 +51,7 @@ impl Content {
             records_data: !wanted.data_unknown,
             rollback: false,
             trials: Trials::new(),
+            default_sizes: sizes.filter(|(_, sizes)| !sizes.is_empty()).collect(),
             wanted: released(wanted),
         }
     }
@@ -157,12 +164,13 @@ pub fn restore(revision: &Revision, images: &Images) -> Result<(ApplicationSpec,
     }
     let content = Content::read(revision)
         .ok_or_else(|| unknown("another version of blixard has applied what is kept"))?;
-    let Content { together, inactive, digests, records_data, wanted, .. } = content;
+    let Content { together, inactive, digests, records_data, default_sizes, wanted, .. } = content;
     let inactive = inactive.into_iter().map(|name| (name, InactiveService::default())).collect();
     let mut wanted = ApplicationSpec { inactive, together, data_unknown: !records_data, ..wanted };
     let mut warnings = vec![];
     for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
         compat::upgrade(&mut service.spec);
+        service.spec.default_sizes = default_sizes.get(&service.name).copied().unwrap_or_default();
     }
     for service in &mut wanted.services {
         let image = &mut service.spec.image;

@@ -12,6 +12,7 @@ use crate::commands::audit::AuditOptions;
 use crate::commands::cluster::ClusterCommand;
 use crate::commands::config::ConfigCommand;
 use crate::commands::cp::CopyOptions;
+use crate::commands::defaults::DefaultsCommand;
 use crate::commands::dev::DevOptions;
 use crate::commands::doctor::DoctorOptions;
 use crate::commands::events::EventsOptions;
@@ -140,6 +141,9 @@ pub enum Command {
     /// Quotas of projects: list, show, set, remove
     #[command(subcommand)]
     Quota(QuotaCommand),
+    /// Default memory, vCPUs and disk of cluster and projects: show, set
+    #[command(subcommand)]
+    Defaults(DefaultsCommand),
     /// Networks of a project: create, list, remove, and let their VMs reach each other
     #[command(subcommand)]
     Network(NetworkCommand),

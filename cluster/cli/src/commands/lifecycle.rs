@@ -228,6 +228,7 @@ pub async fn wait(context: &Context, options: &WaitForOptions) -> Result<u8, Cli
         }
         WaitTarget::Stopped => {
             let view = vm.wait(&["stopped", "failed"], time).await?;
+            context.note_lack_of_memory(&view);
             match exit_code(&view) {
                 Ok(code) => Ok(Some(code.to_string())),
                 Err(CliError::Own(error)) => Err(*error),

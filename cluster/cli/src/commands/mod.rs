@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod config;
 pub mod console;
 pub mod cp;
+pub mod defaults;
 pub mod dev;
 pub mod doctor;
 pub mod events;

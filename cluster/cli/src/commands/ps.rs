@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use blixard_api::health::HealthState;
-use blixard_api::vm::{Phase, VmView};
+use blixard_api::vm::{Phase, ReasonCode, VmView};
 use blixard_api::watch::Change;
 use clap::Args;
 use serde_json::json;
@@ -268,6 +268,7 @@ fn table(views: &[VmView], wide: bool, has_projects: bool, now_ms: u64) -> Strin
 fn status(view: &VmView) -> String {
     match view.health.as_ref().map(|health| health.state) {
         None if view.is_unstarted() => format!("{} (created)", view.phase),
+        None if view.has_reason(ReasonCode::OutOfMemory) => format!("{} (out of memory)", view.phase),
         None if view.rescue => format!("{} (rescue)", view.phase),
         None => view.phase.to_string(),
         Some(HealthState::Starting) => format!("{} (health: starting)", view.phase),

@@ -14,7 +14,7 @@ use super::service::{Draft, Format, Reader};
 use super::storage::{secrets, volumes};
 use super::tree::{Entry, Problem, problem};
 use super::wanted::{Service, Wanted};
-use super::{dependencies, jobs};
+use super::{dependencies, extension, jobs};
 
 /// Translates a project.
 ///
@@ -34,6 +34,9 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
     for entry in map(document, "the file")? {
         match entry.key.as_str() {
             "name" | "version" | "services" | "networks" | "volumes" | "secrets" | "configs" => {}
+            extension::KEY => {
+                reader.notes.add(entry.line, extension::KEY, "counts only in a service or a volume")
+            }
             key if key.starts_with("x-") => {}
             key => reader.notes.unknown(entry.line, "", key),
         }

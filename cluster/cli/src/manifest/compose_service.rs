@@ -39,7 +39,7 @@ impl Reader<'_> {
             let (key, node) = (entry.key.as_str(), &entry.node);
             match key {
                 "replicas" => draft.replicas = Some(parsed(node, key, replicas)?),
-                "resources" => sizes::resources(&mut draft.service.spec, &place, node)?,
+                "resources" => sizes::check_resources(&place, node)?,
                 _ => {}
             }
         }

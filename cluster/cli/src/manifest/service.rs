@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::application_spec::ServiceSpec;
 use blixard_api::platform::amd64_level;
+use blixard_api::sizes::Unstated;
 use blixard_api::vm::{Stdio, VmSpec};
 
+use super::extension;
 use super::fields::{command, items, map, pairs, parsed, text, texts, truth, unknown};
 use super::networks::Membership;
 use super::notes::Notes;
@@ -109,14 +111,14 @@ impl Reader<'_> {
     pub fn service(&mut self, name: &str, line: usize, node: &Node) -> Result<Draft, Problem> {
         let place =
             if self.format == Format::Own { format!("vms.{name}") } else { format!("services.{name}") };
-        let mut spec = VmSpec { stdio: Stdio::Recorded, ..VmSpec::of_image("") };
+        let mut spec = VmSpec { stdio: Stdio::Recorded, unstated: Unstated::ALL, ..VmSpec::of_image("") };
         spec.restart = RestartOption::AfterBoot.policy();
         if self.format == Format::Compose {
-            sizes::set_compose_defaults(&mut spec);
+            sizes::begin_compose(&mut spec, node, &mut self.notes)?;
         }
         let service = Service { line, ..ServiceSpec::new(name, spec).into() };
         let mut draft = Draft { service, replicas: None, own_name: None, membership: Membership::default() };
-        for entry in map(node, &place)? {
+        for entry in extension::entries(node, &place)? {
             let is_common =
                 process::FIELDS.contains(&entry.key.as_str()) || self.common(&mut draft, entry)?;
             if self.format == Format::Compose {
@@ -174,7 +176,7 @@ impl Reader<'_> {
                     service.env_files.push((path.into(), required));
                 }
             }
-            _ if sizes::read(spec, entry)? => {}
+            _ if sizes::read(spec, entry, self.format == Format::Compose)? => {}
             // A variable that is not set leaves an empty text, which Docker takes as no value.
             "user" | "working_dir" | "restart"
                 if self.format == Format::Compose && text(node, key)?.is_empty() => {}

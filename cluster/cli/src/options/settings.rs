@@ -3,6 +3,7 @@
 use blixard_api::attachments::Attachments;
 use blixard_api::compat;
 use blixard_api::share::ShareMount;
+use blixard_api::sizes::Unstated;
 use blixard_api::vm::VmSpec;
 use clap::Args;
 
@@ -22,15 +23,15 @@ use crate::units;
 /// The options of `run` and `update` with the same meaning in both.
 #[derive(Debug, Args)]
 pub struct Settings {
-    /// Number of vCPUs [new VMs: 1]
+    /// Number of vCPUs [new VMs: see `blixard defaults show`]
     ///
     /// 1 to 32 are allowed.
     #[arg(long, visible_alias = "cpus", value_name = "N", value_parser = units::parse_vcpus, help_heading = "Machine")]
     pub vcpus: Option<u32>,
-    /// Memory, for example 256M or 1G [new VMs: 256M]
+    /// Memory, for example 256M or 1G [new VMs: see `blixard defaults show`]
     #[arg(short, long, value_name = "SIZE", value_parser = units::parse_mib_u32, help_heading = "Machine")]
     pub memory: Option<u32>,
-    /// Size of the writable disk, for example 1G [new VMs: 1G]
+    /// Size of the writable disk, for example 1G [new VMs: it grows when it gets full]
     #[arg(long, value_name = "SIZE", value_parser = units::parse_mib, help_heading = "Machine")]
     pub disk: Option<u64>,
     /// Working directory
@@ -95,6 +96,12 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// The sizes for which a new VM gets the defaults of its project.
+    pub fn unstated(&self) -> Unstated {
+        let (vcpus, memory_mib) = (self.vcpus.is_none().then_some(0), self.memory.is_none().then_some(0));
+        Unstated { vcpus, memory_mib, disk: self.disk.is_none() }
+    }
+
     /// Changes a specification. An empty `command` keeps that of the specification.
     ///
     /// # Errors

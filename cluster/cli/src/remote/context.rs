@@ -1,5 +1,6 @@
 //! The node and the project of a command, and what all its requests share.
 
+use blixard_api::vm::{ReasonCode, VmView};
 use blixard_api::{Client, VolumeId, client};
 use blixard_workflow::wait::VmRef;
 
@@ -25,6 +26,13 @@ impl Context {
     pub fn note(&self, text: &str) {
         if !self.output.quiet {
             self.output.note(&printable(text));
+        }
+    }
+
+    /// Explains the exit code of a VM that ran out of memory.
+    pub fn note_lack_of_memory(&self, vm: &VmView) {
+        if let Some(reason) = vm.reason.as_ref().filter(|_| vm.has_reason(ReasonCode::OutOfMemory)) {
+            self.note(&format!("{}: {reason}", vm.name));
         }
     }
 

@@ -103,8 +103,10 @@ pub fn spec(job: &ServiceSpec) -> VmSpec {
     spec
 }
 
-/// A specification as version 0.1.0 wrote it, unless that would lose a field.
+/// A specification as version 0.1.0 wrote it, unless that would lose a field other than the origin of
+/// its sizes.
 pub fn released_form(spec: &VmSpec) -> VmSpec {
+    let spec = &VmSpec { default_sizes: Default::default(), unstated: Default::default(), ..spec.clone() };
     let mut released = spec.clone();
     compat::downgrade(&mut released);
     let mut read_back = released.clone();

@@ -8,4 +8,5 @@ pub mod patch;
 pub mod present;
 pub mod repair;
 pub(crate) mod reverse;
+pub mod sizes;
 pub mod steps;

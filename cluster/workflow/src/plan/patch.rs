@@ -25,6 +25,7 @@ const FILE_FIELDS: &[&str] = &[
     "spec.vcpus",
     "spec.memory_mib",
     "spec.disk_mib",
+    "spec.default_sizes",
     "spec.entrypoint",
     "spec.command",
     "spec.env",
@@ -119,11 +120,17 @@ impl Template<'_> {
             spec.cmdline = self.cmdline(&view.spec.cmdline);
         }
         spec.placement = self.placement(&view.spec.placement);
+        // The disk may have grown by itself, or with `blixard update`.
+        spec.disk_mib = spec.disk_mib.max(view.spec.disk_mib);
         if !self.stores_grace {
             spec.stop_grace_ms = view.spec.stop_grace_ms;
         }
 
         let mut changed = changes("spec", &view.spec, &spec);
+        // Older versions did not record the defaults. That alone is no reason to change a VM.
+        if view.spec.default_sizes.is_empty() && changed == json!({ "default_sizes": spec.default_sizes }) {
+            changed = json!({});
+        }
         if moved {
             // The name is looked up again.
             merge(&mut changed, json!({ "image": spec.image }));

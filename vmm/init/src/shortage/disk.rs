@@ -42,12 +42,14 @@ impl Space {
 
     /// A fifth always stays free, because some databases refuse writes on a fuller disk.
     fn is_short(&self) -> bool {
-        let wanted = self.total.iter().zip(RESERVES).map(|(total, reserve)| reserve.clamp(total / 5, total / 2));
+        let wanted =
+            self.total.iter().zip(RESERVES).map(|(total, reserve)| reserve.clamp(total / 5, total / 2));
         wanted.zip(self.free).any(|(wanted, free)| free < wanted)
     }
 
     fn is_urgent(&self, before: &Self) -> bool {
-        let runs_out = |(now, before): (u64, u64)| before.saturating_sub(now).saturating_mul(URGENT_STEPS) > now;
+        let runs_out =
+            |(now, before): (u64, u64)| before.saturating_sub(now).saturating_mul(URGENT_STEPS) > now;
         self.free.into_iter().zip(before.free).any(runs_out)
     }
 }
@@ -56,7 +58,12 @@ impl Space {
 ///
 /// # Errors
 /// The file system cannot be measured any more.
-pub fn watch(top: &File, disk: Option<&Growing>, is_root: bool, report: impl Fn(Option<u32>)) -> io::Result<()> {
+pub fn watch(
+    top: &File,
+    disk: Option<&Growing>,
+    is_root: bool,
+    report: impl Fn(Option<u32>),
+) -> io::Result<()> {
     sys::run_first();
     // The kernel announces writes through the overlay only for the overlay.
     let paths: &[&CStr] = if is_root { &[c".", c"/"] } else { &[c"."] };
@@ -71,7 +78,9 @@ pub fn watch(top: &File, disk: Option<&Growing>, is_root: bool, report: impl Fn(
         }
         let [bytes, _] = now.total;
         report(now.is_short().then(|| u32::try_from(bytes >> 20).unwrap_or(u32::MAX)));
-        if let Some(disk) = disk.filter(|_| now.is_short() && now.is_urgent(&before) && held_at != Some(bytes)) {
+        if let Some(disk) =
+            disk.filter(|_| now.is_short() && now.is_urgent(&before) && held_at != Some(bytes))
+        {
             held_at = Some(bytes);
             writes::hold_during(top, || {
                 let end = Instant::now() + HOLD_MAX;

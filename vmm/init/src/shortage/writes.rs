@@ -22,7 +22,8 @@ pub fn wait(top: &File, paths: &[&CStr], limit: Duration) -> io::Result<()> {
     let (flags, events) = (libc::FAN_MARK_ADD | libc::FAN_MARK_FILESYSTEM, libc::FAN_MODIFY | libc::FAN_OPEN);
     for path in paths {
         // SAFETY: the path is NUL-terminated and outlives the call.
-        let marked = unsafe { libc::fanotify_mark(group.as_raw_fd(), flags, events, top.as_raw_fd(), path.as_ptr()) };
+        let marked =
+            unsafe { libc::fanotify_mark(group.as_raw_fd(), flags, events, top.as_raw_fd(), path.as_ptr()) };
         Errno::result(marked)?;
     }
     let limit = PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX);

@@ -7,6 +7,7 @@ use blixard_api::application_spec::FILES;
 use blixard_api::rollout::progress::Order;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_workflow::plan::compare::plan;
+use blixard_workflow::plan::sizes;
 use blixard_workflow::survey;
 use clap::Args;
 
@@ -137,6 +138,7 @@ async fn compare(
         let mut order = Order { goal: Goal::Apply, application: wanted.spec(), options };
         let present = survey::present(&context.client, &context.project, &order).await?;
         order.application = build::with_builds(&context.project, &wanted, &present.images);
+        sizes::resolve(&mut order.application, &present);
         let plan = plan(&order, &present)?;
         report::what_stays(context, &plan, PRUNE);
         results::lines(context.output, &lines(&plan))?;
@@ -188,6 +190,7 @@ pub async fn deploy(
     if goal == Goal::Apply {
         order.application = build::with_builds(&context.project, wanted, &present.images);
     }
+    sizes::resolve(&mut order.application, &present);
     let mut folders = Folders::default();
     for service in wanted.services.iter().filter(|service| !service.folders.is_empty()) {
         let found = (service.folders.clone(), service.spec.labels.get(FILES).cloned().unwrap_or_default());

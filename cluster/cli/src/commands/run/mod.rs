@@ -95,6 +95,7 @@ pub async fn attend(context: &Context, options: Foreground, created: &VmView) ->
     let Ok(Some((view, is_masked))) = followed else {
         return followed.map(|_| code::INTERRUPTED);
     };
+    context.note_lack_of_memory(&view);
     let result = match exit_code(&view) {
         Ok(0) if is_masked => Err(attached::masked_output()),
         other => other,
@@ -114,6 +115,7 @@ fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
         env: variables.into_iter().chain(options.env.iter().flatten().cloned()).collect(),
         labels: options.label.iter().cloned().collect(),
         auto_remove: (options.rm && options.detach).then(Default::default),
+        unstated: options.settings.unstated(),
         ..VmSpec::of_image(&options.image)
     };
     compat::upgrade(&mut spec);
@@ -173,6 +175,7 @@ async fn detached(context: &Context, options: &RunOptions, created: &VmView) -> 
         check_not_cancelled(&view)?;
         progress.finish(&format!("{} is {}", view.name, if ended(&view) { "finished" } else { "ready" }));
     }
+    context.note_lack_of_memory(&view);
     if output.structured() {
         output.value(&view)?;
     }
