@@ -4,7 +4,7 @@
 //! daemon has its kick event.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
@@ -70,8 +70,8 @@ impl Daemon {
         Ok(daemon)
     }
 
-    pub fn fd(&self) -> RawFd {
-        self.socket.as_raw_fd()
+    pub fn fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 
     /// Asks for a sign of life. Waits only if the daemon still owes the previous one.

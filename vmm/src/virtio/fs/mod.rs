@@ -87,7 +87,7 @@ impl FileSystem {
     fn start(&mut self, activation: &Activation, watch: &mut dyn Watch) -> Result<(), DaemonError> {
         let Activation { memory, features, queues, interrupt } = activation;
         self.interrupt = Some(interrupt.clone());
-        watch.add(self.daemon.fd(), EventSet::READ_HANG_UP.bits(), HANG_UP)?;
+        watch.add(self.daemon.fd().as_raw_fd(), EventSet::READ_HANG_UP.bits(), HANG_UP)?;
         watch.add(self.timer.as_raw_fd(), EventSet::IN.bits(), TIMER)?;
         self.daemon.prepare(*features, memory)?;
         for queue in queues.iter().filter(|queue| queue.is_enabled()) {
@@ -142,7 +142,7 @@ impl Device for FileSystem {
 
     fn deactivate(&mut self, watch: &mut dyn Watch) {
         if self.interrupt.take().is_some() {
-            watch.remove(self.daemon.fd());
+            watch.remove(self.daemon.fd().as_raw_fd());
             watch.remove(self.timer.as_raw_fd());
         }
         for (index, relay) in std::mem::take(&mut self.started) {
