@@ -1,7 +1,7 @@
 #!/bin/sh
-# Creates the guest of `blixard-bench io` from this host's busybox, fio and iperf3 and from the modules of a
-# kernel: a small initramfs and a root. The kernel's command line selects what the guest does: `bench` is
-# block or net, `seconds` the time of each job, `host` the address of an iperf3 server.
+# Creates the guest of `blixard-bench io` and share.sh from this host's busybox, fio and iperf3 and from the
+# modules of a kernel: a small initramfs and a root. The kernel's command line selects what the guest does:
+# `bench` is block, share or net, `seconds` the time of each job, `host` the address of an iperf3 server.
 #   io-guest.sh FOLDER RELEASE-OF-THE-KERNEL
 set -eu
 folder=$1 release=$2
@@ -23,14 +23,23 @@ done
 
 cat >"$tree/root/bench" <<'X'
 #!/bin/sh
-# Measures the disk or the network card. Results are lines `RESULT NAME NUMBER`.
+# Measures the disk, a share or the network card. Results are lines `RESULT NAME NUMBER`.
+file=/dev/vdb
+# terse: bandwidth in KiB/s and operations per second, of reading (7, 8) and of writing (48, 49)
+job() {
+    fio --name=job --filename="$file" --ioengine=libaio --direct=1 --time_based --runtime="$seconds" --ramp_time=1 --randrepeat=1 \
+        --minimal "$@" 2>&1 |
+        awk -F';' -v name="$name" '{ print "RESULT " name, (NF > 100 ? $8 + $49 : "failed: " $0) }'
+}
+share() {
+    mkdir /tmp/share && mount -t virtiofs share /tmp/share || return
+    file=/tmp/share/file
+    for way in read write; do
+        name=$way-4k job --rw="rand$way" --bs=4k --iodepth=1
+        name=$way-1m job --rw="$way" --bs=1m --iodepth=4
+    done
+}
 block() {
-    # terse: bandwidth in KiB/s and operations per second, of reading (7, 8) and of writing (48, 49)
-    job() {
-        fio --name=job --filename=/dev/vdb --ioengine=libaio --direct=1 --time_based --runtime="$seconds" --ramp_time=1 --randrepeat=1 \
-            --minimal "$@" 2>&1 |
-            awk -F';' -v name="$name" '{ print "RESULT " name, (NF > 100 ? $8 + $49 : "failed: " $0) }'
-    }
     for depth in 1 32; do
         for way in read write; do
             name=$way-4k-$depth job --rw="rand$way" --bs=4k --iodepth="$depth"
@@ -73,7 +82,7 @@ reboot -f
 X
 chmod +x "$tree/first/init"
 number=100 # three digits: the order of names is the order of loading
-for module in $(modprobe -aS "$release" --show-depends virtio_pci virtio_mmio virtio_blk virtio_net erofs crc32c_intel |
+for module in $(modprobe -aS "$release" --show-depends virtio_pci virtio_mmio virtio_blk virtio_net virtiofs erofs crc32c_intel |
     awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
     cp "$module" "$tree/first/modules/$number-${module##*/}"
     number=$((number + 1))
