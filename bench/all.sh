@@ -15,7 +15,8 @@ case $state in
     ;;
 *) echo "skipped: the VMM with small guests: $state" ;;
 esac
-inside='/opt/blixard/blixard dev --no-kernel --state /var/tmp/bench/state --run /var/tmp/bench/run -- sh /opt/bench/inside.sh'
+export BLIXARD_NODE_SMALL_DEFAULTS=true
+inside='BLIXARD_NODE_SMALL_DEFAULTS=true /opt/blixard/blixard dev --no-kernel --state /var/tmp/bench/state --run /var/tmp/bench/run -- sh /opt/bench/inside.sh'
 case $state in
 "linux guests"*)
     echo "benchmarks run on this machine"

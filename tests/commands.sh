@@ -4,6 +4,8 @@
 start_time=$(date +%s)
 # Longest time of one command of `blixard`, in seconds. A command that hangs ends with exit code 124.
 longest=1800
+# The sizes of VMs under `blixard dev` must not depend on the machine.
+export BLIXARD_NODE_SMALL_DEFAULTS=true
 blixard() { timeout --foreground -k 30 "$longest" blixard "$@"; }
 
 # step WHAT: prints it with the seconds since the start.

@@ -11,6 +11,8 @@ chmod 755 "$folder"
 export PATH="$1:$PATH" IMAGES="$2" BLIXARD_STATE="$folder/state"
 # The demo starts one VM. A template would only help a second one, and its boot would slow down the first.
 export BLIXARD_AGENT_TEMPLATES=0
+# An emulated host boots a small guest faster.
+export BLIXARD_NODE_SMALL_DEFAULTS=true
 blixard dev --no-kernel --state "$folder/state" --run "$folder/run" -- sh "${0%/*}/demo-inside.sh" 2>"$log" || {
     printf '\nthe last lines of the services:\n%s\n' "$(tail -n 30 "$log")" >&2
     exit 1

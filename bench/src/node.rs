@@ -239,7 +239,7 @@ fn spawn(program: &Path, arguments: &[String], folder: &Path) -> Result<Child, R
     let log = std::fs::OpenOptions::new().create(true).append(true).open(folder.join("log"));
     let log = log.map_err(system("open a log"))?;
     let mut command = Command::new(program);
-    command.env(PURGE_DELAY.0, PURGE_DELAY.1);
+    command.env(PURGE_DELAY.0, PURGE_DELAY.1).env("BLIXARD_NODE_SMALL_DEFAULTS", "true");
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
     command.spawn().map_err(RaftError::system(format!("start {}", program.display())))
 }

@@ -12,6 +12,7 @@ hosts_are_prepared() {
     mentions how-to/install.md 'create `/etc/blixard/node.toml` with'
     for host in rig0 rig1; do
         try on $host "mkdir -p /etc/blixard
+            systemctl set-environment BLIXARD_NODE_SMALL_DEFAULTS=true
             printf 'election-timeout = 1000\nlease = 20000\n' >/etc/blixard/node.toml"
     done
     # The lab sets variables for its agents. `sudo blixard doctor` needs them too.

@@ -46,6 +46,7 @@ mod secret_masks;
 mod secrets;
 mod services;
 mod settings;
+mod sizes;
 mod streams;
 mod traces;
 mod unstarted;

@@ -271,6 +271,7 @@ fn nodes_and_cluster(roles: &mut Roles<'_>) {
         (Action::NodeDown, "POST /v1/nodes/two:down", NONE),
         (Action::NodeDelete, "DELETE /v1/nodes/two", NONE),
         (Action::ClusterTransferLeader, "POST /v1/cluster:transfer-leader", json!({"to": "one"})),
+        (Action::ClusterSetDefaults, "PUT /v1/cluster/defaults", json!({"vcpus": 2})),
         (Action::ClusterLimitDown, "POST /v1/cluster:limit-down", json!({"percent": 50, "within_ms": 1000})),
         (Action::ClusterReadRestore, "GET /v1/cluster/restore", NONE),
         (Action::ClusterFinishRestore, "POST /v1/cluster:finish-restore", json!({})),

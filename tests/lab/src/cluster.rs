@@ -6,6 +6,8 @@ use crate::{Host, STATE, eventually, guest_kernel, is_lab, until};
 
 /// Settings that an operator of slow hosts would choose. In a rig, a node takes ten seconds to restart.
 const SLOW: &str = "BLIXARD_NODE_ELECTION_TIMEOUT=1000 BLIXARD_NODE_LEASE=40000";
+/// Scenarios run many VMs, whose sizes must not depend on the machine.
+pub const SMALL_DEFAULTS: &str = "BLIXARD_NODE_SMALL_DEFAULTS=true";
 /// The host that answers questions about the cluster.
 const FIRST: Host = Host(0);
 
@@ -35,7 +37,7 @@ impl Cluster {
     pub fn form(&self) {
         self.on_all(|host| {
             if !is_lab() {
-                host.configure(SLOW);
+                host.configure(&format!("{SLOW} {SMALL_DEFAULTS}"));
             }
             host.start();
         });

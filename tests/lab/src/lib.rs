@@ -12,7 +12,7 @@ mod traces;
 mod wait;
 
 pub use answer::Answer;
-pub use cluster::{Cluster, Life};
+pub use cluster::{Cluster, Life, SMALL_DEFAULTS};
 pub use host::Host;
 pub use page::PageServer;
 pub use traces::assert_no_traces;

@@ -10,6 +10,8 @@ use crate::manifest::tree::yaml;
 
 #[path = "compose_fields_test.rs"]
 mod service_fields;
+#[path = "compose_sizes_test.rs"]
+mod service_sizes;
 
 const WEB: &str = r#"
 version: "3.8"

@@ -130,6 +130,7 @@ impl Node {
             .arg(init)
             .args(["--name", &self.name, "--snapshot-after", "50", "--network-v4", "10.88.0.1/16"])
             .args(&self.arguments)
+            .env("BLIXARD_NODE_SMALL_DEFAULTS", "true")
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();

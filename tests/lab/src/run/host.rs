@@ -163,7 +163,7 @@ fn configure(options: &Options) -> Result<()> {
     write("/etc/rig/segment", &format!("52:54:00:77:00:{:02x} {}/24\n", index + 1, address(index)))?;
     write(
         "/etc/systemd/system.conf.d/lab.conf",
-        &format!("[Manager]\nDefaultEnvironment={AGENT_SETTINGS}\n"),
+        &format!("[Manager]\nDefaultEnvironment={AGENT_SETTINGS} {}\n", blixard_lab::SMALL_DEFAULTS),
     )?;
     write(LAB_TARGET, TARGET)?;
     // The lab has no name server. Without the route, each query would wait for a timeout.

@@ -19,6 +19,7 @@ mod rollouts;
 mod scenario;
 mod secrets;
 mod sharing;
+mod sizes;
 mod systemd;
 mod terminal;
 mod upgrade;
@@ -55,6 +56,7 @@ const ALL: &[&[Scenario]] = &[
     rollouts::ALL,
     secrets::ALL,
     sharing::ALL,
+    sizes::ALL,
     systemd::ALL,
     upgrade::ALL,
     warm::ALL,

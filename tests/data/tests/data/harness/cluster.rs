@@ -119,7 +119,8 @@ impl Cluster {
                 first_uid(host)
             ),
             "node" => format!(
-                "blixard-node --state {at}/node --agent {at}/run/agent.sock --socket {at}/api.sock --init {FOLDER}/init \
+                "env BLIXARD_NODE_SMALL_DEFAULTS=true \
+                blixard-node --state {at}/node --agent {at}/run/agent.sock --socket {at}/api.sock --init {FOLDER}/init \
                 --name n{host} --address 127.0.0.1:744{host} --resolver 192.0.2.53 {}",
                 self.node_options
             ),
