@@ -171,7 +171,8 @@ fn spawn(program: &Path, arguments: &[String], folder: &Path, left_out: &str) ->
     let log = log.map_err(RaftError::system("open a log"))?;
     Command::new(program)
         .args(arguments)
-        .env(PURGE_DELAY.0, PURGE_DELAY.1).env("BLIXARD_NODE_SMALL_DEFAULTS", "true")
+        .env(PURGE_DELAY.0, PURGE_DELAY.1)
+        .env("BLIXARD_NODE_SMALL_DEFAULTS", "true")
         .env("LEAVE_OUT", left_out)
         .stdin(Stdio::null())
         .stdout(Stdio::null())

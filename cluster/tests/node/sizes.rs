@@ -19,7 +19,8 @@ fn put(node: &Node, path: &str, body: Value) {
 }
 
 fn sizes(vm: &Value) -> [u64; 3] {
-    ["vcpus", "memory_mib", "disk_mib"].map(|name| vm["spec"][name].as_u64().unwrap_or_else(|| panic!("{vm}")))
+    ["vcpus", "memory_mib", "disk_mib"]
+        .map(|name| vm["spec"][name].as_u64().unwrap_or_else(|| panic!("{vm}")))
 }
 
 fn reasons(node: &Node, action: &str) -> Vec<String> {
@@ -63,13 +64,15 @@ fn defaults_apply_to_what_is_new_and_not_stated() {
 fn disks_without_a_size_grow_within_the_quota_whatever_the_guest_reports() {
     let (node, agent) = Node::with_agent(Manner::Prompt);
     let mut body = create(1, "db");
-    let mounts = json!([{"volume": "free", "path": "/a"}, {"volume": "fixed", "path": "/b", "size_mib": 100}]);
+    let mounts =
+        json!([{"volume": "free", "path": "/a"}, {"volume": "fixed", "path": "/b", "size_mib": 100}]);
     body["attachments"] = json!({ "mounts": mounts });
     assert_eq!(node.post(VMS, &body).status, 201);
     node.get(&format!("{VMS}/db?wait=ready"));
     let volume = |name: &str| node.get(&format!("{VOLUMES}/{name}")).json();
     let vm: VmId = id(1).parse().unwrap();
-    let [free, fixed] = ["free", "fixed"].map(|name| volume(name)["id"].as_str().unwrap().parse::<VmId>().unwrap());
+    let [free, fixed] =
+        ["free", "fixed"].map(|name| volume(name)["id"].as_str().unwrap().parse::<VmId>().unwrap());
     let report = |filling: &[(VmId, u32)]| assert!(agent.happen(vm, |vm| vm.filling = filling.to_vec()));
     let has = |mib: u64| agent.wait_for_plan(|plan| plan.vms[0].volume.size_bytes == mib << 20).is_some();
 

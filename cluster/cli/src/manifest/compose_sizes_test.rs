@@ -7,7 +7,8 @@ use blixard_api::vm::VmSpec;
 use super::read_with;
 
 fn service(fields: &str) -> Result<ServiceSpec, String> {
-    let wanted = read_with(&format!("services:\n  a: {{image: a, {fields}}}"), &[]).map_err(|it| it.message)?;
+    let wanted =
+        read_with(&format!("services:\n  a: {{image: a, {fields}}}"), &[]).map_err(|it| it.message)?;
     Ok(wanted.services[0].base.clone())
 }
 

@@ -8,7 +8,7 @@ use blixard_api::sizes::Unstated;
 use blixard_api::vm::{Stdio, VmSpec};
 
 use super::extension;
-use super::fields::{command, items, map, pairs, parsed, text, texts, truth, unknown};
+use super::fields::{command, items, pairs, parsed, text, texts, truth, unknown};
 use super::networks::Membership;
 use super::notes::Notes;
 use super::sizes;

@@ -17,15 +17,8 @@ const LIMIT_MIB_MIN: u32 = 128;
 /// The default of `cpu_period` in microseconds.
 const PERIOD_US: u64 = 100_000;
 /// The fields that [`begin_compose`] reads.
-const OF_DOCKER: [&str; 7] = [
-    "cpus",
-    "cpu_count",
-    "cpu_quota",
-    "cpu_period",
-    "mem_limit",
-    "mem_reservation",
-    "storage_opt",
-];
+const OF_DOCKER: [&str; 7] =
+    ["cpus", "cpu_count", "cpu_quota", "cpu_period", "mem_limit", "mem_reservation", "storage_opt"];
 
 /// Reads the sizes of a compose service. Several fields set each one, so their order must not matter.
 ///

@@ -188,7 +188,10 @@ fn a_vm_keeps_running_when_agent_node_and_netd_are_killed(host: Host) {
 
 fn dev_starts_killed_services_again_and_stops_its_vms_at_the_end(host: Host) {
     host.sh("systemctl stop 'blixard-*' && rm -r /run/blixard").good();
-    let mut dev = host.script("BLIXARD_AGENT_TEMPLATES=0 BLIXARD_NODE_SMALL_DEFAULTS=true exec blixard dev --no-kernel").spawn().unwrap();
+    let mut dev = host
+        .script("BLIXARD_AGENT_TEMPLATES=0 BLIXARD_NODE_SMALL_DEFAULTS=true exec blixard dev --no-kernel")
+        .spawn()
+        .unwrap();
     eventually("the node is up", || host.node(host), |node| node["status"] == "up");
     host.run_idle("alive", &[]);
     let vmm = host.pids("blixard-vmm");
