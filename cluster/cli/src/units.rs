@@ -122,7 +122,7 @@ pub fn parse_vcpus(text: &str) -> Result<u32, String> {
 }
 
 /// A decimal number times `factor`, rounded down. `None` if it is not a number, or too large.
-fn times(number: &str, factor: u64) -> Option<u64> {
+pub fn times(number: &str, factor: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let scale = 10u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
     let (whole, fraction) = (whole.parse::<u64>().ok()?, fraction.parse::<u64>().ok()?);

@@ -1,34 +1,28 @@
 //! `cp`: copies files and folders between this computer and VMs, by the rules of `docker cp`.
 
 use std::ffi::{OsStr, OsString};
-use std::future::Future;
 use std::io::{self, IsTerminal};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use blixard_api::vm::{Phase, StopVm};
 use blixard_copy::pack::{Source, name_of, pack};
 use blixard_copy::place::Mode;
 use blixard_copy::program::Request;
 use blixard_copy::unpack::Destination;
-use blixard_workflow::wait::VmRef;
 use clap::Args;
 use tokio::io::AsyncWriteExt;
 
-use crate::error::{CliError, code};
-use crate::local::signals::interrupted;
+use crate::error::CliError;
 use crate::options::vm::parse_vm;
 use crate::output::progress::Progress;
 use crate::remote::context::Context;
 use crate::remote::exec::open;
+use crate::remote::rescue::while_running;
 use crate::remote::transfer::{self, Count};
 use crate::units::show_bytes;
 
 /// Bytes between two VMs that may wait until they are written.
 const BETWEEN: usize = 1 << 20;
-/// How long a VM that was only started for a copy may take to stop.
-const STOP_TIME: Duration = Duration::from_secs(60);
 
 /// Options of `cp`.
 #[derive(Debug, Args)]
@@ -192,52 +186,6 @@ async fn one(
         }
         (Side::Here(_) | Side::Stream, Side::Here(_) | Side::Stream) => Ok(()),
     }
-}
-
-/// Does `work` while these VMs run, until Ctrl-C. Those that are stopped boot without their workload, and
-/// stop again afterwards.
-async fn while_running<F: Future<Output = Result<u8, CliError>>>(
-    context: &Context,
-    names: &[&str],
-    work: impl FnOnce() -> F,
-) -> Result<u8, CliError> {
-    let mut stopped = vec![];
-    for name in names {
-        let vm = context.vm(name);
-        let view = vm.client.vm(vm.project, vm.name).await?;
-        if matches!(view.phase, Phase::Stopped | Phase::Failed) {
-            stopped.push(vm);
-        }
-    }
-    let whole = async {
-        for vm in &stopped {
-            context.output.note(&format!(
-                "VM {:?} is stopped. It boots without its workload for the copy, and stops again afterwards.",
-                vm.name
-            ));
-            vm.client.rescue_vm(vm.project, vm.name).await?;
-            let progress = Progress::start(context.output, &format!("starting {}", vm.name));
-            vm.wait_ready(None, &progress).await?;
-        }
-        work().await
-    };
-    let result = tokio::select! {
-        result = whole => result,
-        () = interrupted() => Ok(code::INTERRUPTED),
-    };
-    for vm in stopped {
-        let stop = stop(vm).await;
-        if result.is_ok() {
-            stop?;
-        }
-    }
-    result
-}
-
-async fn stop(vm: VmRef<'_>) -> Result<(), CliError> {
-    vm.client.stop_vm(vm.project, vm.name, StopVm::default()).await?;
-    vm.wait(&["stopped", "failed"], Some(STOP_TIME)).await?;
-    Ok(())
 }
 
 #[cfg(test)]

@@ -183,6 +183,12 @@ pub async fn restart_each(
 pub async fn remove(context: &Context, options: &RemoveOptions) -> Result<u8, CliError> {
     each(context, "removing", &options.vms.vms, async |vm: VmRef<'_>| {
         let view = vm.client.delete_vm(vm.project, vm.name, options.force).await?;
+        if view.attachments.has_writable_copy() && view.forked_from.is_none() {
+            context.note(&format!(
+                "{}: its disk is kept, with what it wrote to copied folders (blixard volume ls)",
+                view.name
+            ));
+        }
         if !options.waiting.no_wait {
             // Use the id: another VM may already have the name.
             let id = view.id.to_string();

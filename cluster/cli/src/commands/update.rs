@@ -14,13 +14,16 @@ use serde_json::{Value, json};
 
 use crate::error::CliError;
 use crate::local::env_file;
+use crate::options::mount_changes;
 use crate::options::pull::PullWhen;
 use crate::options::settings::Settings;
 use crate::options::vm::VmArgs;
 use crate::options::wait::StartWait;
 use crate::output::results::created;
 use crate::remote::context::Context;
+use crate::remote::folders::deliver_to_any;
 use crate::remote::lifecycle::{LONG_GRACE, each, started};
+use crate::remote::local_mounts;
 use crate::remote::pull::{self, lacks_only_the_image};
 use crate::units;
 
@@ -137,19 +140,27 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
         other => other.clone(),
     };
     let image = image.as_deref();
+    let mut local = Attachments::default();
+    let copied = local_mounts::attach(context, options.settings.mounts.folders()?, &mut local).await?;
     each(context, "changing", &options.vms.vms, async |vm: VmRef<'_>| {
         if options.dry_run {
-            let patch = patch(options, image, &vm.client.vm(vm.project, vm.name).await?)?;
+            let patch = patch(options, image, &local, &vm.client.vm(vm.project, vm.name).await?)?;
             let plan = vm.client.plan_update(vm.project, vm.name, &patch).await?;
             return Ok(Some(format!("{}: {}", vm.name, show(&plan))));
         }
-        let view = match change(options, image, vm).await {
+        if !copied.is_empty() {
+            // The files come first, so that the next start needs no client. The image may not be pulled yet.
+            let view = vm.client.vm(vm.project, vm.name).await?;
+            vm.client.plan_update(vm.project, vm.name, &patch(options, None, &local, &view)?).await?;
+            deliver_to_any(context, &VmView { attachments: local.clone(), ..view }, &copied).await?;
+        }
+        let view = match change(options, image, &local, vm).await {
             Err(CliError::Client(error))
                 if lacks_only_the_image(&error) && options.pull != PullWhen::Never =>
             {
                 let name = image.unwrap_or_default();
                 let pulled = pull::missing(context, name, options.platform.clone()).await?;
-                change(options, Some(&pulled.name), vm).await?
+                change(options, Some(&pulled.name), &local, vm).await?
             }
             other => other?,
         };
@@ -177,12 +188,17 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
 }
 
 /// Changes a VM. If another user changes it at the same time, both changes are made.
-async fn change(options: &UpdateOptions, image: Option<&str>, vm: VmRef<'_>) -> Result<VmView, CliError> {
+async fn change(
+    options: &UpdateOptions,
+    image: Option<&str>,
+    local: &Attachments,
+    vm: VmRef<'_>,
+) -> Result<VmView, CliError> {
     let mut tries = 0;
     loop {
         tries += 1;
         let view = vm.client.vm(vm.project, vm.name).await?;
-        let patch = patch(options, image, &view)?;
+        let patch = patch(options, image, local, &view)?;
         let restart_grace_ms = options.now.then(|| grace_ms(options, &view));
         let how = update::UpdateOptions { restart_grace_ms, if_generation: Some(view.generation) };
         match vm.client.update_vm(vm.project, &view.id.to_string(), &patch, how).await {
@@ -198,7 +214,12 @@ fn grace_ms(options: &UpdateOptions, view: &VmView) -> u64 {
 }
 
 /// The merge patch for a VM.
-fn patch(options: &UpdateOptions, image: Option<&str>, view: &VmView) -> Result<Value, CliError> {
+fn patch(
+    options: &UpdateOptions,
+    image: Option<&str>,
+    local: &Attachments,
+    view: &VmView,
+) -> Result<Value, CliError> {
     let mut spec = view.spec.clone();
     if options.clear.contains(&ListSetting::Process) {
         spec.process = Default::default();
@@ -229,13 +250,9 @@ fn patch(options: &UpdateOptions, image: Option<&str>, view: &VmView) -> Result<
         }
     }
     let attachments = options.settings.attachments()?;
-    if let Some(folder) = options.settings.mounts.folders()?.first() {
-        return Err(CliError::Usage {
-            message: "`update -v` attaches volumes; folders of this computer are copied".into(),
-            suggestion: format!("blixard cp {} {}:{}", folder.from.display(), view.name, folder.to),
-        });
-    }
     let mut attached = difference(&cleared(&options.clear, &view.attachments), &attachments)?;
+    let clears = options.clear.contains(&ListSetting::Volumes);
+    mount_changes::add(&options.settings.mounts, clears, [&attachments, local], view, &mut attached)?;
     if let (Some(limits), Some(members)) = (options.settings.limits.patch(), attached.as_object_mut()) {
         members.insert("limits".into(), limits);
     }
@@ -315,7 +332,7 @@ mod tests {
     fn patch_of(words: &str, view: &VmView) -> Value {
         let words = ["blixard", "update"].into_iter().chain(words.split_whitespace());
         let Command::Update(options) = Cli::try_parse_from(words).unwrap().command else { panic!() };
-        patch(&options, options.image.as_deref(), view).unwrap()
+        patch(&options, options.image.as_deref(), &Attachments::default(), view).unwrap()
     }
 
     fn view() -> VmView {

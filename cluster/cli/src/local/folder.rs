@@ -2,6 +2,9 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use blixard_api::attachments::DiskCopy;
+use blixard_copy::delivery::Original;
+
 use crate::error::CliError;
 
 /// A folder or file of this computer, and where the guest gets its copy.
@@ -13,11 +16,31 @@ pub struct Folder {
     pub to: String,
     /// The guest cannot write to it.
     pub read_only: bool,
+    /// The content of a file that exists only in memory.
+    pub content: Option<Vec<u8>>,
 }
 
 /// Whether the first part of a `-v` names a path of this computer and not a volume.
 pub fn is_path(source: &str) -> bool {
     source.starts_with(['/', '.', '~'])
+}
+
+/// An absolute path in a guest without `.`, `..` and needless slashes.
+///
+/// # Errors
+/// It is not absolute.
+pub fn clean(path: &str) -> Result<String, String> {
+    let inner =
+        path.strip_prefix('/').ok_or_else(|| format!("{path:?} is not an absolute path in the VM"))?;
+    let mut names = Vec::new();
+    for name in inner.split('/').filter(|name| !matches!(*name, "" | ".")) {
+        if name == ".." {
+            names.pop();
+        } else {
+            names.push(name);
+        }
+    }
+    Ok(format!("/{}", names.join("/")))
 }
 
 impl Folder {
@@ -26,6 +49,17 @@ impl Folder {
     /// # Errors
     /// There is nothing at `from`, or `to` is not the absolute path of something below `/`.
     pub fn new(from: &str, to: &str, read_only: bool) -> Result<Self, CliError> {
+        let folder = Self::optional(from, to, read_only)?;
+        folder.require().map(|()| folder)
+    }
+
+    /// A read-only file with this content.
+    pub fn inline(content: Vec<u8>, to: &str) -> Result<Self, CliError> {
+        Ok(Self { content: Some(content), ..Self::optional("", to, true)? })
+    }
+
+    /// Like [`Self::new`], but a missing source stands for an empty folder.
+    pub fn optional(from: &str, to: &str, read_only: bool) -> Result<Self, CliError> {
         let mut names = Path::new(to).components().skip(1).peekable();
         let is_below = names.peek().is_some() && names.all(|name| matches!(name, Component::Normal(_)));
         if !to.starts_with('/') || !is_below {
@@ -40,14 +74,48 @@ impl Folder {
             Some(home) => Path::new(&home).join(from.trim_start_matches(['~', '/'])),
             None => PathBuf::from(from),
         };
-        match std::fs::metadata(&from) {
-            Ok(_) => Ok(Self { from, to: to.into(), read_only }),
-            Err(source) => Err(CliError::Local {
-                what: format!("cannot copy {} into the VM", from.display()),
-                source,
-                suggestion: Some("create it, or name a volume: -v NAME:/PATH".into()),
-            }),
+        Ok(Self { from, to: clean(to).unwrap_or_default(), read_only, content: None })
+    }
+
+    /// Refuses a source that does not exist.
+    pub fn require(&self) -> Result<(), CliError> {
+        std::fs::metadata(&self.from).map(drop).map_err(|source| CliError::Local {
+            what: format!("cannot copy {} into the VM", self.from.display()),
+            source,
+            suggestion: Some("create it, or name a volume: -v NAME:/PATH".into()),
+        })
+    }
+
+    /// Whether the source is known not to exist.
+    pub fn is_missing(&self) -> bool {
+        self.content.is_none() && matches!(self.from.try_exists(), Ok(false))
+    }
+
+    /// Lists its files.
+    pub fn original(&self) -> Result<Original, CliError> {
+        if let Some(content) = &self.content {
+            return Ok(Original::of_bytes(content.clone()));
         }
+        Original::at(&self.from).map_err(|error| {
+            let is_denied = error.source.kind() == std::io::ErrorKind::PermissionDenied;
+            let suggestion = is_denied.then(|| "make it readable, or repeat the command with sudo".into());
+            CliError::Local { what: error.what, source: error.source, suggestion }
+        })
+    }
+
+    /// Identifies its files. `None` if it is missing.
+    pub fn digest(&self) -> Result<Option<String>, CliError> {
+        Ok(if self.is_missing() { None } else { Some(self.original()?.digest()) })
+    }
+
+    /// Its copy on the disk of a VM.
+    pub fn on_disk(&self) -> Result<DiskCopy, CliError> {
+        Ok(DiskCopy {
+            path: self.to.clone(),
+            read_only: self.read_only,
+            digest: self.digest()?,
+            ..DiskCopy::default()
+        })
     }
 }
 

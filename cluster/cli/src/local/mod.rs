@@ -3,6 +3,7 @@
 pub mod credentials;
 pub mod env_file;
 pub mod folder;
+pub mod host_paths;
 pub mod programs;
 pub mod share_files;
 pub mod signals;

@@ -1,33 +1,51 @@
-//! Options of `run` for volumes: `-v` and `--mount`, as in Docker.
+//! Options of `run` for mounts: `-v`, `--mount` and `--tmpfs`, as in Docker.
 
-use blixard_api::attachments::{Attachments, Mount};
+use blixard_api::attachments::{Attachments, DiskCopy, Mount, Tmpfs};
 use blixard_api::volume::check_volume_name;
 use clap::Args;
 
+use super::tmpfs::parse_mode;
+pub use super::tmpfs::{parse_bytes, parse_tmpfs};
 use crate::error::CliError;
-use crate::local::folder::{Folder, is_path};
+use crate::local::folder::{Folder, clean, is_path};
+use crate::local::host_paths::{is_needless, is_setting, refusal};
 use crate::units::parse_mib;
 
-/// Volumes of a new VM.
+/// Mounts of a VM.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Volumes")]
 pub struct MountOptions {
-    /// Volume, which is created if it does not exist, or a folder of this computer to copy; size=20G sets the
+    /// Volume, which is created if it does not exist, or a folder or file of this computer; size=20G sets the
     /// size of a new volume
     ///
-    /// The forms are `NAME:/PATH`, `NAME:/PATH:size=20G` and `./FOLDER:/PATH`. With `:ro` the VM cannot write
-    /// there.
+    /// The forms are `NAME:/PATH`, `NAME:/PATH:size=20G`, `./FOLDER:/PATH`, and `/PATH` for an anonymous
+    /// volume. With `:ro` the VM cannot write there. With `:nocopy` an empty volume does not get the image's
+    /// files. A folder is copied, unless it is in a share.
     #[arg(short = 'v', long = "volume", value_name = "SOURCE:/PATH[:ro]", value_parser = parse_volume)]
     pub volumes: Vec<Source>,
     /// The same in the other form of Docker: type=volume,src=NAME,dst=/PATH,readonly
+    ///
+    /// The types are volume, bind and tmpfs. Further keys are volume-subpath, volume-nocopy, tmpfs-size and
+    /// tmpfs-mode.
     #[arg(long, value_name = "KEY=VALUE,...", value_parser = parse_mount)]
     pub mount: Vec<Source>,
+    /// Empty folder in the VM's memory
+    ///
+    /// Options are size=64m, mode=1777, uid=N, gid=N, ro, exec, suid and dev.
+    #[arg(long, value_name = "/PATH[:OPTIONS]", value_parser = parse_tmpfs)]
+    pub tmpfs: Vec<Tmpfs>,
+    /// Size of /dev/shm [new VMs: half of the memory]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    pub shm_size: Option<u64>,
+    /// Let the workload write only to its mounts
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub read_only: Option<bool>,
 }
 
 /// What the VM sees at a path.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Source {
-    /// Name of a volume, or a path of this computer.
+    /// Name of a volume, or a path of this computer. Empty for an anonymous volume or a tmpfs.
     pub from: String,
     /// Path in the guest.
     pub to: String,
@@ -35,82 +53,139 @@ pub struct Source {
     pub read_only: bool,
     /// Size of a volume that is created.
     pub size_mib: Option<u64>,
+    /// An empty volume does not get the image's files.
+    pub no_copy: bool,
+    /// The folder or file in the volume.
+    pub subpath: Option<String>,
+    /// A missing path of this computer is an error.
+    pub must_exist: bool,
+    /// It is a folder in memory.
+    pub tmpfs: Option<Tmpfs>,
 }
 
-const FORM: &str = "NAME:/PATH, NAME:/PATH:ro or ./FOLDER:/PATH is needed";
+const FORM: &str = "NAME:/PATH, NAME:/PATH:ro, ./FOLDER:/PATH or /PATH is needed";
 
-/// Parses `SOURCE:/PATH[:OPTIONS]`.
+/// Parses `[SOURCE:]/PATH[:OPTIONS]`.
 ///
 /// # Errors
 /// What is possible.
 pub fn parse_volume(text: &str) -> Result<Source, String> {
-    let mut parts = text.split(':');
-    let (Some(from), to, options, None) = (parts.next(), parts.next(), parts.next(), parts.next()) else {
-        return Err(FORM.into());
+    let (from, to, options) = match *text.split(':').collect::<Vec<_>>().as_slice() {
+        [to] => ("", to, None),
+        [from, to] if !from.is_empty() => (from, to, None),
+        [from, to, options] if !from.is_empty() => (from, to, Some(options)),
+        _ => return Err(FORM.into()),
     };
-    let Some(to) = to else {
-        return Err(if from.starts_with('/') {
-            format!(
-                "the VM's own disk keeps {from} already; to keep it without the VM, name a volume: NAME:{from}"
-            )
-        } else {
-            FORM.into()
-        });
-    };
-    let mut source = Source { from: from.into(), to: to.into(), read_only: false, size_mib: None };
+    let mut source = Source { from: from.into(), to: to.into(), ..Source::default() };
     for option in options.into_iter().flat_map(|options| options.split(',')) {
         source.set(option)?;
     }
     source.check()
 }
 
+/// Splits a line of CSV, in which a field with commas has quotes.
+fn fields(text: &str) -> impl Iterator<Item = String> {
+    let mut is_quoted = false;
+    let ends = move |letter: char| {
+        is_quoted ^= letter == '"';
+        letter == ',' && !is_quoted
+    };
+    text.split(ends).map(|field| {
+        let quoted = field.strip_prefix('"').and_then(|field| field.strip_suffix('"'));
+        quoted.map_or_else(|| field.to_owned(), |field| field.replace("\"\"", "\""))
+    })
+}
+
 /// Parses `type=volume,src=NAME,dst=/PATH,readonly`.
 fn parse_mount(text: &str) -> Result<Source, String> {
-    let mut source = Source { from: String::new(), to: String::new(), read_only: false, size_mib: None };
-    let mut kind = "volume";
-    for part in text.split(',') {
-        match part.split_once('=') {
-            Some(("type", value @ ("volume" | "bind"))) => kind = value,
-            Some(("type", "tmpfs")) => {
-                return Err("in a VM, mount it: exec VM mount -t tmpfs none /PATH".into());
+    let fields: Vec<String> = fields(text).collect();
+    let kind = fields.iter().rev().find_map(|it| it.to_lowercase().strip_prefix("type=").map(str::to_owned));
+    let kind = kind.as_deref().unwrap_or("volume");
+    let (mut source, mut tmpfs) =
+        (Source { must_exist: kind == "bind", ..Source::default() }, Tmpfs::default());
+    for field in &fields {
+        let (key, value) = field.split_once('=').unwrap_or((field, ""));
+        match (kind, key.to_lowercase().as_str()) {
+            ("volume" | "bind" | "tmpfs", "type" | "consistency") => {}
+            (_, "type") => return Err("the type can be volume, bind or tmpfs".into()),
+            ("volume" | "bind", "src" | "source") => source.from = value.into(),
+            (_, "dst" | "destination" | "target") => source.to = value.into(),
+            (_, "ro" | "readonly") => source.read_only = parse_flag(value)?,
+            ("volume", "volume-nocopy") => source.no_copy = parse_flag(value)?,
+            ("volume", "volume-subpath") => source.subpath = parse_subpath(value)?,
+            ("volume", "volume-driver") if value == "local" => {}
+            ("volume", "volume-driver" | "volume-opt") => {
+                return Err("volumes have no drivers; mount it on the host, then: blixard share add".into());
             }
-            Some(("type", _)) => return Err("the type can be volume or bind".into()),
-            Some(("src" | "source", value)) => source.from = value.into(),
-            Some(("dst" | "destination" | "target", value)) => source.to = value.into(),
-            _ => source.set(part)?,
+            ("volume", "volume-label") => return Err("set labels with: blixard volume create --label".into()),
+            ("bind", "bind-propagation") => source.set(value)?,
+            ("bind", "bind-create-src") => source.must_exist = !parse_flag(value)?,
+            ("bind", "bind-recursive") if matches!(value, "enabled" | "readonly") => {}
+            ("tmpfs", "tmpfs-size") => tmpfs.size_bytes = Some(parse_bytes(value)?).filter(|it| *it > 0),
+            ("tmpfs", "tmpfs-mode") => tmpfs.mode = Some(parse_mode(value)?),
+            _ => source.set(field).map_err(|why| format!("with type={kind}, {why}"))?,
         }
-    }
-    if source.from.is_empty() || source.to.is_empty() {
-        return Err("src=NAME and dst=/PATH are needed".into());
     }
     if is_path(&source.from) != (kind == "bind") {
         return Err("type=volume needs the name of a volume, type=bind a path such as ./FOLDER".into());
     }
+    if source.to.is_empty() {
+        return Err("dst=/PATH is needed".into());
+    }
+    if kind == "tmpfs" {
+        source.tmpfs = Some(Tmpfs { path: clean(&source.to)?, read_only: source.read_only, ..tmpfs });
+    }
     source.check()
+}
+
+fn parse_flag(text: &str) -> Result<bool, String> {
+    match text.to_lowercase().as_str() {
+        "" | "true" | "1" => Ok(true),
+        "false" | "0" => Ok(false),
+        _ => Err(format!("{text:?} is neither true nor false")),
+    }
+}
+
+fn parse_subpath(text: &str) -> Result<Option<String>, String> {
+    let names: Vec<&str> = text.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
+    if text.starts_with('/') || names.contains(&"..") {
+        return Err(format!("the subpath {text:?} must be a relative path within the volume"));
+    }
+    Ok((!names.is_empty()).then(|| names.join("/")))
 }
 
 impl Source {
     fn set(&mut self, option: &str) -> Result<(), String> {
         match option.split_once('=').unwrap_or((option, "")) {
-            ("ro" | "readonly", "" | "true" | "1") => self.read_only = true,
-            ("rw", "") | ("ro" | "readonly", "false" | "0") => self.read_only = false,
-            // How Docker labels, caches and fills folders. They mean nothing to a VM.
-            ("z" | "Z" | "cached" | "delegated" | "consistent" | "nocopy", "") => {}
+            ("ro" | "readonly", value) => self.read_only = parse_flag(value)?,
+            ("rw", "") => self.read_only = false,
+            ("nocopy", "") => self.no_copy = true,
+            // How Docker labels and caches folders, and follows mounts of the host.
+            (
+                "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" | "slave"
+                | "rslave",
+                "",
+            ) => {}
+            ("shared" | "rshared", "") => {
+                return Err(format!("mounts in a VM never appear on the host; leave out {option}"));
+            }
             ("size", size) => self.size_mib = Some(parse_mib(size)?),
-            _ => return Err(format!("{option:?} is not possible; ro, rw and size=SIZE are")),
+            _ => return Err(format!("{option:?} is not possible; ro, rw, nocopy and size=SIZE are")),
         }
         Ok(())
     }
 
     fn check(mut self) -> Result<Self, String> {
-        if !self.to.starts_with('/') {
-            return Err(format!("{:?} is not an absolute path in the VM: {FORM}", self.to));
+        self.to = clean(&self.to).map_err(|why| format!("{why}: {FORM}"))?;
+        if self.from.is_empty() && self.tmpfs.is_none() && (self.read_only || self.subpath.is_some()) {
+            return Err("an anonymous volume is writable and has no subpath; name it with src=NAME".into());
         }
-        if self.to.len() > 1 {
-            self.to.truncate(self.to.trim_end_matches('/').len().max(1));
-        }
-        if is_path(&self.from) {
-            return if self.size_mib.is_some() { Err("only volumes have a size".into()) } else { Ok(self) };
+        if self.from.is_empty() || is_path(&self.from) {
+            return if self.size_mib.is_some() {
+                Err("only volumes with a name have a size".into())
+            } else {
+                Ok(self)
+            };
         }
         // The node explains why a VM cannot have a snapshot.
         let name = self.from.split_once('@').map_or(self.from.as_str(), |(source, _)| source);
@@ -126,25 +201,53 @@ impl MountOptions {
         self.volumes.iter().chain(&self.mount)
     }
 
-    /// Adds the volumes.
-    pub fn add_to(&self, attachments: &mut Attachments) {
-        let volumes = self.all().filter(|source| !is_path(&source.from));
-        attachments.mounts.extend(volumes.map(|source| Mount {
-            volume: source.from.clone(),
-            path: source.to.clone(),
-            read_only: source.read_only,
-            size_mib: source.size_mib,
-            ..Mount::default()
-        }));
+    /// The paths in the guest that these options name.
+    pub fn paths(&self) -> impl Iterator<Item = &String> {
+        self.all().map(|source| &source.to).chain(self.tmpfs.iter().map(|tmpfs| &tmpfs.path))
     }
 
-    /// Folders of this computer that the VM gets a copy of.
+    /// Adds all but the paths of this computer.
+    pub fn add_to(&self, attachments: &mut Attachments) {
+        for source in self.all().filter(|source| !is_path(&source.from)) {
+            let Source { from: volume, to: path, read_only, size_mib, no_copy, subpath, tmpfs, .. } =
+                source.clone();
+            if let Some(tmpfs) = tmpfs {
+                attachments.tmpfs.push(tmpfs);
+            } else if !volume.is_empty() {
+                let no_copy = no_copy && path != "/";
+                attachments.mounts.push(Mount {
+                    volume,
+                    path,
+                    read_only,
+                    size_mib,
+                    subpath,
+                    no_copy,
+                    ..Mount::default()
+                });
+            } else if no_copy {
+                attachments.copies.push(DiskCopy { path, ..DiskCopy::default() });
+            } else {
+                attachments.anonymous.push(path);
+            }
+        }
+        attachments.tmpfs.extend_from_slice(&self.tmpfs);
+        attachments.shm_bytes = self.shm_size.filter(|bytes| *bytes > 0);
+        attachments.read_only_root = self.read_only == Some(true);
+    }
+
+    /// The folders and files of this computer.
     ///
     /// # Errors
-    /// A folder does not exist, or its path in the VM is not possible.
+    /// One of `--mount` does not exist, or its path in the VM is not possible.
     pub fn folders(&self) -> Result<Vec<Folder>, CliError> {
-        let folders = self.all().filter(|source| is_path(&source.from));
-        folders.map(|source| Folder::new(&source.from, &source.to, source.read_only)).collect()
+        let needed = self.all().filter(|it| is_path(&it.from) && !is_needless(it.from.as_ref(), &it.to));
+        let folder = |source: &Source| {
+            // A path of the system is refused later, with a better reason.
+            let must_exist = source.must_exist && refusal(source.from.as_ref()).is_none();
+            let make = if must_exist { Folder::new } else { Folder::optional };
+            make(&source.from, &source.to, source.read_only || is_setting(source.from.as_ref()))
+        };
+        needed.map(folder).collect()
     }
 }
 
@@ -153,7 +256,7 @@ mod tests {
     use super::*;
 
     fn source(from: &str, to: &str, read_only: bool, size_mib: Option<u64>) -> Source {
-        Source { from: from.into(), to: to.into(), read_only, size_mib }
+        Source { from: from.into(), to: to.into(), read_only, size_mib, ..Source::default() }
     }
 
     #[test]
@@ -161,6 +264,7 @@ mod tests {
         for (text, expected) in [
             ("pg_data:/var/lib/postgresql", source("pg_data", "/var/lib/postgresql", false, None)),
             ("data:/srv/:ro,size=20G", source("data", "/srv", true, Some(20 << 10))),
+            ("/var//lib/./data/", source("", "/var/lib/data", false, None)),
             ("root:/", source("root", "/", false, None)),
             ("./site:/srv:ro,z", source("./site", "/srv", true, None)),
         ] {
@@ -169,13 +273,18 @@ mod tests {
         let data = source("data", "/srv", true, None);
         assert_eq!(parse_mount("type=volume,src=data,dst=/srv,readonly"), Ok(data.clone()));
         assert_eq!(parse_mount("source=data,target=/srv,ro=true"), Ok(data));
-        assert_eq!(parse_mount("type=bind,src=/a,dst=/b"), Ok(source("/a", "/b", false, None)));
+        let bound = Source { must_exist: true, ..source("/a,b", "/b", false, None) };
+        assert_eq!(parse_mount(r#"type=bind,"src=/a,b",dst=/b"#), Ok(bound));
+        let part = parse_mount("src=v,dst=/b,volume-subpath=./x/,volume-nocopy").unwrap();
+        assert_eq!((part.subpath.as_deref(), part.no_copy), (Some("x"), true));
+        let tmpfs = parse_mount("dst=/t,type=tmpfs,tmpfs-size=1m,tmpfs-mode=700").unwrap().tmpfs;
+        assert_eq!(tmpfs, Some(parse_tmpfs("/t:size=1048576,mode=700").unwrap()));
     }
 
     #[test]
     fn ambiguous_and_invalid_mounts_are_refused_with_a_valid_form() {
         for (text, part) in [
-            ("/var/lib/data", "NAME:/var/lib/data"),
+            (":/data", "NAME:/PATH"),
             ("data", "NAME:/PATH"),
             ("data:srv", "absolute path"),
             ("data:/a:/b", "ro, rw"),
@@ -187,7 +296,13 @@ mod tests {
             let error = parse_volume(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
         }
-        for text in ["type=volume,src=/a,dst=/b", "type=bind,src=a,dst=/b", "src=a", "type=tmpfs,dst=/a"] {
+        for text in [
+            "type=volume,src=/a,dst=/b",
+            "type=bind,src=a,dst=/b",
+            "src=a",
+            "type=tmpfs,src=a,dst=/a",
+            "src=a,dst=/b,volume-subpath=../x",
+        ] {
             assert!(parse_mount(text).is_err(), "{text}");
         }
     }

@@ -1,8 +1,10 @@
 //! `run -v ./folder:/path`: files of this computer that a new VM gets a copy of before its workload starts.
 
+use std::time::Duration;
+
 use blixard_api::client::Stream;
+use blixard_api::removal::KeepDisk;
 use blixard_api::vm::VmView;
-use blixard_copy::pack::{Source, pack};
 use blixard_copy::place::Mode;
 use blixard_copy::program::Request;
 use blixard_vmm_api::guest::frame::Frame;
@@ -10,14 +12,20 @@ use blixard_workflow::wait::VmRef;
 use tokio::sync::mpsc;
 
 use super::context::Context;
+use super::delivery;
 use super::exec::{self, open};
 use super::pump::{PumpError, converse};
+use super::rescue::while_running;
 use super::transfer::{self, Count};
-use crate::error::CliError;
+use crate::error::{CliError, code};
+use crate::exit::{ended, failed};
 use crate::local::folder::Folder;
 use crate::local::signals::interrupted;
 use crate::output::progress::Progress;
 use crate::units::show_bytes;
+
+/// How long a guest that refuses files may take to power off.
+const END_TIME: Duration = Duration::from_secs(10);
 
 /// Copies the folders into a VM that has just been created, and lets its workload start. If that fails, the
 /// VM is removed, because it could never start. Returns false after Ctrl-C.
@@ -38,44 +46,97 @@ pub async fn provide_then(
     if folders.is_empty() {
         return Ok(true);
     }
-    let id = created.id.to_string();
-    let vm = context.vm(&id);
     let result = tokio::select! {
-        copied = copy(context, VmRef { name: &created.name, ..vm }, vm, folders, before_start) => copied.map(|()| true),
+        copied = copy(context, created, &folders, before_start) => copied.map(|()| true),
         () = interrupted() => Ok(false),
     };
     if !matches!(result, Ok(true)) {
-        let removed = vm.client.delete_vm(vm.project, vm.name, true).await;
-        if let Err(error) = removed {
-            context.output.error(&error.into());
-        }
+        discard(context, created).await;
     }
     result
 }
 
+/// Removes a new VM that has not got its files.
+pub async fn discard(context: &Context, created: &VmView) {
+    let (client, id) = (&context.client, created.id.to_string());
+    let removed = if created.attachments.has_writable_copy() {
+        // Otherwise the cluster would keep this disk forever.
+        client.delete_vm_keeping_disk(&context.project, &id, KeepDisk::Expires).await
+    } else {
+        client.delete_vm(&context.project, &id, true).await
+    };
+    if let Err(error) = removed {
+        context.output.error(&error.into());
+    }
+}
+
+/// Sends a started VM the files that its copies lack, and lets its workload start. It can be repeated.
+pub async fn deliver(context: &Context, view: &VmView, folders: &[Folder]) -> Result<(), CliError> {
+    copy(context, view, folders, async { Ok(()) }).await
+}
+
+/// Like [`deliver`]. A stopped VM boots without its workload for that.
+pub async fn deliver_to_any(context: &Context, view: &VmView, folders: &[Folder]) -> Result<(), CliError> {
+    let work = async || deliver(context, view, folders).await.map(|()| 0);
+    if folders.is_empty() || while_running(context, &[view.name.as_str()], work).await? == 0 {
+        return Ok(());
+    }
+    Err(CliError::Vm {
+        message: "interrupted while files were copied".into(),
+        suggestion: "repeat the command".into(),
+        code: code::INTERRUPTED,
+    })
+}
+
 async fn copy(
     context: &Context,
-    named: VmRef<'_>,
-    vm: VmRef<'_>,
-    mut folders: Vec<Folder>,
+    view: &VmView,
+    folders: &[Folder],
     before_start: impl Future<Output = Result<(), CliError>>,
 ) -> Result<(), CliError> {
+    let id = view.id.to_string();
+    let (named, vm) = (context.vm(&view.name), context.vm(&id));
     let progress = Progress::start(context.output, &format!("copying files into {}", named.name));
     let count = Count::new(&progress);
-    // A folder comes before those in it, and would replace them.
+    // With an older init, a folder would replace those in it.
+    let mut folders = Vec::from_iter(folders);
     folders.sort_by(|one, other| one.to.cmp(&other.to));
-    for folder in &folders {
-        let source = Source::new(&folder.from, true);
-        let request = Request::Receive { path: (&folder.to).into(), mode: Mode::Replace, keeps_owners: true };
-        let stream = open(context, vm).await?;
-        transfer::send(named, stream, &request, count.clone(), move |out| Ok(pack(&source, out)?)).await?;
+    let whole = async {
+        for folder in &folders {
+            if let Some(offer) = delivery::offer(&view.attachments, &folder.to) {
+                delivery::send(context, [named, vm], folder, offer, &count).await?;
+            } else if blixard_api::compat::typed(&view.spec).awaits_files {
+                let original = folder.original()?;
+                let request =
+                    Request::Receive { path: (&folder.to).into(), mode: Mode::Replace, keeps_owners: true };
+                let stream = open(context, vm).await?;
+                transfer::send(named, stream, &request, count.clone(), move |out| {
+                    Ok(original.pack(&|_| true, out)?)
+                })
+                .await?;
+            }
+        }
+        let read_only = folders.iter().filter(|it| it.read_only).map(|it| it.to.clone()).collect();
+        before_start.await?;
+        begin(named, open(context, vm).await?, read_only).await
+    };
+    match whole.await {
+        Ok(()) => progress.finish(&format!("copied {} into {}", show_bytes(count.get()), named.name)),
+        Err(error) => return unless_done(vm, view, error).await,
     }
-    let read_only =
-        folders.iter().filter(|folder| folder.read_only).map(|folder| folder.to.clone()).collect();
-    before_start.await?;
-    begin(named, open(context, vm).await?, read_only).await?;
-    progress.finish(&format!("copied {} into {}", show_bytes(count.get()), named.name));
     Ok(())
+}
+
+/// A guest that has all its files does not wait, so a short workload may end during the delivery.
+async fn unless_done(vm: VmRef<'_>, view: &VmView, error: CliError) -> Result<(), CliError> {
+    if view.attachments.copies.iter().any(|copy| copy.digest.is_some()) || !view.attachments.awaits_copies() {
+        return Err(error);
+    }
+    match vm.wait(&["stopped", "failed"], Some(END_TIME)).await {
+        Ok(now) if now.workload.is_some() => Ok(()),
+        Ok(now) if ended(&now) => Err(failed(&now)),
+        _ => Err(error),
+    }
 }
 
 /// Lets the workload start.

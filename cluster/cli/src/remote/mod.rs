@@ -2,6 +2,7 @@
 
 pub mod console;
 pub mod context;
+pub mod delivery;
 pub mod download;
 pub mod exec;
 pub mod folders;
@@ -9,10 +10,13 @@ pub mod images;
 pub mod job_runs;
 pub mod kernels;
 pub mod lifecycle;
+pub mod local_mounts;
 pub mod node_removal;
 pub mod poll;
 pub mod pull;
 pub mod pump;
+pub mod rescue;
 pub mod shares;
+pub mod support;
 pub mod transfer;
 pub mod volumes;

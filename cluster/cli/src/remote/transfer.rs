@@ -69,11 +69,20 @@ pub async fn run(
     stream: Stream,
     request: &Request,
     input: Option<impl AsyncRead + Unpin>,
+    take: impl AsyncFnMut(&[u8]) -> io::Result<()>,
+) -> Result<(), CliError> {
+    run_with(vm, stream, request.to_args(), input, take).await
+}
+
+async fn run_with(
+    vm: VmRef<'_>,
+    stream: Stream,
+    args: Vec<String>,
+    input: Option<impl AsyncRead + Unpin>,
     mut take: impl AsyncFnMut(&[u8]) -> io::Result<()>,
 ) -> Result<(), CliError> {
     // As root, like Docker, whatever the user of the workload is.
-    let command =
-        Command { args: request.to_args(), cwd: "/".into(), user: "0".into(), ..Command::default() };
+    let command = Command { args, cwd: "/".into(), user: "0".into(), ..Command::default() };
     let start = Frame::Start(ExecRequest { command, terminal: None, stdin: input.is_some() });
     let mut message = vec![];
     let show = async |from, bytes: &[u8]| match from {
@@ -143,6 +152,18 @@ pub async fn send(
     count: Count,
     source: impl FnOnce(&mut dyn Write) -> Result<(), CliError> + Send + 'static,
 ) -> Result<(), CliError> {
+    exchange(vm, stream, request.to_args(), count, source, 0).await.map(drop)
+}
+
+/// Like [`send`], for the program with these arguments. Returns up to `most` bytes of its output.
+pub async fn exchange(
+    vm: VmRef<'_>,
+    stream: Stream,
+    args: Vec<String>,
+    count: Count,
+    source: impl FnOnce(&mut dyn Write) -> Result<(), CliError> + Send + 'static,
+    most: usize,
+) -> Result<Vec<u8>, CliError> {
     let (report, mut reported) = oneshot::channel();
     let input = upload::piped(move |out| {
         let result = source(&mut Counted { out, count });
@@ -152,8 +173,14 @@ pub async fn send(
         let _ended = report.send(result);
         end
     });
-    match run(vm, stream, request, Some(input), async |_nothing: &[u8]| Ok(())).await {
-        Ok(()) => reported.await.unwrap_or(Ok(())),
+    let mut answer: Vec<u8> = vec![];
+    let take = async |bytes: &[u8]| {
+        answer.extend(bytes.iter().take(most.saturating_sub(answer.len())));
+        Ok(())
+    };
+    let result = run_with(vm, stream, args, Some(input), take).await;
+    match result {
+        Ok(()) => reported.await.unwrap_or(Ok(())).map(|()| answer),
         // The source may have failed first. If it has not, it may wait for its own input forever.
         Err(error) => {
             Err(reported.try_recv().ok().and_then(Result::err).filter(|e| !is_closed(e)).unwrap_or(error))

@@ -6,8 +6,10 @@ use clap::{Arg, Args};
 
 use super::options::RunOptions;
 use crate::error::{CliError, code};
+use crate::local::folder::Folder;
 use crate::options::wait::StartWait;
 use crate::remote::context::Context;
+use crate::remote::folders;
 use crate::remote::pull::with_image;
 
 /// Options of `create`. Those that only `run` has are parsed too, so that their refusal has a next step.
@@ -23,7 +25,6 @@ fn adapt_help(option: Arg) -> Arg {
         "detach" | "raw" | "wait" | "timeout" => return option.hide(true),
         _ if option.get_help_heading() == Some("Jobs") => return option.hide(true),
         "interactive" | "tty" => "Run the command on the VM's console, for `blixard attach`",
-        "volumes" => "Volume, which is created if it does not exist: NAME:/PATH, or NAME:/PATH:size=20G",
         _ => return option,
     };
     option.help(help).long_help(None::<&str>)
@@ -38,11 +39,6 @@ impl CreateOptions {
             ("has no -d, --raw, --wait or --timeout", "leave them out; blixard start VM")
         } else if run.job.settings().is_some() {
             ("cannot create a job", "blixard run with the same options")
-        } else if !run.settings.mounts.folders()?.is_empty() {
-            (
-                "cannot copy a folder into it",
-                "create it without the folder, then: blixard cp ./FOLDER VM:/PATH",
-            )
         } else {
             return Ok(RunOptions { detach: true, stopped: true, ..run });
         };
@@ -53,8 +49,30 @@ impl CreateOptions {
     }
 }
 
+/// Creates the VM with the copies of these folders.
+pub async fn stopped(
+    context: &Context,
+    options: &RunOptions,
+    request: CreateVm,
+    copied: &[Folder],
+) -> Result<VmView, CliError> {
+    // The stop after the copy would remove a VM with `--rm`.
+    if !copied.is_empty() && (request.spec.awaits_files || options.rm) {
+        return Err(CliError::Usage {
+            message: "`create` cannot copy a folder with --rm, or with an older cluster or kernel".into(),
+            suggestion: "blixard run with the same options".into(),
+        });
+    }
+    let created = submit(context, options, request).await?;
+    let delivered = folders::deliver_to_any(context, &created, copied).await;
+    if delivered.is_err() {
+        folders::discard(context, &created).await;
+    }
+    delivered.map(|()| created)
+}
+
 /// Creates the VM, and pulls its image first if necessary.
-pub async fn stopped(context: &Context, options: &RunOptions, request: CreateVm) -> Result<VmView, CliError> {
+async fn submit(context: &Context, options: &RunOptions, request: CreateVm) -> Result<VmView, CliError> {
     let submit = async |image: String| {
         let mut request = request.clone();
         request.spec.image = image;

@@ -20,7 +20,9 @@ pub async fn create(
     settings: JobSettings,
 ) -> Result<u8, CliError> {
     let has_schedule = settings.schedule.is_some();
-    check(options, has_schedule)?;
+    let attached = &request.attachments;
+    let has_copies = request.spec.awaits_files || attached.awaits_copies() || attached.has_writable_copy();
+    check(options, has_copies, has_schedule)?;
     let CreateVm { id, name, mut spec, attachments, .. } = request;
     spec.restart = Restart::default();
     let job = CreateJob { id: JobId::from_untyped(id), name, spec, attachments, settings };
@@ -43,7 +45,7 @@ pub async fn create(
 }
 
 /// Refuses options that have no meaning for a job.
-fn check(options: &RunOptions, has_schedule: bool) -> Result<(), CliError> {
+fn check(options: &RunOptions, has_copies: bool, has_schedule: bool) -> Result<(), CliError> {
     let wrong = [
         (
             options.interactive || options.tty,
@@ -52,9 +54,9 @@ fn check(options: &RunOptions, has_schedule: bool) -> Result<(), CliError> {
         ),
         (options.settings.placement.restart.is_some(), "--restart", "use --retries N"),
         (
-            !options.settings.mounts.folders()?.is_empty(),
+            has_copies,
             "a folder of this computer",
-            "use a volume: -v NAME:/PATH",
+            "use a volume: -v NAME:/PATH; or share the folder: sudo blixard share add FOLDER",
         ),
         (
             options.rm && (has_schedule || options.detach),
@@ -90,7 +92,7 @@ mod tests {
         let nightly = parse("--schedule @daily --timezone Europe/Berlin --overlap allow img").unwrap();
         let settings = nightly.job.settings().unwrap();
         assert_eq!((settings.schedule.as_deref(), settings.retries), (Some("@daily"), 0));
-        assert!(check(&nightly, true).is_ok());
+        assert!(check(&nightly, false, true).is_ok());
         assert_eq!(parse("--deadline 1h img").unwrap().job.settings().unwrap().deadline_ms, Some(3_600_000));
         assert!(parse("--timezone UTC img").is_err(), "without a schedule it has no meaning");
         for wrong in [
@@ -100,7 +102,8 @@ mod tests {
             "-v .:/src --deadline 1m img",
         ] {
             let options = parse(wrong).unwrap();
-            assert!(check(&options, false).is_err(), "{wrong}");
+            let has_copies = !options.settings.mounts.folders().unwrap().is_empty();
+            assert!(check(&options, has_copies, false).is_err(), "{wrong}");
         }
     }
 }

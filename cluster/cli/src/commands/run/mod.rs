@@ -29,6 +29,7 @@ use crate::output::terminal::RawMode;
 use crate::remote::console::{self, ConsoleEnd};
 use crate::remote::context::Context;
 use crate::remote::folders;
+use crate::remote::local_mounts;
 use crate::remote::pull;
 use crate::units::now_ms;
 use options::RunOptions;
@@ -43,24 +44,24 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         attachments: options.settings.attachments()?,
         chose_node_loss: options.settings.placement.on_node_loss.is_some(),
     };
+    let folders = local_mounts::attach_to_new(context, folders, &mut request).await?;
     if let Some(settings) =
         options.job.settings().filter(|_| !options.explain.explain && !options.explain.dry_run)
     {
         return job::create(context, &options, request, settings).await.map_err(|e| advise(e, &options));
     }
-    request.spec.awaits_files |= !folders.is_empty();
     if options.explain.dry_run || options.explain.explain {
         return dry_run::explain(context, &request, &options.explain).await.map_err(|e| advise(e, &options));
     }
     let created = if options.stopped {
-        create::stopped(context, &options, request).await
+        create::stopped(context, &options, request, &folders).await
     } else if options.rm && !options.detach {
         removal::create_attached(context, &options, request).await
     } else {
         pull::create(context, options.pull, options.platform.clone(), request).await
     };
     let created = created.map_err(|e| advise(e, &options))?;
-    if !folders::provide(context, &created, folders).await? {
+    if !options.stopped && !folders::provide(context, &created, folders).await? {
         return Ok(code::INTERRUPTED);
     }
     if options.detach {

@@ -1,0 +1,55 @@
+//! What `update` does with the mounts that are not named volumes: each replaces the one at its path.
+
+use blixard_api::attachments::Attachments;
+use blixard_api::update::difference;
+use blixard_api::vm::VmView;
+use serde_json::{Value, json};
+
+use super::mounts::MountOptions;
+use crate::error::CliError;
+
+/// Adds these changes to the merge patch for the attachments of a VM. `local` has the paths of this
+/// computer, and `given` all other mounts of the options. `clears` removes the present ones.
+pub fn add(
+    options: &MountOptions,
+    clears: bool,
+    [given, local]: [&Attachments; 2],
+    view: &VmView,
+    patch: &mut Value,
+) -> Result<(), CliError> {
+    if let Some(copy) = local.copies.iter().find(|copy| !copy.read_only && view.spec.awaits_files) {
+        return Err(CliError::Usage {
+            message: format!(
+                "an older version has copied files into {:?}, which a new copy may hide",
+                view.name
+            ),
+            suggestion: format!("blixard cp ./FOLDER/. {}:{}", view.name, copy.path),
+        });
+    }
+    let old = Attachments { shares: view.attachments.shares.clone(), ..view.attachments.own_mounts() };
+    let mut new = old.clone();
+    if clears {
+        (new.tmpfs, new.anonymous) = Default::default();
+        // A writable copy is data of the VM's disk.
+        new.copies.retain(|copy| !copy.read_only);
+    }
+    if clears || !given.shares.is_empty() {
+        new.shares.clear();
+    }
+    options.paths().for_each(|path| new.unmount(path));
+    for added in [given, local] {
+        new.tmpfs.extend_from_slice(&added.tmpfs);
+        new.anonymous.extend_from_slice(&added.anonymous);
+        new.copies.extend_from_slice(&added.copies);
+        new.shares.extend_from_slice(&added.shares);
+    }
+    new.shm_bytes = options.shm_size.map_or(old.shm_bytes, |_| given.shm_bytes);
+    new.read_only_root = options.read_only.unwrap_or(old.read_only_root);
+    if let (Some(members), Value::Object(changes)) =
+        (patch.as_object_mut(), difference(&json!(old), &json!(new)))
+    {
+        members.retain(|name, _| !["tmpfs", "anonymous", "copies", "shares"].contains(&name.as_str()));
+        members.extend(changes);
+    }
+    Ok(())
+}
