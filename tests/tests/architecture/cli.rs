@@ -31,10 +31,14 @@ fn a_command_uses_another_only_as_its_subcommand() {
     assert_eq!(
         pairs.collect::<Vec<_>>(),
         [
+            "application: cp",
             "application: exec",
+            "application: kill",
             "application: lifecycle",
             "application: logs",
+            "application: port",
             "application: ps",
+            "application: run",
             "cluster: token"
         ],
         "code that commands share belongs in a lower layer"

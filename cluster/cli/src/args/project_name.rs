@@ -67,7 +67,10 @@ mod tests {
             let all = std::iter::once("blixard").chain(words.split(' ')).map(OsString::from);
             let cli = Cli::try_parse_from(with_names(all, &Cli::command())).expect(words);
             let Verb::Compose(compose) = cli.command else { panic!("{words}") };
-            assert_eq!((cli.global.project.as_deref(), compose.project_name.as_deref()), (project, name));
+            assert_eq!(
+                (cli.global.project.as_deref(), compose.files.project_name.as_deref()),
+                (project, name)
+            );
         }
         let other: Vec<OsString> = ["blixard", "run", "-p", "compose", "img"].map(OsString::from).into();
         assert_eq!(with_names(other.clone(), &Cli::command()), other);

@@ -43,7 +43,7 @@ pub struct CopyOptions {
 
 /// One side of a copy.
 #[derive(Debug, PartialEq, Eq)]
-enum Side {
+pub enum Side {
     Vm(String, PathBuf),
     Here(PathBuf),
     Stream,
@@ -51,7 +51,7 @@ enum Side {
 
 impl Side {
     /// As in Docker, a colon separates VM and path, unless the text begins with `/` or `.`.
-    fn parse(text: &OsStr) -> Result<Self, CliError> {
+    pub fn parse(text: &OsStr) -> Result<Self, CliError> {
         let bytes = text.as_bytes();
         let colon = bytes.iter().position(|byte| *byte == b':');
         let parts = colon.and_then(|at| bytes.split_at_checked(at)).filter(|_| !bytes.starts_with(b"/"));

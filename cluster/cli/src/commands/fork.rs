@@ -58,7 +58,7 @@ pub async fn fork(context: &Context, options: &ForkOptions) -> Result<u8, CliErr
         match output.format {
             Format::Json | Format::Yaml => {}
             Format::Name => output.line(&view.name)?,
-            Format::Table | Format::Wide => output.line(&view.id.to_string())?,
+            Format::Table | Format::Wide | Format::Notes => output.line(&view.id.to_string())?,
         }
     }
     let mut late = 0;

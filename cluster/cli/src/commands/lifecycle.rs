@@ -113,30 +113,29 @@ pub enum WaitTarget {
 
 /// `stop`.
 pub async fn stop(context: &Context, options: &StopOptions) -> Result<u8, CliError> {
-    stop_each(context, &options.vms.vms, &options.waiting, &|_| options.time).await
-}
-
-/// Stops VMs. `seconds` returns the time to shut down for the name of a VM, or `None` for its own.
-pub async fn stop_each(
-    context: &Context,
-    vms: &[String],
-    waiting: &WaitOptions,
-    seconds: &(dyn Fn(&str) -> Option<u32> + Sync),
-) -> Result<u8, CliError> {
-    each(context, "stopping", vms, async |vm: VmRef<'_>| {
-        let request = StopVm { grace_ms: seconds(vm.name).map(units::seconds_in_ms) };
-        let mut view = vm.client.stop_vm(vm.project, vm.name, request).await?;
-        let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
-        if !waiting.no_wait && !ended(&view) {
-            view =
-                vm.wait(&["stopped", "failed"], Some(waiting.timeout.unwrap_or(DONE_TIME) + grace)).await?;
-        }
-        if !waiting.no_wait {
-            await_auto_removal(context, &view, waiting.timeout.unwrap_or(AUTO_REMOVE_TIME)).await;
-        }
-        Ok(Some(view.name))
+    each(context, "stopping", &options.vms.vms, async |vm: VmRef<'_>| {
+        stop_one(context, vm, &options.waiting, options.time).await.map(Some)
     })
     .await
+}
+
+/// Stops a VM, and returns its name. Without `seconds`, it gets its own time to shut down.
+pub async fn stop_one(
+    context: &Context,
+    vm: VmRef<'_>,
+    waiting: &WaitOptions,
+    seconds: Option<u32>,
+) -> Result<String, CliError> {
+    let request = StopVm { grace_ms: seconds.map(units::seconds_in_ms) };
+    let mut view = vm.client.stop_vm(vm.project, vm.name, request).await?;
+    let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
+    if !waiting.no_wait && !ended(&view) {
+        view = vm.wait(&["stopped", "failed"], Some(waiting.timeout.unwrap_or(DONE_TIME) + grace)).await?;
+    }
+    if !waiting.no_wait {
+        await_auto_removal(context, &view, waiting.timeout.unwrap_or(AUTO_REMOVE_TIME)).await;
+    }
+    Ok(view.name)
 }
 
 /// `start`.
@@ -155,28 +154,28 @@ pub async fn start(context: &Context, options: &StartOptions) -> Result<u8, CliE
 
 /// `restart`.
 pub async fn restart(context: &Context, options: &RestartOptions) -> Result<u8, CliError> {
-    restart_each(context, &options.vms.vms, options.wait, options.timeout, &|_| options.time).await
-}
-
-/// Restarts VMs. `seconds` returns the time to shut down for the name of a VM, or `None` for its own.
-pub async fn restart_each(
-    context: &Context,
-    vms: &[String],
-    wait: StartWait,
-    timeout: Option<Duration>,
-    seconds: &(dyn Fn(&str) -> Option<u32> + Sync),
-) -> Result<u8, CliError> {
-    each(context, "restarting", vms, async |vm: VmRef<'_>| {
-        let request = StopVm { grace_ms: seconds(vm.name).map(units::seconds_in_ms) };
-        let view = vm.client.restart_vm(vm.project, vm.name, request).await?;
-        let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
-        if wait == StartWait::Ready && timeout.is_none() && grace > LONG_GRACE {
-            vm.wait_for_shutdown(grace).await?;
-        }
-        started(context, vm, wait, timeout.map(|time| time + grace)).await?;
-        Ok(Some(view.name))
+    each(context, "restarting", &options.vms.vms, async |vm: VmRef<'_>| {
+        restart_one(context, vm, options.wait, options.timeout, options.time).await.map(Some)
     })
     .await
+}
+
+/// Restarts a VM, and returns its name. Without `seconds`, it gets its own time to shut down.
+pub async fn restart_one(
+    context: &Context,
+    vm: VmRef<'_>,
+    wait: StartWait,
+    timeout: Option<Duration>,
+    seconds: Option<u32>,
+) -> Result<String, CliError> {
+    let request = StopVm { grace_ms: seconds.map(units::seconds_in_ms) };
+    let view = vm.client.restart_vm(vm.project, vm.name, request).await?;
+    let grace = Duration::from_millis(view.spec.grace_ms(request.grace_ms));
+    if wait == StartWait::Ready && timeout.is_none() && grace > LONG_GRACE {
+        vm.wait_for_shutdown(grace).await?;
+    }
+    started(context, vm, wait, timeout.map(|time| time + grace)).await?;
+    Ok(view.name)
 }
 
 /// `rm`.

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use blixard_api::client::{ByteStream, ClientError, LogsQuery};
+use blixard_api::vm::VmView;
 use clap::builder::PossibleValue;
 use clap::{Args, ValueEnum};
 use futures::StreamExt;
@@ -127,6 +128,18 @@ pub async fn logs(context: &Context, options: &LogsOptions) -> Result<u8, CliErr
     let printed = if options.follow { printer.as_they_come(logs).await } else { printer.by_time(logs).await };
     let (_, later) = report_errors(context.output, printed?.into_iter().map(Err::<(), _>).collect());
     Ok(if code == 0 { later } else { code })
+}
+
+/// Prints whole lines of one log as they arrive. With a `width`, the VM's name precedes each.
+pub async fn follow_one(
+    context: &Context,
+    vm: &VmView,
+    query: LogsQuery<'_>,
+    width: Option<usize>,
+) -> Result<(), CliError> {
+    let log = Log::new(&vm.name, open(context, &vm.id.to_string(), query).await?);
+    let printer = Printer { width, timestamps: query.timestamps, raw: false };
+    printer.as_they_come(vec![log]).await?.pop().map_or(Ok(()), Err)
 }
 
 /// Names of the VMs with the wanted labels.

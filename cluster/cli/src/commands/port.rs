@@ -68,7 +68,7 @@ fn all(ports: &[Port]) -> String {
 }
 
 /// The addresses and ports of the host that lead to a port of the VM.
-fn places_of(ports: &[Port], wanted: u16, protocol: Protocol) -> Vec<String> {
+pub fn places_of(ports: &[Port], wanted: u16, protocol: Protocol) -> Vec<String> {
     let leading = ports.iter().filter(|port| port.protocol == protocol);
     let leading = leading.filter(|port| (port.vm..=port.last_vm()).contains(&wanted));
     let places = leading.flat_map(|port| {

@@ -156,17 +156,22 @@ pub async fn ps(context: &Context, options: &PsOptions) -> Result<u8, CliError> 
             output.event(view)?;
         }
     } else {
-        list(
-            context.output,
-            &views,
-            |view| name_or_id(context, view),
-            |wide| table(&views, wide, options.all_projects, now_ms()),
-        )?;
+        show(context, &views, options.all_projects)?;
     }
     if options.watch {
         watch(context, revision, options).await?;
     }
     Ok(0)
+}
+
+/// Prints a list of VMs in the format of the command.
+pub fn show(context: &Context, views: &[VmView], has_projects: bool) -> Result<(), CliError> {
+    list(
+        context.output,
+        views,
+        |view| name_or_id(context, view),
+        |wide| table(views, wide, has_projects, now_ms()),
+    )
 }
 
 /// The VMs with the wanted labels, of the current project or of all, and the revision from which changes

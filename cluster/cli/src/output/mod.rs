@@ -10,6 +10,7 @@ pub mod screen;
 pub mod terminal;
 
 use std::io::{self, IsTerminal, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -17,6 +18,13 @@ use serde_json::Value;
 
 use crate::error::CliError;
 use screen::is_control;
+
+static HIDES_PROGRESS: AtomicBool = AtomicBool::new(false);
+
+/// Turns off lines of progress for the rest of this process. Results and notes are still printed.
+pub fn hide_progress() {
+    HIDES_PROGRESS.store(true, Ordering::Relaxed);
+}
 
 /// Where a command writes its results, and in which format.
 #[derive(Debug, Clone, Copy)]
@@ -108,11 +116,17 @@ impl Output {
 
     /// Whether to show progress: only on a terminal, and not with `--quiet`, JSON or YAML.
     pub fn progress(self) -> bool {
-        !self.quiet && !self.structured() && io::stderr().is_terminal()
+        !self.quiet
+            && !self.structured()
+            && io::stderr().is_terminal()
+            && !HIDES_PROGRESS.load(Ordering::Relaxed)
     }
 
     /// Prints text as it is.
     pub fn text(self, text: &str) -> Result<(), CliError> {
+        if self.format == Format::Notes {
+            return io::stderr().write_all(text.as_bytes()).map_err(CliError::Output);
+        }
         let mut out = io::stdout().lock();
         out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(CliError::Output)
     }
@@ -223,6 +237,9 @@ pub enum Format {
     Yaml,
     /// Names, one per line
     Name,
+    /// Text on standard error, while standard output belongs to a workload
+    #[value(skip)]
+    Notes,
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use blixard_workflow::{revision, survey};
 
 use super::files::Folders;
 use super::follow::follow;
-use super::{kept, local, report};
+use super::{kept, local, one_off, report};
 use crate::error::CliError;
 use crate::remote::context::Context;
 use crate::remote::pull;
@@ -28,6 +28,10 @@ pub async fn roll_out(
     prune: &str,
 ) -> Result<u8, CliError> {
     let plan = plan(order, present)?;
+    if one_off::is_one_off(order) {
+        pull_images(context, present, &plan).await?;
+        return one_off::create(context, order, present, &plan, folders).await.map(|()| 0);
+    }
     report::what_stays(context, &plan, prune);
     folders.check(&plan)?;
     let facts = survey::facts(&context.client, &context.project, order, &plan).await?;

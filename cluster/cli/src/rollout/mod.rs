@@ -8,6 +8,7 @@ pub mod history;
 mod kept;
 pub mod lines;
 mod local;
+mod one_off;
 pub mod report;
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Tests that commands keep the data of VMs, and that projects cannot hurt each other: see the README.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
+mod compose_commands;
 mod copies;
 mod disks;
 mod exchanges;
@@ -22,6 +23,7 @@ use libtest_mimic::Arguments;
 use harness::{Case, enclosure};
 
 const ALL: &[&[Case]] = &[
+    compose_commands::ALL,
     copies::ALL,
     disks::ALL,
     exchanges::ALL,

@@ -112,9 +112,9 @@ mod tests {
             ("drain node1", "blixard node drain"),
             ("run --image=nginx web", "blixard run -d"),
             ("logs --previous web", "blixard logs VM"),
-            ("compose run web sh", "compose exec"),
-            ("compose kill", "compose stop"),
-            ("compose up --pull always", "compose pull"),
+            ("compose pause web", "compose stop"),
+            ("compose up --watch", "compose up -d"),
+            ("compose --dry-run up", "blixard diff"),
             ("run --gpus all img", "leave out"),
             ("run --device-write-bps /dev/sda:1mb img", "--disk-bps"),
         ] {

@@ -136,51 +136,54 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard logs VM",
     },
     Hint {
-        words: &["compose run"],
-        reason: "commands run in the VM of a service",
-        instead: "blixard compose up -d SERVICE; blixard compose exec SERVICE COMMAND",
-    },
-    Hint {
-        words: &["compose rm", "compose kill"],
-        reason: "`compose stop` stops VMs, and `compose down` removes them",
-        instead: "blixard compose stop -t 0 SERVICE; blixard compose down",
-    },
-    Hint {
-        words: &["compose ls"],
-        reason: "the label `blixard.app` names the application of a VM",
-        instead: "blixard ps -a --filter label=blixard.app",
-    },
-    Hint {
-        words: &[
-            "compose cp",
-            "compose port",
-            "compose top",
-            "compose stats",
-            "compose images",
-            "compose events",
-        ],
+        words: &["compose stats", "compose events", "compose attach"],
         reason: "`compose ps` shows the names of the VMs, which other commands take",
-        instead: "blixard cp VM:/PATH .; blixard port VM; blixard stats VM; blixard image ls; blixard events",
+        instead: "blixard stats VM; blixard events --filter vm=VM; blixard attach VM",
     },
     Hint {
-        words: &["compose watch"],
-        reason: "files are copied when a VM is created",
-        instead: "blixard compose up -d --recreate; blixard cp ./FILE VM:/PATH",
+        words: &["compose volumes"],
+        reason: "the label `blixard.app` names the application of a volume",
+        instead: "blixard volume ls -l blixard.app=NAME; blixard compose config --volumes",
     },
     Hint {
-        words: &["compose push"],
+        words: &["compose pause", "compose unpause"],
+        reason: "services can only be stopped and started",
+        instead: "blixard compose stop SERVICE; blixard compose start SERVICE",
+    },
+    Hint {
+        words: &["compose commit", "compose export"],
+        reason: "the disk of a VM does not become an image",
+        instead: "blixard snapshot VM; blixard compose cp SERVICE:/PATH - >FILE.tar",
+    },
+    Hint {
+        words: &["compose watch", "compose up --watch", "compose up -w"],
+        reason: "changed files arrive with the next `up`, or at once in a folder that the host shares",
+        instead: "blixard compose up -d; blixard share --help",
+    },
+    Hint {
+        words: &["compose --dry-run", "compose up --dry-run", "compose down --dry-run"],
+        reason: "`diff` shows what `up` would change, and `compose ps -a` what `down` would remove",
+        instead: "blixard diff -f compose.yaml",
+    },
+    Hint {
+        words: &["compose up --always-recreate-deps"],
+        reason: "--force-recreate applies to the services that you name",
+        instead: "blixard compose up -d --force-recreate SERVICE DEPENDENCY",
+    },
+    Hint {
+        words: &["compose exec --privileged"],
+        reason: "a command has the capabilities of its service",
+        instead: "blixard compose exec -u root SERVICE COMMAND; blixard compose run --cap-add ALL SERVICE",
+    },
+    Hint {
+        words: &["compose --compatibility", "compose --parallel"],
+        reason: "`deploy` always applies, and the cluster decides how many VMs start at once",
+        instead: "leave out the option",
+    },
+    Hint {
+        words: &["compose push", "compose publish", "compose build --push"],
         reason: "Blixard only downloads images",
         instead: "docker compose push",
-    },
-    Hint {
-        words: &["compose --project-directory"],
-        reason: "paths begin in the folder of the compose file",
-        instead: "blixard compose -f FOLDER/compose.yaml up",
-    },
-    Hint {
-        words: &["compose up --pull", "compose up --quiet-pull"],
-        reason: "`compose pull` downloads newer images",
-        instead: "blixard compose pull; blixard compose up -d",
     },
     Hint {
         words: &["compose down --rmi"],

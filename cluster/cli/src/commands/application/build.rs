@@ -62,7 +62,7 @@ pub async fn missing(
         // The registry may have the others.
         services.retain(|service| service.spec.image == usual_image(&wanted.name, &service.name));
     }
-    Ok(!build(context, wanted, &services).await?.is_empty())
+    Ok(!build(context, wanted, &services, &[]).await?.is_empty())
 }
 
 /// Builds the images of these services, and imports them. Returns their names.
@@ -73,6 +73,7 @@ pub async fn build(
     context: &Context,
     wanted: &Wanted,
     services: &[&Service],
+    options: &[String],
 ) -> Result<Vec<String>, CliError> {
     if services.is_empty() {
         return Ok(vec![]);
@@ -94,13 +95,16 @@ pub async fn build(
         command.arg("--file").arg(file);
     }
     command.args(["--project-name", &wanted.name]);
-    if let Some(file) = &recipe.env_file {
+    if let Some(folder) = &recipe.project_directory {
+        command.arg("--project-directory").arg(folder);
+    }
+    for file in &recipe.env_files {
         command.arg("--env-file").arg(file);
     }
     for profile in &recipe.profiles {
         command.args(["--profile", profile]);
     }
-    command.args(["build", "--"]).args(services.iter().map(|service| &service.name));
+    command.arg("build").args(options).arg("--").args(services.iter().map(|service| &service.name));
     let ended = command.stdin(Stdio::null()).stdout(io::stderr()).status();
     let ended = ended.map_err(|error| CliError::local(format!("cannot run {program}"), error))?;
     if !ended.success() {

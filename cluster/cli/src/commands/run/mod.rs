@@ -165,7 +165,7 @@ async fn detached(context: &Context, options: &RunOptions, created: &VmView) -> 
     match output.format {
         Format::Json | Format::Yaml => {}
         Format::Name => output.line(&created.name)?,
-        Format::Table | Format::Wide => output.line(&created.id.to_string())?,
+        Format::Table | Format::Wide | Format::Notes => output.line(&created.id.to_string())?,
     }
     let id = created.id.to_string();
     let vm = context.vm(&id);
