@@ -12,9 +12,7 @@ fn it_asks_for_a_stopped_vm_and_prints_the_id() {
 
 #[test]
 fn options_that_need_a_start_are_refused_and_are_not_in_the_help() {
-    for (option, next) in
-        [("-d", "blixard start"), ("--retries=1", "blixard run"), ("-v.:/src", "blixard cp")]
-    {
+    for (option, next) in [("-d", "blixard start"), ("--retries=1", "blixard run")] {
         let ((code, _, err), _) = with(vec![], &["create", option, "img"]);
         assert!(code == 2 && err.contains(next), "{option}: {err}");
     }

@@ -18,6 +18,10 @@ use super::{ID, answer, read_request, refusal, vm};
 const UPGRADED: &str =
     "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: blixard-stream\r\n\r\n";
 
+/// Its init takes whole folders, as in version 0.1.0.
+const OLDER_KERNEL: &str = r#"{"name": "default", "release": "6.1", "digest": "", "initramfs_digest": "",
+    "size_bytes": 1, "modules": [], "created_at_ms": 1}"#;
+
 /// How the guest of a node behaves.
 #[derive(Clone, Copy, PartialEq)]
 enum Guest {
@@ -63,6 +67,11 @@ fn serve(mut stream: UnixStream, seen: &Seen, phase: &Mutex<String>, guest: Gues
     let reply = match line.split(' ').next() {
         Some("DELETE") => answer("202 Accepted", &vm("stopping", "")),
         _ if line.contains("/vms/absent") => refusal("404 Not Found", "not_found"),
+        _ if line.ends_with("/version") => refusal("403 Forbidden", "forbidden"),
+        _ if line.contains("/kernels/") => answer("200 OK", OLDER_KERNEL),
+        Some("POST") if body.contains("blixard.files=awaited") => {
+            answer("200 OK", &vm("starting", "").replace(r#""image":"#, r#""awaits_files":true,"image":"#))
+        }
         _ => answer("200 OK", &vm(&phase.lock().unwrap(), "")),
     };
     let _gone = stream.write_all(reply.as_bytes());
@@ -250,7 +259,7 @@ fn run_copies_folders_before_the_workload_starts() {
     assert!(!app.join("of-the-image").exists(), "the folder is that of the user alone");
     assert_eq!(fs::metadata(app).unwrap().permissions().mode() & 0o777, 0o750);
     let seen = seen.lock().unwrap();
-    assert!(seen[0].contains("blixard.files=awaited"), "{seen:?}");
+    assert!(seen.iter().any(|request| request.contains("blixard.files=awaited")), "{seen:?}");
     assert_eq!(seen.last(), Some(&format!("begin [{:?}]", format!("{there}/app"))));
 }
 
@@ -261,4 +270,18 @@ fn a_vm_whose_folders_cannot_be_copied_is_removed() {
     assert!(code == 1 && out.is_empty() && err.contains("blixard kernel import"), "{code} {err}");
     let seen = seen.lock().unwrap();
     assert!(seen.last().unwrap().starts_with(&format!("DELETE /v1/projects/default/vms/{ID}")), "{seen:?}");
+}
+
+#[test]
+fn an_older_init_gets_no_folder_that_it_would_write_into_a_volume() {
+    let (root, seen, _) = scene("starting", Guest::Usual);
+    for volume in ["data:/srv", "data:/srv/app/small"] {
+        let (code, _, err) =
+            blixard(root.path(), &["run", "-d", "-v", volume, "-v", "./here:/srv/app", "img"], b"");
+        assert!(
+            code == 4 && err.contains("would change the volume") && err.contains("kernel import"),
+            "{err}"
+        );
+    }
+    assert!(seen.lock().unwrap().iter().all(|request| request.starts_with("GET")));
 }

@@ -10,6 +10,7 @@ mod first_hour;
 mod guest;
 mod lifecycle;
 mod mishaps;
+mod mounts;
 mod networks;
 mod partitions;
 mod place;
@@ -40,6 +41,7 @@ const ALL: &[&[Scenario]] = &[
     control_plane::ALL,
     disks::ALL,
     files::ALL,
+    mounts::ALL,
     first_hour::compose::ALL,
     first_hour::docker::ALL,
     first_hour::incus::ALL,
