@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::VolumeId;
+use crate::application::APP_LABEL;
 use crate::attachments::Attachments;
 use crate::job::JobSettings;
 use crate::placement::OnNodeLoss;
 use crate::project::Quota;
 use crate::vm::{VmSpec, VmView};
+use crate::volume::CreateVolume;
 
 /// Label with the name of a VM's service.
 pub const SERVICE: &str = "blixard.service";
@@ -24,6 +27,8 @@ pub const FILES_INCOMPLETE: &str = "incomplete";
 /// Label with the highest [`DiskData`] that a VM has had. Older versions did not set it, so a VM without it
 /// may have any data.
 pub const DATA: &str = "blixard.data";
+/// Label of a VM that has its writable folders and anonymous volumes on named volumes.
+pub const DATA_APART: &str = "blixard.data-apart";
 
 /// The wanted state of an application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +82,10 @@ pub struct ServiceSpec {
     /// The data that its VMs have on their own disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_on_disk: Option<DiskData>,
+    /// A new image or configuration replaces its VMs. Their anonymous volumes, and each `VOLUME` of the
+    /// image, are on the volume `VM.anonymous`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fresh_root: bool,
     /// When it runs, if it is a job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobSettings>,
@@ -177,7 +186,7 @@ pub struct NetworkSpec {
 }
 
 /// A volume of an application.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeSpec {
@@ -186,6 +195,29 @@ pub struct VolumeSpec {
     /// Smallest size in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_mib: Option<u64>,
+    /// Several VMs can write to it. Like the labels, this applies only to a new volume.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
+    /// Labels.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// It stands for a folder of the client, so no removal of the application deletes it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub folder: bool,
+}
+
+impl VolumeSpec {
+    /// Whether it has settings that a volume does not get if it is created with its first VM.
+    pub fn needs_request(&self) -> bool {
+        self.shared || !self.labels.is_empty()
+    }
+
+    /// The request that creates it for an application.
+    pub fn request(&self, id: VolumeId, application: &str) -> CreateVolume {
+        let Self { name, size_mib, shared, mut labels, .. } = self.clone();
+        labels.insert(APP_LABEL.into(), application.into());
+        CreateVolume { size_mib, shared, labels, ..CreateVolume::new(id, name) }
+    }
 }
 
 impl ServiceSpec {
@@ -198,12 +230,18 @@ impl ServiceSpec {
             attachments: Attachments::default(),
             files: vec![],
             data_on_disk: None,
+            fresh_root: false,
             job: None,
             after: vec![],
             stop_grace_seconds: None,
             series: None,
             on_node_loss: None,
         }
+    }
+
+    /// Whether its files are unpacked over those of the image, as for guests that cannot mount them.
+    pub fn copies_in_place(&self) -> bool {
+        !self.files.is_empty() && !self.attachments.awaits_copies()
     }
 
     /// Its entry for [`ApplicationSpec::inactive`].

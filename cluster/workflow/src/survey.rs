@@ -11,6 +11,7 @@ use blixard_api::job::JobView;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::vm::VmView;
+use blixard_api::volume::NamedVolume;
 
 use crate::error::{Error, Kind, unless};
 use crate::owner;
@@ -40,6 +41,10 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
     // An older cluster has no volumes.
     if needs_volumes && let Some(page) = unless(404, client.list_named_volumes(project, &[]).await)? {
         present.volumes = page.items.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
+    } else if wanted.together && present.runs_rollouts() {
+        // Its VMs may have anonymous volumes.
+        present.volumes =
+            volumes(client, project).await?.into_iter().map(|it| (it.name.clone(), it)).collect();
     }
     if is_removal {
         return Ok(present);
@@ -130,6 +135,11 @@ pub async fn vms(client: &Client, project: &str, name: &str) -> Result<Vec<VmVie
     Ok(client.list_vms(project, &[format!("{APP_LABEL}={name}")]).await?.items)
 }
 
+/// The volumes of a project, if the caller may list them.
+pub(crate) async fn volumes(client: &Client, project: &str) -> Result<Vec<NamedVolume>, ClientError> {
+    Ok(unless(403, client.list_named_volumes(project, &[]).await)?.map(|page| page.items).unwrap_or_default())
+}
+
 /// The images that a project can use, if the caller may list them.
 ///
 /// # Errors
@@ -138,7 +148,11 @@ pub async fn images(client: &Client, project: &str) -> Result<Images, ClientErro
     Ok(Images(unless(403, client.list_images(project).await)?.map(|page| page.items).unwrap_or_default()))
 }
 
-pub(crate) async fn application(
+/// What the cluster keeps of an application, if it shows that to the caller.
+///
+/// # Errors
+/// The node does not answer.
+pub async fn application(
     client: &Client,
     project: &str,
     name: &str,

@@ -51,10 +51,24 @@ pub struct Trial {
     pub generation: u64,
     /// A user has stopped it during its check, so it is not started again.
     pub is_stopped: bool,
-    /// The configuration to go back to, with its secrets. A new VM has none, and neither has finished work.
+    /// The configuration to go back to, with its secrets. Finished work has none.
     pub before: Option<RunningConfig>,
     /// The configuration just after the change. Differences from it come from other users, and stay.
     pub after: Option<RunningConfig>,
+    /// The VM that had the configuration to go back to, if this one replaces it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub predecessor: Option<Predecessor>,
+}
+
+/// A VM that a rollout replaces. Its disk is kept.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predecessor {
+    /// Its id.
+    pub id: VmId,
+    /// Its name.
+    pub name: String,
+    /// Its address, which others may have looked up.
+    pub address: Option<IpAddr>,
 }
 
 /// One step. Carrying it out twice has the same effect as once.
@@ -81,6 +95,10 @@ pub enum Task {
     SetQuota,
     /// Creates a volume.
     CreateVolume(VolumeId),
+    /// Replaces a volume by an empty one with this id. The old one becomes a kept disk.
+    RenewVolume(VolumeId),
+    /// Turns a volume into a kept disk. The id is an unused one.
+    KeepVolume(VolumeId),
     /// Asks the cluster whether the later steps are possible.
     CheckSteps,
     /// Waits until the VMs of a service have reached a state.
@@ -125,6 +143,8 @@ pub enum VmTask {
     CheckReplicas,
     /// Puts it on trial if its change needs a restart, after the same check.
     PrepareChange,
+    /// Puts it on trial before it is created in the place of this VM.
+    PrepareReplacement(VmId),
     /// Changes it. The number is that of its start when the step was planned.
     Change(u64),
     /// Completes a change: checks the VM if it is on trial.
@@ -149,7 +169,7 @@ pub enum Disposal {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Creation {
-    /// This rollout has removed the earlier VM, so the new one is on trial.
+    /// This rollout has removed the earlier VM.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replaces: bool,
     /// Its address, which others may have looked up.
@@ -263,6 +283,8 @@ impl Task {
             Self::GrowVolume(_) => "grow_volume",
             Self::SetQuota => "set_quota",
             Self::CreateVolume(_) => "create_volume",
+            Self::RenewVolume(_) => "renew_volume",
+            Self::KeepVolume(_) => "keep_volume",
             Self::CheckSteps => "check_steps",
             Self::AwaitService(_) => "await_service",
             Self::AwaitClient => "await_client",
@@ -274,7 +296,7 @@ impl Task {
             Self::Vm(_, VmTask::StoreGrace) => "store_grace",
             Self::Vm(_, VmTask::AwaitReady) => "await_ready",
             Self::Vm(_, VmTask::CheckReplicas) => "check_replicas",
-            Self::Vm(_, VmTask::PrepareChange) => "prepare_change",
+            Self::Vm(_, VmTask::PrepareChange | VmTask::PrepareReplacement(_)) => "prepare_change",
             Self::Vm(_, VmTask::Change(_)) => "change_vm",
             Self::Vm(_, VmTask::VerifyChange) => "verify_change",
             Self::Vm(_, VmTask::Verify) => "verify_vm",

@@ -56,7 +56,11 @@ pub fn read(
                 }
                 "volumes" => {
                     for (name, line, node) in named(node)? {
-                        wanted.volumes.push(VolumeSpec { name, size_mib: setting(line, node, "size", mib)? });
+                        wanted.volumes.push(VolumeSpec {
+                            name,
+                            size_mib: setting(line, node, "size", mib)?,
+                            ..VolumeSpec::default()
+                        });
                     }
                 }
                 "networks" => {

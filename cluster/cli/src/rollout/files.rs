@@ -28,7 +28,7 @@ impl Folders {
         for (service, changes) in &plan.services {
             let Some(files) = service.files.first() else { continue };
             for change in
-                changes.iter().filter(|change| matches!(change.action, Action::Create | Action::Replace(_)))
+                changes.iter().filter(|change| matches!(change.action, Action::Create | Action::Replace(..)))
             {
                 self.of(change.vm, &files.from)?;
             }

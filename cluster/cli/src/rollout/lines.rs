@@ -7,6 +7,8 @@ use serde_json::{Value, json};
 
 use crate::units::show_bytes;
 
+const REPLACED: &str = "is created again, with a new disk";
+
 /// One line for each change.
 pub fn lines(plan: &Plan<'_>) -> Vec<String> {
     let mut lines: Vec<String> =
@@ -26,7 +28,8 @@ pub fn lines(plan: &Plan<'_>) -> Vec<String> {
                 Action::Start(_) => format!("~ VM {vm}: starts again"),
                 Action::Change(_, patch) if *patch == json!({}) => format!("~ VM {vm}: starts again"),
                 Action::Change(view, patch) => format!("~ VM {vm}: {}", changes(view, patch)),
-                Action::Replace(_) => format!("~ VM {vm}: is created again, with a new disk"),
+                Action::Replace(_, patch) if *patch == json!({}) => format!("~ VM {vm}: {REPLACED}"),
+                Action::Replace(view, patch) => format!("~ VM {vm}: {}; {REPLACED}", changes(view, patch)),
             });
         }
     }
@@ -55,6 +58,7 @@ fn changes(view: &VmView, patch: &Value) -> String {
                 ("env" | "labels" | "cloud_init", Value::Object(names)) => {
                     format!("{field} {}", names.keys().cloned().collect::<Vec<_>>().join(" "))
                 }
+                ("copies", _) => "files of this computer".into(),
                 _ if before == value => format!("{field}: newer version of {}", plain(value)),
                 _ => format!("{field}: {} -> {}", plain(before), plain(value)),
             });

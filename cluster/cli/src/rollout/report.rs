@@ -17,11 +17,12 @@ use crate::remote::context::Context;
 use crate::remote::volumes;
 
 /// The actions that get a line, and its words.
-const WORDS: [(&str, &str); 14] = [
+const WORDS: [(&str, &str); 15] = [
     ("create_network", "created network"),
     ("grow_volume", "grew volume"),
     ("set_quota", "changed quota of"),
     ("create_volume", "created volume"),
+    ("renew_volume", "renewed volume"),
     ("remove_vm", "removed"),
     ("create_vm", "created"),
     ("start_vm", "started"),
@@ -44,6 +45,13 @@ pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliEr
             }
             ("remove_network", Some(StepResult::InUse)) => {
                 context.note(&format!("Kept, because other VMs use it: the network {name}"));
+            }
+            ("keep_volume", Some(StepResult::Done)) => context.note(&format!(
+                "The volume {name} is a kept disk until you delete it: blixard volume ls --kept -p {}",
+                context.project
+            )),
+            ("keep_volume", Some(StepResult::InUse)) => {
+                context.note(&format!("Kept, also for the next VM of that name: the volume {name}"));
             }
             // A change without a restart needs no check.
             (_, Some(StepResult::Done)) | ("verify_change", Some(StepResult::Skipped)) => {

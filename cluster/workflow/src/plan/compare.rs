@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::jobs::{self, JobPlan};
 use super::patch::{Template, is_behind, is_only_grace};
 use super::present::Present;
+use super::{anonymous, root};
 use crate::error::Error;
 use crate::exit::{ended, has_failed, runs};
 
@@ -42,6 +43,8 @@ pub struct Plan<'a> {
     pub other_grace: Vec<&'a VmView>,
     /// Volumes to delete.
     pub removed_volumes: Vec<&'a NamedVolume>,
+    /// The anonymous volumes of removed VMs.
+    pub released_volumes: Vec<&'a NamedVolume>,
     /// Volumes that a removal keeps, because they were not created for the application.
     pub foreign_volumes: Vec<&'a NamedVolume>,
     /// What to do with jobs.
@@ -70,8 +73,8 @@ pub enum Action<'a> {
     Start(&'a VmView),
     /// Change it by this merge patch, which is empty if it only needs a restart. It keeps its disk.
     Change(&'a VmView, Value),
-    /// Remove it and create it again, with a new disk. Only on request, or if its workload never ran.
-    Replace(&'a VmView),
+    /// Remove it and create it again, with a new disk. The patch has the changes that cause this, if any do.
+    Replace(&'a VmView, Value),
 }
 
 /// Returns the changes that lead from the present state to the wanted one.
@@ -79,7 +82,7 @@ pub enum Action<'a> {
 /// # Errors
 /// A job with a name from the file belongs to another application.
 pub fn plan<'a>(order: &'a Order, present: &'a Present) -> Result<Plan<'a>, Error> {
-    Ok(match order.goal {
+    let plan = match order.goal {
         Goal::Apply | Goal::Rollback => {
             let jobs = jobs::compare(&order.application, &present.jobs, &order.options)?;
             let mut plan = Plan { jobs, ..of_vms(order, present) };
@@ -89,7 +92,8 @@ pub fn plan<'a>(order: &'a Order, present: &'a Present) -> Result<Plan<'a>, Erro
         Goal::Scale => scaling(order, present),
         Goal::Remove => removal(order, present),
         Goal::Unknown(_) => Plan::default(),
-    })
+    };
+    Ok(Plan { released_volumes: anonymous::released(order, present, &plan.removed), ..plan })
 }
 
 fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
@@ -98,7 +102,7 @@ fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
     let mut plan = Plan::default();
     for service in &wanted.services {
         let template = Template { wanted, service, stores_grace: present.runs_rollouts() };
-        let is_forced = options.force_recreate && options.selects(&service.name);
+        let is_forced = (options.force_recreate || options.renew_anonymous) && options.selects(&service.name);
         let mut changes = vec![];
         for vm in &service.vms {
             let view = known.get(vm.as_str()).copied();
@@ -108,12 +112,14 @@ fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
                 continue;
             };
             let files = view.spec.labels.get(FILES);
-            let is_outdated = files != service.spec.labels.get(FILES);
+            let is_renewable = root::is_renewable(wanted, service, view, &present.images);
+            // The patch of a renewable VM shows whether its files have changed.
+            let is_outdated = !is_renewable && files != service.spec.labels.get(FILES);
             if is_forced
                 || (options.recreate && is_outdated)
                 || files.is_some_and(|files| files == FILES_AWAITED)
             {
-                changes.push(VmChange { vm, action: Action::Replace(view) });
+                changes.push(VmChange { vm, action: Action::Replace(view, json!({})) });
                 continue;
             }
             plan.outdated.extend(is_outdated.then_some(view));
@@ -123,7 +129,9 @@ fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
                 patch = json!({});
             }
             let runs_again = ended(view) && options.rerun.contains(&service.name);
-            if (patch != json!({}) || is_behind(view)) && !options.no_recreate {
+            if is_renewable && root::changes_program(&patch) && !options.no_recreate {
+                changes.push(VmChange { vm, action: Action::Replace(view, patch) });
+            } else if (patch != json!({}) || is_behind(view)) && !options.no_recreate {
                 changes.push(VmChange { vm, action: Action::Change(view, patch) });
             } else if view.desired == Desired::Stopped || has_failed(view) || runs_again {
                 changes.push(VmChange { vm, action: Action::Start(view) });
@@ -166,7 +174,9 @@ fn add_resources<'a>(plan: &mut Plan<'a>, wanted: &'a ApplicationSpec, present: 
 pub fn unmounted(wanted: &ApplicationSpec) -> impl Iterator<Item = &VolumeSpec> {
     let mounts = wanted.services.iter().chain(&wanted.jobs).flat_map(|service| &service.attachments.mounts);
     let mounted: HashSet<&String> = mounts.map(|mount| &mount.volume).collect();
-    wanted.volumes.iter().filter(move |volume| !wanted.together && !mounted.contains(&volume.name))
+    wanted.volumes.iter().filter(move |volume| {
+        if mounted.contains(&volume.name) { volume.needs_request() } else { !wanted.together }
+    })
 }
 
 /// Only the creations and removals of the selected services.
@@ -199,7 +209,7 @@ fn removal<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
     let volumes = wanted
         .volumes
         .iter()
-        .filter(|_| options.volumes)
+        .filter(|volume| options.volumes && !volume.folder)
         .filter_map(|volume| present.volumes.get(&volume.name));
     let (removed_volumes, foreign_volumes) =
         volumes.partition(|volume| volume.labels.get(APP_LABEL) == Some(&wanted.name));
@@ -239,7 +249,7 @@ impl Plan<'_> {
     pub fn leaving(&self) -> Vec<&VmView> {
         let steps = self.services.iter().flat_map(|(_, steps)| steps);
         let replaced = steps.filter_map(|step| match step.action {
-            Action::Replace(view) => Some(view),
+            Action::Replace(view, _) => Some(view),
             _ => None,
         });
         self.removed.iter().copied().chain(replaced).collect()

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use blixard_api::VolumeId;
-use blixard_api::application_spec::{ApplicationSpec, DATA, DiskData, FILES, SERVICE};
+use blixard_api::application_spec::{ApplicationSpec, DATA, DATA_APART, DiskData, FILES, SERVICE};
 use blixard_api::attachments::Attachments;
 use blixard_api::image::ImageConfig;
 use blixard_api::removal::{KEEP_DISK_LEVEL, KeepDisk};
@@ -32,8 +32,7 @@ pub struct Disk<'a> {
 
 impl<'a> Disk<'a> {
     pub(super) fn of(vm: &'a VmView, images: &'a Images) -> Self {
-        let image = images.with_digest(&vm.image_digest).or_else(|| images.named(&vm.spec.image));
-        Self { vm: &vm.name, spec: &vm.spec, attachments: &vm.attachments, image: image.map(|it| &it.config) }
+        Self { vm: &vm.name, spec: &vm.spec, attachments: &vm.attachments, image: images.of_vm(vm) }
     }
 }
 
@@ -82,6 +81,9 @@ pub fn data_of(wanted: &ApplicationSpec, vm: &VmView, images: &Images) -> Option
 
 pub(super) fn data_on(wanted: &ApplicationSpec, disk: Disk<'_>) -> Option<DiskData> {
     let Disk { vm, spec, attachments, image } = disk;
+    if spec.labels.contains_key(DATA_APART) {
+        return labelled(spec).max(possible_data(wanted, spec));
+    }
     let name = spec.labels.get(SERVICE).map_or(vm, String::as_str);
     // Older versions did not record whether the files that they copied are writable.
     let unknown_files = spec.labels.contains_key(FILES).then_some(DiskData::Folder);

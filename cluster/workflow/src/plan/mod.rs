@@ -1,5 +1,6 @@
 //! Compares the wanted state of an application with what exists, and lists the steps between them. Pure.
 
+pub mod anonymous;
 pub mod compare;
 pub mod disks;
 pub mod jobs;
@@ -8,5 +9,6 @@ pub mod patch;
 pub mod present;
 pub mod repair;
 pub(crate) mod reverse;
+pub mod root;
 pub mod sizes;
 pub mod steps;

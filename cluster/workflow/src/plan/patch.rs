@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 
 use blixard_api::VmId;
 use blixard_api::application::APP_LABEL;
-use blixard_api::application_spec::{ApplicationSpec, DATA, DiskData, FILES, SERVICE, ServiceSpec};
+use blixard_api::application_spec::{
+    ApplicationSpec, DATA, DATA_APART, DiskData, FILES, SERVICE, ServiceSpec,
+};
 use blixard_api::attachments::Attachments;
+use blixard_api::image::ImageConfig;
 use blixard_api::placement::{OnNodeLoss, Placement};
 use blixard_api::process::sysctl_parameter;
 use blixard_api::update::{self, merge};
@@ -15,6 +18,7 @@ use serde_json::{Value, json};
 
 use super::disks::{data_label, image_data};
 use super::present::{Images, short};
+use super::{anonymous, root};
 use crate::exit::runs;
 
 /// The fields that return to their defaults when a file leaves them out. Any other field changes only if the
@@ -40,6 +44,12 @@ const FILE_FIELDS: &[&str] = &[
     "spec.stop_grace_ms",
     "attachments.ports",
     "attachments.mounts",
+    "attachments.shares",
+    "attachments.copies",
+    "attachments.anonymous",
+    "attachments.tmpfs",
+    "attachments.shm_bytes",
+    "attachments.read_only_root",
     "attachments.hostname",
     "attachments.aliases",
     "attachments.dns",
@@ -65,22 +75,35 @@ impl Template<'_> {
     /// The request for a new VM, without the constraint that places it beside others.
     pub fn request(&self, id: VmId, name: &str, images: &Images) -> CreateVm {
         let mut spec = self.spec();
-        spec.awaits_files = !self.service.files.is_empty();
+        spec.awaits_files = self.service.copies_in_place();
+        if self.service.fresh_root && images.config(&spec.image).is_some() {
+            spec.labels.insert(DATA_APART.into(), "true".into());
+        }
         spec.labels.extend(data_label(self.wanted, self.data(images), None));
         let chose_node_loss = self.service.on_node_loss.is_some();
         // The node does not see the anonymous volumes of a file.
         if !chose_node_loss && self.data(images).is_some() {
             spec.placement.on_node_loss = OnNodeLoss::Wait;
         }
-        let attachments = self.service.attachments.clone();
+        let attachments = self.attachments(name, images.config(&spec.image));
         CreateVm { id, name: Some(name.to_owned()), spec, attachments, chose_node_loss }
+    }
+
+    /// The attachments of a new VM with this name and image.
+    fn attachments(&self, vm: &str, image: Option<&ImageConfig>) -> Attachments {
+        let mut all = self.service.attachments.clone();
+        if self.service.fresh_root {
+            all.mounts.extend(anonymous::mounts(vm, &self.service.attachments, image));
+            all.anonymous.clear();
+        }
+        all
     }
 
     /// The data that file and image put on the disk of a VM. The image may be gone when the VM is removed.
     fn data(&self, images: &Images) -> Option<DiskData> {
         let ServiceSpec { spec, attachments, data_on_disk, .. } = self.service;
-        let image = images.named(&spec.image).or_else(|| images.with_digest(&spec.image));
-        image_data(image.map(|image| &image.config), attachments).max(*data_on_disk)
+        let image = images.config(&spec.image).filter(|_| !self.service.fresh_root);
+        image_data(image, attachments).max(*data_on_disk)
     }
 
     pub(crate) fn spec(&self) -> VmSpec {
@@ -105,12 +128,20 @@ impl Template<'_> {
             moved = newest.is_some_and(|digest| *digest != view.image_digest);
         }
         let has = view.attachments.with_secrets(&view.secrets);
-        let attachments = settled(&self.service.attachments, &has);
+        let is_renewable = root::is_renewable(self.wanted, self.service, view, images);
+        let attachments = if is_renewable {
+            self.attachments(&view.name, images.config(&self.service.spec.image).or(images.of_vm(view)))
+        } else {
+            root::in_place(&self.service.attachments, &has)
+        };
+        let attachments = settled(&attachments, &has);
 
         spec.labels.retain(|label, _| label != FILES && label != DATA);
         // The VM has the files that it was created with.
-        spec.labels.extend(view.spec.labels.get(FILES).map(|digest| (FILES.to_owned(), digest.clone())));
-        let config = images.with_digest(&view.image_digest).map(|image| &image.config);
+        for label in [FILES, DATA_APART] {
+            spec.labels.extend(view.spec.labels.get(label).map(|value| (label.to_owned(), value.clone())));
+        }
+        let config = images.with_digest(&view.image_digest).filter(|_| !is_renewable).map(|it| &it.config);
         let data = self.data(images).max(image_data(config, &has));
         spec.labels.extend(data_label(self.wanted, data, Some(view)));
         if has_sysctls_as_parameters(&view.spec, &spec) {
@@ -119,7 +150,7 @@ impl Template<'_> {
         } else {
             spec.cmdline = self.cmdline(&view.spec.cmdline);
         }
-        spec.placement = self.placement(&view.spec.placement);
+        spec.placement = self.placement(&view.spec.placement, &attachments);
         // The disk may have grown by itself, or with `blixard update`.
         spec.disk_mib = spec.disk_mib.max(view.spec.disk_mib);
         if !self.stores_grace {
@@ -157,11 +188,11 @@ impl Template<'_> {
     }
 
     /// The placement of the VM with what the service sets. It may have a constraint for the node of others.
-    fn placement(&self, has: &Placement) -> Placement {
+    fn placement(&self, has: &Placement, attachments: &Attachments) -> Placement {
         let mut all = json!(has);
         merge(&mut all, difference(&Placement::default(), &self.service.spec.placement));
         let mut placement: Placement = serde_json::from_value(all).unwrap_or_else(|_| has.clone());
-        placement.on_node_loss = if self.service.attachments.mounts.is_empty() {
+        placement.on_node_loss = if attachments.mounts.is_empty() && attachments.shares.is_empty() {
             self.service.on_node_loss.unwrap_or(placement.on_node_loss)
         } else {
             // The cluster sets this for every VM with volumes.
@@ -225,6 +256,8 @@ fn settled(wanted: &Attachments, has: &Attachments) -> Attachments {
             has.mounts.iter().find(|known| (&known.volume, &known.path) == (&mount.volume, &mount.path));
         // The size only matters when the volume is created.
         mount.size_mib = same.map_or(mount.size_mib, |known| known.size_mib);
+        // A client without the folder has nothing to add to its volume.
+        mount.digest = mount.digest.take().or_else(|| same?.digest.clone());
     }
     wanted
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use blixard_api::application::Application;
-use blixard_api::image::ImageView;
+use blixard_api::image::{ImageConfig, ImageView};
 use blixard_api::job::JobView;
 use blixard_api::project::Quota;
 use blixard_api::reference::Reference;
@@ -51,6 +51,16 @@ impl Images {
     /// An image with this content.
     pub fn with_digest(&self, digest: &str) -> Option<&ImageView> {
         self.0.iter().find(|image| image.digest == digest)
+    }
+
+    /// The configuration of the image with this name or digest.
+    pub fn config(&self, image: &str) -> Option<&ImageConfig> {
+        self.named(image).or_else(|| self.with_digest(image)).map(|image| &image.config)
+    }
+
+    /// The configuration of a VM's image.
+    pub fn of_vm(&self, vm: &VmView) -> Option<&ImageConfig> {
+        self.with_digest(&vm.image_digest).or_else(|| self.named(&vm.spec.image)).map(|image| &image.config)
     }
 
     /// What refers to the content that a name once had, if the cluster still has it.

@@ -10,14 +10,14 @@ use blixard_api::removal::KEEP_DISK_LEVEL;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::{Creation, Disposal, Order, Step, Task, Trials, VmTask};
 use blixard_api::vm::{Desired, VmView};
-use blixard_api::volume::VolumeView;
+use blixard_api::volume::{NamedVolume, VolumeView};
 use blixard_api::{VmId, VolumeId};
 use sha2::{Digest, Sha256};
 
 use super::compare::{Action, Plan, VmChange};
 use super::disks::{SNAPSHOT_LEVEL, cannot_keep, disposal};
-use super::jobs;
 use super::present::Present;
+use super::{anonymous, jobs};
 use crate::error::Error;
 use crate::exit::{ended, runs, works};
 
@@ -97,7 +97,14 @@ fn needs_start(task: &Task) -> bool {
             | Task::AwaitClient
             | Task::Vm(
                 _,
-                Start(_) | CopyFiles | AwaitReady | CheckReplicas | PrepareChange | Verify | VerifyChange
+                Start(_)
+                    | CopyFiles
+                    | AwaitReady
+                    | CheckReplicas
+                    | PrepareChange
+                    | VmTask::PrepareReplacement(_)
+                    | Verify
+                    | VerifyChange
             )
     )
 }
@@ -140,6 +147,10 @@ impl List<'_> {
         VmId::from_parts(self.facts.now_ms, self.bits("vm", name))
     }
 
+    fn new_volume(&self, name: &str) -> VolumeId {
+        VolumeId::from_parts(self.facts.now_ms, self.bits("volume", name))
+    }
+
     fn disposal(&self, vm: &VmView) -> Disposal {
         let snapshot = VolumeId::from_parts(self.facts.now_ms, self.bits("snapshot", &vm.name));
         disposal(self.order, vm, &self.present.images, self.facts.level, snapshot)
@@ -157,8 +168,7 @@ impl List<'_> {
         }
         // After the quota, which may have been too low for them.
         for volume in &plan.new_volumes {
-            let id = VolumeId::from_parts(self.facts.now_ms, self.bits("volume", &volume.name));
-            self.add(&volume.name, Task::CreateVolume(id));
+            self.add(&volume.name, Task::CreateVolume(self.new_volume(&volume.name)));
         }
     }
 
@@ -194,6 +204,16 @@ impl List<'_> {
         self.together(
             plan.vanishing.iter().map(|vm| (vm.name.as_str(), Task::Vm(vm.id, VmTask::AwaitRemoval))),
         );
+        let deletes = self.order.goal == Goal::Remove && self.order.options.volumes;
+        let removed: HashSet<&String> = removed.iter().map(|vm| &vm.name).collect();
+        for NamedVolume { id, name, used_by, .. } in &plan.released_volumes {
+            // Another service may have it through `volumes_from`.
+            let deletes = deletes && used_by.iter().all(|user| removed.contains(&user.vm));
+            self.add(
+                name,
+                if deletes { Task::RemoveVolume(*id) } else { Task::KeepVolume(self.new_volume(name)) },
+            );
+        }
     }
 
     fn services(&mut self, plan: &Plan<'_>) {
@@ -256,7 +276,7 @@ impl List<'_> {
         for change in changes {
             match change.action {
                 Action::Change(view, _) => updated.push((view, false)),
-                Action::Replace(view) => updated.push((view, true)),
+                Action::Replace(view, _) => updated.push((view, true)),
                 Action::Create | Action::Start(_) => {}
             }
         }
@@ -295,14 +315,27 @@ impl List<'_> {
             address: old.addresses.iter().copied().find(IpAddr::is_ipv4).filter(|_| keeps_address),
             disk_node: old.node.clone().filter(|_| matches!(disk, Disposal::Keep(_))),
         };
-        let tasks = [
+        // The exit code of work is its result, and no reason to run the earlier version again.
+        let is_tried = runs(old) || self.trials.get(&old.id).is_some_and(|trial| trial.before.is_some());
+        let before = [
             (service.vms.len() > 1).then_some(Task::Vm(old.id, VmTask::CheckReplicas)),
             has_files.then_some(Task::AwaitClient),
+            is_tried.then_some(Task::Vm(id, VmTask::PrepareReplacement(old.id))),
             Some(Task::Vm(old.id, VmTask::Remove(disk))),
-            Some(Task::Vm(id, VmTask::Create(creation))),
-            has_files.then_some(Task::Vm(id, VmTask::CopyFiles)),
-            Some(Task::Vm(id, VmTask::Verify)),
         ];
-        tasks.into_iter().flatten().for_each(|task| self.add(&old.name, task));
+        before.into_iter().flatten().for_each(|task| self.add(&old.name, task));
+        let (options, volume) = (&self.order.options, anonymous::volume_of(&old.name));
+        if options.renew_anonymous
+            && options.selects(&service.name)
+            && self.present.volumes.contains_key(&volume)
+        {
+            self.add(&volume, Task::RenewVolume(self.new_volume(&volume)));
+        }
+        let after = [
+            Some(VmTask::Create(creation)),
+            has_files.then_some(VmTask::CopyFiles),
+            Some(if is_tried { VmTask::Verify } else { VmTask::AwaitReady }),
+        ];
+        after.into_iter().flatten().for_each(|task| self.add(&old.name, Task::Vm(id, task)));
     }
 }

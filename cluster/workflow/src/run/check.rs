@@ -61,6 +61,10 @@ impl Runner<'_> {
                             .extend(self.beside_others(template.service, &removed).await?);
                         config =
                             json!({ "name": name, "spec": request.spec, "attachments": request.attachments });
+                    } else if template.service.fresh_root {
+                        // Each replica has its own anonymous volumes.
+                        let attachments = template.request(id, name, &present.images).attachments;
+                        config = json!({ "name": name, "attachments": attachments });
                     }
                     all.push(with(VmAction::Create, id, &config));
                     if creation.replaces {

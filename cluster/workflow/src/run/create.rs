@@ -25,7 +25,7 @@ impl Runner<'_> {
     ) -> Result<(), Error> {
         let template = self.template(name)?;
         let mut request = template.request(id, name, neighbours.images(self).await?);
-        if request.spec.awaits_files {
+        if !template.service.files.is_empty() {
             // An older cluster may be unable to change the label, and its VM must not look unused forever.
             let state = if self.runs_rollouts { FILES_AWAITED } else { FILES_INCOMPLETE };
             request.spec.labels.insert(FILES.into(), state.into());

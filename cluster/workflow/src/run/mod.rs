@@ -7,8 +7,10 @@ mod health;
 mod placement;
 mod remove;
 mod repair;
+mod replace;
 mod resources;
 mod take_back;
+mod volumes;
 
 use std::time::Duration;
 
@@ -138,11 +140,9 @@ impl<'a> Runner<'a> {
         let result = match task {
             VmTask::Remove(disk) => Box::pin(self.remove(vm, *disk)).await.map(|()| trial = None),
             VmTask::AwaitRemoval => self.await_removal(vm, name).await,
-            VmTask::Create(creation) => {
-                let created = Box::pin(self.create(*id, name, creation, neighbours)).await;
-                created.map(|()| {
-                    trial = (creation.replaces && !self.order.options.no_start).then(Trial::default)
-                })
+            VmTask::Create(creation) => Box::pin(self.create(*id, name, creation, neighbours)).await,
+            VmTask::PrepareReplacement(old) => {
+                Box::pin(self.successor_trial(*old, progress)).await.map(|new| trial = Some(new))
             }
             VmTask::CopyFiles => self.check_files(vm, name).await,
             VmTask::Start(after) => self.start(vm, *after).await,

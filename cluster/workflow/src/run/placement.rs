@@ -1,6 +1,8 @@
 //! Keeps the VMs of a compose file, and those that `depends_on` links, on one node, because networks do not
 //! connect hosts.
 
+use std::collections::HashSet;
+
 use blixard_api::VmId;
 use blixard_api::application_spec::ServiceSpec;
 use blixard_api::placement::Constraint;
@@ -11,6 +13,7 @@ use tokio::sync::OnceCell;
 
 use super::Runner;
 use crate::error::{Error, unless};
+use crate::plan::anonymous;
 use crate::plan::links::{group_of, members, node_of_volumes, on_node};
 use crate::plan::present::Images;
 use crate::survey;
@@ -64,9 +67,12 @@ impl Runner<'_> {
         if wanted.together {
             let mut node = self.node_of(&Vec::from_iter(&vms)).await?;
             if vms.is_empty() {
-                let volumes = self.volumes_if(!wanted.volumes.is_empty()).await?;
-                let is_own = |known: &NamedVolume| wanted.volumes.iter().any(|own| own.name == known.name);
-                node = volumes.into_iter().filter(is_own).find_map(|volume| volume.node);
+                let mut own: HashSet<String> = wanted.volumes.iter().map(|own| own.name.clone()).collect();
+                own.extend(wanted.vms().filter(|_| service.fresh_root).map(|vm| anonymous::volume_of(vm)));
+                let volumes = self.volumes_if(!own.is_empty()).await?.into_iter();
+                let mut shares = group.iter().flat_map(|service| &service.attachments.shares);
+                node = volumes.filter(|volume| own.contains(&volume.name)).find_map(|volume| volume.node);
+                node = node.or_else(|| shares.find_map(|share| share.node.clone()));
             }
             return Ok(node.as_deref().map(on_node));
         }
@@ -94,6 +100,6 @@ impl Runner<'_> {
     }
 
     async fn volumes_if(&self, are_needed: bool) -> Result<Vec<NamedVolume>, Error> {
-        Ok(if are_needed { self.client.list_named_volumes(self.project, &[]).await?.items } else { vec![] })
+        Ok(if are_needed { survey::volumes(self.client, self.project).await? } else { vec![] })
     }
 }

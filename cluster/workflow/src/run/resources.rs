@@ -1,13 +1,12 @@
 //! The steps for networks, volumes, the quota and jobs.
 
-use blixard_api::application::{APP_LABEL, JOB_APP_LABEL};
+use blixard_api::application::JOB_APP_LABEL;
 use blixard_api::job::CreateJob;
 use blixard_api::network::CreateNetwork;
 use blixard_api::project::Quota;
 use blixard_api::rollout::StepResult;
 use blixard_api::rollout::progress::{Progress, Step, Task};
 use blixard_api::vm::Desired;
-use blixard_api::volume::CreateVolume;
 use blixard_api::{JobId, client};
 
 use super::{Runner, entry};
@@ -25,16 +24,9 @@ impl Runner<'_> {
             Task::CreateNetwork => self.create_network(name).await?,
             Task::GrowVolume(size) => drop(client.grow_volume(project, name, size).await?),
             Task::SetQuota => drop(client.set_quota(project, &wanted.quota.unwrap_or_default()).await?),
-            Task::CreateVolume(id) => {
-                let mut request = CreateVolume::new(id, name);
-                request.size_mib = wanted
-                    .volumes
-                    .iter()
-                    .find(|volume| volume.name == name)
-                    .and_then(|volume| volume.size_mib);
-                request.labels.insert(APP_LABEL.into(), wanted.name.clone());
-                client.create_volume(project, &request).await?;
-            }
+            Task::CreateVolume(id) => self.create_volume(id, name).await?,
+            Task::RenewVolume(id) => self.renew_volume(id, name).await?,
+            Task::KeepVolume(id) => return Ok(self.keep_volume(id, name).await?),
             Task::CheckSteps => self.check(progress.remaining()).await?,
             Task::AwaitService(until) => self.await_service(name, until).await?,
             Task::AwaitClient | Task::Vm(..) => {}

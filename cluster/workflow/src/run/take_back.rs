@@ -58,6 +58,9 @@ impl Runner<'_> {
         let vm = self.vm(&id);
         let image =
             images.reference(&before.spec.image, &before.image_digest).unwrap_or(&before.image_digest);
+        if let Some(old) = &trial.predecessor {
+            return Box::pin(self.bring_back(old, before, image, !trial.is_stopped)).await;
+        }
         let mut tries = 0;
         loop {
             tries += 1;

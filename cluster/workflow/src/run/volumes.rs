@@ -1,0 +1,45 @@
+//! Creates the volumes of an application, and takes anonymous volumes away without deleting their data.
+
+use blixard_api::VolumeId;
+use blixard_api::client::ClientError;
+use blixard_api::rollout::StepResult;
+use blixard_api::volume::CreateVolume;
+
+use super::Runner;
+use crate::error::unless;
+
+impl Runner<'_> {
+    pub(super) async fn create_volume(&self, id: VolumeId, name: &str) -> Result<(), ClientError> {
+        let wanted = &self.order.application;
+        if let Some(volume) = wanted.volumes.iter().find(|volume| volume.name == name) {
+            self.client.create_volume(self.project, &volume.request(id, &wanted.name)).await?;
+        }
+        Ok(())
+    }
+
+    /// Puts an empty volume with this id in the place of one that exists. The old one becomes a kept disk.
+    pub(super) async fn renew_volume(&self, id: VolumeId, name: &str) -> Result<(), ClientError> {
+        if let Some(old) = unless(404, self.client.named_volume(self.project, name).await)? {
+            let request = CreateVolume { replace: true, shared: old.shared, ..CreateVolume::new(id, name) };
+            self.client.create_volume(self.project, &request).await?;
+        }
+        Ok(())
+    }
+
+    /// Turns a volume into a kept disk. A refusal leaves it as it is, which loses nothing.
+    pub(super) async fn keep_volume(&self, id: VolumeId, name: &str) -> Result<StepResult, ClientError> {
+        let kept = async {
+            if !self.client.named_volume(self.project, name).await?.used_by.is_empty() {
+                return Ok(StepResult::InUse);
+            }
+            self.renew_volume(id, name).await?;
+            self.client.delete_named_volume(self.project, &id.to_string(), false).await?;
+            Ok::<_, ClientError>(StepResult::Done)
+        };
+        match kept.await {
+            Err(error) if error.status() == Some(404) => Ok(StepResult::Skipped),
+            Err(error) if matches!(error.status(), Some(403 | 409 | 507)) => Ok(StepResult::InUse),
+            other => other,
+        }
+    }
+}
