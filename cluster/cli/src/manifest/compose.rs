@@ -29,7 +29,7 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
     let variables = &|name: &str| model.inputs.variables.get(name).cloned();
     let volumes = volumes::declared(document, &name, &mut notes)?;
     let networks = networks::declared(document, &name, &mut notes)?;
-    let secrets = secrets::sources(document)?;
+    let secrets = secrets::sources(document, variables)?;
     let mut reader = Reader { format: Format::Compose, variables, secrets, notes };
     for entry in map(document, "the file")? {
         match entry.key.as_str() {
@@ -53,10 +53,11 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
     let mut members = drafts.into_iter().map(|draft| service(draft, &name)).collect::<Result<Vec<_>, _>>()?;
     wanted.networks = networks::connect(&mut members, &networks, &name, &mut reader.notes)?;
     let mut services: Vec<Service> = members.into_iter().map(|(service, _)| service).collect();
-    wanted.volumes = volumes::attach(&mut services, volumes)?;
+    wanted.volumes = volumes::attach(&mut services, volumes, &mut reader.notes)?;
     dependencies::leave_out_inactive(&mut services, model, &mut reader.notes)?;
     let services = jobs::take(services, &mut wanted.jobs)?;
     wanted.services = dependencies::sorted(services, model)?;
+    wanted.declared.clone_from(&wanted.services);
     wanted.warnings = reader.notes.lines();
     wanted.notes = reader.notes;
     wanted.compose_name = Some(model.name.clone());

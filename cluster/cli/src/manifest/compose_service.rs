@@ -2,7 +2,7 @@
 
 use super::fields::{map, parsed, text, truth};
 use super::service::{Draft, Reader};
-use super::storage::secrets;
+use super::storage::{mounts, secrets};
 use super::tree::{Entry, Node, Problem};
 use super::values::replicas;
 use super::{networks, sizes};
@@ -25,8 +25,8 @@ impl Reader<'_> {
             }
             _ if networks::read(service, &mut draft.membership, place, entry, &mut self.notes)? => {}
             "deploy" => self.deploy(draft, place, node)?,
-            "secrets" => secrets::read(&self.secrets, service, node, "/run/secrets/")?,
-            "configs" => secrets::read(&self.secrets, service, node, "/")?,
+            "secrets" | "configs" => secrets::read(&self.secrets, service, entry)?,
+            _ if mounts::read_field(service, entry)? => {}
             "build" => service.builds = true,
             _ => return Ok(false),
         }

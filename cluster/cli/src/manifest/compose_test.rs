@@ -150,7 +150,8 @@ fn external_secrets_are_those_of_the_project() {
     let wanted = read_with(&file("db_password"), &[]).unwrap();
     let uses = serde_json::to_string(&find(&wanted, "web").attachments.secrets).unwrap();
     assert_eq!(uses, r#"[{"name":"key"},{"name":"db-2","file":"db_password"}]"#);
-    assert!(read_with(&file("/etc/password"), &[]).is_err());
+    let wanted = read_with(&file("/etc/password"), &[]).unwrap();
+    assert_eq!(find(&wanted, "web").attachments.secrets[1].path.as_deref(), Some("/etc/password"));
 }
 
 #[test]

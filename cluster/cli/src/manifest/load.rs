@@ -107,7 +107,7 @@ impl Loaded {
         Ok(Self { wanted, base: model.inputs.folder.clone(), model: Some(model) })
     }
 
-    /// Reads the files with variables, and finds out which version of its files each VM needs.
+    /// Reads the files with variables, and finds the files that VMs get.
     ///
     /// # Errors
     /// A file cannot be read.
@@ -155,8 +155,6 @@ fn add_environments(wanted: &mut Wanted, model: &Model) -> Result<(), CliError> 
 
 #[cfg(test)]
 mod tests {
-    use blixard_api::application_spec::FILES;
-
     use super::*;
 
     #[test]
@@ -193,16 +191,6 @@ mod tests {
         assert_eq!(first.warnings, [""; 0]);
         let with_data = text.replace("volumes: [", "volumes: ['./data:/data', ");
         write("compose.yaml", &with_data);
-        let without_folder = read();
-        assert!(
-            without_folder.warnings.iter().any(|line| line.contains("./data does not exist")),
-            "{:?}",
-            without_folder.warnings
-        );
-        let mut with_data = first.services[0].clone();
-        with_data.data_on_disk = Some(blixard_api::application_spec::DiskData::Folder);
-        assert_eq!(without_folder.services, [with_data]);
-        write("site.conf", "two");
-        assert_ne!(read().services[0].spec.labels[FILES], spec.labels[FILES]);
+        assert!(read().services[0].folders[0].is_missing());
     }
 }

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 
-use blixard_api::application_spec::{ApplicationSpec, InactiveService, NetworkSpec, ServiceSpec, VolumeSpec};
+use blixard_api::application_spec::{
+    ApplicationSpec, CopiedFiles, DiskData, InactiveService, NetworkSpec, ServiceSpec, VolumeSpec,
+};
+use blixard_api::attachments::Mount;
 use blixard_api::project::Quota;
 
 use super::notes::Notes;
@@ -22,6 +25,10 @@ pub struct Wanted {
     pub inactive: BTreeMap<String, InactiveService>,
     pub together: bool,
     pub data_unknown: bool,
+    /// The folder that its paths start from, once its files are found. A stored application has none.
+    pub base: Option<PathBuf>,
+    /// The services of a compose file before any selection. They may share folders with the selected ones.
+    pub declared: Vec<Service>,
     /// How to build the images of a compose file.
     pub recipe: Recipe,
     /// What was left out, or is done in another way.
@@ -39,6 +46,12 @@ pub struct Service {
     pub base: ServiceSpec,
     /// Its files, after their paths have been found.
     pub folders: Vec<Folder>,
+    /// What else the file says about each of its `files`, by the path in the VM.
+    pub details: BTreeMap<String, FileDetails>,
+    /// The services whose volumes it gets, and whether it only reads them.
+    pub volumes_from: Vec<(String, bool)>,
+    /// Lines with mounts that it cannot have, and why. They do not prevent its removal.
+    pub refusals: Vec<(usize, String)>,
     /// Files with variables, and whether each has to exist.
     pub env_files: Vec<(PathBuf, bool)>,
     /// Its image can be built.
@@ -47,9 +60,37 @@ pub struct Service {
     pub line: usize,
 }
 
+/// What the cluster does not store about a file or folder that a service gets.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FileDetails {
+    pub line: usize,
+    /// Otherwise a missing source is an empty folder.
+    pub must_exist: bool,
+    /// It is always a read-only copy, such as a secret.
+    pub is_copy: bool,
+    /// Its volume is shared even if only one VM uses it.
+    pub is_shared: bool,
+    /// The content of a secret or config without a file.
+    pub content: Option<String>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    pub mode: Option<u32>,
+    /// The named volume whose `driver_opts` lead to this folder.
+    pub volume: Option<Mount>,
+}
+
 impl From<ServiceSpec> for Service {
     fn from(base: ServiceSpec) -> Self {
-        Self { base, folders: vec![], env_files: vec![], builds: false, line: 0 }
+        Self {
+            base,
+            folders: vec![],
+            details: BTreeMap::new(),
+            volumes_from: vec![],
+            refusals: vec![],
+            env_files: vec![],
+            builds: false,
+            line: 0,
+        }
     }
 }
 
@@ -68,6 +109,37 @@ impl DerefMut for Service {
 }
 
 impl Service {
+    /// Gives it a file or folder of this computer.
+    pub fn add_files(&mut self, files: CopiedFiles, details: FileDetails) {
+        if !files.read_only {
+            self.data_on_disk = Some(DiskData::Folder);
+        }
+        self.details.insert(files.to.clone(), details);
+        self.files.push(files);
+    }
+
+    /// The `files` that were read from a file, with their details.
+    pub fn each_file(&self) -> impl Iterator<Item = (&CopiedFiles, &FileDetails)> {
+        self.files.iter().filter_map(|files| Some((files, self.details.get(&files.to)?)))
+    }
+
+    /// Whether it mounts something at this path.
+    pub fn mounts_at(&self, path: &str) -> bool {
+        let all = &self.attachments;
+        let mounts = all.mounts.iter().map(|it| &it.path).chain(all.tmpfs.iter().map(|it| &it.path));
+        self.details.contains_key(path) || mounts.chain(&all.anonymous).any(|known| known == path)
+    }
+
+    /// Mounts the chosen volumes instead of the folders in their `driver_opts`. Returns whether there is any.
+    pub fn use_volumes_for_folders(&mut self, is_chosen: impl Fn(&str) -> bool) -> bool {
+        let volumes = self.each_file().filter_map(|(_, details)| details.volume.clone());
+        let chosen: Vec<Mount> = volumes.filter(|mount| is_chosen(&mount.volume)).collect();
+        self.files.retain(|files| chosen.iter().all(|mount| mount.path != files.to));
+        self.folders.retain(|folder| chosen.iter().all(|mount| mount.path != folder.to));
+        self.attachments.mounts.extend_from_slice(&chosen);
+        !chosen.is_empty()
+    }
+
     /// Gives the service this number of VMs.
     ///
     /// # Errors
@@ -112,9 +184,16 @@ impl Wanted {
             data_unknown,
             recipe,
             warnings,
+            base: None,
+            declared: vec![],
             notes: Notes::default(),
             compose_name: None,
         }
+    }
+
+    /// The services that take part, and then the other declared ones.
+    pub fn all_services(&self) -> impl Iterator<Item = &Service> {
+        self.services.iter().chain(self.declared.iter().filter(|it| self.inactive.contains_key(&it.name)))
     }
 
     /// What the cluster gets.

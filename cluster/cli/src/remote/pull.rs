@@ -215,6 +215,19 @@ pub fn lacks_only_the_image(error: &ClientError) -> bool {
     matches!(details, Some([only]) if only.field == "spec.image" && only.code == "not_found")
 }
 
+/// Downloads an image unless the cluster has it. The node knows all forms of a name.
+pub async fn unless_known(context: &Context, image: &str) -> Result<(), CliError> {
+    if context
+        .client
+        .image(&context.project, image, false)
+        .await
+        .is_err_and(|error| error.status() == Some(404))
+    {
+        missing(context, image, None).await?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

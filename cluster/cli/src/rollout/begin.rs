@@ -106,15 +106,7 @@ async fn pull_images(context: &Context, present: &Present, plan: &Plan<'_>) -> R
     let entries = services.map(|(service, _)| service).chain(plan.jobs.put.iter().map(|(job, _)| job));
     let images: BTreeSet<&String> = entries.map(|entry| &entry.spec.image).collect();
     for image in images.into_iter().filter(|image| present.images.named(image).is_none()) {
-        // The node knows further forms of a name.
-        if context
-            .client
-            .image(&context.project, image, false)
-            .await
-            .is_err_and(|error| error.status() == Some(404))
-        {
-            pull::missing(context, image, None).await?;
-        }
+        pull::unless_known(context, image).await?;
     }
     Ok(())
 }

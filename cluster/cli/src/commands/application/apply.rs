@@ -11,10 +11,10 @@ use blixard_workflow::plan::sizes;
 use blixard_workflow::survey;
 use clap::Args;
 
-use super::build;
+use super::{build, storage};
 use crate::error::CliError;
 use crate::manifest::load::{Choice, Loaded, load};
-use crate::manifest::storage::files::find_again;
+use crate::manifest::storage::again::find_again;
 use crate::manifest::wanted::Wanted;
 use crate::output::results;
 use crate::remote::context::Context;
@@ -135,14 +135,15 @@ async fn compare(
     let compared = async {
         let wanted = wanted?;
         warn(context, &wanted);
+        let (wanted, first) = Box::pin(storage::preview(context, &wanted, &options)).await?;
         let mut order = Order { goal: Goal::Apply, application: wanted.spec(), options };
         let present = survey::present(&context.client, &context.project, &order).await?;
         order.application = build::with_builds(&context.project, &wanted, &present.images);
         sizes::resolve(&mut order.application, &present);
         let plan = plan(&order, &present)?;
         report::what_stays(context, &plan, PRUNE);
-        results::lines(context.output, &lines(&plan))?;
-        Ok::<bool, CliError>(plan.is_empty())
+        results::lines(context.output, &[first.as_slice(), &lines(&plan)].concat())?;
+        Ok::<bool, CliError>(plan.is_empty() && first.is_empty())
     };
     match compared.await {
         Ok(is_empty) => Ok(u8::from(!is_empty)),
@@ -178,14 +179,18 @@ pub async fn deploy(
     rebuild: bool,
     prune: &str,
 ) -> Result<u8, CliError> {
-    let mut order = Order { goal, application: wanted.spec(), options };
-    let is_update = matches!(goal, Goal::Apply | Goal::Rollback);
-    if is_update {
+    let (client, project) = (&context.client, &context.project);
+    if matches!(goal, Goal::Apply | Goal::Rollback) {
         warn(context, wanted);
+        if wanted.services.iter().any(|service| service.builds) {
+            build::missing(context, wanted, &survey::images(client, project).await?, rebuild).await?;
+        }
     }
-    let mut present = survey::present(&context.client, &context.project, &order).await?;
-    if is_update && build::missing(context, wanted, &present.images, rebuild).await? {
-        present = survey::present(&context.client, &context.project, &order).await?;
+    let wanted = &Box::pin(storage::prepare(context, wanted, goal, &options)).await?;
+    let mut order = Order { goal, application: wanted.spec(), options };
+    let present = survey::present(client, project, &order).await?;
+    if goal == Goal::Remove {
+        Box::pin(storage::before_removal(context, &order, &present)).await?;
     }
     if goal == Goal::Apply {
         order.application = build::with_builds(&context.project, wanted, &present.images);

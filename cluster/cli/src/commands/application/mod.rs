@@ -6,3 +6,4 @@ mod build;
 pub mod compose;
 pub mod rollout;
 pub mod scale;
+mod storage;

@@ -11,7 +11,7 @@ use clap::Args;
 
 use super::apply::{deploy, with_timeout};
 use crate::error::{CliError, code};
-use crate::manifest::storage::files::find_again;
+use crate::manifest::storage::again::find_again;
 use crate::manifest::values;
 use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;

@@ -4,68 +4,95 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use blixard_api::application_spec::{CopiedFiles, FILES};
+use blixard_api::application_spec::CopiedFiles;
+use blixard_api::attachments::DiskCopy;
+use serde::Serialize;
 use sha2::{Digest, Sha256};
 
+use super::folder_volumes::absolute;
 use crate::error::CliError;
 use crate::local::folder::Folder;
+use crate::local::host_paths;
+use crate::manifest::tree::problem;
 use crate::manifest::wanted::{Service, Wanted};
 
-/// Finds the files of all services and jobs. Relative paths start from `base`.
+/// Finds the files of all services and jobs, and checks their mounts. Relative paths start from `base`.
 ///
 /// # Errors
-/// One is missing or cannot be read.
+/// A file is missing, or a mount is not possible.
 pub fn complete(wanted: &mut Wanted, base: &Path, is_compose: bool) -> Result<(), CliError> {
-    for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
-        if is_compose {
-            wanted.warnings.extend(leave_out_missing(service, base));
-        }
-        find_files(service, base)?;
-    }
-    Ok(())
-}
-
-/// Leaves out folders that do not exist. Docker creates them empty, for data that the service writes.
-fn leave_out_missing(service: &mut Service, base: &Path) -> Vec<String> {
-    let exists = |files: &CopiedFiles| {
-        files.read_only || files.from.starts_with('~') || base.join(&files.from).exists()
-    };
-    let (present, missing): (Vec<CopiedFiles>, Vec<CopiedFiles>) =
-        std::mem::take(&mut service.files).into_iter().partition(exists);
-    service.files = present;
-    let note = |files: CopiedFiles| {
-        format!(
-            "line {}: services.{}.volumes: {} does not exist; the VM's own disk keeps {}",
-            service.line, service.name, files.from, files.to
-        )
-    };
-    missing.into_iter().map(note).collect()
-}
-
-/// Finds the files that a service gets copies of, and their digest.
-///
-/// # Errors
-/// One is missing or cannot be read.
-pub fn find_files(service: &mut Service, base: &Path) -> Result<(), CliError> {
-    if service.files.is_empty() {
+    if wanted.together && !is_compose {
+        // The cluster has stored it, with its final mounts.
         return Ok(());
     }
-    let mut hasher = Sha256::new();
+    wanted.base = Some(base.to_owned());
+    for service in wanted.services.iter_mut().chain(&mut wanted.declared).filter(|_| is_compose) {
+        judge_host_paths(service, base);
+    }
+    for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
+        if let Some((line, text)) = service.refusals.first().cloned().or_else(|| wrong_mount(service)) {
+            return Err(wanted.notes.error(&problem(line, text)));
+        }
+        let found = service.each_file().map(|(files, details)| match &details.content {
+            Some(text) => Folder::inline(text.clone().into_bytes(), &files.to),
+            None => folder_of(files, base, details.must_exist || !is_compose),
+        });
+        service.folders = found.collect::<Result<_, _>>()?;
+    }
+    Ok(())
+}
+
+/// Refuses the system paths of this computer, apart from settings such as its time zone.
+fn judge_host_paths(service: &mut Service, base: &Path) {
     for files in &service.base.files {
-        let from = if files.from.starts_with('~') {
-            files.from.clone()
-        } else {
-            base.join(files.from.trim_start_matches("./")).to_string_lossy().into_owned()
-        };
-        let folder = Folder::new(&from, &files.to, files.read_only)?;
-        hasher.update(format!("{}\0{}\0", files.to, files.read_only));
+        let path = absolute(&files.from, base);
+        let Some(details) = service.details.get_mut(&files.to).filter(|it| !it.is_copy) else { continue };
+        details.is_copy = host_paths::is_setting(&path);
+        let refusal = host_paths::refusal(&path).map(|why| format!("volumes: {:?}: {why}", files.from));
+        service.refusals.extend(refusal.map(|text| (details.line, text)));
+    }
+}
+
+/// What the node would refuse.
+fn wrong_mount(service: &Service) -> Option<(usize, String)> {
+    let mut all = service.attachments.clone();
+    all.copies.extend(service.each_file().map(|(files, details)| DiskCopy {
+        path: files.to.clone(),
+        mode: details.mode,
+        ..DiskCopy::default()
+    }));
+    let (_, text) = all.check_mounts().into_iter().next()?;
+    Some((service.line, format!("{}: {text}", service.name)))
+}
+
+pub(super) fn folder_of(files: &CopiedFiles, base: &Path, must_exist: bool) -> Result<Folder, CliError> {
+    let CopiedFiles { from, to, read_only } = files;
+    let from = if from.starts_with('~') { from.into() } else { base.join(from.trim_start_matches("./")) };
+    let from = from.to_string_lossy();
+    if must_exist { Folder::new(&from, to, *read_only) } else { Folder::optional(&from, to, *read_only) }
+}
+
+/// Identifies the folders and shares of a service. Without shares it has the value of version 0.1.0.
+pub(super) fn content_digest(service: &Service) -> Result<String, CliError> {
+    let mut hasher = Sha256::new();
+    for folder in &service.folders {
+        hasher.update(format!("{}\0{}\0", folder.to, folder.read_only));
         add(&folder.from, &mut hasher, true)
             .map_err(|error| CliError::local(format!("cannot read {}", folder.from.display()), error))?;
-        service.folders.push(folder);
     }
-    let digest: String = hasher.finalize().iter().take(16).map(|byte| format!("{byte:02x}")).collect();
-    service.spec.labels.insert(FILES.into(), digest);
-    Ok(())
+    for share in &service.attachments.shares {
+        hasher.update(short_digest(share));
+    }
+    Ok(shortened(hasher))
+}
+
+/// A digest that fits into a label.
+pub(super) fn short_digest(value: &impl Serialize) -> String {
+    shortened(Sha256::new_with_prefix(serde_json::to_vec(value).unwrap_or_default()))
+}
+
+fn shortened(hasher: Sha256) -> String {
+    hasher.finalize().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Adds names and content of a file or folder to a digest.
@@ -93,48 +120,6 @@ fn add(path: &Path, hasher: &mut Sha256, follow: bool) -> io::Result<()> {
             }
             hasher.update(buffer.get(..read).unwrap_or_default());
         }
-    } else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is neither a file nor a folder"));
     }
     Ok(())
-}
-
-/// Finds the files that a service was applied with. Others of the same name do not count: this may be another
-/// folder. VMs that exist have their copies.
-pub fn find_again(service: &mut Service, base: &Path) {
-    let labels = service.spec.labels.clone();
-    let is_found = find_files(service, base).is_ok();
-    if !is_found || service.spec.labels != labels {
-        service.spec.labels = labels;
-        service.folders.clear();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::manifest::own;
-    use crate::manifest::tree::yaml;
-
-    #[test]
-    fn only_the_files_that_were_applied_are_copied_into_new_vms() {
-        let folder = tempfile::tempdir().unwrap();
-        let write = |text: &str| std::fs::write(folder.path().join("site.conf"), text).unwrap();
-        let text = "name: shop\nvms: {web: {image: nginx, volumes: ['./site.conf:/etc/site.conf']}}";
-        let mut service = own::read(&yaml(text).unwrap(), None, &|_| None).unwrap().services.remove(0);
-        write("one");
-        find_files(&mut service, folder.path()).unwrap();
-        service.folders.clear();
-        let found = |service: &Service| {
-            let mut again = service.clone();
-            find_again(&mut again, folder.path());
-            assert_eq!(again.spec.labels, service.spec.labels);
-            again.folders.len()
-        };
-        assert_eq!(found(&service), 1);
-        write("two");
-        assert_eq!(found(&service), 0);
-        std::fs::remove_file(folder.path().join("site.conf")).unwrap();
-        assert_eq!(found(&service), 0);
-    }
 }

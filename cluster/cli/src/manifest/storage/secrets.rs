@@ -1,82 +1,113 @@
-//! Reads the secrets and configs of a compose file.
+//! Reads the secrets and configs of a compose file. Their values reach only the guests.
 
 use std::collections::BTreeMap;
 
 use blixard_api::application_spec::CopiedFiles;
 use blixard_api::secret::{SecretUse, check_secret_name};
 
-use crate::local::folder;
-use crate::manifest::fields::{items, map, text, truth};
-use crate::manifest::tree::{Node, Problem, problem};
-use crate::manifest::wanted::Service;
+use super::mounts::{local_path, mode};
+use super::volumes::external_name;
+use crate::local::folder::clean;
+use crate::manifest::fields::{items, map, parsed, text};
+use crate::manifest::tree::{Entry, Node, Problem, problem};
+use crate::manifest::wanted::{FileDetails, Service};
+
+const FOLDER: &str = "/run/secrets/";
+/// The permissions of a file that has no original.
+const MODE: u32 = 0o444;
 
 /// Where a secret or a config of a compose file comes from.
 pub enum Source {
     /// A file of this computer, which is copied.
     File(String),
+    /// A text of the compose file or of a variable.
+    Text(String),
     /// The secret of the project with this name.
     Secret(String),
+    /// No service can have it, for this reason.
+    Refused(String),
 }
 
-/// Where secrets and configs come from.
+/// Where secrets and configs come from, by names such as `secrets.key`.
 ///
 /// # Errors
-/// A definition has the wrong form.
-pub fn sources(document: &Node) -> Result<BTreeMap<String, Source>, Problem> {
+/// A setting has the wrong form.
+pub fn sources(
+    document: &Node,
+    variables: &dyn Fn(&str) -> Option<String>,
+) -> Result<BTreeMap<String, Source>, Problem> {
     let mut all = BTreeMap::new();
     for kind in ["secrets", "configs"] {
         let Some(node) = document.get(kind) else { continue };
         for entry in map(node, kind)? {
-            if let Some(file) = entry.node.get("file") {
-                let file = text(file, "file")?;
-                let is_path = folder::is_path(file);
-                let file = if is_path { file.to_owned() } else { format!("./{file}") };
-                all.insert(entry.key.clone(), Source::File(file));
-            } else if let Some(external) = entry.node.get("external").filter(|_| kind == "secrets") {
-                // Older files have the name below `external`.
-                let name = entry.node.get("name").or_else(|| external.get("name"));
-                let name = name.map_or(Ok(entry.key.as_str()), |name| text(name, "name"))?;
-                if external.get("name").is_some() || truth(external, "external")? {
-                    all.insert(entry.key.clone(), Source::Secret(name.to_owned()));
-                }
-            }
+            all.insert(format!("{kind}.{}", entry.key), source(entry, variables)?);
         }
     }
     Ok(all)
 }
 
-/// Reads the `secrets` or `configs` of a service. Relative targets are in `folder`.
+fn source(entry: &Entry, variables: &dyn Fn(&str) -> Option<String>) -> Result<Source, Problem> {
+    let part = |name: &str| entry.node.get(name).map(|node| text(node, name)).transpose();
+    Ok(if part("driver")?.or(part("template_driver")?).is_some() {
+        Source::Refused("has a driver, which only a swarm can use; put its value into a `file`".into())
+    } else if let Some(file) = part("file")? {
+        Source::File(local_path(file))
+    } else if let Some(content) = part("content")? {
+        Source::Text(content.to_owned())
+    } else if let Some(name) = part("environment")? {
+        let unset = || Source::Refused(format!("needs the variable {name}; set it, or add it to .env"));
+        variables(name).map_or_else(unset, Source::Text)
+    } else if let Some(name) = external_name(entry)? {
+        Source::Secret(name)
+    } else {
+        Source::Refused("needs `file`, `content`, `environment` or `external: true`".into())
+    })
+}
+
+/// Reads the `secrets` or the `configs` of a service.
 ///
 /// # Errors
-/// One is not defined, or its target is not possible.
-pub fn read(
-    known: &BTreeMap<String, Source>,
-    service: &mut Service,
-    node: &Node,
-    folder: &str,
-) -> Result<(), Problem> {
-    for item in items(node) {
-        let name = text(item.get("source").unwrap_or(item), "source")?;
+/// One has the wrong form, or the file does not define it.
+pub fn read(sources: &BTreeMap<String, Source>, service: &mut Service, entry: &Entry) -> Result<(), Problem> {
+    let kind = entry.key.as_str();
+    for item in items(&entry.node) {
+        let (name, line) = (text(item.get("source").unwrap_or(item), "source")?, item.line);
         let target = item.get("target").map_or(Ok(name), |node| text(node, "target"))?;
-        let Some(from) = known.get(name) else {
-            return Err(problem(
-                item.line,
-                format!(
-                    "{name:?} needs a `file`, or as a secret `external: true`; variables and inline contents are not possible"
-                ),
-            ));
-        };
-        let to = if target.starts_with('/') { target.to_owned() } else { format!("{folder}{target}") };
-        match from {
-            Source::File(from) => service.files.push(CopiedFiles { from: from.clone(), to, read_only: true }),
-            Source::Secret(secret) => {
-                let file = to.strip_prefix("/run/secrets/").filter(|file| check_secret_name(file).is_ok());
-                let wrong =
-                    || problem(item.line, format!("the target of {name:?} must be a file in /run/secrets"));
-                let file = Some(file.ok_or_else(wrong)?.to_owned()).filter(|file| file != secret);
-                service.attachments.secrets.push(SecretUse {
+        let folder = if kind == "secrets" && !target.starts_with('/') { FOLDER } else { "/" };
+        let (from, to) = (
+            format!("{kind}.{name}"),
+            clean(&format!("{folder}{target}")).map_err(|why| problem(line, why))?,
+        );
+        let number = |key: &str| item.get(key).map(|node| parsed(node, key, str::parse::<u32>)).transpose();
+        let (uid, gid, mode) = (number("uid")?, number("gid")?, item.get("mode").map(mode).transpose()?);
+        let details =
+            FileDetails { line, must_exist: true, is_copy: true, uid, gid, mode, ..FileDetails::default() };
+        match sources.get(&from) {
+            None => return Err(problem(line, format!("{name:?} is not in the file; add it under `{kind}`"))),
+            Some(Source::Refused(why)) => service.refusals.push((line, format!("{from} {why}"))),
+            Some(Source::File(path)) => {
+                service.add_files(CopiedFiles { from: path.clone(), to, read_only: true }, details);
+            }
+            Some(Source::Text(text)) => {
+                let details =
+                    FileDetails { content: Some(text.clone()), mode: mode.or(Some(MODE)), ..details };
+                service.add_files(CopiedFiles { from, to, read_only: true }, details);
+            }
+            Some(Source::Secret(secret)) => {
+                let uses = &mut service.attachments.secrets;
+                let (file, path) =
+                    match to.strip_prefix(FOLDER).filter(|file| check_secret_name(file).is_ok()) {
+                        Some(file) => ((file != secret).then(|| file.to_owned()), None),
+                        // Each use needs a name of its own.
+                        None => (Some(format!("target-{}", uses.len())), Some(to.clone())),
+                    };
+                uses.push(SecretUse {
                     name: secret.clone(),
                     file,
+                    path,
+                    uid,
+                    gid,
+                    mode,
                     ..SecretUse::default()
                 });
             }

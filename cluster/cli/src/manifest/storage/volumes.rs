@@ -1,23 +1,40 @@
 //! Reads the named volumes of a compose file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
-use blixard_api::application_spec::VolumeSpec;
+use blixard_api::application::OWNER_LABELS;
+use blixard_api::application_spec::{CopiedFiles, VolumeSpec};
+use blixard_api::attachments::{Mount, Tmpfs};
+use blixard_api::volume::check_volume_name;
 
-use crate::manifest::fields::{map, mib, text, truth};
+use super::mounts::local_path;
+use super::volumes_from;
+use crate::manifest::fields::{map, mib, pairs, text, truth, unknown};
 use crate::manifest::names::plain;
 use crate::manifest::notes::Notes;
-use crate::manifest::tree::{Node, Problem, Value, problem};
-use crate::manifest::wanted::Service;
+use crate::manifest::tree::{Entry, Node, Problem, Value, problem};
+use crate::manifest::wanted::{FileDetails, Service};
+use crate::options::mounts::parse_tmpfs;
+use crate::units::parse_mib;
 
-/// Size of a volume if the file does not say it. Docker has no limit. Unused space takes none on the disk.
-const VOLUME_MIB: u64 = 8 << 10;
+/// Longest key and value of a volume's label.
+const LABEL_MAX: usize = 128;
 
 /// A volume of the file.
 pub struct Volume {
-    name: String,
+    spec: VolumeSpec,
     is_external: bool,
-    size_mib: Option<u64>,
+    backing: Backing,
+    line: usize,
+}
+
+/// What the driver's options put behind a volume.
+enum Backing {
+    Disk,
+    Folder(String),
+    Memory(Tmpfs),
+    /// No service can have it, for this reason.
+    Refused(String),
 }
 
 /// The volumes that the file defines.
@@ -25,57 +42,157 @@ pub struct Volume {
 /// # Errors
 /// A setting has the wrong form.
 pub fn declared(document: &Node, app: &str, notes: &mut Notes) -> Result<BTreeMap<String, Volume>, Problem> {
-    let mut all = BTreeMap::new();
+    let (mut all, mut keys) = (BTreeMap::new(), HashMap::new());
     let Some(node) = document.get("volumes") else { return Ok(all) };
     for entry in map(node, "volumes")? {
-        let name = format!("{app}-{}", plain(&entry.key));
-        let mut one = Volume { name, is_external: false, size_mib: Some(VOLUME_MIB) };
-        for setting in map(&entry.node, &entry.key)? {
-            let node = &setting.node;
-            match setting.key.as_str() {
-                "name" => one.name = text(node, "name")?.to_owned(),
-                "external" => {
-                    one.is_external = matches!(node.value, Value::Map(_)) || truth(node, "external")?;
-                    let name = node.get("name").or_else(|| entry.node.get("name"));
-                    one.name = name.map_or(Ok(entry.key.as_str()), |name| text(name, "name"))?.to_owned();
-                }
-                "driver_opts" => {
-                    if let Some(size) = node.get("size") {
-                        one.size_mib = Some(mib(size, "size")?);
-                    }
-                    if node.get("device").is_some() {
-                        let note = "is left out: the volume begins empty, on a disk of the cluster";
-                        notes.add(setting.line, &format!("volumes.{}.driver_opts.device", entry.key), note);
-                    }
-                }
-                "driver" | "labels" => {}
-                other => notes.unknown(setting.line, &format!("volumes.{}", entry.key), other),
-            }
+        let usual = format!("{app}-{}", plain(&entry.key));
+        let mut one = volume(entry, &usual, notes)?;
+        if let Err(form) = check_volume_name(&one.spec.name) {
+            one.backing = Backing::Refused(format!("the name {:?} {form}", one.spec.name));
+        } else if one.spec.name == usual
+            && let Some(other) = keys.insert(usual, &entry.key)
+        {
+            one.backing =
+                Backing::Refused(format!("it would have the same name as {other}; give it a `name`"));
         }
         all.insert(entry.key.clone(), one);
     }
     Ok(all)
 }
 
+fn volume(entry: &Entry, usual: &str, notes: &mut Notes) -> Result<Volume, Problem> {
+    let (mut spec, external) =
+        (VolumeSpec { name: usual.into(), ..VolumeSpec::default() }, external_name(entry)?);
+    let backing = backing(&entry.node, &mut spec)?;
+    for setting in map(&entry.node, &entry.key)? {
+        let (key, node) = (setting.key.as_str(), &setting.node);
+        match key {
+            "name" => spec.name = text(node, key)?.to_owned(),
+            // Released versions gave such a volume this name, so its data is there.
+            "external" if entry.node.get("name").is_none() => spec.name.clone_from(&entry.key),
+            "labels" => {
+                for (name, value) in pairs(node, key)? {
+                    let value = value.unwrap_or_default();
+                    if name.len().max(value.len()) > LABEL_MAX || name.starts_with(OWNER_LABELS) {
+                        notes.add(node.line, "volumes: labels", "that are too long or reserved are left out");
+                    } else {
+                        spec.labels.insert(name, value);
+                    }
+                }
+            }
+            "x-blixard" => {
+                for own in map(node, key)? {
+                    match own.key.as_str() {
+                        "size" => spec.size_mib = Some(mib(&own.node, "size")?),
+                        "shared" => spec.shared = truth(&own.node, "shared")?,
+                        other => return Err(problem(own.line, unknown(other, key, &["size", "shared"]))),
+                    }
+                }
+            }
+            _ if matches!(key, "external" | "driver" | "driver_opts") || key.starts_with("x-") => {}
+            _ => notes.unknown(setting.line, &format!("volumes.{}", entry.key), key),
+        }
+    }
+    let is_external = external.is_some();
+    spec.name = external.unwrap_or(spec.name);
+    Ok(Volume { spec, is_external, backing, line: entry.line })
+}
+
+/// The name of a volume, secret or config that exists outside of the application.
+pub(super) fn external_name(entry: &Entry) -> Result<Option<String>, Problem> {
+    let Some(external) = entry.node.get("external") else { return Ok(None) };
+    // Older files have the name below `external`.
+    let name = external.get("name").or_else(|| entry.node.get("name"));
+    let name = name.map_or(Ok(entry.key.as_str()), |name| text(name, "name"))?;
+    Ok((matches!(external.value, Value::Map(_)) || truth(external, "external")?).then(|| name.to_owned()))
+}
+
+fn backing(node: &Node, spec: &mut VolumeSpec) -> Result<Backing, Problem> {
+    let option = |name: &str| node.get("driver_opts")?.get(name);
+    let word = |name: &str| option(name).map_or(Ok(""), |node| text(node, name));
+    let (kind, flags, device) = (word("type")?, word("o")?, word("device")?);
+    let driver = node.get("driver").map_or(Ok("local"), |node| text(node, "driver"))?;
+    spec.size_mib = option("size").map(|size| mib(size, "size")).transpose()?;
+    let instead = "mount it on the host, offer it with `blixard share add`, and use its path";
+    Ok(if !matches!(driver, "local" | "") {
+        Backing::Refused(format!("there is no driver {driver:?}; {instead}"))
+    } else if kind == "tmpfs" {
+        let with_path = format!("/volume:{flags}");
+        parse_tmpfs(with_path.trim_end_matches(':')).map_or_else(Backing::Refused, Backing::Memory)
+    } else if device.is_empty() {
+        let size = flags.split(',').find_map(|flag| parse_mib(flag.strip_prefix("size=")?).ok());
+        spec.size_mib = spec.size_mib.or(size);
+        Backing::Disk
+    } else if flags.split(',').any(|flag| matches!(flag, "bind" | "rbind")) {
+        Backing::Folder(local_path(device))
+    } else {
+        Backing::Refused(format!("a VM cannot mount a device of the type {kind:?}; {instead}"))
+    })
+}
+
 /// Gives the mounts of the services their volumes. Returns the volumes that belong to the application.
 ///
 /// # Errors
-/// A service uses a volume that the file does not define.
+/// A service uses a volume or another service that the file does not define.
 pub fn attach(
     services: &mut [Service],
-    volumes: BTreeMap<String, Volume>,
+    mut volumes: BTreeMap<String, Volume>,
+    notes: &mut Notes,
 ) -> Result<Vec<VolumeSpec>, Problem> {
+    volumes_from::inherit(services)?;
+    keep_on_disks(services, &mut volumes, notes);
     for service in services {
-        for mount in &mut service.base.attachments.mounts {
+        for mount in std::mem::take(&mut service.attachments.mounts) {
             let Some(volume) = volumes.get(&mount.volume) else {
                 let text =
                     format!("the volume {:?} is not in the file; add it under `volumes`", mount.volume);
                 return Err(problem(service.line, text));
             };
-            mount.volume.clone_from(&volume.name);
-            mount.size_mib = mount.size_mib.or(volume.size_mib);
+            give(service, mount, volume);
         }
     }
-    let own = volumes.into_values().filter(|volume| !volume.is_external);
-    Ok(own.map(|volume| VolumeSpec { name: volume.name, size_mib: volume.size_mib }).collect())
+    Ok(volumes.into_values().filter(|volume| !volume.is_external).map(|volume| volume.spec).collect())
+}
+
+/// Guests share no memory, and jobs get no files of this computer.
+fn keep_on_disks(services: &[Service], volumes: &mut BTreeMap<String, Volume>, notes: &mut Notes) {
+    let mut uses: HashMap<&String, usize> = HashMap::new();
+    for service in services {
+        for mount in &service.attachments.mounts {
+            let Some(volume) = volumes.get_mut(&mount.volume) else { continue };
+            let count = uses.entry(&mount.volume).or_default();
+            *count += service.vms.len();
+            let note = match volume.backing {
+                Backing::Memory(_) if *count > 1 => {
+                    "is on a disk and keeps its files, because it is used twice"
+                }
+                Backing::Folder(_) if service.job.is_some() => "begins empty, because a job uses it",
+                _ => continue,
+            };
+            notes.add(volume.line, &format!("the volume {}", mount.volume), note);
+            volume.backing = Backing::Disk;
+        }
+    }
+}
+
+fn give(service: &mut Service, mut mount: Mount, volume: &Volume) {
+    let key = std::mem::replace(&mut mount.volume, volume.spec.name.clone());
+    mount.size_mib = mount.size_mib.or(volume.spec.size_mib);
+    let (path, read_only, line) = (mount.path.clone(), mount.read_only, volume.line);
+    match &volume.backing {
+        Backing::Disk => service.attachments.mounts.push(mount),
+        Backing::Memory(tmpfs) => service.attachments.tmpfs.push(Tmpfs { path, read_only, ..tmpfs.clone() }),
+        Backing::Folder(folder) => {
+            let from =
+                mount.subpath.as_ref().map_or_else(|| folder.clone(), |part| format!("{folder}/{part}"));
+            let details = FileDetails {
+                line,
+                is_shared: volume.spec.shared,
+                volume: Some(mount),
+                ..FileDetails::default()
+            };
+            service.add_files(CopiedFiles { from, to: path, read_only }, details);
+        }
+        Backing::Refused(why) => service.refusals.push((line, format!("volumes.{key}: {why}"))),
+    }
 }

@@ -1,0 +1,233 @@
+//! Decides on the storage of an application, without changing anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use blixard_api::application_spec::{CopiedFiles, VolumeSpec};
+use blixard_api::attachments::Mount;
+use blixard_api::rollout::{Goal, RolloutOptions};
+use blixard_api::volume::NamedVolume;
+use blixard_workflow::plan::anonymous;
+use blixard_workflow::plan::root::{has_data_apart, is_derived};
+
+use super::moves::{self, Move};
+use super::sharing;
+use super::site::{Obstacle, Site};
+use crate::error::{CliError, code};
+use crate::manifest::storage::folder_volumes::{FolderVolumes, absolute};
+use crate::manifest::storage::{layout, lower};
+use crate::manifest::wanted::{Service, Wanted};
+use crate::remote::context::Context;
+
+/// An application with its final mounts, and what has to happen before its rollout.
+#[derive(Default)]
+pub struct Arranged<'a> {
+    pub wanted: Wanted,
+    /// Volumes that have to become shared.
+    pub to_share: Vec<&'a NamedVolume>,
+    pub moves: Vec<Move<'a>>,
+}
+
+pub fn arrange<'a>(
+    context: &Context,
+    wanted: &Wanted,
+    site: &'a Site,
+    goal: Goal,
+    options: &RolloutOptions,
+) -> Result<Arranged<'a>, CliError> {
+    let Some(base) = &wanted.base else { return stored(context, wanted.clone(), site, goal) };
+    if let Some(lack) = &site.lack {
+        return older_form(
+            context,
+            wanted,
+            site,
+            Obstacle { cause: lack.cause().into(), step: lack.step().into() },
+        );
+    }
+    let shares = |path: &Path, files: &CopiedFiles| site.sharing.locate(path, &files.to, files.read_only);
+    let mut arranged = Arranged { wanted: wanted.clone(), ..Arranged::default() };
+    if wanted.together {
+        let new = &mut arranged.wanted;
+        on_volumes(new, base, site, &shares)?;
+        check_shares(wanted, new, site)?;
+        let planned =
+            moves::plan(wanted, new, site, options).and_then(|moves| Ok((moves, sharing::plan(new, site)?)));
+        (arranged.moves, arranged.to_share) = match planned {
+            Ok(planned) => planned,
+            Err(obstacle) if site.vms.values().all(has_data_apart) => return Err(refusal(obstacle)),
+            Err(obstacle) => return older_form(context, wanted, site, obstacle),
+        };
+    } else {
+        for service in &mut arranged.wanted.services {
+            layout::arrange_on_disk(service, base, &shares)?;
+        }
+    }
+    note_copies(context, wanted, &arranged.wanted, base, site);
+    Ok(arranged)
+}
+
+/// An application that the cluster has stored with its mounts.
+fn stored<'a>(
+    context: &Context,
+    mut wanted: Wanted,
+    site: &'a Site,
+    goal: Goal,
+) -> Result<Arranged<'a>, CliError> {
+    for service in
+        wanted.services.iter_mut().filter(|it| wanted.together && !it.attachments.copies.is_empty())
+    {
+        service.fresh_root = goal != Goal::Rollback || service.folders.len() == service.files.len();
+        if !service.fresh_root {
+            context.note(&format!(
+                "Warning: {} keeps its root layer and its copies of files, because this folder lacks the \
+                 earlier files",
+                service.name
+            ));
+        }
+    }
+    let may_share = site.lack.is_none() && wanted.services.iter().any(|service| service.fresh_root);
+    let to_share = if may_share { sharing::plan(&mut wanted, site).map_err(refusal)? } else { vec![] };
+    Ok(Arranged { wanted, to_share, moves: vec![] })
+}
+
+fn on_volumes(
+    wanted: &mut Wanted,
+    base: &Path,
+    site: &Site,
+    shares: layout::Shares<'_>,
+) -> Result<(), CliError> {
+    for service in wanted.services.iter_mut().chain(&mut wanted.declared) {
+        // Released versions ignored the folder behind a volume, so the data is on the volume.
+        service.use_volumes_for_folders(|volume| site.is_used(volume));
+    }
+    let mut volumes = FolderVolumes::existing(&wanted.name, base, site.volumes.keys());
+    // A share would hide the data on the disk of an older VM.
+    let is_shared = |service: &Service, path: &Path, files: &CopiedFiles| {
+        let mut vms = site.vms_of(service).into_iter();
+        shares(path, files).is_some() && !vms.any(|vm| moves::is_on_disk(site, service, vm, path, &files.to))
+    };
+    layout::add_volumes(&mut volumes, &Vec::from_iter(wanted.all_services()), base, &is_shared);
+    let asked = wanted.all_services().flat_map(Service::each_file).filter(|(_, details)| details.is_shared);
+    let asked = asked.filter_map(|(files, _)| volumes.around(&absolute(&files.from, base)));
+    let asked: BTreeSet<&String> = asked.map(|(_, name)| name).collect();
+    for service in wanted.services.iter_mut().chain(&mut wanted.declared) {
+        layout::arrange(service, &volumes, base, shares)?;
+    }
+    let folder = |name: &String| VolumeSpec {
+        name: name.clone(),
+        folder: true,
+        shared: asked.contains(name),
+        ..VolumeSpec::default()
+    };
+    wanted.volumes.extend(volumes.names().map(folder));
+    inherit_anonymous(wanted, site);
+    Ok(())
+}
+
+/// Gives services the anonymous volumes of the first VM of those in their `volumes_from`.
+fn inherit_anonymous(wanted: &mut Wanted, site: &Site) {
+    let of_first = |source: &Service| {
+        let image = site.images.config(&source.spec.image);
+        Some((source.name.clone(), anonymous::mounts(source.vms.first()?, &source.attachments, image)))
+    };
+    let sources: BTreeMap<String, Vec<Mount>> = wanted.all_services().filter_map(of_first).collect();
+    let mut names = BTreeSet::new();
+    for service in wanted.services.iter_mut().chain(&mut wanted.declared) {
+        // A source has the volumes of its own sources in the place of those of its image.
+        for (source, read_only) in service.volumes_from.clone().into_iter().rev() {
+            for mount in sources.get(&source).into_iter().flatten() {
+                if !service.mounts_at(&mount.path) {
+                    names.insert(mount.volume.clone());
+                    service.attachments.mounts.push(Mount { read_only, ..mount.clone() });
+                }
+            }
+        }
+    }
+    wanted.volumes.extend(names.into_iter().map(|name| VolumeSpec {
+        name,
+        shared: true,
+        ..VolumeSpec::default()
+    }));
+}
+
+/// Refuses to turn a shared folder into a copy. This may be another computer, whose folder has other files.
+fn check_shares(read: &Wanted, arranged: &Wanted, site: &Site) -> Result<(), CliError> {
+    for (read, service) in read.services.iter().zip(&arranged.services) {
+        let is_copied = |path: &String| {
+            read.details.contains_key(path) && service.attachments.shares.iter().all(|it| it.path != *path)
+        };
+        for vm in site.vms_of(service) {
+            if let Some(share) = vm.attachments.shares.iter().find(|it| !it.read_only && is_copied(&it.path))
+            {
+                return Err(refusal(Obstacle {
+                    cause: format!(
+                        "{} has {} from the share {}, and would now get a copy",
+                        vm.name, share.path, share.share
+                    ),
+                    step: format!(
+                        "work on the host of the share (blixard share ls); for a copy, first run blixard \
+                         compose down {}",
+                        service.name
+                    ),
+                }));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The application with its data on the disks of its VMs, unless that would hide data on volumes.
+fn older_form<'a>(
+    context: &Context,
+    wanted: &Wanted,
+    site: &Site,
+    obstacle: Obstacle,
+) -> Result<Arranged<'a>, CliError> {
+    let Obstacle { cause, step } = obstacle;
+    if let Some(field) = lower::impossible(wanted) {
+        return Err(refusal(Obstacle { cause: format!("{field} is not possible, because {cause}"), step }));
+    }
+    let folders = FolderVolumes::existing(&wanted.name, Path::new("/"), site.volumes.keys());
+    let mut attachments = site.vms.values().map(|vm| &vm.attachments);
+    if folders.names().any(|name| site.is_used(name))
+        || attachments.any(|it| it.mounts.iter().any(is_derived) || !it.shares.is_empty())
+    {
+        return Err(refusal(Obstacle { cause, step }));
+    }
+    let mut wanted = wanted.clone();
+    let left_out = Vec::from_iter(lower::lower(&mut wanted)?).join(", ");
+    if !left_out.is_empty() {
+        context.note(&format!("Warning: left out, because {cause}: {left_out}. Next step: {step}"));
+    }
+    Ok(Arranged { wanted, ..Arranged::default() })
+}
+
+fn refusal(Obstacle { cause, step }: Obstacle) -> CliError {
+    CliError::Vm { message: format!("nothing was changed: {cause}"), suggestion: step, code: code::CONFLICT }
+}
+
+/// Says which writable paths are not shared.
+fn note_copies(context: &Context, read: &Wanted, arranged: &Wanted, base: &Path, site: &Site) {
+    let (mut copied, mut offered, mut above) = (BTreeSet::new(), BTreeSet::new(), None);
+    for (read, service) in read.services.iter().zip(&arranged.services) {
+        for (path, files) in layout::written(read, base) {
+            let mount = service.attachments.mounts.iter().find(|mount| mount.path == files.to);
+            if site.sharing.locate(&path, &files.to, false).is_some() {
+                offered.extend(mount.map(|mount| mount.volume.as_str()));
+            } else {
+                copied.insert(files.from.as_str());
+                above.get_or_insert(if path.starts_with(base) { base.to_owned() } else { path });
+            }
+        }
+    }
+    if let Some(folder) = above {
+        context.note(&site.sharing.copy_note(&Vec::from_iter(copied).join(", "), &folder));
+    }
+    if !offered.is_empty() {
+        context.note(&format!(
+            "Not shared, because their data is on volumes. To share these folders, fetch the data with \
+             blixard cp, and run: blixard compose down; blixard volume rm {}",
+            Vec::from_iter(offered).join(" ")
+        ));
+    }
+}

@@ -1,0 +1,57 @@
+//! The steps with which a guest copies data between its disks. The host never reads them.
+
+use std::time::Duration;
+
+use blixard_api::update::UpdateOptions;
+use blixard_api::vm::{Phase, StopVm, VmView};
+use blixard_api::volume::CreateVolume;
+use blixard_workflow::error::unless;
+use blixard_workflow::exit::failed;
+use blixard_workflow::wait::DONE_TIME;
+use serde_json::Value;
+
+use crate::error::CliError;
+use crate::remote::context::Context;
+
+pub async fn stop(context: &Context, vm: &VmView) -> Result<(), CliError> {
+    let (id, grace_ms) = (vm.id.to_string(), vm.spec.grace_ms(None));
+    context.client.stop_vm(&context.project, &id, StopVm::default()).await?;
+    context.vm(&id).wait(&["stopped", "failed"], Some(DONE_TIME + Duration::from_millis(grace_ms))).await?;
+    Ok(())
+}
+
+pub async fn start(context: &Context, vm: &VmView) -> Result<(), CliError> {
+    Ok(context.client.start_vm(&context.project, &vm.id.to_string()).await.map(drop)?)
+}
+
+pub async fn update(context: &Context, vm: &VmView, patch: Value) -> Result<VmView, CliError> {
+    Ok(context
+        .client
+        .update_vm(&context.project, &vm.id.to_string(), &patch, UpdateOptions::default())
+        .await?)
+}
+
+/// Boots a stopped VM without its workload, and stops it when its mounts with `fill_from` are complete.
+pub async fn fill(context: &Context, vm: &VmView) -> Result<(), CliError> {
+    let id = vm.id.to_string();
+    context.client.rescue_vm(&context.project, &id).await?;
+    let view = context.vm(&id).wait(&["running", "stopped", "failed"], None).await?;
+    if view.phase != Phase::Running {
+        return Err(failed(&view).into());
+    }
+    stop(context, vm).await
+}
+
+/// Creates a volume unless it exists, and gives it room for a copy of this size.
+pub async fn provide(context: &Context, request: &CreateVolume, size_mib: u64) -> Result<(), CliError> {
+    let (client, project, name) =
+        (&context.client, &context.project, request.name.as_deref().unwrap_or_default());
+    let volume = match unless(404, client.named_volume(project, name).await)? {
+        Some(volume) => volume,
+        None => client.create_volume(project, request).await?,
+    };
+    if volume.size_mib < size_mib {
+        client.grow_volume(project, name, size_mib).await?;
+    }
+    Ok(())
+}

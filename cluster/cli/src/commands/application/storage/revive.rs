@@ -1,0 +1,192 @@
+//! Brings back a VM that `down` has removed while its data was still on its own disk.
+//!
+//! A kept disk does not show whether its data has moved to volumes. So `down` leaves the empty volume
+//! `VM.old-disk` as a marker, which no node stores. Below feature level 18 it leaves a snapshot instead.
+
+use blixard_api::application::APP_LABEL;
+use blixard_api::application_spec::{DiskData, FILES, FILES_INCOMPLETE, ONE_OFF, SERVICE, VolumeSpec};
+use blixard_api::attachments::Attachments;
+use blixard_api::rollout::progress::Order;
+use blixard_api::vm::{CreateVm, VmSpec, VmView};
+use blixard_api::volume::{AttachVolume, NamedVolume, VolumeView};
+use blixard_workflow::error::unless;
+use blixard_workflow::plan::disks::{data_of, image_data, is_in_file};
+use blixard_api::placement::OnNodeLoss;
+use blixard_workflow::plan::compare::plan;
+use blixard_workflow::plan::links::on_node;
+use blixard_workflow::plan::present::Present;
+use blixard_workflow::plan::root::has_data_apart;
+use serde_json::json;
+
+use super::site::Site;
+use super::{guest, migrate};
+use crate::error::{CliError, code};
+use crate::manifest::wanted::{Service, Wanted};
+use crate::remote::context::{Context, new_id};
+use crate::remote::pull;
+
+/// The smallest size of a volume.
+const MARKER_MIB: u64 = 16;
+
+/// Label of a marker, with the id of the removed VM.
+const DISK_OF: &str = "blixard.disk-of";
+
+fn marker(vm: &str) -> String {
+    format!("{vm}.old-disk")
+}
+
+/// Marks the VMs of a removal whose disks the next `up` needs.
+///
+/// # Errors
+/// The removal cannot be planned.
+pub async fn before_removal(context: &Context, order: &Order, present: &Present) -> Result<(), CliError> {
+    let wanted = &order.application;
+    if !wanted.together || !present.runs_rollouts() {
+        return Ok(());
+    }
+    for vm in plan(order, present)?.removed.into_iter().filter(|vm| is_needed_again(order, present, vm)) {
+        if migrate::is_under_way(vm) && guest::stop(context, vm).await.is_ok() && migrate::finish(context, vm).await.is_ok() {
+            continue;
+        }
+        let (name, labels) = (marker(&vm.name), [(DISK_OF.into(), vm.id.to_string())].into());
+        let command = format!("blixard volume create --size {MARKER_MIB}M --label {DISK_OF}={} {name}", vm.id);
+        let volume = VolumeSpec { name, size_mib: Some(MARKER_MIB), labels, ..VolumeSpec::default() };
+        let text = format!("The next `up` takes the data of {} from its old disk", vm.name);
+        context.note(&match guest::provide(context, &volume.request(new_id()?, &wanted.name), 0).await {
+            Ok(()) => format!("{text}."),
+            Err(error) => format!("{text} only after `{command}`, which has failed: {error}"),
+        });
+    }
+    Ok(())
+}
+
+fn is_needed_again(order: &Order, present: &Present, vm: &VmView) -> bool {
+    let (wanted, name) = (&order.application, vm.spec.labels.get(SERVICE).map_or("", String::as_str));
+    if has_data_apart(vm) || vm.spec.labels.contains_key(ONE_OFF) || !is_in_file(wanted, &vm.spec) {
+        return false;
+    }
+    let service = wanted.service(name);
+    let declared = service.map_or_else(|| wanted.inactive.get(name)?.data_on_disk, |it| it.data_on_disk);
+    let has_anonymous = declared.or(image_data(present.images.of_vm(vm), &vm.attachments)).is_some();
+    // Such a service never gets a volume for them.
+    let may_move = service.is_some_and(|service| service.on_node_loss == Some(OnNodeLoss::Restart));
+    data_of(wanted, vm, &present.images) == Some(DiskData::Folder) || (has_anonymous && !may_move && !order.options.volumes)
+}
+
+/// Creates such VMs again, stopped and with their disks. Returns whether anything has changed.
+pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Result<bool, CliError> {
+    let mut has_changed = false;
+    for (service, vm) in wanted.all_services().flat_map(|it| it.vms.iter().map(move |vm| (it, vm))) {
+        let (marker, prefix) = (site.volumes.get(&marker(vm)), format!("{vm}@removed-"));
+        let saved = site.volumes.range(prefix.clone()..).take_while(|(name, _)| name.starts_with(&prefix));
+        let snapshot = saved.map(|(_, it)| it).filter(|it| it.exists).max_by_key(|it| it.created_at_ms);
+        let is_missing = site.vms.get(vm).is_none_or(|vm| vm.is_unstarted() && !has_data_apart(vm));
+        // While no data can move, each `down` would be undone. In Docker it ends anonymous volumes.
+        let is_wanted = site.lack.is_none() || service.data_on_disk == Some(DiskData::Folder);
+        if is_missing && is_wanted && marker.or(snapshot).is_some() {
+            let kept = newest_kept(context, vm).await?;
+            let source = match (&kept, snapshot) {
+                // After an interrupted attempt, the newest may be that of an earlier VM. Ids sort by time.
+                (Some(kept), _)
+                    if marker
+                        .and_then(|it| it.labels.get(DISK_OF))
+                        .is_some_and(|id| *id <= kept.vm.to_string()) =>
+                {
+                    Some(Source::Kept(kept))
+                }
+                // A kept disk is newer than any such snapshot.
+                (None, Some(snapshot)) => Some(Source::Snapshot(snapshot)),
+                _ => None,
+            };
+            if let Some(source) = source {
+                revive(context, &wanted.name, service, vm, source).await?;
+                has_changed = true;
+            }
+        }
+        if let Some(marker) = marker.filter(|marker| marker.node.is_none()) {
+            context.client.delete_named_volume(&context.project, &marker.id.to_string(), false).await?;
+        }
+    }
+    Ok(has_changed)
+}
+
+async fn newest_kept(context: &Context, vm: &str) -> Result<Option<VolumeView>, CliError> {
+    let list = context.client.list_volumes(&context.project, None).await?;
+    let is_its = |disk: &VolumeView| {
+        disk.project == context.project && disk.vm_name == vm && disk.stays && !disk.named
+    };
+    let newest = list.items.into_iter().filter(is_its).max_by_key(|disk| disk.kept_at_ms);
+    if newest.is_none() && !list.unanswered.is_empty() {
+        return Err(CliError::Vm {
+            message: format!(
+                "the data of {vm} may be on {}, which does not answer",
+                list.unanswered.join(", ")
+            ),
+            suggestion: format!(
+                "blixard node ls; to begin without the data: blixard volume rm {}",
+                marker(vm)
+            ),
+            code: code::CONFLICT,
+        });
+    }
+    Ok(newest)
+}
+
+#[derive(Clone, Copy)]
+enum Source<'a> {
+    Kept(&'a VolumeView),
+    Snapshot(&'a NamedVolume),
+}
+
+async fn revive(
+    context: &Context,
+    app: &str,
+    service: &Service,
+    name: &str,
+    source: Source<'_>,
+) -> Result<(), CliError> {
+    let (client, project) = (&context.client, &context.project);
+    context.note(&format!("{name} gets its old disk back, because its data is there."));
+    let (node, disk_mib) = match source {
+        Source::Kept(disk) => (Some(&disk.node), disk.size_bytes >> 20),
+        Source::Snapshot(disk) => (disk.node.as_ref(), disk.size_mib),
+    };
+    // The rollout gives it the rest of its configuration. The disk brings its own image.
+    let mut spec = VmSpec {
+        disk_mib,
+        kernel: service.spec.kernel.clone(),
+        network: Some("none".into()),
+        command: Some(vec!["true".into()]),
+        labels: [(APP_LABEL.into(), app.into()), (SERVICE.into(), service.name.clone())].into(),
+        ..VmSpec::of_image(&service.spec.image)
+    };
+    if service.folders.iter().any(|folder| !folder.is_missing()) {
+        spec.labels.insert(FILES.into(), FILES_INCOMPLETE.into());
+    }
+    spec.placement.constraints.extend(node.map(|node| on_node(node)));
+    let begun = unless(404, client.vm(project, name).await)?;
+    let vm = if let Some(vm) = begun.filter(|vm| vm.spec.labels.get(APP_LABEL).is_some_and(|own| own == app))
+    {
+        vm
+    } else {
+        pull::unless_known(context, &spec.image).await?;
+        let (id, attachments) = (new_id()?.untyped(), Attachments::default());
+        client
+            .create_stopped_vm(
+                project,
+                &CreateVm { id, name: Some(name.into()), spec, attachments, chose_node_loss: false },
+            )
+            .await?
+    };
+    let id = vm.id.to_string();
+    match source {
+        Source::Kept(disk) => {
+            client
+                .attach_volume(&disk.id.to_string(), &AttachVolume { vm: id, project: project.clone() })
+                .await?;
+        }
+        Source::Snapshot(disk) => client.restore_snapshot(project, &disk.name, &id).await?,
+    }
+    let placement = json!({ "constraints": null, "on_node_loss": "wait" });
+    guest::update(context, &vm, json!({ "spec": { "placement": placement } })).await.map(drop)
+}

@@ -1,0 +1,97 @@
+//! Finds the volumes of a compose application that several VMs use while one of them writes.
+
+use std::collections::{BTreeMap, HashSet};
+
+use blixard_api::application_spec::{ONE_OFF, Until};
+use blixard_api::share::INSTALL_VIRTIOFSD;
+use blixard_api::volume::NamedVolume;
+use blixard_workflow::exit::runs;
+
+use super::site::{Obstacle, Site};
+use crate::manifest::wanted::Wanted;
+
+#[derive(Default)]
+struct Users {
+    writes: bool,
+    /// The number of VMs, without that of `compose run`.
+    count: usize,
+    /// The VMs that run, or that this command starts.
+    active: Vec<String>,
+    /// How many of these do not end before the others start.
+    lasting: usize,
+}
+
+fn users(wanted: &Wanted, site: &Site) -> BTreeMap<String, Users> {
+    let waits = wanted.all_services().flat_map(|service| &service.after);
+    let ending: HashSet<&String> =
+        waits.filter(|it| it.until == Until::Completed).map(|it| &it.service).collect();
+    let mut all: BTreeMap<String, Users> = BTreeMap::new();
+    for (at, service) in wanted.all_services().enumerate() {
+        let is_active = |vm: &&String| at < wanted.services.len() || site.vms.get(*vm).is_some_and(runs);
+        let active: Vec<String> = service.vms.iter().filter(is_active).cloned().collect();
+        for disk in service.attachments.disks().into_iter().filter(|disk| disk.path != "/") {
+            let users = all.entry(disk.volume).or_default();
+            users.writes |= !disk.read_only;
+            users.count += if service.spec.labels.contains_key(ONE_OFF) { 0 } else { service.vms.len() };
+            users.lasting += if ending.contains(&service.name) { 0 } else { active.len() };
+            users.active.extend_from_slice(&active);
+        }
+    }
+    all
+}
+
+/// Marks the volumes that are created as shared ones. Returns those that exist and have to become shared.
+pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolume>, Obstacle> {
+    let (all, mut to_share) = (users(wanted, site), vec![]);
+    let mut own: BTreeMap<String, &mut bool> =
+        wanted.volumes.iter_mut().map(|volume| (volume.name.clone(), &mut volume.shared)).collect();
+    for (name, users) in all {
+        let plain = site.volumes.get(&name).filter(|volume| !volume.shared);
+        let is_asked = own.get(&name).is_some_and(|shared| **shared);
+        let is_needed = is_asked || (users.writes && users.lasting > 1);
+        let cause = format!("the volume {name} has to be shared for {}", users.active.join(", "));
+        match own.get_mut(&name) {
+            Some(shared) if site.sharing.has_virtiofsd() => {
+                // Work that has ended runs again at the next `up`, beside the others.
+                let is_due = is_asked || (users.writes && users.active.len() > 1);
+                **shared = is_due || (users.writes && users.count > 1);
+                to_share.extend(plain.filter(|_| is_due));
+            }
+            Some(_) if is_needed && !site.volumes.get(&name).is_some_and(|volume| volume.shared) => {
+                let cause = format!("{cause}, and no node has virtiofsd");
+                return Err(Obstacle { cause, step: INSTALL_VIRTIOFSD.into() });
+            }
+            None if is_needed && plain.is_some() => {
+                let step = format!(
+                    "stop its VMs, and use a shared copy instead: blixard volume create --shared {name}-2; \
+                     blixard run --rm -v {name}:/old:ro -v {name}-2:/new busybox cp -a /old/. /new"
+                );
+                return Err(Obstacle { cause: format!("{cause}, and it is external"), step });
+            }
+            _ => {}
+        }
+    }
+    let is_one_off = wanted.services.iter().any(|service| service.spec.labels.contains_key(ONE_OFF));
+    for volume in &to_share {
+        // The copy would interrupt a service that the command does not name.
+        if let Some(user) = volume.used_by.iter().find(|user| user.active && is_one_off) {
+            return Err(Obstacle {
+                cause: format!(
+                    "{} runs with the volume {}, which only one VM can use at a time",
+                    user.vm, volume.name
+                ),
+                step: format!(
+                    "blixard compose exec; or first: blixard stop {}; or add `x-blixard: {{shared: true}}` \
+                     to the volume or to the long form of the folder, and run blixard compose up -d",
+                    user.vm
+                ),
+            });
+        }
+        if let Some(user) = volume.used_by.iter().find(|user| user.active && !site.vms.contains_key(&user.vm))
+        {
+            let cause = format!("the volume {} has to become shared, and {} uses it", volume.name, user.vm);
+            return Err(Obstacle { cause, step: format!("blixard stop {}", user.vm) });
+        }
+    }
+    Ok(to_share)
+}

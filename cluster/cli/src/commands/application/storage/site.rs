@@ -1,0 +1,91 @@
+//! What the cluster has and supports, as far as the storage of an application depends on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_api::application_spec::ApplicationSpec;
+use blixard_api::vm::{Desired, VmView};
+use blixard_api::volume::NamedVolume;
+use blixard_workflow::error::unless;
+use blixard_workflow::plan::present::Images;
+use blixard_workflow::{revision, survey};
+
+use crate::error::CliError;
+use crate::manifest::storage::lower::lower;
+use crate::manifest::wanted::{Service, Wanted};
+use crate::remote::context::Context;
+use crate::remote::shares::Sharing;
+use crate::remote::support::{Lack, lacking};
+use crate::remote::volumes;
+
+#[derive(Default)]
+pub struct Site {
+    /// Why VMs cannot stack mounts.
+    pub lack: Option<Lack>,
+    pub sharing: Sharing,
+    /// The VMs of a compose application, by name.
+    pub vms: BTreeMap<String, VmView>,
+    /// The volumes of the project, by name.
+    pub volumes: BTreeMap<String, NamedVolume>,
+    pub images: Images,
+    /// What was applied last with success.
+    pub applied: Option<ApplicationSpec>,
+}
+
+impl Site {
+    pub async fn ask(context: &Context, wanted: &Wanted) -> Result<Self, CliError> {
+        let (client, project, mut site) = (&context.client, &context.project, Self::default());
+        let has_files = wanted.services.iter().any(|service| !service.files.is_empty());
+        if !wanted.together && !has_files && is_same_everywhere(wanted)? {
+            return Ok(site);
+        }
+        let entries = wanted.services.iter().chain(&wanted.jobs);
+        for kernel in entries.map(|entry| entry.spec.kernel.as_deref()).collect::<BTreeSet<_>>() {
+            site.lack = site.lack.or(lacking(context, kernel).await?);
+        }
+        if matches!(site.lack, Some(Lack::Level)) {
+            return Ok(site);
+        }
+        if site.lack.is_none() && (wanted.together || has_files) {
+            site.sharing = Sharing::ask(context).await?;
+        }
+        if !wanted.together {
+            return Ok(site);
+        }
+        let vms = survey::vms(client, project, &wanted.name).await?.into_iter();
+        site.vms = vms.filter(|vm| vm.desired != Desired::Gone).map(|vm| (vm.name.clone(), vm)).collect();
+        let listed = volumes::named(context, &[]).await;
+        // Without the list, a folder could get a second volume.
+        let has_data = wanted.all_services().any(|service| service.data_on_disk.is_some());
+        let listed = if has_data { listed? } else { unless(403, listed)?.unwrap_or_default() };
+        site.volumes = listed.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
+        site.images = survey::images(client, project).await?;
+        let known = survey::application(client, project, &wanted.name).await?.unwrap_or_default();
+        let applied = revision::newest(&known).and_then(|newest| revision::restore(newest, &site.images));
+        site.applied = applied.ok().map(|(applied, _)| applied);
+        Ok(site)
+    }
+
+    /// The VMs of a service that exist.
+    pub fn vms_of<'a>(&'a self, service: &Service) -> Vec<&'a VmView> {
+        service.vms.iter().filter_map(|name| self.vms.get(name)).collect()
+    }
+
+    /// Whether a VM has used this volume, so that it may have data.
+    pub fn is_used(&self, volume: &str) -> bool {
+        self.volumes.get(volume).is_some_and(|volume| volume.node.is_some())
+    }
+}
+
+/// Whether an application has the same form in older clusters, so that no request is needed.
+fn is_same_everywhere(wanted: &Wanted) -> Result<bool, CliError> {
+    let mut older = wanted.clone();
+    lower(&mut older)?;
+    Ok(older == *wanted)
+}
+
+/// Why an application cannot have its data on volumes.
+pub struct Obstacle {
+    pub cause: String,
+    /// What removes it.
+    pub step: String,
+}
