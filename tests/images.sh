@@ -52,10 +52,11 @@ build() {
         own build -q --pull-never --isolation chroot --network host --format docker -t "$image" "$here/images/$image" >"$folder/log" 2>&1 ||
             { cat "$folder/log"; exit 1; }
     done
-    for version in 1 2; do
-        own build -q --pull-never --isolation chroot --network host --format docker --build-arg VERSION=$version -t shop:$version "$here/images/shop" >"$folder/log" 2>&1 ||
+    for image in shop:1 shop:2 php:1 php:2; do
+        name=${image%:*} version=${image#*:}
+        own build -q --pull-never --isolation chroot --network host --format docker --build-arg "VERSION=$version" -t "$image" "$here/images/$name" >"$folder/log" 2>&1 ||
             { cat "$folder/log"; exit 1; }
-        own push -q shop:$version "docker-archive:$out/shop-$version.tar:shop:$version"
+        own push -q "$image" "docker-archive:$out/$name-$version.tar:$image"
     done
     # Each in another form.
     own push -q nginx "docker-archive:$out/nginx.tar:nginx:latest"

@@ -15,7 +15,7 @@ paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 
 paired+=" selinux rpm api compose-files registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
-alone+=" cargo operations"
+alone+=" php-application cargo operations"
 
 # expand NAME...: prints the suites that these names stand for.
 expand() {
@@ -191,6 +191,11 @@ suite_images() {
 suite_web_application() {
     build_images
     in_lab --hosts 2 --stage bare -- 'sh nix/systemd/install.sh /opt/blixard && sh tests/web-application.sh /opt/work'
+}
+
+suite_php_application() {
+    build_images
+    in_lab --stage bare -- 'sh nix/systemd/install.sh /opt/blixard && sh tests/php-application.sh /opt/work'
 }
 
 suite_operations() {

@@ -39,7 +39,7 @@ services:
     image: nginx
     command: [nginx, -c, /etc/shop/nginx.conf, -g, "daemon off;"]
     ports: ["8080:80"]
-    volumes: ["./proxy:/etc/shop"]
+    volumes: ["./proxy:/etc/shop:ro"]
     depends_on: [app]
     healthcheck: {disable: true}
   app:

@@ -350,7 +350,7 @@ fn compose_uses_the_stop_grace_period_unless_the_command_gives_a_time() {
     let graces = |words: &[&str]| {
         let words = [["compose", "-f", file.to_str().unwrap()].as_slice(), words].concat();
         let (code, _, err) = code_out_err_of(folder.path(), &words);
-        assert!(code == 0 && !err.contains("left out"), "{err}");
+        assert!(code == 0 && !err.contains("stop_grace_period"), "{err}");
         node.lock().unwrap().take_graces()
     };
     assert_eq!(graces(&["up", "-d"]), [""; 0]);

@@ -83,6 +83,14 @@ impl Node {
         if path.ends_with("vms:check") {
             return ("200 OK", json!({}));
         }
+        // Its guests stack no mounts, so their data is on their disks.
+        if path.starts_with("/v1/kernels/") {
+            let view = json!({
+                "name": "default", "release": "6", "digest": "sha256:1", "initramfs_digest": "sha256:2",
+                "size_bytes": 1, "modules": [], "created_at_ms": 1,
+            });
+            return ("200 OK", view);
+        }
         if path == "/v1/nodes" {
             let view = |name: &&str| {
                 json!({

@@ -174,10 +174,14 @@ fn a_quota_stops_no_routine_cycle_and_no_rollout_halfway(c: &Cluster) {
     shop.good("for round in 1 2; do blixard compose up -d; blixard compose up -d --force-recreate; blixard compose down; done");
 
     write(", volumes: [/data]");
-    c.good("blixard quota set -p shop --disk 3G");
-    shop.good("blixard compose up -d; blixard exec shop-a-1 put /file orders");
+    c.good("blixard quota set -p shop --disk 5G");
+    shop.good("blixard compose up -d; blixard exec shop-a-1 put /data/file orders");
+    shop.good("blixard compose up -d --force-recreate");
+    write(", volumes: [/data], x-blixard: {disk: 2G}");
     shop.fails("blixard compose up -d --force-recreate", "quota");
-    shop.has("shop-a-1", "/file", "orders");
+    assert_eq!(shop.vm("shop-a-1")["spec"]["disk_mib"], 1024);
+    shop.has("shop-a-1", "/data/file", "orders");
+    write(", volumes: [/data]");
     shop.good("blixard compose down");
     shop.fails("blixard compose up -d", "volume ls --kept");
     assert!(shop.list("ps -a").is_empty());

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
 mod compose_commands;
+mod compose_data;
 mod copies;
 mod disks;
 mod exchanges;
@@ -24,6 +25,7 @@ use harness::{Case, enclosure};
 
 const ALL: &[&[Case]] = &[
     compose_commands::ALL,
+    compose_data::ALL,
     copies::ALL,
     disks::ALL,
     exchanges::ALL,

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
 mod cluster;
+mod compose_data;
 mod control_plane;
 mod disks;
 mod emulator;
@@ -38,6 +39,7 @@ use scenario::Scenario;
 
 const ALL: &[&[Scenario]] = &[
     cluster::ALL,
+    compose_data::ALL,
     control_plane::ALL,
     disks::ALL,
     files::ALL,

@@ -6,6 +6,7 @@ use std::process::Command;
 use blixard_lab::{Answer, Cluster, Host, PROGRAMS, SOURCE, eventually};
 use serde_json::Value;
 
+use crate::compose_data::applications_of_the_release_keep_their_data;
 use crate::place::RELEASE;
 use crate::scenario::{Scenario, one_host, three_hosts};
 use crate::terminal::Terminal;
@@ -18,6 +19,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(typed_options_work_on_a_released_node).on_release(),
     one_host!(compose_down_saves_a_disk_as_a_snapshot_on_a_released_node).on_release(),
     one_host!(an_interrupted_apply_can_be_repeated_on_a_released_node).on_release(),
+    one_host!(applications_of_the_release_keep_their_data).on_release(),
     three_hosts!(a_cluster_of_both_versions_works_at_each_step_of_an_upgrade).on_release(),
 ];
 

@@ -13,6 +13,8 @@ pub const EMPTY: &str = "-";
 pub struct Model {
     /// By name, which is unique across projects.
     pub vms: BTreeMap<String, Vm>,
+    /// The volumes for the folders of removed compose services, by the name of their VM.
+    pub folders: BTreeMap<String, Volume>,
     pub jobs: BTreeMap<String, Job>,
     /// The version that the name `app` has in each project, unless it may be gone.
     pub images: BTreeMap<Project, String>,

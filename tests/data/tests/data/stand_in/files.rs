@@ -5,6 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use blixard_vmm_api::config::DiskConfig;
+use blixard_vmm_api::guest::stack::VolumePart;
 
 use super::Vm;
 
@@ -27,21 +28,52 @@ pub fn store(file: &File, words: &Words) {
     file.write_all_at(text.as_bytes(), 0).unwrap();
 }
 
+/// The name that a path below `folder` has on the disk of a mount.
+fn name_in(part: &VolumePart, folder: &str, path: &str) -> Option<String> {
+    let rest = path.strip_prefix(folder).filter(|rest| rest.starts_with('/'))?;
+    Some(part.subpath.as_ref().map_or_else(|| rest.into(), |subpath| format!("/{subpath}{rest}")))
+}
+
 impl Vm {
     fn disk(&self, id: &str) -> &DiskConfig {
         self.config.disks.iter().find(|disk| disk.id == id).unwrap()
     }
 
+    fn own_disk(&self) -> &DiskConfig {
+        self.disk(self.guest().root.as_ref().unwrap().volume_disk.as_ref().unwrap())
+    }
+
+    /// Each mount of a volume, with its disk.
+    fn parts(&self) -> Vec<(&DiskConfig, VolumePart)> {
+        let mut all = vec![];
+        for mount in &self.guest().mounts {
+            let mut parts = self.guest().stack.volumes.clone();
+            parts.retain(|part| part.of == mount.path);
+            if parts.is_empty() {
+                parts.push(VolumePart { path: mount.path.clone(), ..VolumePart::default() });
+            }
+            all.extend(parts.into_iter().map(|part| (self.disk(&mount.disk), part)));
+        }
+        all
+    }
+
     /// The disk that has this path, and the path on it.
-    fn locate<'a>(&self, path: &'a str) -> (&DiskConfig, &'a str) {
-        let mounted = self.guest().mounts.iter().find_map(|mount| {
-            Some((
-                self.disk(&mount.disk),
-                path.strip_prefix(&mount.path).filter(|rest| rest.starts_with('/'))?,
-            ))
-        });
-        mounted
-            .unwrap_or((self.disk(self.guest().root.as_ref().unwrap().volume_disk.as_ref().unwrap()), path))
+    fn locate(&self, path: &str) -> (&DiskConfig, String) {
+        let mut parts = self.parts();
+        parts.sort_by_key(|(_, part)| part.path.len());
+        let mounted =
+            parts.iter().rev().find_map(|(disk, part)| Some((*disk, name_in(part, &part.path, path)?)));
+        mounted.unwrap_or_else(|| (self.own_disk(), path.into()))
+    }
+
+    /// Carries out `fill_from`, which replaces no word.
+    pub(super) fn fill_mounts(&self) {
+        for (disk, part) in self.parts() {
+            let Some(from) = &part.fill_from else { continue };
+            let (old, file) = (load(&self.file(&self.own_disk().backing)), self.file(&disk.backing));
+            let old = old.into_iter().filter_map(|(path, word)| Some((name_in(&part, from, &path)?, word)));
+            store(&file, &old.chain(load(&file)).collect());
+        }
     }
 
     fn version(&self) -> Option<String> {
@@ -56,7 +88,12 @@ impl Vm {
             return self.version();
         }
         let (disk, name) = self.locate(path);
-        self.cache.lock().unwrap().get(path).cloned().or_else(|| load(&self.file(&disk.backing)).remove(name))
+        self.cache
+            .lock()
+            .unwrap()
+            .get(path)
+            .cloned()
+            .or_else(|| load(&self.file(&disk.backing)).remove(&name))
     }
 
     pub(super) fn put(&self, path: &str, word: &str) -> Result<(), &'static str> {
@@ -73,7 +110,7 @@ impl Vm {
             let (disk, name) = self.locate(&path);
             let file = self.file(&disk.backing);
             let mut words = load(&file);
-            words.insert(name.into(), word);
+            words.insert(name, word);
             store(&file, &words);
             self.written.lock().unwrap().insert(disk.id.clone());
         }

@@ -33,6 +33,7 @@ pub fn run(config: RawFd) -> ! {
     if let Some(restore) = &vm.config.restore {
         *vm.cache.lock().unwrap() = files::load(&vm.file(&restore.snapshot.memory));
     }
+    vm.fill_mounts();
     if let ["exit", code] = vm.workload()[..] {
         vm.shut_down(WorkloadExit::Code(code.parse().unwrap()));
     }

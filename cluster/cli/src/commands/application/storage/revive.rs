@@ -6,13 +6,13 @@
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::{DiskData, FILES, FILES_INCOMPLETE, ONE_OFF, SERVICE, VolumeSpec};
 use blixard_api::attachments::Attachments;
+use blixard_api::placement::OnNodeLoss;
 use blixard_api::rollout::progress::Order;
 use blixard_api::vm::{CreateVm, VmSpec, VmView};
 use blixard_api::volume::{AttachVolume, NamedVolume, VolumeView};
 use blixard_workflow::error::unless;
-use blixard_workflow::plan::disks::{data_of, image_data, is_in_file};
-use blixard_api::placement::OnNodeLoss;
 use blixard_workflow::plan::compare::plan;
+use blixard_workflow::plan::disks::{data_of, image_data, is_in_file};
 use blixard_workflow::plan::links::on_node;
 use blixard_workflow::plan::present::Present;
 use blixard_workflow::plan::root::has_data_apart;
@@ -45,11 +45,15 @@ pub async fn before_removal(context: &Context, order: &Order, present: &Present)
         return Ok(());
     }
     for vm in plan(order, present)?.removed.into_iter().filter(|vm| is_needed_again(order, present, vm)) {
-        if migrate::is_under_way(vm) && guest::stop(context, vm).await.is_ok() && migrate::finish(context, vm).await.is_ok() {
+        if migrate::is_under_way(vm)
+            && guest::stop(context, vm).await.is_ok()
+            && migrate::finish(context, vm).await.is_ok()
+        {
             continue;
         }
         let (name, labels) = (marker(&vm.name), [(DISK_OF.into(), vm.id.to_string())].into());
-        let command = format!("blixard volume create --size {MARKER_MIB}M --label {DISK_OF}={} {name}", vm.id);
+        let command =
+            format!("blixard volume create --size {MARKER_MIB}M --label {DISK_OF}={} {name}", vm.id);
         let volume = VolumeSpec { name, size_mib: Some(MARKER_MIB), labels, ..VolumeSpec::default() };
         let text = format!("The next `up` takes the data of {} from its old disk", vm.name);
         context.note(&match guest::provide(context, &volume.request(new_id()?, &wanted.name), 0).await {
@@ -70,7 +74,8 @@ fn is_needed_again(order: &Order, present: &Present, vm: &VmView) -> bool {
     let has_anonymous = declared.or(image_data(present.images.of_vm(vm), &vm.attachments)).is_some();
     // Such a service never gets a volume for them.
     let may_move = service.is_some_and(|service| service.on_node_loss == Some(OnNodeLoss::Restart));
-    data_of(wanted, vm, &present.images) == Some(DiskData::Folder) || (has_anonymous && !may_move && !order.options.volumes)
+    data_of(wanted, vm, &present.images) == Some(DiskData::Folder)
+        || (has_anonymous && !may_move && !order.options.volumes)
 }
 
 /// Creates such VMs again, stopped and with their disks. Returns whether anything has changed.

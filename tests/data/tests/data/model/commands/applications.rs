@@ -3,7 +3,7 @@
 
 use serde_json::json;
 
-use crate::model::expected::{PROJECTS, Project, Vm};
+use crate::model::expected::{EMPTY, PROJECTS, Project, Vm, Volume};
 use crate::model::world::World;
 
 /// Applies a file with other replicas, and with or without a second service.
@@ -32,6 +32,7 @@ pub fn compose_up(w: &mut World) -> Option<()> {
         "healthcheck": {"test": "check"}});
     let mut file = json!({"name": shop, "services": {"db": db, "web": db}});
     file["services"]["web"]["depends_on"] = json!(["db"]);
+    file["services"]["db"]["volumes"] = json!(["./rows:/data"]);
     w.cluster.write(&format!("{shop}.json"), file.to_string());
     deploy(w, project, &shop, &format!("compose -f {shop}.json up -d"), &services(&shop));
     Some(())
@@ -74,6 +75,12 @@ fn services(shop: &str) -> [String; 2] {
     ["db", "web"].map(|service| format!("{shop}-{service}-1"))
 }
 
+/// The volume of a folder waits for the next VM of that name.
+fn forget(w: &mut World, name: &str) {
+    let volume = w.model.vms.remove(name).and_then(|vm| vm.volume);
+    w.model.folders.extend(volume.map(|volume| (name.to_owned(), volume)));
+}
+
 fn members(w: &World, application: &str) -> Vec<Vm> {
     w.model.vms(|vm| vm.application.as_deref() == Some(application))
 }
@@ -82,16 +89,31 @@ fn members(w: &World, application: &str) -> Vec<Vm> {
 #[track_caller]
 fn deploy(w: &mut World, project: Project, application: &str, words: &str, names: &[String]) {
     let image = w.image(project);
+    // A new image gives a compose service a new VM, unless a restored cluster has yet to take it over.
+    let mut replaced = members(w, application);
+    replaced.retain(|vm| {
+        let is_known = || w.user(project).vm(&vm.name)["spec"]["labels"]["blixard.app"].is_string();
+        application.ends_with("shop") && names.contains(&vm.name) && vm.disk.image != image && is_known()
+    });
     w.repeatable(project, words);
+    for vm in replaced {
+        w.expect_kept(&vm);
+        forget(w, &vm.name);
+    }
     for vm in members(w, application).iter().filter(|vm| !names.contains(&vm.name)) {
         assert!(w.user(project).vm(&vm.name)["id"].is_null(), "{} still exists", vm.name);
         w.expect_kept(vm);
-        w.model.vms.remove(&vm.name);
+        forget(w, &vm.name);
     }
     for name in names {
         let mut vm = w.model.vms.remove(name).unwrap_or_else(|| Vm {
             application: Some(application.into()),
             may_move: application.ends_with("site"),
+            volume: name.ends_with("shop-db-1").then(|| {
+                let new =
+                    Volume { name: format!("{application}.dir.rows"), word: EMPTY.into(), snapshot: None };
+                w.model.folders.remove(name).unwrap_or(new)
+            }),
             ..Vm::new(project, name.clone(), image.clone())
         });
         (vm.disk.image, vm.is_running) = (image.clone(), true);

@@ -63,10 +63,11 @@ pub fn end_attempt(w: &mut World) -> Option<()> {
 pub fn read_volume(w: &mut World) -> Option<()> {
     let vm = w.any_vm(|vm| vm.volume.is_some())?;
     let volume = vm.volume.clone()?;
+    let path = if vm.is_single() { "/data/file" } else { "/data/files/file" };
     let job = create(w, vm.project, &format!("--retries 0 -v {}:/data:ro", volume.name));
     expect_running(w, job.clone(), 1);
     w.expect(vm);
-    w.user(job.project).has(&job.attempts()[0], "/data/file", &volume.word);
+    w.user(job.project).has(&job.attempts()[0], path, &volume.word);
     w.blixard(job.project, format!("job rm {}", job.name));
     until("its VM is gone", || w.user(job.project).vm(&job.attempts()[0])["id"].is_null());
     Some(())

@@ -1,0 +1,159 @@
+//! The data of compose services, with real guests.
+
+use std::fs;
+
+use blixard_lab::{Host, PROGRAMS, guest_kernel};
+
+use crate::scenario::{Scenario, one_host};
+use crate::terminal::Terminal;
+
+pub const ALL: &[Scenario] = &[
+    one_host!(data_survives_a_new_image_and_down),
+    one_host!(volumes_become_shared_with_their_files_and_no_share_hides_them).long(),
+    one_host!(data_moves_from_the_disk_of_an_older_vm_to_volumes).long(),
+];
+
+const UP: &str = "blixard compose up -d";
+const IDLE: &str = "command: sleep 9999, stop_grace_period: 1s";
+
+#[track_caller]
+fn inside(host: Host, vm: &str, script: &str) -> String {
+    host.exec(vm, &["sh", "-ec", script]).split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Imports busybox as `app`, with the version in `/version` and `/cache/version`, and a `VOLUME`.
+fn import(host: Host, version: &str) {
+    host.enter(&format!(
+        "set -e; mkdir -p cache; echo {version} | tee version >cache/version
+        cp /opt/images/busybox.tar layer.tar; tar -rf layer.tar version cache"
+    ));
+    let layer = format!("sha256:{}", host.enter("sha256sum layer.tar | cut -c-64"));
+    let config = serde_json::json!({
+        "architecture": "amd64", "os": "linux", "config": {"Volumes": {"/declared": {}}},
+        "rootfs": {"type": "layers", "diff_ids": [layer]},
+    });
+    fs::write("config.json", config.to_string()).unwrap();
+    fs::write("manifest.json", r#"[{"Config": "config.json", "Layers": ["layer.tar"]}]"#).unwrap();
+    host.enter("tar -c manifest.json config.json layer.tar | blixard image import - --name app");
+}
+
+fn data_survives_a_new_image_and_down(host: Host) {
+    let file = format!(
+        "name: shop
+services:
+  db:
+    {{image: app, {IDLE}, configs: [site],
+      volumes: ['files:/files', './pgdata:/pgdata', './conf:/conf', /cache]}}
+  web: {{image: busybox, {IDLE}, volumes: ['files:/files:ro']}}
+configs: {{site: {{content: hello}}}}
+volumes: {{files: }}"
+    );
+    fs::write("compose.yaml", file).unwrap();
+    import(host, "one");
+    host.shows(&format!("echo first >conf && {UP}"), "share add");
+    let write = "chown 7 /version; ls -A /pgdata; echo rows | tee /pgdata/a /declared/a >/files/a";
+    assert_eq!(inside(host, "shop-db-1", &format!("{write}; cat /conf /site")), "first hello");
+    assert_eq!(inside(host, "shop-web-1", "cat /files/a"), "rows");
+
+    import(host, "two");
+    host.enter(&format!("echo second >conf && {UP}"));
+    let read = "cat /version /conf /pgdata/a /files/a /cache/version; ls /declared";
+    assert_eq!(inside(host, "shop-db-1", read), "two second rows rows one a");
+    host.enter(&format!("blixard compose down && {UP} db"));
+    assert_eq!(inside(host, "shop-db-1", read), "two second rows rows two");
+}
+
+fn volumes_become_shared_with_their_files_and_no_share_hides_them(host: Host) {
+    let write = |volumes: &str, more: &str| {
+        let db = format!("{{image: busybox, {IDLE}, volumes: ['/srv/shop/rows:/rows'{volumes}]}}");
+        fs::write("compose.yaml", format!("name: shop\nservices:\n  db: {db}\n{more}")).unwrap();
+    };
+    write("", "");
+    host.enter(&format!(
+        "mkdir -p /srv/shop/rows && echo local | tee /srv/shop/rows/a /srv/shop/rows/b && {UP}"
+    ));
+    inside(host, "shop-db-1", "cd /rows; echo live >a; chown 7:8 a; rm b");
+
+    host.enter("chown 1234:1234 /srv/shop && blixard share add /srv/shop");
+    write(
+        ", '/srv/shop/out:/out', /cache",
+        &format!("  web: {{image: busybox, {IDLE}, volumes_from: ['db:ro']}}"),
+    );
+    host.shows(UP, "volume rm shop.root.srv.shop.rows");
+    inside(host, "shop-db-1", "echo new | tee /cache/a >/out/a");
+    let read = "ls /rows; stat -c %u:%g /rows/a; cat /rows/a /cache/a /out/a";
+    assert_eq!(inside(host, "shop-web-1", read), "a 7:8 live new new");
+    assert_eq!(host.enter("cat /srv/shop/out/a"), "new");
+    host.shows("blixard volume ls --kept", "shop.root.srv.shop.rows");
+    host.shows(UP, "up to date");
+    host.fails(&format!("blixard share rm shop && {UP}"), "would now get a copy");
+    host.enter("blixard compose down -v");
+    assert_eq!(
+        host.enter("blixard ps -aq; blixard volume ls -q -l blixard.app=shop"),
+        "shop.root.srv.shop.rows"
+    );
+}
+
+const OLDER_PATHS: &str = "/rows/a /missing/a /conf /cache/a /declared/a";
+
+fn write_older_project(host: Host) {
+    let volumes = "'./rows:/rows', './missing:/missing', './conf:/conf', './site:/site:ro', /cache";
+    fs::write("compose.yaml", format!("services: {{db: {{image: app, {IDLE}, volumes: [{volumes}]}}}}"))
+        .unwrap();
+    import(host, "one");
+    host.enter("mkdir rows && echo local | tee rows/a rows/b conf site");
+}
+
+fn write_data(host: Host, name: &str) {
+    let write =
+        format!("mkdir -p /missing /rows; echo {name} | tee {OLDER_PATHS}; chown 7:8 /rows/a; rm -f /rows/b");
+    inside(host, &format!("{name}-db-1"), &write);
+}
+
+fn has_data_after_up(host: Host, name: &str) {
+    host.enter(&format!("blixard compose -p {name} up -d"));
+    let read = format!("cat {OLDER_PATHS} /site /cache/version /version; ls /rows; stat -c %u:%g /rows/a");
+    let expected = format!("{} local one two a 7:8", [name; 5].join(" "));
+    assert_eq!(inside(host, &format!("{name}-db-1"), &read), expected);
+}
+
+/// A VM without mounts has its data where version 0.1.0 had it.
+fn data_moves_from_the_disk_of_an_older_vm_to_volumes(host: Host) {
+    write_older_project(host);
+    for name in ["running", "removed"] {
+        let options =
+            ["--stop-timeout=1", "--label=blixard.service=db", &format!("--label=blixard.app={name}")];
+        host.run(&format!("{name}-db-1"), &options, "app", &["sleep", "9999"]);
+        write_data(host, name);
+    }
+    host.enter("blixard compose -p removed down");
+    import(host, "two");
+    has_data_after_up(host, "running");
+    has_data_after_up(host, "removed");
+}
+
+pub fn applications_of_the_release_keep_their_data(host: Host) {
+    write_older_project(host);
+    // The second one is removed before the level is raised, and the third one afterwards.
+    let applications = ["running", "early", "late"];
+    for name in applications {
+        host.enter(&format!("blixard compose -p {name} up -d"));
+        write_data(host, name);
+    }
+    host.install(PROGRAMS).good();
+    host.until("blixard exec running-db-1 true");
+    host.enter("blixard compose -p early down");
+    host.until("blixard cluster raise-level");
+    host.shows("blixard compose -p running up -d", "kernel import");
+    assert_eq!(host.vm("running-db-1")["start"], 1);
+    host.enter("blixard compose -p late down");
+
+    let release = guest_kernel();
+    host.enter(&format!(
+        "blixard kernel import --kernel /boot/vmlinuz-{release} --modules /lib/modules/{release}"
+    ));
+    import(host, "two");
+    for name in applications {
+        has_data_after_up(host, name);
+    }
+}
