@@ -1,5 +1,5 @@
 //! System calls without a safe wrapper: reaping with any signal number, terminals, and what a child does
-//! before it executes its program. Only [`crate::confine`] has further `unsafe` code.
+//! before it executes its program.
 
 use std::ffi::CStr;
 use std::io;

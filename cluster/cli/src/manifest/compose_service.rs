@@ -1,11 +1,11 @@
 //! The settings of a service that only compose files have.
 
 use super::fields::{map, parsed, text, truth};
+use super::networks;
 use super::service::{Draft, Reader};
 use super::storage::{mounts, secrets};
-use super::tree::{Entry, Node, Problem};
+use super::tree::{Entry, Problem};
 use super::values::replicas;
-use super::{networks, sizes};
 
 impl Reader<'_> {
     /// Reads what only compose files have. Returns false for anything else.
@@ -24,25 +24,16 @@ impl Reader<'_> {
                 }
             }
             _ if networks::read(service, &mut draft.membership, place, entry, &mut self.notes)? => {}
-            "deploy" => self.deploy(draft, place, node)?,
+            "deploy" => {
+                if let Some(count) = map(node, key)?.iter().find(|inner| inner.key == "replicas") {
+                    draft.replicas = Some(parsed(&count.node, "replicas", replicas)?);
+                }
+            }
             "secrets" | "configs" => secrets::read(&self.secrets, service, entry)?,
             _ if mounts::read_field(service, entry)? => {}
             "build" => service.builds = true,
             _ => return Ok(false),
         }
         Ok(true)
-    }
-
-    fn deploy(&mut self, draft: &mut Draft, place: &str, node: &Node) -> Result<(), Problem> {
-        let place = format!("{place}.deploy");
-        for entry in map(node, &place)? {
-            let (key, node) = (entry.key.as_str(), &entry.node);
-            match key {
-                "replicas" => draft.replicas = Some(parsed(node, key, replicas)?),
-                "resources" => sizes::check_resources(&place, node)?,
-                _ => {}
-            }
-        }
-        Ok(())
     }
 }

@@ -72,19 +72,6 @@ pub fn read(spec: &mut VmSpec, entry: &Entry, is_compose: bool) -> Result<bool, 
     Ok(true)
 }
 
-/// Refuses what `deploy.resources` reserves besides sizes.
-///
-/// # Errors
-/// The service needs devices.
-pub fn check_resources(place: &str, node: &Node) -> Result<(), Problem> {
-    match node.get("reservations").and_then(|reserved| reserved.get("devices")) {
-        Some(devices) => {
-            Err(problem(devices.line, format!("{place}.resources: a VM does not see devices of the host")))
-        }
-        None => Ok(()),
-    }
-}
-
 /// The first of these fields that has a value. As in Docker, 0 and -1 mean that it has none.
 fn first(
     service: &Node,
