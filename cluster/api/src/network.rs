@@ -122,6 +122,12 @@ impl Cidr {
         (self.address.to_bits() & !hosts, self.address.to_bits() | hosts)
     }
 
+    /// The same block, written with `address`. `None` if no host in it can have that address.
+    pub fn with_host(self, address: Ipv4Addr) -> Option<Self> {
+        let (first, last) = self.bounds();
+        (first < address.to_bits() && address.to_bits() < last).then_some(Self { address, ..self })
+    }
+
     /// Whether it has all addresses of `other`.
     pub fn covers(self, other: Self) -> bool {
         self.bounds().0 <= other.bounds().0 && other.bounds().1 <= self.bounds().1

@@ -51,7 +51,7 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
     }
     if !wanted.networks.is_empty() {
         let networks = client.list_networks(project).await?.items;
-        present.networks = networks.into_iter().map(|network| (network.name, network.ipv6_names)).collect();
+        present.networks = networks.into_iter().map(|network| (network.name.clone(), network)).collect();
     }
     if wanted.quota.is_some() {
         present.quota = client.quota(project).await?.quota;
@@ -105,7 +105,7 @@ async fn check_external(
     let services = plan.services.iter().map(|(service, _)| service);
     for service in services.chain(plan.jobs.put.iter().map(|(job, _)| job)) {
         volumes.extend(service.attachments.mounts.iter().map(|mount| mount.volume.as_str()));
-        networks.extend(service.spec.network.as_deref().filter(|name| !["default", "none"].contains(name)));
+        networks.extend(service.attachments.nics(&service.spec).into_iter().map(|nic| nic.network));
     }
     volumes.retain(|name| wanted.volumes.iter().all(|own| own.name != *name));
     networks.retain(|name| wanted.networks.iter().all(|own| own.name != *name));
@@ -113,7 +113,16 @@ async fn check_external(
         exists("volume", name, client.named_volume(project, name).await)?;
     }
     for name in networks {
-        exists("network", name, client.network(project, name).await)?;
+        let meant = blixard_api::docker_names::network(&name);
+        // The cluster creates this network when it is needed.
+        if meant.as_ref().unwrap_or(&name) == blixard_api::nic::DEFAULT_NETWORK {
+            continue;
+        }
+        let found = match (client.network(project, &name).await, meant) {
+            (Err(error), Some(meant)) if error.status() == Some(404) => client.network(project, &meant).await,
+            (found, _) => found,
+        };
+        exists("network", &name, found)?;
     }
     Ok(())
 }

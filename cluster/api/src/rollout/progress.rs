@@ -89,6 +89,8 @@ pub struct Step {
 pub enum Task {
     /// Creates a network.
     CreateNetwork,
+    /// Makes the network internal, or opens it.
+    SetInternal(bool),
     /// Grows a volume to this size in MiB.
     GrowVolume(u64),
     /// Sets the quota of the project.
@@ -280,6 +282,7 @@ impl Task {
     fn action(&self) -> &'static str {
         match self {
             Self::CreateNetwork => "create_network",
+            Self::SetInternal(_) => "change_network",
             Self::GrowVolume(_) => "grow_volume",
             Self::SetQuota => "set_quota",
             Self::CreateVolume(_) => "create_volume",

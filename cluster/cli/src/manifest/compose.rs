@@ -68,8 +68,8 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
 fn service(draft: Draft, app: &str) -> Result<(Service, Membership), Problem> {
     let mut service = draft.service;
     let replicas = draft.replicas.unwrap_or(1);
-    service.vms = match draft.own_name {
-        Some(name) if replicas == 1 => vec![plain(&name)],
+    service.vms = match &draft.own_name {
+        Some(name) if replicas == 1 => vec![plain(name)],
         _ => {
             let series = format!("{app}-{}-", plain(&service.name));
             let vms = (1..=replicas).map(|number| format!("{series}{number}")).collect();
@@ -84,7 +84,7 @@ fn service(draft: Draft, app: &str) -> Result<(Service, Membership), Problem> {
         check_name(vm, false)
             .map_err(|why| problem(service.line, format!("the name of the VM {vm} {why}")))?;
     }
-    Ok((service, draft.membership))
+    Ok((service, Membership { own_name: draft.own_name, ..draft.membership }))
 }
 
 /// What a removal needs to know about a service whose profile is off. Such a service is not judged.

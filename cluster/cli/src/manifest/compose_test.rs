@@ -115,11 +115,11 @@ fn a_typical_web_application_is_understood() {
 }
 
 #[test]
-fn services_can_reach_each_other_although_each_vm_has_one_network() {
-    let wanted = read_with(WEB, &[]).unwrap();
+fn services_can_reach_each_other_where_each_vm_has_one_network() {
+    let mut wanted = read_with(WEB, &[]).unwrap();
+    assert!(crate::manifest::networks::lower(&mut wanted).contains(&"separate networks"));
     assert!(wanted.services.iter().all(|service| service.spec.network.as_deref() == Some("my-shop")));
     assert_eq!(wanted.networks.len(), 1);
-    assert!(wanted.warnings.iter().any(|line| line.contains("several networks")), "{:?}", wanted.warnings);
     let apart = "services:\n  a: {image: a, networks: [x]}\n  b: {image: b}\nnetworks: {x: }";
     let wanted = read_with(apart, &[]).unwrap();
     assert_eq!(find(&wanted, "a").spec.network.as_deref(), Some("my-shop-x"));
@@ -236,7 +236,8 @@ fn compose_settings_with_an_equivalent_for_vms_are_converted() {
     let wanted = read_with(text, &[]).unwrap();
     let (web, db) = (find(&wanted, "web"), find(&wanted, "db"));
     assert!(web.builds && web.spec.image == "my-shop-web");
-    assert_eq!(db.attachments.aliases, ["db", "database"]);
+    assert_eq!(db.attachments.aliases, ["db"]);
+    assert_eq!(web.attachments.links["database"], "db");
     assert_eq!(web.spec.process.sysctls.values().collect::<Vec<_>>(), ["1024", "1 2"]);
     assert_eq!(web.spec.stdio, blixard_api::vm::Stdio::Recorded);
     assert_eq!((web.spec.restart.when, web.spec.restart.limit), (RestartWhen::Always, Some(4)));
@@ -287,7 +288,7 @@ fn enable_ipv6_asks_for_ipv6_names() {
         ("six", Some(true)),
         ("four", Some(false)),
         ("odd", None),
-        ("four, six", Some(true)),
+        ("four, six", Some(false)),
     ] {
         let file = format!("services: {{a: {{image: a, networks: [{used}]}}}}\nnetworks: {networks}");
         let wanted = read_with(&file, &[]).unwrap();

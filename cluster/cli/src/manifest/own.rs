@@ -2,6 +2,7 @@
 
 use blixard_api::application_spec::{NetworkSpec, VolumeSpec};
 use blixard_api::check_name;
+use blixard_api::nic::Nic;
 use blixard_api::project::Quota;
 
 use super::fields::{items, map, mib, parsed, text, truth, unknown};
@@ -109,11 +110,10 @@ fn service(reader: &mut Reader<'_>, name: &str, line: usize, node: &Node) -> Res
     for vm in std::iter::once(name).chain(service.vms.iter().map(String::as_str)) {
         check_name(vm, false).map_err(|why| problem(line, format!("vms.{name}: the name {why}")))?;
     }
-    match draft.membership.networks.as_deref() {
-        None | Some([]) => {}
-        Some([one]) => service.spec.network = Some(one.clone()),
-        Some(_) => return Err(problem(line, format!("vms.{name}: a VM is in one network"))),
-    }
+    let aliases = service.attachments.aliases.clone();
+    let mut nics = draft.membership.nics.into_iter().map(|(nic, _)| Nic { aliases: aliases.clone(), ..nic });
+    service.spec.network = nics.next().map(|nic| nic.network);
+    service.attachments.more_nics = nics.collect();
     if service.spec.network.as_deref() == Some("none") {
         service.attachments.aliases.clear();
     }
@@ -157,7 +157,7 @@ fn setting<T>(
 
 /// A network with its settings, or only with its subnet.
 fn network(name: String, line: usize, node: Option<&Node>) -> Result<NetworkSpec, Problem> {
-    let mut network = NetworkSpec { name, subnet: None, ipv6_names: None };
+    let mut network = NetworkSpec { name, ..NetworkSpec::default() };
     let Some(node) = node.filter(|node| !matches!(node.value, Value::Null)) else { return Ok(network) };
     if matches!(node.value, Value::Text(_)) {
         return Ok(NetworkSpec { subnet: Some(text(node, "subnet")?.to_owned()), ..network });
@@ -165,8 +165,9 @@ fn network(name: String, line: usize, node: Option<&Node>) -> Result<NetworkSpec
     for entry in map(node, "a network")? {
         match entry.key.as_str() {
             "subnet" => network.subnet = Some(text(&entry.node, "subnet")?.to_owned()),
+            "internal" => network.internal = truth(&entry.node, "internal")?,
             "ipv6_names" => network.ipv6_names = Some(truth(&entry.node, "ipv6_names")?),
-            other => return Err(problem(line, unknown(other, "it", &["subnet", "ipv6_names"]))),
+            other => return Err(problem(line, unknown(other, "it", &["subnet", "internal", "ipv6_names"]))),
         }
     }
     Ok(network)

@@ -202,7 +202,7 @@ impl Reader<'_> {
                     attachments.secrets.push(parsed(item, key, secrets::parse_use)?);
                 }
             }
-            "network" => draft.membership.networks = Some(texts(node, key)?),
+            "network" => draft.membership.join(&texts(node, key)?),
             "aliases" => attachments.aliases.extend(texts(node, key)?),
             "hostname" => attachments.hostname = Some(text(node, key)?.to_owned()),
             "dns" => {
@@ -212,7 +212,13 @@ impl Reader<'_> {
             }
             "hosts" | "extra_hosts" => {
                 for (name, address) in hosts(node, key)? {
-                    attachments.hosts.insert(name, address);
+                    if attachments.hosts.insert(name, address).is_some_and(|other| other != address) {
+                        self.notes.add(
+                            entry.line,
+                            key,
+                            "gives a name several addresses: the last one counts",
+                        );
+                    }
                 }
             }
             "restart" => spec.restart = parsed(node, key, restart)?,

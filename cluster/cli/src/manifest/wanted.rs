@@ -1,13 +1,15 @@
 //! What a file asks for, whatever its format: the wanted state, and what only this computer needs to know.
 
 use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 
 use blixard_api::application_spec::{
     ApplicationSpec, CopiedFiles, DiskData, InactiveService, NetworkSpec, ServiceSpec, VolumeSpec,
 };
-use blixard_api::attachments::Mount;
+use blixard_api::attachments::{Mount, Port};
+use blixard_api::nic::Nic;
 use blixard_api::project::Quota;
 
 use super::notes::Notes;
@@ -56,6 +58,8 @@ pub struct Service {
     pub env_files: Vec<(PathBuf, bool)>,
     /// Its image can be built.
     pub builds: bool,
+    /// What it gets in a cluster that gives a VM only one network.
+    pub single_network: Option<SingleNetwork>,
     /// Where it is in the file.
     pub line: usize,
 }
@@ -79,6 +83,16 @@ pub struct FileDetails {
     pub volume: Option<Mount>,
 }
 
+/// The network settings of a service with one network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SingleNetwork {
+    pub nic: Nic,
+    /// That network, unless it is external.
+    pub own: Option<NetworkSpec>,
+    pub dns: Vec<IpAddr>,
+    pub ports: Vec<Port>,
+}
+
 impl From<ServiceSpec> for Service {
     fn from(base: ServiceSpec) -> Self {
         Self {
@@ -89,6 +103,7 @@ impl From<ServiceSpec> for Service {
             refusals: vec![],
             env_files: vec![],
             builds: false,
+            single_network: None,
             line: 0,
         }
     }

@@ -13,6 +13,9 @@ const REPLACED: &str = "is created again, with a new disk";
 pub fn lines(plan: &Plan<'_>) -> Vec<String> {
     let mut lines: Vec<String> =
         plan.networks.iter().map(|network| format!("+ network {}", network.name)).collect();
+    for network in &plan.changed_networks {
+        lines.push(format!("~ network {}: internal: {}", network.name, network.internal));
+    }
     lines.extend(plan.new_volumes.iter().map(|volume| format!("+ volume {}", volume.name)));
     for (volume, from, to) in &plan.volumes {
         let size = |mib: &u64| show_bytes(mib.saturating_mul(1 << 20));

@@ -80,7 +80,8 @@ fn created(Order { application: wanted, .. }: &Order) -> Present {
         present.volumes.insert(volume.name.clone(), serde_json::from_value(view).unwrap());
     }
     present.jobs = wanted.jobs.iter().map(|entry| job(entry, &wanted.name)).collect();
-    present.networks = wanted.networks.iter().map(|network| (network.name.clone(), true)).collect();
+    let view = blixard_api::network::NetworkView { ipv6_names: true, ..Default::default() };
+    present.networks = wanted.networks.iter().map(|network| (network.name.clone(), view.clone())).collect();
     present
 }
 

@@ -17,8 +17,9 @@ use crate::remote::context::Context;
 use crate::remote::volumes;
 
 /// The actions that get a line, and its words.
-const WORDS: [(&str, &str); 15] = [
+const WORDS: [(&str, &str); 16] = [
     ("create_network", "created network"),
+    ("change_network", "changed network"),
     ("grow_volume", "grew volume"),
     ("set_quota", "changed quota of"),
     ("create_volume", "created volume"),
@@ -75,6 +76,9 @@ pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliEr
 
 /// Says which VMs stay as they are, and which option changes that.
 pub fn what_stays(context: &Context, plan: &Plan<'_>, prune: &str) {
+    for name in &plan.other_subnets {
+        context.note(&format!("Not changed: the subnet of the network {name} (it must be created again)"));
+    }
     for (name, asked) in &plan.differing_networks {
         let command = format!("blixard network update --ipv6-names={asked} {}/{name}", context.project);
         context.note(&format!("Not changed: the IPv6 names of the network {name} ({command} changes them)"));

@@ -15,6 +15,8 @@ impl State {
         let features = [
             (attachments.read_only_root, "a read-only root"),
             (self.needs_virtiofsd(project, attachments), "shares or shared volumes"),
+            (attachments.domainname.is_some(), "a domain name"),
+            (attachments.hostname.as_ref().is_some_and(|name| name.contains('_')), "a host name with `_`"),
             (!stack::planned(attachments).is_empty(), "these mounts"),
         ];
         let used = features.into_iter().filter(|(is_used, _)| *is_used).map(|(_, what)| what);

@@ -14,6 +14,7 @@ use blixard_api::volume::NamedVolume;
 use serde_json::{Value, json};
 
 use super::jobs::{self, JobPlan};
+use super::networks;
 use super::patch::{Template, is_behind, is_only_grace};
 use super::present::Present;
 use super::{anonymous, root};
@@ -25,6 +26,10 @@ use crate::exit::{ended, has_failed, runs};
 pub struct Plan<'a> {
     /// Networks to create.
     pub networks: Vec<&'a NetworkSpec>,
+    /// Networks that become internal, or are opened.
+    pub changed_networks: Vec<&'a NetworkSpec>,
+    /// Networks that keep their subnet, although the file has another one.
+    pub other_subnets: Vec<&'a str>,
     /// Networks that keep their setting for IPv6 names, with the other value that the file has.
     pub differing_networks: Vec<(&'a str, bool)>,
     /// Volumes to create.
@@ -155,8 +160,14 @@ fn add_resources<'a>(plan: &mut Plan<'a>, wanted: &'a ApplicationSpec, present: 
         wanted.networks.iter().filter(|network| !present.networks.contains_key(&network.name)).collect();
     let asked =
         wanted.networks.iter().filter_map(|network| Some((network.name.as_str(), network.ipv6_names?)));
-    plan.differing_networks =
-        asked.filter(|(name, asked)| present.networks.get(*name).is_some_and(|has| has != asked)).collect();
+    plan.differing_networks = asked
+        .filter(|(name, asked)| present.networks.get(*name).is_some_and(|has| has.ipv6_names != *asked))
+        .collect();
+    for network in &wanted.networks {
+        let Some(has) = present.networks.get(&network.name) else { continue };
+        plan.changed_networks.extend(networks::changes_access(wanted, network, has).then_some(network));
+        plan.other_subnets.extend(networks::has_other_subnet(network, has).then_some(network.name.as_str()));
+    }
     plan.new_volumes =
         unmounted(wanted).filter(|volume| !present.volumes.contains_key(&volume.name)).collect();
     for volume in &wanted.volumes {
@@ -237,6 +248,7 @@ impl Plan<'_> {
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
         self.networks.is_empty()
+            && self.changed_networks.is_empty()
             && self.new_volumes.is_empty()
             && self.volumes.is_empty()
             && self.quota.is_none()

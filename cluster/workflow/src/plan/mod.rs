@@ -5,6 +5,7 @@ pub mod compare;
 pub mod disks;
 pub mod jobs;
 pub mod links;
+mod networks;
 pub mod patch;
 pub mod present;
 pub mod repair;

@@ -52,6 +52,12 @@ const FILE_FIELDS: &[&str] = &[
     "attachments.read_only_root",
     "attachments.hostname",
     "attachments.aliases",
+    "attachments.mac",
+    "attachments.more_nics",
+    "attachments.links",
+    "attachments.domainname",
+    "attachments.dns_search",
+    "attachments.dns_options",
     "attachments.dns",
     "attachments.hosts",
     "attachments.limits",
@@ -134,7 +140,8 @@ impl Template<'_> {
         } else {
             root::in_place(&self.service.attachments, &has)
         };
-        let attachments = settled(&attachments, &has);
+        let mut attachments = settled(&attachments, &has);
+        super::networks::settle(self.wanted, &mut spec, &mut attachments, view);
 
         spec.labels.retain(|label, _| label != FILES && label != DATA);
         // The VM has the files that it was created with.
@@ -238,13 +245,13 @@ pub fn is_only_grace(patch: &Value) -> bool {
 
 /// Whether a patch changes what a VM can only get while it does not run.
 pub fn must_stop(patch: &Value) -> bool {
-    patch.pointer("/spec/network").is_some() || patch.pointer("/attachments/mounts").is_some()
+    let nics = ["/spec/network", "/attachments/address", "/attachments/mac", "/attachments/more_nics"];
+    nics.iter().any(|field| patch.pointer(field).is_some()) || patch.pointer("/attachments/mounts").is_some()
 }
 
 /// The wanted attachments with what the cluster has chosen for the VM.
 fn settled(wanted: &Attachments, has: &Attachments) -> Attachments {
     let mut wanted = wanted.clone();
-    wanted.address = wanted.address.or(has.address);
     let mut free: Vec<_> = has.ports.iter().collect();
     for port in wanted.ports.iter_mut().filter(|port| port.host == 0 || port.choice > 0) {
         if let Some(at) = free.iter().position(|known| known.fulfils(port)) {

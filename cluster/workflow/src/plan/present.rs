@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use blixard_api::application::Application;
 use blixard_api::image::{ImageConfig, ImageView};
 use blixard_api::job::JobView;
+use blixard_api::network::NetworkView;
 use blixard_api::project::Quota;
 use blixard_api::reference::Reference;
 use blixard_api::vm::VmView;
@@ -21,8 +22,8 @@ pub struct Present {
     pub jobs: Vec<JobView>,
     /// The images that the project can use.
     pub images: Images,
-    /// The networks of the project by name, and whether they have IPv6 names.
-    pub networks: HashMap<String, bool>,
+    /// The networks of the project by name.
+    pub networks: HashMap<String, NetworkView>,
     /// The volumes of the project by name.
     pub volumes: HashMap<String, NamedVolume>,
     /// Quota of the project.

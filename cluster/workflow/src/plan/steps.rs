@@ -160,6 +160,9 @@ impl List<'_> {
         for network in &plan.networks {
             self.add(&network.name, Task::CreateNetwork);
         }
+        for network in &plan.changed_networks {
+            self.add(&network.name, Task::SetInternal(network.internal));
+        }
         for (volume, _, size) in &plan.volumes {
             self.add(volume, Task::GrowVolume(*size));
         }
@@ -174,7 +177,7 @@ impl List<'_> {
 
     fn remove_resources(&mut self, plan: &Plan<'_>) {
         let (wanted, project) = (&self.order.application, self.facts.project.as_str());
-        let networks = wanted.networks.iter().map(|network| (network.name.as_str(), Task::RemoveNetwork));
+        let networks = super::networks::to_remove(wanted).into_iter().map(|name| (name, Task::RemoveNetwork));
         let volumes =
             plan.removed_volumes.iter().map(|volume| (volume.name.as_str(), Task::RemoveVolume(volume.id)));
         self.together(networks.chain(volumes).chain(wanted.quota.map(|_| (project, Task::RemoveQuota))));

@@ -2,7 +2,7 @@
 
 use blixard_api::application::JOB_APP_LABEL;
 use blixard_api::job::CreateJob;
-use blixard_api::network::CreateNetwork;
+use blixard_api::network::{CreateNetwork, UpdateNetwork};
 use blixard_api::project::Quota;
 use blixard_api::rollout::StepResult;
 use blixard_api::rollout::progress::{Progress, Step, Task};
@@ -22,6 +22,10 @@ impl Runner<'_> {
         let (wanted, name) = (&self.order.application, step.name.as_str());
         match step.task {
             Task::CreateNetwork => self.create_network(name).await?,
+            Task::SetInternal(internal) => {
+                let change = UpdateNetwork { ipv6_names: None, internal: Some(internal) };
+                client.update_network(project, name, &change).await?;
+            }
             Task::GrowVolume(size) => drop(client.grow_volume(project, name, size).await?),
             Task::SetQuota => drop(client.set_quota(project, &wanted.quota.unwrap_or_default()).await?),
             Task::CreateVolume(id) => self.create_volume(id, name).await?,
@@ -53,6 +57,8 @@ impl Runner<'_> {
         let request = CreateNetwork {
             name: name.to_owned(),
             subnet: network.and_then(|network| network.subnet.clone()),
+            internal: network.is_some_and(|network| network.internal),
+            ip_range: network.and_then(|network| network.ip_range.clone()),
             // `false` is the default, and a cluster below feature level 18 would refuse it.
             ipv6_names: network.and_then(|network| network.ipv6_names).filter(|enabled| *enabled),
         };
