@@ -1,5 +1,7 @@
 //! `port`: which ports of the host lead to a VM.
 
+use std::net::{Ipv4Addr, SocketAddr};
+
 use blixard_api::attachments::{Port, Protocol};
 use clap::Args;
 
@@ -71,12 +73,10 @@ fn all(ports: &[Port]) -> String {
 pub fn places_of(ports: &[Port], wanted: u16, protocol: Protocol) -> Vec<String> {
     let leading = ports.iter().filter(|port| port.protocol == protocol);
     let leading = leading.filter(|port| (port.vm..=port.last_vm()).contains(&wanted));
-    let places = leading.flat_map(|port| {
+    let places = leading.map(|port| {
         let host = port.host.saturating_add(wanted.saturating_sub(port.vm));
-        match port.address {
-            Some(address) => vec![std::net::SocketAddr::new(address, host).to_string()],
-            None => vec![format!("0.0.0.0:{host}"), format!("[::]:{host}")],
-        }
+        // IPv6 clients reach only servers that listen for IPv6. Most do not, so it is listed only on request.
+        SocketAddr::new(port.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), host).to_string()
     });
     places.collect()
 }
@@ -95,10 +95,10 @@ mod tests {
         let ports = ports(&["8080:80", "127.0.0.1:5353:53/udp", "[::1]:9000-9001:90-91"]);
         assert_eq!(
             all(&ports),
-            "53/udp -> 127.0.0.1:5353\n80/tcp -> 0.0.0.0:8080\n80/tcp -> [::]:8080\n\
+            "53/udp -> 127.0.0.1:5353\n80/tcp -> 0.0.0.0:8080\n\
              90/tcp -> [::1]:9000\n91/tcp -> [::1]:9001\n"
         );
-        assert_eq!(places_of(&ports, 80, Protocol::Tcp), ["0.0.0.0:8080", "[::]:8080"]);
+        assert_eq!(places_of(&ports, 80, Protocol::Tcp), ["0.0.0.0:8080"]);
         assert!(places_of(&ports, 53, Protocol::Tcp).is_empty());
         assert_eq!(show(&ports), "8080->80/tcp, 127.0.0.1:5353->53/udp, [::1]:9000-9001->90-91/tcp");
     }

@@ -26,7 +26,7 @@ fn run_web(host: Host) {
 fn a_web_server_publishes_a_port_and_gets_new_files(host: Host) {
     run_web(host);
     assert_eq!(page(host, UPLINK, 8080), "hello");
-    assert_eq!(host.enter("blixard port web"), "80/tcp -> 0.0.0.0:8080\n80/tcp -> [::]:8080");
+    assert_eq!(host.enter("blixard port web"), "80/tcp -> 0.0.0.0:8080");
     host.fails("blixard run -d --name thief -p 8080:80 busybox sleep 1", "8080");
 
     host.enter("echo new >index.html && blixard cp index.html web:/www/index.html");
@@ -50,7 +50,7 @@ fn a_published_udp_port_answers(host: Host) {
         $socket->send(uc $text) while $socket->recv($text, 100)"#;
     host.import("debian");
     host.run("echo", &["-p", "8007:7/udp"], "debian", &["perl", "-MIO::Socket::INET", "-e", server]);
-    assert_eq!(host.enter("blixard port echo 7/udp"), "0.0.0.0:8007\n[::]:8007");
+    assert_eq!(host.enter("blixard port echo 7/udp"), "0.0.0.0:8007");
     let ping = |address| format!("exec 3<>/dev/udp/{address}/8007; echo ping >&3; timeout 20 head -n 1 <&3");
     host.until(&ping("127.0.0.1"));
     assert_eq!(host.enter(&ping("127.0.0.1")), "PING");
