@@ -1,9 +1,14 @@
 //! `network`: networks of a project, and who may reach them.
 
-use blixard_api::network::{CreateNetwork, NetworkAccess, NetworkView, UpdateNetwork, split_name};
-use clap::{ArgAction, Args, Subcommand};
+use std::net::{IpAddr, Ipv4Addr};
 
-use crate::error::CliError;
+use blixard_api::network::{Cidr, CreateNetwork, NetworkAccess, NetworkView, UpdateNetwork, split_name};
+use blixard_api::nic::Nic;
+use blixard_api::{docker_names, update};
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use crate::error::{CliError, code};
 use crate::output::Table;
 use crate::output::results::{change_each, created, inspect_each, list};
 use crate::remote::context::Context;
@@ -18,6 +23,18 @@ pub enum NetworkCommand {
         /// A /20 has 4093 addresses for VMs.
         #[arg(long, value_name = "SUBNET")]
         subnet: Option<String>,
+        /// Address of the host in the subnet [default: the first one]
+        #[arg(long, value_name = "ADDRESS", requires = "subnet")]
+        gateway: Option<Ipv4Addr>,
+        /// Part of the subnet for VMs without --ip, such as 10.20.8.0/24
+        #[arg(long, value_name = "SUBNET", requires = "subnet")]
+        ip_range: Option<String>,
+        /// Do not let its VMs reach the outside
+        #[arg(long)]
+        internal: bool,
+        /// For scripts that were written for Docker
+        #[arg(short, long, hide = true, value_parser = ["bridge"])]
+        driver: Option<String>,
         /// Let the names of its VMs also resolve to their IPv6 addresses [default: false]
         ///
         /// The option alone means `true`. Below feature level 18 the default is `true`.
@@ -32,9 +49,15 @@ pub enum NetworkCommand {
         /// Let the names of their VMs also resolve to their IPv6 addresses
         ///
         /// The option alone means `true`.
-        #[arg(long, alias = "ipv6", value_name = "BOOL", required = true, action = ArgAction::Set)]
+        #[arg(long, alias = "ipv6", value_name = "BOOL", required_unless_present = "internal")]
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-        ipv6_names: bool,
+        ipv6_names: Option<bool>,
+        /// Do not let their VMs reach the outside
+        ///
+        /// The option alone means `true`.
+        #[arg(long, value_name = "BOOL")]
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        internal: Option<bool>,
         /// Names
         #[arg(required = true, value_name = "NETWORK", value_parser = not_a_truth_value)]
         names: Vec<String>,
@@ -55,6 +78,26 @@ pub enum NetworkCommand {
         #[arg(required = true, value_name = "NETWORK")]
         names: Vec<String>,
     },
+    /// Add a stopped VM to a network
+    Connect {
+        /// IPv4 address in the network [default: a free one]
+        #[arg(long, value_name = "ADDRESS")]
+        ip: Option<IpAddr>,
+        /// Further name of the VM in the network; can be repeated
+        #[arg(long, value_name = "NAME")]
+        alias: Vec<String>,
+        /// Network of the project
+        network: String,
+        /// Name, id or unambiguous prefix of an id
+        vm: String,
+    },
+    /// Take a stopped VM out of a network
+    Disconnect {
+        /// Network of the project
+        network: String,
+        /// Name, id or unambiguous prefix of an id
+        vm: String,
+    },
     /// Let the VMs of one network reach those of another
     Allow(AccessOptions),
     /// Withdraw the permission that `allow` gave; existing connections may continue
@@ -74,14 +117,21 @@ pub struct AccessOptions {
 pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, CliError> {
     let (client, project) = (&context.client, context.project.as_str());
     match command {
-        NetworkCommand::Create { subnet, ipv6_names, name } => {
-            let view = client.create_network(project, &CreateNetwork { name, subnet, ipv6_names }).await?;
+        NetworkCommand::Connect { ip, alias, network, vm } => {
+            let nic = Nic { address: ip, aliases: alias, ..Nic::of(&network) };
+            change_nic(context, &vm, &network, Some(nic)).await
+        }
+        NetworkCommand::Disconnect { network, vm } => change_nic(context, &vm, &network, None).await,
+        NetworkCommand::Create { subnet, gateway, ip_range, internal, driver: _, ipv6_names, name } => {
+            let subnet = subnet.map(|subnet| with_gateway(subnet, gateway)).transpose()?;
+            let request = CreateNetwork { name, subnet, ipv6_names, internal, ip_range };
+            let view = client.create_network(project, &request).await?;
             created(context.output, &view, &view.name)
         }
-        NetworkCommand::Update { ipv6_names, names } => {
+        NetworkCommand::Update { ipv6_names, internal, names } => {
             let update = async |name: String| {
                 let (project, own) = split_name(project, &name);
-                client.update_network(project, own, &UpdateNetwork { ipv6_names }).await?;
+                client.update_network(project, own, &UpdateNetwork { ipv6_names, internal }).await?;
                 Ok(name)
             };
             change_each(context.output, &names, update).await
@@ -119,10 +169,47 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
     }
 }
 
+/// The API takes the gateway as the address of the subnet.
+fn with_gateway(subnet: String, gateway: Option<Ipv4Addr>) -> Result<String, CliError> {
+    let Some(gateway) = gateway else { return Ok(subnet) };
+    let moved = subnet.parse::<Cidr>().ok().and_then(|subnet| subnet.with_host(gateway));
+    moved.map(|subnet| subnet.to_string()).ok_or_else(|| CliError::Usage {
+        message: format!("{gateway} is not the address of a host in {subnet}"),
+        suggestion: "name such an address, or leave out --gateway".into(),
+    })
+}
+
+/// Gives a VM the nic `new` in a network, or removes the one that it has there.
+async fn change_nic(context: &Context, vm: &str, network: &str, new: Option<Nic>) -> Result<u8, CliError> {
+    let view = context.client.vm(&context.project, vm).await?;
+    let (mut spec, mut attachments) = (view.spec.clone(), view.attachments.clone());
+    let mut nics = attachments.nics(&spec);
+    let place = |name: &str| nics.iter().position(|nic| nic.network == name);
+    let at = place(network).or_else(|| place(&docker_names::network(network).filter(|_| new.is_none())?));
+    match (at, new) {
+        (None, Some(nic)) => nics.push(nic),
+        (Some(at), None) => drop(nics.remove(at)),
+        (at, _) => {
+            let state = if at.is_some() { "already" } else { "not" };
+            return Err(CliError::Vm {
+                message: format!("the VM {} is {state} in the network {network:?}", view.name),
+                suggestion: format!("blixard inspect {} lists its nics", view.name),
+                code: code::ERROR,
+            });
+        }
+    }
+    attachments.set_nics(&mut spec, nics);
+    let attachments = update::difference(&json!(view.attachments), &json!(attachments));
+    let patch = json!({ "spec": { "network": spec.network }, "attachments": attachments });
+    let how = update::UpdateOptions { restart_grace_ms: None, if_generation: Some(view.generation) };
+    let view = context.client.update_vm(&context.project, &view.id.to_string(), &patch, how).await?;
+    created(context.output, &view, &view.name)
+}
+
 /// Without this check, `--ipv6-names false db` would turn the setting on for `db`.
 fn not_a_truth_value(name: &str) -> Result<String, String> {
     match name {
-        "true" | "false" => Err(format!("write --ipv6-names={name}, or PROJECT/{name} for such a network")),
+        "true" | "false" => Err(format!("write --OPTION={name}, or PROJECT/{name} for such a network")),
         _ => Ok(name.to_owned()),
     }
 }
@@ -173,6 +260,7 @@ mod tests {
             vms: 2,
             allowed: vec!["default".into(), "ops/default".into()],
             ipv6_names: false,
+            ..NetworkView::default()
         };
         assert_eq!(
             table(std::slice::from_ref(&network), false),

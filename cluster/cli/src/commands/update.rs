@@ -98,10 +98,12 @@ pub enum ListSetting {
     Volumes,
     /// Names from --network-alias
     Aliases,
-    /// Name servers from --dns
+    /// Settings from --dns, --dns-search and --dns-option
     Dns,
     /// Names from --add-host
     Hosts,
+    /// Names from --link
+    Links,
     /// Limits, capabilities, groups, sysctls and the stop signal
     Process,
 }
@@ -250,7 +252,11 @@ fn patch(
         }
     }
     let attachments = options.settings.attachments()?;
-    let mut attached = difference(&cleared(&options.clear, &view.attachments), &attachments)?;
+    let mut replaced = cleared(&options.clear, &view.attachments);
+    if !options.settings.network.network.is_empty() {
+        replaced.more_nics.clone_from(&view.attachments.more_nics);
+    }
+    let mut attached = difference(&replaced, &attachments)?;
     let clears = options.clear.contains(&ListSetting::Volumes);
     mount_changes::add(&options.settings.mounts, clears, [&attachments, local], view, &mut attached)?;
     if let (Some(limits), Some(members)) = (options.settings.limits.patch(), attached.as_object_mut()) {
@@ -276,7 +282,12 @@ fn cleared(settings: &[ListSetting], present: &Attachments) -> Attachments {
                 old.shares.clone_from(&present.shares);
             }
             ListSetting::Aliases => old.aliases.clone_from(&present.aliases),
-            ListSetting::Dns => old.dns.clone_from(&present.dns),
+            ListSetting::Dns => {
+                old.dns.clone_from(&present.dns);
+                old.dns_search.clone_from(&present.dns_search);
+                old.dns_options.clone_from(&present.dns_options);
+            }
+            ListSetting::Links => old.links.clone_from(&present.links),
             ListSetting::Hosts => old.hosts.clone_from(&present.hosts),
             ListSetting::Process => {}
         }

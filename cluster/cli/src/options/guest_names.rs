@@ -14,12 +14,26 @@ pub struct NameOptions {
     /// Host name inside the VM; `run` and `create` also take -h NAME [default: the name of the VM]
     #[arg(long, value_name = "NAME")]
     pub hostname: Option<String>,
+    /// Domain of the host name
+    #[arg(long, value_name = "DOMAIN")]
+    pub domainname: Option<String>,
     /// Further name by which other VMs find this one; several VMs may have the same
     #[arg(long, visible_alias = "net-alias", value_name = "NAME")]
     pub network_alias: Vec<String>,
+    /// Let this VM find another one under ALIAS; can be repeated
+    ///
+    /// In the network `default`, `run` also sets the link variables of Docker.
+    #[arg(long, value_name = "VM[:ALIAS]")]
+    pub link: Vec<String>,
     /// Name server of the VM, up to 3 times, instead of the one that knows the names of VMs
     #[arg(long, value_name = "ADDRESS")]
     pub dns: Vec<IpAddr>,
+    /// Search domain, instead of those of the host; `.` for none; can be repeated
+    #[arg(long, value_name = "DOMAIN")]
+    pub dns_search: Vec<String>,
+    /// Option of the resolver, such as ndots:2; can be repeated
+    #[arg(long, alias = "dns-opt", value_name = "OPTION")]
+    pub dns_option: Vec<String>,
     /// Name for the VM's /etc/hosts; the address `host-gateway` is that of its host
     ///
     /// NAME=ADDRESS works too.
@@ -34,7 +48,13 @@ impl NameOptions {
     /// A name has two addresses.
     pub fn add_to(&self, attachments: &mut Attachments) -> Result<(), CliError> {
         attachments.hostname.clone_from(&self.hostname);
-        attachments.aliases.clone_from(&self.network_alias);
+        attachments.domainname.clone_from(&self.domainname);
+        attachments.aliases.extend(self.network_alias.iter().cloned());
+        attachments
+            .links
+            .extend(self.link.iter().map(|link| split_link(link)).filter(|(alias, to)| alias != to));
+        attachments.dns_search.clone_from(&self.dns_search);
+        attachments.dns_options.clone_from(&self.dns_option);
         attachments.dns.clone_from(&self.dns);
         for (name, address) in &self.add_host {
             let before = attachments.hosts.insert(name.clone(), *address);
@@ -47,6 +67,12 @@ impl NameOptions {
         }
         Ok(())
     }
+}
+
+/// The alias and the target of a link `TARGET[:ALIAS]`.
+pub fn split_link(text: &str) -> (String, String) {
+    let (target, alias) = text.split_once(':').unwrap_or((text, text));
+    (alias.to_owned(), target.to_owned())
 }
 
 /// Parses `NAME:ADDRESS` or `NAME=ADDRESS`. An IPv6 address may have brackets.

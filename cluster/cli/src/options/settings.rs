@@ -128,7 +128,7 @@ impl Settings {
             (&self.workdir, &mut spec.cwd),
             (&self.user, &mut spec.user),
             (&self.kernel, &mut spec.kernel),
-            (&self.network.network, &mut spec.network),
+            (&self.network.network.first().map(|nic| nic.network.clone()), &mut spec.network),
         ] {
             if given.is_some() {
                 known.clone_from(given);

@@ -98,7 +98,6 @@ mod tests {
             ("get pods", "blixard ps"),
             ("volume prune", "blixard volume rm NAME"),
             ("port-forward web 8080:80", "blixard update VM -p"),
-            ("network connect a b", "blixard network allow"),
             ("ps --format json", "-o json"),
             ("ps -n web", "-p PROJECT"),
             ("inspect web --namespace x", "-p PROJECT"),

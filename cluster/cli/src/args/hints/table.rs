@@ -268,11 +268,6 @@ pub const HINTS: &[Hint] = &[
         instead: "blixard update VM -p 8080:80",
     },
     Hint {
-        words: &["network connect", "network disconnect"],
-        reason: "a VM is in one network, which `run` and `update` choose",
-        instead: "blixard network allow FROM TO, or, for a stopped VM, blixard update VM --network NAME",
-    },
-    Hint {
         words: &[
             "run --device-read-bps",
             "run --device-write-bps",

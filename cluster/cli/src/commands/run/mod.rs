@@ -4,6 +4,7 @@ mod attached;
 pub mod create;
 mod dry_run;
 mod job;
+mod links;
 pub mod options;
 pub mod removal;
 
@@ -44,6 +45,7 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         attachments: options.settings.attachments()?,
         chose_node_loss: options.settings.placement.on_node_loss.is_some(),
     };
+    links::add_variables(context, &options.settings.names.link, &mut request).await?;
     let folders = local_mounts::attach_to_new(context, folders, &mut request).await?;
     if let Some(settings) =
         options.job.settings().filter(|_| !options.explain.explain && !options.explain.dry_run)
