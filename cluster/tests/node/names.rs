@@ -165,11 +165,58 @@ fn networks_from_before_feature_level_18_keep_their_ipv6_names() {
     assert_eq!(node.post("/v1/cluster:raise-level", &json!({"level": 17})).status, 200);
     assert_eq!(node.post(NETWORKS, &json!({"name": "old"})).status, 201);
     let four = json!({"name": "four", "ipv6_names": false});
-    for refused in [node.post(NETWORKS, &four), set_ipv6_names(&node, "old", false)] {
+    let newer = [four, json!({"name": "a_b"}), json!({"name": "closed", "internal": true})];
+    let answers = newer.map(|network| node.post(NETWORKS, &network));
+    for refused in answers.into_iter().chain([set_ipv6_names(&node, "old", false)]) {
         assert!(refused.status == 409 && refused.text().contains("feature level 18"), "{}", refused.text());
     }
     assert_eq!(node.post("/v1/cluster:raise-level", &json!({})).status, 200);
     assert_eq!(node.post(NETWORKS, &json!({"name": "new"})).status, 201);
     assert_eq!(["default", "old", "new"].map(has_six), [true, true, false]);
     assert_eq!(set_ipv6_names(&node, "default", false).json()["ipv6_names"], false);
+}
+
+#[test]
+fn names_lead_to_the_address_in_a_common_network() {
+    let (node, agent) = Node::with_agent(Manner::Prompt);
+    let known = Arc::new(Known::default());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = Client::new(Host::Unix(node.folder.path().join("names/node.sock")));
+    runtime.spawn({
+        let known = Arc::clone(&known);
+        async move { follow::vms(&client, &known).await }
+    });
+    let back = json!({"name": "Shop_Back", "subnet": "10.71.0.0/24", "internal": true});
+    assert_eq!(node.post(NETWORKS, &back).status, 201);
+    let more = json!([{"network": "bridge", "address": "10.88.0.9", "aliases": ["api"]}]);
+    for (number, name, network, attachments) in [
+        (1, "my-app-1", "Shop_Back", json!({"hostname": "main", "more_nics": more})),
+        (2, "db", "Shop_Back", json!({"aliases": ["api"], "links": {"site": "my-app-1"}})),
+        (3, "proxy", "default", json!({"dns": ["169.254.88.53", "192.0.2.53"]})),
+    ] {
+        let mut vm = create(number, name);
+        vm["spec"]["network"] = json!(network);
+        vm["attachments"] = attachments;
+        let created = node.post(VMS, &vm);
+        assert_eq!(created.status, 201, "{}", created.text());
+    }
+    let (app, db, proxy) = ("10.88.0.9", "10.71.0.3", "10.88.0.2");
+    node.until("all have names", || finds(&known, app, "proxy", [10, 88, 0, 2]));
+    for name in ["my-app-1", "my_app-1", "main", "site.internal"] {
+        assert!(finds(&known, db, name, [10, 71, 0, 2]), "{name}");
+    }
+    assert!(finds(&known, app, "db", [10, 71, 0, 3]) && finds(&known, db, "api", [10, 71, 0, 3]));
+    let of_proxy = ["my-app-1", "api", "main", "site"].map(|name| finds(&known, proxy, name, [10, 88, 0, 9]));
+    assert_eq!(of_proxy, [true, true, false, false]);
+
+    let query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x07example\x03org\0\0\x01\0\x01";
+    let code = |from: &str| match answer(&known.table(), query, from.parse().unwrap(), Transport::Udp, 0) {
+        Verdict::Respond(response) => Some(response[3] & 15),
+        _ => None,
+    };
+    assert_eq!([app, db, proxy].map(code), [None, Some(3), Some(2)], "forwarded, NXDOMAIN, SERVFAIL");
+
+    node.until("all are planned", || agent.plan().vms.len() == 3);
+    let gateways: Vec<usize> = agent.plan().vms[0].nics().map(|nic| nic.gateways.len()).collect();
+    assert_eq!(gateways, [0, 2], "the default route avoids the internal network");
 }

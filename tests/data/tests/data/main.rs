@@ -11,6 +11,7 @@ mod images;
 mod jobs;
 mod mishaps;
 mod model;
+mod networks;
 mod projects;
 mod refs;
 mod restore;
@@ -32,6 +33,7 @@ const ALL: &[&[Case]] = &[
     images::ALL,
     jobs::ALL,
     mishaps::ALL,
+    networks::ALL,
     projects::ALL,
     refs::ALL,
     restore::ALL,

@@ -5,7 +5,8 @@ use blixard_lab::Host;
 use crate::scenario::{Scenario, one_host};
 use crate::terminal::Terminal;
 
-pub const ALL: &[Scenario] = &[one_host!(vms_of_two_networks_and_two_projects_restart).warm()];
+pub const ALL: &[Scenario] =
+    &[one_host!(vms_of_two_networks_and_two_projects_restart).warm(), one_host!(a_vm_serves_in_two_networks)];
 
 /// The first VMs of all networks have the same hardware address, and so the same link-local address.
 fn vms_of_two_networks_and_two_projects_restart(host: Host) {
@@ -34,4 +35,51 @@ fn vms_of_two_networks_and_two_projects_restart(host: Host) {
             assert_eq!(page, format!("{name}.{project}\n").repeat(2));
         }
     }
+}
+
+fn a_vm_serves_in_two_networks(host: Host) {
+    host.enter(
+        "ip netns add outside; ip link add out0 type veth peer name eth0 netns outside
+        ip addr add 198.51.100.1/24 dev out0; ip link set out0 up
+        ip -n outside addr add 198.51.100.2/24 dev eth0; ip -n outside link set eth0 up
+        blixard network create --subnet 172.28.0.0/24 front
+        blixard network create --subnet 172.29.0.0/24 --internal shop_back
+        blixard run -d --wait ready --name My_Web --network front --network name=shop_back,alias=api \\
+            --hostname web_host --domainname shop.test --dns-search corp.test --dns-option ndots:2 \\
+            --mac-address 02:42:ac:11:00:02 -p 8080:80 busybox httpd -f -h /etc
+        blixard run -d --wait ready --name peer --network shop_back --link My_Web:site busybox sleep 999",
+    );
+    host.until("ip netns exec outside curl -fsS -m 60 http://198.51.100.1:8080/hostname");
+    let web = |script: &str| format!("blixard exec My_Web sh -ec '{script}'");
+    let peer = |script: &str| format!("blixard exec peer sh -ec '{script}'");
+    let files = host.enter(&web("cat /etc/hosts /etc/resolv.conf /sys/class/net/eth0/address"));
+    for line in [
+        "172.29.0.2\tweb_host.shop.test web_host",
+        "search internal corp.test\noptions ndots:2",
+        "02:42:ac:11:00:02",
+    ] {
+        assert!(files.contains(line), "{line}: {files}");
+    }
+
+    // The published port leads to the first nic, but the route to the client uses the second one.
+    let six = host.enter("blixard inspect My_Web | jq -r '.[0].nics[1].addresses[1]'");
+    let gateway = host.enter("blixard network inspect shop_back | jq -r '.[0].gateways[1]'");
+    for server in format!("my_web api web_host site [{six}] 172.29.0.1:8080 [{gateway}]:8080").split(' ') {
+        assert_eq!(
+            host.until(&peer(&format!("timeout 20 wget -qO- http://{server}/hostname; true"))),
+            "web_host\n"
+        );
+    }
+    host.enter(&web("ping -c 1 -W 60 peer; ping -c 1 -W 60 198.51.100.2"));
+    host.enter(&peer("! ping -c 1 -W 1 172.28.0.2 && ! ping -c 1 -W 1 198.51.100.2"));
+    host.enter("blixard network update --internal=false shop_back");
+    host.until(&peer("ping -c 1 -W 1 198.51.100.2"));
+
+    host.enter(&web("echo 127.0.0.1 added.test >>/etc/hosts"));
+    host.enter("blixard fork My_Web copy");
+    let hosts = host.until(&peer("timeout 20 wget -qO- http://copy/hosts; true"));
+    assert!(hosts.contains("added.test") && hosts.contains("172.29.0.4\tcopy"), "{hosts}");
+    assert!(!hosts.contains("web_host"), "{hosts}");
+    host.enter("blixard rm -f My_Web copy peer");
+    host.until("! ip link | grep bxv");
 }

@@ -83,7 +83,9 @@ fn settings(network: &mut Network, entry: &Entry, notes: &mut Notes) -> Result<(
                 "bridge" | "" => {}
                 "overlay" => notes.add(*line, &field, "counts as `bridge`: networks do not connect hosts"),
                 _ => {
-                    return refuse("VMs are behind their host, as with `bridge`; use that, and publish ports");
+                    return refuse(
+                        "VMs are behind their host, as with `bridge`; use that, and publish ports",
+                    );
                 }
             },
             "driver_opts" => driver_options(node, &field, notes)?,
