@@ -191,6 +191,8 @@ fn older_form<'a>(
     let mut attachments = site.vms.values().map(|vm| &vm.attachments);
     if folders.names().any(|name| site.is_used(name))
         || attachments.any(|it| it.mounts.iter().any(is_derived) || !it.shares.is_empty())
+// The older form would join the networks of the services.
+|| (wanted.together && site.vms.values().any(|vm| vm.nics.len() > 1))
     {
         return Err(refusal(Obstacle { cause, step }));
     }
