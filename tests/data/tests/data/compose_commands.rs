@@ -51,7 +51,7 @@ fn services_start_stop_and_go_in_the_order_of_their_dependencies(c: &Cluster) {
     c.fails("blixard compose rm", "rm -f");
     assert_eq!(compose(c, "rm -fv"), "removed shop-db-1");
     compose(c, "up -d");
-    assert_eq!(compose(c, "down -v app"), "removed shop-app-1, removed volume shop_uploads");
+    assert_eq!(compose(c, "down -v app"), "removed shop-app-1, removed volume shop-uploads");
     c.has("shop-db-1", "/rows/file", "orders");
 
     compose(c, "up -d");
@@ -82,7 +82,7 @@ fn a_one_off_vm_has_the_volumes_of_its_service_and_is_no_replica(c: &Cluster) {
     assert_eq!(c.vm("once")["spec"]["command"], serde_json::json!(["work", "-e", "x"]));
     c.says("blixard exec once put /uploads/file photo + env VERSION", "9");
     c.fails("blixard compose run -d --name once test", "exists already");
-    c.fails("blixard compose run --rm db", "compose exec db");
+    c.fails("blixard compose run --rm db", "compose exec");
     assert_eq!(compose(c, "up -d --remove-orphans db"), "");
 
     c.good("blixard stop once");

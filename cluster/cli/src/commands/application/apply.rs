@@ -95,7 +95,7 @@ pub async fn apply(context: &Context, options: &ApplyOptions) -> Result<u8, CliE
         return compare(context, wanted, flags).await;
     }
     let goal = if options.rollback.is_some() { Goal::Rollback } else { Goal::Apply };
-    deploy(context, &wanted?, goal, flags, false, PRUNE).await
+    deploy(context, &wanted?, goal, flags, PRUNE).await
 }
 
 /// What the file asks for, or what was applied before.
@@ -160,7 +160,7 @@ pub async fn delete(context: &Context, options: &DeleteOptions) -> Result<u8, Cl
     let loaded = load(std::slice::from_ref(&options.file), &Choice::default())?;
     let flags =
         RolloutOptions { volumes: options.volumes, prune: options.prune, ..RolloutOptions::default() };
-    deploy(context, &loaded.wanted, Goal::Remove, flags, false, PRUNE).await
+    deploy(context, &loaded.wanted, Goal::Remove, flags, PRUNE).await
 }
 
 /// Options with the longest time to wait for each VM.
@@ -169,21 +169,20 @@ pub fn with_timeout(timeout: Option<Duration>) -> RolloutOptions {
     RolloutOptions { timeout_ms, ..RolloutOptions::default() }
 }
 
-/// Builds the missing images of an application, or all with `rebuild`, and rolls it out. `prune` is the
-/// option that removes VMs that are not in the file.
+/// Builds the missing images of an application, and rolls it out. `prune` is the option that removes VMs that
+/// are not in the file.
 pub async fn deploy(
     context: &Context,
     wanted: &Wanted,
     goal: Goal,
     options: RolloutOptions,
-    rebuild: bool,
     prune: &str,
 ) -> Result<u8, CliError> {
     let (client, project) = (&context.client, &context.project);
     if matches!(goal, Goal::Apply | Goal::Rollback) {
         warn(context, wanted);
         if wanted.services.iter().any(|service| service.builds) {
-            build::missing(context, wanted, &survey::images(client, project).await?, rebuild).await?;
+            build::missing(context, wanted, &survey::images(client, project).await?).await?;
         }
     }
     let wanted = &Box::pin(storage::prepare(context, wanted, goal, &options)).await?;

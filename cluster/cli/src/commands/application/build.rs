@@ -42,27 +42,21 @@ pub fn with_builds(project: &str, wanted: &Wanted, images: &Images) -> Applicati
     application
 }
 
-/// Builds the images that the cluster lacks, or with `all` every image that can be built. Returns whether it
-/// has built any.
+/// Builds the images that the cluster lacks.
 ///
 /// # Errors
 /// An image cannot be built or imported.
-pub async fn missing(
-    context: &Context,
-    wanted: &Wanted,
-    images: &Images,
-    all: bool,
-) -> Result<bool, CliError> {
+pub async fn missing(context: &Context, wanted: &Wanted, images: &Images) -> Result<(), CliError> {
     let lacks = |service: &&Service| {
-        all || images.named(&stored_name(&context.project, &service.spec.image, images)).is_none()
+        images.named(&stored_name(&context.project, &service.spec.image, images)).is_none()
     };
     let mut services: Vec<&Service> =
         wanted.services.iter().filter(|service| service.builds).filter(lacks).collect();
-    if !all && !services.is_empty() && program().is_none() {
+    if !services.is_empty() && program().is_none() {
         // The registry may have the others.
         services.retain(|service| service.spec.image == usual_image(&wanted.name, &service.name));
     }
-    Ok(!build(context, wanted, &services, &[]).await?.is_empty())
+    build(context, wanted, &services, &[]).await.map(drop)
 }
 
 /// Builds the images of these services, and imports them. Returns their names.

@@ -55,7 +55,7 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
         }
     }
     let options = RolloutOptions { services, ..with_timeout(options.timeout) };
-    deploy(context, &wanted, Goal::Scale, options, false, "").await
+    deploy(context, &wanted, Goal::Scale, options, "").await
 }
 
 /// The application that has a service with this name.

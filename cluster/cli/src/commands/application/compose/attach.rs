@@ -202,6 +202,7 @@ impl<'a> Session<'a> {
             self.context.output.error(&error);
             error.code()
         });
+        self.context.note_lack_of_memory(vm);
         self.context.note(&format!("{} exited with code {code}", vm.name));
         code
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use blixard_api::attachments::Attachments;
-use blixard_api::check_name;
+use blixard_api::docker_names;
 use blixard_api::vm::VmView;
 use blixard_workflow::error::unless;
 use blixard_workflow::exit::runs;
@@ -23,7 +23,7 @@ pub fn conflicts(wanted: &Wanted) -> Result<(), CliError> {
     // The VMs of other files may be on different hosts.
     let services = wanted.services.iter().filter(|_| wanted.together);
     for (service, vm) in services.flat_map(|service| service.vms.iter().map(move |vm| (service, vm))) {
-        check_name(vm, false).map_err(|form| CliError::Usage {
+        docker_names::check(vm).map_err(|form| CliError::Usage {
             message: format!("{vm:?} cannot be the name of a VM: {form}"),
             suggestion: format!("give the service {} another `container_name`", service.name),
         })?;

@@ -20,7 +20,7 @@ use crate::units;
 /// Options of `compose down`.
 #[derive(Debug, Default, Args)]
 pub struct DownOptions {
-    /// Delete the volumes that were created for these services, and their disks
+    /// Delete the disks and volumes of these services, except for the data of a writable ./folder
     #[arg(short, long)]
     volumes: bool,
     /// Remove VMs of services that are no longer in the file too, and running VMs of `compose run`
@@ -80,7 +80,7 @@ pub async fn down(context: &Context, project: Project, options: &DownOptions) ->
         services,
         ..RolloutOptions::default()
     };
-    Box::pin(deploy(context, &wanted, Goal::Remove, rollout, false, PRUNE)).await
+    Box::pin(deploy(context, &wanted, Goal::Remove, rollout, PRUNE)).await
 }
 
 /// The file, with an entry for each VM of `compose run` among these. A removal leaves unknown VMs alone.
@@ -124,7 +124,7 @@ pub async fn remove(context: &Context, project: Project, options: &RemoveOptions
         ..RolloutOptions::default()
     };
     let wanted = Wanted { networks: vec![], volumes: vec![], quota: None, ..project.wanted };
-    Box::pin(deploy(context, &wanted, Goal::Remove, rollout, false, "compose down --remove-orphans")).await
+    Box::pin(deploy(context, &wanted, Goal::Remove, rollout, "compose down --remove-orphans")).await
 }
 
 /// `compose wait`.

@@ -10,9 +10,8 @@ use blixard_api::placement::Restart;
 use blixard_api::removal::AutoRemove;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::vm::Stdio;
-use blixard_api::{check_name, client};
+use blixard_api::{client, docker_names};
 use blixard_workflow::error::unless;
-use blixard_workflow::survey;
 use clap::Args;
 use serde_json::{Map, json};
 
@@ -116,17 +115,6 @@ pub async fn run(context: &Context, files: &Files, options: RunOptions) -> Resul
     others.inactive.extend([service.as_inactive()]);
     adapt(&mut service, &name, &options)?;
     service.spec.auto_remove = auto_remove(context, &options).await?;
-    let vms = survey::vms(&context.client, &context.project, &others.name).await?;
-    if let Some((volume, holder)) = check::held_volume(context, &service.attachments, &vms).await? {
-        return Err(CliError::Vm {
-            message: format!("{holder} runs with the volume {volume}, which only one VM can use at a time"),
-            suggestion: format!(
-                "blixard compose exec {origin} COMMAND; or first: blixard stop {holder}; or share a named volume \
-                 with `x-blixard: {{shared: true}}`"
-            ),
-            code: code::CONFLICT,
-        });
-    }
     if !others.services.is_empty() || options.remove_orphans {
         let rollout = RolloutOptions { prune: options.remove_orphans, ..RolloutOptions::default() };
         Box::pin(up::start(aside, &others, rollout)).await?;
@@ -135,7 +123,7 @@ pub async fn run(context: &Context, files: &Files, options: RunOptions) -> Resul
 
     others.inactive.extend(others.services.iter().map(|other| other.as_inactive()));
     let alone = Wanted { services: vec![service], ..others };
-    Box::pin(deploy(aside, &alone, Goal::Apply, RolloutOptions::default(), false, PRUNE)).await?;
+    Box::pin(deploy(aside, &alone, Goal::Apply, RolloutOptions::default(), PRUNE)).await?;
     let vm = context.client.vm(&context.project, &name).await?;
     if options.how.detach {
         started(context, context.vm(&name), StartWait::Ready, None).await?;
@@ -200,7 +188,7 @@ async fn free_name(
         let prefix: String = plain(&format!("{application}-{origin}")).chars().take(PREFIX_MAX).collect();
         return Ok(format!("{prefix}-run-{:012x}", client::random()? & 0xffff_ffff_ffff));
     };
-    check_name(name, false).map_err(|form| CliError::Usage {
+    docker_names::check(name).map_err(|form| CliError::Usage {
         message: format!("--name {name:?}: {form}"),
         suggestion: format!("--name {}", plain(name)),
     })?;

@@ -119,7 +119,7 @@ pub async fn start(context: &Context, mut project: Project, options: &StartOptio
         project.complete()?;
         let wanted = project.as_created();
         let rollout = RolloutOptions { no_recreate: true, ..RolloutOptions::default() };
-        let started = Box::pin(deploy(context, &wanted, Goal::Apply, rollout, false, PRUNE));
+        let started = Box::pin(deploy(context, &wanted, Goal::Apply, rollout, PRUNE));
         return options.health.after(context, wanted.spec(), None, started).await;
     }
     let order = order(&project.as_created());

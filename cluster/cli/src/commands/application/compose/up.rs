@@ -42,7 +42,7 @@ pub struct CreateOptions {
     /// Leave the configuration of VMs that exist as it is
     #[arg(long, conflicts_with_all = ["recreate", "force_recreate", "renew_anon_volumes"])]
     no_recreate: bool,
-    /// Create the VMs again, and delete the data of their anonymous volumes
+    /// Create the VMs again with new anonymous volumes; the old ones become kept disks
     #[arg(short = 'V', long)]
     renew_anon_volumes: bool,
     /// Change VMs with names from the file that belong to another application, and make them part of this one
@@ -145,7 +145,7 @@ pub async fn create(context: &Context, files: &Files, options: CreateOptions) ->
     check::level(context, "creating VMs without starting them", "blixard compose up -d").await?;
     images::provide(context, &mut project, &options.images).await?;
     let rollout = RolloutOptions { no_start: true, ..options.rollout() };
-    deploy(context, &project.wanted, Goal::Apply, rollout, false, PRUNE).await
+    deploy(context, &project.wanted, Goal::Apply, rollout, PRUNE).await
 }
 
 /// `compose scale`. As in Docker, it also applies other changes of the file to these services.
@@ -173,5 +173,5 @@ pub async fn start(context: &Context, wanted: &Wanted, mut options: RolloutOptio
             None => options.rerun.push(service.name.clone()),
         }
     }
-    deploy(context, wanted, Goal::Apply, options, false, PRUNE).await
+    deploy(context, wanted, Goal::Apply, options, PRUNE).await
 }
