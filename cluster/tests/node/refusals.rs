@@ -39,6 +39,7 @@ fn each_wrong_field_is_named_with_its_reason() {
         (json!({"cwd": "relative"}), "spec.cwd", "bad_format"),
         (json!({"user": "a b"}), "spec.user", "bad_format"),
         (json!({"env": {"A=B": "c"}}), "spec.env", "bad_format"),
+        (json!({"env": {"A": "x".repeat(200_000)}}), "spec.env", "bad_format"),
         (json!({"command": ["a\u{0}b"]}), "spec.command", "bad_format"),
         (json!({"command": [1]}), "spec.command[0]", "bad_format"),
         (json!({"labels": {"": "v"}}), "spec.labels", "bad_format"),

@@ -96,6 +96,7 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
             // The guest gets the data for cloud-init with the workload, so they share its limits.
             _ if check(&compat::typed(spec)).is_ok() => "cloud_init",
             "command.env" => "env",
+            _ if check(&VmSpec { env: Default::default(), ..spec.clone() }).is_ok() => "env",
             _ => "command",
         };
         wrong(field, "bad_format", error.problem);
