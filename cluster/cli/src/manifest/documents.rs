@@ -41,13 +41,17 @@ pub fn read(path: &Path) -> Result<Vec<Node>, CliError> {
     }
 }
 
-/// Finds indentation with no-break spaces, which text from a web page often has.
+/// Finds a no-break space in place of a space of the syntax. Text from a web page often has them.
 fn no_break_space(text: &str) -> Option<Problem> {
-    let at = text.lines().position(|line| line.trim_start_matches(' ').starts_with('\u{a0}'))?;
-    Some(problem(at + 1, "the line is indented with a no-break space (U+00A0); use ordinary spaces"))
+    let has_one = |line: &str| {
+        let line = line.trim_start_matches([' ', '-']);
+        line.starts_with('\u{a0}') || (!line.starts_with('#') && line.contains(":\u{a0}"))
+    };
+    let at = text.lines().position(has_one)?;
+    Some(problem(at + 1, "the line has a no-break space (U+00A0); use ordinary spaces"))
 }
 
-/// YAML reads such indentation as the beginning of a name.
+/// YAML reads indentation with them as the beginning of a name.
 fn has_no_break_space(node: &Node) -> bool {
     node.entries().iter().any(|entry| entry.key.starts_with('\u{a0}') || has_no_break_space(&entry.node))
 }

@@ -24,7 +24,7 @@ fn errors_name_the_file_and_the_line_that_caused_them() {
         ("  app:\n    ports: [http]\n", "compose.override.yaml, line 3: ports"),
         (
             "\u{a0}\u{a0}app: {}\n",
-            "compose.override.yaml, line 2: the line is indented with a no-break space",
+            "compose.override.yaml, line 2: the line has a no-break space",
         ),
         (
             "  app: {extends: {file: b.yaml, service: b}}\n>>> b.yaml\nservices: {b: {tty: x}}",
