@@ -10,6 +10,8 @@ pub const APP_LABEL: &str = "blixard.app";
 /// The same for a job. Its VMs have the label too, so it differs from that of the VMs that `apply` looks
 /// after.
 pub const JOB_APP_LABEL: &str = "blixard.job-app";
+/// Label with the compose project that created a VM or volume, if another could have the same application.
+pub const COMPOSE_LABEL: &str = "blixard.compose";
 /// Labels that begin so say what looks after a VM, such as an application or a job.
 pub const OWNER_LABELS: &str = "blixard.";
 

@@ -29,6 +29,7 @@ impl Client {
     pub(super) fn listed(self, mut vm: VmView) -> VmView {
         if self == Self::V0_1 {
             // Its `apply` would remove a label that is not in the file, and thereby start finished VMs again.
+            vm.spec.labels.remove(blixard_api::application::COMPOSE_LABEL);
             let data = vm.spec.labels.remove(blixard_api::application_spec::DATA);
             // It would also reset a `wait` that a later version has chosen. It expects that only with mounts.
             if data.is_some() && vm.attachments.mounts.is_empty() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_api::VmId;
-use blixard_api::application::APP_LABEL;
+use blixard_api::application::{APP_LABEL, COMPOSE_LABEL};
 use blixard_api::application_spec::{
     ApplicationSpec, DATA, DATA_APART, DiskData, FILES, SERVICE, ServiceSpec,
 };
@@ -155,7 +155,12 @@ impl Template<'_> {
             spec.process.sysctls.clear();
             spec.cmdline.clone_from(&view.spec.cmdline);
         } else {
-            spec.cmdline = self.cmdline(&view.spec.cmdline);
+            // This label is no reason to change a VM that the application has already.
+        if view.spec.labels.get(APP_LABEL) == Some(&self.wanted.name) {
+            spec.labels.remove(COMPOSE_LABEL);
+            spec.labels.extend(view.spec.labels.get(COMPOSE_LABEL).map(|name| (COMPOSE_LABEL.to_owned(), name.clone())));
+        }
+        spec.cmdline = self.cmdline(&view.spec.cmdline);
         }
         spec.placement = self.placement(&view.spec.placement, &attachments);
         // The disk may have grown by itself, or with `blixard update`.

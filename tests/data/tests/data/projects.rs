@@ -5,6 +5,7 @@ use crate::harness::{Case, Cluster, case};
 pub const ALL: &[Case] = &[
     case!(1, a_project_sees_and_changes_nothing_of_another),
     case!(2, the_compose_file_of_a_user_runs_on_one_node),
+    case!(1, compose_projects_with_similar_names_do_not_become_one),
 ];
 
 fn a_project_sees_and_changes_nothing_of_another(c: &Cluster) {
@@ -57,4 +58,17 @@ fn the_compose_file_of_a_user_runs_on_one_node(c: &Cluster) {
     user.good("blixard compose up -d");
     assert_eq!(user.host_of("shop-web-1"), user.host_of("shop-db-1"));
     user.says("blixard compose up -d", "up to date");
+}
+
+fn compose_projects_with_similar_names_do_not_become_one(c: &Cluster) {
+    let service = "{image: img, command: serve, volumes: ['data:/data']}";
+    c.write("compose.yaml", format!("services: {{db: {service}}}\nvolumes: {{data: }}"));
+    let refused = |words: &str| c.fails(format!("blixard compose -p my-shop {words}"), "my_shop");
+    c.good("blixard compose -p my_shop up -d");
+    ["up -d", "stop", "down -v"].into_iter().for_each(refused);
+    c.says("blixard compose -p my_shop up -d", "up to date");
+    c.good("blixard compose -p my_shop down");
+    ["up -d", "down -v", "run -d db"].into_iter().for_each(refused);
+    c.good("blixard compose -p my_shop down -v");
+    c.until("blixard compose -p my-shop up -d");
 }

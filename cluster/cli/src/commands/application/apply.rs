@@ -11,7 +11,7 @@ use blixard_workflow::plan::sizes;
 use blixard_workflow::survey;
 use clap::Args;
 
-use super::{build, storage};
+use super::{build, namesakes, storage};
 use crate::error::CliError;
 use crate::manifest::load::{Choice, Loaded, load};
 use crate::manifest::storage::again::find_again;
@@ -139,6 +139,7 @@ async fn compare(
         let mut order = Order { goal: Goal::Apply, application: wanted.spec(), options };
         let present = survey::present(&context.client, &context.project, &order).await?;
         order.application = build::with_builds(&context.project, &wanted, &present.images);
+        namesakes::claim(&mut order.application, &wanted, &present)?;
         sizes::resolve(&mut order.application, &present);
         let plan = plan(&order, &present)?;
         report::what_stays(context, &plan, PRUNE);
@@ -188,11 +189,12 @@ pub async fn deploy(
     let wanted = &Box::pin(storage::prepare(context, wanted, goal, &options)).await?;
     let mut order = Order { goal, application: wanted.spec(), options };
     let present = survey::present(client, project, &order).await?;
-    if goal == Goal::Remove {
-        Box::pin(storage::before_removal(context, &order, &present)).await?;
-    }
     if goal == Goal::Apply {
         order.application = build::with_builds(&context.project, wanted, &present.images);
+    }
+    namesakes::claim(&mut order.application, wanted, &present)?;
+    if goal == Goal::Remove {
+        Box::pin(storage::before_removal(context, &order, &present)).await?;
     }
     sizes::resolve(&mut order.application, &present);
     let mut folders = Folders::default();

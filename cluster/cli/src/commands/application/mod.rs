@@ -4,6 +4,7 @@
 pub mod apply;
 mod build;
 pub mod compose;
+mod namesakes;
 pub mod rollout;
 pub mod scale;
 mod storage;

@@ -9,6 +9,7 @@ use blixard_workflow::exit::runs;
 use blixard_workflow::survey;
 use clap::Args;
 
+use crate::commands::application::namesakes;
 use crate::error::{CliError, code};
 use crate::manifest::fields::truth;
 use crate::manifest::load::{Choice, Loaded, compose_model, load};
@@ -88,16 +89,18 @@ impl Files {
         };
         project.wanted.check_names(services).map_err(no_service)?;
         project.vms = survey::vms(&context.client, &context.project, &project.wanted.name).await?;
+        namesakes::check(&project.wanted, &project.vms, [])?;
         Ok(project)
     }
 
     /// What the cluster keeps. Users must be able to stop an application whose file is gone or refused.
     async fn applied(&self, context: &Context) -> Option<Wanted> {
-        let name = match compose_model(&self.file, &self.choice(&[])) {
-            Ok(model) => model.application,
-            Err(_) => plain(self.project_name.as_deref().filter(|_| self.file.is_empty())?),
+        let (name, given) = match compose_model(&self.file, &self.choice(&[])) {
+            Ok(model) => (model.application, model.name),
+            Err(_) => self.project_name.clone().filter(|_| self.file.is_empty()).map(|name| (plain(&name), name))?,
         };
-        history::newest(context, &name).await.ok().map(Wanted::restored)
+        let wanted = Wanted::restored(history::newest(context, &name).await.ok()?);
+        Some(Wanted { compose_name: Some(given), ..wanted })
     }
 }
 

@@ -9,6 +9,7 @@ use blixard_workflow::error::unless;
 use blixard_workflow::plan::present::Images;
 use blixard_workflow::{revision, survey};
 
+use crate::commands::application::namesakes;
 use crate::error::CliError;
 use crate::manifest::storage::lower::lower;
 use crate::manifest::wanted::{Service, Wanted};
@@ -58,6 +59,7 @@ impl Site {
         let has_data = wanted.all_services().any(|service| service.data_on_disk.is_some());
         let listed = if has_data { listed? } else { unless(403, listed)?.unwrap_or_default() };
         site.volumes = listed.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
+        namesakes::check(wanted, site.vms.values(), site.volumes.values())?;
         site.images = survey::images(client, project).await?;
         let known = survey::application(client, project, &wanted.name).await?.unwrap_or_default();
         let applied = revision::newest(&known).and_then(|newest| revision::restore(newest, &site.images));
