@@ -156,11 +156,13 @@ impl Template<'_> {
             spec.cmdline.clone_from(&view.spec.cmdline);
         } else {
             // This label is no reason to change a VM that the application has already.
-        if view.spec.labels.get(APP_LABEL) == Some(&self.wanted.name) {
-            spec.labels.remove(COMPOSE_LABEL);
-            spec.labels.extend(view.spec.labels.get(COMPOSE_LABEL).map(|name| (COMPOSE_LABEL.to_owned(), name.clone())));
-        }
-        spec.cmdline = self.cmdline(&view.spec.cmdline);
+            if view.spec.labels.get(APP_LABEL) == Some(&self.wanted.name) {
+                spec.labels.remove(COMPOSE_LABEL);
+                spec.labels.extend(
+                    view.spec.labels.get(COMPOSE_LABEL).map(|name| (COMPOSE_LABEL.to_owned(), name.clone())),
+                );
+            }
+            spec.cmdline = self.cmdline(&view.spec.cmdline);
         }
         spec.placement = self.placement(&view.spec.placement, &attachments);
         // The disk may have grown by itself, or with `blixard update`.

@@ -20,7 +20,8 @@ pub fn claim(application: &mut ApplicationSpec, wanted: &Wanted, present: &Prese
     let name = wanted.compose_name.as_ref().filter(|_| present.runs_rollouts());
     if let Some(name) = name.filter(|name| wanted.name.contains('-') || docker_project(name) != wanted.name) {
         // Neither the name in Docker nor that of the application changes by this.
-        let name = name.replace(' ', ".").replace(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c), "");
+        let name =
+            name.replace(' ', ".").replace(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c), "");
         let of_vms = application.services.iter_mut().map(|service| &mut service.spec.labels);
         for labels in of_vms.chain(application.volumes.iter_mut().map(|volume| &mut volume.labels)) {
             labels.insert(COMPOSE_LABEL.into(), name.clone());
@@ -33,14 +34,23 @@ pub fn claim(application: &mut ApplicationSpec, wanted: &Wanted, present: &Prese
 ///
 /// # Errors
 /// One belongs to the application, but to another compose project.
-pub fn check<'a>(wanted: &Wanted, vms: impl IntoIterator<Item = &'a VmView>, volumes: impl IntoIterator<Item = &'a NamedVolume>) -> Result<(), CliError> {
+pub fn check<'a>(
+    wanted: &Wanted,
+    vms: impl IntoIterator<Item = &'a VmView>,
+    volumes: impl IntoIterator<Item = &'a NamedVolume>,
+) -> Result<(), CliError> {
     let Some(own) = &wanted.compose_name else { return Ok(()) };
     let all = vms.into_iter().map(|vm| &vm.spec.labels).chain(volumes.into_iter().map(|it| &it.labels));
     let of_application = all.filter(|labels| labels.get(APP_LABEL) == Some(&wanted.name));
     let mut owners = of_application.filter_map(|labels| labels.get(COMPOSE_LABEL));
-    let Some(other) = owners.find(|owner| docker_project(owner) != docker_project(own)) else { return Ok(()) };
+    let Some(other) = owners.find(|owner| docker_project(owner) != docker_project(own)) else {
+        return Ok(());
+    };
     Err(CliError::Vm {
-        message: format!("the application {} belongs to the compose project {other:?}, not to {own:?}", wanted.name),
+        message: format!(
+            "the application {} belongs to the compose project {other:?}, not to {own:?}",
+            wanted.name
+        ),
         suggestion: format!("give this project another `name`; if both are the same, use -p {other:?}"),
         code: code::CONFLICT,
     })

@@ -22,10 +22,7 @@ fn application(project: &Project) -> (Value, String) {
 fn errors_name_the_file_and_the_line_that_caused_them() {
     for (text, part) in [
         ("  app:\n    ports: [http]\n", "compose.override.yaml, line 3: ports"),
-        (
-            "\u{a0}\u{a0}app: {}\n",
-            "compose.override.yaml, line 2: the line has a no-break space",
-        ),
+        ("\u{a0}\u{a0}app: {}\n", "compose.override.yaml, line 2: the line has a no-break space"),
         (
             "  app: {extends: {file: b.yaml, service: b}}\n>>> b.yaml\nservices: {b: {tty: x}}",
             "b.yaml, line 1",

@@ -97,7 +97,9 @@ impl Files {
     async fn applied(&self, context: &Context) -> Option<Wanted> {
         let (name, given) = match compose_model(&self.file, &self.choice(&[])) {
             Ok(model) => (model.application, model.name),
-            Err(_) => self.project_name.clone().filter(|_| self.file.is_empty()).map(|name| (plain(&name), name))?,
+            Err(_) => {
+                self.project_name.clone().filter(|_| self.file.is_empty()).map(|name| (plain(&name), name))?
+            }
         };
         let wanted = Wanted::restored(history::newest(context, &name).await.ok()?);
         Some(Wanted { compose_name: Some(given), ..wanted })
