@@ -16,6 +16,7 @@ use crate::workers;
 pub const ALL: &[Scenario] = &[
     one_host!(the_released_command_line_manages_all_kinds_of_resources).with_release(),
     one_host!(the_released_command_line_keeps_a_field_that_it_does_not_know).with_release(),
+    one_host!(folders_of_the_released_command_line_only_cover_volumes).with_release(),
     one_host!(typed_options_work_on_a_released_node).on_release(),
     one_host!(compose_down_saves_a_disk_as_a_snapshot_on_a_released_node).on_release(),
     one_host!(an_interrupted_apply_can_be_repeated_on_a_released_node).on_release(),
@@ -164,6 +165,17 @@ fn the_released_command_line_keeps_a_field_that_it_does_not_know(host: Host) {
     host.soon_shows(&format!("{old} logs web"), "waiting");
     host.enter(&format!("{today} stop web"));
     assert_eq!(host.enter(&format!("{old} wait web")), "7");
+}
+
+fn folders_of_the_released_command_line_only_cover_volumes(host: Host) {
+    host.enter("mkdir -p app/data themes && echo sample | tee app/data/db app/main themes/new");
+    let mounts = "-v ./app:/app -v site:/app/data -v ./themes:/app/data/themes:ro";
+    host.enter(&format!("{RELEASE}/blixard run -d --name web {mounts} busybox sleep 9999"));
+    host.enter("blixard exec web sh -c 'echo live >/app/main' && blixard restart -t 0 web");
+    assert_eq!(host.enter("blixard exec web cat /app/main /app/data/themes/new"), "live\nsample");
+    host.fails("blixard exec web touch /app/data/themes/more", "Read-only");
+    host.remove("web");
+    assert_eq!(host.enter("blixard run --rm -v site:/site busybox find /site"), "/site\n/site/themes");
 }
 
 fn typed_options_work_on_a_released_node(host: Host) {
