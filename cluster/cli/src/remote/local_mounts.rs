@@ -62,7 +62,7 @@ pub async fn attach_to_new(
     if folders.is_empty() && !has_no_copy && !needs_new {
         return Ok(folders);
     }
-    let Some(lack) = lacking(context, request.spec.kernel.as_deref()).await? else {
+    let Some(lack) = lacking(context, &request.spec.image, request.spec.kernel.as_deref()).await? else {
         return attach(context, folders, attached).await;
     };
     if needs_new {

@@ -68,6 +68,7 @@ fn serve(mut stream: UnixStream, seen: &Seen, phase: &Mutex<String>, guest: Gues
         Some("DELETE") => answer("202 Accepted", &vm("stopping", "")),
         _ if line.contains("/vms/absent") => refusal("404 Not Found", "not_found"),
         _ if line.ends_with("/version") => refusal("403 Forbidden", "forbidden"),
+        _ if line.contains("/images/") => refusal("404 Not Found", "not_found"),
         _ if line.contains("/kernels/") => answer("200 OK", OLDER_KERNEL),
         Some("POST") if body.contains("blixard.files=awaited") => {
             answer("200 OK", &vm("starting", "").replace(r#""image":"#, r#""awaits_files":true,"image":"#))

@@ -40,8 +40,10 @@ impl Site {
             return Ok(site);
         }
         let entries = wanted.services.iter().chain(&wanted.jobs);
-        for kernel in entries.map(|entry| entry.spec.kernel.as_deref()).collect::<BTreeSet<_>>() {
-            site.lack = site.lack.or(lacking(context, kernel).await?);
+        for (image, kernel) in
+            entries.map(|it| (&it.spec.image, it.spec.kernel.as_deref())).collect::<BTreeSet<_>>()
+        {
+            site.lack = site.lack.or(lacking(context, image, kernel).await?);
         }
         if matches!(site.lack, Some(Lack::Level)) {
             return Ok(site);
