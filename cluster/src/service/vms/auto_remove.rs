@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blixard_api::VmId;
 use blixard_api::application::APP_LABEL;
+use blixard_api::application_spec::ONE_OFF;
 use blixard_api::job::JOB_LABEL;
 use blixard_api::placement::RestartWhen;
 use blixard_api::vm::VmSpec;
@@ -31,10 +32,11 @@ pub(super) fn check(spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
     if !DELAY_MS.contains(&wanted.delay_ms) {
         wrong("auto_remove.delay_ms", "out_of_range", "a second to a day is allowed".into());
     }
+    let has = |label: &str| spec.labels.contains_key(label);
     if spec.restart.when != RestartWhen::Never {
         let text = "a VM that is removed at its end cannot have a restart policy; use --rm or --restart";
         wrong("auto_remove", "bad_format", text.into());
-    } else if [APP_LABEL, JOB_LABEL].iter().any(|label| spec.labels.contains_key(*label)) {
+    } else if has(JOB_LABEL) || (has(APP_LABEL) && !has(ONE_OFF)) {
         let text = "applications and jobs remove their VMs themselves; leave it out";
         wrong("auto_remove", "bad_format", text.into());
     }

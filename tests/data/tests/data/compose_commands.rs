@@ -55,9 +55,11 @@ fn services_start_stop_and_go_in_the_order_of_their_dependencies(c: &Cluster) {
     c.has("shop-db-1", "/rows/file", "orders");
 
     compose(c, "up -d");
+    assert_eq!(compose(c, "down db"), "removed shop-db-1");
+    compose(c, "up -d");
     c.good("rm compose.yaml");
     assert_eq!(
-        compose(c, "-p shop down -t 1 db"),
+        compose(c, "-p shop down -t 1"),
         "removed shop-app-1, removed shop-db-1, removed network shop"
     );
 }
@@ -69,6 +71,7 @@ fn up_in_the_foreground_runs_ended_work_again_and_returns_its_exit_code(c: &Clus
         assert_eq!(c.vm("shop-test-1")["start"], start);
     }
     assert_eq!(states(c), "db running, test exited");
+    c.says("CODE=5 blixard compose up --abort-on-container-failure test || echo result $?", "result 5");
     c.says("CODE=7 blixard compose up --exit-code-from test test || echo result $?", "result 7");
     assert_eq!(states(c), "db exited, test exited");
     c.says("blixard compose wait --down-project test || echo result $?", "result 7");

@@ -60,9 +60,9 @@ pub struct WaitOptions {
     pub services: Vec<String>,
 }
 
-/// `compose down`. As in Docker, it includes the services that depend on the named ones.
+/// `compose down`.
 pub async fn down(context: &Context, project: Project, options: &DownOptions) -> Result<u8, CliError> {
-    let mut services = project.with_dependents(&options.named.services, |_, _| true);
+    let mut services = options.named.services.clone();
     let mut leaving = project.with_one_offs(&services);
     // A VM of `compose run` that has ended would keep its network and volumes in use.
     leaving.retain(|vm| ended(vm) || !vm.spec.labels.contains_key(ONE_OFF));

@@ -14,6 +14,7 @@ use crate::commands::exec::{self, ExecOptions};
 use crate::commands::logs::{self, LogsOptions};
 use crate::commands::port::places_of;
 use crate::error::{CliError, code};
+use crate::exit::ended;
 use crate::options::moments;
 use crate::options::vm::VmArg;
 use crate::output::results::lines;
@@ -214,6 +215,16 @@ fn in_shell(script: &str, arguments: Vec<String>) -> Vec<String> {
 /// `compose exec`.
 pub async fn exec(context: &Context, project: &Project, options: ServiceExecOptions) -> Result<u8, CliError> {
     let ServiceExecOptions { how, replica, service, command } = options;
+    let vm = project.replica(&service, replica.index)?;
+    if ended(vm) {
+        return Err(CliError::Vm {
+            message: format!("{} does not run", vm.name),
+            suggestion: format!(
+                "blixard compose up -d {service}; or blixard compose run --rm {service} COMMAND"
+            ),
+            code: code::CONFLICT,
+        });
+    }
     let command = if how.detach { in_shell(DETACH, command) } else { command };
     let options = ExecOptions {
         interactive: how.interactive && !how.detach,
@@ -221,7 +232,7 @@ pub async fn exec(context: &Context, project: &Project, options: ServiceExecOpti
         env: how.env,
         workdir: how.workdir.unwrap_or_default(),
         user: how.user.unwrap_or_default(),
-        ..plain_exec(project.replica(&service, replica.index)?, command)
+        ..plain_exec(vm, command)
     };
     exec::exec(context, options).await
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use blixard_api::application_spec::{CopiedFiles, VolumeSpec};
+use blixard_api::application_spec::{CopiedFiles, ONE_OFF, VolumeSpec};
 use blixard_api::attachments::Mount;
 use blixard_api::rollout::{Goal, RolloutOptions};
 use blixard_api::volume::NamedVolume;
@@ -54,7 +54,11 @@ pub fn arrange<'a>(
             moves::plan(wanted, new, site, options).and_then(|moves| Ok((moves, sharing::plan(new, site)?)));
         (arranged.moves, arranged.to_share) = match planned {
             Ok(planned) => planned,
-            Err(obstacle) if site.vms.values().all(has_data_apart) => return Err(refusal(obstacle)),
+            Err(obstacle)
+                if site.vms.values().all(|vm| has_data_apart(vm) || vm.spec.labels.contains_key(ONE_OFF)) =>
+            {
+                return Err(refusal(obstacle));
+            }
             Err(obstacle) => return older_form(context, wanted, site, obstacle),
         };
     } else {
