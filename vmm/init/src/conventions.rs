@@ -1,7 +1,7 @@
 //! Files that Docker adds to each container, and on which programs of images rely.
 
 use std::fs::File;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{OpenOptionsExt, symlink};
 
 use blixard_vmm_api::guest::Command;
 
@@ -16,5 +16,5 @@ pub fn add(workload: &Command) {
     let _exists = std::fs::create_dir("/etc");
     let _exists = symlink("/proc/mounts", "/etc/mtab");
     // Some servers listen on all addresses only if they find this file.
-    let _exists = File::create_new("/.dockerenv");
+    let _exists = File::options().write(true).create_new(true).mode(0o755).open("/.dockerenv");
 }
