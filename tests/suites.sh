@@ -15,7 +15,7 @@ paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 
 paired+=" selinux rpm api compose-files registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
-alone+=" php-application cargo operations"
+alone+=" php-application cargo docker operations"
 
 # expand NAME...: prints the suites that these names stand for.
 expand() {
@@ -196,6 +196,17 @@ suite_web_application() {
 suite_php_application() {
     build_images
     in_lab --stage bare -- 'sh nix/systemd/install.sh /opt/blixard && sh tests/php-application.sh /opt/work'
+}
+
+# Debian 12 has only the first version of Docker Compose.
+suite_docker() {
+    export BLIXARD_RIG_SUITE=trixie
+    . tests/debian-packages.sh
+    download_packages "$programs/blixard-rig" "$work" docker.io docker-cli docker-compose
+    set -- "$programs/blixard-lab" --timeout 3600 --programs "$installed" --share "$work:/opt/work"
+    "$@" --stage bare -- bash /opt/source/tests/docker/record.sh docker /opt/work
+    "$@" -- bash /opt/source/tests/docker/record.sh blixard /opt/work
+    python3 tests/docker/compare.py "$work"
 }
 
 suite_operations() {

@@ -46,10 +46,9 @@ fn hosts(config: &GuestConfig) -> String {
     };
     let all = config.nics.iter().flat_map(|n| &n.addresses).map(|(address, _)| *address);
     let own: Vec<IpAddr> = all.filter(|address| address.is_ipv4() || !config.ipv4_names_only).collect();
-    let mut text =
-        "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
+    let mut text = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
          ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n"
-            .to_owned();
+        .to_owned();
     if own.is_empty() {
         text.push_str(&format!("127.0.1.1\t{name}\n"));
     }
