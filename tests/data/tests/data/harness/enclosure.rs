@@ -14,11 +14,14 @@ pub const FOLDER: &str = "/run/test";
 pub const ON_DISK: &str = "/run/on-disk";
 
 /// The shell stays as process 1, because it collects the VMMs of killed agents. `/run` is shared, so that
-/// services see what a test mounts later.
+/// services see what a test mounts later. The agent opens `/dev/kvm` for each VMM, but the stand-in does not
+/// use it.
 const SCRIPT: &str = r#"exec 2>&1
 ip link set lo up
 mount -t tmpfs -o size=16G,mode=755 --make-shared none /run
-mkdir "$HOME"
+mkdir "$HOME" /run/dev
+ln -s null /run/dev/kvm
+[ -e /dev/kvm ] || mount -t overlay -o lowerdir=/run/dev:/dev none /dev
 cd "$HOME"
 printf '%s: 4194304 kB\n' MemTotal MemFree MemAvailable >/run/meminfo
 mount --bind /run/meminfo /proc/meminfo
