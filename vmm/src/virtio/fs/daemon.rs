@@ -1,7 +1,6 @@
 //! The front end's side of a vhost-user connection (QEMU's docs/interop/vhost-user.rst).
 //!
-//! No protocol feature is negotiated. So the daemon can send no requests, and a queue runs as soon as the
-//! daemon has its kick event.
+//! No optional part of the protocol is negotiated, so the daemon can send no requests.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -24,6 +23,10 @@ const SET_VRING_BASE: u32 = 10;
 const GET_VRING_BASE: u32 = 11;
 const SET_VRING_KICK: u32 = 12;
 const SET_VRING_CALL: u32 = 13;
+const SET_VRING_ENABLE: u32 = 18;
+/// With this feature a queue runs only after `SET_VRING_ENABLE`. Without it, virtiofsd 1.13 loops for ever if
+/// the driver has kicked a queue before the daemon gets it.
+const F_PROTOCOL_FEATURES: u64 = 1 << 30;
 const VERSION: u32 = 1;
 const REPLY: u32 = 1 << 2;
 /// A wait consists of so many parts. A freeze of VMM and daemon together uses up only one.
@@ -91,6 +94,7 @@ impl Daemon {
     /// Passes the negotiated features and the files of guest memory.
     pub fn prepare(&mut self, features: u64, memory: &GuestMemory) -> Result<(), DaemonError> {
         self.finish_probe()?;
+        let features = features | F_PROTOCOL_FEATURES;
         if features & !self.features != 0 {
             return Err(DaemonError::Features(features & !self.features));
         }
@@ -108,19 +112,28 @@ impl Daemon {
     }
 
     /// Hands over a queue. [`Queue::new`] has checked that its rings are aligned and in guest memory.
-    pub fn start(&self, queue: &Queue, kick: RawFd, call: RawFd) -> Result<(), DaemonError> {
+    pub fn start(&mut self, queue: &Queue, kick: RawFd, call: RawFd) -> Result<(), DaemonError> {
         let index = u64::from(queue.index());
         let [descriptors, available, used] = queue.areas().map(|(address, _)| address);
         self.send(SET_VRING_NUM, &[index | u64::from(queue.size()) << 32], &[])?;
         self.send(SET_VRING_BASE, &[index | u64::from(queue.next_available()) << 32], &[])?;
         self.send(SET_VRING_ADDR, &[index, descriptors, used, available, 0], &[])?;
         self.send(SET_VRING_CALL, &[index], &[call])?;
-        self.send(SET_VRING_KICK, &[index], &[kick])
+        self.send(SET_VRING_KICK, &[index], &[kick])?;
+        self.send(SET_VRING_ENABLE, &[index | 1 << 32], &[])?;
+        // The daemon drops kicks until it has enabled the queue, so it gets one more after that.
+        self.probe()?;
+        self.finish_probe()?;
+        let count = 1u64.to_ne_bytes();
+        // SAFETY: pointer and length are those of an array. The call fails only if kicks are pending.
+        unsafe { libc::write(kick, count.as_ptr().cast(), count.len()) };
+        Ok(())
     }
 
     /// Takes a queue back, and waits until the daemon has stopped it.
     pub fn stop(&mut self, index: u16) -> Result<(), DaemonError> {
         self.finish_probe()?;
+        self.send(SET_VRING_ENABLE, &[index.into()], &[])?;
         self.send(GET_VRING_BASE, &[index.into()], &[])?;
         self.receive(GET_VRING_BASE).map(drop)
     }

@@ -77,7 +77,7 @@ impl Guest {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("socket");
         daemon.stdin(OwnedFd::from(UnixListener::bind(&path).unwrap()));
-        daemon.args(["--fd=0", "--sandbox=none", "--log-level=error", "--shared-dir"]).arg(folder.path());
+        daemon.args(["--fd=0", "--sandbox=none", "--log-level=off", "--shared-dir"]).arg(folder.path());
         let (failed, failures) = mpsc::channel();
         let on_failure = Box::new(move |error| failed.send(error).unwrap());
         let device =
@@ -102,9 +102,11 @@ impl Guest {
         let [urgent, requests] = [base, base + 0x1000].map(|at| DriverQueue::new(&self.memory, at, 4, true));
         let (queues, memory) = (vec![urgent.device_side(0), requests.device_side(1)], self.memory.clone());
         let activation = Activation { memory, features: FEATURES, queues, interrupt: events.clone() };
-        self.device.activate(activation, &mut self.thread);
         let mut driver = Driver { requests, events };
-        self.ask(&mut driver, INIT, 0, &words(&[7 | 31 << 32, 0]));
+        // A driver does not wait until the I/O thread has activated the device.
+        self.send(&mut driver, INIT, 0, &words(&[7 | 31 << 32, 0]));
+        self.device.activate(activation, &mut self.thread);
+        self.receive(&mut driver);
         driver
     }
 
@@ -119,8 +121,12 @@ impl Guest {
         }
     }
 
-    /// Waits for the interrupt, and returns the body of the reply.
     fn ask(&mut self, driver: &mut Driver, opcode: u64, node: u64, body: &[u8]) -> Vec<u8> {
+        self.send(driver, opcode, node, body);
+        self.receive(driver)
+    }
+
+    fn send(&self, driver: &mut Driver, opcode: u64, node: u64, body: &[u8]) {
         let length = u32::try_from(40 + body.len()).unwrap();
         let request = [words(&[u64::from(length) | opcode << 32, 2, node, 0, 0]), body.to_vec()].concat();
         self.memory.write_slice(&request, GuestAddress(REQUEST)).unwrap();
@@ -130,9 +136,13 @@ impl Guest {
         if driver.requests.wants_kick() {
             driver.events.kicks[1].write(1).unwrap();
         }
+    }
+
+    /// Waits for the interrupt, and returns the body of the reply.
+    fn receive(&mut self, driver: &mut Driver) -> Vec<u8> {
         self.until(|_| driver.events.calls[1].read().ok().and_then(|_| driver.requests.take_used()));
         let [length, error]: [u32; 2] = self.memory.read_obj(GuestAddress(REPLY)).unwrap();
-        assert_eq!(error.cast_signed(), 0, "request {opcode}");
+        assert_eq!(error.cast_signed(), 0);
         let mut reply = vec![0; length as usize - 16];
         self.memory.read_slice(&mut reply, GuestAddress(REPLY + 16)).unwrap();
         reply
