@@ -1,12 +1,18 @@
 //! Several networks on one host.
 
+use std::net::UdpSocket;
+
 use blixard_lab::Host;
 
 use crate::scenario::{Scenario, one_host};
 use crate::terminal::Terminal;
+use crate::warm::is_warm;
 
-pub const ALL: &[Scenario] =
-    &[one_host!(vms_of_two_networks_and_two_projects_restart).warm(), one_host!(a_vm_serves_in_two_networks)];
+pub const ALL: &[Scenario] = &[
+    one_host!(vms_of_two_networks_and_two_projects_restart).warm(),
+    one_host!(a_vm_serves_in_two_networks),
+    one_host!(a_warm_vm_has_two_nics_and_asks_its_own_name_server).long(),
+];
 
 /// The first VMs of all networks have the same hardware address, and so the same link-local address.
 fn vms_of_two_networks_and_two_projects_restart(host: Host) {
@@ -82,4 +88,33 @@ fn a_vm_serves_in_two_networks(host: Host) {
     assert!(!hosts.contains("web_host"), "{hosts}");
     host.enter("blixard rm -f My_Web copy peer");
     host.until("! ip link | grep bxv");
+}
+
+/// Answers each query for an IPv4 address below `test` with 172.28.0.1.
+fn serve_names(socket: &UdpSocket) {
+    let mut buffer = [0; 512];
+    while let Ok((length, from)) = socket.recv_from(&mut buffer) {
+        let mut response = buffer[..length].to_vec();
+        response[2..4].copy_from_slice(&[0x81, 0x80]);
+        if response.ends_with(b"\x04test\0\0\x01\0\x01") {
+            response[7] = 1;
+            response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 172, 28, 0, 1]);
+        }
+        socket.send_to(&response, from).unwrap();
+    }
+}
+
+fn a_warm_vm_has_two_nics_and_asks_its_own_name_server(host: Host) {
+    host.enter("systemctl unset-environment BLIXARD_AGENT_TEMPLATES && systemctl restart blixard-agent");
+    host.enter("blixard network create --subnet 172.28.0.0/24 back");
+    host.run_idle("cold", &["--net=back", "--net=default"]);
+    host.until("journalctl -u blixard-agent | grep 'template made'");
+    let socket = UdpSocket::bind("172.28.0.1:53").unwrap();
+    std::thread::spawn(move || serve_names(&socket));
+    host.run_idle("warm", &["--net=default", "--net=back", "--dns=169.254.88.53", "--dns=172.28.0.1"]);
+    assert!(is_warm(&host.inspect("warm")));
+    host.shows("blixard exec warm ip -4 addr show eth1", "172.28.0.3/24");
+    for target in ["cold", "172.28.0.2", "far.test"] {
+        host.exec("warm", &["ping", "-c", "1", "-W", "60", target]);
+    }
 }

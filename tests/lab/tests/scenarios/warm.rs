@@ -42,7 +42,7 @@ fn import_tools(host: Host) {
     host.blixard(&["image", "import", "/var/tmp/tools.tar", "--name", "tools"]).good();
 }
 
-fn is_warm(vm: &serde_json::Value) -> bool {
+pub fn is_warm(vm: &serde_json::Value) -> bool {
     vm["timing"]["steps"].as_array().unwrap().iter().any(|step| step[0] == "template")
 }
 
