@@ -78,7 +78,7 @@ pub async fn defaults(context: &Context, command: DefaultsCommand) -> Result<u8,
     if context.output.structured() {
         context.output.value(&defaults)?;
     } else {
-        context.output.line(table(&defaults).trim_end())?;
+        table(&defaults).lines().try_for_each(|line| context.output.line(line))?;
     }
     Ok(0)
 }
