@@ -88,8 +88,8 @@ fn check(project: &str, wanted: &CreateVolume, found: &mut Vec<blixard_api::Deta
     if wanted.snapshot && wanted.copy_of.is_none() {
         wrong("copy_of", "required", "is required for a snapshot".into());
     }
-    if wanted.replace && (wanted.copy_of.is_none() || wanted.snapshot) {
-        wrong("replace", "bad_format", "is only possible with copy_of, and without snapshot".into());
+    if wanted.replace && (wanted.import || wanted.snapshot) {
+        wrong("replace", "bad_format", "is not possible with import or snapshot".into());
     }
     if wanted.import && wanted.copy_of.is_some() {
         wrong("import", "bad_format", "is not possible with copy_of".into());
