@@ -20,7 +20,8 @@ pub async fn open(context: &Context, vm: VmRef<'_>) -> Result<Stream, CliError> 
         return Err(error.into());
     }
     let view = vm.client.vm(vm.project, vm.name).await?;
-    if !matches!(view.phase, Phase::Pending | Phase::Preparing | Phase::Starting) {
+    // The guest may have become ready since the refusal.
+    if !matches!(view.phase, Phase::Pending | Phase::Preparing | Phase::Starting | Phase::Running) {
         return Err(error.into());
     }
     let progress = Progress::start(context.output, &format!("waiting for {}", view.name));
