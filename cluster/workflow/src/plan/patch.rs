@@ -134,7 +134,8 @@ impl Template<'_> {
             moved = newest.is_some_and(|digest| *digest != view.image_digest);
         }
         let has = view.attachments.with_secrets(&view.secrets);
-        let is_renewable = root::is_renewable(self.wanted, self.service, view, images);
+        let is_unchanged = root::is_unchanged(self.service, view, images);
+        let is_renewable = !is_unchanged && root::is_renewable(self.wanted, self.service, view, images);
         let attachments = if is_renewable {
             self.attachments(&view.name, images.config(&self.service.spec.image).or(images.of_vm(view)))
         } else {
@@ -182,7 +183,15 @@ impl Template<'_> {
         }
         let parts = [("spec", changed), ("attachments", changes("attachments", &has, &attachments))];
         let parts = parts.into_iter().filter(|(_, part)| *part != json!({}));
-        Value::Object(parts.map(|(name, part)| (name.to_owned(), part)).collect())
+        let mut patch = Value::Object(parts.map(|(name, part)| (name.to_owned(), part)).collect());
+        if is_unchanged && root::changes_program(&patch) {
+            // Its init may be too old for the change. With the name of its kernel, it gets the newest import.
+            let fields = patch.as_object_mut().map(|parts| parts.entry("spec").or_insert_with(|| json!({})));
+            if let Some(Value::Object(fields)) = fields {
+                fields.insert("kernel".into(), json!(spec.kernel));
+            }
+        }
+        patch
     }
 
     /// The kernel parameters of the service, and those of the VM that its file cannot express.

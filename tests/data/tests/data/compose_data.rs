@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::harness::{Case, Cluster, case, until};
+use crate::restore::form_at_level_17;
 
 pub const ALL: &[Case] = &[
     case!(1, folders_and_anonymous_volumes_last_as_long_as_in_docker),
@@ -15,6 +16,7 @@ pub const ALL: &[Case] = &[
     case!(1, the_data_of_an_older_vm_moves_to_volumes_whenever_that_is_interrupted),
     case!(1, the_data_of_an_older_vm_comes_back_after_down_and_only_once),
     case!(1, older_vms_with_two_copies_of_a_folder_stay_until_the_user_chooses),
+    case!(0, an_older_vm_keeps_its_root_layer_until_its_service_changes),
 ];
 
 const UP: &str = "blixard compose up -d";
@@ -196,7 +198,7 @@ fn the_data_of_an_older_vm_moves_to_volumes_whenever_that_is_interrupted(c: &Clu
         }
         drop(client);
         c.good(UP);
-        sees(c, DB, "- rows cache");
+        sees(c, DB, "root rows cache");
         c.good("blixard diff -f compose.yaml; blixard compose down -v; blixard volume rm shop.dir.rows");
     }
     assert_eq!(c.list("volume ls --kept").iter().filter(|disk| disk["stays"] == true).count(), 4);
@@ -227,14 +229,32 @@ fn older_vms_with_two_copies_of_a_folder_stay_until_the_user_chooses(c: &Cluster
     }
     write(c, "db", VOLUMES);
     c.good(UP);
-    sees(c, DB, "- rows cache");
+    sees(c, DB, "root rows cache");
     // The revision from before the move must not take the volumes away.
     c.good("blixard exec shop-db-1 put /rows/a newer; blixard apply --rollback=shop");
-    sees(c, DB, "- newer cache");
+    sees(c, DB, "root newer cache");
 
     write(c, "web", "volumes: ['./rows:/rows']");
     c.fails(UP, "--force-recreate web");
     c.good(format!("{UP} --remove-orphans --force-recreate web"));
     sees(c, "shop-web-1", "- newer -");
     assert!(c.is_stored("uploads"));
+}
+
+fn an_older_vm_keeps_its_root_layer_until_its_service_changes(c: &Cluster) {
+    form_at_level_17(c);
+    let (db, web) = (service(VOLUMES), service("volumes: ['./conf:/conf:ro'], tmpfs: /run"));
+    c.write("compose.yaml", format!("name: shop\nservices: {{db: {db}, web: {web}}}"));
+    c.good(format!("mkdir rows; touch rows/b conf; {UP}; {WRITE}; blixard exec shop-web-1 put /a root"));
+    c.good("blixard cluster raise-level");
+    c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
+    c.says(UP, "Moving the data");
+    c.says(UP, "up to date");
+    sees(c, "shop-web-1", "root - -");
+    assert_eq!(c.vm("shop-web-1")["attachments"]["tmpfs"][0]["path"], "/run");
+    c.good(format!("echo new >conf; {UP}"));
+    sees(c, "shop-web-1", "- - -");
+    sees(c, DB, "root rows cache");
+    c.good(format!("RUN=other {UP}"));
+    sees(c, DB, "- rows cache");
 }

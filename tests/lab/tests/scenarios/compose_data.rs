@@ -11,6 +11,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(data_survives_a_new_image_and_down),
     one_host!(volumes_become_shared_with_their_files_and_no_share_hides_them).long(),
     one_host!(data_moves_from_the_disk_of_an_older_vm_to_volumes).long(),
+    one_host!(the_first_edit_of_a_moved_file_arrives).long(),
 ];
 
 const UP: &str = "blixard compose up -d";
@@ -130,6 +131,21 @@ fn data_moves_from_the_disk_of_an_older_vm_to_volumes(host: Host) {
     import(host, "two");
     has_data_after_up(host, "running");
     has_data_after_up(host, "removed");
+}
+
+fn the_first_edit_of_a_moved_file_arrives(host: Host) {
+    let file = format!("name: shop\nservices: {{db: {{image: busybox, {IDLE}, volumes: ['./conf:/conf']}}}}");
+    fs::write("compose.yaml", file).unwrap();
+    // Version 0.1.0 hashed the target, whether it is read-only, the length and the content.
+    let digest = host.enter(r"printf '/conf\0false\0\4\0\0\0\0\0\0\0one\n' | sha256sum | cut -c-32");
+    let files = format!("--label=blixard.files={digest}");
+    let options = ["--stop-timeout=1", "--label=blixard.service=db", "--label=blixard.app=shop", &files];
+    host.run("shop-db-1", &options, "busybox", &["sleep", "9999"]);
+    inside(host, "shop-db-1", "echo one >/conf; echo root >/a");
+    host.shows(&format!("echo one >conf && {UP}"), "Moving the data");
+    assert_eq!(inside(host, "shop-db-1", "cat /conf /a; pidof sleep >/dev/null"), "one root");
+    host.enter(&format!("echo two >conf && {UP}"));
+    assert_eq!(inside(host, "shop-db-1", "cat /conf; test ! -e /a"), "two");
 }
 
 pub fn applications_of_the_release_keep_their_data(host: Host) {

@@ -73,7 +73,10 @@ pub(super) fn folder_of(files: &CopiedFiles, base: &Path, must_exist: bool) -> R
 }
 
 /// Identifies the folders and shares of a service. Without shares it has the value of version 0.1.0.
-pub(super) fn content_digest(service: &Service) -> Result<String, CliError> {
+///
+/// # Errors
+/// A file cannot be read.
+pub fn content_digest(service: &Service) -> Result<String, CliError> {
     let mut hasher = Sha256::new();
     for folder in &service.folders {
         hasher.update(format!("{}\0{}\0", folder.to, folder.read_only));

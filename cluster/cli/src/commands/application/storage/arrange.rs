@@ -50,6 +50,7 @@ pub fn arrange<'a>(
         let new = &mut arranged.wanted;
         on_volumes(new, base, site, &shares)?;
         check_shares(wanted, new, site)?;
+        new.services.iter_mut().for_each(|service| moves::recognise_files(service, site));
         let planned =
             moves::plan(wanted, new, site, options).and_then(|moves| Ok((moves, sharing::plan(new, site)?)));
         (arranged.moves, arranged.to_share) = match planned {

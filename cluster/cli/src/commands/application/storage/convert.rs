@@ -52,7 +52,7 @@ pub async fn to_shared(
             guest::update(context, vm, json!({ "spec": { "kernel": vm.spec.kernel } })).await?;
         }
         let copier = client.create_stopped_vm(project, &copier(&name, volume, model)?).await?;
-        guest::fill(context, &copier).await?;
+        guest::fill(context, &copier, &[]).await?;
         let request = CreateVolume { copy_of: Some(VolumeSource::Volume(name.clone())), ..successor };
         client.create_volume(project, &request).await?;
         volumes::until_there(context, &request.id.to_string()).await.map(drop)

@@ -11,7 +11,11 @@ use blixard_workflow::wait::DONE_TIME;
 use serde_json::Value;
 
 use crate::error::CliError;
+use crate::local::folder::Folder;
+use crate::output::progress::Progress;
 use crate::remote::context::Context;
+use crate::remote::delivery;
+use crate::remote::transfer::Count;
 
 pub async fn stop(context: &Context, vm: &VmView) -> Result<(), CliError> {
     let (id, grace_ms) = (vm.id.to_string(), vm.spec.grace_ms(None));
@@ -32,12 +36,20 @@ pub async fn update(context: &Context, vm: &VmView, patch: Value) -> Result<VmVi
 }
 
 /// Boots a stopped VM without its workload, and stops it when its mounts with `fill_from` are complete.
-pub async fn fill(context: &Context, vm: &VmView) -> Result<(), CliError> {
+/// Those with a digest are offered their `folders`.
+pub async fn fill(context: &Context, vm: &VmView, folders: &[Folder]) -> Result<(), CliError> {
     let id = vm.id.to_string();
     context.client.rescue_vm(&context.project, &id).await?;
     let view = context.vm(&id).wait(&["running", "stopped", "failed"], None).await?;
     if view.phase != Phase::Running {
         return Err(failed(&view).into());
+    }
+    for folder in folders {
+        if let Some(offer) = delivery::offer(&view.attachments, &folder.to) {
+            let progress = Progress::start(context.output, &format!("comparing the files of {}", vm.name));
+            let names = [context.vm(&vm.name), context.vm(&id)];
+            delivery::send(context, names, folder, offer, &Count::new(&progress)).await?;
+        }
     }
     stop(context, vm).await
 }

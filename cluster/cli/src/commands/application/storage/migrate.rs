@@ -12,6 +12,7 @@ use serde_json::json;
 use super::guest;
 use super::moves::Move;
 use crate::error::CliError;
+use crate::local::folder::Folder;
 use crate::manifest::wanted::Wanted;
 use crate::remote::context::{Context, new_id};
 
@@ -31,13 +32,14 @@ pub async fn carry_out(context: &Context, wanted: &Wanted, one: &Move<'_>) -> Re
         let plain = VolumeSpec { name: mount.volume.clone(), ..VolumeSpec::default() };
         let volume = wanted.volumes.iter().find(|volume| volume.name == mount.volume).unwrap_or(&plain);
         guest::provide(context, &volume.request(new_id()?, &wanted.name), vm.spec.disk_mib).await?;
-        mounts.push(Mount { digest: None, fill_from: Some(mount.path.clone()), ..mount.clone() });
+        let digest = mount.digest.clone().filter(|_| !one.originals.is_empty());
+        mounts.push(Mount { digest, fill_from: Some(mount.path.clone()), ..mount.clone() });
     }
     guest::stop(context, vm).await?;
     // With the name of its kernel, the VM gets the newest import of it.
     let patch = json!({ "spec": { "kernel": vm.spec.kernel }, "attachments": { "mounts": mounts } });
     let moved = match guest::update(context, vm, patch).await {
-        Ok(changed) => finish(context, &changed).await,
+        Ok(changed) => finish(context, &changed, &one.originals).await,
         Err(error) => Err(error),
     };
     if moved.is_err() && !is_under_way(vm) && undo(context, one).await.is_ok_and(|is_undone| is_undone) {
@@ -48,9 +50,9 @@ pub async fn carry_out(context: &Context, wanted: &Wanted, one: &Move<'_>) -> Re
     moved.and(started)
 }
 
-/// Completes the move of a stopped VM.
-pub async fn finish(context: &Context, vm: &VmView) -> Result<(), CliError> {
-    match guest::fill(context, vm).await {
+/// Completes the move of a stopped VM. Its volumes learn of the `originals`, so that later edits arrive.
+pub async fn finish(context: &Context, vm: &VmView, originals: &[Folder]) -> Result<(), CliError> {
+    match guest::fill(context, vm, originals).await {
         // It has never had a disk.
         Err(error) if error.to_api().message.ends_with("nothing to rescue") => {}
         filled => filled?,

@@ -8,9 +8,11 @@ use blixard_api::attachments::Mount;
 use blixard_api::rollout::RolloutOptions;
 use blixard_api::vm::VmView;
 use blixard_workflow::plan::anonymous;
-use blixard_workflow::plan::root::{has_data_apart, is_derived, is_renewable};
+use blixard_workflow::plan::root::{has_data_apart, is_derived, is_older, is_renewable};
 
 use super::site::{Obstacle, Site};
+use crate::local::folder::Folder;
+use crate::manifest::storage::files::content_digest;
 use crate::manifest::storage::layout;
 use crate::manifest::wanted::{Service, Wanted};
 
@@ -19,9 +21,23 @@ pub struct Move<'a> {
     pub vm: &'a VmView,
     /// The mounts that it gets. Each is filled with what the VM has at its path.
     pub mounts: Vec<Mount>,
+    /// The local files, if they are still those that the VM has got.
+    pub originals: Vec<Folder>,
     /// The user has named its service with `--force-recreate`, so its copy of a folder yields to another.
     yields: bool,
     service: String,
+}
+
+/// Gives a service the label of its older VMs if their files have not changed. They have another digest.
+pub fn recognise_files(service: &mut Service, site: &Site) {
+    let older = site.vms_of(service).into_iter().filter(|vm| is_older(vm));
+    let known: Vec<&String> = older.filter_map(|vm| vm.spec.labels.get(FILES)).collect();
+    if !known.is_empty()
+        && let Ok(digest) = content_digest(service)
+        && known.contains(&&digest)
+    {
+        service.spec.labels.insert(FILES.into(), digest);
+    }
 }
 
 /// Whether a VM has on its disk what it has written to the folder `path`, which it sees at `to`.
@@ -84,7 +100,9 @@ pub fn plan<'a>(
                 later.insert(vm.id);
             }
             let yields = options.force_recreate && options.services.contains(&service.name);
-            moves.push(Move { vm, mounts, yields, service: service.name.clone() });
+            let is_same = vm.spec.labels.get(FILES) == service.spec.labels.get(FILES);
+            let originals = if is_same { service.folders.clone() } else { vec![] };
+            moves.push(Move { vm, mounts, originals, yields, service: service.name.clone() });
         }
     }
     // This includes the services that do not take part, because there is no way back after the first move.

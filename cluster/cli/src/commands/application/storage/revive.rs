@@ -47,7 +47,7 @@ pub async fn before_removal(context: &Context, order: &Order, present: &Present)
     for vm in plan(order, present)?.removed.into_iter().filter(|vm| is_needed_again(order, present, vm)) {
         if migrate::is_under_way(vm)
             && guest::stop(context, vm).await.is_ok()
-            && migrate::finish(context, vm).await.is_ok()
+            && migrate::finish(context, vm, &[]).await.is_ok()
         {
             continue;
         }
