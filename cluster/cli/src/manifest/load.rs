@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 pub use super::model::inputs::Choice;
 use super::model::inputs::{Inputs, folder_of};
 use super::model::project::Model;
+use super::model::released;
 use super::storage::files;
 use super::tree::{Node, problem};
 use super::wanted::{Recipe, Wanted};
@@ -69,7 +70,10 @@ fn content(paths: &[PathBuf], choice: &Choice) -> Result<Content, CliError> {
         }),
         _ => {
             let inputs = searched.map_or_else(|| Inputs::find(paths, choice), Ok)?;
-            Ok(Content::Compose(Box::new(Model::resolve(files, inputs)?)))
+            let released = released::name(paths, choice, &files).map(|name| names::plain(&name));
+            let mut model = Model::resolve(files, inputs)?;
+            model.released_name = released.filter(|name| *name != names::plain(&model.name));
+            Ok(Content::Compose(Box::new(model)))
         }
     }
 }
@@ -104,6 +108,7 @@ impl Loaded {
         let mut wanted = model.inputs.reading.located(compose::read(&model))?;
         let Choice { profiles, env_files, project_directory, .. } = model.inputs.choice.clone();
         wanted.recipe = Recipe { files: model.inputs.files.clone(), env_files, project_directory, profiles };
+        wanted.released_name.clone_from(&model.released_name);
         Ok(Self { wanted, base: model.inputs.folder.clone(), model: Some(model) })
     }
 

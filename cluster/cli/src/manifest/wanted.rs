@@ -39,6 +39,8 @@ pub struct Wanted {
     pub notes: Notes,
     /// The name of the compose project as the user wrote it.
     pub compose_name: Option<String>,
+    /// The other name that version 0.1.0 gave the application.
+    pub released_name: Option<String>,
 }
 
 /// A service with what it needs from this computer.
@@ -203,6 +205,7 @@ impl Wanted {
             declared: vec![],
             notes: Notes::default(),
             compose_name: None,
+            released_name: None,
         }
     }
 

@@ -19,10 +19,10 @@ pub const ALL: &[Case] = &[
     case!(0, an_older_vm_keeps_its_root_layer_until_its_service_changes),
 ];
 
-const UP: &str = "blixard compose up -d";
-const DB: &str = "shop-db-1";
-const VOLUMES: &str = "volumes: ['./rows:/rows', /cache]";
-const WRITE: &str = "blixard exec shop-db-1 put /a root + put /rows/a rows + put /cache/a cache";
+pub const UP: &str = "blixard compose up -d";
+pub const DB: &str = "shop-db-1";
+pub const VOLUMES: &str = "volumes: ['./rows:/rows', /cache]";
+pub const WRITE: &str = "blixard exec shop-db-1 put /a root + put /rows/a rows + put /cache/a cache";
 
 /// A service with a health check, because a rollout watches others for two seconds.
 fn service(fields: &str) -> String {
@@ -31,18 +31,18 @@ fn service(fields: &str) -> String {
     )
 }
 
-fn write(c: &Cluster, name: &str, fields: &str) {
+pub fn write(c: &Cluster, name: &str, fields: &str) {
     c.write("compose.yaml", format!("name: shop\nservices:\n  {name}: {}\n", service(fields)));
 }
 
 /// Checks the words on the root layer, in the folder and in the anonymous volume.
 #[track_caller]
-fn sees(c: &Cluster, vm: &str, words: &str) {
+pub fn sees(c: &Cluster, vm: &str, words: &str) {
     c.has(vm, "/a /rows/a /cache/a", &words.replace(' ', "\n"));
 }
 
 /// Creates the VM of a service without mounts, as version 0.1.0 did.
-fn create_older(c: &Cluster, service: &str, number: u64) {
+pub fn create_older(c: &Cluster, service: &str, number: u64) {
     let (name, labels) =
         (format!("shop-{service}-1"), json!({"blixard.app": "shop", "blixard.service": service}));
     let spec = json!({"image": "img", "command": ["serve"], "memory_mib": 128, "labels": labels});

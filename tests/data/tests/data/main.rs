@@ -3,6 +3,7 @@
 
 mod compose_commands;
 mod compose_data;
+mod compose_guards;
 mod copies;
 mod disks;
 mod exchanges;
@@ -27,6 +28,7 @@ use harness::{Case, enclosure};
 const ALL: &[&[Case]] = &[
     compose_commands::ALL,
     compose_data::ALL,
+        compose_guards::ALL,
     copies::ALL,
     disks::ALL,
     exchanges::ALL,

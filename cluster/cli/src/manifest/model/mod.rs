@@ -14,6 +14,7 @@ mod paths;
 mod printed;
 pub mod project;
 mod reading;
+pub mod released;
 mod scalars;
 pub mod short_form;
 mod tags;

@@ -17,6 +17,7 @@ use blixard_workflow::survey;
 
 pub use self::revive::before_removal;
 use self::site::Site;
+use super::namesakes;
 use crate::error::CliError;
 use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
@@ -31,6 +32,7 @@ pub async fn preview(
     wanted: &Wanted,
     options: &RolloutOptions,
 ) -> Result<(Wanted, Vec<String>), CliError> {
+    namesakes::check_released(context, wanted).await?;
     let site = Site::ask(context, wanted).await?;
     let arranged = arrange::arrange(context, wanted, &site, Goal::Apply, options)?;
     let volumes = arranged.to_share.iter().map(|volume| format!("~ volume {}: becomes shared", volume.name));
@@ -52,6 +54,7 @@ pub async fn prepare(
     if goal == Goal::Remove {
         return Ok(wanted.clone());
     }
+    namesakes::check_released(context, wanted).await?;
     let mut site = Site::ask(context, wanted).await?;
     // Their images say which anonymous volumes they have.
     for (source, _) in wanted.services.iter().flat_map(|service| &service.volumes_from) {

@@ -1,0 +1,20 @@
+//! No command lets a compose service start without its data, unless the user asks for that.
+
+use crate::compose_data::{DB, UP, VOLUMES, WRITE, sees, write};
+use crate::harness::{Case, Cluster, case};
+
+pub const ALL: &[Case] = &[case!(1, a_name_that_the_release_did_not_read_starts_no_second_application)];
+
+fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
+    write(c, "db", VOLUMES);
+    c.good(format!("{UP}; {WRITE}; echo 'name: other' >more.yaml; mkdir sub"));
+    for change in [
+        "cd sub; echo COMPOSE_PROJECT_NAME=other >.env",
+        "echo COMPOSE_FILE=compose.yaml:more.yaml >.env",
+        "rm .env; blixard compose down; (echo ---; cat more.yaml) >>compose.yaml",
+    ] {
+        c.fails(format!("{change}; {UP}"), "use -p shop");
+    }
+    c.good(format!("blixard compose -p shop up -d; blixard compose -p other up -d; {UP}"));
+    sees(c, DB, "- rows -");
+}
