@@ -2,8 +2,12 @@
 
 use crate::compose_data::{DB, UP, VOLUMES, WRITE, sees, write};
 use crate::harness::{Case, Cluster, case};
+use crate::restore::form_at_level_17;
 
-pub const ALL: &[Case] = &[case!(1, a_name_that_the_release_did_not_read_starts_no_second_application)];
+pub const ALL: &[Case] = &[
+    case!(1, a_name_that_the_release_did_not_read_starts_no_second_application),
+    case!(0, older_data_moves_although_its_missing_folder_has_appeared),
+];
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
     write(c, "db", VOLUMES);
@@ -17,4 +21,13 @@ fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster
     }
     c.good(format!("blixard compose -p shop up -d; blixard compose -p other up -d; {UP}"));
     sees(c, DB, "- rows -");
+}
+
+fn older_data_moves_although_its_missing_folder_has_appeared(c: &Cluster) {
+    form_at_level_17(c);
+    write(c, "db", VOLUMES);
+    c.good(format!("{UP}; {WRITE}; mkdir rows; touch rows/.gitkeep; blixard cluster raise-level"));
+    c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
+    c.good(UP);
+    sees(c, DB, "- rows cache");
 }

@@ -43,9 +43,9 @@ pub fn recognise_files(service: &mut Service, site: &Site) {
 /// Whether a VM has on its disk what it has written to the folder `path`, which it sees at `to`.
 pub fn is_on_disk(site: &Site, service: &Service, vm: &VmView, path: &Path, to: &str) -> bool {
     let applied = site.applied.as_ref().and_then(|applied| applied.service(&service.name));
-    // A folder that did not exist was not recorded.
+    // A folder that did not exist was not recorded, so only a file is known to be new.
     let is_new = applied.is_some_and(|it| !it.fresh_root && it.files.iter().all(|files| files.to != to))
-        && !layout::is_empty(path);
+        && path.is_file();
     may_have_data(vm) && !is_mounted(vm, to) && !is_new
 }
 
