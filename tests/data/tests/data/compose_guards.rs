@@ -7,6 +7,7 @@ use crate::restore::form_at_level_17;
 pub const ALL: &[Case] = &[
     case!(1, a_name_that_the_release_did_not_read_starts_no_second_application),
     case!(0, older_data_moves_although_its_missing_folder_has_appeared),
+    case!(1, a_renamed_folder_vm_or_application_does_not_begin_empty),
 ];
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
@@ -30,4 +31,22 @@ fn older_data_moves_although_its_missing_folder_has_appeared(c: &Cluster) {
     c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
     c.good(UP);
     sees(c, DB, "- rows cache");
+}
+
+fn a_renamed_folder_vm_or_application_does_not_begin_empty(c: &Cluster) {
+    let follow = |up: &str, volumes: &str| {
+        let clone = format!("blixard volume clone {volumes}");
+        c.fails(up, &clone);
+        c.good(format!("blixard stop $(blixard ps -q); {clone}; {up} --remove-orphans"));
+    };
+    write(c, "db", VOLUMES);
+    c.good(format!("mkdir rows; {UP}; {WRITE}; mv rows tables"));
+    let volumes = VOLUMES.replace("./rows", "./tables");
+    write(c, "db", &volumes);
+    follow(UP, "shop.dir.rows shop.dir.tables");
+    write(c, "db", &format!("{volumes}, container_name: db"));
+    follow(UP, "shop-db-1.anonymous db.anonymous");
+    c.good("blixard compose -p store up -d --take-over");
+    follow("blixard compose -p store up -d", "shop.dir.tables store.dir.tables");
+    sees(c, "db", "- rows cache");
 }

@@ -50,6 +50,11 @@ pub fn absolute(from: &str, base: &Path) -> PathBuf {
     cleaned(&anchor(word, base).unwrap_or_default().join(rest))
 }
 
+/// What a mount shows below the folder of its volume, if it is that of a folder.
+pub fn inner_path(mount: &Mount) -> Option<&Path> {
+    Path::new(mount.subpath.as_ref()?).strip_prefix(TOP).ok()
+}
+
 /// The volumes for the folders of an application.
 #[derive(Debug, Clone)]
 pub struct FolderVolumes {
@@ -74,6 +79,11 @@ impl FolderVolumes {
     /// The names of all.
     pub fn names(&self) -> impl Iterator<Item = &String> {
         self.names.values()
+    }
+
+    /// The folder that a volume stands for.
+    pub fn folder_of(&self, volume: &str) -> Option<&PathBuf> {
+        self.names.iter().find_map(|(folder, name)| (name == volume).then_some(folder))
     }
 
     /// The folder and the name of the volume that has this path.

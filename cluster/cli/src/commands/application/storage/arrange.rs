@@ -11,8 +11,8 @@ use blixard_workflow::plan::anonymous;
 use blixard_workflow::plan::root::{has_data_apart, is_derived};
 
 use super::moves::{self, Move};
-use super::sharing;
 use super::site::{Obstacle, Site};
+use super::{hidden, sharing};
 use crate::error::{CliError, code};
 use crate::manifest::storage::folder_volumes::{FolderVolumes, absolute};
 use crate::manifest::storage::{layout, lower};
@@ -50,6 +50,8 @@ pub fn arrange<'a>(
         let new = &mut arranged.wanted;
         on_volumes(new, base, site, &shares)?;
         check_shares(wanted, new, site)?;
+        hidden::check_folders(wanted, new, base, site, options).map_err(refusal)?;
+        hidden::check_names(wanted, site).map_err(refusal)?;
         new.services.iter_mut().for_each(|service| moves::recognise_files(service, site));
         let planned =
             moves::plan(wanted, new, site, options).and_then(|moves| Ok((moves, sharing::plan(new, site)?)));

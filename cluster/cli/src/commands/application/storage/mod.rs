@@ -4,6 +4,7 @@
 mod arrange;
 mod convert;
 mod guest;
+mod hidden;
 mod migrate;
 mod moves;
 mod revive;
