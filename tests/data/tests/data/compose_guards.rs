@@ -31,6 +31,7 @@ fn older_data_moves_although_its_missing_folder_has_appeared(c: &Cluster) {
     c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
     c.good(UP);
     sees(c, DB, "- rows cache");
+    c.fails("blixard rm -f shop-db-1; blixard apply --rollback=shop", "older than the volume shop.dir.rows");
 }
 
 fn a_renamed_folder_vm_or_application_does_not_begin_empty(c: &Cluster) {

@@ -80,6 +80,7 @@ fn stored<'a>(
     site: &'a Site,
     goal: Goal,
 ) -> Result<Arranged<'a>, CliError> {
+    hidden::check_stored(&wanted, site).map_err(refusal)?;
     for service in
         wanted.services.iter_mut().filter(|it| wanted.together && !it.attachments.copies.is_empty())
     {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use blixard_api::application_spec::SERVICE;
+use blixard_api::application_spec::{DiskData, SERVICE};
 use blixard_api::attachments::Mount;
 use blixard_api::rollout::RolloutOptions;
 use blixard_api::vm::VmView;
@@ -100,4 +100,19 @@ pub fn check_names(read: &Wanted, site: &Site) -> Result<(), Obstacle> {
         }
     }
     Ok(())
+}
+
+/// A revision from before the data has moved would give a new VM its folders on its own disk.
+pub fn check_stored(wanted: &Wanted, site: &Site) -> Result<(), Obstacle> {
+    let folders = FolderVolumes::existing(&wanted.name, Path::new("/"), site.volumes.keys());
+    let older =
+        wanted.services.iter().filter(|it| wanted.data_unknown || it.data_on_disk == Some(DiskData::Folder));
+    let new = older.flat_map(|service| &service.vms).find(|vm| !site.vms.contains_key(*vm));
+    let Some((vm, volume)) = new.zip(folders.names().find(|name| site.is_used(name))) else { return Ok(()) };
+    Err(Obstacle {
+        cause: format!(
+            "this revision is older than the volume {volume}, so the new VM {vm} could not get it"
+        ),
+        step: "blixard compose up -d, with the version of the file that you want".into(),
+    })
 }
