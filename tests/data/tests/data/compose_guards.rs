@@ -1,13 +1,14 @@
 //! No command lets a compose service start without its data, unless the user asks for that.
 
-use crate::compose_data::{DB, UP, VOLUMES, WRITE, sees, write};
-use crate::harness::{Case, Cluster, case};
+use crate::compose_data::{DB, UP, VOLUMES, WRITE, create_older, sees, write};
+use crate::harness::{Case, Cluster, case, until};
 use crate::restore::form_at_level_17;
 
 pub const ALL: &[Case] = &[
     case!(1, a_name_that_the_release_did_not_read_starts_no_second_application),
     case!(0, older_data_moves_although_its_missing_folder_has_appeared),
     case!(1, a_renamed_folder_vm_or_application_does_not_begin_empty),
+    case!(1, older_data_comes_back_after_an_interrupted_down),
 ];
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
@@ -50,4 +51,18 @@ fn a_renamed_folder_vm_or_application_does_not_begin_empty(c: &Cluster) {
     c.good("blixard compose -p store up -d --take-over");
     follow("blixard compose -p store up -d", "shop.dir.tables store.dir.tables");
     sees(c, "db", "- rows cache");
+}
+
+fn older_data_comes_back_after_an_interrupted_down(c: &Cluster) {
+    write(c, "db", VOLUMES);
+    create_older(c, "db", 1);
+    c.good(WRITE);
+    c.stop("agent", 1);
+    let client = c.spawn("blixard compose down");
+    until("the removal has begun", || c.vm(DB)["desired"] == "stopped");
+    drop(client);
+    c.fails(UP, "still being removed");
+    c.start("agent", 1);
+    c.good(format!("blixard rollout status shop; {UP}"));
+    sees(c, DB, "- rows cache");
 }

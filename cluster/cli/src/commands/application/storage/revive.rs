@@ -7,8 +7,9 @@ use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::{DiskData, FILES, FILES_INCOMPLETE, ONE_OFF, SERVICE, VolumeSpec};
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::OnNodeLoss;
+use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
-use blixard_api::vm::{CreateVm, VmSpec, VmView};
+use blixard_api::vm::{CreateVm, Desired, VmSpec, VmView};
 use blixard_api::volume::{AttachVolume, NamedVolume, VolumeView};
 use blixard_workflow::error::unless;
 use blixard_workflow::plan::compare::plan;
@@ -16,6 +17,7 @@ use blixard_workflow::plan::disks::{data_of, image_data, is_in_file};
 use blixard_workflow::plan::links::on_node;
 use blixard_workflow::plan::present::Present;
 use blixard_workflow::plan::root::has_data_apart;
+use blixard_workflow::survey;
 use serde_json::json;
 
 use super::site::Site;
@@ -83,6 +85,9 @@ pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Res
     let mut has_changed = false;
     for (service, vm) in wanted.all_services().flat_map(|it| it.vms.iter().map(move |vm| (it, vm))) {
         let (marker, prefix) = (site.volumes.get(&marker(vm)), format!("{vm}@removed-"));
+        if let Some(id) = marker.and_then(|it| it.labels.get(DISK_OF)) {
+            check_settled(context, &wanted.name, site, vm, id).await?;
+        }
         let saved = site.volumes.range(prefix.clone()..).take_while(|(name, _)| name.starts_with(&prefix));
         let snapshot = saved.map(|(_, it)| it).filter(|it| it.exists).max_by_key(|it| it.created_at_ms);
         let is_missing = site.vms.get(vm).is_none_or(|vm| vm.is_unstarted() && !has_data_apart(vm));
@@ -113,6 +118,33 @@ pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Res
         }
     }
     Ok(has_changed)
+}
+
+/// The cluster continues an interrupted `down`. Until its end, the VM `id` is neither usable nor a kept disk.
+async fn check_settled(
+    context: &Context,
+    app: &str,
+    site: &Site,
+    vm: &str,
+    id: &str,
+) -> Result<(), CliError> {
+    let (client, project) = (&context.client, &context.project);
+    let rollout = survey::application(client, project, app).await?.and_then(|known| known.rollout);
+    let is_leaving = match unless(404, client.vm(project, id).await)? {
+        Some(view) => {
+            view.desired == Desired::Gone
+                || rollout.is_some_and(|it| it.goal == Goal::Remove && it.ended_at_ms.is_none())
+        }
+        None => site.vms.get(vm).is_some_and(|listed| listed.id.to_string() == id),
+    };
+    if !is_leaving {
+        return Ok(());
+    }
+    Err(CliError::Vm {
+        message: format!("{vm} is still being removed, and its disk has the data for the new VM"),
+        suggestion: format!("blixard rollout status {app}; then repeat the command"),
+        code: code::CONFLICT,
+    })
 }
 
 async fn newest_kept(context: &Context, vm: &str) -> Result<Option<VolumeView>, CliError> {
