@@ -51,7 +51,9 @@ pub fn is_renewable(wanted: &ApplicationSpec, service: &ServiceSpec, view: &VmVi
     };
     // Nothing is known about the disk of a VM that is taken over.
     let is_own = view.spec.labels.get(APP_LABEL) == Some(&wanted.name);
-    service.fresh_root && is_own && (has_data_apart(view) || has_no_data())
+    // Without an image, it is unknown which anonymous volumes a new VM needs.
+    let has_image = images.of_vm(view).or_else(|| images.config(&service.spec.image)).is_some();
+    service.fresh_root && is_own && has_image && (has_data_apart(view) || has_no_data())
 }
 
 /// Whether a VM was created to keep its root layer through all changes, so that it may have data there.

@@ -1,5 +1,7 @@
 //! No command lets a compose service start without its data, unless the user asks for that.
 
+use serde_json::json;
+
 use crate::compose_data::{DB, UP, VOLUMES, WRITE, create_older, sees, write};
 use crate::harness::{Case, Cluster, case, until};
 use crate::restore::form_at_level_17;
@@ -9,6 +11,7 @@ pub const ALL: &[Case] = &[
     case!(0, older_data_moves_although_its_missing_folder_has_appeared),
     case!(1, a_renamed_folder_vm_or_application_does_not_begin_empty),
     case!(1, older_data_comes_back_after_an_interrupted_down),
+    case!(1, a_user_who_cannot_read_images_replaces_no_vm),
 ];
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
@@ -65,4 +68,14 @@ fn older_data_comes_back_after_an_interrupted_down(c: &Cluster) {
     c.start("agent", 1);
     c.good(format!("blixard rollout status shop; {UP}"));
     sees(c, DB, "- rows cache");
+}
+
+fn a_user_who_cannot_read_images_replaces_no_vm(c: &Cluster) {
+    write(c, "db", VOLUMES);
+    let user = c.member("default", "user");
+    c.good(format!("{UP}; {WRITE}"));
+    let text = r#"forbid (principal == Token::"default-user", action == Action::"image:read", resource);"#;
+    c.request("PUT", "/v1/policies/blind", json!({ "text": text }).to_string().as_bytes());
+    user.good(format!("RUN=other {UP}"));
+    sees(c, DB, "root rows cache");
 }
