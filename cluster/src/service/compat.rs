@@ -1,5 +1,6 @@
 //! Adapts calls to the command lines of earlier releases. [`blixard_api::compat`] knows their fields.
 
+use blixard_api::application_spec::DATA_APART;
 use blixard_api::compat;
 use blixard_api::job::CreateJob;
 use blixard_api::vm::{VmSpec, VmView};
@@ -47,6 +48,18 @@ impl Client {
         let mut value = serde_json::to_value(value).ok()?;
         compat::hide_newer_fields(&mut value);
         Some(value.to_string())
+    }
+
+    /// Refuses the patch with which `compose up` of 0.1.0 would take the volumes for its data from a VM.
+    pub(super) fn check_patch(self, vm: &VmRecord, patch: &Value) -> Result<(), Failure> {
+        // Only `apply` removes the labels that a file lacks.
+        let applies = patch.pointer(&format!("/spec/labels/{DATA_APART}")).is_some_and(Value::is_null);
+        if self == Self::V0_1 && applies && vm.attachments.mounts.iter().any(|mount| mount.create_subpath) {
+            let text =
+                format!("the VM {:?} has its data on volumes that blixard 0.1.0 would take away", vm.name);
+            return Err(Failure::conflict(text).suggest("upgrade the command line"));
+        }
+        Ok(())
     }
 
     /// Name, specification and attachments of a VM with `spec` after a merge patch from this client.

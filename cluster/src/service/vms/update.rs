@@ -148,6 +148,7 @@ impl Api {
         if patch.get("id").is_some() {
             return Err(Failure::field("id", "unknown", "the id of a VM never changes"));
         }
+        client.check_patch(vm, patch)?;
         let names = |pointer: &str| patch.pointer(pointer).is_some();
         let (renew_image, renew_kernel) = (names("/spec/image"), names("/spec/kernel"));
         let mut spec = vm.spec.as_ref().clone();

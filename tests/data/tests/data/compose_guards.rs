@@ -12,6 +12,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_renamed_folder_vm_or_application_does_not_begin_empty),
     case!(1, older_data_comes_back_after_an_interrupted_down),
     case!(1, a_user_who_cannot_read_images_replaces_no_vm),
+    case!(1, the_released_command_line_cannot_take_the_volumes_away),
 ];
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
@@ -77,5 +78,17 @@ fn a_user_who_cannot_read_images_replaces_no_vm(c: &Cluster) {
     let text = r#"forbid (principal == Token::"default-user", action == Action::"image:read", resource);"#;
     c.request("PUT", "/v1/policies/blind", json!({ "text": text }).to_string().as_bytes());
     user.good(format!("RUN=other {UP}"));
+    sees(c, DB, "root rows cache");
+}
+
+fn the_released_command_line_cannot_take_the_volumes_away(c: &Cluster) {
+    write(c, "db", VOLUMES);
+    c.good(format!("{UP}; {WRITE}; blixard stop {DB}"));
+    let patch = json!({"spec": {"labels": {"blixard.data-apart": null}}, "attachments": {"mounts": null}});
+    let path = format!("/v1/projects/default/vms/{DB}");
+    let answer =
+        c.request_with("User-Agent: blixard/0.1.0\r\n", "PATCH", &path, patch.to_string().as_bytes());
+    assert!(answer.to_string().contains("upgrade the command line"), "{answer}");
+    c.good("blixard compose start");
     sees(c, DB, "root rows cache");
 }
