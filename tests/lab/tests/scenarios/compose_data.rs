@@ -88,6 +88,7 @@ fn volumes_become_shared_with_their_files_and_no_share_hides_them(host: Host) {
     host.shows("blixard volume ls --kept", "shop.root.srv.shop.rows");
     host.shows(UP, "up to date");
     host.fails(&format!("blixard share rm shop && {UP}"), "would now get a copy");
+    host.fails("blixard compose run -d db", "would now get a copy");
     host.enter("blixard compose down -v");
     assert_eq!(
         host.enter("blixard ps -aq; blixard volume ls -q -l blixard.app=shop"),

@@ -160,9 +160,17 @@ fn inherit_anonymous(wanted: &mut Wanted, site: &Site) {
 
 /// Refuses to turn a shared folder into a copy. This may be another computer, whose folder has other files.
 fn check_shares(read: &Wanted, arranged: &Wanted, site: &Site) -> Result<(), CliError> {
-    for (read, service) in read.services.iter().zip(&arranged.services) {
+    let used: BTreeSet<&String> =
+        arranged.services.iter().flat_map(|it| &it.attachments.mounts).map(|mount| &mount.volume).collect();
+    for (at, (read, service)) in read.all_services().zip(arranged.all_services()).enumerate() {
         let is_copied = |path: &String| {
-            read.details.contains_key(path) && service.attachments.shares.iter().all(|it| it.path != *path)
+            // Once a volume exists, it also replaces the share of a service that does not take part.
+            let mut mounts = service.attachments.mounts.iter();
+            let is_affected = at < arranged.services.len()
+                || mounts.any(|it| it.path == *path && used.contains(&it.volume));
+            is_affected
+                && read.details.contains_key(path)
+                && service.attachments.shares.iter().all(|it| it.path != *path)
         };
         for vm in site.vms_of(service) {
             if let Some(share) = vm.attachments.shares.iter().find(|it| !it.read_only && is_copied(&it.path))
