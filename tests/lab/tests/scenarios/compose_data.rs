@@ -76,14 +76,15 @@ fn volumes_become_shared_with_their_files_and_no_share_hides_them(host: Host) {
     inside(host, "shop-db-1", "cd /rows; echo live >a; chown 7:8 a; rm b");
 
     host.enter("chown 1234:1234 /srv/shop && blixard share add /srv/shop");
+    let one_file = "'/srv/shop/rows/a:/a:ro'";
     write(
         ", '/srv/shop/out:/out', /cache",
-        &format!("  web: {{image: busybox, {IDLE}, volumes_from: ['db:ro']}}"),
+        &format!("  web: {{image: busybox, {IDLE}, volumes_from: ['db:ro'], volumes: [{one_file}]}}"),
     );
     host.shows(UP, "volume rm shop.root.srv.shop.rows");
     inside(host, "shop-db-1", "echo new | tee /cache/a >/out/a");
-    let read = "ls /rows; stat -c %u:%g /rows/a; cat /rows/a /cache/a /out/a";
-    assert_eq!(inside(host, "shop-web-1", read), "a 7:8 live new new");
+    let read = "ls /rows; stat -c %u:%g /rows/a; cat /rows/a /cache/a /out/a /a";
+    assert_eq!(inside(host, "shop-web-1", read), "a 7:8 live new new live");
     assert_eq!(host.enter("cat /srv/shop/out/a"), "new");
     host.shows("blixard volume ls --kept", "shop.root.srv.shop.rows");
     host.shows(UP, "up to date");

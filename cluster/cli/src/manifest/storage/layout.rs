@@ -68,15 +68,16 @@ pub fn arrange(
     volumes: &FolderVolumes,
     base: &Path,
     shares: Shares<'_>,
+    has_virtiofsd: bool,
 ) -> Result<(), CliError> {
     let entries: Vec<_> =
         service.each_file().map(|(files, details)| (files.clone(), details.clone())).collect();
     let mut inner = vec![];
     for (files, details) in &entries {
         let path = absolute(&files.from, base);
-        // A configuration file inside a writable folder is no reason to share that folder's volume.
+        // A configuration file inside a writable folder is no reason to require virtiofsd.
         let is_part = volumes.around(&path).is_some_and(|(folder, _)| *folder != path);
-        let is_apart = details.is_copy || (files.read_only && is_part && path.is_file());
+        let is_apart = details.is_copy || (!has_virtiofsd && files.read_only && is_part && path.is_file());
         if let Some(mut mount) = volumes.mount(&path, &files.to, files.read_only).filter(|_| !is_apart) {
             mount.digest = digest(service, &files.to)?;
             // Docker fills a volume from the image, also if it is an empty folder of the host.

@@ -119,7 +119,7 @@ fn on_volumes(
     let asked = asked.filter_map(|(files, _)| volumes.around(&absolute(&files.from, base)));
     let asked: BTreeSet<&String> = asked.map(|(_, name)| name).collect();
     for service in wanted.services.iter_mut().chain(&mut wanted.declared) {
-        layout::arrange(service, &volumes, base, shares)?;
+        layout::arrange(service, &volumes, base, shares, site.sharing.has_virtiofsd())?;
     }
     let folder = |name: &String| VolumeSpec {
         name: name.clone(),
