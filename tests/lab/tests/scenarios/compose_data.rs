@@ -74,6 +74,7 @@ fn volumes_become_shared_with_their_files_and_no_share_hides_them(host: Host) {
         "mkdir -p /srv/shop/rows && echo local | tee /srv/shop/rows/a /srv/shop/rows/b && {UP}"
     ));
     inside(host, "shop-db-1", "cd /rows; echo live >a; chown 7:8 a; rm b");
+    host.enter("blixard compose stop && blixard compose run -d --name work db");
 
     host.enter("chown 1234:1234 /srv/shop && blixard share add /srv/shop");
     let one_file = "'/srv/shop/rows/a:/a:ro'";
@@ -81,6 +82,8 @@ fn volumes_become_shared_with_their_files_and_no_share_hides_them(host: Host) {
         ", '/srv/shop/out:/out', /cache",
         &format!("  web: {{image: busybox, {IDLE}, volumes_from: ['db:ro'], volumes: [{one_file}]}}"),
     );
+    host.fails(UP, "blixard stop work");
+    host.enter("blixard rm -f work && blixard start shop-db-1");
     host.shows(UP, "volume rm shop.root.srv.shop.rows");
     inside(host, "shop-db-1", "echo new | tee /cache/a >/out/a");
     let read = "ls /rows; stat -c %u:%g /rows/a; cat /rows/a /cache/a /out/a /a";

@@ -87,8 +87,10 @@ pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolu
                 ),
             });
         }
-        if let Some(user) = volume.used_by.iter().find(|user| user.active && !site.vms.contains_key(&user.vm))
-        {
+        // A restart would run the command of `compose run` again.
+        let may_restart =
+            |vm: &String| site.vms.get(vm).is_some_and(|vm| !vm.spec.labels.contains_key(ONE_OFF));
+        if let Some(user) = volume.used_by.iter().find(|user| user.active && !may_restart(&user.vm)) {
             let cause = format!("the volume {} has to become shared, and {} uses it", volume.name, user.vm);
             return Err(Obstacle { cause, step: format!("blixard stop {}", user.vm) });
         }
