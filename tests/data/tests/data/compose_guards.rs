@@ -13,6 +13,7 @@ pub const ALL: &[Case] = &[
     case!(1, older_data_comes_back_after_an_interrupted_down),
     case!(1, a_user_who_cannot_read_images_replaces_no_vm),
     case!(1, the_released_command_line_cannot_take_the_volumes_away),
+    case!(1, an_old_snapshot_does_not_come_back_after_a_later_down),
 ];
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
@@ -91,4 +92,10 @@ fn the_released_command_line_cannot_take_the_volumes_away(c: &Cluster) {
     assert!(answer.to_string().contains("upgrade the command line"), "{answer}");
     c.good("blixard compose start");
     sees(c, DB, "root rows cache");
+}
+
+fn an_old_snapshot_does_not_come_back_after_a_later_down(c: &Cluster) {
+    write(c, "db", VOLUMES);
+    c.good(format!("{UP}; {WRITE}; blixard snapshot {DB} removed-1; blixard compose down; {UP}"));
+    sees(c, DB, "- rows -");
 }

@@ -28,7 +28,7 @@ use harness::{Case, enclosure};
 const ALL: &[&[Case]] = &[
     compose_commands::ALL,
     compose_data::ALL,
-        compose_guards::ALL,
+    compose_guards::ALL,
     copies::ALL,
     disks::ALL,
     exchanges::ALL,

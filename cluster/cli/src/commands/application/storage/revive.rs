@@ -98,9 +98,10 @@ pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Res
             let source = match (&kept, snapshot) {
                 // After an interrupted attempt, the newest may be that of an earlier VM. Ids sort by time.
                 (Some(kept), _)
-                    if marker
-                        .and_then(|it| it.labels.get(DISK_OF))
-                        .is_some_and(|id| *id <= kept.vm.to_string()) =>
+                    if kept.stays
+                        && marker
+                            .and_then(|it| it.labels.get(DISK_OF))
+                            .is_some_and(|id| *id <= kept.vm.to_string()) =>
                 {
                     Some(Source::Kept(kept))
                 }
@@ -149,9 +150,7 @@ async fn check_settled(
 
 async fn newest_kept(context: &Context, vm: &str) -> Result<Option<VolumeView>, CliError> {
     let list = context.client.list_volumes(&context.project, None).await?;
-    let is_its = |disk: &VolumeView| {
-        disk.project == context.project && disk.vm_name == vm && disk.stays && !disk.named
-    };
+    let is_its = |disk: &VolumeView| disk.project == context.project && disk.vm_name == vm && !disk.named;
     let newest = list.items.into_iter().filter(is_its).max_by_key(|disk| disk.kept_at_ms);
     if newest.is_none() && !list.unanswered.is_empty() {
         return Err(CliError::Vm {
