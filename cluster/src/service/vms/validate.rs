@@ -74,14 +74,17 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
     if spec.user.as_ref().is_some_and(|user| user.len() > USER_MAX || user.contains(char::is_whitespace)) {
         wrong("user", "bad_format", format!("user or user:group of at most {USER_MAX} characters is needed"));
     }
-    for (field, problem) in spec.process.problems() {
+    let problems = spec.process.problems();
+    // The commands below contain the process settings, whose problems would be reported again. Valid ones
+    // stay, because they give a VM without a program a workload.
+    let process = if problems.is_empty() { spec.process.clone() } else { Default::default() };
+    let spec = &VmSpec { process, ..spec.clone() };
+    for (field, problem) in problems {
         wrong(&format!("process.{field}"), "bad_format", problem);
     }
     if state.feature_level() < PROCESS_LEVEL {
         released_limits(spec, &mut wrong);
     }
-    // The commands below contain the process settings, whose problems would be reported again.
-    let spec = &VmSpec { process: Default::default(), ..spec.clone() };
     let config = image.map(|image| image.config.clone()).unwrap_or_default();
     // Without a program the guest runs its own shell. The other settings are checked anyway.
     let check = |spec: &VmSpec| {
@@ -208,5 +211,26 @@ fn released_limits(spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
     for field in blixard_api::process::above_released_limits(spec).into_iter().chain(labels) {
         let step = "upgrade all nodes, then: blixard cluster raise-level";
         wrong(field, "out_of_range", format!("is too large below feature level {PROCESS_LEVEL}; {step}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::state::testing::Cluster;
+
+    fn wrong_fields(level: u32, wanted: Value) -> Vec<String> {
+        let (cluster, mut found) = (Cluster::at_level(24, level), Vec::new());
+        spec(&cluster.state, "default", &serde_json::from_value(wanted).unwrap(), &[], &mut found);
+        found.into_iter().map(|detail| detail.field).collect()
+    }
+
+    #[test]
+    fn the_shell_that_gets_process_settings_is_checked_like_any_workload() {
+        let with = |cwd| json!({"image": "img", "entrypoint": [], "cwd": cwd, "process": {"pids_limit": 9}});
+        assert!(wrong_fields(PROCESS_LEVEL, with("/a")).is_empty());
+        assert_eq!(wrong_fields(PROCESS_LEVEL, with("/a\0")), ["spec.command"]);
     }
 }
