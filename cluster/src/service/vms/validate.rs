@@ -11,7 +11,7 @@ use blixard_api::vm::VmSpec;
 use blixard_api::volume::check_volume_name;
 use blixard_api::{Detail, check_name, compat};
 use blixard_vmm_api::config::{CMDLINE_MAX, MEMORY_MIB_MAX, VCPUS_MAX};
-use blixard_vmm_api::guest::Command as Workload;
+use blixard_vmm_api::guest::{Command as Workload, RELEASED_WORDS_MAX};
 
 use super::{GRACE_MS_MAX, auto_remove, placement};
 use crate::service::error::detail;
@@ -82,10 +82,10 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
     for (field, problem) in problems {
         wrong(&format!("process.{field}"), "bad_format", problem);
     }
-    if state.feature_level() < PROCESS_LEVEL {
-        released_limits(spec, &mut wrong);
-    }
     let config = image.map(|image| image.config.clone()).unwrap_or_default();
+    if state.feature_level() < PROCESS_LEVEL {
+        released_limits(&config, spec, &mut wrong);
+    }
     // Without a program the guest runs its own shell. The other settings are checked anyway.
     let check = |spec: &VmSpec| {
         let shell = || Workload { args: vec!["sh".into()], env: spec.env.clone(), ..Workload::default() };
@@ -205,10 +205,16 @@ pub(in crate::service) fn labels(
     }
 }
 
-/// Refuses values that older members would refuse at the next change of the VM.
-fn released_limits(spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
+/// Refuses values that older members would refuse at the next change of the VM, or their agents in a plan.
+fn released_limits(image: &ImageConfig, spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
+    let mut fields = blixard_api::process::above_released_limits(spec);
+    let commands = [workload::effective(image, spec), workload::health(image, spec).map(|it| it.command)];
+    let is_long = |command: &Workload| command.args.len() + command.env.len() > RELEASED_WORDS_MAX;
+    if fields.is_empty() && commands.iter().flatten().any(is_long) {
+        fields.push("env");
+    }
     let labels = (!blixard_api::labels::fit_release(&spec.labels)).then_some("labels");
-    for field in blixard_api::process::above_released_limits(spec).into_iter().chain(labels) {
+    for field in fields.into_iter().chain(labels) {
         let step = "upgrade all nodes, then: blixard cluster raise-level";
         wrong(field, "out_of_range", format!("is too large below feature level {PROCESS_LEVEL}; {step}"));
     }
@@ -225,6 +231,17 @@ mod tests {
         let (cluster, mut found) = (Cluster::at_level(24, level), Vec::new());
         spec(&cluster.state, "default", &serde_json::from_value(wanted).unwrap(), &[], &mut found);
         found.into_iter().map(|detail| detail.field).collect()
+    }
+
+    #[test]
+    fn the_words_of_the_image_count_for_the_limit_of_released_agents() {
+        let with = |count: usize| {
+            let env: BTreeMap<_, _> = (0..count).map(|number| (format!("V{number}"), "")).collect();
+            json!({"image": "img", "env": env})
+        };
+        assert!(wrong_fields(17, with(RELEASED_WORDS_MAX - 1)).is_empty());
+        assert_eq!(wrong_fields(17, with(RELEASED_WORDS_MAX)), ["spec.env"]);
+        assert!(wrong_fields(PROCESS_LEVEL, with(RELEASED_WORDS_MAX)).is_empty());
     }
 
     #[test]
