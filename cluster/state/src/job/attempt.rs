@@ -9,7 +9,7 @@ use blixard_api::vm::{Desired, Phase};
 use blixard_vmm_api::ExitReason;
 
 use crate::events::{departure, how_it_ended};
-use crate::level::ATTEMPT_LEVEL;
+use crate::level::{ATTEMPT_LEVEL, SIZES_LEVEL};
 use crate::vm::disk::Cause;
 use crate::{Departure, State, VmRecord};
 
@@ -74,7 +74,9 @@ impl State {
         } else if code == Some(0) && observed.phase == Phase::Stopped && !observed.interrupted {
             None
         } else {
-            Some(eviction.map_or_else(|| how_it_ended(observed), |why| format!("its VM was stopped: {why}")))
+            // The text is stored, and older members do not mention a lack of memory.
+            let ending = || how_it_ended(observed, self.feature_level() >= SIZES_LEVEL);
+            Some(eviction.map_or_else(ending, |why| format!("its VM was stopped: {why}")))
         };
         Some(End { code, failure, may_retry })
     }

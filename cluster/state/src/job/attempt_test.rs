@@ -3,6 +3,8 @@
 use blixard_api::attachments::Mount;
 use blixard_api::job::{JobRun, RunPhase};
 use blixard_api::project::Quota;
+use blixard_vmm_api::guest::WorkloadExit;
+use blixard_vmm_api::shortage::WORKLOAD_KILLED_REASON;
 
 use super::*;
 use crate::job::apply::tests::{begin, end, exit, job, put, run};
@@ -33,6 +35,22 @@ fn report_end(cluster: &mut Cluster, id: VmId, exit: ExitReason) {
     let observed =
         Observed { phase: Phase::Stopped, exit: Some(exit), guest_ready: true, ..Observed::nothing(1) };
     cluster.run(Command::RecordReport { id, node: 1, epoch: 1, observed: Box::new(observed) }).unwrap();
+}
+
+#[test]
+fn a_run_records_a_lack_of_memory_only_from_its_level_on() {
+    for (level, expected) in [(SIZES_LEVEL, "signal 9; it ran out of memory"), (17, "signal 9")] {
+        let (mut cluster, id) = begun(Cluster::at_level(16, level), once(0));
+        let observed = Box::new(Observed {
+            phase: Phase::Stopped,
+            exit: Some(ExitReason::PowerOff),
+            workload: Some(WorkloadExit::Signal(9)),
+            reason: Some(WORKLOAD_KILLED_REASON.into()),
+            ..Observed::nothing(1)
+        });
+        cluster.run(Command::RecordReport { id, node: 1, epoch: 1, observed }).unwrap();
+        assert_eq!(result(&mut cluster).reason.as_deref(), Some(expected));
+    }
 }
 
 #[test]
