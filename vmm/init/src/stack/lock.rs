@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, fstatfs};
 
@@ -37,7 +37,7 @@ pub fn alone<T>(top: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<
 }
 
 fn among_guests<T>(lock: &Path, patience: Duration, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let (number, file) = take(lock, patience)?;
+    let (number, file) = take(lock, patience, || drop(wait_for_storage(lock)))?;
     let result = std::thread::scope(|scope| {
         let (_working, ended) = mpsc::channel::<()>();
         std::thread::Builder::new().spawn_scoped(scope, move || {
@@ -66,15 +66,27 @@ fn highest(lock: &Path) -> Option<u16> {
     fs::read_dir(lock).ok()?.flatten().filter_map(|it| it.file_name().to_str()?.parse::<u16>().ok()).max()
 }
 
-fn take(lock: &Path, patience: Duration) -> io::Result<(u16, File)> {
-    let (mut seen, mut since) = (None, Instant::now());
+/// Returns when the volume takes writes and is flushed. A holder gives no sign of life while the host has
+/// frozen the volume for a copy, or while its virtiofsd waits for a flush.
+fn wait_for_storage(lock: &Path) -> io::Result<()> {
+    File::open(lock)?.set_modified(SystemTime::now())?;
+    blixard_copy::tree::sync(lock)
+}
+
+/// Calls `wait` when half of the patience is used up. The other half begins when that returns.
+fn take(lock: &Path, patience: Duration, mut wait: impl FnMut()) -> io::Result<(u16, File)> {
+    let (mut seen, mut since, mut has_waited) = (None, Instant::now(), false);
     loop {
         let holder = highest(lock);
         let sign = holder.map(|number| (number, fs::read(numbered(lock, number)).ok()));
         if sign != seen {
-            (seen, since) = (sign, Instant::now());
+            (seen, since, has_waited) = (sign, Instant::now(), false);
         }
-        if holder.is_none() || since.elapsed() >= patience {
+        let is_silent = since.elapsed() >= patience / 2;
+        if is_silent && !has_waited {
+            wait();
+            (since, has_waited) = (Instant::now(), true);
+        } else if holder.is_none() || is_silent {
             let next =
                 holder.map_or(Some(0), |number| number.checked_add(1)).ok_or(ErrorKind::InvalidData)?;
             match fs::create_dir_all(lock).and_then(|()| File::create_new(numbered(lock, next))) {
@@ -91,10 +103,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_holder_that_waits_for_the_storage_keeps_the_lock() {
+        let volume = tempfile::tempdir().unwrap();
+        let lock = volume.path().join(LOCK);
+        let (held, _file) = take(&lock, PATIENCE, || {}).unwrap();
+        let finish_after_a_freeze = || {
+            std::thread::sleep(2 * PAUSE);
+            assert_eq!(highest(&lock), Some(held));
+            fs::remove_dir_all(&lock).unwrap();
+        };
+        assert_eq!(take(&lock, PAUSE, finish_after_a_freeze).unwrap().0, 0);
+    }
+
+    #[test]
     fn guests_take_turns_after_a_holder_has_died() {
         let volume = tempfile::tempdir().unwrap();
         let (lock, busy) = (volume.path().join(LOCK), volume.path().join("busy"));
-        drop(take(&lock, PATIENCE).unwrap());
+        drop(take(&lock, PATIENCE, || {}).unwrap());
         let work = || {
             fs::create_dir(&busy)?;
             std::thread::sleep(2 * PAUSE);
