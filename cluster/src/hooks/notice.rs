@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use blixard_api::attachments::{Attachments, Mount, Port};
+use blixard_api::share::ShareMount;
 use blixard_api::vm::VmSpec;
 use blixard_api::{JobId, VmId};
 use serde::Serialize;
@@ -41,6 +42,8 @@ pub struct Subject {
     disk_mib: u64,
     labels: BTreeMap<String, String>,
     mounts: Vec<Mount>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    shares: Vec<ShareMount>,
     #[serde(skip_serializing_if = "Option::is_none")]
     network: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -71,6 +74,7 @@ impl Subject {
             disk_mib: spec.disk_mib,
             labels: spec.labels.clone(),
             mounts: attachments.mounts.clone(),
+            shares: attachments.shares.clone(),
             network: spec.network.clone(),
             more_networks: attachments.more_nics.iter().map(|nic| nic.network.clone()).collect(),
             ports: attachments.ports.clone(),
@@ -111,5 +115,20 @@ impl Subject {
             memory_mib: spec.memory_mib,
             ..self.clone()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_hook_sees_the_folders_of_the_host_that_a_vm_mounts() {
+        let share = json!({"share": "site", "subpath": "pages", "path": "/site", "read_only": true});
+        let attachments = serde_json::from_value(json!({"shares": [share]})).unwrap();
+        let subject = Subject::new_vm("p", "web", VmId::from_u128(1), &VmSpec::of_image("i"), &attachments);
+        assert_eq!(json!(subject)["shares"][0]["subpath"], "pages");
     }
 }
