@@ -55,9 +55,10 @@ pub fn written(vm: VmId, recorded: &[VmId]) -> Vec<Disk> {
     std::iter::once(top).chain(others.iter().map(|volume| Disk::new(*volume, false))).collect()
 }
 
-/// The volumes to which a VM with this plan writes, as [`written`] expects them.
+/// The volumes to which a VM with this plan writes, as [`written`] expects them. The list is empty only if
+/// nothing that the VM writes outlives it. Such a VM is removed without a flush.
 pub fn to_record(plan: &VmPlan) -> Vec<VmId> {
-    if plan.mounts.is_empty() {
+    if plan.mounts.is_empty() && plan.shares.is_empty() {
         return vec![];
     }
     planned(plan).into_iter().filter(|disk| !disk.read_only).map(|disk| disk.volume).collect()
@@ -132,6 +133,13 @@ mod tests {
             shared: false,
         };
         VmPlan { mounts: mounts.iter().map(mount).collect(), ..plan }
+    }
+
+    #[test]
+    fn the_writes_of_a_vm_with_a_share_outlive_it() {
+        let shares = r#"[{"share": "site", "subpath": "", "path": "/site", "read_only": false}]"#;
+        let sharing = VmPlan { shares: serde_json::from_str(shares).unwrap(), ..plan(&[]) };
+        assert_eq!((to_record(&plan(&[])), to_record(&sharing)), (vec![], vec![sharing.vm]));
     }
 
     #[test]
