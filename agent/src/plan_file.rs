@@ -88,6 +88,7 @@ struct NewerVmFields {
     mounts: Vec<MountPlan>,
     shares: Vec<SharePlan>,
     stack: Stack,
+    growing: Vec<VmId>,
     ports: Vec<PortSpec>,
     replace_grace_ms: Option<u64>,
     limits: LimitsPlan,
@@ -104,6 +105,7 @@ impl NewerVmFields {
             mounts: plan.mounts.clone(),
             shares: plan.shares.clone(),
             stack: plan.stack.clone(),
+            growing: plan.growing.clone(),
             ports: plan.nic.as_ref().map(|nic| nic.spec.ports.clone()).unwrap_or_default(),
             replace_grace_ms: plan.replace_grace_ms,
             limits: plan.limits,
@@ -116,6 +118,7 @@ impl NewerVmFields {
         plan.hostname = self.hostname;
         plan.hosts = self.hosts;
         plan.stack = self.stack;
+        plan.growing = self.growing;
         plan.ipv4_names_only = self.ipv4_names_only;
         plan.domains = self.domains;
         // If `plan.json` lets the VM run, it is from an older agent, and the VM had neither volumes nor
@@ -223,6 +226,7 @@ pub fn store(
             stack: Default::default(),
             mounts: vec![],
             shares: vec![],
+            growing: vec![],
             replace_grace_ms: None,
             limits: LimitsPlan::default(),
             ..vm.clone()
@@ -329,6 +333,7 @@ mod tests {
                 shared: false,
             }],
             replace_grace_ms: Some(5),
+            growing: vec![volume],
             limits: LimitsPlan { disk_iops: Some(500), ..LimitsPlan::default() },
             ..vm
         };
@@ -380,6 +385,7 @@ mod tests {
             "mounts",
             "replace_grace_ms",
             "limits",
+            "growing",
         ];
         assert!(!vm.iter().any(|field| newer.contains(&field.as_str())), "{vm:?}");
         let more: serde_json::Value =
