@@ -149,6 +149,9 @@ pub struct After {
     pub service: String,
     /// What it has to reach.
     pub until: Until,
+    /// The other one also starts if this service turns unhealthy or its work fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub optional: bool,
 }
 
 /// What a service has to reach before another one starts.

@@ -44,7 +44,7 @@ pub fn sorted(services: Vec<Service>, model: &Model) -> Result<Vec<Service>, Pro
         let mut known: HashSet<String> = service.after.iter().map(|after| after.service.clone()).collect();
         for (name, _) in nodes.get(service.name.as_str()).copied().map(implied).unwrap_or_default() {
             if present.contains(name) && known.insert(name.to_owned()) {
-                service.after.push(After { service: name.to_owned(), until: Until::Ready });
+                service.after.push(After { service: name.to_owned(), until: Until::Ready, optional: false });
             }
         }
     }

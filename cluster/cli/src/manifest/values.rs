@@ -5,7 +5,7 @@ use blixard_api::attachments::{HostAddress, Port};
 use blixard_api::limits::Limits;
 use blixard_api::placement::{OnNodeLoss, Restart};
 
-use super::fields::{items, parsed, text, texts};
+use super::fields::{items, parsed, text, texts, truth};
 use super::tree::{Entry, Node, Problem, Value, problem};
 use crate::options::guest_names::parse_host;
 use crate::options::limits::{parse_count, parse_rate};
@@ -117,7 +117,7 @@ pub fn hosts(node: &Node, what: &str) -> Result<Vec<(String, HostAddress)>, Prob
 pub fn after(node: &Node) -> Result<Vec<After>, Problem> {
     let Value::Map(entries) = &node.value else {
         let names = texts(node, "depends_on")?;
-        return Ok(names.into_iter().map(|service| After { service, until: Until::Ready }).collect());
+        return Ok(names.into_iter().map(|service| After { service, until: Until::Ready, optional: false }).collect());
     };
     let one = |entry: &Entry| {
         let until = entry.node.get("condition").unwrap_or(&entry.node);
@@ -130,7 +130,8 @@ pub fn after(node: &Node) -> Result<Vec<After>, Problem> {
             })?,
             _ => Until::Ready,
         };
-        Ok(After { service: entry.key.clone(), until })
+        let is_required = entry.node.get("required").map_or(Ok(true), |node| truth(node, "required"))?;
+        Ok(After { service: entry.key.clone(), until, optional: !is_required })
     };
     entries.iter().map(one).collect()
 }

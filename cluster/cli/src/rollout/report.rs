@@ -44,6 +44,7 @@ pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliEr
             ("check_steps", Some(StepResult::Failed)) => {
                 context.note("No VM was removed or changed, because a later step would fail.");
             }
+            ("await_service", Some(StepResult::Skipped)) => optional_failed(context, name),
             ("remove_network", Some(StepResult::InUse)) => {
                 context.note(&format!("Kept, because other VMs use it: the network {name}"));
             }
@@ -72,6 +73,11 @@ pub async fn finished(context: &Context, steps: &[StepView]) -> Result<(), CliEr
     }
     report_disks(context, steps).await;
     Ok(())
+}
+
+/// Warns that services start although one that they wait for has failed.
+pub fn optional_failed(context: &Context, service: &str) {
+    context.note(&format!("Warning: the optional dependency {service} is unhealthy or has failed"));
 }
 
 /// Says which VMs stay as they are, and which option changes that.

@@ -34,11 +34,21 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Waits until a service has reached what another one needs.
+    /// Waits until a service has reached what others wait for. The result is `Skipped` if it has failed, and
+    /// none of them requires it.
     ///
     /// # Errors
     /// One of its VMs is unhealthy or has failed.
-    pub async fn await_service(&self, service: &str, until: Until) -> Result<(), Error> {
+    pub async fn await_service(&self, service: &str, until: Until) -> Result<StepResult, Error> {
+        let waits = self.order.application.services.iter().flat_map(|other| &other.after);
+        let is_optional = waits.filter(|it| it.service == service && it.until == until).all(|it| it.optional);
+        match self.await_vms(service, until).await {
+            Err(Error::State { .. }) if is_optional => Ok(StepResult::Skipped),
+            other => other.map(|()| StepResult::Done),
+        }
+    }
+
+    async fn await_vms(&self, service: &str, until: Until) -> Result<(), Error> {
         let Some(service) = self.order.application.service(service) else { return Ok(()) };
         for name in &service.vms {
             let vm = self.vm(name);

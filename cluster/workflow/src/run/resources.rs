@@ -32,7 +32,7 @@ impl Runner<'_> {
             Task::RenewVolume(id) => self.renew_volume(id, name).await?,
             Task::KeepVolume(id) => return Ok(self.keep_volume(id, name).await?),
             Task::CheckSteps => self.check(progress.remaining()).await?,
-            Task::AwaitService(until) => self.await_service(name, until).await?,
+            Task::AwaitService(until) => return self.await_service(name, until).await,
             Task::AwaitClient | Task::Vm(..) => {}
             Task::CreateJob | Task::ChangeJob => {
                 drop(client.put_job(project, name, &self.job(name).await?).await?)

@@ -7,6 +7,7 @@ pub const ALL: &[Case] = &[
     case!(1, up_in_the_foreground_runs_ended_work_again_and_returns_its_exit_code),
     case!(1, a_one_off_vm_has_the_volumes_of_its_service_and_is_no_replica),
     case!(1, up_creates_no_vm_if_a_later_one_would_be_refused),
+    case!(1, only_a_required_dependency_keeps_a_service_from_starting),
 ];
 
 const SHOP: &str = "
@@ -113,4 +114,23 @@ fn up_creates_no_vm_if_a_later_one_would_be_refused(c: &Cluster) {
     c.write("compose.yaml", SHOP.replace("    image: img", "    image: absent"));
     c.fails("blixard compose up -d --pull never", "may not pull");
     assert_eq!(states(c), "");
+}
+
+fn only_a_required_dependency_keeps_a_service_from_starting(c: &Cluster) {
+    let file = "
+name: shop
+services:
+  seed: {image: img, command: exit 3}
+  app:
+    image: img
+    command: work
+    depends_on: {seed: {condition: service_completed_successfully, required: true}}";
+    c.write("compose.yaml", file);
+    c.fails("blixard compose up -d", "shop-seed-1");
+    assert_eq!(states(c), "seed exited");
+    c.write("compose.yaml", file.replace("true", "false"));
+    c.says("blixard compose up -d 2>&1", "optional dependency seed");
+    assert_eq!(states(c), "app running, seed exited");
+    c.says("blixard compose stop; blixard compose start 2>&1", "optional dependency seed");
+    assert_eq!(states(c), "app running, seed exited");
 }

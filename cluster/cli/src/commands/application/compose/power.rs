@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blixard_api::application_spec::{ApplicationSpec, FILES, FILES_AWAITED};
 use blixard_api::rollout::progress::Order;
-use blixard_api::rollout::{Goal, RolloutOptions};
+use blixard_api::rollout::{Goal, RolloutOptions, StepResult};
 use blixard_api::vm::{Phase, VmView};
 use blixard_workflow::run::Runner;
 use clap::Args;
@@ -21,6 +21,7 @@ use crate::output::progress::Progress;
 use crate::output::results::{lines, report_errors};
 use crate::remote::context::{Context, REQUESTS_AT_ONCE};
 use crate::remote::lifecycle::started;
+use crate::rollout::report;
 use crate::units;
 
 /// Whether to wait for health checks.
@@ -194,7 +195,9 @@ pub async fn await_dependencies(
     let runner = Runner::new(&context.client, &context.project, order);
     let waits = order.application.service(service).into_iter().flat_map(|service| &service.after);
     for after in waits.filter(|after| counts(&after.service)) {
-        runner.await_service(&after.service, after.until).await?;
+        if runner.await_service(&after.service, after.until).await? == StepResult::Skipped {
+            report::optional_failed(context, &after.service);
+        }
     }
     Ok(())
 }
