@@ -101,6 +101,11 @@ impl Template<'_> {
         if self.service.fresh_root {
             all.mounts.extend(anonymous::mounts(vm, &self.service.attachments, image));
             all.anonymous.clear();
+            for mount in &mut all.mounts {
+                if let Some(options) = self.service.anonymous_options.get(&mount.path) {
+                    (mount.read_only, mount.no_copy) = (options.read_only, options.no_copy);
+                }
+            }
         }
         all
     }

@@ -8,6 +8,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_one_off_vm_has_the_volumes_of_its_service_and_is_no_replica),
     case!(1, up_creates_no_vm_if_a_later_one_would_be_refused),
     case!(1, only_a_required_dependency_keeps_a_service_from_starting),
+    case!(1, an_anonymous_volume_has_its_options),
 ];
 
 const SHOP: &str = "
@@ -133,4 +134,15 @@ services:
     assert_eq!(states(c), "app running, seed exited");
     c.says("blixard compose stop; blixard compose start 2>&1", "optional dependency seed");
     assert_eq!(states(c), "app running, seed exited");
+}
+
+fn an_anonymous_volume_has_its_options(c: &Cluster) {
+    let volume = "{type: volume, target: /bare, read_only: true, volume: {nocopy: true}}";
+    c.write("compose.yaml", SHOP.replace("'rows:/rows'", volume));
+    compose(c, "up -d db");
+    let vm = c.vm("shop-db-1");
+    let mounts = vm["attachments"]["mounts"].as_array().unwrap();
+    let mount = mounts.iter().find(|mount| mount["path"] == "/bare").unwrap();
+    assert!(mount["read_only"] == true && mount["no_copy"] == true, "{mount}");
+    assert_eq!(compose(c, "up -d db"), "");
 }

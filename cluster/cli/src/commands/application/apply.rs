@@ -187,6 +187,12 @@ pub async fn deploy(
         }
     }
     let wanted = &Box::pin(storage::prepare(context, wanted, goal, &options)).await?;
+    for service in wanted.services.iter().chain(&wanted.jobs).filter(|_| goal == Goal::Apply) {
+        for path in service.anonymous_options.keys().filter(|_| !service.fresh_root) {
+            let name = &service.name;
+            context.note(&format!("Warning: {path} of {name} is writable, and has the files of the image"));
+        }
+    }
     let mut order = Order { goal, application: wanted.spec(), options };
     let present = survey::present(client, project, &order).await?;
     if goal == Goal::Apply {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use blixard_api::application_spec::{CopiedFiles, DiskData};
+use blixard_api::application_spec::{AnonymousOptions, CopiedFiles, DiskData};
 use blixard_api::attachments::{Mount, Tmpfs};
 use blixard_api::volume::check_volume_name;
 
@@ -66,8 +66,8 @@ pub fn read(service: &mut Service, node: &Node, notes: &mut Notes) -> Result<(),
         service.attachments.tmpfs.push(Tmpfs { path: mount.path, read_only: mount.read_only, ..tmpfs });
     } else if mount.volume.is_empty() {
         if mount.read_only || mount.no_copy {
-            let note = "without a source are writable, and begin with the files of the image";
-            notes.add(node.line, "volumes", note);
+            let options = AnonymousOptions { read_only: mount.read_only, no_copy: mount.no_copy };
+            service.anonymous_options.insert(mount.path.clone(), options);
         }
         service.data_on_disk.get_or_insert(DiskData::Volume);
         service.attachments.anonymous.push(mount.path);
