@@ -81,6 +81,7 @@ impl Template<'_> {
     /// The request for a new VM, without the constraint that places it beside others.
     pub fn request(&self, id: VmId, name: &str, images: &Images) -> CreateVm {
         let mut spec = self.spec();
+        self.settle_health(&mut spec, images);
         spec.awaits_files = self.service.copies_in_place();
         if self.service.fresh_root && images.config(&spec.image).is_some() {
             spec.labels.insert(DATA_APART.into(), "true".into());
@@ -93,6 +94,13 @@ impl Template<'_> {
         }
         let attachments = self.attachments(name, images.config(&spec.image));
         CreateVm { id, name: Some(name.to_owned()), spec, attachments, chose_node_loss }
+    }
+
+    /// Docker ignores the times of a health check if neither file nor image has a command for it.
+    fn settle_health(&self, spec: &mut VmSpec, images: &Images) {
+        let Some(image) = images.config(&spec.image).filter(|_| self.wanted.together) else { return };
+        let command = image.health.as_ref().and_then(|health| health.command.as_ref());
+        spec.health.take_if(|own| own.command.is_none() && command.is_none_or(Vec::is_empty));
     }
 
     /// The attachments of a new VM with this name and image.
@@ -131,6 +139,7 @@ impl Template<'_> {
     /// The merge patch that gives a VM its wanted configuration. Empty if it has that.
     pub fn patch(&self, view: &VmView, images: &Images) -> Value {
         let mut spec = self.spec();
+        self.settle_health(&mut spec, images);
         let newest = images.named(&spec.image).map(|image| &image.digest);
         let mut moved = false;
         let is_same = short(&spec.image) == short(&view.spec.image) || spec.image == view.image_digest;

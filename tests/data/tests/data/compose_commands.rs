@@ -9,6 +9,7 @@ pub const ALL: &[Case] = &[
     case!(1, up_creates_no_vm_if_a_later_one_would_be_refused),
     case!(1, only_a_required_dependency_keeps_a_service_from_starting),
     case!(1, an_anonymous_volume_has_its_options),
+    case!(1, a_health_check_without_any_command_is_ignored),
 ];
 
 const SHOP: &str = "
@@ -145,4 +146,10 @@ fn an_anonymous_volume_has_its_options(c: &Cluster) {
     let mount = mounts.iter().find(|mount| mount["path"] == "/bare").unwrap();
     assert!(mount["read_only"] == true && mount["no_copy"] == true, "{mount}");
     assert_eq!(compose(c, "up -d db"), "");
+}
+
+fn a_health_check_without_any_command_is_ignored(c: &Cluster) {
+    c.write("compose.yaml", SHOP.replace("db: {image: img,", "db: {image: img, healthcheck: {retries: 2},"));
+    compose(c, "up --wait");
+    assert_eq!(compose(c, "up -d"), "");
 }
