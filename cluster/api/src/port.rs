@@ -66,6 +66,11 @@ impl Port {
         self.address.is_some_and(|address| address.is_ipv6() && address.is_loopback())
     }
 
+    /// Whether one of `all` publishes the same port on an address that clients reach.
+    pub fn has_fallback(&self, all: &[Self]) -> bool {
+        all.iter().any(|it| !it.is_unreachable() && *it == Self { address: it.address, ..self.clone() })
+    }
+
     /// Checks the numbers.
     ///
     /// # Errors

@@ -31,7 +31,8 @@ fn vm_port(text: &str) -> Result<(u16, Protocol), String> {
 
 /// `port`.
 pub async fn port(context: &Context, options: &PortOptions) -> Result<u8, CliError> {
-    let ports = context.client.vm(&context.project, &options.vm).await?.attachments.ports;
+    let mut ports = context.client.vm(&context.project, &options.vm).await?.attachments.ports;
+    ports.retain(|port| !port.is_unreachable());
     let Some((wanted, protocol)) = options.port else {
         if context.output.structured() {
             context.output.value(&ports)?;

@@ -116,7 +116,8 @@ pub fn refuse_administration(
     ports: &[Port],
     before: &[Port],
 ) -> Result<(), Failure> {
-    if let Some(port) = ports.iter().find(|port| port.is_unreachable() && !before.contains(port)) {
+    let mut unreachable = ports.iter().filter(|port| port.is_unreachable() && !before.contains(port));
+    if let Some(port) = unreachable.find(|port| !port.has_fallback(ports)) {
         let text = format!("{port}: Linux forwards no connections from ::1 to a VM; use 127.0.0.1");
         return Err(Failure::field("attachments.ports", "bad_format", text));
     }

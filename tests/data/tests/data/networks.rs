@@ -31,6 +31,8 @@ fn a_vm_keeps_its_addresses_through_changes_and_a_restore(c: &Cluster) {
     c.fails(format!("{run} --net a --net name=b,ip=172.29.0.5 img serve"), "belongs to");
     c.fails(format!("{run} --net a --net a img serve"), "twice");
     c.fails(format!("{run} -p '[::1]:8080:80' img serve"), "127.0.0.1");
+    c.run("--name both -p '[::1]:8080:80' -p 127.0.0.1:8080:80 img serve");
+    assert_eq!(c.good("blixard port both 80").trim(), "127.0.0.1:8080");
     c.fails(format!("{run} --name {} img serve", c.vm("My_Db")["id"]), "form of an id");
     c.good(
         "blixard stop My_Db; blixard network disconnect a My_Db; blixard network rm a; blixard start My_Db",

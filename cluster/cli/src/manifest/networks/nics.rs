@@ -103,7 +103,7 @@ fn check_ports(service: &mut Service, notes: &mut Notes) -> Result<(), Problem> 
     let (unreachable, others): (Vec<Port>, Vec<Port>) = all.partition(Port::is_unreachable);
     let why = "Linux forwards no connections from ::1 to a VM";
     for port in unreachable {
-        if !others.iter().any(|other| *other == Port { address: other.address, ..port.clone() }) {
+        if !port.has_fallback(&others) {
             let text = format!("services.{}.ports: {port}: {why}; use 127.0.0.1", service.name);
             return Err(problem(service.line, text));
         }
