@@ -10,6 +10,7 @@ pub const ALL: &[Case] = &[
     case!(1, only_a_required_dependency_keeps_a_service_from_starting),
     case!(1, an_anonymous_volume_has_its_options),
     case!(1, a_health_check_without_any_command_is_ignored),
+    case!(1, delete_removes_an_application_whose_file_is_refused),
 ];
 
 const SHOP: &str = "
@@ -152,4 +153,15 @@ fn a_health_check_without_any_command_is_ignored(c: &Cluster) {
     c.write("compose.yaml", SHOP.replace("db: {image: img,", "db: {image: img, healthcheck: {retries: 2},"));
     compose(c, "up --wait");
     assert_eq!(compose(c, "up -d"), "");
+}
+
+fn delete_removes_an_application_whose_file_is_refused(c: &Cluster) {
+    c.write("compose.yaml", SHOP);
+    compose(c, "up -d");
+    let refused = SHOP.replace("  app:\n", "  app:\n    logging: {driver: syslog}\n");
+    c.write("other.yaml", refused.replace("  app:", "  other:"));
+    c.fails("blixard delete -f other.yaml", "syslog");
+    c.write("same.yaml", refused);
+    c.good("blixard delete -f same.yaml");
+    assert_eq!(states(c), "");
 }

@@ -13,7 +13,7 @@ use clap::Args;
 
 use super::{build, namesakes, storage};
 use crate::error::CliError;
-use crate::manifest::load::{Choice, Loaded, load};
+use crate::manifest::load::{Choice, Loaded, compose_model, load};
 use crate::manifest::storage::again::find_again;
 use crate::manifest::wanted::Wanted;
 use crate::output::results;
@@ -158,10 +158,25 @@ async fn compare(
 
 /// `delete`.
 pub async fn delete(context: &Context, options: &DeleteOptions) -> Result<u8, CliError> {
-    let loaded = load(std::slice::from_ref(&options.file), &Choice::default())?;
+    let file = std::slice::from_ref(&options.file);
+    let wanted = match load(file, &Choice::default()) {
+        Ok(loaded) => loaded.wanted,
+        Err(error) => as_applied(context, file).await.ok_or(error)?,
+    };
     let flags =
         RolloutOptions { volumes: options.volumes, prune: options.prune, ..RolloutOptions::default() };
-    deploy(context, &loaded.wanted, Goal::Remove, flags, PRUNE).await
+    deploy(context, &wanted, Goal::Remove, flags, PRUNE).await
+}
+
+/// What the cluster keeps of a compose file that an earlier version has applied, and that this one refuses.
+async fn as_applied(context: &Context, file: &[PathBuf]) -> Option<Wanted> {
+    let model = compose_model(file, &Choice::default()).ok()?;
+    let wanted = Wanted::restored(history::newest(context, &model.application).await.ok()?);
+    // The removal must take no service that the file does not name.
+    let names: Vec<&String> = model.active.iter().chain(&model.inactive).map(|it| &it.key).collect();
+    let applied = wanted.services.iter().chain(&wanted.jobs).map(|it| &it.name);
+    let is_same = wanted.together && applied.chain(wanted.inactive.keys()).all(|it| names.contains(&it));
+    is_same.then_some(Wanted { compose_name: Some(model.name), ..wanted })
 }
 
 /// Options with the longest time to wait for each VM.
