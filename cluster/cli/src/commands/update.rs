@@ -143,7 +143,7 @@ pub async fn update(context: &Context, options: &UpdateOptions) -> Result<u8, Cl
     };
     let image = image.as_deref();
     let mut local = Attachments::default();
-    let copied = local_mounts::attach(context, options.settings.mounts.folders()?, &mut local).await?;
+    let copied = local_mounts::attach(context, options.settings.mounts.folders()?, &mut local, false).await?;
     each(context, "changing", &options.vms.vms, async |vm: VmRef<'_>| {
         if options.dry_run {
             let patch = patch(options, image, &local, &vm.client.vm(vm.project, vm.name).await?)?;

@@ -8,14 +8,16 @@ const SOCKET: &str = "it leads to programs of this computer, which a VM reaches 
 const KERNEL: &str = "it shows the kernel of this computer, and a VM has its own";
 const DEVICE: &str = "it is a device of this computer, and a VM has its own devices";
 const LIVE: &str = "it shows the running system of this computer, and a VM would only get a copy";
+/// The reason that does not hold for work that reads the files once.
+pub const LOGS: &str = "the running system of this computer logs there, and a VM would only get a copy";
 
 /// Paths, separated by spaces. One that ends with a slash includes all below it.
 const REFUSED: [(&str, &str); 5] = [
     ("/run/docker/ /run/containerd/ /run/podman/ /var/lib/docker /var/lib/docker/containers/", ENGINE),
     ("/run/dbus/ /run/udev/ /tmp/.X11-unix/ /dev/log", SOCKET),
     ("/proc/ /sys/", KERNEL),
-    ("/ /run /run/systemd /run/utmp /run/log/ /var /var/lib/docker/volumes", LIVE),
-    ("/var/log /var/log/journal/ /var/log/syslog /var/log/auth.log /var/log/messages /dev/shm", LIVE),
+    ("/ /run /run/systemd /run/utmp /run/log/ /var /var/lib/docker/volumes /dev/shm", LIVE),
+    ("/var/log /var/log/journal/ /var/log/syslog /var/log/auth.log /var/log/messages", LOGS),
 ];
 const SETTINGS: &str =
     "/etc/localtime /etc/timezone /etc/machine-id /dev/null /dev/zero /dev/full /dev/random /dev/urandom";

@@ -10,13 +10,15 @@ use super::shares::Sharing;
 use super::support::{Lack, lacking};
 use crate::error::{CliError, code};
 use crate::local::folder::Folder;
-use crate::local::host_paths::refusal;
+use crate::local::host_paths::{LOGS, refusal};
 
-/// Adds a share or a copy for each folder. Returns those whose files have to be sent.
+/// Adds a share or a copy for each folder. Returns those whose files have to be sent. With `is_brief`,
+/// the user waits for the end of the VM, so a copy of the system's logs serves it.
 pub async fn attach(
     context: &Context,
     folders: Vec<Folder>,
     attachments: &mut Attachments,
+    is_brief: bool,
 ) -> Result<Vec<Folder>, CliError> {
     if folders.is_empty() {
         return Ok(folders);
@@ -26,7 +28,7 @@ pub async fn attach(
         if let Some(share) = sharing.locate(&folder.from, &folder.to, folder.read_only) {
             attachments.shares.push(share);
         } else {
-            check(&folder)?;
+            check(&folder, is_brief)?;
             attachments.copies.push(folder.on_disk()?);
             copied.push(folder);
         }
@@ -40,8 +42,8 @@ pub async fn attach(
     Ok(copied)
 }
 
-fn check(folder: &Folder) -> Result<(), CliError> {
-    refusal(&folder.from).map_or(Ok(()), |why| {
+fn check(folder: &Folder, is_brief: bool) -> Result<(), CliError> {
+    refusal(&folder.from).filter(|why| !(is_brief && *why == LOGS)).map_or(Ok(()), |why| {
         Err(CliError::Usage {
             message: format!("a VM cannot have {}: {why}", folder.from.display()),
             suggestion: "leave out this mount, or run this program on the host".into(),
@@ -54,6 +56,7 @@ pub async fn attach_to_new(
     context: &Context,
     folders: Vec<Folder>,
     request: &mut CreateVm,
+    is_brief: bool,
 ) -> Result<Vec<Folder>, CliError> {
     let attached = &mut request.attachments;
     let has_no_copy = attached.mounts.iter().any(|mount| mount.no_copy);
@@ -63,13 +66,13 @@ pub async fn attach_to_new(
         return Ok(folders);
     }
     let Some(lack) = lacking(context, &request.spec.image, request.spec.kernel.as_deref()).await? else {
-        return attach(context, folders, attached).await;
+        return attach(context, folders, attached, is_brief).await;
     };
     if needs_new {
         return Err(too_old(lack, "a VM can mount only whole volumes"));
     }
     for folder in &folders {
-        check(folder)?;
+        check(folder, is_brief)?;
         folder.require()?;
         let overlaps =
             |path: &str| Path::new(path).starts_with(&folder.to) || Path::new(&folder.to).starts_with(path);
@@ -100,5 +103,17 @@ fn too_old(lack: Lack, effect: &str) -> CliError {
         message: format!("{}, so {effect}", lack.cause()),
         suggestion: lack.step().into(),
         code: code::CONFLICT,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_brief_work_gets_a_copy_of_the_logs() {
+        let accepts = |path, is_brief| check(&Folder::optional(path, "/in", true).unwrap(), is_brief).is_ok();
+        assert!(accepts("/var/log/syslog", true));
+        assert!(!accepts("/var/log/syslog", false) && !accepts("/proc", true));
     }
 }

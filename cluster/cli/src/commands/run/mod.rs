@@ -46,7 +46,7 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         chose_node_loss: options.settings.placement.on_node_loss.is_some(),
     };
     links::add_variables(context, &options.settings.names.link, &mut request).await?;
-    let folders = local_mounts::attach_to_new(context, folders, &mut request).await?;
+    let folders = local_mounts::attach_to_new(context, folders, &mut request, !options.detach).await?;
     if let Some(settings) =
         options.job.settings().filter(|_| !options.explain.explain && !options.explain.dry_run)
     {
