@@ -75,6 +75,11 @@ fn wrong_values_and_other_meanings_are_refused_while_reading() {
         ("devices: ['/dev/fuse:/dev/other']", "another path"),
         ("logging: {driver: gelf}", "blixard logs"),
         ("post_start: [{command: x}]", "entry point"),
+        ("enviroment: [A=1]", "\"environment\""),
+        ("healthcheck: {tset: x}", "\"test\""),
+        ("volumes: [{type: bind, source: ., target: /a, readonly: true}]", "read_only"),
+        ("volumes: [{type: bind, source: ., target: /a, bind: {propagation: rshared}}]", "on the host"),
+        ("volumes: [{type: bind, source: ., target: /a, bind: {recursive: disabled}}]", "mounts below"),
         ("pid: host", "own processes"),
     ] {
         let error = service(field).unwrap_err();

@@ -1,6 +1,6 @@
 //! What becomes of each field of a compose service. `docs/reference/compose-fields.md` gives the reasons.
 
-use super::fields::{items, text};
+use super::fields::{items, text, unknown};
 use super::notes::Notes;
 use super::tree::{Entry, Node, Problem, Value, problem};
 use crate::options::container::{self, Check};
@@ -90,6 +90,14 @@ fn support(path: &str) -> Option<Support> {
     FIELDS.iter().find(|(paths, _)| paths.split(' ').any(|known| known == path)).map(|(_, support)| *support)
 }
 
+/// The name of a field with an effect that differs from this one by one letter. Other unknown fields are only
+/// noted, because released versions ran files with them correctly.
+fn misspelt(path: &str) -> Option<&'static str> {
+    let rows = FIELDS.iter().filter(|(_, it)| matches!(it, Support::Read | Support::Parts | Support::Elsewhere));
+    let is_near = |known: &&str| known.len().abs_diff(path.len()) <= 1 && strsim::osa_distance(known, path) == 1;
+    rows.flat_map(|(paths, _)| paths.split(' ')).find(is_near)?.rsplit('.').next()
+}
+
 /// Judges a field of the service at `place`, and the fields below it. `is_read`: a reader has taken it.
 ///
 /// # Errors
@@ -109,7 +117,12 @@ fn judge_path(parent: &str, path: &str, entry: &Entry, notes: &mut Notes) -> Res
     let place = format!("{parent}.{}", entry.key);
     let values = items(&entry.node);
     match support(path) {
-        None if !entry.key.starts_with("x-") => notes.unknown(entry.line, parent, &entry.key),
+        None if !entry.key.starts_with("x-") => {
+            if let Some(meant) = misspelt(path) {
+                return Err(problem(entry.line, unknown(&entry.key, parent, &[meant])));
+            }
+            notes.unknown(entry.line, parent, &entry.key);
+        }
         Some(Support::Parts) => {
             let any = Some(format!("{path}.*")).filter(|any| support(any).is_some());
             for inner in values.into_iter().flat_map(entries) {

@@ -8,7 +8,7 @@ use blixard_api::volume::check_volume_name;
 
 use crate::local::folder::{clean, is_path};
 use crate::local::host_paths;
-use crate::manifest::fields::{items, map, mib, parsed, text, texts, truth};
+use crate::manifest::fields::{items, map, mib, parsed, text, texts, truth, unknown};
 use crate::manifest::notes::Notes;
 use crate::manifest::tree::{Entry, Node, Problem, Value, problem};
 use crate::manifest::wanted::{FileDetails, Service};
@@ -110,6 +110,9 @@ fn long(node: &Node, notes: &mut Notes) -> Result<Item, Problem> {
             "bind" | "volume" | "tmpfs" | "x-blixard" => {
                 map(node, key)?.iter().try_for_each(|setting| option(&mut item, key, setting, notes))?;
             }
+            "readonly" if truth(node, key)? => {
+                return Err(problem(entry.line, unknown(key, "a volume", &["read_only"])));
+            }
             _ if key == "consistency" || key.starts_with("x-") => {}
             _ => notes.unknown(entry.line, "volumes", key),
         }
@@ -143,6 +146,14 @@ fn option(item: &mut Item, kind: &str, setting: &Entry, notes: &mut Notes) -> Re
         ("x-blixard", "shared") => item.details.is_shared = truth(node, key)?,
         ("tmpfs", "size") => item.tmpfs.size_bytes = size(node, key)?,
         ("tmpfs", "mode") => item.tmpfs.mode = Some(mode(node)?),
+        ("bind", "propagation") if matches!(text(node, key)?, "shared" | "rshared") => {
+            let why = "mounts in a VM never appear on the host; leave it out";
+            return Err(problem(setting.line, format!("volumes: this propagation is not possible: {why}")));
+        }
+        ("bind", "recursive") if text(node, key)? == "disabled" => {
+            let why = "a folder always includes the mounts below it; leave it out";
+            return Err(problem(setting.line, format!("volumes: recursive cannot be disabled: {why}")));
+        }
         ("bind", "propagation" | "selinux" | "recursive") | ("volume", "labels") => {}
         _ if key.starts_with("x-") => {}
         _ => notes.unknown(setting.line, &format!("volumes.{kind}"), key),
