@@ -11,7 +11,7 @@ use super::model::project::Model;
 use super::names::{plain, usual_image};
 use super::networks::{self, Membership};
 use super::service::{Draft, Format, Reader};
-use super::storage::{secrets, volumes};
+use super::storage::{secrets, sockets, volumes};
 use super::tree::{Entry, Problem, problem};
 use super::wanted::{Service, Wanted};
 use super::{dependencies, extension, jobs};
@@ -54,6 +54,7 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
     wanted.networks = networks::connect(&mut members, &networks, &name, &mut reader.notes)?;
     let mut services: Vec<Service> = members.into_iter().map(|(service, _)| service).collect();
     wanted.volumes = volumes::attach(&mut services, volumes, &mut reader.notes)?;
+    sockets::refuse(&mut services);
     dependencies::leave_out_inactive(&mut services, model, &mut reader.notes)?;
     let services = jobs::take(services, &mut wanted.jobs)?;
     wanted.services = dependencies::sorted(services, model)?;

@@ -86,3 +86,16 @@ fn wrong_values_and_other_meanings_are_refused_while_reading() {
         assert!(error.contains(part), "{field}: {error}");
     }
 }
+
+#[test]
+fn a_socket_between_two_services_is_refused() {
+    let is_refused = |server: &str, client: &str| {
+        let services = format!("a: {{image: a, {server}}}, b: {{image: b, depends_on: [a], {client}}}");
+        let wanted = read_with(&format!("volumes: {{v: {{}}}}\nservices: {{{services}}}"), &[]).unwrap();
+        wanted.services.iter().any(|service| !service.refusals.is_empty())
+    };
+    let (plain, usual) = ("volumes: ['v:/data']", "volumes: ['v:/var/run/postgresql']");
+    let named = "volumes: ['v:/link'], environment: ['URL=unix:///link/redis.sock?db=1']";
+    assert!(is_refused(usual, plain) && is_refused(plain, named));
+    assert!(!is_refused(usual, "init: true") && !is_refused(named, plain));
+}

@@ -10,5 +10,6 @@ pub mod layout;
 pub mod lower;
 pub mod mounts;
 pub mod secrets;
+pub mod sockets;
 pub mod volumes;
 mod volumes_from;
