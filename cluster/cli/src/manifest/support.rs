@@ -93,8 +93,10 @@ fn support(path: &str) -> Option<Support> {
 /// The name of a field with an effect that differs from this one by one letter. Other unknown fields are only
 /// noted, because released versions ran files with them correctly.
 fn misspelt(path: &str) -> Option<&'static str> {
-    let rows = FIELDS.iter().filter(|(_, it)| matches!(it, Support::Read | Support::Parts | Support::Elsewhere));
-    let is_near = |known: &&str| known.len().abs_diff(path.len()) <= 1 && strsim::osa_distance(known, path) == 1;
+    let rows =
+        FIELDS.iter().filter(|(_, it)| matches!(it, Support::Read | Support::Parts | Support::Elsewhere));
+    let is_near =
+        |known: &&str| known.len().abs_diff(path.len()) <= 1 && strsim::osa_distance(known, path) == 1;
     rows.flat_map(|(paths, _)| paths.split(' ')).find(is_near)?.rsplit('.').next()
 }
 

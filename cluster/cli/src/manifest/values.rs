@@ -117,7 +117,10 @@ pub fn hosts(node: &Node, what: &str) -> Result<Vec<(String, HostAddress)>, Prob
 pub fn after(node: &Node) -> Result<Vec<After>, Problem> {
     let Value::Map(entries) = &node.value else {
         let names = texts(node, "depends_on")?;
-        return Ok(names.into_iter().map(|service| After { service, until: Until::Ready, optional: false }).collect());
+        return Ok(names
+            .into_iter()
+            .map(|service| After { service, until: Until::Ready, optional: false })
+            .collect());
     };
     let one = |entry: &Entry| {
         let until = entry.node.get("condition").unwrap_or(&entry.node);
