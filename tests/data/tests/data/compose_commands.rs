@@ -41,7 +41,7 @@ fn services_start_stop_and_go_in_the_order_of_their_dependencies(c: &Cluster) {
     compose(c, "create");
     assert_eq!(states(c), "app created, db created");
     assert_eq!(compose(c, "start app"), "shop-db-1, shop-app-1");
-    compose(c, "exec db put /rows/file orders");
+    compose(c, "exec --interactive=false db put /rows/file orders");
     assert_eq!(compose(c, "port db 80"), "0.0.0.0:8080");
     assert_eq!(compose(c, "restart db"), "shop-db-1, shop-app-1");
     assert_eq!(compose(c, "restart --no-deps db"), "shop-db-1");
@@ -49,7 +49,7 @@ fn services_start_stop_and_go_in_the_order_of_their_dependencies(c: &Cluster) {
     assert!(c.vm("shop-app-1")["ended_at_ms"].as_u64() <= c.vm("shop-db-1")["ended_at_ms"].as_u64());
 
     c.good("VERSION=2 blixard compose up -d --no-deps --no-recreate app");
-    assert_eq!(compose(c, "exec --index 1 app env VERSION"), "1");
+    assert_eq!(compose(c, "exec --interactive=false --index 1 app env VERSION"), "1");
     assert_eq!(compose(c, "ps --services --status exited"), "db");
     c.says("blixard compose ls -a", "exited(1), running(1)");
     c.fails("blixard compose rm", "rm -f");

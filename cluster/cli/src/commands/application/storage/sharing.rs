@@ -43,19 +43,39 @@ fn users(wanted: &Wanted, site: &Site) -> BTreeMap<String, Users> {
 /// Marks the volumes that are created as shared ones. Returns those that exist and have to become shared.
 pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolume>, Obstacle> {
     let (all, mut to_share) = (users(wanted, site), vec![]);
+    let one_off = wanted.services.iter().filter(|service| service.spec.labels.contains_key(ONE_OFF));
+    let is_one_off = one_off.clone().next().is_some();
+    let of_one_off: HashSet<&String> =
+        one_off.flat_map(|it| &it.attachments.mounts).map(|it| &it.volume).collect();
     let mut own: BTreeMap<String, &mut bool> =
         wanted.volumes.iter_mut().map(|volume| (volume.name.clone(), &mut volume.shared)).collect();
     for (name, users) in all {
         let plain = site.volumes.get(&name).filter(|volume| !volume.shared);
         let is_asked = own.get(&name).is_some_and(|shared| **shared);
         let is_needed = is_asked || (users.writes && users.lasting > 1);
+        // Work that has ended runs again at the next `up`, beside the others.
+        let is_due = is_asked || (users.writes && users.active.len() > 1);
+        // A shared copy would interrupt a service that the command does not name.
+        if let Some(volume) = plain.filter(|_| is_due && of_one_off.contains(&name))
+            && let Some(user) = volume.used_by.iter().find(|user| user.active)
+        {
+            return Err(Obstacle {
+                cause: format!(
+                    "{} runs with the volume {}, which only one VM can use at a time",
+                    user.vm, volume.name
+                ),
+                step: format!(
+                    "blixard compose exec; or first: blixard stop {}; or add `x-blixard: {{shared: true}}` \
+                     to the volume or to the long form of the folder, and run blixard compose up -d",
+                    user.vm
+                ),
+            });
+        }
         let cause = format!("the volume {name} has to be shared for {}", users.active.join(", "));
         match own.get_mut(&name) {
             Some(shared) if site.sharing.has_virtiofsd() => {
-                // Work that has ended runs again at the next `up`, beside the others.
-                let is_due = is_asked || (users.writes && users.active.len() > 1);
                 **shared = is_due || (users.writes && users.count > 1);
-                to_share.extend(plain.filter(|_| is_due));
+                to_share.extend(plain.filter(|_| is_due && (!is_one_off || of_one_off.contains(&name))));
             }
             Some(_) if is_needed && !site.volumes.get(&name).is_some_and(|volume| volume.shared) => {
                 let cause = format!("{cause}, and no node has virtiofsd");
@@ -71,22 +91,7 @@ pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolu
             _ => {}
         }
     }
-    let is_one_off = wanted.services.iter().any(|service| service.spec.labels.contains_key(ONE_OFF));
     for volume in &to_share {
-        // The copy would interrupt a service that the command does not name.
-        if let Some(user) = volume.used_by.iter().find(|user| user.active && is_one_off) {
-            return Err(Obstacle {
-                cause: format!(
-                    "{} runs with the volume {}, which only one VM can use at a time",
-                    user.vm, volume.name
-                ),
-                step: format!(
-                    "blixard compose exec; or first: blixard stop {}; or add `x-blixard: {{shared: true}}` \
-                     to the volume or to the long form of the folder, and run blixard compose up -d",
-                    user.vm
-                ),
-            });
-        }
         // A restart would run the command of `compose run` again.
         let may_restart =
             |vm: &String| site.vms.get(vm).is_some_and(|vm| !vm.spec.labels.contains_key(ONE_OFF));
