@@ -6,6 +6,7 @@ use blixard_api::attachments::DiskCopy;
 use blixard_copy::delivery::Original;
 
 use crate::error::CliError;
+use super::paths;
 
 /// A folder or file of this computer, and where the guest gets its copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,17 +31,10 @@ pub fn is_path(source: &str) -> bool {
 /// # Errors
 /// It is not absolute.
 pub fn clean(path: &str) -> Result<String, String> {
-    let inner =
-        path.strip_prefix('/').ok_or_else(|| format!("{path:?} is not an absolute path in the VM"))?;
-    let mut names = Vec::new();
-    for name in inner.split('/').filter(|name| !matches!(*name, "" | ".")) {
-        if name == ".." {
-            names.pop();
-        } else {
-            names.push(name);
-        }
+    if !path.starts_with('/') {
+        return Err(format!("{path:?} is not an absolute path in the VM"));
     }
-    Ok(format!("/{}", names.join("/")))
+    Ok(paths::clean(Path::new(path)).to_string_lossy().into_owned())
 }
 
 impl Folder {

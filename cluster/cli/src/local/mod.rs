@@ -4,6 +4,7 @@ pub mod credentials;
 pub mod env_file;
 pub mod folder;
 pub mod host_paths;
+pub mod paths;
 pub mod programs;
 pub mod share_files;
 pub mod signals;

@@ -16,6 +16,7 @@ use crate::error::CliError;
 use crate::manifest::documents;
 use crate::manifest::fields::{items, map, text, texts};
 use crate::manifest::tree::{Entry, Node, Value};
+use crate::local::paths::clean;
 
 /// Most documents of a project. A file counts each time that it is included.
 const DOCUMENTS_MAX: usize = 1000;
@@ -144,7 +145,7 @@ impl Assembler<'_> {
         let files = names.iter().map(|name| self.file(item.line, folder, name)).collect::<Result<_, _>>()?;
         let of_file = names.first().and_then(|name| Path::new(name).parent());
         let own = item.text_of("project_directory").map(Path::new).or(of_file).unwrap_or(Path::new(""));
-        let own = paths::clean(&folder.join(own));
+        let own = clean(&folder.join(own));
         let env_files = listed(item, "env_file")
             .into_iter()
             .map(|name| Ok(self.absolute(folder, text(name, "env_file")?)));
@@ -222,7 +223,7 @@ impl Assembler<'_> {
             return Ok(Rc::clone(known));
         }
         let (path, documents) = self.file(file.line, Path::new(""), name)?;
-        let folder = paths::clean(&Path::new(name).join(".."));
+        let folder = clean(&Path::new(name).join(".."));
         let (mut all, mut discarded) = (Node::new(file.line, Value::Null), Discarded::default());
         for mut document in documents {
             discarded = self.prepare(&mut document, &path, &folder)?;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::dotenv;
-use super::paths::clean;
+use crate::local::paths::clean;
 use super::reading::Reading;
 use super::variables::Variables;
 use crate::error::CliError;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::{Map, Value as Json, json};
 
-use super::paths::clean;
+use crate::local::paths::clean;
 use super::short_form::{self, Mount, Port, implied, listed};
 use super::types::SETTINGS;
 use crate::manifest::fields::{items, pairs, truth};

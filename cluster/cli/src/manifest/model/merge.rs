@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
-use super::paths::clean;
+use crate::local::paths::clean;
 use super::short_form::{Port, mount, port, source};
 use crate::manifest::fields::items;
 use crate::manifest::tree::{Entry, Node, Value};

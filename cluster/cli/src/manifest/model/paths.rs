@@ -1,24 +1,10 @@
 //! The paths in a compose file, which start from the folder of that file's project.
 
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 
 use super::short_form::mount;
 use crate::manifest::tree::{Node, Value};
-
-/// A path without `.`, and with `..` only at its beginning. As in Docker, links are not followed.
-pub fn clean(path: &Path) -> PathBuf {
-    let mut result = PathBuf::new();
-    for part in path.components() {
-        match part {
-            Component::CurDir => {}
-            Component::ParentDir if result.file_name().is_some() || result.has_root() => {
-                result.pop();
-            }
-            _ => result.push(part),
-        }
-    }
-    result
-}
+use crate::local::paths::clean;
 
 /// A path that started from `folder`, as one that starts where `folder` does.
 pub fn joined(folder: &Path, path: &str) -> String {
