@@ -150,14 +150,20 @@ fn a_size_beyond_the_archive_is_refused() {
 
 #[test]
 fn a_decompression_bomb_is_stopped_at_the_limit() {
-    let mut gzip = flate2::write::GzEncoder::new(vec![], flate2::Compression::best());
-    let ones = vec![1; 1 << 20];
-    for _ in 0..64 {
-        gzip.write_all(&ones).unwrap();
+    for (byte, hole_bytes, expected) in [
+        (1, 2 << 20, "1048576 bytes after decompression"),
+        (0, 0, "1048576 bytes after decompression"),
+        (0, 2 << 20, "2097152 bytes in holes"),
+    ] {
+        let mut gzip = flate2::write::GzEncoder::new(vec![], flate2::Compression::best());
+        let piece = vec![byte; 1 << 20];
+        for _ in 0..64 {
+            gzip.write_all(&piece).unwrap();
+        }
+        let limits = Limits { expanded_bytes: 1 << 20, hole_bytes, ..Limits::default() };
+        let text = refusal_with(&limits, &gzip.finish().unwrap());
+        assert!(text.contains(expected), "{text}");
     }
-    let limits = Limits { expanded_bytes: 1 << 20, ..Limits::default() };
-    let text = refusal_with(&limits, &gzip.finish().unwrap());
-    assert!(text.contains("1048576 bytes after decompression"), "{text}");
 }
 
 #[test]

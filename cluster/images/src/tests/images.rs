@@ -289,10 +289,13 @@ fn a_whiteout_that_names_no_file_is_refused_instead_of_removing_its_directory() 
 
 #[test]
 fn a_decompression_bomb_in_a_layer_is_stopped() {
-    let layer = Tar::new().file("ones", &vec![1; 4 << 20]).finish();
-    let archive = one_image(&config(std::slice::from_ref(&layer)), &[gzip(&layer)]);
-    let limits = Limits { expanded_bytes: 1 << 20, ..Limits::default() };
-    assert!(refusal_with(&limits, &archive).contains("after decompression"));
+    for (byte, expected) in [(1, "after decompression"), (0, "in holes")] {
+        let layer = Tar::new().file("bomb", &vec![byte; 4 << 20]).finish();
+        let archive = one_image(&config(std::slice::from_ref(&layer)), &[gzip(&layer)]);
+        let limits = Limits { expanded_bytes: 1 << 20, hole_bytes: 1 << 20, ..Limits::default() };
+        let text = refusal_with(&limits, &archive);
+        assert!(text.contains(expected), "{text}");
+    }
 }
 
 #[test]
