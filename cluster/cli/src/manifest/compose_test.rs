@@ -291,7 +291,11 @@ fn enable_ipv6_asks_for_ipv6_names() {
         ("four, six", Some(false)),
     ] {
         let file = format!("services: {{a: {{image: a, networks: [{used}]}}}}\nnetworks: {networks}");
-        let wanted = read_with(&file, &[]).unwrap();
+        let mut wanted = read_with(&file, &[]).unwrap();
         assert_eq!(wanted.networks[0].ipv6_names, expected, "{used}");
+        if used.contains("six") {
+            crate::manifest::networks::lower(&mut wanted);
+            assert_eq!(wanted.networks[0].ipv6_names, Some(true), "one network for {used}");
+        }
     }
 }

@@ -12,7 +12,17 @@ pub const ALL: &[Case] = &[
     case!(2, a_drain_does_what_it_has_said_and_can_be_interrupted),
     case!(1, new_vms_with_signs_of_state_wait_for_their_node),
     case!(3, an_operator_can_end_the_wait_for_a_host_after_a_power_failure),
+    case!(1, deleting_volumes_keeps_the_disk_with_a_writable_folder),
 ];
+
+fn deleting_volumes_keeps_the_disk_with_a_writable_folder(c: &Cluster) {
+    c.write("a.yaml", "name: a\nvms: {db: {image: img, command: serve, volumes: ['./rows:/rows']}}");
+    c.good("mkdir rows; blixard apply -f a.yaml; blixard exec db put /rows/file orders");
+    c.says("blixard delete -f a.yaml --volumes 2>&1", "not a volume: the disks of db");
+    c.good("blixard apply -f a.yaml; blixard stop db");
+    c.good("blixard volume attach $(blixard volume ls --kept -q) db; blixard start db");
+    c.has("db", "/rows/file", "orders");
+}
 
 fn a_drain_without_a_target_leaves_the_vm_running(c: &Cluster) {
     c.run("--name db img serve");
