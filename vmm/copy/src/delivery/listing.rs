@@ -130,7 +130,7 @@ pub fn write(listing: &Listing, out: impl Write) -> io::Result<()> {
     out.flush()
 }
 
-/// Reads what [`write`] has written, and nothing after it.
+/// Reads what [`write()`] has written, and nothing after it.
 pub fn read(input: &mut impl BufRead) -> io::Result<Listing> {
     let (mut listing, mut entry) = (Listing::new(), Vec::new());
     loop {
