@@ -5,8 +5,8 @@ use std::path::{Component, Path, PathBuf};
 use blixard_api::attachments::DiskCopy;
 use blixard_copy::delivery::Original;
 
-use crate::error::CliError;
 use super::paths;
+use crate::error::CliError;
 
 /// A folder or file of this computer, and where the guest gets its copy.
 #[derive(Debug, Clone, PartialEq, Eq)]

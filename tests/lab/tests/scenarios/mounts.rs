@@ -52,7 +52,7 @@ fn mounts_are_stacked_and_do_not_write_into_each_other(host: Host) {
     let many: Vec<String> = (0..100).map(|number| format!("-v stacked:/many/{number}")).collect();
     let options = "-v @/app:/app:ro -v stacked:/app/data -v @/themes:/app/data/themes:ro -v /app/cache \
         -v @/conf:/opt/tool/conf:ro -v @/hosts:/etc/hosts:ro -v @/missing:/empty:ro -v seeded:/etc \
-        --tmpfs /app/tmp:size=1m,mode=750,uid=7 --shm-size 3m --read-only";
+        --tmpfs /app/tmp:size=1m,mode=750,uid=7 --shm-size 3m --read-only -v emptied:/usr";
     p.blixard(&format!("run -d --name stacked {options} {} busybox sleep 9999", many.join(" "))).good();
     let sh = |script| p.sh("stacked", script);
     assert_eq!(sh("cat /app/main /app/data/themes/new /opt/tool/conf /etc/hosts"), "local local local local");
@@ -72,12 +72,14 @@ fn mounts_are_stacked_and_do_not_write_into_each_other(host: Host) {
     p.blixard("secret set stacked @/conf").good();
     let own = json!({ "name": "stacked", "file": "own", "path": "/app/key", "uid": 7, "mode": 0o400 });
     p.attach("stacked", &json!({ "secrets": [own, { "name": "stacked", "gid": 8 }] }));
+    sh("rm -r /usr/bin /usr/sbin; sync");
     p.blixard("restart -t 0 stacked").good();
+    assert_eq!(sh("ls -A /usr"), "", "a volume that was emptied stays empty");
     assert_eq!(sh("cat /opt/tool/conf /app/key; ls /app/tmp"), "changed changed");
     assert_eq!(sh("stat -c %a:%u:%g /app/key /run/secrets/*"), "400:7:0 444:0:8");
     assert_eq!(sh("for d in /many/0/themes /app/data/themes /app/cache; do ls $d; done"), "mine new mine");
     host.remove("stacked");
-    p.blixard("volume rm stacked seeded").good();
+    p.blixard("volume rm stacked seeded emptied").good();
     p.blixard("secret rm stacked").good();
     assert_no_traces();
 }

@@ -13,10 +13,10 @@ use super::short_form::listed;
 use super::tags::Discarded;
 use super::variables::Variables;
 use crate::error::CliError;
+use crate::local::paths::clean;
 use crate::manifest::documents;
 use crate::manifest::fields::{items, map, text, texts};
 use crate::manifest::tree::{Entry, Node, Value};
-use crate::local::paths::clean;
 
 /// Most documents of a project. A file counts each time that it is included.
 const DOCUMENTS_MAX: usize = 1000;

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use super::dotenv;
-use crate::local::paths::clean;
 use super::reading::Reading;
 use super::variables::Variables;
 use crate::error::CliError;
+use crate::local::paths::clean;
 
 /// The names of compose files, in the order in which Docker tries them.
 const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];

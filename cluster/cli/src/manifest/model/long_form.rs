@@ -5,9 +5,9 @@ use std::path::Path;
 
 use serde_json::{Map, Value as Json, json};
 
-use crate::local::paths::clean;
 use super::short_form::{self, Mount, Port, implied, listed};
 use super::types::SETTINGS;
+use crate::local::paths::clean;
 use crate::manifest::fields::{items, pairs, truth};
 use crate::manifest::tree::{Entry, Node, Tag, Value};
 

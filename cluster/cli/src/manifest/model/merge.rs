@@ -3,8 +3,8 @@
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
-use crate::local::paths::clean;
 use super::short_form::{Port, mount, port, source};
+use crate::local::paths::clean;
 use crate::manifest::fields::items;
 use crate::manifest::tree::{Entry, Node, Value};
 

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::short_form::mount;
-use crate::manifest::tree::{Node, Value};
 use crate::local::paths::clean;
+use crate::manifest::tree::{Node, Value};
 
 /// A path that started from `folder`, as one that starts where `folder` does.
 pub fn joined(folder: &Path, path: &str) -> String {
