@@ -26,7 +26,7 @@ pub async fn report_disks(context: &Context, steps: &[StepView]) {
 /// Prints the commands that attach and delete the kept disk of a VM.
 pub fn note_disk(context: &Context, vm: &str, id: &str, stays: bool) {
     let time = if stays { "until you delete it" } else { "for up to 7 days" };
-    context.note(&format!("The old disk of {vm} is kept {time}. A new VM gets an empty disk."));
+    context.note(&format!("The old disk of {vm} is kept {time}. It has the files that were on no volume."));
     let vm = format!("-p {} {vm}", context.project);
     let attach = format!("blixard stop {vm} && blixard volume attach {id} {vm} && blixard start {vm}");
     context.note(&format!("  Get the data back, once the VM exists again: {attach}"));
