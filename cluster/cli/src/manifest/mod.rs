@@ -12,7 +12,7 @@ mod jobs;
 pub mod load;
 pub mod model;
 pub mod names;
-mod networks;
+pub mod networks;
 mod node;
 mod notes;
 mod order;

@@ -104,6 +104,10 @@ fn services_that_shared_a_network_at_level_17_get_their_own(c: &Cluster) {
     }
     c.good("blixard cluster raise-level");
     c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
+    for (service, vm) in [("db", "shop-db"), ("web", "my-shop-web-1")] {
+        c.says(format!("blixard compose up -d --no-deps {service}"), "common network");
+        assert_eq!(c.vm(vm)["spec"]["network"], "my-shop");
+    }
     c.good("blixard compose up -d");
     assert_eq!(nics(c, "shop-db"), "my-shop-back=172.29.0.2");
     assert_eq!(nics(c, "my-shop-web-1"), "edge_net=172.28.0.2 my-shop-back=172.29.0.3");

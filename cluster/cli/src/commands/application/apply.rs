@@ -11,7 +11,7 @@ use blixard_workflow::plan::sizes;
 use blixard_workflow::survey;
 use clap::Args;
 
-use super::{build, namesakes, storage};
+use super::{build, joined, namesakes, storage};
 use crate::error::CliError;
 use crate::manifest::load::{Choice, Loaded, compose_model, load};
 use crate::manifest::storage::again::find_again;
@@ -135,7 +135,8 @@ async fn compare(
     let compared = async {
         let wanted = wanted?;
         warn(context, &wanted);
-        let (wanted, first) = Box::pin(storage::preview(context, &wanted, &options)).await?;
+        let (mut wanted, first) = Box::pin(storage::preview(context, &wanted, &options)).await?;
+        joined::keep_for_others(context, &mut wanted).await?;
         let mut order = Order { goal: Goal::Apply, application: wanted.spec(), options };
         let present = survey::present(&context.client, &context.project, &order).await?;
         order.application = build::with_builds(&context.project, &wanted, &present.images);
@@ -201,7 +202,10 @@ pub async fn deploy(
             build::missing(context, wanted, &survey::images(client, project).await?).await?;
         }
     }
-    let wanted = &Box::pin(storage::prepare(context, wanted, goal, &options)).await?;
+    let wanted = &mut Box::pin(storage::prepare(context, wanted, goal, &options)).await?;
+    if goal == Goal::Apply {
+        joined::keep_for_others(context, wanted).await?;
+    }
     for service in wanted.services.iter().chain(&wanted.jobs).filter(|_| goal == Goal::Apply) {
         for path in service.anonymous_options.keys().filter(|_| !service.fresh_root) {
             let name = &service.name;
