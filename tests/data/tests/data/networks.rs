@@ -104,6 +104,10 @@ fn services_that_shared_a_network_at_level_17_get_their_own(c: &Cluster) {
     }
     c.good("blixard cluster raise-level");
     c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
+    c.good("blixard compose run -d --no-deps --name once -p 8081:80 web");
+    let once = c.vm("once");
+    assert!(once["spec"]["network"] == "my-shop" && once["attachments"]["aliases"][0].is_null(), "{once}");
+    c.says("blixard port once; blixard rm -f once", "8081");
     for (service, vm) in [("db", "shop-db"), ("web", "my-shop-web-1")] {
         c.says(format!("blixard compose up -d --no-deps {service}"), "common network");
         assert_eq!(c.vm(vm)["spec"]["network"], "my-shop");

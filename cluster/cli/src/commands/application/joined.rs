@@ -24,11 +24,11 @@ pub async fn keep_for_others(context: &Context, wanted: &mut Wanted) -> Result<(
     }
     let vms = survey::vms(&context.client, &context.project, common).await?;
     let has_no_other = |vm: &VmView| vm.attachments.nics(&vm.spec).iter().all(|nic| nic.network == *common);
-    let is_in = |name: &String| vms.iter().any(|vm| vm.name == *name && vm.spec.network.as_ref() == Some(common));
+    let is_in =
+        |name: &String| vms.iter().any(|vm| vm.name == *name && vm.spec.network.as_ref() == Some(common));
     // In a new application, the first services may just be those of the default network.
-    let is_misplaced = |it: &Service| {
-        (leaves(it) || !it.attachments.more_nics.is_empty()) && it.vms.iter().any(is_in)
-    };
+    let is_misplaced =
+        |it: &Service| (leaves(it) || !it.attachments.more_nics.is_empty()) && it.vms.iter().any(is_in);
     let is_joined = vms.iter().all(has_no_other) && wanted.all_services().any(is_misplaced);
     // An ended VM whose profile is off may never run again.
     let stays = |vm: &&VmView| {

@@ -204,6 +204,15 @@ async fn free_name(
 
 /// Turns a service of the file into that of the one VM.
 fn adapt(service: &mut Service, name: &str, options: &RunOptions) -> Result<(), CliError> {
+    if let Some(single) = &mut service.single_network {
+        if !options.service_ports {
+            single.ports.clone_from(&options.publish);
+        }
+        if !options.use_aliases {
+            single.nic.aliases.clear();
+        }
+        single.nic.address = None;
+    }
     let (service, how) = (&mut service.base, &options.how);
     let (spec, attachments) = (&mut service.spec, &mut service.attachments);
     spec.labels.extend(options.label.iter().cloned());
