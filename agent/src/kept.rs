@@ -24,7 +24,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{Epoch, KeptVolume, Phase, Problem, ProblemKind};
+use blixard_agent_api::{Epoch, KeptVolume, Phase, Problem, ProblemKind, Run};
 use blixard_vmm_api::VmId;
 use serde::Deserialize;
 
@@ -485,6 +485,10 @@ fn claim(host: &Host, vm: VmId) -> Result<bool, Problem> {
         return Ok(false);
     }
     let Some(entry) = core.vms.get_mut(&vm) else { return not_now("it is not here") };
+    // A VM that was just created counts as stopped only once a worker has recorded it.
+    if entry.recorded.is_none() && plan.run != Run::Running {
+        return Ok(false);
+    }
     let stopped = matches!(entry.reported_phase(), Some(Phase::Stopped | Phase::Failed));
     if entry.vmm.is_running() || !stopped {
         return not_now("only a stopped VM can get another volume: stop it first");

@@ -18,6 +18,7 @@ use blixard_workflow::plan::links::on_node;
 use blixard_workflow::plan::present::Present;
 use blixard_workflow::plan::root::has_data_apart;
 use blixard_workflow::survey;
+use blixard_workflow::wait::DONE_TIME;
 use serde_json::json;
 
 use super::site::Site;
@@ -215,6 +216,7 @@ async fn revive(
             .await?
     };
     let id = vm.id.to_string();
+    context.vm(&id).wait(&["stopped", "failed"], Some(DONE_TIME)).await?;
     match source {
         Source::Kept(disk) => {
             client
