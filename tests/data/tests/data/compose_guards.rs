@@ -14,6 +14,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_user_who_cannot_read_images_replaces_no_vm),
     case!(1, the_released_command_line_cannot_take_the_volumes_away),
     case!(1, an_old_snapshot_does_not_come_back_after_a_later_down),
+    case!(1, a_user_who_cannot_list_volumes_still_applies_an_older_application),
 ];
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
@@ -98,4 +99,15 @@ fn an_old_snapshot_does_not_come_back_after_a_later_down(c: &Cluster) {
     write(c, "db", VOLUMES);
     c.good(format!("{UP}; {WRITE}; blixard snapshot {DB} removed-1; blixard compose down; {UP}"));
     sees(c, DB, "- rows -");
+}
+
+fn a_user_who_cannot_list_volumes_still_applies_an_older_application(c: &Cluster) {
+    write(c, "db", VOLUMES);
+    create_older(c, "db", 1);
+    c.good(WRITE);
+    let user = c.member("default", "user");
+    let text = r#"forbid (principal == Token::"default-user", action == Action::"volume:list", resource);"#;
+    c.request("PUT", "/v1/policies/blind", json!({ "text": text }).to_string().as_bytes());
+    user.says(UP, "ask for the right volume:list");
+    sees(c, DB, "root rows cache");
 }

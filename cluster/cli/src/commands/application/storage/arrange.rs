@@ -44,6 +44,10 @@ pub fn arrange<'a>(
             Obstacle { cause: lack.cause().into(), step: lack.step().into() },
         );
     }
+    if site.cannot_move_data {
+        let (cause, step) = ("you may not list volumes".into(), "ask for the right volume:list".into());
+        return older_form(context, wanted, site, Obstacle { cause, step });
+    }
     let shares = |path: &Path, files: &CopiedFiles| site.sharing.locate(path, &files.to, files.read_only);
     let mut arranged = Arranged { wanted: wanted.clone(), ..Arranged::default() };
     if wanted.together {

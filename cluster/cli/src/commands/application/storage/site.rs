@@ -7,6 +7,7 @@ use blixard_api::vm::{Desired, VmView};
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::error::unless;
 use blixard_workflow::plan::present::Images;
+use blixard_workflow::plan::root::has_data_apart;
 use blixard_workflow::{revision, survey};
 
 use crate::commands::application::namesakes;
@@ -27,6 +28,8 @@ pub struct Site {
     pub vms: BTreeMap<String, VmView>,
     /// The volumes of the project, by name.
     pub volumes: BTreeMap<String, NamedVolume>,
+    /// The user may not list them, and the VMs still have their data on their own disks.
+    pub cannot_move_data: bool,
     pub images: Images,
     /// What was applied last with success.
     pub applied: Option<ApplicationSpec>,
@@ -59,8 +62,10 @@ impl Site {
         let listed = volumes::named(context, &[]).await;
         // Without the list, a folder could get a second volume.
         let has_data = wanted.all_services().any(|service| service.data_on_disk.is_some());
-        let listed = if has_data { listed? } else { unless(403, listed)?.unwrap_or_default() };
-        site.volumes = listed.into_iter().map(|volume| (volume.name.clone(), volume)).collect();
+        let is_older = !site.vms.is_empty() && !site.vms.values().any(has_data_apart);
+        let listed = if has_data && !is_older { Some(listed?) } else { unless(403, listed)? };
+        site.cannot_move_data = has_data && listed.is_none();
+        site.volumes = listed.into_iter().flatten().map(|volume| (volume.name.clone(), volume)).collect();
         namesakes::check(wanted, site.vms.values(), site.volumes.values())?;
         site.images = survey::images(client, project).await?;
         let known = survey::application(client, project, &wanted.name).await?.unwrap_or_default();
