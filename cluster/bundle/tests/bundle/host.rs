@@ -58,9 +58,9 @@ pub fn until(what: &str, holds: impl Fn() -> bool) {
     }
 }
 
-/// The voters `n1`, `n2` and `n3`.
-pub fn three() -> Vec<Host> {
-    let mut hosts = vec![Host::first(&["--address", &free_address()])];
+/// The voters `n1`, `n2` and `n3`. The first one creates the cluster with `options`.
+pub fn three(options: &[&str]) -> Vec<Host> {
+    let mut hosts = vec![Host::first(&[&["--address", &free_address()], options].concat())];
     for name in ["n2", "n3"] {
         let token = hosts[0].good("blixard -q cluster token create 2>/dev/null");
         hosts.push(Host::start(name, &["--address", &free_address(), "--join", token.trim()]));

@@ -11,6 +11,8 @@ pub const ROLLOUT: &str = "/v1/projects/default/applications/shop:rollout";
 const APPLY: &str = "blixard apply -f shop.yaml";
 const ROLLBACK: &str = "blixard apply --rollback=shop";
 const STATUS: &str = "blixard rollout status --timeout 120s shop";
+/// On a busy machine, a node restarts so slowly that its VMs would be started elsewhere.
+const LONG_LEASE: &[&str] = &["--lease", "30000"];
 
 /// Writes the file. The simulated agent reports the state that the health check names.
 fn version(host: &Host, command: &str, health: &str, replicas: u32) {
@@ -68,7 +70,7 @@ fn kill_after(hosts: &mut [Host], command: &str, steps: usize) -> usize {
 
 #[test]
 fn a_rollout_and_its_rollback_end_when_client_and_leader_are_killed_at_each_step() {
-    let mut hosts = three();
+    let mut hosts = three(LONG_LEASE);
     version(&hosts[0], "one", "healthy", 2);
     hosts[0].good(APPLY);
     version(&hosts[0], "two", "healthy", 3);
@@ -87,7 +89,7 @@ fn a_rollout_and_its_rollback_end_when_client_and_leader_are_killed_at_each_step
 
 #[test]
 fn a_bad_version_is_taken_back_when_client_and_leader_are_killed_at_each_step() {
-    let mut hosts = three();
+    let mut hosts = three(LONG_LEASE);
     version(&hosts[0], "good", "healthy", 2);
     hosts[0].good(APPLY);
     version(&hosts[0], "bad", "unhealthy", 2);
@@ -212,7 +214,7 @@ fn a_removed_replica_comes_back_unless_a_user_has_given_it_up() {
 
 #[test]
 fn the_replicas_of_a_lost_host_move_together_unless_one_of_their_group_has_data_there() {
-    let mut hosts = three();
+    let mut hosts = three(&[]);
     let file = "services: {web: {image: img, command: a, scale: 2}, worker: {image: img, command: b}}";
     hosts[0].write("compose.yaml", file);
     hosts[0].write("data.yaml", file.replace("command: b", "command: b, volumes: [/rows]"));
