@@ -60,6 +60,7 @@ fn has_no_break_space(node: &Node) -> bool {
 pub fn wrong(path: &Path, error: &Problem) -> CliError {
     CliError::Usage {
         message: format!("{}, {error}", path.display()),
-        suggestion: "docs/reference/application-file.md describes the format".into(),
+        suggestion: "docs/reference/compose-fields.md and docs/reference/application-file.md list the fields"
+            .into(),
     }
 }
