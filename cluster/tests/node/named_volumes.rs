@@ -116,7 +116,7 @@ fn wrong_volumes_are_refused_with_all_reasons() {
         json!([{ "volume": "a", "path": "/a/../b" }]),
         json!([{ "volume": "a", "path": "/proc/x" }]),
         json!([{ "volume": "a", "path": "/", "read_only": true }]),
-        json!([{ "volume": "a", "path": "/a" }, { "volume": "a", "path": "/b" }]),
+        json!([{ "volume": "a", "path": "/a", "subpath": "../b" }]),
         json!([{ "volume": "a", "path": "/a" }, { "volume": "b", "path": "/a" }]),
         json!([{ "volume": "../a", "path": "/a" }]),
     ] {

@@ -16,11 +16,12 @@ use crate::named_volumes::disk;
 use crate::volumes::kept_disk;
 
 /// The actions that have no request here, each with the reason.
-const WITHOUT_REQUEST: [(Action, &str); 5] = [
+const WITHOUT_REQUEST: [(Action, &str); 6] = [
     (Action::ClusterInit, "no token permits it, only the node's socket"),
     (Action::NodeJoin, "no API token permits it, only the node's socket or a join token"),
     (Action::VmPublishSsh, "the node refuses the port 22 if the machine of the test runs an SSH server"),
     (Action::VmPreemptOthers, "without it a request succeeds too, and the VM preempts only its project"),
+    (Action::ShareMount, "a viewer is refused for vm:create first; tests/data checks it with a policy"),
     (Action::Other, "it stands for requests that the API does not have"),
 ];
 /// Stands for a request without a body.
