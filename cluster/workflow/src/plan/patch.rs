@@ -166,17 +166,17 @@ impl Template<'_> {
         let config = images.with_digest(&view.image_digest).filter(|_| !is_renewable).map(|it| &it.config);
         let data = self.data(images).max(image_data(config, &has));
         spec.labels.extend(data_label(self.wanted, data, Some(view)));
+        // This label is no reason to change a VM that the application has already.
+        if view.spec.labels.get(APP_LABEL) == Some(&self.wanted.name) {
+            spec.labels.remove(COMPOSE_LABEL);
+            spec.labels.extend(
+                view.spec.labels.get(COMPOSE_LABEL).map(|name| (COMPOSE_LABEL.to_owned(), name.clone())),
+            );
+        }
         if has_sysctls_as_parameters(&view.spec, &spec) {
             spec.process.sysctls.clear();
             spec.cmdline.clone_from(&view.spec.cmdline);
         } else {
-            // This label is no reason to change a VM that the application has already.
-            if view.spec.labels.get(APP_LABEL) == Some(&self.wanted.name) {
-                spec.labels.remove(COMPOSE_LABEL);
-                spec.labels.extend(
-                    view.spec.labels.get(COMPOSE_LABEL).map(|name| (COMPOSE_LABEL.to_owned(), name.clone())),
-                );
-            }
             spec.cmdline = self.cmdline(&view.spec.cmdline);
         }
         spec.placement = self.placement(&view.spec.placement, &attachments);
@@ -187,9 +187,12 @@ impl Template<'_> {
         }
 
         let mut changed = changes("spec", &view.spec, &spec);
-        // Older versions did not record the defaults. That alone is no reason to change a VM.
-        if view.spec.default_sizes.is_empty() && changed == json!({ "default_sizes": spec.default_sizes }) {
-            changed = json!({});
+        // Older versions did not record the defaults or the time to shut down. That is no change.
+        if view.spec.default_sizes.is_empty()
+            && let Value::Object(fields) = &mut changed
+            && fields.keys().all(|field| field == "default_sizes" || field == "stop_grace_ms")
+        {
+            fields.remove("default_sizes");
         }
         if moved {
             // The name is looked up again.
