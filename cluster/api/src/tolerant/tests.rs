@@ -64,8 +64,9 @@ fn has_unknown_tag(sample: &Map<String, Value>) -> bool {
 
 fn read<T: DeserializeOwned>(sample: &Value) -> serde_json::Result<()> {
     // The document does not say which strings are addresses.
-    let with = |text| decode::<T>(sample.to_string().replace("TEXT", text).as_bytes()).map(drop);
-    with("192.0.2.1:1").or_else(|_| with("192.0.2.1"))
+    let sample = sample.to_string().replace(r#""mac":"TEXT""#, r#""mac":"52:54:00:12:34:56""#);
+    let with = |text| decode::<T>(sample.replace("TEXT", text).as_bytes()).map(drop);
+    with("192.0.2.1").or_else(|error| with("192.0.2.1:1").map_err(|_| error))
 }
 
 type Reader = fn(&Value) -> serde_json::Result<()>;
