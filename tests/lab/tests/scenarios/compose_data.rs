@@ -116,10 +116,11 @@ fn write_data(host: Host, name: &str) {
     inside(host, &format!("{name}-db-1"), &write);
 }
 
-fn has_data_after_up(host: Host, name: &str) {
+/// `image` is the version whose unchanged file the anonymous volume has.
+fn has_data_after_up(host: Host, name: &str, image: &str) {
     host.enter(&format!("blixard compose -p {name} up -d"));
     let read = format!("cat {OLDER_PATHS} /site /cache/version /version; ls /rows; stat -c %u:%g /rows/a");
-    let expected = format!("{} local one two a 7:8", [name; 5].join(" "));
+    let expected = format!("{} local {image} two a 7:8", [name; 5].join(" "));
     assert_eq!(inside(host, &format!("{name}-db-1"), &read), expected);
 }
 
@@ -134,8 +135,8 @@ fn data_moves_from_the_disk_of_an_older_vm_to_volumes(host: Host) {
     }
     host.enter("blixard compose -p removed down");
     import(host, "two");
-    has_data_after_up(host, "running");
-    has_data_after_up(host, "removed");
+    has_data_after_up(host, "running", "one");
+    has_data_after_up(host, "removed", "one");
 }
 
 fn the_first_edit_of_a_moved_file_arrives(host: Host) {
@@ -174,7 +175,8 @@ pub fn applications_of_the_release_keep_their_data(host: Host) {
         "blixard kernel import --kernel /boot/vmlinuz-{release} --modules /lib/modules/{release}"
     ));
     import(host, "two");
-    for name in applications {
-        has_data_after_up(host, name);
+    // A snapshot from below level 18 does not record its image.
+    for (name, image) in applications.into_iter().zip(["one", "two", "one"]) {
+        has_data_after_up(host, name, image);
     }
 }
