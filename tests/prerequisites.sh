@@ -2,7 +2,7 @@
 # Checks that this machine has what building and testing need besides a Rust toolchain.
 #
 #   tests/prerequisites.sh build       a linker, TLS certificates, Rust's library for static programs
-#   tests/prerequisites.sh check       the linter for shell scripts
+#   tests/prerequisites.sh check       the linters for shell and Python scripts
 #   tests/prerequisites.sh demo        the programs that the demo calls if it runs on this machine
 #   tests/prerequisites.sh unit        programs that tests compare ours with, or that ours call
 #   tests/prerequisites.sh api         the programs that test the API against its OpenAPI document
@@ -54,7 +54,11 @@ for group in "$@"; do
         file /etc/ssl/certs/ca-certificates.crt ca-certificates
         program pgrep procps
         ;;
-    check) program shellcheck shellcheck ;;
+    check)
+        program shellcheck shellcheck
+        program flake8 flake8
+        program mypy mypy
+        ;;
     demo)
         program ip iproute2
         program nft nftables

@@ -5,6 +5,7 @@ usage: compare.py FOLDER
 
 import re
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 HERE = Path(__file__).parent
@@ -12,9 +13,9 @@ PAGE = "docs/reference/coming-from-docker.md"
 ABSENT = "absent"
 
 
-def observations(path):
+def observations(path: Path) -> dict[str, str]:
     """Returns the value of each key. Values of a repeated key are joined."""
-    found = {}
+    found: dict[str, str] = {}
     for line in path.read_text().splitlines():
         key, _, value = line.partition("\t")
         found[key] = f"{found[key]}~{value}" if key in found else value
@@ -23,9 +24,9 @@ def observations(path):
     return found
 
 
-def known_differences():
+def known_differences() -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yields the row of the page, and the patterns for the key and for both values."""
-    row = None
+    row = ""
     for line in (HERE / "differences.txt").read_text().splitlines():
         if line.startswith(" "):
             yield row, tuple(part.strip() for part in line.split(" ¦"))
@@ -33,12 +34,12 @@ def known_differences():
             row = line
 
 
-def fits(patterns, texts):
+def fits(patterns: tuple[str, ...], texts: tuple[str, ...]) -> bool:
     pairs = zip(patterns, texts, strict=True)
     return all(pattern == text or re.fullmatch(pattern, text) for pattern, text in pairs)
 
 
-def main(folder):
+def main(folder: Path) -> bool:
     docker, blixard = (observations(folder / f"{engine}.txt") for engine in ("docker", "blixard"))
     compared = [(key, docker.get(key, ABSENT), blixard.get(key, ABSENT)) for key in docker | blixard]
     differences = [found for found in compared if found[1] != found[2]]
