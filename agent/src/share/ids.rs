@@ -7,7 +7,7 @@ const BASE: u32 = 2_100_000_000;
 const COUNT: u32 = 10_000_000;
 
 /// The content of `uid_map` (`user_namespaces(7)`). The id `own` is the same in guest and host, unless it is
-/// that of root. All others get ids that nobody on the host has.
+/// that of root. All others get ids that are unused on the host.
 pub fn map(own: u32) -> String {
     let ranges = match own {
         0 => vec![(0, BASE, COUNT)],
