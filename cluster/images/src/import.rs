@@ -70,8 +70,7 @@ pub fn import_rootfs(
     out: &mut File,
     progress: &mut dyn FnMut(u64),
 ) -> Result<ImportedImage, ImportError> {
-    let mut spool =
-        Spool::new(source.spool, limits.expanded_bytes, limits.free_bytes).allowing_holes(limits.hole_bytes);
+    let mut spool = new_spool(source.spool, limits);
     let mut metered = Metered {
         stream: source.stream,
         budget: Budget::new("bytes in the source", limits.source_bytes),
@@ -89,6 +88,11 @@ pub fn import_rootfs(
     let image = write_image(&tree, &spool, source.spool, config, limits, out)?;
     spool.close_later();
     Ok(image)
+}
+
+fn new_spool(directory: &Path, limits: &Limits) -> Spool {
+    Spool::new(directory, limits.expanded_bytes, limits.free_bytes)
+        .allowing_holes(limits.hole_bytes, crate::tar::bytes_to_come)
 }
 
 fn read_archive(
@@ -126,8 +130,7 @@ pub fn import_layout(
     progress: &mut dyn FnMut(u64),
 ) -> Result<ImportedImage, ImportError> {
     let directory = spool;
-    let mut spool =
-        Spool::new(directory, limits.expanded_bytes, limits.free_bytes).allowing_holes(limits.hole_bytes);
+    let mut spool = new_spool(directory, limits);
     let (tree, config) = oci::read_folder(layout, &mut spool, limits, progress)?;
     let image = write_image(&tree, &spool, directory, config, limits, out)?;
     spool.close_later();

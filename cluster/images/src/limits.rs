@@ -76,6 +76,11 @@ impl Budget {
         Ok(())
     }
 
+    /// Returns how much is not used yet.
+    pub fn left(&self) -> u64 {
+        self.limit.saturating_sub(self.used)
+    }
+
     /// Gives back `amount`, which is no longer used.
     pub fn give_back(&mut self, amount: u64) {
         self.used = self.used.saturating_sub(amount);

@@ -64,6 +64,11 @@ pub enum SpoolError {
 const PIECE: usize = 256 << 10;
 /// The block size of most file systems.
 const BLOCK: u64 = 4096;
+/// The length of a source is forecast after this many zeros, and again whenever their number has doubled.
+const FIRST_CHECK: u64 = 16 << 20;
+
+/// Tells from the start of a source how many more bytes it has at least.
+pub type Forecast = fn(&Spool, Region) -> u64;
 
 /// All data of one import: an unnamed file for what is stored, and files that are read where they are.
 #[derive(Debug)]
@@ -77,6 +82,7 @@ pub struct Spool {
     budget: Arc<Mutex<Budget>>,
     /// Absent: holes count as data.
     holes: Option<Arc<Mutex<Budget>>>,
+    forecast: Forecast,
     reserve: Reserve,
     buffers: Buffers,
 }
@@ -94,15 +100,17 @@ impl Spool {
             adopted: vec![],
             budget,
             holes: None,
+            forecast: |_, _| 0,
             reserve,
             buffers: Buffers::default(),
         }
     }
 
-    /// Gives holes a limit of their own, unless `bytes` is 0.
-    pub fn allowing_holes(self, bytes: u64) -> Self {
+    /// Gives holes a limit of their own, unless `bytes` is 0. Decompressing zeros up to that limit can take
+    /// an hour, so a source is refused as soon as `forecast` shows that it will not fit.
+    pub fn allowing_holes(self, bytes: u64, forecast: Forecast) -> Self {
         let holes = (bytes > 0).then(|| Arc::new(Mutex::new(Budget::new("bytes in holes", bytes))));
-        Self { holes, ..self }
+        Self { holes, forecast, ..self }
     }
 
     /// Whether holes are told from data.
@@ -119,6 +127,7 @@ impl Spool {
             adopted: vec![],
             budget: Arc::clone(&self.budget),
             holes: self.holes.clone(),
+            forecast: self.forecast,
             reserve: self.reserve.clone(),
             buffers: Buffers::default(),
         }
@@ -144,6 +153,16 @@ impl Spool {
         ignore_poison(self.holes.as_ref().unwrap_or(&self.budget).lock()).take(bytes)
     }
 
+    /// Fails if the rest of a source cannot fit, however much of it is zeros.
+    fn check_rest(&self, start: Region) -> Result<(), LimitReached> {
+        let rest = (self.forecast)(self, start);
+        let mut data = *ignore_poison(self.budget.lock());
+        match self.holes.as_ref().map(|holes| *ignore_poison(holes.lock())) {
+            Some(mut holes) => holes.take(rest.saturating_sub(data.left())),
+            None => data.take(rest),
+        }
+    }
+
     /// Stores all of `source`.
     ///
     /// # Errors
@@ -163,7 +182,7 @@ impl Spool {
     }
 
     fn store(&mut self, source: &mut dyn Read, hasher: Option<&Hasher>) -> Result<Region, SpoolError> {
-        let offset = self.end;
+        let (offset, mut zeros, mut next_check) = (self.end, 0, FIRST_CHECK);
         loop {
             let mut buffer = self.buffers.take(PIECE);
             let filled = read_full(source, &mut buffer).map_err(SpoolError::Source)?;
@@ -183,6 +202,11 @@ impl Spool {
             if is_zero(piece) {
                 self.count_hole(length)?;
                 self.hollow(length)?;
+                zeros += length;
+                if zeros >= next_check {
+                    next_check *= 2;
+                    self.check_rest(Region { file: 0, offset, length: self.end - offset })?;
+                }
             } else {
                 self.count(length)?;
                 self.write(piece, self.end)?;

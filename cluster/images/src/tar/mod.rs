@@ -120,10 +120,20 @@ pub fn begins(block: [u8; BLOCK]) -> bool {
     Header(block).is_valid()
 }
 
+/// Returns how many more bytes must follow the `start` of an archive, according to its headers. Returns 0 for
+/// other formats.
+pub fn bytes_to_come(spool: &Spool, start: Region) -> u64 {
+    let mut archive = Archive::new(start);
+    while let Ok(Some(_)) = archive.next(spool) {}
+    archive.announced.saturating_sub(start.length)
+}
+
 /// Reads the entries of an archive one by one.
 pub struct Archive {
     region: Region,
     position: u64,
+    /// Where the contents of the last header end.
+    announced: u64,
     /// Path of the last entry.
     last: Vec<u8>,
     /// Require the end mark, because nothing else shows that the archive is complete.
@@ -138,7 +148,7 @@ impl Archive {
     /// Reads an archive that must have an end mark.
     pub fn new(region: Region) -> Self {
         let (last, window) = (vec![], vec![]);
-        Self { region, position: 0, last, strict_end: true, done: false, window, window_at: 0 }
+        Self { region, position: 0, announced: 0, last, strict_end: true, done: false, window, window_at: 0 }
     }
 
     /// Reads an archive whose digest was checked, so the end mark may be missing.
@@ -218,6 +228,7 @@ impl Archive {
 
     /// Skips contents of `size` bytes and their padding, and returns where the contents are.
     fn contents(&mut self, size: u64) -> Result<Region, TarError> {
+        self.announced = self.position.saturating_add(size);
         let region = self.region.part(self.position, size).ok_or_else(|| self.truncated())?;
         let padded = size.checked_next_multiple_of(BLOCK_BYTES).ok_or_else(|| self.truncated())?;
         // Missing padding at the end of the archive does no harm.

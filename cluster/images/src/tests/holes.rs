@@ -89,6 +89,16 @@ fn zeros_that_docker_has_written_out_become_holes_again() {
 }
 
 #[test]
+fn a_file_of_too_many_zeros_is_refused_at_its_start() {
+    for (size, expected) in [(3u64 << 40, "2199023255552 bytes in holes"), (1 << 40, "truncated")] {
+        let mut start = Tar::new().with_pax(&[("size", size.to_string().as_bytes())], "log", b"").finish();
+        start.extend(vec![0; 20 << 20]);
+        let text = refusal_with(&Limits::default(), &start);
+        assert!(text.contains(expected), "{text}");
+    }
+}
+
+#[test]
 fn a_file_with_many_parts_or_none_is_converted_to_ext4() {
     if !has_e2fsprogs() {
         return;
