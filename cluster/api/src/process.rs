@@ -39,6 +39,7 @@ pub fn lower(spec: &mut VmSpec) -> Vec<&'static str> {
         false
     });
     let mut left_out = process.for_init();
+    left_out.extend((!process.unset_env.is_empty()).then_some("the removal of variables of the image"));
     left_out.extend(process.stop_signal.map(|_| "stop_signal"));
     if spec.health.as_mut().and_then(|health| health.start_interval_ms.take()).is_some() {
         left_out.push("start_interval");

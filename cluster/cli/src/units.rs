@@ -142,13 +142,17 @@ pub fn parse_env(text: &str) -> Result<(String, String), String> {
     Ok((name.into(), value))
 }
 
-/// Name and value of a variable, or `None` for one that is left out.
-pub type Variable = Option<(String, String)>;
+/// The name of a variable, and its value if it has one.
+pub type Variable = (String, Option<String>);
 
-/// Like [`parse_env`], but a `NAME` that this process does not have is left out, as in Docker.
+/// Like [`parse_env`], but a `NAME` that this process does not have gets no value, as in Docker.
 pub fn parse_optional_env(text: &str) -> Result<Variable, String> {
     let is_unset = !text.is_empty() && !text.contains('=') && std::env::var_os(text).is_none();
-    if is_unset { Ok(None) } else { parse_env(text).map(Some) }
+    if is_unset {
+        Ok((text.to_owned(), None))
+    } else {
+        parse_env(text).map(|(name, value)| (name, Some(value)))
+    }
 }
 
 /// Parses `KEY=VALUE`.

@@ -1,6 +1,6 @@
 //! Limits, privileges and kernel settings of a workload. The API, plans and init share these types.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,8 @@ const CAPABILITIES: &str = "CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KIL
 const ENTRIES_MAX: usize = 256;
 /// Longest name or value in bytes.
 const TEXT_MAX: usize = 256;
+/// Most bytes of all names in `unset_env`.
+const UNSET_BYTES_MAX: usize = 32 << 10;
 
 /// Settings for the workload, its health check and the commands of `exec`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +61,10 @@ pub struct ProcessSettings {
     /// With the `stdio` mode `recorded`, standard input never ends. Some servers exit at its end.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stdin_open: bool,
+    /// Variables of the image that are removed. Those in `env` of the VM stay.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub unset_env: BTreeSet<String>,
 }
 
 /// A resource limit, in the units of setrlimit(2).
@@ -180,6 +186,7 @@ impl ProcessSettings {
         };
         let need = |is_right: bool, text: &str| if is_right { Ok(()) } else { Err(text.to_owned()) };
         let is_score = self.oom_score_adj.is_none_or(|score| (-1000..=1000).contains(&score));
+        let names_fit = self.unset_env.iter().map(|name| name.len() + 1).sum::<usize>() <= UNSET_BYTES_MAX;
         let signal =
             |name: &String| check_text(name, "a signal").and_then(|()| signal::parse(name).map(drop));
         let all = [
@@ -191,6 +198,7 @@ impl ProcessSettings {
             ("stop_signal", each(self.stop_signal.iter(), signal)),
             ("pids_limit", need(self.pids_limit != Some(0), "1 or more are allowed")),
             ("oom_score_adj", need(is_score, "-1000 to 1000 are allowed")),
+            ("unset_env", need(names_fit, &format!("at most {UNSET_BYTES_MAX} bytes are allowed"))),
         ];
         all.into_iter().filter_map(|(field, result)| Some((field, result.err()?))).collect()
     }

@@ -140,7 +140,10 @@ pub fn file_of(wanted: &Command) -> Option<PathBuf> {
 fn environment(wanted: &Command, identity: &Identity, terminal: Option<&str>) -> BTreeMap<String, String> {
     let mut env = wanted.env.clone();
     let mut default = |name: &str, value: &str| {
-        env.entry(name.into()).or_insert_with(|| value.into());
+        // As in Docker, a program always has a home.
+        if name == "HOME" || !wanted.process.unset_env.contains(name) {
+            env.entry(name.into()).or_insert_with(|| value.into());
+        }
     };
     default("PATH", PATH_DEFAULT);
     default("HOME", &identity.home);

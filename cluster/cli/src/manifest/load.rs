@@ -151,6 +151,8 @@ fn add_environments(wanted: &mut Wanted, model: &Model) -> Result<(), CliError> 
         for (name, value) in model.environment(node, &mut reading)? {
             if let Some(value) = value {
                 service.spec.env.entry(name).or_insert(value);
+            } else if !name.is_empty() && !service.spec.env.contains_key(&name) {
+                service.spec.process.unset_env.insert(name);
             }
         }
     }

@@ -48,6 +48,7 @@ pub fn health(image: &ImageConfig, spec: &VmSpec) -> Option<HealthCheck> {
 
 fn surrounded(args: Vec<String>, image: &ImageConfig, spec: &VmSpec) -> Workload {
     let mut env = image.env.clone();
+    env.retain(|name, _| !spec.process.unset_env.contains(name));
     env.extend(spec.env.iter().map(|(k, v)| (k.clone(), v.clone())));
     let or = |ours: &Option<String>, theirs: &String| ours.clone().unwrap_or_else(|| theirs.clone());
     let (cwd, user) = (or(&spec.cwd, &image.cwd), or(&spec.user, &image.user));
@@ -78,6 +79,12 @@ mod tests {
         let run = effective(&image(), &spec(r#"{"image":"a"}"#)).unwrap();
         assert_eq!(run.args, ["/entry", "default"]);
         assert_eq!((run.cwd.as_str(), run.user.as_str()), ("/srv", "web"));
+    }
+
+    #[test]
+    fn a_removed_variable_stays_only_if_the_spec_sets_it() {
+        let spec = spec(r#"{"image":"a","env":{"B":"own"},"process":{"unset_env":["A","B"]}}"#);
+        assert_eq!(effective(&image(), &spec).unwrap().env, [("B".into(), "own".into())].into());
     }
 
     #[test]

@@ -173,6 +173,10 @@ impl Template<'_> {
                 view.spec.labels.get(COMPOSE_LABEL).map(|name| (COMPOSE_LABEL.to_owned(), name.clone())),
             );
         }
+        // Released versions did not record removed variables. That is no change if the image lacks them.
+        if let Some(image) = images.of_vm(view).filter(|_| is_unchanged) {
+            spec.process.unset_env.retain(|name| image.env.contains_key(name));
+        }
         if has_sysctls_as_parameters(&view.spec, &spec) {
             spec.process.sysctls.clear();
             spec.cmdline.clone_from(&view.spec.cmdline);

@@ -84,7 +84,11 @@ fn up_in_the_foreground_runs_ended_work_again_and_returns_its_exit_code(c: &Clus
 
 fn a_one_off_vm_has_the_volumes_of_its_service_and_is_no_replica(c: &Cluster) {
     c.write("compose.yaml", SHOP);
-    assert_eq!(compose(c, "run -d --name once -e VERSION=9 -p 8081:80 app work -e x"), "once");
+    c.write(".env", "TOWN=Ulm");
+    c.write("more.env", "VERSION=8\nPLACE=\"in $TOWN\"");
+    let variables = "-e VERSION=9 -e TOWN --env-from-file more.env";
+    assert_eq!(compose(c, &format!("run -d --name once {variables} -p 8081:80 app work -e x")), "once");
+    assert_eq!(c.vm("once")["spec"]["env"]["PLACE"], "in Ulm");
     assert_eq!(states(c), "app running, db running");
     assert_eq!(c.vm("once")["spec"]["command"], serde_json::json!(["work", "-e", "x"]));
     c.says("blixard exec once put /uploads/file photo + env VERSION", "9");

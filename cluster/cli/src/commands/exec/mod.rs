@@ -74,7 +74,7 @@ pub async fn exec(context: &Context, options: ExecOptions) -> Result<u8, CliErro
         args: options.command,
         env: env_file::read_all(&options.env_file)?
             .into_iter()
-            .chain(options.env.into_iter().flatten())
+            .chain(options.env.into_iter().filter_map(|(name, value)| Some((name, value?))))
             .collect(),
         cwd: options.workdir,
         user: options.user,
@@ -171,9 +171,12 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_that_is_not_set_here_is_left_out() {
+    fn a_variable_that_is_not_set_here_has_no_value() {
         let words = ["exec", "-e", "BLIXARD_THIS_IS_NOT_SET", "-e", "A=b", "web", "env"];
         let options = Line::try_parse_from(words).unwrap().options;
-        assert_eq!(options.env, [None, Some(("A".to_owned(), "b".to_owned()))]);
+        assert_eq!(
+            options.env,
+            [("BLIXARD_THIS_IS_NOT_SET".to_owned(), None), ("A".to_owned(), Some("b".to_owned()))]
+        );
     }
 }

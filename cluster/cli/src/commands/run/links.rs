@@ -69,7 +69,8 @@ fn variables(vm: &VmView, address: IpAddr, image: ImageConfig) -> BTreeMap<Strin
         all.insert(format!("{name}_PROTO"), protocol.to_string());
         all.insert(name, url);
     }
-    let env = image.env.into_iter().chain(vm.spec.env.clone());
+    let env = image.env.into_iter().filter(|(name, _)| !vm.spec.process.unset_env.contains(name));
+    let env = env.chain(vm.spec.env.clone());
     let env = env.filter(|(name, _)| !["HOME", "PATH"].contains(&name.as_str()));
     all.extend(env.map(|(name, value)| (format!("ENV_{name}"), value)));
     all

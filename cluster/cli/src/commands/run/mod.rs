@@ -7,6 +7,7 @@ mod job;
 mod links;
 pub mod options;
 pub mod removal;
+mod variables;
 
 use std::io::IsTerminal;
 use std::time::Instant;
@@ -20,7 +21,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::{CliError, code};
 use crate::exit::{ended, exit_code};
-use crate::local::env_file;
 use crate::local::signals::{ONE_SIGNAL, told_to_end};
 use crate::options::placement::RestartOption;
 use crate::options::wait::StartWait;
@@ -45,6 +45,7 @@ pub async fn run(context: &Context, options: RunOptions) -> Result<u8, CliError>
         attachments: options.settings.attachments()?,
         chose_node_loss: options.settings.placement.on_node_loss.is_some(),
     };
+    variables::fit_level(context, &mut request.spec).await?;
     links::add_variables(context, &options.settings.names.link, &mut request).await?;
     let folders = local_mounts::attach_to_new(context, folders, &mut request, !options.detach).await?;
     if let Some(settings) =
@@ -110,17 +111,16 @@ pub async fn attend(context: &Context, options: Foreground, created: &VmView) ->
 }
 
 fn spec(options: &RunOptions) -> Result<VmSpec, CliError> {
-    let variables = env_file::read_all(&options.env_file)?;
     let restart = usual_restart(options.detach && !options.rm).policy();
     let mut spec = VmSpec {
         restart,
         stdio: stdio(options),
-        env: variables.into_iter().chain(options.env.iter().flatten().cloned()).collect(),
         labels: options.label.iter().cloned().collect(),
         auto_remove: (options.rm && options.detach).then(Default::default),
         unstated: options.settings.unstated(),
         ..VmSpec::of_image(&options.image)
     };
+    variables::set(options, &mut spec)?;
     compat::upgrade(&mut spec);
     options.settings.change(&options.command, &mut spec)?;
     let given = options.cloud_init.data()?;

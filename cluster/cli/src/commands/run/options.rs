@@ -53,7 +53,7 @@ pub struct RunOptions {
     pub name: Option<String>,
     /// Environment variable; a bare NAME takes its value from the environment of this command
     ///
-    /// A bare NAME that is not set there is left out.
+    /// A bare NAME that is not set there removes the variable of the image.
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = units::parse_optional_env)]
     pub env: Vec<units::Variable>,
     /// File with environment variables, one NAME=VALUE in each line; -e wins

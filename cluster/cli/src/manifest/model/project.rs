@@ -113,6 +113,16 @@ impl Model {
         all.into_iter().map(str::to_owned).collect()
     }
 
+    /// The variables of a further env file, whose values may refer to the `known` ones.
+    ///
+    /// # Errors
+    /// The file cannot be read, or is not valid.
+    pub fn env_file(&self, path: &Path, known: &Variables) -> Result<Vec<(String, String)>, CliError> {
+        let mut found = Variables::new();
+        dotenv::read(path, &[known], &mut found, &mut self.inputs.reading.clone())?;
+        Ok(found.into_iter().collect())
+    }
+
     /// The variables of a service, with those of its env files. `None`: the variable is not set. Commands
     /// that start nothing do not call this, so that they work without those files.
     ///

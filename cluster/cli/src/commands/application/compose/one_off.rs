@@ -1,6 +1,7 @@
 //! `compose run`: one more VM with the configuration of a service. It is a service of its own, so rollouts do
 //! not take it for a replica.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::slice::from_ref;
 
@@ -100,6 +101,7 @@ fn parse_words(text: &str) -> Result<Words, &'static str> {
 pub async fn run(context: &Context, files: &Files, options: RunOptions) -> Result<u8, CliError> {
     let origin = options.words.first().cloned().unwrap_or_default();
     let mut project = read(files, &origin, &options)?;
+    let variables = variables(&project, &options)?;
     let name = free_name(context, &project.wanted.name, &origin, options.name.as_deref()).await?;
     let output = Output { format: Format::Notes, ..context.output };
     let aside = &Context { client: context.client.clone(), project: context.project.clone(), output };
@@ -113,7 +115,8 @@ pub async fn run(context: &Context, files: &Files, options: RunOptions) -> Resul
     let mut service =
         others.services.pop().ok_or_else(|| no_service(format!("there is no service {origin:?}")))?;
     others.inactive.extend([service.as_inactive()]);
-    adapt(&mut service, &name, &options)?;
+    adapt(&mut service, &name, &options);
+    service.spec.env.extend(variables);
     service.spec.auto_remove = auto_remove(context, &options).await?;
     if !others.services.is_empty() || options.remove_orphans {
         let rollout = RolloutOptions { prune: options.remove_orphans, ..RolloutOptions::default() };
@@ -177,6 +180,20 @@ fn as_document(project: &Project, origin: &str, options: &RunOptions) -> Result<
     Ok(json!({ "services": { origin: service }, "volumes": volumes }).to_string().replace('$', "$$"))
 }
 
+/// The variables of the options. As in Docker, a bare name may be in `.env`, and the first file wins.
+fn variables(project: &Project, options: &RunOptions) -> Result<BTreeMap<String, String>, CliError> {
+    let (mut all, model) = (BTreeMap::new(), project.model.as_ref());
+    for (name, value) in &options.how.env {
+        let value = value.as_ref().or_else(|| model?.inputs.variables.get(name));
+        all.extend(value.map(|value| (name.clone(), value.clone())));
+    }
+    for path in &options.env_from_file {
+        let found = model.map_or_else(|| env_file::read(path), |model| model.env_file(path, &all))?;
+        all = found.into_iter().chain(all).collect();
+    }
+    Ok(all)
+}
+
 /// The name of the VM. A rollout would change a VM that has this name already.
 async fn free_name(
     context: &Context,
@@ -203,7 +220,7 @@ async fn free_name(
 }
 
 /// Turns a service of the file into that of the one VM.
-fn adapt(service: &mut Service, name: &str, options: &RunOptions) -> Result<(), CliError> {
+fn adapt(service: &mut Service, name: &str, options: &RunOptions) {
     if let Some(single) = &mut service.single_network {
         if !options.service_ports {
             single.ports.clone_from(&options.publish);
@@ -227,8 +244,6 @@ fn adapt(service: &mut Service, name: &str, options: &RunOptions) -> Result<(), 
     spec.entrypoint = options.entrypoint.clone().or(spec.entrypoint.take());
     spec.user = how.user.clone().or(spec.user.take());
     spec.cwd = how.workdir.clone().or(spec.cwd.take());
-    spec.env.extend(env_file::read_all(&options.env_from_file)?);
-    spec.env.extend(how.env.iter().flatten().cloned());
     spec.restart = Restart::default();
     spec.stdio = match (how.has_terminal(), how.detach, how.interactive) {
         (true, ..) => Stdio::Console,
@@ -242,7 +257,6 @@ fn adapt(service: &mut Service, name: &str, options: &RunOptions) -> Result<(), 
     if !options.use_aliases {
         attachments.forget_identity();
     }
-    Ok(())
 }
 
 /// Lets the cluster remove the VM. On an older cluster, only an attached command can do that.
