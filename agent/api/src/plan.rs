@@ -440,6 +440,9 @@ pub struct DomainsPlan {
     pub domainname: String,
     /// What replaces [`HostPlan::name_options`].
     pub name_options: NameOptions,
+    /// Further addresses of the names in [`VmPlan::hosts`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub more_hosts: BTreeMap<String, Vec<IpAddr>>,
 }
 
 /// A nic and its configuration in the guest.

@@ -265,6 +265,7 @@ pub fn config(
             stop_limit_ms: Some(STOP_LIMIT_MS),
             streams,
             hosts: plan.hosts.clone(),
+            more_hosts: plan.domains.as_ref().map(|own| own.more_hosts.clone()).unwrap_or_default(),
             ipv4_names_only: plan.ipv4_names_only,
             growing: Some(disks::growing(plan).map(|(_, name)| name).collect()),
             mounts: disks::mounts(plan).map(mount).collect(),

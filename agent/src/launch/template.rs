@@ -95,6 +95,7 @@ impl Guests<'_> {
             stop_limit_ms: None,
             streams: None,
             hosts: BTreeMap::new(),
+            more_hosts: BTreeMap::new(),
             ipv4_names_only: false,
             stack: Default::default(),
             mounts: vec![],

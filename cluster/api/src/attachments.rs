@@ -82,6 +82,10 @@ pub struct Attachments {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
     pub hosts: BTreeMap<String, HostAddress>,
+    /// Further addresses of the names in `hosts`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
+    pub more_hosts: BTreeMap<String, Vec<HostAddress>>,
     /// Limits for its disk and network traffic.
     #[serde(skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
@@ -97,6 +101,13 @@ impl Attachments {
     /// Whether nothing is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Adds a line to the guest's `/etc/hosts`.
+    pub fn add_host(&mut self, name: String, address: HostAddress) {
+        if *self.hosts.entry(name.clone()).or_insert(address) != address {
+            self.more_hosts.entry(name).or_default().push(address);
+        }
     }
 
     /// Whether it has volumes or shares, which keep a VM on its node.

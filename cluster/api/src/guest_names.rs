@@ -74,10 +74,16 @@ pub fn check(spec: &VmSpec, attachments: &Attachments, found: &mut Vec<Detail>) 
     if hosts.len() > HOSTS_MAX {
         wrong("hosts", "out_of_range", format!("{} names, at most {HOSTS_MAX} are allowed", hosts.len()));
     }
-    for name in hosts.keys().filter(|name| !is_name(name)) {
+    let more = &attachments.more_hosts;
+    if more.values().map(|addresses| addresses.len().max(1)).sum::<usize>() > HOSTS_MAX {
+        wrong("more_hosts", "out_of_range", format!("at most {HOSTS_MAX} further addresses are allowed"));
+    }
+    for name in hosts.keys().chain(more.keys()).filter(|name| !is_name(name)) {
         wrong("hosts", "bad_format", format!("{name:?}: {FORM}"));
     }
-    if !has_network && hosts.values().any(|address| *address == HostAddress::Gateway) {
+    if !has_network
+        && hosts.values().chain(more.values().flatten()).any(|address| *address == HostAddress::Gateway)
+    {
         wrong("hosts", "bad_format", "a VM without a network has no host-gateway".into());
     }
 }

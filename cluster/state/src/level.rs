@@ -120,6 +120,7 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("spec.stop_grace_ms", STOP_GRACE_LEVEL),
     ("attachments.mac", NICS_LEVEL),
     ("attachments.more_nics", NICS_LEVEL),
+    ("attachments.more_hosts", NICS_LEVEL),
     ("attachments.links", NICS_LEVEL),
     ("attachments.domainname", NICS_LEVEL),
     ("attachments.dns_search", NICS_LEVEL),

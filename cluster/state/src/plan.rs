@@ -300,7 +300,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         resolvers: config.attachments.dns.clone(),
         nic: nics.next(),
         more_nics: nics.collect(),
-        domains: domains(config.attachments),
+        domains: domains(state, vm),
         workload: config.workload.filter(|_| !is_rescue).cloned().map(lost::planned),
         health: config
             .health
@@ -363,15 +363,18 @@ fn mount_plan(state: &State, vm: &VmRecord, mount: &Mount) -> Option<MountPlan> 
     })
 }
 
-/// Names for the guest's `/etc/hosts`. A VM without a network has no gateway.
+/// Names for the guest's `/etc/hosts`.
 fn hosts(state: &State, vm: &VmRecord) -> BTreeMap<String, IpAddr> {
-    let gateway = || Some(state.network(&vm.nic.as_ref()?.network)?.v4.gateway);
-    let address = |address: &HostAddress| match address {
-        HostAddress::Address(address) => Some(*address),
-        HostAddress::Gateway => gateway(),
-    };
     let hosts = vm.config().attachments.hosts.iter();
-    hosts.filter_map(|(name, to)| Some((name.clone(), address(to)?))).collect()
+    hosts.filter_map(|(name, to)| Some((name.clone(), host_address(state, vm, *to)?))).collect()
+}
+
+/// A VM without a network has no gateway.
+fn host_address(state: &State, vm: &VmRecord, address: HostAddress) -> Option<IpAddr> {
+    match address {
+        HostAddress::Address(address) => Some(address),
+        HostAddress::Gateway => Some(state.network(&vm.nic.as_ref()?.network)?.v4.gateway),
+    }
 }
 
 /// The host name if it differs from the name of the VM. Older inits and many programs refuse underscores.
@@ -379,10 +382,14 @@ fn usual_hostname(name: &str) -> String {
     if name.contains('_') { name.replace('_', "-") } else { String::new() }
 }
 
-fn domains(attachments: &attachments::Attachments) -> Option<Box<DomainsPlan>> {
+fn domains(state: &State, vm: &VmRecord) -> Option<Box<DomainsPlan>> {
+    let attachments = vm.config().attachments;
+    let addresses = |all: &[HostAddress]| all.iter().filter_map(|to| host_address(state, vm, *to)).collect();
+    let more_hosts =
+        attachments.more_hosts.iter().map(|(name, all)| (name.clone(), addresses(all))).collect();
     let (search, options) = (attachments.dns_search.clone(), attachments.dns_options.clone());
     let domainname = attachments.domainname.clone().unwrap_or_default();
-    let plan = DomainsPlan { domainname, name_options: NameOptions { search, options } };
+    let plan = DomainsPlan { domainname, name_options: NameOptions { search, options }, more_hosts };
     (plan != DomainsPlan::default()).then(|| Box::new(plan))
 }
 

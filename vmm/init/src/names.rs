@@ -55,8 +55,10 @@ fn hosts(config: &GuestConfig) -> String {
     for address in own {
         text.push_str(&format!("{address}\t{name}\n"));
     }
-    for (name, address) in &config.hosts {
-        text.push_str(&format!("{address}\t{name}\n"));
+    for (name, first) in &config.hosts {
+        for address in [first].into_iter().chain(config.more_hosts.get(name).into_iter().flatten()) {
+            text.push_str(&format!("{address}\t{name}\n"));
+        }
     }
     text
 }

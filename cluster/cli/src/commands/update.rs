@@ -256,6 +256,9 @@ fn patch(
     if !options.settings.network.network.is_empty() {
         replaced.more_nics.clone_from(&view.attachments.more_nics);
     }
+    // A name that is given loses all its earlier addresses.
+    let earlier = view.attachments.more_hosts.clone().into_iter();
+    replaced.more_hosts.extend(earlier.filter(|(name, _)| attachments.hosts.contains_key(name)));
     let mut attached = difference(&replaced, &attachments)?;
     let clears = options.clear.contains(&ListSetting::Volumes);
     mount_changes::add(&options.settings.mounts, clears, [&attachments, local], view, &mut attached)?;
@@ -288,7 +291,10 @@ fn cleared(settings: &[ListSetting], present: &Attachments) -> Attachments {
                 old.dns_options.clone_from(&present.dns_options);
             }
             ListSetting::Links => old.links.clone_from(&present.links),
-            ListSetting::Hosts => old.hosts.clone_from(&present.hosts),
+            ListSetting::Hosts => {
+                old.hosts.clone_from(&present.hosts);
+                old.more_hosts.clone_from(&present.more_hosts);
+            }
             ListSetting::Process => {}
         }
     }

@@ -211,13 +211,9 @@ impl Reader<'_> {
                 }
             }
             "hosts" | "extra_hosts" => {
-                for (name, address) in hosts(node, key)? {
-                    if attachments.hosts.insert(name, address).is_some_and(|other| other != address) {
-                        self.notes.add(
-                            entry.line,
-                            key,
-                            "gives a name several addresses: the last one counts",
-                        );
+                for (name, addresses) in hosts(node, key)? {
+                    for address in addresses {
+                        attachments.add_host(name.clone(), address);
                     }
                 }
             }

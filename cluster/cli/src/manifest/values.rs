@@ -4,6 +4,7 @@ use blixard_api::application_spec::{After, Until};
 use blixard_api::attachments::{HostAddress, Port};
 use blixard_api::limits::Limits;
 use blixard_api::placement::{OnNodeLoss, Restart};
+use blixard_vmm_api::guest::HOSTS_MAX;
 
 use super::fields::{items, parsed, text, texts, truth};
 use super::tree::{Entry, Node, Problem, Value, problem};
@@ -96,18 +97,28 @@ pub fn port(node: &Node) -> Result<Port, Problem> {
 ///
 /// # Errors
 /// One has another form.
-pub fn hosts(node: &Node, what: &str) -> Result<Vec<(String, HostAddress)>, Problem> {
+pub fn hosts(node: &Node, what: &str) -> Result<Vec<(String, Vec<HostAddress>)>, Problem> {
     let mut found = vec![];
     if let Value::Map(entries) = &node.value {
         for entry in entries {
-            found.push((entry.key.clone(), parsed(&entry.node, what, str::parse)?));
+            found.push((entry.key.clone(), vec![parsed(&entry.node, what, str::parse)?]));
         }
         return Ok(found);
     }
     for item in items(node) {
-        found.push(parsed(item, what, parse_host)?);
+        found.push(parsed(item, what, host_list)?);
     }
     Ok(found)
+}
+
+/// Parses `NAME=ADDRESS[,ADDRESS...]`.
+fn host_list(text: &str) -> Result<(String, Vec<HostAddress>), String> {
+    if text.matches(',').count() > HOSTS_MAX {
+        return Err(format!("at most {HOSTS_MAX} further addresses are allowed"));
+    }
+    let mut parts = text.split(',');
+    let (name, first) = parse_host(parts.next().unwrap_or_default())?;
+    Ok((name, [Ok(first)].into_iter().chain(parts.map(str::parse)).collect::<Result<_, String>>()?))
 }
 
 /// The services that have to be reached first.

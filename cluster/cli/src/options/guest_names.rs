@@ -5,8 +5,6 @@ use std::net::IpAddr;
 use blixard_api::attachments::{Attachments, HostAddress};
 use clap::Args;
 
-use crate::error::CliError;
-
 /// The names of a VM, and how it resolves those of others.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Network")]
@@ -36,17 +34,14 @@ pub struct NameOptions {
     pub dns_option: Vec<String>,
     /// Name for the VM's /etc/hosts; the address `host-gateway` is that of its host
     ///
-    /// NAME=ADDRESS works too.
+    /// NAME=ADDRESS works too. A name can have several addresses.
     #[arg(long, value_name = "NAME:ADDRESS", value_parser = parse_host)]
     pub add_host: Vec<(String, HostAddress)>,
 }
 
 impl NameOptions {
     /// Adds what was asked for.
-    ///
-    /// # Errors
-    /// A name has two addresses.
-    pub fn add_to(&self, attachments: &mut Attachments) -> Result<(), CliError> {
+    pub fn add_to(&self, attachments: &mut Attachments) {
         attachments.hostname.clone_from(&self.hostname);
         attachments.domainname.clone_from(&self.domainname);
         attachments.aliases.extend(self.network_alias.iter().cloned());
@@ -57,15 +52,8 @@ impl NameOptions {
         attachments.dns_options.clone_from(&self.dns_option);
         attachments.dns.clone_from(&self.dns);
         for (name, address) in &self.add_host {
-            let before = attachments.hosts.insert(name.clone(), *address);
-            if before.is_some_and(|before| before != *address) {
-                return Err(CliError::Usage {
-                    message: format!("--add-host names {name} twice, with different addresses"),
-                    suggestion: "give each name one address".into(),
-                });
-            }
+            attachments.add_host(name.clone(), *address);
         }
-        Ok(())
     }
 }
 

@@ -152,11 +152,11 @@ impl Settings {
     /// The ports, names, volumes and limits that are given.
     ///
     /// # Errors
-    /// A name has two addresses, or the signal for secrets has no file.
+    /// The signal for secrets has no file.
     pub fn attachments(&self) -> Result<Attachments, CliError> {
         let mut attachments = Attachments { limits: self.limits.limits(), ..Attachments::default() };
         self.network.add_to(&mut attachments);
-        self.names.add_to(&mut attachments)?;
+        self.names.add_to(&mut attachments);
         self.mounts.add_to(&mut attachments);
         self.container.add_to(&mut attachments);
         attachments.shares.extend_from_slice(&self.share);

@@ -16,6 +16,7 @@ impl State {
             (attachments.read_only_root, "a read-only root"),
             (self.needs_virtiofsd(project, attachments), "shares or shared volumes"),
             (attachments.domainname.is_some(), "a domain name"),
+            (!attachments.more_hosts.is_empty(), "several addresses for a name"),
             (attachments.hostname.as_ref().is_some_and(|name| name.contains('_')), "a host name with `_`"),
             (!stack::planned(attachments).is_empty(), "these mounts"),
         ];

@@ -170,6 +170,11 @@ fn adopt_settings(vm: &mut VmRecord, plan: &VmPlan, derived: &VmPlan) {
     attachments.domainname = Some(domains.domainname).filter(|name| !name.is_empty());
     attachments.dns_search = domains.name_options.search;
     attachments.dns_options = domains.name_options.options;
+    if derived.domains != plan.domains {
+        let given = |all: Vec<_>| all.into_iter().map(HostAddress::Address).collect();
+        attachments.more_hosts =
+            domains.more_hosts.into_iter().map(|(name, all)| (name, given(all))).collect();
+    }
     if derived.hosts != plan.hosts {
         let hosts = plan.hosts.iter().map(|(name, address)| (name.clone(), HostAddress::Address(*address)));
         attachments.hosts = hosts.collect();

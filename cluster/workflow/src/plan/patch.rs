@@ -60,6 +60,7 @@ const FILE_FIELDS: &[&str] = &[
     "attachments.dns_options",
     "attachments.dns",
     "attachments.hosts",
+    "attachments.more_hosts",
     "attachments.limits",
     "attachments.secrets",
 ];

@@ -52,6 +52,7 @@ fn a_vm_serves_in_two_networks(host: Host) {
         blixard network create --subnet 172.29.0.0/24 --internal shop_back
         blixard run -d --wait ready --name My_Web --network front --network name=shop_back,alias=api \\
             --hostname web_host --domainname shop.test --dns-search corp.test --dns-option ndots:2 \\
+            --add-host two:192.0.2.7 --add-host two:host-gateway \\
             --mac-address 02:42:ac:11:00:02 -p 8080:80 busybox httpd -f -h /etc
         blixard run -d --wait ready --name peer --network shop_back --link My_Web:site busybox sleep 999",
     );
@@ -61,6 +62,7 @@ fn a_vm_serves_in_two_networks(host: Host) {
     let files = host.enter(&web("cat /etc/hosts /etc/resolv.conf /sys/class/net/eth0/address"));
     for line in [
         "172.29.0.2\tweb_host.shop.test web_host",
+        "192.0.2.7\ttwo\n172.28.0.1\ttwo",
         "search internal corp.test\noptions ndots:2",
         "02:42:ac:11:00:02",
     ] {

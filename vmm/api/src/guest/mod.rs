@@ -105,6 +105,9 @@ pub struct GuestConfig {
     /// Names for `/etc/hosts`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<String, IpAddr>,
+    /// Further addresses of the names in `hosts`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub more_hosts: BTreeMap<String, Vec<IpAddr>>,
     /// `/etc/hosts` gives the host name no IPv6 address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ipv4_names_only: bool,

@@ -56,6 +56,10 @@ pub fn lower(wanted: &mut Wanted) -> Vec<&'static str> {
     let aliases: HashSet<String> = all.flat_map(|single| single.nic.aliases.clone()).collect();
     for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
         let attachments = &mut service.base.attachments;
+        for (name, more) in take(&mut attachments.more_hosts) {
+            attachments.hosts.extend(more.last().map(|last| (name, *last)));
+            left_out.insert("all but the last address of a name in extra_hosts");
+        }
         let fields = [
             (attachments.mac.take().is_some(), "mac_address"),
             (attachments.domainname.take().is_some(), "domainname"),
