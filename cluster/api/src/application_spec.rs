@@ -86,9 +86,6 @@ pub struct ServiceSpec {
     /// image, are on the volume `VM.anonymous`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fresh_root: bool,
-    /// With `fresh_root`: the options of its anonymous volumes, by their paths.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub anonymous_options: BTreeMap<String, AnonymousOptions>,
     /// When it runs, if it is a job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobSettings>,
@@ -104,17 +101,6 @@ pub struct ServiceSpec {
     /// What happens when the node of a VM is lost. Absent: existing VMs keep their setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_node_loss: Option<OnNodeLoss>,
-}
-
-/// How a VM mounts an anonymous volume.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct AnonymousOptions {
-    /// The workload cannot write to it.
-    pub read_only: bool,
-    /// It does not get what the image has at its path.
-    pub no_copy: bool,
 }
 
 /// What a removal needs to know about a service that is not described in full.
@@ -248,7 +234,6 @@ impl ServiceSpec {
             files: vec![],
             data_on_disk: None,
             fresh_root: false,
-            anonymous_options: BTreeMap::new(),
             job: None,
             after: vec![],
             stop_grace_seconds: None,

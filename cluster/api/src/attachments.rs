@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-pub use blixard_vmm_api::guest::stack::{DiskCopy, Tmpfs};
+pub use blixard_vmm_api::guest::stack::{AnonymousOptions, DiskCopy, Tmpfs};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::Limits;
@@ -39,6 +39,9 @@ pub struct Attachments {
     /// Absolute paths of anonymous volumes: folders on the VM's disk that start with the image's content.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub anonymous: Vec<String>,
+    /// The options of anonymous volumes, by their paths.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub anonymous_options: BTreeMap<String, AnonymousOptions>,
     /// Size of `/dev/shm`. Absent: half of the VM's memory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shm_bytes: Option<u64>,

@@ -82,8 +82,9 @@ impl Attachments {
     /// Only the mounts that need nothing but the VM's own disk and memory.
     #[must_use]
     pub fn own_mounts(&self) -> Self {
-        let Self { tmpfs, copies, anonymous, shm_bytes, read_only_root, .. } = self.clone();
-        Self { tmpfs, copies, anonymous, shm_bytes, read_only_root, ..Self::default() }
+        let Self { tmpfs, copies, anonymous, anonymous_options, shm_bytes, read_only_root, .. } =
+            self.clone();
+        Self { tmpfs, copies, anonymous, anonymous_options, shm_bytes, read_only_root, ..Self::default() }
     }
 
     /// Removes whatever is mounted at this path.
@@ -93,6 +94,7 @@ impl Attachments {
         self.tmpfs.retain(|it| it.path != path);
         self.copies.retain(|it| it.path != path);
         self.anonymous.retain(|it| it != path);
+        self.anonymous_options.remove(path);
     }
 
     /// Field and path of each mount, and what is wrong with its options.
@@ -126,6 +128,9 @@ impl Attachments {
             if !seen.insert(path) {
                 found.push((field, format!("two volumes are at {path:?}")));
             }
+        }
+        if let Some(path) = self.anonymous_options.keys().find(|path| !self.anonymous.contains(path)) {
+            found.push(("anonymous_options", format!("there is no anonymous volume at {path:?}")));
         }
         let inner = self.mounts.iter().flat_map(|it| it.subpath.iter().chain(&it.fill_from));
         if seen.into_iter().chain(inner).map(String::len).sum::<usize>() > ALL_PATHS_MAX {

@@ -129,6 +129,7 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("attachments.tmpfs", STACK_LEVEL),
     ("attachments.copies", STACK_LEVEL),
     ("attachments.anonymous", STACK_LEVEL),
+    ("attachments.anonymous_options", STACK_LEVEL),
     ("attachments.shm_bytes", STACK_LEVEL),
     ("attachments.read_only_root", STACK_LEVEL),
     ("attachments.mounts.subpath", STACK_LEVEL),

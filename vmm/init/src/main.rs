@@ -234,7 +234,7 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     let mut disks = Disks::new(Path::new("/sys"), &announcements);
     if let Some(root) = &config.root {
         let folders = config.workload.as_ref().map_or(&[][..], |workload| &workload.volumes);
-        guest.volume = root::enter(root, &[folders, &config.stack.anonymous].concat(), &mut disks)?;
+        guest.volume = root::enter(root, folders, &config.stack, &mut disks)?;
     }
     root::make_folders()?;
     if let Some(workload) = &config.workload {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_vmm_api::guest::RootConfig;
+use blixard_vmm_api::guest::stack::Stack;
 use nix::mount::{MsFlags, mount};
 
 use crate::devices::{self, Disks};
@@ -202,6 +203,7 @@ pub fn make_folders() -> Result<(), RootError> {
 pub fn enter(
     config: &RootConfig,
     folders: &[String],
+    stack: &Stack,
     disks: &mut Disks,
 ) -> Result<Option<Volume>, RootError> {
     let mut find = |serial: &str| find_disk(serial, disks);
@@ -227,7 +229,7 @@ pub fn enter(
         directory(Path::new(target), 0o755)?;
         move_mount(top, target).map_err(|errno| RootError::Move(target, errno))?;
     }
-    for failed in volumes::mount_all(&volume, folders)? {
+    for failed in volumes::mount_all(&volume, folders, stack)? {
         console::line(&failed);
     }
     if let Some(serial) = &config.modules_disk

@@ -13,7 +13,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use blixard_copy::tree::copy;
-use blixard_vmm_api::guest::stack::stored_name;
+use blixard_vmm_api::guest::stack::{Stack, stored_name};
 use nix::mount::{MsFlags, mount};
 
 use crate::command::PATH_DEFAULT;
@@ -59,13 +59,19 @@ pub struct VolumeError {
 ///
 /// # Errors
 /// A volume of an earlier start cannot be mounted. Without its data, a database would create an empty one.
-pub fn mount_all(disk: &File, declared: &[String]) -> Result<Vec<String>, VolumeError> {
+pub fn mount_all(disk: &File, declared: &[String], stack: &Stack) -> Result<Vec<String>, VolumeError> {
     let disk = root::path_of(disk);
     // The name of the root itself is empty. It cannot be a volume.
-    let declared = declared.iter().map(|path| stored_name(path)).filter(|name| !name.is_empty());
+    let declared =
+        declared.iter().chain(&stack.anonymous).map(|path| stored_name(path)).filter(|name| !name.is_empty());
     let mut names: BTreeSet<String> = declared.chain(of_engines(Path::new("/")).map(stored_name)).collect();
     let volumes = disk.join(VOLUMES);
     let failure = |name: &str, source| VolumeError { path: to_path(Path::new("/"), name), source };
+    // A volume that exists is not filled from the image.
+    for (path, _) in stack.anonymous_options.iter().filter(|(_, options)| options.no_copy) {
+        let name = stored_name(path);
+        std::fs::create_dir_all(volumes.join(&name)).map_err(|source| failure(&name, source))?;
+    }
     match std::fs::read_dir(&volumes) {
         Ok(entries) => {
             names.extend(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));

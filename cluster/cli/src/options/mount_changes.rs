@@ -29,7 +29,7 @@ pub fn add(
     let old = Attachments { shares: view.attachments.shares.clone(), ..view.attachments.own_mounts() };
     let mut new = old.clone();
     if clears {
-        (new.tmpfs, new.anonymous) = Default::default();
+        (new.tmpfs, new.anonymous, new.anonymous_options) = Default::default();
         // A writable copy is data of the VM's disk.
         new.copies.retain(|copy| !copy.read_only);
     }

@@ -5,7 +5,8 @@ use blixard_vmm_api::guest::stack::{SecretFile, Stack, VolumePart};
 
 /// What the guest needs besides [`Attachments::disks`]. It is empty if older inits can mount everything.
 pub(crate) fn planned(attachments: &Attachments) -> Stack {
-    let Attachments { tmpfs, copies, anonymous, shm_bytes, read_only_root, .. } = attachments.own_mounts();
+    let Attachments { tmpfs, copies, anonymous, anonymous_options, shm_bytes, read_only_root, .. } =
+        attachments.own_mounts();
     let secrets = attachments.secrets.iter().filter(|used| used.has_file_options()).map(|used| SecretFile {
         name: used.target().to_owned(),
         path: used.path.clone(),
@@ -14,7 +15,17 @@ pub(crate) fn planned(attachments: &Attachments) -> Stack {
         mode: used.mode,
     });
     let (volumes, secrets) = (parts(attachments), secrets.collect());
-    Stack { volumes, shares: Vec::new(), tmpfs, copies, anonymous, secrets, shm_bytes, read_only_root }
+    Stack {
+        volumes,
+        shares: Vec::new(),
+        tmpfs,
+        copies,
+        anonymous,
+        anonymous_options,
+        secrets,
+        shm_bytes,
+        read_only_root,
+    }
 }
 
 /// See [`Stack::volumes`].
@@ -51,5 +62,6 @@ pub(crate) fn adopt(attachments: &mut Attachments, stack: &Stack) {
     attachments.tmpfs.clone_from(&stack.tmpfs);
     attachments.copies.clone_from(&stack.copies);
     attachments.anonymous.clone_from(&stack.anonymous);
+    attachments.anonymous_options.clone_from(&stack.anonymous_options);
     (attachments.shm_bytes, attachments.read_only_root) = (stack.shm_bytes, stack.read_only_root);
 }

@@ -47,6 +47,7 @@ const FILE_FIELDS: &[&str] = &[
     "attachments.shares",
     "attachments.copies",
     "attachments.anonymous",
+    "attachments.anonymous_options",
     "attachments.tmpfs",
     "attachments.shm_bytes",
     "attachments.read_only_root",
@@ -111,7 +112,7 @@ impl Template<'_> {
             all.mounts.extend(anonymous::mounts(vm, &self.service.attachments, image));
             all.anonymous.clear();
             for mount in &mut all.mounts {
-                if let Some(options) = self.service.anonymous_options.get(&mount.path) {
+                if let Some(options) = all.anonymous_options.remove(&mount.path) {
                     (mount.read_only, mount.no_copy) = (options.read_only, options.no_copy);
                 }
             }

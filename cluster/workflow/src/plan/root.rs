@@ -97,6 +97,7 @@ pub(super) fn in_place(wanted: &Attachments, has: &Attachments) -> Attachments {
     let Attachments { copies, anonymous, shares, mut mounts, .. } = has.clone();
     mounts.retain(is_derived);
     let mut all = Attachments { copies, anonymous, shares, mounts, ..wanted.clone() };
+    all.anonymous_options.retain(|path, _| has.anonymous.contains(path));
     let named: Vec<Mount> = wanted.mounts.iter().filter(|mount| !is_derived(mount)).cloned().collect();
     for mount in &named {
         all.unmount(&mount.path);

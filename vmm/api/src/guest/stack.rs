@@ -1,6 +1,8 @@
 //! What a guest mounts besides whole volumes. Init stacks all mounts in the order of their paths. Inits of
 //! version 0.1.0 ignore this.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 /// Most mounts of one VM.
@@ -25,6 +27,9 @@ pub struct Stack {
     /// Folders on the VM's disk that start with the image's content.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub anonymous: Vec<String>,
+    /// The options of anonymous volumes, by their paths.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub anonymous_options: BTreeMap<String, AnonymousOptions>,
     /// Secrets with their own path, owner or mode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SecretFile>,
@@ -144,6 +149,17 @@ pub struct DiskCopy {
     /// Permissions of a file, instead of those of the original.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<u32>,
+}
+
+/// How a VM mounts an anonymous volume.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AnonymousOptions {
+    /// The workload cannot write to it.
+    pub read_only: bool,
+    /// It does not get what the image has at its path.
+    pub no_copy: bool,
 }
 
 /// Where the file of a secret is, and who can read it.

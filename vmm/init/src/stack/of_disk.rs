@@ -74,8 +74,14 @@ impl Stack {
 
     /// Adds what is in the root already, and stays visible if a mount covers a folder above it.
     pub(super) fn add_present(&mut self, config: &GuestConfig) -> Result<(), MountError> {
+        let options = &config.stack.anonymous_options;
+        let is_any_read_only = options.values().any(|it| it.read_only);
         for path in &config.stack.anonymous {
-            self.add(Layer::present(path.as_ref()).map_err(at(path))?);
+            let mut layer = Layer::present(path.as_ref()).map_err(at(path))?;
+            layer.read_only = options.get(path).is_some_and(|it| it.read_only);
+            // A volume inside another one is only a folder, which cannot have other options.
+            layer.mounted.take_if(|_| is_any_read_only);
+            self.add(layer);
         }
         let optional = |path: &Path| Some(Layer { is_optional: true, ..Layer::present(path).ok()? });
         let parts = config.stack.volumes.iter().filter(|it| it.path != "/").map(|it| &it.path);

@@ -206,12 +206,6 @@ pub async fn deploy(
     if goal == Goal::Apply {
         joined::keep_for_others(context, wanted).await?;
     }
-    for service in wanted.services.iter().chain(&wanted.jobs).filter(|_| goal == Goal::Apply) {
-        for path in service.anonymous_options.keys().filter(|_| !service.fresh_root) {
-            let name = &service.name;
-            context.note(&format!("Warning: {path} of {name} is writable, and has the files of the image"));
-        }
-    }
     let mut order = Order { goal, application: wanted.spec(), options };
     let present = survey::present(client, project, &order).await?;
     if goal == Goal::Apply {

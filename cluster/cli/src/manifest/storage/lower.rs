@@ -67,7 +67,7 @@ fn drop_options(service: &mut Service) -> impl Iterator<Item = &'static str> + u
     attachments.anonymous.clear();
     let mut fields = vec![
         (!take(&mut attachments.tmpfs).is_empty(), "tmpfs"),
-        (!take(&mut service.base.anonymous_options).is_empty(), "options of anonymous volumes"),
+        (!take(&mut attachments.anonymous_options).is_empty(), "options of anonymous volumes"),
         (attachments.shm_bytes.take().is_some(), "shm_size"),
         (take(&mut attachments.read_only_root), "read_only"),
         (service.details.values().any(|it| it.uid.or(it.gid).or(it.mode).is_some()), OWNERS),

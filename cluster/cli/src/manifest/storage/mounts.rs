@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use blixard_api::application_spec::{AnonymousOptions, CopiedFiles, DiskData};
-use blixard_api::attachments::{Mount, Tmpfs};
+use blixard_api::application_spec::{CopiedFiles, DiskData};
+use blixard_api::attachments::{AnonymousOptions, Mount, Tmpfs};
 use blixard_api::volume::check_volume_name;
 
 use crate::local::folder::{clean, is_path};
@@ -67,7 +67,7 @@ pub fn read(service: &mut Service, node: &Node, notes: &mut Notes) -> Result<(),
     } else if mount.volume.is_empty() {
         if mount.read_only || mount.no_copy {
             let options = AnonymousOptions { read_only: mount.read_only, no_copy: mount.no_copy };
-            service.anonymous_options.insert(mount.path.clone(), options);
+            service.attachments.anonymous_options.insert(mount.path.clone(), options);
         }
         service.data_on_disk.get_or_insert(DiskData::Volume);
         service.attachments.anonymous.push(mount.path);
