@@ -53,7 +53,7 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
     let mut members = drafts.into_iter().map(|draft| service(draft, &name)).collect::<Result<Vec<_>, _>>()?;
     wanted.networks = networks::connect(&mut members, &networks, &name, &mut reader.notes)?;
     let mut services: Vec<Service> = members.into_iter().map(|(service, _)| service).collect();
-    wanted.volumes = volumes::attach(&mut services, volumes, &mut reader.notes)?;
+    wanted.volumes = volumes::attach(&mut services, volumes)?;
     sockets::refuse(&mut services);
     dependencies::leave_out_inactive(&mut services, model, &mut reader.notes)?;
     let services = jobs::take(services, &mut wanted.jobs)?;

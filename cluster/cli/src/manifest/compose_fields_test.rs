@@ -99,3 +99,17 @@ fn a_socket_between_two_services_is_refused() {
     assert!(is_refused(usual, plain) && is_refused(plain, named));
     assert!(!is_refused(usual, "init: true") && !is_refused(named, plain));
 }
+
+#[test]
+fn a_tmpfs_volume_has_only_one_user() {
+    let first = |services: &str| {
+        let volumes = "volumes: {v: {driver_opts: {type: tmpfs, device: tmpfs}}}";
+        read_with(&format!("{volumes}\nservices: {{{services}}}"), &[]).unwrap().services.remove(0)
+    };
+    let user = "image: a, volumes: ['v:/v']";
+    for services in [format!("a: {{{user}}}, b: {{{user}}}"), format!("a: {{{user}, scale: 2}}")] {
+        assert!(first(&services).refusals[0].1.contains("share no memory"), "{services}");
+    }
+    let mut alone = first(&format!("a: {{{user}}}"));
+    assert!(alone.refusals.is_empty() && alone.scale(1).is_ok() && alone.scale(2).is_err());
+}

@@ -15,6 +15,10 @@ use blixard_api::project::Quota;
 use super::notes::Notes;
 use crate::local::folder::Folder;
 
+/// Why a named volume of the type tmpfs is refused, and what helps.
+pub const ONE_TMPFS_USER: &str = "a tmpfs volume can be mounted only once, because VMs share no memory; \
+    leave out `driver_opts` for common files on a disk, or use `tmpfs` in the service for separate ones";
+
 /// An [`ApplicationSpec`] whose services still refer to this computer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Wanted {
@@ -54,6 +58,8 @@ pub struct Service {
     pub details: BTreeMap<String, FileDetails>,
     /// The services whose volumes it gets, and whether it only reads them.
     pub volumes_from: Vec<(String, bool)>,
+    /// Where it mounts a named volume of the type tmpfs, which no second VM would see.
+    pub tmpfs_volume: Option<String>,
     /// Lines with mounts that it cannot have, and why. They do not prevent its removal.
     pub refusals: Vec<(usize, String)>,
     /// Files with variables, and whether each has to exist.
@@ -102,6 +108,7 @@ impl From<ServiceSpec> for Service {
             folders: vec![],
             details: BTreeMap::new(),
             volumes_from: vec![],
+            tmpfs_volume: None,
             refusals: vec![],
             env_files: vec![],
             builds: false,
@@ -160,7 +167,7 @@ impl Service {
     /// Gives the service this number of VMs.
     ///
     /// # Errors
-    /// Its VM has a name without a number.
+    /// Its VM has a name without a number, or a volume in its memory.
     pub fn scale(&mut self, count: u32) -> Result<(), String> {
         let Some(series) = &self.series else {
             return Err(format!(
@@ -168,6 +175,9 @@ impl Service {
                 self.name
             ));
         };
+        if let Some(path) = self.tmpfs_volume.as_ref().filter(|_| count > 1) {
+            return Err(format!("{path} of {}: {ONE_TMPFS_USER}", self.name));
+        }
         self.vms = (1..=count).map(|number| format!("{series}{number}")).collect();
         Ok(())
     }

@@ -13,7 +13,7 @@ use crate::manifest::fields::{map, mib, pairs, text, truth, unknown};
 use crate::manifest::names::plain;
 use crate::manifest::notes::Notes;
 use crate::manifest::tree::{Entry, Node, Problem, Value, problem};
-use crate::manifest::wanted::{FileDetails, Service};
+use crate::manifest::wanted::{FileDetails, ONE_TMPFS_USER, Service};
 use crate::options::mounts::parse_tmpfs;
 use crate::units::parse_mib;
 
@@ -137,10 +137,9 @@ fn backing(node: &Node, spec: &mut VolumeSpec) -> Result<Backing, Problem> {
 pub fn attach(
     services: &mut [Service],
     mut volumes: BTreeMap<String, Volume>,
-    notes: &mut Notes,
 ) -> Result<Vec<VolumeSpec>, Problem> {
     volumes_from::inherit(services)?;
-    keep_on_disks(services, &mut volumes, notes);
+    refuse_uses(services, &mut volumes);
     for service in services {
         for mount in std::mem::take(&mut service.attachments.mounts) {
             let Some(volume) = volumes.get(&mount.volume) else {
@@ -155,22 +154,21 @@ pub fn attach(
 }
 
 /// Guests share no memory, and jobs get no files of this computer.
-fn keep_on_disks(services: &[Service], volumes: &mut BTreeMap<String, Volume>, notes: &mut Notes) {
+fn refuse_uses(services: &[Service], volumes: &mut BTreeMap<String, Volume>) {
     let mut uses: HashMap<&String, usize> = HashMap::new();
     for service in services {
         for mount in &service.attachments.mounts {
             let Some(volume) = volumes.get_mut(&mount.volume) else { continue };
             let count = uses.entry(&mount.volume).or_default();
             *count += service.vms.len();
-            let note = match volume.backing {
-                Backing::Memory(_) if *count > 1 => {
-                    "is on a disk and keeps its files, because it is used twice"
+            let why = match volume.backing {
+                Backing::Memory(_) if *count > 1 => ONE_TMPFS_USER,
+                Backing::Folder(_) if service.job.is_some() => {
+                    "a job gets no folder of this computer; leave out `driver_opts` for an ordinary volume"
                 }
-                Backing::Folder(_) if service.job.is_some() => "begins empty, because a job uses it",
                 _ => continue,
             };
-            notes.add(volume.line, &format!("the volume {}", mount.volume), note);
-            volume.backing = Backing::Disk;
+            volume.backing = Backing::Refused(why.into());
         }
     }
 }
@@ -181,7 +179,10 @@ fn give(service: &mut Service, mut mount: Mount, volume: &Volume) {
     let (path, read_only, line) = (mount.path.clone(), mount.read_only, volume.line);
     match &volume.backing {
         Backing::Disk => service.attachments.mounts.push(mount),
-        Backing::Memory(tmpfs) => service.attachments.tmpfs.push(Tmpfs { path, read_only, ..tmpfs.clone() }),
+        Backing::Memory(tmpfs) => {
+            service.attachments.tmpfs.push(Tmpfs { path: path.clone(), read_only, ..tmpfs.clone() });
+            service.tmpfs_volume = Some(path);
+        }
         Backing::Folder(folder) => {
             let from =
                 mount.subpath.as_ref().map_or_else(|| folder.clone(), |part| format!("{folder}/{part}"));
