@@ -34,6 +34,8 @@ pub fn read(model: &Model) -> Result<Wanted, Problem> {
     for entry in map(document, "the file")? {
         match entry.key.as_str() {
             "name" | "version" | "services" | "networks" | "volumes" | "secrets" | "configs" => {}
+            // A service that uses one is refused.
+            "models" => {}
             extension::KEY => {
                 reader.notes.add(entry.line, extension::KEY, "counts only in a service or a volume")
             }

@@ -29,6 +29,33 @@ fn each_field_that_counts_as_read_has_a_reader() {
 }
 
 #[test]
+fn no_field_of_a_mount_a_nic_or_the_top_level_is_unknown() {
+    let of_service = |field: &str| format!("networks: {{n: {{}}}}\nservices: {{a: {{image: a, {field}}}}}");
+    let of_mount = |field: &str| of_service(&format!("volumes: [{{type: volume, target: /a, {field}}}]"));
+    let of_file = |field: &str| format!("services: {{a: {{image: a}}}}\n{field}");
+    for (file, names) in [
+        (of_file("@"), "version name include models networks volumes secrets configs"),
+        (of_file("volumes: {v: {@}}"), "name driver driver_opts external labels"),
+        (of_file("networks: {n: {@}}"), "name driver driver_opts ipam external internal"),
+        (of_file("networks: {n: {@}}"), "enable_ipv4 enable_ipv6 attachable labels"),
+        (of_service("networks: {n: {@}}"), "aliases interface_name ipv4_address ipv6_address"),
+        (of_service("networks: {n: {@}}"), "link_local_ips mac_address driver_opts priority gw_priority"),
+        (of_mount("@"), "source read_only consistency bind volume tmpfs image"),
+        (of_mount("bind: {@}"), "propagation create_host_path recursive selinux"),
+        (of_mount("volume: {@}"), "labels nocopy subpath"),
+        (of_mount("tmpfs: {@}"), "size mode"),
+    ] {
+        let is_unknown = |name: &&str| {
+            let read = ["[]", "{}", "1", "true"]
+                .map(|value| read_with(&file.replace('@', &format!("{name}: {value}")), &[]));
+            read.iter().flatten().flat_map(|wanted| &wanted.warnings).any(|it| it.contains("is not known"))
+        };
+        let unknown: Vec<&str> = names.split(' ').chain(["mystery"]).filter(is_unknown).collect();
+        assert_eq!(unknown, ["mystery"], "{file}");
+    }
+}
+
+#[test]
 fn process_settings_are_read_and_lowered_to_what_a_release_made_of_them() {
     let (mut spec, warnings) = service(
         "ulimits: {nofile: {soft: 5, hard: 9}, memlock: -1}, cap_drop: [all], cap_add: [CAP_CHOWN], \

@@ -113,7 +113,7 @@ fn long(node: &Node, notes: &mut Notes) -> Result<Item, Problem> {
             "readonly" if truth(node, key)? => {
                 return Err(problem(entry.line, unknown(key, "a volume", &["read_only"])));
             }
-            _ if key == "consistency" || key.starts_with("x-") => {}
+            _ if matches!(key, "consistency" | "image") || key.starts_with("x-") => {}
             _ => notes.unknown(entry.line, "volumes", key),
         }
     }
