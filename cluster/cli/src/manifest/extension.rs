@@ -6,7 +6,8 @@ use super::tree::{Entry, Node, Problem, problem};
 
 /// The name of the block.
 pub const KEY: &str = "x-blixard";
-const FIELDS: [&str; 16] = [
+/// Its fields.
+pub const FIELDS: [&str; 16] = [
     "vcpus",
     "memory",
     "disk",

@@ -34,8 +34,8 @@ pub enum Format {
     Compose,
 }
 
-/// Fields of a VM in our own files.
-const OWN: [&str; 40] = [
+/// Fields of a VM in our own files, besides those of [`extension`] and [`process`].
+const OWN: [&str; 24] = [
     "image",
     "replicas",
     "command",
@@ -43,13 +43,7 @@ const OWN: [&str; 40] = [
     "env",
     "environment",
     "env_file",
-    "vcpus",
     "cpus",
-    "memory",
-    "disk",
-    "disk_bps",
-    "disk_iops",
-    "net_bps",
     "user",
     "workdir",
     "ports",
@@ -65,17 +59,7 @@ const OWN: [&str; 40] = [
     "health",
     "labels",
     "depends_on",
-    "kernel",
-    "cold",
     "platform",
-    "constraints",
-    "on_node_loss",
-    "schedule",
-    "timezone",
-    "retries",
-    "deadline",
-    "overlap",
-    "keep_runs",
 ];
 
 /// A service as its own lines in the file describe it, before the rest of the file is considered.
@@ -125,7 +109,8 @@ impl Reader<'_> {
                 let is_read = is_common || self.compose_only(&mut draft, &place, entry)?;
                 support::judge(&place, entry, is_read, &mut self.notes)?;
             } else if !is_common {
-                let known: Vec<&str> = OWN.iter().copied().chain(process::FIELDS).collect();
+                let known: Vec<&str> =
+                    OWN.into_iter().chain(extension::FIELDS).chain(process::FIELDS).collect();
                 return Err(problem(entry.line, unknown(&entry.key, &place, &known)));
             }
         }
@@ -153,7 +138,7 @@ impl Reader<'_> {
     /// Reads what both formats have. Returns false for anything else.
     fn common(&mut self, draft: &mut Draft, entry: &Entry) -> Result<bool, Problem> {
         let (key, node) = (entry.key.as_str(), &entry.node);
-        if self.format == Format::Own && !OWN.contains(&key) {
+        if self.format == Format::Own && !OWN.contains(&key) && !extension::FIELDS.contains(&key) {
             return Ok(false);
         }
         let service = &mut draft.service;

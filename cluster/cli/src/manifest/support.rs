@@ -127,7 +127,7 @@ fn judge_path(parent: &str, path: &str, entry: &Entry, notes: &mut Notes) -> Res
         }
         Some(Support::Parts) => {
             let any = Some(format!("{path}.*")).filter(|any| support(any).is_some());
-            for inner in values.into_iter().flat_map(entries) {
+            for inner in values.into_iter().flat_map(Node::entries) {
                 let path = any.clone().unwrap_or_else(|| format!("{path}.{}", inner.key));
                 judge_path(&place, &path, inner, notes)?;
             }
@@ -147,10 +147,6 @@ fn judge_path(parent: &str, path: &str, entry: &Entry, notes: &mut Notes) -> Res
         _ => {}
     }
     Ok(())
-}
-
-fn entries(node: &Node) -> &[Entry] {
-    if let Value::Map(entries) = &node.value { entries } else { &[] }
 }
 
 fn is_set(node: &Node) -> bool {

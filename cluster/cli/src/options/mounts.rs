@@ -4,8 +4,7 @@ use blixard_api::attachments::{Attachments, DiskCopy, Mount, Tmpfs};
 use blixard_api::volume::check_volume_name;
 use clap::Args;
 
-use super::tmpfs::parse_mode;
-pub use super::tmpfs::{parse_bytes, parse_tmpfs};
+pub use super::tmpfs::{parse_bytes, parse_mode, parse_tmpfs};
 use crate::error::CliError;
 use crate::local::folder::{Folder, clean, is_path};
 use crate::local::host_paths::{is_needless, is_setting, refusal};

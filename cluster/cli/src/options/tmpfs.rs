@@ -40,9 +40,12 @@ pub fn parse_tmpfs(text: &str) -> Result<Tmpfs, String> {
 }
 
 /// Parses octal permissions.
-pub(super) fn parse_mode(text: &str) -> Result<u32, String> {
-    let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o7777);
-    mode.ok_or_else(|| format!("{text:?} is not an octal mode such as 1777"))
+///
+/// # Errors
+/// What is possible.
+pub fn parse_mode(text: &str) -> Result<u32, String> {
+    let mode = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok().filter(|mode| *mode <= 0o7777);
+    mode.ok_or_else(|| format!("{text:?} is not an octal mode such as 0440 or 1777"))
 }
 
 /// Parses a size such as `64m`, `1.5GB` or `4096`. Units are powers of 1024.
@@ -52,10 +55,11 @@ pub(super) fn parse_mode(text: &str) -> Result<u32, String> {
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let lower = text.to_ascii_lowercase();
     let bare = lower.strip_suffix("ib").or(lower.strip_suffix('b')).unwrap_or(&lower);
-    let units = [('k', 10), ('m', 20), ('g', 30), ('t', 40)];
+    let units = [('k', 10), ('m', 20), ('g', 30), ('t', 40), ('p', 50)];
     let unit = units.into_iter().find_map(|(unit, bits)| Some((bare.strip_suffix(unit)?, 1_u64 << bits)));
     let (number, factor) = unit.unwrap_or((bare, 1));
-    crate::units::times(number.trim_end(), factor)
+    let zero = if number.starts_with('.') { "0" } else { "" };
+    crate::units::times(&format!("{zero}{}", number.trim_end()), factor)
         .ok_or_else(|| format!("{text:?} is not a size such as 64m or 1g"))
 }
 

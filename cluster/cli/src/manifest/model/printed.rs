@@ -13,6 +13,7 @@ use crate::error::CliError;
 use crate::manifest::fields::{pairs, truth};
 use crate::manifest::names::{docker_project, usual_image};
 use crate::manifest::tree::{Entry, Node, Value};
+use crate::options::mounts::{parse_bytes, parse_mode};
 use crate::units::parse_duration;
 
 /// About how much memory a port takes in the long form.
@@ -178,21 +179,13 @@ fn scalar(text: &str, kind: Type, path: &[&str]) -> Option<Json> {
         Type::Text | Type::Setting => return None,
         Type::Flag | Type::Truth => truth(&Node::of_text(0, text), "").ok()?.into(),
         Type::Amount | Type::Number => text.parse::<f64>().ok()?.to_string().parse().ok()?,
-        Type::Bytes => bytes(text)?.into(),
+        Type::Bytes => parse_bytes(text).ok()?.to_string().into(),
         Type::Duration => duration(parse_duration(text).ok()?.as_millis()).into(),
         Type::Mode => {
-            let mode = u32::from_str_radix(text, 8).ok()?;
+            let mode = parse_mode(text).ok()?;
             if path.ends_with(&["tmpfs", "mode"]) { mode.into() } else { format!("0{mode:o}").into() }
         }
     })
-}
-
-fn bytes(text: &str) -> Option<String> {
-    let text = text.to_lowercase();
-    let text = text.trim_end_matches(['i', 'b']);
-    let unit = "kmgtp".chars().zip(1..).find_map(|(unit, power)| Some((text.strip_suffix(unit)?, power)));
-    let (number, power) = unit.unwrap_or((text, 0));
-    Some((number.trim().parse::<f64>().ok()? * 1024_f64.powi(power)).trunc().to_string())
 }
 
 fn duration(ms: u128) -> String {

@@ -12,7 +12,7 @@ use crate::manifest::fields::{items, map, mib, parsed, text, texts, truth, unkno
 use crate::manifest::notes::Notes;
 use crate::manifest::tree::{Entry, Node, Problem, Value, problem};
 use crate::manifest::wanted::{FileDetails, Service};
-use crate::options::mounts::{parse_bytes, parse_tmpfs, parse_volume};
+use crate::options::mounts::{parse_bytes, parse_mode, parse_tmpfs, parse_volume};
 
 /// An entry of `volumes`.
 #[derive(Default)]
@@ -168,8 +168,7 @@ fn size(node: &Node, what: &str) -> Result<Option<u64>, Problem> {
 
 /// Permissions in octal digits.
 pub(super) fn mode(node: &Node) -> Result<u32, Problem> {
-    let octal = |text: &str| u32::from_str_radix(text.trim_start_matches("0o"), 8);
-    parsed(node, "mode", |text| octal(text).map_err(|_| "octal digits such as 0440 are needed"))
+    parsed(node, "mode", parse_mode)
 }
 
 /// A path of this computer in a form that differs from the name of a volume.
