@@ -151,6 +151,9 @@ fn an_anonymous_volume_has_its_options(c: &Cluster) {
     let mount = mounts.iter().find(|mount| mount["path"] == "/bare").unwrap();
     assert!(mount["read_only"] == true && mount["no_copy"] == true, "{mount}");
     assert_eq!(compose(c, "up -d db"), "");
+    compose(c, "run -d --name once db");
+    let options = serde_json::json!({"/bare": {"read_only": true, "no_copy": true}});
+    assert_eq!(c.vm("once")["attachments"]["anonymous_options"], options);
 }
 
 fn a_health_check_without_any_command_is_ignored(c: &Cluster) {

@@ -11,6 +11,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(data_survives_a_new_image_and_down),
     one_host!(volumes_become_shared_with_their_files_and_no_share_hides_them).long(),
     one_host!(data_moves_from_the_disk_of_an_older_vm_to_volumes).long(),
+    one_host!(compose_run_works_beside_its_service).long(),
     one_host!(the_first_edit_of_a_moved_file_arrives).long(),
 ];
 
@@ -30,7 +31,8 @@ fn import(host: Host, version: &str) {
     ));
     let layer = format!("sha256:{}", host.enter("sha256sum layer.tar | cut -c-64"));
     let config = serde_json::json!({
-        "architecture": "amd64", "os": "linux", "config": {"Volumes": {"/declared": {}}},
+        "architecture": "amd64", "os": "linux",
+        "config": {"Volumes": {"/declared": {}}, "Env": ["MODE=image"]},
         "rootfs": {"type": "layers", "diff_ids": [layer]},
     });
     fs::write("config.json", config.to_string()).unwrap();
@@ -98,6 +100,38 @@ fn volumes_become_shared_with_their_files_and_no_share_hides_them(host: Host) {
         host.enter("blixard ps -aq; blixard volume ls -q -l blixard.app=shop"),
         "shop.root.srv.shop.rows"
     );
+}
+
+fn compose_run_works_beside_its_service(host: Host) {
+    import(host, "one");
+    let file = format!(
+        "name: shop
+services:
+  web:
+    {{image: app, {IDLE}, environment: [MODE], extra_hosts: ['two=192.0.2.1,::2'],
+      healthcheck: {{test: 'true', interval: 3s}},
+      volumes: ['./app:/app', {{type: volume, target: /cache, read_only: true}},
+        {{type: volume, target: /cache/inner}}]}}"
+    );
+    fs::write("compose.yaml", file).unwrap();
+    host.enter(&format!("mkdir app && echo first >app/code && {UP}"));
+    inside(host, "shop-web-1", "echo rows >/app/rows");
+    let run = |options: &str, script: &str| {
+        let command = format!("blixard compose run --rm -T {options} web sh -ec '{script}' </dev/null >out");
+        host.enter(&command);
+        host.enter("echo $(cat out)")
+    };
+    let script = "cat /app/rows /cache/version; echo ${MODE-unset}; grep -c two /etc/hosts
+        touch /cache/inner/a; touch /cache/a || echo sealed; echo migrated >/app/rows";
+    assert_eq!(run("", script), "rows one unset 2 sealed");
+    assert_eq!(inside(host, "shop-web-1", "cat /app/rows; echo ${MODE-unset}"), "migrated unset");
+    host.shows(UP, "up to date");
+    host.fails("blixard compose run --rm web", "file locks");
+
+    let start = host.vm("shop-web-1")["start"].clone();
+    host.enter("echo second >app/code; sed -i 's/read_only: true/volume: {nocopy: true}/' compose.yaml");
+    assert_eq!(run("-e MODE=own", "cat /app/code; ls /cache; echo $MODE"), "second inner own");
+    assert_eq!(host.vm("shop-web-1")["start"], start);
 }
 
 const OLDER_PATHS: &str = "/rows/a /missing/a /conf /cache/a /declared/a";

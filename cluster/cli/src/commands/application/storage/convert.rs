@@ -27,7 +27,7 @@ pub async fn to_shared(
     site: &Site,
 ) -> Result<(), CliError> {
     context.note(&format!(
-        "Copying the volume {} to a shared one; the old one becomes a kept disk.",
+        "Copying the volume {} to a shared one; its VMs stop meanwhile, and the old one becomes a kept disk.",
         volume.name
     ));
     let (client, project) = (&context.client, &context.project);

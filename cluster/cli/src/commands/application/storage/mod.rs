@@ -7,6 +7,7 @@ mod guest;
 mod hidden;
 mod migrate;
 mod moves;
+mod one_off;
 mod revive;
 mod sharing;
 mod site;
@@ -78,6 +79,7 @@ pub async fn prepare(
         for volume in &arranged.to_share {
             convert::to_shared(context, volume, &model.spec, &site).await?;
         }
+        one_off::await_restarted(context, model, &arranged.to_share).await?;
     }
     for one in &arranged.moves {
         migrate::carry_out(context, &arranged.wanted, one).await?;

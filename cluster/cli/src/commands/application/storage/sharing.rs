@@ -7,6 +7,7 @@ use blixard_api::share::INSTALL_VIRTIOFSD;
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::exit::runs;
 
+use super::one_off;
 use super::site::{Obstacle, Site};
 use crate::manifest::wanted::Wanted;
 
@@ -42,6 +43,8 @@ fn users(wanted: &Wanted, site: &Site) -> BTreeMap<String, Users> {
 
 /// Marks the volumes that are created as shared ones. Returns those that exist and have to become shared.
 pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolume>, Obstacle> {
+    one_off::check_memory(wanted, site)?;
+    let twin = one_off::twin(wanted, site);
     let (all, mut to_share) = (users(wanted, site), vec![]);
     let one_off = wanted.services.iter().filter(|service| service.spec.labels.contains_key(ONE_OFF));
     let is_one_off = one_off.clone().next().is_some();
@@ -55,21 +58,12 @@ pub fn plan<'a>(wanted: &mut Wanted, site: &'a Site) -> Result<Vec<&'a NamedVolu
         let is_needed = is_asked || (users.writes && users.lasting > 1);
         // Work that has ended runs again at the next `up`, beside the others.
         let is_due = is_asked || (users.writes && users.active.len() > 1);
-        // A shared copy would interrupt a service that the command does not name.
-        if let Some(volume) = plain.filter(|_| is_due && of_one_off.contains(&name))
-            && let Some(user) = volume.used_by.iter().find(|user| user.active)
+        let holder = plain.and_then(|volume| volume.used_by.iter().find(|user| user.active));
+        let is_needed = is_needed || (is_due && of_one_off.contains(&name) && holder.is_some());
+        if let Some(vm) = twin.filter(|_| users.writes && users.count == 1 && !is_asked)
+            && of_one_off.contains(&name)
         {
-            return Err(Obstacle {
-                cause: format!(
-                    "{} runs with the volume {}, which only one VM can use at a time",
-                    user.vm, volume.name
-                ),
-                step: format!(
-                    "blixard compose exec; or first: blixard stop {}; or add `x-blixard: {{shared: true}}` \
-                     to the volume or to the long form of the folder, and run blixard compose up -d",
-                    user.vm
-                ),
-            });
+            return Err(one_off::second_server(vm, &name));
         }
         let cause = format!("the volume {name} has to be shared for {}", users.active.join(", "));
         match own.get_mut(&name) {
