@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use blixard_api::removal::KeepDisk;
 use blixard_api::vm::{StopVm, VmView};
 use blixard_workflow::wait::{DONE_TIME, VmRef};
 use clap::{Args, ValueEnum};
@@ -75,6 +76,9 @@ pub struct RemoveOptions {
     /// Remove VMs even if they are running
     #[arg(short, long)]
     pub force: bool,
+    /// With --force: keep their disks until `blixard volume rm`; they count for the quota
+    #[arg(long, requires = "force")]
+    pub keep_disk: bool,
     #[command(flatten)]
     pub waiting: WaitOptions,
     #[command(flatten)]
@@ -181,10 +185,14 @@ pub async fn restart_one(
 /// `rm`.
 pub async fn remove(context: &Context, options: &RemoveOptions) -> Result<u8, CliError> {
     each(context, "removing", &options.vms.vms, async |vm: VmRef<'_>| {
-        let view = vm.client.delete_vm(vm.project, vm.name, options.force).await?;
-        if view.attachments.has_writable_copy() && view.forked_from.is_none() {
+        let view = if options.keep_disk {
+            vm.client.delete_vm_keeping_disk(vm.project, vm.name, KeepDisk::Stays).await?
+        } else {
+            vm.client.delete_vm(vm.project, vm.name, options.force).await?
+        };
+        if !options.keep_disk && view.attachments.has_writable_copy() && view.forked_from.is_none() {
             context.note(&format!(
-                "{}: its disk is kept, with what it wrote to copied folders (blixard volume ls)",
+                "{}: what it wrote to copied folders is kept for up to 7 days (blixard volume ls --kept)",
                 view.name
             ));
         }

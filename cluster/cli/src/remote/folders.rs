@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use blixard_api::client::Stream;
-use blixard_api::removal::KeepDisk;
 use blixard_api::vm::VmView;
 use blixard_copy::place::Mode;
 use blixard_copy::program::Request;
@@ -58,14 +57,7 @@ pub async fn provide_then(
 
 /// Removes a new VM that has not got its files.
 pub async fn discard(context: &Context, created: &VmView) {
-    let (client, id) = (&context.client, created.id.to_string());
-    let removed = if created.attachments.has_writable_copy() {
-        // Otherwise the cluster would keep this disk forever.
-        client.delete_vm_keeping_disk(&context.project, &id, KeepDisk::Expires).await
-    } else {
-        client.delete_vm(&context.project, &id, true).await
-    };
-    if let Err(error) = removed {
+    if let Err(error) = context.client.delete_vm(&context.project, &created.id.to_string(), true).await {
         context.output.error(&error.into());
     }
 }

@@ -49,11 +49,10 @@ pub enum Tie {
 
 impl VmRecord {
     /// How a removal keeps a disk with the writable copy of a client's folder, which Docker would not delete.
-    /// Forks and VMs with `--rm` are meant to be thrown away, so their disks must not use up the quota.
+    /// The user has asked for its deletion, and scripts rely on getting its quota back, so it expires.
     pub(crate) fn keeps_copied_data(&self) -> Option<KeepDisk> {
         let is_fork = self.fork.is_some_and(|fork| fork.of != self.id);
-        let keep = if self.spec.auto_remove.is_some() { KeepDisk::Expires } else { KeepDisk::Stays };
-        (self.attachments.has_writable_copy() && !is_fork).then_some(keep)
+        (self.attachments.has_writable_copy() && !is_fork).then_some(KeepDisk::Expires)
     }
 }
 
