@@ -4,13 +4,12 @@ use blixard_api::placement::RestartWhen;
 use blixard_api::vm::VmSpec;
 use serde_json::json;
 
-use super::read_with;
+use super::{accepted, read_with};
 use crate::manifest::support::tests::SPECIFIED;
 
 /// The specification and the warnings of a service with these fields, or the error.
 fn service(fields: &str) -> Result<(VmSpec, String), String> {
-    let wanted =
-        read_with(&format!("services:\n  a: {{image: a, {fields}}}"), &[]).map_err(|it| it.message)?;
+    let wanted = accepted(&format!("services:\n  a: {{image: a, {fields}}}")).map_err(|it| it.message)?;
     Ok((wanted.services.first().ok_or("its profile is off")?.spec.clone(), wanted.warnings.join("\n")))
 }
 

@@ -262,6 +262,13 @@ fn some_services_are_chosen_with_those_that_they_depend_on() {
     assert_eq!(app.vms, ["my-shop-app-1", "my-shop-app-2", "my-shop-app-3"]);
 }
 
+/// The application, if all its services can be applied.
+fn accepted(text: &str) -> Result<Wanted, Problem> {
+    let wanted = read_with(text, &[])?;
+    let refusal = wanted.services.iter().find_map(|service| service.refusals.first().cloned());
+    refusal.map_or(Ok(wanted), |(line, text)| Err(problem(line, text)))
+}
+
 #[test]
 fn settings_that_cannot_be_ignored_safely_are_refused_with_the_reason() {
     for (text, part) in [
@@ -275,7 +282,7 @@ fn settings_that_cannot_be_ignored_safely_are_refused_with_the_reason() {
         ("services:\n  a: {image: '${NO:?}'}", "has to be set"),
         ("services:\n  a: {extends: a, image: a}", "circle"),
     ] {
-        let error = read_with(text, &[]).unwrap_err();
+        let error = accepted(text).unwrap_err();
         assert!(error.message.contains(part), "{text}: {error}");
     }
 }

@@ -16,6 +16,7 @@ pub mod networks;
 mod node;
 mod notes;
 mod order;
+pub mod outline;
 pub mod own;
 mod process;
 mod service;

@@ -107,7 +107,8 @@ impl Reader<'_> {
                 process::FIELDS.contains(&entry.key.as_str()) || self.common(&mut draft, entry)?;
             if self.format == Format::Compose {
                 let is_read = is_common || self.compose_only(&mut draft, &place, entry)?;
-                support::judge(&place, entry, is_read, &mut self.notes)?;
+                let refusal = support::judge(&place, entry, is_read, &mut self.notes).err();
+                draft.service.refusals.extend(refusal.map(|it| (it.line, it.message)));
             } else if !is_common {
                 let known: Vec<&str> =
                     OWN.into_iter().chain(extension::FIELDS).chain(process::FIELDS).collect();
@@ -119,7 +120,10 @@ impl Reader<'_> {
         }
         let spec = &mut draft.service.base.spec;
         if spec.image.is_empty() && !draft.service.builds {
-            return Err(problem(line, format!("{place} has no image")));
+            // The field may be misspelt.
+            let refusal = draft.service.refusals.first().cloned();
+            let (line, text) = refusal.unwrap_or_else(|| (line, format!("{place} has no image")));
+            return Err(problem(line, text));
         }
         spec.process = process::read(node)?;
         // The input of the console is always open.

@@ -60,7 +60,7 @@ pub struct Service {
     pub volumes_from: Vec<(String, bool)>,
     /// Where it mounts a named volume of the type tmpfs, which no second VM would see.
     pub tmpfs_volume: Option<String>,
-    /// Lines with mounts that it cannot have, and why. They do not prevent its removal.
+    /// Lines with fields or mounts that it cannot have, and why. They prevent only that it is applied.
     pub refusals: Vec<(usize, String)>,
     /// Files with variables, and whether each has to exist.
     pub env_files: Vec<(PathBuf, bool)>,

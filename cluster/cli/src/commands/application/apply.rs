@@ -14,6 +14,7 @@ use clap::Args;
 use super::{build, joined, namesakes, storage};
 use crate::error::CliError;
 use crate::manifest::load::{Choice, Loaded, compose_model, load};
+use crate::manifest::outline;
 use crate::manifest::storage::again::find_again;
 use crate::manifest::wanted::Wanted;
 use crate::output::results;
@@ -101,7 +102,8 @@ pub async fn apply(context: &Context, options: &ApplyOptions) -> Result<u8, CliE
 /// What the file asks for, or what was applied before.
 async fn chosen(context: &Context, options: &ApplyOptions) -> Result<Wanted, CliError> {
     let file = options.file.as_ref().map(std::slice::from_ref);
-    let loaded = file.map(|file| load(file, &Choice::default())).transpose()?;
+    let read = if options.rollback.is_some() { outline::with_images } else { load };
+    let loaded = file.map(|file| read(file, &Choice::default())).transpose()?;
     let Some(name) = &options.rollback else {
         // Clap requires the file then.
         return loaded.map_or_else(|| Ok(Wanted::default()), Loaded::complete);
@@ -162,7 +164,10 @@ pub async fn delete(context: &Context, options: &DeleteOptions) -> Result<u8, Cl
     let file = std::slice::from_ref(&options.file);
     let wanted = match load(file, &Choice::default()) {
         Ok(loaded) => loaded.wanted,
-        Err(error) => as_applied(context, file).await.ok_or(error)?,
+        Err(error) => match as_applied(context, file).await {
+            Some(applied) => applied,
+            None => outline::for_existing(file, &Choice::default(), error)?.wanted,
+        },
     };
     let flags =
         RolloutOptions { volumes: options.volumes, prune: options.prune, ..RolloutOptions::default() };

@@ -15,6 +15,7 @@ use crate::manifest::fields::truth;
 use crate::manifest::load::{Choice, Loaded, compose_model, load};
 use crate::manifest::model::project::Model;
 use crate::manifest::names::plain;
+use crate::manifest::outline;
 use crate::manifest::tree::Node;
 use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
@@ -77,20 +78,36 @@ impl Files {
         load(&self.file, &self.choice(services)).map(Project::from)
     }
 
+    /// Reads the files, for a command that needs only their images.
+    pub fn images(&self, services: &[String]) -> Result<Project, CliError> {
+        outline::with_images(&self.file, &self.choice(services)).map(Project::from)
+    }
+
     /// Reads the files and lists the VMs, for a command that creates nothing.
     pub async fn existing(&self, context: &Context, services: &[String]) -> Result<Project, CliError> {
         let mut project = match self.read(services) {
             Ok(project) => project,
-            Err(error) => {
-                let Some(wanted) = self.applied(context).await else { return Err(error) };
-                context.note(&format!("Using {} as it was applied, because: {error}", wanted.name));
-                Project::from(Loaded { wanted, base: ".".into(), model: None })
-            }
+            Err(error) => self.despite(context, services, error).await?.into(),
         };
         project.wanted.check_names(services).map_err(no_service)?;
         project.vms = survey::vms(&context.client, &context.project, &project.wanted.name).await?;
         namesakes::check(&project.wanted, &project.vms, [])?;
         Ok(project)
+    }
+
+    /// The application of files that have this error.
+    async fn despite(
+        &self,
+        context: &Context,
+        services: &[String],
+        error: CliError,
+    ) -> Result<Loaded, CliError> {
+        if let Some(wanted) = self.applied(context).await {
+            context.note(&format!("Using {} as it was applied, because: {error}", wanted.name));
+            return Ok(Loaded { wanted, base: ".".into(), model: None });
+        }
+        let note = format!("Using only the services and volumes of the file, because: {error}");
+        outline::for_existing(&self.file, &self.choice(services), error).inspect(|_| context.note(&note))
     }
 
     /// What the cluster keeps. Users must be able to stop an application whose file is gone or refused.
