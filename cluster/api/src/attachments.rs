@@ -113,7 +113,7 @@ impl Attachments {
         }
     }
 
-    /// Whether it has volumes or shares, which keep a VM on its node.
+    /// Whether it has volumes or shares, whose data is only on its node.
     pub fn has_local_data(&self) -> bool {
         !self.mounts.is_empty() || !self.shares.is_empty()
     }

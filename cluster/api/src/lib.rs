@@ -75,7 +75,7 @@ pub mod job;
 pub mod labels;
 pub mod limits;
 pub mod moment;
-mod mounts;
+pub mod mounts;
 pub mod network;
 pub mod nic;
 pub mod placement;

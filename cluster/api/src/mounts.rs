@@ -7,6 +7,8 @@ use blixard_vmm_api::guest::stack::{PATHS_MAX, stored_name};
 
 use crate::attachments::{Attachments, Mount, Tmpfs};
 
+/// The end of the name of the volume that has the anonymous volumes of a compose service's VM.
+pub const ANONYMOUS_SUFFIX: &str = ".anonymous";
 /// Longest path in bytes.
 const PATH_MAX: usize = 1024;
 /// Most bytes of all paths of a VM, which are part of its host's plan.
@@ -66,6 +68,20 @@ impl Attachments {
             }
         }
         disks
+    }
+
+    /// The volume with its anonymous volumes, if it has no other volume and no share. Like the VM's own disk,
+    /// that volume may be given up for a move to another node.
+    pub fn only_anonymous_volume(&self) -> Option<&str> {
+        let name = self.mounts.first()?.volume.as_str();
+        let is_only =
+            self.shares.is_empty() && self.mounts.iter().all(|it| it.create_subpath && it.volume == name);
+        (is_only && name.ends_with(ANONYMOUS_SUFFIX)).then_some(name)
+    }
+
+    /// Whether its data allows no other `on_node_loss` than `wait`.
+    pub fn must_wait_for_node(&self) -> bool {
+        self.has_local_data() && self.only_anonymous_volume().is_none()
     }
 
     /// Whether a client has to deliver files to the VM.

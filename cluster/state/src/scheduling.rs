@@ -119,13 +119,14 @@ pub fn refuses_again(view: &View, vm: &VmRecord) -> Option<Reason> {
 
 /// The request for a node for this VM.
 pub fn request(vm: &VmRecord) -> Request<'_> {
+    let new_volume = vm.dispensable_volume().map(|_| Size { disk_mib: vm.spec.disk_mib, ..Size::default() });
     Request {
         project: &vm.project,
-        size: size(&vm.spec),
+        size: size(&vm.spec).plus(new_volume.unwrap_or_default()),
         placement: &vm.spec.placement,
         image: Some(vm.pins.image.digest),
         // All volumes of a VM are on its node.
-        data: if vm.attachments.has_local_data() {
+        data: if vm.attachments.has_local_data() && new_volume.is_none() {
             Data::Only(std::slice::from_ref(&vm.node))
         } else {
             Data::Anywhere

@@ -26,6 +26,7 @@ pub(super) fn default_node_loss(
                 || compat::typed(&vm.spec).awaits_files
                 || !vm.attachments.copies.is_empty()
                 || !vm.attachments.anonymous.is_empty()
+                || vm.attachments.only_anonymous_volume().is_some()
         }
     };
     let has_choice = || {

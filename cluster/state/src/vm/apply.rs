@@ -273,7 +273,7 @@ impl State {
 pub(crate) fn with_attachments(spec: &VmSpec, attachments: &Attachments) -> VmSpec {
     let mut spec = spec.clone();
     blixard_api::compat::store(&mut spec);
-    if attachments.has_local_data() {
+    if attachments.must_wait_for_node() {
         spec.placement.on_node_loss = OnNodeLoss::Wait;
     }
     spec

@@ -65,7 +65,9 @@ impl State {
         match cause {
             Cause::Drain if self.is_attempt(vm.id) && vm.has_node() => Err(Tie::Job),
             Cause::NodeLost if self.runs_once(vm) => Err(Tie::Job),
-            _ if !vm.attachments.mounts.is_empty() => Err(Tie::Volumes),
+            _ if !vm.attachments.mounts.is_empty() && !self.may_give_up_volume(vm, cause) => {
+                Err(Tie::Volumes)
+            }
             _ if !vm.attachments.shares.is_empty() => Err(Tie::Shares),
             _ if vm.never_forked() => Err(Tie::Snapshot),
             _ if vm.is_rescue() => Err(Tie::Rescue),

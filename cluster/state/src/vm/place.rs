@@ -28,7 +28,7 @@ impl State {
             VmChange::Evict { why, grace_ms } => self.evict(vm, *why, *grace_ms),
             VmChange::Refused { start } => self.refused(vm, *start),
             VmChange::Released => self.release(vm),
-            VmChange::Place { node } => self.place(vm, *node),
+            VmChange::Place { node } => self.place(vm, *node, now_ms),
             VmChange::Restart { start } => self.restart(vm, *start),
             VmChange::Unhealthy { start } => self.unhealthy(vm, *start, now_ms),
             VmChange::GivenDisk => self.note_given_disk(VmRecord { ran_with: None, ..vm }),
@@ -97,7 +97,7 @@ impl State {
         self.changed_vm(vm)
     }
 
-    fn place(&mut self, mut vm: VmRecord, node: NodeId) -> Outcome {
+    fn place(&mut self, mut vm: VmRecord, node: NodeId, now_ms: u64) -> Outcome {
         if vm.desired == Desired::Gone {
             return Err(Refusal::Leaving(vm.name));
         }
@@ -111,6 +111,7 @@ impl State {
             return Err(Refusal::NotReleased(vm.name));
         }
         self.has_room_to_move(&vm, node)?;
+        self.renew_volume_on(&vm, node, now_ms)?;
         let left = vm.node;
         let confirmed = vm.is_released().then(|| vm.halted_since());
         self.unindex(&vm);

@@ -2,6 +2,7 @@
 //!
 //! A volume gets its node once: when it is created, if it has content from the beginning, or with the first
 //! VM that uses it. So all volumes of a VM are on the node of the VM, and the VM stays there.
+//! `anonymous.rs` has the exception.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
 //! Named volumes: their records, the commands that change them, and why those are refused.
 
+mod anonymous;
 pub(crate) mod apply;
 pub(crate) mod kept;
 pub(crate) mod mounts;

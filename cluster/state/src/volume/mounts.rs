@@ -148,6 +148,16 @@ impl State {
         Ok(needs)
     }
 
+    /// The id for a volume that the present command creates. `number` counts these volumes.
+    pub(super) fn free_volume_id(&self, number: u128, now_ms: u64) -> VolumeId {
+        // The highest bit keeps these ids apart from those of snapshots of memory.
+        let random = (1 << 79) | (u128::from(self.revision) << 8) | number;
+        // A user may have guessed it for something else.
+        let is_free = |id: &VolumeId| !self.has_disk_id(id.untyped());
+        let mut ids = (random..).map(|random| VolumeId::from_parts(now_ms, random));
+        ids.find(is_free).unwrap_or(VolumeId::from_parts(now_ms, random))
+    }
+
     /// Gives a VM its volumes: creates those that do not exist, and places those without a node.
     pub(crate) fn give_volumes(&mut self, vm: &VmRecord, needs: MountNeeds, now_ms: u64) {
         for id in needs.unplaced {
@@ -158,12 +168,7 @@ impl State {
         let app = [APP_LABEL, JOB_APP_LABEL].into_iter().find_map(|label| vm.spec.labels.get(label));
         let owner: BTreeMap<_, _> = app.map(|app| (APP_LABEL.to_owned(), app.clone())).into_iter().collect();
         for (number, (name, size_mib)) in (0_u128..).zip(needs.missing) {
-            // The highest bit keeps these ids apart from those of snapshots of memory.
-            let random = (1 << 79) | (u128::from(self.revision) << 8) | number;
-            // A user may have guessed it for something else.
-            let is_free = |id: &VolumeId| !self.has_disk_id(id.untyped());
-            let mut ids = (random..).map(|random| VolumeId::from_parts(now_ms, random));
-            let id = ids.find(is_free).unwrap_or(VolumeId::from_parts(now_ms, random));
+            let id = self.free_volume_id(number, now_ms);
             let is_sized = vm.attachments.mounts.iter().any(|it| it.volume == name && it.size_mib.is_some());
             self.put_volume(VolumeRecord {
                 id,

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use blixard_api::application::APP_LABEL;
 use blixard_api::attachments::{Attachments, Mount};
 use blixard_api::image::ImageConfig;
+use blixard_api::mounts::ANONYMOUS_SUFFIX as SUFFIX;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::vm::VmView;
@@ -14,8 +15,6 @@ use blixard_api::volume::NamedVolume;
 use blixard_vmm_api::guest::stack::stored_name;
 
 use super::present::Present;
-
-const SUFFIX: &str = ".anonymous";
 
 /// The name of the volume that has the anonymous volumes of a VM.
 pub fn volume_of(vm: &str) -> String {

@@ -238,11 +238,10 @@ impl Template<'_> {
         let mut all = json!(has);
         merge(&mut all, difference(&Placement::default(), &self.service.spec.placement));
         let mut placement: Placement = serde_json::from_value(all).unwrap_or_else(|_| has.clone());
-        placement.on_node_loss = if attachments.mounts.is_empty() && attachments.shares.is_empty() {
-            self.service.on_node_loss.unwrap_or(placement.on_node_loss)
-        } else {
-            // The cluster sets this for every VM with volumes.
+        placement.on_node_loss = if attachments.must_wait_for_node() {
             OnNodeLoss::Wait
+        } else {
+            self.service.on_node_loss.unwrap_or(placement.on_node_loss)
         };
         placement
     }

@@ -137,11 +137,11 @@ fn new_vms_with_signs_of_state_wait_for_their_node(c: &Cluster) {
 services:
   plain: {image: img, command: serve}
   image: {image: rows, command: serve}
-  old: {image: img, command: serve}
+  old: {image: rows, command: serve}
   anonymous: {image: img, command: serve, volumes: [/rows]}
   chosen: {image: rows, command: serve, x-on_node_loss: restart}",
     );
-    c.good("blixard compose up -d; blixard update --now --on-node-loss wait a-old-1");
+    c.good("blixard compose up -d; blixard update --now --on-node-loss restart a-old-1");
     let generations = || ["a-image-1", "a-old-1"].map(|vm| c.vm(vm)["generation"].take());
     let before = generations();
     c.good("blixard compose up -d");
@@ -150,7 +150,7 @@ services:
     vms.retain(|vm| vm["spec"]["placement"]["on_node_loss"] == "wait");
     let mut names: Vec<_> = vms.iter().filter_map(|vm| vm["name"].as_str()).collect();
     names.sort_unstable();
-    assert_eq!(names, ["a-anonymous-1", "a-image-1", "a-old-1", "api", "created", "folder", "image"]);
+    assert_eq!(names, ["a-anonymous-1", "a-image-1", "api", "created", "folder", "image"]);
 }
 
 fn an_operator_can_end_the_wait_for_a_host_after_a_power_failure(c: &Cluster) {
