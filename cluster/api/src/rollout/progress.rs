@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Goal, RolloutError, RolloutOptions, StepResult, StepView};
 use crate::application_spec::{ApplicationSpec, Until};
+use crate::placement::Placement;
 use crate::removal::KeepDisk;
 use crate::update::RunningConfig;
+use crate::vm::CloudInit;
 use crate::{VmId, VolumeId};
 
 /// Most steps that are under way at once.
@@ -180,6 +182,30 @@ pub struct Creation {
     /// The node of its kept disk. Only a VM on that node can get the disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_node: Option<String>,
+    /// Its settings. Nodes encrypt data for cloud-init only in a field with this name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spec: Option<Box<Inherited>>,
+}
+
+/// The settings that a change in place would leave to a VM, merged with those of its file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inherited {
+    /// Parameters of the kernel.
+    pub cmdline: String,
+    /// The guest always boots.
+    pub cold: bool,
+    /// Data for cloud-init.
+    pub cloud_init: CloudInit,
+    /// Size of the disk in MiB.
+    pub disk_mib: u64,
+    /// Where it may run.
+    #[serde(skip_serializing_if = "Placement::is_default")]
+    pub placement: Placement,
+    /// Its `on_node_loss` also holds if it has signs of state.
+    pub chose_node_loss: bool,
+    /// It publishes the ports that its image exposes.
+    pub publish_exposed: bool,
 }
 
 /// What a rollout has done since its progress was last stored.

@@ -3,6 +3,7 @@
 pub mod anonymous;
 pub mod compare;
 pub mod disks;
+pub(crate) mod inherit;
 pub mod jobs;
 pub mod links;
 mod networks;

@@ -218,7 +218,7 @@ impl Template<'_> {
     }
 
     /// The kernel parameters of the service, and those of the VM that its file cannot express.
-    fn cmdline(&self, has: &str) -> String {
+    pub(super) fn cmdline(&self, has: &str) -> String {
         let wanted: Vec<&str> = self.service.spec.cmdline.split_whitespace().collect();
         let is_own = |word: &&str| {
             let key = word.split('=').next();
@@ -234,7 +234,7 @@ impl Template<'_> {
     }
 
     /// The placement of the VM with what the service sets. It may have a constraint for the node of others.
-    fn placement(&self, has: &Placement, attachments: &Attachments) -> Placement {
+    pub(super) fn placement(&self, has: &Placement, attachments: &Attachments) -> Placement {
         let mut all = json!(has);
         merge(&mut all, difference(&Placement::default(), &self.service.spec.placement));
         let mut placement: Placement = serde_json::from_value(all).unwrap_or_else(|_| has.clone());

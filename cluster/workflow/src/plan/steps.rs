@@ -16,8 +16,9 @@ use sha2::{Digest, Sha256};
 
 use super::compare::{Action, Plan, VmChange};
 use super::disks::{SNAPSHOT_LEVEL, cannot_keep, disposal};
+use super::patch::Template;
 use super::present::Present;
-use super::{anonymous, jobs};
+use super::{anonymous, inherit, jobs};
 use crate::error::Error;
 use crate::exit::{ended, runs, works};
 
@@ -313,7 +314,12 @@ impl List<'_> {
     fn replacement(&mut self, service: &ServiceSpec, old: &VmView) {
         let (id, disk, has_files) = (self.new_vm(&old.name), self.disposal(old), !service.files.is_empty());
         let keeps_address = old.spec.network == service.spec.network && service.attachments.address.is_none();
+        let Order { application: wanted, options, .. } = self.order;
+        let template = Template { wanted, service, stores_grace: self.present.runs_rollouts() };
+        // `--force-recreate` is the way back to exactly what the file says.
+        let inherits = service.fresh_root && !(options.force_recreate && options.selects(&service.name));
         let creation = Creation {
+            spec: inherits.then(|| Box::new(inherit::settings(template, old))),
             replaces: true,
             address: old.addresses.iter().copied().find(IpAddr::is_ipv4).filter(|_| keeps_address),
             disk_node: old.node.clone().filter(|_| matches!(disk, Disposal::Keep(_))),
@@ -327,7 +333,7 @@ impl List<'_> {
             Some(Task::Vm(old.id, VmTask::Remove(disk))),
         ];
         before.into_iter().flatten().for_each(|task| self.add(&old.name, task));
-        let (options, volume) = (&self.order.options, anonymous::volume_of(&old.name));
+        let volume = anonymous::volume_of(&old.name);
         if options.renew_anonymous
             && options.selects(&service.name)
             && self.present.volumes.contains_key(&volume)

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::Runner;
 use crate::error::{Error, unless};
+use crate::plan::inherit;
 use crate::plan::patch::must_stop;
 use crate::survey;
 
@@ -52,13 +53,11 @@ impl Runner<'_> {
                     let template = self.template(name)?;
                     let mut config = json!({ "name": name });
                     // Further VMs of a service take the rest from the previous step.
-                    if last_created.replace(&template.service.name) != Some(&template.service.name) {
+                    let kind = (&template.service.name, &creation.spec);
+                    if last_created.replace(kind) != Some(kind) {
                         let mut request = template.request(id, name, &present.images);
-                        request
-                            .spec
-                            .placement
-                            .constraints
-                            .extend(self.beside_others(template.service, &removed).await?);
+                        let beside = self.beside_others(template.service, &removed).await?;
+                        inherit::complete(&mut request, creation, beside);
                         config =
                             json!({ "name": name, "spec": request.spec, "attachments": request.attachments });
                     } else if template.service.fresh_root {

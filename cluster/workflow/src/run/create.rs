@@ -12,6 +12,7 @@ use serde_json::json;
 use super::Runner;
 use super::placement::Neighbours;
 use crate::error::{Error, Kind, unless};
+use crate::plan::inherit;
 use crate::plan::links::on_node;
 use crate::wait::VmRef;
 
@@ -30,7 +31,8 @@ impl Runner<'_> {
             let state = if self.runs_rollouts { FILES_AWAITED } else { FILES_INCOMPLETE };
             request.spec.labels.insert(FILES.into(), state.into());
         }
-        request.spec.placement.constraints.extend(neighbours.constraint(self, template.service).await?);
+        let beside = neighbours.constraint(self, template.service).await?;
+        inherit::complete(&mut request, creation, beside);
         let own = request.spec.placement.constraints.clone();
         let at_disk = creation.disk_node.as_deref().map(on_node).filter(|at_disk| !own.contains(at_disk));
         let view = match unless(404, self.client.vm(self.project, &id.to_string()).await)? {

@@ -1,0 +1,41 @@
+//! Passes the settings that a file leaves alone, such as those of `blixard update`, to a VM's successor.
+
+use blixard_api::compat;
+use blixard_api::placement::Constraint;
+use blixard_api::rollout::progress::{Creation, Inherited};
+use blixard_api::vm::{CreateVm, VmView};
+
+use super::patch::Template;
+
+/// What the successor of `old` gets.
+pub(super) fn settings(template: Template<'_>, old: &VmView) -> Inherited {
+    let (has, file, attachments) =
+        (compat::typed(&old.spec), &template.service.spec, &template.service.attachments);
+    let states_cloud_init = file.cloud_init != Default::default();
+    Inherited {
+        cmdline: template.cmdline(&has.cmdline),
+        cold: has.cold || file.cold,
+        cloud_init: if states_cloud_init { file.cloud_init.clone() } else { has.cloud_init },
+        disk_mib: has.disk_mib.max(file.disk_mib),
+        placement: template.placement(&has.placement, attachments),
+        // For a VM without data, `restart` is only the default, and the new image may have a `VOLUME`.
+        chose_node_loss: old.attachments.has_local_data(),
+        publish_exposed: old.attachments.publish_exposed || attachments.publish_exposed,
+    }
+}
+
+/// Gives a new VM what it inherits, and the constraint that places it `beside` others.
+pub(crate) fn complete(request: &mut CreateVm, creation: &Creation, beside: Option<Constraint>) {
+    let spec = &mut request.spec;
+    if let Some(inherited) = creation.spec.as_deref().cloned() {
+        let Inherited { cmdline, cold, cloud_init, disk_mib, placement, chose_node_loss, publish_exposed } =
+            inherited;
+        (spec.cmdline, spec.cold, spec.cloud_init) = (cmdline, cold, cloud_init);
+        (spec.disk_mib, spec.placement) = (disk_mib, placement);
+        request.chose_node_loss |= chose_node_loss;
+        request.attachments.publish_exposed = publish_exposed;
+    }
+    let constraints = &mut spec.placement.constraints;
+    let beside = beside.filter(|new| constraints.iter().all(|known| known.key != new.key));
+    constraints.extend(beside);
+}
