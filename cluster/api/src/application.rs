@@ -35,6 +35,15 @@ pub struct Application {
     /// The default sizes of its project. Absent below feature level 18.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub defaults: Option<crate::sizes::Defaults>,
+    /// `NAME:SECRET`, the key for the digests of its secret files. Such a digest begins with `NAME:`. Only
+    /// callers that may change the application or create VMs get it. Absent below feature level 18.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest_key: Option<String>,
+}
+
+/// The name in an [`Application::digest_key`], or in a digest that was made with one.
+pub fn key_name(text: &str) -> Option<&str> {
+    text.split_once(':').map(|(name, _)| name)
 }
 
 /// A version of an application that was applied.

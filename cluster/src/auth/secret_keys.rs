@@ -116,6 +116,16 @@ impl SecretKey {
         self.derive("digest", value).as_ref().to_vec()
     }
 
+    /// The key that clients get for the digests of an application. It reveals nothing about this one.
+    pub fn for_application(&self, project: &str, name: &str) -> String {
+        format!("{}:{}", self.name, hex(self.derive("application", &context(project, name)).as_ref()))
+    }
+
+    /// Whether a text has the form of a key's name.
+    pub fn is_name(text: &str) -> bool {
+        number(text).is_some()
+    }
+
     /// Encrypts the value of a secret. `None` if the operating system returns no random numbers.
     pub fn seal(&self, project: &str, name: &str, value: &[u8]) -> Option<Sealed> {
         let data = self.cipher()?.seal(&context(project, name), value.to_vec()).ok()?;

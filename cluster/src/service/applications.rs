@@ -6,6 +6,7 @@ use blixard_api::{check_name, endpoint};
 use http::StatusCode;
 
 use super::options::Freshness;
+use super::secrets::digest_key;
 use super::{Call, Context, Failure, Input, Operation, Replied, conditions, rollouts};
 use crate::state::level::ROLLOUT_LEVEL;
 use crate::state::{Command, Key, Resource, State as ClusterState};
@@ -17,8 +18,9 @@ impl Operation for endpoint::GetApplication {
         cx.api.at_least(freshness).await?;
         let (project, name) = (&cx.project, &cx.name);
         check(project, name)?;
+        let digest_key = digest_key::for_caller(cx).await;
         let state = cx.api.consensus.replica().state();
-        let application = view(cx, &state);
+        let application = Application { digest_key, ..view(cx, &state) };
         Ok(conditions::read_answer(
             &state,
             &Resource::Application(project.clone(), name.clone()),
@@ -33,6 +35,7 @@ pub(super) fn view(cx: &Context, state: &ClusterState) -> Application {
         revisions: state.applied(&cx.project, &cx.name).cloned().collect(),
         runs_rollouts: state.feature_level() >= ROLLOUT_LEVEL,
         defaults: state.defaults(&cx.project),
+        digest_key: None,
         rollout: state.rollout(&cx.project, &cx.name).map(|record| rollouts::view(cx, record, usize::MAX)),
     }
 }

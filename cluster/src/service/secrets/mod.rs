@@ -2,6 +2,7 @@
 //! contains a value.
 
 pub(crate) mod delivery;
+pub(super) mod digest_key;
 mod keys;
 mod mask;
 mod stored;

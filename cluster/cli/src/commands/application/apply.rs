@@ -11,11 +11,10 @@ use blixard_workflow::plan::sizes;
 use blixard_workflow::survey;
 use clap::Args;
 
-use super::{build, joined, namesakes, storage};
+use super::{build, digests, joined, namesakes, storage};
 use crate::error::CliError;
 use crate::manifest::load::{Choice, Loaded, compose_model, load};
 use crate::manifest::outline;
-use crate::manifest::storage::again::find_again;
 use crate::manifest::wanted::Wanted;
 use crate::output::results;
 use crate::remote::context::Context;
@@ -116,7 +115,7 @@ async fn chosen(context: &Context, options: &ApplyOptions) -> Result<Wanted, Cli
     })?;
     let base = loaded.as_ref().map_or(Path::new("."), |loaded| &loaded.base);
     let mut wanted = Wanted::restored(history::before(context, name).await?);
-    wanted.services.iter_mut().for_each(|service| find_again(service, base));
+    digests::find_files(context, &mut wanted, base).await?;
     Ok(wanted)
 }
 
@@ -138,6 +137,7 @@ async fn compare(
         let wanted = wanted?;
         warn(context, &wanted);
         let (mut wanted, first) = Box::pin(storage::preview(context, &wanted, &options)).await?;
+        digests::protect(context, &mut wanted, true).await?;
         joined::keep_for_others(context, &mut wanted).await?;
         let mut order = Order { goal: Goal::Apply, application: wanted.spec(), options };
         let present = survey::present(&context.client, &context.project, &order).await?;
@@ -208,6 +208,7 @@ pub async fn deploy(
         }
     }
     let wanted = &mut Box::pin(storage::prepare(context, wanted, goal, &options)).await?;
+    digests::protect(context, wanted, false).await?;
     if goal == Goal::Apply {
         joined::keep_for_others(context, wanted).await?;
     }

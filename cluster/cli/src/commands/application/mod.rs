@@ -4,6 +4,7 @@
 pub mod apply;
 mod build;
 pub mod compose;
+mod digests;
 mod joined;
 mod namesakes;
 pub mod rollout;

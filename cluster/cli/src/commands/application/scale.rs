@@ -10,8 +10,8 @@ use blixard_api::rollout::{Goal, RolloutOptions};
 use clap::Args;
 
 use super::apply::{deploy, with_timeout};
+use super::digests;
 use crate::error::{CliError, code};
-use crate::manifest::storage::again::find_again;
 use crate::manifest::values;
 use crate::manifest::wanted::Wanted;
 use crate::remote::context::Context;
@@ -46,7 +46,7 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
         None => owner_of(context, services.first().map_or("", String::as_str)).await?,
     };
     let mut wanted = Wanted::restored(history::newest(context, &app).await?);
-    wanted.services.iter_mut().for_each(|service| find_again(service, Path::new(".")));
+    digests::find_files(context, &mut wanted, Path::new(".")).await?;
     let wrong = |message| CliError::Usage { message, suggestion: format!("blixard ps -a -l {APP}={app}") };
     for (name, count) in &options.services {
         wanted.check_names(std::slice::from_ref(name)).map_err(wrong)?;

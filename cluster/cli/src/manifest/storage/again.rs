@@ -3,17 +3,22 @@
 
 use std::path::Path;
 
+use blixard_api::application::key_name;
 use blixard_api::application_spec::FILES;
 
 use super::files::{content_digest, folder_of};
+use super::keyed;
 use super::layout::{digest, label_deliveries};
 use crate::manifest::wanted::Service;
 
-/// Gives a service its `folders`, if this computer has all that a new VM needs.
-pub fn find_again(service: &mut Service, base: &Path) {
+/// Gives a service its `folders`, if this computer has all that a new VM needs. `key` is that of its secrets.
+pub fn find_again(service: &mut Service, base: &Path, key: Option<&str>) {
     service.folders = service.files.iter().filter_map(|files| folder_of(files, base, true).ok()).collect();
-    let is_same =
-        |to: &str, known: Option<&String>| digest(service, to).is_ok_and(|now| now.as_ref() == known);
+    let is_same = |to: &str, known: Option<&String>| {
+        let key = key.filter(|_| known.is_some_and(|known| key_name(known).is_some()));
+        let stored = |plain: String| key.map(|key| keyed::digest(key, &plain)).unwrap_or(plain);
+        digest(service, to).is_ok_and(|now| now.map(stored).as_ref() == known)
+    };
     let is_found = if service.copies_in_place() {
         content_digest(service).ok().as_ref() == service.spec.labels.get(FILES)
     } else {
@@ -55,7 +60,7 @@ mod tests {
         let found = || {
             [&stacked, &wanted.services[0]].map(|service| {
                 let mut again = Service::from(service.base.clone());
-                find_again(&mut again, folder.path());
+                find_again(&mut again, folder.path(), None);
                 assert_eq!(again.base, service.base);
                 again.folders.len()
             })

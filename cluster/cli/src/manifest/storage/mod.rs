@@ -6,6 +6,7 @@
 pub mod again;
 pub mod files;
 pub mod folder_volumes;
+pub mod keyed;
 pub mod layout;
 pub mod lower;
 pub mod mounts;
