@@ -16,6 +16,7 @@ mod networks;
 mod projects;
 mod refs;
 mod restore;
+mod scripts;
 mod sealed;
 mod stand_in;
 
@@ -39,6 +40,7 @@ const ALL: &[&[Case]] = &[
     projects::ALL,
     refs::ALL,
     restore::ALL,
+    scripts::ALL,
     sealed::ALL,
 ];
 

@@ -1,0 +1,98 @@
+//! What scripts for version 0.1.0 do still works, now that folders are mounts and changes replace VMs.
+
+use serde_json::json;
+
+use crate::harness::{Case, Cluster, case, until};
+
+pub const ALL: &[Case] = &[
+    case!(1, removals_free_the_quota_and_refused_fields_stop_only_up),
+    case!(1, a_new_secret_keeps_the_settings_of_update_and_has_no_plain_digest),
+    case!(3, a_service_with_anonymous_volumes_moves_only_if_it_may).long(),
+];
+
+const DB: &str = "shop-db-1";
+const UP: &str = "blixard compose up -d";
+
+fn write(c: &Cluster, fields: &str, rest: &str) {
+    let db = format!("db: {{image: img, command: serve, pull_policy: never, {fields}}}");
+    c.write("compose.yaml", format!("name: shop\nservices:\n  {db}\n{rest}"));
+}
+
+fn removals_free_the_quota_and_refused_fields_stop_only_up(c: &Cluster) {
+    c.good("mkdir rows; blixard quota set -p loop --disk 1G");
+    let user = c.in_project("loop");
+    for (word, option) in [("orders", ""), ("bills", "--keep-disk")] {
+        user.run("--name work -v ./rows:/rows img serve");
+        user.good(format!("blixard exec work put /rows/file {word}; blixard rm -f {option} work"));
+    }
+    assert!(c.is_stored("orders") && c.is_stored("bills"));
+    user.fails("blixard run -d --pull never img serve", "quota");
+
+    for version in 1..=2 {
+        write(c, &format!("labels: [v={version}]"), "  hook: {image: img, post_start: [{command: x}]}");
+        c.good(format!("{UP} db"));
+    }
+    c.fails(UP, "hooks are not run");
+    let refused =
+        [("logging: {driver: gelf}", ""), ("networks: [lan]", "networks: {lan: {driver: macvlan}}")];
+    for ((fields, rest), version) in refused.into_iter().zip(["1", "2"]) {
+        write(c, fields, rest);
+        c.fails(UP, "compose.yaml");
+        c.good("blixard compose pull; blixard compose build; blixard apply --rollback -f compose.yaml");
+        assert_eq!(c.vm(DB)["spec"]["labels"]["v"], version);
+    }
+    c.good("blixard compose down; blixard compose down; blixard compose ps; blixard delete -f compose.yaml");
+    assert!(c.list("ps -a").is_empty());
+}
+
+fn a_new_secret_keeps_the_settings_of_update_and_has_no_plain_digest(c: &Cluster) {
+    write(c, "secrets: [key], volumes: [/rows]", "secrets: {key: {file: ./key}}");
+    c.good(format!("echo weak >key; {UP}; blixard compose -p other up -d"));
+    let first = c.vm(DB);
+    for field in ["/attachments/copies/0/digest", "/spec/labels/blixard.files"] {
+        assert_ne!(first.pointer(field), c.vm("other-db-1").pointer(field), "{field}");
+    }
+    c.good("echo x | blixard secret set x; blixard secret rotate-key; blixard diff -f compose.yaml");
+    c.member("default", "viewer").says("blixard diff -f compose.yaml 2>&1", "not compared");
+
+    c.good(format!(
+        "blixard update --cold --priority 7 --constraint node=n1 --on-node-loss restart --disk 2G {DB}"
+    ));
+    let settings = || ["cold", "placement", "disk_mib"].map(|field| c.vm(DB)["spec"][field].take());
+    let before = settings();
+    c.good(format!("echo strong >key; {UP}; blixard diff -f compose.yaml"));
+    assert_ne!(c.vm(DB)["id"], first["id"]);
+    assert_eq!(settings(), before);
+    c.fails("echo other >key; blixard scale --app shop db=2", "as it was applied");
+    c.good("echo strong >key; blixard scale --app shop db=2");
+    assert_eq!(c.vm("shop-db-2")["attachments"]["copies"], c.vm(DB)["attachments"]["copies"]);
+    c.good(format!("{UP} --force-recreate"));
+    assert_eq!(c.vm(DB)["spec"]["placement"], first["spec"]["placement"]);
+}
+
+fn a_service_with_anonymous_volumes_moves_only_if_it_may(c: &Cluster) {
+    write(c, "volumes: [/rows]", "");
+    c.good(format!("blixard node cordon n1 n3; {UP}; blixard node uncordon n3"));
+    c.says("blixard node drain --dry-run n2", "its volumes are on this node");
+    c.good(format!(
+        "blixard exec {DB} put /rows/file orders; blixard update --now --on-node-loss restart {DB}"
+    ));
+    c.has(DB, "/rows/file", "orders");
+    c.good("blixard node drain n2");
+    until("the drain has moved it", || c.vm(DB)["node"] == "n3");
+    c.has(DB, "/rows/file", "-");
+
+    c.good(format!(
+        "blixard exec {DB} put /rows/file bills; blixard exec {DB} sync; blixard node uncordon n1"
+    ));
+    c.power_off(&[3]);
+    c.until("blixard node down --force n3");
+    until("it has left the lost node", || c.vm(DB)["node"] == "n1");
+    c.has(DB, "/rows/file", "-");
+    c.boot(&[3]);
+    until("both old volumes stay", || {
+        c.list("volume ls --kept").iter().filter(|disk| disk["stays"] == json!(true)).count() == 2
+    });
+    assert!(c.is_stored("orders") && c.is_stored("bills"));
+    c.good("blixard diff -f compose.yaml");
+}
