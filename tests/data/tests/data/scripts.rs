@@ -7,6 +7,7 @@ use crate::harness::{Case, Cluster, case, until};
 pub const ALL: &[Case] = &[
     case!(1, removals_free_the_quota_and_refused_fields_stop_only_up),
     case!(1, a_new_secret_keeps_the_settings_of_update_and_has_no_plain_digest),
+    case!(1, a_service_keeps_its_folders_in_snapshots_and_updates),
     case!(3, a_service_with_anonymous_volumes_moves_only_if_it_may).long(),
 ];
 
@@ -95,4 +96,18 @@ fn a_service_with_anonymous_volumes_moves_only_if_it_may(c: &Cluster) {
     });
     assert!(c.is_stored("orders") && c.is_stored("bills"));
     c.good("blixard diff -f compose.yaml");
+}
+
+fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
+    write(c, "volumes: [/cache, './rows:/rows']", "");
+    let files = "/file /cache/file /rows/file";
+    let put = |word: &str| {
+        format!("for file in {files}; do blixard exec {DB} put $file {word}; done; blixard exec {DB} sync")
+    };
+    c.good(format!("{UP}; {}; blixard snapshot {DB} before; {}", put("old"), put("new")));
+    c.fails(format!("blixard snapshot {DB} before"), "exists already");
+    assert_eq!(c.good("blixard snapshot ls -q"), "shop-db-1@before");
+    c.good(format!("blixard restore --stop {DB} before; blixard snapshot rm {DB}@before"));
+    c.has(DB, files, "old\nold\nold");
+    assert_eq!(c.good("blixard snapshot ls -q"), "");
 }

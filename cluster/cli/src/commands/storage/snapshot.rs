@@ -1,17 +1,20 @@
 //! `snapshot` and `restore`: keep the disk of a VM, with or without its memory, and go back to it.
 
+use std::collections::HashSet;
+
 use blixard_api::attachments::Mount;
 use blixard_api::vm::{StopVm, VmView};
-use blixard_api::volume::{NamedVolume, VolumeSource};
+use blixard_api::volume::{CreateVolume, NamedVolume, VolumeSource};
 use clap::{Args, Subcommand};
 
 use super::memory::{self, MemorySnapshots};
-use super::volume::{copy, snapshots};
+use super::parts;
+use super::volume::snapshots;
 use crate::error::{CliError, code};
 use crate::exit::ended;
 use crate::output::progress::Progress;
-use crate::output::results::change_each;
-use crate::remote::context::Context;
+use crate::output::results::{change_each, created};
+use crate::remote::context::{Context, new_id};
 use crate::remote::volumes::{named, note_other_image};
 
 /// `snapshot VM [NAME]`, or another command.
@@ -89,7 +92,8 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
             let is_wanted = |volume: &NamedVolume| {
                 volume.snapshot && of.as_deref().is_none_or(|name| is_of(volume, name))
             };
-            all.retain(is_wanted);
+            let inner: HashSet<String> = all.iter().flat_map(parts::of).map(|(_, part)| part).collect();
+            all.retain(|volume| is_wanted(volume) && !inner.contains(&volume.name));
             let with_memory = MemorySnapshots::load(context).await?.list().filter(is_wanted).collect();
             snapshots(context, all, with_memory)?;
             Ok(0)
@@ -113,6 +117,7 @@ pub async fn snapshot(context: &Context, options: SnapshotOptions) -> Result<u8,
                     });
                 }
                 context.client.delete_named_volume(&context.project, &name, false).await?;
+                parts::remove(context, parts::of(&found).map(|(_, part)| part).collect()).await?;
                 Ok(name)
             })
             .await
@@ -125,13 +130,18 @@ async fn take(context: &Context, TakeOptions { memory, vm, name }: TakeOptions) 
     if memory {
         return memory::take(context, &view, name).await;
     }
-    if let Some(others) = left_out(&view) {
+    let included = parts::volumes(context, &view).await?;
+    if let Some(others) = left_out(&view, |volume| included.contains(volume)) {
         context.output.note(&format!(
             "this snapshot leaves out the volumes of {} ({others}): --memory includes them, and blixard volume snapshot VOLUME saves one",
             view.name
         ));
     }
-    copy(context, VolumeSource::Vm(view.id.to_string()), name, true).await
+    let progress = Progress::start(context.output, &format!("taking a snapshot of {}", view.name));
+    let disk = CreateVolume::snapshot(new_id()?, VolumeSource::Vm(view.id.to_string()), name);
+    let taken = parts::take(context, disk, &included).await?;
+    drop(progress);
+    created(context.output, &taken, &taken.name)
 }
 
 /// The names of these volumes for a message; `None` if there are none.
@@ -141,8 +151,8 @@ fn names<'a>(mounts: impl Iterator<Item = &'a Mount>) -> Option<String> {
 }
 
 /// The volumes that a snapshot without memory does not contain. One that is mounted at `/` is the VM's disk.
-fn left_out(vm: &VmView) -> Option<String> {
-    names(vm.attachments.mounts.iter().filter(|mount| mount.path != "/"))
+fn left_out(vm: &VmView, is_part: impl Fn(&String) -> bool) -> Option<String> {
+    names(vm.attachments.mounts.iter().filter(|mount| mount.path != "/" && !is_part(&mount.volume)))
 }
 
 /// Whether this is a snapshot of the VM or volume with this name.
@@ -186,6 +196,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
             code: code::NOT_FOUND,
         });
     }
+    let included = found.0.map(|disk| parts::plan(&view, disk, &all)).transpose()?.unwrap_or_default();
     let progress = Progress::start(context.output, &format!("restoring {name}"));
     let runs = !ended(&view);
     if runs && view.spec.auto_remove.is_some() {
@@ -216,6 +227,11 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
         (None, Some(memory)) => vm.client.restore_vm(vm.project, &id, &memory.id.to_string()).await.map(drop),
         (None, None) => Ok(()),
     };
+    if restored.is_ok() {
+        let note =
+            format!("{name} is partly restored, so it stays stopped: repeat the command, and start it");
+        parts::restore(context, &included).await.inspect_err(|_| context.output.note(&note))?;
+    }
     // With its memory it already runs again. After an error it continues as it was.
     let continues = found.0.is_none() && restored.is_ok();
     let started =
@@ -237,7 +253,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
                 "its previous volumes ({names}) are kept too: blixard volume adopt ID NAME brings one back"
             )
         }),
-        None => left_out(&view).map(|names| {
+        None => left_out(&view, |volume| included.iter().any(|(own, _)| own == volume)).map(|names| {
             format!("its volumes ({names}) were not restored: blixard volume restore VOLUME SNAPSHOT")
         }),
     };

@@ -192,7 +192,14 @@ pub async fn copy(
     let what = if snapshot { "taking a snapshot of" } else { "copying" };
     let progress = Progress::start(context.output, &format!("{what} {}", of.name()));
     let wanted = CreateVolume { snapshot, ..CreateVolume::snapshot(new_id()?, of, name) };
-    let copy = context.client.create_volume(&context.project, &wanted).await?;
+    let copy = complete_copy(context, &wanted).await?;
+    drop(progress);
+    created(context.output, &copy, &copy.name)
+}
+
+/// Creates a copy, and returns it when it is complete.
+pub async fn complete_copy(context: &Context, wanted: &CreateVolume) -> Result<NamedVolume, CliError> {
+    let copy = context.client.create_volume(&context.project, wanted).await?;
     let id = copy.id.to_string();
     let mut copy = wait_for_volume(&context.client, &context.project, &id).await;
     // A failed copy would keep its name and its quota, and an older agent would fill it with newer data.
@@ -201,9 +208,7 @@ pub async fn copy(
     {
         *suggestion = "remove the cause, and repeat the command".into();
     }
-    let copy = copy?;
-    drop(progress);
-    created(context.output, &copy, &copy.name)
+    Ok(copy?)
 }
 
 async fn restore(context: &Context, name: &str, snapshot: String) -> Result<u8, CliError> {

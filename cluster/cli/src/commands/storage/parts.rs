@@ -1,0 +1,104 @@
+//! The snapshot of a compose service's VM includes its folders and anonymous volumes, which version 0.1.0 had
+//! on the disk. Each such part is the snapshot `VOLUME@ID`, with the id of the disk's snapshot.
+
+use std::collections::BTreeSet;
+
+use blixard_api::mounts::ANONYMOUS_SUFFIX;
+use blixard_api::vm::VmView;
+use blixard_api::volume::{CreateVolume, NamedVolume, VolumeSource};
+use blixard_workflow::error::unless;
+use blixard_workflow::plan::root::is_derived;
+
+use super::volume::complete_copy;
+use crate::error::{CliError, code};
+use crate::remote::context::{Context, new_id};
+use crate::remote::volumes::until_there;
+
+/// The label of a disk's snapshot with the volumes of its parts, separated by spaces.
+const LABEL: &str = "blixard.parts";
+
+fn written(vm: &VmView) -> BTreeSet<&String> {
+    vm.attachments.mounts.iter().filter(|it| is_derived(it) && !it.read_only).map(|it| &it.volume).collect()
+}
+
+/// The volumes that a snapshot includes. A restore must not change what other VMs have written.
+pub async fn volumes(context: &Context, vm: &VmView) -> Result<Vec<String>, CliError> {
+    let mut own = vec![];
+    for name in written(vm) {
+        let volume = context.client.named_volume(&context.project, name).await?;
+        let is_own = volume.used_by.iter().all(|user| user.vm == vm.name);
+        own.extend(is_own.then_some(volume.name));
+    }
+    Ok(own)
+}
+
+/// The volume and the name of each part of a snapshot.
+pub fn of(disk: &NamedVolume) -> impl Iterator<Item = (&str, String)> {
+    let volumes = disk.labels.get(LABEL).into_iter().flat_map(|names| names.split(' '));
+    volumes.map(|volume| (volume, format!("{volume}@{}", disk.id)))
+}
+
+/// Takes a snapshot. The disk comes last, so a snapshot that is listed has all its parts.
+pub async fn take(
+    context: &Context,
+    mut disk: CreateVolume,
+    volumes: &[String],
+) -> Result<NamedVolume, CliError> {
+    disk.labels.extend((!volumes.is_empty()).then(|| (LABEL.to_owned(), volumes.join(" "))));
+    let mut parts = vec![];
+    let all = async {
+        for volume in volumes {
+            let of = VolumeSource::Volume(volume.clone());
+            let part = CreateVolume::snapshot(new_id()?, of, Some(disk.id.to_string()));
+            parts.push(complete_copy(context, &part).await?.name);
+        }
+        complete_copy(context, &disk).await
+    };
+    let taken = all.await;
+    if taken.is_err() {
+        remove(context, parts).await.ok();
+    }
+    taken
+}
+
+/// Deletes these parts.
+pub async fn remove(context: &Context, parts: Vec<String>) -> Result<(), CliError> {
+    for part in parts {
+        unless(404, context.client.delete_named_volume(&context.project, &part, false).await)?;
+    }
+    Ok(())
+}
+
+/// The volumes of a VM that a snapshot restores, each with its part. `all` has the volumes of the project.
+pub fn plan(vm: &VmView, disk: &NamedVolume, all: &[NamedVolume]) -> Result<Vec<(String, String)>, CliError> {
+    let is_own = |name: &String| {
+        all.iter().filter(|it| it.name == *name).flat_map(|it| &it.used_by).all(|user| user.vm == vm.name)
+    };
+    let target = |(volume, part): (&str, String)| {
+        // The snapshot may be that of another replica.
+        let fits = |own: &str| own == volume || [own, volume].iter().all(|it| it.ends_with(ANONYMOUS_SUFFIX));
+        let own = written(vm).into_iter().find(|own| fits(own) && is_own(own));
+        let (why, source) = match own {
+            _ if all.iter().all(|it| it.name != part) => ("was deleted".to_owned(), &disk.name),
+            Some(own) => return Ok((own.clone(), part)),
+            None => (format!("needs a volume that only {} has", vm.name), &part),
+        };
+        Err(CliError::Vm {
+            message: format!("nothing was changed: {part}, a part of the snapshot {}, {why}", disk.name),
+            suggestion: format!("get its files with: blixard volume clone {source} NAME"),
+            code: code::CONFLICT,
+        })
+    };
+    of(disk).map(target).collect()
+}
+
+/// Carries out a [`plan`]. The present volumes become kept disks.
+pub async fn restore(context: &Context, plan: &[(String, String)]) -> Result<(), CliError> {
+    for (volume, part) in plan {
+        let copy_of = Some(VolumeSource::Volume(part.clone()));
+        let wanted = CreateVolume { copy_of, replace: true, ..CreateVolume::new(new_id()?, volume.clone()) };
+        let new = context.client.create_volume(&context.project, &wanted).await?;
+        until_there(context, &new.id.to_string()).await?;
+    }
+    Ok(())
+}
