@@ -3,6 +3,7 @@
 use blixard_api::attachments::Attachments;
 use blixard_api::update::difference;
 use blixard_api::vm::VmView;
+use blixard_workflow::plan::root::is_derived;
 use serde_json::{Value, json};
 
 use super::mounts::MountOptions;
@@ -50,6 +51,12 @@ pub fn add(
     {
         members.retain(|name, _| !["tmpfs", "anonymous", "copies", "shares"].contains(&name.as_str()));
         members.extend(changes);
+        // The folders and anonymous volumes of a compose service are no volumes that the user has attached.
+        let mut kept = view.attachments.mounts.clone();
+        kept.retain(|mount| is_derived(mount) && options.paths().all(|path| *path != mount.path));
+        if let Some(mounts) = members.get_mut("mounts").filter(|_| !kept.is_empty()) {
+            *mounts = json!([given.mounts.clone(), kept].concat());
+        }
     }
     Ok(())
 }

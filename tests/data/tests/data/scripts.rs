@@ -110,4 +110,10 @@ fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
     c.good(format!("blixard restore --stop {DB} before; blixard snapshot rm {DB}@before"));
     c.has(DB, files, "old\nold\nold");
     assert_eq!(c.good("blixard snapshot ls -q"), "");
+
+    for (change, count) in [("-v extra:/extra", 3), ("--clear volumes", 2)] {
+        c.good(format!("blixard stop {DB}; blixard update {DB} {change}; blixard start {DB}"));
+        assert_eq!(c.vm(DB)["attachments"]["mounts"].as_array().map(Vec::len), Some(count));
+        c.has(DB, files, "old\nold\nold");
+    }
 }
