@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use blixard_api::vm::{Phase, StopVm};
-use blixard_workflow::wait::VmRef;
+use blixard_api::vm::{Phase, StopVm, VmView};
+use blixard_workflow::exit::failed;
+use blixard_workflow::wait::DONE_TIME;
 
 use super::context::Context;
 use crate::error::{CliError, code};
 use crate::local::signals::interrupted;
 use crate::output::progress::Progress;
-
-/// How long a VM that was only started for a copy may take to stop.
-const STOP_TIME: Duration = Duration::from_secs(60);
 
 /// Does `work` while these VMs run, until Ctrl-C. Those that are stopped boot without their workload, and
 /// stop again afterwards.
@@ -25,7 +23,7 @@ pub async fn while_running<F: Future<Output = Result<u8, CliError>>>(
         let vm = context.vm(name);
         let view = vm.client.vm(vm.project, vm.name).await?;
         if matches!(view.phase, Phase::Stopped | Phase::Failed) {
-            stopped.push(vm);
+            stopped.push(view);
         }
     }
     let whole = async {
@@ -34,9 +32,7 @@ pub async fn while_running<F: Future<Output = Result<u8, CliError>>>(
                 "VM {:?} is stopped. It boots without its workload for the copy, and stops again afterwards.",
                 vm.name
             ));
-            vm.client.rescue_vm(vm.project, vm.name).await?;
-            let progress = Progress::start(context.output, &format!("starting {}", vm.name));
-            vm.wait_ready(None, &progress).await?;
+            boot(context, vm).await?;
         }
         work().await
     };
@@ -45,7 +41,7 @@ pub async fn while_running<F: Future<Output = Result<u8, CliError>>>(
         () = interrupted() => Ok(code::INTERRUPTED),
     };
     for vm in stopped {
-        let stop = stop(vm).await;
+        let stop = stop(context, &vm).await;
         if result.is_ok() {
             stop?;
         }
@@ -53,8 +49,23 @@ pub async fn while_running<F: Future<Output = Result<u8, CliError>>>(
     result
 }
 
-async fn stop(vm: VmRef<'_>) -> Result<(), CliError> {
-    vm.client.stop_vm(vm.project, vm.name, StopVm::default()).await?;
-    vm.wait(&["stopped", "failed"], Some(STOP_TIME)).await?;
+/// Boots a stopped VM without its workload, and waits until its guest is ready.
+pub async fn boot(context: &Context, vm: &VmView) -> Result<VmView, CliError> {
+    let id = vm.id.to_string();
+    context.client.rescue_vm(&context.project, &id).await?;
+    let progress = Progress::start(context.output, &format!("starting {}", vm.name));
+    // A guest that fills a mount shows no progress for as long as the copy takes.
+    if vm.attachments.mounts.iter().any(|mount| mount.fill_from.is_some()) {
+        context.vm(&id).wait(&["running", "stopped", "failed"], None).await?;
+    }
+    let view = context.vm(&id).wait_ready(None, &progress).await?;
+    if view.phase == Phase::Running { Ok(view) } else { Err(failed(&view).into()) }
+}
+
+/// Stops a VM, and waits for that.
+pub async fn stop(context: &Context, vm: &VmView) -> Result<(), CliError> {
+    let (id, grace_ms) = (vm.id.to_string(), vm.spec.grace_ms(None));
+    context.client.stop_vm(&context.project, &id, StopVm::default()).await?;
+    context.vm(&id).wait(&["stopped", "failed"], Some(DONE_TIME + Duration::from_millis(grace_ms))).await?;
     Ok(())
 }

@@ -10,21 +10,10 @@ use std::path::{Component, Path, PathBuf};
 use blixard_api::attachments::Mount;
 use blixard_api::volume::check_volume_name;
 
+use crate::local::paths::clean;
+
 /// Where a volume has its folder, which may also be a file.
 const TOP: &str = "files";
-
-/// A path without `.` and `..`. Links are not followed, because other computers must get the same names.
-fn cleaned(path: &Path) -> PathBuf {
-    let mut cleaned = PathBuf::new();
-    for part in path.components() {
-        if part == Component::ParentDir {
-            cleaned.pop();
-        } else {
-            cleaned.push(part);
-        }
-    }
-    cleaned
-}
 
 /// The word for the folder that a source starts from, and the rest of the source.
 fn split(from: &str) -> (&'static str, &str) {
@@ -37,17 +26,18 @@ fn split(from: &str) -> (&'static str, &str) {
 
 fn anchor(word: &str, base: &Path) -> Option<PathBuf> {
     match word {
-        "dir" => Some(cleaned(base)),
+        "dir" => Some(clean(base)),
         "home" => Some(std::env::home_dir().unwrap_or_else(|| "/".into())),
         "root" => Some("/".into()),
         _ => None,
     }
 }
 
-/// The absolute path of a source in a file of the folder `base`.
+/// The absolute path of a source in a file of the folder `base`. Links are not followed, because other
+/// computers must get the same names.
 pub fn absolute(from: &str, base: &Path) -> PathBuf {
     let (word, rest) = split(from);
-    cleaned(&anchor(word, base).unwrap_or_default().join(rest))
+    clean(&anchor(word, base).unwrap_or_default().join(rest))
 }
 
 /// What a mount shows below the folder of its volume, if it is that of a folder.
@@ -70,7 +60,7 @@ impl FolderVolumes {
         let folder = |name: &str| {
             let name = name.strip_prefix(app)?.strip_prefix('.')?;
             let (word, rest) = name.split_once('.').unwrap_or((name, ""));
-            Some(cleaned(&anchor(word, base)?.join(decode(rest)?)))
+            Some(clean(&anchor(word, base)?.join(decode(rest)?)))
         };
         let names = names.filter_map(|name| Some((folder(name)?, name.clone()))).collect();
         Self { app: app.to_owned(), base: base.to_owned(), names }
@@ -130,7 +120,7 @@ impl FolderVolumes {
 }
 
 fn below(folder: &str, rest: &Path) -> String {
-    cleaned(&Path::new(folder).join(rest)).to_string_lossy().into_owned()
+    clean(&Path::new(folder).join(rest)).to_string_lossy().into_owned()
 }
 
 /// A dot separates the names of a path, and `_` escapes.

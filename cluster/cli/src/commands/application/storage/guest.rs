@@ -1,13 +1,9 @@
 //! The steps with which a guest copies data between its disks. The host never reads them.
 
-use std::time::Duration;
-
 use blixard_api::update::UpdateOptions;
-use blixard_api::vm::{Phase, StopVm, VmView};
+use blixard_api::vm::VmView;
 use blixard_api::volume::CreateVolume;
 use blixard_workflow::error::unless;
-use blixard_workflow::exit::failed;
-use blixard_workflow::wait::DONE_TIME;
 use serde_json::Value;
 
 use crate::error::CliError;
@@ -15,14 +11,9 @@ use crate::local::folder::Folder;
 use crate::output::progress::Progress;
 use crate::remote::context::Context;
 use crate::remote::delivery;
+use crate::remote::rescue::boot;
+pub use crate::remote::rescue::stop;
 use crate::remote::transfer::Count;
-
-pub async fn stop(context: &Context, vm: &VmView) -> Result<(), CliError> {
-    let (id, grace_ms) = (vm.id.to_string(), vm.spec.grace_ms(None));
-    context.client.stop_vm(&context.project, &id, StopVm::default()).await?;
-    context.vm(&id).wait(&["stopped", "failed"], Some(DONE_TIME + Duration::from_millis(grace_ms))).await?;
-    Ok(())
-}
 
 pub async fn start(context: &Context, vm: &VmView) -> Result<(), CliError> {
     Ok(context.client.start_vm(&context.project, &vm.id.to_string()).await.map(drop)?)
@@ -39,11 +30,7 @@ pub async fn update(context: &Context, vm: &VmView, patch: Value) -> Result<VmVi
 /// Those with a digest are offered their `folders`.
 pub async fn fill(context: &Context, vm: &VmView, folders: &[Folder]) -> Result<(), CliError> {
     let id = vm.id.to_string();
-    context.client.rescue_vm(&context.project, &id).await?;
-    let view = context.vm(&id).wait(&["running", "stopped", "failed"], None).await?;
-    if view.phase != Phase::Running {
-        return Err(failed(&view).into());
-    }
+    let view = boot(context, vm).await?;
     for folder in folders {
         if let Some(offer) = delivery::offer(&view.attachments, &folder.to) {
             let progress = Progress::start(context.output, &format!("comparing the files of {}", vm.name));
