@@ -12,6 +12,12 @@ pub const APP_LABEL: &str = "blixard.app";
 pub const JOB_APP_LABEL: &str = "blixard.job-app";
 /// Label with the compose project that created a VM or volume, if another could have the same application.
 pub const COMPOSE_LABEL: &str = "blixard.compose";
+/// Label of a volume that stands for a folder of a client. The client recognises the folder by its value.
+pub const FOLDER_LABEL: &str = "blixard.folder";
+/// Label of the empty volume `APPLICATION.shares`, with the folders that its services have had from shares.
+pub const SHARES_LABEL: &str = "blixard.shares";
+/// Label of the empty volume `VM.old-disk`, with the id of a removed VM whose kept disk has its data.
+pub const DISK_OF_LABEL: &str = "blixard.disk-of";
 /// Labels that begin so say what looks after a VM, such as an application or a job.
 pub const OWNER_LABELS: &str = "blixard.";
 

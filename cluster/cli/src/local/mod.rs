@@ -5,6 +5,7 @@ pub mod env_file;
 pub mod folder;
 pub mod host_paths;
 pub mod paths;
+pub mod place;
 pub mod programs;
 pub mod share_files;
 pub mod signals;

@@ -106,8 +106,14 @@ impl Loaded {
     /// It asks for something that is not possible.
     pub fn of_model(model: Model) -> Result<Self, CliError> {
         let mut wanted = model.inputs.reading.located(compose::read(&model))?;
-        let Choice { profiles, env_files, project_directory, .. } = model.inputs.choice.clone();
-        wanted.recipe = Recipe { files: model.inputs.files.clone(), env_files, project_directory, profiles };
+        let Choice { name, profiles, env_files, project_directory, .. } = model.inputs.choice.clone();
+        wanted.recipe = Recipe {
+            files: model.inputs.files.clone(),
+            env_files,
+            project_directory,
+            profiles,
+            has_chosen_name: name.is_some(),
+        };
         wanted.released_name.clone_from(&model.released_name);
         Ok(Self { wanted, base: model.inputs.folder.clone(), model: Some(model) })
     }

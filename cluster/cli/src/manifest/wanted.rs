@@ -288,4 +288,6 @@ pub struct Recipe {
     pub project_directory: Option<PathBuf>,
     /// Profiles that take part.
     pub profiles: Vec<String>,
+    /// An option or `COMPOSE_PROJECT_NAME` has named the project.
+    pub has_chosen_name: bool,
 }

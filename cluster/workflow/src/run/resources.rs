@@ -28,7 +28,7 @@ impl Runner<'_> {
             }
             Task::GrowVolume(size) => drop(client.grow_volume(project, name, size).await?),
             Task::SetQuota => drop(client.set_quota(project, &wanted.quota.unwrap_or_default()).await?),
-            Task::CreateVolume(id) => self.create_volume(id, name).await?,
+            Task::CreateVolume(id) => return Ok(self.create_volume(id, name).await?),
             Task::RenewVolume(id) => self.renew_volume(id, name).await?,
             Task::KeepVolume(id) => return Ok(self.keep_volume(id, name).await?),
             Task::CheckSteps => self.check(progress.remaining()).await?,

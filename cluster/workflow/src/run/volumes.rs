@@ -9,12 +9,26 @@ use super::Runner;
 use crate::error::unless;
 
 impl Runner<'_> {
-    pub(super) async fn create_volume(&self, id: VolumeId, name: &str) -> Result<(), ClientError> {
+    pub(super) async fn create_volume(&self, id: VolumeId, name: &str) -> Result<StepResult, ClientError> {
         let wanted = &self.order.application;
-        if let Some(volume) = wanted.volumes.iter().find(|volume| volume.name == name) {
-            self.client.create_volume(self.project, &volume.request(id, &wanted.name)).await?;
+        let Some(volume) = wanted.volumes.iter().find(|volume| volume.name == name) else {
+            return Ok(StepResult::Skipped);
+        };
+        let created = match self.client.create_volume(self.project, &volume.request(id, &wanted.name)).await {
+            // A folder needed no such right in version 0.1.0. Its first VM creates it without the labels.
+            Err(error) if error.status() == Some(403) && volume.folder && !volume.shared => {
+                return Ok(StepResult::Skipped);
+            }
+            created => created?,
+        };
+        // A file has no size for a folder but that of the disk. A size in the request would end its growth.
+        let users =
+            wanted.services.iter().filter(|it| it.attachments.mounts.iter().any(|it| it.volume == name));
+        let largest = users.map(|service| service.spec.disk_mib).max();
+        if let Some(size) = largest.filter(|size| volume.folder && *size > created.size_mib) {
+            unless(403, self.client.grow_volume(self.project, name, size).await)?;
         }
-        Ok(())
+        Ok(StepResult::Done)
     }
 
     /// Puts an empty volume with this id in the place of one that exists. The old one becomes a kept disk.

@@ -15,6 +15,8 @@ pub const ALL: &[Case] = &[
     case!(1, the_released_command_line_cannot_take_the_volumes_away),
     case!(1, an_old_snapshot_does_not_come_back_after_a_later_down),
     case!(1, a_user_who_cannot_list_volumes_still_applies_an_older_application),
+    case!(1, a_moved_folder_is_recognised_and_a_copy_is_not),
+    case!(1, two_projects_do_not_split_one_folder_unasked),
 ];
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
@@ -42,8 +44,8 @@ fn older_data_moves_although_its_missing_folder_has_appeared(c: &Cluster) {
 }
 
 fn a_renamed_folder_vm_or_application_does_not_begin_empty(c: &Cluster) {
-    let follow = |up: &str, volumes: &str| {
-        let clone = format!("blixard volume clone {volumes}");
+    let follow = |up: &str, first: &str, volumes: &str| {
+        let clone = format!("{first}blixard volume clone {volumes}");
         c.fails(up, &clone);
         c.good(format!("blixard stop $(blixard ps -q); {clone}; {up} --remove-orphans"));
     };
@@ -51,11 +53,15 @@ fn a_renamed_folder_vm_or_application_does_not_begin_empty(c: &Cluster) {
     c.good(format!("mkdir rows; {UP}; {WRITE}; mv rows tables"));
     let volumes = VOLUMES.replace("./rows", "./tables");
     write(c, "db", &volumes);
-    follow(UP, "shop.dir.rows shop.dir.tables");
+    follow(UP, "", "shop.dir.rows shop.dir.tables");
     write(c, "db", &format!("{volumes}, container_name: db"));
-    follow(UP, "shop-db-1.anonymous db.anonymous");
+    follow(UP, "", "shop-db-1.anonymous db.anonymous");
     c.good("blixard compose -p store up -d --take-over");
-    follow("blixard compose -p store up -d", "shop.dir.tables store.dir.tables");
+    follow(
+        "blixard compose -p store up -d",
+        "blixard volume rm store.dir.tables; ",
+        "shop.dir.tables store.dir.tables",
+    );
     sees(c, "db", "- rows cache");
 }
 
@@ -110,4 +116,48 @@ fn a_user_who_cannot_list_volumes_still_applies_an_older_application(c: &Cluster
     c.request("PUT", "/v1/policies/blind", json!({ "text": text }).to_string().as_bytes());
     user.says(UP, "ask for the right volume:list");
     sees(c, DB, "root rows cache");
+}
+
+/// Runs the commands that the refusal of `up` in `folder` prints after `choice`, and then `up` again.
+#[track_caller]
+fn choose(c: &Cluster, folder: &str, choice: &str) {
+    let answer = c.shell(format!("cd {folder}; {UP}"));
+    assert!(!answer.is_good && answer.all.contains("nothing was changed"));
+    let line = answer.all.split_once(choice).unwrap().1.lines().next().unwrap();
+    c.good(format!("cd {folder}; {}; {UP}", line.split("; to ").next().unwrap()));
+}
+
+fn a_moved_folder_is_recognised_and_a_copy_is_not(c: &Cluster) {
+    const KEEP: &str = "to use that data: ";
+    write(c, "db", "volumes: ['./rows:/rows']");
+    c.good(format!("mkdir shop; sed 1d compose.yaml >shop/compose.yaml; cd shop; {UP}; {WRITE}"));
+    c.good(format!("cp -a shop copy; cd copy; {UP}"));
+    c.says("cd shop; blixard compose -p test up -d", "That is on the volume shop.dir.rows");
+    c.good(format!("mkdir ci; cp -a shop ci; cd ci/shop; blixard compose down; {UP}"));
+    sees(c, DB, "- rows -");
+
+    c.good("mv shop store; mkdir store/rows");
+    choose(c, "store", KEEP);
+    sees(c, "store-db-1", "- rows -");
+    c.good("blixard exec store-db-1 put /rows/a newer; mv store shop");
+    choose(c, "shop", KEEP);
+    sees(c, DB, "- newer -");
+    c.good("blixard exec shop-db-1 put /rows/a newest");
+    c.good(r"cd shop; blixard compose down; mv rows tables; sed -i 's,\./rows,./tables,' compose.yaml");
+    choose(c, "shop", KEEP);
+    sees(c, DB, "- newest -");
+}
+
+fn two_projects_do_not_split_one_folder_unasked(c: &Cluster) {
+    write(c, "db", "volumes: ['${ROWS:-../media/rows}:/rows']");
+    c.good("mkdir -p shop blog media/rows; cp compose.yaml shop; sed 1d compose.yaml >blog/compose.yaml");
+    c.good(format!("cd shop; {UP}; {WRITE}"));
+    for folder in ["media", "media/rows", "media/rows/new"] {
+        c.fails(format!("export ROWS=$PWD/{folder}; cd blog; {UP}"), "belongs to the application shop");
+    }
+    assert_eq!(c.good("blixard ps -aq").lines().count(), 1);
+    c.good("cd shop; blixard compose -p test up -d");
+    choose(c, "blog", "to go on without it: ");
+    sees(c, "blog-db-1", "- - -");
+    c.says(format!("cd shop; {UP}"), "up to date");
 }

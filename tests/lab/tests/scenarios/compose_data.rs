@@ -96,6 +96,8 @@ fn volumes_become_shared_with_their_files_and_no_share_hides_them(host: Host) {
     host.fails(&format!("blixard share rm shop && {UP}"), "would now get a copy");
     host.fails("blixard compose run -d db", "would now get a copy");
     host.enter("blixard compose down -v");
+    host.fails(UP, "first run: blixard volume rm shop.shares");
+    host.shows("blixard volume rm shop.shares; blixard diff -f compose.yaml; true", "shop.root.srv.shop.out");
     assert_eq!(
         host.enter("blixard ps -aq; blixard volume ls -q -l blixard.app=shop"),
         "shop.root.srv.shop.rows"

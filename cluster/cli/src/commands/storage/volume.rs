@@ -79,6 +79,9 @@ pub enum VolumeCommand {
         source: String,
         /// Name of the new volume
         name: String,
+        /// Label of the new volume
+        #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
+        label: Vec<(String, String)>,
     },
     /// Replace a volume with a copy of a snapshot; the old volume becomes a kept disk
     Restore {
@@ -155,14 +158,14 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
             created(context.output, &volume, &volume.name)
         }
         VolumeCommand::Snapshot { volume, name } => {
-            copy(context, VolumeSource::Volume(volume), name, true).await
+            copy(context, VolumeSource::Volume(volume), name, true, vec![]).await
         }
-        VolumeCommand::Clone { source, name } => {
+        VolumeCommand::Clone { source, name, label } => {
             let source = match source.strip_prefix("vm:") {
                 Some(vm) => VolumeSource::Vm(vm.to_owned()),
                 None => VolumeSource::Volume(source),
             };
-            copy(context, source, Some(name), false).await
+            copy(context, source, Some(name), false, label).await
         }
         VolumeCommand::Restore { volume, snapshot } => restore(context, &volume, snapshot).await,
         VolumeCommand::Export(options) => disk::export(context, options).await,
@@ -188,10 +191,12 @@ pub async fn copy(
     of: VolumeSource,
     name: Option<String>,
     snapshot: bool,
+    labels: Vec<(String, String)>,
 ) -> Result<u8, CliError> {
     let what = if snapshot { "taking a snapshot of" } else { "copying" };
     let progress = Progress::start(context.output, &format!("{what} {}", of.name()));
-    let wanted = CreateVolume { snapshot, ..CreateVolume::snapshot(new_id()?, of, name) };
+    let labels = labels.into_iter().collect();
+    let wanted = CreateVolume { snapshot, labels, ..CreateVolume::snapshot(new_id()?, of, name) };
     let copy = complete_copy(context, &wanted).await?;
     drop(progress);
     created(context.output, &copy, &copy.name)

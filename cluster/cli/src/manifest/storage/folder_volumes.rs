@@ -1,5 +1,5 @@
 //! The volumes that stand for folders of this computer. Each has all that is below its folder, except for
-//! the folders of other such volumes. The name of a volume spells its folder, so nothing else records it:
+//! the folders of other such volumes. The name of a volume spells its folder, for all computers:
 //! `shop.dir.data` is `./data`, `shop.home.data` is `~/data`, and `shop.root.srv.data` is `/srv/data`.
 
 use std::collections::BTreeMap;

@@ -11,8 +11,9 @@ use blixard_workflow::plan::anonymous;
 use blixard_workflow::plan::root::{has_data_apart, is_derived};
 
 use super::moves::{self, Move};
+use super::origin::Folders;
 use super::site::{Obstacle, Site};
-use super::{hidden, sharing};
+use super::{hidden, host_shares, sharing};
 use crate::error::{CliError, code};
 use crate::manifest::storage::folder_volumes::{FolderVolumes, absolute};
 use crate::manifest::storage::{layout, lower};
@@ -53,7 +54,10 @@ pub fn arrange<'a>(
     if wanted.together {
         let new = &mut arranged.wanted;
         on_volumes(new, base, site, &shares)?;
-        check_shares(wanted, new, site)?;
+        host_shares::check(wanted, new, site).map_err(refusal)?;
+        let folders = Folders::new(wanted, new, base, site);
+        folders.check(new).map_err(refusal)?.iter().for_each(|note| context.note(note));
+        folders.record(new);
         hidden::check_folders(wanted, new, base, site, options).map_err(refusal)?;
         hidden::check_names(wanted, site).map_err(refusal)?;
         new.services.iter_mut().for_each(|service| moves::recognise_files(service, site));
@@ -162,40 +166,6 @@ fn inherit_anonymous(wanted: &mut Wanted, site: &Site) {
     }));
 }
 
-/// Refuses to turn a shared folder into a copy. This may be another computer, whose folder has other files.
-fn check_shares(read: &Wanted, arranged: &Wanted, site: &Site) -> Result<(), CliError> {
-    let used: BTreeSet<&String> =
-        arranged.services.iter().flat_map(|it| &it.attachments.mounts).map(|mount| &mount.volume).collect();
-    for (at, (read, service)) in read.all_services().zip(arranged.all_services()).enumerate() {
-        let is_copied = |path: &String| {
-            // Once a volume exists, it also replaces the share of a service that does not take part.
-            let mut mounts = service.attachments.mounts.iter();
-            let is_affected = at < arranged.services.len()
-                || mounts.any(|it| it.path == *path && used.contains(&it.volume));
-            is_affected
-                && read.details.contains_key(path)
-                && service.attachments.shares.iter().all(|it| it.path != *path)
-        };
-        for vm in site.vms_of(service) {
-            if let Some(share) = vm.attachments.shares.iter().find(|it| !it.read_only && is_copied(&it.path))
-            {
-                return Err(refusal(Obstacle {
-                    cause: format!(
-                        "{} has {} from the share {}, and would now get a copy",
-                        vm.name, share.path, share.share
-                    ),
-                    step: format!(
-                        "work on the host of the share (blixard share ls); for a copy, first run blixard \
-                         compose down {}",
-                        service.name
-                    ),
-                }));
-            }
-        }
-    }
-    Ok(())
-}
-
 /// The application with its data on the disks of its VMs, unless that would hide data on volumes.
 fn older_form<'a>(
     context: &Context,
@@ -211,8 +181,9 @@ fn older_form<'a>(
     let mut attachments = site.vms.values().map(|vm| &vm.attachments);
     if folders.names().any(|name| site.is_used(name))
         || attachments.any(|it| it.mounts.iter().any(is_derived) || !it.shares.is_empty())
-// The older form would join the networks of the services.
-|| (wanted.together && site.vms.values().any(|vm| vm.nics.len() > 1))
+        || !host_shares::recorded(&wanted.name, site).is_empty()
+        // The older form would join the networks of the services.
+        || (wanted.together && site.vms.values().any(|vm| vm.nics.len() > 1))
     {
         return Err(refusal(Obstacle { cause, step }));
     }

@@ -39,7 +39,7 @@ pub fn check_folders(
                 let old = vm.attachments.mounts.iter().find(is_there);
                 let old = old.filter(|it| site.is_used(&it.volume) && it.volume != volume_of(&vm.name));
                 if let Some(old) = old.filter(|old| is_renamed(&volumes, old, &path)) {
-                    return Err(left_behind(service, vm, old, new, &path));
+                    return Err(left_behind(service, vm, old, new, &path, site));
                 }
             }
         }
@@ -58,9 +58,20 @@ fn is_renamed(volumes: &FolderVolumes, old: &Mount, path: &Path) -> bool {
     })
 }
 
-fn left_behind(service: &Service, vm: &VmView, old: &Mount, new: Option<&Mount>, path: &Path) -> Obstacle {
+fn left_behind(
+    service: &Service,
+    vm: &VmView,
+    old: &Mount,
+    new: Option<&Mount>,
+    path: &Path,
+    site: &Site,
+) -> Obstacle {
     let (vm, local) = (&vm.name, shell_word(&path.to_string_lossy()));
     let copy = match new.filter(|new| new.subpath == old.subpath) {
+        // No VM has used it.
+        Some(new) if site.volumes.contains_key(&new.volume) => {
+            format!("blixard volume rm {1}; blixard volume clone {0} {1}", old.volume, new.volume)
+        }
         Some(new) => format!("blixard volume clone {} {}", old.volume, new.volume),
         None => format!("blixard cp -a {vm}:{}/. {local}", shell_word(&old.path)),
     };

@@ -5,9 +5,11 @@ mod arrange;
 mod convert;
 mod guest;
 mod hidden;
+mod host_shares;
 mod migrate;
 mod moves;
 mod one_off;
+mod origin;
 mod revive;
 mod sharing;
 mod site;
@@ -84,5 +86,6 @@ pub async fn prepare(
     for one in &arranged.moves {
         migrate::carry_out(context, &arranged.wanted, one).await?;
     }
+    host_shares::record(context, &arranged.wanted, &site).await?;
     Ok(arranged.wanted)
 }

@@ -3,7 +3,7 @@
 //! A kept disk does not show whether its data has moved to volumes. So `down` leaves the empty volume
 //! `VM.old-disk` as a marker, which no node stores. Below feature level 18 it leaves a snapshot instead.
 
-use blixard_api::application::APP_LABEL;
+use blixard_api::application::{APP_LABEL, DISK_OF_LABEL};
 use blixard_api::application_spec::{DiskData, FILES, FILES_INCOMPLETE, ONE_OFF, SERVICE, VolumeSpec};
 use blixard_api::attachments::Attachments;
 use blixard_api::placement::OnNodeLoss;
@@ -21,22 +21,12 @@ use blixard_workflow::survey;
 use blixard_workflow::wait::DONE_TIME;
 use serde_json::json;
 
-use super::site::Site;
+use super::site::{MARKER_MIB, Site, disk_marker};
 use super::{guest, migrate};
 use crate::error::{CliError, code};
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::{Context, new_id};
 use crate::remote::pull;
-
-/// The smallest size of a volume.
-const MARKER_MIB: u64 = 16;
-
-/// Label of a marker, with the id of the removed VM.
-const DISK_OF: &str = "blixard.disk-of";
-
-fn marker(vm: &str) -> String {
-    format!("{vm}.old-disk")
-}
 
 /// Marks the VMs of a removal whose disks the next `up` needs.
 ///
@@ -54,9 +44,9 @@ pub async fn before_removal(context: &Context, order: &Order, present: &Present)
         {
             continue;
         }
-        let (name, labels) = (marker(&vm.name), [(DISK_OF.into(), vm.id.to_string())].into());
+        let (name, labels) = (disk_marker(&vm.name), [(DISK_OF_LABEL.into(), vm.id.to_string())].into());
         let command =
-            format!("blixard volume create --size {MARKER_MIB}M --label {DISK_OF}={} {name}", vm.id);
+            format!("blixard volume create --size {MARKER_MIB}M --label {DISK_OF_LABEL}={} {name}", vm.id);
         let volume = VolumeSpec { name, size_mib: Some(MARKER_MIB), labels, ..VolumeSpec::default() };
         let text = format!("The next `up` takes the data of {} from its old disk", vm.name);
         context.note(&match guest::provide(context, &volume.request(new_id()?, &wanted.name), 0).await {
@@ -85,8 +75,8 @@ fn is_needed_again(order: &Order, present: &Present, vm: &VmView) -> bool {
 pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Result<bool, CliError> {
     let mut has_changed = false;
     for (service, vm) in wanted.all_services().flat_map(|it| it.vms.iter().map(move |vm| (it, vm))) {
-        let (marker, prefix) = (site.volumes.get(&marker(vm)), format!("{vm}@removed-"));
-        if let Some(id) = marker.and_then(|it| it.labels.get(DISK_OF)) {
+        let (marker, prefix) = (site.volumes.get(&disk_marker(vm)), format!("{vm}@removed-"));
+        if let Some(id) = marker.and_then(|it| it.labels.get(DISK_OF_LABEL)) {
             check_settled(context, &wanted.name, site, vm, id).await?;
         }
         let saved = site.volumes.range(prefix.clone()..).take_while(|(name, _)| name.starts_with(&prefix));
@@ -101,7 +91,7 @@ pub async fn removed_vms(context: &Context, wanted: &Wanted, site: &Site) -> Res
                 (Some(kept), _)
                     if kept.stays
                         && marker
-                            .and_then(|it| it.labels.get(DISK_OF))
+                            .and_then(|it| it.labels.get(DISK_OF_LABEL))
                             .is_some_and(|id| *id <= kept.vm.to_string()) =>
                 {
                     Some(Source::Kept(kept))
@@ -161,7 +151,7 @@ async fn newest_kept(context: &Context, vm: &str) -> Result<Option<VolumeView>, 
             ),
             suggestion: format!(
                 "blixard node ls; to begin without the data: blixard volume rm {}",
-                marker(vm)
+                disk_marker(vm)
             ),
             code: code::CONFLICT,
         });

@@ -19,6 +19,19 @@ use crate::remote::shares::Sharing;
 use crate::remote::support::{Lack, lacking};
 use crate::remote::volumes;
 
+/// The size of a marker, which is an empty volume that no node stores. No volume can be smaller.
+pub const MARKER_MIB: u64 = 16;
+
+/// The name of the marker for a removed VM whose disk has its data.
+pub fn disk_marker(vm: &str) -> String {
+    format!("{vm}.old-disk")
+}
+
+/// The name of the marker for an application whose data is in shares.
+pub fn shares_marker(application: &str) -> String {
+    format!("{application}.shares")
+}
+
 #[derive(Default)]
 pub struct Site {
     /// Why VMs cannot stack mounts.
