@@ -1,5 +1,6 @@
 //! Adapts calls to the command lines of earlier releases. [`blixard_api::compat`] knows their fields.
 
+use blixard_api::application::{APP_LABEL, DISK_OF_LABEL, FOLDER_LABEL, SHARES_LABEL};
 use blixard_api::application_spec::DATA_APART;
 use blixard_api::compat;
 use blixard_api::job::CreateJob;
@@ -8,7 +9,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{Context, Failure, Input, Reply};
-use crate::state::VmRecord;
+use crate::state::{State, VmRecord, VolumeRecord};
 
 /// The program that makes a call, as far as replies depend on it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -62,6 +63,30 @@ impl Client {
         Ok(())
     }
 
+    /// Refuses the VM with which `compose up` of 0.1.0 would begin without the data of its application.
+    pub(super) fn check_new(
+        self,
+        state: &State,
+        project: &str,
+        name: &str,
+        spec: &VmSpec,
+    ) -> Result<(), Failure> {
+        let Some(app) = spec.labels.get(APP_LABEL).filter(|_| self == Self::V0_1) else { return Ok(()) };
+        for owner in [app.as_str(), name] {
+            let prefix = format!("{owner}.");
+            let later = state.volumes_of(project, Some(prefix.as_str()));
+            let mut own = later.take_while(|volume| volume.name.starts_with(&prefix));
+            if let Some(volume) = own.find(|volume| leads_to_data(volume)) {
+                let text = format!(
+                    "the VM {name:?} would lack its data, because blixard 0.1.0 ignores the volume {}",
+                    volume.name
+                );
+                return Err(Failure::conflict(text).suggest("upgrade the command line"));
+            }
+        }
+        Ok(())
+    }
+
     /// Name, specification and attachments of a VM with `spec` after a merge patch from this client.
     pub(super) fn merged(self, vm: &VmRecord, spec: VmSpec, patch: &Value) -> Value {
         let spec = if self == Self::V0_1 { spec } else { compat::patch_base(&spec, patch) };
@@ -73,6 +98,15 @@ impl Client {
         }
         wanted
     }
+}
+
+/// Whether later command lines find the data of a folder through this volume.
+fn leads_to_data(volume: &VolumeRecord) -> bool {
+    let has = |label: &str| volume.labels.contains_key(label);
+    // A volume that was created with its VM lacks the label. No volume of a file of 0.1.0 grows.
+    let is_folder = has(FOLDER_LABEL)
+        || (volume.grows && matches!(volume.name.split('.').nth(1), Some("dir" | "home" | "root")));
+    has(SHARES_LABEL) || has(DISK_OF_LABEL) || (is_folder && volume.node.is_some() && !volume.snapshot)
 }
 
 impl Context {

@@ -100,6 +100,7 @@ impl Operation for endpoint::CreateVm {
         vm_network::refuse_administration(caller, &api.consensus.replica().state(), ports, &[])?;
         let name = wanted.name.clone().unwrap_or_else(|| default_name("vm", wanted.id));
         auto_remove::permit(cx, &name, &wanted.spec)?;
+        client.check_new(&api.consensus.replica().state(), project, &name, &wanted.spec)?;
         if dry_run {
             let revision = {
                 let state = api.consensus.replica().state();

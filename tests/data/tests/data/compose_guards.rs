@@ -99,6 +99,16 @@ fn the_released_command_line_cannot_take_the_volumes_away(c: &Cluster) {
     assert!(answer.to_string().contains("upgrade the command line"), "{answer}");
     c.good("blixard compose start");
     sees(c, DB, "root rows cache");
+
+    let spec = json!({"image": "img", "command": ["serve"], "labels": {"blixard.app": "shop"}});
+    let body = json!({"id": "01KAJXG0RG0000000000000001", "name": DB, "spec": spec}).to_string();
+    let create = || {
+        c.request_with("User-Agent: blixard/0.1.0\r\n", "POST", "/v1/projects/default/vms", body.as_bytes())
+    };
+    c.good("blixard rm -f shop-db-1");
+    assert!(create().to_string().contains("ignores the volume shop.dir.rows"));
+    c.good("blixard volume rm shop.dir.rows");
+    assert_eq!(create()["name"], DB);
 }
 
 fn an_old_snapshot_does_not_come_back_after_a_later_down(c: &Cluster) {
