@@ -17,6 +17,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_user_who_cannot_list_volumes_still_applies_an_older_application),
     case!(1, a_moved_folder_is_recognised_and_a_copy_is_not),
     case!(1, two_projects_do_not_split_one_folder_unasked),
+    case!(1, older_data_outlasts_a_renamed_service_and_a_full_quota),
 ];
 
 fn a_name_that_the_release_did_not_read_starts_no_second_application(c: &Cluster) {
@@ -170,4 +171,20 @@ fn two_projects_do_not_split_one_folder_unasked(c: &Cluster) {
     choose(c, "blog", "to go on without it: ");
     sees(c, "blog-db-1", "- - -");
     c.says(format!("cd shop; {UP}"), "up to date");
+}
+
+fn older_data_outlasts_a_renamed_service_and_a_full_quota(c: &Cluster) {
+    write(c, "db", VOLUMES);
+    create_older(c, "db", 1);
+    c.good(format!("{WRITE}; blixard quota set --disk {}M", c.vm(DB)["spec"]["disk_mib"]));
+    c.fails("blixard compose down", "nothing was removed");
+    write(c, "store", VOLUMES);
+    c.fails(format!("blixard quota set --disk 100G; {UP} --remove-orphans"), "on the disk of shop-db-1");
+    sees(c, DB, "root rows cache");
+    c.fails(format!("blixard compose down --remove-orphans; {UP}"), "on the disk of shop-db-1");
+    for name in ["db", "store"] {
+        write(c, name, VOLUMES);
+        c.good(format!("{UP} --remove-orphans"));
+    }
+    sees(c, "shop-store-1", "- rows -");
 }

@@ -195,7 +195,7 @@ fn older_form<'a>(
     Ok(Arranged { wanted, ..Arranged::default() })
 }
 
-fn refusal(Obstacle { cause, step }: Obstacle) -> CliError {
+pub fn refusal(Obstacle { cause, step }: Obstacle) -> CliError {
     CliError::Vm { message: format!("nothing was changed: {cause}"), suggestion: step, code: code::CONFLICT }
 }
 

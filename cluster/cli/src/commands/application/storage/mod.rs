@@ -10,6 +10,7 @@ mod migrate;
 mod moves;
 mod one_off;
 mod origin;
+mod renamed;
 mod revive;
 mod sharing;
 mod site;
@@ -38,6 +39,7 @@ pub async fn preview(
 ) -> Result<(Wanted, Vec<String>), CliError> {
     namesakes::check_released(context, wanted).await?;
     let site = Site::ask(context, wanted).await?;
+    renamed::check(wanted, &site, options).map_err(arrange::refusal)?;
     let arranged = arrange::arrange(context, wanted, &site, Goal::Apply, options)?;
     let volumes = arranged.to_share.iter().map(|volume| format!("~ volume {}: becomes shared", volume.name));
     let vms = arranged.moves.iter().map(|it| format!("~ VM {}: its data moves to volumes", it.vm.name));
@@ -60,6 +62,7 @@ pub async fn prepare(
     }
     namesakes::check_released(context, wanted).await?;
     let mut site = Site::ask(context, wanted).await?;
+    renamed::check(wanted, &site, options).map_err(arrange::refusal)?;
     // Their images say which anonymous volumes they have.
     for (source, _) in wanted.services.iter().flat_map(|service| &service.volumes_from) {
         let source = wanted.all_services().find(|service| service.name == *source);

@@ -22,7 +22,7 @@ use blixard_workflow::wait::DONE_TIME;
 use serde_json::json;
 
 use super::site::{MARKER_MIB, Site, disk_marker};
-use super::{guest, migrate};
+use super::{guest, migrate, renamed};
 use crate::error::{CliError, code};
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::{Context, new_id};
@@ -31,7 +31,7 @@ use crate::remote::pull;
 /// Marks the VMs of a removal whose disks the next `up` needs.
 ///
 /// # Errors
-/// The removal cannot be planned.
+/// The removal cannot be planned, or the next `up` would not find the data of a folder.
 pub async fn before_removal(context: &Context, order: &Order, present: &Present) -> Result<(), CliError> {
     let wanted = &order.application;
     if !wanted.together || !present.runs_rollouts() {
@@ -51,16 +51,47 @@ pub async fn before_removal(context: &Context, order: &Order, present: &Present)
         let text = format!("The next `up` takes the data of {} from its old disk", vm.name);
         context.note(&match guest::provide(context, &volume.request(new_id()?, &wanted.name), 0).await {
             Ok(()) => format!("{text}."),
+            // Version 0.1.0 needed no right to create volumes. In Docker, `down` ends anonymous volumes.
+            Err(error)
+                if !is_forbidden(&error)
+                    && data_of(wanted, vm, &present.images) == Some(DiskData::Folder) =>
+            {
+                return Err(unmarked(&vm.name, &error));
+            }
             Err(error) => format!("{text} only after `{command}`, which has failed: {error}"),
         });
     }
     Ok(())
 }
 
+fn is_forbidden(error: &CliError) -> bool {
+    matches!(error, CliError::Client(error) if error.status() == Some(403))
+}
+
+fn unmarked(vm: &str, error: &CliError) -> CliError {
+    CliError::Vm {
+        message: format!(
+            "nothing was removed: the next `up` needs the volume {} to find the data of {vm}: {error}",
+            disk_marker(vm)
+        ),
+        suggestion: format!(
+            "make room for {MARKER_MIB} MiB in the quota; or blixard compose stop; or, to go on without the \
+             data: blixard rm -f {vm}"
+        ),
+        code: error.code(),
+    }
+}
+
 fn is_needed_again(order: &Order, present: &Present, vm: &VmView) -> bool {
     let (wanted, name) = (&order.application, vm.spec.labels.get(SERVICE).map_or("", String::as_str));
-    if has_data_apart(vm) || vm.spec.labels.contains_key(ONE_OFF) || !is_in_file(wanted, &vm.spec) {
+    if has_data_apart(vm) || vm.spec.labels.contains_key(ONE_OFF) {
         return false;
+    }
+    if !is_in_file(wanted, &vm.spec) {
+        // A service without a VM may be this one with another name.
+        let writers = wanted.services.iter().filter(|it| it.data_on_disk == Some(DiskData::Folder));
+        let mut alike = writers.filter(|it| renamed::is_same_program(&it.spec.image, &vm.spec.image));
+        return alike.any(|service| present.vms.iter().all(|vm| !service.vms.contains(&vm.name)));
     }
     let service = wanted.service(name);
     let declared = service.map_or_else(|| wanted.inactive.get(name)?.data_on_disk, |it| it.data_on_disk);
