@@ -14,7 +14,7 @@ pub const ALL: &[Case] = &[
     case!(1, a_user_who_cannot_read_images_replaces_no_vm),
     case!(1, the_released_command_line_cannot_take_the_volumes_away),
     case!(1, an_old_snapshot_does_not_come_back_after_a_later_down),
-    case!(1, a_user_who_cannot_list_volumes_still_applies_an_older_application),
+    case!(1, a_user_who_cannot_list_volumes_still_applies_a_file_with_folders),
     case!(1, a_moved_folder_is_recognised_and_a_copy_is_not),
     case!(1, two_projects_do_not_split_one_folder_unasked),
     case!(1, older_data_outlasts_a_renamed_service_and_a_full_quota),
@@ -118,7 +118,7 @@ fn an_old_snapshot_does_not_come_back_after_a_later_down(c: &Cluster) {
     sees(c, DB, "- rows -");
 }
 
-fn a_user_who_cannot_list_volumes_still_applies_an_older_application(c: &Cluster) {
+fn a_user_who_cannot_list_volumes_still_applies_a_file_with_folders(c: &Cluster) {
     write(c, "db", VOLUMES);
     create_older(c, "db", 1);
     c.good(WRITE);
@@ -127,6 +127,17 @@ fn a_user_who_cannot_list_volumes_still_applies_an_older_application(c: &Cluster
     c.request("PUT", "/v1/policies/blind", json!({ "text": text }).to_string().as_bytes());
     user.says(UP, "ask for the right volume:list");
     sees(c, DB, "root rows cache");
+    c.good(UP);
+    user.good(format!("RUN=other {UP}"));
+    sees(c, DB, "- rows cache");
+
+    for (name, actions) in [("no-list", "list"), ("no-create", "create"), ("no-right", "list read create")] {
+        let rules: String = actions.split(' ').map(|action| text.replace("list", action)).collect();
+        c.request("PUT", "/v1/policies/blind", json!({ "text": rules }).to_string().as_bytes());
+        let put = WRITE.replace("shop", name);
+        user.good(format!("export COMPOSE_PROJECT_NAME={name}; {UP}; {put}; blixard compose down; {UP}"));
+        c.has(&format!("{name}-db-1"), "/rows/a", "rows");
+    }
 }
 
 /// Runs the commands that the refusal of `up` in `folder` prints after `choice`, and then `up` again.

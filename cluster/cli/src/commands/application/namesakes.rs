@@ -28,7 +28,9 @@ pub fn claim(application: &mut ApplicationSpec, wanted: &Wanted, present: &Prese
         let name =
             name.replace(' ', ".").replace(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c), "");
         let of_vms = application.services.iter_mut().map(|service| &mut service.spec.labels);
-        for labels in of_vms.chain(application.volumes.iter_mut().map(|volume| &mut volume.labels)) {
+        // A first label would need the right to list volumes, which a folder did not need in version 0.1.0.
+        let volumes = application.volumes.iter_mut().filter(|it| !it.folder || it.needs_request());
+        for labels in of_vms.chain(volumes.map(|volume| &mut volume.labels)) {
             labels.insert(COMPOSE_LABEL.into(), name.clone());
         }
     }

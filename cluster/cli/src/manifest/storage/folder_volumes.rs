@@ -90,6 +90,13 @@ impl FolderVolumes {
         self.names.entry(folder.to_owned()).or_insert(name);
     }
 
+    /// The names that a volume for the source `from`, or for a folder above it, would get.
+    pub fn possible_names(&self, from: &str) -> Vec<String> {
+        let path = absolute(from, &self.base);
+        let names = path.ancestors().map(|folder| self.name(folder, split(from).0));
+        names.filter(|name| check_volume_name(name).is_ok()).collect()
+    }
+
     fn name(&self, folder: &Path, word: &str) -> String {
         let anchor = anchor(word, &self.base).unwrap_or_default();
         let common = anchor.components().zip(folder.components()).take_while(|(a, b)| a == b).count();

@@ -45,9 +45,8 @@ pub fn arrange<'a>(
             Obstacle { cause: lack.cause().into(), step: lack.step().into() },
         );
     }
-    if site.cannot_move_data {
-        let (cause, step) = ("you may not list volumes".into(), "ask for the right volume:list".into());
-        return older_form(context, wanted, site, Obstacle { cause, step });
+    if site.lacks_list && !site.vms.is_empty() && !site.vms.values().any(has_data_apart) {
+        return older_form(context, wanted, site, no_list());
     }
     let shares = |path: &Path, files: &CopiedFiles| site.sharing.locate(path, &files.to, files.read_only);
     let mut arranged = Arranged { wanted: wanted.clone(), ..Arranged::default() };
@@ -57,14 +56,22 @@ pub fn arrange<'a>(
         host_shares::check(wanted, new, site).map_err(refusal)?;
         let folders = Folders::new(wanted, new, base, site);
         folders.check(new).map_err(refusal)?.iter().for_each(|note| context.note(note));
-        folders.record(new);
+        // A rollout needs the list to create volumes with labels.
+        if !site.lacks_list {
+            folders.record(new);
+        }
         hidden::check_folders(wanted, new, base, site, options).map_err(refusal)?;
         hidden::check_names(wanted, site).map_err(refusal)?;
         new.services.iter_mut().for_each(|service| moves::recognise_files(service, site));
         let planned =
             moves::plan(wanted, new, site, options).and_then(|moves| Ok((moves, sharing::plan(new, site)?)));
+        let planned = planned.and_then(|planned| without_list(new, site, &planned.0).map(|()| planned));
         (arranged.moves, arranged.to_share) = match planned {
             Ok(planned) => planned,
+            // Version 0.1.0 ran this file with these rights.
+            Err(_) if site.lacks_list && site.vms.is_empty() => {
+                return older_form(context, wanted, site, no_list());
+            }
             Err(obstacle)
                 if site.vms.values().all(|vm| has_data_apart(vm) || vm.spec.labels.contains_key(ONE_OFF)) =>
             {
@@ -79,6 +86,25 @@ pub fn arrange<'a>(
     }
     note_copies(context, wanted, &arranged.wanted, base, site);
     Ok(arranged)
+}
+
+fn no_list() -> Obstacle {
+    Obstacle { cause: "you may not list volumes".into(), step: "ask for the right volume:list".into() }
+}
+
+/// A user who may not list volumes gets those that exist, and those that a VM creates by mounting them.
+fn without_list(wanted: &mut Wanted, site: &Site, moves: &[Move<'_>]) -> Result<(), Obstacle> {
+    if !site.lacks_list {
+        return Ok(());
+    }
+    let known: BTreeSet<&String> = site.volume_names().collect();
+    for volume in wanted.volumes.iter_mut().filter(|volume| volume.shared) {
+        if !known.contains(&volume.name) || site.volumes.get(&volume.name).is_some_and(|it| !it.shared) {
+            return Err(no_list());
+        }
+        volume.shared = false;
+    }
+    if moves.iter().all(|one| one.mounts.is_empty()) { Ok(()) } else { Err(no_list()) }
 }
 
 /// An application that the cluster has stored with its mounts.
@@ -116,7 +142,7 @@ fn on_volumes(
         // Released versions ignored the folder behind a volume, so the data is on the volume.
         service.use_volumes_for_folders(|volume| site.is_used(volume));
     }
-    let mut volumes = FolderVolumes::existing(&wanted.name, base, site.volumes.keys());
+    let mut volumes = FolderVolumes::existing(&wanted.name, base, site.volume_names());
     // A share would hide the data on the disk of an older VM.
     let is_shared = |service: &Service, path: &Path, files: &CopiedFiles| {
         let mut vms = site.vms_of(service).into_iter();

@@ -7,11 +7,11 @@ use blixard_api::vm::{Desired, VmView};
 use blixard_api::volume::NamedVolume;
 use blixard_workflow::error::unless;
 use blixard_workflow::plan::present::Images;
-use blixard_workflow::plan::root::has_data_apart;
 use blixard_workflow::{revision, survey};
 
 use crate::commands::application::namesakes;
 use crate::error::CliError;
+use crate::manifest::storage::folder_volumes::FolderVolumes;
 use crate::manifest::storage::lower::lower;
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
@@ -41,8 +41,8 @@ pub struct Site {
     pub vms: BTreeMap<String, VmView>,
     /// The volumes of the project, by name.
     pub volumes: BTreeMap<String, NamedVolume>,
-    /// The user may not list them, and the VMs still have their data on their own disks.
-    pub cannot_move_data: bool,
+    /// The user may not list them, so `volumes` has only those that could be read by name.
+    pub lacks_list: bool,
     pub images: Images,
     /// What was applied last with success.
     pub applied: Option<ApplicationSpec>,
@@ -72,19 +72,41 @@ impl Site {
         }
         let vms = survey::vms(client, project, &wanted.name).await?.into_iter();
         site.vms = vms.filter(|vm| vm.desired != Desired::Gone).map(|vm| (vm.name.clone(), vm)).collect();
-        let listed = volumes::named(context, &[]).await;
-        // Without the list, a folder could get a second volume.
+        let listed = unless(403, volumes::named(context, &[]).await)?;
         let has_data = wanted.all_services().any(|service| service.data_on_disk.is_some());
-        let is_older = !site.vms.is_empty() && !site.vms.values().any(has_data_apart);
-        let listed = if has_data && !is_older { Some(listed?) } else { unless(403, listed)? };
-        site.cannot_move_data = has_data && listed.is_none();
+        site.lacks_list = has_data && listed.is_none();
         site.volumes = listed.into_iter().flatten().map(|volume| (volume.name.clone(), volume)).collect();
+        if site.lacks_list {
+            for name in site.possible_volumes(wanted) {
+                let found = unless(404, unless(403, client.named_volume(project, &name).await))?.flatten();
+                site.volumes.extend(found.map(|volume| (name, volume)));
+            }
+        }
         namesakes::check(wanted, site.vms.values(), site.volumes.values())?;
         site.images = survey::images(client, project).await?;
         let known = survey::application(client, project, &wanted.name).await?.unwrap_or_default();
         let applied = revision::newest(&known).and_then(|newest| revision::restore(newest, &site.images));
         site.applied = applied.ok().map(|(applied, _)| applied);
         Ok(site)
+    }
+
+    /// The names of the volumes that are known to exist.
+    pub fn volume_names(&self) -> impl Iterator<Item = &String> {
+        let mounts = self.vms.values().flat_map(|vm| &vm.attachments.mounts);
+        self.volumes.keys().chain(mounts.map(|mount| &mount.volume))
+    }
+
+    /// The names of the volumes that may have data of the application, or lead to it.
+    fn possible_volumes(&self, wanted: &Wanted) -> BTreeSet<String> {
+        let base = wanted.base.clone().unwrap_or_default();
+        let folders = FolderVolumes::existing(&wanted.name, &base, std::iter::empty());
+        let mut names =
+            BTreeSet::from_iter(self.volume_names().cloned().chain([shares_marker(&wanted.name)]));
+        for service in wanted.all_services() {
+            names.extend(service.vms.iter().map(|vm| disk_marker(vm)));
+            names.extend(service.files.iter().flat_map(|files| folders.possible_names(&files.from)));
+        }
+        names
     }
 
     /// The VMs of a service that exist.
