@@ -9,19 +9,10 @@ export BLIXARD_LEFT_OUT
 trap 'rm -f "$BLIXARD_LEFT_OUT"' EXIT
 trap 'exit 130' INT TERM
 
-# Each test finds out for itself whether it has what it needs.
-sh tests/prerequisites.sh unit || :
-[ "$(id -u)" != 0 ] || sh tests/virtiofsd.sh || :
-sh tests/docker-compose.sh || :
-sh tests/build.sh --tests
-has_namespaces() { unshare --mount --net --pid --fork true 2>/dev/null; }
+. tests/processes.sh
+sh tests/prepare.sh "$@"
 selected='not binary(guests)' code=0
-if [ "${1:-}" = unit ]; then
-    selected="$selected and not binary(scenarios)"
-elif has_namespaces && sh tests/prerequisites.sh rig; then
-    # Otherwise the first scenarios would spend their time limit on this.
-    target/programs/blixard-rig guest-images target/guest-images
-fi
+[ "${1:-}" != unit ] || selected="$selected and not binary(scenarios)"
 
 sh tests/nextest.sh --workspace --tests -E "$selected" || code=1
 # CI cannot install KVM or its features. The suite `small-guests` runs these tests in the rig.
