@@ -64,7 +64,8 @@ suite_rig() {
 suite_kernels() { sh tests/kernels.sh cloud generic backports; }
 
 suite_simulation() {
-    sh tests/nextest.sh --workspace --test simulation --run-ignored only
+    sh tests/nextest.sh --workspace --lib --test simulation --run-ignored only \
+        -E 'binary(simulation) | test(_model_test::)'
     # --loss changes at most half of the seeds. The others run exactly as without it.
     sh tests/simulate.sh --seeds "0..${SEEDS:-1000}" --loss
 }

@@ -505,6 +505,7 @@ fn nodes_that_lag_behind_can_connect_to_each_other_until_the_change_is_complete(
 }
 
 #[test]
+#[ignore = "takes long; the suite `simulation` runs it"]
 fn a_node_that_crashes_between_two_files_and_replays_its_log_is_not_locked_out() {
     all_is_well(Story { crashes: 1, ..STORY }, 1_000);
 }

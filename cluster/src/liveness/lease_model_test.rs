@@ -221,13 +221,23 @@ fn explore(limits: Limits) -> (usize, Option<World>) {
     (seen.len(), None)
 }
 
-#[test]
-fn no_node_is_declared_down_while_its_lease_lasts() {
+fn all_is_well(entries: usize) {
     // One heartbeat is enough: it gives the lease, and further ones only make the last answers of the voters
-    // later. The suspicion is withdrawn and comes again.
-    let (states, broken) = explore(Limits { entries: 4, fence: true, stored: true });
+    // later.
+    let (states, broken) = explore(Limits { entries, fence: true, stored: true });
     assert!(broken.is_none(), "{broken:#?}");
     assert!(states > 1_000, "{states}");
+}
+
+#[test]
+fn no_node_is_declared_down_while_its_lease_lasts() {
+    all_is_well(2);
+}
+
+#[test]
+#[ignore = "takes minutes; the suite `simulation` runs it"]
+fn a_suspicion_that_is_withdrawn_and_comes_again_cuts_no_lease_short() {
+    all_is_well(4);
 }
 
 #[test]

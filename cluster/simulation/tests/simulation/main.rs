@@ -14,24 +14,39 @@ fn simulate(seed: u64) -> Outcome {
     run(Settings { seed, nodes: None, steps: 60, loss: false, print: false }).unwrap()
 }
 
-#[test]
-fn the_same_seed_gives_the_same_run() {
-    for seed in 1..=3 {
-        let first = simulate(seed);
-        // On another thread, because a run must not depend on earlier ones of its thread.
-        let again = std::thread::spawn(move || simulate(seed)).join().unwrap();
-        assert_eq!(first, again, "seed {seed}");
-    }
-    assert_ne!(simulate(1).sum, simulate(2).sum);
+/// Simulates a seed whose run must keep all rules.
+fn passing(seed: u64) -> Outcome {
+    let outcome = simulate(seed);
+    assert_eq!(outcome.wrong, None, "seed {seed}: simulate --seed {seed} --print shows all events");
+    assert!(outcome.answered > 0, "seed {seed}: no request was answered");
+    outcome
+}
+
+fn repeated(seed: u64) -> Outcome {
+    let first = passing(seed);
+    // On another thread, because a run must not depend on earlier ones of its thread.
+    let again = std::thread::spawn(move || simulate(seed)).join().unwrap();
+    assert_eq!(first, again, "seed {seed}");
+    first
 }
 
 #[test]
+fn the_cluster_recovers_from_failures_and_the_same_seed_gives_the_same_run() {
+    assert_ne!(repeated(1).sum, passing(2).sum);
+}
+
+#[test]
+#[ignore = "takes minutes; the suite `simulation` runs it"]
+fn further_seeds_give_the_same_run_again() {
+    assert_ne!(repeated(2).sum, repeated(3).sum);
+}
+
+#[test]
+#[ignore = "takes minutes; the suite `simulation` runs it"]
 fn after_any_failures_acknowledged_writes_remain_no_vm_runs_twice_and_the_cluster_recovers() {
-    // A seed takes many seconds in a development build. `make test-full` runs a thousand more.
+    // A seed can take a minute in a development build. The suite runs a thousand more in an optimised one.
     for seed in 1000..1003 {
-        let outcome = simulate(seed);
-        assert_eq!(outcome.wrong, None, "seed {seed}: simulate --seed {seed} --print shows all events");
-        assert!(outcome.answered > 0, "seed {seed}: no request was answered");
+        passing(seed);
     }
 }
 
