@@ -10,7 +10,7 @@ import urllib.request
 import schemathesis
 
 # The largest sizes that the API accepts. Larger ones are sent unchanged, and must get 422.
-SIZES_MAX = {"memory_mib": 1 << 20, "disk_mib": 1 << 24, "size_mib": 1 << 24}
+SIZES_MAX = {"memory_mib": 1 << 20, "disk_mib": 1 << 24, "size_mib": 1 << 24, "shm_bytes": (1 << 64) - 1}
 SIZE_THAT_FITS = 1024
 
 
