@@ -58,7 +58,7 @@ pub fn image(folder: Option<&Path>, name: String) -> Result<Upload, CliError> {
 }
 
 impl Trial<'_> {
-    /// The request for a VM. It has the default size, so that users' VMs can share its template.
+    /// The request for a VM. It is small whatever the default sizes are, so that it fits on a busy host.
     pub(super) fn vm(&self, role: &str, placement: &Placement) -> Result<CreateVm, CliError> {
         let spec = VmSpec {
             command: Some([PROGRAM, "serve", PORT, &LIFETIME.as_secs().to_string()].map(String::from).into()),
