@@ -19,6 +19,7 @@
 mod control;
 mod devices;
 mod driver;
+mod file_system;
 mod kernel;
 mod network;
 mod registers;
@@ -31,11 +32,12 @@ mod snapshot;
 pub type Target = fn(&[u8]);
 
 /// All targets, by the names of the fuzz targets.
-pub const TARGETS: [(&str, Target); 13] = [
+pub const TARGETS: [(&str, Target); 14] = [
     ("balloon", devices::balloon),
     ("block", devices::block),
     ("config", kernel::config),
     ("control", control::control),
+    ("file_system", file_system::file_system),
     ("kernel_load", kernel::kernel_load),
     ("net", network::net),
     ("pci", registers::pci),
