@@ -77,6 +77,7 @@ try:
     ready = get_vm.sync_detailed(PROJECT, name, client=client, wait="ready", timeout_ms=120_000)
     vm = expect(ready, 200, VmView)
     assert vm.phase == Phase.RUNNING, vm
+    assert vm.spec.default_sizes and vm.spec.default_sizes.disk_mib, "the client has stated a disk size"
     execute(name)
     rename = {"client": client, "body": VmPatch(name=name + "-b")}
     expect(update_vm.sync_detailed(PROJECT, vm_id, if_match=str(vm.generation + 1), **rename), 412, ApiError)

@@ -77,17 +77,17 @@ pub struct VmSpec {
     /// Name of a kernel of the cluster. Absent: that of the image, or else `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<String>,
-    /// Number of vCPUs, 1 to 32.
+    /// Number of vCPUs, 1 to 32. Absent: the project's default, or 1.
     #[serde(default = "vcpus_default")]
-    #[cfg_attr(feature = "openapi", schema(default = vcpus_default, minimum = 1, maximum = 32))]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 32))]
     pub vcpus: u8,
-    /// Memory in MiB, from 32 to what the node has.
+    /// Memory in MiB, from 32 to what the node has. Absent: the project's default, or 256.
     #[serde(default = "memory_default")]
-    #[cfg_attr(feature = "openapi", schema(default = memory_default, minimum = 32, maximum = 1048576))]
+    #[cfg_attr(feature = "openapi", schema(minimum = 32, maximum = 1048576))]
     pub memory_mib: u32,
-    /// Size of the VM's writable disk in MiB, 16 to 16,777,216.
+    /// Size of the VM's writable disk in MiB, 16 to 16,777,216. Absent: the project's default, or 1,024.
     #[serde(default = "disk_default")]
-    #[cfg_attr(feature = "openapi", schema(default = disk_default, minimum = 16, maximum = 16777216))]
+    #[cfg_attr(feature = "openapi", schema(minimum = 16, maximum = 16777216))]
     pub disk_mib: u64,
     /// The defaults that the VM got for sizes that were not stated. If a request for a new VM or job leaves
     /// out a size, the node takes the default of the project and notes it here. With `disk_mib` here, the
