@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::{helper, ids, tree};
-use crate::durable;
+use crate::{durable, guest_text};
 
 /// Longest wait for each answer of a new daemon.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
@@ -19,6 +19,8 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
 const GET_FEATURES: [u8; 12] = [1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0];
 /// How much of a failed daemon's output is reported, in bytes.
 const OUTPUT_BYTES_MAX: u64 = 1500;
+/// The file beside the sockets of a VM in which its supervisors name a refused database.
+const REFUSALS: &str = "refused-database";
 
 /// What a daemon serves.
 #[derive(Debug)]
@@ -55,6 +57,7 @@ pub fn start(
     let mut child = Command::new("/proc/self/exe")
         .arg0(helper::NAME)
         .arg(program)
+        .arg(std::path::absolute(sockets.join(REFUSALS))?)
         .args(served.parts.iter().map(word))
         .env_clear()
         .current_dir("/")
@@ -107,7 +110,14 @@ fn reason(output: impl Read) -> Option<io::Error> {
     (!text.trim().is_empty()).then(|| io::Error::new(io::ErrorKind::Unsupported, text.trim()))
 }
 
-/// Whether a process in the cgroup of a VM is a daemon. The VMM is in the agent's user namespace.
+/// The name of a database that the VM with these sockets could not open since its start.
+pub fn refused_database(sockets: &Path) -> Option<String> {
+    let bytes = durable::read_bounded(&sockets.join(REFUSALS), 4096).ok()??;
+    String::from_utf8_lossy(&bytes).lines().next().map(guest_text::printable)
+}
+
+/// Whether a process in the cgroup of a VM is a daemon or its supervisor. The VMM is in the agent's user
+/// namespace.
 pub fn is_daemon(pid: i32) -> bool {
     fs::read(format!("/proc/{pid}/uid_map")).ok() != fs::read("/proc/self/uid_map").ok()
 }

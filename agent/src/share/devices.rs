@@ -57,7 +57,7 @@ impl Limits {
         let inodes_mib = if daemons == 0 { 0 } else { u64::from(plan.memory_mib) * 2 };
         Self {
             cpu_quota_us: Self::of(plan.vcpus.saturating_add(daemons), 0).cpu_quota_us,
-            pids: own.pids + 8 * u32::from(daemons),
+            pids: own.pids + 12 * u32::from(daemons),
             ..own.with_room((64 * u64::from(daemons) + inodes_mib) << 20)
         }
     }

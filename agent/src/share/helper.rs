@@ -1,16 +1,15 @@
-//! The process that becomes a virtiofsd. It is the agent's program again, because only a process without
+//! The process that starts a virtiofsd. It is the agent's program again, because only a process without
 //! threads can enter a new user namespace.
 //!
 //! Standard input is the listening socket, standard output is the mount, and standard error is a socket to
-//! the agent. The arguments are the daemon's program, then `ro:SUBPATH` or `rw:SUBPATH` for each part of a
-//! share. Without parts it serves a volume. It resolves subpaths only after it has given up root.
+//! the agent. The arguments are the daemon's program, the file for refusals, and then `ro:SUBPATH` or
+//! `rw:SUBPATH` for each part of a share. Without parts it serves a volume. It resolves subpaths only after
+//! it has given up root.
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 
@@ -21,7 +20,10 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, mkdirat, umask};
 use nix::unistd::{self, AccessFlags, Gid, Uid};
 
+use super::supervisor::Supervisor;
+use super::turns::Writer;
 use super::{no_setuid, tree};
+use crate::system;
 
 /// The name under which the agent's program is this helper.
 pub const NAME: &str = "blixard-share";
@@ -51,24 +53,29 @@ fn cannot<E: Display>(what: &str) -> impl Fn(E) -> String {
     move |error| format!("cannot {what}: {error}")
 }
 
-/// Returns only if the daemon cannot start.
+/// Returns when the daemon has ended or cannot start.
 pub fn run() -> ExitCode {
-    let Err(problem) = become_daemon();
+    let Err(problem) = serve() else { return ExitCode::SUCCESS };
     let _ = writeln!(io::stderr(), "{problem}");
     ExitCode::FAILURE
 }
 
-fn become_daemon() -> Result<Infallible, String> {
+fn serve() -> Result<(), String> {
+    // The kernel has named the process after the link `exe`.
+    let _ = fs::write("/proc/self/comm", NAME);
     let mut words = std::env::args_os().skip(1);
     let program = words.next().unwrap_or_default();
+    let refusals =
+        File::create(words.next().unwrap_or_default()).map_err(cannot("create the file for refusals"))?;
+    let supervisor = Supervisor { writer: Writer::new(system::random()?), refusals };
     let parts: Vec<String> = words.map(|word| word.to_string_lossy().into_owned()).collect();
     give_up_root().map_err(cannot("enter a user namespace"))?;
     attach_whole().map_err(cannot("attach the folder"))?;
     nix::sys::prctl::set_no_new_privs().map_err(cannot("set no_new_privs"))?;
     let folder = if parts.is_empty() { WHOLE } else { select(&parts)? };
-    let error =
-        Command::new(program).args(OPTIONS).args(["--shared-dir", folder]).stdout(Stdio::null()).exec();
-    Err(format!("cannot execute virtiofsd: {error}"))
+    let mut daemon = Command::new(program);
+    daemon.args(OPTIONS).args(["--shared-dir", folder]).stdout(Stdio::null());
+    supervisor.run(&mut daemon).map(drop).map_err(cannot("execute virtiofsd"))
 }
 
 fn give_up_root() -> io::Result<()> {

@@ -4,16 +4,24 @@
 //! kernel removes mounts and loop devices with the last daemon, and nothing has to be recorded.
 //!
 //! * `declared`: the shares of this host; `devices`: which file systems a VM has
-//! * `daemon`: starts a daemon; [`helper`]: what the new process does before it becomes one
+//! * `daemon`: starts a daemon; [`helper`]: prepares its namespaces; `supervisor`: stays its parent
+//! * `databases`: the files that need locks; `turns`: gives each of them one writer at a time
+//! * `intercept`, `open_call`: open files in place of a daemon; `seccomp`: builds filters
 //! * `ids`: the users of guests on the host; `no_setuid`: keeps set-uid programs out of shares
 //! * `tree`, `loop_device`, `ext4`: system calls for mounts, loop devices and mounted volumes
 
 pub(crate) mod daemon;
+mod databases;
 pub(crate) mod declared;
 pub(crate) mod devices;
 pub(crate) mod ext4;
 pub mod helper;
 mod ids;
+mod intercept;
 mod loop_device;
 mod no_setuid;
+mod open_call;
+mod seccomp;
+mod supervisor;
 pub(crate) mod tree;
+mod turns;

@@ -82,6 +82,8 @@ pub struct StartProgress {
     pub must_boot: bool,
     /// Why it waits for one of its volumes.
     pub volume_wait: Option<String>,
+    /// The name of a shared database that its guest could not open for writing.
+    pub refused_database: Option<String>,
     /// When it entered the start queue, in microseconds of CLOCK_MONOTONIC; `None` while it is not queued.
     queued_since_us: Option<u64>,
     /// When it began to wait for content, in microseconds of CLOCK_MONOTONIC.

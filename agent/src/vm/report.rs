@@ -1,6 +1,7 @@
 //! The part of the host's report that is about one VM. Does no I/O.
 
 use blixard_agent_api::{Phase, Run, Start, VmPlan, VmReport};
+use blixard_vmm_api::share::DATABASE_REASON;
 use blixard_vmm_api::shortage::{Killed, PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 use blixard_vmm_api::{ExitReason, QUEUED_REASON, VmId};
 
@@ -127,9 +128,17 @@ impl Vm {
             }
             let killed =
                 (self.volatile.shortage.killed == Killed::Process).then(|| PROCESS_KILLED_REASON.into());
+            let refused = self.start.refused_database.as_ref().map(|name| {
+                format!(
+                    "{DATABASE_REASON} {name}, which another VM or the host had open; run both programs \
+                     in one VM, or use a database server"
+                )
+            });
             return match &vmm.status {
                 Some(_) if self.volatile.paused => (Phase::Paused, problem),
-                Some(status) if status.guest_ready => (Phase::Running, problem.or(why).or(killed)),
+                Some(status) if status.guest_ready => {
+                    (Phase::Running, problem.or(why).or(killed).or(refused))
+                }
                 _ => (Phase::Starting, problem.or(why)),
             };
         }

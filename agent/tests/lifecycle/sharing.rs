@@ -49,9 +49,12 @@ fn sharing(volume: &NamedVolumePlan, read_only: bool, vm: VmPlan) -> VmPlan {
 /// Waits until the VM runs, and returns the root of the only daemon that this run of the agent has started.
 fn served(agent: &Agent, vm: &VmPlan) -> PathBuf {
     agent.until_phase(vm.vm, Phase::Running);
-    let words = ["-P", &agent.pid().to_string(), "-u", &GUEST_ROOT.to_string()];
-    let found = Command::new("pgrep").args(words).output().unwrap().stdout;
-    format!("/proc/{}/root", String::from_utf8(found).unwrap().trim().parse::<u32>().unwrap()).into()
+    let child_of = |parent: &str| {
+        let found = Command::new("pgrep").args(["-P", parent, "-u", &GUEST_ROOT.to_string()]).output();
+        String::from_utf8(found.unwrap().stdout).unwrap().trim().parse::<u32>().unwrap().to_string()
+    };
+    let supervisor = child_of(&agent.pid().to_string());
+    format!("/proc/{}/root", child_of(&supervisor)).into()
 }
 
 /// Root of the host has no id in a shared volume.

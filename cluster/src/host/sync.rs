@@ -19,6 +19,7 @@ use blixard_api::VmId;
 use blixard_api::health::Health;
 use blixard_api::placement::Arch;
 use blixard_api::vm::{Desired, Phase};
+use blixard_vmm_api::share::DATABASE_REASON;
 use blixard_vmm_api::shortage::PROCESS_KILLED_REASON;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -420,8 +421,9 @@ fn node_news(state: &State, node: u64, report: &HostReport) -> Option<Command> {
 /// of a copy), and this node reads it from the report. It is replicated with other changes, and with a
 /// failure, which it explains.
 fn differs(vm: &VmRecord, observed: &Observed) -> bool {
-    // A killed process is an event, and happens once in a start.
-    let counts = observed.phase == Phase::Failed || observed.reason.as_deref() == Some(PROCESS_KILLED_REASON);
+    // Users need these reasons on all nodes, and each appears once in a start.
+    let is_lasting = |reason: &str| reason == PROCESS_KILLED_REASON || reason.starts_with(DATABASE_REASON);
+    let counts = observed.phase == Phase::Failed || observed.reason.as_deref().is_some_and(is_lasting);
     let reason = if counts { &observed.reason } else { &vm.observed.reason };
     // Only a change of the health state counts. The recorded output is the one with which that state began,
     // and its secrets are masked.

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 pub const FOLDER: &str = "/etc/blixard/shares";
 /// Maximum number of shares of one host.
 pub const SHARES_MAX: usize = 1000;
+/// How the reason of a running VM begins after its host has kept it from corrupting a shared database.
+pub const DATABASE_REASON: &str = "it could not write to the database";
 /// Longest path in a share, in bytes.
 const SUBPATH_MAX: usize = 1024;
 

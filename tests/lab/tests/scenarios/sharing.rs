@@ -38,6 +38,7 @@ fn two_vms_write_to_one_volume_and_to_a_folder_of_the_host(host: Host) {
     host.sh("systemctl restart blixard-agent").good();
     host.run_idle("b", &["-v", "files:/files", "--share", "app:/app:ro"]);
 
+    take_turns_with_a_database(host);
     use_the_volume(host);
     use_the_folder(host);
     host.blixard(&["fork", "a"]).refused(4, &["shared volumes"]);
@@ -53,6 +54,19 @@ fn two_vms_write_to_one_volume_and_to_a_folder_of_the_host(host: Host) {
     host.blixard(&["volume", "rm", "files"]).good();
     assert_no_traces();
     host.sh("test -e /home/ann/app/db/data/table").good();
+}
+
+fn take_turns_with_a_database(host: Host) {
+    // Only its content shows what `store` is, and it has none when it is opened.
+    let hold = "cd /files; exec 3<>store 4<>plain; printf 'SQLite format 3\\0' >&3; echo text >&4
+        sleep 600 </dev/null >/dev/null 2>&1 & echo $! >/holder; true <>store";
+    inside(host, "a", hold);
+    refused_inside(host, "b", "cd /files; true <>plain && cp store /copy || exit 9; true <>store", "busy");
+    until("b has the reason", || host.inspect("b")["reason"].to_string().contains("database store"));
+    inside(host, "a", "kill $(cat /holder); mkdir -m 777 /files/all");
+    inside(host, "b", "true <>/files/store");
+    let create = "umask 2; true <>/files/all/new.db; stat -c '%u:%g %a' /files/all/new.db";
+    assert_eq!(host.blixard(&["exec", "-u", "70:71", "b", "sh", "-ec", create]).good(), "70:71 664\n");
 }
 
 fn use_the_volume(host: Host) {
