@@ -10,13 +10,16 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitStatus};
 use std::sync::mpsc;
 use std::thread;
+use std::time::{Duration, Instant};
 
+use blixard_vmm_api::share::{AWAIT_GROWTH, HOLD_MAX};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
+use nix::sys::statvfs::fstatvfs;
 use nix::unistd::{chdir, pivot_root};
 
 use super::databases;
@@ -71,6 +74,10 @@ impl Supervisor {
             return call.reopen().map_or(Answer::Continue, |(file, name)| self.admit(file, &name));
         }
         let name = call.name.to_string_lossy();
+        if let Some(bytes) = name.strip_prefix(AWAIT_GROWTH).and_then(|bytes| bytes.parse().ok()) {
+            await_growth(&call.folder, bytes);
+            return Answer::Failed(Errno::EAGAIN);
+        }
         match call.create() {
             Ok(file) => self.admit(file, &name),
             // Another guest was faster. The daemon would reply with the size from before the wait for its
@@ -100,6 +107,15 @@ impl Supervisor {
             }
             Err(_) => Answer::Failed(Errno::ENOLCK),
         }
+    }
+}
+
+/// The daemon has one thread for requests, so the writers of its guest wait too.
+fn await_growth(folder: &File, bytes: u64) {
+    let begin = Instant::now();
+    let capacity = || fstatvfs(folder).map(|found| found.blocks().saturating_mul(found.fragment_size()));
+    while capacity() == Ok(bytes) && begin.elapsed() < HOLD_MAX {
+        thread::sleep(Duration::from_millis(50));
     }
 }
 

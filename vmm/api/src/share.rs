@@ -1,6 +1,8 @@
 //! The declaration of a share. The command line writes it to a file, the agent reads and reports it, and the
 //! cluster places VMs by it.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 /// The default folder of declarations. Each is a file `NAME.json`.
@@ -9,6 +11,11 @@ pub const FOLDER: &str = "/etc/blixard/shares";
 pub const SHARES_MAX: usize = 1000;
 /// How the reason of a running VM begins after its host has kept it from corrupting a shared database.
 pub const DATABASE_REASON: &str = "it could not write to the database";
+/// A guest cannot freeze a shared volume. Instead it creates a file whose name is this text and the capacity
+/// in bytes. The host creates nothing, and holds all requests of the guest until the capacity has changed.
+pub const AWAIT_GROWTH: &str = ".blixard-await-growth-";
+/// Longest time that writers wait for a larger disk. The cluster does not reply if the disk cannot grow.
+pub const HOLD_MAX: Duration = Duration::from_secs(10);
 /// Longest path in a share, in bytes.
 const SUBPATH_MAX: usize = 1024;
 

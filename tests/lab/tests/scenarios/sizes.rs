@@ -67,9 +67,6 @@ fn a_shared_volume_grows_and_a_disk_grows_beyond_the_memory(host: Host) {
     let write = |file: &str, mib: u32| {
         host.exec("one", &["sh", "-c", &format!("dd if=/dev/zero of={file} bs=1M count={mib}")])
     };
-    write("/files/a", 80);
-    // Nothing holds the writer of a shared volume.
-    host.until("[ $(blixard exec one stat -f -c %b /files) -gt 32768 ]");
-    write("/files/b", 80);
+    write("/files/large", 160);
     write("/large", 400);
 }

@@ -6,10 +6,12 @@ use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use blixard_vmm_api::share::{AWAIT_GROWTH, HOLD_MAX};
 use nix::sys::statvfs::fstatvfs;
 
 use super::writes;
 use crate::grow::Growing;
+use crate::root::path_of;
 use crate::sys;
 
 /// Time between two measurements while programs write.
@@ -20,8 +22,6 @@ const QUIET_STEPS: u32 = 10;
 const IDLE_MAX: Duration = Duration::from_secs(15);
 /// Writers are held if they would fill the file system within so many steps.
 const URGENT_STEPS: u64 = 200;
-/// Longest time that they are held. The host does not reply if the disk cannot grow.
-const HOLD_MAX: Duration = Duration::from_secs(10);
 /// Bytes and inodes that should be free, unless that is more than half of all.
 const RESERVES: [u64; 2] = [2 << 30, 1 << 17];
 
@@ -78,17 +78,12 @@ pub fn watch(
         }
         let [bytes, _] = now.total;
         report(now.is_short().then(|| u32::try_from(bytes >> 20).unwrap_or(u32::MAX)));
-        if let Some(disk) =
-            disk.filter(|_| now.is_short() && now.is_urgent(&before) && held_at != Some(bytes))
-        {
+        if now.is_short() && now.is_urgent(&before) && held_at != Some(bytes) {
             held_at = Some(bytes);
-            writes::hold_during(top, || {
-                let end = Instant::now() + HOLD_MAX;
-                while !disk.has_new_size() && Instant::now() < end {
-                    sleep(STEP);
-                }
-            });
-            disk.grow();
+            match disk {
+                Some(disk) => hold_writers(top, disk),
+                None => hold_writers_on_host(top, bytes),
+            }
         }
         quiet = if now == before { quiet + 1 } else { 0 };
         before = now;
@@ -101,6 +96,22 @@ pub fn watch(
             }
         }
     }
+}
+
+fn hold_writers(top: &File, disk: &Growing) {
+    writes::hold_during(top, || {
+        let end = Instant::now() + HOLD_MAX;
+        while !disk.has_new_size() && Instant::now() < end {
+            sleep(STEP);
+        }
+    });
+    disk.grow();
+}
+
+fn hold_writers_on_host(top: &File, bytes: u64) {
+    let request = path_of(top).join(format!("{AWAIT_GROWTH}{bytes}"));
+    // The file exists only if the host has not intercepted the request.
+    let _ = File::create_new(&request).and_then(|_| std::fs::remove_file(&request));
 }
 
 #[cfg(test)]
