@@ -9,6 +9,9 @@ use blixard_vmm_api::guest::stack::SharePart;
 use crate::cgroup::Limits;
 use crate::disks;
 
+/// Memory in MiB for the inodes and the page cache of all daemons of a VM. It holds about 100,000 inodes.
+const FILES_MIB: u64 = 192;
+
 /// What a device shows.
 #[derive(Debug)]
 pub enum Source<'a> {
@@ -50,15 +53,16 @@ impl Limits {
     /// The limits of a VM with its daemons.
     ///
     /// Each daemon has one busy thread and a few idle ones, and fills the page cache. Together they hold a
-    /// descriptor for each inode in the guest's cache. The host cannot reclaim the memory of those.
+    /// descriptor for each inode in the guest's cache. The host cannot reclaim the memory of those, so init
+    /// limits their number. Page tables and the files that a guest can watch grow with its memory.
     pub fn of_plan(plan: &VmPlan) -> Self {
         let own = Self::of(plan.vcpus, plan.memory_mib);
         let daemons = u8::try_from(planned(plan).len()).unwrap_or(u8::MAX);
-        let inodes_mib = if daemons == 0 { 0 } else { u64::from(plan.memory_mib) * 2 };
+        let files_mib = if daemons == 0 { 0 } else { FILES_MIB + u64::from(plan.memory_mib) / 16 };
         Self {
             cpu_quota_us: Self::of(plan.vcpus.saturating_add(daemons), 0).cpu_quota_us,
             pids: own.pids + 12 * u32::from(daemons),
-            ..own.with_room((64 * u64::from(daemons) + inodes_mib) << 20)
+            ..own.with_room((8 * u64::from(daemons) + files_mib) << 20)
         }
     }
 }

@@ -6,6 +6,7 @@ use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[
     one_host!(two_vms_write_to_one_volume_and_to_a_folder_of_the_host).also_in_rig(),
+    one_host!(the_host_holds_few_of_the_files_that_a_guest_has_seen).long(),
     // Growth needs CAP_SYS_RESOURCE, which the machine of a lab may lack.
     one_host!(a_shared_volume_grows_while_a_vm_uses_it).only_in_rig(),
 ];
@@ -112,4 +113,12 @@ fn a_shared_volume_grows_while_a_vm_uses_it(host: Host) {
     refused_inside(host, "a", fill, "No space left");
     host.blixard(&["volume", "grow", "files", "256M"]).good();
     host.retry(&["exec", "a", "sh", "-c", fill]);
+}
+
+fn the_host_holds_few_of_the_files_that_a_guest_has_seen(host: Host) {
+    host.sh("set -e; mkdir -p /home/ann; cd /home/ann; seq 30000 | xargs touch; chown 1234:1234 .").good();
+    host.blixard(&["share", "add", "/home/ann"]).good();
+    host.run_idle("a", &["--share", "ann:/many"]);
+    assert_eq!(inside(host, "a", "find /many -type f | wc -l").trim(), "30000");
+    host.until("[ $(for pid in $(pgrep -x virtiofsd); do ls -f /proc/$pid/fd; done | wc -l) -lt 15000 ]");
 }

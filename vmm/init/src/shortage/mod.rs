@@ -1,7 +1,8 @@
 //! Tells the host when a file system is getting full, and when the kernel has killed a process for lack of
-//! memory.
+//! memory. It also limits the memory that the host needs for shared files.
 
 mod disk;
+mod inodes;
 mod memory;
 mod writes;
 
@@ -74,6 +75,14 @@ pub fn watch(name: &str, top: &File, disk: Option<Growing>) {
         });
     };
     spawn("free space", move || disk::watch(&top?, disk.as_ref(), is_root, report));
+}
+
+/// Limits the cached inodes of shared files, if the guest has any. Must be called after the switch to the
+/// root, during which `/proc` moves.
+pub fn limit_shared_inodes(config: &GuestConfig) {
+    if !config.stack.shares.is_empty() || config.mounts.iter().any(|mount| mount.shared) {
+        spawn("shared inodes", inodes::limit);
+    }
 }
 
 /// Reports a workload that has failed soon after a kill as out of memory. A shell that has lost its child

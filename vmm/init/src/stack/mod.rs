@@ -27,7 +27,7 @@ use stores::Stores;
 
 use crate::mounts::{Hidden, MountError, Source, at};
 use crate::root::{Volume, path_of};
-use crate::{console, files, names};
+use crate::{console, files, names, shortage};
 
 /// The file on the VM's disk with a line for each part of a volume that the VM has had, with its digest.
 const KNOWN: &str = "known-volumes";
@@ -62,6 +62,7 @@ impl Stack {
         let stores = Stores { disk: Arc::new(disk), volumes: BTreeMap::new() };
         let mut stack =
             Self { hidden, stores, layers: vec![], configured: BTreeSet::new(), known, lines: vec![] };
+        shortage::limit_shared_inodes(config);
         stack.add_volumes(config, sources)?;
         for share in &config.stack.shares {
             stack.add_share(share).map_err(at(&share.path))?;
