@@ -200,8 +200,8 @@ fn run(config: Config, read: impl Fn() -> Result<Config, Problems> + Send + 'sta
     spawn("templates", move || blixard_agent::template::run(&warming))?;
     let preparing = Arc::clone(&host);
     spawn("spares", move || blixard_agent::spare_thread::run(&preparing))?;
-    let sharing = Arc::clone(&host);
-    spawn("shares", move || sharing.follow_shares())?;
+    let polling = Arc::clone(&host);
+    spawn("polling", move || polling.poll_for_report())?;
     let working = Arc::clone(&host);
     spawn("reconcile", move || reconcile::run(&working).map_err(|e| format!("cannot start workers: {e}")))?;
     let repairing = Arc::clone(&host);

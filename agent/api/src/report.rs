@@ -219,6 +219,9 @@ pub struct VmReport {
     /// the capacity of its file system in MiB. It changes at most once a second.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub filling: Vec<(VmId, u32)>,
+    /// The space in MiB that those disks take on the host, if it is known.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stored_mib: Vec<(VmId, u64)>,
 }
 
 impl VmReport {
@@ -243,6 +246,7 @@ impl VmReport {
             refused: false,
             interrupted: false,
             filling: Vec::new(),
+            stored_mib: Vec::new(),
         }
     }
 }

@@ -28,8 +28,8 @@ use crate::volume::{self, Space, VolumeDriver};
 pub(crate) mod kept;
 pub(crate) mod moments;
 pub(crate) mod named;
+mod polling;
 pub(crate) mod projects;
-mod sharing;
 pub(crate) mod snapshots;
 pub(crate) mod spares;
 mod start_queue;
@@ -324,6 +324,10 @@ impl Host {
         let mut report = self.report(&core);
         let spare_bytes: Vec<u64> = report.vms.iter().map(|vm| core.spare_bytes(vm.vm)).collect();
         drop(core);
+        for vm in &mut report.vms {
+            let stored = |(disk, _): &(VmId, u32)| Some((*disk, self.volumes.used_bytes(*disk)? >> 20));
+            vm.stored_mib = vm.filling.iter().filter_map(stored).collect();
+        }
         if let Ok(Some(cgroups)) = &self.cgroups {
             for (vm, more) in report.vms.iter_mut().zip(spare_bytes).filter(|(vm, _)| vm.vmm_pid.is_some()) {
                 vm.memory_bytes = cgroups.memory_bytes(vm.vm).map(|bytes| bytes.saturating_add(more));

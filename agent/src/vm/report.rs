@@ -92,6 +92,7 @@ impl Vm {
             refused: end.is_some_and(|end| end.refused),
             interrupted: end.is_some_and(|end| end.interrupted),
             filling: plan.into_iter().flat_map(disks::growing).filter_map(filling).collect(),
+            stored_mib: Vec::new(),
         }
     }
 

@@ -331,7 +331,9 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
         observed.interrupted |= lacks_attachments && observed.phase == Phase::Stopped && is_news;
         let current = vm.node == node && vm.epoch == reported.epoch.0 && vm.unlisted_since == 0;
         for &(disk, capacity_mib) in reported.filling.iter().filter(|_| current) {
-            let filling = Filling { disk, capacity_mib, free_mib: report.capacity.disk_free_bytes >> 20 };
+            let stored_mib = reported.stored_mib.iter().find(|(id, _)| *id == disk).map(|(_, mib)| *mib);
+            let filling =
+                Filling { disk, capacity_mib, stored_mib, free_mib: report.capacity.disk_free_bytes >> 20 };
             let command = Command::Vm { id: vm.id, epoch: vm.epoch, change: VmChange::Filling(filling) };
             commands.extend(state.growth(vm, filling).map(|_| command));
         }

@@ -93,6 +93,20 @@ fn disks_without_a_size_grow_within_the_quota_whatever_the_guest_reports() {
     let seen = node.get(&format!("{VMS}/db")).json();
     assert_eq!([&seen["generation"], &seen["start"], &volume("fixed")["size_mib"]], [1, 1, 100]);
     assert_eq!(node.post(VMS, &body).status, 200, "a repeated request");
+
+    let measure = |mib: u64| {
+        assert!(agent.happen(vm, |it| (it.filling, it.stored_mib) = (vec![(vm, 11_900)], vec![(vm, mib)])));
+    };
+    put(&node, QUOTA, json!({"disk_mib": 20_000 + 2048 + 100}));
+    report(&[(vm, 5900)]);
+    assert!(has(12_000));
+    measure(70);
+    node.until("the host contradicts the guest", || {
+        reasons(&node, "disk-full").concat().contains("little data")
+    });
+    assert!(has(12_000));
+    measure(9000);
+    assert!(has(20_000));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Enlarges disks and volumes without a stated size when a guest says that they are getting full.
 //!
-//! The guest may lie. It then gets no more than quota and node allow. Each step adds a share of the size, and
-//! a refusal is recorded once for each size, so a disk causes only a bounded number of log entries.
+//! The guest may lie, so a large disk grows only if the host stores enough for it. Each step adds a share of
+//! the size, and a refusal is recorded once for each size, so a disk causes a bounded number of log entries.
 
 use std::sync::Arc;
 
@@ -20,6 +20,13 @@ const STEP_MIB_MIN: u64 = 16;
 const STEP_FRACTION: u64 = 16;
 /// Free space of the host in MiB that growth does not count on.
 const HOST_RESERVE_MIB: u64 = 1024;
+/// A disk may be so many times as large as what the host stores for it. Files of one block use up the inodes
+/// when they fill a fifth of the disk.
+const SIZE_PER_STORED: u64 = 5;
+/// So many MiB need no proof. The host does not see what a guest has only allocated or cached.
+const TRUSTED_MIB: u64 = 4096;
+/// This fraction of the host's free space needs none either, if that is more.
+const TRUSTED_FRACTION: u64 = 64;
 
 /// A disk that is getting full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +35,8 @@ pub struct Filling {
     pub disk: VmId,
     /// The capacity of its file system in MiB, as the guest reports it.
     pub capacity_mib: u32,
+    /// The space in MiB that it takes on the host, if the agent could measure that.
+    pub stored_mib: Option<u64>,
     /// Free space of the host in MiB.
     pub free_mib: u64,
 }
@@ -51,6 +60,8 @@ pub enum Verdict {
     OverQuota,
     /// The node has no room.
     NoRoom,
+    /// The host stores too little for a full disk of this size.
+    Unconfirmed,
 }
 
 impl State {
@@ -68,7 +79,7 @@ impl State {
 
     /// What follows from a report. `None` if it changes nothing.
     pub fn growth(&self, vm: &VmRecord, filling: Filling) -> Option<Growth> {
-        let Filling { disk, capacity_mib, free_mib } = filling;
+        let Filling { disk, capacity_mib, stored_mib, free_mib } = filling;
         if vm.desired == Desired::Gone || vm.halted_since() > 0 || !self.growing(vm).contains(&disk) {
             return None;
         }
@@ -81,7 +92,12 @@ impl State {
         }
         let room_mib =
             (free_mib.saturating_sub(HOST_RESERVE_MIB) / 2).min(DISK_MIB_MAX.saturating_sub(size_mib));
+        let unproven_mib = size_mib.saturating_sub(TRUSTED_MIB.max(free_mib / TRUSTED_FRACTION));
+        let is_confirmed = unproven_mib == 0 || unproven_mib <= stored_mib?.saturating_mul(SIZE_PER_STORED);
         let obstacle = |more: u64| {
+            if !is_confirmed {
+                return Some(Verdict::Unconfirmed);
+            }
             if self.check_usage(&vm.project, disk_usage(more)).is_err() {
                 return Some(Verdict::OverQuota);
             }
@@ -142,6 +158,13 @@ impl State {
             Verdict::Grown(_) => return Some(("disk-grown", format!("{what} has {size_mib} MiB now"))),
             Verdict::OverQuota => {
                 format!("the quota is used up; blixard -p {} quota set --disk SIZE", vm.project)
+            }
+            Verdict::Unconfirmed => {
+                let command = volume.map_or_else(
+                    || format!("update --disk SIZE {}", vm.name),
+                    |it| format!("volume grow {} SIZE", it.name),
+                );
+                format!("its host stores little data for it; blixard -p {} {command}", vm.project)
             }
             Verdict::NoRoom => "its node has no room; blixard volume ls shows what could be removed".into(),
         };

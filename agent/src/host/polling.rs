@@ -1,4 +1,4 @@
-//! Keeps the report's shares and refused databases up to date.
+//! Polls the parts of the report that have no event: shares, refused databases and the space of full disks.
 
 use std::thread;
 use std::time::Duration;
@@ -26,14 +26,25 @@ impl Host {
         }
     }
 
-    /// Reports changed declarations and a newly installed virtiofsd, until the agent ends.
-    pub fn follow_shares(&self) -> ! {
+    /// What the host stores for each disk that is getting full, in steps of 256 MiB. A guest reports such a
+    /// disk before it has written its cache.
+    fn stored_steps(&self) -> Vec<Option<u64>> {
+        let filling: Vec<_> =
+            self.core().vms.values().filter_map(Vm::report).flat_map(|it| it.filling.clone()).collect();
+        filling.iter().map(|(disk, _)| Some(self.volumes.used_bytes(*disk)? >> 28)).collect()
+    }
+
+    /// Reports changes until the agent ends.
+    pub fn poll_for_report(&self) -> ! {
+        let mut stored_before = vec![];
         loop {
             thread::sleep(PAUSE);
             self.note_refused_databases();
             let (now, _) = declared::read(&self.config);
             let before = std::mem::replace(&mut *ignore_poison(self.sharing.lock()), now.clone());
-            if before != now {
+            let stored = self.stored_steps();
+            if before != now || stored_before != stored {
+                stored_before = stored;
                 self.core().count_change();
                 self.notify_report();
             }
