@@ -10,6 +10,7 @@
 //! * [`settings`]: kernel settings; [`conventions`]: files that containers have
 //! * [`process`], [`confine`]: sysctls, limits and capabilities of the workload
 //! * [`names`], [`network`] over [`netlink`]: host name, addresses, routes
+//! * [`name_relay`]: the address of Docker's name server
 //! * [`cloud_init`]: data for cloud-init
 //! * [`link`] over [`vsock`]: messages between guest and host; [`identity`]: the new identity of a restored
 //!   or forked guest; [`clock`]: the host's time
@@ -39,6 +40,7 @@ mod link;
 mod modprobe;
 mod modules;
 mod mounts;
+mod name_relay;
 mod names;
 mod namespace;
 mod netlink;
@@ -270,6 +272,9 @@ fn run(guest: &mut Guest, signals: power::Forwarded) -> Result<(), Problem> {
     let nics = Nics::set_up(&config.nics, configures, &announcements)?;
     drop(announcements);
     guest.identity.set(config.clone(), nics);
+    if !config.nics.is_empty() {
+        name_relay::start();
+    }
     if let Some(workload) = &config.workload {
         process::set_up(&workload.process)?;
     }

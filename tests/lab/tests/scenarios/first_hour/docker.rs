@@ -67,6 +67,7 @@ fn a_vm_gets_the_address_and_the_names_that_the_user_chooses(host: Host) {
     assert_eq!(host.enter("blixard exec one hostname"), "first");
     host.shows("blixard exec one cat /etc/hosts", "192.0.2.7");
     host.soon_shows("blixard exec one nslookup -type=a pages.default.internal", "10.123.0.9");
+    host.soon_shows("blixard exec one nslookup -type=a pages. 127.0.0.11", "10.123.0.9");
     host.shows("blixard run --rm --dns 192.0.2.53 busybox cat /etc/resolv.conf", "nameserver 192.0.2.53");
     assert_eq!(page(host, "127.0.0.1", 8081), "one");
     host.enter("blixard update one --clear ports");
