@@ -3,13 +3,16 @@
 
 use crate::vm::VmSpec;
 
-/// Options of Java and Node.js, and the unit of a bare number as a power of two.
-const OPTIONS: [(&str, u32); 5] = [
+/// Options of Java, Node.js, MySQL and PostgreSQL, and the unit of a bare number as a power of two.
+const OPTIONS: [(&str, u32); 8] = [
     ("-Xmx", 0),
     ("-Xms", 0),
     ("-XX:MaxHeapSize=", 0),
     ("--max-old-space-size=", 20),
     ("--max_old_space_size=", 20),
+    ("--innodb-buffer-pool-size=", 0),
+    ("--innodb_buffer_pool_size=", 0),
+    ("shared_buffers=", 13),
 ];
 /// Memory in MiB for the guest's kernel and small programs.
 const SYSTEM_MIB: u64 = 128;
