@@ -8,7 +8,7 @@ use blixard_api::check_name;
 
 use super::fields::map;
 use super::model::project::Model;
-use super::names::{plain, usual_image};
+use super::names::{plain, series, usual_image};
 use super::networks::{self, Membership};
 use super::service::{Draft, Format, Reader};
 use super::storage::{secrets, sockets, volumes};
@@ -74,7 +74,7 @@ fn service(draft: Draft, app: &str) -> Result<(Service, Membership), Problem> {
     service.vms = match &draft.own_name {
         Some(name) if replicas == 1 => vec![plain(name)],
         _ => {
-            let series = format!("{app}-{}-", plain(&service.name));
+            let series = series(app, &service.name);
             let vms = (1..=replicas).map(|number| format!("{series}{number}")).collect();
             service.series = Some(series);
             vms

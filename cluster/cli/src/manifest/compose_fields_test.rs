@@ -139,3 +139,16 @@ fn a_tmpfs_volume_has_only_one_user() {
     let mut alone = first(&format!("a: {{{user}}}"));
     assert!(alone.refusals.is_empty() && alone.scale(1).is_ok() && alone.scale(2).is_err());
 }
+
+#[test]
+fn services_with_long_names_get_different_vms_and_keep_their_names_in_the_network() {
+    let stem = "w".repeat(55);
+    let names = ["a", "bb", "bc"].map(|end| format!("{stem}{end}"));
+    let services = names.each_ref().map(|name| format!("{name}: {{image: a}}")).join(", ");
+    let mut all = read_with(&format!("name: shop\nservices: {{{services}}}"), &[]).unwrap().services;
+    assert_eq!(all[0].vms, [format!("shop-{stem}a-1")]);
+    assert_ne!(all[1].vms, all[2].vms);
+    assert!(all[1].attachments.aliases.contains(&names[1]));
+    all[1].scale(1000).unwrap();
+    assert!(all[1].vms.iter().all(|name| blixard_api::check_name(name, false).is_ok()));
+}

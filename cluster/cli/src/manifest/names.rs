@@ -1,6 +1,21 @@
 //! Names that follow from those in a file.
 
 pub use blixard_api::docker_names::plain;
+use sha2::{Digest, Sha256};
+
+/// What remains of a name that is too long. A digest and the highest number of a replica fit behind it.
+const KEPT_LETTERS: usize = 49;
+
+/// What the names of a service's VMs have before their number. Names of containers can be longer.
+pub fn series(app: &str, service: &str) -> String {
+    let whole = format!("{app}-{}-", plain(service));
+    if blixard_api::check_name(&format!("{whole}1"), false).is_ok() {
+        return whole;
+    }
+    let kept: String = whole.chars().take(KEPT_LETTERS).collect();
+    let digest: String = Sha256::digest(&whole).iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+    format!("{kept}-{digest}-")
+}
 
 /// The name that `docker compose build` gives an image that has none.
 pub fn usual_image(app: &str, service: &str) -> String {
