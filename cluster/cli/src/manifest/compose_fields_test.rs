@@ -152,3 +152,13 @@ fn services_with_long_names_get_different_vms_and_keep_their_names_in_the_networ
     all[1].scale(1000).unwrap();
     assert!(all[1].vms.iter().all(|name| blixard_api::check_name(name, false).is_ok()));
 }
+
+#[test]
+fn an_unknown_option_of_a_mount_is_left_out_with_a_warning() {
+    let wanted =
+        read_with("services: {a: {image: a, volumes: ['./a:/a:rox', './b:/b:fast,ro']}}", &[]).unwrap();
+    let read_only: Vec<bool> = wanted.services[0].files.iter().map(|files| files.read_only).collect();
+    assert_eq!(read_only, [false, true]);
+    assert!(wanted.warnings.join("\n").contains("\"rox\" is not known"), "{:?}", wanted.warnings);
+    assert!(service("volumes: ['./a:/a:fast,rshared']").unwrap_err().contains("on the host"));
+}

@@ -183,7 +183,7 @@ impl Reader<'_> {
             }
             "volumes" => {
                 for item in items(node) {
-                    mounts::read(service, item, &mut self.notes)?;
+                    mounts::read(service, item, self.format == Format::Compose, &mut self.notes)?;
                 }
             }
             "secrets" if self.format == Format::Own => {

@@ -69,6 +69,15 @@ const FORM: &str = "NAME:/PATH, NAME:/PATH:ro, ./FOLDER:/PATH or /PATH is needed
 /// # Errors
 /// What is possible.
 pub fn parse_volume(text: &str) -> Result<Source, String> {
+    let (source, unknown) = parse_volume_leniently(text)?;
+    unknown.first().map_or(Ok(source), |option| Err(not_possible(option)))
+}
+
+/// The same, but it returns the options that it does not know.
+///
+/// # Errors
+/// What is possible.
+pub fn parse_volume_leniently(text: &str) -> Result<(Source, Vec<String>), String> {
     let (from, to, options) = match *text.split(':').collect::<Vec<_>>().as_slice() {
         [to] => ("", to, None),
         [from, to] if !from.is_empty() => (from, to, None),
@@ -76,10 +85,17 @@ pub fn parse_volume(text: &str) -> Result<Source, String> {
         _ => return Err(FORM.into()),
     };
     let mut source = Source { from: from.into(), to: to.into(), ..Source::default() };
+    let mut unknown = vec![];
     for option in options.into_iter().flat_map(|options| options.split(',')) {
-        source.set(option)?;
+        if !source.set_if_known(option)? {
+            unknown.push(option.to_owned());
+        }
     }
-    source.check()
+    Ok((source.check()?, unknown))
+}
+
+fn not_possible(option: &str) -> String {
+    format!("{option:?} is not possible; ro, rw, nocopy and size=SIZE are")
 }
 
 /// Splits a line of CSV, in which a field with commas has quotes.
@@ -155,6 +171,10 @@ fn parse_subpath(text: &str) -> Result<Option<String>, String> {
 
 impl Source {
     fn set(&mut self, option: &str) -> Result<(), String> {
+        if self.set_if_known(option)? { Ok(()) } else { Err(not_possible(option)) }
+    }
+
+    fn set_if_known(&mut self, option: &str) -> Result<bool, String> {
         match option.split_once('=').unwrap_or((option, "")) {
             ("ro" | "readonly", value) => self.read_only = parse_flag(value)?,
             ("rw", "") => self.read_only = false,
@@ -169,9 +189,9 @@ impl Source {
                 return Err(format!("mounts in a VM never appear on the host; leave out {option}"));
             }
             ("size", size) => self.size_mib = Some(parse_mib(size)?),
-            _ => return Err(format!("{option:?} is not possible; ro, rw, nocopy and size=SIZE are")),
+            _ => return Ok(false),
         }
-        Ok(())
+        Ok(true)
     }
 
     fn check(mut self) -> Result<Self, String> {

@@ -12,7 +12,7 @@ use crate::manifest::fields::{items, map, mib, parsed, text, texts, truth, unkno
 use crate::manifest::notes::Notes;
 use crate::manifest::tree::{Entry, Node, Problem, Value, problem};
 use crate::manifest::wanted::{FileDetails, Service};
-use crate::options::mounts::{parse_bytes, parse_mode, parse_tmpfs, parse_volume};
+use crate::options::mounts::{parse_bytes, parse_mode, parse_tmpfs, parse_volume, parse_volume_leniently};
 
 /// An entry of `volumes`.
 #[derive(Default)]
@@ -58,8 +58,9 @@ pub fn read_field(service: &mut Service, entry: &Entry) -> Result<bool, Problem>
 ///
 /// # Errors
 /// It has the wrong form, or is not possible in a VM.
-pub fn read(service: &mut Service, node: &Node, notes: &mut Notes) -> Result<(), Problem> {
-    let item = if let Value::Map(_) = node.value { long(node, notes)? } else { short(node)? };
+pub fn read(service: &mut Service, node: &Node, is_compose: bool, notes: &mut Notes) -> Result<(), Problem> {
+    let item =
+        if let Value::Map(_) = node.value { long(node, notes)? } else { short(node, is_compose, notes)? };
     let Item { mut mount, tmpfs, is_tmpfs, details } = item;
     mount.path = clean(&mount.path).map_err(|why| problem(node.line, format!("volumes: {why}")))?;
     if is_tmpfs {
@@ -83,8 +84,19 @@ pub fn read(service: &mut Service, node: &Node, notes: &mut Notes) -> Result<(),
     Ok(())
 }
 
-fn short(node: &Node) -> Result<Item, Problem> {
-    let source = parsed(node, "volumes", parse_volume)?;
+fn short(node: &Node, is_compose: bool, notes: &mut Notes) -> Result<Item, Problem> {
+    let (source, ignored) = if is_compose {
+        parsed(node, "volumes", parse_volume_leniently)?
+    } else {
+        (parsed(node, "volumes", parse_volume)?, vec![])
+    };
+    for option in ignored {
+        notes.add(
+            node.line,
+            &format!("the mount option {option:?}"),
+            "is not known and left out, as in Docker",
+        );
+    }
     let mount = Mount {
         volume: source.from,
         path: source.to,
