@@ -137,7 +137,7 @@ configs: {key: {content: inline-value}}
 volumes:
   data: {labels: {kind: rows}}
   bound: {driver_opts: {type: none, o: bind, device: ./bound}}
-  memory: {driver_opts: {type: tmpfs, device: tmpfs, o: size=2m}}
+  memory: {driver_opts: {type: tmpfs, device: tmpfs, o: 'size=2m,nodev'}}
   far: {driver_opts: {type: nfs, device: ':/export'}}";
         c.write("compose.yaml", format!("name: shop\nservices: {{db: {}}}\n{rest}", service(fields)));
     };
@@ -160,10 +160,12 @@ volumes:
     );
     c.good(format!("echo x | blixard secret set outer; HOME=$PWD/home KEY=hidden-value {UP}"));
     let vm = c.vm(DB);
+    let memory =
+        json!({"path": "/memory", "size_bytes": 2 << 20, "mode": 0o1777, "options": ["exec", "suid"]});
     for (field, value) in [
         ("/attachments/read_only_root", json!(true)),
         ("/attachments/shm_bytes", json!(1 << 20)),
-        ("/attachments/tmpfs", json!([{"path": "/run"}, {"path": "/memory", "size_bytes": 2 << 20}])),
+        ("/attachments/tmpfs", json!([{"path": "/run"}, memory])),
         ("/attachments/copies/0/path", json!("/key")),
         ("/attachments/copies/1/uid", json!(7)),
         ("/attachments/copies/1/mode", json!(0o400)),

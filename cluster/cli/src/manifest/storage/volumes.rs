@@ -117,8 +117,9 @@ fn backing(node: &Node, spec: &mut VolumeSpec) -> Result<Backing, Problem> {
     Ok(if !matches!(driver, "local" | "") {
         Backing::Refused(format!("there is no driver {driver:?}; {instead}"))
     } else if kind == "tmpfs" {
-        let with_path = format!("/volume:{flags}");
-        parse_tmpfs(with_path.trim_end_matches(':')).map_or_else(Backing::Refused, Backing::Memory)
+        // Docker mounts such a volume with the kernel's defaults, not with those of `--tmpfs`.
+        parse_tmpfs(&format!("/volume:exec,suid,dev,mode=1777,{flags}"))
+            .map_or_else(Backing::Refused, Backing::Memory)
     } else if device.is_empty() {
         let size = flags.split(',').find_map(|flag| parse_mib(flag.strip_prefix("size=")?).ok());
         spec.size_mib = spec.size_mib.or(size);
