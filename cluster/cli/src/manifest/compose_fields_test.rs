@@ -5,6 +5,8 @@ use blixard_api::vm::VmSpec;
 use serde_json::json;
 
 use super::{accepted, read_with};
+use crate::manifest::storage::folder_volumes::FolderVolumes;
+use crate::manifest::storage::layout;
 use crate::manifest::support::tests::SPECIFIED;
 
 /// The specification and the warnings of a service with these fields, or the error.
@@ -161,4 +163,20 @@ fn an_unknown_option_of_a_mount_is_left_out_with_a_warning() {
     assert_eq!(read_only, [false, true]);
     assert!(wanted.warnings.join("\n").contains("\"rox\" is not known"), "{:?}", wanted.warnings);
     assert!(service("volumes: ['./a:/a:fast,rshared']").unwrap_err().contains("on the host"));
+}
+
+#[test]
+fn a_reader_of_many_folders_gets_them_on_one_volume() {
+    let names = |writers: usize| {
+        let writers =
+            Vec::from_iter((0..writers).map(|n| format!("s{n}: {{image: a, volumes: ['./all/{n}:/d']}}")));
+        let file =
+            format!("services: {{backup: {{image: a, volumes: ['./all:/all:ro']}}, {}}}", writers.join(", "));
+        let (wanted, base) = (read_with(&file, &[]).unwrap(), std::path::Path::new("/srv/shop"));
+        let mut volumes = FolderVolumes::existing("shop", base, [].iter());
+        layout::add_volumes(&mut volumes, &Vec::from_iter(&wanted.services), base, &|_, _, _| false);
+        Vec::from_iter(volumes.names().cloned())
+    };
+    assert_eq!(names(2), ["shop.dir.all.0", "shop.dir.all.1"]);
+    assert_eq!(names(20), ["shop.dir.all"]);
 }

@@ -34,7 +34,7 @@ pub fn add_volumes(
     base: &Path,
     is_shared: &dyn Fn(&Service, &Path, &CopiedFiles) -> bool,
 ) {
-    let (mut single, mut common) = (BTreeMap::new(), vec![]);
+    let (mut single, mut common) = (BTreeMap::<PathBuf, &CopiedFiles>::new(), vec![]);
     for service in services {
         let mut new = written(service, base);
         let has: BTreeSet<_> = new.iter().filter_map(|(path, _)| volumes.around(path)).collect();
@@ -50,6 +50,20 @@ pub fn add_volumes(
             while !path.starts_with(&*above) && above.pop() {}
         }
         common.extend(groups.into_values());
+    }
+    // A service that reads a folder, such as a backup, also mounts each volume inside it.
+    for service in services {
+        let (mut count, mut parents) =
+            (written(service, base).len() + service.attachments.disks().len(), vec![]);
+        for (files, _) in service.each_file().filter(|(files, details)| files.read_only && !details.is_copy) {
+            let path = absolute(&files.from, base);
+            let new = single.range(path.clone()..).take_while(|(inner, _)| inner.starts_with(&path)).count();
+            count += new + volumes.inside(&path, &files.to).len();
+            if new > 0 && !is_shared(service, &path, files) {
+                parents.push((path, files));
+            }
+        }
+        single.extend(parents.into_iter().filter(|_| count > VOLUMES_MAX));
     }
     // A folder comes before those in it, so they get its volume.
     for (path, files) in single.into_iter().chain(common) {
