@@ -49,12 +49,15 @@ impl Sharing {
     /// The line for writable paths that are only copied. `what` names them, and `folder` contains them.
     pub fn copy_note(&self, what: &str, folder: &Path) -> String {
         let folder = resolve(folder).unwrap_or_else(|| folder.to_owned());
-        let folder = folder.ancestors().find(|path| path.is_dir()).unwrap_or(&folder).to_string_lossy();
-        let word = shell_word(&folder);
+        let folder = folder.parent().filter(|_| folder.is_file()).unwrap_or(&folder);
+        let word = shell_word(&folder.to_string_lossy());
+        // The nearest folder that exists may be `/` or `/home`.
+        let create = if folder.exists() { String::new() } else { format!("mkdir -p {word} && ") };
         let how =
             if self.is_local { "to share instead" } else { "to share, work on the node's host and run" };
         format!(
-            "{what}: copied, so what the VM writes does not appear here; {how}: sudo blixard share add {word}"
+            "{what}: copied, so what the VM writes does not appear here; {how}: \
+             {create}sudo blixard share add {word}"
         )
     }
 }
@@ -82,4 +85,21 @@ fn resolve(path: &Path) -> Option<PathBuf> {
         }
     }
     Some(resolved)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_for_a_missing_folder_offers_no_folder_above_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let top = folder.path().canonicalize().unwrap();
+        std::fs::write(top.join("file"), "").unwrap();
+        let note = |name: &str| {
+            Sharing::default().copy_note(name, &top.join(name)).replace(top.to_str().unwrap(), "/top")
+        };
+        assert!(note("a/b").ends_with(": mkdir -p /top/a/b && sudo blixard share add /top/a/b"));
+        assert!(note("file").ends_with(": sudo blixard share add /top"));
+    }
 }
