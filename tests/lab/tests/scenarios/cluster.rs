@@ -15,8 +15,8 @@ use crate::workers;
 pub const ALL: &[Scenario] = &[
     three_hosts!(three_hosts_form_a_cluster_with_init_token_and_join),
     three_hosts!(vms_run_on_all_hosts_with_an_image_that_was_imported_on_one).importing(),
-    three_hosts!(no_acknowledged_write_or_vm_is_lost_when_the_leader_is_killed_under_load).long(),
-    three_hosts!(vms_of_a_drained_node_shut_down_cleanly_and_run_elsewhere).long(),
+    three_hosts!(no_acknowledged_write_or_vm_is_lost_when_the_leader_is_killed_under_load),
+    three_hosts!(vms_of_a_drained_node_shut_down_cleanly_and_run_elsewhere),
 ];
 
 fn three_hosts_form_a_cluster_with_init_token_and_join(cluster: &Cluster) {

@@ -12,7 +12,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(doctor_reports_no_errors_on_a_working_host).only_in_rig(),
     one_host!(twenty_vms_run_at_once).warm().long(),
     one_host!(invalid_input_is_refused_with_a_reason_and_leaves_nothing_behind),
-    one_host!(a_vm_keeps_running_when_agent_node_and_netd_are_killed).long(),
+    one_host!(a_vm_keeps_running_when_agent_node_and_netd_are_killed),
     one_host!(a_start_leads_to_one_running_vm_even_if_the_agent_is_killed).warm().long(),
     one_host!(dev_starts_killed_services_again_and_stops_its_vms_at_the_end),
 ];

@@ -10,8 +10,8 @@ use crate::workers::{self, LEASE_IS_OVER, assert_has_disk, assert_runs_once};
 pub const ALL: &[Scenario] = &[
     three_hosts!(a_vm_keeps_running_while_its_agent_hangs_for_longer_than_a_lease),
     three_hosts!(a_guest_that_fills_the_disk_of_its_host_is_paused_and_loses_nothing),
-    three_hosts!(a_node_that_starts_without_its_folder_keeps_all_disks).long(),
-    three_hosts!(a_node_that_is_restored_from_a_backup_keeps_newer_vms).long(),
+    three_hosts!(a_node_that_starts_without_its_folder_keeps_all_disks),
+    three_hosts!(a_node_that_is_restored_from_a_backup_keeps_newer_vms),
 ];
 
 /// The state folder of the node.

@@ -9,12 +9,12 @@ use blixard_lab::{Host, assert_no_traces, eventually, guest_kernel};
 use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[
-    one_host!(the_first_vm_boots_and_the_next_one_starts_from_a_template).also_in_rig().long(),
+    one_host!(the_first_vm_boots_and_the_next_one_starts_from_a_template).also_in_rig(),
     one_host!(warm_vms_of_different_projects_share_no_identity_and_no_random_numbers).also_in_rig().warm(),
     one_host!(a_spare_vmm_saves_most_page_faults_and_runs_its_vm_in_the_cgroup_of_that_vm)
         .warm()
         .only_in_rig(),
-    one_host!(a_vm_boots_if_its_template_is_damaged).warm().long(),
+    one_host!(a_vm_boots_if_its_template_is_damaged).warm(),
 ];
 
 /// Prints what must differ between two VMs. It is the workload, so it shows the guest at its first moment.
