@@ -131,9 +131,7 @@ impl Offer {
             return Err(refusal(
                 code::CONFLICT,
                 format!("guests never write as root or its group, so {word} needs another owner"),
-                format!(
-                    "sudo chown -R USER: {word} (or 1000:1000), and repeat the command; or add --read-only"
-                ),
+                owner_advice(&word),
             ));
         }
         let projects = match self.projects.as_slice() {
@@ -225,4 +223,23 @@ fn table(shares: &[ShareView]) -> String {
         table.row(vec![name, node, printable(&path), uid.to_string(), access.into(), used_by.join(",")]);
     }
     table.render()
+}
+
+/// The next step for a folder of root. Another owner for a folder of the system would break the host.
+fn owner_advice(folder: &str) -> String {
+    if "/boot /etc /home /root /run /tmp /usr /var /var/lib /var/log".split(' ').any(|it| it == folder) {
+        return "share the folder of your application; or add --read-only".into();
+    }
+    format!("sudo chown -R USER: {folder} (or 1000:1000), and repeat the command; or add --read-only")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::owner_advice;
+
+    #[test]
+    fn no_advice_gives_away_a_folder_of_the_system() {
+        assert!(!owner_advice("/etc").contains("chown"));
+        assert!(owner_advice("/etc/shop").contains("chown -R USER: /etc/shop "));
+    }
 }
