@@ -36,13 +36,18 @@ impl Lack {
 /// Asks the node about the cluster, and the kernel that a VM of this image gets. A missing default kernel is
 /// imported with the first VM. What the user may not read counts as new, because the node checks each VM too.
 pub async fn lacking(context: &Context, image: &str, kernel: Option<&str>) -> Result<Option<Lack>, CliError> {
-    if known(context.client.version().await)?.is_some_and(|it| it.feature_level < STACK_LEVEL) {
+    if lacks_level(context).await? {
         return Ok(Some(Lack::Level));
     }
     // The creation of the VM reports a problem with its image.
     let own = context.client.image(&context.project, image, false).await.ok().and_then(|it| it.kernel);
     let kernel = known(context.client.kernel(kernel.or(own.as_deref()).unwrap_or("default")).await)?;
     Ok(kernel.is_some_and(|it| !it.stacks_mounts).then_some(Lack::Kernel))
+}
+
+/// Like [`lacking`], for a setting that works with any kernel.
+pub async fn lacks_level(context: &Context) -> Result<bool, CliError> {
+    Ok(known(context.client.version().await)?.is_some_and(|it| it.feature_level < STACK_LEVEL))
 }
 
 fn known<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
