@@ -167,7 +167,8 @@ fn delete_removes_an_application_whose_file_is_refused(c: &Cluster) {
     compose(c, "up -d");
     let refused = SHOP.replace("  app:\n", "  app:\n    logging: {driver: syslog}\n");
     c.write("other.yaml", refused.replace("  app:", "  other:"));
-    c.fails("blixard delete -f other.yaml", "syslog");
+    c.good("blixard delete -f other.yaml");
+    assert!(states(c).starts_with("app ") && !states(c).contains("db"), "only services of the file go");
     c.write("same.yaml", refused);
     c.good("blixard delete -f same.yaml");
     assert_eq!(states(c), "");
