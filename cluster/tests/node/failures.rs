@@ -28,6 +28,14 @@ impl Cluster {
             cluster.nodes[0].until("its room is known", || cluster.node(0, name)["room"].is_object());
             cluster.nodes[0].until("leases are enforced", || cluster.node(0, name)["leased"] == true);
         }
+        // A node waits for minutes for one that it has not heard since its own start. The first renewal may
+        // come from a heartbeat that was sent before all nodes voted.
+        let leases = || cluster.agents.iter().flatten().map(SimAgent::lease);
+        for _ in 0..2 {
+            let before: Vec<_> = leases().collect();
+            cluster.nodes[0]
+                .until("all leases are renewed", || leases().zip(&before).all(|(now, old)| now > *old));
+        }
         cluster
     }
 
