@@ -1,10 +1,15 @@
 //! Recognizes the files of databases that rely on file locks. Pure.
 
 /// How much of a file [`has_header`] needs.
-pub const HEADER_BYTES: usize = 20;
-/// Offset and bytes of the signatures of SQLite, DuckDB, bbolt and LMDB.
-const SIGNATURES: [(usize, &[u8]); 4] =
-    [(0, b"SQLite format 3\0"), (8, b"DUCK"), (16, b"\xED\xDA\x0C\xED"), (16, b"\xDE\xC0\xEF\xBE")];
+pub const HEADER_BYTES: usize = 28;
+/// Offset and bytes of the signatures of SQLite, DuckDB, bbolt, LMDB 0.9 and LMDB 1.0.
+const SIGNATURES: [(usize, &[u8]); 5] = [
+    (0, b"SQLite format 3\0"),
+    (8, b"DUCK"),
+    (16, b"\xED\xDA\x0C\xED"),
+    (16, b"\xDE\xC0\xEF\xBE"),
+    (24, b"\xDE\xC0\xEF\xBE"),
+];
 /// A new or encrypted database has no signature. SQLite writes to the last two even if it only reads.
 const ENDINGS: [&str; 8] = [".db", ".db3", ".sqlite", ".sqlite3", ".duckdb", ".mdb", "-wal", "-shm"];
 /// The files with which LevelDB, RocksDB, MySQL, MariaDB and MongoDB lock their folders.
