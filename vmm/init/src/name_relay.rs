@@ -57,7 +57,8 @@ fn bind_on_demand() -> io::Result<UdpSocket> {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
-        if destination_port(&headers) == Some(OF_DOCKER.port())
+        // Until it was bound, the socket also got the packets for other addresses.
+        if destination(&headers) == Some(OF_DOCKER)
             && let Ok(socket) = UdpSocket::bind(OF_DOCKER)
         {
             return Ok(socket);
@@ -66,9 +67,11 @@ fn bind_on_demand() -> io::Result<UdpSocket> {
 }
 
 /// Reads an IPv4 packet with UDP (RFC 791, RFC 768).
-fn destination_port(packet: &[u8]) -> Option<u16> {
+fn destination(packet: &[u8]) -> Option<SocketAddrV4> {
     let header_bytes = usize::from(packet.first()? & 0xf) * 4;
-    Some(u16::from_be_bytes(*packet.get(header_bytes + 2..)?.first_chunk()?))
+    let address: [u8; 4] = *packet.get(16..)?.first_chunk()?;
+    let port = u16::from_be_bytes(*packet.get(header_bytes + 2..)?.first_chunk()?);
+    Some(SocketAddrV4::new(address.into(), port))
 }
 
 fn serve(socket: &UdpSocket, server: SocketAddrV4) -> io::Result<()> {
