@@ -5,21 +5,28 @@
 set -eu
 cd "$(dirname "$0")/.."
 . tests/processes.sh
-rig=target/x86_64-unknown-linux-musl/debug/blixard-rig
 
+# shellcheck disable=SC2317 # in_background calls it
 provide() {
     # Each test finds out for itself whether it has what it needs.
     sh tests/prerequisites.sh unit || :
     [ "$(id -u)" != 0 ] || sh tests/virtiofsd.sh || :
     sh tests/docker-compose.sh || :
+    # This installs nextest. Later, CI would do that while the linters use the cache of micromamba.
+    sh tests/nextest.sh --help >/dev/null || :
     if [ "$1" != unit ] && has_namespaces && sh tests/prerequisites.sh rig; then
         # Otherwise the first scenarios would spend their time limit on this.
-        $rig guest-images target/guest-images
+        "$rig" guest-images target/guest-images
     fi
 }
 
 # With a test among the targets, cargo chooses the same features as for the build below.
-${CARGO:-cargo} build --workspace --bin blixard-rig --test scenarios
+messages=$(${CARGO:-cargo} build --workspace --message-format=json-render-diagnostics \
+    --bin blixard-rig --test scenarios)
+rig=$(printf '%s\n' "$messages" | sed -n 's,.*"executable":"\([^"]*/blixard-rig\)".*,\1,p')
 in_background provide "${1:-}"
-sh tests/build.sh --tests
+# A failed build waits too, because an interrupted dpkg leaves the machine's packages half installed.
+code=0
+sh tests/build.sh --tests || code=$?
 await_background
+exit "$code"
