@@ -107,6 +107,9 @@ fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
     c.good(format!("{UP}; {}; blixard snapshot {DB} before; {}", put("old"), put("new")));
     c.fails(format!("blixard snapshot {DB} before"), "exists already");
     assert_eq!(c.good("blixard snapshot ls -q"), "shop-db-1@before");
+    c.good(format!("blixard stop {DB}; blixard compose run -d --name once db"));
+    c.fails(format!("blixard restore {DB} before"), "nothing was changed");
+    c.good(format!("blixard stop once; blixard start {DB}"));
     c.good(format!("blixard restore --stop {DB} before; blixard snapshot rm {DB}@before"));
     c.has(DB, files, "old\nold\nold");
     assert_eq!(c.good("blixard snapshot ls -q"), "");

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use blixard_api::application_spec::ONE_OFF;
 use blixard_api::mounts::ANONYMOUS_SUFFIX;
 use blixard_api::vm::VmView;
 use blixard_api::volume::{CreateVolume, NamedVolume, VolumeSource};
@@ -21,15 +22,24 @@ fn written(vm: &VmView) -> BTreeSet<&String> {
     vm.attachments.mounts.iter().filter(|it| is_derived(it) && !it.read_only).map(|it| &it.volume).collect()
 }
 
-/// The volumes that a snapshot includes. A restore must not change what other VMs have written.
+/// The volumes that a snapshot includes. A restore must not change what other services have written.
 pub async fn volumes(context: &Context, vm: &VmView) -> Result<Vec<String>, CliError> {
     let mut own = vec![];
     for name in written(vm) {
         let volume = context.client.named_volume(&context.project, name).await?;
-        let is_own = volume.used_by.iter().all(|user| user.vm == vm.name);
+        let mut is_own = true;
+        for user in volume.used_by.iter().filter(|user| user.vm != vm.name) {
+            is_own = is_own && !user.active && is_one_off(context, &user.vm).await?;
+        }
         own.extend(is_own.then_some(volume.name));
     }
     Ok(own)
+}
+
+/// Without `--rm`, the VM of `compose run` stays a user of its volumes after its end.
+async fn is_one_off(context: &Context, vm: &str) -> Result<bool, CliError> {
+    let view = unless(404, context.client.vm(&context.project, vm).await)?;
+    Ok(view.is_none_or(|view| view.spec.labels.contains_key(ONE_OFF)))
 }
 
 /// The volume and the name of each part of a snapshot.
@@ -70,14 +80,17 @@ pub async fn remove(context: &Context, parts: Vec<String>) -> Result<(), CliErro
 }
 
 /// The volumes of a VM that a snapshot restores, each with its part. `all` has the volumes of the project.
-pub fn plan(vm: &VmView, disk: &NamedVolume, all: &[NamedVolume]) -> Result<Vec<(String, String)>, CliError> {
-    let is_own = |name: &String| {
-        all.iter().filter(|it| it.name == *name).flat_map(|it| &it.used_by).all(|user| user.vm == vm.name)
-    };
+pub async fn plan(
+    context: &Context,
+    vm: &VmView,
+    disk: &NamedVolume,
+    all: &[NamedVolume],
+) -> Result<Vec<(String, String)>, CliError> {
+    let owned = volumes(context, vm).await?;
     let target = |(volume, part): (&str, String)| {
         // The snapshot may be that of another replica.
         let fits = |own: &str| own == volume || [own, volume].iter().all(|it| it.ends_with(ANONYMOUS_SUFFIX));
-        let own = written(vm).into_iter().find(|own| fits(own) && is_own(own));
+        let own = owned.iter().find(|own| fits(own));
         let (why, source) = match own {
             _ if all.iter().all(|it| it.name != part) => ("was deleted".to_owned(), &disk.name),
             Some(own) => return Ok((own.clone(), part)),
@@ -89,7 +102,11 @@ pub fn plan(vm: &VmView, disk: &NamedVolume, all: &[NamedVolume]) -> Result<Vec<
             code: code::CONFLICT,
         })
     };
-    of(disk).map(target).collect()
+    // A restored cluster lacks the labels of snapshots that are newer than its backup.
+    let suffix = format!("@{}", disk.id);
+    let found = all.iter().filter_map(|it| Some((it.name.strip_suffix(suffix.as_str())?, it.name.clone())));
+    let parts: BTreeSet<(&str, String)> = of(disk).chain(found).collect();
+    parts.into_iter().map(target).collect()
 }
 
 /// Carries out a [`plan`]. The present volumes become kept disks.

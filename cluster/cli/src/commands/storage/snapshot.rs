@@ -196,7 +196,10 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
             code: code::NOT_FOUND,
         });
     }
-    let included = found.0.map(|disk| parts::plan(&view, disk, &all)).transpose()?.unwrap_or_default();
+    let included = match found.0 {
+        Some(disk) => parts::plan(context, &view, disk, &all).await?,
+        None => vec![],
+    };
     let progress = Progress::start(context.output, &format!("restoring {name}"));
     let runs = !ended(&view);
     if runs && view.spec.auto_remove.is_some() {
