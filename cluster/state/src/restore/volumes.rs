@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use blixard_agent_api::{BlobRef, NamedVolumePlan};
 use blixard_api::VolumeId;
+use blixard_api::mounts::ANONYMOUS_SUFFIX;
 
 use super::compare::is_snapshot;
 use super::{Note, Subject, other_name};
@@ -107,7 +108,12 @@ impl State {
         let free = |id: VolumeId| {
             other_name(&rival.name, id.untyped(), |name| self.volume_named(&rival.project, name).is_some())
         };
-        if !is_unconfirmed {
+        // A VM that moves gets a new anonymous volume, and a host that was cut off still lists the old one.
+        let has_moved = self.is_restored()
+            && rival.node != Some(node)
+            && volume.name.ends_with(ANONYMOUS_SUFFIX)
+            && volume.id > rival.id;
+        if !is_unconfirmed && !has_moved {
             volume.name = free(volume.id);
             return Some(note);
         }

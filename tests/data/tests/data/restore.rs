@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
+use crate::compose_data::{DB, UP, write};
 use crate::harness::{Case, Cluster, case, stays, until, within};
 
 pub const ALL: &[Case] = &[
@@ -17,6 +18,7 @@ pub const ALL: &[Case] = &[
     case!(2, a_job_that_is_newer_than_the_backup_is_not_moved),
     case!(0, a_backup_of_level_17_adopts_what_the_host_runs),
     case!(0, a_backup_of_level_17_that_keeps_its_level_deletes_no_disk),
+    case!(3, a_service_that_has_moved_keeps_its_newer_anonymous_volume).long(),
     case!(1, paused_work_continues_after_the_end).long(),
     case!(1, a_restore_repeats_no_job_and_lists_revived_tokens).long(),
     case!(1, a_backup_has_the_images_and_a_restore_deletes_no_newer_ones).long(),
@@ -202,6 +204,30 @@ fn a_vm_that_has_moved_to_a_removed_node_runs_once(c: &Cluster) {
     c.until("blixard exec web get /file | grep moved");
     c.good("blixard cluster restore finish");
     assert_eq!((c.host_of("web"), c.starts("web")), (2, 2));
+}
+
+fn a_service_that_has_moved_keeps_its_newer_anonymous_volume(c: &Cluster) {
+    write(c, "db", "volumes: [/rows]");
+    c.good(format!("blixard node cordon n2 n3; {UP}; blixard update --now --on-node-loss restart {DB}"));
+    c.good("blixard node uncordon n2");
+    c.back_up();
+    c.good(format!("blixard exec {DB} put /rows/file stale; blixard restart {DB}"));
+    c.power_off(&[1]);
+    let second = c.on(2);
+    second.until("blixard node down --force n1");
+    second.until(format!("blixard exec {DB} put /rows/file newest + sync"));
+    c.stop("node", 2);
+    c.stop("node", 3);
+    c.power_on(1);
+    c.restore_backup(|| ());
+    until_compared(c, "n1");
+    let token = c.good("mv 2/node 2/node.old; blixard -q cluster token create");
+    c.start_with("node", 2, &format!("--join {token}"));
+    until_compared(c, "n2");
+    c.says("blixard cluster restore status", "had an older copy");
+    c.until(format!("blixard start {DB}"));
+    c.has(DB, "/rows/file", "newest");
+    assert_eq!(c.get(format!("volumes/{DB}.anonymous"))["node"], "n2");
 }
 
 fn restored_metric(c: &Cluster) -> String {

@@ -186,11 +186,13 @@ impl Cluster {
 
     /// Boots hosts that are off, and waits until they serve. That needs a majority of the voters.
     pub fn boot(&self, hosts: &[u32]) {
-        for host in hosts {
-            self.prepare_boot(*host);
-            SERVICES.into_iter().for_each(|service| self.start(service, *host));
-        }
+        hosts.iter().for_each(|host| self.power_on(*host));
         hosts.iter().for_each(|host| self.until_serves(*host));
+    }
+
+    pub fn power_on(&self, host: u32) {
+        self.prepare_boot(host);
+        SERVICES.into_iter().for_each(|service| self.start(service, host));
     }
 
     fn prepare_boot(&self, host: u32) {
