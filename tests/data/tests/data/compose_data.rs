@@ -248,7 +248,7 @@ fn an_older_vm_keeps_its_root_layer_until_its_service_changes(c: &Cluster) {
     let (db, web) = (service(VOLUMES), service("volumes: ['./conf:/conf:ro'], tmpfs: /run"));
     c.write("compose.yaml", format!("name: shop\nservices: {{db: {db}, web: {web}}}"));
     c.good(format!("mkdir rows; touch rows/b conf; {UP}; {WRITE}; blixard exec shop-web-1 put /a root"));
-    c.good("blixard cluster raise-level");
+    c.good(format!("blixard exec {DB} sync; blixard snapshot {DB} older; blixard cluster raise-level"));
     c.request("POST", "/v1/kernels?name=default", &std::fs::read("kernel.tar").unwrap());
     c.says(UP, "Moving the data");
     c.says(UP, "up to date");
@@ -259,4 +259,7 @@ fn an_older_vm_keeps_its_root_layer_until_its_service_changes(c: &Cluster) {
     sees(c, DB, "root rows cache");
     c.good(format!("RUN=other {UP}"));
     sees(c, DB, "- rows cache");
+    c.fails(format!("blixard restore --stop {DB} older"), "nothing was changed");
+    c.good(format!("blixard restore --stop --disk-only {DB} older"));
+    sees(c, DB, "root rows cache");
 }

@@ -106,6 +106,20 @@ pub async fn plan(
     let suffix = format!("@{}", disk.id);
     let found = all.iter().filter_map(|it| Some((it.name.strip_suffix(suffix.as_str())?, it.name.clone())));
     let parts: BTreeSet<(&str, String)> = of(disk).chain(found).collect();
+    // It may be from the time when the folders were on the disk. Their volumes would hide that data.
+    if parts.is_empty() && !owned.is_empty() {
+        let (vm, snapshot) = (&vm.name, &disk.name);
+        return Err(CliError::Vm {
+            message: format!(
+                "nothing was changed: {vm} has its data on {}, which the snapshot {snapshot} lacks",
+                owned.join(", ")
+            ),
+            suggestion: format!(
+                "--disk-only keeps that data; for older files: blixard volume clone {snapshot} NAME"
+            ),
+            code: code::CONFLICT,
+        });
+    }
     parts.into_iter().map(target).collect()
 }
 

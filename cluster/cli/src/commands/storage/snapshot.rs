@@ -74,6 +74,9 @@ pub struct RestoreOptions {
     /// Stop the VM first, and start it again afterwards
     #[arg(long)]
     stop: bool,
+    /// Leave the folders and anonymous volumes of a compose service as they are
+    #[arg(long)]
+    disk_only: bool,
     /// Name, id or unambiguous prefix of an id
     vm: String,
     /// Name of the snapshot
@@ -197,8 +200,14 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
         });
     }
     let included = match found.0 {
-        Some(disk) => parts::plan(context, &view, disk, &all).await?,
-        None => vec![],
+        Some(disk) if !options.disk_only => parts::plan(context, &view, disk, &all).await?,
+        None if options.disk_only => {
+            return Err(CliError::Usage {
+                message: format!("the snapshot {:?} has memory, which needs its volumes", options.snapshot),
+                suggestion: "leave out --disk-only".into(),
+            });
+        }
+        _ => vec![],
     };
     let progress = Progress::start(context.output, &format!("restoring {name}"));
     let runs = !ended(&view);
