@@ -15,8 +15,6 @@ nix::ioctl_write_ptr!(add_descriptor, b'!', 3, libc::seccomp_notif_addfd);
 
 /// `SECCOMP_USER_NOTIF_FLAG_CONTINUE`.
 const CONTINUE: u32 = 1;
-/// `SECCOMP_ADDFD_FLAG_SEND`: the new descriptor is the result of the call.
-const AS_RESULT: u32 = 2;
 
 /// The result of a call.
 #[derive(Debug)]
@@ -56,24 +54,27 @@ impl Listener {
         let mut call = libc::seccomp_notif { id: 0, pid: 0, flags: 0, data };
         // SAFETY: the kernel writes one `seccomp_notif`, which outlives the call.
         unsafe { receive(self.0.as_raw_fd(), &raw mut call) }?;
-        let fail = |errno: Errno| self.reply(call.id, -(errno as i32), 0);
+        let fail = |errno: Errno| self.reply(call.id, 0, -(errno as i32), 0);
         match decide(call.pid, call.data.args) {
-            Answer::Continue => self.reply(call.id, 0, CONTINUE),
+            Answer::Continue => self.reply(call.id, 0, 0, CONTINUE),
             Answer::Opened(file) => self.pass(call.id, &file).or_else(fail),
             Answer::Failed(errno) => fail(errno),
         }
     }
 
-    fn reply(&self, id: u64, error: i32, flags: u32) -> nix::Result<()> {
-        let mut reply = libc::seccomp_notif_resp { id, val: 0, error, flags };
+    fn reply(&self, id: u64, val: i64, error: i32, flags: u32) -> nix::Result<()> {
+        let mut reply = libc::seccomp_notif_resp { id, val, error, flags };
         // SAFETY: the kernel reads one `seccomp_notif_resp`, which outlives the call.
         unsafe { send(self.0.as_raw_fd(), &raw mut reply) }.map(drop)
     }
 
+    /// `SECCOMP_ADDFD_FLAG_SEND` would save a call. But if a freeze interrupts it, the daemon gets the
+    /// descriptor 0 as its result.
     fn pass(&self, id: u64, file: &File) -> nix::Result<()> {
         let (srcfd, newfd_flags) = (file.as_raw_fd().cast_unsigned(), libc::O_CLOEXEC.cast_unsigned());
-        let added = libc::seccomp_notif_addfd { id, flags: AS_RESULT, srcfd, newfd: 0, newfd_flags };
+        let added = libc::seccomp_notif_addfd { id, flags: 0, srcfd, newfd: 0, newfd_flags };
         // SAFETY: the kernel reads one `seccomp_notif_addfd`, which outlives the call.
-        unsafe { add_descriptor(self.0.as_raw_fd(), &raw const added) }.map(drop)
+        let number = unsafe { add_descriptor(self.0.as_raw_fd(), &raw const added) }?;
+        self.reply(id, number.into(), 0, 0)
     }
 }
