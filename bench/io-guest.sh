@@ -35,9 +35,17 @@ share() {
     mkdir /tmp/share && mount -t virtiofs share /tmp/share || return
     file=/tmp/share/file
     for way in read write; do
-        name=$way-4k job --rw="rand$way" --bs=4k --iodepth=1
-        name=$way-1m job --rw="$way" --bs=1m --iodepth=4
+        name=$way-4k until_done --rw="rand$way" --bs=4k --iodepth=1
+        name=$way-1m until_done --rw="$way" --bs=1m --iodepth=4
     done
+}
+# The host counts the requests, and ends the job with a file. Unlike `sleep`, `read` starts no process.
+until_done() {
+    : >"/tmp/share/$name.begun"
+    job "$@" &
+    until [ -e "/tmp/share/$name.done" ]; do read -r -t 2 _; done
+    killall fio
+    wait
 }
 block() {
     for depth in 1 32; do
