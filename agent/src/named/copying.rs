@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::{Phase, Problem, ProblemKind, VmPlan};
+use blixard_agent_api::{Problem, ProblemKind, VmPlan};
 use blixard_vmm_api::VmId;
 
 use super::attach::{self, writer_of};
@@ -290,7 +290,8 @@ pub fn restore(host: &Host, of: VmId, vm: VmId) -> Result<(), Problem> {
         let (Some(plan), Some(entry)) = (core.planned.get(&vm), core.vms.get(&vm)) else {
             return Err(refused(ProblemKind::NotFound, format!("no VM {vm} here")));
         };
-        if entry.vmm.is_running() || !matches!(entry.reported_phase(), Some(Phase::Stopped | Phase::Failed)) {
+        // This only saves a needless copy. `attach_copy` checks the phase, and waits for that of a new VM.
+        if entry.vmm.is_running() {
             let text = format!("the VM {} runs: stop it first", plan.name);
             return Err(refused(ProblemKind::NotNow, text));
         }
