@@ -13,7 +13,7 @@ pub fn series(app: &str, service: &str) -> String {
         return whole;
     }
     let kept: String = whole.chars().take(KEPT_LETTERS).collect();
-    let digest: String = Sha256::digest(&whole).iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+    let digest: String = blixard_util::hex::of(&Sha256::digest(&whole)).chars().take(8).collect();
     format!("{kept}-{digest}-")
 }
 
