@@ -112,6 +112,15 @@ impl Local {
         self.host.subscribe()
     }
 
+    /// Waits until the agent reports this VM, or does not answer.
+    pub async fn until_reported(&self, vm: VmId) {
+        let is_awaited = |host: Host| {
+            !matches!(host.link, Link::Down { .. }) && host.seen.is_none_or(|seen| seen.vm(vm).is_none())
+        };
+        let mut changes = self.changes();
+        while is_awaited(self.host()) && changes.changed().await.is_ok() {}
+    }
+
     /// Stores a report that has arrived. It does not replace a newer one from the same process of the agent.
     pub fn see(&self, report: HostReport) {
         let at = Instant::now();

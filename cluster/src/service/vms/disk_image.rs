@@ -24,6 +24,8 @@ use crate::state::{Command, ImageRecord, Refusal, VmChange, VmRecord, VmUpdate};
 /// How often the change of the image is tried once the VM has the disk, and the time between two tries.
 const TRIES_MAX: usize = 10;
 const TRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long the agent may take to hear of a VM. One that is created without a start is stopped at once.
+const PLAN_TIME_MAX: Duration = Duration::from_secs(10);
 /// How much of an image is read to recognise its file system.
 const HEAD: usize = 2048;
 
@@ -72,6 +74,8 @@ pub(in crate::service) async fn with_image(
     exchange: impl FnOnce(&dyn Agent) -> Result<(), AgentError> + Send + 'static,
 ) -> Result<(), Failure> {
     let turn = api.controls.exchanges.turn(vm).await;
+    // After that time, the agent's refusal names the cause.
+    tokio::time::timeout(PLAN_TIME_MAX, api.local.until_reported(vm)).await.ok();
     let image = image.filter(|_| api.feature_level() >= ATTACHMENT_LEVEL);
     let mut command = None;
     if let Some(image) = &image {

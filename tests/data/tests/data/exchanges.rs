@@ -13,6 +13,7 @@ pub const ALL: &[Case] = &[
     case!(0, at_level_17_a_vm_gets_the_image_before_the_kept_disk),
     case!(1, a_clone_and_a_kept_root_volume_bring_their_image),
     case!(1, a_restore_over_the_same_image_does_not_undo_an_update),
+    case!(1, a_vm_that_was_just_created_gets_a_disk),
 ];
 
 const UNFINISHED: &str = "has not finished";
@@ -152,4 +153,17 @@ fn a_restore_over_the_same_image_does_not_undo_an_update(c: &Cluster) {
     c.signal("agent", 1, Signal::SIGCONT);
     c.until("test -e restored");
     assert_eq!(c.vm("web")["spec"]["image"], "app:1");
+}
+
+fn a_vm_that_was_just_created_gets_a_disk(c: &Cluster) {
+    upgrade(c);
+    c.signal("agent", 1, Signal::SIGSTOP);
+    // The plan with the second VM is sent only when the agent has confirmed the one with the first.
+    c.good("for vm in first second; do blixard create --pull never --disk 64M --name $vm app:1 serve; done");
+    let _client = c.spawn("sh -c 'blixard restore second web@s; echo $? >code'");
+    stays(1, "the restore waits", || !c.quietly("test -e code").is_good);
+    c.signal("agent", 1, Signal::SIGCONT);
+    c.until("test -s code");
+    c.good("grep -x 0 code; blixard start second");
+    c.has("second", "/file", "old");
 }
