@@ -7,9 +7,9 @@ use blixard_lab::{Answer, Host, PageServer, STATE, assert_no_traces, eventually}
 use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[
-    one_host!(a_debian_image_runs_and_keeps_its_disk_across_a_restart),
+    one_host!(a_debian_image_runs_and_keeps_its_disk_across_a_restart).long(),
     one_host!(forks_continue_from_a_running_vm_with_their_own_name_address_and_disk).also_in_rig().warm(),
-    one_host!(a_lost_volume_is_reported_by_name_and_not_replaced),
+    one_host!(a_lost_volume_is_reported_by_name_and_not_replaced).long(),
     one_host!(a_thin_pool_keeps_old_disks_and_takes_new_ones).only_in_rig(),
     one_host!(a_guest_that_fills_a_thin_pool_is_paused_until_there_is_room).only_in_rig(),
 ];

@@ -9,7 +9,7 @@ use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[
     one_host!(files_can_be_copied_to_and_from_running_and_stopped_vms).long(),
-    one_host!(folders_of_the_user_are_copied_before_the_workload_starts),
+    one_host!(folders_of_the_user_are_copied_before_the_workload_starts).long(),
 ];
 
 /// Compares two folders with everything in them.

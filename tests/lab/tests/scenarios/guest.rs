@@ -6,7 +6,7 @@ use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[
     one_host!(a_guest_has_the_configured_vcpus_and_memory).only_in_rig(),
-    one_host!(a_guest_can_reboot_and_a_kernel_panic_ends_the_vm_with_the_reason).also_in_rig().warm(),
+    one_host!(a_guest_can_reboot_and_a_kernel_panic_ends_the_vm_with_the_reason).also_in_rig().warm().long(),
     one_host!(kernel_modules_are_loaded_on_demand),
     one_host!(a_guest_returns_freed_memory_and_its_clock_follows_the_host).only_in_rig(),
 ];

@@ -8,8 +8,8 @@ use blixard_lab::{Answer, Host, assert_no_traces};
 use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[
-    one_host!(rm_removes_the_vm_of_a_killed_client_and_waits_for_a_slow_one).warm(),
-    one_host!(a_created_vm_gets_files_before_its_first_start),
+    one_host!(rm_removes_the_vm_of_a_killed_client_and_waits_for_a_slow_one).warm().long(),
+    one_host!(a_created_vm_gets_files_before_its_first_start).long(),
 ];
 
 fn rm_removes_the_vm_of_a_killed_client_and_waits_for_a_slow_one(host: Host) {

@@ -10,7 +10,7 @@ use crate::warm::is_warm;
 
 pub const ALL: &[Scenario] = &[
     one_host!(vms_of_two_networks_and_two_projects_restart).warm(),
-    one_host!(a_vm_serves_in_two_networks).also_in_rig(),
+    one_host!(a_vm_serves_in_two_networks).also_in_rig().long(),
     one_host!(a_warm_vm_has_two_nics_and_asks_its_own_name_server).long(),
 ];
 

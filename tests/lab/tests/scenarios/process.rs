@@ -5,7 +5,7 @@ use blixard_lab::{Host, assert_no_traces};
 use crate::scenario::{Scenario, one_host};
 
 pub const ALL: &[Scenario] = &[
-    one_host!(process_settings_and_signals_reach_the_workload).warm(),
+    one_host!(process_settings_and_signals_reach_the_workload).warm().long(),
     one_host!(a_compose_service_keeps_its_input_open_and_a_wrong_sysctl_fails_its_start).long(),
     one_host!(the_logs_stay_when_memory_is_restored).long(),
 ];

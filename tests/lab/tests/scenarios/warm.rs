@@ -14,7 +14,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(a_spare_vmm_saves_most_page_faults_and_runs_its_vm_in_the_cgroup_of_that_vm)
         .warm()
         .only_in_rig(),
-    one_host!(a_vm_boots_if_its_template_is_damaged).warm(),
+    one_host!(a_vm_boots_if_its_template_is_damaged).warm().long(),
 ];
 
 /// Prints what must differ between two VMs. It is the workload, so it shows the guest at its first moment.

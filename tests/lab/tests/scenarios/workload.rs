@@ -14,7 +14,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(health_is_shown_and_an_unhealthy_vm_restarts),
     one_host!(exit_codes_and_signals_of_a_workload_are_reported).warm(),
     one_host!(a_waiting_run_fails_if_its_vm_is_stopped_during_the_boot),
-    one_host!(programs_have_the_same_environment_as_in_docker),
+    one_host!(programs_have_the_same_environment_as_in_docker).long(),
 ];
 
 fn one_mebibyte_through_exec_arrives_intact(host: Host) {

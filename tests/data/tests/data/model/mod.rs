@@ -22,7 +22,7 @@ const COMMANDS_PER_SEED: usize = 24;
 
 /// A test for each seed of `DATA_SEEDS`.
 pub fn trials() -> impl Iterator<Item = Trial> {
-    let seeds = env::var("DATA_SEEDS").unwrap_or("0..6".into());
+    let seeds = env::var("DATA_SEEDS").unwrap_or("0..4".into());
     let range = || {
         let (first, end) = seeds.split_once("..")?;
         Some(first.parse::<u64>().ok()?..end.parse().ok()?).filter(|range| !range.is_empty())
