@@ -1,5 +1,6 @@
 //! Named volumes: create, clone, snapshot, list, read, grow, delete.
 
+mod parts;
 pub(super) mod refusals;
 pub(crate) mod transfer;
 
@@ -50,6 +51,7 @@ impl Operation for endpoint::CreateVolume {
         }
         let list = Resource::Volumes(project.clone());
         let new = api.new_volume(project.clone(), wanted).await?;
+        parts::check_copy(&api.consensus.replica().state(), &new)?;
         let node = node_of(&api.consensus.replica().state(), &new);
         api.check_not_kept(new.id.untyped(), node).await?;
         if new.copy_of.is_some() && is_of_snapshot(&api.consensus.replica().state(), new.id) {

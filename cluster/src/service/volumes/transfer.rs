@@ -98,7 +98,9 @@ impl Operation for endpoint::ExportVolume {
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<ByteStream> {
         let api = &cx.api;
         let _step = api.controls.progress.enter(Step::CopyDisk);
-        match located(api, &cx.project, &cx.name, None).await? {
+        let found = located(api, &cx.project, &cx.name, None).await?;
+        super::parts::check_whole(&api.consensus.replica().state(), &found.0)?;
+        match found {
             (volume, _) if !volume.exists => Err(VolumeRefusal::Empty(volume.name.clone()).into()),
             (volume, node) if node == api.consensus.node() => export_here(api, &volume).await,
             (volume, node) => {

@@ -32,6 +32,14 @@ pub fn is_derived(mount: &Mount) -> bool {
     mount.create_subpath
 }
 
+/// The volumes with the writable folders and anonymous volumes of a VM.
+pub fn data_volumes(attachments: &Attachments) -> BTreeSet<&String> {
+    attachments.mounts.iter().filter(|it| is_derived(it) && !it.read_only).map(|it| &it.volume).collect()
+}
+
+/// The label of a disk's copy with those [`data_volumes`] that were copied with it, separated by spaces.
+pub const PARTS_LABEL: &str = "blixard.parts";
+
 /// Whether a VM has all its data on volumes. A restored cluster may know its mounts, and not its labels.
 pub fn has_data_apart(view: &VmView) -> bool {
     let mounts = &view.attachments.mounts;

@@ -8,24 +8,17 @@ use blixard_api::mounts::ANONYMOUS_SUFFIX;
 use blixard_api::vm::VmView;
 use blixard_api::volume::{CreateVolume, NamedVolume, VolumeSource};
 use blixard_workflow::error::unless;
-use blixard_workflow::plan::root::is_derived;
+use blixard_workflow::plan::root::{PARTS_LABEL, data_volumes};
 
 use super::volume::complete_copy;
 use crate::error::{CliError, code};
 use crate::remote::context::{Context, new_id};
 use crate::remote::volumes::until_there;
 
-/// The label of a disk's snapshot with the volumes of its parts, separated by spaces.
-const LABEL: &str = "blixard.parts";
-
-fn written(vm: &VmView) -> BTreeSet<&String> {
-    vm.attachments.mounts.iter().filter(|it| is_derived(it) && !it.read_only).map(|it| &it.volume).collect()
-}
-
 /// The volumes that a snapshot includes. A restore must not change what other services have written.
 pub async fn volumes(context: &Context, vm: &VmView) -> Result<Vec<String>, CliError> {
     let mut own = vec![];
-    for name in written(vm) {
+    for name in data_volumes(&vm.attachments) {
         let volume = context.client.named_volume(&context.project, name).await?;
         let mut is_own = true;
         for user in volume.used_by.iter().filter(|user| user.vm != vm.name) {
@@ -44,17 +37,20 @@ async fn is_one_off(context: &Context, vm: &str) -> Result<bool, CliError> {
 
 /// The volume and the name of each part of a snapshot.
 pub fn of(disk: &NamedVolume) -> impl Iterator<Item = (&str, String)> {
-    let volumes = disk.labels.get(LABEL).into_iter().flat_map(|names| names.split(' '));
+    let volumes = disk.labels.get(PARTS_LABEL).into_iter().flat_map(|names| names.split_whitespace());
     volumes.map(|volume| (volume, format!("{volume}@{}", disk.id)))
 }
 
 /// Takes a snapshot. The disk comes last, so a snapshot that is listed has all its parts.
 pub async fn take(
     context: &Context,
+    vm: &VmView,
     mut disk: CreateVolume,
     volumes: &[String],
 ) -> Result<NamedVolume, CliError> {
-    disk.labels.extend((!volumes.is_empty()).then(|| (LABEL.to_owned(), volumes.join(" "))));
+    if !data_volumes(&vm.attachments).is_empty() {
+        disk.labels.insert(PARTS_LABEL.to_owned(), volumes.join(" "));
+    }
     let mut parts = vec![];
     let all = async {
         for volume in volumes {
@@ -92,9 +88,11 @@ pub async fn plan(
         let fits = |own: &str| own == volume || [own, volume].iter().all(|it| it.ends_with(ANONYMOUS_SUFFIX));
         let own = owned.iter().find(|own| fits(own));
         let (why, source) = match own {
-            _ if all.iter().all(|it| it.name != part) => ("was deleted".to_owned(), &disk.name),
+            _ if all.iter().all(|it| it.name != part) => {
+                ("was deleted".to_owned(), format!("--disk-only {}", disk.name))
+            }
             Some(own) => return Ok((own.clone(), part)),
-            None => (format!("needs a volume that only {} has", vm.name), &part),
+            None => (format!("needs a volume that only {} has", vm.name), part.clone()),
         };
         Err(CliError::Vm {
             message: format!("nothing was changed: {part}, a part of the snapshot {}, {why}", disk.name),

@@ -142,7 +142,7 @@ async fn take(context: &Context, TakeOptions { memory, vm, name }: TakeOptions) 
     }
     let progress = Progress::start(context.output, &format!("taking a snapshot of {}", view.name));
     let disk = CreateVolume::snapshot(new_id()?, VolumeSource::Vm(view.id.to_string()), name);
-    let taken = parts::take(context, disk, &included).await?;
+    let taken = parts::take(context, &view, disk, &included).await?;
     drop(progress);
     created(context.output, &taken, &taken.name)
 }

@@ -2,6 +2,7 @@
 
 use blixard_api::volume::{AdoptVolume, AttachVolume, CreateVolume, NamedVolume, VolumeSource, VolumeView};
 use blixard_workflow::error::Error;
+use blixard_workflow::plan::root::PARTS_LABEL;
 use blixard_workflow::wait::wait_for_volume;
 use clap::Subcommand;
 use serde::Serialize;
@@ -82,6 +83,9 @@ pub enum VolumeCommand {
         /// Label of the new volume
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
         label: Vec<(String, String)>,
+        /// Copy the disk of a compose service without its folders and anonymous volumes
+        #[arg(long)]
+        disk_only: bool,
     },
     /// Replace a volume with a copy of a snapshot; the old volume becomes a kept disk
     Restore {
@@ -160,7 +164,8 @@ pub async fn volume(context: &Context, command: VolumeCommand) -> Result<u8, Cli
         VolumeCommand::Snapshot { volume, name } => {
             copy(context, VolumeSource::Volume(volume), name, true, vec![]).await
         }
-        VolumeCommand::Clone { source, name, label } => {
+        VolumeCommand::Clone { source, name, mut label, disk_only } => {
+            label.extend(disk_only.then(|| (PARTS_LABEL.to_owned(), String::new())));
             let source = match source.strip_prefix("vm:") {
                 Some(vm) => VolumeSource::Vm(vm.to_owned()),
                 None => VolumeSource::Volume(source),
