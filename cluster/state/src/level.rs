@@ -111,6 +111,9 @@ pub const ENCRYPTION_LEVEL: u32 = 18;
 /// First feature level at which clusters and projects have default sizes, and disks grow by themselves.
 pub const SIZES_LEVEL: u32 = 18;
 
+/// First feature level at which the replacement of an unused volume gets the labels of its request.
+pub const RELABEL_LEVEL: u32 = 18;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 

@@ -11,6 +11,7 @@ use blixard_api::vm::Desired;
 use blixard_api::volume::VOLUME_MIB;
 use blixard_api::{VmId, VolumeId};
 
+use crate::level::RELABEL_LEVEL;
 use crate::scheduler::{Explanation, Reason, Size};
 use crate::volume::kept::KeptRecord;
 use crate::volume::{NODE_VOLUMES_MAX, Original, VOLUME_PLAN_BYTES, VOLUMES_MAX};
@@ -155,6 +156,10 @@ impl State {
             self.check_count(node, 1)?;
             self.check_disk(node, size_mib, 0)?;
         }
+        // This lets a client change the labels of an unused volume in one step.
+        let relabels = !new.labels.is_empty() && self.feature_level() >= RELABEL_LEVEL;
+        let labelled = old.as_ref().filter(|old| old.node.is_some() || !relabels);
+        let labels = labelled.map_or(&new.labels, |old| &old.labels).clone();
         let volume = VolumeRecord {
             id: new.id,
             project: new.project.clone(),
@@ -163,7 +168,7 @@ impl State {
             node,
             generation: 1,
             created_at_ms: now_ms,
-            labels: old.as_ref().map_or_else(|| new.labels.clone(), |old| old.labels.clone()),
+            labels,
             // If it is gone by now, the agent reports a loss instead of creating an empty one.
             exists: new.kept,
             problem: None,
@@ -318,7 +323,12 @@ impl State {
         }
     }
 
-    fn delete_volume(&mut self, id: VolumeId, snapshots: bool, if_generation: Option<u64>) -> Outcome {
+    pub(super) fn delete_volume(
+        &mut self,
+        id: VolumeId,
+        snapshots: bool,
+        if_generation: Option<u64>,
+    ) -> Outcome {
         let volume = self.changeable_volume(id, if_generation)?;
         self.check_volume_unneeded(&volume)?;
         let of_this =

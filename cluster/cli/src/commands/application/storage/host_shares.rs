@@ -24,7 +24,7 @@ pub fn recorded(application: &str, site: &Site) -> BTreeMap<String, (String, Opt
     label.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
-/// Adds the writable shares of these services to the marker. After a failure, the next `up` tries again.
+/// Adds the writable shares of these services to the marker.
 pub async fn record(context: &Context, arranged: &Wanted, site: &Site) -> Result<(), CliError> {
     let known = recorded(&arranged.name, site);
     let mut all = known.clone();
@@ -37,17 +37,13 @@ pub async fn record(context: &Context, arranged: &Wanted, site: &Site) -> Result
     }
     let (client, project, name) = (&context.client, &context.project, shares_marker(&arranged.name));
     let labels = [(SHARES_LABEL.to_owned(), serde_json::to_string(&all).unwrap_or_default())].into();
-    let request = CreateVolume { size_mib: Some(MARKER_MIB), labels, ..CreateVolume::new(new_id()?, &name) };
-    let written = async {
-        // The labels of a volume cannot change.
-        if !known.is_empty() && !site.is_used(&name) {
-            client.delete_named_volume(project, &name, false).await?;
-        }
-        client.create_volume(project, &request).await
-    };
-    if let Err(error) = written.await {
-        context.note(&format!("Warning: cannot record the shared folders for other computers: {error}"));
-    }
+    let replace = !known.is_empty() && !site.is_used(&name);
+    let request =
+        CreateVolume { size_mib: Some(MARKER_MIB), labels, replace, ..CreateVolume::new(new_id()?, &name) };
+    client.create_volume(project, &request).await.inspect_err(|_| {
+        context
+            .note(&format!("The volume {name} must record the shared folders before a service gets them."));
+    })?;
     Ok(())
 }
 

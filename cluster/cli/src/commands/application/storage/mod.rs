@@ -80,6 +80,7 @@ pub async fn prepare(
         site = Site::ask(context, wanted).await?;
     }
     let arranged = arrange::arrange(context, wanted, &site, goal, options)?;
+    host_shares::record(context, &arranged.wanted, &site).await?;
     if let Some(model) = wanted.services.first() {
         for volume in &arranged.to_share {
             convert::to_shared(context, volume, &model.spec, &site).await?;
@@ -89,6 +90,5 @@ pub async fn prepare(
     for one in &arranged.moves {
         migrate::carry_out(context, &arranged.wanted, one).await?;
     }
-    host_shares::record(context, &arranged.wanted, &site).await?;
     Ok(arranged.wanted)
 }
