@@ -87,11 +87,6 @@ pub fn check(plan: &VmPlan, named: &BTreeSet<VmId>) -> Result<(), String> {
     if plan.mounts.len() > MOUNTS_MAX {
         return Err(format!("mounts: more than {MOUNTS_MAX}"));
     }
-    if plan.fork.is_some_and(|fork| fork.of != plan.vm) && !plan.mounts.is_empty() {
-        return Err(
-            "mounts: a fork of another VM has the disks of its parent, and cannot mount volumes".into()
-        );
-    }
     let (mut volumes, mut paths) = (BTreeSet::new(), BTreeSet::new());
     for MountPlan { volume, path, read_only, .. } in &plan.mounts {
         let wrong = |problem: &str| Err(format!("mounts: {path:?}: {problem}"));
@@ -209,16 +204,5 @@ mod tests {
             .into();
         let many: Vec<_> = (1..).zip(&many).map(|(id, path)| (id, path.as_str(), false)).collect();
         assert!(is_fine(many.get(..13).unwrap()) && !is_fine(&many));
-    }
-
-    #[test]
-    fn a_fork_mounts_volumes_only_if_it_continues_from_a_snapshot_of_itself() {
-        let (own, named) = (plan(&[(1, "/data", false)]), BTreeSet::from([VmId::from_u128(1)]));
-        let as_fork = |of| {
-            let fork = blixard_agent_api::ForkPlan { of, start: own.start, snapshot: VmId::from_u128(2) };
-            check(&VmPlan { fork: Some(fork), ..own.clone() }, &named)
-        };
-        assert_eq!(as_fork(own.vm), Ok(()));
-        assert!(as_fork(VmId::from_u128(u128::MAX)).unwrap_err().ends_with("cannot mount volumes"));
     }
 }

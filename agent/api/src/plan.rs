@@ -207,8 +207,8 @@ pub struct VmPlan {
     pub ipv4_names_only: bool,
     /// Named volumes that the guest mounts, at most [`MOUNTS_MAX`]. A start waits while one of them is being
     /// created or copied, and fails if one is lost, or still in use after 30 s. A running VM keeps the mounts
-    /// with which it was started. The only forks of a VM with mounts are suspended ones, and the only fork
-    /// with mounts is a VM that goes back to such a snapshot of itself.
+    /// with which it was started. A fork that starts mounts one volume for each that its parent had, created
+    /// from the copy in its snapshot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<MountPlan>,
     /// Parts of these volumes and all other mounts, for the guest. Only for agents with `has_keep`.
@@ -278,7 +278,7 @@ impl VmPlan {
 /// (`epoch`) with a new start, `has_volume` false, and the `fork` of the suspended VM. That VM stays as it
 /// is, and the disk of the older placement becomes a kept volume.
 ///
-/// The snapshot of a suspended fork also has copies of the named volumes that the parent mounts. To go back
+/// The snapshot of a fork also has copies of the named volumes that the parent mounts. To go back
 /// to it, the VM mounts new volumes that are made from them ([`NamedVolumePlan::saved`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -55,6 +55,10 @@ fn open_template(host: &Host, plan: &VmPlan) -> Option<template::Opened> {
 
 pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let mut plan = plan(host, vm)?;
+    // A restored cluster does not know the volumes of a newer snapshot. A launch would use the snapshot up.
+    if plan.fork.is_some_and(|fork| snapshot::count_mounts(host, &fork) > plan.mounts.len()) {
+        return Err(Failure::permanent("its snapshot has volumes that the cluster does not know"));
+    }
     // A fork has the disks of its parent, and older agents started VMs without the disk of modules.
     if let Some(fork) = &plan.fork
         && plan.module_image.is_some()

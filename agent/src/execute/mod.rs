@@ -193,8 +193,8 @@ fn take_snapshot(host: &Host, vm: VmId) -> Result<(), Failure> {
     if let Some(reason) = host.core().named.moments.missed(vm) {
         return Err(Failure::permanent(reason));
     }
-    let is_suspended = plan.start == Start(0);
-    snapshot::take(host, &fork, is_suspended).map_err(|error| match error {
+    let with_volumes = plan.start == Start(0) || !plan.mounts.is_empty();
+    snapshot::take(host, &fork, with_volumes).map_err(|error| match error {
         SnapshotError::NotRunning(_)
         | SnapshotError::Restarted(_)
         | SnapshotError::HasVolumes(_)

@@ -107,6 +107,7 @@ pub fn dispatch(host: &Arc<Host>, core: &mut Core) {
             // loop when it is done.
             Step::Copy(of) if copying::is_locked(host, core, id, of) => continue,
             Step::Copy(of) => copying::group(host, core, id, of),
+            Step::Restore(saved) if awaits_fork(core, saved.snapshot) => continue,
             _ => vec![id],
         };
         core.named.locked.extend(&ids);
@@ -121,6 +122,13 @@ pub fn dispatch(host: &Arc<Host>, core: &mut Core) {
             }
         }
     }
+}
+
+/// Whether a fork has yet to take this snapshot, or a worker is busy with it. Both then wake the loop.
+fn awaits_fork(core: &Core, snapshot: VmId) -> bool {
+    let mut forks = core.planned.values().filter(|vm| !vm.mounts.is_empty());
+    (core.snapshots.busy.contains(&snapshot) || !core.snapshots.complete.contains_key(&snapshot))
+        && forks.any(|vm| vm.fork.is_some_and(|fork| fork.snapshot == snapshot && fork.of != vm.vm))
 }
 
 /// Notes that a volume has no more steps.

@@ -217,12 +217,12 @@ pub fn release_reserved(host: &Host, copies: &[VmId], of: Option<VmId>) {
     wake_forks(host, &mut core);
 }
 
-/// Takes the snapshot that a fork needs, unless another worker is taking it. Only the snapshot of a suspended
-/// fork can have named volumes.
+/// Takes the snapshot that a fork needs, unless another worker is taking it. The parent may have named
+/// volumes only `with_volumes`: the fork is suspended, or mounts copies of them.
 ///
 /// # Errors
 /// See [`SnapshotError`]; the VM keeps running.
-pub fn take(host: &Host, fork: &ForkPlan, is_suspended: bool) -> Result<(), SnapshotError> {
+pub fn take(host: &Host, fork: &ForkPlan, with_volumes: bool) -> Result<(), SnapshotError> {
     let of = {
         let mut core = host.core();
         if core.snapshots.state_of(fork) != SnapshotState::Absent {
@@ -237,7 +237,7 @@ pub fn take(host: &Host, fork: &ForkPlan, is_suspended: bool) -> Result<(), Snap
                 return Err(SnapshotError::NotRunning(fork.of));
             }
             (_, Some(of)) if of.start != fork.start => return Err(SnapshotError::Restarted(fork.of)),
-            (_, Some(of)) if writes != disks::to_record(of) || !(is_suspended || of.mounts.is_empty()) => {
+            (_, Some(of)) if writes != disks::to_record(of) || !(with_volumes || of.mounts.is_empty()) => {
                 return Err(SnapshotError::HasVolumes(fork.of));
             }
             (Some(Phase::Running), Some(of)) => Arc::clone(of),
@@ -396,6 +396,11 @@ pub fn has_disk(host: &Host, fork: &ForkPlan, id: &str) -> io::Result<bool> {
 /// The copy of the volume in a complete snapshot.
 pub fn volume(host: &Host, fork: &ForkPlan) -> Saved {
     Saved { snapshot: fork.snapshot, folder: folder_of(host, fork.snapshot) }
+}
+
+/// How many named volumes a complete snapshot has.
+pub fn count_mounts(host: &Host, fork: &ForkPlan) -> usize {
+    mounts::all(&volume(host, fork)).len()
 }
 
 /// The copy of a named volume in a snapshot; `None` if the snapshot is not here.

@@ -334,8 +334,8 @@ pub struct VmView {
     /// The VM that this one was forked from. It may be gone by now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forked_from: Option<VmId>,
-    /// The volumes of which this suspended fork has copies, each with its size. With any, it can be neither
-    /// started nor forked: only its parent can be restored from it.
+    /// The volumes of which this suspended fork has copies, each with its size. It can be started or forked
+    /// only if all are folders or anonymous volumes of a compose service.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub saved_volumes: Vec<Mount>,
     /// Its addresses in its first network.

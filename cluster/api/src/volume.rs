@@ -223,7 +223,7 @@ pub struct CreateVolume {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub import: bool,
     /// Take the place of the volume with this name, which no running VM may use. The old one becomes a kept
-    /// volume.
+    /// volume. Its labels pass on, unless it has no node yet and the request has others.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
 }

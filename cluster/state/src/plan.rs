@@ -214,7 +214,8 @@ impl Understood {
                 vm.mounts.retain(|mount| !mount.shared);
                 vm.run = Run::Stopped { grace_ms: grace_default() };
             }
-            if !self.saved_volumes && vm.fork.is_some() && !vm.mounts.is_empty() {
+            let knows = |fork: ForkPlan| self.saved_volumes && (self.keep || fork.of == vm.vm);
+            if !vm.fork.is_none_or(knows) && !vm.mounts.is_empty() {
                 // Such an agent would refuse the whole plan. A VM that has not continued from its snapshot
                 // yet waits for a newer agent.
                 vm.fork = None;
@@ -312,7 +313,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
             OnNodeLoss::Wait => OnLeaseEnd::RunOn,
         },
         // After its first run a fork boots from its own disk, like any other VM. Only then it can get
-        // volumes, and agents refuse a fork with volumes that are not from its snapshot.
+        // volumes that are not from its snapshot.
         fork: vm
             .fork
             .filter(|fork| vm.epoch == fork.epoch && fork.begun.is_none_or(|start| vm.start <= start))

@@ -28,6 +28,9 @@ impl State {
             return self.note(Subject::Node(node), Note::LeftOut(format!("{}/{}", plan.project, plan.name)));
         };
         let mut vm = known.as_deref().cloned().unwrap_or_else(|| self.newer_vm(node, plan, now_ms));
+        // A suspended fork has got these from a start of which its host has not heard yet.
+        let is_resumed = plan.start.0 == 0 && vm.fork.is_some_and(|fork| fork.with_volumes);
+        let mounts = if is_resumed { vm.attachments.mounts.clone() } else { mounts };
         self.adopt_nics(&mut vm, host);
         let order = self.confirm(vm.node, vm.id);
         self.settle(&subject, |note| matches!(note, Note::Missing | Note::Yielded(_) | Note::Stopped(_)));
@@ -255,8 +258,14 @@ fn adopt_start(vm: &mut VmRecord, node: NodeId, HostVm { plan, observed, .. }: &
         Run::Running => (Desired::Running, vm.grace_ms),
         Run::Stopped { grace_ms } => (Desired::Stopped, grace_ms),
     };
+    if plan.start.0 > 0 {
+        // Its start has turned the copies into volumes.
+        vm.saved_volumes.clear();
+    }
     vm.fork = match (plan.fork, vm.fork) {
-        (Some(_), Some(known)) if is_same_disk => Some(known),
+        (Some(_), Some(known)) if is_same_disk => {
+            Some(Fork { with_volumes: known.with_volumes || !plan.mounts.is_empty(), ..known })
+        }
         (Some(fork), _) => Some(Fork {
             of: fork.of,
             start: fork.start.0,

@@ -128,12 +128,20 @@ impl State {
         if vm.desired == Desired::Gone {
             return Err(Refusal::Leaving(vm.name));
         }
-        self.check_no_saved_volumes(&vm)?;
+        self.check_saved_volumes(&vm)?;
         if vm.desired == Desired::Stopped || vm.has_ended() {
             if vm.has_ended() && vm.unlisted_since == 0 {
                 self.has_room_again(&vm)?;
             }
             self.check_free(vm.id, &vm.project, &vm.attachments.mounts)?;
+            if !vm.saved_volumes.is_empty() {
+                let before = vm.clone();
+                for volume in self.mount_saved_volumes(&mut vm)? {
+                    self.put_volume(volume);
+                }
+                self.unindex(&before);
+                self.index(&vm);
+            }
             self.begin_by_user(&mut vm);
             self.touch_plan(vm.node);
             return Ok(Answer::Vm { vm: self.put_vm(vm), created: false });
@@ -208,7 +216,11 @@ impl State {
         vm.keep_disk = keep.or(vm.keeps_copied_data());
         vm.generation = vm.generation.saturating_add(1);
         vm.unlisted_since = self.touch_plan(vm.node);
-        Ok(Answer::Vm { vm: self.put_vm(vm), created: false })
+        let vm = self.put_vm(vm);
+        if vm.keep_disk.is_none() {
+            self.remove_forked_volumes(&vm);
+        }
+        Ok(Answer::Vm { vm, created: false })
     }
 
     pub(crate) fn forget_vm(&mut self, id: VmId, epoch: u64) {

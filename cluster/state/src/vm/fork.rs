@@ -57,7 +57,7 @@ impl State {
         if self.needs_virtiofsd(project, of.config().attachments) {
             return Err(ShareRefusal::Memory(of.name.clone()).into());
         }
-        self.check_no_saved_volumes(of)?;
+        self.check_saved_volumes(of)?;
         let saved_volumes = self.volumes_to_save(of, suspended)?;
         if !of.config().attachments.secrets.is_empty() {
             return Err(SecretRefusal::Fork(of.name.clone()).into());
@@ -99,7 +99,12 @@ impl State {
         }
         self.has_room(&vm, node)?;
         self.has_room_to_save(&vm)?;
-        self.add_vm(vm)
+        let volumes = if suspended { vec![] } else { self.mount_saved_volumes(&mut vm)? };
+        let created = self.add_vm(vm)?;
+        for volume in volumes {
+            self.put_volume(volume);
+        }
+        Ok(created)
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod anonymous;
 pub(crate) mod apply;
+mod forked;
 pub(crate) mod kept;
 pub(crate) mod mounts;
 mod root;

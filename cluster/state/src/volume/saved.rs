@@ -31,6 +31,9 @@ pub struct SavedVolume {
     pub id: VolumeId,
     /// Its size at that time, in MiB.
     pub size_mib: u64,
+    /// Its mounts, if forks get a copy of it. Such mounts exist from feature level 18 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fork_mounts: Vec<Mount>,
 }
 
 impl VmRecord {
@@ -56,12 +59,21 @@ impl State {
         of: &VmRecord,
         suspended: bool,
     ) -> Result<Vec<SavedVolume>, Refusal> {
-        let may_save = suspended && self.saves_volumes();
-        let mut saved = Vec::new();
+        let mounts = &of.attachments.mounts;
+        let is_own = mounts.iter().all(|mount| mount.create_subpath);
+        let may_save = (suspended || is_own) && self.saves_volumes();
+        let mut saved = of.saved_volumes.clone();
         for mount in &of.attachments.disks() {
             let volume = self.volume_named(&of.project, &mount.volume).filter(|_| may_save);
             let volume = volume.ok_or_else(|| VolumeRefusal::Fork(of.name.clone()))?;
-            saved.push(SavedVolume { mount: mount.clone(), id: volume.id, size_mib: volume.size_mib });
+            let fork_mounts =
+                mounts.iter().filter(|it| is_own && it.volume == mount.volume).cloned().collect();
+            saved.push(SavedVolume {
+                mount: mount.clone(),
+                id: volume.id,
+                size_mib: volume.size_mib,
+                fork_mounts,
+            });
         }
         Ok(saved)
     }
@@ -75,9 +87,9 @@ impl State {
         self.check_disk(snapshot.node, snapshot.saved_mib(), snapshot.spec.disk_mib)
     }
 
-    /// Checks that a VM to be started or forked is not a snapshot with volumes.
-    pub(crate) fn check_no_saved_volumes(&self, vm: &VmRecord) -> Result<(), Refusal> {
-        if vm.saved_volumes.is_empty() {
+    /// Checks that a VM to be started or forked is not a snapshot that only its parent can use.
+    pub(crate) fn check_saved_volumes(&self, vm: &VmRecord) -> Result<(), Refusal> {
+        if vm.saved_volumes.iter().all(|saved| !saved.fork_mounts.is_empty()) {
             return Ok(());
         }
         let parent = vm.fork.and_then(|fork| self.vms.get(&fork.of)).map(|parent| parent.name.clone());
@@ -172,7 +184,7 @@ impl State {
     /// A new id that gives a disk the same serial number as this one. No earlier volume may have had it,
     /// because the agent would return that one from its kept disks. So the other bits count revisions, and
     /// the highest bit keeps it apart from ids that begin with a time.
-    fn id_with_serial_of(&self, id: VolumeId) -> VolumeId {
+    pub(super) fn id_with_serial_of(&self, id: VolumeId) -> VolumeId {
         // Only the lowest 27 bits fit, and those of the revision repeat after a recovery from a backup. A
         // recovered cluster has another time of creation.
         let created_at_ms = self.cluster.one().map_or(0, |cluster| cluster.created_at_ms);

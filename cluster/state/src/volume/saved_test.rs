@@ -258,6 +258,19 @@ fn an_older_agent_neither_starts_the_restored_vm_nor_creates_empty_volumes() {
     assert_eq!(Understood::by(&newer).part_of(plan(&cluster)), plan(&cluster));
 }
 
+#[test]
+fn an_agent_of_the_last_release_gets_no_fork_of_another_vm_with_volumes() {
+    let mut cluster = saved();
+    cluster.run(restore()).unwrap();
+    let released = HostReport { has_attachments: true, has_saved_volumes: true, ..HostReport::default() };
+    for (of, is_known) in [(1, true), (2, false)] {
+        let mut plan = plan(&cluster);
+        plan.vms[0].fork.as_mut().unwrap().of = id(of);
+        let seen = Understood::by(&released).part_of(plan);
+        assert_eq!((seen.vms[0].fork.is_some(), seen.vms[0].run == Run::Running), (is_known, is_known));
+    }
+}
+
 /// Creates volume 11 as a copy of `data`, which its node fails to make.
 fn fail_to_copy(cluster: &mut Cluster) {
     let of = id_of(cluster, "data");

@@ -22,6 +22,7 @@ pub const ALL: &[Case] = &[
     case!(1, paused_work_continues_after_the_end).long(),
     case!(1, a_restore_repeats_no_job_and_lists_revived_tokens).long(),
     case!(1, a_backup_has_the_images_and_a_restore_deletes_no_newer_ones).long(),
+    case!(1, snapshots_of_a_service_keep_their_volumes).long(),
 ];
 
 fn a_vm_that_was_restarted_since_the_backup_is_thawed(c: &Cluster) {
@@ -228,6 +229,27 @@ fn a_service_that_has_moved_keeps_its_newer_anonymous_volume(c: &Cluster) {
     c.until(format!("blixard start {DB}"));
     c.has(DB, "/rows/file", "newest");
     assert_eq!(c.get(format!("volumes/{DB}.anonymous"))["node"], "n2");
+}
+
+fn snapshots_of_a_service_keep_their_volumes(c: &Cluster) {
+    write(c, "db", "volumes: ['./rows:/rows']");
+    c.good(format!("{UP}; blixard exec {DB} put /rows/file orders + sync"));
+    c.good(format!("blixard fork --suspended {DB} early late"));
+    c.back_up();
+    c.good(format!("blixard start early; blixard fork --suspended {DB} newer; blixard snapshot {DB} disk"));
+    c.has("early", "/rows/file", "orders");
+    c.unpack_backup();
+    c.stop("agent", 1);
+    c.start("node", 1);
+    c.until("blixard start --wait none late");
+    c.start("agent", 1);
+    until_compared(c, "n1");
+    c.good("blixard stop early; blixard start early; blixard fork early copy");
+    for vm in ["early", "late", "copy"] {
+        c.has(vm, "/rows/file", "orders");
+    }
+    c.fails("blixard start newer", "volumes that the cluster does not know");
+    c.fails(format!("blixard volume export {DB}@disk -o disk"), "would lack its data");
 }
 
 fn restored_metric(c: &Cluster) -> String {

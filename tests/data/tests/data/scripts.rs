@@ -8,6 +8,7 @@ pub const ALL: &[Case] = &[
     case!(1, removals_free_the_quota_and_refused_fields_stop_only_up),
     case!(1, a_new_secret_keeps_the_settings_of_update_and_has_no_plain_digest),
     case!(1, a_service_keeps_its_folders_in_snapshots_and_updates),
+    case!(1, forks_of_a_service_get_copies_of_its_folders),
     case!(3, a_service_with_anonymous_volumes_moves_only_if_it_may).long(),
 ];
 
@@ -107,6 +108,13 @@ fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
     c.good(format!("{UP}; {}; blixard snapshot {DB} before; {}", put("old"), put("new")));
     c.fails(format!("blixard snapshot {DB} before"), "exists already");
     assert_eq!(c.good("blixard snapshot ls -q"), "shop-db-1@before");
+    for copy in ["export shop-db-1@before -o disk", "clone shop-db-1@before old", "clone vm:shop-db-1 now"] {
+        c.fails(format!("blixard volume {copy}"), "shop.dir.rows");
+    }
+    let plain = json!({"id": "01KAJXG0RG0000000000000001", "snapshot": true, "copy_of": {"vm": DB}});
+    let answer = c.request_with("", "POST", "/v1/projects/default/volumes", plain.to_string().as_bytes());
+    assert!(answer.to_string().contains("would lack its data"), "{answer}");
+    c.good("blixard volume clone --disk-only shop-db-1@before old; blixard volume clone old older");
     c.good(format!("blixard stop {DB}; blixard compose run -d --name once db"));
     c.fails(format!("blixard restore {DB} before"), "nothing was changed");
     c.good(format!("blixard stop once; blixard start {DB}"));
@@ -119,4 +127,33 @@ fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
         assert_eq!(c.vm(DB)["attachments"]["mounts"].as_array().map(Vec::len), Some(count));
         c.has(DB, files, "old\nold\nold");
     }
+}
+
+fn forks_of_a_service_get_copies_of_its_folders(c: &Cluster) {
+    write(c, "volumes: [/cache, './rows:/rows']", "");
+    let files = "/file /cache/file /rows/file";
+    let put = |vm: &str, word: &str| {
+        c.good(format!(
+            "for file in {files}; do blixard exec {vm} put $file {word}; done; blixard exec {vm} sync"
+        ));
+    };
+    c.good(UP);
+    put(DB, "first");
+    c.good(format!("blixard fork {DB} one two; blixard fork --suspended {DB} later"));
+    put(DB, "parent");
+    put("two", "child");
+    c.good("blixard fork two three; blixard fork later four; blixard start later; blixard restart one two");
+    for (vms, word) in [(DB, "parent"), ("one later four", "first"), ("two three", "child")] {
+        vms.split(' ').for_each(|vm| c.has(vm, files, &[word; 3].join("\n")));
+    }
+
+    put("one", "kept");
+    put("later", "borrowed");
+    let volume = c.vm("later")["attachments"]["mounts"][0]["volume"].take();
+    c.good("blixard compose down -v; blixard stop later");
+    c.run(format!("--name reader -v {volume}:/other img serve"));
+    c.good("blixard rm -f two three four later; blixard rm -f --keep-disk one");
+    assert_eq!(c.good("blixard volume ls -q | grep -c ^fork-"), "3");
+    until("the copies are deleted", || !c.is_stored("child"));
+    assert!(["parent", "kept", "borrowed"].iter().all(|word| c.is_stored(word)));
 }

@@ -13,6 +13,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(data_moves_from_the_disk_of_an_older_vm_to_volumes).long(),
     one_host!(compose_run_works_beside_its_service).long(),
     one_host!(the_first_edit_of_a_moved_file_arrives).long(),
+    one_host!(a_fork_of_a_service_continues_with_its_own_data).also_in_rig().warm().long(),
 ];
 
 const UP: &str = "blixard compose up -d";
@@ -93,6 +94,13 @@ fn volumes_become_shared_with_their_files_and_no_share_hides_them(host: Host) {
     assert_eq!(host.enter("cat /srv/shop/out/a"), "new");
     host.shows("blixard volume ls --kept", "shop.root.srv.shop.rows");
     host.shows(UP, "up to date");
+    let more = format!("{{services: {{more: {{image: busybox, {IDLE}, volumes: [/srv/shop/more:/more]}}}}}}");
+    host.enter(&format!("echo '{more}' >more.yaml"));
+    let compose = "blixard compose -f compose.yaml -f more.yaml";
+    host.enter(&format!("{compose} create more && {compose} down more"));
+    for path in ["db:/out", "more:/more"] {
+        host.shows("blixard volume inspect shop.shares", path);
+    }
     host.fails(&format!("blixard share rm shop && {UP}"), "would now get a copy");
     host.fails("blixard compose run -d db", "would now get a copy");
     host.enter("blixard compose down -v");
@@ -215,4 +223,20 @@ pub fn applications_of_the_release_keep_their_data(host: Host) {
     for (name, image) in applications.into_iter().zip(["one", "two", "one"]) {
         has_data_after_up(host, name, image);
     }
+}
+
+fn a_fork_of_a_service_continues_with_its_own_data(host: Host) {
+    let db = format!("{{image: busybox, {IDLE}, volumes: ['./rows:/rows', /cache]}}");
+    fs::write("compose.yaml", format!("name: shop\nservices:\n  db: {db}")).unwrap();
+    host.enter(&format!("mkdir rows && echo local >rows/a && {UP}"));
+    let add =
+        |vm: &str, word: &str| inside(host, vm, &format!("echo {word} | tee -a /rows/a /cache/a /dev/shm/a"));
+    add("shop-db-1", "both");
+    host.enter("blixard fork shop-db-1 copy");
+    add("shop-db-1", "parent");
+    add("copy", "child");
+    assert_eq!(inside(host, "copy", "cat /dev/shm/a"), "both child");
+    host.enter("blixard restart copy");
+    assert_eq!(inside(host, "copy", "cat /rows/a /cache/a"), "local both child both child");
+    assert_eq!(inside(host, "shop-db-1", "cat /rows/a /cache/a"), "local both parent both parent");
 }

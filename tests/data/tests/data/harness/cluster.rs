@@ -213,12 +213,17 @@ impl Cluster {
 
     /// Restores that backup. Calls `meanwhile` before the node starts again.
     pub fn restore_backup(&self, meanwhile: impl FnOnce()) {
-        self.stop("node", 1);
-        self.good("mv -T 1/node/raft $(mktemp -d 1/node/raft.XXXX); tar -C 1 -xf node.tar node/raft");
-        self.good("blixard-node --state $PWD/1/node --force-new-cluster");
+        self.unpack_backup();
         meanwhile();
         self.start("node", 1);
         self.until_serves(1);
+    }
+
+    /// Restores that backup, and leaves the node stopped.
+    pub fn unpack_backup(&self) {
+        self.stop("node", 1);
+        self.good("mv -T 1/node/raft $(mktemp -d 1/node/raft.XXXX); tar -C 1 -xf node.tar node/raft");
+        self.good("blixard-node --state $PWD/1/node --force-new-cluster");
     }
 
     /// Takes a port of a host, as another program there would.

@@ -59,6 +59,18 @@ pub fn compose_down(w: &mut World) -> Option<()> {
     Some(())
 }
 
+/// The fork sees the data of its parent. Neither its writes nor its removal reach the parent.
+pub fn fork_service(w: &mut World) -> Option<()> {
+    let db = w.any_vm(|vm| vm.name.ends_with("shop-db-1") && vm.is_running)?;
+    let name = w.new_name("fork");
+    w.blixard(db.project, format!("fork {} {name}", db.name));
+    w.expect(Vm { name: name.clone(), id: None, next_image: None, ..db.clone() });
+    w.blixard(db.project, format!("rm -f {name}"));
+    w.model.vms.remove(&name);
+    w.expect(db);
+    Some(())
+}
+
 /// Applies the last file of each application that has VMs.
 pub fn apply_again(w: &mut World) {
     for project in PROJECTS {

@@ -32,6 +32,7 @@ const ALL: &[(Command, usize)] = &[
     (applications::compose_up, 2),
     (applications::compose_recreate, 3),
     (applications::compose_down, 2),
+    (applications::fork_service, 5),
     (jobs::begin, 2),
     (jobs::schedule, 2),
     (jobs::trigger, 3),
