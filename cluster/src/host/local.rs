@@ -114,11 +114,8 @@ impl Local {
 
     /// Waits until the agent reports this VM, or does not answer.
     pub async fn until_reported(&self, vm: VmId) {
-        let is_awaited = |host: Host| {
-            !matches!(host.link, Link::Down { .. }) && host.seen.is_none_or(|seen| seen.vm(vm).is_none())
-        };
-        let mut changes = self.changes();
-        while is_awaited(self.host()) && changes.changed().await.is_ok() {}
+        let has_vm = |host: &Host| host.seen.as_ref().is_some_and(|seen| seen.vm(vm).is_some());
+        self.changes().wait_for(|host| has_vm(host) || matches!(host.link, Link::Down { .. })).await.ok();
     }
 
     /// Stores a report that has arrived. It does not replace a newer one from the same process of the agent.
