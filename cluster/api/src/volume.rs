@@ -289,6 +289,9 @@ pub struct GrowVolume {
 pub struct RestoreSnapshot {
     /// Name or id of the VM.
     pub vm: String,
+    /// Required for a compose service that has folders or anonymous volumes, because they are not restored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_only: bool,
 }
 
 #[cfg(test)]

@@ -173,9 +173,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]; 404, 409 if the VM is not stopped or is on another node.
-    pub async fn restore_snapshot(&self, project: &str, name: &str, vm: &str) -> Result<(), ClientError> {
-        let request =
-            to(endpoint::RestoreSnapshot, [project, name]).json(&RestoreSnapshot { vm: vm.to_owned() })?;
+    pub async fn restore_snapshot(
+        &self,
+        project: &str,
+        name: &str,
+        body: &RestoreSnapshot,
+    ) -> Result<(), ClientError> {
+        let request = to(endpoint::RestoreSnapshot, [project, name]).json(body)?;
         self.send(&mut request.within(COPY_TIME).slow()?.call).await.map(drop)
     }
 }

@@ -1,11 +1,11 @@
-//! Refuses a copy of a compose service's disk that would silently lack its data. Version 0.1.0 had folders
-//! and anonymous volumes on that disk, so a backup script for it copies nothing else.
+//! Refuses a copy or restore of a compose service's disk that would silently lack its data. Version 0.1.0 had
+//! folders and anonymous volumes on that disk, so a backup script for it handles nothing else.
 
 use blixard_api::VolumeId;
-use blixard_workflow::plan::root::{PARTS_LABEL, data_volumes};
+use blixard_workflow::plan::root::{LEFT_OUT_LABEL, PARTS_LABEL, data_volumes};
 
 use crate::service::Failure;
-use crate::state::{NewVolume, State, VolumeRecord};
+use crate::state::{NewVolume, State, VmRecord, VolumeRecord};
 
 /// With [`PARTS_LABEL`], a client shows that it knows about the other volumes.
 pub(super) fn check_copy(state: &State, new: &NewVolume) -> Result<(), Failure> {
@@ -13,25 +13,49 @@ pub(super) fn check_copy(state: &State, new: &NewVolume) -> Result<(), Failure> 
     let Some(vm) = state.vm(of) else {
         return state.volume(VolumeId::from_untyped(of)).map_or(Ok(()), |volume| check_whole(state, volume));
     };
-    check(&format!("vm:{}", vm.name), data_volumes(&vm.attachments))
+    check(&format!("vm:{}", vm.name), &data_of(vm))
 }
 
-/// Checks that a snapshot has no further parts. A restored cluster may know them only by their names.
+/// Checks that a snapshot has all the data of its VM.
 pub(super) fn check_whole(state: &State, volume: &VolumeRecord) -> Result<(), Failure> {
-    if !volume.snapshot {
+    let mut others = parts_of(state, volume);
+    let left_out = volume.labels.get(LEFT_OUT_LABEL).filter(|_| volume.snapshot);
+    others.extend(left_out.into_iter().flat_map(|names| names.split_whitespace()));
+    check(&volume.name, &others)
+}
+
+/// Checks that replacing the disk is all that a restore needs.
+pub(super) fn check_restore(state: &State, vm: &VmRecord, from: &VolumeRecord) -> Result<(), Failure> {
+    let Some(others) = [data_of(vm), parts_of(state, from)].into_iter().find(|it| !it.is_empty()) else {
         return Ok(());
+    };
+    let text = format!("a restore of the disk alone would leave out the data on {}", others.join(", "));
+    Err(Failure::conflict(text).suggest(format!(
+        "with a client of the cluster's version: blixard restore {} {} (in the API, disk_only restores the \
+         other files)",
+        vm.name, from.name
+    )))
+}
+
+fn data_of(vm: &VmRecord) -> Vec<&str> {
+    data_volumes(&vm.attachments).into_iter().map(String::as_str).collect()
+}
+
+/// A restored cluster may know the parts of a snapshot only by their names.
+fn parts_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a str> {
+    if !volume.snapshot {
+        return vec![];
     }
     let suffix = format!("@{}", volume.id);
-    let names = state.volumes_of(&volume.project, None).map(|other| &other.name);
-    check(&volume.name, names.filter(|name| name.ends_with(&suffix)))
+    let names = state.volumes_of(&volume.project, None).map(|other| other.name.as_str());
+    names.filter(|name| name.ends_with(&suffix)).collect()
 }
 
-fn check<'a>(source: &str, others: impl IntoIterator<Item = &'a String>) -> Result<(), Failure> {
-    let others = Vec::from_iter(others.into_iter().map(String::as_str)).join(", ");
+fn check(source: &str, others: &[&str]) -> Result<(), Failure> {
     if others.is_empty() {
         return Ok(());
     }
-    let text = format!("a copy of {source} would lack its data, which is on {others}");
+    let text = format!("a copy of {source} would lack its data, which is on {}", others.join(", "));
     Err(Failure::conflict(text).suggest(format!(
         "copy or export those; for the other files: blixard volume clone --disk-only {source} NAME (in the \
          API: an empty label {PARTS_LABEL})"

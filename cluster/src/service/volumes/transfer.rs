@@ -72,9 +72,12 @@ impl Operation for endpoint::RestoreSnapshot {
         let key = cx.key(body.bytes())?;
         let restore = async {
             let (volume, node) = located(api, project, &cx.name, cx.expected()?).await?;
-            let RestoreSnapshot { vm } = body.value()?;
+            let RestoreSnapshot { vm, disk_only } = body.value()?;
             let vm = api.find_newest(project, &vm).await?;
             check_not_run_since(api.earlier_intent(key.as_ref()), &vm)?;
+            if !disk_only {
+                super::parts::check_restore(&api.consensus.replica().state(), &vm, &volume)?;
+            }
             check_restore(api, &vm, &volume)?;
             api.check_exchange(&vm, volume.size_mib, None).await?;
             disk_image::admit(api, &vm, volume.base_image()).await?;

@@ -40,6 +40,9 @@ pub fn data_volumes(attachments: &Attachments) -> BTreeSet<&String> {
 /// The label of a disk's copy with those [`data_volumes`] that were copied with it, separated by spaces.
 pub const PARTS_LABEL: &str = "blixard.parts";
 
+/// Like [`PARTS_LABEL`], with those that were not copied because other VMs use them.
+pub const LEFT_OUT_LABEL: &str = "blixard.left-out";
+
 /// Whether a VM has all its data on volumes. A restored cluster may know its mounts, and not its labels.
 pub fn has_data_apart(view: &VmView) -> bool {
     let mounts = &view.attachments.mounts;

@@ -8,7 +8,7 @@ use blixard_api::mounts::ANONYMOUS_SUFFIX;
 use blixard_api::vm::VmView;
 use blixard_api::volume::{CreateVolume, NamedVolume, VolumeSource};
 use blixard_workflow::error::unless;
-use blixard_workflow::plan::root::{PARTS_LABEL, data_volumes};
+use blixard_workflow::plan::root::{LEFT_OUT_LABEL, PARTS_LABEL, data_volumes};
 
 use super::volume::complete_copy;
 use crate::error::{CliError, code};
@@ -48,8 +48,13 @@ pub async fn take(
     mut disk: CreateVolume,
     volumes: &[String],
 ) -> Result<NamedVolume, CliError> {
-    if !data_volumes(&vm.attachments).is_empty() {
+    let mut data: Vec<String> = data_volumes(&vm.attachments).into_iter().cloned().collect();
+    if !data.is_empty() {
         disk.labels.insert(PARTS_LABEL.to_owned(), volumes.join(" "));
+    }
+    data.retain(|volume| !volumes.contains(volume));
+    if !data.is_empty() {
+        disk.labels.insert(LEFT_OUT_LABEL.to_owned(), data.join(" "));
     }
     let mut parts = vec![];
     let all = async {

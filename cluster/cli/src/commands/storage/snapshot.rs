@@ -4,7 +4,8 @@ use std::collections::HashSet;
 
 use blixard_api::attachments::Mount;
 use blixard_api::vm::{StopVm, VmView};
-use blixard_api::volume::{CreateVolume, NamedVolume, VolumeSource};
+use blixard_api::volume::{CreateVolume, NamedVolume, RestoreSnapshot, VolumeSource};
+use blixard_workflow::plan::root::data_volumes;
 use clap::{Args, Subcommand};
 
 use super::memory::{self, MemorySnapshots};
@@ -235,7 +236,12 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     }
     let id = view.id.to_string();
     let restored = match found {
-        (Some(disk), _) => vm.client.restore_snapshot(vm.project, &disk.name, &id).await,
+        (Some(disk), _) => {
+            // Older nodes refuse the field, and their VMs have no such volumes.
+            let disk_only = options.disk_only || !data_volumes(&view.attachments).is_empty();
+            let body = RestoreSnapshot { vm: id.clone(), disk_only };
+            vm.client.restore_snapshot(vm.project, &disk.name, &body).await
+        }
         (None, Some(memory)) => vm.client.restore_vm(vm.project, &id, &memory.id.to_string()).await.map(drop),
         (None, None) => Ok(()),
     };

@@ -10,7 +10,7 @@ use blixard_api::placement::OnNodeLoss;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::vm::{CreateVm, Desired, VmSpec, VmView};
-use blixard_api::volume::{AttachVolume, NamedVolume, VolumeView};
+use blixard_api::volume::{AttachVolume, NamedVolume, RestoreSnapshot, VolumeView};
 use blixard_workflow::error::unless;
 use blixard_workflow::plan::compare::plan;
 use blixard_workflow::plan::disks::{data_of, image_data, is_in_file};
@@ -244,7 +244,11 @@ async fn revive(
                 .attach_volume(&disk.id.to_string(), &AttachVolume { vm: id, project: project.clone() })
                 .await?;
         }
-        Source::Snapshot(disk) => client.restore_snapshot(project, &disk.name, &id).await?,
+        Source::Snapshot(disk) => {
+            client
+                .restore_snapshot(project, &disk.name, &RestoreSnapshot { vm: id, disk_only: false })
+                .await?;
+        }
     }
     let placement = json!({ "constraints": null, "on_node_loss": "wait" });
     guest::update(context, &vm, json!({ "spec": { "placement": placement } })).await.map(drop)
