@@ -9,6 +9,7 @@
 mod access;
 mod application;
 mod cluster;
+mod early_answer;
 mod error;
 mod host;
 mod image;

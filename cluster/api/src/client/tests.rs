@@ -283,6 +283,23 @@ async fn an_upload_that_is_refused_early_returns_the_reason_and_a_shrinking_file
 }
 
 #[tokio::test]
+async fn a_refusal_is_read_although_the_upload_meets_a_closed_connection() {
+    for (answer, status) in [(refused("507 Full", false), Some(507)), (vec![], None)] {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("node.sock");
+        let mut listener = Some(std::os::unix::net::UnixListener::bind(&path).unwrap());
+        // This runs between the client's attempt to read and its next write.
+        let upload = Upload::new(tokio::io::repeat(7)).with_progress(move |_| {
+            if let Some(listener) = listener.take() {
+                std::io::Write::write_all(&mut listener.accept().unwrap().0, &answer).unwrap();
+            }
+        });
+        let error = Client::new(Host::Unix(path)).import_image("", "i", upload).await.unwrap_err();
+        assert_eq!(error.status(), status, "{error}");
+    }
+}
+
+#[tokio::test]
 async fn a_stream_carries_bytes_both_ways_and_a_refusal_has_a_reason() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("node.sock");

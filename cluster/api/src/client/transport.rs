@@ -9,6 +9,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 
+use super::early_answer::ReadFirst;
 use super::error::{ClientError, Refusal};
 use super::host::Host;
 use super::upload::{RequestBody, Upload};
@@ -146,8 +147,11 @@ pub(super) async fn send(host: &Host, call: &mut Call) -> Result<Response<Incomi
     let request = call.request(host)?;
     let broken = |source| ClientError::Broken { host: host.clone(), source };
     let exchange = async {
-        let stream =
+        let mut stream =
             host.connect().await.map_err(|source| ClientError::Connect { host: host.clone(), source })?;
+        if !request.body().is_end_stream() && !call.upgrade {
+            stream = Box::new(ReadFirst::new(stream));
+        }
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
         tokio::spawn(connection.with_upgrades());
