@@ -210,9 +210,10 @@ fn a_vm_that_has_moved_to_a_removed_node_runs_once(c: &Cluster) {
 fn a_service_that_has_moved_keeps_its_newer_anonymous_volume(c: &Cluster) {
     write(c, "db", "volumes: [/rows]");
     c.good(format!("blixard node cordon n2 n3; {UP}; blixard update --now --on-node-loss restart {DB}"));
-    c.good("blixard node uncordon n2");
+    // On a busy machine the backup outlasts the lease, and the VM must not move yet.
     c.back_up();
-    c.good(format!("blixard exec {DB} put /rows/file stale; blixard restart {DB}"));
+    c.until(format!("blixard exec {DB} put /rows/file stale"));
+    c.good(format!("blixard restart {DB}; blixard node uncordon n2"));
     c.power_off(&[1]);
     let second = c.on(2);
     second.until("blixard node down --force n1");
