@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
+use blixard_api::client::ReadFirst;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use http::{Method, Request, Response, StatusCode, header};
@@ -11,6 +12,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::either::Either;
 
 use crate::byte_stream::ByteStream;
 
@@ -54,6 +56,8 @@ impl Question {
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     ) -> io::Result<MemberResponse> {
         let request = self.head.body(self.body).map_err(io::Error::other)?;
+        let uploads = !request.body().is_end_stream() && !request.headers().contains_key(header::UPGRADE);
+        let stream = if uploads { Either::Left(ReadFirst::new(stream)) } else { Either::Right(stream) };
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         // The connection ends with the answer, or with the stream that the answer is upgraded to.

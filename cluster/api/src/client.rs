@@ -32,6 +32,7 @@ use std::io::Read;
 use std::time::Duration;
 
 pub use access::{AuditLines, AuditQuery};
+pub use early_answer::ReadFirst;
 pub use error::{ClientError, Refusal};
 pub use host::{DEFAULT_HOST, Dialer, Host, NotAHost};
 pub use stream::{ByteStream, RECONNECT_TIME, Watch};

@@ -1,7 +1,7 @@
 //! A node may refuse a request and close the connection while the body is still being sent. hyper gives up at
 //! the first failed write, so the user would see "broken pipe" instead of the reason (RFC 9112 section 9.5).
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -13,23 +13,35 @@ use tokio::time::Sleep;
 const DELAY: Duration = Duration::from_secs(1);
 
 /// A connection that reports a failed write late, so that an answer that has arrived is read first.
-pub(super) struct ReadFirst<S> {
+pub struct ReadFirst<S> {
     stream: S,
-    delay: Option<Pin<Box<Sleep>>>,
+    failure: Option<(io::Error, Pin<Box<Sleep>>)>,
 }
 
-impl<S> ReadFirst<S> {
+impl<S: Unpin> ReadFirst<S> {
+    /// Wraps a connection to a node.
     pub fn new(stream: S) -> Self {
-        Self { stream, delay: None }
+        Self { stream, failure: None }
     }
 
-    /// The caller repeats a pending write, which then fails again.
-    fn delayed<T>(&mut self, context: &mut Context<'_>, result: io::Result<T>) -> Poll<io::Result<T>> {
-        if result.is_err() {
-            let delay = self.delay.get_or_insert_with(|| Box::pin(tokio::time::sleep(DELAY)));
-            ready!(delay.as_mut().poll(context));
+    /// A failed write is not repeated, because TLS may have taken its bytes.
+    fn send<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let (error, mut delay) = match self.failure.take() {
+            Some(failure) => failure,
+            None => match ready!(write(Pin::new(&mut self.stream), context)) {
+                Ok(written) => return Poll::Ready(Ok(written)),
+                Err(error) => (error, Box::pin(tokio::time::sleep(DELAY))),
+            },
+        };
+        if delay.as_mut().poll(context).is_ready() {
+            return Poll::Ready(Err(error));
         }
-        Poll::Ready(result)
+        self.failure = Some((error, delay));
+        Poll::Pending
     }
 }
 
@@ -44,18 +56,24 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadFirst<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for ReadFirst<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let result = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
-        self.delayed(context, result)
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let result = ready!(Pin::new(&mut self.stream).poll_flush(context));
-        self.delayed(context, result)
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().send(context, |stream, context| stream.poll_write_vectored(context, parts))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().send(context, S::poll_flush)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
