@@ -18,21 +18,18 @@ pub(super) fn check_copy(state: &State, new: &NewVolume) -> Result<(), Failure> 
 
 /// Checks that a snapshot has all the data of its VM.
 pub(super) fn check_whole(state: &State, volume: &VolumeRecord) -> Result<(), Failure> {
-    let mut others = parts_of(state, volume);
-    let left_out = volume.labels.get(LEFT_OUT_LABEL).filter(|_| volume.snapshot);
-    others.extend(left_out.into_iter().flat_map(|names| names.split_whitespace()));
-    check(&volume.name, &others)
+    check(&volume.name, &data_beside(state, volume))
 }
 
 /// Checks that replacing the disk is all that a restore needs.
 pub(super) fn check_restore(state: &State, vm: &VmRecord, from: &VolumeRecord) -> Result<(), Failure> {
-    let Some(others) = [data_of(vm), parts_of(state, from)].into_iter().find(|it| !it.is_empty()) else {
+    let Some(others) = [data_of(vm), data_beside(state, from)].into_iter().find(|it| !it.is_empty()) else {
         return Ok(());
     };
     let text = format!("a restore of the disk alone would leave out the data on {}", others.join(", "));
     Err(Failure::conflict(text).suggest(format!(
-        "with a client of the cluster's version: blixard restore {} {} (in the API, disk_only restores the \
-         other files)",
+        "with a client of the cluster's version: blixard restore {} {}; --disk-only restores only the \
+         other files (in the API: disk_only)",
         vm.name, from.name
     )))
 }
@@ -41,14 +38,15 @@ fn data_of(vm: &VmRecord) -> Vec<&str> {
     data_volumes(&vm.attachments).into_iter().map(String::as_str).collect()
 }
 
-/// A restored cluster may know the parts of a snapshot only by their names.
-fn parts_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a str> {
+/// The parts of a snapshot, and the volumes that it lacks. A restored cluster may know parts only by name.
+fn data_beside<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'a str> {
     if !volume.snapshot {
         return vec![];
     }
     let suffix = format!("@{}", volume.id);
     let names = state.volumes_of(&volume.project, None).map(|other| other.name.as_str());
-    names.filter(|name| name.ends_with(&suffix)).collect()
+    let left_out = volume.labels.get(LEFT_OUT_LABEL).into_iter().flat_map(|names| names.split_whitespace());
+    names.filter(|name| name.ends_with(&suffix)).chain(left_out).collect()
 }
 
 fn check(source: &str, others: &[&str]) -> Result<(), Failure> {

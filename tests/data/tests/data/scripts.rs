@@ -117,12 +117,15 @@ fn a_service_keeps_its_folders_in_snapshots_and_updates(c: &Cluster) {
     c.good("blixard volume clone --disk-only shop-db-1@before old; blixard volume clone old older");
     c.good(format!("blixard stop {DB}; blixard compose run -d --name once db"));
     c.fails(format!("blixard restore {DB} before"), "nothing was changed");
-    let path = "/v1/projects/default/volumes/shop-db-1@before:restore";
-    let answer = c.request_with("", "POST", path, json!({"vm": DB}).to_string().as_bytes());
-    assert!(answer.to_string().contains("would leave out the data"), "{answer}");
     c.good(format!("blixard snapshot {DB} used"));
     c.fails(format!("blixard volume export {DB}@used -o disk"), "shop.dir.rows");
-    c.good(format!("blixard snapshot rm {DB}@used"));
+    c.run("--name plain img serve");
+    for (vm, snapshot) in [(DB, "before"), ("plain", "used")] {
+        let path = format!("/v1/projects/default/volumes/{DB}@{snapshot}:restore");
+        let answer = c.request_with("", "POST", &path, json!({"vm": vm}).to_string().as_bytes()).to_string();
+        assert!(answer.contains("would leave out the data") && answer.contains("shop.dir.rows"), "{answer}");
+    }
+    c.good(format!("blixard restore --stop --disk-only plain {DB}@used; blixard snapshot rm {DB}@used"));
     c.good(format!("blixard stop once; blixard start {DB}"));
     c.good(format!("blixard restore --stop {DB} before; blixard snapshot rm {DB}@before"));
     c.has(DB, files, "old\nold\nold");

@@ -41,6 +41,19 @@ pub fn of(disk: &NamedVolume) -> impl Iterator<Item = (&str, String)> {
     volumes.map(|volume| (volume, format!("{volume}@{}", disk.id)))
 }
 
+/// Like [`of`], but also by their names. A restored cluster lacks the labels of snapshots that are newer than
+/// its backup.
+fn find<'a>(disk: &'a NamedVolume, all: &'a [NamedVolume]) -> BTreeSet<(&'a str, String)> {
+    let suffix = format!("@{}", disk.id);
+    let found = all.iter().filter_map(|it| Some((it.name.strip_suffix(suffix.as_str())?, it.name.clone())));
+    of(disk).chain(found).collect()
+}
+
+/// Whether the VM of this snapshot had data beside its disk.
+pub fn is_partial(disk: &NamedVolume, all: &[NamedVolume]) -> bool {
+    disk.labels.contains_key(LEFT_OUT_LABEL) || !find(disk, all).is_empty()
+}
+
 /// Takes a snapshot. The disk comes last, so a snapshot that is listed has all its parts.
 pub async fn take(
     context: &Context,
@@ -105,10 +118,7 @@ pub async fn plan(
             code: code::CONFLICT,
         })
     };
-    // A restored cluster lacks the labels of snapshots that are newer than its backup.
-    let suffix = format!("@{}", disk.id);
-    let found = all.iter().filter_map(|it| Some((it.name.strip_suffix(suffix.as_str())?, it.name.clone())));
-    let parts: BTreeSet<(&str, String)> = of(disk).chain(found).collect();
+    let parts = find(disk, all);
     // It may be from the time when the folders were on the disk. Their volumes would hide that data.
     if parts.is_empty() && !owned.is_empty() {
         let (vm, snapshot) = (&vm.name, &disk.name);
@@ -118,7 +128,7 @@ pub async fn plan(
                 owned.join(", ")
             ),
             suggestion: format!(
-                "--disk-only keeps that data; for older files: blixard volume clone {snapshot} NAME"
+                "--disk-only keeps that data; for older files: blixard volume clone --disk-only {snapshot} NAME"
             ),
             code: code::CONFLICT,
         });

@@ -238,7 +238,8 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     let restored = match found {
         (Some(disk), _) => {
             // Older nodes refuse the field, and their VMs have no such volumes.
-            let disk_only = options.disk_only || !data_volumes(&view.attachments).is_empty();
+            let disk_only = (options.disk_only && parts::is_partial(disk, &all))
+                || !data_volumes(&view.attachments).is_empty();
             let body = RestoreSnapshot { vm: id.clone(), disk_only };
             vm.client.restore_snapshot(vm.project, &disk.name, &body).await
         }
