@@ -7,6 +7,7 @@
 //!
 //! * [`spec`]: specifications of networks and nics
 //! * [`request`]: requests and replies
+//! * [`routing`]: other hosts, their VMs, services and pool addresses
 //! * `client`: typed calls for the agent
 //! * [`listening`]: which sockets of the host listen
 #![forbid(unsafe_code)]
@@ -14,6 +15,7 @@
 mod client;
 pub mod listening;
 pub mod request;
+pub mod routing;
 pub mod spec;
 
 pub use client::{NetdClient, NetdError};
