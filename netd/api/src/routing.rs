@@ -19,6 +19,8 @@ pub type MeshKey = [u8; 32];
 pub const MESH_PREFIX: u8 = 18;
 /// Highest [`MeshIndex`].
 pub const MESH_INDEX_MAX: MeshIndex = 8190;
+/// The TCP and UDP port at which a node answers the probes of other nodes, on its IPv4 tunnel address.
+pub const PROBE_PORT: u16 = 18054;
 
 /// A change of the routing. One without entries and with a `base` only asks for the [`RoutingStatus`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +35,9 @@ pub struct RoutingUpdate {
     pub put: Vec<Entry>,
     /// Entries that no longer exist.
     pub remove: Vec<Key>,
+    /// Asks for [`RoutingStatus::received`], whatever the `base` is.
+    #[serde(default)]
+    pub count_received: bool,
 }
 
 /// The reply to a [`RoutingUpdate`].
@@ -44,6 +49,10 @@ pub struct RoutingStatus {
     pub key: Option<MeshKey>,
     /// Entries that are not in effect, each with the cause and the next step. netd tries them again.
     pub problems: Vec<(Key, String)>,
+    /// On request, the bytes that WireGuard has received from each peer. They include handshakes, so they
+    /// also grow while only one direction works.
+    #[serde(default)]
+    pub received: Vec<(MeshIndex, u64)>,
 }
 
 /// One entry of the routing.
