@@ -114,6 +114,9 @@ pub const SIZES_LEVEL: u32 = 18;
 /// First feature level at which the replacement of an unused volume gets the labels of its request.
 pub const RELABEL_LEVEL: u32 = 18;
 
+/// First feature level with one network across hosts, services, address pools and rules for traffic.
+pub const MESH: u32 = 18;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 
