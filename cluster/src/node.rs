@@ -31,8 +31,8 @@ use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
     audit, audit_notes, auto_remove, events, heartbeats, job_images, job_results, jobs, keep, membership,
-    replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys, stored_values, sweep, telemetry,
-    upkeep,
+    replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys, stored_values, subnets, sweep,
+    telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -310,6 +310,7 @@ async fn start<S: Storage>(
     let clients = http::in_process::clients(Arc::clone(&api));
     driver.start("rollouts", |stop| rollouts::run(Arc::clone(&api), Arc::clone(&clients), stop));
     driver.start("replicas", |stop| replicas::run(Arc::clone(&api), clients, stop));
+    driver.start("subnets", |stop| subnets::run(Arc::clone(&api), stop));
     driver.start("job images", |stop| job_images::run(Arc::clone(&api), stop));
     driver.start("job results", |stop| job_results::run(Arc::clone(&api), stop));
     driver.start("secret keys", |stop| secret_keys::run(Arc::clone(&api), stop));

@@ -14,7 +14,10 @@ pub const ADDRESSES_MAX: usize = 8;
 /// What is wrong, as a sentence that names the field.
 pub fn network(spec: &NetworkSpec) -> Result<(), String> {
     spec.validate()?;
-    for subnet in &spec.subnets {
+    for (at, subnet) in spec.subnets.iter().enumerate() {
+        if let Some(other) = spec.subnets.iter().take(at).find(|other| overlap(**other, *subnet)) {
+            return Err(format!("subnets: {subnet} overlaps {other}"));
+        }
         let gateway = subnet.gateway;
         let special = match gateway {
             // This network, this host, link-local, reserved: RFC 6890 section 2.2.2.

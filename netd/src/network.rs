@@ -34,13 +34,13 @@ impl Node {
     /// See [`ChangeError`]. What was done before the error stays, and the next call completes it.
     pub fn ensure_network(&self, spec: &NetworkSpec) -> Result<(), ChangeError> {
         check::network(spec).map_err(ChangeError::Invalid)?;
-        let spec = &possible(spec)?;
+        let spec = possible(spec)?;
         let bridge = spec.interface();
         let links = self.links.list()?;
         let addresses = self.links.addresses()?;
         let known = self.known_bridge(&bridge)?;
         let known = known.as_ref();
-        refuse_overlap(spec, known, &links, &addresses)?;
+        let spec = &without_overlap(spec, known, &links, &addresses)?;
         if known.is_none() {
             self.warn_of_routes(spec, &links)?;
         }
@@ -245,16 +245,28 @@ pub(crate) fn is_link_local(address: &Address) -> bool {
     }
 }
 
-fn refuse_overlap(
-    spec: &NetworkSpec,
+/// Refuses a network that overlaps with another interface. A further subnet is left out instead, so that the
+/// nics in the other subnets keep working.
+fn without_overlap(
+    mut spec: NetworkSpec,
     own: Option<&Link>,
     links: &[Link],
     addresses: &[Address],
-) -> Result<(), ChangeError> {
+) -> Result<NetworkSpec, ChangeError> {
+    let first = spec.subnets.iter().copied().find(|subnet| subnet.gateway.is_ipv4());
     // Nics may have the address of their gateway.
     let nics: BTreeSet<u32> = links.iter().filter(|l| nic_id(l).is_some()).map(|l| l.index).collect();
     let others = addresses.iter().filter(|a| own.is_none_or(|link| link.index != a.index));
     for address in others.filter(|a| !nics.contains(&a.index)) {
+        spec.subnets.retain(|subnet| {
+            let stays = subnet.gateway.is_ipv6()
+                || Some(*subnet) == first
+                || !check::overlap(*subnet, address.subnet);
+            if !stays {
+                tracing::warn!(%subnet, other = %address.subnet, "a subnet overlaps an address of this host");
+            }
+            stays
+        });
         if let Some(subnet) = spec.subnets.iter().find(|subnet| check::overlap(**subnet, address.subnet)) {
             let holder = links.iter().find(|link| link.index == address.index);
             return Err(ChangeError::Conflict(format!(
@@ -266,7 +278,7 @@ fn refuse_overlap(
             )));
         }
     }
-    Ok(())
+    Ok(spec)
 }
 
 /// The group of a network's interfaces: the one that its bridge has, or a free one.

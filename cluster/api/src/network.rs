@@ -49,6 +49,17 @@ pub struct UpdateNetwork {
     pub internal: Option<bool>,
 }
 
+/// Body of a request that gives a network a further IPv4 subnet.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NewSubnet {
+    /// The subnet, such as `10.64.0.0/20`, or only its size, such as `/16`. Absent: a free one that doubles
+    /// the network, up to a /16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subnet: Option<String>,
+}
+
 /// A network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -57,8 +68,11 @@ pub struct NetworkView {
     pub name: String,
     /// Its project.
     pub project: String,
-    /// The IPv4 and the IPv6 subnet, such as `10.64.0.0/20`.
+    /// The IPv4 and the IPv6 subnet, such as `10.64.0.0/20`. Further IPv4 subnets follow.
     pub subnets: Vec<String>,
+    /// It takes a further subnet by itself when it is full.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub grows: bool,
     /// The addresses of the host in these subnets, in the same order.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub gateways: Vec<IpAddr>,

@@ -237,6 +237,7 @@ fn network_command(dice: &mut Dice) -> Command {
             v6: Subnet { gateway: v6.into(), prefix: 64 },
             ipv4_names_only: true,
             ip_range: None,
+            grows: false,
             internal: false,
         },
         5..=6 => NetworkCommand::Allow { name, from, allowed: dice.chance(700) },

@@ -353,6 +353,8 @@ impl World {
             short_name: String::new(),
             ipv4_names_only: true,
             ip_range: None,
+            more_v4: Vec::new(),
+            grows: false,
             allowed: Default::default(),
         };
         let kernel = KernelRecord {

@@ -7,6 +7,7 @@
 //! * [`membership`]: the leader decides who is a member and who votes
 //! * `auto_remove`: the leader removes VMs of `run --rm` that have ended
 //! * [`heartbeats`]: every node sends heartbeats, and the leader watches for silent nodes
+//! * `subnets`: the leader adds subnets to full networks
 //! * `events`: limits the number of events
 //! * `identity`: renews this node's certificate, announces what has changed about the node
 //! * `keep`: fetches the images that this node keeps for others
@@ -48,6 +49,7 @@ pub(crate) mod secret_delivery;
 pub(crate) mod secret_keys;
 mod starts;
 pub(crate) mod stored_values;
+pub(crate) mod subnets;
 pub(crate) mod sweep;
 pub(crate) mod telemetry;
 pub mod upkeep;

@@ -70,6 +70,8 @@ pub(super) async fn begin(consensus: &Consensus, config: &Config) -> Result<(), 
             short_name: String::new(),
             ipv4_names_only: true,
             ip_range: None,
+            more_v4: Vec::new(),
+            grows: config.network_v4.is_none(),
             allowed: Default::default(),
         };
         let spec = blixard_netd_api::NetworkSpec {

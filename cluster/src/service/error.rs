@@ -240,7 +240,9 @@ impl From<Refusal> for Failure {
             ))
             }
             Refusal::IdTaken(_) => Self::conflict(text).suggest("choose a new id for another VM"),
-            Refusal::NetworkFull(_) | Refusal::TooMany(_) | Refusal::PlanFull => {
+            Refusal::NetworkFull(name) => Self::no_capacity(text)
+                .suggest(format!("remove VMs that are no longer needed, or: blixard network add-subnet {name}")),
+            Refusal::TooMany(_) | Refusal::PlanFull => {
                 Self::no_capacity(text).suggest("remove VMs that are no longer needed")
             }
             Refusal::OverQuota { project, .. } => Self::no_capacity(text).suggest(format!(
@@ -291,7 +293,10 @@ impl From<Refusal> for Failure {
                 NetworkRefusal::PortTaken { .. } => {
                     Self::conflict(text).suggest("publish another port, or remove that VM")
                 }
-                NetworkRefusal::AddressTaken { .. } => {
+                NetworkRefusal::OneSubnetOnly { network, .. } => Self::conflict(text).suggest(format!(
+                    "make {network} the VM's first network that is not internal, or use a network with one subnet"
+                )),
+                NetworkRefusal::AddressTaken { .. } | NetworkRefusal::AddressReserved(_) => {
                     Self::conflict(text).suggest("choose another address, or leave it out to get a free one")
                 }
                 NetworkRefusal::NameTaken(_) | NetworkRefusal::Overlap { .. } => {

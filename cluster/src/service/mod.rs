@@ -51,6 +51,7 @@ pub(crate) mod secrets;
 mod server;
 mod shares;
 mod stats;
+mod subnets;
 mod tokens;
 pub(crate) mod vms;
 pub(crate) mod volumes;

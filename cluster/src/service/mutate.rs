@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use blixard_agent_api::Digest;
 use blixard_api::{BODY_BYTES_MAX, IDEMPOTENCY_HEADER};
+use blixard_netd_api::spec::SUBNETS_V4_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
@@ -13,7 +14,7 @@ use super::authz::delegation;
 use super::{Api, Conditions, Context, Failure, Replied, Reply, conditions, fence};
 use crate::auth::sha256_hex;
 use crate::state::level::CONTROL_LEVEL;
-use crate::state::{Answer, Command, KeptResponse, Key, Outcome, Proposal};
+use crate::state::{Answer, Command, KeptResponse, Key, Outcome, Proposal, Refusal};
 use crate::telemetry::meters::COMMANDS;
 
 /// Longest idempotency key in characters.
@@ -179,7 +180,8 @@ impl Api {
         Ok((revision, outcome?))
     }
 
-    /// Like [`Self::propose`], for callers that handle refusals themselves.
+    /// Like [`Self::propose`], for callers that handle refusals themselves. If the command finds a network
+    /// full, that gets a further subnet if it may, and the command is proposed again.
     ///
     /// # Errors
     /// 401 or 403 if the caller has lost the right, or 503.
@@ -188,6 +190,18 @@ impl Api {
         key: Option<Key>,
         command: Command,
     ) -> Result<(u64, Outcome), Failure> {
+        for _ in 0..SUBNETS_V4_MAX {
+            let result = self.propose_once(key.clone(), command.clone()).await?;
+            let (_, Err(Refusal::NetworkFull(name))) = &result else { return Ok(result) };
+            let grows = self.consensus.replica().state().network(name).is_some_and(|network| network.grows);
+            if !grows || Box::pin(self.grow_network(name)).await.is_err() {
+                return Ok(result);
+            }
+        }
+        self.propose_once(key, command).await
+    }
+
+    async fn propose_once(&self, key: Option<Key>, command: Command) -> Result<(u64, Outcome), Failure> {
         let kind = command.kind();
         let by = witness::describe(self, &command);
         let command = fence::fenced(command);

@@ -17,7 +17,7 @@ use super::error::detail;
 use super::options::{Freshness, Listing};
 use super::vms::validate;
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, conditions, items};
-use crate::state::level::{IPV4_NAMES_LEVEL, NEEDS_LEVEL};
+use crate::state::level::{IPV4_NAMES_LEVEL, MESH, NEEDS_LEVEL};
 use crate::state::network::{overlap, show};
 use crate::state::{
     Answer, Command, DEFAULT_NETWORK, Expected, Key, NO_NETWORK, NetworkCommand, NetworkRecord,
@@ -28,7 +28,7 @@ use crate::subnet;
 /// Length of the IPv4 prefix of networks for which users choose none.
 const PREFIX: u8 = 20;
 /// How often another subnet is chosen, if another node takes the same one at that moment.
-const TRIES_MAX: usize = 8;
+pub(super) const TRIES_MAX: usize = 8;
 
 impl items::Item for NetworkView {
     fn name(&self) -> &str {
@@ -174,7 +174,7 @@ async fn set_access(cx: &Context, body: Input<NetworkAccess>, allowed: bool) -> 
     cx.api.change_network(key, cx.guarded(Resource::Network(name), command)?).await
 }
 
-fn no_network(name: &str) -> Failure {
+pub(super) fn no_network(name: &str) -> Failure {
     Failure::not_found(format!("there is no network {name:?}")).suggest("blixard network ls")
 }
 
@@ -187,8 +187,9 @@ pub(super) fn view(state: &ClusterState, network: &NetworkRecord) -> NetworkView
     NetworkView {
         name: network.own_name().to_owned(),
         project: project.to_owned(),
-        subnets: vec![show(network.v4), show(network.v6)],
-        gateways: vec![network.v4.gateway, network.v6.gateway],
+        subnets: network.subnets().map(show).collect(),
+        grows: network.grows,
+        gateways: network.subnets().map(|subnet| subnet.gateway).collect(),
         mtu: network.mtu,
         vms: u64::try_from(state.vms_in(&network.name)).unwrap_or(u64::MAX),
         allowed: network.allowed.iter().map(named).collect(),
@@ -200,7 +201,7 @@ pub(super) fn view(state: &ClusterState, network: &NetworkRecord) -> NetworkView
 
 /// The IPv4 subnet of a new network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wanted {
+pub(super) enum Wanted {
     /// Any free one with this length of prefix.
     Size(u8),
     /// This one.
@@ -208,7 +209,7 @@ enum Wanted {
 }
 
 /// Reads `10.64.0.0/20`, `10.64.0.1/20` with the address of the gateway, or `/20`.
-fn read_subnet(text: &str) -> Result<Wanted, String> {
+pub(super) fn read_subnet(text: &str) -> Result<Wanted, String> {
     let form = || format!("{text:?}: a subnet such as 10.64.0.0/20, or only a size such as /16, is needed");
     let (address, prefix) = text.split_once('/').ok_or_else(form)?;
     let prefix: u8 = prefix.parse().map_err(|_| form())?;
@@ -229,7 +230,12 @@ fn read_subnet(text: &str) -> Result<Wanted, String> {
 }
 
 impl Api {
-    fn network_answer(&self, status: StatusCode, revision: u64, done: Answer) -> Replied<NetworkView> {
+    pub(super) fn network_answer(
+        &self,
+        status: StatusCode,
+        revision: u64,
+        done: Answer,
+    ) -> Replied<NetworkView> {
         let Answer::Network(network) = done else {
             return Err(Failure::internal("the state returned something other than a network"));
         };
@@ -285,21 +291,13 @@ impl Api {
         wanted: Wanted,
         settings: &CreateNetwork,
     ) -> Result<(u64, Answer), Failure> {
-        // On a host that does not answer, netd refuses a network that overlaps with others.
-        let (others, _) = self.ask_others::<Vec<Subnet>>(None, "/v1/subnets").await;
-        let mut used = subnet::foreign();
-        used.extend(others.into_iter().flatten());
+        let used = self.subnets_of_hosts().await;
         let ipv4_names_only = !settings.ipv6_names.unwrap_or(self.feature_level() < IPV4_NAMES_LEVEL);
         let mut tries = 0;
         loop {
             tries += 1;
             let v4 = match wanted {
-                Wanted::Size(prefix) => {
-                    let networks: Vec<Subnet> =
-                        self.consensus.replica().state().networks().map(|network| network.v4).collect();
-                    let used: Vec<Subnet> = used.iter().copied().chain(networks).collect();
-                    subnet::free(&used, prefix).ok_or_else(|| no_subnet(prefix))?
-                }
+                Wanted::Size(prefix) => self.free_subnet(&used, prefix).ok_or_else(|| no_subnet(prefix))?,
                 Wanted::Subnet(subnet) => {
                     refuse_used(subnet, &used)?;
                     subnet
@@ -309,6 +307,7 @@ impl Api {
                 name: name.to_owned(),
                 v4,
                 v6: subnet::random_v6(),
+                grows: matches!(wanted, Wanted::Size(_)) && self.feature_level() >= MESH,
                 internal: settings.internal,
                 ip_range: settings.ip_range.as_ref().and_then(|range| range.parse().ok()),
                 ipv4_names_only,
@@ -325,7 +324,7 @@ impl Api {
     }
 }
 
-fn no_subnet(prefix: u8) -> Failure {
+pub(super) fn no_subnet(prefix: u8) -> Failure {
     Failure::no_capacity(format!("no subnet with a prefix of {prefix} bits is free"))
         .suggest("remove networks, or name a subnet: blixard network create --subnet 10.20.0.0/20 NAME")
 }

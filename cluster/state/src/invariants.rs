@@ -104,7 +104,7 @@ fn addresses_are_in_range(state: &State) -> bool {
     state.vms.values().flat_map(|vm| vm.nics()).all(|nic| {
         state.networks.get(&nic.network).is_some_and(|network| {
             HostRange::of(network).is_some_and(|range| range.holds(nic.host))
-                && network.v4.contains(nic.v4.into())
+                && network.subnet_of(nic).contains(nic.v4.into())
                 && network.v6.contains(nic.v6.into())
         })
     })
@@ -116,7 +116,7 @@ fn networks_are_apart(state: &State) -> bool {
     let overlaps = |at: usize| {
         let others = networks.iter().skip(at + 1);
         networks.get(at).is_some_and(|one| {
-            others.into_iter().any(|other| overlap(one.v4, other.v4) || overlap(one.v6, other.v6))
+            others.flat_map(|other| other.subnets()).any(|other| one.subnets().any(|own| overlap(own, other)))
         })
     };
     names.len() == networks.len() && !(0..networks.len()).any(overlaps)

@@ -133,6 +133,8 @@ table::define_state! {
         names: BTreeMap<String, BTreeMap<String, VmId>>,
         /// VMs by network and host number.
         hosts: BTreeMap<String, BTreeMap<u32, VmId>>,
+        /// The host numbers of services, by network.
+        reserved: BTreeMap<String, BTreeSet<u32>>,
         /// The part of each VM's id that is in the name of its nic, and the VM.
         nics: BTreeSet<(u128, VmId)>,
         /// Published ports.

@@ -21,6 +21,7 @@ use blixard_vmm_api::health::HealthCheck;
 use blixard_vmm_api::names::NameOptions;
 use blixard_vmm_api::process_1::needs_process_1;
 
+use crate::network::subnets::default_route;
 use crate::secret::lost;
 use crate::volume::stack;
 use crate::{DEFAULT_NETWORK, NetworkRecord, NodeId, State, VmRecord, VolumeRecord};
@@ -176,6 +177,7 @@ impl Understood {
             plan.copy_by.clear();
             plan.vms.iter_mut().for_each(|vm| vm.growing.clear());
             plan.disk_images.clear();
+            without_further_subnets(&mut plan);
             // It would make a disk of a shared volume. It waits for content instead.
             for volume in &mut plan.volumes {
                 volume.import |= std::mem::take(&mut volume.shared);
@@ -250,11 +252,23 @@ impl Understood {
     }
 }
 
+/// An older agent refuses a plan with further subnets. Their VMs wait for a newer one.
+fn without_further_subnets(plan: &mut HostPlan) {
+    let further: Vec<_> = plan.networks.iter().flat_map(|network| network.subnets.iter().skip(2)).collect();
+    let is_further = |address: &IpAddr| further.iter().any(|subnet| subnet.contains(*address));
+    for vm in &mut plan.vms {
+        if vm.nic.take_if(|nic| nic.spec.addresses.iter().any(is_further)).is_some() {
+            vm.run = Run::Stopped { grace_ms: grace_default() };
+        }
+    }
+    plan.networks.iter_mut().for_each(|network| network.subnets.truncate(2));
+}
+
 fn network_spec(state: &State, network: &NetworkRecord) -> NetworkSpec {
     let allowed = network.allowed.iter().filter_map(|name| state.network(name));
     NetworkSpec {
         name: network.plan_name().to_owned(),
-        subnets: vec![network.v4, network.v6],
+        subnets: network.subnets().collect(),
         nat: network.nat,
         mtu: network.mtu,
         allowed: allowed.map(|other| other.plan_name().to_owned()).collect(),
@@ -399,12 +413,13 @@ fn nic_plans(state: &State, vm: &VmRecord) -> Vec<NicPlan> {
     // subnet. There the host answers for the neighbours.
     let has_own_init = vm.config().workload.is_some_and(|workload| needs_process_1(&workload.args));
     let nics = state.nics_of(vm);
-    let default_route = nics.iter().position(|(_, network, _)| network.nat).unwrap_or(0);
+    let default_route = default_route(nics.iter().map(|(_, network, _)| *network));
     // With several nics, the prefixes tell the guest which one to use.
     let has_prefixes = has_own_init || nics.len() > 1;
     let plans = (0..=u8::MAX).zip(nics).map(|(index, (nic, network, wanted))| {
-        let (v4, v6) = if has_prefixes { (network.v4.prefix, network.v6.prefix) } else { (32, 128) };
-        let gateways = [network.v4.gateway, network.v6.gateway];
+        let subnet = network.subnet_of(nic);
+        let (v4, v6) = if has_prefixes { (subnet.prefix, network.v6.prefix) } else { (32, 128) };
+        let gateways = [subnet.gateway, network.v6.gateway];
         NicPlan {
             spec: NicSpec {
                 id: NicId::new(vm.id, index),

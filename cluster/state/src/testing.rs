@@ -73,6 +73,8 @@ pub fn init(prefix: u8) -> Command {
         short_name: String::new(),
         ipv4_names_only: false,
         ip_range: None,
+        more_v4: Vec::new(),
+        grows: false,
         allowed: Default::default(),
     };
     Command::InitCluster {
@@ -96,6 +98,7 @@ pub fn network(project: &str) -> Command {
         ipv4_names_only: false,
         ip_range: None,
         internal: false,
+        grows: false,
     })
 }
 

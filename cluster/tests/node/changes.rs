@@ -211,6 +211,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("POST P/networks/db:allow", json!({"from": "default"}), db),
         ("PATCH P/networks/db", json!({"ipv6_names": true}), db),
         ("POST P/networks/db:deny", json!({"from": "default"}), db),
+        ("POST P/networks/db:add-subnet", json!({}), db),
         ("DELETE P/networks/db", none(), db),
         ("POST P/jobs", job("0 0 1 1 *"), "P/jobs"),
         ("PUT P/jobs/nightly", job("0 0 2 1 *"), nightly),

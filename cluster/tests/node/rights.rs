@@ -57,7 +57,7 @@ pub const TABLE: &[(&str, &[&str])] = &[
     ("uoaUOA", &["POST P/volumes", "DELETE P/volumes/none", "POST P/volumes/none:grow"]),
     ("uoaUOA", &["POST P/volumes/none:export", "POST P/volumes/none:import", "POST P/volumes/none:restore"]),
     ("uoaUOA", &["POST P/networks", "DELETE P/networks/none", "POST P/networks/none:allow"]),
-    ("uoaUOA", &["PATCH P/networks/none"]),
+    ("uoaUOA", &["PATCH P/networks/none", "POST P/networks/none:add-subnet"]),
     (ANYONE, &["GET P/kept-disks"]),
     ("uoaUOA", &["DELETE P/kept-disks/none", "POST P/kept-disks/none:attach"]),
     ("uoaUOA", &["POST P/kept-disks/none:adopt"]),

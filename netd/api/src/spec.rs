@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 pub const INTERFACE_NAME_MAX: usize = 15;
 /// Prefix of every interface that is ours.
 pub const INTERFACE_PREFIX: &str = "bx";
+/// Most IPv4 subnets of a network.
+pub const SUBNETS_V4_MAX: usize = 16;
 
 /// Identity of a nic, also the name of its interface: `bxv` + the low 50 random bits of the VM's id + `-` +
 /// index.
@@ -126,7 +128,7 @@ pub struct NetworkSpec {
     /// Name: 1 to 12 lower-case letters, digits and hyphens, starting with a letter. The bridge is `bx-` +
     /// name. Longer names of users' networks must be shortened in the plan.
     pub name: String,
-    /// One or two subnets, at most one of each address family.
+    /// At least one subnet; at most [`SUBNETS_V4_MAX`] of IPv4, and one of IPv6.
     pub subnets: Vec<Subnet>,
     /// Let the nics reach what the host reaches, with the host's address (masquerade).
     pub nat: bool,
@@ -154,8 +156,10 @@ impl NetworkSpec {
         }
         let v4 = self.subnets.iter().filter(|s| s.gateway.is_ipv4()).count();
         let v6 = self.subnets.len() - v4;
-        if self.subnets.is_empty() || v4 > 1 || v6 > 1 {
-            return Err("subnets: at least one is needed, and at most one of each address family".into());
+        if self.subnets.is_empty() || v4 > SUBNETS_V4_MAX || v6 > 1 {
+            return Err(format!(
+                "subnets: at least one is needed, at most {SUBNETS_V4_MAX} of IPv4 and one of IPv6"
+            ));
         }
         if let Some(problem) = self.allowed.iter().find_map(|name| validate_network_name(name).err()) {
             return Err(format!("allowed: {problem}"));

@@ -4,7 +4,7 @@ use super::request::to;
 use super::{Client, ClientError};
 use crate::Page;
 use crate::endpoint;
-use crate::network::{CreateNetwork, NetworkAccess, NetworkView, UpdateNetwork};
+use crate::network::{CreateNetwork, NetworkAccess, NetworkView, NewSubnet, UpdateNetwork};
 
 impl Client {
     /// Creates a network in a project.
@@ -40,6 +40,19 @@ impl Client {
         update: &UpdateNetwork,
     ) -> Result<NetworkView, ClientError> {
         self.mutate(to(endpoint::UpdateNetwork, [project, name]).json(update)?).await
+    }
+
+    /// Gives a network a further IPv4 subnet.
+    ///
+    /// # Errors
+    /// See [`ClientError`]; 404, 409 if the subnet is taken.
+    pub async fn add_subnet(
+        &self,
+        project: &str,
+        name: &str,
+        new: &NewSubnet,
+    ) -> Result<NetworkView, ClientError> {
+        self.mutate(to(endpoint::AddSubnet, [project, name]).json(new)?).await
     }
 
     /// Lists the networks of a project, sorted by name.

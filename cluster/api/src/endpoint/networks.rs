@@ -33,6 +33,10 @@ endpoints! {
     DenyNetwork: POST "/v1/projects/{project}/networks/{name}:deny", NetworkDeny,
         Json<network::NetworkAccess> => Json<network::NetworkView>, [Keyed, Conditional, Tagged];
 
+    /// Give a network a further IPv4 subnet
+    AddSubnet: POST "/v1/projects/{project}/networks/{name}:add-subnet", NetworkUpdate,
+        Json<network::NewSubnet> => Json<network::NetworkView>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
     /// Change a network
     UpdateNetwork: PATCH "/v1/projects/{project}/networks/{name}", NetworkUpdate,
         Json<network::UpdateNetwork> => Json<network::NetworkView>, [Keyed, Conditional, Tagged];

@@ -2,7 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use blixard_api::network::{Cidr, CreateNetwork, NetworkAccess, NetworkView, UpdateNetwork, split_name};
+use blixard_api::network::{
+    Cidr, CreateNetwork, NetworkAccess, NetworkView, NewSubnet, UpdateNetwork, split_name,
+};
 use blixard_api::nic::Nic;
 use blixard_api::{docker_names, update};
 use clap::{Args, Subcommand};
@@ -43,6 +45,13 @@ pub enum NetworkCommand {
         ipv6_names: Option<bool>,
         /// Name
         name: String,
+    },
+    /// Give a network a further IPv4 subnet; its VMs keep running
+    AddSubnet {
+        /// Network of the project
+        network: String,
+        /// Such as 10.21.0.0/16, or only its size, such as /16 [default: a free one that doubles the network]
+        subnet: Option<String>,
     },
     /// Change networks
     Update {
@@ -127,6 +136,11 @@ pub async fn network(context: &Context, command: NetworkCommand) -> Result<u8, C
             let request = CreateNetwork { name, subnet, ipv6_names, internal, ip_range };
             let view = client.create_network(project, &request).await?;
             created(context.output, &view, &view.name)
+        }
+        NetworkCommand::AddSubnet { network, subnet } => {
+            let (project, own) = split_name(project, &network);
+            let view = client.add_subnet(project, own, &NewSubnet { subnet }).await?;
+            created(context.output, &view, &network)
         }
         NetworkCommand::Update { ipv6_names, internal, names } => {
             let update = async |name: String| {
@@ -228,10 +242,10 @@ fn table(networks: &[NetworkView], wide: bool) -> String {
         Table::new(&["NAME", "SUBNET", "VMS", "REACHED FROM"])
     };
     for network in networks {
-        let shown = if wide { network.subnets.len() } else { 1 };
+        let shown = network.subnets.iter().filter(|subnet| wide || !subnet.contains(':'));
         let mut row = vec![
             network.name.clone(),
-            network.subnets.iter().take(shown).cloned().collect::<Vec<_>>().join(","),
+            shown.cloned().collect::<Vec<_>>().join(","),
             network.vms.to_string(),
             network.allowed.join(","),
         ];

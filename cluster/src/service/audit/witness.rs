@@ -139,6 +139,7 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
         }
         Command::Volume(VolumeCommand::Grow { size_mib, .. }) => (None, format!("to {size_mib} MiB")),
         Command::Network(NetworkCommand::Create { name, v4, .. }) => (Some(own(name)), v4.to_string()),
+        Command::Network(NetworkCommand::AddSubnet { subnet, .. }) => (None, subnet.to_string()),
         Command::Network(NetworkCommand::Update { ipv4_names_only, internal, .. }) => {
             let names = ipv4_names_only.map(|only| format!("ipv6_names {}", !only));
             let all = names.into_iter().chain(internal.map(|internal| format!("internal {internal}")));

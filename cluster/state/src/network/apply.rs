@@ -23,7 +23,7 @@ const ALLOWED_MAX: usize = 64;
 impl State {
     pub(crate) fn run_network(&mut self, command: &NetworkCommand) -> Outcome {
         match command {
-            &NetworkCommand::Create { ref name, v4, v6, ipv4_names_only, internal, ip_range } => self
+            &NetworkCommand::Create { ref name, v4, v6, ipv4_names_only, internal, ip_range, grows } => self
                 .create_network(NetworkRecord {
                     name: name.clone(),
                     v4,
@@ -35,7 +35,10 @@ impl State {
                     allowed: BTreeSet::new(),
                     ipv4_names_only,
                     ip_range,
+                    more_v4: Vec::new(),
+                    grows,
                 }),
+            NetworkCommand::AddSubnet { name, subnet, if_full } => self.add_subnet(name, *subnet, *if_full),
             NetworkCommand::Update { name, ipv4_names_only, internal } => {
                 self.update_network(name, *ipv4_names_only, *internal)
             }
@@ -61,10 +64,7 @@ impl State {
         }
         check_subnets(&network)?;
         for subnet in [v4, v6] {
-            if let Some((other, network)) = self.overlapping(subnet) {
-                let (subnet, other, network) = (show(subnet), show(other), network.name.clone());
-                return Err(NetworkRefusal::Overlap { subnet, other, network }.into());
-            }
+            self.check_subnet_free(subnet)?;
         }
         Ok(Answer::Network(self.put_network(network)))
     }
@@ -72,7 +72,7 @@ impl State {
     /// A network that has some addresses of this subnet.
     pub fn overlapping(&self, subnet: Subnet) -> Option<(Subnet, &NetworkRecord)> {
         self.networks().find_map(|network| {
-            let other = [network.v4, network.v6].into_iter().find(|other| overlap(*other, subnet))?;
+            let other = network.subnets().find(|other| overlap(*other, subnet))?;
             Some((other, network.as_ref()))
         })
     }
@@ -92,6 +92,7 @@ impl State {
         if *known == network {
             return Ok(Answer::Network(known));
         }
+        self.check_routes_in(&network)?;
         // The views of its VMs show the settings, and name servers watch only those.
         let vms = self.hosts.get(name).into_iter().flat_map(std::collections::BTreeMap::values);
         vms.for_each(|id| self.vms.mark(*id));
@@ -140,7 +141,7 @@ impl State {
         Ok(Answer::Network(self.put_network(network)))
     }
 
-    fn known_network(&self, name: &str) -> Result<Arc<NetworkRecord>, Refusal> {
+    pub(super) fn known_network(&self, name: &str) -> Result<Arc<NetworkRecord>, Refusal> {
         self.networks.get(name).cloned().ok_or_else(|| Refusal::NoNetwork(name.to_owned()))
     }
 
@@ -149,7 +150,7 @@ impl State {
     }
 
     /// Changes all plans that list this network: those of nodes with VMs in it, or in one that it may reach.
-    fn touch_plans_with(&mut self, network: &str) {
+    pub(super) fn touch_plans_with(&mut self, network: &str) {
         let reached = self.networks().filter(|other| other.allowed.contains(network));
         let names = reached.map(|other| other.name.as_str()).chain([network]);
         let ids = names.filter_map(|name| self.hosts.get(name)).flat_map(std::collections::BTreeMap::values);
@@ -160,19 +161,20 @@ impl State {
     }
 }
 
-fn check_subnets(network: &NetworkRecord) -> Result<(), NetworkRefusal> {
+pub(super) fn check_subnets(network: &NetworkRecord) -> Result<(), NetworkRefusal> {
     let spec = NetworkSpec {
         name: network.plan_name().to_owned(),
-        subnets: vec![network.v4, network.v6],
+        subnets: network.subnets().collect(),
         nat: network.nat,
         mtu: network.mtu,
         allowed: Vec::new(),
     };
     spec.validate().map_err(NetworkRefusal::Subnet)?;
-    if HostRange::of(network).is_some_and(HostRange::has_gateway) {
+    if HostRange::of(network).is_some_and(|range| range.has_gateways()) {
         return Ok(());
     }
-    Err(NetworkRefusal::Subnet(format!("{}: not the address of a host in its subnet", network.v4)))
+    let newest = network.more_v4.last().unwrap_or(&network.v4);
+    Err(NetworkRefusal::Subnet(format!("{newest}: not the address of a host in its subnet")))
 }
 
 /// Whether two subnets have common addresses.

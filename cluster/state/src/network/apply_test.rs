@@ -20,6 +20,7 @@ fn command(name: &str, v4: &str, v6: &str) -> Command {
         v6: subnet(v6),
         ipv4_names_only: false,
         ip_range: None,
+        grows: false,
         internal: false,
     })
 }

@@ -7,6 +7,7 @@ pub(crate) mod address;
 pub(crate) mod apply;
 pub(crate) mod nics;
 pub(crate) mod ports;
+pub(crate) mod subnets;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -61,6 +62,12 @@ pub struct NetworkRecord {
     /// The addresses for VMs that ask for none. Absent: the whole subnet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ip_range: Option<Cidr>,
+    /// Further IPv4 subnets, in the order of their host numbers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub more_v4: Vec<Subnet>,
+    /// The cluster has chosen its subnet, and adds another one when it is full.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub grows: bool,
 }
 
 impl Record for NetworkRecord {
@@ -124,6 +131,18 @@ pub enum NetworkCommand {
         /// See [`NetworkRecord::ip_range`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ip_range: Option<Cidr>,
+        /// See [`NetworkRecord::grows`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        grows: bool,
+    },
+    /// Gives a network a further IPv4 subnet. Repeating it returns the network.
+    AddSubnet {
+        /// Name.
+        name: String,
+        /// Gateway and prefix. The proposer has compared them with the routes of the hosts.
+        subnet: Subnet,
+        /// Do nothing if the network has a free address.
+        if_full: bool,
     },
     /// Changes those settings of a network that are present.
     Update {
@@ -155,6 +174,7 @@ impl NetworkCommand {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Create { .. } => "create_network",
+            Self::AddSubnet { .. } => "add_subnet",
             Self::Update { .. } => "update_network",
             Self::Delete { .. } => "delete_network",
             Self::Allow { .. } => "allow_network",
@@ -164,6 +184,7 @@ impl NetworkCommand {
     /// See [`Command::level`](crate::Command::level).
     pub fn level(&self) -> u32 {
         match self {
+            Self::Create { grows: true, .. } | Self::AddSubnet { .. } => crate::level::MESH,
             Self::Create { internal: true, .. } | Self::Create { ip_range: Some(_), .. } => NICS_LEVEL,
             Self::Create { ipv4_names_only: true, .. } | Self::Update { .. } => IPV4_NAMES_LEVEL,
             _ => ATTACHMENT_LEVEL,
@@ -172,12 +193,13 @@ impl NetworkCommand {
 
     /// See [`Command::may_be_repeated`](crate::Command::may_be_repeated).
     pub fn may_be_repeated(&self) -> bool {
-        matches!(self, Self::Create { .. })
+        matches!(self, Self::Create { .. } | Self::AddSubnet { .. })
     }
 
     /// See [`Command::configures`](crate::Command::configures).
     pub(crate) fn configures(&self) -> Option<Resource> {
         let (Self::Create { name, .. }
+        | Self::AddSubnet { name, .. }
         | Self::Update { name, .. }
         | Self::Delete { name }
         | Self::Allow { name, .. }) = self;
@@ -230,6 +252,19 @@ pub enum NetworkRefusal {
     /// The subnet has no room for VMs, or is not one for hosts.
     #[error("{0}")]
     Subnet(String),
+    /// A guest reaches other subnets than its own only by its default route.
+    #[error(
+        "the VM {vm:?} would reach only one subnet of {network:?}, because its default route is in another network"
+    )]
+    OneSubnetOnly {
+        /// Name of the VM.
+        vm: String,
+        /// Name of the network.
+        network: String,
+    },
+    /// A service has the address.
+    #[error("the address {0} belongs to a service")]
+    AddressReserved(IpAddr),
     /// There are as many networks as possible.
     #[error("the limit of {0} networks is reached")]
     TooMany(usize),

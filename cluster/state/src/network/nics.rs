@@ -6,6 +6,7 @@ use blixard_api::nic::{MacAddr, Nic, NicView};
 
 use super::Owner;
 use super::address::{HostRange, nic};
+use super::subnets::check_routes;
 use crate::level::NICS_LEVEL;
 use crate::{NetworkRecord, NetworkRefusal, NicRecord, Refusal, State, VmRecord};
 
@@ -54,6 +55,7 @@ impl State {
             }
             nics.push(nic);
         }
+        check_routes(&vm.name, nics.iter().filter_map(|nic| self.network(&nic.network)).map(AsRef::as_ref))?;
         for (name, host) in drawn {
             if let Some(network) = self.networks.edit(name) {
                 network.next_host = host.saturating_add(1);
@@ -76,17 +78,51 @@ impl State {
         }
     }
 
+    /// Draws the next free address of a network for a service. [`Self::reserve_address`] must follow.
+    pub(crate) fn take_address(&mut self, network: &str) -> Result<NicRecord, Refusal> {
+        let nic = self.free_address(network)?;
+        if let Some(network) = self.networks.edit(network.to_owned()) {
+            network.next_host = nic.host.saturating_add(1);
+        }
+        Ok(nic)
+    }
+
+    /// Adds the address of a service to the index.
+    pub(crate) fn reserve_address(&mut self, nic: &NicRecord) {
+        self.reserved.entry(nic.network.clone()).or_default().insert(nic.host);
+    }
+
+    /// Undoes [`Self::reserve_address`].
+    pub(crate) fn unreserve_address(&mut self, nic: &NicRecord) {
+        let Some(reserved) = self.reserved.get_mut(&nic.network) else { return };
+        reserved.remove(&nic.host);
+        if reserved.is_empty() {
+            self.reserved.remove(&nic.network);
+        }
+    }
+
+    fn free_address(&self, name: &str) -> Result<NicRecord, Refusal> {
+        let network = self.networks.get(name).ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?;
+        let (of_vms, reserved) = (self.hosts.get(name), self.reserved.get(name));
+        let is_taken = |host: u32| {
+            of_vms.is_some_and(|all| all.contains_key(&host))
+                || reserved.is_some_and(|all| all.contains(&host))
+        };
+        let host = HostRange::of(network)
+            .and_then(|range| range.free(network.next_host, network.ip_range, is_taken));
+        host.and_then(|host| nic(network, host)).ok_or_else(|| Refusal::NetworkFull(name.to_owned()))
+    }
+
     fn new_nic(&self, vm: &VmRecord, name: &str, address: Option<IpAddr>) -> Result<NicRecord, Refusal> {
+        let Some(address) = address else { return self.free_address(name) };
         let network = self.networks.get(name).ok_or_else(|| Refusal::NoNetwork(name.to_owned()))?;
         let full = || Refusal::NetworkFull(name.to_owned());
         let taken = self.hosts.get(name);
         let range = HostRange::of(network).ok_or_else(full)?;
-        let Some(address) = address else {
-            let is_taken = |host: u32| taken.is_some_and(|taken| taken.contains_key(&host));
-            let host = range.free(network.next_host, network.ip_range, is_taken);
-            return host.and_then(|host| nic(network, host)).ok_or_else(full);
-        };
-        let host = wanted_host(network, range, address)?;
+        let host = wanted_host(network, &range, address)?;
+        if self.reserved.get(name).is_some_and(|reserved| reserved.contains(&host)) {
+            return Err(NetworkRefusal::AddressReserved(address).into());
+        }
         let owner = taken.and_then(|taken| taken.get(&host)).and_then(|id| self.vms.get(id));
         if let Some(owner) = owner.filter(|owner| owner.id != vm.id) {
             let owner = Owner::seen_from(&vm.project, owner);
@@ -114,18 +150,19 @@ impl State {
     }
 }
 
-fn wanted_host(network: &NetworkRecord, range: HostRange, address: IpAddr) -> Result<u32, NetworkRefusal> {
+fn wanted_host(network: &NetworkRecord, range: &HostRange, address: IpAddr) -> Result<u32, NetworkRefusal> {
     let host = match address {
-        IpAddr::V4(v4) if network.v4.contains(address) => range.number(v4),
-        _ => None,
+        IpAddr::V4(v4) => range.number(v4),
+        IpAddr::V6(_) => None,
     };
     host.ok_or_else(|| {
+        let first_subnet = NetworkRecord { more_v4: Vec::new(), ..network.clone() };
         let edge = |host| nic(network, host).map_or(network.v4.gateway, |nic| nic.v4.into());
         NetworkRefusal::AddressOutside {
             address,
             network: network.own_name().to_owned(),
             first: edge(range.first()),
-            last: edge(range.last()),
+            last: edge(HostRange::of(&first_subnet).map_or(0, |range| range.last())),
         }
     })
 }

@@ -37,7 +37,7 @@ impl State {
         }
         // Newer VMs have got the next addresses, and their hosts may answer late.
         for network in self.networks.edit_where(|_| true) {
-            let last = HostRange::of(network).map_or(1, HostRange::last);
+            let last = HostRange::of(network).map_or(1, |range| range.last());
             network.next_host = network.next_host.saturating_add(last / 2).checked_rem(last).unwrap_or(0);
         }
     }

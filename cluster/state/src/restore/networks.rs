@@ -36,7 +36,9 @@ impl State {
     /// The record of a planned nic, after the name of its network.
     fn adopt_nic(&mut self, project: &str, planned: &NicSpec, host: &HostVm) -> Option<(String, NicRecord)> {
         let spec = host.networks.iter().find(|spec| spec.name == planned.network)?;
-        let network = self.adopt_network(project, spec, host)?;
+        self.adopt_network(project, spec, host)?;
+        self.adopt_subnets(spec);
+        let network = Arc::clone(self.planned_network(&spec.name)?);
         let IpAddr::V4(address) = *planned.addresses.first()? else { return None };
         Some((network.own_name().to_owned(), nic(&network, HostRange::of(&network)?.number(address)?)?))
     }
@@ -68,12 +70,14 @@ impl State {
         spec: &NetworkSpec,
         host: &HostVm,
     ) -> Option<Arc<NetworkRecord>> {
-        let &[v4, v6] = spec.subnets.as_slice() else { return None };
+        let &[v4, v6, ..] = spec.subnets.as_slice() else { return None };
         if let Some(known) = self.planned_network(&spec.name) {
             return ((known.v4, known.v6) == (v4, v6)).then(|| Arc::clone(known));
         }
         let name = self.name_behind(project, &spec.name)?;
-        let is_rival = |it: &&Arc<NetworkRecord>| it.name == name || overlap(it.v4, v4) || overlap(it.v6, v6);
+        let is_rival = |it: &&Arc<NetworkRecord>| {
+            it.name == name || it.subnets().any(|its| overlap(its, v4) || overlap(its, v6))
+        };
         let rivals: Vec<String> = self.networks().filter(is_rival).map(|it| it.name.clone()).collect();
         if !rivals.iter().all(|rival| self.is_replaceable(rival)) {
             return None;
@@ -93,9 +97,27 @@ impl State {
             allowed: BTreeSet::new(),
             ipv4_names_only: host.plan.ipv4_names_only,
             ip_range: None,
+            more_v4: Vec::new(),
+            grows: false,
         });
         self.note_version(Resource::Network(name));
         Some(network)
+    }
+
+    /// Adds the subnets that a network has got since the older state.
+    fn adopt_subnets(&mut self, spec: &NetworkSpec) {
+        let Some(known) = self.planned_network(&spec.name).cloned() else { return };
+        for &subnet in spec.subnets.iter().skip(2).filter(|subnet| !known.more_v4.contains(subnet)) {
+            let rival = self.overlapping(subnet).map(|(_, rival)| rival.name.clone());
+            if let Some(rival) = rival.filter(|rival| *rival != known.name && self.is_replaceable(rival)) {
+                self.remove_replaced(&rival);
+            }
+            let add = NetworkCommand::AddSubnet { name: known.name.clone(), subnet, if_full: false };
+            if self.run_network(&add).is_ok() {
+                self.note(Subject::Network(known.name.clone()), Note::Adopted("its subnets".into()));
+                self.note_version(Resource::Network(known.name.clone()));
+            }
+        }
     }
 
     /// A free or replaceable name for the network with this name in plans, which has only its first letters.

@@ -8,7 +8,8 @@ use blixard_api::{VmId, VolumeId};
 use super::{Note, Order, RestoreRefusal, Subject, UnheardRecord};
 use crate::secret::SecretRecord;
 use crate::{
-    Answer, Command, JobCommand, MemberCommand, NodeChange, NodeId, State, VmChange, VmRecord, VolumeCommand,
+    Answer, Command, JobCommand, MemberCommand, NetworkCommand, NodeChange, NodeId, State, VmChange,
+    VmRecord, VolumeCommand,
 };
 
 impl State {
@@ -134,6 +135,10 @@ impl State {
             Command::Vm { id, change: VmChange::Remove(_), .. } => pause(self.is_unconfirmed(*id)),
             Command::Vm { id, change: VmChange::Evict { .. }, .. } => {
                 pause(self.is_incomplete(*id) || self.vm(*id).and_then(|vm| self.other_host_of(vm)).is_some())
+            }
+            // A host may have another subnet with the same host numbers.
+            Command::Network(NetworkCommand::AddSubnet { .. }) => {
+                pause(self.awaited_hosts().next().is_some() && self.is_restored())
             }
             Command::Job(JobCommand::Begin { attempt, .. }) => pause(self.is_restored() && *attempt > 1),
             Command::Job(JobCommand::End { id, run, .. }) => {
