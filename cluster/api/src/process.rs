@@ -21,6 +21,9 @@ pub fn above_released_limits(spec: &VmSpec) -> Vec<&'static str> {
 pub fn needs_new_init(spec: &VmSpec) -> Vec<&'static str> {
     let mut names = [spec.process.for_init(), above_released_limits(spec)].concat();
     names.extend(spec.health.as_ref().and_then(|health| health.start_interval_ms).map(|_| "start_interval"));
+    names.extend(
+        spec.health.as_ref().is_some_and(HealthSpec::connects).then_some("an HTTP or TCP health check"),
+    );
     names
 }
 

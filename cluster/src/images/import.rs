@@ -472,5 +472,6 @@ fn health(found: blixard_images::Healthcheck) -> HealthSpec {
         start_period_ms: found.start_period.map(|time| ms(time).min(TIME_MS_MAX)),
         // An image must also run with the inits of released versions, which refuse this field.
         start_interval_ms: None,
+        ..HealthSpec::default()
     }
 }

@@ -149,6 +149,8 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("attachments.secrets.mode", STACK_LEVEL),
     ("spec.process", PROCESS_LEVEL),
     ("spec.health.start_interval_ms", PROCESS_LEVEL),
+    ("spec.health.http", MESH),
+    ("spec.health.tcp", MESH),
     ("spec.default_sizes", SIZES_LEVEL),
     ("spec.auto_remove", AUTO_REMOVE_LEVEL),
     ("spec.placement.preemption.within_project", PREEMPTION_LEVEL),

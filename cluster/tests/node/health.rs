@@ -84,6 +84,9 @@ fn a_check_out_of_range_or_without_a_command_is_refused_by_field() {
         pair("spec.health.interval_ms", "out_of_range")
     );
     assert_eq!(refused(json!({"command": [""]})), pair("spec.health.command", "out_of_range"));
+    assert_eq!(refused(json!({"tcp": 0})), pair("spec.health.tcp", "out_of_range"));
+    assert_eq!(refused(json!({"http": {"path": "/a\r\nb"}})), pair("spec.health.http", "out_of_range"));
+    assert_eq!(refused(json!({"http": {}, "tcp": 80})), pair("spec.health", "bad_format"));
     let both = [pair("spec.health.cmd", "unknown"), pair("spec.health.command", "missing")].concat();
     assert_eq!(refused(json!({"cmd": ["a"]})), both);
 }

@@ -1,4 +1,4 @@
-//! Health checks of a workload: the command that `blixard-init` runs, and its results.
+//! Health checks of a workload: what `blixard-init` tries, and the results.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,12 +19,52 @@ pub const START_INTERVAL_MS_DEFAULT: u64 = 5_000;
 /// guest link.
 pub const OUTPUT_MAX: usize = 511;
 
-/// A command that init runs repeatedly. It exits with code 0 as long as the workload does its work.
+/// Longest path of an HTTP check in bytes.
+pub const PATH_MAX: usize = 4096;
+
+/// A connection that init makes to the workload.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Probe {
+    /// The TCP port.
+    pub port: u16,
+    /// The path of an HTTP request. Absent: the connection alone is a success.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+}
+
+impl Probe {
+    fn validate(&self, field: &str) -> Result<(), ConfigError> {
+        let field = format!("{field}.{}", if self.path.is_some() { "http" } else { "tcp" });
+        check(self.port > 0, &field, || "the port must be 1 to 65535".into())?;
+        let problem = self.path.as_deref().and_then(|path| check_path(path).err());
+        check(problem.is_none(), &field, || problem.unwrap_or_default())
+    }
+}
+
+/// Checks that a path can stand in the first line of an HTTP request.
+///
+/// # Errors
+/// What is wrong.
+pub fn check_path(path: &str) -> Result<(), String> {
+    if !path.starts_with('/') || path.len() > PATH_MAX {
+        return Err(format!("the path must begin with / and have at most {PATH_MAX} bytes"));
+    }
+    if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err("the path must be percent-encoded, for example with %20 for a space".into());
+    }
+    Ok(())
+}
+
+/// A test that init repeats. It succeeds as long as the workload does its work.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HealthCheck {
     /// What to run: user, environment and directory are usually those of the workload.
     pub command: Command,
+    /// Takes the place of the command, which is empty then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe: Option<Probe>,
     /// Pause before the first check, and between the end of a check and the start of the next one, in
     /// milliseconds.
     pub interval_ms: u64,
@@ -46,6 +86,7 @@ impl HealthCheck {
     /// Whether the programs of released versions would refuse it, or ignore a part of it.
     pub fn is_beyond_release(&self) -> bool {
         self.start_interval_ms.is_some()
+            || self.probe.is_some()
             || self.retries > RELEASED_RETRIES_MAX
             || self.command.is_beyond_release()
     }
@@ -55,7 +96,10 @@ impl HealthCheck {
     /// # Errors
     /// The first field of `field` that is out of range.
     pub fn validate(&self, field: &str) -> Result<(), ConfigError> {
-        self.command.validate(&format!("{field}.command"))?;
+        match &self.probe {
+            Some(probe) => probe.validate(field)?,
+            None => self.command.validate(&format!("{field}.command"))?,
+        }
         let times = TIME_MS_MIN..=TIME_MS_MAX;
         let early = ("start_interval_ms", self.start_interval_ms.unwrap_or(START_INTERVAL_MS_DEFAULT));
         for (name, value) in [("interval_ms", self.interval_ms), ("timeout_ms", self.timeout_ms), early] {
@@ -149,6 +193,7 @@ mod tests {
         let command = Command { args: vec!["true".into()], ..Command::default() };
         HealthCheck {
             command,
+            probe: None,
             interval_ms: 1000,
             timeout_ms: 1000,
             retries: 3,

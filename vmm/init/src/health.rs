@@ -1,4 +1,4 @@
-//! Health checks: runs a command repeatedly, and reports when the health of the workload changes.
+//! Health checks: repeats a command or a probe, and reports when the health of the workload changes.
 //!
 //! Only one check runs at a time, only the end of its output is kept, and its whole process group is killed
 //! after the timeout. When a check has ended, init does not wait for the end of its output, because a process
@@ -19,7 +19,7 @@ use libc::{POLLHUP, POLLIN};
 use crate::children::Children;
 use crate::command::{self, NotStarted, SpawnOptions};
 use crate::link::set_nonblocking;
-use crate::sys;
+use crate::{probe, sys};
 
 /// How long a killed check may take to end. While one hangs in the kernel, no other is started, and each
 /// interval counts as one more failure.
@@ -106,8 +106,16 @@ impl Checks {
 
     /// Runs one check. If it was killed but has not ended, `hangs` keeps the pipe that reports its end.
     fn once(&self, check: &HealthCheck, children: &Children, hangs: &mut Option<PipeReader>) -> CheckResult {
+        let limit = Duration::from_millis(check.timeout_ms);
+        if let Some(target) = &check.probe {
+            let result = probe::run(target, limit);
+            return CheckResult {
+                success: result.is_ok(),
+                ..CheckResult::failed(result.err().unwrap_or_default())
+            };
+        }
         match self.begin(check, children) {
-            Ok(Some(running)) => running.watch(Duration::from_millis(check.timeout_ms), children, hangs),
+            Ok(Some(running)) => running.watch(limit, children, hangs),
             // The checks were closed in the meantime, so the result is not used.
             Ok(None) => CheckResult::failed(String::new()),
             Err(reason) => CheckResult::failed(reason.to_string()),
@@ -301,6 +309,7 @@ mod tests {
         let args = ["/bin/sh", "-c", script].map(str::to_owned).into();
         HealthCheck {
             command: Command { args, ..Command::default() },
+            probe: None,
             interval_ms: 20,
             timeout_ms: 10_000,
             retries: 2,

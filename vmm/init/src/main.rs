@@ -16,6 +16,7 @@
 //!   or forked guest; [`clock`]: the host's time
 //! * [`command`] with [`users`], [`children`], [`namespace`]: programs; [`workload`], [`exec`], [`health`]:
 //!   the workload, further commands, and health checks; [`streams`]: the workload's streams
+//! * [`probe`]: health checks over HTTP and TCP
 //! * [`files`]: files of the user's computer that the workload waits for; [`secrets`]: its secrets;
 //!   [`console_mask`]: keeps them out of the log of the console
 //! * [`power`] for the shutdown
@@ -46,6 +47,7 @@ mod namespace;
 mod netlink;
 mod network;
 mod power;
+mod probe;
 mod process;
 mod root;
 mod secrets;

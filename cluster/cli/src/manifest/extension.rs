@@ -2,12 +2,13 @@
 //! ignores the block, so the file still works there.
 
 use super::fields::{map, unknown};
+use super::health;
 use super::tree::{Entry, Node, Problem, problem};
 
 /// The name of the block.
 pub const KEY: &str = "x-blixard";
 /// Its fields.
-pub const FIELDS: [&str; 16] = [
+pub const FIELDS: [&str; 17] = [
     "vcpus",
     "memory",
     "disk",
@@ -16,6 +17,7 @@ pub const FIELDS: [&str; 16] = [
     "net_bps",
     "kernel",
     "cold",
+    "health",
     "constraints",
     "on_node_loss",
     "schedule",
@@ -35,6 +37,10 @@ pub fn entries<'a>(service: &'a Node, place: &str) -> Result<Vec<&'a Entry>, Pro
     let added = service.get(KEY).map(|block| map(block, &inner)).transpose()?.unwrap_or_default();
     if let Some(entry) = added.iter().find(|entry| !FIELDS.contains(&entry.key.as_str())) {
         return Err(problem(entry.line, unknown(&entry.key, &inner, &FIELDS)));
+    }
+    // The reader of compose files tolerates unknown fields in a health check.
+    for entry in added.iter().filter(|entry| entry.key == "health") {
+        health::read(&entry.node, &entry.key, true)?;
     }
     Ok(map(service, place)?.iter().chain(added).collect())
 }

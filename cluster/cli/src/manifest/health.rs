@@ -1,13 +1,23 @@
 //! Reads the health check of a service.
 
-use blixard_api::health::HealthSpec;
+use blixard_api::health::{HealthSpec, parse_port};
 use blixard_vmm_api::health::{RETRIES_MAX, TIME_MS_MAX, TIME_MS_MIN};
 
 use super::fields::{map, milliseconds, parsed, texts, truth, unknown};
 use super::tree::{Node, Problem, Value, problem};
 
-const FIELDS: [&str; 8] =
-    ["command", "interval", "timeout", "retries", "start_period", "start_interval", "disable", "test"];
+const FIELDS: [&str; 10] = [
+    "command",
+    "http",
+    "tcp",
+    "interval",
+    "timeout",
+    "retries",
+    "start_period",
+    "start_interval",
+    "disable",
+    "test",
+];
 
 /// Reads a health check. As in Docker, 0 stands for the value of the image.
 ///
@@ -24,6 +34,9 @@ pub fn read(node: &Node, place: &str, is_strict: bool) -> Result<Option<HealthSp
         let pause = || time(node, key).map(|ms| (ms > 0).then_some(ms.max(TIME_MS_MIN)));
         match key {
             "test" | "command" => health.command = command(node, key)?,
+            // Docker refuses a file that has these in `healthcheck`.
+            "http" if place == "health" => health.http = Some(parsed(node, key, str::parse)?),
+            "tcp" if place == "health" => health.tcp = Some(parsed(node, key, parse_port)?),
             "interval" => health.interval_ms = pause()?,
             "timeout" => health.timeout_ms = pause()?,
             "start_interval" => health.start_interval_ms = pause()?,
@@ -37,8 +50,11 @@ pub fn read(node: &Node, place: &str, is_strict: bool) -> Result<Option<HealthSp
             _ => {}
         }
     }
+    if health.kinds() > 1 {
+        return Err(problem(node.line, format!("{place}: only one of command, http and tcp is allowed")));
+    }
     if is_disabled {
-        health.command = Some(vec![]);
+        (health.command, health.http, health.tcp) = (Some(vec![]), None, None);
     }
     Ok((health != HealthSpec::default()).then_some(health))
 }

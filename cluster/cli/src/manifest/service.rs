@@ -35,7 +35,7 @@ pub enum Format {
 }
 
 /// Fields of a VM in our own files, besides those of [`extension`] and [`process`].
-const OWN: [&str; 24] = [
+const OWN: [&str; 23] = [
     "image",
     "replicas",
     "command",
@@ -56,7 +56,6 @@ const OWN: [&str; 24] = [
     "dns",
     "restart",
     "stop_grace_period",
-    "health",
     "labels",
     "depends_on",
     "platform",

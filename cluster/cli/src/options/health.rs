@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use blixard_api::health::HealthSpec;
+use blixard_api::health::{HealthSpec, HttpCheck, parse_port};
 use clap::Args;
 
 use crate::units;
@@ -16,6 +16,15 @@ pub struct HealthOptions {
     /// It has the user, the directory and the environment of the workload.
     #[arg(long, value_name = "LINE")]
     pub health_cmd: Option<String>,
+    /// Check with a GET request, such as 8080/health; a status from 200 to 399 means healthy
+    ///
+    /// The image needs no shell. The default port is the only TCP port that the image exposes, or else 80.
+    #[arg(long, value_name = "[PORT][/PATH]", conflicts_with_all = ["health_cmd", "no_healthcheck"])]
+    pub health_http: Option<HttpCheck>,
+    /// Check that this TCP port of the VM accepts connections
+    #[arg(long, value_name = "PORT", value_parser = parse_port)]
+    #[arg(conflicts_with_all = ["health_cmd", "health_http", "no_healthcheck"])]
+    pub health_tcp: Option<u16>,
     /// Pause before the first check and between checks [default: that of the image, or 30s]
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     pub health_interval: Option<Duration>,
@@ -48,14 +57,18 @@ impl HealthOptions {
         let ms = |time: &Option<Duration>| time.map(units::milliseconds);
         let shell = |line: &String| ["/bin/sh", "-c", line].map(str::to_owned).into();
         let none = self.no_healthcheck.then(Vec::new);
-        let known = health.take().unwrap_or_default();
+        let mut known = health.take().unwrap_or_default();
+        let kind = (self.health_cmd.as_ref().map(shell).or(none), self.health_http.clone(), self.health_tcp);
+        if kind != (None, None, None) {
+            (known.command, known.http, known.tcp) = kind;
+        }
         let spec = HealthSpec {
-            command: self.health_cmd.as_ref().map(shell).or(none).or(known.command),
             interval_ms: ms(&self.health_interval).or(known.interval_ms),
             timeout_ms: ms(&self.health_timeout).or(known.timeout_ms),
             retries: self.health_retries.or(known.retries),
             start_period_ms: ms(&self.health_start_period).or(known.start_period_ms),
             start_interval_ms: ms(&self.health_start_interval).or(known.start_interval_ms),
+            ..known
         };
         *health = (spec != HealthSpec::default()).then_some(spec);
     }

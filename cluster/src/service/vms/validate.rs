@@ -115,6 +115,9 @@ pub fn spec(state: &State, project: &str, spec: &VmSpec, without: &[String], fou
 fn health(image: &ImageConfig, spec: &VmSpec, wrong: &mut impl FnMut(&str, &str, String)) {
     let wanted = spec.health.as_ref();
     match workload::health(image, spec) {
+        Some(_) if wanted.is_some_and(|health| health.kinds() > 1) => {
+            wrong("health", "bad_format", "only one of command, http and tcp is allowed".into());
+        }
         Some(check) => {
             if let Err(error) = check.validate("health") {
                 // User, directory and environment are those of the workload, where they are checked already.

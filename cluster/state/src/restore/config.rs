@@ -6,7 +6,7 @@ use std::sync::Arc;
 use blixard_agent_api::VmPlan;
 use blixard_agent_api::plan::OnLeaseEnd;
 use blixard_api::attachments::{self, Attachments, HostAddress, Mount, Port};
-use blixard_api::health::HealthSpec;
+use blixard_api::health::{HealthSpec, HttpCheck};
 use blixard_api::image::ImageConfig;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::VmSpec;
@@ -210,15 +210,22 @@ fn adopt_workload(vm: &mut VmRecord, plan: &VmPlan, image: Option<&ImageConfig>)
     if user != expected.user {
         spec.user = Some(user).filter(|user| !user.is_empty());
     }
-    let as_spec = |check: Option<&HealthCheck>| HealthSpec {
-        command: Some(check.map(|check| check.command.args.clone()).unwrap_or_default()),
-        interval_ms: check.map(|check| check.interval_ms),
-        timeout_ms: check.map(|check| check.timeout_ms),
-        retries: check.map(|check| check.retries),
-        start_period_ms: check.map(|check| check.start_period_ms),
-        start_interval_ms: check.and_then(|check| check.start_interval_ms),
-    };
-    if as_spec(check.as_ref()) != as_spec(plan.health.as_ref()) {
-        spec.health = Some(as_spec(plan.health.as_ref()));
+    if health_spec(check.as_ref()) != health_spec(plan.health.as_ref()) {
+        spec.health = Some(health_spec(plan.health.as_ref()));
+    }
+}
+
+fn health_spec(check: Option<&HealthCheck>) -> HealthSpec {
+    let Some(check) = check else { return HealthSpec { command: Some(Vec::new()), ..HealthSpec::default() } };
+    let (port, path) = check.probe.clone().map_or((None, None), |probe| (Some(probe.port), probe.path));
+    HealthSpec {
+        command: port.is_none().then(|| check.command.args.clone()),
+        tcp: port.filter(|_| path.is_none()),
+        http: path.map(|path| HttpCheck { port, path: Some(path) }),
+        interval_ms: Some(check.interval_ms),
+        timeout_ms: Some(check.timeout_ms),
+        retries: Some(check.retries),
+        start_period_ms: Some(check.start_period_ms),
+        start_interval_ms: check.start_interval_ms,
     }
 }

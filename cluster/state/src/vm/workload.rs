@@ -1,10 +1,11 @@
 //! What a VM runs, and its health check: the settings of its image and its spec, merged as Docker does.
 
+use blixard_api::attachments::{Port, Protocol};
 use blixard_api::health::{HealthSpec, INTERVAL_MS_DEFAULT, RETRIES_DEFAULT, TIMEOUT_MS_DEFAULT};
 use blixard_api::image::ImageConfig;
 use blixard_api::vm::VmSpec;
 use blixard_vmm_api::guest::{Command as Workload, VOLUMES_MAX};
-use blixard_vmm_api::health::HealthCheck;
+use blixard_vmm_api::health::{HealthCheck, Probe};
 use blixard_vmm_api::signal;
 
 /// The program with its environment, directory, user, stop signal and volumes; `None` if neither image nor
@@ -35,14 +36,32 @@ pub fn effective(image: &ImageConfig, spec: &VmSpec) -> Option<Workload> {
 pub fn health(image: &ImageConfig, spec: &VmSpec) -> Option<HealthCheck> {
     let none = HealthSpec::default();
     let (ours, theirs) = (spec.health.as_ref().unwrap_or(&none), image.health.as_ref().unwrap_or(&none));
-    let args = ours.command.as_ref().or(theirs.command.as_ref()).filter(|args| !args.is_empty())?;
+    let probe = probe(image, ours).filter(|_| ours.command.is_none());
+    let command = if probe.is_some() {
+        Workload::default()
+    } else {
+        let args = ours.command.as_ref().or(theirs.command.as_ref()).filter(|args| !args.is_empty())?;
+        surrounded(args.clone(), image, spec)
+    };
     Some(HealthCheck {
-        command: surrounded(args.clone(), image, spec),
+        command,
+        probe,
         interval_ms: ours.interval_ms.or(theirs.interval_ms).unwrap_or(INTERVAL_MS_DEFAULT),
         timeout_ms: ours.timeout_ms.or(theirs.timeout_ms).unwrap_or(TIMEOUT_MS_DEFAULT),
         retries: ours.retries.or(theirs.retries).unwrap_or(RETRIES_DEFAULT),
         start_period_ms: ours.start_period_ms.or(theirs.start_period_ms).unwrap_or(0),
         start_interval_ms: ours.start_interval_ms,
+    })
+}
+
+fn probe(image: &ImageConfig, health: &HealthSpec) -> Option<Probe> {
+    let Some(http) = &health.http else { return health.tcp.map(|port| Probe { port, path: None }) };
+    let exposed = image.exposed_ports.iter().filter_map(|text| text.parse::<Port>().ok());
+    let mut exposed = exposed.filter(|port| port.protocol == Protocol::Tcp).map(|port| port.vm);
+    let only = exposed.next().filter(|_| exposed.next().is_none());
+    Some(Probe {
+        port: http.port.or(only).unwrap_or(80),
+        path: http.path.clone().or_else(|| Some("/".into())),
     })
 }
 

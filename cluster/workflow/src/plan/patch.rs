@@ -102,7 +102,7 @@ impl Template<'_> {
     fn settle_health(&self, spec: &mut VmSpec, images: &Images) {
         let Some(image) = images.config(&spec.image).filter(|_| self.wanted.together) else { return };
         let command = image.health.as_ref().and_then(|health| health.command.as_ref());
-        spec.health.take_if(|own| own.command.is_none() && command.is_none_or(Vec::is_empty));
+        spec.health.take_if(|own| own.kinds() == 0 && command.is_none_or(Vec::is_empty));
     }
 
     /// The attachments of a new VM with this name and image.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::mem::take;
 
 use blixard_api::application_spec::FILES;
+use blixard_api::health::HealthSpec;
 
 use super::files::content_digest;
 use crate::error::CliError;
@@ -18,6 +19,7 @@ const VOLUME_MIB: u64 = 8 << 10;
 pub fn impossible(wanted: &Wanted) -> Option<&'static str> {
     wanted.services.iter().chain(&wanted.jobs).find_map(|service| {
         let fields = [
+            (service.spec.health.as_ref().is_some_and(HealthSpec::connects), "an HTTP or TCP health check"),
             (!service.volumes_from.is_empty(), "volumes_from"),
             (service.details.values().any(|it| it.content.is_some()), "a secret or config without a file"),
             (
