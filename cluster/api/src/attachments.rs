@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::Limits;
 use crate::nic::{MacAddr, Nic};
+use crate::port_scope::PortScope;
 use crate::secret::SecretUse;
 use crate::share::ShareMount;
 use crate::tolerant::{UnknownName, open_enum};
@@ -27,6 +28,9 @@ pub struct Attachments {
     /// Publish each port that the image exposes, on a free port of the host.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub publish_exposed: bool,
+    /// The scope that those ports get. Absent in a request: as before, or `cluster` if they are new.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exposed_scope: Option<PortScope>,
     /// Volumes and where the guest sees them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<Mount>,
@@ -200,6 +204,10 @@ pub struct Port {
     /// Protocol.
     #[serde(default)]
     pub protocol: Protocol,
+    /// The nodes on which it answers. Absent in a request: as before, or `cluster` for a new port from
+    /// feature level 18 on, unless it has a loopback address. Absent in a response: `host`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<PortScope>,
 }
 
 fn one() -> u16 {

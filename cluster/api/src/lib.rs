@@ -82,6 +82,7 @@ pub mod placement;
 pub mod platform;
 pub mod policy;
 pub mod port;
+pub mod port_scope;
 pub mod process;
 pub mod project;
 pub mod reference;

@@ -26,7 +26,7 @@ struct Range {
 impl Port {
     /// Ports of a VM on the same number of free ports of the host.
     pub fn anywhere(vm: u16, count: u16, protocol: Protocol) -> Self {
-        Self { address: None, host: 0, choice: 0, vm, count, protocol }
+        Self { address: None, host: 0, choice: 0, vm, count, protocol, scope: None }
     }
 
     /// Last port of the host.
@@ -40,14 +40,15 @@ impl Port {
     }
 
     /// Whether these are the ports that a user asked for with `asked`, apart from what the cluster has
-    /// chosen.
+    /// chosen and from the scope.
     pub fn fulfils(&self, asked: &Self) -> bool {
         let is_possible = match (asked.host, asked.choice) {
             (0, _) => true,
             (first, 0) => self.host == first,
             (first, _) => (first..=asked.last_choice()).contains(&self.host),
         };
-        is_possible && *self == Self { host: self.host, choice: self.choice, ..asked.clone() }
+        is_possible
+            && *self == Self { host: self.host, choice: self.choice, scope: self.scope, ..asked.clone() }
     }
 
     /// Last port of the VM.
@@ -68,7 +69,9 @@ impl Port {
 
     /// Whether one of `all` publishes the same port on an address that clients reach.
     pub fn has_fallback(&self, all: &[Self]) -> bool {
-        all.iter().any(|it| !it.is_unreachable() && *it == Self { address: it.address, ..self.clone() })
+        all.iter().any(|it| {
+            !it.is_unreachable() && *it == Self { address: it.address, scope: it.scope, ..self.clone() }
+        })
     }
 
     /// Checks the numbers.
@@ -123,7 +126,7 @@ impl FromStr for Port {
             return Err(bad(problem));
         }
         let (host, vm, count) = (host.first, vm.first, vm.count);
-        let port = Self { address, host, choice, vm, count, protocol }.normalized();
+        let port = Self { address, host, choice, vm, count, protocol, scope: None }.normalized();
         port.check().map_err(bad)?;
         Ok(port)
     }
@@ -221,7 +224,11 @@ mod tests {
             ("1-65535:1-65535/udp", None, 1, 1, 65535, Protocol::Udp),
         ] {
             let address = address.map(|address| address.parse().unwrap());
-            assert_eq!(text.parse(), Ok(Port { address, host, choice: 0, vm, count, protocol }), "{text}");
+            assert_eq!(
+                text.parse(),
+                Ok(Port { address, host, choice: 0, vm, count, protocol, scope: None }),
+                "{text}"
+            );
         }
     }
 
@@ -265,7 +272,7 @@ mod tests {
             let protocol = if udp { Protocol::Udp } else { Protocol::Tcp };
             // A choice has several host ports and one guest port.
             let (count, choice) = if choice > 1 && host > 0 { (1, choice) } else { (count, 0) };
-            let port = Port { address, host, choice, vm, count, protocol }.normalized();
+            let port = Port { address, host, choice, vm, count, protocol, scope: None }.normalized();
             prop_assume!(port.check().is_ok());
             prop_assert_eq!(port.to_string().parse(), Ok(port));
         }

@@ -349,8 +349,11 @@ impl Api {
         };
         {
             let state = self.consensus.replica().state();
-            let known = state.job_named(project, &name).map(|job| &job.spec);
-            vms::sizes::fill(&state, project, body.bytes(), &mut vm, known);
+            let known = state.job_named(project, &name);
+            vms::sizes::fill(&state, project, body.bytes(), &mut vm, known.map(|job| &job.spec));
+            if let Some(job) = known {
+                vms::port_scopes::keep(&mut vm.attachments, &job.attachments);
+            }
         }
         let CreateVm { mut spec, attachments, .. } =
             self.check(project, Parsed { value: Some(vm), details })?;

@@ -131,6 +131,8 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("attachments.domainname", NICS_LEVEL),
     ("attachments.dns_search", NICS_LEVEL),
     ("attachments.dns_options", NICS_LEVEL),
+    ("attachments.ports.scope", MESH),
+    ("attachments.exposed_scope", MESH),
     ("attachments.shares", SHARE_LEVEL),
     ("attachments.tmpfs", STACK_LEVEL),
     ("attachments.copies", STACK_LEVEL),

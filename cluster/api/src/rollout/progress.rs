@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Goal, RolloutError, RolloutOptions, StepResult, StepView};
 use crate::application_spec::{ApplicationSpec, Until};
+use crate::attachments::Port;
 use crate::placement::Placement;
+use crate::port_scope::PortScope;
 use crate::removal::KeepDisk;
 use crate::update::RunningConfig;
 use crate::vm::CloudInit;
@@ -182,6 +184,9 @@ pub struct Creation {
     /// The node of its kept disk. Only a VM on that node can get the disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_node: Option<String>,
+    /// Its published ports, which keep their scopes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<Port>,
     /// Its settings. Nodes encrypt data for cloud-init only in a field with this name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub spec: Option<Box<Inherited>>,
@@ -206,6 +211,9 @@ pub struct Inherited {
     pub chose_node_loss: bool,
     /// It publishes the ports that its image exposes.
     pub publish_exposed: bool,
+    /// The scope of those ports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exposed_scope: Option<PortScope>,
 }
 
 /// What a rollout has done since its progress was last stored.

@@ -3,9 +3,11 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use blixard_api::attachments::{Port, Protocol};
+use blixard_api::port_scope::PortScope;
 use clap::Args;
 
 use crate::error::{CliError, code};
+use crate::output::ports::show;
 use crate::output::results;
 use crate::remote::context::Context;
 
@@ -38,6 +40,12 @@ pub async fn port(context: &Context, options: &PortOptions) -> Result<u8, CliErr
             context.output.value(&ports)?;
         } else {
             context.output.text(&all(&ports))?;
+            ports.retain(|port| port.scope == Some(PortScope::Host) && !port.is_loopback());
+            if !ports.is_empty() {
+                let change = format!("blixard update --publish-scope cluster {}", options.vm);
+                context
+                    .note(&format!("Only on the node of the VM: {}. For every node: {change}", show(&ports)));
+            }
         }
         return Ok(0);
     };
@@ -85,7 +93,6 @@ pub fn places_of(ports: &[Port], wanted: u16, protocol: Protocol) -> Vec<String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::ports::show;
 
     fn ports(texts: &[&str]) -> Vec<Port> {
         texts.iter().map(|text| text.parse().unwrap()).collect()

@@ -257,7 +257,15 @@ fn patch(
             members.insert(name.into(), json!(value));
         }
     }
-    let attachments = options.settings.attachments()?;
+    let mut attachments = options.settings.attachments()?;
+    let scope = options.settings.network.publish_scope;
+    if scope.is_some() && !options.clear.contains(&ListSetting::Ports) {
+        if attachments.ports.is_empty() {
+            attachments.ports.clone_from(&view.attachments.ports);
+        }
+        attachments.publish_exposed |= view.attachments.publish_exposed;
+        attachments.scopes_mut().for_each(|each| *each = scope);
+    }
     let mut replaced = cleared(&options.clear, &view.attachments);
     if !options.settings.network.network.is_empty() {
         replaced.more_nics.clone_from(&view.attachments.more_nics);

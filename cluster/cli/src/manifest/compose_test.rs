@@ -3,6 +3,7 @@
 use blixard_api::application_spec::Until;
 use blixard_api::limits::Limits;
 use blixard_api::placement::RestartWhen;
+use blixard_api::port_scope::PortScope;
 
 use super::*;
 use crate::manifest::model::inputs::{Choice, Inputs};
@@ -97,7 +98,8 @@ fn a_typical_web_application_is_understood() {
     assert_eq!((wanted.name.as_str(), names), ("my-shop", vec!["db", "app", "proxy"]));
     let (proxy, app, db) = (find(&wanted, "proxy"), find(&wanted, "app"), find(&wanted, "db"));
     assert_eq!(proxy.vms, ["proxy"]);
-    assert_eq!(proxy.attachments.ports, ["8080:80", "8443:443"].map(|port| port.parse().unwrap()));
+    let ports: Vec<_> = proxy.attachments.ports.iter().map(|port| (port.to_string(), port.scope)).collect();
+    assert_eq!(ports, [("8080:80".to_owned(), None), ("8443:443".to_owned(), Some(PortScope::Host))]);
     assert!(proxy.files[0].read_only && proxy.files[0].from == "./nginx.conf");
     assert_eq!(proxy.spec.restart.when, RestartWhen::Always);
     assert_eq!(app.vms, ["my-shop-app-1", "my-shop-app-2"]);

@@ -37,7 +37,7 @@ const FIELDS: &[(&str, Support)] = &[
          deploy.resources.reservations.memory deploy.restart_policy.condition \
          deploy.restart_policy.max_attempts healthcheck.disable healthcheck.interval healthcheck.retries \
          healthcheck.start_interval healthcheck.start_period healthcheck.test healthcheck.timeout \
-         ports.host_ip ports.protocol ports.published ports.target",
+         ports.host_ip ports.mode ports.protocol ports.published ports.target",
         Support::Read,
     ),
     (
@@ -55,7 +55,7 @@ const FIELDS: &[(&str, Support)] = &[
          device_cgroup_rules expose init isolation mem_swappiness memswap_limit oom_kill_disable userns_mode \
          deploy.endpoint_mode deploy.labels deploy.mode deploy.placement deploy.rollback_config \
          deploy.update_config deploy.resources.reservations.generic_resources deploy.restart_policy.delay \
-         deploy.restart_policy.window logging.options ports.app_protocol ports.mode ports.name",
+         deploy.restart_policy.window logging.options ports.app_protocol ports.name",
         Support::Harmless,
     ),
     (

@@ -90,7 +90,11 @@ pub fn port(node: &Node) -> Result<Port, Problem> {
     let address = part("host_ip")?.map(|address| format!("{address}:")).unwrap_or_default();
     let protocol = part("protocol")?.unwrap_or("tcp");
     let short = format!("{address}{host}:{vm}/{protocol}");
-    short.parse().map_err(|error| problem(node.line, format!("ports: {error}")))
+    let port: Port = short.parse().map_err(|error| problem(node.line, format!("ports: {error}")))?;
+    // `docker compose config` writes `ingress` into every port, so it stands only for the default.
+    let mode =
+        node.get("mode").filter(|mode| text(mode, "mode").is_ok_and(|mode| !matches!(mode, "" | "ingress")));
+    Ok(Port { scope: mode.map(|mode| parsed(mode, "ports: mode", str::parse)).transpose()?, ..port })
 }
 
 /// Names with addresses for the guest's `/etc/hosts`.

@@ -4,13 +4,14 @@ use std::net::IpAddr;
 
 use blixard_api::attachments::{Attachments, Port};
 use blixard_api::nic::{MacAddr, Nic};
+use blixard_api::port_scope::PortScope;
 use clap::Args;
 
 /// The networks of a VM, and ports of the host that lead to it.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Network")]
 pub struct NetworkOptions {
-    /// Publish a port of the VM on its host, also as -p PORT: 8080:80, 127.0.0.1:53:53/udp,
+    /// Publish a port of the VM on every node, also as -p PORT: 8080:80, 127.0.0.1:53:53/udp,
     /// 8000-8010:8000-8010, or 80 for a free port of the host. -p with any other value names the project
     ///
     /// An IPv6 address needs brackets: `[::]:8080:80`. `8000-8010:80` takes the first of these ports that no
@@ -20,6 +21,12 @@ pub struct NetworkOptions {
     /// Publish all ports that the image exposes, on free ports of the host
     #[arg(short = 'P', long)]
     pub publish_all: bool,
+    /// Where published ports answer: `cluster` for every node, `host` for that of the VM
+    ///
+    /// The default is `cluster`, and `host` for a port on 127.0.0.1. Without this option, `update` keeps the
+    /// scope of each port that the VM has.
+    #[arg(long, value_name = "SCOPE")]
+    pub publish_scope: Option<PortScope>,
     /// Network of the project, or `none`; can be repeated [default: default]
     ///
     /// The long form is `name=NAME,alias=NAME,ip=ADDRESS,mac-address=ADDRESS`. Published ports lead to the

@@ -159,6 +159,7 @@ impl Settings {
         self.names.add_to(&mut attachments);
         self.mounts.add_to(&mut attachments);
         self.container.add_to(&mut attachments);
+        attachments.scopes_mut().for_each(|scope| *scope = self.network.publish_scope);
         attachments.shares.extend_from_slice(&self.share);
         self.secrets.check()?;
         attachments.secrets = self.secrets.uses();

@@ -8,6 +8,7 @@ mod log_source;
 pub(crate) mod logs;
 mod own_disk;
 mod placement;
+pub(super) mod port_scopes;
 pub(super) mod privileges;
 pub(super) mod sizes;
 mod steps;
@@ -463,6 +464,10 @@ impl Api {
         validate::spec(&state, project, &wanted.spec, &known, &mut details);
         secrets::check(&state, project, &wanted.spec, &wanted.attachments.secrets, &mut details);
         vm_network::check(&state, project, &mut wanted.spec, &mut wanted.attachments, &mut details);
+        if let Some(vm) = state.vm(wanted.id).filter(|vm| vm.project == project) {
+            port_scopes::keep(&mut wanted.attachments, &vm.attachments);
+        }
+        port_scopes::store(&state, &mut wanted.attachments);
         drop(state);
         if !details.is_empty() {
             let no_image = details.iter().any(|d| d.field == "spec.image");

@@ -10,14 +10,14 @@ use blixard_api::vm::{StopVm, VmSpec, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{auto_remove, privileges, vm_network};
+use super::{auto_remove, port_scopes, privileges, vm_network};
 use crate::hooks::notice::Subject;
 use crate::hooks::settings::Event;
 use crate::service::compat::Client;
 use crate::service::error::detail;
 use crate::service::options::PatchVm;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, shares};
-use crate::state::{Answer, Command, Refusal, UpdateRefusal, VmRecord, VmUpdate};
+use crate::state::{Answer, Command, Refusal, State, UpdateRefusal, VmRecord, VmUpdate};
 
 /// How often a patch is applied again to a VM that others change at the same time.
 const TRIES_MAX: usize = 8;
@@ -233,12 +233,12 @@ pub fn next_start(vm: &VmRecord) -> Vec<String> {
 }
 
 /// What a VM runs with, if that differs from what is wanted.
-pub fn running(vm: &VmRecord) -> Option<Box<RunningConfig>> {
+pub fn running(state: &State, vm: &VmRecord) -> Option<Box<RunningConfig>> {
     vm.needs_start().then(|| {
         let config = vm.config();
         Box::new(RunningConfig {
             spec: config.spec.clone(),
-            attachments: config.attachments.without_secrets(),
+            attachments: port_scopes::shown(state, config.attachments),
             image_digest: config.pins.image.digest.to_string(),
         })
     })

@@ -7,6 +7,7 @@ pub(crate) mod address;
 pub(crate) mod apply;
 pub(crate) mod nics;
 pub(crate) mod ports;
+mod remote_ports;
 pub(crate) mod subnets;
 
 use std::collections::BTreeSet;

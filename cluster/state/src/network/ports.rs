@@ -156,7 +156,7 @@ pub(crate) fn fulfils(has: &Attachments, wanted: &Attachments) -> bool {
     let (mut ports, mut asked) = (has.ports.iter(), wanted.ports.iter());
     let others = Attachments { ports: wanted.ports.clone(), ..has.clone() } == *wanted;
     others
-        && asked.all(|asked| ports.next().is_some_and(|has| has.fulfils(asked)))
+        && asked.all(|asked| ports.next().is_some_and(|has| has.fulfils(asked) && has.scope == asked.scope))
         && (wanted.publish_exposed || ports.next().is_none())
 }
 
@@ -182,7 +182,7 @@ impl State {
                         && port.last_vm() <= known.last_vm()
                 };
                 if !wanted.iter().any(covers) {
-                    wanted.push(Port { address: None, host: 0, ..port });
+                    wanted.push(Port { address: None, host: 0, scope: vm.attachments.exposed_scope, ..port });
                 }
             }
         }

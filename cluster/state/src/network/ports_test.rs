@@ -164,7 +164,7 @@ proptest! {
             let address = (address > 0).then(|| IpAddr::from([192, 0, 2, address]));
             let mut command = create(number, &format!("v{number}"));
             if let Command::CreateVm { attachments, .. } = &mut command {
-                let port = Port { address, host, choice: 0, vm: 80, count, protocol: Protocol::Tcp };
+                let port = Port { address, host, ..Port::anywhere(80, count, Protocol::Tcp) };
                 attachments.ports = vec![port];
             }
             let _ = cluster.run(command);

@@ -129,7 +129,9 @@ impl State {
 fn adopt_ports_and_mounts(attachments: &mut Attachments, plan: &VmPlan, mounts: Vec<Mount>) {
     let ports = plan.nic.as_ref().map_or(&[][..], |nic| &nic.spec.ports);
     if attachments.ports.iter().map(port_spec).collect::<Vec<_>>() != ports {
-        attachments.ports = ports.iter().map(port).collect();
+        // A plan has no scopes, so a port that is newer than the backup answers only on its host.
+        let earlier = std::mem::replace(&mut attachments.ports, ports.iter().map(port).collect());
+        attachments.keep_scopes(&earlier);
     }
     let mounts = stack::mounts(mounts, &plan.stack.volumes);
     let known = attachments.mounts.iter().map(|mount| Mount { size_mib: None, ..mount.clone() });
@@ -143,7 +145,7 @@ fn port(spec: &PortSpec) -> Port {
         Protocol::Tcp => attachments::Protocol::Tcp,
         Protocol::Udp => attachments::Protocol::Udp,
     };
-    Port { address: spec.address, host: spec.host, choice: 0, vm: spec.nic, count: spec.count, protocol }
+    Port { address: spec.address, host: spec.host, ..Port::anywhere(spec.nic, spec.count, protocol) }
 }
 
 /// `derived` is the plan that the record would give. Name servers are left out, because a node adds its own.

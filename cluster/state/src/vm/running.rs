@@ -173,6 +173,7 @@ impl VmRecord {
             attachments: Attachments {
                 ports: self.attachments.ports.clone(),
                 publish_exposed: self.attachments.publish_exposed,
+                exposed_scope: self.attachments.exposed_scope,
                 aliases: self.attachments.aliases.clone(),
                 more_nics: self.attachments.more_nics.clone(),
                 links: self.attachments.links.clone(),

@@ -21,6 +21,7 @@ pub(super) fn settings(template: Template<'_>, old: &VmView) -> Inherited {
         // For a VM without data, `restart` is only the default, and the new image may have a `VOLUME`.
         chose_node_loss: old.attachments.has_local_data(),
         publish_exposed: old.attachments.publish_exposed || attachments.publish_exposed,
+        exposed_scope: attachments.exposed_scope.or(old.attachments.exposed_scope),
     }
 }
 
@@ -28,13 +29,23 @@ pub(super) fn settings(template: Template<'_>, old: &VmView) -> Inherited {
 pub(crate) fn complete(request: &mut CreateVm, creation: &Creation, beside: Option<Constraint>) {
     let spec = &mut request.spec;
     if let Some(inherited) = creation.spec.as_deref().cloned() {
-        let Inherited { cmdline, cold, cloud_init, disk_mib, placement, chose_node_loss, publish_exposed } =
-            inherited;
+        let Inherited {
+            cmdline,
+            cold,
+            cloud_init,
+            disk_mib,
+            placement,
+            chose_node_loss,
+            publish_exposed,
+            exposed_scope,
+        } = inherited;
         (spec.cmdline, spec.cold, spec.cloud_init) = (cmdline, cold, cloud_init);
         (spec.disk_mib, spec.placement) = (disk_mib, placement);
         request.chose_node_loss |= chose_node_loss;
         request.attachments.publish_exposed = publish_exposed;
+        request.attachments.exposed_scope = exposed_scope;
     }
+    request.attachments.keep_scopes(&creation.ports);
     let constraints = &mut spec.placement.constraints;
     let beside = beside.filter(|new| constraints.iter().all(|known| known.key != new.key));
     constraints.extend(beside);

@@ -7,7 +7,7 @@ use blixard_api::application::{APP_LABEL, COMPOSE_LABEL};
 use blixard_api::application_spec::{
     ApplicationSpec, DATA, DATA_APART, DiskData, FILES, SERVICE, ServiceSpec,
 };
-use blixard_api::attachments::Attachments;
+use blixard_api::attachments::{Attachments, Port};
 use blixard_api::image::ImageConfig;
 use blixard_api::placement::{OnNodeLoss, Placement};
 use blixard_api::process::sysctl_parameter;
@@ -293,9 +293,11 @@ fn settled(wanted: &Attachments, has: &Attachments) -> Attachments {
     let mut free: Vec<_> = has.ports.iter().collect();
     for port in wanted.ports.iter_mut().filter(|port| port.host == 0 || port.choice > 0) {
         if let Some(at) = free.iter().position(|known| known.fulfils(port)) {
-            port.clone_from(free.remove(at));
+            let known = free.remove(at);
+            *port = Port { scope: port.scope.or(known.scope), ..known.clone() };
         }
     }
+    wanted.keep_scopes(&has.ports);
     for mount in &mut wanted.mounts {
         let same =
             has.mounts.iter().find(|known| (&known.volume, &known.path) == (&mount.volume, &mount.path));

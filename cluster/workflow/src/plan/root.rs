@@ -12,7 +12,7 @@ use super::anonymous;
 use super::present::Images;
 
 /// The fields that no workload sees, or that a running VM takes over. A change of them costs no root layer.
-const OUTER_FIELDS: [&str; 12] = [
+const OUTER_FIELDS: [&str; 13] = [
     "labels",
     "disk_mib",
     "default_sizes",
@@ -22,6 +22,7 @@ const OUTER_FIELDS: [&str; 12] = [
     "cold",
     "ports",
     "publish_exposed",
+    "exposed_scope",
     "aliases",
     "links",
     "limits",

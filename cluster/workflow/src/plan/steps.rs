@@ -321,6 +321,7 @@ impl List<'_> {
         let creation = Creation {
             spec: inherits.then(|| Box::new(inherit::settings(template, old))),
             replaces: true,
+            ports: old.attachments.ports.clone(),
             address: old.addresses.iter().copied().find(IpAddr::is_ipv4).filter(|_| keeps_address),
             disk_node: old.node.clone().filter(|_| matches!(disk, Disposal::Keep(_))),
         };

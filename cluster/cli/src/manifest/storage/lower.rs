@@ -63,6 +63,13 @@ pub fn lower(wanted: &mut Wanted) -> Result<BTreeSet<&'static str>, CliError> {
     Ok(left_out)
 }
 
+/// Below feature level 18 all ports answer only on their host. An older kernel is no reason for this.
+pub fn drop_port_scopes(wanted: &mut Wanted) {
+    for service in wanted.services.iter_mut().chain(&mut wanted.jobs) {
+        service.attachments.scopes_mut().for_each(|scope| *scope = None);
+    }
+}
+
 fn drop_options(service: &mut Service) -> impl Iterator<Item = &'static str> + use<> {
     const OWNERS: &str = "uid, gid and mode";
     let attachments = &mut service.base.attachments;

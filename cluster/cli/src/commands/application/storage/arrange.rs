@@ -19,6 +19,7 @@ use crate::manifest::storage::folder_volumes::{FolderVolumes, absolute};
 use crate::manifest::storage::{layout, lower};
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
+use crate::remote::support::Lack;
 
 /// An application with its final mounts, and what has to happen before its rollout.
 #[derive(Default)]
@@ -215,6 +216,9 @@ fn older_form<'a>(
     }
     let mut wanted = wanted.clone();
     let left_out = Vec::from_iter(lower::lower(&mut wanted)?).join(", ");
+    if site.lack == Some(Lack::Level) {
+        lower::drop_port_scopes(&mut wanted);
+    }
     if !left_out.is_empty() {
         context.note(&format!("Warning: left out, because {cause}: {left_out}. Next step: {step}"));
     }

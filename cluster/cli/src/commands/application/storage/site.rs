@@ -12,7 +12,7 @@ use blixard_workflow::{revision, survey};
 use crate::commands::application::namesakes;
 use crate::error::CliError;
 use crate::manifest::storage::folder_volumes::FolderVolumes;
-use crate::manifest::storage::lower::lower;
+use crate::manifest::storage::lower::{drop_port_scopes, lower};
 use crate::manifest::wanted::{Service, Wanted};
 use crate::remote::context::Context;
 use crate::remote::shares::Sharing;
@@ -122,9 +122,12 @@ impl Site {
 
 /// Whether an application has the same form in older clusters, so that no request is needed.
 fn is_same_everywhere(wanted: &Wanted) -> Result<bool, CliError> {
+    let mut checks = wanted.services.iter().chain(&wanted.jobs).filter_map(|it| it.spec.health.as_ref());
+    let has_probe = checks.any(|check| check.connects());
     let mut older = wanted.clone();
     lower(&mut older)?;
-    Ok(older == *wanted)
+    drop_port_scopes(&mut older);
+    Ok(older == *wanted && !has_probe)
 }
 
 /// Why an application cannot have its data on volumes.
