@@ -35,6 +35,9 @@ pub struct Application {
     /// The feature level of the cluster allows rollouts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runs_rollouts: bool,
+    /// Its VMs reach each other across hosts, so only those that share files have to be on one node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spreads: bool,
     /// Its newest rollout, without the steps that have ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutView>,

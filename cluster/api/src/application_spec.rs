@@ -54,7 +54,7 @@ pub struct ApplicationSpec {
     /// Services and jobs that stay as they are, by name. Only the removal of the application affects them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub inactive: BTreeMap<String, InactiveService>,
-    /// It comes from a compose file, so all its VMs have to be on one node.
+    /// It comes from a compose file, so all its VMs have to reach each other.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub together: bool,
     /// Any service may have data on its disks, whatever its `data_on_disk` says.

@@ -1,10 +1,10 @@
-//! Finds the VMs that must stay with others of their application, because networks do not connect hosts.
+//! Finds the VMs that must stay with others of their application, because the mesh does not connect them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::VmId;
 use blixard_api::application::APP_LABEL;
-use blixard_api::application_spec::{ApplicationSpec, SERVICE};
+use blixard_api::application_spec::{ApplicationSpec, DATA, SERVICE};
 use blixard_api::vm::Desired;
 use blixard_workflow::plan::disks::Disk;
 use blixard_workflow::plan::links::{all_groups, on_node};
@@ -45,6 +45,12 @@ fn is_replaceable(state: &State, vm: &VmRecord) -> bool {
     baseline.is_some_and(|known| repair::is_replaceable(&known.application, disk))
 }
 
+/// Whether a released version has created it, and it could move. Those versions gave databases
+/// `on_node_loss: restart` too, so only their group keeps them with their disks.
+fn may_lose_data(state: &State, vm: &VmRecord) -> bool {
+    !vm.spec.labels.contains_key(DATA) && state.may_give_up_disk(vm, Cause::Drain).is_ok()
+}
+
 fn groups<'a>(state: &State, vms: &[&'a VmRecord]) -> Vec<Vec<&'a VmRecord>> {
     let mut applications: BTreeMap<_, Vec<&VmRecord>> = BTreeMap::new();
     for vm in vms {
@@ -52,6 +58,10 @@ fn groups<'a>(state: &State, vms: &[&'a VmRecord]) -> Vec<Vec<&'a VmRecord>> {
             applications.entry((vm.node, &vm.project, name)).or_default().push(vm);
         }
     }
+    // VMs that share files are tied by their volumes and shares.
+    applications.retain(|(_, project, name), vms| {
+        !state.spreads(project, name) || vms.iter().any(|vm| may_lose_data(state, vm))
+    });
     let mut linked = Vec::new();
     for ((_, project, name), vms) in applications {
         let record = state.rollout(project, name);

@@ -34,6 +34,7 @@ pub(super) fn view(cx: &Context, state: &ClusterState) -> Application {
         name: cx.name.clone(),
         revisions: state.applied(&cx.project, &cx.name).cloned().collect(),
         runs_rollouts: state.feature_level() >= ROLLOUT_LEVEL,
+        spreads: state.spreads(&cx.project, &cx.name),
         defaults: state.defaults(&cx.project),
         digest_key: None,
         rollout: state.rollout(&cx.project, &cx.name).map(|record| rollouts::view(cx, record, usize::MAX)),

@@ -175,9 +175,12 @@ fn view_is_the_records(state: &State) -> bool {
             return false;
         }
     }
+    let has_mesh = state.nodes.values().filter(|node| state.is_in_mesh(node.id)).count() > 1;
     state.view.nodes().map(|node| node.vms.len()).sum::<usize>() == count
+        && state.view.has_mesh() == has_mesh
         && state.nodes.values().all(|node| {
             state.view.node(node.id).is_some_and(|known| known.info == scheduling::node_info(node))
+                && state.view.is_outside_mesh(node.id) == (has_mesh && !state.is_in_mesh(node.id))
         })
 }
 

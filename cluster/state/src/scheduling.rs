@@ -7,6 +7,7 @@ use blixard_agent_api::Digest;
 use blixard_api::placement::OnNodeLoss;
 use blixard_api::vm::VmSpec;
 
+use crate::application::spread::member;
 use crate::scheduler::{Data, NodeInfo, Placed, Reason, Request, Size, View};
 use crate::{
     Capacity, MountNeeds, NodeId, NodePolicy, NodeRecord, NodeStatus, State, VmRecord, VolumeRecord,
@@ -81,7 +82,7 @@ pub fn placed_whole(vm: &VmRecord) -> Placed {
         project: vm.project.clone(),
         size: size(&vm.largest()),
         accelerators: placement.accelerators.clone(),
-        groups: placement.anti_affinity.clone(),
+        groups: placement.anti_affinity.iter().cloned().chain(member(&vm.spec).group()).collect(),
         priority: placement.priority,
         stays: placement.on_node_loss == OnNodeLoss::Wait || vm.never_forked() || vm.is_rescue(),
     }
@@ -132,6 +133,7 @@ pub fn request(vm: &VmRecord) -> Request<'_> {
             Data::Anywhere
         },
         avoid: &vm.upkeep.avoid,
+        member: member(&vm.spec),
     }
 }
 
@@ -153,6 +155,7 @@ pub fn new_request<'a>(
             None => Data::Only(&volumes.serving),
         },
         avoid: &[],
+        member: member(spec),
     }
 }
 
@@ -177,7 +180,10 @@ impl<'a> Hopeless<'a> {
         let new = request(vm);
         self.0.iter().any(|old| {
             let same_place = old.placement == new.placement && old.avoid == new.avoid && old.data == new.data;
-            same_place && old.size == new.size && old.project == new.project
+            same_place
+                && old.size == new.size
+                && old.project == new.project
+                && old.member.needs_mesh == new.member.needs_mesh
         })
     }
 
@@ -198,6 +204,7 @@ impl State {
         self.view = View::default();
         for node in self.nodes.values() {
             self.view.set_node(node_info(node));
+            self.view.set_in_mesh(node.id, self.is_in_mesh(node.id));
         }
         for vm in self.vms.values() {
             put(&mut self.view, vm);

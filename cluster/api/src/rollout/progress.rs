@@ -181,7 +181,7 @@ pub struct Creation {
     /// Its address, which others may have looked up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
-    /// The node of its kept disk. Only a VM on that node can get the disk.
+    /// The node of its kept disk or its loopback ports. Only a VM on that node can take them over.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_node: Option<String>,
     /// Its published ports, which keep their scopes.

@@ -57,7 +57,7 @@ pub async fn roll_out(
         Goal::Scale => context.output.note("There is nothing to change."),
         _ => context.note(&format!("{} is up to date.", order.application.name)),
     }
-    report::warn_if_apart(context, &order.application).await?;
+    report::warn_if_apart(context, &order.application, present.spreads()).await?;
     Ok(0)
 }
 

@@ -298,7 +298,7 @@ fn a_lost_replica_is_modelled_only_on_one_that_works_and_has_passed_its_check() 
     present.vms.remove(1);
     let count = |present: &Present, trials: &Trials| {
         let wanted = &order.application;
-        repairs(wanted, &wanted.services[0], &present.vms, &present.images, &[].into(), trials).len()
+        repairs(wanted, &wanted.services[0], &present.vms, &present.images, &[].into(), trials, false).len()
     };
     assert_eq!(count(&present, &Trials::new()), 1);
     assert_eq!(count(&present, &[(present.vms[0].id, Trial::default())].into()), 0);

@@ -114,8 +114,15 @@ pub fn what_stays(context: &Context, plan: &Plan<'_>, prune: &str) {
     }
 }
 
-/// Warns about linked VMs that are on different nodes.
-pub async fn warn_if_apart(context: &Context, wanted: &ApplicationSpec) -> Result<(), CliError> {
+/// Warns about linked VMs on different nodes that the mesh does not connect.
+pub async fn warn_if_apart(
+    context: &Context,
+    wanted: &ApplicationSpec,
+    spreads: bool,
+) -> Result<(), CliError> {
+    if spreads {
+        return warn_if_outside(context, wanted).await;
+    }
     let groups = groups(wanted);
     if wanted.together || groups.is_empty() {
         return Ok(());
@@ -136,13 +143,33 @@ pub async fn warn_if_apart(context: &Context, wanted: &ApplicationSpec) -> Resul
             placed.iter().filter(|(_, node)| *node != home.as_str()).map(|(vm, _)| *vm).collect();
         let text = format!(
             "Warning: VMs that depends_on links are on different nodes ({}), where they reach each other \
-             only through published ports. Use such ports, or move the VMs to {home} if their volumes \
+             only through published ports, because the mesh does not connect them (blixard cluster mesh). \
+             Use such ports, or move the VMs to {home} if their volumes \
              and constraints allow it: run `blixard rm -f {}`, which deletes their disks, and apply the \
              file again.",
             places.join(", "),
             away.join(" ")
         );
         context.note(&text);
+    }
+    Ok(())
+}
+
+/// Warns about the VMs of a spread application that run outside the mesh.
+async fn warn_if_outside(context: &Context, wanted: &ApplicationSpec) -> Result<(), CliError> {
+    // Some tokens may not see nodes.
+    let mut outside = context.client.mesh().await.map(|mesh| mesh.nodes).unwrap_or_default();
+    outside.retain(|node| !node.in_mesh);
+    if outside.is_empty() {
+        return Ok(());
+    }
+    let mut vms = survey::vms(&context.client, &context.project, &wanted.name).await?;
+    vms.retain(|vm| !ended(vm) && !vm.addresses.is_empty());
+    vms.retain(|vm| outside.iter().any(|node| Some(&node.name) == vm.node.as_ref()));
+    if !vms.is_empty() {
+        let names = Vec::from_iter(vms.iter().map(|vm| vm.name.as_str())).join(", ");
+        context
+            .note(&format!("Warning: other nodes do not reach {names}. For the cause: blixard cluster mesh"));
     }
     Ok(())
 }

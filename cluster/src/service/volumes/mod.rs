@@ -339,6 +339,7 @@ impl Api {
             image: None,
             data: Data::Anywhere,
             avoid: &[],
+            member: scheduler::Member::default(),
         };
         let place = || scheduler::place(self.consensus.replica().state().view(), &request);
         if let Decision::Place { node, .. } = place() {

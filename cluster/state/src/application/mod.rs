@@ -1,6 +1,7 @@
 //! What was applied of each application, so that its users can go back.
 
 pub mod rollout;
+pub(crate) mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -11,6 +11,8 @@ pub mod place;
 mod preempt;
 mod view;
 
-pub use model::{Data, Decision, Explanation, NodeId, NodeInfo, Placed, Reason, Request, Resource, Size};
+pub use model::{
+    Data, Decision, Explanation, Member, NodeId, NodeInfo, Placed, Reason, Request, Resource, Size,
+};
 pub use place::{explain, find, find_free, place, refuses};
 pub use view::View;

@@ -126,6 +126,23 @@ pub enum Data<'a> {
     Near(&'a [NodeId]),
 }
 
+/// What follows from the application of a VM. The default is a VM without one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Member<'a> {
+    /// It has to reach the other VMs of its application.
+    pub needs_mesh: bool,
+    /// The application and the service whose replicas it prefers to be apart from.
+    pub replica_of: Option<(&'a str, &'a str)>,
+}
+
+impl Member<'_> {
+    /// The group of its replicas. The groups of users have no control characters.
+    pub fn group(&self) -> Option<AntiAffinity> {
+        let (application, service) = self.replica_of?;
+        Some(AntiAffinity { group: format!("{application}\0{service}"), scope: Scope::Node, soft: true })
+    }
+}
+
 /// A VM that needs a node.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
@@ -141,6 +158,8 @@ pub struct Request<'a> {
     pub data: Data<'a>,
     /// Nodes that refused it, or where it failed.
     pub avoid: &'a [NodeId],
+    /// Its application.
+    pub member: Member<'a>,
 }
 
 /// The scheduler's decision.
@@ -174,6 +193,8 @@ pub enum Reason {
     Taint,
     /// The data is elsewhere.
     Data,
+    /// The node is outside the mesh.
+    Mesh,
     /// A member of a group is too near.
     AntiAffinity,
     /// The agent of the node does not work, and that of another node does.
@@ -211,6 +232,7 @@ impl Explanation {
             }
             Reason::Taint => "taint without toleration".into(),
             Reason::Data => "its data is on another node".into(),
+            Reason::Mesh => "the node does not reach other hosts; see blixard cluster mesh".into(),
             Reason::AntiAffinity => "anti-affinity".into(),
             Reason::Agent => "the agent of the node does not work".into(),
             Reason::UnknownCapacity => "the node has not reported its capacity yet".into(),

@@ -34,6 +34,9 @@ impl Weights {
 /// The highest score before weighting.
 const ONE: i64 = 1000;
 
+/// Subtracted for a node outside the mesh. It outweighs all other scores.
+const OUTSIDE_MESH: i64 = 1000 * ONE;
+
 /// Chooses the node for a request. The same view and request always give the same decision: among equal
 /// scores the node with the lowest number wins.
 pub fn place(view: &View, request: &Request<'_>) -> Decision {
@@ -146,7 +149,17 @@ impl<'a> Search<'a> {
         if matches!(self.request.data, Data::Only(nodes) if !nodes.contains(&node.info.id)) {
             return Some(Reason::Data);
         }
+        // A VM can follow its data or its constraints to such a node, where its application may be.
+        let is_bound =
+            matches!(self.request.data, Data::Only([_])) || !self.request.placement.constraints.is_empty();
+        if !is_bound && self.lacks_mesh(node) {
+            return Some(Reason::Mesh);
+        }
         self.neighbours.forbid(node.domains).then_some(Reason::AntiAffinity)
+    }
+
+    fn lacks_mesh(&self, node: &NodeState) -> bool {
+        self.request.member.needs_mesh && self.view.is_outside_mesh(node.info.id)
     }
 
     fn full(&self, node: &NodeState) -> Option<Reason> {
@@ -194,6 +207,7 @@ impl<'a> Search<'a> {
         let crowd = i64::from(self.neighbours.crowd(node.domains).min(10));
         i64::from(image) * ONE * self.weights.image + self.data_score(node) * self.weights.data
             - crowd * ONE * self.weights.crowd
+            - i64::from(self.lacks_mesh(node)) * OUTSIDE_MESH
     }
 
     fn data_score(&self, node: &NodeState) -> i64 {

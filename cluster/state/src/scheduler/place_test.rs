@@ -35,7 +35,15 @@ fn vm(number: u128, memory: u64, placement: &Placement) -> Placed {
 
 fn request(memory: u64, placement: &Placement) -> Request<'_> {
     let size = size(memory);
-    Request { project: "p", size, placement, image: None, data: Data::Anywhere, avoid: &[] }
+    Request {
+        project: "p",
+        size,
+        placement,
+        image: None,
+        data: Data::Anywhere,
+        avoid: &[],
+        member: Default::default(),
+    }
 }
 
 fn chosen(view: &View, memory: u64, placement: &Placement) -> Option<NodeId> {
@@ -392,4 +400,29 @@ fn a_clone_of_the_view_does_not_see_later_changes() {
     assert_eq!(chosen(&snapshot, 10, &Placement::default()), Some(1));
     view.remove_node(1);
     assert_eq!(view.node_count(), 0);
+}
+
+#[test]
+fn replicas_prefer_different_nodes_of_the_mesh() {
+    let (mut view, plain) = (View::default(), Placement::default());
+    for id in 1..=3 {
+        view.set_node(node(id, 100));
+    }
+    view.put(3, vm(1, 80, &plain));
+    let member = crate::scheduler::Member { needs_mesh: true, replica_of: Some(("shop", "web")) };
+    let replica = Request { member, ..request(10, &plain) };
+    view.set_in_mesh(2, true);
+    assert_eq!(find_free(&view, &replica), Some(1), "one node is no mesh");
+    view.set_in_mesh(3, true);
+    for (number, expected) in [(2, 2), (3, 3), (4, 2)] {
+        assert_eq!(find_free(&view, &replica), Some(expected));
+        view.put(expected, Placed { groups: member.group().into_iter().collect(), ..vm(number, 10, &plain) });
+    }
+    assert_eq!(refuses(&view, &replica, 1), Some(Reason::Mesh));
+    assert_eq!(find_free(&view, &request(10, &plain)), Some(1));
+    assert_eq!(find_free(&view, &Request { data: Data::Only(&[1]), ..replica }), Some(1));
+    for (constraint, expected) in [("node=n1", 1), ("node!=n2", 3)] {
+        let placement = Placement { constraints: vec![constraint.parse().unwrap()], ..plain.clone() };
+        assert_eq!(find_free(&view, &Request { placement: &placement, ..replica }), Some(expected));
+    }
 }

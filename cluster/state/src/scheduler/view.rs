@@ -2,6 +2,7 @@
 //! of groups by failure domain. The view is updated VM by VM. A clone shares all nodes and groups, and costs
 //! as much as copying a few thousand pointers, so any number of planners can work on snapshots.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -149,6 +150,8 @@ pub struct View {
     memories: BTreeMap<u64, usize>,
     /// How many nodes take VMs and have a working agent.
     working: usize,
+    /// The nodes whose VMs reach each other.
+    mesh: Arc<BTreeSet<NodeId>>,
 }
 
 type ClassKey = (String, u32);
@@ -166,6 +169,7 @@ impl Default for View {
             cpus: BTreeMap::new(),
             memories: BTreeMap::new(),
             working: 0,
+            mesh: Arc::default(),
         }
     }
 }
@@ -210,6 +214,26 @@ impl View {
     /// not work. If not, they are placed anyway and wait for an agent.
     pub fn has_agents(&self) -> bool {
         self.working > 0
+    }
+
+    /// Whether the mesh connects any nodes.
+    pub fn has_mesh(&self) -> bool {
+        self.mesh.len() > 1
+    }
+
+    /// Whether there is a mesh, and this node is not in it.
+    pub fn is_outside_mesh(&self, node: NodeId) -> bool {
+        self.has_mesh() && !self.mesh.contains(&node)
+    }
+
+    /// Records whether a node is in the mesh.
+    pub fn set_in_mesh(&mut self, node: NodeId, is_in: bool) {
+        let mesh = Arc::make_mut(&mut self.mesh);
+        if is_in {
+            mesh.insert(node);
+        } else {
+            mesh.remove(&node);
+        }
     }
 
     /// Number of classes ever seen.
@@ -288,6 +312,7 @@ impl View {
             self.unorder(last);
         }
         self.index.remove(&id);
+        self.set_in_mesh(id, false);
         self.nodes.swap_remove(at);
         if let Some(moved) = self.nodes.get(at).map(|node| node.info.id) {
             self.index.insert(moved, at);
@@ -335,12 +360,15 @@ impl View {
 
     /// The groups of a request, for checking one node after another.
     pub fn neighbours<'a>(&'a self, request: &'a Request<'_>) -> Neighbours<'a> {
-        let known = |wanted: &'a AntiAffinity| {
+        let known = |wanted: Cow<'a, AntiAffinity>| {
             let shard = self.groups.get(shard(request.project, &wanted.group))?;
             let group = shard.get(&(request.project.to_owned(), wanted.group.clone()))?;
             Some((wanted, group.as_ref()))
         };
-        Neighbours { groups: request.placement.anti_affinity.iter().filter_map(known).collect() }
+        let stated = request.placement.anti_affinity.iter().map(Cow::Borrowed);
+        Neighbours {
+            groups: stated.chain(request.member.group().map(Cow::Owned)).filter_map(known).collect(),
+        }
     }
 
     fn domain(&mut self, scope: Scope, info: &NodeInfo) -> u32 {
@@ -423,7 +451,7 @@ impl View {
 
 /// The groups that a request is a member of.
 pub struct Neighbours<'a> {
-    groups: Vec<(&'a AntiAffinity, &'a Group)>,
+    groups: Vec<(Cow<'a, AntiAffinity>, &'a Group)>,
 }
 
 impl Neighbours<'_> {
@@ -441,7 +469,7 @@ impl Neighbours<'_> {
 
     /// How many members are nearer than the soft anti-affinities of the request prefer.
     pub fn crowd(&self, domains: [u32; 4]) -> u32 {
-        let of = |(wanted, group): &(&AntiAffinity, &Group)| {
+        let of = |(wanted, group): &(Cow<'_, AntiAffinity>, &Group)| {
             let of_scopes = Scope::ALL.iter().zip(&group.by_scope).zip(domains);
             let near = of_scopes.into_iter().find(|((scope, _), _)| **scope == wanted.scope);
             near.and_then(|((_, by_domain), domain)| by_domain.get(&domain)).map_or(0, |members| members.all)

@@ -292,7 +292,8 @@ impl State {
             others.take(vm.node, vm.id);
             others.neighbours(&scheduling::request(vm)).forbid(node.domains).then_some(Reason::AntiAffinity)
         };
-        let apart = if new.groups == old.groups { None } else { near() };
+        let has_same_groups = vm.spec.placement.anti_affinity == before.spec.placement.anti_affinity;
+        let apart = if has_same_groups { None } else { near() };
         match short.or(devices).or(apart) {
             Some(reason) => {
                 let why = Explanation::words(reason, &vm.spec.placement);

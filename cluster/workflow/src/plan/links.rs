@@ -42,7 +42,7 @@ pub fn members<'a>(group: &[&ServiceSpec], vms: &'a [VmView]) -> Vec<&'a VmView>
     found
 }
 
-/// The groups that each have to be on one node. A compose file is one group.
+/// The groups that each have to be on one node without the mesh. A compose file is one group.
 pub fn all_groups(wanted: &ApplicationSpec) -> Vec<Group<'_>> {
     if wanted.together { vec![wanted.services.iter().chain(&wanted.jobs).collect()] } else { groups(wanted) }
 }

@@ -12,5 +12,6 @@ pub mod present;
 pub mod repair;
 pub(crate) mod reverse;
 pub mod root;
+pub(crate) mod sharing;
 pub mod sizes;
 pub mod steps;

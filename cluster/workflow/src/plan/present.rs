@@ -31,6 +31,11 @@ pub struct Present {
 }
 
 impl Present {
+    /// See [`Application::spreads`].
+    pub fn spreads(&self) -> bool {
+        self.application.as_ref().is_some_and(|application| application.spreads)
+    }
+
     /// Whether the cluster runs rollouts. It then also stores the time to shut down with each VM.
     pub fn runs_rollouts(&self) -> bool {
         self.application.as_ref().is_some_and(|application| application.runs_rollouts)

@@ -21,7 +21,8 @@ pub enum Repair<'a> {
     Move(&'a VmView, Option<&'a str>),
 }
 
-/// The repairs for one service. `nodes` are those that are not down.
+/// The repairs for one service. `nodes` are those that are not down. With `spreads`, a replica that was
+/// bound before the mesh worked does not wait for linked VMs.
 pub fn repairs<'a>(
     wanted: &'a ApplicationSpec,
     service: &'a ServiceSpec,
@@ -29,6 +30,7 @@ pub fn repairs<'a>(
     images: &Images,
     nodes: &BTreeSet<String>,
     trials: &Trials,
+    spreads: bool,
 ) -> Vec<Repair<'a>> {
     if !is_repaired(service) {
         return vec![];
@@ -52,12 +54,17 @@ pub fn repairs<'a>(
     let Some(group) = group_of(wanted, service) else { return repairs };
     let linked = members(&group, vms);
     let node = |vm: &'a VmView| vm.node.as_deref().filter(|node| nodes.contains(*node));
-    // The group stays together, so one VM that waits for the lost node keeps all others there.
     let waits = |vm: &&'a VmView| {
         let has_data = needs_disk(wanted, Disk::of(vm, images));
         node(vm).is_none()
             && (vm.spec.placement.on_node_loss == OnNodeLoss::Wait || (pin(vm).is_some() && has_data))
     };
+    if spreads {
+        let free = stranded.into_iter().filter(|vm| !waits(vm) && !has_constraints(service));
+        repairs.extend(free.map(|vm| Repair::Move(vm, None)));
+        return repairs;
+    }
+    // The group stays together, so one VM that waits for the lost node keeps all others there.
     if linked.iter().any(waits) || group.iter().any(|service| has_constraints(service)) {
         return repairs;
     }

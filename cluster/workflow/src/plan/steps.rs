@@ -18,6 +18,7 @@ use super::compare::{Action, Plan, VmChange};
 use super::disks::{SNAPSHOT_LEVEL, cannot_keep, disposal};
 use super::patch::Template;
 use super::present::Present;
+use super::sharing::has_local_port;
 use super::{anonymous, inherit, jobs};
 use crate::error::Error;
 use crate::exit::{ended, runs, works};
@@ -257,10 +258,21 @@ impl List<'_> {
             self.add(&service.name, Task::AwaitClient);
         }
         let (disks, together) = (&self.facts.earlier_disks, self.order.application.together);
-        let mut tasks = new.iter().map(|(name, id)| {
-            // The other VMs of a compose file follow the first one.
-            let disk = disks.iter().find(|disk| disk.vm_name == *name).or(disks.first().filter(|_| together));
-            let creation = Creation { disk_node: disk.map(|disk| disk.node.clone()), ..Creation::default() };
+        let is_first = self.present.vms.is_empty()
+            && !self.steps.iter().any(|step| matches!(step.task, Task::Vm(_, VmTask::Create(_))));
+        let spreads = self.present.spreads();
+        // Further replicas get the scopes of those that exist.
+        let model = self.present.vms.iter().find(|vm| vm.spec.labels.get(SERVICE) == Some(&service.name));
+        let ports = model.map(|vm| vm.attachments.ports.clone()).unwrap_or_default();
+        let mut tasks = new.iter().enumerate().map(|(at, (name, id))| {
+            // If the disks are outside the mesh, the other VMs of a compose file follow the first one there.
+            let follows = together && (!spreads || (is_first && at == 0));
+            let disk = disks.iter().find(|disk| disk.vm_name == *name).or(disks.first().filter(|_| follows));
+            let creation = Creation {
+                disk_node: disk.map(|disk| disk.node.clone()),
+                ports: ports.clone(),
+                ..Creation::default()
+            };
             (*name, Task::Vm(*id, VmTask::Create(creation)))
         });
         // The first one may decide the node of the others.
@@ -323,7 +335,10 @@ impl List<'_> {
             replaces: true,
             ports: old.attachments.ports.clone(),
             address: old.addresses.iter().copied().find(IpAddr::is_ipv4).filter(|_| keeps_address),
-            disk_node: old.node.clone().filter(|_| matches!(disk, Disposal::Keep(_))),
+            disk_node: old
+                .node
+                .clone()
+                .filter(|_| matches!(disk, Disposal::Keep(_)) || has_local_port(&old.attachments)),
         };
         // The exit code of work is its result, and no reason to run the earlier version again.
         let is_tried = runs(old) || self.trials.get(&old.id).is_some_and(|trial| trial.before.is_some());

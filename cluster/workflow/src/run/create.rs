@@ -34,10 +34,14 @@ impl Runner<'_> {
         let beside = neighbours.constraint(self, template.service).await?;
         inherit::complete(&mut request, creation, beside);
         let own = request.spec.placement.constraints.clone();
-        let at_disk = creation.disk_node.as_deref().map(on_node).filter(|at_disk| !own.contains(at_disk));
+        let preferred = creation.disk_node.clone().or(self.home_for(&request).await?);
+        let at_disk = preferred.as_deref().map(on_node).filter(|at_disk| !own.contains(at_disk));
         let view = match unless(404, self.client.vm(self.project, &id.to_string()).await)? {
             Some(view) => view,
-            None => self.submit_new(request, creation, at_disk.clone()).await?,
+            None => {
+                let _turn = neighbours.turn(self).await?;
+                self.submit_new(request, creation, at_disk.clone()).await?
+            }
         };
         if at_disk.is_some_and(|at_disk| view.spec.placement.constraints.contains(&at_disk)) {
             // The VM must still be able to leave this node later.

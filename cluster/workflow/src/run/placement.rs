@@ -1,21 +1,23 @@
-//! Keeps the VMs of a compose file, and those that `depends_on` links, on one node, because networks do not
-//! connect hosts.
+//! Keeps VMs that share files on one node. Without the mesh, it does the same for the VMs of a compose file
+//! and for those that `depends_on` links.
 
 use std::collections::HashSet;
 
-use blixard_api::VmId;
 use blixard_api::application_spec::ServiceSpec;
 use blixard_api::placement::Constraint;
 use blixard_api::rollout::progress::{Step, Task};
-use blixard_api::vm::VmView;
+use blixard_api::vm::{CreateVm, VmView};
 use blixard_api::volume::NamedVolume;
-use tokio::sync::OnceCell;
+use blixard_api::{VmId, client};
+use tokio::sync::{Mutex, MutexGuard, OnceCell};
 
 use super::Runner;
 use crate::error::{Error, unless};
 use crate::plan::anonymous;
 use crate::plan::links::{group_of, members, node_of_volumes, on_node};
+use crate::plan::patch::Template;
 use crate::plan::present::Images;
+use crate::plan::sharing::{self, Sharers};
 use crate::survey;
 
 /// VMs of one service that are created at the same time. What they all need is looked up once.
@@ -24,13 +26,27 @@ pub(super) struct Neighbours {
     new: Vec<VmId>,
     constraint: OnceCell<Option<Constraint>>,
     images: OnceCell<Images>,
+    spreads: OnceCell<bool>,
+    turn: Mutex<()>,
 }
 
 impl Neighbours {
     pub fn of(steps: &[Step]) -> Self {
         let new =
             steps.iter().filter_map(|step| if let Task::Vm(id, _) = step.task { Some(id) } else { None });
-        Self { new: new.collect(), constraint: OnceCell::new(), images: OnceCell::new() }
+        Self {
+            new: new.collect(),
+            constraint: OnceCell::new(),
+            images: OnceCell::new(),
+            spreads: OnceCell::new(),
+            turn: Mutex::new(()),
+        }
+    }
+
+    /// Lets one request pass at a time. The scheduler can avoid only the nodes of replicas that exist.
+    pub async fn turn(&self, runner: &Runner<'_>) -> Result<Option<MutexGuard<'_, ()>>, Error> {
+        let waits = self.new.len() > 1 && *self.spreads.get_or_try_init(|| runner.spreads()).await?;
+        Ok(if waits { Some(self.turn.lock().await) } else { None })
     }
 
     pub async fn images(&self, runner: &Runner<'_>) -> Result<&Images, Error> {
@@ -47,16 +63,75 @@ impl Neighbours {
 }
 
 impl Runner<'_> {
-    /// The constraint that puts a new VM or a job on the node of those that it must reach, apart from the
+    pub(super) async fn spreads(&self) -> Result<bool, Error> {
+        let name = &self.order.application.name;
+        Ok(self.runs_rollouts
+            && survey::application(self.client, self.project, name).await?.is_some_and(|it| it.spreads))
+    }
+
+    /// The constraint that puts a new VM or a job on the node of those that it must be with, apart from the
     /// `ignored` ones. `None` leaves the choice to the cluster, or to the constraints of the file.
     pub(super) async fn beside_others(
         &self,
         service: &ServiceSpec,
         ignored: &[VmId],
     ) -> Result<Option<Constraint>, Error> {
+        if !service.spec.placement.constraints.is_empty() {
+            return Ok(None);
+        }
+        if self.spreads().await? {
+            self.beside_files(service, ignored).await
+        } else {
+            self.beside_linked(service, ignored).await
+        }
+    }
+
+    /// The node that a new VM prefers because of its ports on a loopback address.
+    pub(super) async fn home_for(&self, request: &CreateVm) -> Result<Option<String>, Error> {
+        if !sharing::has_local_port(&request.attachments) || !self.spreads().await? {
+            return Ok(None);
+        }
+        let (volumes, mut vms) = (survey::volumes(self.client, self.project).await?, self.vms().await?);
+        vms.retain(|vm| vm.id != request.id);
+        Ok(sharing::home(&self.order.application.name, &volumes, &vms))
+    }
+
+    async fn beside_files(
+        &self,
+        service: &ServiceSpec,
+        ignored: &[VmId],
+    ) -> Result<Option<Constraint>, Error> {
+        let Some(sharers) = Sharers::of(&self.order.application, service) else { return Ok(None) };
+        let volumes = survey::volumes(self.client, self.project).await?;
+        if sharing::has_node(service, &volumes) {
+            return Ok(None);
+        }
+        let mut vms = self.vms().await?;
+        vms.retain(|vm| !ignored.contains(&vm.id));
+        let node = match (sharers.node(&volumes, &vms), sharers.most_demanding()) {
+            (None, Some(member)) => self.node_for(member).await?,
+            (node, _) => node,
+        };
+        Ok(node.as_deref().map(on_node))
+    }
+
+    /// The node that a new VM of a service would get. The creation of that VM reports any refusal.
+    async fn node_for(&self, service: &ServiceSpec) -> Result<Option<String>, Error> {
+        let Some(name) = service.vms.first() else { return Ok(None) };
+        let template =
+            Template { wanted: &self.order.application, service, stores_grace: self.runs_rollouts };
+        let id = VmId::from_parts(survey::now_ms(), client::random()?);
+        let request = template.request(id, name, &Images::default());
+        Ok(self.client.explain_vm(self.project, &request).await.ok().and_then(|placed| placed.node))
+    }
+
+    async fn beside_linked(
+        &self,
+        service: &ServiceSpec,
+        ignored: &[VmId],
+    ) -> Result<Option<Constraint>, Error> {
         let wanted = &self.order.application;
-        let group = group_of(wanted, service).filter(|_| service.spec.placement.constraints.is_empty());
-        let Some(group) = group else { return Ok(None) };
+        let Some(group) = group_of(wanted, service) else { return Ok(None) };
         // Some tokens may not see nodes. The services of their compose files must still reach each other.
         let nodes = unless(403, self.client.list_nodes().await)?.map(|page| page.items).unwrap_or_default();
         if nodes.len() == 1 || (nodes.is_empty() && !wanted.together) {

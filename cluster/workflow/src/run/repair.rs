@@ -22,9 +22,10 @@ impl Runner<'_> {
     pub async fn repair(&self, nodes: &BTreeSet<String>, trials: &Trials) -> Result<(), Error> {
         let (vms, images) = (self.vms().await?, survey::images(self.client, self.project).await?);
         let (wanted, mut result) = (&self.order.application, Ok(()));
+        let spreads = self.spreads().await?;
         for service in &wanted.services {
             let neighbours = Neighbours::of(&[]);
-            for repair in repairs(wanted, service, &vms, &images, nodes, trials) {
+            for repair in repairs(wanted, service, &vms, &images, nodes, trials, spreads) {
                 let done = match repair {
                     Repair::Create(name, model) => self.create_like(name, model, &images, &neighbours).await,
                     Repair::Move(vm, node) => self.set_constraints(vm.id, node.map(on_node).as_slice()).await,
@@ -48,6 +49,7 @@ impl Runner<'_> {
         let template = self.template(name)?;
         let mut request =
             template.request(VmId::from_parts(survey::now_ms(), client::random()?), name, images);
+        request.attachments.keep_scopes(&model.attachments.ports);
         let spec = &mut request.spec;
         // The name may refer to an image that no rollout has checked, or that has failed.
         if short(&spec.image) == short(&model.spec.image) || model.spec.image == model.image_digest {

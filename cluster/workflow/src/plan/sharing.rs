@@ -1,0 +1,127 @@
+//! The services and jobs that have to be on one node because they share files.
+//!
+//! The cluster places a VM where its volumes are. That is not enough for a backup service that mounts the
+//! volumes of two others: those two must have been placed together.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_api::application::APP_LABEL;
+use blixard_api::application_spec::{ApplicationSpec, SERVICE, ServiceSpec};
+use blixard_api::attachments::Attachments;
+use blixard_api::mounts::ANONYMOUS_SUFFIX;
+use blixard_api::port_scope::PortScope;
+use blixard_api::vm::VmView;
+use blixard_api::volume::NamedVolume;
+
+use super::anonymous;
+
+/// Files that are on one node.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Store {
+    Volume(String),
+    Share(String),
+}
+
+/// What the file lets all VMs of a service mount.
+fn mounted(service: &ServiceSpec) -> BTreeSet<Store> {
+    let volumes = service.attachments.mounts.iter().map(|it| Store::Volume(it.volume.clone()));
+    volumes.chain(service.attachments.shares.iter().map(|it| Store::Share(it.share.clone()))).collect()
+}
+
+/// The same with its anonymous volumes, which others can get through `volumes_from`.
+fn stores(service: &ServiceSpec) -> BTreeSet<Store> {
+    let vms = service.vms.iter().filter(|_| service.fresh_root);
+    vms.map(|vm| Store::Volume(anonymous::volume_of(vm))).chain(mounted(service)).collect()
+}
+
+fn node_of(stores: &BTreeSet<Store>, volumes: &[NamedVolume]) -> Option<String> {
+    let mut used = volumes.iter().filter(|it| stores.contains(&Store::Volume(it.name.clone())));
+    used.find_map(|it| it.node.clone())
+}
+
+/// Whether the volumes or shares of a service decide its node. A constraint could only contradict them.
+pub fn has_node(service: &ServiceSpec, volumes: &[NamedVolume]) -> bool {
+    node_of(&stores(service), volumes).is_some()
+        || service.attachments.shares.iter().any(|it| it.node.is_some())
+}
+
+/// Whether a VM has a port that only the processes of its own host reach.
+pub fn has_local_port(attachments: &Attachments) -> bool {
+    attachments.ports.iter().any(|port| port.is_loopback() && port.scope != Some(PortScope::Cluster))
+}
+
+/// The node on which users expect those ports: where the whole application would be without the mesh.
+pub fn home(application: &str, volumes: &[NamedVolume], vms: &[VmView]) -> Option<String> {
+    let first = vms.iter().min_by_key(|vm| (!has_local_port(&vm.attachments), vm.created_at_ms));
+    let mut own =
+        volumes.iter().filter(|it| it.labels.get(APP_LABEL).is_some_and(|name| name == application));
+    let of_volumes = own.find_map(|it| it.node.clone());
+    first
+        .filter(|vm| has_local_port(&vm.attachments) || of_volumes.is_none())
+        .map_or(of_volumes, |vm| vm.node.clone())
+}
+
+/// Services and jobs that share files, directly or through others.
+pub struct Sharers<'a> {
+    wanted: &'a ApplicationSpec,
+    members: BTreeMap<&'a String, &'a ServiceSpec>,
+    stores: BTreeSet<Store>,
+}
+
+impl<'a> Sharers<'a> {
+    /// Those around a service. `None` if each of its VMs has only its own files.
+    pub fn of(wanted: &'a ApplicationSpec, service: &'a ServiceSpec) -> Option<Self> {
+        let mut users: BTreeMap<Store, Vec<&ServiceSpec>> = BTreeMap::new();
+        for user in wanted.services.iter().chain(&wanted.jobs) {
+            for store in stores(user) {
+                users.entry(store).or_default().push(user);
+            }
+        }
+        let mut found = Self { wanted, members: BTreeMap::new(), stores: BTreeSet::new() };
+        let mut waiting = vec![service];
+        while let Some(next) = waiting.pop() {
+            if found.members.insert(&next.name, next).is_none() {
+                let own = stores(next);
+                waiting.extend(own.iter().filter_map(|store| users.remove(store)).flatten());
+                found.stores.extend(own);
+            }
+        }
+        (found.members.len() > 1 || service.attachments.has_local_data()).then_some(found)
+    }
+
+    /// Their node, if the volumes of the project or the VMs of the application have decided it.
+    pub fn node(&self, volumes: &[NamedVolume], vms: &[VmView]) -> Option<String> {
+        let mut shares = self.members.values().flat_map(|member| &member.attachments.shares);
+        let stays = |vm: &&VmView| {
+            let member = vm.spec.labels.get(SERVICE).and_then(|name| self.members.get(name));
+            member.is_some_and(|member| !member.fresh_root)
+                || vm
+                    .attachments
+                    .shares
+                    .iter()
+                    .any(|it| self.stores.contains(&Store::Share(it.share.clone())))
+        };
+        node_of(&self.stores, volumes)
+            .or_else(|| shares.find_map(|share| share.node.clone()))
+            .or_else(|| vms.iter().filter(stays).find_map(|vm| vm.node.clone()))
+            .or_else(|| self.node_of_other_volumes(volumes))
+    }
+
+    /// A profile, a further compose file or `compose run` may mount any of its volumes together later.
+    fn node_of_other_volumes(&self, volumes: &[NamedVolume]) -> Option<String> {
+        let own = volumes.iter().filter(|it| it.labels.get(APP_LABEL) == Some(&self.wanted.name));
+        let mut named = own.filter(|it| !it.name.ends_with(ANONYMOUS_SUFFIX));
+        named
+            .find_map(|it| it.node.clone())
+            .filter(|_| self.wanted.together || !self.wanted.inactive.is_empty())
+    }
+
+    /// The member with the most demands on their node, if following the volumes cannot keep them together.
+    pub fn most_demanding(&self) -> Option<&'a ServiceSpec> {
+        let members = || self.members.values().copied();
+        let can_part = self.members.len() > 1 && members().any(|member| mounted(member).len() > 1);
+        members()
+            .max_by_key(|it| (it.spec.placement.constraints.len(), mounted(it).len()))
+            .filter(|_| can_part)
+    }
+}
