@@ -71,6 +71,7 @@ impl Api {
         let mut used = of_hosts.to_vec();
         let state = self.consensus.replica().state();
         used.extend(state.networks().flat_map(|network| network.subnets_v4()));
+        used.extend(state.mesh_subnets());
         drop(state);
         subnet::free(&used, prefix)
     }

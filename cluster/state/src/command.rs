@@ -25,6 +25,7 @@ use crate::level::{
     ATTACHMENT_LEVEL, AUTO_REMOVE_LEVEL, CONTROL_LEVEL, FIRST_LEVEL, IMAGE_LEVEL, KEEP_DISK_LEVEL,
     PROJECT_IMAGE_LEVEL, RESTORE_LEVEL, ROLLOUT_LEVEL, SIZES_LEVEL, UNSTARTED_LEVEL,
 };
+use crate::mesh::MeshCommand;
 use crate::restore::RestoreCommand;
 use crate::secret::SecretCommand;
 use crate::table::Record;
@@ -309,6 +310,8 @@ pub enum Command {
     },
     /// Changes the cluster itself.
     Member(Box<MemberCommand>),
+    /// Changes the tunnels between hosts.
+    Mesh(MeshCommand),
     /// Changes policies, or records requests.
     Access(AccessCommand),
     /// Changes what a node offers, or its status. Legal for a known node; see [`NodeChange`].
@@ -389,6 +392,7 @@ impl Command {
             Self::Node { .. } => "node",
             Self::Vm { .. } => "vm",
             Self::Member(command) => command.kind(),
+            Self::Mesh(command) => command.kind(),
             Self::Access(command) => command.kind(),
             Self::Volume(command) => command.kind(),
             Self::Secret(command) => command.kind(),
@@ -457,6 +461,7 @@ impl Command {
     fn level_of_kind(&self) -> u32 {
         match self {
             Self::Member(command) => command.level(),
+            Self::Mesh(_) => crate::level::MESH,
             Self::Vm { change: VmChange::Hold | VmChange::Remove(_), .. } => AUTO_REMOVE_LEVEL,
             Self::Vm { change: VmChange::GivenDisk | VmChange::Exchange(_), .. } => {
                 crate::level::OWN_DISK_LEVEL
@@ -526,6 +531,7 @@ impl Command {
                 Some(Resource::Application(project.clone(), application.clone()))
             }
             Self::Member(command) => command.configures(),
+            Self::Mesh(command) => command.configures(),
             Self::Access(command) => command.configures(),
             Self::Node { node, change } => change.configures(*node),
             Self::Network(command) => command.configures(),

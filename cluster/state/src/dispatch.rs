@@ -66,6 +66,7 @@ impl State {
             Command::Rollout(command) => self.run_rollout(command, now_ms),
             Command::Restore(command) => self.run_restore(command, now_ms),
             Command::Member(command) => self.run_member(command, now_ms),
+            Command::Mesh(command) => self.run_mesh(command),
             Command::Access(command) => self.run_access(command, now_ms),
             Command::Node { node, change } => self.change_node(*node, change, now_ms),
             Command::Vm { id, epoch, change } => self.change_vm(*id, *epoch, change, now_ms),

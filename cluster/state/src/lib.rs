@@ -22,6 +22,7 @@ pub mod job;
 pub mod level;
 mod list_version;
 pub mod member;
+pub mod mesh;
 mod needs;
 pub mod network;
 mod node;
@@ -29,6 +30,7 @@ mod outcome;
 pub mod plan;
 mod project;
 pub mod restore;
+pub mod routing;
 pub mod scheduler;
 pub mod scheduling;
 pub mod secret;
@@ -125,6 +127,10 @@ table::define_state! {
         Difference(restore::Subject) = "difference" in differences: restore::DifferenceRecord,
         /// A kept disk by node and id.
         Kept((NodeId, VmId)) = "kept" in kept: KeptRecord,
+        /// The settings of the mesh.
+        Mesh(()) = "mesh" in mesh: mesh::MeshRecord,
+        /// A node's place in the mesh.
+        Peer(NodeId) = "peer" in peers: mesh::PeerRecord,
     }
     compared {
         /// Index of the newest applied log entry.

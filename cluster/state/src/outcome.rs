@@ -9,6 +9,7 @@ use blixard_api::VmId;
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessRefusal;
+use crate::mesh::MeshRefusal;
 use crate::restore::RestoreRefusal;
 use crate::secret::SecretRefusal;
 use crate::{
@@ -267,6 +268,9 @@ pub enum Refusal {
     /// A volume does not allow it.
     #[error("{0}")]
     Volume(VolumeRefusal),
+    /// The tunnels between hosts do not allow it.
+    #[error("{0}")]
+    Mesh(MeshRefusal),
     /// A network, an address or a port is not possible.
     #[error("{0}")]
     Network(NetworkRefusal),

@@ -34,6 +34,7 @@ fn filled() -> State {
         member(MemberCommand::SetTrust(Box::new(trust()))),
         member(MemberCommand::PutJoinToken(join_token)),
         member(MemberCommand::PutApiToken(api_token)),
+        Command::Mesh(crate::mesh::MeshCommand::Form(crate::mesh::tests::settings())),
         Command::Access(AccessCommand::PutPolicy { project: "".into(), name: "p".into(), text: "t".into() }),
         Command::SetQuota { project: "shop".into(), quota: Quota { vms: Some(1), ..Quota::default() } },
         Command::Secret(Box::new(secret)),
@@ -76,7 +77,7 @@ fn stored_keys_and_their_order_are_those_of_the_releases() {
          api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \
          job-output/{job}/1 version/cluster version/job/default/backup version/quota/shop version/policy//p \
          version/image/img version/kernel/default version/api-token/ci rollout/shop/web restore unheard/1 \
-         difference/job/{job} kept/1/{kept}"
+         difference/job/{job} kept/1/{kept} mesh peer/1"
     );
     let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
     assert_eq!(keys.join(" "), expected);

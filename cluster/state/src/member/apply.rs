@@ -125,6 +125,7 @@ impl State {
         node.plan_base = now_ms.saturating_mul(crate::member::cluster::REVISIONS_PER_MS).max(removed_plans);
         node.learn(facts);
         self.put_node(node);
+        self.mesh_changed();
         self.change_keepers();
         let first = self.touch_plan(id);
         self.give_away(id, first);
@@ -137,7 +138,9 @@ impl State {
             return Err(Refusal::NodeNameTaken(facts.name.clone()));
         }
         record.learn(facts);
-        Ok(Answer::Node(self.put_node(record)))
+let record = self.put_node(record);
+self.peer_changed(node);
+Ok(Answer::Node(record))
     }
 
     /// The record of a node that can be removed.
@@ -166,7 +169,9 @@ impl State {
             self.remove_vm(vm);
         }
         self.nodes.remove(&node);
+        self.peers.remove(&node);
         self.view.remove_node(node);
+        self.mesh_changed();
         self.change_keepers();
         Ok(Answer::Node(Arc::new(record)))
     }

@@ -189,6 +189,7 @@ impl State {
         let mut given: Vec<Port> = Vec::with_capacity(wanted.len());
         // What the user has chosen comes first, so that nothing else gets these ports.
         for port in wanted.iter().filter(|port| port.host > 0 && port.choice == 0) {
+            self.check_mesh_ports(port)?;
             if let Some((first, last, owner)) = self.ports.taken(port, vm.id) {
                 let port = show_port(port, first, last);
                 let owner = self.vms.get(&owner).map(|owner| Owner::seen_from(&vm.project, owner));
@@ -238,6 +239,7 @@ impl State {
         let own = given.iter().filter(|own| own.protocol == port.protocol && meet(own.address, port.address));
         let mut taken: Vec<(u16, u16)> = self.ports.between((first, last), port, vm).collect();
         taken.extend(own.map(|own| (own.host, own.last_host())));
+        taken.extend(self.mesh_ports(port.protocol).map(|own| (own, own)));
         taken.sort_unstable();
         free_from((begin, last), port.count, &taken)
             .or_else(|| free_from((first, last), port.count, &taken))

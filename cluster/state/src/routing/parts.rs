@@ -1,0 +1,121 @@
+//! What each kind of record contributes to the routing of a host.
+
+use std::collections::BTreeMap;
+
+use blixard_netd_api::routing::{Entry, PeerSpec, RouteSpec, RoutedNetwork};
+
+use super::{Host, Need, Part};
+use crate::{NetworkRecord, NodeId, RecordKey, VmRecord};
+
+/// Whether [`Routing::update`](super::Routing::update) must be told that this record has changed.
+pub fn concerns(record: &RecordKey) -> bool {
+    matches!(
+        record,
+        RecordKey::Mesh(())
+            | RecordKey::Node(_)
+            | RecordKey::Peer(_)
+            | RecordKey::Network(_)
+            | RecordKey::Vm(_)
+    )
+}
+
+impl Host<'_> {
+    /// The part of a record, if it has one.
+    pub(super) fn part(&self, record: &RecordKey) -> Option<Part> {
+        self.state.node(self.node)?;
+        match record {
+            RecordKey::Mesh(()) => Some(self.own()),
+            RecordKey::Peer(node) => {
+                Some(Part { entries: vec![Entry::Peer(self.peer(*node)?)], needs: Vec::new() })
+            }
+            RecordKey::Network(name) => Some(self.network(self.state.network(name)?)),
+            RecordKey::Vm(id) => self.vm(self.state.vm(*id)?),
+            _ => None,
+        }
+    }
+
+    /// The records whose parts ask whether there is this need.
+    pub(super) fn readers_of(&self, need: &Need) -> Vec<RecordKey> {
+        match need {
+            Need::Home(name) => {
+                let linked = self
+                    .state
+                    .networks()
+                    .filter(|it| it.name == *name || it.callers().any(|from| from == name));
+                linked.map(|network| RecordKey::Network(network.name.clone())).collect()
+            }
+            Need::Linked(name) => {
+                let vms = self.state.hosts.get(name).into_iter().flat_map(BTreeMap::values);
+                vms.copied().map(RecordKey::Vm).chain([RecordKey::Network(name.clone())]).collect()
+            }
+            Need::Network(name) => vec![RecordKey::Network(name.clone())],
+            Need::Route(vm, _) => vec![RecordKey::Vm(*vm)],
+            Need::Callers => self.state.networks().map(|it| RecordKey::Network(it.name.clone())).collect(),
+            Need::Record(_) => Vec::new(),
+        }
+    }
+
+    /// The other records whose parts read this one.
+    pub(super) fn followers_of(&self, record: &RecordKey) -> Vec<RecordKey> {
+        self.needs.get(&Need::Record(record.clone())).into_iter().flatten().cloned().collect()
+    }
+
+    /// What belongs to the host itself. Each update derives it, even without a mesh.
+    fn own(&self) -> Part {
+        let mut part = Part::default();
+        part.entries.extend(self.state.mesh_spec(self.node).map(Entry::Mesh));
+        part
+    }
+
+    /// A host learns of others when they learn of it. Until then, they do not keep their guests away from it.
+    fn has_peers(&self) -> bool {
+        self.state.peer_spec(self.node).is_some()
+    }
+
+    fn peer(&self, node: NodeId) -> Option<PeerSpec> {
+        self.state.peer_spec(node).filter(|_| node != self.node && self.has_peers())
+    }
+
+    fn network(&self, network: &NetworkRecord) -> Part {
+        let (name, mut part) = (&network.name, Part::default());
+        let is_home = |name: &String| self.has(&Need::Home(name.clone()));
+        if is_home(name) {
+            // Replies need routes too.
+            part.needs.extend(network.callers().chain([name]).cloned().map(Need::Linked));
+        } else if network.callers().any(is_home) {
+            part.needs.push(Need::Linked(name.clone()));
+        }
+        let is_filtered = self.has_peers() || self.has(&Need::Callers);
+        if self.has(&Need::Network(name.clone())) || (is_filtered && self.has(&Need::Linked(name.clone()))) {
+            part.entries.push(Entry::Network(RoutedNetwork {
+                name: network.plan_name().to_owned(),
+                subnets: network.subnets().collect(),
+                allowed: self.state.access_to(network),
+            }));
+        }
+        part
+    }
+
+    /// A VM has its routes from its placement on, so they are in effect before its guest is ready.
+    fn vm(&self, vm: &VmRecord) -> Option<Part> {
+        let mut part = Part::default();
+        if vm.node == self.node {
+            part.needs.extend(vm.nics().map(|nic| Need::Home(nic.network.clone())));
+            return Some(part);
+        }
+        let (peer, first) = (self.peer(vm.node)?.index, vm.nic.as_ref()?);
+        if self.state.is_edge(self.node) {
+            part.entries.extend(self.state.remote_ports(vm).into_iter().map(Entry::Port));
+        }
+        if !part.entries.is_empty() {
+            part.needs
+                .extend([Need::Network(first.network.clone()), Need::Route(vm.id, first.network.clone())]);
+        }
+        let routed = vm.nics().filter(|nic| {
+            self.has(&Need::Linked(nic.network.clone())) || self.has(&Need::Route(vm.id, nic.network.clone()))
+        });
+        let addresses = routed.flat_map(|nic| nic.addresses());
+        part.entries.extend(addresses.map(|address| Entry::Route(RouteSpec { address, peer })));
+        Some(part)
+    }
+}

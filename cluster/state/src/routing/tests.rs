@@ -1,0 +1,184 @@
+//! Tests which entries a host gets, and that differences lead to the same entries as the whole state.
+
+use blixard_api::attachments::Port;
+use blixard_api::port_scope::PortScope;
+use proptest::prelude::*;
+
+use super::*;
+use crate::mesh::tests::{facts, join, member, meshed, report, settings};
+use crate::mesh::{MeshCommand, MeshRecord};
+use crate::testing::{Cluster, create, id, network};
+use crate::{Command, MemberCommand, NetworkCommand, NodeChange, NodePolicy, VmChange};
+
+const PROJECTS: [&str; 3] = ["a", "b", "c"];
+
+fn with_projects(nodes: NodeId) -> Cluster {
+    let mut cluster = meshed(nodes);
+    for project in PROJECTS {
+        cluster.run(network(project)).unwrap();
+    }
+    cluster
+}
+
+fn port(host: u16) -> Port {
+    Port { host, scope: Some(PortScope::Cluster), .."80".parse().unwrap() }
+}
+
+fn vm(number: u128, of: &str, on: NodeId, published: Option<u16>) -> Command {
+    let mut command = create(number, &format!("v{number}"));
+    if let Command::CreateVm { project, node, attachments, spec, .. } = &mut command {
+        (*project, *node) = (of.to_owned(), on);
+        attachments.ports.extend(published.map(port));
+        spec.labels.insert("role".into(), "web".into());
+    }
+    command
+}
+
+fn allow(from: &str, to: &str, allowed: bool) -> Command {
+    Command::Network(NetworkCommand::Allow { name: format!("{to}/default"), from: format!("{from}/default"), allowed })
+}
+
+/// The entries of a host in short, without the IPv6 routes.
+fn shown(cluster: &Cluster, node: NodeId) -> String {
+    let word = |entry: &Entry| match entry {
+        Entry::Network(network) => Some(network.name.split('-').next()?.to_owned()),
+        Entry::Route(route) if route.address.is_ipv4() => Some(format!("{}@{}", route.address, route.peer)),
+        Entry::Port(remote) => Some(format!(":{}", remote.port.host)),
+        Entry::Service(service) => Some(format!("service={}", service.address)),
+        _ => None,
+    };
+    Routing::of(&cluster.state, node).entries().filter_map(word).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn a_host_has_routes_to_its_own_networks_to_linked_ones_and_to_published_ports() {
+    let mut cluster = with_projects(3);
+    for command in [vm(1, "a", 1, None), vm(2, "a", 2, None), vm(3, "b", 3, None), vm(4, "c", 2, None)] {
+        cluster.run(command).unwrap();
+    }
+    assert_eq!([shown(&cluster, 1), shown(&cluster, 3)], ["a 10.64.97.3@2", "b"]);
+    cluster.run(allow("a", "b", true)).unwrap();
+    assert_eq!(shown(&cluster, 1), "a b 10.64.97.3@2 10.64.98.2@3");
+    assert_eq!(shown(&cluster, 3), "a b 10.64.97.2@1 10.64.97.3@2");
+    cluster.run(allow("a", "b", false)).unwrap();
+    cluster.run(vm(5, "c", 2, Some(8080))).unwrap();
+    assert_eq!(shown(&cluster, 3), "b c 10.64.99.3@2 :8080");
+}
+
+#[test]
+fn above_64_nodes_only_those_with_the_label_take_ports_for_others() {
+    let mut cluster = with_projects(3);
+    cluster.run(vm(1, "a", 1, Some(8080))).unwrap();
+    let policy = NodePolicy { labels: [("edge".into(), "true".into())].into(), ..NodePolicy::default() };
+    cluster.run(Command::Node { node: 2, change: NodeChange::Policy(Box::new(policy)) }).unwrap();
+    while join(&mut cluster) < 64 {}
+    assert_eq!(shown(&cluster, 3), "a 10.64.97.2@1 :8080");
+    let mut follower = Follower::new(2);
+    let changed = cluster.state.take_changed();
+    follower.follow(&cluster.state, &changed);
+    join(&mut cluster);
+    assert_eq!([shown(&cluster, 2), shown(&cluster, 3)], ["a 10.64.97.2@1 :8080", ""]);
+    let changed = cluster.state.take_changed();
+    follower.follow(&cluster.state, &changed);
+}
+
+/// A routing, and the entries that netd gets from its differences.
+struct Follower(Routing, BTreeMap<Key, Entry>);
+
+impl Follower {
+    fn new(node: NodeId) -> Self {
+        Self(Routing::new(node), BTreeMap::new())
+    }
+
+    /// Compares the result with the whole routing. Returns the numbers of derived parts and of sent entries.
+    fn follow(&mut self, state: &State, changed: &BTreeSet<RecordKey>) -> (usize, usize) {
+        let difference = self.0.update(state, Some(changed.iter().filter(|key| concerns(key)).cloned().collect()));
+        for key in &difference.remove {
+            self.1.remove(key).unwrap();
+        }
+        for entry in &difference.put {
+            assert_ne!(self.1.insert(entry.key(), entry.clone()).as_ref(), Some(entry));
+        }
+        let whole = Routing::of(state, self.0.node);
+        assert_eq!(Vec::from_iter(self.1.values()), Vec::from_iter(whole.entries()));
+        assert_eq!(self.0.needs, whole.needs);
+        (difference.derived, difference.put.len() + difference.remove.len())
+    }
+}
+
+#[test]
+fn the_work_for_a_new_vm_does_not_depend_on_the_number_of_vms() {
+    let (mut cluster, mut follower) = (meshed(2), Follower::new(1));
+    let mut add = |number, node| {
+        cluster.run(vm(number, "default", node, None)).unwrap();
+        let changed = cluster.state.take_changed();
+        follower.follow(&cluster.state, &changed)
+    };
+    add(1, 1);
+    let first = [add(2, 1), add(3, 2)];
+    assert_eq!(first.map(|(_, sent)| sent), [0, 2]);
+    for number in 2..30 {
+        assert_eq!([add(2 * number, 1), add(2 * number + 1, 2)], first);
+    }
+}
+
+/// Applies a change that follows from these numbers. Many are refused.
+fn change(cluster: &mut Cluster, kind: u8, node: NodeId, number: u8) {
+    let (project, other) = (PROJECTS[usize::from(number % 3)], PROJECTS[usize::from(number / 3 % 3)]);
+    let (flag, slot) = (number < 160, u128::from(number % 8));
+    let (id, epoch) = (id(slot), cluster.state.vm(id(slot)).map_or(1, |vm| vm.epoch));
+    let published = flag.then_some(8000 + u16::from(number % 5));
+    let commands = match kind {
+        0..=5 => vec![vm(slot, project, node, published)],
+        6 | 7 => vec![Command::DeleteVm { id, force: true, if_generation: None }, Command::ForgetVm { id, epoch }],
+        8 | 9 => vec![allow(project, other, flag)],
+        10 => vec![Command::Network(NetworkCommand::Delete { name: format!("{project}/default") }), network(project)],
+        11 => vec![Command::Node { node, change: if flag { NodeChange::Clear } else { NodeChange::Suspect } }],
+        12 => {
+            let from = cluster.state.vm(id).map_or(node, |vm| vm.node);
+            vec![
+                Command::Node { node: from, change: NodeChange::ForceDown },
+                Command::Vm { id, epoch, change: VmChange::Place { node } },
+                Command::Node { node: from, change: NodeChange::Clear },
+            ]
+        }
+        13 => vec![member(MemberCommand::Announce { node, facts: facts(node, number) })],
+        14 => vec![Command::Mesh(MeshCommand::Isolation { node, reason: (!flag).then(String::new) })],
+        15 if !flag => vec![member(MemberCommand::Remove { node })],
+        15 => {
+            join(cluster);
+            return;
+        }
+        16 => {
+            let from = cluster.state.mesh().map(|mesh| **mesh);
+            vec![Command::Mesh(MeshCommand::Configure { from, to: MeshRecord { encrypted: flag, ..settings() } })]
+        }
+        _ => {
+            report(cluster, node, if flag { Ok(number) } else { Err("broken") });
+            return;
+        }
+    };
+    for command in commands {
+        cluster.run(command).ok();
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn differences_lead_to_the_routing_of_the_whole_state(
+        batches in prop::collection::vec(prop::collection::vec((0..20_u8, 1..=4_u64, any::<u8>()), 1..4), 40),
+    ) {
+        let (mut cluster, mut followers) = (with_projects(3), [1, 2, 4].map(Follower::new));
+        for batch in batches {
+            for (kind, node, number) in batch {
+                change(&mut cluster, kind, node, number);
+            }
+            let changed = cluster.state.take_changed();
+            for follower in &mut followers {
+                follower.follow(&cluster.state, &changed);
+            }
+        }
+    }
+}
