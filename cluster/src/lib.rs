@@ -41,6 +41,7 @@ pub mod http;
 pub mod images;
 mod liveness;
 mod member_client;
+mod mesh;
 pub mod node;
 pub mod program;
 pub mod raft;

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use self::config::Config;
 use self::damaged::{member_addresses, rebuild_state, remove_folder};
 pub use self::error::NodeError;
-use self::first_start::{JOIN_KEY, begin, join_at_start};
+use self::first_start::{JOIN_KEY, begin, join_at_start, trust_network};
 use crate::admission::create_authority;
 use crate::auth::identity::Keys;
 use crate::auth::local::warn_of_unknown;
@@ -31,8 +31,8 @@ use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
     audit, audit_notes, auto_remove, events, heartbeats, job_images, job_results, jobs, keep, membership,
-    replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys, stored_values, subnets, sweep,
-    telemetry, upkeep,
+    mesh, replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys, stored_values, subnets,
+    sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -40,6 +40,7 @@ use crate::host::Agent;
 use crate::host::content::AgentStore;
 use crate::host::local::Local;
 use crate::host::names::NameService;
+use crate::host::routing::RoutingSync;
 use crate::host::sync::HostSync;
 use crate::http::internal::{self, Members};
 use crate::http::metrics::TelemetryError;
@@ -187,6 +188,7 @@ async fn start<S: Storage>(
     if alone {
         consensus.recovered().await?;
         begin(&consensus, config).await?;
+        trust_network(&consensus, config).await?;
         if let (None, Some((address, bind))) = (&tls, config.address) {
             if let Some(token) = &config.join {
                 // The node has run alone before. Its state belongs to a cluster of its own, which it leaves.
@@ -216,6 +218,8 @@ async fn start<S: Storage>(
     let blobs = blobs.beside(Arc::new(of_agent));
     let renewer =
         Renewer { agent: Arc::clone(&agent), consensus: consensus.clone(), local: Arc::clone(&local) };
+    let routing =
+        RoutingSync { agent: Arc::clone(&agent), consensus: consensus.clone(), local: Arc::clone(&local) };
     let mut looks = Looks::new(
         PathBuf::from("/"),
         config.tuning.get().resolvers.clone(),
@@ -334,6 +338,8 @@ async fn start<S: Storage>(
     driver.start("API socket", |stop| serve::tuned(unix, router, config.tuning.clone(), stop));
     driver.start("auto-remove", |stop| auto_remove::run(consensus.clone(), Arc::clone(&hooks), stop));
     driver.start("hooks", |stop| hooks::follow::run(hooks, consensus.clone(), &config.state, stop));
+    driver.start("mesh", |stop| mesh::run(Arc::clone(&api), stop));
+    driver.start("routing", |stop| routing.run(stop));
     driver.start("host sync", |stop| sync.run(api, stop));
     driver.start("resolvers", |stop| resolvers::follow(looks, names, config.tuning.clone(), stop));
     driver.start("identity", |stop| keeper.run(stop));

@@ -209,6 +209,8 @@ actions! {
     ClusterRotateSecretKey = "cluster:rotate-secret-key", Administer, Cluster;
     ClusterRaiseLevel = "cluster:raise-level", Administer, Cluster;
     ClusterLimitDown = "cluster:limit-down", Administer, Cluster;
+    ClusterReadMesh = "cluster:read-mesh", Administer, Cluster;
+    ClusterUpdateMesh = "cluster:update-mesh", Administer, Cluster;
     ClusterSetDefaults = "cluster:set-defaults", Administer, Cluster;
     ClusterReadRestore = "cluster:read-restore", Administer, Cluster;
     ClusterFinishRestore = "cluster:finish-restore", Administer, Cluster;

@@ -20,6 +20,9 @@ pub struct InitCluster {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub bind: Option<SocketAddr>,
+    /// The packets of VMs pass between hosts without encryption and authentication.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trusted_network: bool,
 }
 
 /// Body of a request that makes this node leave its own empty cluster and join another one.

@@ -74,6 +74,7 @@ pub mod image;
 pub mod job;
 pub mod labels;
 pub mod limits;
+pub mod mesh;
 pub mod moment;
 pub mod mounts;
 pub mod network;

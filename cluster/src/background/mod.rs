@@ -5,6 +5,7 @@
 //! * `jobs`: the leader starts jobs when they are due
 //! * `rollouts`, `replicas`: the leader advances the rollouts of applications, and replaces lost replicas
 //! * [`membership`]: the leader decides who is a member and who votes
+//! * `mesh`: the leader gives the mesh its first settings
 //! * `auto_remove`: the leader removes VMs of `run --rm` that have ended
 //! * [`heartbeats`]: every node sends heartbeats, and the leader watches for silent nodes
 //! * `subnets`: the leader adds subnets to full networks
@@ -41,6 +42,7 @@ pub(crate) mod keep;
 pub mod lease;
 pub mod lease_file;
 pub mod membership;
+pub(crate) mod mesh;
 pub(crate) mod replicas;
 pub(crate) mod reserve;
 pub(crate) mod resolvers;

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use blixard_util::locks::ignore_poison;
 
+use super::routing::Routed;
 use super::usage::Recent;
 use crate::watch;
 use blixard_agent_api::{HostPlan, HostReport, VmReport};
@@ -85,6 +86,7 @@ pub struct Moments {
 #[derive(Debug)]
 pub struct Local {
     host: watch::Sender<Host>,
+    pub(super) routed: watch::Sender<Routed>,
     moments: Mutex<HashMap<VmId, Moments>>,
     usage: Recent,
 }
@@ -92,7 +94,12 @@ pub struct Local {
 impl Default for Local {
     fn default() -> Self {
         let host = Host { link: Link::Unknown, seen: None, trouble: None, no_lease: None };
-        Self { host: watch::Sender::new(host), moments: Mutex::default(), usage: Recent::default() }
+        Self {
+            host: watch::Sender::new(host),
+            routed: watch::Sender::new(Routed::default()),
+            moments: Mutex::default(),
+            usage: Recent::default(),
+        }
     }
 }
 
@@ -100,6 +107,16 @@ impl Local {
     /// The present knowledge about the host.
     pub fn host(&self) -> Host {
         self.host.borrow().clone()
+    }
+
+    /// What netd has confirmed of the routing.
+    pub fn routed(&self) -> Routed {
+        self.routed.borrow().clone()
+    }
+
+    /// A receiver that is notified of each revision and each answer of netd.
+    pub fn routed_changes(&self) -> watch::Receiver<Routed> {
+        self.routed.subscribe()
     }
 
     /// What this host and its VMs use.

@@ -11,6 +11,7 @@
 //! * `preparations`: keeps short preparations of VMs out of the log; pure
 //! * `replaced`: tells the agent which kept volumes may expire
 //! * `restore`: compares a restored state with the plan that the agent has stored
+//! * [`routing`]: sends tunnels, routes and services to netd, and announces the host's key
 //! * [`sync`]: the loops that exchange plans, reports and content
 
 mod agent_trouble;
@@ -21,6 +22,7 @@ pub mod names;
 mod preparations;
 mod replaced;
 mod restore;
+pub mod routing;
 pub mod sync;
 pub(crate) mod usage;
 
@@ -34,6 +36,7 @@ use blixard_agent_api::{
     AgentClient, AgentError, BlobRef, Digest, Finding, Generation, HostPlan, HostReport,
 };
 use blixard_api::{VmId, VolumeId};
+use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
 use blixard_vmm_api::stats::Sample;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -55,6 +58,10 @@ pub trait Agent: Send + Sync + 'static {
     /// Allow VMs that may be started elsewhere to run until this moment of CLOCK_BOOTTIME, if the agent's
     /// plan is at least this new. `None`: there are no leases any more.
     fn renew(&self, until_ms: Option<u64>, generation: Generation) -> Asked<()>;
+    /// Pass a change of the routing on to netd. Older agents refuse.
+    fn route(&self, _update: RoutingUpdate) -> Asked<RoutingStatus> {
+        std::future::ready(Err(AgentError::Confused)).boxed()
+    }
     /// Whether an agent has run since the host booted. If none has, no VM runs.
     fn has_run(&self) -> bool {
         true
@@ -176,6 +183,11 @@ impl Agent for AgentClient {
     fn renew(&self, until_ms: Option<u64>, generation: Generation) -> Asked<()> {
         let agent = self.clone();
         blocking(move || agent.renew(until_ms, generation))
+    }
+
+    fn route(&self, update: RoutingUpdate) -> Asked<RoutingStatus> {
+        let agent = self.clone();
+        blocking(move || agent.route(update))
     }
 
     fn has_run(&self) -> bool {

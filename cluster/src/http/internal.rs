@@ -87,6 +87,8 @@ fn for_nodes() -> Router<Shared> {
         .route("/v1/wrapping-keys", get(wrapping_keys))
         .route("/v1/secret-deliveries/{vm}", get(secret_delivery))
         .route("/v1/subnets", get(async || json(StatusCode::OK, &subnet::foreign())))
+        .route("/v1/host-facts", get(host_facts))
+        .route("/v1/routing/{revision}", get(routed))
         .route("/v1/starts/{vm}/{start}", post(traced_start))
         .route("/v1/held-keys/{digest}", get(held_key))
 }
@@ -267,6 +269,14 @@ async fn take_key(
     let key = str::from_utf8(&bytes).ok().and_then(|text| SecretKey::from_text(&name, text));
     api.store_key(key.ok_or_else(|| Failure::malformed("the body is not the key of this name"))?).await?;
     Ok(json(StatusCode::OK, &Empty {}))
+}
+
+async fn host_facts(State(api): State<Shared>) -> Response {
+    json(StatusCode::OK, &api.facts_of_host())
+}
+
+async fn routed(State(api): State<Shared>, Path(revision): Path<u64>) -> Response {
+    json(StatusCode::OK, &api.until_routed_here(revision).await)
 }
 
 async fn traced_start(State(api): State<Shared>, Path((vm, start)): Path<(VmId, u64)>) -> StatusCode {

@@ -60,7 +60,7 @@ pub(super) fn verb(route: &Route, method: &Method, word: &str, verb: Option<&str
         "/v1/node:{verb}" => none(format!("{verb:?} for this node")).suggest(verbs(method)),
         "/v1/cluster:{verb}" => none(format!("{verb:?} for the cluster")).suggest(
             ":init :join :transfer-leader :rotate-authority :rotate-secret-key :raise-level :limit-down \
-             :finish-restore",
+             :finish-restore :update-mesh",
         ),
         _ => {
             let group = route.entries.first().map_or("this path", |entry| entry.declaration.group.name);

@@ -168,6 +168,10 @@ pub struct Options {
     /// of sizes that suit the hosts; used when the cluster is created [default: false]
     #[arg(long, value_name = "BOOL")]
     pub small_defaults: Option<bool>,
+    /// Send the packets of VMs to other hosts without WireGuard; used when the cluster is created [default:
+    /// false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub trusted_network: Option<bool>,
     /// The log.
     #[command(flatten)]
     #[serde(default)]
@@ -286,6 +290,8 @@ pub struct Config {
     pub lease_ms: u64,
     /// A cluster that this node creates has no automatic default sizes.
     pub small_defaults: bool,
+    /// A cluster that this node creates has a mesh without encryption.
+    pub trusted_network: bool,
     /// Programs and endpoints that are called when something happens to a VM.
     pub hooks: Vec<HookSettings>,
     /// The certificate for clients such as curl.
@@ -382,6 +388,7 @@ impl Options {
             election_timeout_ms: self.election_timeout.unwrap_or(ELECTION_TIMEOUT_MS),
             lease_ms: self.lease.unwrap_or(LEASE_MS),
             small_defaults: self.small_defaults.unwrap_or(false),
+            trusted_network: self.trusted_network.unwrap_or(false),
             hooks: self.hooks,
             tls: self.tls,
             metrics: watch::Sender::new(self.metrics),
@@ -411,6 +418,7 @@ impl Options {
             ("election-timeout", self.election_timeout.is_some()),
             ("lease", self.lease.is_some()),
             ("small-defaults", self.small_defaults.is_some()),
+            ("trusted-network", self.trusted_network.is_some()),
         ];
         given.into_iter().filter(|(_, given)| *given).for_each(|(key, _)| reading.overridden(key));
     }
@@ -439,6 +447,7 @@ impl Options {
             election_timeout: self.election_timeout.or(file.election_timeout),
             lease: self.lease.or(file.lease),
             small_defaults: self.small_defaults.or(file.small_defaults),
+            trusted_network: self.trusted_network.or(file.trusted_network),
             log: self.log,
             limits: file.limits,
             timeouts: file.timeouts,

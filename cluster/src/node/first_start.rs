@@ -9,9 +9,11 @@ use super::NodeError;
 use super::config::Config;
 use crate::admission::{admitted, join};
 use crate::auth::identity::{Keys, new_key, public_key};
+use crate::mesh::{HostFacts, first_settings};
 use crate::raft::Consensus;
+use crate::state::mesh::{MeshCommand, MeshRecord};
 use crate::state::network::{FIRST_HOST, MTU};
-use crate::state::{Command, DEFAULT_NETWORK, NetworkRecord, Proposal, feature_level};
+use crate::state::{Command, DEFAULT_NETWORK, NetworkRecord, Proposal, feature_level, level};
 use crate::{clock, subnet};
 
 /// File with the key of a node that asks to join, until it has joined.
@@ -100,4 +102,26 @@ pub(super) async fn begin(consensus: &Consensus, config: &Config) -> Result<(), 
     let (_, outcome) =
         consensus.propose(Proposal { now_ms: clock::now_ms(), key: None, by: None, command }).await?;
     outcome.map(|_| ()).map_err(NodeError::Refused)
+}
+
+/// Applies the setting `trusted-network`, while this node is the only one and the mesh has no settings.
+pub(super) async fn trust_network(consensus: &Consensus, config: &Config) -> Result<(), NodeError> {
+    let first = {
+        let state = consensus.replica().state();
+        if !config.trusted_network || state.mesh().is_some() {
+            return Ok(());
+        }
+        let is_possible = state.feature_level() >= level::MESH && !state.needs_mesh();
+        first_settings(&state, &[HostFacts::read(&config.name, None)], None).filter(|_| is_possible)
+    };
+    let Some(first) = first else {
+        tracing::warn!(
+            "the setting trusted-network has no effect; use: blixard cluster mesh --trusted-network"
+        );
+        return Ok(());
+    };
+    let command = Command::Mesh(MeshCommand::Form(MeshRecord { encrypted: false, ..first }));
+    let (_, outcome) =
+        consensus.propose(Proposal { now_ms: clock::now_ms(), key: None, by: None, command }).await?;
+    outcome.map(drop).map_err(NodeError::Refused)
 }

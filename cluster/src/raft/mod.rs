@@ -54,6 +54,7 @@ mod snapshot_data;
 pub(crate) mod state_store;
 pub mod storage;
 mod types;
+mod unrouted;
 pub mod vault;
 pub(crate) mod writes;
 

@@ -11,6 +11,7 @@ use blixard_util::locks::ignore_poison;
 use super::change_file::{ChangeFile, Span};
 use super::event_file::{self, EventFile};
 use super::history::Events;
+use super::unrouted::Unrouted;
 use super::vault::Vault;
 use crate::audit::AuditLog;
 use crate::clock::Clock;
@@ -63,6 +64,7 @@ pub struct Replica {
     stored: AtomicU64,
     history: Mutex<History>,
     tracker: Mutex<Tracker>,
+    unrouted: Unrouted,
     file: Option<Mutex<ChangeFile>>,
     events: Events,
     event_file: Option<Mutex<EventFile>>,
@@ -80,6 +82,7 @@ impl Replica {
         Self {
             events: Events::new(&state),
             tracker: Mutex::new(Tracker::of(&state)),
+            unrouted: Unrouted::default(),
             file: None,
             event_file: None,
             has_failed_to_store_events: AtomicBool::new(false),
@@ -175,6 +178,11 @@ impl Replica {
         ignore_poison(self.tracker.lock())
     }
 
+    /// The changes that the routing of this host has not followed yet.
+    pub(crate) fn unrouted(&self) -> &Unrouted {
+        &self.unrouted
+    }
+
     /// Who did what.
     pub fn audit(&self) -> &AuditLog {
         &self.audit
@@ -268,7 +276,11 @@ impl Replica {
     pub(super) fn replace(&self, state: State) {
         let revision = state.revision();
         *self.tracker() = Tracker::of(&state);
-        *self.state_mut() = state;
+        {
+            let mut present = self.state_mut();
+            *present = state;
+            self.unrouted.note_all();
+        }
         *self.history() = History { changes: VecDeque::new(), forgotten: revision };
         self.revision.send_replace(revision);
     }

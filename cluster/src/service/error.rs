@@ -282,6 +282,7 @@ impl From<Refusal> for Failure {
             Refusal::TooManyDown { .. } => Self::conflict(text)
                 .suggest("check the network first; if the node is really down: blixard node down --force NODE"),
             Refusal::Volume(refusal) => refusal.into(),
+            Refusal::Mesh(refusal) => refusal.into(),
             Refusal::Network(refusal) => match refusal {
                 NetworkRefusal::Subnet(_) => Self::field("subnet", "out_of_range", text),
                 NetworkRefusal::AddressOutside { .. } => Self::field("attachments.address", "out_of_range", text),

@@ -251,6 +251,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("DELETE /v1/nodes/two", none(), two),
         ("POST /v1/cluster:transfer-leader", json!({"to": "one"}), cluster),
         ("POST /v1/cluster:limit-down", json!({"percent": 50, "within_ms": 1000}), cluster),
+        ("POST /v1/cluster:update-mesh", json!({"encrypted": false}), "/v1/cluster/mesh"),
         ("PUT /v1/cluster/defaults", json!({"vcpus": 2}), "/v1/cluster/defaults"),
         ("POST /v1/cluster:finish-restore", json!({}), cluster),
         ("POST /v1/cluster:raise-level", json!({}), cluster),

@@ -82,6 +82,7 @@ pub const TABLE: &[(&str, &[&str])] = &[
     ("oa", &["POST /v1/nodes/none:reboot", "POST /v1/nodes/none:down", "PUT /v1/nodes/none/policy"]),
     ("oa", &["DELETE /v1/nodes/none", "POST /v1/cluster:transfer-leader", "POST /v1/cluster:raise-level"]),
     ("oa", &["POST /v1/cluster:rotate-authority?none", "POST /v1/cluster:limit-down"]),
+    ("oa", &["GET /v1/cluster/mesh", "POST /v1/cluster:update-mesh"]),
     ("oa", &["GET /v1/cluster/restore", "POST /v1/cluster:finish-restore"]),
     ("oa", &["GET /v1/tokens", "POST /v1/tokens", "DELETE /v1/tokens/none", "GET /v1/join-tokens"]),
     ("oa", &["POST /v1/join-tokens", "DELETE /v1/join-tokens/none", "GET /v1/audit", "GET /v1/audit/chains"]),

@@ -274,6 +274,8 @@ fn nodes_and_cluster(roles: &mut Roles<'_>) {
         (Action::ClusterTransferLeader, "POST /v1/cluster:transfer-leader", json!({"to": "one"})),
         (Action::ClusterSetDefaults, "PUT /v1/cluster/defaults", json!({"vcpus": 2})),
         (Action::ClusterLimitDown, "POST /v1/cluster:limit-down", json!({"percent": 50, "within_ms": 1000})),
+        (Action::ClusterReadMesh, "GET /v1/cluster/mesh", NONE),
+        (Action::ClusterUpdateMesh, "POST /v1/cluster:update-mesh", json!({"encrypted": false})),
         (Action::ClusterReadRestore, "GET /v1/cluster/restore", NONE),
         (Action::ClusterFinishRestore, "POST /v1/cluster:finish-restore", json!({})),
         (Action::ClusterRaiseLevel, "POST /v1/cluster:raise-level", json!({})),

@@ -9,6 +9,7 @@ use crate::cluster::{
 };
 use crate::drain::DrainedVm;
 use crate::endpoint;
+use crate::mesh::{MeshView, UpdateMesh};
 use crate::placement::{DrainNode, NodePolicy, RebootNode};
 use crate::project::{ImageQuota, Quota, QuotaView};
 use crate::restore::{FinishRestore, RestoreStatus};
@@ -22,6 +23,22 @@ impl Client {
     /// See [`ClientError`].
     pub async fn cluster(&self) -> Result<ClusterStatus, ClientError> {
         self.ask(to(endpoint::GetCluster, [])).await
+    }
+
+    /// Returns the settings and the nodes of the mesh.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn mesh(&self) -> Result<MeshView, ClientError> {
+        self.ask(to(endpoint::GetMesh, [])).await
+    }
+
+    /// Changes the settings of the mesh.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn update_mesh(&self, change: &UpdateMesh) -> Result<MeshView, ClientError> {
+        self.mutate(to(endpoint::UpdateMesh, []).json(change)?).await
     }
 
     /// Returns how the hosts differ from a restored state.

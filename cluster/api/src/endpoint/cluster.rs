@@ -1,7 +1,7 @@
 //! The endpoints for the cluster as a whole.
 
 use super::prelude::*;
-use crate::{cluster, restore};
+use crate::{cluster, mesh, restore};
 
 const GROUP: Group = Group { name: "cluster", description: "The cluster as a whole." };
 const LOCAL: Property = Note("Tokens cannot do this. Use the Unix socket of the node.");
@@ -45,6 +45,14 @@ endpoints! {
     /// Limit how many nodes are declared down
     LimitDown: POST "/v1/cluster:limit-down", ClusterLimitDown,
         Json<cluster::DownLimit> => Json<cluster::ClusterStatus>, [Keyed, Conditional, Tagged];
+
+    /// Read the settings and the nodes of the mesh
+    GetMesh: GET "/v1/cluster/mesh", ClusterReadMesh,
+        NoBody => Json<mesh::MeshView>, [Consistent, Tagged];
+
+    /// Change the settings of the mesh
+    UpdateMesh: POST "/v1/cluster:update-mesh", ClusterUpdateMesh,
+        Json<mesh::UpdateMesh> => Json<mesh::MeshView>, [Keyed, Conditional, Tagged];
 
     /// List how the hosts differ from a restored state
     GetRestore: GET "/v1/cluster/restore", ClusterReadRestore,

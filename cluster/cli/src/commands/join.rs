@@ -10,6 +10,7 @@ use crate::error::CliError;
 use crate::options::addresses::{HostAddresses, OUTSIDE};
 use crate::output::cluster::show_status;
 use crate::remote::context::Context;
+use crate::remote::mesh::warn_of_outsiders;
 use crate::remote::poll::until;
 
 /// Longest token that is read, in bytes.
@@ -44,6 +45,7 @@ pub async fn join(context: &Context, options: JoinOptions) -> Result<u8, CliErro
     })
     .await?;
     show_status(context.output, &client.cluster().await?)?;
+    warn_of_outsiders(context).await;
     Ok(0)
 }
 

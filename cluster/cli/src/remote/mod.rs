@@ -11,6 +11,7 @@ pub mod job_runs;
 pub mod kernels;
 pub mod lifecycle;
 pub mod local_mounts;
+pub mod mesh;
 pub mod node_removal;
 pub mod poll;
 pub mod pull;

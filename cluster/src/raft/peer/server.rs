@@ -331,6 +331,11 @@ impl PeerServer {
     async fn question(&self, question: Question, node: NodeId) -> io::Result<Vec<u8>> {
         let raft = self.consensus.raft();
         let failed = |error: String| io::Error::other(error);
+        if let Question::Propose(proposal) | Question::ProposeOn(proposal, _) = &question
+            && let crate::state::Command::Mesh(command) = proposal.command.unconditional()
+        {
+            check_sender(node, command.sender().unwrap_or(node))?;
+        }
         let answer = match question {
             Question::Vote(request) => {
                 check_sender(node, request.vote.leader_id.node_id)?;

@@ -2,6 +2,7 @@
 
 mod authority_key;
 mod identity_change;
+mod mesh;
 
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use blixard_api::cluster::{
     Admission, Applicant, Authorities, ClusterStatus, DownLimit, InitCluster, JoinCluster, RaiseLevel,
     TransferLeader,
 };
+use blixard_api::mesh::UpdateMesh;
 use blixard_api::token::JoinToken;
 use blixard_api::{check_name, endpoint};
 use http::StatusCode;
@@ -110,6 +112,11 @@ async fn found(
                 .suggest("create a join token: blixard cluster token create"));
         }
         None => check_address(wanted.address, bind).await?,
+    }
+    if wanted.trusted_network {
+        let command =
+            api.mesh_change(&UpdateMesh { encrypted: Some(false), ..UpdateMesh::default() }).await?;
+        api.propose(None, command).await?;
     }
     let previous = api.tls.as_ref().map(|tls| tls.keys());
     let keys = create_authority(&api.consensus, &api.folder, wanted.address, bind, previous.as_ref()).await?;

@@ -1,5 +1,6 @@
 //! `cluster`: commands for the cluster as a whole.
 
+mod mesh;
 mod restore;
 
 use std::time::Duration;
@@ -7,12 +8,14 @@ use std::time::Duration;
 use blixard_api::cluster::{Authorities, DownLimit, InitCluster, RaiseLevel, TransferLeader};
 use clap::Subcommand;
 
+use self::mesh::MeshOptions;
 use self::restore::RestoreCommand;
 use crate::commands::token::{self, JoinTokenCommand};
 use crate::error::CliError;
 use crate::options::addresses::{HostAddresses, OUTSIDE};
 use crate::output::cluster::show_status;
 use crate::remote::context::Context;
+use crate::remote::mesh::warn_of_outsiders;
 use crate::remote::poll::until;
 use crate::units::{self, milliseconds};
 
@@ -20,9 +23,19 @@ use crate::units::{self, milliseconds};
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Let other nodes join this one; creates the cluster's certificate authority
-    Init(HostAddresses),
+    Init {
+        #[command(flatten)]
+        addresses: HostAddresses,
+        /// Leave WireGuard out; whoever is on the network between the hosts can read and forge packets of VMs
+        #[arg(long)]
+        trusted_network: bool,
+    },
     /// Show leader, voters, feature level
     Status,
+    /// Show or change the tunnels through which VMs on different hosts reach each other
+    ///
+    /// A change interrupts the traffic between hosts for a moment.
+    Mesh(MeshOptions),
     /// Print the certificate of the cluster's authority, with which curl and other clients verify nodes
     Ca,
     /// Transfer leadership to another node
@@ -70,9 +83,9 @@ pub enum ClusterCommand {
 pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, CliError> {
     let client = &context.client;
     let status = match command {
-        ClusterCommand::Init(addresses) => {
+        ClusterCommand::Init { addresses, trusted_network } => {
             let address = addresses.address(OUTSIDE)?;
-            client.init_cluster(&InitCluster { address, bind: addresses.bind }).await?;
+            client.init_cluster(&InitCluster { address, bind: addresses.bind, trusted_network }).await?;
             until(addresses.timeout, "the node does not serve at its address yet", async || {
                 let nodes = client.list_nodes().await.ok()?;
                 nodes.items.iter().find(|node| node.address == Some(address))?;
@@ -82,6 +95,7 @@ pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, C
             .await?
         }
         ClusterCommand::Status => client.cluster().await?,
+        ClusterCommand::Mesh(options) => return mesh::mesh(context, options).await,
         ClusterCommand::Ca => {
             let authorities = client.authorities().await?;
             return show_authorities(context, &authorities).map(|()| 0);
@@ -98,7 +112,13 @@ pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, C
                 .await?
             }
         }
-        ClusterCommand::RaiseLevel { level } => client.raise_level(&RaiseLevel { level }).await?,
+        ClusterCommand::RaiseLevel { level } => {
+            let raised = client.raise_level(&RaiseLevel { level }).await?;
+            if raised.nodes > 1 {
+                warn_of_outsiders(context).await;
+            }
+            raised
+        }
         ClusterCommand::LimitDown { percent, within } => {
             client.limit_down(&DownLimit { percent, within_ms: milliseconds(within) }).await?
         }
