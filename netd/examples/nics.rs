@@ -76,6 +76,7 @@ fn main() -> Result<()> {
         nat: true,
         mtu: 1500,
         allowed: vec![],
+        allowed_ports: vec![],
     })?;
 
     println!("{:>8}{:>8}{:>8}{:>8}   ms for a new nic", "nics", "median", "p90", "max");

@@ -15,10 +15,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 use rtnetlink::sys::Socket;
 
-use crate::firewall::TABLE;
 use crate::generation::{NEW as NEW_GENERATION, PROTOCOL as NETFILTER};
 use crate::link::{Link, LinkKind};
 use crate::message::{FAMILY_HEADER, attribute, messages};
+use crate::table::is_ours;
 
 /// NETLINK_ROUTE.
 const ROUTE: isize = 0;
@@ -134,7 +134,7 @@ impl Changes {
         for message in messages(datagram).filter(|message| message.kind != NEW_GENERATION) {
             let attributes = message.content.get(FAMILY_HEADER..).unwrap_or_default();
             let text = |kind| attribute(attributes, kind).and_then(|value| value.strip_suffix(&[0]));
-            if text(TABLE_NAME) == Some(TABLE.as_bytes()) {
+            if text(TABLE_NAME).and_then(|name| std::str::from_utf8(name).ok()).is_some_and(is_ours) {
                 found.own_tables = true;
                 continue;
             }

@@ -189,7 +189,14 @@ mod tests {
                 false => IpAddr::from(Ipv4Addr::from_bits(u32::try_from(bits >> 96).unwrap())),
             };
             let subnet = Subnet { gateway: address(bits), prefix };
-            let spec = NetworkSpec { name: "a".into(), subnets: vec![subnet], nat: true, mtu: 1500, allowed: vec![] };
+            let spec = NetworkSpec {
+                name: "a".into(),
+                subnets: vec![subnet],
+                nat: true,
+                mtu: 1500,
+                allowed: vec![],
+                allowed_ports: vec![],
+            };
             let accepted = network(&spec).is_ok();
             prop_assert!(!accepted || overlap(subnet, subnet));
             // Half of the hosts are inside.

@@ -1,6 +1,5 @@
 //! An example of the packet filter, with which a host can be checked before it has a VM.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use blixard_netd_api::Protocol;
@@ -17,7 +16,7 @@ pub fn example() -> Firewall {
     };
     let mut example = Firewall::default();
     let network =
-        NetworkRules { group: 77, outbound: true, gateways: addresses(1).into(), allowed: BTreeSet::new() };
+        NetworkRules { group: 77, outbound: true, gateways: addresses(1).into(), ..NetworkRules::default() };
     example.networks.insert("bx-example".into(), network);
     let port = |address| HostPort { protocol: Protocol::Tcp, port: 80, address };
     let everywhere = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];

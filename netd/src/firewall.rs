@@ -12,16 +12,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use blixard_netd_api::routing::PortRange;
 use blixard_netd_api::spec::bridge_name;
 use blixard_netd_api::{NAMES_ADDRESS, NAMES_PORT, NicId, Protocol, Subnet};
 use blixard_vmm_api::config::MacAddr;
 
 use crate::network::bridge_mac;
 
+mod access;
 mod read;
 mod rules;
 mod set;
 
+pub use access::{merged, ports_by_network};
 use set::Set;
 pub use set::TABLE;
 
@@ -31,6 +34,10 @@ const BRIDGE: &str = "bridge";
 const INET: &str = "inet";
 /// Family of the table for ARP.
 const ARP: &str = "arp";
+
+/// The priority with which the table of the routing approves a packet. Unlike a mark, it means nothing to
+/// other programs, and no tunnel carries it.
+pub(crate) const APPROVED: &str = "6278:1";
 
 /// Addresses where clouds give the credentials of a host to any process on it: link-local addresses (which
 /// must not be routed anyway, RFC 3927 section 7), Alibaba, Azure, Oracle.
@@ -54,6 +61,8 @@ pub struct Firewall {
     pub published: BTreeMap<NicId, Ports>,
     /// Nics on a bridge.
     pub bridged: BTreeMap<NicId, NicRules>,
+    /// UDP ports of the tunnels to other hosts.
+    pub tunnels: BTreeSet<u16>,
 }
 
 /// Ports of the host and where they lead.
@@ -81,6 +90,8 @@ pub struct NetworkRules {
     pub gateways: BTreeSet<IpAddr>,
     /// Names of other networks from which its nics may be reached.
     pub allowed: BTreeSet<String>,
+    /// Names of other networks from which only some ports may be reached. The ranges are [`merged`].
+    pub allowed_ports: BTreeMap<String, Vec<PortRange>>,
 }
 
 /// The addresses from which a nic on a bridge may send.
@@ -102,7 +113,7 @@ pub fn link_local(mac: MacAddr) -> Ipv6Addr {
 impl Firewall {
     /// Whether there is nothing to filter, so that no tables are needed.
     pub fn is_empty(&self) -> bool {
-        self.networks.is_empty() && self.published.is_empty() && self.bridged.is_empty()
+        *self == Self::default()
     }
 
     /// The text that makes the kernel's tables equal to this value, in one transaction and whatever they
@@ -118,6 +129,7 @@ impl Firewall {
             return text;
         }
         let inet = rules::INET
+            .replace("APPROVED", APPROVED)
             .replace("NAMES_ADDRESS", &NAMES_ADDRESS.to_string())
             .replace("NAMES_PORT", &NAMES_PORT.to_string());
         for (family, chains) in [(BRIDGE, rules::BRIDGE), (ARP, rules::ARP), (INET, inet.as_str())] {
@@ -155,6 +167,7 @@ impl Firewall {
             networks: self.networks.clone(),
             published: unlike(&self.published, &other.published),
             bridged: unlike(&self.bridged, &other.bridged),
+            tunnels: self.tunnels.clone(),
         }
     }
 
@@ -165,6 +178,10 @@ impl Firewall {
         sets.extend(self.network_sets());
         sets.extend(self.gateway_sets());
         sets.extend(self.port_sets());
+        sets.extend(self.access_sets());
+        let mut tunnels = Set::new(INET, "tunnels", "type inet_service");
+        self.tunnels.iter().for_each(|port| tunnels.add(port));
+        sets.push(tunnels);
         sets
     }
 
@@ -313,7 +330,7 @@ fn target(address: Ipv6Addr) -> String {
 }
 
 /// Number of a protocol in an IP header.
-fn protocol_number(protocol: Protocol) -> u8 {
+pub(crate) fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {
         Protocol::Tcp => 6,
         Protocol::Udp => 17,
@@ -356,7 +373,7 @@ mod tests {
             group: 77,
             outbound: true,
             gateways: addresses(["10.88.0.1", "fd88::1"]),
-            allowed: BTreeSet::new(),
+            ..NetworkRules::default()
         };
         sample.networks.insert("bx-default".into(), network);
         let port = HostPort { protocol: Protocol::Tcp, port: 8080, address: "0.0.0.0".parse().unwrap() };

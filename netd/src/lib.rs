@@ -9,6 +9,7 @@
 //! * `node`: the networks and nics of this node; `network` and `nic` hold the steps of each
 //! * [`firewall`]: the packet filter as a value, its text for nft, and the parser of nft's listings; [`nft`]
 //!   runs nft, `generation` shows whether that is needed
+//! * [`table`]: further tables, of which only differences are written
 //! * `arp`: deletes the entries that the kernel has added to the packet filter for a nic
 //! * [`example`]: a packet filter for trying a host
 //! * `others`: packet filters of other programs, which must let guests pass
@@ -31,6 +32,7 @@ pub mod nft;
 mod others;
 pub mod privileges;
 pub mod server;
+pub mod table;
 pub mod tap;
 
 mod arp;

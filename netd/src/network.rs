@@ -10,7 +10,7 @@ use blixard_netd_api::{NetworkSpec, Subnet};
 use blixard_vmm_api::config::MacAddr;
 
 use crate::error::ChangeError;
-use crate::firewall::{Firewall, NetworkRules, link_local, network_of};
+use crate::firewall::{Firewall, NetworkRules, link_local, network_of, ports_by_network};
 use crate::link::{Address, Link, LinkKind};
 use crate::node::{Node, network_name, nic_id};
 use crate::{check, sysctl};
@@ -52,9 +52,9 @@ impl Node {
         let gateways = spec.subnets.iter().map(|subnet| subnet.gateway).collect();
         let group = group(&bridge, known, &links, &firewall);
         let allowed = spec.allowed.iter().cloned().collect();
-        firewall
-            .networks
-            .insert(bridge.clone(), NetworkRules { group, outbound: spec.nat, gateways, allowed });
+        let allowed_ports = ports_by_network(&spec.allowed_ports);
+        let rules = NetworkRules { group, outbound: spec.nat, gateways, allowed, allowed_ports };
+        firewall.networks.insert(bridge.clone(), rules);
         self.group_bridges(&mut firewall, &links)?;
         self.filter.apply(&firewall)?;
         self.admit_guests(&before, &firewall);

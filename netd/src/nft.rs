@@ -6,6 +6,7 @@
 //! again, which undoes changes by other programs.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -19,6 +20,8 @@ use crate::example::example;
 use crate::firewall::{Firewall, TABLE};
 use crate::generation::Generations;
 use crate::others::{self, Chain};
+
+mod tables;
 
 /// Where distributions put nft, after the folders of `PATH`.
 const FOLDERS: [&str; 5] =
@@ -77,6 +80,8 @@ pub struct Filter {
     arp: arp::Entries,
     /// Ranges that no guest may reach.
     pub forbidden: Vec<Subnet>,
+    /// The further tables, by name.
+    tables: RefCell<BTreeMap<&'static str, tables::Written>>,
     /// What was written last.
     written: RefCell<Option<Firewall>>,
     /// The generation at which the kernel had that.
@@ -99,6 +104,7 @@ impl Filter {
             generations,
             arp: arp::Entries::connect().map_err(NftError::Connect)?,
             forbidden: Vec::new(),
+            tables: RefCell::default(),
             written: RefCell::default(),
             written_at: Cell::default(),
             restored: Cell::default(),
@@ -217,7 +223,8 @@ impl Filter {
         // has changed the filter too, and its content is unknown.
         let ours = before.map(|generation| generation.checked_add(1).unwrap_or(1));
         let after = self.generations.now().filter(|after| Some(*after) == ours);
-        for known_at in [&self.written_at, &self.admitted_at] {
+        let tables = self.tables.borrow();
+        for known_at in tables.values().map(|(_, at)| at).chain([&self.written_at, &self.admitted_at]) {
             if known_at.get() == before {
                 known_at.set(after);
             }

@@ -85,6 +85,9 @@ impl Node {
             tracing::info!("the host's packet filter has changed; the tables of Blixard are written again");
             self.filter.apply(&written)?;
         }
+        if changes.own_tables {
+            self.filter.restore_tables()?;
+        }
         // A request may have written the tables before this thread had the lock.
         if changes.own_tables && self.filter.take_restored() {
             self.renew_connections(&written)?;

@@ -11,7 +11,7 @@
 use blixard_netd_api::NAMES_ADDRESS;
 use serde_json::Value;
 
-use crate::firewall::TABLE;
+use crate::table;
 
 /// Comment of our rules.
 const MARK: &str = "blixard";
@@ -83,7 +83,9 @@ impl Chain {
                 drops: text(chain, "policy") == "drop",
                 end: None,
             })
-            .filter(|chain| ["ip", "ip6", "inet"].contains(&chain.family.as_str()) && chain.table != TABLE)
+            .filter(|chain| {
+                ["ip", "ip6", "inet"].contains(&chain.family.as_str()) && !table::is_ours(&chain.table)
+            })
             // The name server has an IPv4 address.
             .filter(|chain| !(chain.is_input && chain.family == "ip6"))
             .filter(|chain| is_plain(&chain.table) && is_plain(&chain.name))

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use blixard_netd::Node;
 use blixard_netd::firewall::{Firewall, HostPort, NetworkRules, NicRules, Ports};
 use blixard_netd::nft::Filter;
+use blixard_netd_api::routing::PortRange;
 use blixard_netd_api::{NAMES_ADDRESS, NAMES_PORT, NicId, Protocol};
 use blixard_vmm_api::config::MacAddr;
 use proptest::prelude::*;
@@ -437,7 +438,12 @@ fn any_firewall() -> impl Strategy<Value = Firewall> {
     let network = (any::<bool>(), any::<u8>(), any::<bool>()).prop_map(|(outbound, net, open)| {
         let gateways = [IpAddr::from([10, net, 0, 1]), IpAddr::from([0xfd00, net.into(), 0, 0, 0, 0, 0, 1])];
         let allowed = if open { ["first".to_owned()].into() } else { [].into() };
-        NetworkRules { group: 0, outbound, gateways: gateways.into(), allowed }
+        let ranges = vec![
+            PortRange { protocol: Protocol::Tcp, first: net.into(), last: 700 },
+            PortRange { protocol: Protocol::Udp, first: 65_000, last: u16::MAX },
+        ];
+        let allowed_ports = if open { [].into() } else { [("first".to_owned(), ranges)].into() };
+        NetworkRules { group: 0, outbound, gateways: gateways.into(), allowed, allowed_ports }
     });
     let networks = proptest::collection::btree_map("bx-[a-z][0-9a-z-]{0,11}", network, 0..5);
     let published = proptest::collection::btree_map(id(), any_ports(), 0..9);
@@ -460,7 +466,8 @@ fn any_firewall() -> impl Strategy<Value = Firewall> {
                     .all(|a| addresses.insert(a))
                     && nic.keys().all(|port| ports.insert(*port))
             };
-            Firewall { networks, published: nics.into_iter().filter(alone).collect(), bridged }
+            let tunnels = (7000..).take(networks.len() - 1).collect();
+            Firewall { networks, published: nics.into_iter().filter(alone).collect(), bridged, tunnels }
         },
     )
 }

@@ -87,6 +87,7 @@ impl Case {
             nat: true,
             mtu: 1500,
             allowed: vec![],
+            allowed_ports: vec![],
         }];
         let (vm, address) = (&mut self.plan.vms[0], [10, 88, 0, 2].into());
         let (id, mac) = (NicId::new(vm.vm, 0), MacAddr([2, 0, 0, 0, 0, 2]));

@@ -83,6 +83,7 @@ pub fn plan(generation: u64, vms: &[&VmPlan]) -> HostPlan {
         nat: true,
         mtu: 1500,
         allowed: vec![],
+        allowed_ports: vec![],
     };
     HostPlan {
         generation: Generation(generation),

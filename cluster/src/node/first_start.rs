@@ -82,6 +82,7 @@ pub(super) async fn begin(consensus: &Consensus, config: &Config) -> Result<(), 
             nat: network.nat,
             mtu: network.mtu,
             allowed: Vec::new(),
+            allowed_ports: Vec::new(),
         };
         spec.validate().map_err(NodeError::Network)?;
         let node_name = config.name.clone();

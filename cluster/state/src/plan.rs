@@ -272,6 +272,7 @@ fn network_spec(state: &State, network: &NetworkRecord) -> NetworkSpec {
         nat: network.nat,
         mtu: network.mtu,
         allowed: allowed.map(|other| other.plan_name().to_owned()).collect(),
+        allowed_ports: Vec::new(),
     }
 }
 

@@ -9,6 +9,8 @@ use blixard_vmm_api::config::MacAddr;
 pub use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_PORT};
 use serde::{Deserialize, Serialize};
 
+use crate::routing::Access;
+
 /// Longest interface name in bytes (`IFNAMSIZ` - 1).
 pub const INTERFACE_NAME_MAX: usize = 15;
 /// Prefix of every interface that is ours.
@@ -137,6 +139,9 @@ pub struct NetworkSpec {
     /// Other networks from which nics of this one may be reached.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed: Vec<String>,
+    /// Other networks from which only some ports may be reached.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_ports: Vec<Access>,
 }
 
 impl NetworkSpec {
@@ -163,6 +168,12 @@ impl NetworkSpec {
         }
         if let Some(problem) = self.allowed.iter().find_map(|name| validate_network_name(name).err()) {
             return Err(format!("allowed: {problem}"));
+        }
+        for Access { from, ports } in &self.allowed_ports {
+            validate_network_name(from).map_err(|problem| format!("allowed_ports: {problem}"))?;
+            if ports.is_empty() || ports.iter().any(|range| range.first > range.last) {
+                return Err(format!("allowed_ports: {from}: expected ranges with the lower port first"));
+            }
         }
         for subnet in &self.subnets {
             let bits = if subnet.gateway.is_ipv4() { 8..=30 } else { 48..=126 };
@@ -276,6 +287,7 @@ mod tests {
             nat: true,
             mtu: 1500,
             allowed: vec![],
+            allowed_ports: vec![],
         };
         assert_eq!(good.validate(), Ok(()));
         let bad = |change: fn(&mut NetworkSpec)| {

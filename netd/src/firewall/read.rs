@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use blixard_netd_api::routing::PortRange;
 use blixard_netd_api::{NicId, Protocol};
 use serde_json::Value;
 
+use super::access::{BLOCK, merged};
 use super::{Firewall, HostPort, NetworkRules, NicRules, Ports, link_local, network_of};
 
 impl Firewall {
@@ -16,6 +18,7 @@ impl Firewall {
             networks: inet.map(networks).unwrap_or_default(),
             published: inet.map(published).unwrap_or_default(),
             bridged: bridge.map(bridged).unwrap_or_default(),
+            tunnels: inet.iter().flat_map(|inet| elements(inet, "tunnels")).filter_map(port_number).collect(),
         }
     }
 }
@@ -81,6 +84,20 @@ fn networks(inet: &Value) -> BTreeMap<String, NetworkRules> {
             change(to, &|network| network.allowed.extend([network_of(from).to_owned()]));
         }
     }
+    for (set, more) in [("open_ports", 0), ("open_blocks", BLOCK)] {
+        for parts in elements(inet, set).filter_map(concatenated) {
+            if let [from, to, protocol, port] = parts
+                && let Some(from) = number(from).and_then(|group| bridges.get(&group))
+                && let Some((protocol, first)) = read_protocol(protocol).zip(port_number(port))
+            {
+                let (from, range) = (network_of(from), PortRange { protocol, first, last: first | more });
+                change(to, &|network| network.allowed_ports.entry(from.into()).or_default().push(range));
+            }
+        }
+    }
+    for ranges in networks.values_mut().flat_map(|network| network.allowed_ports.values_mut()) {
+        *ranges = merged(ranges.drain(..));
+    }
     networks
 }
 
@@ -118,15 +135,22 @@ fn read_port(element: &Value, address: Option<IpAddr>) -> Option<(HostPort, Sock
         (None, [address, protocol, port]) => (ip(address)?, protocol, port),
         _ => return None,
     };
-    // nft shows a name if it finds one.
-    let protocol = match (protocol.as_str(), protocol.as_u64()) {
-        (Some("tcp"), _) | (_, Some(6)) => Protocol::Tcp,
-        (Some("udp"), _) | (_, Some(17)) => Protocol::Udp,
-        _ => return None,
-    };
     let [to, to_port] = value else { return None };
-    let number = |port: &Value| port.as_u64().and_then(|port| u16::try_from(port).ok());
-    Some((HostPort { protocol, port: number(port)?, address }, SocketAddr::new(ip(to)?, number(to_port)?)))
+    let port = HostPort { protocol: read_protocol(protocol)?, port: port_number(port)?, address };
+    Some((port, SocketAddr::new(ip(to)?, port_number(to_port)?)))
+}
+
+fn read_protocol(value: &Value) -> Option<Protocol> {
+    // nft shows a name if it finds one.
+    match (value.as_str(), value.as_u64()) {
+        (Some("tcp"), _) | (_, Some(6)) => Some(Protocol::Tcp),
+        (Some("udp"), _) | (_, Some(17)) => Some(Protocol::Udp),
+        _ => None,
+    }
+}
+
+fn port_number(value: &Value) -> Option<u16> {
+    value.as_u64().and_then(|port| u16::try_from(port).ok())
 }
 
 fn ip(value: &Value) -> Option<IpAddr> {

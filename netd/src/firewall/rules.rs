@@ -13,7 +13,9 @@
 /// Rules for IP packets.
 ///
 /// Nics are interfaces `bxv…`. The network of a packet is the group of its interface, so a new nic needs no
-/// change here. `bx-…` are bridges with nics of VMs that started before nics were routed.
+/// change here. `bx-…` are bridges with nics of VMs that started before nics were routed. `bxm` and `bxw`
+/// are the tunnels. Their packets pass only if the table of the routing has approved them, so its loss opens
+/// nothing.
 pub const INET: &str = r#"
   set flows4 {
     type ipv4_addr
@@ -117,6 +119,7 @@ pub const INET: &str = r#"
     oifname != "bx*" accept
     icmpv6 type nd-redirect drop
     meta nfproto != ipv4 accept
+    oifname { "bxm", "bxw" } accept
     # A UDP socket that listens on all addresses may answer from another one.
     udp sport NAMES_PORT ip saddr set NAMES_ADDRESS udp sport set 53 notrack
     tcp sport NAMES_PORT tcp sport set 53 notrack
@@ -125,6 +128,8 @@ pub const INET: &str = r#"
   chain prerouting {
     type filter hook prerouting priority mangle; policy accept;
     iifname != "bx*" accept
+    # The host of the sender has applied these rules.
+    iifname { "bxm", "bxw" } accept
     # The whole host has one table of connections, which one guest must not fill. Only the first packet of a
     # connection is counted, because Linux 5.19 to 6.18 may count a connection without replies once for each
     # packet.
@@ -143,19 +148,28 @@ pub const INET: &str = r#"
   }
   chain input {
     type filter hook input priority filter; policy accept;
+    udp dport @tunnels goto approved
     iifname "bx*" ip daddr @gateways4 meta iifgroup . ip daddr != @own4 drop
     iifname "bx*" ip6 daddr @gateways6 meta iifgroup . ip6 daddr != @own6 drop
   }
 
   chain forward {
     type filter hook forward priority filter; policy accept;
+    iifname { "bxm", "bxw" } goto approved
+    oifname { "bxm", "bxw" } goto approved
     iifname "bx*" goto from_guest
     oifname "bx*" goto to_guest
+  }
+  chain approved {
+    meta priority APPROVED meta priority set none accept
+    drop
   }
   chain from_guest {
     # Some paths take only smaller packets than the guest's, and many networks drop the ICMP errors for it.
     tcp flags syn tcp option maxseg size set rt mtu
     oifname "bx*" goto between
+    # Other hosts would take these packets for this host's own. Not all of their addresses are known.
+    udp dport @tunnels drop
     ct state established ct direction reply accept
     meta iifgroup @outbound accept
     drop
@@ -170,8 +184,11 @@ pub const INET: &str = r#"
     # Only advertisements from the chain solicited get this far.
     icmpv6 type nd-neighbor-advert ip6 hoplimit set 255 accept
     meta iifgroup . meta oifgroup @reaches goto reachable
+    meta iifgroup . meta oifgroup . meta l4proto . th dport @open_ports goto reachable
+    meta iifgroup . meta oifgroup . meta l4proto . th dport & 0xff00 @open_blocks goto reachable
     # The kernel does not check who sends an ICMP error. Its receiver must be allowed to reach that network.
     ct state related meta oifgroup . meta iifgroup @reaches accept
+    ct state related meta oifgroup . meta iifgroup @callers accept
     ct state established ct direction reply accept
     ct state new,established ct status dnat accept
     drop
@@ -192,6 +209,7 @@ pub const INET: &str = r#"
   }
   chain arriving {
     type nat hook prerouting priority dstnat; policy accept;
+    iifname { "bxm", "bxw" } accept
     fib daddr type local jump published
   }
   chain local {

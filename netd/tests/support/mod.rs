@@ -114,6 +114,7 @@ pub fn network(name: &str, subnets: &[&str], nat: bool) -> NetworkSpec {
         nat,
         mtu: 1500,
         allowed: vec![],
+        allowed_ports: vec![],
     }
 }
 

@@ -74,6 +74,7 @@ fn plan(generation: u64, vms: Vec<VmPlan>) -> HostPlan {
         nat: true,
         mtu: 1500,
         allowed: vec![],
+        allowed_ports: vec![],
     };
     HostPlan { generation: Generation(generation), networks: vec![network], vms, ..HostPlan::default() }
 }

@@ -168,6 +168,7 @@ pub(super) fn check_subnets(network: &NetworkRecord) -> Result<(), NetworkRefusa
         nat: network.nat,
         mtu: network.mtu,
         allowed: Vec::new(),
+        allowed_ports: Vec::new(),
     };
     spec.validate().map_err(NetworkRefusal::Subnet)?;
     if HostRange::of(network).is_some_and(|range| range.has_gateways()) {
