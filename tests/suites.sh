@@ -15,7 +15,7 @@ paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 
 paired+=" selinux rpm api compose-files registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
-alone+=" php-application cargo docker operations"
+alone+=" php-application cargo docker mesh-13 mesh-12 operations"
 
 # expand NAME...: prints the suites that these names stand for.
 expand() {
@@ -26,7 +26,7 @@ expand() {
         full) echo "$paired ${alone/first-hour /}" ;;
         install) expand package servers reboot rpm selinux neighbours cargo first-hour registry web-application images ;;
         # Debian 12 has the oldest supported versions of systemd, nft, firewalld and iptables.
-        package | servers | neighbours) echo "$name-13 $name-12" ;;
+        package | servers | neighbours | mesh) echo "$name-13 $name-12" ;;
         *)
             [[ " $paired $alone " = *" $name "* ]] || refuse "there is no suite $name"
             echo "$name"
@@ -36,7 +36,7 @@ expand() {
 }
 
 refuse() {
-    echo "$1; choose from: full install package servers neighbours $paired $alone" >&2
+    echo "$1; choose from: full install package servers neighbours mesh $paired $alone" >&2
     exit 2
 }
 
@@ -152,6 +152,16 @@ suite_neighbours() {
     package deb 1.1
     sh tests/neighbours.sh download "$programs/blixard-rig" "$work"
     in_rig -- sh tests/neighbours.sh run $deb /opt/work /opt/images
+}
+
+suite_mesh() {
+    local host
+    package deb 1.1
+    . tests/debian-packages.sh
+    for host in rig0=docker.io rig1=firewalld rig2=ufw; do
+        download_packages "$programs/blixard-rig" "$work/${host%=*}" "${host#*=}"
+    done
+    in_rig --hosts 3 -- sh tests/mesh/firewalls.sh $deb /opt/work
 }
 
 # This machine's libraries compile the host's policy. They cannot read the policy of a newer Debian.

@@ -10,6 +10,7 @@ mod files;
 mod first_hour;
 mod guest;
 mod lifecycle;
+mod mesh;
 mod mishaps;
 mod mounts;
 mod networks;
@@ -52,6 +53,7 @@ const ALL: &[&[Scenario]] = &[
     first_hour::volumes::ALL,
     guest::ALL,
     lifecycle::ALL,
+    mesh::ALL,
     mishaps::ALL,
     networks::ALL,
     partitions::ALL,
