@@ -31,8 +31,8 @@ use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
     audit, audit_notes, auto_remove, events, heartbeats, job_images, job_results, jobs, keep, membership,
-    mesh, replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys, stored_values, subnets,
-    sweep, telemetry, upkeep,
+    mesh, paths, replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys, stored_values,
+    subnets, sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -256,6 +256,7 @@ async fn start<S: Storage>(
         importer: Importer::new(blobs.clone(), config.init.clone()).pulling(pulls),
         default_kernel: tokio::sync::Mutex::default(),
         join_look: tokio::sync::Mutex::default(),
+        paths: Default::default(),
         metrics: Metrics::new(&config.name, &config.agent)?,
         guard: Guard::default(),
         node_name: config.name.clone(),
@@ -315,6 +316,7 @@ async fn start<S: Storage>(
     driver.start("rollouts", |stop| rollouts::run(Arc::clone(&api), Arc::clone(&clients), stop));
     driver.start("replicas", |stop| replicas::run(Arc::clone(&api), clients, stop));
     driver.start("subnets", |stop| subnets::run(Arc::clone(&api), stop));
+    driver.start("path probes", |stop| paths::run(Arc::clone(&api), stop));
     driver.start("job images", |stop| job_images::run(Arc::clone(&api), stop));
     driver.start("job results", |stop| job_results::run(Arc::clone(&api), stop));
     driver.start("secret keys", |stop| secret_keys::run(Arc::clone(&api), stop));

@@ -150,6 +150,7 @@ impl Node {
             secrets: Default::default(),
             default_kernel: tokio::sync::Mutex::default(),
             join_look: tokio::sync::Mutex::default(),
+            paths: Default::default(),
             metrics,
             guard: service::authz::Guard::default(),
             node_name: format!("n{node}"),

@@ -14,6 +14,7 @@
 //! * `keep`: fetches the images that this node keeps for others
 //! * [`lease`]: passes the lease of this host to its agent
 //! * [`lease_file`]: writes the lease to a file, for when the agent does not answer
+//! * `paths`: probes the paths through the mesh, and answers the probes of other nodes
 //! * `resolvers`: finds the name servers that guests can use
 //! * `api_certificate`: renews the certificate for clients
 //! * `job_images`, `job_results`: convert the images of jobs, and record how their VMs have ended
@@ -43,6 +44,7 @@ pub mod lease;
 pub mod lease_file;
 pub mod membership;
 pub(crate) mod mesh;
+pub(crate) mod paths;
 pub(crate) mod replicas;
 pub(crate) mod reserve;
 pub(crate) mod resolvers;

@@ -85,6 +85,7 @@ fn for_nodes() -> Router<Shared> {
     Router::new()
         .route("/v1/secret-keys/{name}", get(give_key).put(take_key))
         .route("/v1/wrapping-keys", get(wrapping_keys))
+        .route("/v1/paths/{node}", get(observe_path))
         .route("/v1/secret-deliveries/{vm}", get(secret_delivery))
         .route("/v1/subnets", get(async || json(StatusCode::OK, &subnet::foreign())))
         .route("/v1/host-facts", get(host_facts))
@@ -242,7 +243,11 @@ async fn move_kept_disk(
 }
 
 async fn doctor(State(api): State<Shared>) -> Response {
-    json(StatusCode::OK, &api.examine().await)
+    json(StatusCode::OK, &api.examine_with_paths().await)
+}
+
+async fn observe_path(State(api): State<Shared>, Path(node): Path<u64>) -> Result<Response, Failure> {
+    Ok(json(StatusCode::OK, &api.observe_path(node).await?))
 }
 
 async fn stats(State(api): State<Shared>, uri: Uri) -> Response {

@@ -29,7 +29,8 @@ impl Operation for endpoint::CheckHost {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Vec<Finding>> {
-        let findings = cx.api.examine().await;
+        let mut findings = cx.api.examine().await;
+        findings.extend(cx.api.broken_paths());
         Ok(Reply::new(findings))
     }
 }
@@ -40,15 +41,24 @@ impl Operation for endpoint::CheckNode {
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Vec<Finding>> {
         let api = &cx.api;
         let node = api.node_id(&cx.name).await?;
-        let findings =
-            if node == api.consensus.node() { api.examine().await } else { api.examined(node).await };
+        let findings = if node == api.consensus.node() {
+            api.examine_with_paths().await
+        } else {
+            api.examined(node).await
+        };
         Ok(Reply::new(findings))
     }
 }
 
 impl Api {
+    /// The checks of this host, and a test of its paths to other nodes.
+    pub(crate) async fn examine_with_paths(&self) -> Vec<Finding> {
+        let (host, paths) = tokio::join!(self.examine(), self.test_paths());
+        [host, paths].concat()
+    }
+
     /// The checks of this host.
-    pub(crate) async fn examine(&self) -> Vec<Finding> {
+    async fn examine(&self) -> Vec<Finding> {
         let root = std::path::Path::new("/");
         let own = tokio::task::spawn_blocking(move || {
             let mut findings = blixard_doctor::examine(root);
@@ -82,6 +92,7 @@ impl Api {
         findings.extend(audit::obstacle(self).map(|failure| failed("audit files", failure)));
         findings.extend(self.stored_value_findings());
         findings.extend(chain);
+        findings.extend(self.mesh_findings());
         findings.extend(super::restore::reminder(&self.consensus.replica().state()));
         findings
     }

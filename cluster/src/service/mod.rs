@@ -39,6 +39,7 @@ pub(crate) mod names;
 mod networks;
 mod nodes;
 pub mod options;
+mod paths;
 mod policies;
 pub(crate) mod probes;
 mod progress;
@@ -100,6 +101,8 @@ pub struct Api {
     pub default_kernel: tokio::sync::Mutex<Option<kernels::HostImport>>,
     /// When the leader was last asked about a join token unknown to this node. Held while it is asked.
     pub join_look: tokio::sync::Mutex<Option<tokio::time::Instant>>,
+    /// The paths through the mesh.
+    pub paths: crate::paths::Paths,
     /// Numbers for Prometheus.
     pub metrics: Metrics,
     /// What the checks of access rights share.

@@ -90,7 +90,7 @@ fn storage_check(is_up: bool, began: Instant) -> StorageCheck {
 impl Api {
     /// Whether a majority of the voters replies. A node that is cut off still remembers its leader, and that
     /// the others were up.
-    pub(super) fn reaches_majority(&self) -> bool {
+    pub(crate) fn reaches_majority(&self) -> bool {
         let consensus = &self.consensus;
         let is_alone = !consensus.replica().state().has_leases();
         is_alone || consensus.pulse().holder().is_connected(consensus.clock().boottime_ms())

@@ -49,6 +49,7 @@ async fn services(folder: &Path) -> Shared {
         secrets: Default::default(),
         default_kernel: Default::default(),
         join_look: Default::default(),
+        paths: Default::default(),
         metrics: Metrics::new("one", &agent).unwrap(),
         guard: Default::default(),
         node_name: "one".into(),

@@ -19,6 +19,8 @@ pub type MeshKey = [u8; 32];
 pub const MESH_PREFIX: u8 = 18;
 /// Highest [`MeshIndex`].
 pub const MESH_INDEX_MAX: MeshIndex = 8190;
+/// The device that has the tunnel addresses.
+pub const VXLAN_DEVICE: &str = "bxm";
 /// The TCP and UDP port at which a node answers the probes of other nodes, on its IPv4 tunnel address.
 pub const PROBE_PORT: u16 = 18054;
 

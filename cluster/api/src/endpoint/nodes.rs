@@ -56,7 +56,7 @@ endpoints! {
             Keyed, Conditional, Tagged,
         ];
 
-    /// Check the host of a node
+    /// Check the host of a node, and its paths to other nodes
     CheckNode: GET "/v1/nodes/{name}/doctor", NodeRead,
         NoBody => ArrayOf<server::Finding>, [];
 

@@ -3,6 +3,7 @@
 
 mod job_metrics;
 mod node_metrics;
+mod path_metrics;
 pub(crate) mod starts;
 pub(crate) mod vm_metrics;
 
@@ -112,6 +113,7 @@ fn text(api: &Api, format: Format) -> String {
     text.single("blixard_requests_in_flight", help, IN_FLIGHT.load(Ordering::Relaxed));
     meters::write(&mut text);
     node_metrics::write(api, &mut text);
+    path_metrics::write(api, &mut text);
     vm_metrics::write(api, &mut text);
     let text = text.finish();
     api.metrics.last_bytes.store(text.len(), Ordering::Relaxed);

@@ -15,6 +15,7 @@ mod mishaps;
 mod mounts;
 mod networks;
 mod partitions;
+mod paths;
 mod place;
 mod process;
 mod release;
@@ -57,6 +58,7 @@ const ALL: &[&[Scenario]] = &[
     mishaps::ALL,
     networks::ALL,
     partitions::ALL,
+    paths::ALL,
     process::ALL,
     release::ALL,
     rollouts::ALL,

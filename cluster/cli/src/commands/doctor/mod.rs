@@ -34,7 +34,7 @@ use findings::{exit_code, text};
 /// Options of `doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorOptions {
-    /// Check the hosts of all nodes of the cluster instead of this one
+    /// Check the hosts of all nodes and the paths between them, instead of this host
     ///
     /// It shows what needs attention, or everything with `-o wide`. A node that does not answer is `bad`. An
     /// API token needs the role `viewer` in all projects.
