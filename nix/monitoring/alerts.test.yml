@@ -13,6 +13,8 @@ tests:
       - {series: 'blixard_cluster_restored{job="blixard",instance="a"}', values: 0+0x40}
       - {series: 'blixard_agent_up{job="blixard",instance="a"}', values: 1+0x40}
       - {series: 'blixard_host_problems{job="blixard",instance="a"}', values: 0+0x40}
+      - {series: 'blixard_routing_problems{job="blixard",instance="a"}', values: 0+0x40}
+      - {series: 'blixard_mesh_path_broken{job="blixard",instance="a",peer="b"}', values: _x29 1 1 stale}
       - {series: 'blixard_agent_plan_refused{job="blixard",instance="a"}', values: 0+0x40}
       - {series: 'blixard_node_crashes_total{job="blixard",instance="a"}', values: 2+0x40}
       - {series: 'blixard_service_starts_total{job="blixard",instance="a",program="netd"}', values: 1+0x20 3+0x19}
@@ -83,6 +85,14 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{alertname="BlixardNodeDown"}', value: 1}]
+  - name: BlixardMeshPathBroken
+    interval: 1m
+    input_series:
+      - {series: 'blixard_mesh_path_broken{job="blixard",instance="a",peer="b"}', values: 1+0x40}
+    promql_expr_test:
+      - expr: count by (alertname, peer) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardMeshPathBroken",peer="b"}', value: 1}]
   - name: BlixardClusterRestored
     interval: 1m
     input_series:
@@ -104,12 +114,13 @@ tests:
   - name: BlixardHostProblems
     interval: 1m
     input_series:
+      - {series: 'blixard_routing_problems{job="blixard",instance="c"}', values: 1+0x40}
       - {series: 'blixard_host_problems{job="blixard",instance="a"}', values: 0+0x40}
       - {series: 'blixard_agent_plan_refused{job="blixard",instance="a"}', values: 1+0x40}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="BlixardHostProblems"}', value: 1}]
+        exp_samples: [{labels: '{alertname="BlixardHostProblems"}', value: 2}]
   - name: BlixardNodeCrashed
     interval: 1m
     input_series:

@@ -33,6 +33,13 @@ groups:
         annotations:
           summary: 'Nodes are down or suspected'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardnodedown
+      - alert: BlixardMeshPathBroken
+        expr: blixard_mesh_path_broken == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The mesh loses packets between {{ $labels.instance }} and node {{ $labels.peer }}'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardmeshpathbroken
       - alert: BlixardClusterRestored
         expr: max by (job) (blixard_cluster_restored) == 1
         for: 15m
@@ -48,7 +55,7 @@ groups:
           summary: 'The agent of {{ $labels.instance }} does not respond'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardagentdown
       - alert: BlixardHostProblems
-        expr: blixard_host_problems > 0 or blixard_agent_plan_refused == 1
+        expr: blixard_host_problems > 0 or blixard_agent_plan_refused == 1 or blixard_routing_problems > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -126,3 +126,16 @@ failed_renewal() {
     quiet CertificateExpiring
     soon 120 cluster_is_whole
 }
+
+blocked_tunnel() {
+    unblock='nft "add table inet blocked; delete table inet blocked"'
+    try on rig2 "$unblock"
+    quiet MeshPathBroken
+    try on rig2 "nft 'table inet blocked { chain c { type filter hook input priority 0;
+        ip saddr $(address_of rig1) udp dport { 4797, 4798 } drop; }; }'"
+
+    fires MeshPathBroken rig2
+    shows 'no packet gets through from rig1 to rig2' rig0 'blixard doctor --cluster'
+    try on rig2 "$unblock"
+    quiet MeshPathBroken
+}
