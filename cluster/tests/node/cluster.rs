@@ -1,6 +1,7 @@
 //! Three nodes form a cluster, and continue when one of them is killed, frozen or removed.
 
 mod joining;
+mod mesh;
 pub mod recovery;
 
 use std::io::{Read, Write};

@@ -45,7 +45,12 @@ impl Cluster {
             return;
         }
         let address = |host: Host| format!("--address={}:7440", host.ip());
-        FIRST.blixard(&["cluster", "init", &address(FIRST)]).good();
+        // A lab uses the kernel of this machine.
+        let is_plain = is_lab() && FIRST.sh("unshare --net ip link add wg0 type wireguard").code != 0;
+        // Released versions have no mesh.
+        let has_mesh = FIRST.blixard(&["cluster", "mesh"]).code == 0;
+        let trust = if is_plain && has_mesh { "--trusted-network" } else { "" };
+        FIRST.sh(&format!("blixard cluster init {} {trust}", address(FIRST))).good();
         for &host in &self.hosts[1..] {
             let token = FIRST.blixard(&["cluster", "token", "create"]).good();
             host.blixard(&["join", token.trim(), &address(host)]).good();

@@ -1,6 +1,7 @@
 //! An agent without a host. It uses the real protocol on a real socket, but its VMs are only entries in a
 //! table. With it, whole control planes run on any machine, and tests decide what happens to a VM and when.
 
+mod netd;
 mod requests;
 mod world;
 
@@ -17,6 +18,7 @@ use blixard_ipc::{Connection, IpcError, Listener};
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
+pub use self::netd::SimNetd;
 use self::requests::answer;
 use self::world::World;
 use crate::sim_guest::Received;
@@ -47,6 +49,7 @@ struct Shared {
     changed: Condvar,
     ended: AtomicBool,
     received: Received,
+    netd: Mutex<SimNetd>,
 }
 
 impl Shared {
@@ -116,6 +119,7 @@ impl SimAgent {
             changed: Condvar::new(),
             ended: AtomicBool::new(false),
             received: Received::default(),
+            netd: Mutex::default(),
         });
         let server = Arc::clone(&shared);
         let server = std::thread::spawn(move || {
@@ -134,6 +138,12 @@ impl SimAgent {
     /// The last plan that was received.
     pub fn plan(&self) -> HostPlan {
         self.shared.world().plan.clone()
+    }
+
+    /// Reads or changes what the host's netd has.
+    pub fn netd<T>(&self, with: impl FnOnce(&mut SimNetd) -> T) -> T {
+        let mut netd = ignore_poison(self.shared.netd.lock());
+        with(&mut netd)
     }
 
     /// How many plans were received.

@@ -47,6 +47,10 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             if plan.generation < shared.world().plan.generation {
                 return refused(ProblemKind::Stale, "an older plan than the stored one");
             }
+            let stored = shared.world().plan.cluster;
+            if ![0, stored].contains(&plan.cluster) && stored != 0 && !shared.world().vms.is_empty() {
+                return refused(ProblemKind::Invalid, "a plan of another cluster");
+            }
             let says_more =
                 plan.cluster != 0 || plan.leased || !plan.removed.is_empty() || !plan.name_options.is_empty();
             let has_more = |vm: &VmPlan| {

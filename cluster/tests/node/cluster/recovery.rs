@@ -153,7 +153,7 @@ fn the_only_survivor_of_three_nodes_continues_after_an_explicit_command() {
 }
 
 /// Repeats the request, because on a busy machine a node may seem silent for a moment and then gets no VMs.
-fn create_patiently(asked: &Node, host: &str, number: u128, name: &str) {
+pub fn create_patiently(asked: &Node, host: &str, number: u128, name: &str) {
     asked.until("the VM exists", || asked.post(VMS, &create_on(host, number, name)).status < 300);
 }
 
