@@ -138,9 +138,9 @@ impl State {
             return Err(Refusal::NodeNameTaken(facts.name.clone()));
         }
         record.learn(facts);
-let record = self.put_node(record);
-self.peer_changed(node);
-Ok(Answer::Node(record))
+        let record = self.put_node(record);
+        self.peer_changed(node);
+        Ok(Answer::Node(record))
     }
 
     /// The record of a node that can be removed.

@@ -46,7 +46,9 @@ impl State {
     pub(crate) fn mesh_changed(&mut self) {
         if self.mesh().is_some() {
             self.number_peers();
-            for node in self.peers.keys().copied().collect::<Vec<_>>() { self.peer_changed(node); }
+            for node in self.peers.keys().copied().collect::<Vec<_>>() {
+                self.peer_changed(node);
+            }
         }
     }
 

@@ -35,7 +35,11 @@ fn vm(number: u128, of: &str, on: NodeId, published: Option<u16>) -> Command {
 }
 
 fn allow(from: &str, to: &str, allowed: bool) -> Command {
-    Command::Network(NetworkCommand::Allow { name: format!("{to}/default"), from: format!("{from}/default"), allowed })
+    Command::Network(NetworkCommand::Allow {
+        name: format!("{to}/default"),
+        from: format!("{from}/default"),
+        allowed,
+    })
 }
 
 /// The entries of a host in short, without the IPv6 routes.
@@ -92,7 +96,8 @@ impl Follower {
 
     /// Compares the result with the whole routing. Returns the numbers of derived parts and of sent entries.
     fn follow(&mut self, state: &State, changed: &BTreeSet<RecordKey>) -> (usize, usize) {
-        let difference = self.0.update(state, Some(changed.iter().filter(|key| concerns(key)).cloned().collect()));
+        let difference =
+            self.0.update(state, Some(changed.iter().filter(|key| concerns(key)).cloned().collect()));
         for key in &difference.remove {
             self.1.remove(key).unwrap();
         }
@@ -130,10 +135,17 @@ fn change(cluster: &mut Cluster, kind: u8, node: NodeId, number: u8) {
     let published = flag.then_some(8000 + u16::from(number % 5));
     let commands = match kind {
         0..=5 => vec![vm(slot, project, node, published)],
-        6 | 7 => vec![Command::DeleteVm { id, force: true, if_generation: None }, Command::ForgetVm { id, epoch }],
+        6 | 7 => {
+            vec![Command::DeleteVm { id, force: true, if_generation: None }, Command::ForgetVm { id, epoch }]
+        }
         8 | 9 => vec![allow(project, other, flag)],
-        10 => vec![Command::Network(NetworkCommand::Delete { name: format!("{project}/default") }), network(project)],
-        11 => vec![Command::Node { node, change: if flag { NodeChange::Clear } else { NodeChange::Suspect } }],
+        10 => vec![
+            Command::Network(NetworkCommand::Delete { name: format!("{project}/default") }),
+            network(project),
+        ],
+        11 => {
+            vec![Command::Node { node, change: if flag { NodeChange::Clear } else { NodeChange::Suspect } }]
+        }
         12 => {
             let from = cluster.state.vm(id).map_or(node, |vm| vm.node);
             vec![
@@ -151,7 +163,10 @@ fn change(cluster: &mut Cluster, kind: u8, node: NodeId, number: u8) {
         }
         16 => {
             let from = cluster.state.mesh().map(|mesh| **mesh);
-            vec![Command::Mesh(MeshCommand::Configure { from, to: MeshRecord { encrypted: flag, ..settings() } })]
+            vec![Command::Mesh(MeshCommand::Configure {
+                from,
+                to: MeshRecord { encrypted: flag, ..settings() },
+            })]
         }
         _ => {
             report(cluster, node, if flag { Ok(number) } else { Err("broken") });

@@ -21,7 +21,9 @@ fn mesh(node: &Node) -> Value {
 }
 
 fn until_meshed(node: &Node) {
-    node.until("both are in the mesh", || [0, 1].iter().all(|at| mesh(node)["nodes"][*at]["in_mesh"] == true));
+    node.until("both are in the mesh", || {
+        [0, 1].iter().all(|at| mesh(node)["nodes"][*at]["in_mesh"] == true)
+    });
 }
 
 fn routes(agent: &SimAgent) -> usize {
@@ -56,7 +58,9 @@ fn the_mesh_follows_a_node_that_joins_reboots_moves_and_leaves() {
     assert!(two.terminate());
     two.configure(&["--address", &format!("127.0.0.2:{}", free_address().port())]);
     two.start();
-    one.until("the new address is known", || second_peer(&first).unwrap().endpoint.to_string() == "127.0.0.2");
+    one.until("the new address is known", || {
+        second_peer(&first).unwrap().endpoint.to_string() == "127.0.0.2"
+    });
     until_meshed(&one);
     one.until("the log rests", || {
         let before = one.get("/v1/cluster").revision();
