@@ -54,6 +54,8 @@ pub enum Kind {
     Application,
     /// A secret.
     Secret,
+    /// A service.
+    Service,
 }
 
 impl Kind {
@@ -69,6 +71,7 @@ impl Kind {
             Self::Job => "Job",
             Self::Application => "Application",
             Self::Secret => "Secret",
+            Self::Service => "Service",
         }
     }
 }
@@ -117,6 +120,7 @@ actions! {
     KeptDiskList = "kept-disk:list", Read, Project;
     NetworkList = "network:list", Read, Project;
     JobList = "job:list", Read, Project;
+    ServiceList = "service:list", Read, Project;
     SecretList = "secret:list", Read, Project;
     ShareList = "share:list", Read, Project;
     QuotaRead = "quota:read", Read, Project;
@@ -128,6 +132,7 @@ actions! {
     NetworkRead = "network:read", Read, Network;
     JobRead = "job:read", Read, Job;
     JobLogs = "job:logs", Read, Job;
+    ServiceRead = "service:read", Read, Service;
     ApplicationRead = "application:read", Read, Application;
     SecretRead = "secret:read", Read, Secret;
     ClusterRead = "cluster:read", Read, Cluster;
@@ -143,6 +148,7 @@ actions! {
     KeptDiskDelete = "kept-disk:delete", Write, Project;
     NetworkCreate = "network:create", Write, Project;
     JobCreate = "job:create", Write, Project;
+    ServiceCreate = "service:create", Write, Project;
     ProjectImageImport = "project-image:import", Write, Project;
     ProjectImagePull = "project-image:pull", Write, Project;
     ProjectImageTag = "project-image:tag", Write, Project;
@@ -171,6 +177,8 @@ actions! {
     JobPause = "job:pause", Write, Job;
     JobResume = "job:resume", Write, Job;
     JobDelete = "job:delete", Write, Job;
+    ServiceUpdate = "service:update", Write, Service;
+    ServiceDelete = "service:delete", Write, Service;
     ApplicationUpdate = "application:update", Write, Application;
     ApplicationDelete = "application:delete", Write, Application;
     SecretSet = "secret:set", Write, Secret;

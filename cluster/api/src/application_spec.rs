@@ -11,6 +11,7 @@ use crate::attachments::Attachments;
 use crate::job::JobSettings;
 use crate::placement::OnNodeLoss;
 use crate::project::Quota;
+use crate::service::Balancer;
 use crate::vm::{VmSpec, VmView};
 use crate::volume::CreateVolume;
 
@@ -101,6 +102,9 @@ pub struct ServiceSpec {
     /// What happens when the node of a VM is lost. Absent: existing VMs keep their setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_node_loss: Option<OnNodeLoss>,
+    /// Its VMs get a service in each of their networks. Several VMs with a fixed port get one anyway.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balancer: Option<Balancer>,
 }
 
 /// What a removal needs to know about a service that is not described in full.
@@ -239,6 +243,7 @@ impl ServiceSpec {
             stop_grace_seconds: None,
             series: None,
             on_node_loss: None,
+            balancer: None,
         }
     }
 

@@ -19,6 +19,7 @@ mod progress;
 mod removal;
 mod request;
 mod secret;
+mod service;
 mod share;
 mod stream;
 mod tls;

@@ -19,9 +19,9 @@ pub struct Event {
     pub subject: Subject,
     /// What happened, for example `created`; see [`ACTIONS`].
     pub action: Cow<'static, str>,
-    /// Name of the VM, node or image.
+    /// Name of the VM, node, image or service.
     pub name: String,
-    /// Project of the VM or the image.
+    /// Project of the VM, image or service.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub project: String,
     /// Id of the VM.
@@ -88,6 +88,8 @@ pub enum Subject {
     Node,
     /// An image.
     Image,
+    /// A service.
+    Service,
     /// The history itself: events before this one are missing on the node that answers.
     History,
     /// Something that this version does not know.
@@ -101,6 +103,7 @@ impl fmt::Display for Subject {
             Self::Vm => "vm",
             Self::Node => "node",
             Self::Image => "image",
+            Self::Service => "service",
             Self::History => "history",
             Self::Other => "other",
         })
@@ -116,7 +119,10 @@ impl FromStr for Subject {
             "vm" | "container" => Ok(Self::Vm),
             "node" => Ok(Self::Node),
             "image" => Ok(Self::Image),
-            _ => Err(format!("there are no events of type {text:?}: vm, node and image are allowed")),
+            "service" => Ok(Self::Service),
+            _ => {
+                Err(format!("there are no events of type {text:?}: vm, node, image and service are allowed"))
+            }
         }
     }
 }

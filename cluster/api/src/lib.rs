@@ -94,6 +94,7 @@ pub mod rights;
 pub mod rollout;
 pub mod secret;
 pub mod server;
+pub mod service;
 pub mod share;
 pub mod sizes;
 pub mod stats;

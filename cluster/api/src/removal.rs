@@ -66,6 +66,9 @@ pub struct CheckSteps {
     /// Jobs that are created or replaced afterwards.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<crate::job::CreateJob>,
+    /// Services whose names and ports count as free.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub without_services: Vec<String>,
 }
 
 /// One change of a VM.

@@ -9,6 +9,7 @@ use crate::network::NetworkView;
 use crate::policy::PolicyView;
 use crate::project::QuotaView;
 use crate::secret::SecretView;
+use crate::service::ServiceView;
 use crate::tolerant::open_enum;
 use crate::vm::VmView;
 use crate::volume::NamedVolume;
@@ -48,6 +49,8 @@ pub enum Change {
     Volume(Box<NamedVolume>),
     /// A network.
     Network(Box<NetworkView>),
+    /// A service, or the state of one of its VMs.
+    Service(Box<ServiceView>),
     /// A job, or one of its runs.
     Job(Box<JobView>),
     /// A secret.
@@ -115,6 +118,8 @@ pub enum Kind {
     Volume,
     /// Networks.
     Network,
+    /// Services.
+    Service,
     /// Jobs.
     Job,
     /// Secrets.
@@ -141,10 +146,11 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Vm,
         Self::Volume,
         Self::Network,
+        Self::Service,
         Self::Job,
         Self::Secret,
         Self::Application,
@@ -164,6 +170,7 @@ impl Kind {
             Self::Vm => "vm",
             Self::Volume => "volume",
             Self::Network => "network",
+            Self::Service => "service",
             Self::Job => "job",
             Self::Secret => "secret",
             Self::Application => "application",

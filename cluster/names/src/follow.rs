@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use blixard_api::watch::Change;
+use blixard_api::watch::{Change, Kind};
 use blixard_api::{Client, ClientError};
 use tokio::sync::watch;
 
@@ -44,6 +44,14 @@ async fn once(client: &Client, known: &Known, is_listed: &mut bool) -> Result<In
     let projects = client.list_quotas().await?;
     let mut table = Table::default();
     for project in &projects.items {
+        let services = match client.list_services(&project.project, &[]).await {
+            // An older node has none.
+            Err(error) if error.status() == Some(403) => Vec::new(),
+            other => other?.items,
+        };
+        for view in &services {
+            table.set(Vm::from(view));
+        }
         for view in client.list_vms(&project.project, &[]).await?.items {
             table.set(Vm::from(&view));
         }
@@ -60,6 +68,10 @@ async fn once(client: &Client, known: &Known, is_listed: &mut bool) -> Result<In
         match watch.next().await?.change {
             Change::Vm(view) => known.change(|table| table.set(Vm::from(view.as_ref()))),
             Change::VmGone { id, .. } => known.change(|table| table.remove(id)),
+            Change::Service(view) => known.change(|table| table.set(Vm::from(view.as_ref()))),
+            Change::Gone { kind: Kind::Service, project, name } => {
+                known.change(|table| table.remove_service(&project, &name))
+            }
             _ => {}
         }
     }

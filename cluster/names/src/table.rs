@@ -5,11 +5,12 @@ use std::net::IpAddr;
 
 use blixard_api::health::HealthState;
 use blixard_api::nic::{DEFAULT_NETWORK, NicView};
+use blixard_api::service::ServiceView;
 use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_api::{NAMES_ADDRESS, NAMES_DOMAIN, VmId, docker_names};
 use serde::{Deserialize, Serialize};
 
-/// What is known of a VM.
+/// What is known of a VM, or of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vm {
     /// Identity.
@@ -36,6 +37,9 @@ pub struct Vm {
     /// It runs and is not known to be unhealthy.
     #[serde(default)]
     pub serves: bool,
+    /// It is a service, which hides the VMs with the same name in its network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_service: bool,
 }
 
 impl From<&VmView> for Vm {
@@ -61,7 +65,22 @@ impl From<&VmView> for Vm {
             links: links.map(|(name, to)| (name.to_ascii_lowercase(), to.to_ascii_lowercase())).collect(),
             has_own_servers: matches!(view.attachments.dns.as_slice(), [first, _, ..] if *first == NAMES_ADDRESS),
             serves: view.phase == Phase::Running && view.desired == Desired::Running && healthy,
+            is_service: false,
         }
+    }
+}
+
+impl From<&ServiceView> for Vm {
+    fn from(view: &ServiceView) -> Self {
+        let nic = NicView {
+            network: view.spec.network.clone(),
+            addresses: view.addresses.clone(),
+            aliases: view.spec.aliases.clone(),
+            ipv4_names_only: view.ipv4_names_only,
+            // No query comes from this address, so none is forwarded for it.
+            internal: true,
+        };
+        Self { is_service: true, ..Self::new(view.id, &view.project, &view.name, nic) }
     }
 }
 
@@ -78,6 +97,7 @@ impl Vm {
             links: BTreeMap::new(),
             has_own_servers: false,
             serves: true,
+            is_service: false,
         }
     }
 
@@ -193,6 +213,14 @@ impl Table {
         true
     }
 
+    /// Removes a service. Returns whether it was there.
+    pub fn remove_service(&mut self, project: &str, name: &str) -> bool {
+        let ids = self.names.get(project).and_then(|names| names.get(&name.to_ascii_lowercase()));
+        let is_it = |id: &VmId| self.vms.get(id).is_some_and(|it| it.is_service && it.name == name);
+        let id = ids.into_iter().flatten().copied().find(is_it);
+        id.is_some_and(|id| self.remove(id))
+    }
+
     /// The VM with this address.
     pub fn at(&self, address: IpAddr) -> Option<&Vm> {
         self.vms.get(self.addresses.get(&address.to_canonical())?)
@@ -226,7 +254,7 @@ impl Table {
         }
     }
 
-    /// The VMs of a project that `asker` means by a name, if there are any. Prefers those that serve.
+    /// The VMs of a project that `asker` means by a name. Prefers services, and then VMs that serve.
     fn find(&self, asker: &Vm, project: &str, name: &str) -> Option<Vec<Found<'_>>> {
         let name = asker.links.get(name).filter(|_| project == asker.project).map_or(name, String::as_str);
         let names = self.names.get(project)?;
@@ -234,9 +262,8 @@ impl Table {
             names.get_key_value(name).or_else(|| names.get_key_value(&docker_names::replica(name)?))?;
         let vms: Vec<&Vm> = ids.iter().filter_map(|id| self.vms.get(id)).collect();
         let mut found = nearest(asker, &vms, name)?;
-        if found.iter().any(|(vm, _)| vm.serves) {
-            found.retain(|(vm, _)| vm.serves);
-        }
+        let best = found.iter().map(|(vm, _)| (vm.is_service, vm.serves)).max()?;
+        found.retain(|(vm, _)| (vm.is_service, vm.serves) == best);
         Some(found)
     }
 }

@@ -9,6 +9,7 @@
 //! * `auto_remove`: the leader removes VMs of `run --rm` that have ended
 //! * [`heartbeats`]: every node sends heartbeats, and the leader watches for silent nodes
 //! * `subnets`: the leader adds subnets to full networks
+//! * `backends`: lets this node's VMs leave and join their services
 //! * `events`: limits the number of events
 //! * `identity`: renews this node's certificate, announces what has changed about the node
 //! * `keep`: fetches the images that this node keeps for others
@@ -32,6 +33,7 @@ pub(crate) mod api_certificate;
 pub(crate) mod audit;
 pub(crate) mod audit_notes;
 pub(crate) mod auto_remove;
+pub(crate) mod backends;
 pub(crate) mod driver;
 pub(crate) mod events;
 pub mod heartbeats;

@@ -34,6 +34,7 @@ pub fn router(api: Shared) -> Router {
         .route(endpoint::Watch::DECLARATION.path, get(changes))
         .route(endpoint::ListQuotas::DECLARATION.path, get(projects))
         .route(endpoint::ListVms::DECLARATION.path, get(list))
+        .route(endpoint::ListServices::DECLARATION.path, get(services))
         .fallback(|| async { Failure::denied("only names of VMs can be read on this socket") })
         .layer(from_fn_with_state(Arc::clone(&api), finish))
         .layer(Extension(Caller::Names))
@@ -53,4 +54,14 @@ async fn list(State(api): State<Shared>, Path(project): Path<String>, uri: Uri) 
     let parameters = Parameters::of(&uri, &["limit", "cursor"])?;
     let (limit, after) = (options::limit(&parameters)?, options::cursor(&parameters)?);
     Ok(respond::value(names::vms(&api, &project, limit, after)))
+}
+
+async fn services(
+    State(api): State<Shared>,
+    Path(project): Path<String>,
+    uri: Uri,
+) -> Result<Response, Failure> {
+    let parameters = Parameters::of(&uri, &["limit", "cursor"])?;
+    let (limit, after) = (options::limit(&parameters)?, options::cursor(&parameters)?);
+    Ok(respond::value(names::services(&api, &project, limit, after)))
 }

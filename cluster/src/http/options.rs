@@ -341,7 +341,7 @@ fn vm_wait(parameters: &Parameters) -> Result<Option<(Vec<Condition>, Duration)>
     let conditions: Result<Vec<Condition>, ()> = text.split(',').map(str::parse).collect();
     let conditions = conditions.map_err(|()| {
         let form =
-            "ready, healthy, unhealthy, gone and the names of phases (stopped, failed, …) are allowed, separated by commas";
+            "ready, healthy, unhealthy, warm, gone and the names of phases (stopped, failed, …) are allowed, separated by commas";
         Failure::field("wait", "bad_format", form)
     })?;
     Ok(Some((conditions, Duration::from_millis(timeout))))

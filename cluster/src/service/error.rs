@@ -282,6 +282,7 @@ impl From<Refusal> for Failure {
             Refusal::TooManyDown { .. } => Self::conflict(text)
                 .suggest("check the network first; if the node is really down: blixard node down --force NODE"),
             Refusal::Volume(refusal) => refusal.into(),
+            Refusal::Service(refusal) => refusal.into(),
             Refusal::Mesh(refusal) => refusal.into(),
             Refusal::Network(refusal) => match refusal {
                 NetworkRefusal::Subnet(_) => Self::field("subnet", "out_of_range", text),
@@ -290,6 +291,9 @@ impl From<Refusal> for Failure {
                 NetworkRefusal::TooMany(_) | NetworkRefusal::NoFreePort { .. } => Self::no_capacity(text),
                 NetworkRefusal::TooManyPorts { .. } => {
                     Self::no_capacity(text).suggest("publish fewer ports, or remove VMs that have some")
+                }
+                NetworkRefusal::PortTaken { owner, .. } if owner.is_service => {
+                    Self::conflict(text).suggest("publish another port, or change that service")
                 }
                 NetworkRefusal::PortTaken { .. } => {
                     Self::conflict(text).suggest("publish another port, or remove that VM")

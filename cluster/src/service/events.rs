@@ -106,6 +106,13 @@ impl Reader {
                     && self.caller.reads_vm(event.id, &event.project, &event.name)
             }
             Subject::Node => self.caller.sees_nodes(),
+            Subject::Service => {
+                let service =
+                    self.api.consensus.replica().state().service(&event.project, &event.name).cloned();
+                let labels = service.map(|it| it.spec.labels.clone()).unwrap_or_default();
+                self.project.as_ref().is_none_or(|wanted| *wanted == event.project)
+                    && self.caller.reads(Action::ServiceRead, &event.project, &event.name, &labels)
+            }
             Subject::Image if !event.project.is_empty() => {
                 self.project.as_ref().is_none_or(|wanted| *wanted == event.project)
                     && self.caller.may(Action::ProjectImageRead, &event.project, "")

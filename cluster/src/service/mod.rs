@@ -50,13 +50,14 @@ mod restore;
 mod rollouts;
 pub(crate) mod secrets;
 mod server;
+mod services;
 mod shares;
 mod stats;
 mod subnets;
 mod tokens;
 pub(crate) mod vms;
 pub(crate) mod volumes;
-mod wait;
+pub(crate) mod wait;
 mod watch;
 
 use std::collections::BTreeMap;

@@ -4,18 +4,21 @@
 use blixard_api::Page;
 use blixard_api::attachments::Attachments;
 use blixard_api::project::QuotaView;
+use blixard_api::service::ServiceView;
 use blixard_api::vm::{VmSpec, VmView};
+use blixard_api::watch::Kind;
 
 use super::authz::Grant;
 use super::compat::Client;
 use super::options::{Freshness, WatchChanges};
+use super::services::names_view;
 use super::vms::view::view;
 use super::{Api, Replied, Reply, Shared, items, quotas, watch};
 use crate::byte_stream::ByteStream;
 
-/// The changes of all VMs.
+/// The changes of all VMs and services.
 pub async fn changes(api: &Shared, after: Option<u64>) -> Replied<ByteStream> {
-    let options = WatchChanges { after, kinds: [blixard_api::watch::Kind::Vm].into() };
+    let options = WatchChanges { after, kinds: [Kind::Vm, Kind::Service].into() };
     watch::follow(api, Grant::NAMES, Client::Current, options).await
 }
 
@@ -30,6 +33,14 @@ pub fn vms(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply
     let state = api.consensus.replica().state();
     let views = state.vms_of(project, after).map(|vm| without_secrets(view(api, &state, &host, vm)));
     let page = items::page(views, limit, state.revision(), |vm: &VmView| &vm.name);
+    Reply::at(page.revision, page)
+}
+
+/// A page of the services of a project.
+pub fn services(api: &Api, project: &str, limit: usize, after: Option<&str>) -> Reply<Page<ServiceView>> {
+    let state = api.consensus.replica().state();
+    let views = state.services_of_project(project, after).map(|service| names_view(&state, service));
+    let page = items::page(views, limit, state.revision(), |service: &ServiceView| &service.name);
     Reply::at(page.revision, page)
 }
 

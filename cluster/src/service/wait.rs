@@ -23,6 +23,8 @@ pub enum Condition {
     Ready,
     /// Its workload has this health, in its newest start.
     Health(HealthState),
+    /// No service waits for it to listen.
+    Warm,
     /// The VM is gone.
     Gone,
 }
@@ -34,6 +36,7 @@ impl FromStr for Condition {
         Ok(match text {
             "gone" => Self::Gone,
             "ready" => Self::Ready,
+            "warm" => Self::Warm,
             "running" => Self::In(Phase::Running),
             "healthy" => Self::Health(HealthState::Healthy),
             "unhealthy" => Self::Health(HealthState::Unhealthy),
@@ -52,13 +55,14 @@ impl FromStr for Condition {
 
 /// Whether a VM meets a condition as far as the state shows. It does not show whether a guest has its
 /// secrets.
-fn meets(vm: &VmRecord, condition: Condition) -> bool {
+fn meets(state: &State, vm: &VmRecord, condition: Condition) -> bool {
     match condition {
         Condition::In(phase) => vm.observed.phase == phase,
         Condition::Ready => vm.observed.phase == Phase::Running,
         Condition::Health(state) => {
             vm.observed.start == vm.start && vm.observed.health.as_ref().is_some_and(|h| h.state == state)
         }
+        Condition::Warm => !state.is_warming(vm),
         Condition::Gone => false,
     }
 }
@@ -102,7 +106,7 @@ impl Api {
     /// 408 with the present phase of the VM, 503 if the node stops.
     pub async fn wait_for(&self, id: VmId, conditions: &[Condition], time: Duration) -> Result<(), Failure> {
         let missing = |state: &State| {
-            let vm = state.vm(id).filter(|vm| !conditions.iter().any(|one| meets(vm, *one)))?;
+            let vm = state.vm(id).filter(|vm| !conditions.iter().any(|one| meets(state, vm, *one)))?;
             Some(format!("the VM is still {}", vm.observed.phase))
         };
         let (deadline, mut left) = (Instant::now() + time, time);
@@ -110,7 +114,10 @@ impl Api {
             self.wait_until(left, missing).await?;
             let vm = self.consensus.replica().state().vm(id).cloned();
             let Some(vm) = vm.filter(|vm| !vm.secrets().is_empty()) else { return Ok(()) };
-            if conditions.iter().any(|one| *one != Condition::Ready && meets(&vm, *one)) {
+            if conditions
+                .iter()
+                .any(|one| *one != Condition::Ready && meets(&self.consensus.replica().state(), &vm, *one))
+            {
                 return Ok(());
             }
             let next = Instant::now() + QUESTION_TIME;

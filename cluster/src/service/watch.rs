@@ -19,8 +19,8 @@ use super::nodes::view::Roles;
 use super::options::WatchChanges;
 use super::vms::view::view;
 use super::{
-    Api, Call, Failure, Operation, Replied, Reply, Shared, images, jobs, kernels, networks, secrets, tokens,
-    volumes,
+    Api, Call, Failure, Operation, Replied, Reply, Shared, images, jobs, kernels, networks, secrets,
+    services, tokens, volumes,
 };
 use crate::byte_stream::ByteStream;
 use crate::raft::replica::Compacted;
@@ -154,6 +154,9 @@ impl Watcher {
             Changed::VmGone(vm) => {
                 watch::Change::VmGone { project: vm.project.clone(), name: vm.name.clone(), id: vm.id }
             }
+            Changed::Item(Item::Service(service)) if self.caller.is_names() => watch::Change::Service(
+                Box::new(services::names_view(&self.api.consensus.replica().state(), service)),
+            ),
             Changed::Item(item) => item_view(&self.api, item)?,
             Changed::ItemGone(item) => {
                 let (kind, project, name) = item.place();
@@ -176,6 +179,7 @@ fn may_read(caller: &Grant, item: &Item) -> bool {
     match item {
         Item::Volume(volume) => caller.reads(Action::VolumeRead, project, name, &volume.labels),
         Item::Job(job) => caller.reads(Action::JobRead, project, name, &job.spec.labels),
+        Item::Service(service) => caller.reads(Action::ServiceRead, project, name, &service.spec.labels),
         Item::Network(_) => reads(Action::NetworkRead),
         Item::Secret(_) => reads(Action::SecretRead),
         Item::Application(..) => reads(Action::ApplicationRead),
@@ -197,6 +201,7 @@ fn item_view(api: &Api, item: &Item) -> Option<watch::Change> {
         Item::Volume(volume) => watch::Change::Volume(Box::new(volumes::view(&state(), volume))),
         Item::Network(network) => watch::Change::Network(Box::new(networks::view(&state(), network))),
         Item::Job(job) => watch::Change::Job(Box::new(jobs::view(job))),
+        Item::Service(service) => watch::Change::Service(Box::new(services::view(&state(), service))),
         Item::Secret(secret) => {
             let (mut views, _) = secrets::views(&state(), &secret.project, std::slice::from_ref(secret));
             watch::Change::Secret(Box::new(views.pop()?))

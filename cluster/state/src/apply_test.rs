@@ -319,6 +319,8 @@ fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
         1 => Just(Command::DeleteKernel { name: "default".into() }),
         1 => Just(init(16)),
         1 => "[pqr]".prop_map(|project| network(&project)),
+        1 => ("[pq]", "[ab]").prop_map(|(project, name)| crate::testing::service(&project, &name, &["80"])),
+        1 => ("[pq]", "[ab]").prop_map(|(of, name)| crate::service::ServiceChange::Delete.of(&of, &name)),
         1 => ("[pqr]/default", any::<[Option<bool>; 2]>()).prop_map(|(name, [ipv4_names_only, internal])| {
             Command::Network(NetworkCommand::Update { name, ipv4_names_only, internal })
         }),

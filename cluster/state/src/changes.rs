@@ -10,6 +10,7 @@ use blixard_api::watch::{ApplicationChange, Kind};
 use serde::{Deserialize, Serialize};
 
 use crate::secret::SecretRecord;
+use crate::service::ServiceRecord;
 use crate::{
     ApiTokenRecord, DownLimit, ImageRecord, JobRecord, JoinTokenRecord, KernelRecord, NetworkRecord,
     NodeRecord, RecordKey, State, VmRecord, VolumeRecord,
@@ -46,6 +47,8 @@ pub enum Item {
     Volume(Arc<VolumeRecord>),
     /// A network.
     Network(Arc<NetworkRecord>),
+    /// A service.
+    Service(Arc<ServiceRecord>),
     /// A job.
     Job(Arc<JobRecord>),
     /// A secret without its encrypted value, which the history would keep after the removal of the secret.
@@ -84,6 +87,7 @@ impl Item {
             Self::Volume(volume) => (Kind::Volume, &volume.project, &volume.name),
             Self::Network(network) => (Kind::Network, network.project(), network.own_name()),
             Self::Job(job) => (Kind::Job, &job.project, &job.name),
+            Self::Service(service) => (Kind::Service, &service.project, &service.name),
             Self::Secret(secret) => (Kind::Secret, &secret.project, &secret.name),
             Self::Application(application, _) => (Kind::Application, &application.project, &application.name),
             Self::Quota(project, ..) => (Kind::Quota, project, ""),

@@ -336,6 +336,8 @@ pub enum Command {
     Secret(Box<SecretCommand>),
     /// Changes networks.
     Network(NetworkCommand),
+    /// Changes a service.
+    Service(Box<crate::service::ServiceCommand>),
     /// Changes jobs.
     Job(JobCommand),
     /// Changes the rollout of an application.
@@ -397,6 +399,7 @@ impl Command {
             Self::Volume(command) => command.kind(),
             Self::Secret(command) => command.kind(),
             Self::Network(command) => command.kind(),
+            Self::Service(command) => command.kind(),
             Self::Job(command) => command.kind(),
             Self::Rollout(command) => command.kind(),
             Self::Restore(command) => command.kind(),
@@ -463,6 +466,10 @@ impl Command {
             Self::Member(command) => command.level(),
             Self::Mesh(_) => crate::level::MESH,
             Self::Vm { change: VmChange::Hold | VmChange::Remove(_), .. } => AUTO_REMOVE_LEVEL,
+            Self::Service(_)
+            | Self::Vm { change: VmChange::Withdrawn { .. } | VmChange::Warm { .. }, .. } => {
+                crate::level::MESH
+            }
             Self::Vm { change: VmChange::GivenDisk | VmChange::Exchange(_), .. } => {
                 crate::level::OWN_DISK_LEVEL
             }
@@ -535,6 +542,7 @@ impl Command {
             Self::Access(command) => command.configures(),
             Self::Node { node, change } => change.configures(*node),
             Self::Network(command) => command.configures(),
+            Self::Service(command) => Some(Resource::Service(command.project.clone(), command.name.clone())),
             Self::Restore(command) => command.configures(),
             Self::Job(command) => command.configures(state),
             Self::If { command, .. } => command.configures(state),

@@ -73,6 +73,7 @@ impl State {
             Command::Volume(command) => self.run_volume(command, now_ms),
             Command::Secret(command) => self.run_secret_command(command, now_ms),
             Command::Network(command) => self.run_network(command),
+            Command::Service(command) => self.run_service(command, now_ms),
             Command::Job(command) => self.run_job_command(command, now_ms),
             Command::If { resource, expected, command } => {
                 self.check_version(resource, *expected)?;

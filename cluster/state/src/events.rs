@@ -12,6 +12,7 @@ use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::HealthState;
 use blixard_vmm_api::shortage::{PROCESS_KILLED_REASON, WORKLOAD_KILLED_REASON};
 
+use crate::service::ServiceChange;
 use crate::table::Record;
 use crate::{
     Command, Departure, ImageRecord, NodeId, NodeRecord, NodeStatus, Observed, Proposal, RecordKey, State,
@@ -48,6 +49,7 @@ impl Chronicle {
         let mut add = |subject: Subject, name: &str, vm: Option<&VmRecord>, happenings: Vec<Happening>| {
             let (project, name) = match subject {
                 Subject::Image => split_image_key(name),
+                Subject::Service => name.split_once('/').unwrap_or_default(),
                 _ => (vm.map_or("", |vm| vm.project.as_str()), name),
             };
             events.extend(happenings.into_iter().map(|(action, reason)| Event {
@@ -91,6 +93,16 @@ impl Chronicle {
                         }
                     }
                 },
+                RecordKey::Service((project, name)) => {
+                    // Changes of its backends are events of those VMs.
+                    let Command::Service(command) = proposal.command.unconditional() else { continue };
+                    let action = match command.change {
+                        ServiceChange::Create(_) => "created",
+                        ServiceChange::Update(_) => "changed",
+                        ServiceChange::Delete => "removed",
+                    };
+                    add(Subject::Service, &format!("{project}/{name}"), None, vec![(action, String::new())]);
+                }
                 RecordKey::Image(name) => match state.images.get(name) {
                     Some(image) => {
                         let before = self.images.insert(name.clone(), Arc::clone(image));

@@ -11,6 +11,7 @@ use crate::job::JOBS_MAX;
 use crate::network::address::HostRange;
 use crate::network::apply::overlap;
 use crate::scheduler::Size;
+use crate::service::index::members_are_selected;
 use crate::volume::apply::disk_usage;
 use crate::volume::kept;
 use crate::{ANSWERS_MAX, State, VMS_MAX, project, scheduling};
@@ -30,6 +31,7 @@ pub const INVARIANTS: &[Invariant] = &[
     Invariant { name: "every address is in its network and none is special", holds: addresses_are_in_range },
     Invariant { name: "no two networks share an address", holds: networks_are_apart },
     Invariant { name: "no two VMs share a port of a host", holds: ports_are_unique },
+    Invariant { name: "each service has the VMs that it selects", holds: members_are_selected },
     Invariant { name: "no project has more than its quota", holds: quotas_are_kept },
     Invariant { name: "kept disks are on known nodes, and are counted", holds: kept::are_counted },
     Invariant { name: "every VM is on a known node", holds: nodes_are_known },
@@ -81,7 +83,10 @@ fn names_are_unique(state: &State) -> bool {
 fn addresses_are_unique(state: &State) -> bool {
     let mut seen = BTreeSet::new();
     let nics = || state.vms.values().flat_map(|vm| vm.nics());
-    nics().flat_map(crate::NicRecord::addresses).all(|address| seen.insert(address))
+    nics()
+        .chain(state.services().map(|service| &service.nic))
+        .flat_map(crate::NicRecord::addresses)
+        .all(|address| seen.insert(address))
         && state.hosts.values().map(std::collections::BTreeMap::len).sum::<usize>() == nics().count()
 }
 
@@ -124,9 +129,9 @@ fn networks_are_apart(state: &State) -> bool {
 
 fn ports_are_unique(state: &State) -> bool {
     let mut count = 0;
-    let mut ports =
-        state.vms.values().flat_map(|vm| vm.attachments.ports.iter().map(move |port| (vm.id, port)));
-    ports.all(|(vm, port)| {
+    let ports = state.vms.values().flat_map(|vm| vm.attachments.ports.iter().map(move |port| (vm.id, port)));
+    let of_services = state.services().flat_map(|it| it.spec.ports.iter().map(move |port| (it.id, port)));
+    ports.chain(of_services).all(|(vm, port)| {
         count += 1;
         port.host > 0 && port.check().is_ok() && state.ports.taken(port, vm).is_none()
     }) && state.ports.len() == count

@@ -34,6 +34,7 @@ pub mod routing;
 pub mod scheduler;
 pub mod scheduling;
 pub mod secret;
+pub mod service;
 mod share;
 mod table;
 #[cfg(any(test, feature = "testing"))]
@@ -127,6 +128,8 @@ table::define_state! {
         Difference(restore::Subject) = "difference" in differences: restore::DifferenceRecord,
         /// A kept disk by node and id.
         Kept((NodeId, VmId)) = "kept" in kept: KeptRecord,
+        /// A service by project and name.
+        Service((String, String)) = "service" in services: service::ServiceRecord,
         /// The settings of the mesh.
         Mesh(()) = "mesh" in mesh: mesh::MeshRecord,
         /// A node's place in the mesh.
@@ -157,6 +160,7 @@ table::define_state! {
         kept_mib: BTreeMap<String, u64>,
         volume_index: volume::VolumeIndex,
         job_index: job::JobIndex,
+        service_index: service::index::ServiceIndex,
         /// The records of `policies` in a map that requests can keep after they have unlocked the state.
         shared_policies: access::AllPolicies,
     }

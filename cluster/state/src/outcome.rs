@@ -43,6 +43,8 @@ pub enum Answer {
     Volume(Arc<VolumeRecord>),
     /// The network as it is now, or as it was before its removal.
     Network(Arc<NetworkRecord>),
+    /// The service as it is now, or as it was before its removal.
+    Service(Arc<crate::service::ServiceRecord>),
     /// The job as it is now, or as it was before its removal.
     Job(Arc<JobRecord>),
     /// The response to a change that is not one command.
@@ -274,6 +276,9 @@ pub enum Refusal {
     /// A network, an address or a port is not possible.
     #[error("{0}")]
     Network(NetworkRefusal),
+    /// A service does not allow it.
+    #[error("{0}")]
+    Service(crate::service::ServiceRefusal),
     /// A secret does not allow it.
     #[error("{0}")]
     Secret(SecretRefusal),

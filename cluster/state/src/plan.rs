@@ -279,7 +279,7 @@ fn network_spec(state: &State, network: &NetworkRecord) -> NetworkSpec {
 pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
     let mut nics = nic_plans(state, vm).into_iter();
     // The configuration of a start never changes: the agent may be about to begin it.
-    let config = vm.config();
+    let config = vm.planned_config();
     let is_rescue = vm.is_rescue();
     let mut words = config.kernel_parameters();
     words.extend((!config.spec.cmdline.is_empty()).then(|| config.spec.cmdline.clone()));
@@ -290,13 +290,14 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         project: vm.project.clone(),
         epoch: Epoch(vm.epoch),
         run: match vm.desired {
+            _ if vm.upkeep.withdrawal.is_some() => Run::Running,
             Desired::Running => match vm.upkeep.leaving {
                 Some(leaving) => Run::Stopped { grace_ms: leaving.grace_ms },
                 None => Run::Running,
             },
             Desired::Stopped | Desired::Gone | Desired::Unknown(_) => Run::Stopped { grace_ms: vm.grace_ms },
         },
-        start: Start(vm.start),
+        start: Start(vm.planned_start()),
         vcpus: config.spec.vcpus,
         memory_mib: config.spec.memory_mib,
         kernel: config.pins.kernel,
@@ -331,7 +332,9 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         // volumes that are not from its snapshot.
         fork: vm
             .fork
-            .filter(|fork| vm.epoch == fork.epoch && fork.begun.is_none_or(|start| vm.start <= start))
+            .filter(|fork| {
+                vm.epoch == fork.epoch && fork.begun.is_none_or(|start| vm.planned_start() <= start)
+            })
             .filter(|fork| fork.with_volumes || vm.attachments.mounts.is_empty())
             .filter(|_| !state.needs_virtiofsd(&vm.project, config.attachments))
             .map(|fork| ForkPlan { of: fork.of, start: Start(fork.start), snapshot: fork.snapshot }),

@@ -38,6 +38,7 @@ fn filled() -> State {
         Command::Access(AccessCommand::PutPolicy { project: "".into(), name: "p".into(), text: "t".into() }),
         Command::SetQuota { project: "shop".into(), quota: Quota { vms: Some(1), ..Quota::default() } },
         Command::Secret(Box::new(secret)),
+        crate::testing::service("default", "web", &["8080:80"]),
         Command::Volume(crate::volume::kept::tests::change(1, 1, 2)),
         begin("shop", "web", serde_json::json!({ "services": [] })),
         Command::Job(JobCommand::Put(Box::new(job(|settings| settings.schedule = None)))),
@@ -76,8 +77,9 @@ fn stored_keys_and_their_order_are_those_of_the_releases() {
         "cluster node/1 network/default image/img kernel/default vm/{vm} answer/a/b trust join-token/ab \
          api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \
          job-output/{job}/1 version/cluster version/job/default/backup version/quota/shop version/policy//p \
-         version/image/img version/kernel/default version/api-token/ci rollout/shop/web restore unheard/1 \
-         difference/job/{job} kept/1/{kept} mesh peer/1"
+         version/image/img version/kernel/default version/api-token/ci version/service/default/web \
+         rollout/shop/web restore unheard/1 \
+         difference/job/{job} kept/1/{kept} service/default/web mesh peer/1"
     );
     let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
     assert_eq!(keys.join(" "), expected);

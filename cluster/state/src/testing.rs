@@ -102,6 +102,14 @@ pub fn network(project: &str) -> Command {
     })
 }
 
+/// The command that creates a service for the VMs with the label `app=NAME`.
+pub fn service(project: &str, name: &str, ports: &[&str]) -> Command {
+    let (selector, ports) =
+        ([("app".into(), name.into())].into(), ports.iter().map(|port| port.parse().unwrap()).collect());
+    let spec = blixard_api::service::ServiceConfig { selector, ports, ..Default::default() };
+    crate::service::ServiceChange::Create(spec).of(project, name)
+}
+
 /// The command by which a node reports enough capacity for any VM that a test creates.
 pub fn tell(node: crate::NodeId) -> Command {
     let capacity =

@@ -65,6 +65,10 @@ pub enum Resource {
     Rollout(String, String),
     /// The list of the images that a project can use.
     ProjectImages(String),
+    /// A service by project and name.
+    Service(String, String),
+    /// The list of the services of a project.
+    Services(String),
 }
 
 impl Resource {
@@ -84,6 +88,7 @@ impl Resource {
             | Self::Images
             | Self::JoinTokens => LIST_LEVEL,
             Self::Rollout(..) => ROLLOUT_LEVEL,
+            Self::Service(..) | Self::Services(_) => crate::level::MESH,
             Self::ProjectImages(_) => PROJECT_IMAGE_LEVEL,
             Self::Cluster
             | Self::Node(_)
@@ -122,6 +127,8 @@ impl fmt::Display for Resource {
             Self::Volumes(project) => write!(f, "volumes/{project}"),
             Self::Networks(project) => write!(f, "networks/{project}"),
             Self::Jobs(project) => write!(f, "jobs/{project}"),
+            Self::Service(project, name) => write!(f, "service/{project}/{name}"),
+            Self::Services(project) => write!(f, "services/{project}"),
             Self::Images => f.write_str("images"),
             Self::ProjectImages(project) => write!(f, "images/{project}"),
             Self::JoinTokens => f.write_str("join-tokens"),
@@ -184,6 +191,7 @@ impl State {
             Resource::Volumes(project) => return self.volumes_version(project),
             Resource::Networks(project) => return self.networks_version(project),
             Resource::Jobs(project) => return self.jobs_version(project),
+            Resource::Services(project) => return self.services_version(project),
             Resource::Images => return self.images_version(COMMON),
             Resource::ProjectImages(project) => return self.images_version(project),
             Resource::JoinTokens => return self.join_tokens_version(),
@@ -191,6 +199,7 @@ impl State {
             Resource::Node(id) => self.nodes.contains_key(id),
             Resource::Network(name) => self.networks.contains_key(name),
             Resource::Job(project, name) => self.job_named(project, name).is_some(),
+            Resource::Service(project, name) => self.service(project, name).is_some(),
             Resource::Application(project, name) => self.applied(project, name).next().is_some(),
             Resource::Quota(project) => self.projects.get(project).is_some_and(|record| record.has_limits()),
             Resource::Policy(project, name) => {

@@ -36,8 +36,8 @@ const NOT_HERE: &[&str] = &[
 ];
 
 const KEPT: &str = "kept disk";
-const LISTS: [&str; 7] =
-    ["P/images", "P/vms", "P/volumes", "P/networks", "P/jobs", "/v1/images", "/v1/join-tokens"];
+const LISTS: [&str; 8] =
+    ["P/images", "P/vms", "P/volumes", "P/networks", "P/services", "P/jobs", "/v1/images", "/v1/join-tokens"];
 
 pub fn full(path: &str) -> String {
     path.strip_prefix("P/").map_or_else(|| path.to_owned(), |rest| format!("/v1/projects/default/{rest}"))
@@ -213,6 +213,9 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("POST P/networks/db:deny", json!({"from": "default"}), db),
         ("POST P/networks/db:add-subnet", json!({}), db),
         ("DELETE P/networks/db", none(), db),
+        ("POST P/services", json!({"name": "lb", "spec": {"selector": {"a": "b"}}}), "P/services"),
+        ("PATCH P/services/lb", json!({"drain_ms": 1}), "P/services/lb"),
+        ("DELETE P/services/lb", none(), "P/services/lb"),
         ("POST P/jobs", job("0 0 1 1 *"), "P/jobs"),
         ("PUT P/jobs/nightly", job("0 0 2 1 *"), nightly),
         ("POST P/jobs/nightly:pause", none(), nightly),

@@ -220,3 +220,30 @@ fn names_lead_to_the_address_in_a_common_network() {
     let gateways: Vec<usize> = agent.plan().vms[0].nics().map(|nic| nic.gateways.len()).collect();
     assert_eq!(gateways, [0, 2], "the default route avoids the internal network");
 }
+
+#[test]
+fn a_service_hides_the_alias_of_a_vm_until_it_is_removed() {
+    let (node, _agent) = Node::with_agent(Manner::Prompt);
+    let mut db = create(1, "db");
+    db["attachments"] = json!({"aliases": ["sql"]});
+    assert_eq!(node.post(VMS, &db).status, 201);
+    let add = |project: &str| {
+        let body = json!({"name": "lb", "spec": {"selector": {"a": "b"}, "aliases": ["sql"]}});
+        let made = node.post(&format!("/v1/projects/{project}/services"), &body).json();
+        made["addresses"][0].as_str().unwrap().parse::<Ipv4Addr>().unwrap().octets()
+    };
+    // This project has no VMs.
+    let listed = add("shop");
+    let (known, runtime) = (Arc::new(Known::default()), tokio::runtime::Runtime::new().unwrap());
+    let client = Client::new(Host::Unix(node.folder.path().join("names/node.sock")));
+    runtime.spawn({
+        let known = Arc::clone(&known);
+        async move { follow::vms(&client, &known).await }
+    });
+    let resolves =
+        |name: &str, address: [u8; 4]| node.until(name, || finds(&known, "10.88.0.2", name, address));
+    resolves("lb.shop.internal", listed);
+    resolves("sql", add("default"));
+    assert_eq!(node.delete("/v1/projects/default/services/lb").status, 200);
+    resolves("sql", [10, 88, 0, 2]);
+}

@@ -58,6 +58,8 @@ pub const TABLE: &[(&str, &[&str])] = &[
     ("uoaUOA", &["POST P/volumes/none:export", "POST P/volumes/none:import", "POST P/volumes/none:restore"]),
     ("uoaUOA", &["POST P/networks", "DELETE P/networks/none", "POST P/networks/none:allow"]),
     ("uoaUOA", &["PATCH P/networks/none", "POST P/networks/none:add-subnet"]),
+    ("uoaUOA", &["POST P/services", "PATCH P/services/none", "DELETE P/services/none"]),
+    (ANYONE, &["GET P/services", "GET P/services/none"]),
     (ANYONE, &["GET P/kept-disks"]),
     ("uoaUOA", &["DELETE P/kept-disks/none", "POST P/kept-disks/none:attach"]),
     ("uoaUOA", &["POST P/kept-disks/none:adopt"]),

@@ -64,8 +64,15 @@ fn one_of_each(node: &Node, project: &str, number: u128) -> Vec<String> {
         ("token", "POST", "/v1/tokens".into(), text(json!({"name": "x"})), "/v1/tokens/x".into()),
     ] {
         change(node, method, &path, &body);
+        events.push(format!("{kind} x"));
+        if kind == "network" {
+            let service = json!({"name": "x", "spec": {"network": "x", "selector": {"a": "b"}}});
+            change(node, "POST", &at("services"), &text(service));
+            change(node, "DELETE", &at("services/x"), b"");
+            events.extend(["service x", "gone service x"].map(String::from));
+        }
         change(node, "DELETE", &own, b"");
-        events.extend([format!("{kind} x"), format!("gone {kind} x")]);
+        events.push(format!("gone {kind} x"));
     }
     let join = change(node, "POST", "/v1/join-tokens", b"")["name"].as_str().unwrap().to_owned();
     change(node, "DELETE", &format!("/v1/join-tokens/{join}"), b"");

@@ -56,6 +56,7 @@ mod probes;
 mod projects;
 mod secrets;
 mod server;
+mod services;
 mod shares;
 mod streams;
 mod tokens;
@@ -84,6 +85,7 @@ pub use self::probes::*;
 pub use self::projects::*;
 pub use self::secrets::*;
 pub use self::server::*;
+pub use self::services::*;
 pub use self::shares::*;
 pub use self::streams::*;
 pub use self::tokens::*;
@@ -95,6 +97,7 @@ pub type Guarded = list!(
     vms::List,
     streams::List,
     networks::List,
+    services::List,
     jobs::List,
     volumes::List,
     kept_disks::List,

@@ -6,7 +6,7 @@
 //!   VM is restarted if there are any, and has `&grace_ms=N` to shut down. `?dry_run=true` changes nothing
 //!   and returns an [`crate::update::UpdatePlan`].
 //! * `?wait=ready,stopped&timeout_ms=N` on the `GET` of a VM returns when the VM reaches one of these states,
-//!   or 408 after the timeout. Possible are `ready`, `healthy`, `unhealthy`, `gone` and each
+//!   or 408 after the timeout. Possible are `ready`, `healthy`, `unhealthy`, `warm`, `gone` and each
 //!   [`crate::vm::Phase`]. A VM is `ready` when it is `running` and its guest has its secrets.
 
 use super::prelude::*;
@@ -44,7 +44,8 @@ endpoints! {
     GetVm: GET "/v1/projects/{project}/vms/{name}", VmRead,
         NoBody => Json<vm::VmView>, [
             Query("wait", Text, "Return when the VM is in one of these states, separated by commas: \
-                `ready`, `healthy`, `unhealthy`, `gone`, or a phase. The response is 404 once the VM is \
+                `ready`, `healthy`, `unhealthy`, `warm` (not `warming` in any service), `gone`, or a phase. \
+                The response is 404 once the VM is \
                 gone, and 408 after `timeout_ms`."),
             Query("hold", Flag, "While this request waits, `spec.auto_remove` does not remove the VM. Needs \
                 the right `vm:delete`."),

@@ -119,6 +119,14 @@ pub enum Task {
     ChangeJob,
     /// Removes a job.
     RemoveJob,
+    /// Creates the service in front of some replicas.
+    CreateBalancer,
+    /// Changes it.
+    ChangeBalancer,
+    /// Takes the ports from it that it will no longer have.
+    FreePorts,
+    /// Removes it from the entry of the application with this name.
+    RemoveBalancer(String),
     /// Removes a network, unless others use it.
     RemoveNetwork,
     /// Deletes a volume.
@@ -340,6 +348,10 @@ impl Task {
             Self::CreateJob => "create_job",
             Self::ChangeJob => "change_job",
             Self::RemoveJob => "remove_job",
+            Self::CreateBalancer => "create_service",
+            Self::ChangeBalancer => "change_service",
+            Self::FreePorts => "free_ports",
+            Self::RemoveBalancer(_) => "remove_service",
             Self::RemoveNetwork => "remove_network",
             Self::RemoveVolume(_) => "remove_volume",
             Self::RemoveQuota => "remove_quota",

@@ -47,6 +47,7 @@ impl Target {
             Kind::Volume => volumes::find(state, project, name)
                 .ok()
                 .map(|one| of(one.id.untyped(), &one.name, &one.labels)),
+            Kind::Service => state.service(project, name).map(|it| of(it.id, &it.name, &it.spec.labels)),
             Kind::Job => {
                 state.job_named(project, name).map(|job| of(job.id.untyped(), &job.name, &job.spec.labels))
             }

@@ -16,6 +16,7 @@ use super::{placement, privileges, vm_network};
 use crate::service::authz::Grant;
 use crate::service::compat::Client;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, shares, vms};
+use crate::state::service::ServiceChange;
 use crate::state::{
     Command, JobCommand, KeptRecord, Observed, Proposal, Refusal, State as ClusterState, VmRecord,
     VolumeCommand,
@@ -31,13 +32,18 @@ impl Operation for endpoint::CheckVmSteps {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<CheckSteps>) -> Replied<Empty> {
         let api = &cx.api;
-        let CheckSteps { steps, jobs } = body.value()?;
+        let CheckSteps { steps, jobs, without_services } = body.value()?;
         api.catch_up().await?;
         let _copy = COPIES.acquire().await;
         let state = ClusterState::clone(&api.consensus.replica().state());
         let revision = state.revision();
         let mut trial =
             Trial { api, caller: &cx.caller, project: &cx.project, state, created: Map::new(), bytes: 0 };
+        for name in without_services {
+            if trial.state.service(&cx.project, &name).is_some() {
+                trial.apply(ServiceChange::Delete.of(&cx.project, &name))?;
+            }
+        }
         for step in steps {
             trial.step(step)?;
             tokio::task::yield_now().await;

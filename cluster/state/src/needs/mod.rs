@@ -15,6 +15,7 @@ use blixard_api::vm::{Desired, VmSpec};
 
 pub(crate) use self::removal::in_use;
 use crate::application::rollout::RolloutRecord;
+use crate::service::ServiceRecord;
 use crate::volume::kept::KeptRecord;
 use crate::{JobRecord, State, VmRecord, VolumeRecord};
 
@@ -28,6 +29,7 @@ pub(crate) enum User<'a> {
     /// Also a snapshot without memory.
     Volume(&'a VolumeRecord),
     KeptDisk(&'a KeptRecord),
+    Service(&'a ServiceRecord),
 }
 
 /// Something that must exist. Names are looked up in the project of the user.
@@ -54,6 +56,7 @@ impl<'a> User<'a> {
             Self::Application(record) => &record.project,
             Self::Volume(volume) => &volume.project,
             Self::KeptDisk(kept) => &kept.project,
+            Self::Service(service) => &service.project,
         }
     }
 }
@@ -101,6 +104,7 @@ impl State {
             }
             User::Volume(volume) => needs.extend(volume.base_image().map(|image| Need::Image(image.blob))),
             User::KeptDisk(kept) => needs.extend(kept.image.map(Need::Image)),
+            User::Service(service) => needs.push(Need::Network(service.nic.network.as_str().into())),
         }
         needs
     }

@@ -25,6 +25,7 @@ impl User<'_> {
         let (kind, name, command) = match self {
             Self::Vm(vm) => ("", vm.name.clone(), "rm"),
             Self::Job(job) => ("the job ", job.name.clone(), "job rm"),
+            Self::Service(service) => ("the service ", service.name.clone(), "service rm"),
             Self::Volume(volume) if volume.snapshot => ("the snapshot ", volume.name.clone(), "snapshot rm"),
             Self::Volume(volume) => ("the volume ", volume.name.clone(), "volume rm"),
             Self::KeptDisk(kept) => ("the kept disk ", kept.id.to_string(), "volume rm"),
@@ -141,6 +142,7 @@ impl State {
         let ids = self.hosts.get(&network.name).into_iter().flat_map(BTreeMap::values);
         let vms = ids.filter_map(|id| self.vms.get(id));
         self.users_in(network.project(), vms, Need::Network(network.name.as_str().into()))
+            .chain(self.services_in(&network.name).map(|service| User::Service(service)))
     }
 
     /// Whether all members count this user of a network. Older ones count only VMs.

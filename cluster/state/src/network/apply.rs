@@ -96,6 +96,7 @@ impl State {
         // The views of its VMs show the settings, and name servers watch only those.
         let vms = self.hosts.get(name).into_iter().flat_map(std::collections::BTreeMap::values);
         vms.for_each(|id| self.vms.mark(*id));
+        self.touch_services_in(name);
         self.touch_plans_with(name);
         Ok(Answer::Network(self.put_network(network)))
     }

@@ -216,20 +216,24 @@ pub struct Owner {
     pub vm: Option<String>,
     /// Its project, if that is another one.
     pub project: Option<String>,
+    /// The name is that of a service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_service: bool,
 }
 
 impl Owner {
     /// The owner as a VM of `project` sees it.
     pub(crate) fn seen_from(project: &str, vm: &VmRecord) -> Self {
         let other = (vm.project != project).then(|| vm.project.clone());
-        Self { vm: Some(vm.name.clone()), project: other }
+        Self { vm: Some(vm.name.clone()), project: other, is_service: false }
     }
 
     fn text(&self) -> String {
+        let kind = if self.is_service { "service" } else { "VM" };
         match (&self.vm, &self.project) {
-            (Some(vm), None) => format!("the VM {vm:?}"),
-            (Some(vm), Some(project)) => format!("the VM {vm:?} of the project {project:?}"),
-            (None, _) => "a VM of another project".into(),
+            (Some(vm), None) => format!("the {kind} {vm:?}"),
+            (Some(vm), Some(project)) => format!("the {kind} {vm:?} of the project {project:?}"),
+            (None, _) => format!("a {kind} of another project"),
         }
     }
 }

@@ -51,7 +51,7 @@ impl Count {
 /// Ranges of ports by their first one: the last port, and the VM.
 type Ranges = BTreeMap<u16, (u16, VmId)>;
 
-/// The published ports of all VMs.
+/// The published ports of all VMs and services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortIndex {
     /// Ranges by protocol and address of the host; `None` stands for all addresses. Ranges of one entry never
@@ -63,31 +63,39 @@ pub struct PortIndex {
 
 impl PortIndex {
     pub(crate) fn add(&mut self, vm: &VmRecord) {
-        for port in &vm.attachments.ports {
+        self.add_owner(vm.id, &vm.project, &vm.attachments.ports);
+    }
+
+    pub(crate) fn add_owner(&mut self, owner: VmId, project: &str, ports: &[Port]) {
+        for port in ports {
             let ranges = self.ranges.entry((port.protocol, port.address)).or_default();
-            ranges.insert(port.host, (port.last_host(), vm.id));
+            ranges.insert(port.host, (port.last_host(), owner));
         }
-        if !vm.attachments.ports.is_empty() {
-            let used = self.used.entry(vm.project.clone()).or_default();
-            *used = used.plus(Count::of(&vm.attachments.ports));
+        if !ports.is_empty() {
+            let used = self.used.entry(project.to_owned()).or_default();
+            *used = used.plus(Count::of(ports));
         }
     }
 
     pub(crate) fn remove(&mut self, vm: &VmRecord) {
-        for port in &vm.attachments.ports {
+        self.remove_owner(vm.id, &vm.project, &vm.attachments.ports);
+    }
+
+    pub(crate) fn remove_owner(&mut self, owner: VmId, project: &str, ports: &[Port]) {
+        for port in ports {
             let key = (port.protocol, port.address);
             let Some(ranges) = self.ranges.get_mut(&key) else { continue };
-            if ranges.get(&port.host).is_some_and(|(_, id)| *id == vm.id) {
+            if ranges.get(&port.host).is_some_and(|(_, id)| *id == owner) {
                 ranges.remove(&port.host);
             }
             if ranges.is_empty() {
                 self.ranges.remove(&key);
             }
         }
-        if let Some(used) = self.used.get_mut(&vm.project) {
-            *used = used.minus(Count::of(&vm.attachments.ports));
+        if let Some(used) = self.used.get_mut(project) {
+            *used = used.minus(Count::of(ports));
             if *used == Count::default() {
-                self.used.remove(&vm.project);
+                self.used.remove(project);
             }
         }
     }
@@ -186,14 +194,36 @@ impl State {
                 }
             }
         }
+        let before = self.vms.get(&vm.id).map(|vm| vm.attachments.ports.as_slice()).unwrap_or_default();
+        Arc::make_mut(&mut vm.attachments).ports = self.choose_ports(vm.id, &vm.project, wanted, before)?;
+        Ok(())
+    }
+
+    /// The VM or service with this id, as a user of `project` sees it.
+    pub(crate) fn port_owner(&self, project: &str, id: VmId) -> Owner {
+        if let Some(vm) = self.vm(id) {
+            return Owner::seen_from(project, vm);
+        }
+        let service = self.service_with_id(id);
+        let other = service.map(|it| it.project.clone()).filter(|other| other != project);
+        Owner { vm: service.map(|it| it.name.clone()), project: other, is_service: true }
+    }
+
+    /// The ports that a VM or service gets instead of those that it had `before`.
+    pub(crate) fn choose_ports(
+        &self,
+        id: VmId,
+        project: &str,
+        mut wanted: Vec<Port>,
+        before: &[Port],
+    ) -> Result<Vec<Port>, Refusal> {
         let mut given: Vec<Port> = Vec::with_capacity(wanted.len());
         // What the user has chosen comes first, so that nothing else gets these ports.
         for port in wanted.iter().filter(|port| port.host > 0 && port.choice == 0) {
             self.check_mesh_ports(port)?;
-            if let Some((first, last, owner)) = self.ports.taken(port, vm.id) {
+            if let Some((first, last, owner)) = self.ports.taken(port, id) {
                 let port = show_port(port, first, last);
-                let owner = self.vms.get(&owner).map(|owner| Owner::seen_from(&vm.project, owner));
-                let owner = owner.unwrap_or(Owner { vm: None, project: None });
+                let owner = self.port_owner(project, owner);
                 return Err(NetworkRefusal::PortTaken { port, owner }.into());
             }
             if let Some(other) = given.iter().find(|other| overlap(other, port)) {
@@ -206,13 +236,12 @@ impl State {
         let asks_for: [fn(&Port) -> bool; 2] = [|port| port.choice > 0, |port| port.host == 0];
         for asks in asks_for {
             for port in wanted.iter_mut().filter(|port| asks(port)) {
-                port.host = self.free_port(vm.id, port, &given)?;
+                port.host = self.free_port(id, port, &given)?;
                 port.choice = 0;
                 given.push(port.clone());
             }
         }
-        let before = self.vms.get(&vm.id).map(|vm| Count::of(&vm.attachments.ports)).unwrap_or_default();
-        let others = self.ports.used.get(&vm.project).copied().unwrap_or_default().minus(before);
+        let others = self.ports.used.get(project).copied().unwrap_or_default().minus(Count::of(before));
         let total = others.plus(Count::of(&wanted));
         for (count, limit, range) in
             [(total.all, PROJECT_MAX.all, (1, u16::MAX)), (total.chosen, PROJECT_MAX.chosen, CHOICE)]
@@ -221,8 +250,7 @@ impl State {
                 return Err(NetworkRefusal::TooManyPorts { limit, range }.into());
             }
         }
-        Arc::make_mut(&mut vm.attachments).ports = wanted;
-        Ok(())
+        Ok(wanted)
     }
 
     /// Chooses the first free port of the range that the user gives. Without such a range it chooses by the

@@ -196,6 +196,9 @@ impl State {
     }
 
     pub(crate) fn put_node(&mut self, record: NodeRecord) -> Arc<NodeRecord> {
+        if self.node(record.id).is_some_and(|before| before.offer.status != record.offer.status) {
+            self.touch_services_on(record.id);
+        }
         self.view.set_node(scheduling::node_info(&record));
         self.nodes.put(record)
     }

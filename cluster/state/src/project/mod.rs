@@ -84,6 +84,7 @@ impl State {
             .map(|record| &record.name)
             .chain(self.usage.keys())
             .chain(self.kept_mib.keys())
+            .chain(self.service_index.projects())
             .chain(owners)
             .map(String::as_str)
             .collect();

@@ -132,6 +132,7 @@ impl State {
                 self.jobs.get(id).map(|job| ("job", Some(job.project.as_str()), job.name.as_str()))?
             }
             Subject::Application(project, name) => ("application", Some(project.as_str()), name.as_str()),
+            Subject::Service(project, name) => ("service", Some(project.as_str()), name.as_str()),
             Subject::Quota(project) => ("quota", Some(project.as_str()), project.as_str()),
             Subject::Node(id) => ("host", None, self.node(*id)?.name.as_str()),
         })
@@ -172,6 +173,7 @@ fn describe(named: Named<'_>, note: &Note) -> Difference {
         Note::New => with("it is newer, and was adopted", inspect, None),
         Note::Adopted(what) => with(&format!("adopted from its host: {what}"), inspect, None),
         Note::Yielded(what) => with(&format!("another {kind} has {what}"), inspect, None),
+        Note::Displaced(what) => with(what, format!("check it: {blixard} service ls"), None),
         Note::Missing if kind == "vm" => with(
             "its host no longer has it, so it was removed or has moved",
             format!("{blixard} rm {name}, or if its host has kept its disk: {blixard} start {name}"),

@@ -15,6 +15,7 @@ mod config;
 mod differences;
 mod networks;
 mod pause;
+mod services;
 #[cfg(test)]
 mod tests;
 mod vms;
@@ -129,6 +130,8 @@ pub enum Subject {
     Job(JobId),
     /// An application by project and name.
     Application(String, String),
+    /// A service by project and name.
+    Service(String, String),
     /// The quota of a project.
     Quota(String),
     /// A node.
@@ -145,6 +148,7 @@ impl fmt::Display for Subject {
             Self::Network(name) => write!(f, "network/{name}"),
             Self::Job(id) => write!(f, "job/{id}"),
             Self::Application(project, name) => write!(f, "application/{project}/{name}"),
+            Self::Service(project, name) => write!(f, "service/{project}/{name}"),
             Self::Quota(project) => write!(f, "quota/{project}"),
             Self::Node(id) => write!(f, "node/{id}"),
         }
@@ -161,6 +165,8 @@ enum Note {
     Adopted(String),
     /// It has lost this to another object.
     Yielded(String),
+    /// This has happened to a service.
+    Displaced(String),
     /// Its host no longer has it. It is on no plan.
     Missing,
     /// It was stopped for this reason.

@@ -140,6 +140,7 @@ impl State {
 
     /// Removes a network whose name or subnet a newer one has.
     fn remove_replaced(&mut self, network: &str) {
+        self.drop_services_in(network);
         let ids = self.hosts.get(network).into_iter().flat_map(BTreeMap::values);
         for vm in ids.filter_map(|id| self.vm(*id)).cloned().collect::<Vec<_>>() {
             let others = paired(&vm).into_iter().filter(|(nic, _)| nic.network != network).collect();

@@ -62,6 +62,24 @@ fn restart(number: u128) -> Command {
 }
 
 #[test]
+fn a_service_of_the_backup_leaves_its_name_address_and_port_to_a_newer_vm() {
+    use crate::service::ServiceChange::Delete;
+    use crate::testing::service;
+    let mut cluster = Cluster::new(16);
+    run(&mut cluster, [service("default", "web", &["8080:80", "8443:443"]), service("default", "db", &[])]);
+    let mut newer = create(1, "db");
+    if let Command::CreateVm { attachments, .. } = &mut newer {
+        (attachments.address, attachments.ports) =
+            ("10.88.0.2".parse().ok(), vec!["8080:1".parse().unwrap()]);
+    }
+    let lost = lose(&mut cluster, [Delete.of("default", "web"), Delete.of("default", "db"), newer]);
+    assert_eq!(hear(&mut cluster, 1, &lost).vms[0].nic, plan_for(&lost, 1).unwrap().vms[0].nic);
+    let left: Vec<_> =
+        cluster.state.services().map(|it| (it.name.as_str(), it.nic.host, it.spec.ports.len())).collect();
+    assert_eq!(left, [("web", 4, 1)]);
+}
+
+#[test]
 fn a_vm_that_was_created_again_gets_the_name_the_volume_and_room_in_the_quota() {
     let mut cluster = Cluster::new(16);
     let quota =

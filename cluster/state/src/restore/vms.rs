@@ -54,6 +54,7 @@ impl State {
             self.hold_back(&mut vm, "another network has its subnet; it has left its own".into());
         }
         self.settle_claims(&mut vm);
+        self.displace_services(&vm);
         self.start_interrupted(&mut vm);
         let project = vm.project.clone();
         self.replace_vm(vm);
@@ -222,6 +223,8 @@ impl State {
 
     /// Stores a record of which anything may have changed.
     pub(super) fn replace_vm(&mut self, mut vm: VmRecord) {
+        // Its host may have ended that start long ago.
+        vm.upkeep.withdrawal = None;
         if let Some(before) = self.vm(vm.id).cloned() {
             if *before == vm {
                 return;

@@ -102,6 +102,7 @@ impl State {
         if is_volume || (is_taken && self.has_project_networks()) {
             return Err(Refusal::IdTaken(vm.id));
         }
+        self.check_beside_services(&vm)?;
         self.attach(&mut vm)?;
         self.index(&vm);
         self.touch_plan(vm.node);
@@ -172,6 +173,7 @@ impl State {
         if vm.desired != Desired::Stopped || (vm.grace_ms != grace_ms && ends) {
             vm.desired = Desired::Stopped;
             vm.grace_ms = grace_ms;
+            self.withdraw(&mut vm, grace_ms);
             self.cancel_eviction(&mut vm);
             if vm.unlisted_since > 0 {
                 // It has no node on which it could stop.
@@ -260,6 +262,8 @@ impl State {
 
     pub(crate) fn put_vm(&mut self, mut vm: VmRecord) -> Arc<VmRecord> {
         self.forget_ended(&mut vm);
+        self.forget_withdrawal(&mut vm);
+        self.follow_member(vm.id, Some(&vm));
         scheduling::put(&mut self.view, &vm);
         self.note_root_image(&vm);
         self.vms.put(vm)
@@ -268,6 +272,7 @@ impl State {
     /// Removes the record of a VM of which nothing is left.
     pub(crate) fn remove_vm(&mut self, vm: Arc<VmRecord>) {
         self.unindex(&vm);
+        self.follow_member(vm.id, None);
         self.vms.remove(&vm.id);
         self.removed.push(vm);
     }

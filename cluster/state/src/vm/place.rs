@@ -35,6 +35,8 @@ impl State {
             VmChange::Exchange(image) => self.note_exchange(vm, image.as_deref()),
             VmChange::Filling(filling) => self.grow_disk(vm, *filling),
             VmChange::Hold => self.hold(vm),
+            VmChange::Withdrawn { since } => self.withdrawn(vm, *since),
+            VmChange::Warm { start } => self.warmed(vm, *start),
             VmChange::Remove(ending) => self.auto_remove(vm, *ending),
         }
     }
@@ -51,6 +53,7 @@ impl State {
         if !vm.can_be_moved() || (why == Departure::Drained && self.is_tied(&vm, Cause::Drain)) {
             return Self::unchanged(vm);
         }
+        self.withdraw(&mut vm, grace_ms);
         vm.upkeep.leaving = Some(Leaving { why, grace_ms, released: false });
         self.touch_plan(vm.node);
         self.changed_vm(vm)

@@ -189,6 +189,7 @@ impl State {
         if vm.attachments.shares != before.attachments.shares {
             self.nodes_to_serve(&vm.project, &vm.attachments, Some(vm.node))?;
         }
+        self.check_beside_services(&vm)?;
         self.check_secrets(Some(&before), &vm)?;
         self.check_init(Some(&before), &vm)?;
         let image = self.image_in(&before.project, &vm.pins.image.digest.to_string()).cloned();
@@ -322,6 +323,7 @@ impl State {
         vm.upkeep.restarts = 0;
         vm.upkeep.unfinished = 0;
         vm.upkeep.unhealthy_starts = 0;
+        self.withdraw(&mut vm, grace_ms);
         self.begin_next_start(&mut vm);
         vm.special = Some(SpecialStart { start: vm.start, rescue: false, grace_ms: Some(grace_ms) });
         self.changed_vm(vm)

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
 use crate::content::disk_image::DiskImage;
+use crate::service::Withdrawal;
 use crate::table::is_zero;
 use crate::vm::auto_remove::Ending;
 use crate::vm::growth::{Filling, Growth};
@@ -40,6 +41,12 @@ pub struct Upkeep {
     /// What was last done about each of its disks that was getting full.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub growth: BTreeMap<VmId, Growth>,
+    /// Set while its services let go of it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub withdrawal: Option<Withdrawal>,
+    /// The last start in which it has joined services without a health check.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub warm_start: u64,
 }
 
 impl Upkeep {
@@ -124,4 +131,14 @@ pub enum VmChange {
     Remove(Ending),
     /// One of its disks is getting full. No effect if the report is outdated, or was refused before.
     Filling(Filling),
+    /// Its services have let go of it, so its guest may stop. No effect on another withdrawal.
+    Withdrawn {
+        /// See [`Withdrawal::since`].
+        since: u64,
+    },
+    /// It may get connections of services without a health check. No effect if this start is not the newest.
+    Warm {
+        /// The start.
+        start: u64,
+    },
 }

@@ -1,0 +1,121 @@
+//! Each node decides when its VMs have left their services, and when those without a health check join them.
+//! After a restart of the node, the waits begin again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::VmId;
+use blixard_api::attachments::Protocol;
+use blixard_netd_api::NicId;
+use tokio::net::TcpSocket;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{LOOK_AGAIN, LOOK_PAUSE, propose, wake};
+use crate::service::Shared;
+use crate::service::wait::Condition;
+use crate::state::{Command, State, VmChange, VmRecord};
+
+/// Time after which a VM joins if no port is known on which it will listen.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// Time after which a VM joins although it does not listen. It may serve other ports.
+const WARM_TIME_MAX: Duration = Duration::from_secs(60);
+/// Pause between two attempts to connect, and the time that each may take.
+const PROBE_TIME: Duration = Duration::from_millis(250);
+/// Most ports of a VM that are tried.
+const PORTS_MAX: usize = 8;
+
+/// A VM with its placement and start, and the revision of its withdrawal.
+type Work = (VmId, u64, u64, Option<u64>);
+
+/// Does this work until `stop`.
+pub async fn run(api: Shared, stop: CancellationToken) {
+    let mut revisions = api.consensus.replica().revisions();
+    let (mut tasks, mut begun) = (JoinSet::new(), BTreeMap::<Work, AbortHandle>::new());
+    loop {
+        revisions.mark_unchanged();
+        while tasks.try_join_next().is_some() {}
+        let mut before = std::mem::take(&mut begun);
+        let vms: Vec<_> =
+            api.consensus.replica().state().changing_backends(api.consensus.node()).cloned().collect();
+        for vm in vms {
+            let work = (vm.id, vm.epoch, vm.start, vm.upkeep.withdrawal.map(|withdrawal| withdrawal.since));
+            let task = before.remove(&work).unwrap_or_else(|| tasks.spawn(complete(Arc::clone(&api), vm)));
+            begun.insert(work, task);
+        }
+        before.values().for_each(AbortHandle::abort);
+        stop.run_until_cancelled(sleep(LOOK_PAUSE)).await;
+        if !wake(&mut revisions, std::future::pending(), &stop).await {
+            return tasks.shutdown().await;
+        }
+    }
+}
+
+/// Waits, and then proposes the change until the task is aborted.
+async fn complete(api: Shared, vm: Arc<VmRecord>) {
+    let change = if let Some(withdrawal) = vm.upkeep.withdrawal {
+        // A host that does not answer must not keep VMs from stopping.
+        let late = api.until_routed(withdrawal.since).await.join(", ");
+        if !late.is_empty() {
+            tracing::warn!(vm = vm.name, nodes = late, "nodes may still send connections to a VM that stops");
+        }
+        sleep(Duration::from_millis(withdrawal.drain_ms)).await;
+        VmChange::Withdrawn { since: withdrawal.since }
+    } else {
+        // The workload begins only when its guest has its secrets.
+        while api.wait_for(vm.id, &[Condition::Ready], WARM_TIME_MAX).await.is_err() {
+            sleep(LOOK_AGAIN).await;
+        }
+        timeout(WARM_TIME_MAX, warm_up(&api, &vm)).await.ok();
+        VmChange::Warm { start: vm.start }
+    };
+    loop {
+        propose(&api.consensus, vec![Command::Vm { id: vm.id, epoch: vm.epoch, change: change.clone() }])
+            .await;
+        sleep(LOOK_AGAIN).await;
+    }
+}
+
+/// Waits until a VM accepts a connection on a port that its services publish.
+async fn warm_up(api: &Shared, vm: &VmRecord) {
+    loop {
+        let targets = targets(&api.consensus.replica().state(), vm);
+        let sockets: Vec<_> = targets
+            .into_iter()
+            .take(PORTS_MAX)
+            .filter_map(|(nic, to)| Some((socket_on(&NicId::new(vm.id, nic))?, to)))
+            .collect();
+        if sockets.is_empty() {
+            return sleep(SETTLE_TIME).await;
+        }
+        for (socket, target) in sockets {
+            if let Ok(Ok(_)) = timeout(PROBE_TIME, socket.connect(target)).await {
+                return;
+            }
+        }
+        sleep(PROBE_TIME).await;
+    }
+}
+
+/// Where the published TCP ports of its services lead in a VM, each with the number of the nic.
+fn targets(state: &State, vm: &VmRecord) -> BTreeSet<(u8, SocketAddr)> {
+    let mut targets = BTreeSet::new();
+    for service in state.services_of(vm) {
+        for (index, nic) in (0..=u8::MAX).zip(vm.nics()).filter(|(_, nic)| nic.network == service.nic.network)
+        {
+            let ports = service.spec.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
+            targets.extend(ports.map(|port| (index, SocketAddr::from((nic.v4, port.vm)))));
+        }
+    }
+    targets
+}
+
+/// A socket that reaches nothing but the guest behind this nic.
+fn socket_on(nic: &NicId) -> Option<TcpSocket> {
+    let socket = TcpSocket::new_v4().ok()?;
+    socket.bind_device(Some(nic.interface().as_bytes())).ok()?;
+    Some(socket)
+}
