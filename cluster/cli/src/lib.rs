@@ -133,6 +133,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Share(options) => share::share(&context, options).await,
         Command::Volume(command) => volume::volume(&context, command).await,
         Command::Network(command) => network::network(&context, command).await,
+        Command::Service(command) => commands::service::service(&context, command).await,
         Command::Job(command) => job::job(&context, command).await,
         Command::Secret(command) => secret::secret(&context, command).await,
         Command::Port(options) => port::port(&context, &options).await,

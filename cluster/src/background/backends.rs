@@ -10,6 +10,7 @@ use blixard_api::VmId;
 use blixard_api::attachments::Protocol;
 use blixard_netd_api::NicId;
 use tokio::net::TcpSocket;
+use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -35,6 +36,7 @@ type Work = (VmId, u64, u64, Option<u64>);
 pub async fn run(api: Shared, stop: CancellationToken) {
     let mut revisions = api.consensus.replica().revisions();
     let (mut tasks, mut begun) = (JoinSet::new(), BTreeMap::<Work, AbortHandle>::new());
+    let routed = Arc::new(Mutex::new(0));
     loop {
         revisions.mark_unchanged();
         while tasks.try_join_next().is_some() {}
@@ -43,7 +45,9 @@ pub async fn run(api: Shared, stop: CancellationToken) {
             api.consensus.replica().state().changing_backends(api.consensus.node()).cloned().collect();
         for vm in vms {
             let work = (vm.id, vm.epoch, vm.start, vm.upkeep.withdrawal.map(|withdrawal| withdrawal.since));
-            let task = before.remove(&work).unwrap_or_else(|| tasks.spawn(complete(Arc::clone(&api), vm)));
+            let task = before
+                .remove(&work)
+                .unwrap_or_else(|| tasks.spawn(complete(Arc::clone(&api), vm, Arc::clone(&routed))));
             begun.insert(work, task);
         }
         before.values().for_each(AbortHandle::abort);
@@ -55,13 +59,9 @@ pub async fn run(api: Shared, stop: CancellationToken) {
 }
 
 /// Waits, and then proposes the change until the task is aborted.
-async fn complete(api: Shared, vm: Arc<VmRecord>) {
+async fn complete(api: Shared, vm: Arc<VmRecord>, routed: Arc<Mutex<u64>>) {
     let change = if let Some(withdrawal) = vm.upkeep.withdrawal {
-        // A host that does not answer must not keep VMs from stopping.
-        let late = api.until_routed(withdrawal.since).await.join(", ");
-        if !late.is_empty() {
-            tracing::warn!(vm = vm.name, nodes = late, "nodes may still send connections to a VM that stops");
-        }
+        until_routed(&api, withdrawal.since, &routed).await;
         sleep(Duration::from_millis(withdrawal.drain_ms)).await;
         VmChange::Withdrawn { since: withdrawal.since }
     } else {
@@ -76,6 +76,21 @@ async fn complete(api: Shared, vm: Arc<VmRecord>) {
         propose(&api.consensus, vec![Command::Vm { id: vm.id, epoch: vm.epoch, change: change.clone() }])
             .await;
         sleep(LOOK_AGAIN).await;
+    }
+}
+
+/// Waits until all hosts have the routing of a revision. VMs that stop together share one question: `routed`
+/// is the revision of the last one.
+async fn until_routed(api: &Shared, revision: u64, routed: &Mutex<u64>) {
+    let mut routed = routed.lock().await;
+    if *routed < revision {
+        let newest = api.consensus.replica().state().revision();
+        // A host that does not answer must not keep VMs from stopping.
+        let late = api.until_routed(newest).await.join(", ");
+        if !late.is_empty() {
+            tracing::warn!(nodes = late, "nodes may still send connections to VMs that are about to stop");
+        }
+        *routed = newest;
     }
 }
 

@@ -92,6 +92,7 @@ impl Operation for endpoint::CreateService {
             parsed.details.extend(check(cx, spec, "spec."));
         }
         let CreateService { name, spec } = parsed.complete()?;
+        permit_names(cx, &name, &spec)?;
         prepare(cx, &spec, &ServiceConfig::default(), "spec.").await?;
         let command = ServiceChange::Create(spec).of(&cx.project, &name);
         propose(cx, StatusCode::CREATED, key, cx.guarded(Resource::Services(cx.project.clone()), command)?)
@@ -113,6 +114,9 @@ impl Operation for endpoint::UpdateService {
         let mut spec = parsed.value.clone().unwrap_or_default().applied_to(&before);
         parsed.details.extend(check(cx, &mut spec, ""));
         let mut update = parsed.complete()?;
+        if (&spec.aliases, &spec.network) != (&before.aliases, &before.network) {
+            permit_names(cx, &cx.name, &spec)?;
+        }
         prepare(cx, &spec, &before, "").await?;
         update.network = update.network.and(Some(spec.network));
         update.ports = update.ports.and(Some(spec.ports));
@@ -186,6 +190,20 @@ fn check(cx: &Context, spec: &mut ServiceConfig, prefix: &str) -> Vec<Detail> {
     found
 }
 
+/// A service takes the clients of the VMs whose names it hides, so the caller must be allowed to change them.
+fn permit_names(cx: &Context, name: &str, spec: &ServiceConfig) -> Result<(), Failure> {
+    let is_hidden = |other: &String| {
+        name.eq_ignore_ascii_case(other) || spec.aliases.iter().any(|it| it.eq_ignore_ascii_case(other))
+    };
+    let mut vms: Vec<_> = cx.api.consensus.replica().state().vms_of(&cx.project, None).cloned().collect();
+    vms.retain(|vm| {
+        let mut nics = vm.attachments.nics(&vm.spec).into_iter().filter(|nic| nic.network == spec.network);
+        is_hidden(&vm.name)
+            || nics.any(|nic| nic.aliases.iter().chain(&vm.attachments.hostname).any(is_hidden))
+    });
+    vms.iter().try_for_each(|vm| cx.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels))
+}
+
 /// Checks that the caller may publish the ports, and creates the default network if it is missing.
 async fn prepare(
     cx: &Context,
@@ -224,6 +242,13 @@ async fn propose(
     command: Command,
 ) -> Replied<ServiceView> {
     let (revision, outcome) = cx.api.propose_raw(key, command).await?;
+    // A script connects to a new port at once. A removal does not wait, because a VM may be about to get it.
+    if let Ok(Answer::Service(service)) = &outcome
+        && !service.spec.ports.is_empty()
+        && cx.api.consensus.replica().state().service(&service.project, &service.name).is_some()
+    {
+        cx.api.until_routed(revision).await;
+    }
     answer(cx, status, revision, outcome.map_err(|refusal| vm_network::shown_to(&cx.caller, refusal))?)
 }
 

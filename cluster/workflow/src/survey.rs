@@ -10,6 +10,7 @@ use blixard_api::client::{self, ClientError};
 use blixard_api::job::JobView;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
+use blixard_api::service::SERVICE_LEVEL;
 use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
 
@@ -33,6 +34,10 @@ pub async fn present(client: &Client, project: &str, order: &Order) -> Result<Pr
         jobs(client, project, order)
     )?;
     let mut present = Present { application, vms, images, jobs, ..Present::default() };
+    if present.runs_rollouts() {
+        let listed = client.list_services(project, &[format!("{APP_LABEL}={}", wanted.name)]).await;
+        present.balancers = unless(403, listed)?.map(|page| page.items).unwrap_or_default();
+    }
     let needs_volumes = if is_removal {
         order.options.volumes && !wanted.volumes.is_empty()
     } else {
@@ -69,8 +74,16 @@ pub async fn facts(client: &Client, project: &str, order: &Order, plan: &Plan<'_
     check_external(client, project, &order.application, plan).await?;
     let mut facts =
         Facts { project: project.to_owned(), now_ms: now_ms(), seed: client::random()?, ..Facts::default() };
-    if !plan.leaving().is_empty() {
+    if !plan.leaving().is_empty() || !plan.balancers.is_empty() {
         facts.level = client.version().await?.feature_level;
+    }
+    if let Some(name) = plan.balancers.created.first().filter(|_| facts.level < SERVICE_LEVEL) {
+        return Err(Error::State {
+            message: format!("the service {name:?} needs feature level {SERVICE_LEVEL}"),
+            suggestion: "blixard cluster raise-level; until then, replicas need a range such as 8080-8089:80"
+                .into(),
+            kind: Kind::Conflict,
+        });
     }
     let new = plan.new_vms();
     if !new.is_empty() {

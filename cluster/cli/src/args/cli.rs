@@ -35,6 +35,7 @@ use crate::commands::quota::QuotaCommand;
 use crate::commands::run::create::CreateOptions;
 use crate::commands::run::options::RunOptions;
 use crate::commands::secret::SecretCommand;
+use crate::commands::service::ServiceCommand;
 use crate::commands::stats::StatsOptions;
 use crate::commands::storage::share::ShareOptions;
 use crate::commands::storage::snapshot::{RestoreOptions, SnapshotOptions};
@@ -147,6 +148,9 @@ pub enum Command {
     /// Networks of a project: create, list, remove, and let their VMs reach each other
     #[command(subcommand)]
     Network(NetworkCommand),
+    /// Services, which give the healthy VMs with a label one name, address and port
+    #[command(subcommand)]
+    Service(ServiceCommand),
     /// Jobs, which `run --schedule` creates: list, show results and output, run now, pause, remove
     #[command(subcommand)]
     Job(JobCommand),

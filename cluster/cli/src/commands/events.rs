@@ -30,8 +30,9 @@ pub struct EventsOptions {
     pub until: Option<u64>,
     /// Print only events with this value: type, event, vm, node or image
     ///
-    /// The types are `vm`, `node` and `image`. Several values of one key mean any of them, different keys
-    /// must all match, and `!=` excludes a value. A comma separates filters: `type=vm,node!=a`.
+    /// The types are `vm`, `node`, `image` and `service`. Several values of one key mean any of them,
+    /// different keys must all match, and `!=` excludes a value. A comma separates filters:
+    /// `type=vm,node!=a`.
     #[arg(long, value_name = "KEY=VALUE")]
     pub filter: Vec<Filters<EventKey>>,
     /// Include the VMs of all projects

@@ -27,6 +27,7 @@ pub mod ps;
 pub mod quota;
 pub mod run;
 pub mod secret;
+pub mod service;
 pub mod stats;
 pub mod storage;
 pub mod token;

@@ -8,7 +8,7 @@ use super::tree::{Entry, Node, Problem, problem};
 /// The name of the block.
 pub const KEY: &str = "x-blixard";
 /// Its fields.
-pub const FIELDS: [&str; 17] = [
+pub const FIELDS: [&str; 18] = [
     "vcpus",
     "memory",
     "disk",
@@ -20,6 +20,7 @@ pub const FIELDS: [&str; 17] = [
     "health",
     "constraints",
     "on_node_loss",
+    "service",
     "schedule",
     "timezone",
     "retries",

@@ -1,6 +1,7 @@
 //! Reads application files and compose files, and the local files that they name. It makes no requests.
 //! `load` is the entry point.
 
+mod balancer;
 mod compose;
 mod compose_service;
 mod dependencies;

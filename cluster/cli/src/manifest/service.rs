@@ -114,6 +114,12 @@ impl Reader<'_> {
                 return Err(problem(entry.line, unknown(&entry.key, &place, &known)));
             }
         }
+        if draft.service.job.is_some() && draft.service.balancer.is_some() {
+            return Err(problem(
+                line,
+                format!("{place} is a job, which gets no service; leave out `service`"),
+            ));
+        }
         if draft.service.job.is_some() && draft.service.stop_grace_seconds.is_some() {
             self.notes.add(line, "stop_grace_period", "is left out for jobs: the cluster stops their VMs");
         }
@@ -171,6 +177,7 @@ impl Reader<'_> {
             "user" => spec.user = Some(parsed(node, key, user)?),
             "workdir" | "working_dir" => spec.cwd = Some(parsed(node, key, folder)?),
             "cold" => spec.cold = truth(node, key)?,
+            "service" => service.balancer = super::balancer::read(node)?,
             "kernel" => spec.kernel = Some(text(node, key)?.to_owned()),
             "replicas" | "scale" => draft.replicas = Some(parsed(node, key, replicas)?),
             "ports" => {

@@ -24,6 +24,9 @@ pub fn lines(plan: &Plan<'_>) -> Vec<String> {
     if let Some(quota) = &plan.quota {
         lines.push(format!("~ quota: {}", json!(quota)));
     }
+    lines.extend(plan.balancers.removed.iter().map(|(name, _)| format!("- service {name}")));
+    lines.extend(plan.balancers.created.iter().map(|name| format!("+ service {name}")));
+    lines.extend(plan.balancers.changed.values().flatten().map(|name| format!("~ service {name}")));
     for (service, steps) in &plan.services {
         for VmChange { vm, action } in steps {
             lines.push(match action {

@@ -17,7 +17,7 @@ use crate::remote::context::Context;
 use crate::remote::volumes;
 
 /// The actions that get a line, and its words.
-const WORDS: [(&str, &str); 16] = [
+const WORDS: [(&str, &str); 19] = [
     ("create_network", "created network"),
     ("change_network", "changed network"),
     ("grow_volume", "grew volume"),
@@ -31,6 +31,9 @@ const WORDS: [(&str, &str); 16] = [
     ("create_job", "created job"),
     ("change_job", "changed job"),
     ("remove_job", "removed job"),
+    ("create_service", "created service"),
+    ("change_service", "changed service"),
+    ("remove_service", "removed service"),
     ("remove_network", "removed network"),
     ("remove_volume", "removed volume"),
     ("remove_quota", "removed quota of"),

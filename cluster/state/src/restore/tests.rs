@@ -74,9 +74,12 @@ fn a_service_of_the_backup_leaves_its_name_address_and_port_to_a_newer_vm() {
     }
     let lost = lose(&mut cluster, [Delete.of("default", "web"), Delete.of("default", "db"), newer]);
     assert_eq!(hear(&mut cluster, 1, &lost).vms[0].nic, plan_for(&lost, 1).unwrap().vms[0].nic);
-    let left: Vec<_> =
-        cluster.state.services().map(|it| (it.name.as_str(), it.nic.host, it.spec.ports.len())).collect();
-    assert_eq!(left, [("web", 4, 1)]);
+    let left: Vec<_> = cluster
+        .state
+        .services()
+        .map(|it| (it.name.as_str(), it.nic.host == 2, it.spec.ports.len()))
+        .collect();
+    assert_eq!(left, [("web", false, 1)]);
 }
 
 #[test]

@@ -48,8 +48,8 @@ impl State {
                 return Err(ServiceRefusal::TooMany(limit));
             }
         }
-        // Clients choose the ids of VMs.
-        let mut ids = (self.revision..u64::MAX).map(|number| VmId::from_parts(now_ms, number.into()));
+        // Clients choose the ids of VMs, and some count them up.
+        let mut ids = (0..!self.revision).rev().map(|number| VmId::from_parts(now_ms, number.into()));
         ids.find(|id| self.vm(*id).is_none() && self.service_with_id(*id).is_none())
             .ok_or(ServiceRefusal::TooMany(SERVICES_MAX))
     }

@@ -54,24 +54,29 @@ impl State {
     }
 
     /// The VMs with the lowest rank get all new connections. A doubtful VM is better than none: its node may
-    /// be suspected only because the process restarts.
-    fn rank(&self, vm: &VmRecord) -> Option<u8> {
+    /// be suspected only because the process restarts, and its tunnels may work before it has reported that.
+    fn rank(&self, vm: &VmRecord, from: NodeId) -> Option<u8> {
+        let is_reached = self.reaches(from, vm.node);
+        if !is_reached {
+            self.peer_spec(from).and(self.peer_spec(vm.node))?;
+        }
         match (self.node(vm.node)?.offer.status, vm.backend_state()) {
-            (NodeStatus::Up, BackendState::Serving) => Some(0),
-            (NodeStatus::Up, BackendState::Warming) => Some(1),
-            (NodeStatus::Suspected, BackendState::Serving | BackendState::Warming) => Some(2),
+            (NodeStatus::Up, BackendState::Serving) if is_reached => Some(0),
+            (NodeStatus::Up, BackendState::Warming) if is_reached => Some(1),
+            (NodeStatus::Up | NodeStatus::Suspected, BackendState::Serving | BackendState::Warming) => {
+                Some(2)
+            }
             _ => None,
         }
     }
 
     /// A service as the host of a node needs it, with all published ports.
     pub fn service_spec(&self, service: &ServiceRecord, node: NodeId) -> ServiceSpec {
-        let rank = |vm: &VmRecord| self.rank(vm).filter(|_| self.reaches(node, vm.node));
-        let best = self.members_of(service).filter_map(|vm| rank(vm)).min();
+        let best = self.members_of(service).filter_map(|vm| self.rank(vm, node)).min();
         let (mut backends, mut draining) = (Vec::new(), Vec::new());
         for vm in self.members_of(service) {
             let list = match self.backend_state(vm) {
-                _ if best.is_some() && rank(vm) == best => &mut backends,
+                _ if best.is_some() && self.rank(vm, node) == best => &mut backends,
                 BackendState::Leaving | BackendState::Warming => &mut draining,
                 _ => continue,
             };

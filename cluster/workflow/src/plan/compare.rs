@@ -13,6 +13,7 @@ use blixard_api::vm::{Desired, VmView};
 use blixard_api::volume::NamedVolume;
 use serde_json::{Value, json};
 
+use super::balancers::{self, BalancerPlan};
 use super::jobs::{self, JobPlan};
 use super::networks;
 use super::patch::{Template, is_behind, is_only_grace};
@@ -54,6 +55,8 @@ pub struct Plan<'a> {
     pub foreign_volumes: Vec<&'a NamedVolume>,
     /// What to do with jobs.
     pub jobs: JobPlan<'a>,
+    /// What to do with the services in front of replicas.
+    pub balancers: BalancerPlan,
     /// VMs that are no longer in the file, and stay.
     pub left: Vec<&'a VmView>,
     /// VMs that keep older copies of files, because a new copy would cost them their disk.
@@ -96,9 +99,10 @@ pub fn plan<'a>(order: &'a Order, present: &'a Present) -> Result<Plan<'a>, Erro
         }
         Goal::Scale => scaling(order, present),
         Goal::Remove => removal(order, present),
-        Goal::Unknown(_) => Plan::default(),
+        Goal::Unknown(_) => return Ok(Plan::default()),
     };
-    Ok(Plan { released_volumes: anonymous::released(order, present, &plan.removed), ..plan })
+    let balancers = balancers::compare(order, present, &plan.removed);
+    Ok(Plan { balancers, released_volumes: anonymous::released(order, present, &plan.removed), ..plan })
 }
 
 fn of_vms<'a>(order: &'a Order, present: &'a Present) -> Plan<'a> {
@@ -256,6 +260,7 @@ impl Plan<'_> {
             && self.services.is_empty()
             && self.removed.is_empty()
             && self.jobs.is_empty()
+            && self.balancers.is_empty()
     }
 
     /// The VMs that it removes or replaces.

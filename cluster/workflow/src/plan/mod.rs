@@ -1,6 +1,7 @@
 //! Compares the wanted state of an application with what exists, and lists the steps between them. Pure.
 
 pub mod anonymous;
+pub mod balancers;
 pub mod compare;
 pub mod disks;
 pub(crate) mod inherit;

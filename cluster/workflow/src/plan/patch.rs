@@ -16,6 +16,7 @@ use blixard_api::vm::{CreateVm, VmSpec, VmView};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::balancers::split_ports;
 use super::disks::{data_label, image_data};
 use super::present::{Images, short};
 use super::{anonymous, root};
@@ -108,6 +109,7 @@ impl Template<'_> {
     /// The attachments of a new VM with this name and image.
     fn attachments(&self, vm: &str, image: Option<&ImageConfig>) -> Attachments {
         let mut all = self.service.attachments.clone();
+        (_, all.ports) = split_ports(self.service);
         if self.service.fresh_root {
             all.mounts.extend(anonymous::mounts(vm, &self.service.attachments, image));
             all.anonymous.clear();
@@ -155,7 +157,10 @@ impl Template<'_> {
         let attachments = if is_renewable {
             self.attachments(&view.name, images.config(&self.service.spec.image).or(images.of_vm(view)))
         } else {
-            root::in_place(&self.service.attachments, &has)
+            Attachments {
+                ports: split_ports(self.service).1,
+                ..root::in_place(&self.service.attachments, &has)
+            }
         };
         let mut attachments = settled(&attachments, &has);
         super::networks::settle(self.wanted, &mut spec, &mut attachments, view);

@@ -8,6 +8,7 @@ use blixard_api::job::JobView;
 use blixard_api::network::NetworkView;
 use blixard_api::project::Quota;
 use blixard_api::reference::Reference;
+use blixard_api::service::ServiceView;
 use blixard_api::vm::VmView;
 use blixard_api::volume::NamedVolume;
 
@@ -18,6 +19,8 @@ pub struct Present {
     pub application: Option<Application>,
     /// The VMs of the application, and those that it takes over.
     pub vms: Vec<VmView>,
+    /// The services in front of its replicas.
+    pub balancers: Vec<ServiceView>,
     /// The jobs of the project.
     pub jobs: Vec<JobView>,
     /// The images that the project can use.

@@ -57,17 +57,20 @@ pub fn steps(
     let mut list = List { order, present, facts, trials, on_trial, steps: vec![] };
     if order.goal == Goal::Remove {
         list.jobs(plan);
+        list.balancers(plan);
         list.removals(plan);
         list.remove_resources(plan);
     } else {
         list.create_resources(plan);
         let has_changes = !plan.services.is_empty() || !plan.jobs.put.is_empty();
-        let may_lose = !leaving.is_empty() && has_changes && facts.level >= KEEP_DISK_LEVEL;
+        let removes = !leaving.is_empty() || !plan.balancers.removed.is_empty();
+        let may_lose = removes && has_changes && facts.level >= KEEP_DISK_LEVEL;
         // A refusal of a later VM would leave a part of a compose file running.
         let may_halt = order.application.together && present.runs_rollouts() && plan.services.len() > 1;
         if may_lose || may_halt || facts.kept_disks_count {
             list.add(&order.application.name, Task::CheckSteps);
         }
+        list.balancers(plan);
         // New VMs may need their ports and volumes.
         list.removals(plan);
         list.together(
@@ -185,6 +188,19 @@ impl List<'_> {
         self.together(networks.chain(volumes).chain(wanted.quota.map(|_| (project, Task::RemoveQuota))));
     }
 
+    /// A new balancer comes before the changes of its VMs, so that it protects their clients.
+    fn balancers(&mut self, plan: &Plan<'_>) {
+        for name in &plan.balancers.yielding {
+            self.add(name, Task::FreePorts);
+        }
+        for (name, service) in &plan.balancers.removed {
+            self.add(name, Task::RemoveBalancer(service.clone()));
+        }
+        for name in &plan.balancers.created {
+            self.add(name, Task::CreateBalancer);
+        }
+    }
+
     fn jobs(&mut self, plan: &Plan<'_>) {
         for (job, exists) in &plan.jobs.put {
             self.add(jobs::name(job), if *exists { Task::ChangeJob } else { Task::CreateJob });
@@ -246,6 +262,10 @@ impl List<'_> {
                 }
             }
             self.updates(service, changes);
+            // If their change fails, the VMs keep their network and the ports on which they listen.
+            for name in plan.balancers.changed.get(&service.name).into_iter().flatten() {
+                self.add(name, Task::ChangeBalancer);
+            }
         }
         self.together(begun.into_iter().map(|(name, id)| (name, Task::Vm(id, VmTask::AwaitReady))));
     }

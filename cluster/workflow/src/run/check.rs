@@ -77,10 +77,13 @@ impl Runner<'_> {
                 all.push(plain(VmAction::Stop, id));
             }
         }
-        match self.client.check_steps(self.project, &CheckSteps { steps: all, jobs }).await {
+        let yielding = steps.iter().filter(|it| matches!(it.task, Task::FreePorts | Task::RemoveBalancer(_)));
+        let without_services = yielding.map(|step| step.name.clone()).collect();
+        match self.client.check_steps(self.project, &CheckSteps { steps: all, jobs, without_services }).await
+        {
             // The check needs the right to create VMs, and these steps do not.
             Err(error) if error.status() == Some(403) && last_created.is_none() => {
-                let nothing = CheckSteps { steps: vec![], jobs: vec![] };
+                let nothing = CheckSteps { steps: vec![], jobs: vec![], without_services: vec![] };
                 let may_check = unless(403, self.client.check_steps(self.project, &nothing).await)?.is_some();
                 if may_check { Err(error.into()) } else { Ok(()) }
             }

@@ -14,7 +14,7 @@ use futures::future::try_join_all;
 use super::Runner;
 use crate::error::{Error, Kind, unless};
 use crate::exit::{ended, exit_code, failed, works};
-use crate::wait::VmRef;
+use crate::wait::{ONE_WAIT, VmRef};
 
 /// A VM without a health check must have run for this long after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -133,6 +133,10 @@ impl Runner<'_> {
         let mut view = self.ready(vm).await?;
         let until = ["healthy", "unhealthy", "stopped", "failed"];
         if !ended(&view) && view.health.is_none() && changed {
+            if self.runs_rollouts {
+                // The next replica may leave its balancer only when this one is back.
+                vm.wait(&["warm"], Some(self.timeout().unwrap_or(ONE_WAIT))).await?;
+            }
             let wait = Wait { until: until.map(str::to_owned).to_vec(), time: SETTLE_TIME };
             view = match unless(408, vm.client.wait_vm(vm.project, vm.name, &wait).await)? {
                 Some(view) => view,

@@ -1,5 +1,6 @@
 //! Advances a rollout: plans it, carries out its current steps, or ends it.
 
+mod balancers;
 mod change;
 mod check;
 mod create;

@@ -38,6 +38,9 @@ impl Runner<'_> {
                 drop(client.put_job(project, name, &self.job(name).await?).await?)
             }
             Task::RemoveJob => self.remove_job(name).await?,
+            Task::CreateBalancer | Task::ChangeBalancer => Box::pin(self.put_balancer(name)).await?,
+            Task::FreePorts => self.free_ports(name).await?,
+            Task::RemoveBalancer(ref service) => Box::pin(self.remove_balancer(name, service)).await?,
             Task::RemoveNetwork => match client.delete_network(project, name).await {
                 // Forks and VMs that were kept may be in it.
                 Err(error) if error.status() == Some(409) => return Ok(StepResult::InUse),

@@ -114,10 +114,13 @@ fn up_creates_no_vm_if_a_later_one_would_be_refused(c: &Cluster) {
     c.fails("blixard compose config -q", "both have the port 8080/tcp");
     with("pull_policy: sometimes");
     c.fails("blixard compose config", "pull_policy");
-    with("ports: ['9090:80']");
+    with("ports: [{published: 9090, target: 80, mode: host}]");
     c.fails("blixard compose up -d --scale app=2", "replicas need a range");
+    with("ports: ['9090:80']");
     c.run("--name other -p 9090:80 img serve");
     c.fails("blixard compose up -d", "9090");
+    c.write("compose.yaml", "name: shop\nservices: {app: {image: img, mem_limit: 64M, ports: ['9090:80']}}");
+    c.fails("blixard compose up -d --scale app=2", "9090");
     c.write("compose.yaml", SHOP.replace("    image: img", "    image: absent"));
     c.fails("blixard compose up -d --pull never", "may not pull");
     assert_eq!(states(c), "");

@@ -18,6 +18,7 @@ mod refs;
 mod restore;
 mod scripts;
 mod sealed;
+mod services;
 mod stand_in;
 
 use std::process::ExitCode;
@@ -37,6 +38,7 @@ const ALL: &[&[Case]] = &[
     jobs::ALL,
     mishaps::ALL,
     networks::ALL,
+    services::ALL,
     projects::ALL,
     refs::ALL,
     restore::ALL,

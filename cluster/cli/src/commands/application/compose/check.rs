@@ -8,6 +8,7 @@ use blixard_api::docker_names;
 use blixard_api::vm::VmView;
 use blixard_workflow::error::unless;
 use blixard_workflow::exit::runs;
+use blixard_workflow::plan::balancers::split_ports;
 
 use crate::error::{CliError, code};
 use crate::manifest::wanted::Wanted;
@@ -32,7 +33,10 @@ pub fn conflicts(wanted: &Wanted) -> Result<(), CliError> {
             suggestion: suggestion.into(),
             code: code::CONFLICT,
         };
-        for port in service.attachments.ports.iter().filter(|port| port.host != 0 && port.choice == 0) {
+        // The first replica stands for the service in front of them all.
+        let (common, own) = split_ports(service);
+        let common = common.iter().filter(|_| service.vms.first() == Some(vm));
+        for port in common.chain(&own).filter(|port| port.host != 0 && port.choice == 0) {
             for number in port.host..=port.last_host() {
                 let users = ports.entry((port.protocol, number)).or_default();
                 let overlaps =
@@ -42,7 +46,7 @@ pub fn conflicts(wanted: &Wanted) -> Result<(), CliError> {
                     return Err(both(
                         other,
                         what,
-                        "change `ports`; replicas need a range such as 8080-8089:80",
+                        "change `ports`; with `mode: host`, replicas need a range such as 8080-8089",
                     ));
                 }
                 users.push((port.address, vm));

@@ -111,11 +111,17 @@ pub async fn compose(context: &Context, options: ComposeOptions) -> Result<u8, C
             power::restart(context, &existing(&it.stop.named.services).await?, &it).await
         }
         ComposeCommand::Kill(it) => power::kill(context, &existing(&it.named.services).await?, &it).await,
-        ComposeCommand::Ps(it) => lists::ps(context, &existing(&it.named.services).await?, &it),
+        ComposeCommand::Ps(it) => {
+            lists::ps(context, &existing(&it.named.services).await?.with_common_ports(context).await?, &it)
+        }
         ComposeCommand::Images(it) => lists::images(context, &existing(&it.named.services).await?, &it).await,
         ComposeCommand::Logs(it) => guests::logs(context, &existing(&it.named.services).await?, &it).await,
         ComposeCommand::Exec(it) => guests::exec(context, &existing(from_ref(&it.service)).await?, it).await,
-        ComposeCommand::Port(it) => guests::port(context, &existing(from_ref(&it.service)).await?, &it),
+        ComposeCommand::Port(it) => guests::port(
+            context,
+            &existing(from_ref(&it.service)).await?.with_common_ports(context).await?,
+            &it,
+        ),
         ComposeCommand::Top(it) => guests::top(context, &existing(&it.services).await?, &it.services).await,
         ComposeCommand::Cp(it) => guests::copy(context, &files, &it).await,
         ComposeCommand::Pull(it) => images::pull(context, files.images(&it.named.services)?, &it).await,

@@ -236,6 +236,7 @@ fn adapt(service: &mut Service, name: &str, options: &RunOptions) {
     // No service of a compose file has a colon in its name.
     spec.labels.insert(ONE_OFF.into(), std::mem::replace(&mut service.name, format!("run:{name}")));
     (service.vms, service.series, service.after) = (vec![name.to_owned()], None, vec![]);
+    service.balancer = None;
 
     let command = options.words.get(1..).unwrap_or_default();
     if !command.is_empty() || options.entrypoint.is_some() {

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
+use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::{ONE_OFF, SERVICE};
 use blixard_api::vm::VmView;
 use blixard_workflow::exit::runs;
@@ -140,6 +141,23 @@ impl From<Loaded> for Project {
 }
 
 impl Project {
+    /// Lets each replica show the ports of the service in front of it.
+    pub async fn with_common_ports(mut self, context: &Context) -> Result<Self, CliError> {
+        let own = [format!("{APP_LABEL}={}", self.wanted.name)];
+        let services = match context.client.list_services(&context.project, &own).await {
+            // An older node has none.
+            Err(error) if matches!(error.status(), Some(403 | 404)) => vec![],
+            other => other?.items,
+        };
+        for service in services {
+            let name = service.spec.labels.get(SERVICE);
+            for vm in self.vms.iter_mut().filter(|vm| vm.spec.labels.get(SERVICE) == name) {
+                vm.attachments.ports.extend_from_slice(&service.spec.ports);
+            }
+        }
+        Ok(self)
+    }
+
     /// Leaves only the named services, or all.
     pub fn select(&mut self, named: &[String], with_dependencies: bool) -> Result<(), CliError> {
         for service in self.wanted.services.iter_mut().filter(|_| !with_dependencies && !named.is_empty()) {
