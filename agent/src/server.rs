@@ -38,6 +38,8 @@ const CONNECTIONS_MAX: usize = 1024;
 const COPIES_MAX: usize = 4;
 /// Maximum number of examinations of the host at a time. Each starts a VMM.
 const EXAMINATIONS_MAX: usize = 2;
+/// Maximum number of requests about the routing at a time. Each takes one of netd's few connections.
+const ROUTINGS_MAX: usize = 3;
 /// Longest name of a project in bytes. Records and descriptions with it must fit their files.
 const PROJECT_BYTES_MAX: usize = 255;
 /// How long the node may take to read a reply.
@@ -57,6 +59,7 @@ pub struct Server {
     copies: AtomicUsize,
     volume_copies: AtomicUsize,
     examinations: AtomicUsize,
+    routings: AtomicUsize,
     permits: Permits,
     /// Locked while a plan is stored, because two at once would race for the file. Holds what was last
     /// written to `plan-more.json`.
@@ -91,6 +94,7 @@ impl Server {
             copies: AtomicUsize::new(0),
             volume_copies: AtomicUsize::new(0),
             examinations: AtomicUsize::new(0),
+            routings: AtomicUsize::new(0),
             permits: Permits::default(),
             storing: Mutex::default(),
         })
@@ -215,6 +219,16 @@ impl Server {
                 lease::renew(host, until_ms, generation)?;
                 ignore_poison(self.contact.lock()).renew(boottime_ms());
                 Ok((Reply::Done, None))
+            }
+            Request::Route(update) => {
+                // The node of another cluster would remove the tunnels of the VMs that run here.
+                if !host.freezer.accepts_renewals_from(node) {
+                    return Err(refused(ProblemKind::NotNow, "this node has sent no plan yet"));
+                }
+                let _one = Counted::take(&self.routings, ROUTINGS_MAX)
+                    .ok_or_else(|| refused(ProblemKind::Host, "netd is still changing the routing"))?;
+                let status = host.netd.route(update).map_err(|e| refused(ProblemKind::Host, sentence(&e)))?;
+                Ok((Reply::Routing(status), None))
             }
             Request::PutBlob(blob) => {
                 let (Some(file), None) = (passed.next(), passed.next()) else {

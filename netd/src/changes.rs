@@ -184,6 +184,17 @@ impl BitOrAssign for Changes {
     }
 }
 
+/// Opens a socket that receives the notifications of these groups.
+pub fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
+    let mut socket = Socket::new(protocol)?;
+    socket.bind_auto()?;
+    if let Err(error) = setsockopt(&socket, RcvBufForce, &ROOM) {
+        tracing::debug!(%error, "cannot enlarge the buffer for notifications");
+    }
+    groups.iter().try_for_each(|group| socket.add_membership(*group))?;
+    Ok(socket)
+}
+
 /// Receives the kernel's notifications.
 #[derive(Debug)]
 pub struct Listener {
@@ -197,16 +208,7 @@ impl Listener {
     /// # Errors
     /// The system's error.
     pub fn open() -> io::Result<Self> {
-        let open = |protocol, groups: &[u32]| {
-            let mut socket = Socket::new(protocol)?;
-            socket.bind_auto()?;
-            if let Err(error) = setsockopt(&socket, RcvBufForce, &ROOM) {
-                tracing::debug!(%error, "cannot enlarge the buffer for notifications");
-            }
-            groups.iter().try_for_each(|group| socket.add_membership(*group))?;
-            Ok::<_, io::Error>(socket)
-        };
-        Ok(Self { links: open(ROUTE, &ROUTE_GROUPS)?, filter: open(NETFILTER, &[FILTER_GROUP])? })
+        Ok(Self { links: subscribe(ROUTE, &ROUTE_GROUPS)?, filter: subscribe(NETFILTER, &[FILTER_GROUP])? })
     }
 
     /// Waits for notifications, and returns what those that have arrived say.

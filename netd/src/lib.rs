@@ -17,6 +17,7 @@
 //! * `connections`: the kernel's table of connections, for changed ports and after a loss of the filter
 //! * `damage`: what such changes have damaged, and the requests that wait for damage
 //! * `link`: interfaces and addresses by rtnetlink; `routes`: what leads to a nic
+//! * [`routing`]: the entries about other hosts and services; [`mesh`]: tunnels and routes to other hosts
 //! * `ports`: published ports, and who has one already
 //! * [`tap`]: TAP devices; `raw` holds the only `unsafe` code
 //! * `sysctl`: switches under `/proc/sys/net`
@@ -28,9 +29,11 @@ pub mod check;
 pub mod error;
 pub mod example;
 pub mod firewall;
+pub mod mesh;
 pub mod nft;
 mod others;
 pub mod privileges;
+pub mod routing;
 pub mod server;
 pub mod table;
 pub mod tap;

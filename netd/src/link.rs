@@ -19,7 +19,7 @@ use rtnetlink::packet_route::link::{
 };
 use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteType};
-use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkUnspec};
+use rtnetlink::{Handle, LinkBridge, LinkBridgePort, LinkGetRequest, LinkUnspec};
 use tokio::runtime::Runtime;
 
 /// Longest wait for a reply of the kernel. It replies at once, so this only ends the wait for a reply that
@@ -154,7 +154,13 @@ impl Links {
     /// # Errors
     /// See [`LinkError`].
     pub fn route(&self, address: IpAddr) -> Result<Option<Route>, LinkError> {
+        self.route_over(address, None)
+    }
+
+    /// Like [`Self::route`]. With the number of an interface, it ignores the routes over others.
+    pub(crate) fn route_over(&self, address: IpAddr, index: Option<u32>) -> Result<Option<Route>, LinkError> {
         let mut question = RouteMessage::default();
+        question.attributes.extend(index.map(RouteAttribute::Oif));
         let (family, bits) =
             if address.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
         question.header.address_family = family;
@@ -346,8 +352,20 @@ impl Links {
         Ok(message.and_then(|message| message.attributes.iter().find_map(read_traffic)))
     }
 
-    fn message(&self, name: &str) -> Result<Option<LinkMessage>, LinkError> {
-        let mut found = Box::pin(self.handle.link().get().match_name(name).execute());
+    /// The interface with this number, if there is one.
+    pub(crate) fn find_index(&self, index: u32) -> Result<Option<Link>, LinkError> {
+        Ok(self
+            .first(self.handle.link().get().match_index(index), "an interface")?
+            .as_ref()
+            .and_then(read_link))
+    }
+
+    pub(crate) fn message(&self, name: &str) -> Result<Option<LinkMessage>, LinkError> {
+        self.first(self.handle.link().get().match_name(name), name)
+    }
+
+    fn first(&self, request: LinkGetRequest, name: &str) -> Result<Option<LinkMessage>, LinkError> {
+        let mut found = Box::pin(request.execute());
         match self.wait(async { found.next().await.transpose() }, || format!("find {name}")) {
             Ok(message) => Ok(message),
             Err(LinkError::Refused { source, .. }) if is_absent(&source) => Ok(None),

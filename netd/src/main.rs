@@ -4,11 +4,15 @@
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::{Arc, Mutex};
 
 use anyhow::Context;
 use blixard_ipc::{Listener, passed_listener};
+use blixard_netd::mesh::Marks;
+use blixard_netd::routing::Router;
 use blixard_netd::{Node, check, example, privileges, server};
 use blixard_netd_api::Subnet;
+use blixard_netd_api::routing::RoutingUpdate;
 use blixard_service::log::LogSettings;
 use blixard_service::{Loaded, Problems, Program, notify_ready};
 use clap::Parser;
@@ -41,6 +45,9 @@ struct Options {
     /// clouds keep credentials.
     #[arg(long, value_name = "RANGE", value_delimiter = ',')]
     forbid: Vec<String>,
+    /// The 14 adjacent bits that the mesh uses in the marks of packets and connections [default: 0x3fff]
+    #[arg(long, value_name = "MASK")]
+    mark_mask: Option<String>,
     #[command(flatten)]
     log: LogSettings,
     /// TOML file with the same settings; variables such as BLIXARD_NETD_FORBID and options override it
@@ -55,8 +62,8 @@ struct Options {
     #[arg(long)]
     #[serde(skip)]
     check_config: bool,
-    /// Remove all networks and nics with their rules, and end: for the removal of Blixard from this host. VMs
-    /// and the service must have been stopped.
+    /// Remove all networks, nics and tunnels with their rules, and end: for the removal of Blixard from this
+    /// host. VMs and the service must have been stopped.
     #[arg(long)]
     #[serde(skip)]
     clear: bool,
@@ -71,6 +78,7 @@ struct Config {
     socket: Option<PathBuf>,
     agent_uid: u32,
     forbidden: Vec<Subnet>,
+    marks: Marks,
     loaded: Loaded,
 }
 
@@ -92,10 +100,18 @@ impl Options {
                 }
             }
         }
+        let mut marks = Marks::default();
+        if let Some(text) = self.mark_mask.as_ref().or(file.mark_mask.as_ref()) {
+            match text.parse() {
+                Ok(parsed) => marks = parsed,
+                Err(allowed) => reading.wrong("mark-mask", text, "is not a usable mask", allowed),
+            }
+        }
         Ok(Config {
             socket: self.socket.clone().or(file.socket),
             agent_uid: self.agent_uid.or(file.agent_uid).unwrap_or(0),
             forbidden,
+            marks,
             loaded: reading.finish(self.log.clone(), file.log)?,
         })
     }
@@ -117,7 +133,7 @@ fn run(options: Options, config: Config) -> anyhow::Result<()> {
     }
     if options.clear {
         privileges::reduce()?;
-        return clear(&Node::open()?);
+        return clear(Node::open()?);
     }
     // This must come first: a passed descriptor has a fixed number, and creating the socket may need more
     // than CAP_NET_ADMIN.
@@ -132,17 +148,21 @@ fn run(options: Options, config: Config) -> anyhow::Result<()> {
     let node = Node::open()?.forbidding(config.forbidden);
     notify_ready();
     tracing::info!(agent_uid = config.agent_uid, "serving");
-    server::serve(&listener, config.agent_uid, node)?;
+    server::serve(&listener, config.agent_uid, node, config.marks)?;
     Ok(())
 }
 
-fn clear(node: &Node) -> anyhow::Result<()> {
+fn clear(node: Node) -> anyhow::Result<()> {
     let found = node.list()?;
     for (nic, _) in &found.nics {
         node.remove_nic(nic)?;
     }
     for network in &found.networks {
         node.remove_network(network)?;
+    }
+    let status = Router::new(Arc::new(Mutex::new(node)), Marks::default()).route(RoutingUpdate::default())?;
+    if let Some((_, problem)) = status.problems.first() {
+        anyhow::bail!("cannot remove the mesh: {problem}");
     }
     Ok(())
 }

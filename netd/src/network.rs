@@ -16,7 +16,7 @@ use crate::node::{Node, network_name, nic_id};
 use crate::{check, sysctl};
 
 /// Routes with shorter prefixes are default routes: some VPNs split theirs in two or more.
-const PREFIX_MIN: u8 = 5;
+pub(crate) const PREFIX_MIN: u8 = 5;
 
 /// Groups of interfaces for networks. Operators use small numbers.
 const GROUP_MIN: u32 = 1 << 24;
@@ -159,6 +159,9 @@ impl Node {
             if let Some(route) = self.links.route(subnet.gateway)?.filter(|route| route.prefix >= PREFIX_MIN)
             {
                 let interface = links.iter().find(|link| Some(link.index) == route.index);
+                if interface.is_some_and(|link| link.name == crate::mesh::VXLAN) {
+                    continue;
+                }
                 tracing::warn!(
                     network = spec.name,
                     %subnet,

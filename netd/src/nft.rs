@@ -19,7 +19,7 @@ use crate::arp;
 use crate::example::example;
 use crate::firewall::{Firewall, TABLE};
 use crate::generation::Generations;
-use crate::others::{self, Chain};
+use crate::others::{self, Chain, Opening};
 
 mod tables;
 
@@ -90,6 +90,8 @@ pub struct Filter {
     restored: Cell<bool>,
     /// The generation at which the filters of others let guests pass.
     admitted_at: Cell<Option<u32>>,
+    /// The ports that the filters of others must admit for the mesh. `None` until netd has the routing.
+    openings: RefCell<Option<Vec<Opening>>>,
 }
 
 impl Filter {
@@ -109,6 +111,7 @@ impl Filter {
             written_at: Cell::default(),
             restored: Cell::default(),
             admitted_at: Cell::default(),
+            openings: RefCell::default(),
         })
     }
 
@@ -177,6 +180,8 @@ impl Filter {
     /// # Errors
     /// See [`NftError`]. The other filters were changed nevertheless.
     pub fn admit_guests(&self, admit: bool) -> Result<(), NftError> {
+        // A host without networks forwards connections to the VMs of others.
+        let admit = admit || self.has_openings();
         let now = self.generations.now();
         if admit && now.is_some() && self.admitted_at.get() == now {
             return Ok(());
@@ -185,12 +190,22 @@ impl Filter {
         self.admitted_at.set(now.filter(|_| admit));
         let mut result = Ok(());
         for (chain, listing) in other_chains()? {
-            let text = chain.commands(&listing, admit);
+            let text = chain.commands(&listing, admit, self.openings.borrow().as_deref());
             if !text.is_empty() {
                 result = result.and(self.change(&text).map(drop));
             }
         }
         result
+    }
+
+    /// Sets the ports that the next [`Self::admit_guests`] opens.
+    pub(crate) fn set_openings(&self, openings: Vec<Opening>) {
+        self.openings.replace(Some(openings));
+        self.admitted_at.set(None);
+    }
+
+    pub(crate) fn has_openings(&self) -> bool {
+        self.openings.borrow().as_ref().is_some_and(|openings| !openings.is_empty())
     }
 
     /// Deletes the entries that limit the ARP messages of a nic. A failure is only logged, because they also
@@ -255,7 +270,7 @@ pub fn obstacles() -> Result<Vec<Obstacle>, NftError> {
             let table = list(&["table", &chain.family, &chain.table])?;
             chain.drops(&listing) && !table.is_some_and(|table| others::has_zone(&table))
         } else {
-            let text = chain.commands(&listing, true);
+            let text = chain.commands(&listing, true, None);
             !text.is_empty() && !run(&["--check", "-f", "-"], text.as_bytes())?.status.success()
         };
         if blocks {

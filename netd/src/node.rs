@@ -3,10 +3,13 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Mutex;
 
+use blixard_netd_api::routing::MeshSpec;
 use blixard_netd_api::spec::{INTERFACE_PREFIX, bridge_name};
 use blixard_netd_api::{Inventory, NicId, Subnet};
 use blixard_util::errors::chain;
+use blixard_util::locks::ignore_poison;
 
 use crate::changes::{Changes, Seen};
 use crate::damage;
@@ -16,6 +19,7 @@ use crate::link::{Link, LinkKind, Links};
 use crate::network::bridge_mac;
 use crate::nft::Filter;
 use crate::nic::Nic;
+use crate::others::Opening;
 use crate::routes::is_shared;
 
 /// Addresses that no network uses (RFC 5737, RFC 3849), so they have the same route as most of the outside.
@@ -106,9 +110,18 @@ impl Node {
     /// network.
     pub(crate) fn admit_guests(&self, before: &Firewall, after: &Firewall) {
         let admit = !after.networks.is_empty();
-        if !admit && before.networks.is_empty() {
-            return;
+        if admit || !before.networks.is_empty() || self.filter.has_openings() {
+            self.change_other_filters(admit);
         }
+    }
+
+    /// Has other packet filters on this host accept the packets of these tunnels, and of no others.
+    pub(crate) fn admit_tunnels(&self, spec: Option<&MeshSpec>) {
+        self.filter.set_openings(spec.map(Opening::of).unwrap_or_default());
+        self.change_other_filters(self.rules(|rules| !rules.networks.is_empty()).unwrap_or(true));
+    }
+
+    fn change_other_filters(&self, admit: bool) {
         // Guests can run without the outside, and `nft::obstacles` tells the reason.
         if let Err(error) = self.filter.admit_guests(admit) {
             tracing::warn!(error = chain(&error), "cannot change the packet filter of another program");
@@ -146,8 +159,9 @@ impl Node {
             let is_routed = !nic.is_new && link.as_ref().is_some_and(|link| link.controller.is_none());
             // Nics of other networks may have the same link-local address, and the host shows only one route.
             for address in nic.addresses.iter().filter(|address| is_routed && !is_shared(**address)) {
-                let route = self.links.route(*address)?.and_then(|route| route.index);
-                is_whole &= route == link.as_ref().map(|link| link.index);
+                if let Some(link) = link.as_ref().filter(|_| is_whole) {
+                    is_whole = self.links.has_host_route(link.index, *address)?;
+                }
             }
             if !is_whole {
                 tracing::info!(nic = %id, found = ?link, "a nic is not as netd has left it");
@@ -230,6 +244,25 @@ impl Node {
         found.bridged.retain(|id, _| nics.contains(id));
         Ok(found)
     }
+}
+
+/// Reads or changes the node while no other thread does.
+pub(crate) fn locked<T>(
+    node: &Mutex<Node>,
+    act: impl FnOnce(&Node) -> Result<T, ChangeError>,
+) -> Result<T, ChangeError> {
+    // A panic of another thread leaves no invalid state, because every request reads the kernel first.
+    let mut node = ignore_poison(node.lock());
+    let result = act(&node);
+    // After a missing reply the old connection may never reply again, or deliver the late reply to a new
+    // request.
+    if result.as_ref().is_err_and(ChangeError::is_lost_connection) {
+        match Links::connect() {
+            Ok(fresh) => node.links = fresh,
+            Err(error) => tracing::warn!(%error, "cannot connect to the kernel again"),
+        }
+    }
+    result
 }
 
 /// The name of the network, if this interface is a network's bridge.

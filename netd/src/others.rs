@@ -4,13 +4,16 @@
 //! `FORWARD` drop packets by default, also those of guests to the outside. Such a chain gets two rules that
 //! accept packets from and to networks. They come last, just before the chain logs and drops everything else,
 //! so that what its owner forbids explicitly stays forbidden. netd's own table decides what may leave a
-//! network.
+//! network. A chain that drops packets to the host gets rules for the name server and the mesh.
 //!
 //! The rules use only what iptables-nft can show, because it refuses a table with anything else.
+
+mod opening;
 
 use blixard_netd_api::NAMES_ADDRESS;
 use serde_json::Value;
 
+pub use self::opening::Opening;
 use crate::table;
 
 /// Comment of our rules.
@@ -49,6 +52,8 @@ enum Kind {
     From,
     /// Accepts what goes to nics.
     To,
+    /// Accepts packets of the mesh.
+    Open(Opening),
     /// A rule of an earlier version.
     Old,
     /// Drops or rejects every packet.
@@ -86,8 +91,6 @@ impl Chain {
             .filter(|chain| {
                 ["ip", "ip6", "inet"].contains(&chain.family.as_str()) && !table::is_ours(&chain.table)
             })
-            // The name server has an IPv4 address.
-            .filter(|chain| !(chain.is_input && chain.family == "ip6"))
             .filter(|chain| is_plain(&chain.table) && is_plain(&chain.name))
             .collect()
     }
@@ -119,43 +122,50 @@ impl Chain {
     }
 
     /// The commands that have the chain accept what guests send and receive; with `admit` false those that
-    /// remove our rules. Empty if nothing has to be changed.
-    pub fn commands(&self, listing: &Value, admit: bool) -> String {
+    /// remove our rules. Empty if nothing has to be changed. Without `openings`, the chain keeps those that
+    /// it has.
+    pub fn commands(&self, listing: &Value, admit: bool, openings: Option<&[Opening]>) -> String {
         let rules = self.rules(listing);
-        let wanted = admit && !self.is_of_firewalld() && self.drops(listing);
-        let is_ours = |rule: &&Rule| matches!(rule.kind, Kind::From | Kind::To | Kind::Old);
+        let blocks = !self.is_of_firewalld() && self.drops(listing);
+        let wanted = if blocks { self.wanted(&rules, admit, openings) } else { Vec::new() };
+        let is_ours = |rule: &&Rule| matches!(rule.kind, Kind::From | Kind::To | Kind::Open(_) | Kind::Old);
         let ours = || rules.iter().filter(is_ours);
         let end = rules.iter().position(|rule| matches!(rule.kind, Kind::Drop | Kind::BeforeDrop));
         let before_end = rules.get(..end.unwrap_or(rules.len())).unwrap_or_default();
         // From here on, the chain only logs and drops.
         let start = before_end.iter().rposition(|rule| rule.kind == Kind::Other).map_or(0, |last| last + 1);
         let tail = rules.get(start..).unwrap_or_default();
-        let kinds: Vec<Kind> = tail.iter().map(|rule| rule.kind).collect();
-        let wanted_kinds = if self.is_input { &[Kind::From][..] } else { &[Kind::From, Kind::To] };
-        let in_place = ours().count() == wanted_kinds.len() && kinds.starts_with(wanted_kinds);
-        if (wanted && in_place) || (!wanted && ours().count() == 0) {
+        let kinds = tail.iter().map(|rule| rule.kind).take(wanted.len());
+        if ours().count() == wanted.len() && kinds.eq(wanted.iter().map(|(kind, _)| *kind)) {
             return String::new();
         }
         let Self { family, table, name, .. } = self;
         let chain = format!("{family} {table} {name}");
         let mut text: String =
             ours().map(|rule| format!("delete rule {chain} handle {}\n", rule.handle)).collect();
-        if wanted {
-            let place = match tail.iter().find(|rule| !is_ours(rule)) {
-                Some(next) => format!("insert rule {chain} handle {}", next.handle),
-                None => format!("add rule {chain}"),
-            };
-            let from = format!("iifname \"{GUESTS}\"");
-            let wanted = if self.is_input {
-                vec![format!("{from} ip daddr {NAMES_ADDRESS}")]
-            } else {
-                vec![from, format!("oifname \"{GUESTS}\"")]
-            };
-            for matches in wanted {
-                text.push_str(&format!("{place} {matches} counter accept comment \"{MARK}\"\n"));
-            }
+        let place = match tail.iter().find(|rule| !is_ours(rule)) {
+            Some(next) => format!("insert rule {chain} handle {}", next.handle),
+            None => format!("add rule {chain}"),
+        };
+        for (_, matches) in wanted {
+            text.push_str(&format!("{place} {matches} counter accept comment \"{MARK}\"\n"));
         }
         text
+    }
+
+    /// The rules that the chain needs, each with its matches.
+    fn wanted(&self, rules: &[Rule], admit: bool, openings: Option<&[Opening]>) -> Vec<(Kind, String)> {
+        let from = format!("iifname \"{GUESTS}\"");
+        if !self.is_input {
+            let both = vec![(Kind::From, from), (Kind::To, format!("oifname \"{GUESTS}\""))];
+            return if admit { both } else { Vec::new() };
+        }
+        // The name server has an IPv4 address.
+        let names =
+            (admit && self.family != "ip6").then(|| (Kind::From, format!("{from} ip daddr {NAMES_ADDRESS}")));
+        let found = |rule: &Rule| if let Kind::Open(opening) = rule.kind { Some(opening) } else { None };
+        let openings = openings.map_or_else(|| rules.iter().filter_map(found).collect(), <[_]>::to_vec);
+        names.into_iter().chain(openings.iter().map(|open| (Kind::Open(*open), open.to_string()))).collect()
     }
 
     fn rules(&self, listing: &Value) -> Vec<Rule> {
@@ -170,6 +180,9 @@ impl Chain {
         let marked = rule.get("comment").and_then(Value::as_str) == Some(MARK)
             || expressions.iter().any(|expression| extension(expression, "name") == Some("comment"));
         if marked && expressions.iter().any(|expression| expression.get("accept").is_some()) {
+            if let Some(opening) = Opening::read(expressions) {
+                return opening.map_or(Kind::Old, Kind::Open);
+            }
             match side(expressions) {
                 Some((BRIDGES, _)) => return Kind::Old,
                 Some((_, "iifname")) => return Kind::From,
@@ -180,7 +193,7 @@ impl Chain {
         let action = only_action(rule);
         match action.and_then(target) {
             Some(name) if self.end.as_deref() == Some(name) => Kind::Drop,
-            Some(name) if UFW_END.contains(&name) => Kind::BeforeDrop,
+            Some(name) if UFW_END.contains(&name.replace("ufw6-", "ufw-").as_str()) => Kind::BeforeDrop,
             _ if action.is_some_and(refuses) => Kind::Drop,
             _ if only_logs(rule) => Kind::Log,
             _ => Kind::Other,

@@ -65,11 +65,16 @@ impl Links {
                 if is_shared(address) {
                     return Ok(true);
                 }
-                let found = self.route(address)?;
-                Ok(found.is_some_and(|route| route.index == Some(index) && route.prefix == bits(address)))
+                self.has_host_route(index, address)
             }
             result => result.map(|()| true),
         }
+    }
+
+    /// Whether there is such a route, even if one to a VM on another host takes precedence.
+    pub(crate) fn has_host_route(&self, index: u32, address: IpAddr) -> Result<bool, LinkError> {
+        let found = self.route_over(address, Some(index))?;
+        Ok(found.is_some_and(|route| route.index == Some(index) && route.prefix == bits(address)))
     }
 
     /// Removes such a route. It is not an error if there is none.
@@ -162,7 +167,7 @@ pub(crate) fn is_shared(address: IpAddr) -> bool {
 }
 
 /// The length of an address in bits.
-fn bits(address: IpAddr) -> u8 {
+pub(crate) fn bits(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 

@@ -15,28 +15,31 @@ use tracing::{debug, info, warn};
 use crate::changes;
 use crate::damage::Damage;
 use crate::error::ChangeError;
+use crate::mesh::Marks;
 use crate::nft;
-use crate::node::Node;
+use crate::node::{Node, locked};
+use crate::routing::Router;
 
 /// Most connections at a time; a further one waits until one of them ends.
 const CONNECTIONS_MAX: usize = 8;
-/// Largest request in bytes: a nic with 500 ranges of ports needs 50 KiB.
-const REQUEST_BYTES_MAX: usize = 64 << 10;
+/// Largest request in bytes. A part of the routing has up to 4 MB, plus one entry.
+const REQUEST_BYTES_MAX: usize = 12 << 20;
 /// How long a connection may be silent between requests.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// How long the agent may take to read a reply.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// How long netd waits after a change by another program: most make several in a row.
-const SETTLE_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const SETTLE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves until the listener fails.
 ///
 /// # Errors
 /// [`IpcError::Socket`] when no connection can be accepted any more.
-pub fn serve(listener: &Listener, agent_uid: u32, node: Node) -> Result<(), IpcError> {
+pub fn serve(listener: &Listener, agent_uid: u32, node: Node, marks: Marks) -> Result<(), IpcError> {
     let node = Arc::new(Mutex::new(node));
     let damage = Arc::new(Damage::default());
+    let router = Router::new(Arc::clone(&node), marks);
     watch(&node, &damage);
     let loading = std::thread::Builder::new().name("modules".into()).spawn(|| {
         if let Err(error) = nft::load_modules() {
@@ -62,10 +65,10 @@ pub fn serve(listener: &Listener, agent_uid: u32, node: Node) -> Result<(), IpcE
                 continue;
             }
         }
-        let (node, damage) = (Arc::clone(&node), Arc::clone(&damage));
+        let (node, router, damage) = (Arc::clone(&node), Arc::clone(&router), Arc::clone(&damage));
         let spawned = std::thread::Builder::new().name("connection".into()).spawn(move || {
             let _slot = slot;
-            if let Err(error) = answer_all(&connection, &node, &damage) {
+            if let Err(error) = answer_all(&connection, &node, &router, &damage) {
                 debug!(%error, "connection ended");
             }
         });
@@ -88,16 +91,13 @@ fn watch(node: &Arc<Mutex<Node>>, damage: &Arc<Damage>) {
                 }
                 std::thread::sleep(SETTLE_PAUSE);
                 // Under the lock no change of netd itself is half done.
-                let mut node = ignore_poison(node.lock());
-                seen |= listener.arrived();
-                let result = node.restore(&seen);
+                let result = locked(&node, |node| {
+                    seen |= listener.arrived();
+                    node.restore(&seen)
+                });
                 if let Err(error) = &result {
                     warn!(error = chain(error), "cannot repair what another program has changed");
-                    if error.is_lost_connection() {
-                        reconnect(&mut node);
-                    }
                 }
-                drop(node);
                 if result.unwrap_or(true) {
                     damage.report();
                 }
@@ -109,7 +109,12 @@ fn watch(node: &Arc<Mutex<Node>>, damage: &Arc<Damage>) {
     }
 }
 
-fn answer_all(connection: &Connection, node: &Mutex<Node>, damage: &Damage) -> Result<(), IpcError> {
+fn answer_all(
+    connection: &Connection,
+    node: &Mutex<Node>,
+    router: &Arc<Router>,
+    damage: &Damage,
+) -> Result<(), IpcError> {
     while let Some(message) = connection.receive(REQUEST_BYTES_MAX, Some(Instant::now() + SILENCE_MAX))? {
         let request: Request = match message.decode() {
             Ok(request) => request,
@@ -125,10 +130,12 @@ fn answer_all(connection: &Connection, node: &Mutex<Node>, damage: &Damage) -> R
             damage.wait(seen, DAMAGE_WAIT_MAX);
         }
         let started = Instant::now();
-        let (reply, tap) = answer(node, damage, &request)
+        let (reply, tap) = answer(node, router, damage, &request)
             .unwrap_or_else(|error| (Reply::Refused(Problem::from(error)), None));
         let microseconds = started.elapsed().as_micros();
         match &reply {
+            // These requests are too frequent and too large for the log.
+            _ if matches!(request, Request::Route(_)) => {}
             Reply::Refused(problem) => warn!(?request, %problem, microseconds, "refused"),
             Reply::Inventory(_) | Reply::Traffic(_) | Reply::Damage { .. } | Reply::Obstacles(_) => {
                 debug!(?request, microseconds, "read");
@@ -143,6 +150,7 @@ fn answer_all(connection: &Connection, node: &Mutex<Node>, damage: &Damage) -> R
 
 fn answer(
     node: &Mutex<Node>,
+    router: &Arc<Router>,
     damage: &Damage,
     request: &Request,
 ) -> Result<(Reply, Option<OwnedFd>), ChangeError> {
@@ -156,6 +164,7 @@ fn answer(
         },
         Request::RemoveNic { id } => locked(node, |node| node.remove_nic(id)).map(done),
         Request::Traffic { id } => Ok((Reply::Traffic(locked(node, |node| node.traffic(id))?), None)),
+        Request::Route(update) => Ok((Reply::Routing(router.route(update.clone())?), None)),
         Request::List => Ok((Reply::Inventory(locked(node, Node::list)?), None)),
         Request::AwaitDamage { .. } => Ok((Reply::Damage { mark: damage.mark() }, None)),
         // This runs nft several times, and VMs that start must not wait for it.
@@ -163,35 +172,9 @@ fn answer(
     }
 }
 
-/// Reads or changes the node while no other connection does.
-fn locked<T>(
-    node: &Mutex<Node>,
-    act: impl FnOnce(&Node) -> Result<T, ChangeError>,
-) -> Result<T, ChangeError> {
-    // A panic of another thread leaves no invalid state, because every request reads the kernel first.
-    let mut node = ignore_poison(node.lock());
-    let result = act(&node);
-    if result.as_ref().is_err_and(ChangeError::is_lost_connection) {
-        reconnect(&mut node);
-    }
-    result
-}
-
 fn not_understood(error: &IpcError) -> Problem {
     let cause = error.source().map(ToString::to_string).unwrap_or_default();
     Problem { kind: ProblemKind::Invalid, message: format!("netd does not understand this request: {cause}") }
-}
-
-/// After a missing reply the old connection may never reply again, or deliver the late reply to a new
-/// request.
-fn reconnect(node: &mut Node) {
-    match Node::open() {
-        Ok(mut fresh) => {
-            fresh.nics = std::mem::take(&mut node.nics);
-            *node = fresh.forbidding(std::mem::take(&mut node.filter.forbidden));
-        }
-        Err(error) => warn!(%error, "cannot connect to the kernel again"),
-    }
 }
 
 /// Limits the number of connections.

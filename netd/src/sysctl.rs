@@ -112,6 +112,17 @@ pub fn route_loopback(interface: &str) -> Result<(), SysctlError> {
     set(&format!("net/ipv4/conf/{interface}/route_localnet"), "1")
 }
 
+/// Has the host accept IPv4 packets on an interface whatever its route to their sender is, even from itself.
+///
+/// # Errors
+/// As [`forward_v4`].
+pub fn accept_any_sender(interface: &str) -> Result<(), SysctlError> {
+    // The kernel uses the larger of two switches. 2 overrides a strict host, but requires some route.
+    let mode = if is("net/ipv4/conf/all/rp_filter", "0") { "0" } else { "2" };
+    set(&format!("net/ipv4/conf/{interface}/rp_filter"), mode)?;
+    set(&format!("net/ipv4/conf/{interface}/accept_local"), "1")
+}
+
 fn set(switch: &str, value: &'static str) -> Result<(), SysctlError> {
     if is(switch, value) {
         return Ok(());

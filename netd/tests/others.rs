@@ -28,7 +28,9 @@ fn serve(node: Node) -> Netd {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("netd.sock");
     let listener = Listener::bind(&socket, 0o600).unwrap();
-    std::thread::spawn(move || server::serve(&listener, nix::unistd::geteuid().as_raw(), node));
+    std::thread::spawn(move || {
+        server::serve(&listener, nix::unistd::geteuid().as_raw(), node, Default::default())
+    });
     let client = NetdClient::new(socket);
     // It watches before it answers.
     client.list().unwrap();

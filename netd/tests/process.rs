@@ -367,7 +367,7 @@ fn invalid_requests_are_refused_and_change_nothing() {
         connection.call(message, &[], soon()).ok().map(|(reply, _)| reply)
     };
     assert!(
-        call(&serde_json::Value::String("x".repeat(100_000))).is_none(),
+        call(&serde_json::Value::String("x".repeat(12 << 20))).is_none(),
         "a long one ends the connection"
     );
     for text in

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use blixard_ipc::{Connection, IpcError};
+use blixard_netd_api::request::ROUTE_TIME_MAX;
+use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::stats::Sample;
 
@@ -99,6 +101,17 @@ impl AgentClient {
             (Reply::Done, _) => Ok(()),
             _ => Err(AgentError::Confused),
         }
+    }
+
+    /// See [`Request::Route`]. The update may have any size.
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn route(&self, update: RoutingUpdate) -> Result<RoutingStatus, AgentError> {
+        update.send(|part| match self.call(&Request::Route(part), None, ROUTE_TIME_MAX + CALL_TIME_MAX)? {
+            (Reply::Routing(status), _) => Ok(status),
+            _ => Err(AgentError::Confused),
+        })
     }
 
     /// See [`Request::PutBlob`].

@@ -23,6 +23,7 @@ pub mod request;
 pub mod reserve;
 pub mod usage;
 
+pub use blixard_netd_api::routing;
 pub use blob::{BlobRef, Digest};
 pub use client::{AgentClient, AgentError};
 pub use held::HeldLease;

@@ -1,5 +1,6 @@
 //! Requests and replies. Each is one message on a connection to `agent.sock`.
 
+use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::stats::Sample;
 use serde::{Deserialize, Serialize};
@@ -41,6 +42,10 @@ pub enum Request {
         /// Oldest plan with which the lease is valid.
         generation: Generation,
     },
+    /// Pass a change of the routing on to netd. Refused with [`ProblemKind::NotNow`] until the agent has a
+    /// plan from this process of the node. Returns [`Reply::Routing`]. Only agents that report
+    /// [`has_keep`](crate::HostReport::has_keep) know this.
+    Route(RoutingUpdate),
     /// Store the content of the passed descriptor, a readable regular file. The agent copies and hashes it,
     /// and refuses it if size or digest differ. Returns [`Reply::Done`].
     PutBlob(BlobRef),
@@ -165,6 +170,8 @@ pub enum Reply {
     Usage(HostUsage),
     /// The results of the checks.
     Findings(Vec<Finding>),
+    /// The state of the routing.
+    Routing(RoutingStatus),
     /// The request was refused.
     Refused(Problem),
 }

@@ -7,7 +7,10 @@ use std::time::{Duration, Instant};
 
 use blixard_ipc::{Connection, IpcError};
 
-use crate::request::{DAMAGE_WAIT_MAX, Inventory, Obstacle, Problem, Reply, Request, Traffic};
+use crate::request::{
+    DAMAGE_WAIT_MAX, Inventory, Obstacle, Problem, ROUTE_TIME_MAX, Reply, Request, Traffic,
+};
+use crate::routing::{RoutingStatus, RoutingUpdate};
 use crate::spec::{NetworkSpec, NicId, NicSpec};
 
 /// Longest time a call may take.
@@ -124,6 +127,17 @@ impl NetdClient {
             (Reply::Obstacles(obstacles), _) => Ok(obstacles),
             _ => Err(NetdError::Confused),
         }
+    }
+
+    /// See [`Request::Route`]. The update may have any size.
+    ///
+    /// # Errors
+    /// See [`NetdError`].
+    pub fn route(&self, update: RoutingUpdate) -> Result<RoutingStatus, NetdError> {
+        update.send(|part| match self.call_within(&Request::Route(part), ROUTE_TIME_MAX)? {
+            (Reply::Routing(status), _) => Ok(status),
+            _ => Err(NetdError::Confused),
+        })
     }
 
     fn done(&self, request: &Request) -> Result<(), NetdError> {

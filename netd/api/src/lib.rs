@@ -7,13 +7,14 @@
 //!
 //! * [`spec`]: specifications of networks and nics
 //! * [`request`]: requests and replies
-//! * [`routing`]: other hosts, their VMs, services and pool addresses
+//! * [`routing`]: other hosts, their VMs, services and pool addresses; `parts` splits large updates
 //! * `client`: typed calls for the agent
 //! * [`listening`]: which sockets of the host listen
 #![forbid(unsafe_code)]
 
 mod client;
 pub mod listening;
+mod parts;
 pub mod request;
 pub mod routing;
 pub mod spec;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::routing::{RoutingStatus, RoutingUpdate};
 use crate::spec::{NetworkSpec, NicId, NicSpec};
 
 /// A request of the agent.
@@ -48,10 +49,14 @@ pub enum Request {
     /// such chains by itself, so these are the ones that it cannot or must not change. The reply is
     /// [`Reply::Obstacles`].
     Obstacles,
+    /// Change the routing. The reply is [`Reply::Routing`].
+    Route(RoutingUpdate),
 }
 
 /// Longest wait of [`Request::AwaitDamage`].
 pub const DAMAGE_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Longest time that [`Request::Route`] may take.
+pub const ROUTE_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// The reply to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +78,8 @@ pub enum Reply {
     },
     /// Chains of other packet filters that drop what guests send to the outside.
     Obstacles(Vec<Obstacle>),
+    /// The state of the routing.
+    Routing(RoutingStatus),
     /// The request failed or was refused.
     Refused(Problem),
 }

@@ -37,9 +37,21 @@ pub struct RoutingUpdate {
     pub put: Vec<Entry>,
     /// Entries that no longer exist.
     pub remove: Vec<Key>,
+    /// Only [`Self::send`] sets this. netd changes nothing until it has all parts.
+    pub part: Option<Part>,
     /// Asks for [`RoutingStatus::received`], whatever the `base` is.
     #[serde(default)]
     pub count_received: bool,
+}
+
+/// The place of a message among those of a large [`RoutingUpdate`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Part {
+    /// Its number, from 0 on.
+    pub index: u32,
+    /// Whether it completes the update.
+    pub is_last: bool,
 }
 
 /// The reply to a [`RoutingUpdate`].
@@ -49,6 +61,8 @@ pub struct RoutingStatus {
     pub number: Option<u64>,
     /// The key of this host, if it has an encrypted tunnel.
     pub key: Option<MeshKey>,
+    /// Whether the kernel has no WireGuard. netd checks this only while there is an [`Entry::Mesh`].
+    pub lacks_wireguard: bool,
     /// Entries that are not in effect, each with the cause and the next step. netd tries them again.
     pub problems: Vec<(Key, String)>,
     /// On request, the bytes that WireGuard has received from each peer. They include handshakes, so they

@@ -1,0 +1,45 @@
+//! The marks that lead replies back to the host through which a client came.
+
+use std::str::FromStr;
+
+use blixard_netd_api::routing::MeshIndex;
+
+/// The bits of a mark: [`FLAG`], and below it the index of a host.
+const BITS: u32 = 0x3fff;
+/// Operators use small numbers as marks. This bit keeps ours apart from them.
+const FLAG: u32 = 0x2000;
+
+/// The bits that netd uses in the marks of packets and connections.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Marks {
+    shift: u32,
+}
+
+impl Marks {
+    /// All these bits.
+    pub fn mask(self) -> u32 {
+        BITS << self.shift
+    }
+
+    /// The bit that all marks of netd have.
+    pub fn flag(self) -> u32 {
+        FLAG << self.shift
+    }
+
+    /// The mark of packets that must go to this host.
+    pub fn of(self, index: MeshIndex) -> u32 {
+        (FLAG | u32::from(index)) << self.shift
+    }
+}
+
+impl FromStr for Marks {
+    type Err = &'static str;
+
+    /// Parses a mask. The error says what is allowed.
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mask = text.strip_prefix("0x").and_then(|digits| u32::from_str_radix(digits, 16).ok());
+        mask.filter(|mask| mask.checked_shr(mask.trailing_zeros()) == Some(BITS))
+            .map(|mask| Self { shift: mask.trailing_zeros() })
+            .ok_or("14 adjacent bits, such as 0x3fff or 0x3fff0000")
+    }
+}

@@ -1,0 +1,54 @@
+//! A blocking netlink socket. It passes replies on one by one, because a host may have a million routes.
+
+use std::io;
+
+use rtnetlink::sys::{Socket, SocketAddr};
+
+use crate::message::{self, DATAGRAM_MAX, END, HEADER, Message};
+
+/// NETLINK_ROUTE.
+pub const ROUTE: isize = 0;
+/// NETLINK_GENERIC.
+pub const GENERIC: isize = 16;
+/// NLM_F_REQUEST and NLM_F_ACK. The kernel ignores the second one when it sends a list.
+const REQUEST: u16 = 1 | 4;
+
+/// A connection to the kernel.
+pub struct Netlink {
+    socket: Socket,
+    buffer: Vec<u8>,
+}
+
+impl Netlink {
+    /// Connects, in the network namespace of the calling thread.
+    pub fn connect(protocol: isize) -> io::Result<Self> {
+        let mut socket = Socket::new(protocol)?;
+        socket.bind_auto()?;
+        socket.connect(&SocketAddr::new(0, 0))?;
+        Ok(Self { socket, buffer: Vec::with_capacity(DATAGRAM_MAX) })
+    }
+
+    /// Sends a request, and calls `each` with every message of the reply.
+    pub fn ask(
+        &mut self,
+        kind: u16,
+        flags: u16,
+        content: &[u8],
+        mut each: impl FnMut(Message<'_>),
+    ) -> io::Result<()> {
+        let length = u32::try_from(HEADER + content.len()).map_err(io::Error::other)?.to_ne_bytes();
+        let flags = (REQUEST | flags).to_ne_bytes();
+        self.socket.send(&[&length[..], &kind.to_ne_bytes(), &flags, &[0; 8], content].concat(), 0)?;
+        loop {
+            self.buffer.clear();
+            // The kernel has written each datagram during the previous call, so there is nothing to wait for.
+            self.socket.recv(&mut self.buffer, nix::libc::MSG_DONTWAIT)?;
+            for message in message::messages(&self.buffer) {
+                if END.contains(&message.kind) {
+                    return message::error_of(message);
+                }
+                each(message);
+            }
+        }
+    }
+}

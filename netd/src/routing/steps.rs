@@ -1,0 +1,17 @@
+//! What the packet filter and the pool addresses do with a change of the routing.
+
+use super::{Change, Problems};
+use crate::error::ChangeError;
+use crate::node::Node;
+
+impl Node {
+    pub(crate) fn filter_routing(&self, _change: &Change) -> Result<Problems, ChangeError> {
+        Ok(Problems::new())
+    }
+}
+
+impl Node {
+    pub(crate) fn hold_addresses(&self, _change: &Change) -> Result<Problems, ChangeError> {
+        Ok(Problems::new())
+    }
+}

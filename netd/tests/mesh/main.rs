@@ -1,0 +1,9 @@
+//! Several hosts, each with a netd in its own network namespace.
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, clippy::print_stdout))]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod hosts;
+mod tunnels;
+mod updates;
