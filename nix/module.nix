@@ -129,6 +129,7 @@ in
       "systemd/network/10-blixard.network".source = ./network/networkd.network;
       "systemd/network/10-blixard.link".source = ./network/udev.link;
       "firewalld/zones/blixard.xml".source = ./network/firewalld.xml;
+      "firewalld/policies/blixard-mesh.xml".source = ./network/firewalld-mesh.xml;
     };
 
     # VMs reach the name server of their host at this port. The two kinds of packet filter have different
@@ -136,6 +137,12 @@ in
     networking.firewall.interfaces.${if config.networking.nftables.enable then "bx*" else "bx+"} = {
       allowedTCPPorts = [ 18053 ];
       allowedUDPPorts = [ 18053 ];
+    };
+    # The tunnels between hosts, and the probes of nodes inside them.
+    networking.firewall.allowedUDPPorts = [ 4797 4798 ];
+    networking.firewall.interfaces.bxm = {
+      allowedTCPPorts = [ 18054 ];
+      allowedUDPPorts = [ 18054 ];
     };
   };
 }

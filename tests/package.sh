@@ -106,7 +106,7 @@ try in_both sh -c 'echo kept >/marker'
 remove_package
 ! dmsetup ls | grep blixard || fail "the thin pool is active after the removal"
 ! pgrep -l blixard || fail "a process runs after the removal"
-! ip -o link | grep -E 'bx-|bxv' || fail "an interface is left after the removal"
+! ip -o link | grep -E 'bx[-vmw]' || fail "an interface is left after the removal"
 ! nft list ruleset | grep blixard || fail "a rule is left after the removal"
 [ -d /var/lib/blixard/agent ] || fail "the removal deleted the disks of VMs"
 

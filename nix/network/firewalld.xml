@@ -7,6 +7,8 @@
   <protocol value="ipv6-icmp"/>
   <port protocol="udp" port="18053"/>
   <port protocol="tcp" port="18053"/>
+  <port protocol="udp" port="18054"/>
+  <port protocol="tcp" port="18054"/>
   <service name="dns"/>
   <service name="ssh"/>
   <rule priority="32767">

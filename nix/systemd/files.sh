@@ -26,11 +26,13 @@ make_tree() {
     cp "$units"/*.toml "$units/netd.env" "$2/usr/share/blixard/settings/"
     # Tests install from this folder alone, without the one beside it.
     if [ -d "$units/../network" ]; then
-        mkdir -p "$2/usr/lib/NetworkManager/conf.d" "$2/usr/lib/systemd/network" "$2/usr/lib/firewalld/zones"
+        mkdir -p "$2/usr/lib/NetworkManager/conf.d" "$2/usr/lib/systemd/network" "$2/usr/lib/firewalld/zones" \
+            "$2/usr/lib/firewalld/policies"
         cp "$units/../network/NetworkManager.conf" "$2/usr/lib/NetworkManager/conf.d/60-blixard.conf"
         cp "$units/../network/networkd.network" "$2/usr/lib/systemd/network/10-blixard.network"
         cp "$units/../network/udev.link" "$2/usr/lib/systemd/network/10-blixard.link"
         cp "$units/../network/firewalld.xml" "$2/usr/lib/firewalld/zones/blixard.xml"
+        cp "$units/../network/firewalld-mesh.xml" "$2/usr/lib/firewalld/policies/blixard-mesh.xml"
     fi
     if [ -d "$units/../monitoring" ]; then
         mkdir -p "$2/usr/share/blixard/monitoring"
@@ -73,7 +75,7 @@ remove_files() {
     [ ! -L /usr/lib/blixard ] || rm /usr/lib/blixard
     (cd /usr/lib && rm -f systemd/system/blixard-* sysusers.d/blixard.conf tmpfiles.d/blixard.conf sysctl.d/60-blixard.conf \
         NetworkManager/conf.d/60-blixard.conf systemd/network/10-blixard.network systemd/network/10-blixard.link \
-        firewalld/zones/blixard.xml)
+        firewalld/zones/blixard.xml firewalld/policies/blixard-mesh.xml)
     (cd /usr/share && rm -f bash-completion/completions/blixard zsh/site-functions/_blixard \
         fish/vendor_completions.d/blixard.fish man/man1/blixard.1* man/man1/blixard-*.1*)
     rm -f /usr/bin/blixard

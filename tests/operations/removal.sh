@@ -27,7 +27,7 @@ is_removed() {
     is "" on "$1" "ls -d /usr/bin/blixard /usr/libexec/blixard /sys/fs/cgroup/blixard 2>/dev/null || :
         pgrep -l '^blixard' || :
         systemctl list-units --plain --no-legend 'blixard*'
-        ip -o link | grep -E 'bx-|bxv' || :
+        ip -o link | grep -E 'bx[-vmw]' || :
         nft list tables | grep blixard || :"
     try on "$1" 'ls /var/lib/blixard/node/raft /var/lib/blixard/agent /etc/blixard/node.toml'
 }
