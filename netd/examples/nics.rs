@@ -30,7 +30,14 @@ fn nic(number: u32) -> Result<NicSpec> {
     let [a, b, c, d] = number.to_be_bytes();
     let id = format!("bxv{number:010}-0").parse().map_err(|_| anyhow::anyhow!("bad name of a nic"))?;
     let mac = MacAddr([0x52, 0x54, a, b, c, d]);
-    Ok(NicSpec { id, network: "default".into(), mac, addresses: vec![v4.into(), v6.into()], ports: vec![] })
+    Ok(NicSpec {
+        id,
+        network: "default".into(),
+        mac,
+        addresses: vec![v4.into(), v6.into()],
+        ports: vec![],
+        outbound: Default::default(),
+    })
 }
 
 /// netd, which ends with this program.

@@ -18,6 +18,7 @@
 //! * `damage`: what such changes have damaged, and the requests that wait for damage
 //! * `link`: interfaces and addresses by rtnetlink; `routes`: what leads to a nic
 //! * [`routing`]: the entries about other hosts and services; [`mesh`]: tunnels and routes to other hosts
+//! * `outbound`: the outbound rules of nics
 //! * `ports`: published ports, and who has one already
 //! * [`tap`]: TAP devices; `raw` holds the only `unsafe` code
 //! * `sysctl`: switches under `/proc/sys/net`
@@ -48,6 +49,7 @@ mod message;
 mod network;
 mod nic;
 mod node;
+mod outbound;
 mod ports;
 mod raw;
 mod routes;

@@ -146,6 +146,8 @@ impl Filter {
     /// # Errors
     /// See [`NftError`].
     pub fn apply(&self, wanted: &Firewall) -> Result<(), NftError> {
+        // NAT must not return before the outbound rules do.
+        self.restore_tables()?;
         let now = self.generations.now();
         let unchanged = now.is_some() && self.written_at.get() == now;
         let text = match &*self.written.borrow() {
@@ -299,7 +301,7 @@ fn other_chains() -> Result<Vec<(Chain, Value)>, NftError> {
 }
 
 /// Runs `nft -j list` with these arguments. `None` if there is no such thing.
-fn list(what: &[&str]) -> Result<Option<Value>, NftError> {
+pub(crate) fn list(what: &[&str]) -> Result<Option<Value>, NftError> {
     let output = run(&[&["-j", "list"], what].concat(), &[])?;
     if output.status.success() {
         return serde_json::from_slice(&output.stdout).map(Some).map_err(NftError::Listing);

@@ -114,6 +114,8 @@ impl Node {
             // A guest that still runs may have added entries meanwhile.
             self.filter.forget_arp(id);
         }
+        // This must come last, because the guest may still run.
+        self.set_outbound(id, &Default::default())?;
         self.nics.borrow_mut().remove(id);
         Ok(())
     }
@@ -132,8 +134,12 @@ impl Node {
     fn connect(&self, spec: &NicSpec, ports: Ports, is_free: bool, bridge: &Link) -> Result<(), ChangeError> {
         let name = spec.id.interface();
         let link = self.links.get(name)?;
+        self.limit_nic(spec, &link)?;
         // The guest knows its neighbours on the bridge by their hardware addresses, so it stays there.
-        let stays = !is_free && self.rules(|rules| rules.bridged.contains_key(&spec.id))?;
+        // Outbound rules apply only to routed nics.
+        let stays = !is_free
+            && spec.outbound.is_open()
+            && self.rules(|rules| rules.bridged.contains_key(&spec.id))?;
         if !ports.is_empty() {
             // The host itself may call its published ports from 127.0.0.1.
             sysctl::route_loopback(if stays { &bridge.name } else { name })?;

@@ -30,6 +30,7 @@ const OUTSIDE: [IpAddr; 2] =
 pub struct Node {
     pub(crate) links: Links,
     pub(crate) filter: Filter,
+    pub(crate) limited: RefCell<crate::outbound::Limited>,
     /// The nics that netd has ensured since it started. All others are reported as damaged, so that the agent
     /// has them ensured.
     pub(crate) nics: RefCell<BTreeMap<NicId, Nic>>,
@@ -45,7 +46,13 @@ impl Node {
     /// The system's error.
     pub fn open() -> Result<Self, ChangeError> {
         let (links, filter) = (Links::connect()?, Filter::connect()?);
-        Ok(Self { links, filter, nics: RefCell::default(), subnets: RefCell::default() })
+        Ok(Self {
+            links,
+            filter,
+            limited: RefCell::default(),
+            nics: RefCell::default(),
+            subnets: RefCell::default(),
+        })
     }
 
     /// Forbids all guests to reach these ranges.
@@ -83,14 +90,14 @@ impl Node {
     /// # Errors
     /// The kernel's error.
     pub fn restore(&self, changes: &Changes) -> Result<bool, ChangeError> {
+        if changes.own_tables {
+            self.filter.restore_tables()?;
+        }
         // Before the first request nothing is known; the agent ensures everything when netd has started.
         let Some(written) = self.filter.written() else { return Ok(false) };
         if changes.own_tables && self.filter.known().is_none() {
             tracing::info!("the host's packet filter has changed; the tables of Blixard are written again");
             self.filter.apply(&written)?;
-        }
-        if changes.own_tables {
-            self.filter.restore_tables()?;
         }
         // A request may have written the tables before this thread had the lock.
         if changes.own_tables && self.filter.take_restored() {
@@ -231,6 +238,8 @@ impl Node {
     /// Returns the packet filter as it was written last, or after a start of netd as the kernel has it.
     /// Leaves out what belongs to interfaces that are gone.
     pub(crate) fn read_firewall(&self) -> Result<Firewall, ChangeError> {
+        // The caller may bring NAT back, so outbound rules must be in place.
+        self.resume_outbound()?;
         let mut found = match self.filter.written() {
             Some(written) => written,
             None => self.filter.read()?,

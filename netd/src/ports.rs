@@ -141,6 +141,7 @@ mod tests {
             mac: blixard_vmm_api::config::MacAddr([2; 6]),
             addresses: vec!["10.88.0.11".parse().unwrap(), "fd88::11".parse().unwrap()],
             ports: ports.iter().map(port).collect(),
+            outbound: Default::default(),
         }
     }
 

@@ -41,6 +41,7 @@ pub fn serve(listener: &Listener, agent_uid: u32, node: Node, marks: Marks) -> R
     let damage = Arc::new(Damage::default());
     let router = Router::new(Arc::clone(&node), marks);
     watch(&node, &damage);
+    crate::outbound::keep(&node);
     let loading = std::thread::Builder::new().name("modules".into()).spawn(|| {
         if let Err(error) = nft::load_modules() {
             warn!(error = chain(&error), "this host cannot have the packet filter that VMs need");
@@ -89,6 +90,10 @@ fn watch(node: &Arc<Mutex<Node>>, damage: &Arc<Damage>) {
                 if !seen.any() {
                     continue;
                 }
+                if seen.own_tables {
+                    // Guests have no outbound rules meanwhile. A failure is repeated and logged below.
+                    ignore_poison(node.lock()).filter.restore_tables().ok();
+                }
                 std::thread::sleep(SETTLE_PAUSE);
                 // Under the lock no change of netd itself is half done.
                 let result = locked(&node, |node| {
@@ -135,7 +140,7 @@ fn answer_all(
         let microseconds = started.elapsed().as_micros();
         match &reply {
             // These requests are too frequent and too large for the log.
-            _ if matches!(request, Request::Route(_)) => {}
+            _ if matches!(request, Request::Route(_) | Request::Admit(_)) => {}
             Reply::Refused(problem) => warn!(?request, %problem, microseconds, "refused"),
             Reply::Inventory(_) | Reply::Traffic(_) | Reply::Damage { .. } | Reply::Obstacles(_) => {
                 debug!(?request, microseconds, "read");
@@ -162,6 +167,7 @@ fn answer(
             Some(tap) => Ok((Reply::Tap, Some(tap))),
             None => Ok((Reply::Done, None)),
         },
+        Request::Admit(admission) => locked(node, |node| node.admit(admission)).map(done),
         Request::RemoveNic { id } => locked(node, |node| node.remove_nic(id)).map(done),
         Request::Traffic { id } => Ok((Reply::Traffic(locked(node, |node| node.traffic(id))?), None)),
         Request::Route(update) => Ok((Reply::Routing(router.route(update.clone())?), None)),

@@ -1,6 +1,8 @@
 //! Which frames pass the filter, tested with hand-made frames. Each test has its own network namespace.
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, clippy::print_stdout))]
 
+#[path = "filter/outbound.rs"]
+mod outbound;
 mod support;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use blixard_ipc::{Connection, IpcError};
+use blixard_vmm_api::outbound::Admission;
 
 use crate::request::{
     DAMAGE_WAIT_MAX, Inventory, Obstacle, Problem, ROUTE_TIME_MAX, Reply, Request, Traffic,
@@ -75,6 +76,14 @@ impl NetdClient {
     /// See [`NetdError`].
     pub fn ensure_nic(&self, spec: &NicSpec) -> Result<(), NetdError> {
         self.done(&Request::EnsureNic { spec: spec.clone(), open: false })
+    }
+
+    /// See [`Request::Admit`].
+    ///
+    /// # Errors
+    /// See [`NetdError`].
+    pub fn admit(&self, admission: Admission) -> Result<(), NetdError> {
+        self.done(&Request::Admit(admission))
     }
 
     /// See [`Request::RemoveNic`].

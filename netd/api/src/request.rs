@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use blixard_vmm_api::outbound::Admission;
 use serde::{Deserialize, Serialize};
 
 use crate::routing::{RoutingStatus, RoutingUpdate};
@@ -27,6 +28,9 @@ pub enum Request {
         /// [`ProblemKind::Busy`] while another process has it open.
         open: bool,
     },
+    /// Let the nics of a VM reach the addresses of a name that their outbound rules allow. The reply is
+    /// [`Reply::Done`].
+    Admit(Admission),
     /// Remove a nic. The reply is [`Reply::Done`].
     RemoveNic {
         /// Its id.

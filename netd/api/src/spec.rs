@@ -7,6 +7,7 @@ use std::str::FromStr;
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::config::MacAddr;
 pub use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_PORT};
+use blixard_vmm_api::outbound::Outbound;
 use serde::{Deserialize, Serialize};
 
 use crate::routing::Access;
@@ -228,6 +229,9 @@ pub struct NicSpec {
     /// Ports of the host that lead to this nic.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PortSpec>,
+    /// Where it may connect, apart from other guests.
+    #[serde(default, skip_serializing_if = "Outbound::is_open")]
+    pub outbound: Outbound,
 }
 
 /// A range of ports of the host that lead to ports of a nic.

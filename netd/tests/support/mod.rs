@@ -130,6 +130,7 @@ pub fn nic(n: u8, network: &str, addresses: &[&str]) -> NicSpec {
         mac: MacAddr([0x52, 0x54, 0, 0, 0, n]),
         addresses: addresses.iter().map(|a| a.parse().unwrap()).collect(),
         ports: vec![],
+        outbound: Default::default(),
     }
 }
 

@@ -14,7 +14,7 @@
 //! * [`streams`]: where the streams of a workload lead; [`output`]: the file that records its output
 //! * [`process`]: limits and privileges of a workload; [`signal`]: names of signals
 //! * [`rate`]: rate limits of devices; [`shortage`]: full disks and lack of memory
-//! * [`share`]: folders that a host offers
+//! * [`share`]: folders that a host offers; [`outbound`]: where a VM may connect
 //! * [`stats`]: counters of a VMM, and the events of its flight recorder
 #![forbid(unsafe_code)]
 
@@ -30,6 +30,7 @@ pub mod id;
 pub mod identity;
 pub mod mask;
 pub mod names;
+pub mod outbound;
 pub mod output;
 pub mod process;
 pub mod process_1;

@@ -1,0 +1,32 @@
+//! The alias of a TAP shows that its nic has outbound rules, even if the packet filter was flushed.
+
+use std::collections::BTreeSet;
+
+use blixard_netd_api::NicId;
+use futures::TryStreamExt;
+use rtnetlink::LinkUnspec;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+
+use crate::link::{Link, LinkError, Links};
+
+const ALIAS: &str = "has outbound rules";
+
+impl Links {
+    pub(super) fn set_limited(&self, link: &Link, is_limited: bool) -> Result<(), LinkError> {
+        let mut message = LinkUnspec::new_with_index(link.index).build();
+        message.attributes.push(LinkAttribute::IfAlias(if is_limited { ALIAS } else { "" }.into()));
+        self.wait(self.handle.link().change(message).execute(), || format!("set the alias of {}", link.name))
+    }
+
+    pub(super) fn limited(&self) -> Result<BTreeSet<NicId>, LinkError> {
+        let found = self.handle.link().get().execute();
+        let links: Vec<LinkMessage> = self.wait(found.try_collect(), || "list the interfaces".into())?;
+        let alias = LinkAttribute::IfAlias(ALIAS.into());
+        let limited = links.iter().map(|link| &link.attributes).filter(|all| all.contains(&alias));
+        let ids = limited.flatten().filter_map(|attribute| match attribute {
+            LinkAttribute::IfName(name) => name.parse().ok(),
+            _ => None,
+        });
+        Ok(ids.collect())
+    }
+}

@@ -1,0 +1,157 @@
+//! Outbound rules of nics, in a table that exists only while a nic has some.
+//!
+//! The table only refuses packets. So neither a rule nor an answer of a name server opens what netd's other
+//! tables forbid.
+
+mod alias;
+mod limits;
+mod read;
+mod rules;
+
+use std::cell::RefMut;
+use std::collections::BTreeMap;
+use std::hash::RandomState;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use blixard_netd_api::{NicId, NicSpec};
+use blixard_util::errors::chain;
+use blixard_util::locks::ignore_poison;
+use blixard_vmm_api::outbound::{Admission, Outbound};
+
+use self::limits::Limits;
+use crate::error::ChangeError;
+use crate::link::Link;
+use crate::nft;
+use crate::node::Node;
+
+const TABLE: &str = "blixard_outbound";
+/// Time between two looks for addresses that have expired.
+const EXPIRY_PAUSE: Duration = Duration::from_secs(30);
+
+/// The nics that have rules.
+#[derive(Debug, Default)]
+pub struct Limited {
+    nics: BTreeMap<NicId, Limits>,
+    /// Whether those of an earlier netd are among them.
+    is_resumed: bool,
+    hasher: RandomState,
+}
+
+/// Nics that have changed, each with those of its addresses that have.
+type Changed = Vec<(NicId, Vec<IpAddr>)>;
+
+impl Node {
+    /// Lets all nics of a VM reach the addresses of an allowed name.
+    ///
+    /// # Errors
+    /// No rule of the VM allows the name, or the error of nft.
+    pub fn admit(&self, admission: &Admission) -> Result<(), ChangeError> {
+        let (mut limited, now) = (self.resume_outbound()?, seconds(SystemTime::now()));
+        let nics = limited.nics.range_mut(NicId::new(admission.vm, 0)..=NicId::new(admission.vm, 9));
+        let changed: Changed =
+            nics.filter_map(|(id, limits)| Some((id.clone(), limits.admit(admission, now)?))).collect();
+        if changed.is_empty() {
+            return Err(ChangeError::Invalid(format!("no rule of the VM {} allows this name", admission.vm)));
+        }
+        self.write_outbound(&limited, changed)
+    }
+
+    /// Ends the admissions whose time is over. Established connections continue.
+    ///
+    /// # Errors
+    /// The error of nft.
+    pub fn expire_admissions(&self, now: SystemTime) -> Result<(), ChangeError> {
+        // On a host without rules, the first requests must not wait for nft.
+        if !self.limited.borrow().is_resumed && self.links.limited()?.is_empty() {
+            return Ok(());
+        }
+        let mut limited = self.resume_outbound()?;
+        let all = limited.nics.iter_mut().map(|(id, limits)| (id.clone(), limits.expire(seconds(now))));
+        let changed: Changed = all.filter(|(_, expired)| !expired.is_empty()).collect();
+        if changed.is_empty() { Ok(()) } else { self.write_outbound(&limited, changed) }
+    }
+
+    /// Gives a nic its rules.
+    pub(crate) fn limit_nic(&self, spec: &NicSpec, link: &Link) -> Result<(), ChangeError> {
+        if !spec.outbound.is_open() || self.resume_outbound()?.nics.contains_key(&spec.id) {
+            self.set_outbound(&spec.id, &spec.outbound)?;
+            self.links.set_limited(link, !spec.outbound.is_open())?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the rules of a nic in the table.
+    pub(crate) fn set_outbound(&self, id: &NicId, rules: &Outbound) -> Result<(), ChangeError> {
+        let mut limited = self.resume_outbound()?;
+        if rules.is_open() && !limited.nics.contains_key(id) {
+            return Ok(());
+        }
+        let addresses = limited.nics.entry(id.clone()).or_default().set_rules(rules);
+        self.write_outbound(&limited, vec![(id.clone(), addresses)])?;
+        // After a failure the nic stays listed, so that the next request writes again.
+        if rules.is_open() {
+            limited.nics.remove(id);
+        }
+        Ok(())
+    }
+
+    /// Takes over the table of an earlier netd, once. A nic that has lost its rules reaches nothing until the
+    /// agent ensures it.
+    pub(crate) fn resume_outbound(&self) -> Result<RefMut<'_, Limited>, ChangeError> {
+        let mut limited = self.limited.borrow_mut();
+        if limited.is_resumed {
+            return Ok(limited);
+        }
+        let listing = nft::list(&["table", "inet", TABLE])?;
+        let mut found = listing.as_ref().map(read::nics).unwrap_or_default();
+        let mut changed = Changed::new();
+        for id in self.links.limited()? {
+            let rules = Outbound { project: Some(Vec::new()), own: None };
+            let limits = found.remove(&id).unwrap_or(Limits { rules, learned: BTreeMap::new() });
+            changed.push((id.clone(), limits.learned.keys().copied().collect()));
+            limited.nics.insert(id, limits);
+        }
+        limited.is_resumed = true;
+        if listing.is_some() || !changed.is_empty() {
+            self.write_outbound(&limited, changed)?;
+        }
+        Ok(limited)
+    }
+
+    fn write_outbound(&self, limited: &Limited, changed: Changed) -> Result<(), ChangeError> {
+        let is_needed = limited.nics.values().any(|limits| !limits.rules.is_open());
+        Ok(self.filter.edit(TABLE, |table| {
+            table.define(if is_needed { rules::definition() } else { String::new() });
+            for (id, addresses) in changed {
+                let Some(limits) = limited.nics.get(&id) else { continue };
+                table.put(id.interface(), rules::of_nic(&id, &limits.rules, &limited.hasher));
+                for address in addresses {
+                    table.put(&format!("{id} {address}"), rules::of_address(&id, limits, address));
+                }
+            }
+        })?)
+    }
+}
+
+/// Starts a thread that takes over the table at once, and then lets addresses expire. Timeouts of nftables
+/// would begin again whenever the table is repaired.
+pub fn keep(node: &Arc<Mutex<Node>>) {
+    let node = Arc::clone(node);
+    let started = std::thread::Builder::new().name("outbound".into()).spawn(move || {
+        loop {
+            if let Err(error) = ignore_poison(node.lock()).expire_admissions(SystemTime::now()) {
+                tracing::warn!(error = chain(&error), "cannot update the outbound rules");
+            }
+            std::thread::sleep(EXPIRY_PAUSE);
+        }
+    });
+    if let Err(error) = started {
+        tracing::warn!(%error, "cannot start the thread that lets the addresses of names expire");
+    }
+}
+
+fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}

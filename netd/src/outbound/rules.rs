@@ -1,0 +1,152 @@
+//! The text of the table for outbound rules. Pure.
+//!
+//! Each of the two lists of a nic leads to a chain, which nics with the same list share. Every packet is
+//! checked, not only the first one. So a connection ends when its rule goes, and an entry that an earlier VM
+//! has left in the table of connections opens nothing. Comments hold what `read` needs.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
+
+use blixard_netd_api::{NAMES_ADDRESS, NAMES_PORT, NicId};
+use blixard_vmm_api::outbound::{Outbound, Ports, Rule, Target};
+
+use super::limits::Limits;
+use crate::table::Item;
+
+/// The maps for the rules of the project and of the VM. Names of their sets and chains begin with these.
+pub const LISTS: [&str; 2] = ["project", "own"];
+
+const COMMON: &str = r#"
+  set limited { type ifname; }
+  set fresh4 { type ifname . ipv4_addr; }
+  set fresh6 { type ifname . ipv6_addr; }
+  chain refuse {
+    meta l4proto 6 reject with tcp reset
+    reject with icmpx type admin-prohibited
+  }
+  chain check {
+    ct state invalid,untracked drop
+    ct state established ct direction reply accept
+    # A guest can send an ICMP error about the connection of any client.
+    ct direction reply drop
+    iifname vmap @project
+    iifname vmap @own
+  }
+  chain to_host {
+    ip daddr NAMES_ADDRESS meta l4proto { 6, 17 } th dport NAMES_PORT accept
+    icmpv6 type nd-neighbor-solicit accept
+    goto check
+  }
+  chain forwarded {
+    oifname "bx*" accept
+    goto check
+  }
+  # After this priority, a packet to a published port looks like any other between guests.
+  chain prerouting {
+    type filter hook prerouting priority -140; policy accept;
+    iifname @limited fib daddr type local goto to_host
+  }
+  chain input {
+    type filter hook input priority -10; policy accept;
+    iifname @limited goto to_host
+  }
+  chain forward {
+    type filter hook forward priority -10; policy accept;
+    iifname @limited goto forwarded
+  }
+"#;
+
+const OF_LIST: &str = r"
+  map LIST { type ifname : verdict; }
+  set LIST_all4 { type ifname . ipv4_addr; }
+  set LIST_all6 { type ifname . ipv6_addr; }
+  set LIST_ports4 { type ifname . ipv4_addr . inet_proto . inet_service; }
+  set LIST_ports6 { type ifname . ipv6_addr . inet_proto . inet_service; }
+  chain LIST_names {
+    # The owner of a name chooses its addresses, so they must not lead to the host.
+    fib daddr type != unicast goto refuse
+    ct state new iifname . ip daddr != @fresh4 goto refuse
+    ct state new iifname . ip6 daddr != @fresh6 goto refuse
+    iifname . ip daddr @LIST_all4 return
+    iifname . ip6 daddr @LIST_all6 return
+    iifname . ip daddr . meta l4proto . th dport @LIST_ports4 return
+    iifname . ip6 daddr . meta l4proto . th dport @LIST_ports6 return
+    goto refuse
+  }
+";
+
+/// The sets and chains that do not depend on nics.
+pub fn definition() -> String {
+    let common = COMMON.replace("NAMES_ADDRESS", &NAMES_ADDRESS.to_string());
+    LISTS.map(|list| OF_LIST.replace("LIST", list)).concat()
+        + &common.replace("NAMES_PORT", &NAMES_PORT.to_string())
+}
+
+/// What the rules of a nic add. With a secret `hasher`, users cannot choose the chain of another project.
+pub fn of_nic(id: &NicId, outbound: &Outbound, hasher: &RandomState) -> Vec<Item> {
+    let items = lists(outbound).flat_map(|(list, rules)| {
+        let name = format!("{list}_{:016x}", hasher.hash_one(rules));
+        [
+            Item::element("limited", format!("\"{id}\"")),
+            Item::element(list, format!("\"{id}\" : jump {name}")),
+            Item::Chain { name, rules: chain(list, rules) },
+        ]
+    });
+    items.collect()
+}
+
+/// What an address from an answer adds.
+pub fn of_address(id: &NicId, limits: &Limits, address: IpAddr) -> Vec<Item> {
+    let Some(learned) = limits.learned.get(&address) else { return Vec::new() };
+    let (key, family) = (format!("\"{id}\" . {address}"), if address.is_ipv4() { 4 } else { 6 });
+    let mut comments = BTreeMap::new();
+    if learned.is_fresh {
+        comments.insert((format!("fresh{family}"), key.clone()), learned.until.to_string());
+    }
+    for (list, rules) in lists(&limits.rules) {
+        for rule in rules {
+            let Some(domain) = learned.domains.iter().find(|domain| rule.matches(domain)) else { continue };
+            let element = match rule.ports {
+                Some(it) => {
+                    (format!("{list}_ports{family}"), format!("{key} . {} . {}", protocol(it), it.first))
+                }
+                None => (format!("{list}_all{family}"), key.clone()),
+            };
+            comments.insert(element, domain.clone());
+        }
+    }
+    comments
+        .into_iter()
+        .map(|((set, key), text)| Item::element(set, format!("{key} comment \"{text}\"")))
+        .collect()
+}
+
+fn lists(outbound: &Outbound) -> impl Iterator<Item = (&'static str, &Vec<Rule>)> {
+    let both = LISTS.into_iter().zip([&outbound.project, &outbound.own]);
+    both.filter_map(|(list, rules)| Some((list, rules.as_ref()?)))
+}
+
+fn chain(list: &str, rules: &[Rule]) -> String {
+    // No packet reaches the lines for domains.
+    let (mut ranges, mut domains) = (String::new(), String::new());
+    for rule in rules {
+        let Target::Range(range) = rule.target else {
+            domains.push_str(&format!("continue comment \"{rule}\"\n"));
+            continue;
+        };
+        // Another program, such as Docker, may have translated the destination.
+        let family = if range.address.is_ipv4() { "ip" } else { "ip6" };
+        ranges.push_str(&format!("ct original {family} daddr {range} "));
+        if let Some(ports) = rule.ports {
+            let numbers = Ports { is_udp: false, ..ports };
+            ranges.push_str(&format!("meta l4proto {} ct original proto-dst {numbers} ", protocol(ports)));
+        }
+        ranges.push_str(&format!("return comment \"{rule}\"\n"));
+    }
+    format!("{ranges}goto {list}_names\n{domains}")
+}
+
+fn protocol(ports: Ports) -> u8 {
+    if ports.is_udp { 17 } else { 6 }
+}
