@@ -238,6 +238,8 @@ pub fn store(
         networks: networks.collect(),
         vms: vms.collect(),
         blobs: plan.blobs.clone(),
+        // An older agent must refuse this file, because it would run VMs without their outbound rules.
+        outbound: plan.outbound.clone(),
         ..HostPlan::default()
     };
     write_older(state, &known_to_all)

@@ -287,9 +287,10 @@ fn check_networks(host: &Host) -> Result<(), String> {
         tracing::info!(nic = %id, "removing a nic that belongs to no VM");
         note(host.netd.remove_nic(id));
     }
-    for spec in lost {
-        if note(host.netd.ensure_nic(&spec)) {
-            nic_ready(host, &spec);
+    for of_vm in lost.chunk_by(|one, next| one.id.sibling(0) == next.id.sibling(0)) {
+        let failures = of_vm.iter().filter(|spec| !note(host.netd.ensure_nic(spec))).count();
+        if let Some(spec) = of_vm.first().filter(|_| failures == 0) {
+            nic_ready(host, spec);
         }
     }
     for name in inventory.networks {

@@ -230,6 +230,10 @@ impl Server {
                 let status = host.netd.route(update).map_err(|e| refused(ProblemKind::Host, sentence(&e)))?;
                 Ok((Reply::Routing(status), None))
             }
+            Request::Admit(admission) => {
+                host.netd.admit(admission).map_err(|error| refused(ProblemKind::Host, sentence(&error)))?;
+                Ok((Reply::Done, None))
+            }
             Request::PutBlob(blob) => {
                 let (Some(file), None) = (passed.next(), passed.next()) else {
                     return Err(refused(ProblemKind::Invalid, "exactly one descriptor is needed"));

@@ -45,6 +45,7 @@ fn setup() -> Result<Vec<Command>> {
         more_v4: Vec::new(),
         grows: false,
         allowed: Default::default(),
+        allowed_ports: Default::default(),
     };
     let image = ImageRecord {
         name: "img".into(),

@@ -53,7 +53,7 @@ def after_call(context, case, response):
         request.add_header("Content-Type", "application/json")
         urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).close()
 
-    if case.path.endswith(("/quota", "/quota/images", "/defaults")):
+    if case.path.endswith(("/quota", "/quota/images", "/defaults", "/outbound")):
         send("PUT", case.formatted_path, b"{}")
     elif case.path.startswith("/v1/nodes/"):
         send("PUT", "/v1/nodes/one/policy", b"{}")

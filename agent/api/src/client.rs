@@ -9,6 +9,7 @@ use blixard_ipc::{Connection, IpcError};
 use blixard_netd_api::request::ROUTE_TIME_MAX;
 use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::outbound::Admission;
 use blixard_vmm_api::stats::Sample;
 
 use crate::blob::{BlobRef, Digest};
@@ -112,6 +113,17 @@ impl AgentClient {
             (Reply::Routing(status), _) => Ok(status),
             _ => Err(AgentError::Confused),
         })
+    }
+
+    /// See [`Request::Admit`].
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn admit(&self, admission: Admission) -> Result<(), AgentError> {
+        match self.call(&Request::Admit(admission), None, CALL_TIME_MAX)? {
+            (Reply::Done, _) => Ok(()),
+            _ => Err(AgentError::Confused),
+        }
     }
 
     /// See [`Request::PutBlob`].

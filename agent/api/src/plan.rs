@@ -10,6 +10,7 @@ use blixard_vmm_api::guest::Command;
 use blixard_vmm_api::guest::stack::Stack;
 use blixard_vmm_api::health::HealthCheck;
 use blixard_vmm_api::names::NameOptions;
+use blixard_vmm_api::outbound::{Outbound, Rule};
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
@@ -108,6 +109,9 @@ pub struct HostPlan {
     /// the agent restarts before it is complete. A volume also does if its first attempt fails.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub copy_by: BTreeMap<VmId, u64>,
+    /// The outbound rules of projects. Only for agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub outbound: BTreeMap<String, Vec<Rule>>,
 }
 
 /// How to keep the volume of a removed VM.
@@ -224,6 +228,9 @@ pub struct VmPlan {
     /// agents with `has_keep`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub growing: Vec<VmId>,
+    /// Its own outbound rules. Only for agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outbound: Option<Vec<Rule>>,
 }
 
 /// Limits for the disk and network traffic of a VM. What is absent is not limited.
@@ -253,6 +260,22 @@ impl VmPlan {
     /// run the VM: it would leave out the volumes or the limits.
     pub fn needs_attachments(&self) -> bool {
         !self.mounts.is_empty() || !self.shares.is_empty() || !self.limits.is_default()
+    }
+
+    /// A copy whose nics have its outbound rules and those of its project. A plan has each list only once.
+    #[must_use]
+    pub fn with_outbound(&self, host: &HostPlan) -> Self {
+        let mut plan = self.clone();
+        for nic in plan.nic.iter_mut().chain(&mut plan.more_nics) {
+            let project = host.outbound.get(&self.project).cloned();
+            nic.spec.outbound = Outbound { project, own: self.outbound.clone() };
+        }
+        plan
+    }
+
+    /// Whether the nics of such a copy have rules.
+    pub fn has_outbound(&self) -> bool {
+        self.nics().any(|nic| !nic.spec.outbound.is_open())
     }
 
     /// All its nics, in the order of the bus.

@@ -2,6 +2,7 @@
 
 use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
 use blixard_vmm_api::VmId;
+use blixard_vmm_api::outbound::Admission;
 use blixard_vmm_api::stats::Sample;
 use serde::{Deserialize, Serialize};
 
@@ -86,6 +87,8 @@ pub enum Request {
     Usage,
     /// Like [`Request::Usage`], but read only processor time. Older agents refuse it.
     CpuUsage,
+    /// Pass the addresses of an allowed name on to netd. Returns [`Reply::Done`]. Older agents refuse it.
+    Admit(Admission),
     /// Check the host. Returns [`Reply::Findings`].
     Doctor,
     /// The host shuts down: stop all VMs, and begin no start any more. Returns [`Reply::Done`] when all have

@@ -157,6 +157,13 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
         entry.start.spare = origin;
         entry.start.times.extend(handover);
     });
+    {
+        // Rules that changed after the nics were opened have not reached netd, because the VM did not run.
+        let mut core = host.core();
+        if core.republished.contains(&vm) && core.planned.get(&vm).is_some_and(|plan| plan.has_outbound()) {
+            core.host_check_due = Some(std::time::Instant::now());
+        }
+    }
     // If the start time cannot be read, the VMM has ended already, and its end is recorded next.
     let started = process::started(pid).unwrap_or(0);
     host.record(Record::Launched { vm, start, process: ProcessId { pid, started } })?;

@@ -58,7 +58,7 @@ pub struct Core {
     pub networks: BTreeMap<String, NetworkSpec>,
     /// Networks that netd has not created: when the last attempt began, and why it failed.
     pub network_failures: BTreeMap<String, (Instant, Failure)>,
-    /// VMs whose published ports have changed. If they run, netd must get their new ports.
+    /// VMs whose published ports or outbound rules have changed. If they run, netd must get the new ones.
     pub republished: BTreeSet<VmId>,
     /// Largest packet in bytes on the way to the outside, if netd knows it.
     pub path_mtu: Option<u32>,
@@ -301,12 +301,18 @@ impl Core {
         self.removed = plan.removed.iter().copied().collect();
         self.named.set_plan(&plan, &mut self.strays);
         let before = std::mem::take(&mut self.planned);
-        self.planned = plan.vms.iter().map(|vm| (vm.vm, Arc::new(vm.clone()))).collect();
+        self.planned = plan.vms.iter().map(|vm| (vm.vm, Arc::new(vm.with_outbound(&plan)))).collect();
         let ports =
             |plan: &Arc<VmPlan>| plan.nic.as_ref().map(|nic| nic.spec.ports.clone()).unwrap_or_default();
         let has_other_ports =
             |(vm, plan): &(&VmId, &Arc<VmPlan>)| before.get(vm).map(ports).unwrap_or_default() != ports(plan);
-        let republished: Vec<VmId> = self.planned.iter().filter(has_other_ports).map(|(vm, _)| *vm).collect();
+        let has_other_rules = |(vm, plan): &(&VmId, &Arc<VmPlan>)| match before.get(vm) {
+            Some(old) => old.nics().zip(plan.nics()).any(|(old, new)| old.spec.outbound != new.spec.outbound),
+            // A new VM gets its rules with its nics. An earlier agent may not have passed a change on.
+            None => self.plan.is_none() && plan.has_outbound(),
+        };
+        let differing = self.planned.iter().filter(|vm| has_other_ports(vm) || has_other_rules(vm));
+        let republished: Vec<VmId> = differing.map(|(vm, _)| *vm).collect();
         if !republished.is_empty() {
             self.host_check_due = Some(Instant::now());
         }

@@ -553,6 +553,7 @@ mod tests {
             mac: MacAddr([2, 0, 0, 0, 0, 1]),
             addresses: vec![],
             ports: vec![],
+            outbound: Default::default(),
         };
         VmPlan { nic: Some(NicPlan { spec, addresses: vec![], gateways: vec![] }), limits, ..plan }
     }

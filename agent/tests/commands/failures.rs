@@ -91,7 +91,14 @@ impl Case {
         }];
         let (vm, address) = (&mut self.plan.vms[0], [10, 88, 0, 2].into());
         let (id, mac) = (NicId::new(vm.vm, 0), MacAddr([2, 0, 0, 0, 0, 2]));
-        let spec = NicSpec { id, network: "default".into(), mac, addresses: vec![address], ports: vec![] };
+        let spec = NicSpec {
+            id,
+            network: "default".into(),
+            mac,
+            addresses: vec![address],
+            ports: vec![],
+            outbound: Default::default(),
+        };
         vm.nic = Some(NicPlan { spec, addresses: vec![(address, 16)], gateways: vec![] });
         fs::create_dir("/dev/net").unwrap();
         mknod("/dev/net/tun", SFlag::S_IFCHR, Mode::S_IRWXU, makedev(10, 200)).unwrap();

@@ -134,6 +134,7 @@ fn a_vm_with_a_nic_is_not_launched_without_its_tap() {
         mac: MacAddr([2, 0, 0, 0, 0, 1]),
         addresses: vec![],
         ports: vec![],
+        outbound: Default::default(),
     };
     let nic = Some(NicPlan { spec, addresses: vec![], gateways: vec![] });
     let reason = failed_launch(&Stage::plain(), &VmPlan { nic, ..plan(A) });

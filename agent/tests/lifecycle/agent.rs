@@ -241,6 +241,7 @@ pub fn vm(number: u128, name: &str) -> VmPlan {
         limits: Default::default(),
         growing: vec![],
         shares: vec![],
+        outbound: None,
     }
 }
 

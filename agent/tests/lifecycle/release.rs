@@ -61,6 +61,7 @@ pub fn with_nic(vm: VmPlan, number: u8) -> VmPlan {
         mac: MacAddr([2, 0, 0, 0, 0, number]),
         addresses: vec![address],
         ports: vec![],
+        outbound: Default::default(),
     };
     let gateways = vec![IpAddr::from([10, 88, 0, 1])];
     VmPlan { nic: Some(NicPlan { spec, addresses: vec![(address, 16)], gateways }), ..vm }

@@ -189,6 +189,7 @@ actions! {
     PolicyDelete = "policy:delete", Manage, Scope;
     AuditRead = "audit:read", Manage, Scope;
     QuotaSet = "quota:set", Administer, Project;
+    OutboundSet = "outbound:set", Administer, Project;
     NetworkChooseAddresses = "network:choose-addresses", Administer, Project;
     VmPublishSsh = "vm:publish-ssh", Administer, Project;
     VmTolerate = "vm:tolerate", Administer, Project;

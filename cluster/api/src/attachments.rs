@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::Limits;
 use crate::nic::{MacAddr, Nic};
+use crate::outbound::Rule;
 use crate::port_scope::PortScope;
 use crate::secret::SecretUse;
 use crate::share::ShareMount;
@@ -93,6 +94,11 @@ pub struct Attachments {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
     pub more_hosts: BTreeMap<String, Vec<HostAddress>>,
+    /// Where it may connect, apart from other VMs: at most 256 rules, such as `10.0.0.0/8` or
+    /// `*.example.com:443`. Empty: nowhere. The rules of its project apply too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<String>>))]
+    pub outbound: Option<Vec<Rule>>,
     /// Limits for its disk and network traffic.
     #[serde(skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,

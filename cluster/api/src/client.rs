@@ -15,6 +15,7 @@ mod host;
 mod image;
 mod job;
 mod network;
+mod outbound;
 mod progress;
 mod removal;
 mod request;

@@ -79,6 +79,7 @@ pub mod moment;
 pub mod mounts;
 pub mod network;
 pub mod nic;
+pub mod outbound;
 pub mod placement;
 pub mod platform;
 pub mod policy;

@@ -3,12 +3,14 @@
 //! Each project has a network `default`, which is created with its first VM. VMs of different networks cannot
 //! reach each other unless the network that is called allows it.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
 use crate::DEFAULT_PROJECT;
+use crate::outbound::Ports;
 
 /// Possible lengths of the IPv4 prefix of a network.
 pub const PREFIXES: RangeInclusive<u8> = 8..=30;
@@ -83,6 +85,10 @@ pub struct NetworkView {
     /// Networks whose VMs may reach those of this one: `NAME` in the same project, else `PROJECT/NAME`.
     #[serde(default)]
     pub allowed: Vec<String>,
+    /// Further networks, whose VMs may reach only these ports.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
+    pub allowed_ports: BTreeMap<String, Vec<Ports>>,
     /// Whether the names of its VMs also resolve to their IPv6 addresses. Absent: they do.
     #[serde(default = "ipv6_names_of_older_nodes")]
     pub ipv6_names: bool,
@@ -105,6 +111,10 @@ fn ipv6_names_of_older_nodes() -> bool {
 pub struct NetworkAccess {
     /// The other network: `NAME` in the same project, else `PROJECT/NAME`.
     pub from: String,
+    /// The ports to add or to remove, such as `5432`, `53/udp` or `8000-8100`. Empty: all traffic.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub ports: Vec<Ports>,
 }
 
 /// Splits `PROJECT/NAME`. A name alone belongs to `project`.

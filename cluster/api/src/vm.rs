@@ -348,6 +348,10 @@ pub struct VmView {
     /// Its addresses and names in each of its networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<crate::nic::NicView>,
+    /// The outbound rules of its project, if that has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<String>>))]
+    pub project_outbound: Option<Vec<crate::outbound::Rule>>,
     /// When the newest start began, in milliseconds of Unix time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at_ms: Option<u64>,

@@ -128,6 +128,7 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Cluster(command) => cluster::cluster(&context, command).await,
         Command::Join(options) => join::join(&context, options).await,
         Command::Node(command) => node::node(&context, command).await,
+        Command::Outbound(command) => commands::outbound::outbound(&context, command).await,
         Command::Defaults(command) => defaults::defaults(&context, command).await,
         Command::Quota(command) => quota::quota(&context, command).await,
         Command::Share(options) => share::share(&context, options).await,

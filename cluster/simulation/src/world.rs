@@ -356,6 +356,7 @@ impl World {
             more_v4: Vec::new(),
             grows: false,
             allowed: Default::default(),
+            allowed_ports: Default::default(),
         };
         let kernel = KernelRecord {
             name: "default".into(),

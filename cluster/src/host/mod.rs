@@ -35,6 +35,7 @@ use blixard_agent_api::usage::{HostUsage, Scope};
 use blixard_agent_api::{
     AgentClient, AgentError, BlobRef, Digest, Finding, Generation, HostPlan, HostReport,
 };
+use blixard_api::outbound::Admission;
 use blixard_api::{VmId, VolumeId};
 use blixard_netd_api::routing::{RoutingStatus, RoutingUpdate};
 use blixard_vmm_api::stats::Sample;
@@ -126,6 +127,10 @@ pub trait Agent: Send + Sync + 'static {
     /// See [`AgentError`]. Older agents refuse.
     fn assign_volume(&self, _id: VmId, _project: String) -> Result<(), AgentError> {
         Err(AgentError::Confused)
+    }
+    /// Let a VM reach the addresses of a name. Older agents refuse.
+    fn admit(&self, _admission: Admission) -> Asked<()> {
+        std::future::ready(Err(AgentError::Confused)).boxed()
     }
     /// Let a kept volume expire. Older agents refuse.
     fn expire_volume(&self, _id: VmId) -> Asked<()> {
@@ -236,6 +241,11 @@ impl Agent for AgentClient {
 
     fn assign_volume(&self, id: VmId, project: String) -> Result<(), AgentError> {
         self.assign_volume(id, project)
+    }
+
+    fn admit(&self, admission: Admission) -> Asked<()> {
+        let agent = self.clone();
+        blocking(move || agent.admit(admission))
     }
 
     fn expire_volume(&self, id: VmId) -> Asked<()> {

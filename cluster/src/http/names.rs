@@ -8,9 +8,10 @@ use axum::http::Uri;
 use axum::http::request::Parts;
 use axum::middleware::from_fn_with_state;
 use axum::response::Response;
-use axum::routing::get;
-use axum::{Extension, Router};
+use axum::routing::{get, post};
+use axum::{Extension, Json, Router};
 use blixard_api::endpoint::{self, Endpoint};
+use blixard_api::outbound::{ADMIT_PATH, Admission};
 
 use super::finish::finish;
 use super::options::{self, FromHead};
@@ -35,6 +36,7 @@ pub fn router(api: Shared) -> Router {
         .route(endpoint::ListQuotas::DECLARATION.path, get(projects))
         .route(endpoint::ListVms::DECLARATION.path, get(list))
         .route(endpoint::ListServices::DECLARATION.path, get(services))
+        .route(ADMIT_PATH, post(admit))
         .fallback(|| async { Failure::denied("only names of VMs can be read on this socket") })
         .layer(from_fn_with_state(Arc::clone(&api), finish))
         .layer(Extension(Caller::Names))
@@ -44,6 +46,10 @@ pub fn router(api: Shared) -> Router {
 async fn changes(State(api): State<Shared>, uri: Uri) -> Result<Response, Failure> {
     let after = Parameters::of(&uri, &["after"])?.unsigned("after")?;
     Ok(respond::stream(respond::LINES, names::changes(&api, after).await?))
+}
+
+async fn admit(State(api): State<Shared>, Json(admission): Json<Admission>) -> Result<(), Failure> {
+    names::admit(&api, admission).await
 }
 
 async fn projects(State(api): State<Shared>, head: Parts) -> Result<Response, Failure> {

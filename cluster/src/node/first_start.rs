@@ -75,6 +75,7 @@ pub(super) async fn begin(consensus: &Consensus, config: &Config) -> Result<(), 
             more_v4: Vec::new(),
             grows: config.network_v4.is_none(),
             allowed: Default::default(),
+            allowed_ports: Default::default(),
         };
         let spec = blixard_netd_api::NetworkSpec {
             name: network.name.clone(),

@@ -307,7 +307,9 @@ impl From<Refusal> for Failure {
                 NetworkRefusal::NameTaken(_) | NetworkRefusal::Overlap { .. } => {
                     Self::conflict(text).suggest("blixard network ls lists the networks of a project")
                 }
-                NetworkRefusal::IsDefault => Self::conflict(text),
+                NetworkRefusal::IsDefault | NetworkRefusal::AllPorts(_) => Self::conflict(text),
+                NetworkRefusal::OwnPorts => Self::field("ports", "bad_format", text),
+                NetworkRefusal::TooManyRanges(_) => Self::no_capacity(text),
             },
             Refusal::Update(refusal) => match refusal {
                 UpdateRefusal::Shrinks { .. } => Self::field("spec.disk_mib", "out_of_range", text),

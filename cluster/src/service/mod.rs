@@ -39,6 +39,7 @@ pub(crate) mod names;
 mod networks;
 mod nodes;
 pub mod options;
+mod outbound;
 mod paths;
 mod policies;
 pub(crate) mod probes;

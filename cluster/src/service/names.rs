@@ -1,8 +1,9 @@
 //! What the name server for guests may ask, on a socket of its own. It reads bytes that guests send, so it
-//! can change nothing here and learns no secret.
+//! cannot change the cluster here and learns no secret.
 
 use blixard_api::Page;
 use blixard_api::attachments::Attachments;
+use blixard_api::outbound::{ADDRESSES_MAX, Admission, Range};
 use blixard_api::project::QuotaView;
 use blixard_api::service::ServiceView;
 use blixard_api::vm::{VmSpec, VmView};
@@ -13,8 +14,9 @@ use super::compat::Client;
 use super::options::{Freshness, WatchChanges};
 use super::services::names_view;
 use super::vms::view::view;
-use super::{Api, Replied, Reply, Shared, items, quotas, watch};
+use super::{Api, Failure, Replied, Reply, Shared, items, quotas, watch};
 use crate::byte_stream::ByteStream;
+use crate::errors::chain;
 
 /// The changes of all VMs and services.
 pub async fn changes(api: &Shared, after: Option<u64>) -> Replied<ByteStream> {
@@ -44,13 +46,28 @@ pub fn services(api: &Api, project: &str, limit: usize, after: Option<&str>) -> 
     Reply::at(page.revision, page)
 }
 
+/// Lets a VM of this host reach the addresses of a name. netd checks the name against the VM's rules.
+pub async fn admit(api: &Api, mut admission: Admission) -> Result<(), Failure> {
+    admission.addresses.truncate(ADDRESSES_MAX);
+    {
+        // The owner of a name chooses its addresses. They must not lead to hosts or to other projects.
+        let state = api.consensus.replica().state();
+        admission.addresses.retain(|&address| {
+            let alone = blixard_netd_api::Subnet { gateway: address, prefix: Range::from(address).prefix };
+            let mut hosts = state.nodes().filter_map(|node| node.address);
+            !hosts.any(|host| host.ip().to_canonical() == address) && state.check_outside_pools(alone).is_ok()
+        });
+    }
+    api.agent.admit(admission).await.map_err(|error| Failure::conflict(chain(&error)))
+}
+
 /// The view without what users give their workloads.
 pub fn without_secrets(view: VmView) -> VmView {
     // A new field must not get here: it may be secret, and a name server of 0.1.0 would refuse it.
     let spec = VmSpec { network: view.spec.network, ..VmSpec::of_image(&view.spec.image) };
-    // Links need feature level 18, at which no such server runs.
-    let Attachments { aliases, hostname, dns, links, .. } = view.attachments;
-    let attachments = Attachments { aliases, hostname, dns, links, ..Attachments::default() };
+    // Links and outbound rules need feature level 18, at which no such server runs.
+    let Attachments { aliases, hostname, dns, links, outbound, .. } = view.attachments;
+    let attachments = Attachments { aliases, hostname, dns, links, outbound, ..Attachments::default() };
     let health = view.health.map(|health| blixard_api::health::Health { output: String::new(), ..health });
     VmView {
         spec,

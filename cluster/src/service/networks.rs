@@ -18,7 +18,7 @@ use super::options::{Freshness, Listing};
 use super::vms::validate;
 use super::{Api, Call, Context, Failure, Input, Operation, Replied, conditions, items};
 use crate::state::level::{IPV4_NAMES_LEVEL, MESH, NEEDS_LEVEL};
-use crate::state::network::{overlap, show};
+use crate::state::network::{PORT_RANGES_MAX, overlap, show};
 use crate::state::{
     Answer, Command, DEFAULT_NETWORK, Expected, Key, NO_NETWORK, NetworkCommand, NetworkRecord,
     NetworkRefusal, Refusal, Resource, State as ClusterState,
@@ -159,7 +159,11 @@ impl Operation for endpoint::DenyNetwork {
 
 async fn set_access(cx: &Context, body: Input<NetworkAccess>, allowed: bool) -> Replied<NetworkView> {
     let project = &cx.project;
-    let NetworkAccess { from } = body.value()?;
+    let NetworkAccess { from, ports } = body.value()?;
+    if ports.len() > PORT_RANGES_MAX {
+        let text = NetworkRefusal::TooManyRanges(PORT_RANGES_MAX).to_string();
+        return Err(Failure::field("ports", "out_of_range", text));
+    }
     let (other, from) = split_name(project, &from);
     if check_name(other, false).is_err() || docker_names::check(from).is_err() {
         return Err(Failure::field("from", "bad_format", "NAME or PROJECT/NAME is needed"));
@@ -170,7 +174,11 @@ async fn set_access(cx: &Context, body: Input<NetworkAccess>, allowed: bool) -> 
     }
     let key = cx.key(body.bytes())?;
     let (name, from) = (full_name(project, &cx.name), full_name(other, from));
-    let command = Command::Network(NetworkCommand::Allow { name: name.clone(), from, allowed });
+    let command = Command::Network(if ports.is_empty() {
+        NetworkCommand::Allow { name: name.clone(), from, allowed }
+    } else {
+        NetworkCommand::AllowPorts { name: name.clone(), from, ports, allowed }
+    });
     cx.api.change_network(key, cx.guarded(Resource::Network(name), command)?).await
 }
 
@@ -193,6 +201,11 @@ pub(super) fn view(state: &ClusterState, network: &NetworkRecord) -> NetworkView
         mtu: network.mtu,
         vms: u64::try_from(state.vms_in(&network.name)).unwrap_or(u64::MAX),
         allowed: network.allowed.iter().map(named).collect(),
+        allowed_ports: network
+            .allowed_ports
+            .iter()
+            .map(|(from, ports)| (named(from), ports.clone()))
+            .collect(),
         ipv6_names: !network.ipv4_names_only,
         internal: !network.nat,
         ip_range: network.ip_range.map(|range| range.to_string()),

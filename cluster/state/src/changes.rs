@@ -114,6 +114,7 @@ impl Item {
             (Self::Network(a), Self::Network(b)) => {
                 (a.v4, a.v6, &a.allowed, a.ipv4_names_only, a.nat)
                     == (b.v4, b.v6, &b.allowed, b.ipv4_names_only, b.nat)
+                    && a.allowed_ports == b.allowed_ports
                     && a.more_v4 == b.more_v4
             }
             (Self::Token(a), Self::Token(b)) => a.sha256 == b.sha256,

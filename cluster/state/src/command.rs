@@ -299,6 +299,13 @@ pub enum Command {
         /// The sizes, checked by the proposer.
         sizes: Sizes,
     },
+    /// Replaces the outbound rules of a project.
+    SetOutbound {
+        /// The project.
+        project: String,
+        /// The rules, checked by the proposer. Absent: everything is allowed.
+        rules: Option<Vec<blixard_api::outbound::Rule>>,
+    },
     /// Keeps what was applied of an application, so that its users can go back.
     KeepRevision {
         /// The project.
@@ -390,6 +397,7 @@ impl Command {
             Self::DeleteKernel { .. } => "delete_kernel",
             Self::SetQuota { .. } | Self::SetImageQuota { .. } => "set_quota",
             Self::SetDefaults { .. } => "set_defaults",
+            Self::SetOutbound { .. } => "set_outbound",
             Self::KeepRevision { .. } => "keep_revision",
             Self::Node { .. } => "node",
             Self::Vm { .. } => "vm",
@@ -495,6 +503,7 @@ impl Command {
             }
             Self::SetImageQuota { .. } => PROJECT_IMAGE_LEVEL,
             Self::SetDefaults { .. } | Self::Vm { change: VmChange::Filling(_), .. } => SIZES_LEVEL,
+            Self::SetOutbound { .. } => crate::level::MESH,
             Self::TagImage { .. } => IMAGE_LEVEL,
             Self::Job(command) => command.level(),
             Self::Rollout(_) => ROLLOUT_LEVEL,
@@ -528,9 +537,9 @@ impl Command {
             }
             Self::DeleteImage { name } => Some(Resource::Image(state.image_at(name)?.key())),
             Self::PutKernel(kernel) => Some(Resource::Kernel(kernel.name.clone())),
-            Self::SetQuota { project, .. } | Self::SetImageQuota { project, .. } => {
-                Some(Resource::Quota(project.clone()))
-            }
+            Self::SetQuota { project, .. }
+            | Self::SetImageQuota { project, .. }
+            | Self::SetOutbound { project, .. } => Some(Resource::Quota(project.clone())),
             Self::SetDefaults { project, .. } => {
                 Some(project.clone().map_or(Resource::Cluster, Resource::Quota))
             }

@@ -133,6 +133,7 @@ const FIELD_LEVELS: &[(&str, u32)] = &[
     ("attachments.dns_options", NICS_LEVEL),
     ("attachments.ports.scope", MESH),
     ("attachments.exposed_scope", MESH),
+    ("attachments.outbound", MESH),
     ("attachments.shares", SHARE_LEVEL),
     ("attachments.tmpfs", STACK_LEVEL),
     ("attachments.copies", STACK_LEVEL),

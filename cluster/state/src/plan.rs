@@ -86,6 +86,7 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
             .map(|volume| volume_plan(volume))
             .collect(),
         copy_by: copy_by(state, node),
+        outbound: state.planned_outbound(listed()),
     })
 }
 
@@ -107,7 +108,11 @@ fn copy_by(state: &State, node: NodeId) -> BTreeMap<VmId, u64> {
 fn networks(state: &State, node: NodeId) -> Vec<NetworkSpec> {
     let needed = state.networks_on(node);
     let first = state.network(DEFAULT_NETWORK).filter(|_| !needed.iter().any(|n| n.name == DEFAULT_NETWORK));
-    let unused = first.map(|network| NetworkSpec { allowed: Vec::new(), ..network_spec(state, network) });
+    let unused = first.map(|network| NetworkSpec {
+        allowed: Vec::new(),
+        allowed_ports: Vec::new(),
+        ..network_spec(state, network)
+    });
     unused.into_iter().chain(needed.into_iter().map(|network| network_spec(state, network))).collect()
 }
 
@@ -152,6 +157,10 @@ impl Understood {
 
     /// The plan without the other fields, because an agent refuses those that it does not know.
     pub fn part_of(self, mut plan: HostPlan) -> HostPlan {
+        if !self.keep {
+            crate::project::outbound::withhold(&mut plan);
+            plan.networks.iter_mut().for_each(|network| network.allowed_ports.clear());
+        }
         if !self.volumes {
             (plan.cluster, plan.leased) = (0, false);
             plan.removed.clear();
@@ -272,7 +281,7 @@ fn network_spec(state: &State, network: &NetworkRecord) -> NetworkSpec {
         nat: network.nat,
         mtu: network.mtu,
         allowed: allowed.map(|other| other.plan_name().to_owned()).collect(),
-        allowed_ports: Vec::new(),
+        allowed_ports: state.access_to(network).into_iter().filter(|it| !it.ports.is_empty()).collect(),
     }
 }
 
@@ -340,6 +349,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
             .map(|fork| ForkPlan { of: fork.of, start: Start(fork.start), snapshot: fork.snapshot }),
         has_volume: vm.has_volume,
         growing: state.growing(vm),
+        outbound: vm.attachments.outbound.clone(),
         replace_grace_ms: vm.special().and_then(|special| special.grace_ms).or(vm.spec.stop_grace_ms),
         hostname: config.attachments.hostname.clone().unwrap_or_else(|| usual_hostname(&vm.name)),
         hosts: hosts(state, vm),
@@ -431,6 +441,7 @@ fn nic_plans(state: &State, vm: &VmRecord) -> Vec<NicPlan> {
                 mac: wanted.mac.unwrap_or_else(|| nic.mac_at(index)),
                 addresses: nic.addresses(),
                 ports: vm.attachments.ports.iter().filter(|_| index == 0).map(port_spec).collect(),
+                outbound: Default::default(),
             },
             addresses: vec![(nic.v4.into(), v4), (nic.v6.into(), v6)],
             gateways: if usize::from(index) == default_route { gateways.into() } else { Vec::new() },

@@ -76,6 +76,7 @@ pub fn init(prefix: u8) -> Command {
         more_v4: Vec::new(),
         grows: false,
         allowed: Default::default(),
+        allowed_ports: Default::default(),
     };
     Command::InitCluster {
         feature_level: crate::feature_level(),

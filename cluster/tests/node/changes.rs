@@ -229,6 +229,8 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("PUT P/quota", json!({}), "P/quota"),
         ("PUT P/defaults", json!({"vcpus": 2}), "P/defaults"),
         ("PUT P/defaults", json!({}), "P/defaults"),
+        ("PUT P/outbound", json!({"rules": []}), "P/outbound"),
+        ("PUT P/outbound", json!({}), "P/outbound"),
         ("PUT P/applications/shop", json!({"content": "a"}), shop),
         ("DELETE P/applications/shop", none(), shop),
         ("PUT P/policies/p", policy.clone(), "P/policies/p"),

@@ -34,6 +34,7 @@ mod names;
 mod namespaces;
 mod networks;
 mod openapi;
+mod outbound;
 mod probes;
 mod progress;
 mod pulls;

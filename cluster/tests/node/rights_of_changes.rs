@@ -233,6 +233,7 @@ fn rest_of_project(roles: &mut Roles<'_>) {
         (Action::SecretSet, "PUT P/secrets/key", json!("hush")),
         (Action::ClusterRotateSecretKey, "POST /v1/cluster:rotate-secret-key", NONE),
         (Action::SecretDelete, "DELETE P/secrets/key", NONE),
+        (Action::OutboundSet, "PUT P/outbound", json!({"rules": ["0.0.0.0/0"]})),
         (Action::QuotaSet, "PUT P/quota", json!({"vms": 9})),
         (Action::ApplicationUpdate, "PUT P/applications/shop", json!({"content": "a"})),
         (Action::ApplicationDelete, "DELETE P/applications/shop", NONE),

@@ -196,7 +196,9 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             plain(Reply::Routing(RoutingStatus { number: Some(update.number), ..RoutingStatus::default() }))
         }
         Request::StoredPlan => plain(Reply::Plan(Box::new(shared.world().plan.clone()))),
-        Request::StopAll { .. } => refused(ProblemKind::Invalid, "this agent has no host"),
+        Request::StopAll { .. } | Request::Admit(_) => {
+            refused(ProblemKind::Invalid, "this agent has no host")
+        }
         Request::Doctor => plain(Reply::Findings(vec![Finding {
             check: "simulation".into(),
             state: FindingState::Ok,

@@ -1,7 +1,7 @@
-//! The endpoints for quotas, default sizes and applications.
+//! The endpoints for quotas, default sizes, outbound rules and applications.
 
 use super::prelude::*;
-use crate::{application, project, rollout, sizes};
+use crate::{application, outbound, project, rollout, sizes};
 
 const GROUP: Group = Group { name: "projects", description: "Quotas, and what was applied to a project." };
 
@@ -29,6 +29,16 @@ endpoints! {
     /// Set the default sizes of a project
     PutDefaults: PUT "/v1/projects/{project}/defaults", QuotaSet,
         Json<sizes::Sizes> => Json<sizes::Defaults>, [Keyed, Conditional, Tagged, Fails(&[507])];
+
+    /// Read the outbound rules of a project
+    GetOutbound: GET "/v1/projects/{project}/outbound", QuotaRead,
+        NoBody => Json<outbound::ProjectOutbound>, [Consistent, Tagged];
+
+    /// Set the outbound rules of a project
+    PutOutbound: PUT "/v1/projects/{project}/outbound", OutboundSet,
+        Json<outbound::ProjectOutbound> => Json<outbound::ProjectOutbound>, [
+            Keyed, Conditional, Tagged, Fails(&[507]),
+        ];
 
     /// Read the default sizes of the cluster
     GetClusterDefaults: GET "/v1/cluster/defaults", ClusterRead,

@@ -63,8 +63,9 @@ fn has_unknown_tag(sample: &Map<String, Value>) -> bool {
 }
 
 fn read<T: DeserializeOwned>(sample: &Value) -> serde_json::Result<()> {
-    // The document does not say which strings are addresses.
+    // The document does not say which strings are addresses or ports.
     let sample = sample.to_string().replace(r#""mac":"TEXT""#, r#""mac":"52:54:00:12:34:56""#);
+    let sample = sample.replace(r#""allowed_ports":{"1":["TEXT"]}"#, r#""allowed_ports":{"1":["53/udp"]}"#);
     let with = |text| decode::<T>(sample.replace("TEXT", text).as_bytes()).map(drop);
     with("192.0.2.1").or_else(|error| with("192.0.2.1:1").map_err(|_| error))
 }

@@ -28,6 +28,7 @@ use crate::commands::lifecycle::{RemoveOptions, RestartOptions, StartOptions, St
 use crate::commands::logs::LogsOptions;
 use crate::commands::network::NetworkCommand;
 use crate::commands::node::NodeCommand;
+use crate::commands::outbound::OutboundCommand;
 use crate::commands::policy::PolicyCommand;
 use crate::commands::port::PortOptions;
 use crate::commands::ps::PsOptions;
@@ -145,6 +146,9 @@ pub enum Command {
     /// Default memory, vCPUs and disk of cluster and projects: show, set
     #[command(subcommand)]
     Defaults(DefaultsCommand),
+    /// Where the VMs of a project may connect: show, set
+    #[command(subcommand)]
+    Outbound(OutboundCommand),
     /// Networks of a project: create, list, remove, and let their VMs reach each other
     #[command(subcommand)]
     Network(NetworkCommand),

@@ -21,6 +21,7 @@ pub mod lifecycle;
 pub mod logs;
 pub mod network;
 pub mod node;
+pub mod outbound;
 pub mod policy;
 pub mod port;
 pub mod ps;

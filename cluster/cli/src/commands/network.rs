@@ -6,6 +6,7 @@ use blixard_api::network::{
     Cidr, CreateNetwork, NetworkAccess, NetworkView, NewSubnet, UpdateNetwork, split_name,
 };
 use blixard_api::nic::Nic;
+use blixard_api::outbound::Ports;
 use blixard_api::{docker_names, update};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -120,6 +121,11 @@ pub struct AccessOptions {
     pub from: String,
     /// Network whose VMs are reached
     pub to: String,
+    /// Only these ports: 5432, 53/udp or 8000-8100; can be repeated [default: all traffic]
+    ///
+    /// `allow` adds them to the ports that are allowed already, and `deny` removes them.
+    #[arg(long, value_name = "PORT", value_delimiter = ',')]
+    pub port: Vec<Ports>,
 }
 
 /// `network`.
@@ -232,7 +238,16 @@ fn not_a_truth_value(name: &str) -> Result<String, String> {
 fn access<'a>(project: &'a str, options: &'a AccessOptions) -> (&'a str, &'a str, NetworkAccess) {
     let (to, name) = split_name(project, &options.to);
     let (from, other) = split_name(project, &options.from);
-    (to, name, NetworkAccess { from: format!("{from}/{other}") })
+    (to, name, NetworkAccess { from: format!("{from}/{other}"), ports: options.port.clone() })
+}
+
+/// The networks that may reach one, such as `ops,web:5432,web:53/udp`.
+fn callers(network: &NetworkView) -> String {
+    let mut all = network.allowed.clone();
+    for (from, ranges) in &network.allowed_ports {
+        all.extend(ranges.iter().map(|ports| format!("{from}:{ports}")));
+    }
+    all.join(",")
 }
 
 fn table(networks: &[NetworkView], wide: bool) -> String {
@@ -247,7 +262,7 @@ fn table(networks: &[NetworkView], wide: bool) -> String {
             network.name.clone(),
             shown.cloned().collect::<Vec<_>>().join(","),
             network.vms.to_string(),
-            network.allowed.join(","),
+            callers(network),
         ];
         if wide {
             row.push(network.gateways.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
@@ -287,7 +302,7 @@ mod tests {
     #[test]
     fn names_with_a_project_are_networks_of_other_projects() {
         let access = |from: &str, to: &str| {
-            let options = AccessOptions { from: from.into(), to: to.into() };
+            let options = AccessOptions { from: from.into(), to: to.into(), port: vec![] };
             let (project, name, access) = access("shop", &options);
             format!("{} -> {project}/{name}", access.from)
         };

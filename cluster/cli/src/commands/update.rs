@@ -270,6 +270,9 @@ fn patch(
     if !options.settings.network.network.is_empty() {
         replaced.more_nics.clone_from(&view.attachments.more_nics);
     }
+    if !options.settings.network.outbound.is_empty() {
+        replaced.outbound.clone_from(&view.attachments.outbound);
+    }
     // A name that is given loses all its earlier addresses.
     let earlier = view.attachments.more_hosts.clone().into_iter();
     replaced.more_hosts.extend(earlier.filter(|(name, _)| attachments.hosts.contains_key(name)));

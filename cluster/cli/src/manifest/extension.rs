@@ -8,13 +8,14 @@ use super::tree::{Entry, Node, Problem, problem};
 /// The name of the block.
 pub const KEY: &str = "x-blixard";
 /// Its fields.
-pub const FIELDS: [&str; 18] = [
+pub const FIELDS: [&str; 19] = [
     "vcpus",
     "memory",
     "disk",
     "disk_bps",
     "disk_iops",
     "net_bps",
+    "outbound",
     "kernel",
     "cold",
     "health",

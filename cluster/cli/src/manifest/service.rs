@@ -198,6 +198,10 @@ impl Reader<'_> {
                 }
             }
             "network" => draft.membership.join(&texts(node, key)?),
+            "outbound" => {
+                let rules = crate::options::outbound::parse(&texts(node, key)?);
+                attachments.outbound = rules.map_err(|why| problem(node.line, format!("{key}: {why}")))?;
+            }
             "aliases" => attachments.aliases.extend(texts(node, key)?),
             "hostname" => attachments.hostname = Some(text(node, key)?.to_owned()),
             "dns" => {

@@ -13,6 +13,7 @@ pub mod moments;
 pub mod mount_changes;
 pub mod mounts;
 mod network;
+pub mod outbound;
 pub mod placement;
 pub mod process;
 pub mod pull;

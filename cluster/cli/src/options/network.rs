@@ -39,6 +39,12 @@ pub struct NetworkOptions {
     /// IPv4 address in the first network [default: a free one]
     #[arg(long, value_name = "ADDRESS")]
     pub ip: Option<IpAddr>,
+    /// Connect only to other VMs and to this: `10.0.0.0/8`, `*.example.com:443`, `none` or `all`; can be
+    /// repeated
+    ///
+    /// The rules of the project apply too. `update` replaces all rules of the VM, also while it runs.
+    #[arg(long, value_name = "RULE", value_delimiter = ',')]
+    pub outbound: Vec<String>,
 }
 
 impl NetworkOptions {

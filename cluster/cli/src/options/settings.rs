@@ -157,6 +157,7 @@ impl Settings {
         let mut attachments = Attachments { limits: self.limits.limits(), ..Attachments::default() };
         self.network.add_to(&mut attachments);
         self.names.add_to(&mut attachments);
+        attachments.outbound = super::outbound::of_arguments(&self.network.outbound)?;
         self.mounts.add_to(&mut attachments);
         self.container.add_to(&mut attachments);
         attachments.scopes_mut().for_each(|scope| *scope = self.network.publish_scope);

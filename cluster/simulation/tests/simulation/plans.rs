@@ -24,6 +24,7 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         mac: MacAddr([2, 0, 0, 0, 0, number]),
         addresses: vec![[10, 88, 0, number].into()],
         ports: vec![port],
+        outbound: Default::default(),
     };
     let env = BTreeMap::from([(MEMORY.to_owned(), memory_mib.to_string())]);
     VmPlan {
@@ -60,6 +61,7 @@ fn vm(number: u8, memory_mib: u32, port: PortSpec) -> VmPlan {
         limits: Default::default(),
         growing: vec![],
         shares: vec![],
+        outbound: None,
     }
 }
 

@@ -464,6 +464,7 @@ impl Api {
         validate::spec(&state, project, &wanted.spec, &known, &mut details);
         secrets::check(&state, project, &wanted.spec, &wanted.attachments.secrets, &mut details);
         vm_network::check(&state, project, &mut wanted.spec, &mut wanted.attachments, &mut details);
+        super::outbound::check_vm(&state, project, &wanted, &mut details);
         if let Some(vm) = state.vm(wanted.id).filter(|vm| vm.project == project) {
             port_scopes::keep(&mut wanted.attachments, &vm.attachments);
         }

@@ -50,6 +50,7 @@ pub fn view(api: &Api, state: &State, host: &Host, vm: &VmRecord) -> VmView {
         addresses: vm.nic.as_ref().map(crate::state::NicRecord::addresses).unwrap_or_default(),
         ipv4_names_only: state.has_ipv4_names_only(vm),
         nics: state.nic_views(vm),
+        project_outbound: state.outbound(&vm.project).cloned(),
         started_at_ms: observed.started_at_ms.filter(|_| fresh),
         ended_at_ms: observed.ended_at_ms.filter(|_| fresh),
         exit: observed.exit.clone().filter(|_| fresh),

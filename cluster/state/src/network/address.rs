@@ -133,6 +133,7 @@ mod tests {
             more_v4: Vec::new(),
             grows: false,
             allowed: Default::default(),
+            allowed_ports: Default::default(),
         }
     }
 

@@ -18,7 +18,7 @@ pub const MTU: u16 = 1500;
 /// The first host number for VMs; 1 is usually the gateway.
 pub const FIRST_HOST: u32 = 2;
 /// Most networks whose VMs may reach those of one network. Plans list them all.
-const ALLOWED_MAX: usize = 64;
+pub(super) const ALLOWED_MAX: usize = 64;
 
 impl State {
     pub(crate) fn run_network(&mut self, command: &NetworkCommand) -> Outcome {
@@ -37,6 +37,7 @@ impl State {
                     ip_range,
                     more_v4: Vec::new(),
                     grows,
+                    allowed_ports: Default::default(),
                 }),
             NetworkCommand::AddSubnet { name, subnet, if_full } => self.add_subnet(name, *subnet, *if_full),
             NetworkCommand::Update { name, ipv4_names_only, internal } => {
@@ -44,6 +45,9 @@ impl State {
             }
             NetworkCommand::Delete { name } => self.delete_network(name),
             NetworkCommand::Allow { name, from, allowed } => self.allow_network(name, from, *allowed),
+            NetworkCommand::AllowPorts { name, from, ports, allowed } => {
+                self.allow_ports(name, from, ports, *allowed)
+            }
         }
     }
 
@@ -109,10 +113,11 @@ impl State {
         self.check_network_unneeded(&network)?;
         self.networks.remove(name);
         let open: Vec<Arc<NetworkRecord>> =
-            self.networks().filter(|other| other.allowed.contains(name)).cloned().collect();
+            self.networks().filter(|other| other.is_open_to(name)).cloned().collect();
         for other in open {
             let mut other = other.as_ref().clone();
             other.allowed.remove(name);
+            other.allowed_ports.remove(name);
             self.touch_plans_with(&other.name);
             self.note_version(Resource::Network(other.name.clone()));
             self.put_network(other);
@@ -126,10 +131,11 @@ impl State {
             self.known_network(from)?;
         }
         let mut network = known.as_ref().clone();
+        network.allowed_ports.remove(from);
         // VMs of one network always reach each other.
         if allowed && from != name {
             network.allowed.insert(from.to_owned());
-            if network.allowed.len() > ALLOWED_MAX {
+            if network.callers().count() > ALLOWED_MAX {
                 return Err(NetworkRefusal::TooMany(ALLOWED_MAX).into());
             }
         } else {
@@ -151,8 +157,8 @@ impl State {
     }
 
     /// Changes all plans that list this network: those of nodes with VMs in it, or in one that it may reach.
-    pub(super) fn touch_plans_with(&mut self, network: &str) {
-        let reached = self.networks().filter(|other| other.allowed.contains(network));
+    pub(crate) fn touch_plans_with(&mut self, network: &str) {
+        let reached = self.networks().filter(|other| other.is_open_to(network));
         let names = reached.map(|other| other.name.as_str()).chain([network]);
         let ids = names.filter_map(|name| self.hosts.get(name)).flat_map(std::collections::BTreeMap::values);
         let nodes: BTreeSet<NodeId> = ids.filter_map(|id| self.vms.get(id)).map(|vm| vm.node).collect();

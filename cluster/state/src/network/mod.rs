@@ -3,6 +3,7 @@
 //! The record of a network has its full name ([`blixard_api::network::full_name`]): `shop/db` is the network
 //! `db` of the project `shop`, and `db` that of the project `default`.
 
+pub(crate) mod access;
 pub(crate) mod address;
 pub(crate) mod apply;
 pub(crate) mod nics;
@@ -10,11 +11,12 @@ pub(crate) mod ports;
 mod remote_ports;
 pub(crate) mod subnets;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use blixard_api::network::{Cidr, full_name, split_name};
+use blixard_api::outbound::Ports;
 use blixard_api::{DEFAULT_PROJECT, port};
 use blixard_netd_api::Subnet;
 use blixard_vmm_api::config::MacAddr;
@@ -25,6 +27,7 @@ use crate::level::{ATTACHMENT_LEVEL, IPV4_NAMES_LEVEL, NICS_LEVEL};
 use crate::table::Record;
 use crate::{NodeId, Refusal, Resource, State, VmRecord, list_version};
 
+pub use access::PORT_RANGES_MAX;
 pub use apply::{FIRST_HOST, MTU, overlap, show};
 pub use blixard_api::nic::{DEFAULT_NETWORK, NO_NETWORK};
 
@@ -57,6 +60,9 @@ pub struct NetworkRecord {
     /// Names of other networks whose VMs may reach those of this one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub allowed: BTreeSet<String>,
+    /// Further networks, whose VMs may reach only these ports. No list is empty.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub allowed_ports: BTreeMap<String, Vec<Ports>>,
     /// The names of its VMs do not resolve to their IPv6 addresses.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ipv4_names_only: bool,
@@ -168,6 +174,17 @@ pub enum NetworkCommand {
         /// Whether they may.
         allowed: bool,
     },
+    /// Adds to the ports that the VMs of another network may reach, or removes some.
+    AllowPorts {
+        /// Name.
+        name: String,
+        /// Name of the other network.
+        from: String,
+        /// The ports.
+        ports: Vec<Ports>,
+        /// Whether they are added.
+        allowed: bool,
+    },
 }
 
 impl NetworkCommand {
@@ -179,6 +196,7 @@ impl NetworkCommand {
             Self::Update { .. } => "update_network",
             Self::Delete { .. } => "delete_network",
             Self::Allow { .. } => "allow_network",
+            Self::AllowPorts { .. } => "allow_ports",
         }
     }
 
@@ -188,6 +206,7 @@ impl NetworkCommand {
             Self::Create { grows: true, .. } | Self::AddSubnet { .. } => crate::level::MESH,
             Self::Create { internal: true, .. } | Self::Create { ip_range: Some(_), .. } => NICS_LEVEL,
             Self::Create { ipv4_names_only: true, .. } | Self::Update { .. } => IPV4_NAMES_LEVEL,
+            Self::AllowPorts { .. } => crate::level::MESH,
             _ => ATTACHMENT_LEVEL,
         }
     }
@@ -203,6 +222,7 @@ impl NetworkCommand {
         | Self::AddSubnet { name, .. }
         | Self::Update { name, .. }
         | Self::Delete { name }
+        | Self::AllowPorts { name, .. }
         | Self::Allow { name, .. }) = self;
         Some(Resource::Network(name.clone()))
     }
@@ -273,6 +293,15 @@ pub enum NetworkRefusal {
     /// There are as many networks as possible.
     #[error("the limit of {0} networks is reached")]
     TooMany(usize),
+    /// Ports cannot be limited inside a network.
+    #[error("VMs of one network reach each other at all ports; put them into two networks")]
+    OwnPorts,
+    /// A permission for some ports would have no effect.
+    #[error("the network {0:?} may reach all ports; first run `blixard network deny` without --port")]
+    AllPorts(String),
+    /// The permissions of a network would have too many ranges of ports.
+    #[error("a network can allow {0} ranges of ports; join some of them, as in 8000-8100")]
+    TooManyRanges(usize),
     /// The project `default` always has its network.
     #[error("the default network of the cluster cannot be removed")]
     IsDefault,
@@ -424,7 +453,7 @@ impl State {
             self.vms_on(node).flat_map(|vm| vm.nics()).map(|nic| nic.network.as_str()).collect();
         let own: Vec<&NetworkRecord> =
             names.iter().filter_map(|name| self.networks.get(*name)).map(AsRef::as_ref).collect();
-        names.extend(own.iter().flat_map(|network| &network.allowed).map(String::as_str));
+        names.extend(own.iter().flat_map(|network| network.callers()).map(String::as_str));
         names.into_iter().filter_map(|name| self.networks.get(name)).map(AsRef::as_ref).collect()
     }
 

@@ -2,9 +2,11 @@
 
 mod defaults;
 mod images;
+pub(crate) mod outbound;
 
 use std::sync::Arc;
 
+use blixard_api::outbound::Rule;
 use blixard_api::project::{Quota, Usage};
 use blixard_api::sizes::Sizes;
 use blixard_api::vm::VmSpec;
@@ -34,11 +36,17 @@ pub struct ProjectRecord {
     /// The default sizes that are set for it.
     #[serde(default, skip_serializing_if = "Sizes::is_empty")]
     pub defaults: Sizes,
+    /// Where its VMs may connect. Absent: anywhere.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outbound: Option<Vec<Rule>>,
 }
 
 impl ProjectRecord {
     pub(crate) fn has_limits(&self) -> bool {
-        self.quota != Quota::default() || self.images_mib.is_some() || !self.defaults.is_empty()
+        self.quota != Quota::default()
+            || self.images_mib.is_some()
+            || !self.defaults.is_empty()
+            || self.outbound.is_some()
     }
 }
 

@@ -38,6 +38,7 @@ pub fn commands(
         plan: plan.clone(),
         networks: plan.nics().filter_map(|nic| networks.get(&nic.spec.network).copied().cloned()).collect(),
         observed: observed(plan).unwrap_or(Observed::nothing(0)),
+        outbound: stored.outbound.get(&plan.project).cloned(),
     };
     // A VM needs the volumes that it mounts, and a snapshot needs its volume or VM.
     let mounted: BTreeSet<_> =

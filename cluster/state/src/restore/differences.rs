@@ -161,6 +161,7 @@ fn describe(named: Named<'_>, note: &Note) -> Difference {
     let blixard = program(project);
     let inspect = match kind {
         "vm" => format!("check it: {blixard} inspect {name}"),
+        "quota" => format!("check it: {blixard} outbound show"),
         _ => format!("check it: {blixard} {kind} inspect {name}"),
     };
     let with = |found: &str, step: String, needs| difference(named, found, &step, needs);

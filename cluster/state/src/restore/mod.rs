@@ -192,6 +192,8 @@ pub struct HostVm {
     /// The networks of its nics.
     networks: Vec<NetworkSpec>,
     observed: Observed,
+    /// The outbound rules of its project.
+    outbound: Option<Vec<blixard_api::outbound::Rule>>,
 }
 
 /// A step after a restore. The first three have no effect once the host has been compared.

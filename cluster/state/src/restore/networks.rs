@@ -10,7 +10,7 @@ use blixard_netd_api::{NetworkSpec, NicSpec};
 
 use super::{HostVm, Note, Subject};
 use crate::network::address::{HostRange, nic};
-use crate::network::{FIRST_HOST, overlap, short_name};
+use crate::network::{FIRST_HOST, access, overlap, short_name};
 use crate::{DEFAULT_NETWORK, NetworkCommand, NetworkRecord, NicRecord, Resource, State, VmRecord};
 
 impl State {
@@ -99,6 +99,7 @@ impl State {
             ip_range: None,
             more_v4: Vec::new(),
             grows: false,
+            allowed_ports: Default::default(),
         });
         self.note_version(Resource::Network(name));
         Some(network)
@@ -149,11 +150,35 @@ impl State {
             self.note(Subject::Vm(vm.id), Note::Yielded("a network that has replaced its own".into()));
             self.replace_vm(vm);
         }
-        let open = self.networks().filter(|other| other.allowed.contains(network));
+        let open = self.networks().filter(|other| other.is_open_to(network));
         for name in open.map(|other| other.name.clone()).collect::<Vec<_>>() {
             self.run_network(&NetworkCommand::Allow { name, from: network.to_owned(), allowed: false }).ok();
         }
         self.networks.remove(network);
+    }
+
+    /// Takes over the outbound rules of a project. A plan without rules removes none, because its host may
+    /// have been away when they were set.
+    pub(super) fn adopt_outbound(&mut self, project: &str, host: &HostVm) {
+        let (rules, resource) = (host.outbound.as_ref(), Resource::Quota(project.to_owned()));
+        if self.is_restored() && rules.is_some() && rules != self.outbound(project) {
+            self.set_outbound(project, rules).ok();
+            self.note(Subject::Quota(project.to_owned()), Note::Adopted("outbound rules".into()));
+            self.note_version(resource);
+        }
+    }
+
+    fn adopt_allowed_ports(&mut self, spec: &NetworkSpec) {
+        let Some(known) = self.planned_network(&spec.name).cloned() else { return };
+        let planned = spec.allowed_ports.iter().filter_map(|access| {
+            Some((self.planned_network(&access.from)?.name.clone(), access::ports(access)))
+        });
+        let network = NetworkRecord { allowed_ports: planned.collect(), ..known.as_ref().clone() };
+        if network != *known {
+            self.note(Subject::Network(known.name.clone()), Note::Adopted("who may reach it".into()));
+            self.touch_plans_with(&known.name);
+            self.networks.put(network);
+        }
     }
 
     /// Takes over who may reach these networks. After the end of the restore, users may have changed that.
@@ -175,6 +200,7 @@ impl State {
                 self.note(Subject::Network(name.clone()), Note::Adopted("who may reach it".into()));
                 self.run_network(&NetworkCommand::Allow { name, from: from.clone(), allowed }).ok();
             }
+            self.adopt_allowed_ports(spec);
         }
     }
 }

@@ -83,6 +83,29 @@ fn a_service_of_the_backup_leaves_its_name_address_and_port_to_a_newer_vm() {
 }
 
 #[test]
+fn newer_rules_are_adopted_and_an_older_agent_runs_no_vm_without_them() {
+    let mut cluster = Cluster::new(16);
+    run(&mut cluster, [crate::testing::network("shop"), create(1, "db")]);
+    let mut closed = create(2, "web");
+    if let Command::CreateVm { attachments, .. } = &mut closed {
+        attachments.outbound = Some(vec![]);
+    }
+    let (name, from, ports) = ("default".into(), "shop/default".into(), vec!["53/udp".parse().unwrap()]);
+    let allow = Command::Network(crate::NetworkCommand::AllowPorts { name, from, ports, allowed: true });
+    let rules = Some(vec!["a.test".parse().unwrap()]);
+    let lost = lose(&mut cluster, [closed, allow, Command::SetOutbound { project: "default".into(), rules }]);
+    let (plan, stored) = (hear(&mut cluster, 1, &lost), plan_for(&lost, 1).unwrap());
+    assert_eq!((&plan.outbound, &plan.networks), (&stored.outbound, &stored.networks));
+    assert_eq!((&plan.vms[1].outbound, plan.vms[0].run), (&Some(vec![]), Run::Running));
+
+    let older = blixard_agent_api::HostReport { has_attachments: true, ..Default::default() };
+    let plan = crate::plan::Understood::by(&older).part_of(plan);
+    let text = serde_json::to_string(&plan).unwrap();
+    assert!(!text.contains("outbound") && !text.contains("allowed"), "{text}");
+    assert!(plan.vms.iter().all(|vm| vm.run != Run::Running));
+}
+
+#[test]
 fn a_vm_that_was_created_again_gets_the_name_the_volume_and_room_in_the_quota() {
     let mut cluster = Cluster::new(16);
     let quota =

@@ -59,6 +59,7 @@ impl State {
         let project = vm.project.clone();
         self.replace_vm(vm);
         self.fit_quota(&project);
+        self.adopt_outbound(&project, host);
     }
 
     fn may_adopt(&self, plan: &VmPlan, is_twice: bool) -> bool {

@@ -86,6 +86,7 @@ impl State {
             limits: parent.attachments.limits,
             more_nics: parent.attachments.more_nics.iter().map(|nic| Nic::of(&nic.network)).collect(),
             links: parent.attachments.links.clone(),
+            outbound: parent.attachments.outbound.clone(),
             ..parent.attachments.own_mounts()
         };
         let mut vm = VmRecord {

@@ -177,6 +177,7 @@ impl VmRecord {
                 aliases: self.attachments.aliases.clone(),
                 more_nics: self.attachments.more_nics.clone(),
                 links: self.attachments.links.clone(),
+                outbound: self.attachments.outbound.clone(),
                 ..config.attachments.clone()
             },
             pins: config.pins.clone(),

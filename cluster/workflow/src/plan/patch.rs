@@ -64,6 +64,7 @@ const FILE_FIELDS: &[&str] = &[
     "attachments.hosts",
     "attachments.more_hosts",
     "attachments.limits",
+    "attachments.outbound",
     "attachments.secrets",
 ];
 /// The beginning of the kernel parameters into which released versions turn `sysctls` of a compose file.

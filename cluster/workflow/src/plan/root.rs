@@ -12,7 +12,7 @@ use super::anonymous;
 use super::present::Images;
 
 /// The fields that no workload sees, or that a running VM takes over. A change of them costs no root layer.
-const OUTER_FIELDS: [&str; 13] = [
+const OUTER_FIELDS: [&str; 14] = [
     "labels",
     "disk_mib",
     "default_sizes",
@@ -26,6 +26,7 @@ const OUTER_FIELDS: [&str; 13] = [
     "aliases",
     "links",
     "limits",
+    "outbound",
 ];
 
 /// Whether a mount stands for a folder of the client or for an anonymous volume.

@@ -1,0 +1,54 @@
+//! The outbound rules of projects, and how they reach hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use blixard_agent_api::{HostPlan, Run};
+use blixard_api::outbound::Rule;
+use blixard_api::vm::grace_default;
+
+use super::ProjectRecord;
+use crate::{Answer, Outcome, State, VmRecord};
+
+impl State {
+    /// Where the VMs of a project may connect. `None`: anywhere.
+    pub fn outbound(&self, project: &str) -> Option<&Vec<Rule>> {
+        self.projects.get(project)?.outbound.as_ref()
+    }
+
+    pub(crate) fn set_outbound(&mut self, project: &str, rules: Option<&Vec<Rule>>) -> Outcome {
+        if self.outbound(project) == rules {
+            return Ok(Answer::Done);
+        }
+        self.put_project(ProjectRecord { outbound: rules.cloned(), ..self.project_record(project) })?;
+        let (vms, nodes): (Vec<_>, BTreeSet<_>) =
+            self.vms_of(project, None).map(|vm| (vm.id, vm.node)).unzip();
+        // The views of VMs show the rules, and name servers watch only those.
+        vms.into_iter().for_each(|id| self.vms.mark(id));
+        for node in nodes {
+            self.touch_plan(node);
+        }
+        Ok(Answer::Done)
+    }
+
+    /// The rules of the projects of these VMs.
+    pub(crate) fn planned_outbound<'a>(
+        &self,
+        vms: impl Iterator<Item = &'a Arc<VmRecord>>,
+    ) -> BTreeMap<String, Vec<Rule>> {
+        let found: BTreeMap<_, _> =
+            vms.filter_map(|vm| Some((&vm.project, self.outbound(&vm.project)?))).collect();
+        found.into_iter().map(|(project, rules)| (project.clone(), rules.clone())).collect()
+    }
+}
+
+/// Removes all rules from the plan for an agent that cannot enforce them. Their VMs wait for a newer agent.
+pub(crate) fn withhold(plan: &mut HostPlan) {
+    let projects = std::mem::take(&mut plan.outbound);
+    for vm in &mut plan.vms {
+        let has_rules = vm.outbound.take().is_some() || projects.contains_key(&vm.project);
+        if has_rules && vm.nic.is_some() && vm.run == Run::Running {
+            vm.run = Run::Stopped { grace_ms: grace_default() };
+        }
+    }
+}
