@@ -9,6 +9,7 @@ use domain::base::name::FromStrError;
 use domain::base::{Message, MessageBuilder, Name, ParsedName, Rtype, Serial, StaticCompressor, Ttl};
 use domain::rdata::{A, Aaaa, Ptr, Soa};
 
+use crate::outbound;
 use crate::table::{Found, Meaning, Table, Vm};
 
 /// How long guests may keep an address. A name may soon resolve to another VM.
@@ -114,11 +115,12 @@ pub fn answer(table: &Table, query: &[u8], from: IpAddr, transport: Transport, t
         Meaning::Unknown => reply.nothing(name, false),
         Meaning::Other => Verdict::Forward(None),
     };
+    let is_allowed = || asker.outbound.is_open() || asker.outbound.resolves(&outbound::text(name));
     match verdict {
         // Resolvers then ask their next server. This one must not: it would bypass the guest's packet filter.
         Verdict::Forward(_) if asker.has_own_servers => reply.error(Rcode::SERVFAIL),
-        // Queries would be a way out of an internal network.
-        Verdict::Forward(own) if asker.is_cut_off() => {
+        // Queries would be a way out of an internal network, or around outbound rules.
+        Verdict::Forward(own) if asker.is_cut_off() || !is_allowed() => {
             own.map_or_else(|| reply.nothing(name, false), Verdict::Respond)
         }
         other => other,

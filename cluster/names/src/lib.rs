@@ -18,6 +18,7 @@ mod datagram;
 pub mod follow;
 pub mod forward;
 pub mod known;
+mod outbound;
 pub mod program;
 pub mod serve;
 pub mod stored;

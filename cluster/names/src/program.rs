@@ -133,11 +133,11 @@ async fn run(config: Config, resolvers: watch::Receiver<Vec<SocketAddr>>) -> any
     if !config.resolvers.is_empty() {
         known.set_servers(config.resolvers);
     }
-    let server = Server::listen(config.listen, Arc::clone(&known)).await;
+    let client = Client::new(Host::Unix(config.node.join("node.sock")));
+    let server = Server::listen(config.listen, Arc::clone(&known), client.clone()).await;
     let server = server.with_context(|| format!("cannot listen at {}", config.listen))?;
     tracing::info!(address = %server.address()?, "answering queries of VMs");
     notify_ready();
-    let client = Client::new(Host::Unix(config.node.join("node.sock")));
     let file = config.node.join("resolv.conf");
     let mut terminate = signal(SignalKind::terminate()).context("cannot handle SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle SIGINT")?;

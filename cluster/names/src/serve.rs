@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use blixard_api::Client;
 use blixard_util::locks::ignore_poison;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
@@ -15,6 +16,7 @@ use crate::answer::{Transport, Verdict, answer, failure, says_no_such_name};
 use crate::datagram::Datagrams;
 use crate::forward::{Forwarder, is_useful, read_message, write_message};
 use crate::known::Known;
+use crate::outbound::{Admitter, admission};
 
 /// Most queries over UDP that wait for the host's servers: of all guests, and of one.
 const WAITING_MAX: (usize, usize) = (2048, 256);
@@ -38,6 +40,7 @@ pub struct Server {
     datagrams: Datagrams,
     connections: TcpListener,
     forwarder: Forwarder,
+    admitter: Admitter,
     absent: Mutex<Absent>,
     waiting: Arc<Places>,
     connected: Arc<Places>,
@@ -48,7 +51,7 @@ impl Server {
     ///
     /// # Errors
     /// Another process listens there, or the system refuses.
-    pub async fn listen(address: SocketAddr, known: Arc<Known>) -> io::Result<Self> {
+    pub async fn listen(address: SocketAddr, known: Arc<Known>, node: Client) -> io::Result<Self> {
         let mut tries = if address.port() == 0 { 1..PORTS_TRIED_MAX } else { 0..0 };
         let (datagrams, connections) = loop {
             let datagrams = Datagrams::new(UdpSocket::bind(address).await?)?;
@@ -63,6 +66,7 @@ impl Server {
             datagrams,
             connections,
             forwarder: Forwarder::default(),
+            admitter: Admitter::new(node),
             absent: Mutex::default(),
             waiting: Places::new(WAITING_MAX),
             connected: Places::new(CONNECTIONS_MAX),
@@ -104,7 +108,7 @@ impl Server {
                     let Some(place) = self.waiting.take(from) else { continue };
                     let (server, query) = (Arc::clone(&self), query.to_vec());
                     tokio::spawn(async move {
-                        let response = server.forward(&query, negative, Transport::Udp).await;
+                        let response = server.forward(&query, from, negative, Transport::Udp).await;
                         drop(place);
                         if let Some(response) = response {
                             server.send(&response, way).await;
@@ -152,7 +156,7 @@ impl Server {
             let response = match self.decide(&query, from, Transport::Tcp) {
                 Verdict::Ignore => None,
                 Verdict::Respond(response) => Some(response),
-                Verdict::Forward(negative) => self.forward(&query, negative, Transport::Tcp).await,
+                Verdict::Forward(negative) => self.forward(&query, from, negative, Transport::Tcp).await,
             };
             let Some(response) = response else { return Ok(()) };
             timeout(IDLE_MAX, write_message(&mut stream, &response)).await??;
@@ -170,6 +174,7 @@ impl Server {
     async fn forward(
         &self,
         query: &[u8],
+        from: IpAddr,
         negative: Option<Vec<u8>>,
         transport: Transport,
     ) -> Option<Vec<u8>> {
@@ -189,7 +194,12 @@ impl Server {
         }
         match (response, negative) {
             (Some(response), Some(negative)) if says_no_such_name(&response) => Some(negative),
-            (Some(response), _) => Some(response),
+            (Some(response), _) => {
+                let needed = self.known.table().at(from).and_then(|vm| admission(vm, &response));
+                let Some(needed) = needed else { return Some(response) };
+                // The guest would remember addresses that it cannot reach.
+                if self.admitter.admit(&needed).await { Some(response) } else { failure(query) }
+            }
             // On a host without name servers, only the names of VMs exist.
             (None, Some(own)) if servers.is_empty() => Some(own),
             (None, _) => failure(query),

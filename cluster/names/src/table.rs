@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use blixard_api::health::HealthState;
 use blixard_api::nic::{DEFAULT_NETWORK, NicView};
+use blixard_api::outbound::Outbound;
 use blixard_api::service::ServiceView;
 use blixard_api::vm::{Desired, Phase, VmView};
 use blixard_api::{NAMES_ADDRESS, NAMES_DOMAIN, VmId, docker_names};
@@ -34,6 +35,9 @@ pub struct Vm {
     /// It has further name servers after this one, for all names that are not those of VMs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_own_servers: bool,
+    /// Its outbound rules, and those of its project.
+    #[serde(default, skip_serializing_if = "Outbound::is_open")]
+    pub outbound: Outbound,
     /// It runs and is not known to be unhealthy.
     #[serde(default)]
     pub serves: bool,
@@ -63,6 +67,10 @@ impl From<&VmView> for Vm {
             more_nics: nics.collect(),
             hostname: view.attachments.hostname.clone(),
             links: links.map(|(name, to)| (name.to_ascii_lowercase(), to.to_ascii_lowercase())).collect(),
+            outbound: Outbound {
+                project: view.project_outbound.clone(),
+                own: view.attachments.outbound.clone(),
+            },
             has_own_servers: matches!(view.attachments.dns.as_slice(), [first, _, ..] if *first == NAMES_ADDRESS),
             serves: view.phase == Phase::Running && view.desired == Desired::Running && healthy,
             is_service: false,
@@ -96,6 +104,7 @@ impl Vm {
             hostname: None,
             links: BTreeMap::new(),
             has_own_servers: false,
+            outbound: Outbound::default(),
             serves: true,
             is_service: false,
         }

@@ -8,6 +8,8 @@
     reason = "a failed test panics and shows what was logged"
 )]
 
+#[path = "server/outbound.rs"]
+mod outbound;
 mod support;
 
 use std::collections::BTreeSet;

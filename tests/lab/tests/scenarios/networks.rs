@@ -12,6 +12,7 @@ pub const ALL: &[Scenario] = &[
     one_host!(vms_of_two_networks_and_two_projects_restart).warm(),
     one_host!(a_vm_serves_in_two_networks).also_in_rig().long(),
     one_host!(a_warm_vm_has_two_nics_and_asks_its_own_name_server).long(),
+    one_host!(rules_limit_where_vms_connect).long(),
 ];
 
 /// The first VMs of all networks have the same hardware address, and so the same link-local address.
@@ -92,15 +93,16 @@ fn a_vm_serves_in_two_networks(host: Host) {
     host.until("! ip link | grep bxv");
 }
 
-/// Answers each query for an IPv4 address below `test` with 172.28.0.1.
-fn serve_names(socket: &UdpSocket) {
+/// Answers each query for an IPv4 address below `test` with this one.
+fn serve_names(socket: &UdpSocket, address: [u8; 4]) {
     let mut buffer = [0; 512];
     while let Ok((length, from)) = socket.recv_from(&mut buffer) {
         let mut response = buffer[..length].to_vec();
         response[2..4].copy_from_slice(&[0x81, 0x80]);
         if response.ends_with(b"\x04test\0\0\x01\0\x01") {
             response[7] = 1;
-            response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 172, 28, 0, 1]);
+            response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
+            response.extend(address);
         }
         socket.send_to(&response, from).unwrap();
     }
@@ -112,11 +114,58 @@ fn a_warm_vm_has_two_nics_and_asks_its_own_name_server(host: Host) {
     host.run_idle("cold", &["--net=back", "--net=default"]);
     host.until("journalctl -u blixard-agent | grep 'template made'");
     let socket = UdpSocket::bind("172.28.0.1:53").unwrap();
-    std::thread::spawn(move || serve_names(&socket));
+    std::thread::spawn(move || serve_names(&socket, [172, 28, 0, 1]));
     host.run_idle("warm", &["--net=default", "--net=back", "--dns=169.254.88.53", "--dns=172.28.0.1"]);
     assert!(is_warm(&host.inspect("warm")));
     host.shows("blixard exec warm ip -4 addr show eth1", "172.28.0.3/24");
     for target in ["cold", "172.28.0.2", "far.test"] {
         host.exec("warm", &["ping", "-c", "1", "-W", "60", target]);
     }
+}
+
+fn rules_limit_where_vms_connect(host: Host) {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    host.configure(&format!("BLIXARD_NAMES_RESOLVERS={}", socket.local_addr().unwrap()));
+    std::thread::spawn(move || serve_names(&socket, [198, 51, 100, 2]));
+    host.enter(
+        r#"systemctl restart blixard-names
+        ip netns add outside; ip link add out0 type veth peer name eth0 netns outside
+        ip addr add 198.51.100.1/24 dev out0; ip link set out0 up
+        ip -n outside addr add 198.51.100.2/24 dev eth0; ip -n outside link set eth0 up
+        blixard outbound set '*.test' 198.51.100.0/24
+        blixard network create back
+        blixard run -d --wait ready --name site --network back --outbound none -p 8080:80 busybox \
+            httpd -f -h /etc
+        echo 'vms: {box: {image: busybox, command: sleep 999, outbound: [a.test]}}' >/tmp/app.yaml
+        echo 'name: app' >>/tmp/app.yaml; blixard apply -f /tmp/app.yaml"#,
+    );
+    let vm = host.enter("blixard ps -o json | jq -r '.[].name' | grep box");
+    let ping = |to: &str| format!("blixard exec {vm} ping -c 1 -W 3 {to}");
+    let get = |from: &str| format!("blixard exec {vm} sh -c 'timeout 5 wget -qO- {from}/hostname || exit 1'");
+    host.until("ip netns exec outside curl -fsS -m 60 http://198.51.100.1:8080/hostname");
+    host.fails(&ping("198.51.100.2"), "100% packet loss");
+    host.fails(&ping("b.test"), "bad address");
+    host.fails(&get("198.51.100.1:8080"), "refused");
+    host.enter(&ping("a.test"));
+    host.fails(&format!("blixard update {vm} --outbound example.org"), "blixard outbound show");
+
+    let network = host.enter(&format!("blixard inspect {vm} | jq -r '.[0].nics[0].network'"));
+    host.enter(&format!("blixard network allow {network} back --port 80 --port 53/udp"));
+    host.shows("blixard network ls", &format!("{network}:80,{network}:53/udp"));
+    host.until(&get("site"));
+    host.fails(&ping("site"), "100% packet loss");
+
+    for fault in ["systemctl restart blixard-netd blixard-agent", "nft flush ruleset"] {
+        host.enter(fault);
+        host.until(&ping("198.51.100.2"));
+        host.fails(&get("198.51.100.1:8080"), "refused");
+    }
+    host.enter(&format!("blixard update {vm} --outbound all"));
+    host.until(&get("198.51.100.1:8080"));
+    host.until(&ping("b.test"));
+    host.enter("blixard outbound set none");
+    host.until(&format!("{} 2>&1 | grep refused", get("198.51.100.1:8080")));
+    host.fails(&ping("a.test"), "bad address");
+    host.enter("blixard outbound set all; blixard rm -f site");
+    host.until("! nft list tables | grep outbound");
 }
