@@ -1,4 +1,4 @@
-//! The leader gives the mesh its first settings, when a second node has joined or the feature level allows it.
+//! The leader gives the mesh its first settings, as soon as the hosts need tunnels.
 
 use std::time::Duration;
 

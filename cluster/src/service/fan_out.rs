@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::Api;
 use crate::member_client::Question;
-use crate::state::NodeId;
+use crate::state::{NodeId, NodeRecord};
 
 /// Longest wait for the answer of another node.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
@@ -25,10 +25,19 @@ impl Api {
         only: Option<NodeId>,
         path: &str,
     ) -> (Vec<T>, Vec<String>) {
+        self.ask_those(move |node| only.is_none_or(|only| only == node.id), path).await
+    }
+
+    /// The same for the other nodes that meet a condition.
+    pub(crate) async fn ask_those<T: DeserializeOwned>(
+        &self,
+        is_asked: impl Fn(&NodeRecord) -> bool,
+        path: &str,
+    ) -> (Vec<T>, Vec<String>) {
         let nodes: Vec<(NodeId, String)> = {
             let state = self.consensus.replica().state();
             let others = state.nodes().filter(|node| node.id != self.consensus.node());
-            let wanted = others.filter(|node| only.is_none_or(|only| only == node.id));
+            let wanted = others.filter(|node| is_asked(node));
             wanted.map(|node| (node.id, node.name.clone())).collect()
         };
         let asked = nodes.into_iter().map(|(node, name)| async move {

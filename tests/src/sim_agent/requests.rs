@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use blixard_agent_api::request::FindingState;
-use blixard_agent_api::routing::RoutingStatus;
 use blixard_agent_api::usage::Scope;
 use blixard_agent_api::{Finding, Problem, ProblemKind, Reply, Request, VmPlan};
 use blixard_ipc::{Connection, IpcError, MESSAGE_BYTES_MAX};
@@ -192,9 +191,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             world.usages += 1;
             plain(Reply::Usage(world.usage(scope)))
         }
-        Request::Route(update) => {
-            plain(Reply::Routing(RoutingStatus { number: Some(update.number), ..RoutingStatus::default() }))
-        }
+        Request::Route(update) => plain(Reply::Routing(ignore_poison(shared.netd.lock()).route(update))),
         Request::StoredPlan => plain(Reply::Plan(Box::new(shared.world().plan.clone()))),
         Request::StopAll { .. } | Request::Admit(_) => {
             refused(ProblemKind::Invalid, "this agent has no host")

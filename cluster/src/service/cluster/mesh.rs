@@ -111,11 +111,9 @@ impl Api {
 
     /// The same of all hosts, and the names of the nodes that neither answer nor are down.
     pub(crate) async fn facts_of_hosts(&self) -> (Vec<HostFacts>, Vec<String>) {
-        let (mut hosts, mut silent) = self.ask_others(None, "/v1/host-facts").await;
+        let (mut hosts, silent) =
+            self.ask_those(|node| node.offer.status != NodeStatus::Down, "/v1/host-facts").await;
         hosts.push(self.facts_of_host());
-        let state = self.consensus.replica().state();
-        silent
-            .retain(|name| state.node_named(name).is_some_and(|node| node.offer.status != NodeStatus::Down));
         (hosts, silent)
     }
 
@@ -173,12 +171,10 @@ impl Api {
     /// Waits a few seconds until all nodes that are up have the routing of a revision. Returns the others.
     pub(crate) async fn until_routed(&self, revision: u64) -> Vec<String> {
         let path = format!("/v1/routing/{revision}");
-        let (own, (late, silent)) =
-            tokio::join!(self.until_routed_here(revision), self.ask_others::<Option<String>>(None, &path));
-        let state = self.consensus.replica().state();
-        let is_up =
-            |name: &String| state.node_named(name).is_some_and(|it| it.offer.status == NodeStatus::Up);
-        late.into_iter().flatten().chain(own).chain(silent).filter(is_up).collect()
+        let others = self.ask_those(|node| node.offer.status == NodeStatus::Up, &path);
+        let (own, (late, silent)): (_, (Vec<Option<String>>, _)) =
+            tokio::join!(self.until_routed_here(revision), others);
+        late.into_iter().flatten().chain(own).chain(silent).collect()
     }
 }
 

@@ -244,9 +244,9 @@ impl State {
         } else if self.feature_level() < level::MESH {
             "the feature level is too low; upgrade all nodes, then: blixard cluster raise-level"
         } else if self.mesh().is_none() {
-            "the cluster has found no free addresses for tunnels yet; name some: blixard cluster mesh --range RANGE"
+            "the tunnels have no free addresses yet; name some: blixard cluster mesh --range ADDRESS/18"
         } else if self.awaits_tunnels(node) {
-            "its tunnels are not set up yet; check that its node, agent and netd run and have the same version"
+            "its tunnels are not set up yet; check that its node, agent and netd run in the same version"
         } else {
             return self.peer(node).and_then(|peer| peer.problem.clone().or_else(|| peer.isolation.clone()));
         };
@@ -271,7 +271,9 @@ impl State {
         let peer = self.peer(node).filter(|_| self.mesh_spec(node).as_ref() == Some(spec))?;
         let problem = status.problems.iter().find(|(key, _)| *key == Key::Mesh);
         let problem: Option<String> = problem.map(|(_, text)| text.chars().take(PROBLEM_MAX).collect());
-        let is_news = self.awaits_tunnels(node) || peer.key != status.key || peer.problem != problem;
-        is_news.then(|| MeshCommand::Report { node, spec: spec.clone(), key: status.key, problem })
+        // The tunnel may still work while netd has a problem.
+        let key = status.key.or(peer.key).filter(|_| spec.encrypted);
+        let is_news = self.awaits_tunnels(node) || peer.key != key || peer.problem != problem;
+        is_news.then(|| MeshCommand::Report { node, spec: spec.clone(), key, problem })
     }
 }

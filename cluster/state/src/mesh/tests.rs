@@ -65,6 +65,9 @@ fn a_node_is_in_the_mesh_while_its_present_tunnels_work() {
     assert_eq!(cluster.state.mesh_problem(node).unwrap(), "no WireGuard");
     assert!(report(&mut cluster, node, Ok(1)) && !report(&mut cluster, node, Ok(1)));
     assert_eq!(place(&cluster), (true, true));
+    assert!(report(&mut cluster, node, Err("busy")));
+    assert_eq!(cluster.state.peer_spec(node).unwrap().key, Some([1; 32]));
+    assert!(report(&mut cluster, node, Ok(1)));
 
     cluster.run(member(MemberCommand::Announce { node, facts: facts(node, 99) })).unwrap();
     assert_eq!(cluster.state.peer_spec(node).unwrap().endpoint.to_string(), "192.0.2.99");

@@ -30,8 +30,8 @@ enum Need {
     Callers,
     /// Routes to the nic of this VM in this network.
     Route(VmId, String),
-    /// The part is derived again when this record changes.
-    Record(RecordKey),
+    /// The part is derived again when the [`Standing`] of this node changes.
+    Standing(NodeId),
 }
 
 /// What one record contributes.
@@ -162,12 +162,11 @@ impl Routing {
                 due.insert(RecordKey::Peer(node));
                 if self.note_standing(state, node) {
                     due.extend(state.vms_on(node).map(|vm| RecordKey::Vm(vm.id)));
+                    due.extend(self.needs.get(&Need::Standing(node)).into_iter().flatten().cloned());
                 }
             }
             due.insert(record);
         }
-        let followers: Vec<_> = due.iter().flat_map(|record| self.host(state).followers_of(record)).collect();
-        due.extend(followers);
         due
     }
 

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use blixard_netd_api::routing::{Entry, PeerSpec, RouteSpec, RoutedNetwork};
 
 use super::{Host, Need, Part};
+use crate::service::ServiceRecord;
+use crate::table::Record;
 use crate::{NetworkRecord, NodeId, RecordKey, VmRecord};
 
 /// Whether [`Routing::update`](super::Routing::update) must be told that this record has changed.
@@ -16,6 +18,7 @@ pub fn concerns(record: &RecordKey) -> bool {
             | RecordKey::Peer(_)
             | RecordKey::Network(_)
             | RecordKey::Vm(_)
+            | RecordKey::Service(_)
     )
 }
 
@@ -30,6 +33,7 @@ impl Host<'_> {
             }
             RecordKey::Network(name) => Some(self.network(self.state.network(name)?)),
             RecordKey::Vm(id) => self.vm(self.state.vm(*id)?),
+            RecordKey::Service(key) => self.service(self.state.services.get(key)?),
             _ => None,
         }
     }
@@ -38,26 +42,23 @@ impl Host<'_> {
     pub(super) fn readers_of(&self, need: &Need) -> Vec<RecordKey> {
         match need {
             Need::Home(name) => {
-                let linked = self
-                    .state
-                    .networks()
-                    .filter(|it| it.name == *name || it.callers().any(|from| from == name));
+                let linked = self.state.networks().filter(|it| it.name == *name || it.is_open_to(name));
                 linked.map(|network| RecordKey::Network(network.name.clone())).collect()
             }
             Need::Linked(name) => {
                 let vms = self.state.hosts.get(name).into_iter().flat_map(BTreeMap::values);
-                vms.copied().map(RecordKey::Vm).chain([RecordKey::Network(name.clone())]).collect()
+                let services = self.state.services_in(name).map(|service| RecordKey::Service(service.key()));
+                vms.copied()
+                    .map(RecordKey::Vm)
+                    .chain(services)
+                    .chain([RecordKey::Network(name.clone())])
+                    .collect()
             }
             Need::Network(name) => vec![RecordKey::Network(name.clone())],
             Need::Route(vm, _) => vec![RecordKey::Vm(*vm)],
             Need::Callers => self.state.networks().map(|it| RecordKey::Network(it.name.clone())).collect(),
-            Need::Record(_) => Vec::new(),
+            Need::Standing(_) => Vec::new(),
         }
-    }
-
-    /// The other records whose parts read this one.
-    pub(super) fn followers_of(&self, record: &RecordKey) -> Vec<RecordKey> {
-        self.needs.get(&Need::Record(record.clone())).into_iter().flatten().cloned().collect()
     }
 
     /// What belongs to the host itself. Each update derives it, even without a mesh.
@@ -94,6 +95,22 @@ impl Host<'_> {
             }));
         }
         part
+    }
+
+    fn service(&self, service: &ServiceRecord) -> Option<Part> {
+        let network = &service.nic.network;
+        let is_published = !service.spec.ports.is_empty() && self.state.is_edge(self.node);
+        if !is_published && !self.has(&Need::Linked(network.clone())) {
+            return None;
+        }
+        let mut spec = self.state.service_spec(service, self.node);
+        spec.published.retain(|_| is_published);
+        let mut needs = vec![Need::Network(network.clone()), Need::Callers];
+        for vm in self.state.members_of(service).filter(|vm| vm.node != self.node) {
+            needs.push(Need::Standing(vm.node));
+            needs.extend(is_published.then(|| Need::Route(vm.id, network.clone())));
+        }
+        Some(Part { entries: vec![Entry::Service(spec)], needs })
     }
 
     /// A VM has its routes from its placement on, so they are in effect before its guest is ready.

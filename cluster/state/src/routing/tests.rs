@@ -2,13 +2,16 @@
 
 use blixard_api::attachments::Port;
 use blixard_api::port_scope::PortScope;
+use blixard_api::service::ServiceConfig;
+use blixard_api::vm::Phase;
 use proptest::prelude::*;
 
 use super::*;
 use crate::mesh::tests::{facts, join, member, meshed, report, settings};
 use crate::mesh::{MeshCommand, MeshRecord};
+use crate::service::ServiceChange;
 use crate::testing::{Cluster, create, id, network};
-use crate::{Command, MemberCommand, NetworkCommand, NodeChange, NodePolicy, VmChange};
+use crate::{Command, MemberCommand, NetworkCommand, NodeChange, NodePolicy, Observed, VmChange};
 
 const PROJECTS: [&str; 3] = ["a", "b", "c"];
 
@@ -29,9 +32,14 @@ fn vm(number: u128, of: &str, on: NodeId, published: Option<u16>) -> Command {
     if let Command::CreateVm { project, node, attachments, spec, .. } = &mut command {
         (*project, *node) = (of.to_owned(), on);
         attachments.ports.extend(published.map(port));
-        spec.labels.insert("role".into(), "web".into());
+        spec.labels.insert("app".into(), "web".into());
     }
     command
+}
+
+fn service(project: &str, name: &str, published: Option<u16>) -> Command {
+    let (selector, ports) = ([("app".into(), "web".into())].into(), Vec::from_iter(published.map(port)));
+    ServiceChange::Create(ServiceConfig { selector, ports, ..ServiceConfig::default() }).of(project, name)
 }
 
 fn allow(from: &str, to: &str, allowed: bool) -> Command {
@@ -67,6 +75,27 @@ fn a_host_has_routes_to_its_own_networks_to_linked_ones_and_to_published_ports()
     cluster.run(allow("a", "b", false)).unwrap();
     cluster.run(vm(5, "c", 2, Some(8080))).unwrap();
     assert_eq!(shown(&cluster, 3), "b c 10.64.99.3@2 :8080");
+}
+
+#[test]
+fn a_service_is_on_the_hosts_of_its_callers_and_on_all_if_it_is_published() {
+    let mut cluster = with_projects(3);
+    for command in
+        [vm(1, "a", 1, None), vm(2, "b", 2, None), allow("b", "a", true), service("a", "web", None)]
+    {
+        cluster.run(command).unwrap();
+    }
+    assert_eq!([shown(&cluster, 2), shown(&cluster, 3)], ["a b 10.64.97.2@1 service=10.64.97.3", ""]);
+    cluster.run(service("a", "open", Some(8080))).unwrap();
+    assert_eq!(shown(&cluster, 3), "a 10.64.97.2@1 service=10.64.97.4");
+
+    let mut single = with_projects(1);
+    for command in [vm(1, "b", 1, None), allow("b", "a", true)] {
+        single.run(command).unwrap();
+    }
+    assert_eq!(shown(&single, 1), "");
+    single.run(service("a", "web", None)).unwrap();
+    assert_eq!(shown(&single, 1), "a b service=10.64.97.2");
 }
 
 #[test]
@@ -168,6 +197,14 @@ fn change(cluster: &mut Cluster, kind: u8, node: NodeId, number: u8) {
                 to: MeshRecord { encrypted: flag, ..settings() },
             })]
         }
+        17 => vec![service(project, other, None)],
+        18 => vec![service(project, other, published)],
+        19 => vec![ServiceChange::Delete.of(project, other)],
+        20..=23 => {
+            let (node, start) = cluster.state.vm(id).map_or((node, 1), |vm| (vm.node, vm.start));
+            let observed = Box::new(Observed { phase: Phase::Running, ..Observed::nothing(start) });
+            vec![Command::RecordReport { id, node, epoch, observed }]
+        }
         _ => {
             report(cluster, node, if flag { Ok(number) } else { Err("broken") });
             return;
@@ -183,7 +220,7 @@ proptest! {
 
     #[test]
     fn differences_lead_to_the_routing_of_the_whole_state(
-        batches in prop::collection::vec(prop::collection::vec((0..20_u8, 1..=4_u64, any::<u8>()), 1..4), 40),
+        batches in prop::collection::vec(prop::collection::vec((0..27_u8, 1..=4_u64, any::<u8>()), 1..4), 40),
     ) {
         let (mut cluster, mut followers) = (with_projects(3), [1, 2, 4].map(Follower::new));
         for batch in batches {
