@@ -21,6 +21,7 @@ use blixard_agent::system::boottime_ms;
 use blixard_agent::vm::{RunningVmm, VmmState};
 use blixard_agent::vmm_link;
 use blixard_agent::vmm_watch::VmmProcess;
+use blixard_agent_api::routing::RoutingUpdate;
 use blixard_agent_api::usage::Scope;
 use blixard_agent_api::{AgentClient, AgentError, Generation, HostPlan, VmPlan};
 use blixard_ipc::Listener;
@@ -312,4 +313,33 @@ fn an_agent_without_cgroups_refuses_a_reading_instead_of_listing_no_vms() {
     let folder = tempfile::tempdir().unwrap();
     let usage = serve(folder.path(), None).usage(Scope::All);
     assert!(matches!(usage, Err(AgentError::Refused(_))), "{usage:?}");
+}
+
+#[test]
+fn a_routing_that_netd_does_not_answer_holds_up_no_lease_and_another_cluster_sends_none() {
+    let folder = tempfile::tempdir().unwrap();
+    let host = host(folder.path());
+    record_launching(&host, &serde_json::from_str(include_str!("plan.json")).unwrap());
+    let netd = Listener::bind(&host.config.netd, 0o600).unwrap();
+    let socket = folder.path().join("agent.sock");
+    let listener = Listener::bind(&socket, 0o600).unwrap();
+    thread::spawn(move || Server::new(host).serve(&listener));
+    let node = AgentClient::new(&socket);
+    let plan = |cluster| HostPlan { cluster, generation: Generation(1), ..HostPlan::default() };
+    let refusal = || match node.route(RoutingUpdate::default()) {
+        Err(AgentError::Refused(problem)) => problem.message,
+        other => panic!("{other:?}"),
+    };
+    node.apply(plan(7)).unwrap();
+    thread::scope(|scope| {
+        let waiting = scope.spawn(refusal);
+        let silent = netd.accept().unwrap();
+        node.apply(plan(7)).unwrap();
+        node.renew(Some(boottime_ms() + 60_000), Generation(1)).unwrap();
+        assert!(!waiting.is_finished());
+        drop((silent, netd));
+        assert!(waiting.join().unwrap().contains("netd cannot be reached"));
+    });
+    node.apply(plan(8)).unwrap_err();
+    assert!(refusal().contains("no plan"));
 }

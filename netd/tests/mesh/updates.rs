@@ -108,3 +108,26 @@ fn nothing_is_left_of_removed_entries_or_after_the_removal_of_blixard() {
     b.sh(&format!("{PROGRAM} --clear"));
     assert_eq!(state(), empty);
 }
+
+#[test]
+fn iptables_saves_and_restores_the_rules_for_the_mesh_beside_those_of_the_operator() {
+    let Some([host]) = hosts() else { return };
+    if !blixard_needs::program("iptables-nft") {
+        return;
+    }
+    host.sh("iptables-nft -P INPUT DROP; iptables-nft -P FORWARD DROP
+             iptables-nft -A INPUT -p udp --dport 4797 -m comment --comment mine -j ACCEPT");
+    let rules = || host.sh("iptables-nft -S");
+    let untouched = rules();
+    connect(&[&host], &[]);
+    let admitting = rules();
+    assert!(admitting.contains("! -i bxv+ -p udp -m udp --dport 4797"), "{admitting}");
+    assert!(admitting.contains("FORWARD -o bx+"), "{admitting}");
+    host.kill();
+    host.sh("saved=$(iptables-nft-save -t filter); echo \"$saved\" | iptables-nft-restore");
+    host.start("");
+    host.send_all();
+    assert_eq!(rules(), admitting);
+    host.remove([Key::Mesh]);
+    assert_eq!(rules(), untouched);
+}
