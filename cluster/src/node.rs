@@ -30,8 +30,8 @@ use crate::background::lease::Renewer;
 use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
-    audit, audit_notes, auto_remove, backends, events, heartbeats, job_images, job_results, jobs, keep,
-    membership, mesh, paths, replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys,
+    addresses, audit, audit_notes, auto_remove, backends, events, heartbeats, job_images, job_results, jobs,
+    keep, membership, mesh, paths, replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys,
     stored_values, subnets, sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
@@ -316,6 +316,7 @@ async fn start<S: Storage>(
     driver.start("rollouts", |stop| rollouts::run(Arc::clone(&api), Arc::clone(&clients), stop));
     driver.start("replicas", |stop| replicas::run(Arc::clone(&api), clients, stop));
     driver.start("backends", |stop| backends::run(Arc::clone(&api), stop));
+    driver.start("addresses", |stop| addresses::run(consensus.clone(), Arc::clone(&api.local), stop));
     driver.start("subnets", |stop| subnets::run(Arc::clone(&api), stop));
     driver.start("path probes", |stop| paths::run(Arc::clone(&api), stop));
     driver.start("job images", |stop| job_images::run(Arc::clone(&api), stop));

@@ -110,6 +110,7 @@ actions! {
     VersionRead = "version:read", Public, Cluster;
     ImageRead = "image:read", Public, Cluster;
     KernelRead = "kernel:read", Public, Cluster;
+    AddressPoolRead = "address-pool:read", Public, Cluster;
     CaRead = "ca:read", Public, Cluster;
     EventList = "event:list", Public, Cluster;
     StatsList = "stats:list", Public, Cluster;
@@ -122,6 +123,7 @@ actions! {
     JobList = "job:list", Read, Project;
     ServiceList = "service:list", Read, Project;
     SecretList = "secret:list", Read, Project;
+    AddressList = "address:list", Read, Project;
     ShareList = "share:list", Read, Project;
     QuotaRead = "quota:read", Read, Project;
     ProjectImageRead = "project-image:read", Read, Project;
@@ -142,6 +144,8 @@ actions! {
     KeptVolumeList = "kept-volume:list", Read, Cluster;
     VmCreate = "vm:create", Write, Project;
     VolumeCreate = "volume:create", Write, Project;
+    AddressAdd = "address:add", Write, Project;
+    AddressRelease = "address:release", Write, Project;
     ShareMount = "share:mount", Write, Project;
     KeptDiskAttach = "kept-disk:attach", Write, Project;
     KeptDiskAdopt = "kept-disk:adopt", Write, Project;
@@ -199,6 +203,8 @@ actions! {
     ImageTag = "image:tag", Administer, Cluster;
     ImagePrune = "image:prune", Administer, Cluster;
     ImageDelete = "image:delete", Administer, Cluster;
+    AddressPoolPut = "address-pool:put", Administer, Cluster;
+    AddressPoolDelete = "address-pool:delete", Administer, Cluster;
     KernelImport = "kernel:import", Administer, Cluster;
     KernelDelete = "kernel:delete", Administer, Cluster;
     KeptVolumeAttach = "kept-volume:attach", Administer, Cluster;

@@ -7,6 +7,7 @@
 //! cluster executes them once.
 
 mod access;
+mod address;
 mod application;
 mod cluster;
 mod early_answer;

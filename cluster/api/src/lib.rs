@@ -53,6 +53,7 @@
 #![forbid(unsafe_code)]
 
 pub mod action;
+pub mod address;
 pub mod application;
 pub mod application_spec;
 pub mod attachments;

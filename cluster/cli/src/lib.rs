@@ -29,8 +29,9 @@ use commands::application::{apply, compose, scale};
 use commands::image::{self, pull};
 use commands::storage::{share, snapshot, volume};
 use commands::{
-    audit, cluster, config, console, cp, defaults, dev, doctor, events, exec, fork, job, join, kernel, kill,
-    lifecycle, logs, network, node, policy, port, ps, quota, run, secret, stats, token, top, update, version,
+    address, address_pool, audit, cluster, config, console, cp, defaults, dev, doctor, events, exec, fork,
+    job, join, kernel, kill, lifecycle, logs, network, node, policy, port, ps, quota, run, secret, stats,
+    token, top, update, version,
 };
 use error::{CliError, code};
 use output::{Format, Output, progress};
@@ -133,6 +134,8 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Quota(command) => quota::quota(&context, command).await,
         Command::Share(options) => share::share(&context, options).await,
         Command::Volume(command) => volume::volume(&context, command).await,
+        Command::Address(command) => address::address(&context, command).await,
+        Command::AddressPool(command) => address_pool::address_pool(&context, command).await,
         Command::Network(command) => network::network(&context, command).await,
         Command::Service(command) => commands::service::service(&context, command).await,
         Command::Job(command) => job::job(&context, command).await,

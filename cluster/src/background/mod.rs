@@ -8,6 +8,7 @@
 //! * `mesh`: the leader gives the mesh its first settings
 //! * `auto_remove`: the leader removes VMs of `run --rm` that have ended
 //! * [`heartbeats`]: every node sends heartbeats, and the leader watches for silent nodes
+//! * `addresses`: moves pool addresses between hosts
 //! * `subnets`: the leader adds subnets to full networks
 //! * `backends`: lets this node's VMs leave and join their services
 //! * `events`: limits the number of events
@@ -29,6 +30,7 @@
 //! the API, `host/sync.rs`, `hooks/follow.rs` and the export of traces. The tasks of `raft` end with
 //! consensus, which must outlive all others.
 
+pub(crate) mod addresses;
 pub(crate) mod api_certificate;
 pub(crate) mod audit;
 pub(crate) mod audit_notes;

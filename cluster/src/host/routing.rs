@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent_api::{AgentError, ProblemKind};
-use blixard_netd_api::routing::{MeshSpec, RoutingStatus, RoutingUpdate};
+use blixard_netd_api::routing::{AddressLease, MeshSpec, RoutingStatus, RoutingUpdate};
 use tokio_util::sync::CancellationToken;
 
 use super::Agent;
@@ -17,10 +17,12 @@ use crate::errors::chain;
 use crate::raft::Consensus;
 use crate::state::mesh::MeshCommand;
 use crate::state::routing::{Difference, Routing};
-use crate::state::{Command, Proposal};
+use crate::state::{Command, Proposal, State};
 
 /// Time between two questions to netd, which cannot tell the node that it has restarted.
 const POLL: Duration = Duration::from_secs(1);
+/// The same while the host has pool addresses. Each question renews them.
+const RENEW: Duration = Duration::from_millis(500);
 /// Longest pause after a failure.
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -87,7 +89,8 @@ impl RoutingSync {
         loop {
             revisions.mark_unchanged();
             let sent = self.send(&mut delivery, asks).await;
-            let has_entries = delivery.routing.entries().next().is_some();
+            let holds = self.consensus.replica().state().holds_addresses(self.consensus.node());
+            let has_entries = holds || delivery.routing.entries().next().is_some();
             if let Err(error) = sent {
                 // The agent refuses until it has got a plan from this process.
                 let is_early = matches!(&error, AgentError::Refused(it) if it.kind == ProblemKind::NotNow);
@@ -106,7 +109,7 @@ impl RoutingSync {
                 changed = revisions.changed() => if changed.is_ok() { false } else { return },
             };
             if asks {
-                poll = Box::pin(clock.beat(POLL));
+                poll = Box::pin(clock.beat(if holds { RENEW } else { POLL }));
             }
         }
     }
@@ -115,16 +118,16 @@ impl RoutingSync {
     async fn send(&self, delivery: &mut Delivery, asks: bool) -> Result<(), AgentError> {
         // If netd has restarted, it ignores the first update, and the second one has all entries.
         for _ in 0..2 {
-            let (revision, mesh, difference) = {
+            let (revision, mesh, lease, difference) = {
                 let state = self.consensus.replica().state();
                 let difference = delivery.routing.update(&state, self.consensus.replica().unrouted().take());
-                (state.revision(), state.mesh_spec(self.consensus.node()), difference)
+                (state.revision(), state.mesh_spec(self.consensus.node()), self.lease(&state), difference)
             };
             let Some(update) = delivery.update(difference, asks) else {
                 self.local.routed.send_modify(|routed| routed.revision = revision);
                 return Ok(());
             };
-            let status = self.agent.route(update).await?;
+            let status = self.agent.route(RoutingUpdate { lease, ..update }).await?;
             delivery.is_confirmed = status.number == Some(delivery.number);
             if delivery.is_confirmed {
                 self.local.routed.send_replace(Routed { revision, status: Some(Arc::new(status)), mesh });
@@ -132,6 +135,15 @@ impl RoutingSync {
             }
         }
         Err(AgentError::Confused)
+    }
+
+    /// The lease for the pool addresses of this very state. A later one may have withdrawn them.
+    fn lease(&self, state: &State) -> AddressLease {
+        if !state.has_leases() {
+            return AddressLease::Endless;
+        }
+        let lease = self.consensus.pulse().holder().lease(state.revision());
+        lease.map_or(AddressLease::Unknown, |lease| AddressLease::Until(lease.until_ms))
     }
 
     /// Announces this host's key, and why it has no tunnels.

@@ -227,6 +227,7 @@ impl From<Refusal> for Failure {
                 "give the host another name (hostnamectl hostname NAME), restart blixard-node, and join again",
             ),
             Refusal::Access(refusal) => refusal.into(),
+            Refusal::Address(refusal) => refusal.into(),
             Refusal::LastNode => Self::conflict(text),
             Refusal::Level { .. } => Self::conflict(text).suggest("install a newer version on the node"),
             Refusal::NodeBehind { .. } => {

@@ -9,6 +9,8 @@
 //! * `names`: what the name server for guests may read
 //! * all other modules: the operations on one kind of resource
 
+mod address_pools;
+mod addresses;
 mod applications;
 pub(crate) mod audit;
 pub mod authz;

@@ -14,6 +14,7 @@ use super::error::detail;
 use super::options::{Freshness, Labelled, Listing};
 use super::vms::{validate, vm_network};
 use super::{Call, Context, Failure, Input, Operation, Replied, conditions, items};
+use crate::state::address::Target;
 use crate::state::service::{ServiceChange, ServiceRecord, ServiceRefusal};
 use crate::state::{Answer, Command, Key, Resource, State, labels_match};
 
@@ -93,7 +94,7 @@ impl Operation for endpoint::CreateService {
         }
         let CreateService { name, spec } = parsed.complete()?;
         permit_names(cx, &name, &spec)?;
-        prepare(cx, &spec, &ServiceConfig::default(), "spec.").await?;
+        prepare(cx, &name, &spec, &ServiceConfig::default(), "spec.").await?;
         let command = ServiceChange::Create(spec).of(&cx.project, &name);
         propose(cx, StatusCode::CREATED, key, cx.guarded(Resource::Services(cx.project.clone()), command)?)
             .await
@@ -117,7 +118,7 @@ impl Operation for endpoint::UpdateService {
         if (&spec.aliases, &spec.network) != (&before.aliases, &before.network) {
             permit_names(cx, &cx.name, &spec)?;
         }
-        prepare(cx, &spec, &before, "").await?;
+        prepare(cx, &cx.name, &spec, &before, "").await?;
         update.network = update.network.and(Some(spec.network));
         update.ports = update.ports.and(Some(spec.ports));
         let command = ServiceChange::Update(update).of(&cx.project, &cx.name);
@@ -207,13 +208,16 @@ fn permit_names(cx: &Context, name: &str, spec: &ServiceConfig) -> Result<(), Fa
 /// Checks that the caller may publish the ports, and creates the default network if it is missing.
 async fn prepare(
     cx: &Context,
+    name: &str,
     spec: &ServiceConfig,
     before: &ServiceConfig,
     prefix: &str,
 ) -> Result<(), Failure> {
     let new: Vec<_> = spec.ports.iter().filter(|port| !before.ports.contains(port)).cloned().collect();
     let has_other_vms = (&spec.selector, &spec.network) != (&before.selector, &before.network);
-    if !new.is_empty() || (has_other_vms && !spec.ports.is_empty()) {
+    let target = Target::Service(name.to_owned());
+    let has_address = cx.api.consensus.replica().state().addresses_in(&cx.project).any(|it| it.target == target);
+    if !new.is_empty() || (has_other_vms && (has_address || !spec.ports.is_empty())) {
         let vms = {
             let state = cx.api.consensus.replica().state();
             if let Err(mut failure) =

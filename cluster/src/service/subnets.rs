@@ -72,6 +72,7 @@ impl Api {
         let state = self.consensus.replica().state();
         used.extend(state.networks().flat_map(|network| network.subnets_v4()));
         used.extend(state.mesh_subnets());
+        used.extend(state.address_pools().flat_map(|pool| &pool.ranges).map(|range| range.hull()));
         drop(state);
         subnet::free(&used, prefix)
     }

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::access::AccessCommand;
+use crate::address::AddressCommand;
 use crate::application::rollout::RolloutCommand;
 use crate::content::image::{image_key, split_image_key};
 use crate::level::{
@@ -321,6 +322,8 @@ pub enum Command {
     Mesh(MeshCommand),
     /// Changes policies, or records requests.
     Access(AccessCommand),
+    /// Changes address pools and their addresses.
+    Address(Box<AddressCommand>),
     /// Changes what a node offers, or its status. Legal for a known node; see [`NodeChange`].
     Node {
         /// The node.
@@ -404,6 +407,7 @@ impl Command {
             Self::Member(command) => command.kind(),
             Self::Mesh(command) => command.kind(),
             Self::Access(command) => command.kind(),
+            Self::Address(command) => command.kind(),
             Self::Volume(command) => command.kind(),
             Self::Secret(command) => command.kind(),
             Self::Network(command) => command.kind(),
@@ -484,6 +488,7 @@ impl Command {
             Self::If { resource, command, .. } => command.level().max(resource.level()).max(CONTROL_LEVEL),
             Self::Access(_) | Self::Secret(_) | Self::KeepResponse(_) => CONTROL_LEVEL,
             Self::Node { change, .. } => change.level(),
+            Self::Address(_) => crate::level::MESH,
             Self::CreateVm { attachments, .. } if !attachments.secrets.is_empty() => CONTROL_LEVEL,
             Self::UpdateVm { update, .. } if !update.attachments.secrets.is_empty() => CONTROL_LEVEL,
             Self::CreateVm { attachments, .. } if !attachments.is_empty() => ATTACHMENT_LEVEL,
@@ -549,6 +554,7 @@ impl Command {
             Self::Member(command) => command.configures(),
             Self::Mesh(command) => command.configures(),
             Self::Access(command) => command.configures(),
+            Self::Address(command) => command.configures(),
             Self::Node { node, change } => change.configures(*node),
             Self::Network(command) => command.configures(),
             Self::Service(command) => Some(Resource::Service(command.project.clone(), command.name.clone())),

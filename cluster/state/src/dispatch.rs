@@ -69,6 +69,7 @@ impl State {
             Command::Member(command) => self.run_member(command, now_ms),
             Command::Mesh(command) => self.run_mesh(command),
             Command::Access(command) => self.run_access(command, now_ms),
+            Command::Address(command) => self.run_address(command, now_ms),
             Command::Node { node, change } => self.change_node(*node, change, now_ms),
             Command::Vm { id, epoch, change } => self.change_vm(*id, *epoch, change, now_ms),
             Command::Volume(command) => self.run_volume(command, now_ms),

@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+pub mod address;
 pub mod application;
 mod apply;
 pub mod changes;
@@ -44,6 +45,7 @@ pub mod vm;
 pub mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use blixard_api::project::Usage;
@@ -130,6 +132,12 @@ table::define_state! {
         Kept((NodeId, VmId)) = "kept" in kept: KeptRecord,
         /// A service by project and name.
         Service((String, String)) = "service" in services: service::ServiceRecord,
+        /// An address pool by name.
+        AddressPool(String) = "address-pool" in address_pools: address::AddressPoolRecord,
+        /// An address of a pool that a project has.
+        Address(IpAddr) = "address" in addresses: address::AddressRecord,
+        /// The node whose host may have an address.
+        Holder(IpAddr) = "holder" in holders: address::HolderRecord,
         /// The settings of the mesh.
         Mesh(()) = "mesh" in mesh: mesh::MeshRecord,
         /// A node's place in the mesh.
@@ -154,6 +162,8 @@ table::define_state! {
         answer_ages: BTreeMap<u64, String>,
         /// Upper bound of the size of each node's plan, in bytes.
         plan_bytes: BTreeMap<NodeId, u64>,
+        /// The holders of addresses by node.
+        held: BTreeSet<(NodeId, IpAddr)>,
         /// VMs by node.
         node_vms: BTreeMap<NodeId, BTreeSet<VmId>>,
         /// What the kept disks of each project count for its quota, in MiB.

@@ -9,6 +9,7 @@ use blixard_api::VmId;
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessRefusal;
+use crate::address::{AddressPoolRecord, AddressRecord, AddressRefusal};
 use crate::mesh::MeshRefusal;
 use crate::restore::RestoreRefusal;
 use crate::secret::SecretRefusal;
@@ -39,6 +40,10 @@ pub enum Answer {
     Kernel(Arc<KernelRecord>),
     /// The node as it is now, or as it was before its removal.
     Node(Arc<NodeRecord>),
+    /// An address pool.
+    AddressPool(Arc<AddressPoolRecord>),
+    /// An address of a pool.
+    Address(Arc<AddressRecord>),
     /// The volume as it is now, or as it was before its removal.
     Volume(Arc<VolumeRecord>),
     /// The network as it is now, or as it was before its removal.
@@ -267,6 +272,9 @@ pub enum Refusal {
     /// A policy cannot be changed like this.
     #[error("{0}")]
     Access(AccessRefusal),
+    /// A command about address pools or their addresses is refused.
+    #[error("{0}")]
+    Address(AddressRefusal),
     /// A volume does not allow it.
     #[error("{0}")]
     Volume(VolumeRefusal),

@@ -6,6 +6,8 @@ use blixard_api::project::Quota;
 use blixard_api::rights::Rights;
 
 use crate::access::AccessCommand;
+use crate::address::AddressCommand;
+use crate::address::tests::{ADDRESS, for_vm, pool};
 use crate::application::rollout::tests::begin;
 use crate::job::apply::tests::job;
 use crate::secret::{Sealed, SecretChange, SecretCommand};
@@ -59,6 +61,10 @@ fn filled() -> State {
     cluster.state.apply(100, &Proposal { now_ms: 1, key, by, command: create_with_volume(1, "a") }).unwrap();
     let command = Command::Job(JobCommand::Run { id: job_id(100) });
     cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
+    let of_address = [AddressCommand::Add(for_vm("a")), AddressCommand::Grant(ADDRESS, 1)].map(Command::from);
+    for command in [pool("lan", "192.0.2.50", &[])].into_iter().chain(of_address) {
+        cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
+    }
     cluster.state.begin_restore(102, 1);
     cluster.state
 }
@@ -77,9 +83,11 @@ fn stored_keys_and_their_order_are_those_of_the_releases() {
         "cluster node/1 network/default image/img kernel/default vm/{vm} answer/a/b trust join-token/ab \
          api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \
          job-output/{job}/1 version/cluster version/job/default/backup version/quota/shop version/policy//p \
-         version/image/img version/kernel/default version/api-token/ci version/service/default/web \
+         version/image/img version/kernel/default version/api-token/ci version/address-pool/lan \
+         version/service/default/web \
          rollout/shop/web restore unheard/1 \
-         difference/job/{job} kept/1/{kept} service/default/web mesh peer/1"
+         difference/job/{job} kept/1/{kept} service/default/web address-pool/lan address/{ADDRESS} \
+         holder/{ADDRESS} mesh peer/1"
     );
     let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
     assert_eq!(keys.join(" "), expected);

@@ -61,6 +61,10 @@ pub enum Resource {
     Images,
     /// The list of the join tokens.
     JoinTokens,
+    /// An address pool by name.
+    AddressPool(String),
+    /// The list of the addresses of a project.
+    Addresses(String),
     /// The rollout of an application by project and name. Its version is its fence.
     Rollout(String, String),
     /// The list of the images that a project can use.
@@ -81,6 +85,7 @@ impl Resource {
     pub fn level(&self) -> u32 {
         match self {
             Self::Vm(_) | Self::Volume(_) => FIRST_LEVEL,
+            Self::AddressPool(_) | Self::Addresses(_) => crate::level::MESH,
             Self::Vms(_)
             | Self::Volumes(_)
             | Self::Networks(_)
@@ -110,6 +115,8 @@ impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cluster => f.write_str("cluster"),
+            Self::AddressPool(name) => write!(f, "address-pool/{name}"),
+            Self::Addresses(project) => write!(f, "addresses/{project}"),
             Self::Node(id) => write!(f, "node/{id}"),
             Self::Vm(id) => write!(f, "vm/{id}"),
             Self::Volume(id) => write!(f, "volume/{id}"),
@@ -195,6 +202,8 @@ impl State {
             Resource::Images => return self.images_version(COMMON),
             Resource::ProjectImages(project) => return self.images_version(project),
             Resource::JoinTokens => return self.join_tokens_version(),
+            Resource::Addresses(project) => return self.addresses_version(project),
+            Resource::AddressPool(name) => self.address_pools.contains_key(name),
             Resource::Cluster => self.cluster.one().is_some(),
             Resource::Node(id) => self.nodes.contains_key(id),
             Resource::Network(name) => self.networks.contains_key(name),

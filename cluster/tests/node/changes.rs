@@ -36,8 +36,17 @@ const NOT_HERE: &[&str] = &[
 ];
 
 const KEPT: &str = "kept disk";
-const LISTS: [&str; 8] =
-    ["P/images", "P/vms", "P/volumes", "P/networks", "P/services", "P/jobs", "/v1/images", "/v1/join-tokens"];
+const LISTS: [&str; 9] = [
+    "P/addresses",
+    "P/images",
+    "P/vms",
+    "P/volumes",
+    "P/networks",
+    "P/services",
+    "P/jobs",
+    "/v1/images",
+    "/v1/join-tokens",
+];
 
 pub fn full(path: &str) -> String {
     path.strip_prefix("P/").map_or_else(|| path.to_owned(), |rest| format!("/v1/projects/default/{rest}"))
@@ -137,6 +146,10 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
     changes.all(&[
         ("POST P/vms/web:fork", json!({"id": id(2), "name": "copy", "suspended": true}), web),
         ("PATCH P/vms/web", json!({"spec": {"labels": {"a": "b"}}}), web),
+        ("PUT /v1/address-pools/lan", json!({"ranges": ["203.0.113.9"]}), "/v1/address-pools/lan"),
+        ("POST P/addresses", json!({"vm": "web"}), "P/addresses"),
+        ("DELETE P/addresses/203.0.113.9", none(), "P/addresses"),
+        ("DELETE /v1/address-pools/lan", none(), "/v1/address-pools/lan"),
         ("POST P/vms/web:restart", none(), web),
         ("POST P/vms/web:stop", none(), web),
         ("POST P/vms/web:start", none(), web),

@@ -11,6 +11,7 @@
 )]
 
 mod access;
+mod addresses;
 mod applications;
 mod audit;
 mod authority_key;

@@ -127,6 +127,10 @@ fn vms(roles: &mut Roles<'_>, agent: &SimAgent) {
     roles.all(&[(Action::VmFork, "POST P/vms/web:fork", fork)]);
     agent.wait_for_plan(|plan| plan.vms.len() == 2).unwrap();
     roles.all(&[
+        (Action::AddressPoolPut, "PUT /v1/address-pools/lan", json!({"ranges": ["203.0.113.9"]})),
+        (Action::AddressAdd, "POST P/addresses", json!({"vm": "web"})),
+        (Action::AddressRelease, "DELETE P/addresses/203.0.113.9", NONE),
+        (Action::AddressPoolDelete, "DELETE /v1/address-pools/lan", NONE),
         (Action::VmUpdate, "PATCH P/vms/web", json!({"spec": {"labels": {"a": "b"}}})),
         (
             Action::VmTolerate,

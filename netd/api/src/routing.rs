@@ -4,6 +4,7 @@
 //! Neither agent nor netd stores them. A netd that has just started leaves the kernel as it is until it has
 //! all entries again.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,9 @@ pub struct RoutingUpdate {
     pub remove: Vec<Key>,
     /// Only [`Self::send`] sets this. netd changes nothing until it has all parts.
     pub part: Option<Part>,
+    /// How long this host may hold the pool addresses that it has after this update.
+    #[serde(default)]
+    pub lease: AddressLease,
     /// Asks for [`RoutingStatus::received`], whatever the `base` is.
     #[serde(default)]
     pub count_received: bool,
@@ -65,6 +69,9 @@ pub struct RoutingStatus {
     pub lacks_wireguard: bool,
     /// Entries that are not in effect, each with the cause and the next step. netd tries them again.
     pub problems: Vec<(Key, String)>,
+    /// The pool addresses that the kernel has, if netd has accepted the update and could read them.
+    #[serde(default)]
+    pub addresses: Option<HeldAddresses>,
     /// On request, the bytes that WireGuard has received from each peer. They include handshakes, so they
     /// also grow while only one direction works.
     #[serde(default)]
@@ -256,4 +263,26 @@ pub struct PoolAddress {
     pub address: IpAddr,
     /// The address of the VM or the service, of the same family.
     pub target: IpAddr,
+}
+
+/// How long a host may hold its pool addresses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AddressLease {
+    /// The node has no lease now. Addresses keep their lifetime, and none is added.
+    #[default]
+    Unknown,
+    /// Until this moment, in milliseconds of CLOCK_BOOTTIME. So a delayed update does not extend it.
+    Until(u64),
+    /// Without an end, because the cluster has no other node.
+    Endless,
+}
+
+/// The pool addresses of a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldAddresses {
+    /// Those that the kernel has.
+    pub present: BTreeSet<IpAddr>,
+    /// The lease of the update has an end, and so has each of them.
+    pub expire: bool,
 }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use blixard_agent_api::routing::{Entry, Key, MeshKey, RoutingStatus, RoutingUpdate};
+use blixard_agent_api::routing::{
+    AddressLease, Entry, HeldAddresses, Key, MeshKey, RoutingStatus, RoutingUpdate,
+};
 
 /// What netd and the kernel of a simulated host have.
 #[derive(Debug, Default)]
@@ -32,10 +34,17 @@ impl SimNetd {
         }
         let encrypts = matches!(self.entries.get(&Key::Mesh), Some(Entry::Mesh(mesh)) if mesh.encrypted);
         let problem = (encrypts && self.lacks_wireguard).then(|| (Key::Mesh, "no WireGuard".to_owned()));
+        let held = self.entries.keys().filter(|_| update.lease != AddressLease::Unknown);
+        let present =
+            held.filter_map(|key| if let Key::Address(address) = key { Some(*address) } else { None });
         RoutingStatus {
             number: self.number,
             key: (encrypts && !self.lacks_wireguard).then_some(self.key),
             lacks_wireguard: self.lacks_wireguard,
+            addresses: Some(HeldAddresses {
+                present: present.collect(),
+                expire: matches!(update.lease, AddressLease::Until(_)),
+            }),
             problems: problem.into_iter().collect(),
             ..RoutingStatus::default()
         }

@@ -43,6 +43,7 @@ macro_rules! endpoints {
 pub mod body;
 mod declaration;
 
+mod addresses;
 mod cluster;
 mod history;
 mod images;
@@ -71,6 +72,7 @@ mod prelude {
     pub use super::body::*;
 }
 
+pub use self::addresses::*;
 pub use self::cluster::*;
 pub use self::declaration::{Declaration, Form, Group, Property};
 pub use self::history::*;
@@ -98,6 +100,7 @@ pub type Guarded = list!(
     streams::List,
     networks::List,
     services::List,
+    addresses::List,
     jobs::List,
     volumes::List,
     kept_disks::List,

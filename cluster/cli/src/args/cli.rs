@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
+use crate::commands::address::AddressCommand;
+use crate::commands::address_pool::AddressPoolCommand;
 use crate::commands::application::apply::{ApplyOptions, DeleteOptions, DiffOptions};
 use crate::commands::application::compose::ComposeOptions;
 use crate::commands::application::rollout::RolloutCommand;
@@ -155,6 +157,12 @@ pub enum Command {
     /// Services, which give the healthy VMs with a label one name, address and port
     #[command(subcommand)]
     Service(ServiceCommand),
+    /// Give VMs and services addresses of the LAN
+    #[command(subcommand)]
+    Address(AddressCommand),
+    /// Manage the ranges of the LAN from which these addresses come
+    #[command(subcommand)]
+    AddressPool(AddressPoolCommand),
     /// Jobs, which `run --schedule` creates: list, show results and output, run now, pause, remove
     #[command(subcommand)]
     Job(JobCommand),

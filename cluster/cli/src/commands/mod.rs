@@ -1,5 +1,7 @@
 //! The commands, each with its own options and tables. What several of them need is in a lower layer.
 
+pub mod address;
+pub mod address_pool;
 pub mod application;
 pub mod audit;
 pub mod cluster;

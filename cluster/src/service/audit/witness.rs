@@ -15,6 +15,7 @@ use http::StatusCode;
 use crate::auth::sha256_hex;
 use crate::service::Api;
 use crate::state::access::AccessCommand;
+use crate::state::address::AddressCommand;
 use crate::state::{
     Command, JobCommand, MemberCommand, NetworkCommand, State, VolumeCommand, split_image_key,
 };
@@ -153,6 +154,16 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
         Command::Access(AccessCommand::PutPolicy { text, .. }) => {
             (None, format!("sha256 {}", short(&sha256_hex(text.as_bytes()))))
         }
+        Command::Address(command) => match command.as_ref() {
+            AddressCommand::PutPool(pool) => {
+                (None, pool.ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
+            }
+            AddressCommand::Add(claim) => {
+                (claim.address.map(|it| it.to_string()), format!("for {}", claim.target))
+            }
+            AddressCommand::Release(_, address) => (Some(address.to_string()), String::new()),
+            _ => return,
+        },
         Command::Secret(secret) => {
             activity.project.clone_from(&secret.project);
             (Some(secret.name.clone()), String::new())

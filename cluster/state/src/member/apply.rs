@@ -172,6 +172,7 @@ impl State {
         self.peers.remove(&node);
         self.view.remove_node(node);
         self.mesh_changed();
+        self.note_end_of_leases();
         self.change_keepers();
         Ok(Answer::Node(Arc::new(record)))
     }

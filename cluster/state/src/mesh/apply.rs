@@ -7,6 +7,7 @@ use blixard_netd_api::Subnet;
 use blixard_netd_api::routing::{MESH_INDEX_MAX, MeshIndex};
 
 use super::{MeshCommand, MeshRecord, MeshRefusal, PeerRecord};
+use crate::address::AddressRange;
 use crate::network::{overlap, show};
 use crate::{Answer, NodeId, Outcome, Refusal, State};
 
@@ -81,6 +82,9 @@ impl State {
 
     /// Describes what has some of these addresses, apart from the mesh.
     pub fn user_of_addresses(&self, subnet: Subnet) -> Option<String> {
+        if let Some(pool) = self.other_pool(AddressRange::of(subnet), "") {
+            return Some(pool);
+        }
         let (other, network) = self.overlapping(subnet)?;
         Some(format!("{} of the network {:?}", show(other), network.name))
     }

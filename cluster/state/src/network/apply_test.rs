@@ -278,3 +278,56 @@ fn the_invariants_hold_for_networks_and_detect_overlaps() {
     cluster.state.networks.put(wrong);
     assert_eq!(invariants::broken(&cluster.state), ["no two networks share an address"]);
 }
+
+fn add_subnet(name: &str, text: &str, if_full: bool) -> Command {
+    Command::Network(NetworkCommand::AddSubnet { name: name.into(), subnet: subnet(text), if_full })
+}
+
+#[test]
+fn a_further_subnet_has_its_own_gateway_and_leaves_other_vms_alone() {
+    let mut cluster = Cluster::new(30);
+    cluster.run(add_subnet("default", "10.1.0.1/24", true)).unwrap();
+    cluster.vm(create(1, "a"));
+    assert_eq!(cluster.run(create(2, "b")), Err(Refusal::NetworkFull("default".into())));
+    let plan = |cluster: &Cluster| crate::plan::plan_for(&cluster.state, 1).unwrap();
+    let before = plan(&cluster);
+    for _ in 0..2 {
+        cluster.run(add_subnet("default", "10.2.0.6/29", false)).unwrap();
+    }
+    assert!(plan(&cluster).vms == before.vms && plan(&cluster).generation > before.generation);
+    for wrong in ["10.88.0.1/24", "10.2.0.1/30", "10.3.0.7/29", "11.0.0.1/8", "fd03::1/64"] {
+        assert!(cluster.run(add_subnet("default", wrong, false)).is_err(), "{wrong}");
+    }
+    assert!(cluster.run(command("other", "10.2.0.1/24", "fd02::1/64")).is_err());
+    cluster.vm(create_at(2, "10.2.0.2"));
+    let given = [3, 4, 5, 6].map(|number| nic(&cluster.vm(create_in(number, "default", None))).1);
+    assert_eq!(given, ["10.2.0.1", "10.2.0.3", "10.2.0.4", "10.2.0.5"]);
+    assert!(cluster.state.is_full(cluster.state.network("default").unwrap()));
+    let planned = plan(&cluster).vms[1].nic.clone().unwrap();
+    assert_eq!(
+        format!("{:?} {:?}", planned.spec.addresses, planned.gateways),
+        "[10.2.0.2, fd62:1::6] [10.2.0.6, fd62:1::1]"
+    );
+}
+
+#[test]
+fn only_the_network_with_the_default_route_of_a_vm_can_have_further_subnets() {
+    let mut cluster = Cluster::new(24);
+    cluster.run(command("back", "10.64.0.1/24", "fd01::1/64")).unwrap();
+    let in_both = |number, first, second| {
+        let mut command = create_in(number, "default", Some(first));
+        if let Command::CreateVm { attachments, .. } = &mut command {
+            attachments.more_nics = vec![blixard_api::nic::Nic::of(second)];
+        }
+        command
+    };
+    cluster.vm(in_both(1, "default", "back"));
+    cluster.run(add_subnet("default", "10.1.0.1/24", false)).unwrap();
+    let close =
+        NetworkCommand::Update { name: "default".into(), ipv4_names_only: None, internal: Some(true) };
+    for wrong in
+        [add_subnet("back", "10.2.0.1/24", false), in_both(2, "back", "default"), Command::Network(close)]
+    {
+        assert!(cluster.run(wrong).unwrap_err().to_string().contains("would reach only one subnet"));
+    }
+}

@@ -70,6 +70,7 @@ impl State {
 
     /// Checks that the cluster uses no address of this subnet.
     pub(super) fn check_subnet_free(&self, subnet: Subnet) -> Result<(), Refusal> {
+        self.check_outside_pools(subnet)?;
         self.check_outside_mesh(subnet)?;
         if let Some((other, network)) = self.overlapping(subnet) {
             let (subnet, other, network) = (show(subnet), show(other), network.name.clone());

@@ -19,6 +19,7 @@ impl State {
         if self.feature_level() >= RESTORE_LEVEL {
             self.restore.put(RestoreRecord { revision, ..RestoreRecord::default() });
             self.await_hosts();
+            self.withdraw_all_addresses(revision);
         } else {
             // An unfinished copy would replace a newer volume with its name, which would then expire.
             let copies = self.volumes.edit_where(|volume| volume.copy_of.is_some() && !volume.exists);

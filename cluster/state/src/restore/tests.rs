@@ -106,6 +106,18 @@ fn newer_rules_are_adopted_and_an_older_agent_runs_no_vm_without_them() {
 }
 
 #[test]
+fn a_vm_keeps_its_addresses_in_a_subnet_that_is_newer_than_the_backup() {
+    let mut cluster = Cluster::new(30);
+    let subnet = blixard_netd_api::Subnet { gateway: "10.2.0.1".parse().unwrap(), prefix: 24 };
+    let add =
+        Command::Network(crate::NetworkCommand::AddSubnet { name: "default".into(), subnet, if_full: false });
+    let lost = lose(&mut cluster, [create(1, "a"), add.clone(), create(2, "b")]);
+    assert_eq!(cluster.run(add), Err(RestoreRefusal::Paused.into()));
+    let (now, before) = (hear(&mut cluster, 1, &lost), plan_for(&lost, 1).unwrap());
+    assert_eq!((&now.networks, &now.vms[1].nic), (&before.networks, &before.vms[1].nic));
+}
+
+#[test]
 fn a_vm_that_was_created_again_gets_the_name_the_volume_and_room_in_the_quota() {
     let mut cluster = Cluster::new(16);
     let quota =

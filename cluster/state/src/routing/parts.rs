@@ -65,6 +65,10 @@ impl Host<'_> {
     fn own(&self) -> Part {
         let mut part = Part::default();
         part.entries.extend(self.state.mesh_spec(self.node).map(Entry::Mesh));
+        for (held, network) in self.state.pool_addresses_on(self.node) {
+            part.entries.push(Entry::Address(held));
+            part.needs.extend([Need::Linked(network.clone()), Need::Network(network.clone())]);
+        }
         part
     }
 

@@ -137,6 +137,7 @@ impl State {
         vm.generation = vm.generation.saturating_add(1);
         if vm.name != before.name {
             self.give_up_replica(&before);
+            self.rename_addresses(&vm.project, &before.name, &vm.name);
         }
         self.unindex(&before);
         self.index(&vm);

@@ -1,6 +1,7 @@
 //! System tests. Each scenario gets new hosts, in the lab or in the rig: see `tests/lab/README.md`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
+mod addresses;
 mod cluster;
 mod compose_data;
 mod control_plane;
@@ -54,6 +55,7 @@ const ALL: &[&[Scenario]] = &[
     first_hour::volumes::ALL,
     guest::ALL,
     lifecycle::ALL,
+    addresses::ALL,
     mesh::ALL,
     mishaps::ALL,
     networks::ALL,

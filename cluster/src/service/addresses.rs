@@ -1,0 +1,162 @@
+//! The addresses that VMs and services get from pools.
+
+use std::net::IpAddr;
+
+use blixard_api::address::{AddressView, NewAddress};
+use blixard_api::{Page, endpoint};
+use blixard_policy::Action;
+
+use super::authz::Grant;
+use super::options::Listing;
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, items, vms};
+use crate::state::address::{AddressCommand, AddressRefusal, Claim, Target};
+use crate::state::{Answer, Key, Resource, State};
+
+impl items::Item for AddressView {
+    fn name(&self) -> &str {
+        &self.address
+    }
+
+    fn is_readable(&self, grant: &Grant) -> bool {
+        grant.reads(Action::AddressList, &self.project, "", &Default::default())
+    }
+}
+
+impl Operation for endpoint::ListAddresses {
+    type Options = Listing;
+
+    async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<AddressView>> {
+        let next = |listing: &Listing| page(&cx.api.consensus.replica().state(), &cx.project, listing);
+        items::list(cx, listing, Resource::Addresses, next).await
+    }
+}
+
+fn page(state: &State, project: &str, listing: &Listing) -> Page<AddressView> {
+    let after = listing.after.as_deref().and_then(|after| after.parse::<IpAddr>().ok());
+    let later = state.addresses_in(project).filter(|record| Some(record.address) > after);
+    items::page(later.map(|it| state.address_view(it)), listing.limit, state.revision(), |view| &view.address)
+}
+
+impl Operation for endpoint::AddAddress {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<NewAddress>) -> Replied<AddressView> {
+        let new = body.value()?;
+        let (key, kept) = cx.recall(body.bytes())?;
+        if let Some(kept) = kept {
+            return answer(cx, kept);
+        }
+        cx.api.catch_up().await?;
+        let claim = claim(&cx.api.consensus.replica().state(), &cx.project, new)?;
+        claim.from.iter().chain([&claim.target]).try_for_each(|target| permit(cx, target))?;
+        if let Target::Service(name) = &claim.target {
+            permit_members(cx, name).await?;
+        }
+        change(cx, key, AddressCommand::Add(claim)).await
+    }
+}
+
+fn claim(state: &State, project: &str, new: NewAddress) -> Result<Claim, Failure> {
+    let NewAddress { vm, service, address, pool, ipv6, reassign } = new;
+    let target = match (vm, service) {
+        (Some(vm), None) => Target::Vm(vms::find(state, project, &vm)?.name.clone()),
+        (None, Some(name)) if state.service(project, &name).is_some() => Target::Service(name),
+        (None, Some(name)) => {
+            return Err(
+                Failure::not_found(format!("there is no service {name:?}")).suggest("blixard service ls")
+            );
+        }
+        _ => return Err(Failure::field("vm", "bad_format", "either a VM or a service is needed")),
+    };
+    let from = match address {
+        Some(IpAddr::V4(_)) if ipv6 => {
+            return Err(Failure::field("address", "bad_format", "`ipv6` needs one of IPv6"));
+        }
+        None if reassign => {
+            return Err(Failure::field("address", "bad_format", "`reassign` needs an address"));
+        }
+        Some(address) if reassign => Some(state.address_in(project, address)?.target.clone()),
+        _ => None,
+    };
+    Ok(Claim { project: project.to_owned(), target, address, pool, ipv6, from })
+}
+
+impl Operation for endpoint::ReleaseAddress {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<AddressView> {
+        let address: IpAddr =
+            cx.name.parse().map_err(|_| Failure::field("name", "bad_format", "an IP address is needed"))?;
+        cx.api.catch_up().await?;
+        let known = cx.api.consensus.replica().state().address_in(&cx.project, address).cloned();
+        known.iter().try_for_each(|record| permit(cx, &record.target))?;
+        change(cx, cx.key(&[])?, AddressCommand::Release(cx.project.clone(), address)).await
+    }
+}
+
+/// An address opens all ports of its target, so it needs the same right as a published port.
+fn permit(cx: &Context, target: &Target) -> Result<(), Failure> {
+    let state = cx.api.consensus.replica().state();
+    let (action, name, labels) = match target {
+        Target::Vm(name) => {
+            (Action::VmUpdate, name, state.vm_named(&cx.project, name).map(|vm| vm.spec.labels.clone()))
+        }
+        Target::Service(name) => {
+            (Action::ServiceUpdate, name, state.service(&cx.project, name).map(|it| it.spec.labels.clone()))
+        }
+    };
+    drop(state);
+    cx.caller.need_for(action, name, &labels.unwrap_or_default())
+}
+
+/// Otherwise a service would expose VMs whose own ports the caller cannot change.
+async fn permit_members(cx: &Context, service: &str) -> Result<(), Failure> {
+    let members: Vec<_> = {
+        let state = cx.api.consensus.replica().state();
+        state.service(&cx.project, service).into_iter().flat_map(|it| state.members_of(it)).cloned().collect()
+    };
+    for vm in members {
+        cx.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels)?;
+        tokio::task::coop::consume_budget().await;
+    }
+    Ok(())
+}
+
+async fn change(cx: &Context, key: Option<Key>, command: AddressCommand) -> Replied<AddressView> {
+    let command = cx.guarded(Resource::Addresses(cx.project.clone()), command.into())?;
+    answer(cx, cx.api.propose(key, command).await?)
+}
+
+fn answer(cx: &Context, (revision, done): (u64, Answer)) -> Replied<AddressView> {
+    let Answer::Address(record) = done else {
+        return Err(Failure::internal("the state returned something other than an address"));
+    };
+    Ok(Reply::at(revision, cx.api.consensus.replica().state().address_view(&record)))
+}
+
+impl From<AddressRefusal> for Failure {
+    fn from(refusal: AddressRefusal) -> Self {
+        const POOLS: &str =
+            "blixard address-pool ls lists the pools; an admin adds one with address-pool create";
+        let text = refusal.to_string();
+        match refusal {
+            AddressRefusal::NoPool(_) | AddressRefusal::NoFamily(_) => Self::not_found(text).suggest(POOLS),
+            AddressRefusal::Outside(_) => Self::field("address", "out_of_range", text).suggest(POOLS),
+            AddressRefusal::NoAddress(_) => Self::not_found(text).suggest("blixard address ls"),
+            AddressRefusal::Overlap(..) => {
+                Self::conflict(text).suggest("choose addresses that nothing else uses")
+            }
+            AddressRefusal::InUse(address, project) => Self::conflict(text)
+                .suggest(format!("first: blixard --project {project} address release {address}")),
+            AddressRefusal::HasOne(_, address) => {
+                Self::conflict(text).suggest(format!("first: blixard address release {address}"))
+            }
+            AddressRefusal::Taken(..) => Self::conflict(text)
+                .suggest("leave it out to get a free one; within a project: blixard address move"),
+            AddressRefusal::Exhausted(_) => Self::no_capacity(text)
+                .suggest("release an address, or let an admin add a range: blixard address-pool update"),
+            AddressRefusal::Internal(_) => Self::conflict(text).suggest("use a network that is not internal"),
+            AddressRefusal::TooMany(_) => Self::no_capacity(text).suggest("remove those that are not needed"),
+        }
+    }
+}
