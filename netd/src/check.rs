@@ -100,7 +100,7 @@ pub fn overlap(a: Subnet, b: Subnet) -> bool {
 
 /// True for the first address of a subnet and, with IPv4, the last: the addresses of the network and for
 /// broadcasts (RFC 919), or the routers' anycast address (RFC 4291 section 2.6.1).
-fn edge(subnet: Subnet, address: IpAddr) -> bool {
+pub(crate) fn edge(subnet: Subnet, address: IpAddr) -> bool {
     match address {
         IpAddr::V4(a) => {
             let host = u32::MAX.checked_shr(subnet.prefix.into()).unwrap_or(0);

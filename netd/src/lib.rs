@@ -19,6 +19,7 @@
 //! * `link`: interfaces and addresses by rtnetlink; `routes`: what leads to a nic
 //! * [`routing`]: the entries about other hosts and services; [`mesh`]: tunnels and routes to other hosts
 //! * `outbound`: the outbound rules of nics
+//! * `lan`: pool addresses
 //! * `ports`: published ports, and who has one already
 //! * [`tap`]: TAP devices; `raw` holds the only `unsafe` code
 //! * `sysctl`: switches under `/proc/sys/net`
@@ -44,6 +45,7 @@ mod changes;
 mod connections;
 mod damage;
 mod generation;
+mod lan;
 mod link;
 mod message;
 mod network;

@@ -316,7 +316,7 @@ pub(crate) fn bridge_mac(network: &str) -> MacAddr {
     MacAddr([0x02, a, b, c, d, e])
 }
 
-fn fnv(text: &str) -> u64 {
+pub(crate) fn fnv(text: &str) -> u64 {
     text.bytes()
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }

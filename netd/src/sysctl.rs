@@ -104,6 +104,25 @@ pub fn answers_for_own_addresses_only(interface: &str) -> bool {
     only("all") || only(interface)
 }
 
+/// Prepares the device of a pool address. It announces that address, and answers for no other. Replies leave
+/// over the uplink, which a strict reverse path filter would not allow.
+///
+/// # Errors
+/// As [`forward_v4`].
+pub fn hold_pool_address(device: &str, is_ipv6: bool) -> Result<(), SysctlError> {
+    for (switch, value) in [("arp_notify", "1"), ("arp_ignore", "1"), ("proxy_arp", "0"), ("rp_filter", "2")]
+    {
+        set(&format!("net/ipv4/conf/{device}/{switch}"), value)?;
+    }
+    if has_ipv6() {
+        let is_off = if is_ipv6 { "0" } else { "1" };
+        for (switch, value) in [("accept_ra", "0"), ("ndisc_notify", "1"), ("disable_ipv6", is_off)] {
+            set(&format!("net/ipv6/conf/{device}/{switch}"), value)?;
+        }
+    }
+    if is_ipv6 { forward_v6() } else { forward_v4() }
+}
+
 /// Lets packets from and to 127.0.0.0/8 pass an interface. The packet filter drops those that a guest sends.
 ///
 /// # Errors

@@ -216,7 +216,8 @@ async fn prepare(
     let new: Vec<_> = spec.ports.iter().filter(|port| !before.ports.contains(port)).cloned().collect();
     let has_other_vms = (&spec.selector, &spec.network) != (&before.selector, &before.network);
     let target = Target::Service(name.to_owned());
-    let has_address = cx.api.consensus.replica().state().addresses_in(&cx.project).any(|it| it.target == target);
+    let has_address =
+        cx.api.consensus.replica().state().addresses_in(&cx.project).any(|it| it.target == target);
     if !new.is_empty() || (has_other_vms && (has_address || !spec.ports.is_empty())) {
         let vms = {
             let state = cx.api.consensus.replica().state();

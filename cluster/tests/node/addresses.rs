@@ -109,7 +109,8 @@ fn an_address_exposes_no_vm_that_the_caller_cannot_change() {
     put_pool(&node, "lan", &json!({"ranges": ["203.0.113.9"]}));
     let policy = json!({"text": r#"forbid (principal, action == Action::"vm:update", resource);"#});
     assert_eq!(node.ask("PUT", &full("P/policies/p"), &[], policy.to_string().as_bytes()).status, 200);
-    let (port, secret) = (Port::of(&node), token(&node, "ci", &json!({"role": "operator", "projects": ["default"]})));
+    let (port, secret) =
+        (Port::of(&node), token(&node, "ci", &json!({"role": "operator", "projects": ["default"]})));
     let service = r#"{"name": "s", "spec": {"selector": {"app": "db"}}}"#;
     for (method, path, body, status) in [
         ("POST", "P/addresses", r#"{"vm": "db"}"#, 403),

@@ -1,8 +1,9 @@
 //! netd's copy of the entries, and the updates that change it. Pure.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use blixard_netd_api::routing::{Entry, Key, RoutingUpdate};
+use blixard_netd_api::routing::{Entry, Key, PoolAddress, RoutingUpdate};
 
 use super::check;
 
@@ -17,6 +18,8 @@ pub struct Routing {
     /// `None` until netd has all entries.
     pub number: Option<u64>,
     pub entries: Entries,
+    /// The pool addresses. Only [`Self::admit`] makes entries of them.
+    pub pool: BTreeMap<IpAddr, PoolAddress>,
     /// Why entries were left out.
     pub invalid: BTreeMap<Key, String>,
     /// The index of the next part, and the parts before it as one update.
@@ -58,16 +61,34 @@ impl Routing {
         let removed = update.remove.into_iter().map(|key| (key, None));
         for (key, entry) in removed.chain(update.put.into_iter().map(|entry| (entry.key(), Some(entry)))) {
             self.invalid.remove(&key);
+            if let Key::Address(address) = &key {
+                self.pool.remove(address);
+            }
             let old = self.entries.remove(&key);
             if update.base.is_some() {
                 before.entry(key.clone()).or_insert(old);
             }
-            match entry.as_ref().map_or(Ok(()), check::entry) {
-                Ok(()) => self.entries.extend(entry.map(|entry| (key, entry))),
-                Err(problem) => self.invalid.extend([(key, problem)]),
+            match (entry.as_ref().map_or(Ok(()), check::entry), entry) {
+                (Ok(()), Some(Entry::Address(held))) => self.pool.extend([(held.address, held)]),
+                (Ok(()), entry) => self.entries.extend(entry.map(|entry| (key, entry))),
+                (Err(problem), _) => self.invalid.extend([(key, problem)]),
             }
         }
         before.retain(|key, old| self.entries.get(key) != old.as_ref());
         Ok(before)
+    }
+
+    /// Makes entries of the pool addresses that this host can hold, and of no others. Adds that to `before`.
+    pub fn admit(&mut self, is_ours: impl Fn(IpAddr) -> bool, before: &mut Before) {
+        for (address, held) in &self.pool {
+            let (key, now) =
+                (Key::Address(*address), is_ours(*address).then(|| Entry::Address(held.clone())));
+            let last = self.entries.remove(&key);
+            let old = before.remove(&key).unwrap_or(last);
+            if old != now {
+                before.insert(key.clone(), old);
+            }
+            self.entries.extend(now.map(|entry| (key, entry)));
+        }
     }
 }

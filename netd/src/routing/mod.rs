@@ -18,6 +18,7 @@ use blixard_util::locks::ignore_poison;
 use self::copy::Routing;
 pub use self::copy::{Before, Entries};
 use crate::error::ChangeError;
+use crate::lan::Lan;
 use crate::mesh::{Marks, Mesh, Tunnels, Watch};
 use crate::node::{Node, locked};
 use crate::server::SETTLE_PAUSE;
@@ -59,7 +60,7 @@ struct State {
     /// What the steps were told last.
     tunnels: Option<Tunnels>,
     filter: Step,
-    addresses: Step,
+    lan: Lan,
 }
 
 /// The outcome of the changes that a part of netd has got.
@@ -84,9 +85,15 @@ impl Router {
     pub fn route(self: &Arc<Self>, update: RoutingUpdate) -> Result<RoutingStatus, ChangeError> {
         let state = &mut *ignore_poison(self.state.lock());
         let count_received = update.count_received;
+        let mut addresses = None;
         if let Some(update) = state.routing.accept(update) {
-            let is_whole = update.base.is_none();
-            let before = state.routing.apply(update).map_err(ChangeError::Invalid)?;
+            let (is_whole, lease) = (update.base.is_none(), update.lease);
+            let mut before = state.routing.apply(update).map_err(ChangeError::Invalid)?;
+            let mut free = state.lan.prepare(state.routing.pool.keys().copied().collect(), lease);
+            state.routing.admit(|address| state.lan.is_ours(address), &mut before);
+            if is_whole {
+                before.clear();
+            }
             if !state.routing.entries.is_empty() {
                 self.watching.call_once(|| self.watch());
             }
@@ -94,8 +101,14 @@ impl Router {
                 tracing::debug!(is_whole, changed = before.len(), "the routing has changed");
                 state.carry_out(&self.node, &before, is_whole, is_whole || before.contains_key(&Key::Mesh));
             }
+            // Without the packet filter, the services of the host would answer at these addresses.
+            if state.filter.failure.is_some() {
+                free.clear();
+            }
+            addresses = state.lan.take(&free, lease);
         }
         Ok(RoutingStatus {
+            addresses,
             number: state.routing.number,
             key: state.mesh.key,
             lacks_wireguard: state.mesh.lacks_wireguard,
@@ -122,7 +135,7 @@ impl Router {
             let is_damaged = watch.shows_damage(&state.mesh);
             if is_damaged || last.elapsed() >= RETRY_PAUSE {
                 state.mesh.is_stale |= is_damaged;
-                let failed = [&state.mesh.problems, &state.filter.problems, &state.addresses.problems];
+                let failed = [&state.mesh.problems, &state.filter.problems];
                 let with_entry = |key: &Key| (key.clone(), state.routing.entries.get(key).cloned());
                 let again = failed.into_iter().flat_map(BTreeMap::keys).map(with_entry).collect();
                 state.carry_out(&self.node, &again, false, true);
@@ -145,7 +158,6 @@ impl State {
             // A tunnel that still exists must not lose its rules. The next attempt covers all entries.
             mesh.is_stale = true;
             self.filter.failure.clone_from(&mesh.failure);
-            self.addresses.failure.clone_from(&mesh.failure);
             return;
         }
         // Routes come first, so that a service has no backend that cannot be reached yet.
@@ -170,7 +182,6 @@ impl State {
             mesh.survey(entries, true);
             mesh.write(entries, &Before::new());
         }
-        self.addresses.run(change, |change| locked(node, |node| node.hold_addresses(change)));
         self.tunnels = tunnels;
         if let Some(problem) = self.failure().filter(|problem| Some(*problem) != known.as_ref()) {
             tracing::warn!(problem, "the routing is not in effect");
@@ -182,15 +193,11 @@ impl State {
     }
 
     fn problems(&self) -> Problems {
-        let lists =
-            [&self.addresses.problems, &self.filter.problems, &self.mesh.problems, &self.routing.invalid];
+        let of_lan: BTreeMap<Key, String> = self.lan.problems().collect();
+        let lists = [&of_lan, &self.filter.problems, &self.mesh.problems, &self.routing.invalid];
         let mut all: BTreeMap<&Key, &String> =
             lists.iter().flat_map(|list| list.iter().take(PROBLEMS_MAX)).collect();
         all.extend(self.failure().map(|failure| (&Key::Mesh, failure)));
-        if let Some(failure) = &self.addresses.failure {
-            let addresses = self.routing.entries.keys().filter(|key| matches!(key, Key::Address(_)));
-            all.extend(addresses.map(|key| (key, failure)));
-        }
         all.into_iter().take(PROBLEMS_MAX).map(|(key, problem)| (key.clone(), problem.clone())).collect()
     }
 }

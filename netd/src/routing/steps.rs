@@ -9,9 +9,3 @@ impl Node {
         Ok(Problems::new())
     }
 }
-
-impl Node {
-    pub(crate) fn hold_addresses(&self, _change: &Change) -> Result<Problems, ChangeError> {
-        Ok(Problems::new())
-    }
-}
