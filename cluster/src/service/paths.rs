@@ -195,7 +195,7 @@ impl Api {
             return Ok(0);
         }
         let question = RoutingUpdate { base: Some(0), count_received: true, ..RoutingUpdate::default() };
-        let status = self.ask_agent(move |agent| agent.route(question)).await?;
+        let status = self.agent.route(question).await?;
         let bytes = status.received.iter().find(|(index, _)| *index == peer).map(|(_, bytes)| *bytes);
         bytes.ok_or_else(|| Failure::unavailable(format!("WireGuard on {} lacks the peer", self.node_name)))
     }

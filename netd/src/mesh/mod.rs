@@ -31,7 +31,7 @@ use crate::link::{LinkError, Links};
 use crate::routing::{Before, Entries};
 
 /// The name of the VXLAN device.
-pub const VXLAN: &str = "bxm";
+pub const VXLAN: &str = blixard_netd_api::routing::VXLAN_DEVICE;
 /// The name of the WireGuard device.
 pub const WIREGUARD: &str = "bxw";
 
