@@ -215,6 +215,10 @@ fn a_removed_replica_comes_back_unless_a_user_has_given_it_up() {
 #[test]
 fn the_replicas_of_a_lost_host_move_together_unless_one_of_their_group_has_data_there() {
     let mut hosts = three(&[]);
+    for host in &hosts {
+        host.agent.netd(|netd| netd.lacks_wireguard = true);
+    }
+    until("there is no mesh", || hosts[0].good("blixard -o name cluster mesh").trim().is_empty());
     let file = "services: {web: {image: img, command: a, scale: 2}, worker: {image: img, command: b}}";
     hosts[0].write("compose.yaml", file);
     hosts[0].write("data.yaml", file.replace("command: b", "command: b, volumes: [/rows]"));

@@ -86,6 +86,7 @@ fn folders_and_anonymous_volumes_last_as_long_as_in_docker(c: &Cluster) {
 }
 
 fn a_failed_change_brings_the_old_root_back_and_a_rollback_keeps_the_data(c: &Cluster) {
+    c.with_mesh(2);
     let (user, volumes) =
         (c.member("default", "user"), VOLUMES.replace("/cache", "/cache, './conf:/conf:ro'"));
     write(c, "db", &format!("{volumes}, x-blixard: {{disk: '${{DISK:-64M}}'}}"));

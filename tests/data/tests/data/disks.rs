@@ -33,6 +33,7 @@ fn a_drain_without_a_target_leaves_the_vm_running(c: &Cluster) {
 }
 
 fn a_drain_keeps_a_compose_application_together(c: &Cluster) {
+    c.without_mesh();
     c.write(
         "compose.yaml",
         "name: shop
@@ -167,6 +168,7 @@ fn an_operator_can_end_the_wait_for_a_host_after_a_power_failure(c: &Cluster) {
 }
 
 fn vms_with_files_or_tied_peers_wait_for_a_lost_node(c: &Cluster) {
+    c.without_mesh();
     c.good("blixard node cordon n1 n2; mkdir folder; touch folder/file");
     c.run("--name files --on-node-loss restart -v ./folder:/rows img serve");
     for (name, more) in [("free", ""), ("tied", ", volumes: [/rows], x-on_node_loss: restart")] {

@@ -19,6 +19,7 @@ mod restore;
 mod scripts;
 mod sealed;
 mod services;
+mod spread;
 mod stand_in;
 
 use std::process::ExitCode;
@@ -44,6 +45,7 @@ const ALL: &[&[Case]] = &[
     restore::ALL,
     scripts::ALL,
     sealed::ALL,
+    spread::ALL,
 ];
 
 fn main() -> ExitCode {

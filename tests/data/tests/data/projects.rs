@@ -53,6 +53,7 @@ fn a_project_sees_and_changes_nothing_of_another(c: &Cluster) {
 }
 
 fn the_compose_file_of_a_user_runs_on_one_node(c: &Cluster) {
+    c.without_mesh();
     let (user, service) = (c.member("test", "user"), "{image: img, command: serve}");
     c.write("compose.yaml", format!("name: shop\nservices: {{db: {service}, web: {service}}}"));
     user.good("blixard compose up -d");

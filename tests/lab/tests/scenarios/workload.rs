@@ -7,11 +7,13 @@ use std::process::Stdio;
 use blixard_lab::{Host, assert_no_traces, eventually};
 
 use crate::scenario::{Scenario, one_host};
+use crate::terminal::Terminal;
 
 pub const ALL: &[Scenario] = &[
     one_host!(one_mebibyte_through_exec_arrives_intact),
     one_host!(run_without_a_terminal_works_as_a_pipe_and_records_the_output).long(),
     one_host!(health_is_shown_and_an_unhealthy_vm_restarts),
+    one_host!(init_checks_a_server_over_http_and_tcp).long(),
     one_host!(exit_codes_and_signals_of_a_workload_are_reported).warm(),
     one_host!(a_waiting_run_fails_if_its_vm_is_stopped_during_the_boot),
     one_host!(programs_have_the_same_environment_as_in_docker).long(),
@@ -83,6 +85,37 @@ fn health_is_shown_and_an_unhealthy_vm_restarts(host: Host) {
     host.wait_for("healthy", "well").good();
     host.remove("well");
     assert_no_traces();
+}
+
+fn init_checks_a_server_over_http_and_tcp(host: Host) {
+    let often = "--health-interval 200ms --health-timeout 500ms --health-retries 2";
+    host.enter(&format!("blixard run -d --name web --health-http 8080/up {often} busybox sleep 100000"));
+    let becomes = |vm: &str, state: &str, output: &str| {
+        eventually(
+            state,
+            || host.inspect(vm),
+            |vm| {
+                vm["health"]["state"] == state
+                    && vm["health"]["output"].as_str().unwrap_or("").contains(output)
+            },
+        );
+    };
+    becomes("web", "unhealthy", "connection refused");
+    host.exec(
+        "web",
+        &["sh", "-c", "touch /up; setsid httpd -p $(hostname -i | grep -o '[0-9]*\\.[0-9.]*'):8080 -h /"],
+    );
+    becomes("web", "healthy", "");
+    host.exec("web", &["rm", "/up"]);
+    becomes("web", "unhealthy", "HTTP status 404");
+    host.enter("blixard update --now -t 0 --health-tcp 81 web -- httpd -f -p '[::]:81'");
+    becomes("web", "healthy", "");
+    host.enter("blixard fork web twin");
+    // With the address of its parent, the checks of the fork would fail now.
+    host.remove("web");
+    host.exec("twin", &["sleep", "2"]);
+    assert_eq!(host.inspect("twin")["health"]["state"], "healthy");
+    host.remove("twin");
 }
 
 fn exit_codes_and_signals_of_a_workload_are_reported(host: Host) {

@@ -86,6 +86,19 @@ impl Cluster {
         });
     }
 
+    /// Lets the mesh form on any kernel. No packet passes it, because the hosts' namespaces are not linked.
+    pub fn with_mesh(&self, hosts: u32) {
+        self.good("blixard cluster mesh --trusted-network --range 10.47.192.0/18");
+        self.until(format!("[ $(blixard -o name cluster mesh | wc -l) = {hosts} ]"));
+    }
+
+    /// Keeps all hosts out of the mesh on any kernel, with an address in the range of the tunnels.
+    pub fn without_mesh(&self) {
+        self.good("for net in */net; do nsenter --net=$net ip address add 10.47.0.1/32 dev lo; done");
+        self.good("blixard cluster mesh --trusted-network --range 10.47.0.0/18");
+        assert_eq!(self.good("blixard -o name cluster mesh").trim(), "");
+    }
+
     pub fn add_host(&self, host: u32) {
         self.prepare_boot(host);
         self.start("netd", host);
