@@ -1,5 +1,4 @@
 # A web application: `blixard apply -f shop.yaml`
-# VMs on different hosts reach each other only through published ports. `depends_on` keeps these on one host.
 name: shop
 
 vms:
