@@ -43,24 +43,26 @@ const TRANSPORT: u16 = 2;
 const NUMBER: u16 = 1;
 const FROM_PORT: u16 = 2;
 const TO_PORT: u16 = 3;
+const TCP: u8 = 6;
 const UDP: u8 = 17;
 /// IPS_SEEN_REPLY.
 const ANSWERED: u32 = 1 << 1;
 
 /// What one port sends to another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Flow {
+pub struct Flow {
     /// Who sends.
     from: SocketAddr,
     /// Where the sender sends it.
-    to: SocketAddr,
+    pub to: SocketAddr,
     /// Who gets it and answers.
-    answers: SocketAddr,
+    pub answers: SocketAddr,
     /// Where the answers go.
-    back: SocketAddr,
+    pub back: SocketAddr,
     /// Whether there was an answer.
     is_answered: bool,
-    is_udp: bool,
+    /// Absent for other protocols than TCP and UDP.
+    protocol: Option<Protocol>,
 }
 
 impl Flow {
@@ -74,8 +76,20 @@ impl Flow {
             answers: end(answer, false)?,
             back: end(answer, true)?,
             is_answered: status.is_some_and(|status| u32::from_be_bytes(*status) & ANSWERED != 0),
-            is_udp: attribute(attribute(sent, TRANSPORT)?, NUMBER)? == [UDP],
+            protocol: match attribute(attribute(sent, TRANSPORT)?, NUMBER)? {
+                [TCP] => Some(Protocol::Tcp),
+                [UDP] => Some(Protocol::Udp),
+                _ => None,
+            },
         })
+    }
+
+    /// The published ports that it would use: that of its address, and that of all addresses.
+    pub fn host_ports(self) -> impl Iterator<Item = HostPort> {
+        let any: IpAddr =
+            if self.to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let port = move |address| Some(HostPort { protocol: self.protocol?, port: self.to.port(), address });
+        [self.to.ip(), any].into_iter().filter_map(port)
     }
 
     /// Whether it waits in vain for an answer, because the packet filter was missing when it began.
@@ -88,18 +102,12 @@ impl Flow {
         let is_outbound = is_guest(self.from.ip()) && !is_guest(self.to.ip()) && !is_own(self.to.ip());
         !self.is_answered
             && ((is_outbound && self.from == self.back)
-                || (self.is_udp && self.is_old(&Ports::new(), ports, is_own)))
+                || (self.protocol == Some(Protocol::Udp) && self.is_old(&Ports::new(), ports, is_own)))
     }
 
     /// Whether it goes somewhere else than `now` says. `before` are ports that led to a nic until now.
     fn is_old(self, before: &Ports, now: &Ports, is_own: impl Fn(IpAddr) -> bool) -> bool {
-        let any: IpAddr =
-            if self.to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        let leads = |ports: &Ports| {
-            let at =
-                |address| ports.get(&HostPort { protocol: Protocol::Udp, port: self.to.port(), address });
-            at(self.to.ip()).or_else(|| at(any)).copied()
-        };
+        let leads = |ports: &Ports| self.host_ports().find_map(|port| ports.get(&port)).copied();
         match (leads(now), leads(before)) {
             // Guests and the host itself may use the same port of other computers.
             (Some(nic), _) => self.answers != nic && is_own(self.to.ip()),
@@ -131,21 +139,7 @@ fn end(direction: &[u8], receiver: bool) -> Option<SocketAddr> {
 /// # Errors
 /// The system's error.
 pub fn forget(before: &Ports, now: &Ports, is_own: impl Fn(IpAddr) -> bool) -> io::Result<()> {
-    let is_udp = |v4: bool| {
-        let mut ports = before.iter().chain(now);
-        ports.any(|(port, to)| port.protocol == Protocol::Udp && to.is_ipv4() == v4)
-    };
-    for (family, v4) in [(AF_INET, true), (AF_INET6, false)] {
-        if is_udp(v4) {
-            let family = u8::try_from(family).unwrap_or_default();
-            let protocol = message::encode(NESTED | TRANSPORT, &message::encode(NUMBER, &[UDP]));
-            let selected = message::encode(SELECT_FLAGS, &BY_PROTOCOL.to_ne_bytes());
-            let selection =
-                [message::encode(NESTED | SENT, &protocol), message::encode(NESTED | SELECT, &selected)];
-            forget_of(family, &selection.concat(), |flow| flow.is_old(before, now, &is_own))?;
-        }
-    }
-    Ok(())
+    forget_where(Selection::Datagrams, |flow| flow.is_old(before, now, &is_own))
 }
 
 /// Removes the entries of connections that wait in vain for an answer, because they began while the packet
@@ -158,13 +152,40 @@ pub fn forget_lost(
     is_guest: impl Fn(IpAddr) -> bool,
     is_own: impl Fn(IpAddr) -> bool,
 ) -> io::Result<()> {
-    let unanswered = [
-        message::encode(STATUS, &0_u32.to_be_bytes()),
-        message::encode(STATUS_MASK, &ANSWERED.to_be_bytes()),
-    ];
+    forget_where(Selection::Unanswered, |flow| flow.is_lost(ports, &is_guest, &is_own))
+}
+
+/// Which entries the kernel lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Selection {
+    /// Those of UDP.
+    Datagrams,
+    /// Those without a reply.
+    Unanswered,
+    /// All.
+    All,
+}
+
+/// Removes the selected entries for which `is_old` holds.
+///
+/// # Errors
+/// The system's error.
+pub fn forget_where(selection: Selection, is_old: impl Fn(Flow) -> bool) -> io::Result<()> {
+    let attributes = match selection {
+        Selection::Datagrams => {
+            let protocol = message::encode(NESTED | TRANSPORT, &message::encode(NUMBER, &[UDP]));
+            let selected = message::encode(SELECT_FLAGS, &BY_PROTOCOL.to_ne_bytes());
+            [message::encode(NESTED | SENT, &protocol), message::encode(NESTED | SELECT, &selected)]
+        }
+        Selection::Unanswered => [
+            message::encode(STATUS, &0_u32.to_be_bytes()),
+            message::encode(STATUS_MASK, &ANSWERED.to_be_bytes()),
+        ],
+        Selection::All => Default::default(),
+    };
+    let is_old = |flow: Flow| !(selection == Selection::Unanswered && flow.is_answered) && is_old(flow);
     for family in [AF_INET, AF_INET6] {
-        let family = u8::try_from(family).unwrap_or_default();
-        forget_of(family, &unanswered.concat(), |flow| flow.is_lost(ports, &is_guest, &is_own))?;
+        forget_of(u8::try_from(family).unwrap_or_default(), &attributes.concat(), is_old)?;
     }
     Ok(())
 }
@@ -224,7 +245,8 @@ mod tests {
         ] {
             let from = "192.0.2.9:4000".parse().unwrap();
             let (to, answers) = (to.parse().unwrap(), answers.parse().unwrap());
-            let flow = Flow { from, to, answers, back: from, is_answered: true, is_udp: true };
+            let flow =
+                Flow { from, to, answers, back: from, is_answered: true, protocol: Some(Protocol::Udp) };
             let is_own = |address| address == IpAddr::from([192, 0, 2, 1]);
             assert_eq!(flow.is_old(&before, &now, is_own), old, "{to} {answers}");
         }

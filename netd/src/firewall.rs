@@ -330,7 +330,7 @@ fn target(address: Ipv6Addr) -> String {
 }
 
 /// Number of a protocol in an IP header.
-pub(crate) fn protocol_number(protocol: Protocol) -> u8 {
+fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {
         Protocol::Tcp => 6,
         Protocol::Udp => 17,

@@ -10,6 +10,7 @@
 //! * [`firewall`]: the packet filter as a value, its text for nft, and the parser of nft's listings; [`nft`]
 //!   runs nft, `generation` shows whether that is needed
 //! * [`table`]: further tables, of which only differences are written
+//! * `transit`: the table for the mesh, remote ports, services and pool addresses
 //! * `arp`: deletes the entries that the kernel has added to the packet filter for a nic
 //! * [`example`]: a packet filter for trying a host
 //! * `others`: packet filters of other programs, which must let guests pass
@@ -56,5 +57,6 @@ mod ports;
 mod raw;
 mod routes;
 mod sysctl;
+mod transit;
 
 pub use node::Node;

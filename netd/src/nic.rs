@@ -140,7 +140,7 @@ impl Node {
         let stays = !is_free
             && spec.outbound.is_open()
             && self.rules(|rules| rules.bridged.contains_key(&spec.id))?;
-        if !ports.is_empty() {
+        if !ports.is_empty() || spec.addresses.iter().any(|vm| self.transit.borrow().is_published(*vm)) {
             // The host itself may call its published ports from 127.0.0.1.
             sysctl::route_loopback(if stays { &bridge.name } else { name })?;
         }
@@ -217,10 +217,10 @@ impl Node {
         if let Err(error) = connections::forget_lost(&ports, |address| guests.contains(&address), is_own) {
             tracing::warn!(%error, "connections that guests have just begun may not get an answer");
         }
-        Ok(())
+        self.renew_transit()
     }
 
-    fn own_addresses(&self) -> Result<BTreeSet<IpAddr>, ChangeError> {
+    pub(crate) fn own_addresses(&self) -> Result<BTreeSet<IpAddr>, ChangeError> {
         Ok(self.links.addresses()?.iter().map(|found| found.subnet.gateway).collect())
     }
 
@@ -327,11 +327,6 @@ fn refuse_taken(ports: &Ports, before: Option<&Ports>) -> Result<(), ChangeError
     let listening = listening::read().map_err(ChangeError::Sockets)?;
     match ports::taken(ports, before, &listening) {
         None => Ok(()),
-        Some((port, socket)) => {
-            let (port, owner) = (ports::show(&port), ports::owner(&socket));
-            Err(ChangeError::PortTaken(format!(
-                "the port {port} of the host is taken by {owner}; stop it, or publish another port"
-            )))
-        }
+        Some((port, socket)) => Err(ChangeError::PortTaken(ports::taken_by(&port, &socket))),
     }
 }

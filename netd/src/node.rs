@@ -21,6 +21,7 @@ use crate::nft::Filter;
 use crate::nic::Nic;
 use crate::others::Opening;
 use crate::routes::is_shared;
+use crate::transit::Transit;
 
 /// Addresses that no network uses (RFC 5737, RFC 3849), so they have the same route as most of the outside.
 const OUTSIDE: [IpAddr; 2] =
@@ -36,6 +37,7 @@ pub struct Node {
     pub(crate) nics: RefCell<BTreeMap<NicId, Nic>>,
     /// The subnets of the networks that netd has ensured since it started, by the name of their bridge.
     pub(crate) subnets: RefCell<BTreeMap<String, Vec<Subnet>>>,
+    pub(crate) transit: RefCell<Transit>,
 }
 
 impl Node {
@@ -52,6 +54,7 @@ impl Node {
             limited: RefCell::default(),
             nics: RefCell::default(),
             subnets: RefCell::default(),
+            transit: RefCell::default(),
         })
     }
 

@@ -16,12 +16,20 @@ pub const PORTS_MAX: usize = 16_384;
 /// # Errors
 /// What is wrong, as a sentence that names the field.
 pub fn of(spec: &NicSpec) -> Result<Ports, String> {
+    leading_to(&spec.ports, &spec.addresses)
+}
+
+/// Returns ranges of ports one by one. They lead to the first of the `addresses` of each family.
+///
+/// # Errors
+/// As [`of`].
+pub fn leading_to(ranges: &[PortSpec], addresses: &[IpAddr]) -> Result<Ports, String> {
     let mut found = Ports::new();
-    let count: usize = spec.ports.iter().map(|range| usize::from(range.count)).sum();
+    let count: usize = ranges.iter().map(|range| usize::from(range.count)).sum();
     if count > PORTS_MAX {
         return Err(format!("ports: at most {PORTS_MAX} are allowed"));
     }
-    for range in &spec.ports {
+    for range in ranges {
         let fits = |first: u16| first > 0 && first.checked_add(range.count.saturating_sub(1)).is_some();
         if range.count == 0 || !fits(range.host) || !fits(range.nic) {
             return Err(format!("ports: {}: ports must be between 1 and 65535", name(range, range.host)));
@@ -32,7 +40,7 @@ pub fn of(spec: &NicSpec) -> Result<Ports, String> {
         let mut leads = false;
         for host in [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)] {
             let address = range.address.unwrap_or(host);
-            let Some(nic) = spec.addresses.iter().find(|nic| nic.is_ipv4() == host.is_ipv4()) else {
+            let Some(nic) = addresses.iter().find(|nic| nic.is_ipv4() == host.is_ipv4()) else {
                 continue;
             };
             if address.is_ipv4() != host.is_ipv4() {
@@ -103,6 +111,12 @@ pub fn show(port: &HostPort) -> String {
     }
 }
 
+/// Says that a process of the host listens on a port, and what to do.
+pub fn taken_by(port: &HostPort, socket: &Listening) -> String {
+    let (port, owner) = (show(port), owner(socket));
+    format!("the port {port} of the host is taken by {owner}; stop it, or publish another port")
+}
+
 /// Names the owner of a socket by its user. Another user's processes are hidden from netd.
 pub fn owner(socket: &Listening) -> String {
     match nix::unistd::User::from_uid(socket.uid.into()) {
@@ -116,7 +130,8 @@ fn name(range: &PortSpec, port: u16) -> String {
     show(&HostPort { protocol: range.protocol, port, address })
 }
 
-fn protocol_name(protocol: Protocol) -> &'static str {
+/// The name of a protocol in lower case.
+pub fn protocol_name(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "tcp",
         Protocol::Udp => "udp",

@@ -34,7 +34,7 @@ pub fn ports_by_network(allowed: &[Access]) -> BTreeMap<String, Vec<PortRange>> 
 
 impl Firewall {
     /// A range becomes single ports and aligned blocks, because the kernel may refuse the rule that nft 1.0.6
-    /// makes for a set with both groups and ranges.
+    /// makes for a set with both protocols and ranges.
     pub(super) fn access_sets(&self) -> [Set; 3] {
         const KIND: &str = "type devgroup . devgroup . inet_proto . inet_service";
         let mut callers = Set::new(INET, "callers", "type devgroup . devgroup");

@@ -149,6 +149,7 @@ pub const INET: &str = r#"
   chain input {
     type filter hook input priority filter; policy accept;
     udp dport @tunnels goto approved
+    iifname "bxm" goto approved
     iifname "bx*" ip daddr @gateways4 meta iifgroup . ip daddr != @own4 drop
     iifname "bx*" ip6 daddr @gateways6 meta iifgroup . ip6 daddr != @own6 drop
   }
@@ -210,6 +211,8 @@ pub const INET: &str = r#"
   chain arriving {
     type nat hook prerouting priority dstnat; policy accept;
     iifname { "bxm", "bxw" } accept
+    # A neighbour in the LAN can send such packets. Untranslated, the kernel drops them.
+    ip daddr 127.0.0.0/8 accept
     fib daddr type local jump published
   }
   chain local {

@@ -24,6 +24,7 @@ use self::items::{Devices, Layout, Slot, Value};
 pub use self::marks::Marks;
 use self::tables::Tables;
 use self::uplink::Uplink;
+pub(crate) use self::uplink::first_address;
 pub(crate) use self::watch::Watch;
 use self::wireguard::Wireguard;
 use crate::error::ChangeError;

@@ -5,7 +5,6 @@
 
 mod check;
 mod copy;
-mod steps;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Once};

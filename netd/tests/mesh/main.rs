@@ -6,5 +6,9 @@ mod support;
 
 mod addresses;
 mod hosts;
+mod isolation;
+mod ports;
+mod services;
+mod site;
 mod tunnels;
 mod updates;

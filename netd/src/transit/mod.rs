@@ -1,0 +1,135 @@
+//! The packet filter for the routing: traffic between hosts, remote ports, services and pool addresses.
+//!
+//! It has a table of its own, which stays as it is while a restarted netd waits for the entries.
+
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use blixard_netd_api::listening;
+use blixard_netd_api::spec::bridge_name;
+
+use crate::connections::{self, Flow, Selection};
+use crate::error::ChangeError;
+use crate::firewall::HostPort;
+use crate::node::Node;
+use crate::routing::{Change, Problems};
+use crate::sysctl;
+use crate::table::Item;
+
+mod frontend;
+mod networks;
+mod rules;
+mod stale;
+mod state;
+
+use state::Outcome;
+pub use state::Transit;
+
+/// The name of the table.
+pub const TABLE: &str = "blixard_routing";
+
+impl Node {
+    /// Has the packet filter follow a change of the routing.
+    pub(crate) fn filter_routing(&self, change: &Change) -> Result<Problems, ChangeError> {
+        let has_other_tunnels = self.transit.borrow().tunnels.as_ref() != change.tunnels;
+        let sockets = LazyCell::new(listening::read);
+        let listener = |port: HostPort| match &*sockets {
+            Ok(all) => {
+                Ok(all.iter().find(|s| s.takes(port.protocol, Some(port.address), port.port)).copied())
+            }
+            Err(error) => Err(error.kind().into()),
+        };
+        let mut outcome = Outcome::default();
+        self.filter
+            .edit(TABLE, |table| outcome = self.transit.borrow_mut().update(change, &listener, table))?;
+        if change.is_whole || has_other_tunnels {
+            self.guard_tunnels(change.tunnels.into_iter().flat_map(rules::ports).collect())?;
+        }
+        self.route_loopback_to_backends(&outcome);
+        if change.is_whole || outcome.redirects() {
+            self.forget_stale(&outcome, change.is_whole)?;
+        }
+        Ok(outcome.problems)
+    }
+
+    /// Gives the main table the ports of the tunnels. It closes them if the table of the routing is lost.
+    fn guard_tunnels(&self, ports: BTreeSet<u16>) -> Result<(), ChangeError> {
+        let mut firewall = self.firewall()?;
+        if firewall.tunnels.is_empty() && ports.is_empty() {
+            return Ok(());
+        }
+        firewall.tunnels = ports;
+        Ok(self.filter.apply(&firewall)?)
+    }
+
+    /// Lets the host call the published ports of services from 127.0.0.1.
+    fn route_loopback_to_backends(&self, outcome: &Outcome) {
+        let backends = outcome.now.values().flat_map(|target| target.backends.iter());
+        let backends: BTreeSet<&IpAddr> =
+            backends.filter(|vm| self.transit.borrow().is_published(**vm)).collect();
+        if backends.is_empty() {
+            return;
+        }
+        let nics = self.nics.borrow();
+        for (id, nic) in nics.iter().filter(|(_, nic)| nic.addresses.iter().any(|a| backends.contains(a))) {
+            let is_bridged = self.filter.look(|rules| rules.bridged.contains_key(id)) == Some(true);
+            let interface = if is_bridged { bridge_name(&nic.network) } else { id.to_string() };
+            if let Err(error) = sysctl::route_loopback(&interface) {
+                tracing::warn!(nic = %id, %error, "the host cannot reach a VM of a service from 127.0.0.1");
+            }
+        }
+    }
+
+    /// Removes the entries of connections that began while the table of the routing was missing.
+    pub(crate) fn renew_transit(&self) -> Result<(), ChangeError> {
+        if self.transit.borrow().frontends.is_empty() {
+            return Ok(());
+        }
+        self.forget_stale(&Outcome::default(), false)
+    }
+
+    /// Removes entries from the table of connections; see [`stale`]. With `is_whole`, the frontends that are
+    /// gone may be unknown.
+    fn forget_stale(&self, outcome: &Outcome, is_whole: bool) -> Result<(), ChangeError> {
+        let (transit, own, ended) = (self.transit.borrow(), self.own_addresses()?, outcome.ended());
+        let local: BTreeSet<SocketAddr> = match is_whole {
+            true => self.rules(|rules| rules.published.values().flatten().map(|(_, to)| *to).collect())?,
+            false => BTreeSet::new(),
+        };
+        let is_stale = |flow: Flow| {
+            let is_own = flow.to.ip().is_loopback() || own.contains(&flow.to.ip());
+            if let Some(target) = stale::target(&transit.frontends, flow, is_own) {
+                return !target.keeps(flow.answers);
+            }
+            let is_orphan = is_whole
+                && flow.to != flow.answers
+                && transit.networks.contains(flow.answers.ip())
+                && !local.contains(&flow.answers);
+            is_orphan
+                || stale::target(&outcome.before, flow, is_own).is_some_and(|old| old.keeps(flow.answers))
+        };
+        let has_ended = |flow: Flow| ended.contains(&flow.to.ip()) || ended.contains(&flow.back.ip());
+        let result = connections::forget_where(Selection::Datagrams, is_stale)
+            .and(connections::forget_where(Selection::Unanswered, is_stale))
+            .and(if ended.is_empty() {
+                Ok(())
+            } else {
+                connections::forget_where(Selection::All, has_ended)
+            });
+        if let Err(error) = result {
+            tracing::warn!(%error, "senders of datagrams must pause before they reach another VM");
+        }
+        Ok(())
+    }
+}
+
+/// The IP version of an address, with which the names of sets end.
+fn version(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 4 } else { 6 }
+}
+
+/// An element for the set that has the address family of `family`.
+fn element(set: &str, family: IpAddr, text: impl ToString) -> Item {
+    Item::element(format!("{set}{}", version(family)), text)
+}

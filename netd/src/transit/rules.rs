@@ -1,0 +1,243 @@
+//! The fixed sets and chains of the table of the routing. The notes on nft in `firewall/rules.rs` apply.
+//!
+//! A line with `$ip` or `$v` is written once for each address family.
+
+use blixard_netd_api::routing::{MESH_INDEX_MAX, MESH_PREFIX};
+
+use super::frontend::Kind;
+use crate::firewall::APPROVED;
+use crate::mesh::Tunnels;
+
+/// The zones of connections that other hosts pass on are this number plus the index of that host.
+pub const ZONES: u16 = 0x2000;
+
+/// All sets, and the translation of addresses and ports, which works without tunnels.
+const TRANSLATION: &str = r#"
+  set peers$v { type ipv$v_addr; }
+  map zones { typeof ether saddr : ct zone; }
+  map marks { typeof ct zone : meta mark; }
+  set reaches$v { type ipv$v_addr . ipv$v_addr; flags interval; }
+  set callers$v { type ipv$v_addr . ipv$v_addr; flags interval; }
+  # Recent kernels refuse the rule that nft 1.0.6 makes for a set with both protocols and ranges.
+  set open_tcp$v { type ipv$v_addr . ipv$v_addr . inet_service; flags interval; }
+  set open_udp$v { type ipv$v_addr . ipv$v_addr . inet_service; flags interval; }
+  set private$v { type ipv$v_addr; }
+  # Each address is paired with itself, because nft cannot compare two fields.
+  set backends$v { type ipv$v_addr . ipv$v_addr; }
+  set held$v { type ipv$v_addr; }
+  map sources$v { type ipv$v_addr : ipv$v_addr; }
+
+  # Returns if one guest may send this packet to the other. It corresponds to the chain `between`.
+  chain permit {
+    ct state established ct direction reply return
+    $ip saddr . $ip daddr @reaches$v return
+    $ip saddr . $ip daddr . tcp dport @open_tcp$v return
+    $ip saddr . $ip daddr . udp dport @open_udp$v return
+    ct state related $ip daddr . $ip saddr @callers$v return
+    drop
+  }
+  # The main table takes every translated connection for one to a published port.
+  chain services {
+    type filter hook forward priority -2; policy accept;
+    ct status & dnat == 0 accept
+    ct direction reply accept
+    # A VM may have no route, or the address of a computer in this host's LAN.
+    oifname != "bx*" $ip daddr . $ip daddr @backends$v drop
+    ct original $ip daddr @private$v goto to_service
+  }
+  chain to_service {
+    iifname != "bxv*" iifname != "bx-*" drop
+    jump permit
+  }
+
+  chain refuse {
+    meta l4proto 6 reject with tcp reset
+    reject
+  }
+  chain published {
+    $ip daddr vmap @pool$v
+    $ip daddr . tcp dport vmap @tcp_at$v
+    $ip daddr . udp dport vmap @udp_at$v
+    meta nfproto ipv$v tcp dport vmap @tcp_any$v
+    meta nfproto ipv$v udp dport vmap @udp_any$v
+  }
+  # These come before the ports of this host's nics, which must not answer at a pool address.
+  chain arriving {
+    type nat hook prerouting priority -101; policy accept;
+    iifname { "bxm", "bxw" } accept
+    ip daddr 127.0.0.0/8 accept
+    iifname "bx*" $ip daddr vmap @service$v
+    fib daddr type local goto published
+    # The lifetime of this address has ended.
+    $ip daddr @held$v drop
+  }
+  chain local {
+    type nat hook output priority -101; policy accept;
+    ip6 daddr ::1 accept
+    $ip daddr vmap @service$v
+    fib daddr type local goto published
+  }
+  chain leaving {
+    type nat hook postrouting priority 99; policy accept;
+    # A guest that calls itself would not answer through the host.
+    $ip saddr . $ip daddr @backends$v masquerade
+    iifname "bx*" oifname != "bx*" snat $ip to $ip saddr map @sources$v
+  }
+  chain held {
+    type filter hook input priority -2; policy accept;
+    icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+    ct direction reply accept
+    $ip daddr @held$v drop
+  }
+"#;
+
+/// Packets from and to other hosts. Both hosts check a connection between guests.
+///
+/// A host that passes on a connection to a published port gives its packets the mark `$passed`. VXLAN's group
+/// policy extension carries that mark. The host of the VM tracks such connections in a zone for each sender.
+/// The zone says where replies go. It also keeps two connections apart that a client opens from one port
+/// through two hosts.
+const MESH: &str = r#"
+  chain senders {
+    type filter hook prerouting priority raw; policy accept;
+    iifname "bxm" goto unwrapped
+    iifname != { "bxw", "lo" } $ip saddr $range drop
+    udp dport $vxlan $from_peer fib daddr type local notrack
+  }
+  chain unwrapped {
+    meta mark & 0xffff == $passed ct original zone set ether saddr map @zones
+    meta mark set 0
+    meta nfproto ipv$v tcp flags syn tcp option maxseg size set $mss
+  }
+  chain wrapped {
+    type filter hook output priority raw; policy accept;
+    udp dport $vxlan $to_peer notrack
+  }
+  chain tracked {
+    type filter hook prerouting priority -151; policy accept;
+    # With the mark, reverse-path filters of other programs find the client behind the tunnel.
+    iifname "bxm" meta mark set ct original zone map @marks
+    iifname { "bxm", "bxw", "lo" } accept
+    ct direction reply accept
+    $ip daddr $range drop
+  }
+  # This comes after those filters.
+  chain route {
+    type filter hook prerouting priority 299; policy accept;
+    iifname "bxm" meta mark set 0 accept
+    iifname "bx*" ct direction reply meta mark set ct original zone map @marks goto detour
+  }
+  # The client may be this host, or a guest behind its address. The kernel would deliver the reply here, so it
+  # has another address while it is routed.
+  chain detour {
+    fib daddr type local $ip daddr set $detour
+  }
+
+  chain approve {
+    meta priority set $approved accept
+  }
+  chain input {
+    type filter hook input priority -1; policy accept;
+    udp dport $vxlan $from_peer goto approve
+    udp dport $vxlan drop
+    udp dport $ports iifname "bx*" drop
+    udp dport $ports goto approve
+    iifname != "bxm" accept
+    ct direction reply goto approve
+    $ip saddr $range goto approve
+    drop
+  }
+  chain forward {
+    type filter hook forward priority -1; policy accept;
+    iifname "bxw" drop
+    oifname "bxw" drop
+    oifname != "bx*" jump to_outside
+    iifname "bxm" goto from_mesh
+    oifname "bxm" goto to_mesh
+    # The way back to the host that passed this connection on is gone.
+    iifname "bx*" $is_passed drop
+  }
+  chain to_outside {
+    udp dport $ports iifname "bx*" drop
+    udp dport $ports $ip daddr @peers$v drop
+  }
+  chain from_mesh {
+    oifname "bxm" drop
+    tcp flags syn tcp option maxseg size set rt mtu
+    oifname != "bx*" ct status dnat ct direction reply goto approve
+    oifname != "bx*" drop
+    $is_passed goto approve
+    $ip saddr $range goto approve
+    jump permit
+    goto approve
+  }
+  chain to_mesh {
+    $ip daddr $detour $ip daddr set ct original $ip saddr
+    ct state new,established ct status dnat ct direction original goto approve
+    iifname != "bx*" ct state related ct status dnat ct direction original goto approve
+    iifname != "bx*" drop
+    ct direction reply $is_passed goto approve
+    ct direction reply $ip daddr $range goto approve
+    jump permit
+    goto approve
+  }
+
+  chain departing {
+    type filter hook postrouting priority 0; policy accept;
+    # The main table removes the approval. Without that table, nothing has checked the sender's address.
+    meta priority $approved drop
+    oifname "bxm" goto wrapping
+  }
+  chain wrapping {
+    meta nfproto ipv$v tcp flags syn tcp option maxseg size set $mss
+    meta mark set 0
+    ct status & dnat == 0 accept
+    ct original $ip daddr @private$v accept
+    ct direction original meta mark set $passed
+  }
+  # Replies to any other address of this host would not return through the tunnel.
+  chain own {
+    type nat hook postrouting priority 98; policy accept;
+    oifname "bxm" meta nfproto ipv$v fib saddr type local snat $ip to $own
+  }
+"#;
+
+/// The fixed sets and chains for a host with or without tunnels.
+pub fn definition(tunnels: Option<&Tunnels>) -> String {
+    let mut text = Kind::ALL.map(Kind::maps).concat() + TRANSLATION;
+    let mut words = vec![("$ip", ["ip", "ip6"].map(String::from)), ("$v", ["4", "6"].map(String::from))];
+    if let Some(tunnels @ Tunnels { spec, mtu }) = tunnels {
+        let (from_peer, to_peer) = match spec.encrypted {
+            true => (r#"iifname "bxw""#, r#"oifname "bxw""#),
+            false => (r#"iifname != "bx*" $ip saddr @peers$v"#, "$ip daddr @peers$v"),
+        };
+        let ports: Vec<String> = ports(tunnels).map(|port| port.to_string()).collect();
+        text += &MESH
+            .replace("$from_peer", from_peer)
+            .replace("$to_peer", to_peer)
+            .replace("$vxlan", &spec.vxlan_port.to_string())
+            .replace("$ports", &format!("{{ {} }}", ports.join(", ")))
+            .replace("$approved", APPROVED)
+            .replace("$is_passed", &format!("ct original zone & {} == {ZONES}", !(ZONES - 1)))
+            .replace("$passed", "0x2000");
+        let addresses = |index| [spec.address(index).to_string(), spec.address6(index).to_string()];
+        words.extend([
+            ("$range", [format!("{}/{MESH_PREFIX}", spec.range), format!("{}/64", spec.range6)]),
+            ("$own", addresses(spec.index)),
+            ("$detour", addresses(MESH_INDEX_MAX + 1)),
+            ("$mss", [40, 60].map(|headers| mtu.saturating_sub(headers).to_string())),
+        ]);
+    }
+    let for_families = |line: &str| {
+        let both = (line.to_owned(), line.to_owned());
+        let (v4, v6) =
+            words.iter().fold(both, |(v4, v6), (word, [a, b])| (v4.replace(word, a), v6.replace(word, b)));
+        if v4 == v6 { v4 } else { v4 + &v6 }
+    };
+    text.split_inclusive('\n').map(for_families).collect()
+}
+
+/// The UDP ports that the tunnels use.
+pub fn ports(Tunnels { spec, .. }: &Tunnels) -> impl Iterator<Item = u16> {
+    spec.encrypted.then_some(spec.wireguard_port).into_iter().chain([spec.vxlan_port])
+}

@@ -1,0 +1,193 @@
+//! Turns changed entries of the routing into changes of its table. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+
+use blixard_netd_api::listening::Listening;
+use blixard_netd_api::routing::{Entry, Key, PeerSpec, PoolAddress};
+
+use super::element;
+use super::frontend::{Frontend, Target, published};
+use super::networks::Networks;
+use super::rules::{self, ZONES};
+use crate::firewall::HostPort;
+use crate::mesh::Tunnels;
+use crate::routing::{Change, Problems};
+use crate::table::{Item, Table};
+use crate::{mesh, ports};
+
+/// Frontends and where they lead.
+pub type Frontends = BTreeMap<Frontend, Target>;
+
+/// Finds a socket of the host that has the number of a port and takes its packets.
+pub type Listener<'a> = &'a dyn Fn(HostPort) -> io::Result<Option<Listening>>;
+
+/// What the table of the routing has.
+#[derive(Debug, Default)]
+pub struct Transit {
+    pub(super) tunnels: Option<Tunnels>,
+    pub(super) networks: Networks,
+    pub(super) frontends: Frontends,
+    /// The frontends of each entry that has some.
+    owned: BTreeMap<Key, Vec<Frontend>>,
+    /// Pairs of a VM's address and a service whose published ports lead to it.
+    published: BTreeSet<(IpAddr, Key)>,
+}
+
+/// What an update has done.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// The frontends that the changed entries had.
+    pub before: Frontends,
+    /// Those that they have now.
+    pub now: Frontends,
+    /// What is not in effect.
+    pub problems: Problems,
+}
+
+impl Transit {
+    /// Whether published ports of a service lead to this address.
+    pub fn is_published(&self, vm: IpAddr) -> bool {
+        self.published.range((vm, Key::Mesh)..).next().is_some_and(|(found, _)| *found == vm)
+    }
+
+    /// Follows a change of the routing.
+    pub(super) fn update(&mut self, change: &Change, listener: Listener, table: &mut Table) -> Outcome {
+        let mut outcome = Outcome::default();
+        let was_empty = self.frontends.is_empty();
+        let mut keys: BTreeSet<Key> = change.before.keys().cloned().collect();
+        if change.is_whole {
+            outcome.before = std::mem::take(self).frontends;
+            table.clear();
+            keys.extend(change.entries.keys().cloned());
+        }
+        // All are released first, because a port or a subnet may pass from one entry to another.
+        keys.iter().for_each(|key| self.release(key, &mut outcome));
+        for key in keys.iter().filter(|key| !matches!(key, Key::Route(_) | Key::Address(_))) {
+            let items = self.admit(key, change, listener, &mut outcome);
+            table.put(&format!("{key:?}"), items);
+        }
+        let names =
+            keys.iter().filter_map(|key| if let Key::Network(name) = key { Some(name) } else { None });
+        self.networks.write(names, table);
+        if keys.iter().any(|key| matches!(key, Key::Service(_) | Key::Address(_))) {
+            self.follow_pool(&keys, change, table, &mut outcome);
+        }
+        let is_empty = self.frontends.is_empty();
+        if change.is_whole || self.tunnels.as_ref() != change.tunnels || was_empty != is_empty {
+            self.tunnels = change.tunnels.cloned();
+            let is_needed = change.tunnels.is_some() || !is_empty;
+            table.define(if is_needed { rules::definition(change.tunnels) } else { String::new() });
+        }
+        outcome
+    }
+
+    fn release(&mut self, key: &Key, outcome: &mut Outcome) {
+        if let Key::Network(name) = key {
+            self.networks.remove(name);
+        }
+        for frontend in self.owned.remove(key).unwrap_or_default() {
+            let Some(target) = self.frontends.remove(&frontend) else { continue };
+            for vm in target.backends.iter() {
+                self.published.remove(&(*vm, key.clone()));
+            }
+            outcome.before.insert(frontend, target);
+        }
+    }
+
+    /// Puts an entry into effect as far as possible, and returns its items.
+    fn admit(&mut self, key: &Key, change: &Change, listener: Listener, outcome: &mut Outcome) -> Vec<Item> {
+        let mut wanted = Vec::new();
+        let ports = match change.entries.get(key) {
+            Some(Entry::Peer(peer)) => return peer_items(peer, change),
+            Some(Entry::Network(network)) => self.networks.add(network).map(|()| Vec::new()),
+            Some(Entry::Port(remote)) => {
+                let targets: Vec<Target> = remote.targets.iter().copied().map(Target::vm).collect();
+                published(std::slice::from_ref(&remote.port), &targets)
+            }
+            Some(Entry::Service(service)) => {
+                let targets = Target::service(service);
+                wanted
+                    .extend(targets.iter().map(|target| (Frontend::Service(target.address), target.clone())));
+                if !service.published.is_empty() {
+                    self.published.extend(service.backends.iter().map(|vm| (*vm, key.clone())));
+                }
+                published(&service.published, &targets)
+            }
+            _ => return Vec::new(),
+        };
+        let mut problem = ports.map(|ports| wanted.extend(ports)).err();
+        // A port is skipped in both families, so that it does not lead to two programs.
+        let number = |frontend: &Frontend| frontend.port().map(|port| (port.protocol, port.port));
+        let mut skipped = BTreeSet::new();
+        for (frontend, _) in &wanted {
+            if let Some(obstacle) = self.obstacle(*frontend, listener, outcome) {
+                problem.get_or_insert(obstacle);
+                skipped.insert(number(frontend));
+            }
+        }
+        outcome.problems.extend(problem.map(|problem| (key.clone(), problem)));
+        wanted.retain(|(frontend, _)| !skipped.contains(&number(frontend)));
+        wanted.into_iter().flat_map(|(frontend, target)| self.claim(key, frontend, target, outcome)).collect()
+    }
+
+    /// Why a frontend cannot be put into effect.
+    fn obstacle(&self, frontend: Frontend, listener: Listener, outcome: &Outcome) -> Option<String> {
+        if let Some(other) = self.frontends.get(&frontend) {
+            let name = frontend.port().map_or_else(|| "its address".to_owned(), |port| ports::show(&port));
+            return Some(format!("{name} already leads to {}; choose another one", other.address));
+        }
+        let port = frontend.port().filter(|_| !outcome.before.contains_key(&frontend))?;
+        match listener(port) {
+            Ok(socket) => socket.map(|socket| ports::taken_by(&port, &socket)),
+            Err(error) => Some(format!("cannot read which ports of the host are taken: {error}")),
+        }
+    }
+
+    fn claim(&mut self, key: &Key, frontend: Frontend, target: Target, outcome: &mut Outcome) -> Vec<Item> {
+        let items = frontend.items(&target);
+        self.owned.entry(key.clone()).or_default().push(frontend);
+        outcome.now.insert(frontend, target.clone());
+        self.frontends.insert(frontend, target);
+        items
+    }
+
+    /// Updates the pool addresses that have changed, or whose service has.
+    fn follow_pool(
+        &mut self,
+        keys: &BTreeSet<Key>,
+        change: &Change,
+        table: &mut Table,
+        outcome: &mut Outcome,
+    ) {
+        let first = Key::Address(Ipv4Addr::UNSPECIFIED.into());
+        keys.range(&first..).for_each(|key| table.put(&format!("{key:?}"), []));
+        let mut sources = BTreeMap::new();
+        for (key, entry) in change.entries.range(&first..) {
+            let Entry::Address(PoolAddress { address, target, .. }) = *entry else { continue };
+            // A VM with several pool addresses sends from the lowest.
+            sources.entry(target).or_insert(address);
+            let service = self.frontends.get(&Frontend::Service(target)).cloned();
+            let (frontend, target) = (Frontend::Pool(address), service.unwrap_or_else(|| Target::vm(target)));
+            if self.frontends.get(&frontend) != Some(&target) {
+                self.release(key, outcome);
+                table.put(&format!("{key:?}"), self.claim(key, frontend, target, outcome));
+            }
+        }
+        table.put(
+            "sources",
+            sources.iter().map(|(vm, held)| element("sources", *vm, format!("{vm} : {held}"))),
+        );
+    }
+}
+
+fn peer_items(peer: &PeerSpec, change: &Change) -> Vec<Item> {
+    let mut items = vec![element("peers", peer.endpoint, peer.endpoint)];
+    if peer.is_edge {
+        let zone = ZONES | peer.index;
+        items.push(Item::element("zones", format!("{} : {zone}", mesh::mac(peer.index))));
+        items.push(Item::element("marks", format!("{zone} : {}", change.marks.of(peer.index))));
+    }
+    items
+}
