@@ -17,7 +17,7 @@ use rtnetlink::sys::Socket;
 
 use crate::generation::{NEW as NEW_GENERATION, PROTOCOL as NETFILTER};
 use crate::link::{Link, LinkKind};
-use crate::message::{FAMILY_HEADER, attribute, messages};
+use crate::message::{FAMILY_HEADER, Message, attribute, messages};
 use crate::table::is_ours;
 
 /// NETLINK_ROUTE.
@@ -25,7 +25,7 @@ const ROUTE: isize = 0;
 /// RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR.
 const ROUTE_GROUPS: [u32; 3] = [1, 5, 9];
 /// NFNLGRP_NFTABLES.
-const FILTER_GROUP: u32 = 7;
+pub const FILTER_GROUP: u32 = 7;
 /// RTM_NEWLINK.
 const NEW_LINK: u16 = 16;
 /// RTM_DELLINK.
@@ -134,7 +134,7 @@ impl Changes {
         for message in messages(datagram).filter(|message| message.kind != NEW_GENERATION) {
             let attributes = message.content.get(FAMILY_HEADER..).unwrap_or_default();
             let text = |kind| attribute(attributes, kind).and_then(|value| value.strip_suffix(&[0]));
-            if text(TABLE_NAME).and_then(|name| std::str::from_utf8(name).ok()).is_some_and(is_ours) {
+            if own_table(message).is_some() {
                 found.own_tables = true;
                 continue;
             }
@@ -149,6 +149,12 @@ impl Changes {
         }
         found
     }
+}
+
+/// The table of netd that a notification of nf_tables is about.
+pub fn own_table(message: Message<'_>) -> Option<&str> {
+    let name = attribute(message.content.get(FAMILY_HEADER..)?, TABLE_NAME)?.strip_suffix(&[0])?;
+    std::str::from_utf8(name).ok().filter(|name| is_ours(name))
 }
 
 /// Reads a notification about one of our interfaces. Leaves out its kind, which is not needed.

@@ -7,7 +7,7 @@ use std::io;
 
 use rtnetlink::sys::{Socket, SocketAddr};
 
-use crate::message::{self, FAMILY_HEADER};
+use crate::message::{self, FAMILY_HEADER, Message};
 
 /// NETLINK_NETFILTER.
 pub const PROTOCOL: isize = 12;
@@ -69,7 +69,17 @@ fn reply_to(sequence: u32, mut replies: impl Iterator<Item = Vec<u8>>) -> Option
 
 /// Finds the generation in a reply.
 fn read(answer: &[u8]) -> Option<u32> {
-    let message = message::messages(answer).next().filter(|message| message.kind == NEW)?;
+    of(message::messages(answer).next()?)
+}
+
+/// The generation after one more transaction. The kernel skips zero.
+pub fn next(generation: u32) -> u32 {
+    generation.checked_add(1).unwrap_or(1)
+}
+
+/// The generation that a message announces.
+pub fn of(message: Message<'_>) -> Option<u32> {
+    (message.kind == NEW).then_some(())?;
     let value = message::attribute(message.content.get(FAMILY_HEADER..)?, GENERATION)?;
     Some(u32::from_be_bytes(*value.first_chunk()?))
 }

@@ -18,9 +18,10 @@ use serde_json::Value;
 use crate::arp;
 use crate::example::example;
 use crate::firewall::{Firewall, TABLE};
-use crate::generation::Generations;
+use crate::generation::{self, Generations};
 use crate::others::{self, Chain, Opening};
 
+mod history;
 mod tables;
 
 /// Where distributions put nft, after the folders of `PATH`.
@@ -82,6 +83,7 @@ pub struct Filter {
     pub forbidden: Vec<Subnet>,
     /// The further tables, by name.
     tables: RefCell<BTreeMap<&'static str, tables::Written>>,
+    history: RefCell<history::History>,
     /// What was written last.
     written: RefCell<Option<Firewall>>,
     /// The generation at which the kernel had that.
@@ -107,6 +109,7 @@ impl Filter {
             arp: arp::Entries::connect().map_err(NftError::Connect)?,
             forbidden: Vec::new(),
             tables: RefCell::default(),
+            history: RefCell::new(history::History::open().map_err(NftError::Connect)?),
             written: RefCell::default(),
             written_at: Cell::default(),
             restored: Cell::default(),
@@ -238,7 +241,7 @@ impl Filter {
     fn note_own_change(&self, before: Option<u32>) -> Option<u32> {
         // Our change adds one to the generation, which skips zero. If it has grown by more, another program
         // has changed the filter too, and its content is unknown.
-        let ours = before.map(|generation| generation.checked_add(1).unwrap_or(1));
+        let ours = before.map(generation::next);
         let after = self.generations.now().filter(|after| Some(*after) == ours);
         let tables = self.tables.borrow();
         for known_at in tables.values().map(|(_, at)| at).chain([&self.written_at, &self.admitted_at]) {
@@ -246,6 +249,7 @@ impl Filter {
                 known_at.set(after);
             }
         }
+        self.catch_up();
         after
     }
 }

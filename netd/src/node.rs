@@ -21,7 +21,7 @@ use crate::nft::Filter;
 use crate::nic::Nic;
 use crate::others::Opening;
 use crate::routes::is_shared;
-use crate::transit::Transit;
+use crate::transit::{self, Transit};
 
 /// Addresses that no network uses (RFC 5737, RFC 3849), so they have the same route as most of the outside.
 const OUTSIDE: [IpAddr; 2] =
@@ -101,6 +101,9 @@ impl Node {
         if changes.own_tables && self.filter.known().is_none() {
             tracing::info!("the host's packet filter has changed; the tables of Blixard are written again");
             self.filter.apply(&written)?;
+        }
+        if changes.own_tables {
+            self.filter.restore_table(transit::TABLE)?;
         }
         // A request may have written the tables before this thread had the lock.
         if changes.own_tables && self.filter.take_restored() {

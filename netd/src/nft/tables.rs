@@ -5,6 +5,7 @@ use std::cell::Cell;
 
 use super::{Filter, NftError};
 use crate::table::Table;
+use crate::{generation, transit};
 
 /// A table, and the generation at which the kernel had it.
 pub(super) type Written = (Table, Cell<Option<u32>>);
@@ -15,6 +16,7 @@ impl Filter {
     /// # Errors
     /// See [`NftError`]. The change is remembered, and the next call writes the whole table.
     pub fn edit(&self, name: &'static str, change: impl FnOnce(&mut Table)) -> Result<(), NftError> {
+        self.catch_up();
         let (difference, at) = {
             let mut tables = self.tables.borrow_mut();
             let (table, at) = tables.entry(name).or_default();
@@ -33,16 +35,34 @@ impl Filter {
         }
     }
 
-    /// Writes the further tables again that another program may have changed.
+    /// Writes the further tables again that another program may have changed, except that of the routing.
     ///
     /// # Errors
     /// The first error. The other tables were written nevertheless.
     pub(crate) fn restore_tables(&self) -> Result<(), NftError> {
         let tables = self.tables.borrow();
-        let stale =
-            tables.iter().filter(|(_, (_, at))| at.get().is_none() || at.get() != self.generations.now());
-        let results: Vec<_> = stale.map(|(name, _)| self.rewrite(name)).collect();
+        // The main table must not wait for that one, which can take seconds and whose loss opens nothing.
+        let urgent = tables.keys().filter(|name| **name != transit::TABLE);
+        let results: Vec<_> = urgent.map(|name| self.restore_table(name)).collect();
         results.into_iter().collect()
+    }
+
+    /// Writes a further table again if another program may have changed it.
+    pub(crate) fn restore_table(&self, name: &str) -> Result<(), NftError> {
+        self.catch_up();
+        let at = self.tables.borrow().get(name).and_then(|(_, at)| at.get());
+        if at.is_some() && at == self.generations.now() { Ok(()) } else { self.rewrite(name) }
+    }
+
+    /// Notes that the further tables have outlasted the transactions that did not touch them.
+    pub(super) fn catch_up(&self) {
+        for (after, touched) in self.history.borrow_mut().read() {
+            for (name, (_, at)) in self.tables.borrow().iter() {
+                if at.get().map(generation::next) == Some(after) && !touched.contains(*name) {
+                    at.set(Some(after));
+                }
+            }
+        }
     }
 
     fn rewrite(&self, name: &str) -> Result<(), NftError> {
