@@ -27,6 +27,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// For this time each renewal repeats the announcement of a new address, which may have been lost.
 const ANNOUNCE_TIME: Duration = Duration::from_secs(3);
 
+/// Most devices that are added or removed between two renewals. Each may take tens of milliseconds.
+const BATCH_MAX: usize = 16;
+
 const NO_LINK: &str = "the interface of this host in that LAN is down; check its link";
 
 /// The pool addresses of this host.
@@ -56,7 +59,7 @@ impl Lan {
         self.last = Some((Instant::now(), wanted.clone()));
         let free = self.with_links(|lan, links| {
             if same.is_none() {
-                lan.remove_others(links, &wanted)?;
+                lan.remove_others(links, &wanted, lease)?;
             }
             let own = links.addresses()?;
             lan.renew_present(links, &own, &wanted, lease)?;
@@ -64,7 +67,7 @@ impl Lan {
                 let failed = lan.attempts.get(address).filter(|(_, problem)| problem.is_some());
                 failed.is_none_or(|(at, _)| at.elapsed() >= RETRY_PAUSE) && lifetime::now(lease).is_some()
             };
-            let missing = wanted.difference(&lan.held.present).copied().filter(is_due).collect();
+            let missing = wanted.difference(&lan.held.present).copied().filter(is_due).take(BATCH_MAX).collect();
             lan.find_free(links, &own, missing)
         });
         free.unwrap_or_default()
@@ -114,12 +117,13 @@ impl Lan {
         self.attempts.insert(address, (Instant::now(), Some(problem)));
     }
 
-    fn remove_others(&mut self, links: &Links, wanted: &BTreeSet<IpAddr>) -> Result<(), LinkError> {
+    fn remove_others(&mut self, links: &Links, wanted: &BTreeSet<IpAddr>, lease: AddressLease) -> Result<(), LinkError> {
         let names: BTreeSet<String> = wanted.iter().copied().map(device::name).collect();
-        for old in
-            links.list()?.iter().filter(|link| device::is_name(&link.name) && !names.contains(&link.name))
-        {
-            links.remove(old.index, &old.name)?;
+        let mut others = links.list()?;
+        others.retain(|link| device::is_name(&link.name) && !names.contains(&link.name));
+        for batch in others.chunks(BATCH_MAX) {
+            self.renew_present(links, &links.addresses()?, wanted, lease)?;
+            batch.iter().try_for_each(|old| links.remove(old.index, &old.name))?;
         }
         self.devices.retain(|address, _| wanted.contains(address));
         Ok(())
@@ -158,7 +162,15 @@ impl Lan {
             self.held.expire = false;
             return Ok(());
         };
-        links.lease_address(device, address, seconds)?;
+        match links.lease_address(device, address, seconds) {
+            // The other addresses must still be renewed.
+            Err(error @ LinkError::Refused { .. }) => {
+                self.held.expire = false;
+                self.fail(address, chain(&error));
+                return Ok(());
+            }
+            result => result?,
+        }
         self.held.present.insert(address);
         if !links.has_carrier(device.index)? {
             self.fail(address, NO_LINK.to_owned());

@@ -175,3 +175,18 @@ fn guests_in_the_subnets_of_one_network_reach_each_other_and_the_outside() {
     assert_eq!(near.call("192.0.2.100:80").client, "192.0.2.1");
     assert!(!one.sh("ip address").contains("192.0.2.7"));
 }
+
+#[test]
+fn many_addresses_come_in_batches_and_go_at_once() {
+    let Some([host]) = hosts() else { return };
+    let target = "10.88.0.2".parse().unwrap();
+    let all = (101..141).map(|last| Entry::Address(PoolAddress { address: [192, 0, 2, last].into(), target }));
+    let held = || {
+        let update = RoutingUpdate { put: all.clone().collect(), lease: AddressLease::Endless, ..Default::default() };
+        host.update(update).addresses.unwrap().present.len()
+    };
+    assert_eq!(held(), 16);
+    eventually("it has all", || held() == 40);
+    host.remove(all.map(|entry| entry.key()));
+    assert!(!host.sh("ip link").contains("pbx"));
+}
