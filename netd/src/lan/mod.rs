@@ -67,7 +67,8 @@ impl Lan {
                 let failed = lan.attempts.get(address).filter(|(_, problem)| problem.is_some());
                 failed.is_none_or(|(at, _)| at.elapsed() >= RETRY_PAUSE) && lifetime::now(lease).is_some()
             };
-            let missing = wanted.difference(&lan.held.present).copied().filter(is_due).take(BATCH_MAX).collect();
+            let missing =
+                wanted.difference(&lan.held.present).copied().filter(is_due).take(BATCH_MAX).collect();
             lan.find_free(links, &own, missing)
         });
         free.unwrap_or_default()
@@ -117,7 +118,12 @@ impl Lan {
         self.attempts.insert(address, (Instant::now(), Some(problem)));
     }
 
-    fn remove_others(&mut self, links: &Links, wanted: &BTreeSet<IpAddr>, lease: AddressLease) -> Result<(), LinkError> {
+    fn remove_others(
+        &mut self,
+        links: &Links,
+        wanted: &BTreeSet<IpAddr>,
+        lease: AddressLease,
+    ) -> Result<(), LinkError> {
         let names: BTreeSet<String> = wanted.iter().copied().map(device::name).collect();
         let mut others = links.list()?;
         others.retain(|link| device::is_name(&link.name) && !names.contains(&link.name));

@@ -180,9 +180,11 @@ fn guests_in_the_subnets_of_one_network_reach_each_other_and_the_outside() {
 fn many_addresses_come_in_batches_and_go_at_once() {
     let Some([host]) = hosts() else { return };
     let target = "10.88.0.2".parse().unwrap();
-    let all = (101..141).map(|last| Entry::Address(PoolAddress { address: [192, 0, 2, last].into(), target }));
+    let all =
+        (101..141).map(|last| Entry::Address(PoolAddress { address: [192, 0, 2, last].into(), target }));
     let held = || {
-        let update = RoutingUpdate { put: all.clone().collect(), lease: AddressLease::Endless, ..Default::default() };
+        let update =
+            RoutingUpdate { put: all.clone().collect(), lease: AddressLease::Endless, ..Default::default() };
         host.update(update).addresses.unwrap().present.len()
     };
     assert_eq!(held(), 16);
