@@ -169,13 +169,18 @@ impl Wanted<'_> {
     }
 }
 
+/// The message about a port that another program has.
+pub fn port_taken(port: u16) -> String {
+    format!(
+        "the mesh needs the UDP port {port}, which is in use on this host; stop the program that `ss -ulpn` \
+         shows, or choose another port with `blixard cluster mesh`"
+    )
+}
+
 fn explain_port(error: LinkError, port: u16) -> ChangeError {
     match error {
         LinkError::Refused { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
-            ChangeError::PortTaken(format!(
-                "the mesh needs the UDP port {port}, which is in use on this host; stop the program that \
-             `ss -ulpn` shows, or choose another port with `blixard cluster mesh`"
-            ))
+            ChangeError::PortTaken(port_taken(port))
         }
         error => error.into(),
     }

@@ -3,6 +3,7 @@
 //! `items` derives what the kernel must have for each entry. A change writes only the items of its entries.
 //! After damage, netd reads all items back and writes those that differ.
 
+mod conflict;
 mod devices;
 mod items;
 mod marks;
@@ -40,6 +41,11 @@ pub const WIREGUARD: &str = "bxw";
 pub fn mac(index: MeshIndex) -> MacAddr {
     let [high, low] = index.to_be_bytes();
     MacAddr([0x02, b'b', b'x', b'm', high, low])
+}
+
+/// The UDP ports that the tunnels use.
+pub fn ports(spec: &MeshSpec) -> impl Iterator<Item = u16> {
+    spec.encrypted.then_some(spec.wireguard_port).into_iter().chain([spec.vxlan_port])
 }
 
 /// The tunnels that this host has, or is about to get.
@@ -115,16 +121,16 @@ impl Mesh {
         let addresses = links.addresses()?;
         let uplink = Uplink::read(&links, &addresses, spec)?;
         let wanted = devices::Wanted { links: &links, spec, uplink: &uplink, addresses: &addresses };
-        let is_there = wanted.remove_unfit()?;
-        let ranges = items::ranges(spec);
-        // A route that appears later must not end a mesh that works.
-        let is_new = !is_there && self.layout.as_ref().is_none_or(|old| items::ranges(&old.spec) != ranges);
-        if is_new && let Some(overlap) = overlap(spec, &uplink)? {
-            self.remove_devices()?;
-            return Err(ChangeError::Conflict(format!(
-                "the mesh's range {overlap}, or choose another range with `blixard cluster mesh --range`"
-            )));
+        let old = self.layout.as_ref().map(|old| old.spec.clone());
+        if let Some(conflict) = conflict::find(&wanted, old.as_ref())? {
+            // The old tunnels stay, unless they would send plain text that must now be encrypted.
+            match old.filter(|old| old.encrypted || !spec.encrypted) {
+                Some(old) => self.ensure_devices(&old, may_create)?,
+                None => self.remove_devices()?,
+            }
+            return Err(ChangeError::Conflict(conflict));
         }
+        let is_there = wanted.remove_unfit()?;
         self.is_unknown = false;
         // If a repair fails, the routes over the devices stay.
         let devices = self.devices().filter(|_| is_there);
@@ -199,18 +205,6 @@ impl Mesh {
         };
         entries.range(Key::Peer(0)..=Key::Peer(MeshIndex::MAX)).filter_map(count).collect()
     }
-}
-
-/// Describes what the host would no longer reach because of the tunnel addresses.
-fn overlap(spec: &MeshSpec, uplink: &Uplink) -> Result<Option<String>, LinkError> {
-    let ranges = items::ranges(spec);
-    if let Some(problem) = ranges.iter().find_map(|range| uplink.refuse_overlap(*range).err()) {
-        return Ok(Some(problem));
-    }
-    let found = Tables::connect(None).and_then(|mut tables| tables.overlap(&ranges));
-    let describe =
-        |(range, route)| format!("{range} overlaps the host's route to {route}; remove that route");
-    Ok(found.map_err(refused("list the routes"))?.map(describe))
 }
 
 fn refused(operation: &str) -> impl Fn(io::Error) -> LinkError {

@@ -44,7 +44,9 @@ impl Node {
         self.filter
             .edit(TABLE, |table| outcome = self.transit.borrow_mut().update(change, &listener, table))?;
         if change.is_whole || has_other_tunnels {
-            self.guard_tunnels(change.tunnels.into_iter().flat_map(rules::ports).collect())?;
+            self.guard_tunnels(
+                change.tunnels.into_iter().flat_map(|tunnels| crate::mesh::ports(&tunnels.spec)).collect(),
+            )?;
         }
         self.route_loopback_to_backends(&outcome);
         if change.is_whole || outcome.redirects() {

@@ -6,7 +6,7 @@ use blixard_netd_api::routing::{MESH_INDEX_MAX, MESH_PREFIX};
 
 use super::frontend::Kind;
 use crate::firewall::APPROVED;
-use crate::mesh::Tunnels;
+use crate::mesh::{Tunnels, ports};
 
 /// The zones of connections that other hosts pass on are this number plus the index of that host.
 pub const ZONES: u16 = 0x2000;
@@ -206,12 +206,12 @@ const MESH: &str = r#"
 pub fn definition(tunnels: Option<&Tunnels>) -> String {
     let mut text = Kind::ALL.map(Kind::maps).concat() + TRANSLATION;
     let mut words = vec![("$ip", ["ip", "ip6"].map(String::from)), ("$v", ["4", "6"].map(String::from))];
-    if let Some(tunnels @ Tunnels { spec, mtu }) = tunnels {
+    if let Some(Tunnels { spec, mtu }) = tunnels {
         let (from_peer, to_peer) = match spec.encrypted {
             true => (r#"iifname "bxw""#, r#"oifname "bxw""#),
             false => (r#"iifname != "bx*" $ip saddr @peers$v"#, "$ip daddr @peers$v"),
         };
-        let ports: Vec<String> = ports(tunnels).map(|port| port.to_string()).collect();
+        let ports: Vec<String> = ports(spec).map(|port| port.to_string()).collect();
         text += &MESH
             .replace("$from_peer", from_peer)
             .replace("$to_peer", to_peer)
@@ -235,9 +235,4 @@ pub fn definition(tunnels: Option<&Tunnels>) -> String {
         if v4 == v6 { v4 } else { v4 + &v6 }
     };
     text.split_inclusive('\n').map(for_families).collect()
-}
-
-/// The UDP ports that the tunnels use.
-pub fn ports(Tunnels { spec, .. }: &Tunnels) -> impl Iterator<Item = u16> {
-    spec.encrypted.then_some(spec.wireguard_port).into_iter().chain([spec.vxlan_port])
 }

@@ -47,8 +47,8 @@ fn assert_repairs(host: &Host, guest: &Computer, damages: &[&str]) {
 /// Counts all TCP and UDP packets on the LAN from now on, except those of WireGuard.
 fn count_plain_text() {
     nft("add table bridge watch");
-    nft("add chain bridge watch all { type filter hook prerouting priority 0; }");
-    nft(&format!("add rule bridge watch all meta l4proto {{ 6, 17 }} th dport != {WIREGUARD_PORT} counter"));
+    nft("add chain bridge watch lan { type filter hook prerouting priority 0; }");
+    nft(&format!("add rule bridge watch lan meta l4proto {{ 6, 17 }} th dport != {WIREGUARD_PORT} counter"));
 }
 
 fn saw_plain_text() -> bool {

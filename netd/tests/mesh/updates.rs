@@ -6,7 +6,7 @@ use blixard_netd_api::routing::{
     Entry, Key, MeshSpec, Part, PeerSpec, RouteSpec, RoutingStatus, RoutingUpdate,
 };
 
-use crate::hosts::{PROGRAM, VXLAN_PORT, connect, eventually, hosts, routed};
+use crate::hosts::{PATIENCE, PROGRAM, VXLAN_PORT, connect, eventually, hosts, routed};
 use crate::support::{default_network, network};
 
 fn route(n: u32) -> Entry {
@@ -66,6 +66,8 @@ fn a_wrong_entry_is_named_and_leaves_the_host_as_it_is() {
         assert_eq!(a.network_state(), before);
         a.remove([key]);
     }
+    let overlapping = MeshSpec { range: "192.0.0.0".parse().unwrap(), ..a.mesh.clone() };
+    assert_problem(&a.try_put([Entry::Mesh(overlapping)]), &Key::Mesh, "interface uplink");
     let put = vec![Entry::Mesh(MeshSpec { vxlan_port: 0, ..a.mesh.clone() })];
     assert!(a.netd.route(RoutingUpdate { put, ..Default::default() }).is_err());
     assert_eq!(a.network_state(), before);
@@ -81,6 +83,9 @@ fn the_mesh_forms_when_its_range_and_its_port_become_free() {
     assert_eq!(a.network_state(), before);
     let socket = b.enter(|| UdpSocket::bind(("0.0.0.0", VXLAN_PORT)).unwrap());
     assert_problem(&b.try_put([Entry::Mesh(b.mesh.clone())]), &Key::Mesh, "UDP port 4797");
+    a.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"x", ("192.0.2.2", VXLAN_PORT)).unwrap());
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    assert_eq!(socket.recv(&mut [0; 9]).unwrap(), 1);
 
     a.sh("ip route del 10.47.0.0/16");
     drop(socket);
