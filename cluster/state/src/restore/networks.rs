@@ -160,9 +160,16 @@ impl State {
     /// Takes over the outbound rules of a project. A plan without rules removes none, because its host may
     /// have been away when they were set.
     pub(super) fn adopt_outbound(&mut self, project: &str, host: &HostVm) {
-        let (rules, resource) = (host.outbound.as_ref(), Resource::Quota(project.to_owned()));
-        if self.is_restored() && rules.is_some() && rules != self.outbound(project) {
-            self.set_outbound(project, rules).ok();
+        let Some(mut rules) = host.outbound.clone().filter(|_| self.is_restored()) else { return };
+        let resource = Resource::Quota(project.to_owned());
+        // Rules from the operator or from another host may be newer than this plan, so it cannot widen them.
+        if let Some(known) = self.outbound(project)
+            && !self.is_before_restore(self.version(&resource))
+        {
+            rules.retain(|rule| known.contains(rule));
+        }
+        if Some(&rules) != self.outbound(project) {
+            self.set_outbound(project, Some(&rules)).ok();
             self.note(Subject::Quota(project.to_owned()), Note::Adopted("outbound rules".into()));
             self.note_version(resource);
         }

@@ -83,6 +83,21 @@ fn a_service_of_the_backup_leaves_its_name_address_and_port_to_a_newer_vm() {
 }
 
 #[test]
+fn a_host_does_not_widen_outbound_rules_that_were_set_after_the_restore() {
+    let set = |text: &str| Command::SetOutbound {
+        project: "default".into(),
+        rules: Some(text.split(' ').map(|rule| rule.parse().unwrap()).collect()),
+    };
+    let mut cluster = Cluster::new(16);
+    let lost = lose(&mut cluster, [create(1, "db"), set("a.test b.test")]);
+    run(&mut cluster, [set("b.test")]);
+    assert_eq!(
+        serde_json::json!(hear(&mut cluster, 1, &lost).outbound["default"]).to_string(),
+        r#"["b.test"]"#
+    );
+}
+
+#[test]
 fn newer_rules_are_adopted_and_an_older_agent_runs_no_vm_without_them() {
     let mut cluster = Cluster::new(16);
     run(&mut cluster, [crate::testing::network("shop"), create(1, "db")]);

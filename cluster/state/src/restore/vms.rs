@@ -58,8 +58,8 @@ impl State {
         self.start_interrupted(&mut vm);
         let project = vm.project.clone();
         self.replace_vm(vm);
-        self.fit_quota(&project);
         self.adopt_outbound(&project, host);
+        self.fit_quota(&project);
     }
 
     fn may_adopt(&self, plan: &VmPlan, is_twice: bool) -> bool {
