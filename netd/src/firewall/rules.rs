@@ -38,7 +38,8 @@ pub const INET: &str = r#"
   # connection yet.
   chain senders {
     type filter hook prerouting priority raw; policy accept;
-    iifname "bx*" ip daddr 127.0.0.0/8 drop
+    iifname != "bx*" accept
+    ip daddr 127.0.0.0/8 drop
     iifname "bxv*" goto from_nic
     iifname "bx-*" goto from_bridge
   }
@@ -46,6 +47,7 @@ pub const INET: &str = r#"
     # The addresses of a nic are those that the host routes to it.
     ip saddr 0.0.0.0/8 drop
     fib saddr . iif oif missing drop
+    meta l4proto 6 ip daddr != NAMES_ADDRESS accept
     # What only a router, a DHCP server or the owner of an address may send (RFC 6105, RFC 7610).
     icmpv6 type { nd-router-advert, nd-neighbor-advert, nd-redirect } drop
     meta nfproto ipv4 udp sport 67 drop
@@ -60,6 +62,7 @@ pub const INET: &str = r#"
   # other programs may drop packets whose sender is behind another interface (firewalld, NixOS).
   chain neighbours {
     type filter hook prerouting priority 300; policy accept;
+    meta l4proto != 58 accept
     iifname "bxv*" icmpv6 type nd-neighbor-solicit goto solicited
     iifname "bx-*" icmpv6 type nd-neighbor-solicit ip6 saddr != :: goto solicited_on_bridge
   }
@@ -128,6 +131,7 @@ pub const INET: &str = r#"
   chain prerouting {
     type filter hook prerouting priority mangle; policy accept;
     iifname != "bx*" accept
+    ct state established accept
     # The host of the sender has applied these rules.
     iifname { "bxm", "bxw" } accept
     # The whole host has one table of connections, which one guest must not fill. Only the first packet of a
@@ -135,7 +139,6 @@ pub const INET: &str = r#"
     # packet.
     ct state new ct status & confirmed == 0 add @flows4 { ip saddr ct count over 8192 } drop
     ct state new ct status & confirmed == 0 add @flows6 { ip6 saddr ct count over 8192 } drop
-    ct state established accept
     ip daddr NAMES_ADDRESS accept
     ip daddr @gateways4 accept
     ip6 daddr @gateways6 accept
@@ -156,8 +159,10 @@ pub const INET: &str = r#"
 
   chain forward {
     type filter hook forward priority filter; policy accept;
-    iifname { "bxm", "bxw" } goto approved
-    oifname { "bxm", "bxw" } goto approved
+    iifname "bxm" goto approved
+    oifname "bxm" goto approved
+    iifname "bxw" drop
+    oifname "bxw" drop
     iifname "bx*" goto from_guest
     oifname "bx*" goto to_guest
   }

@@ -85,9 +85,12 @@ const TRANSLATION: &str = r#"
   }
   chain held {
     type filter hook input priority -2; policy accept;
+    $ip daddr @held$v goto to_held
+  }
+  chain to_held {
     icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
     ct direction reply accept
-    $ip daddr @held$v drop
+    drop
   }
 "#;
 
@@ -101,29 +104,38 @@ const MESH: &str = r#"
   chain senders {
     type filter hook prerouting priority raw; policy accept;
     iifname "bxm" goto unwrapped
-    iifname != { "bxw", "lo" } $ip saddr $range drop
-    udp dport $vxlan $from_peer fib daddr type local notrack
+    udp dport $vxlan $from_peer fib daddr type local notrack accept
+    $ip saddr $range iifname != { "bxw", "lo" } drop
   }
   chain unwrapped {
     meta mark & 0xffff == $passed ct original zone set ether saddr map @zones
     meta mark set 0
-    meta nfproto ipv$v tcp flags syn tcp option maxseg size set $mss
+    tcp flags syn goto clamp
+  }
+  chain clamp {
+    meta nfproto ipv$v tcp option maxseg size set $mss
   }
   chain wrapped {
     type filter hook output priority raw; policy accept;
-    udp dport $vxlan $to_peer notrack
+    udp dport $vxlan $to_peer notrack accept
   }
   chain tracked {
     type filter hook prerouting priority -151; policy accept;
     # With the mark, reverse-path filters of other programs find the client behind the tunnel.
-    iifname "bxm" meta mark set ct original zone map @marks
-    iifname { "bxm", "bxw", "lo" } accept
+    $is_passed iifname "bxm" meta mark set ct original zone map @marks
+    ct state established accept
+    $ip daddr $range iifname != { "bxm", "bxw", "lo" } goto only_replies
+  }
+  chain only_replies {
     ct direction reply accept
-    $ip daddr $range drop
+    drop
   }
   # This comes after those filters.
   chain route {
     type filter hook prerouting priority 299; policy accept;
+    $is_passed goto passed_on
+  }
+  chain passed_on {
     iifname "bxm" meta mark set 0 accept
     iifname "bx*" ct direction reply meta mark set ct original zone map @marks goto detour
   }
@@ -149,6 +161,9 @@ const MESH: &str = r#"
   }
   chain forward {
     type filter hook forward priority -1; policy accept;
+    # Most packets of a tunnel go from guest to guest, and take these short ways.
+    iifname "bxm" oifname "bxv*" goto to_guest
+    iifname "bxv*" oifname "bxm" ct original zone 0 $ip saddr . $ip daddr @reaches$v goto approve
     iifname "bxw" drop
     oifname "bxw" drop
     oifname != "bx*" jump to_outside
@@ -166,6 +181,10 @@ const MESH: &str = r#"
     tcp flags syn tcp option maxseg size set rt mtu
     oifname != "bx*" ct status dnat ct direction reply goto approve
     oifname != "bx*" drop
+    goto to_guest
+  }
+  chain to_guest {
+    $ip saddr . $ip daddr @reaches$v goto approve
     $is_passed goto approve
     $ip saddr $range goto approve
     jump permit
@@ -189,7 +208,7 @@ const MESH: &str = r#"
     oifname "bxm" goto wrapping
   }
   chain wrapping {
-    meta nfproto ipv$v tcp flags syn tcp option maxseg size set $mss
+    tcp flags syn jump clamp
     meta mark set 0
     ct status & dnat == 0 accept
     ct original $ip daddr @private$v accept
