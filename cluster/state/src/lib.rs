@@ -168,6 +168,7 @@ table::define_state! {
         node_vms: BTreeMap<NodeId, BTreeSet<VmId>>,
         /// What the kept disks of each project count for its quota, in MiB.
         kept_mib: BTreeMap<String, u64>,
+        edges: mesh::edges::Edges,
         volume_index: volume::VolumeIndex,
         job_index: job::JobIndex,
         service_index: service::index::ServiceIndex,

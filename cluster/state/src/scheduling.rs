@@ -201,6 +201,7 @@ impl State {
 
     /// Rebuilds the scheduler's view from all records.
     pub fn loaded(&mut self) {
+        self.choose_edges();
         self.index_members();
         self.view = View::default();
         for node in self.nodes.values() {

@@ -170,6 +170,7 @@ impl State {
         }
         self.nodes.remove(&node);
         self.peers.remove(&node);
+        self.choose_edges();
         self.view.remove_node(node);
         self.mesh_changed();
         self.note_end_of_leases();

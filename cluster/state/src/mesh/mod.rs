@@ -1,6 +1,7 @@
 //! The mesh: the settings of the tunnels between hosts, and what each node has reported about its own.
 
 mod apply;
+pub(crate) mod edges;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -15,11 +16,6 @@ use crate::changes::Item;
 use crate::table::Record;
 use crate::{NodeId, NodeRecord, Refusal, Resource, State, level};
 
-/// Up to this number of nodes, all take ports for others. Each such node costs every host a policy rule, and
-/// the kernel searches these rules one by one.
-const ALL_EDGES_MAX: usize = 64;
-/// The label of the nodes that do so in a larger cluster.
-const EDGE_LABEL: &str = "edge";
 /// Longest problem that is recorded, in characters.
 const PROBLEM_MAX: usize = 1024;
 
@@ -251,19 +247,6 @@ impl State {
             return self.peer(node).and_then(|peer| peer.problem.clone().or_else(|| peer.isolation.clone()));
         };
         Some(text.into())
-    }
-
-    /// Whether all nodes take published ports for others.
-    pub(crate) fn are_all_edges(&self) -> bool {
-        self.nodes.len() <= ALL_EDGES_MAX
-    }
-
-    /// Whether a node takes published ports for others.
-    pub fn is_edge(&self, node: NodeId) -> bool {
-        self.node(node).is_some_and(|node| {
-            let label = node.offer.policy.labels.get(EDGE_LABEL).or_else(|| node.labels.get(EDGE_LABEL));
-            self.are_all_edges() || label.is_some_and(|value| value != "false")
-        })
     }
 
     /// The command that records netd's answer to `spec`, unless the state has it.

@@ -200,7 +200,14 @@ impl State {
             self.touch_services_on(record.id);
         }
         self.view.set_node(scheduling::node_info(&record));
-        self.nodes.put(record)
+        let keeps_labels = self.node(record.id).is_some_and(|old| {
+            old.labels == record.labels && old.offer.policy.labels == record.offer.policy.labels
+        });
+        let record = self.nodes.put(record);
+        if !keeps_labels {
+            self.choose_edges();
+        }
+        record
     }
 
     /// Gives this node's plan a new generation for this revision, and returns it.

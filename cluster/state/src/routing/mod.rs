@@ -15,6 +15,7 @@ use blixard_api::VmId;
 use blixard_netd_api::routing::{Entry, Key, MeshIndex};
 
 pub use self::parts::concerns;
+use crate::mesh::edges::Edges;
 use crate::{NodeId, NodeStatus, RecordKey, State};
 
 /// What one part asks of others. Networks have their full names.
@@ -98,8 +99,8 @@ pub struct Routing {
     parts: BTreeMap<RecordKey, (Vec<Key>, BTreeSet<Need>)>,
     needs: Needs,
     standings: BTreeMap<NodeId, Standing>,
-    /// What every part may read: this node's standing, and whether all nodes are edges.
-    common: Option<(Option<Standing>, bool)>,
+    /// What every part may read: this node's standing, and which nodes are edges.
+    common: Option<(Option<Standing>, Edges)>,
 }
 
 impl Routing {
@@ -147,7 +148,7 @@ impl Routing {
 
     /// The records whose parts these changes affect directly.
     fn due(&mut self, state: &State, changed: Option<BTreeSet<RecordKey>>) -> BTreeSet<RecordKey> {
-        let common = (Standing::of(state, self.node), state.are_all_edges());
+        let common = (Standing::of(state, self.node), state.edges);
         let is_same = self.common.replace(common) == Some(common);
         let own = RecordKey::Mesh(());
         let Some(changed) = changed.filter(|changed| is_same && !changed.contains(&own)) else {

@@ -99,20 +99,23 @@ fn a_service_is_on_the_hosts_of_its_callers_and_on_all_if_it_is_published() {
 }
 
 #[test]
-fn above_64_nodes_only_those_with_the_label_take_ports_for_others() {
-    let mut cluster = with_projects(3);
+fn above_64_nodes_those_with_the_label_or_else_the_oldest_take_ports_for_others() {
+    let (mut cluster, mut follower) = (with_projects(3), Follower::new(2));
     cluster.run(vm(1, "a", 1, Some(8080))).unwrap();
+    while join(&mut cluster) < 65 {}
+    report(&mut cluster, 64, Ok(1));
+    report(&mut cluster, 65, Ok(1));
+    let mut have_port = |cluster: &mut Cluster| {
+        let changed = cluster.state.take_changed();
+        follower.follow(&cluster.state, &changed);
+        [2, 64, 65].map(|node| shown(cluster, node).contains(":8080"))
+    };
+    assert_eq!(have_port(&mut cluster), [true, true, false]);
     let policy = NodePolicy { labels: [("edge".into(), "true".into())].into(), ..NodePolicy::default() };
     cluster.run(Command::Node { node: 2, change: NodeChange::Policy(Box::new(policy)) }).unwrap();
-    while join(&mut cluster) < 64 {}
-    assert_eq!(shown(&cluster, 3), "a 10.64.97.2@1 :8080");
-    let mut follower = Follower::new(2);
-    let changed = cluster.state.take_changed();
-    follower.follow(&cluster.state, &changed);
-    join(&mut cluster);
-    assert_eq!([shown(&cluster, 2), shown(&cluster, 3)], ["a 10.64.97.2@1 :8080", ""]);
-    let changed = cluster.state.take_changed();
-    follower.follow(&cluster.state, &changed);
+    assert_eq!(have_port(&mut cluster), [true, false, false]);
+    cluster.run(member(MemberCommand::Remove { node: 3 })).unwrap();
+    assert_eq!(have_port(&mut cluster), [true; 3]);
 }
 
 /// A routing, and the entries that netd gets from its differences.
