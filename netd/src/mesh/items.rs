@@ -22,7 +22,8 @@ const BARRIER: u32 = FALLBACK + 1;
 /// The priority of the first rule.
 const RULE_FIRST: u32 = 620;
 const RULE_EDGE: u32 = RULE_FIRST + 2;
-const RULE_REMOTE: u32 = RULE_FIRST + 3;
+/// The priority of the last rule.
+pub const RULE_REMOTE: u32 = RULE_FIRST + 3;
 /// No host has this index, so the VXLAN device drops what is sent there. A route without a gateway would do
 /// the same, but would add a neighbour entry for each address that a guest tries.
 const NOWHERE: MeshIndex = 0;

@@ -9,7 +9,7 @@ const BITS: u32 = 0x3fff;
 /// Operators use small numbers as marks. This bit keeps ours apart from them.
 const FLAG: u32 = 0x2000;
 
-/// The bits that netd uses in the marks of packets and connections.
+/// The bits that netd uses in the marks of packets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Marks {
     shift: u32,

@@ -21,7 +21,7 @@ use blixard_netd_api::routing::{Entry, Key, MeshIndex, MeshKey, MeshSpec};
 use blixard_util::errors::chain;
 use blixard_vmm_api::config::MacAddr;
 
-use self::items::{Devices, Layout, Slot, Value};
+use self::items::{Devices, Layout, RULE_REMOTE, Slot, Value};
 pub use self::marks::Marks;
 use self::tables::Tables;
 use self::uplink::Uplink;
@@ -194,6 +194,19 @@ impl Mesh {
             }
         }
         old.keys().try_for_each(|slot| tables.write(slot, None))
+    }
+
+    /// Notes a failure if the host ignores the routes that were written. The kernel puts a new rule without a
+    /// priority before all others.
+    pub fn verify(&mut self) {
+        let Some(Layout { spec, devices: Some(devices), .. }) = &self.layout else { return };
+        let found = Links::connect().and_then(|links| links.route(spec.range.into()));
+        if found.is_ok_and(|route| route.and_then(|route| route.index) != Some(devices.vxlan)) {
+            self.failure.get_or_insert(format!(
+                "a routing rule of another program hides the routes of the mesh; find it with `ip rule`, and \
+                 give it a priority above {RULE_REMOTE}"
+            ));
+        }
     }
 
     /// The bytes that WireGuard has received from each peer.

@@ -181,6 +181,9 @@ impl State {
             mesh.survey(entries, true);
             mesh.write(entries, &Before::new());
         }
+        if survey {
+            mesh.verify();
+        }
         self.tunnels = tunnels;
         if let Some(problem) = self.failure().filter(|problem| Some(*problem) != known.as_ref()) {
             tracing::warn!(problem, "the routing is not in effect");

@@ -96,6 +96,13 @@ fn the_mesh_forms_when_its_range_and_its_port_become_free() {
     a.sh("ip route add 10.47.0.0/16 via 192.0.2.100");
     a.start("");
     a.send_all();
+
+    // This is what wg-quick does.
+    b.sh("ip rule add table main suppress_prefixlength 0");
+    eventually("the rule is noticed", || !b.status().problems.is_empty());
+    assert_problem(&b.status(), &Key::Mesh, "priority above 623");
+    b.sh("ip rule del priority 619; ip rule add priority 700 table main suppress_prefixlength 0");
+    b.send_all();
 }
 
 #[test]
