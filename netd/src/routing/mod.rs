@@ -21,6 +21,7 @@ use crate::lan::Lan;
 use crate::mesh::{Marks, Mesh, Tunnels, Watch};
 use crate::node::{Node, locked};
 use crate::server::SETTLE_PAUSE;
+use crate::transit;
 
 /// How often netd looks at the host, and tries entries with problems again.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -136,7 +137,8 @@ impl Router {
                 state.mesh.is_stale |= is_damaged;
                 let failed = [&state.mesh.problems, &state.filter.problems];
                 let with_entry = |key: &Key| (key.clone(), state.routing.entries.get(key).cloned());
-                let again = failed.into_iter().flat_map(BTreeMap::keys).map(with_entry).collect();
+                let displaced = transit::displaced(&self.node);
+ let again = failed.into_iter().flat_map(BTreeMap::keys).chain(&displaced).map(with_entry).collect();
                 state.carry_out(&self.node, &again, false, true);
                 last = Instant::now();
             }

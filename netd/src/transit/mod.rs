@@ -5,9 +5,12 @@
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Mutex;
 
 use blixard_netd_api::listening;
+use blixard_netd_api::routing::Key;
 use blixard_netd_api::spec::bridge_name;
+use blixard_util::locks::ignore_poison;
 
 use crate::connections::{self, Flow, Selection};
 use crate::error::ChangeError;
@@ -124,6 +127,17 @@ impl Node {
         }
         Ok(())
     }
+}
+
+/// The entries with a port on which a daemon of the host has begun to listen. It may have been restarting
+/// when they got the port.
+pub(crate) fn displaced(node: &Mutex<Node>) -> Vec<Key> {
+    if !ignore_poison(node.lock()).transit.borrow().frontends.keys().any(|found| found.port().is_some()) {
+        return Vec::new();
+    }
+    // This is slow on a host with many connections, so the node is not locked meanwhile.
+    let sockets = listening::read().unwrap_or_default();
+    ignore_poison(node.lock()).transit.borrow_mut().note_sockets(sockets)
 }
 
 /// The IP version of an address, with which the names of sets end.

@@ -17,6 +17,10 @@ use crate::routing::{Change, Problems};
 use crate::table::{Item, Table};
 use crate::{mesh, ports};
 
+/// The users that people log in as (`UID_MIN` and `UID_MAX` in login.defs). They must not be able to take
+/// over the clients of a published port.
+const PEOPLE: std::ops::RangeInclusive<u32> = 1000..=60_000;
+
 /// Frontends and where they lead.
 pub type Frontends = BTreeMap<Frontend, Target>;
 
@@ -33,6 +37,8 @@ pub struct Transit {
     owned: BTreeMap<Key, Vec<Frontend>>,
     /// Pairs of a VM's address and a service whose published ports lead to it.
     published: BTreeSet<(IpAddr, Key)>,
+    /// The sockets of the host's daemons at the last look.
+    daemons: Vec<Listening>,
 }
 
 /// What an update has done.
@@ -50,6 +56,21 @@ impl Transit {
     /// Whether published ports of a service lead to this address.
     pub fn is_published(&self, vm: IpAddr) -> bool {
         self.published.range((vm, Key::Mesh)..).next().is_some_and(|(found, _)| *found == vm)
+    }
+
+    /// Notes the sockets of the host. Returns the entries that must give a port back to a daemon.
+    pub(super) fn note_sockets(&mut self, mut sockets: Vec<Listening>) -> Vec<Key> {
+        sockets.retain(|socket| !PEOPLE.contains(&socket.uid));
+        sockets.sort_by_key(|socket| socket.port);
+        self.daemons = sockets;
+        let is_taken = |frontend: &Frontend| frontend.port().is_some_and(|port| self.daemon(port).is_some());
+        self.owned.iter().filter(|(_, owned)| owned.iter().any(is_taken)).map(|(key, _)| key.clone()).collect()
+    }
+
+    fn daemon(&self, port: HostPort) -> Option<Listening> {
+        let first = self.daemons.partition_point(|socket| socket.port < port.port);
+        let mut same = self.daemons.iter().skip(first).take_while(|socket| socket.port == port.port);
+        same.find(|socket| socket.takes(port.protocol, Some(port.address), port.port)).copied()
     }
 
     /// Follows a change of the routing.
@@ -138,8 +159,9 @@ impl Transit {
             let name = frontend.port().map_or_else(|| "its address".to_owned(), |port| ports::show(&port));
             return Some(format!("{name} already leads to {}; choose another one", other.address));
         }
-        let port = frontend.port().filter(|_| !outcome.before.contains_key(&frontend))?;
-        match listener(port) {
+        let port = frontend.port()?;
+        let found = if outcome.before.contains_key(&frontend) { Ok(self.daemon(port)) } else { listener(port) };
+        match found {
             Ok(socket) => socket.map(|socket| ports::taken_by(&port, &socket)),
             Err(error) => Some(format!("cannot read which ports of the host are taken: {error}")),
         }

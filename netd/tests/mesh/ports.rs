@@ -74,6 +74,10 @@ fn a_port_of_a_process_is_skipped_until_it_is_free() {
 
     let problems = b.try_put([remote(port(Protocol::Tcp, 8081))]).problems;
     assert!(problems[0].1.contains("8081/tcp already leads to 10.88.0.11"), "{problems:?}");
+
+    b.serve(8080, "daemon");
+    eventually("the daemon gets its port", || site.outside.call("192.0.2.2:8080").server == "daemon");
+    assert!(b.status().problems[0].1.contains("8080/tcp of the host is taken"));
 }
 
 #[test]
