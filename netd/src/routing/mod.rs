@@ -138,7 +138,8 @@ impl Router {
                 let failed = [&state.mesh.problems, &state.filter.problems];
                 let with_entry = |key: &Key| (key.clone(), state.routing.entries.get(key).cloned());
                 let displaced = transit::displaced(&self.node);
- let again = failed.into_iter().flat_map(BTreeMap::keys).chain(&displaced).map(with_entry).collect();
+                let again =
+                    failed.into_iter().flat_map(BTreeMap::keys).chain(&displaced).map(with_entry).collect();
                 state.carry_out(&self.node, &again, false, true);
                 last = Instant::now();
             }

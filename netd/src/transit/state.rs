@@ -64,7 +64,11 @@ impl Transit {
         sockets.sort_by_key(|socket| socket.port);
         self.daemons = sockets;
         let is_taken = |frontend: &Frontend| frontend.port().is_some_and(|port| self.daemon(port).is_some());
-        self.owned.iter().filter(|(_, owned)| owned.iter().any(is_taken)).map(|(key, _)| key.clone()).collect()
+        self.owned
+            .iter()
+            .filter(|(_, owned)| owned.iter().any(is_taken))
+            .map(|(key, _)| key.clone())
+            .collect()
     }
 
     fn daemon(&self, port: HostPort) -> Option<Listening> {
@@ -160,7 +164,8 @@ impl Transit {
             return Some(format!("{name} already leads to {}; choose another one", other.address));
         }
         let port = frontend.port()?;
-        let found = if outcome.before.contains_key(&frontend) { Ok(self.daemon(port)) } else { listener(port) };
+        let found =
+            if outcome.before.contains_key(&frontend) { Ok(self.daemon(port)) } else { listener(port) };
         match found {
             Ok(socket) => socket.map(|socket| ports::taken_by(&port, &socket)),
             Err(error) => Some(format!("cannot read which ports of the host are taken: {error}")),
