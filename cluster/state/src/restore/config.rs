@@ -45,12 +45,15 @@ impl State {
         vm.name.clone_from(&plan.name);
         Arc::make_mut(&mut vm.spec).disk_mib = plan.volume.size_bytes >> 20;
         adopt_ports_and_mounts(Arc::make_mut(&mut vm.attachments), plan, mounts);
-        Arc::make_mut(&mut vm.attachments).outbound.clone_from(&plan.outbound);
+        // The plan for an older agent lacks the rules.
+        if plan.outbound.is_some() {
+            Arc::make_mut(&mut vm.attachments).outbound.clone_from(&plan.outbound);
+        }
         // The start has the recorded configuration, and a change still waits for the next one.
         if let Some(running) = &mut vm.running {
             running.spec.disk_mib = vm.spec.disk_mib;
             running.attachments.ports.clone_from(&vm.attachments.ports);
-            running.attachments.outbound.clone_from(&plan.outbound);
+            running.attachments.outbound.clone_from(&vm.attachments.outbound);
             if plan.on_lease_end == OnLeaseEnd::RunOn
                 && running.spec.placement.on_node_loss != OnNodeLoss::Wait
             {

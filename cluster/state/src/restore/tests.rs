@@ -118,6 +118,14 @@ fn newer_rules_are_adopted_and_an_older_agent_runs_no_vm_without_them() {
     let text = serde_json::to_string(&plan).unwrap();
     assert!(!text.contains("outbound") && !text.contains("allowed"), "{text}");
     assert!(plan.vms.iter().all(|vm| vm.run != Run::Running));
+
+    let mut withheld = plan_for(&lose(&mut cluster, [restart(2)]), 1).unwrap();
+    crate::project::outbound::withhold(&mut withheld);
+    assert!(cluster.state.is_behind(1, &withheld));
+    let commands = compare::commands(&cluster.state, 1, &withheld, |_| None);
+    run(&mut cluster, commands);
+    let plan = plan_for(&cluster.state, 1).unwrap();
+    assert_eq!((&plan.vms[1].outbound, &plan.outbound), (&Some(vec![]), &stored.outbound));
 }
 
 #[test]
