@@ -99,7 +99,7 @@ pub fn of_nic(id: &NicId, outbound: &Outbound, hasher: &RandomState) -> Vec<Item
 /// What an address from an answer adds.
 pub fn of_address(id: &NicId, limits: &Limits, address: IpAddr) -> Vec<Item> {
     let Some(learned) = limits.learned.get(&address) else { return Vec::new() };
-    let (key, family) = (format!("\"{id}\" . {address}"), if address.is_ipv4() { 4 } else { 6 });
+    let (key, family) = (format!("\"{id}\" . {address}"), crate::transit::version(address));
     let mut comments = BTreeMap::new();
     if learned.is_fresh {
         comments.insert((format!("fresh{family}"), key.clone()), learned.until.to_string());

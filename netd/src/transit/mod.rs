@@ -141,7 +141,7 @@ pub(crate) fn displaced(node: &Mutex<Node>) -> Vec<Key> {
 }
 
 /// The IP version of an address, with which the names of sets end.
-fn version(address: IpAddr) -> u8 {
+pub(crate) fn version(address: IpAddr) -> u8 {
     if address.is_ipv4() { 4 } else { 6 }
 }
 
