@@ -26,6 +26,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 const WARM_TIME_MAX: Duration = Duration::from_secs(60);
 /// Pause between two attempts to connect, and the time that each may take.
 const PROBE_TIME: Duration = Duration::from_millis(250);
+/// Longest wait for the routing of all hosts. It covers the restart of a node.
+const ROUTED_TIME_MAX: Duration = Duration::from_secs(7);
 /// Most ports of a VM that are tried.
 const PORTS_MAX: usize = 8;
 
@@ -86,7 +88,17 @@ async fn until_routed(api: &Shared, revision: u64, routed: &Mutex<u64>) {
     if *routed < revision {
         let newest = api.consensus.replica().state().revision();
         // A host that does not answer must not keep VMs from stopping.
-        let late = api.until_routed(newest).await.join(", ");
+        let mut late = String::new();
+        let asked = async {
+            loop {
+                late = api.until_routed(newest).await.join(", ");
+                if late.is_empty() {
+                    break;
+                }
+                sleep(LOOK_AGAIN).await;
+            }
+        };
+        timeout(ROUTED_TIME_MAX, asked).await.ok();
         if !late.is_empty() {
             tracing::warn!(nodes = late, "nodes may still send connections to VMs that are about to stop");
         }

@@ -11,7 +11,6 @@ use blixard_api::application_spec::{
 use blixard_api::attachments::{Mount, Port};
 use blixard_api::nic::Nic;
 use blixard_api::project::Quota;
-use blixard_workflow::plan::balancers;
 
 use super::notes::Notes;
 use crate::local::folder::Folder;
@@ -179,12 +178,7 @@ impl Service {
         if let Some(path) = self.tmpfs_volume.as_ref().filter(|_| count > 1) {
             return Err(format!("{path} of {}: {ONE_TMPFS_USER}", self.name));
         }
-        let vms = (1..=count).map(|number| format!("{series}{number}")).collect();
-        // The last replica keeps the address that clients have looked up.
-        if count < 2 {
-            self.balancer = balancers::settings(&self.base);
-        }
-        self.vms = vms;
+        self.vms = (1..=count).map(|number| format!("{series}{number}")).collect();
         Ok(())
     }
 }

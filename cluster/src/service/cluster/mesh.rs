@@ -168,10 +168,10 @@ impl Api {
         (!matches!(waited.await, Ok(Ok(())))).then(|| self.node_name.clone())
     }
 
-    /// Waits a few seconds until all nodes that are up have the routing of a revision. Returns the others.
+    /// Waits briefly until all nodes that are not down have the routing of a revision. Returns the others.
     pub(crate) async fn until_routed(&self, revision: u64) -> Vec<String> {
         let path = format!("/v1/routing/{revision}");
-        let others = self.ask_those(|node| node.offer.status == NodeStatus::Up, &path);
+        let others = self.ask_those(|node| node.offer.status != NodeStatus::Down, &path);
         let (own, (late, silent)): (_, (Vec<Option<String>>, _)) =
             tokio::join!(self.until_routed_here(revision), others);
         late.into_iter().flatten().chain(own).chain(silent).collect()

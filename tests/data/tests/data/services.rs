@@ -71,13 +71,13 @@ fn replicas_keep_their_port_through_scaling_updates_and_a_rollback(c: &Cluster) 
             format!("name: shop\nservices:\n  web: {{{common}, {web}}}\n  api: {{{common}, {api}}}"),
         );
     };
-    write("ports: ['8080:80']", "scale: 2");
-    c.good("blixard compose up -d");
+    write("scale: 3, ports: ['8080:80']", "scale: 2");
+    c.good("blixard compose up -d --scale web=1");
     assert_eq!((owners(c).as_str(), c.list("service ls").len()), ("shop-web-1:8080", 0));
     c.good("blixard scale web=2; blixard scale web=1");
     assert_eq!(owners(c), "shop-web:8080");
     c.says("blixard compose port web 80", ":8080");
-    c.good("blixard compose up -d");
+    c.good("blixard compose up -d --scale web=1");
     assert_eq!((owners(c).as_str(), c.vm("shop-web-1")["start"].as_u64()), ("shop-web-1:8080", Some(1)));
 
     let quick = "scale: 2, x-blixard: {service: {drain: 10ms}}";

@@ -7,6 +7,7 @@ use std::time::Duration;
 use blixard_api::application::APP_LABEL as APP;
 use blixard_api::application_spec::SERVICE;
 use blixard_api::rollout::{Goal, RolloutOptions};
+use blixard_workflow::plan::balancers;
 use clap::Args;
 
 use super::apply::{deploy, with_timeout};
@@ -51,6 +52,10 @@ pub async fn scale(context: &Context, options: &ScaleOptions) -> Result<u8, CliE
     for (name, count) in &options.services {
         wanted.check_names(std::slice::from_ref(name)).map_err(wrong)?;
         for service in wanted.services.iter_mut().filter(|service| service.name == *name) {
+            // The last replica keeps the address that clients have looked up.
+            if *count < 2 {
+                service.balancer = balancers::settings(&service.base);
+            }
             service.scale(*count).map_err(wrong)?;
         }
     }
