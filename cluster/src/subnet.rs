@@ -88,7 +88,7 @@ fn routes(text: &str) -> Vec<Taken> {
         let interface = words.first().map(|name| (*name).to_owned());
         (prefix >= PREFIX_MIN).then_some(Taken { network: address(1)?, prefix, interface })
     };
-    text.lines().skip(1).filter_map(route).collect()
+    route_tables::main_lines(text).filter_map(route).collect()
 }
 
 /// Reads the addresses of the host: a leaf `|-- ADDRESS` with a line `/32 host LOCAL` below it.

@@ -177,7 +177,8 @@ fn route(line: &str) -> Option<Route> {
 fn subnets(root: &Path) -> Option<Finding> {
     let check = "subnets";
     let text = read(root, "proc/net/route")?;
-    let routes = text.lines().skip(1).filter_map(route).filter(|route| !route.interface.starts_with(NIC));
+    let routes =
+        route_tables::main_lines(&text).filter_map(route).filter(|route| !route.interface.starts_with(NIC));
     let (ours, mut others): (Vec<Route>, Vec<Route>) =
         routes.partition(|route| route.interface.starts_with(BRIDGE));
     let tables = route_tables::parse(&read(root, "proc/net/fib_trie").unwrap_or_default());
@@ -307,6 +308,17 @@ mod tests {
         let found = check(&[uplink, own, vpn]);
         assert_eq!(found.state, WARNING);
         assert!(found.found.contains("10.88.0.0/16 of bx-default and 10.0.0.0/8 of tun0"), "{}", found.found);
+    }
+
+    #[test]
+    fn the_routes_of_the_mesh_are_no_conflict() {
+        let line = |(interface, metric)| {
+            format!("{interface}\t0000580A\t00000000\t0001\t0\t0\t{metric}\t0000FFFF\t0\t0\t0\n")
+        };
+        let main = [("bx-default", 0), ("bxm", 2_000_006_278), ("*", 2_000_006_279)].map(line).concat();
+        let tree = "Id 6278000:\n  |-- 10.88.0.7\n     /32 universe UNICAST\n";
+        let root = host(&[("proc/net/route", &format!("{HEAD}{main}")), ("proc/net/fib_trie", tree)]);
+        assert_eq!(of(&examine(root.path()), "subnets").state, OK);
     }
 
     #[test]

@@ -234,7 +234,7 @@ async fn prepare(
             cx.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels)?;
             tokio::task::coop::consume_budget().await;
         }
-        vm_network::refuse_listening(&new).await?;
+        vm_network::refuse_listening(&cx.api, &new).await?;
     }
     let (vm, attachments) = as_vm(spec);
     cx.api.ensure_network(&cx.project, &vm, &attachments).await

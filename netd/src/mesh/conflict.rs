@@ -39,7 +39,8 @@ fn overlap(wanted: &Wanted) -> Result<Option<String>, ChangeError> {
     if let Some(problem) = ranges.iter().find_map(|range| wanted.uplink.refuse_overlap(*range).err()) {
         return Ok(Some(problem));
     }
-    let found = Tables::connect(None).and_then(|mut tables| tables.overlap(&ranges));
+    let own = wanted.links.find(VXLAN)?.map(|link| link.index);
+    let found = Tables::connect(None).and_then(|mut tables| tables.overlap(&ranges, own));
     let describe =
         |(range, route)| format!("{range} overlaps the host's route to {route}; remove that route");
     Ok(found.map_err(refused("list the routes"))?.map(describe))

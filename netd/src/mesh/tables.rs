@@ -39,13 +39,15 @@ impl Tables {
         Ok(found)
     }
 
-    /// Finds a range that overlaps a route of another program. Returns both.
-    pub fn overlap(&mut self, ranges: &[Subnet]) -> io::Result<Option<(Subnet, Subnet)>> {
+    /// Finds a range that overlaps a route of another program. Returns both. The kernel itself adds a route
+    /// for the IPv6 address of the device `own`.
+    pub fn overlap(&mut self, ranges: &[Subnet], own: Option<u32>) -> io::Result<Option<(Subnet, Subnet)>> {
         let mut found = None;
         self.list(|slot, value| {
-            if let (&Slot::Route { to, prefix: prefix @ PREFIX_MIN.., .. }, Value::Next { .. }) =
+            if let (&Slot::Route { to, prefix: prefix @ PREFIX_MIN.., .. }, Value::Next { device, .. }) =
                 (&slot, value)
                 && !slot.is_ours()
+                && (own.is_none() || device != own)
             {
                 let route = Subnet { gateway: to, prefix };
                 found =

@@ -33,6 +33,20 @@ fn assert_reaches(from: &Computer) {
     }
 }
 
+#[test]
+fn guests_reach_each_other_after_the_tunnels_get_another_range() {
+    let Some([a, b]) = hosts() else { return };
+    let [first, _second] = guests(&a, &b);
+    for range in ["172.20.64.0".parse().unwrap(), a.mesh.range] {
+        for host in [&a, &b] {
+            host.put([Entry::Mesh(MeshSpec { range, vxlan_port: 5000, ..host.mesh.clone() })]);
+        }
+        assert_reaches(&first);
+    }
+    let state = a.sh("ip address; ip route show table all; ip neighbour");
+    assert!(!state.contains("172.20."), "{state}");
+}
+
 /// Damages a host in each of these ways, and waits until it is as before.
 fn assert_repairs(host: &Host, guest: &Computer, damages: &[&str]) {
     let before = host.network_state();

@@ -113,7 +113,7 @@ impl Api {
             check_victims(&self.consensus.replica().state(), &victims)?;
             let is_new = self.consensus.replica().state().vm(id).is_none();
             if is_new && node == self.consensus.node() {
-                vm_network::refuse_listening(&attachments.ports).await?;
+                vm_network::refuse_listening(self, &attachments.ports).await?;
             }
             // The check asks that node. Clients make up an id for each request, and need not wait for it.
             if node == self.consensus.node() || !is_recent(id, self.consensus.clock().now_ms()) {

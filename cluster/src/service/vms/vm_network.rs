@@ -144,9 +144,11 @@ pub fn refuse_administration(
 ///
 /// # Errors
 /// 409 with the user of the process.
-pub async fn refuse_listening(ports: &[Port]) -> Result<(), Failure> {
-    let ports: Vec<PortSpec> =
-        ports.iter().filter(|port| port.host > 0 && port.choice == 0).map(port_spec).collect();
+pub async fn refuse_listening(api: &crate::service::Api, ports: &[Port]) -> Result<(), Failure> {
+    let fixed: Vec<&Port> = ports.iter().filter(|port| port.host > 0 && port.choice == 0).collect();
+    // The sockets of the tunnels belong to no process that the user could find.
+    fixed.iter().try_for_each(|port| api.consensus.replica().state().check_mesh_ports(port))?;
+    let ports: Vec<PortSpec> = fixed.into_iter().map(port_spec).collect();
     if ports.is_empty() {
         return Ok(());
     }

@@ -113,7 +113,10 @@ impl State {
     }
 
     /// Refuses to publish a port of the tunnels.
-    pub(crate) fn check_mesh_ports(&self, port: &Port) -> Result<(), Refusal> {
+    ///
+    /// # Errors
+    /// [`MeshRefusal::TunnelPort`].
+    pub fn check_mesh_ports(&self, port: &Port) -> Result<(), Refusal> {
         match self.mesh_ports(port.protocol).find(|own| (port.host..=port.last_host()).contains(own)) {
             Some(own) => Err(MeshRefusal::TunnelPort(own).into()),
             None => Ok(()),
