@@ -22,6 +22,9 @@ const REPLACE: u16 = 0x500;
 /// NLM_F_CREATE and NLM_F_EXCL. The kernel would add a second rule instead of replacing the first.
 const CREATE: u16 = 0x600;
 const RTNH_F_ONLINK: u32 = 4;
+const RTA_METRICS: u16 = 8;
+const RTAX_LOCK: u16 = 1;
+const RTAX_MTU: u32 = 2;
 // From linux/fib_rules.h.
 const FRA_IIFNAME: u16 = 3;
 const FRA_GOTO: u16 = 4;
@@ -67,7 +70,7 @@ pub fn write(slot: &Slot, value: Option<Value>, vxlan: u32) -> Option<(u16, u16,
                 Some(_) => (RTPROT_KERNEL, RT_SCOPE_UNIVERSE, RTN_UNREACHABLE, 0),
                 None => (0, RT_SCOPE_NOWHERE, 0, 0),
             };
-            let content = vec![
+            let mut content = vec![
                 vec![family, *prefix, 0, 0, 0, protocol, scope, kind],
                 flags.to_ne_bytes().to_vec(),
                 ip(RTA_DST, *to),
@@ -75,6 +78,10 @@ pub fn write(slot: &Slot, value: Option<Value>, vxlan: u32) -> Option<(u16, u16,
                 number(RTA_PRIORITY, *metric),
                 next(RTA_GATEWAY, RTA_OIF),
             ];
+            // VXLAN would lower the MTU of this route, and probes would be smaller than packets of guests.
+            if to.is_ipv4() && value == Some(Value::Next { address: None, device: Some(vxlan) }) {
+                content.push(encode(RTA_METRICS, &number(RTAX_LOCK, 1 << RTAX_MTU)));
+            }
             (RTM_NEWROUTE, REPLACE, RTM_DELROUTE, content)
         }
         Slot::Rule(rule) => {
