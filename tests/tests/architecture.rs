@@ -281,7 +281,8 @@ fn the_state_links_no_runtime_and_programs_do_not_link_its_test_builders() {
 
 #[test]
 fn the_state_uses_no_clock_and_no_io() {
-    let pure = ["borrow", "cmp", "collections", "fmt", "hint", "iter", "mem", "net", "ops", "slice", "sync"];
+    let pure =
+        ["borrow", "cmp", "collections", "fmt", "hint", "iter", "mem", "net", "ops", "slice", "str", "sync"];
     // `std::net` has the types of addresses, and the crates of the APIs have clients beside their types.
     let impure = ["TcpListener", "TcpStream", "UdpSocket", "ToSocketAddrs", "AgentClient", "NetdClient"];
     let mut files = Vec::new();
