@@ -49,8 +49,7 @@ impl Keeper {
         let (mut addresses, mut failures) = (None, 0_u64);
         // Begin as soon as this node is a member. It may vote a moment later, and must not forget that
         // it is one.
-        let member = |_: &u64| self.consensus.replica().state().node(self.consensus.node()).is_some();
-        if stop.run_until_cancelled(revisions.wait_for(member)).await.is_none() {
+        if stop.run_until_cancelled(self.until_member()).await.is_none() {
             return;
         }
         loop {
@@ -74,6 +73,27 @@ impl Keeper {
                 return;
             }
         }
+    }
+
+    /// A node that has stopped right after its join may lack its own record, and have another address now.
+    async fn until_member(&self) {
+        let (mut revisions, mut is_announced) = (self.consensus.replica().revisions(), false);
+        let member = |_: &u64| self.consensus.replica().state().node(self.consensus.node()).is_some();
+        while tokio::time::timeout(PAUSE, revisions.wait_for(member)).await.is_err() {
+            let facts = self.facts(None).ok().filter(|_| !is_announced);
+            if let Some(facts) = facts {
+                is_announced = self.announce_address(facts).await;
+            }
+        }
+    }
+
+    /// Tells the leader where this node is, although the node may not know who leads.
+    async fn announce_address(&self, facts: NodeFacts) -> bool {
+        let announce = MemberCommand::Announce { node: self.consensus.node(), facts: Box::new(facts) };
+        let command = Command::Member(Box::new(announce));
+        self.consensus
+            .propose_to_any(Proposal { now_ms: clock::now_ms(), key: None, by: None, command })
+            .await
     }
 
     /// Stores the addresses of the other members if they have changed.
@@ -135,6 +155,9 @@ impl Keeper {
                 return true;
             }
         };
+        if known.address != facts.address && self.announce_address(facts.clone()).await {
+            return false;
+        }
         if known.facts() != facts {
             let node = self.consensus.node();
             return self.propose(MemberCommand::Announce { node, facts: Box::new(facts) }).await;

@@ -167,6 +167,25 @@ impl Consensus {
         }
     }
 
+    /// Proposes a command that may be repeated through whichever other member leads. A member with a new
+    /// address needs this, because no leader reaches it. Returns whether the command has succeeded there.
+    pub(crate) async fn propose_to_any(&self, proposal: Proposal) -> bool {
+        let question = Question::Propose(Box::new(proposal));
+        let (mut left, _) = self.standing();
+        let mut asked = std::collections::BTreeSet::from([self.node]);
+        while let Some(member) = left.pop_first() {
+            if !asked.insert(member) {
+                continue;
+            }
+            match self.ask::<Proposed>(member, &question).await {
+                Ok(Proposed::Applied { outcome, .. }) => return outcome.is_ok(),
+                Ok(Proposed::NotLeader { leader }) => left.extend(leader),
+                _ => {}
+            }
+        }
+        false
+    }
+
     /// Why a proposal with this basis is refused, if it is.
     pub(super) fn objection(&self, basis: &Basis) -> Option<Objection> {
         let state = self.replica.state();

@@ -10,7 +10,9 @@ use serde_json::{Value, json};
 
 use super::recovery::{create_patiently, force_new_cluster};
 use crate::common::Node;
-use crate::common::three::{founder_with_agent_and, free_address, join_token, joined};
+use crate::common::three::{
+    founder_with_agent_and, free_address, join_token, joined, leader_of, without_agents,
+};
 
 const UPDATE: &str = "/v1/cluster:update-mesh";
 /// Time in which a node asks netd at least once.
@@ -75,6 +77,18 @@ fn the_mesh_follows_a_node_that_joins_reboots_moves_and_leaves() {
         one.until("the tunnels are gone", || agent.netd(|netd| netd.entries.is_empty()));
     }
     assert_eq!(first.netd(|netd| netd.wholes), 1, "all later updates were differences");
+}
+
+#[test]
+fn a_node_announces_its_new_address_to_a_leader_that_it_does_not_know() {
+    let mut nodes = without_agents();
+    let at = leader_of(&nodes);
+    let mut moved = nodes.remove(at);
+    moved.kill();
+    nodes[0].until("another node leads", || nodes[0].post("/v1/join-tokens", &json!({})).status == 201);
+    moved.configure(&["--address", &format!("127.0.0.2:{}", free_address().port())]);
+    moved.start();
+    moved.until("it gets the log again", || mesh(&moved)["nodes"][at]["endpoint"] == "127.0.0.2");
 }
 
 #[test]
