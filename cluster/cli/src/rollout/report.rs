@@ -123,11 +123,11 @@ pub async fn warn_if_apart(
     wanted: &ApplicationSpec,
     spreads: bool,
 ) -> Result<(), CliError> {
-    if spreads {
+    if spreads || wanted.together {
         return warn_if_outside(context, wanted).await;
     }
     let groups = groups(wanted);
-    if wanted.together || groups.is_empty() {
+    if groups.is_empty() {
         return Ok(());
     }
     let vms = survey::vms(&context.client, &context.project, &wanted.name).await?;
@@ -168,6 +168,9 @@ async fn warn_if_outside(context: &Context, wanted: &ApplicationSpec) -> Result<
     }
     let mut vms = survey::vms(&context.client, &context.project, &wanted.name).await?;
     vms.retain(|vm| !ended(vm) && !vm.addresses.is_empty());
+    if vms.iter().all(|vm| vms.first().is_some_and(|first| first.node == vm.node)) {
+        return Ok(());
+    }
     vms.retain(|vm| outside.iter().any(|node| Some(&node.name) == vm.node.as_ref()));
     if !vms.is_empty() {
         let names = Vec::from_iter(vms.iter().map(|vm| vm.name.as_str())).join(", ");
