@@ -107,7 +107,7 @@ pub enum MeshCommand {
         node: NodeId,
         /// The tunnels that its host was asked for.
         spec: MeshSpec,
-        /// See [`PeerRecord::key`].
+        /// The public key of its encrypted tunnel, if it has one.
         key: Option<MeshKey>,
         /// See [`PeerRecord::problem`].
         problem: Option<String>,
