@@ -47,7 +47,7 @@ create_settings() {
 # Has other programs read their new files about Blixard's interfaces.
 reload_others() {
     # A reload of firewalld drops rules that were set without --permanent, so it happens only once.
-    if systemctl -q is-active firewalld.service && ! firewall-cmd --get-policies | grep -qw blixard-mesh; then
+    if systemctl -q is-active firewalld.service && ! firewall-cmd --get-zones | tr ' ' '\n' | grep -qx blixard; then
         firewall-cmd --quiet --reload || :
     fi
     ! systemctl -q is-active NetworkManager.service || systemctl reload NetworkManager.service || :
