@@ -1,5 +1,7 @@
 //! Tests of the node as a process, with simulated agents. They use its sockets as users and other nodes do.
 #![forbid(unsafe_code)]
+// The futures of `Api::call` are nested more deeply than the default allows.
+#![recursion_limit = "256"]
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
