@@ -46,6 +46,9 @@ pub struct NewerFields {
     keeps_all: bool,
     /// See [`HostPlan::disk_images`].
     disk_images: BTreeMap<VmId, BlobRef>,
+    /// See [`HostPlan::memo`].
+    #[serde(skip_serializing_if = "String::is_empty")]
+    memo: String,
     /// VMs that users removed and that are still here.
     removed: Vec<VmId>,
     /// Placements that have a volume according to the cluster, but no record in the ledger.
@@ -150,6 +153,7 @@ impl NewerFields {
             restored_at_ms: plan.restored_at_ms,
             keeps_all: plan.keeps_all,
             disk_images: plan.disk_images.clone(),
+            memo: plan.memo.clone(),
             removed: plan.removed.iter().copied().filter(|vm| is_here(*vm)).collect(),
             has_volume: unknown.map(|vm| (vm.vm, vm.epoch)).collect(),
             names,
@@ -254,6 +258,7 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
     plan.cluster = newer.cluster;
     (plan.restored_at_ms, plan.keeps_all) = (newer.restored_at_ms, newer.keeps_all);
     plan.disk_images = newer.disk_images;
+    plan.memo = newer.memo;
     plan.removed = newer.removed;
     plan.name_options = newer.name_options;
     plan.volumes = newer.volumes;
@@ -356,6 +361,7 @@ mod tests {
             cluster: 77,
             restored_at_ms: 78,
             keeps_all: true,
+            memo: r#"{"records":[]}"#.into(),
             removed: vec![VmId::from_u128(3)],
             leased: true,
             vms: vec![VmPlan { has_volume: true, module_image: Some(vm.image), ..vm }],

@@ -112,6 +112,10 @@ pub struct HostPlan {
     /// The outbound rules of projects. Only for agents with `has_keep`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub outbound: BTreeMap<String, Vec<Rule>>,
+    /// Records of the cluster that concern this host, such as the services of its VMs. The agent only stores
+    /// the text for [`Request::StoredPlan`](crate::Request::StoredPlan). Only for agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub memo: String,
 }
 
 /// How to keep the volume of a removed VM.

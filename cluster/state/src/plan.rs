@@ -87,6 +87,7 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
             .collect(),
         copy_by: copy_by(state, node),
         outbound: state.planned_outbound(listed()),
+        memo: state.memo_for(node, listed()),
     })
 }
 
@@ -186,6 +187,7 @@ impl Understood {
             plan.copy_by.clear();
             plan.vms.iter_mut().for_each(|vm| vm.growing.clear());
             plan.disk_images.clear();
+            plan.memo.clear();
             without_further_subnets(&mut plan);
             // It would make a disk of a shared volume. It waits for content instead.
             for volume in &mut plan.volumes {

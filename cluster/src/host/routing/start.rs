@@ -8,7 +8,6 @@ use blixard_netd_api::routing::RoutingUpdate;
 use tokio::time::Instant;
 
 use super::{RETRY, RoutingSync};
-use crate::state::mesh::{MeshCommand, MeshRecord};
 use crate::state::{NodeId, State, level};
 
 /// Longest wait for the other hosts of a restored cluster. Some may be lost, and new VMs need routes.
@@ -59,22 +58,15 @@ impl RoutingSync {
 
     /// Whether a restored state has caught up with the running network.
     async fn has_adopted(&self, since: Instant) -> bool {
-        let (mesh, awaits_others) = {
+        let awaits_others = {
             let state = self.consensus.replica().state();
             if !state.is_restored() {
                 return true;
             }
-            let awaits_others = state.nodes().any(|node| state.is_unheard(node.id) && !node.offer.vouched);
-            (state.mesh().map(|mesh| **mesh), awaits_others)
+            state.nodes().any(|node| state.is_unheard(node.id) && !node.offer.vouched)
         };
         let question = RoutingUpdate { base: Some(0), ..RoutingUpdate::default() };
         let Ok(running) = self.agent.route(question).await else { return false };
-        // A backup from before the mesh was encrypted must not bring plain text back.
-        if let Some(plain) = mesh.filter(|mesh| !mesh.encrypted && running.key.is_some()) {
-            self.propose(MeshCommand::Configure { from: mesh, to: MeshRecord { encrypted: true, ..plain } })
-                .await;
-            return false;
-        }
         // The newer VMs of a host are unknown until it has been compared.
         !awaits_others || running.number.is_none() || since.elapsed() >= OTHERS_MAX
     }

@@ -20,7 +20,7 @@ impl AddressPoolRecord {
         self.projects.is_empty() || self.projects.contains(project)
     }
 
-    fn contains(&self, address: IpAddr) -> bool {
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.ranges.iter().any(|range| range.contains(address))
     }
 }
@@ -38,8 +38,7 @@ impl State {
             AddressCommand::Add(claim) => Answer::Address(self.add_address(claim)?),
             AddressCommand::Release(project, address) => {
                 let record = Arc::clone(self.address_in(project, *address)?);
-                self.addresses.remove(address);
-                self.withdraw_address(*address);
+                self.release_address(*address);
                 Answer::Address(record)
             }
             AddressCommand::Grant(address, node) => {
@@ -53,7 +52,10 @@ impl State {
         })
     }
 
-    fn put_pool(&mut self, pool: &AddressPoolRecord) -> Result<Arc<AddressPoolRecord>, AddressRefusal> {
+    pub(crate) fn put_pool(
+        &mut self,
+        pool: &AddressPoolRecord,
+    ) -> Result<Arc<AddressPoolRecord>, AddressRefusal> {
         if self.address_pools.len() >= POOLS_MAX && !self.address_pools.contains_key(&pool.name) {
             return Err(AddressRefusal::TooMany(format!("{POOLS_MAX} address pools")));
         }
@@ -66,6 +68,9 @@ impl State {
             }
         }
         self.check_given(&pool.name, |given| pool.contains(given.address) && pool.admits(&given.project))?;
+        for given in self.addresses.values().filter(|it| it.pool == pool.name).cloned().collect::<Vec<_>>() {
+            self.touch_memos_of(&given.project, &given.target);
+        }
         Ok(self.address_pools.put(pool.clone()))
     }
 
@@ -133,19 +138,42 @@ impl State {
         if self.addresses.len() >= ADDRESSES_MAX && !self.addresses.contains_key(&address) {
             return Err(AddressRefusal::TooMany(format!("{ADDRESSES_MAX} addresses")));
         }
-        self.withdraw_address(address);
-        let (project, target, revision) = (project.clone(), target.clone(), self.revision);
-        Ok(self.addresses.put(AddressRecord {
+        Ok(self.give_address(address, pool, project, target))
+    }
+
+    pub(crate) fn give_address(
+        &mut self,
+        address: IpAddr,
+        pool: String,
+        project: &str,
+        target: &Target,
+    ) -> Arc<AddressRecord> {
+        self.release_address(address);
+        self.touch_memos_of(project, target);
+        let (project, target, revision) = (project.to_owned(), target.clone(), self.revision);
+        self.addresses.put(AddressRecord {
             address,
             pool,
             project,
             target,
             revision,
             failed_on: BTreeSet::new(),
-        }))
+        })
     }
 
-    fn address_to(&self, project: &str, target: &Target, ipv6: bool) -> Option<&Arc<AddressRecord>> {
+    pub(crate) fn release_address(&mut self, address: IpAddr) {
+        if let Some(given) = self.addresses.remove(&address) {
+            self.touch_memos_of(&given.project, &given.target);
+        }
+        self.withdraw_address(address);
+    }
+
+    pub(crate) fn address_to(
+        &self,
+        project: &str,
+        target: &Target,
+        ipv6: bool,
+    ) -> Option<&Arc<AddressRecord>> {
         self.addresses
             .values()
             .find(|it| it.project == project && it.target == *target && it.address.is_ipv6() == ipv6)

@@ -20,7 +20,7 @@ impl State {
             }
             MeshCommand::Form(to) | MeshCommand::Configure { to, .. } => {
                 self.check_mesh(to)?;
-                self.mesh.put(*to);
+                self.put_mesh(*to);
             }
             MeshCommand::Report { node, spec, key, problem } => {
                 let peer = self.peers.edit(*node).ok_or(Refusal::NoNode(*node))?;
@@ -31,11 +31,17 @@ impl State {
                 self.peers.edit(*node).ok_or(Refusal::NoNode(*node))?.isolation.clone_from(reason);
             }
         }
-        match command.sender() {
-            Some(node) => self.peer_changed(node),
-            None => self.mesh_changed(),
+        if let Some(node) = command.sender() {
+            self.peer_changed(node);
         }
         Ok(Answer::Done)
+    }
+
+    /// The memo of each plan has the settings.
+    pub(crate) fn put_mesh(&mut self, mesh: MeshRecord) {
+        self.mesh.put(mesh);
+        self.mesh_changed();
+        self.touch_all_plans();
     }
 
     /// Tells the scheduler whether a node is in the mesh.
@@ -66,7 +72,7 @@ impl State {
         }
     }
 
-    fn check_mesh(&self, mesh: &MeshRecord) -> Result<(), MeshRefusal> {
+    pub(crate) fn check_mesh(&self, mesh: &MeshRecord) -> Result<(), MeshRefusal> {
         for subnet in mesh.subnets() {
             if let Some(other) = self.user_of_addresses(subnet) {
                 return Err(MeshRefusal::RangeTaken { range: show(subnet), other });

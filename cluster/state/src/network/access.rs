@@ -81,6 +81,12 @@ pub(crate) fn ports(access: &Access) -> Vec<Ports> {
     access.ports.iter().map(ports).collect()
 }
 
+/// The ports that both lists have.
+pub(crate) fn common(ours: &[Ports], theirs: &[Ports]) -> Vec<Ports> {
+    let only_ours = theirs.iter().fold(ours.to_vec(), without);
+    only_ours.iter().fold(ours.to_vec(), without)
+}
+
 /// The same ports in order, and in as few ranges as possible.
 fn merged(mut all: Vec<Ports>) -> Vec<Ports> {
     all.sort_unstable();

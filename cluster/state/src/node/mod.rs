@@ -212,13 +212,17 @@ impl State {
 
     /// Gives this node's plan a new generation for this revision, and returns it.
     pub(crate) fn touch_plan(&mut self, node: NodeId) -> u64 {
-        let own = self.nodes.get(&node).map_or(0, |record| record.plan_base);
-        let base = self.cluster.one().map_or(0, |cluster| cluster.plan_base).max(own);
-        let generation = base.saturating_add(self.revision);
+        let generation = self.plan_base_of(node).saturating_add(self.revision);
         if let Some(record) = self.nodes.edit(node) {
             record.plan_generation = generation;
         }
         generation
+    }
+
+    /// What is added to a revision to get the generation of a node's plan.
+    pub(crate) fn plan_base_of(&self, node: NodeId) -> u64 {
+        let own = self.nodes.get(&node).map_or(0, |record| record.plan_base);
+        self.cluster.one().map_or(0, |cluster| cluster.plan_base).max(own)
     }
 
     pub(crate) fn touch_all_plans(&mut self) {

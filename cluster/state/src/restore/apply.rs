@@ -17,7 +17,8 @@ impl State {
     /// level of that state, it only gives up the work that may have been done since.
     pub fn begin_restore(&mut self, revision: u64, now_ms: u64) {
         if self.feature_level() >= RESTORE_LEVEL {
-            self.restore.put(RestoreRecord { revision, ..RestoreRecord::default() });
+            let older_revision = self.revision;
+            self.restore.put(RestoreRecord { revision, older_revision, ..RestoreRecord::default() });
             self.await_hosts();
             self.withdraw_all_addresses(revision);
         } else {
@@ -77,6 +78,11 @@ impl State {
                     }
                 }
             }
+            RestoreCommand::Records(node, at, records) => {
+                if self.nodes.contains_key(node) && self.is_unheard(*node) {
+                    records.iter().for_each(|record| self.adopt_record(*node, *at, record));
+                }
+            }
             RestoreCommand::Compared { node, newer } => self.end_comparison(*node, newer.as_ref()),
             RestoreCommand::Finish(options) => self.finish_restore(options, now_ms)?,
         }
@@ -92,13 +98,18 @@ impl State {
     }
 
     fn end_comparison(&mut self, node: NodeId, newer: Option<&NewerPlan>) {
+        match newer.filter(|_| self.is_unheard(node)).map(|newer| (newer.revision, newer.is_partial)) {
+            Some((Some(at), false)) => self.follow_omissions(node, at),
+            Some((_, true)) => self.note(Subject::Node(node), Note::PartialMemo),
+            _ => {}
+        }
         let Some(host) = self.unheard.remove(&node) else { return };
         // A host that has joined again has another number.
         let is_earlier = |other: &UnheardRecord| other.name == host.name && other.node < node;
         self.unheard.edit_where(is_earlier).for_each(|other| other.is_given_up = true);
         if let Some(newer) = newer {
             host.awaited.iter().for_each(|id| self.note_missing(node, *id));
-            self.adopt_access(&newer.networks);
+            self.adopt_access(&newer.networks, newer.revision.unwrap_or(0));
             self.drop_unfinished_rollouts();
             let unknown = self.unknown_content(newer.blobs.iter());
             if let Some(restore) = self.restore.edit(()) {
@@ -166,6 +177,7 @@ impl State {
             restore.finished_at_ms.get_or_insert(now_ms);
             restore.content.clear();
             restore.guests.clear();
+            restore.known_at.clear();
         }
         Ok(())
     }

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_agent_api::{HostPlan, NamedVolumePlan, VmPlan};
 
+use super::memo::Memo;
 use super::{HostVm, NewerPlan, RestoreCommand};
 use crate::{Command, NodeId, Observed, State};
 
-/// Most VMs or volumes in one log entry.
+/// Most VMs, volumes or other records in one log entry.
 const BATCH: usize = 32;
 
 impl State {
@@ -34,11 +35,13 @@ pub fn commands(
         return vec![command(RestoreCommand::Compared { node, newer: None })];
     }
     let networks: BTreeMap<_, _> = stored.networks.iter().map(|network| (&network.name, network)).collect();
+    let memo = Memo::of(stored);
     let host_vm = |plan: &VmPlan| HostVm {
         plan: plan.clone(),
         networks: plan.nics().filter_map(|nic| networks.get(&nic.spec.network).copied().cloned()).collect(),
         observed: observed(plan).unwrap_or(Observed::nothing(0)),
         outbound: stored.outbound.get(&plan.project).cloned(),
+        wide: memo.as_ref().map(|memo| memo.wide.get(&plan.vm).cloned().unwrap_or_default()),
     };
     // A VM needs the volumes that it mounts, and a snapshot needs its volume or VM.
     let mounted: BTreeSet<_> =
@@ -58,9 +61,16 @@ pub fn commands(
         generation: stored.generation.0,
         networks: stored.networks.iter().filter(|network| used.contains(&network.name)).cloned().collect(),
         blobs: stored.blobs.clone(),
+        revision: memo.as_ref().map(|memo| memo.revision(stored)),
+        is_partial: memo.as_ref().is_some_and(|memo| memo.is_partial),
     };
+    let records = memo.iter().flat_map(|memo| {
+        memo.records
+            .chunks(BATCH)
+            .map(|part| RestoreCommand::Records(node, memo.revision(stored), part.into()))
+    });
     let steps = first.chunks(BATCH).map(volumes).chain(stored.vms.chunks(BATCH).map(vms));
-    let steps = steps.chain(last.chunks(BATCH).map(volumes));
+    let steps = steps.chain(last.chunks(BATCH).map(volumes)).chain(records);
     steps.chain([RestoreCommand::Compared { node, newer: Some(newer) }]).map(command).collect()
 }
 

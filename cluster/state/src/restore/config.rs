@@ -16,7 +16,7 @@ use blixard_vmm_api::guest::{Command as Workload, RESCUE_WORD};
 use blixard_vmm_api::health::HealthCheck;
 use blixard_vmm_api::template::has_word;
 
-use super::{Note, Subject};
+use super::{HostVm, Note, Subject};
 use crate::plan::{port_spec, vm_plan};
 use crate::secret::lost;
 use crate::vm::apply::Content;
@@ -41,10 +41,14 @@ pub(super) fn content(plan: &VmPlan) -> Content {
 
 impl State {
     /// Gives a VM the configuration of its plan. Returns what the plan does not show.
-    pub(super) fn adopt_config(&self, vm: &mut VmRecord, plan: &VmPlan, mounts: Vec<Mount>) -> Vec<Note> {
+    pub(super) fn adopt_config(&self, vm: &mut VmRecord, host: &HostVm, mounts: Vec<Mount>) -> Vec<Note> {
+        let plan = &host.plan;
         vm.name.clone_from(&plan.name);
         Arc::make_mut(&mut vm.spec).disk_mib = plan.volume.size_bytes >> 20;
         adopt_ports_and_mounts(Arc::make_mut(&mut vm.attachments), plan, mounts);
+        if let Some(wide) = &host.wide {
+            wide.put_into(Arc::make_mut(&mut vm.attachments));
+        }
         // The plan for an older agent lacks the rules.
         if plan.outbound.is_some() {
             Arc::make_mut(&mut vm.attachments).outbound.clone_from(&plan.outbound);
@@ -134,7 +138,7 @@ impl State {
 fn adopt_ports_and_mounts(attachments: &mut Attachments, plan: &VmPlan, mounts: Vec<Mount>) {
     let ports = plan.nic.as_ref().map_or(&[][..], |nic| &nic.spec.ports);
     if attachments.ports.iter().map(port_spec).collect::<Vec<_>>() != ports {
-        // A plan has no scopes, so a port that is newer than the backup answers only on its host.
+        // Without a memo, a port that is newer than the backup answers only on its host.
         let earlier = std::mem::replace(&mut attachments.ports, ports.iter().map(port).collect());
         attachments.keep_scopes(&earlier);
     }

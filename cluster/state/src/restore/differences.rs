@@ -1,6 +1,7 @@
 //! The differences between the older state and the hosts, with the next step for each.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use blixard_agent_api::BlobRef;
 use blixard_api::DEFAULT_PROJECT;
@@ -135,6 +136,12 @@ impl State {
             Subject::Service(project, name) => ("service", Some(project.as_str()), name.as_str()),
             Subject::Quota(project) => ("quota", Some(project.as_str()), project.as_str()),
             Subject::Node(id) => ("host", None, self.node(*id)?.name.as_str()),
+            Subject::Mesh => ("mesh", None, "settings"),
+            Subject::Pool(name) => ("address-pool", None, name.as_str()),
+            Subject::Address(address) => {
+                let given = address.parse::<IpAddr>().ok().and_then(|address| self.addresses.get(&address));
+                ("address", given.map(|given| given.project.as_str()), address.as_str())
+            }
         })
     }
 }
@@ -162,6 +169,8 @@ fn describe(named: Named<'_>, note: &Note) -> Difference {
     let inspect = match kind {
         "vm" => format!("check it: {blixard} inspect {name}"),
         "quota" => format!("check it: {blixard} outbound show"),
+        "mesh" => "check it: blixard cluster mesh".to_owned(),
+        "service" | "address" | "address-pool" => format!("check it: {blixard} {kind} ls"),
         _ => format!("check it: {blixard} {kind} inspect {name}"),
     };
     let with = |found: &str, step: String, needs| difference(named, found, &step, needs);
@@ -174,7 +183,17 @@ fn describe(named: Named<'_>, note: &Note) -> Difference {
         Note::New => with("it is newer, and was adopted", inspect, None),
         Note::Adopted(what) => with(&format!("adopted from its host: {what}"), inspect, None),
         Note::Yielded(what) => with(&format!("another {kind} has {what}"), inspect, None),
-        Note::Displaced(what) => with(what, format!("check it: {blixard} service ls"), None),
+        Note::Displaced(what) => with(what, inspect, None),
+        Note::Unlisted => with(
+            "a host of its VMs no longer lists it, so it was removed or selects other VMs",
+            format!("if it was removed: {blixard} service rm {name}"),
+            None,
+        ),
+        Note::PartialMemo => with(
+            "its plan had no room for all services and addresses of its VMs, so some are as in the backup",
+            "check them in each project: blixard service ls, blixard address ls".to_owned(),
+            None,
+        ),
         Note::Missing if kind == "vm" => with(
             "its host no longer has it, so it was removed or has moved",
             format!("{blixard} rm {name}, or if its host has kept its disk: {blixard} start {name}"),

@@ -6,15 +6,22 @@
 //! * `apply`: begins and ends the restored state, and ends the comparison of a host
 //! * `compare`: derives the commands for one host
 //! * `vms`, `config`, `volumes`, `networks`: turn the parts of a plan into records
+//! * `memo`: the further records that a plan carries for a restore
+//! * `records`, `services`, `addresses`: adopt those
 //! * `pause`: what must wait meanwhile
 //! * `differences`: what the operator sees, and has to decide
 
+mod addresses;
 mod apply;
 pub mod compare;
 mod config;
 mod differences;
+mod memo;
+#[cfg(test)]
+mod network_tests;
 mod networks;
 mod pause;
+mod records;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -31,6 +38,7 @@ use blixard_api::{JobId, VmId, VolumeId};
 use blixard_netd_api::NetworkSpec;
 use serde::{Deserialize, Serialize};
 
+pub use self::memo::{HostAddress, HostRecord, HostService};
 use crate::changes::Item;
 use crate::table::{KeyPart, Record};
 use crate::{NodeId, Observed, Refusal, Resource, State};
@@ -47,6 +55,12 @@ pub struct RestoreRecord {
     content: BTreeSet<BlobRef>,
     /// The starts of guests that may have newer values of secrets than the state.
     guests: BTreeMap<VmId, u64>,
+    /// The last revision of the older state.
+    older_revision: u64,
+    /// By [`Subject`], the revision of the lost state from which a record was adopted.
+    known_at: BTreeMap<String, u64>,
+    /// The operator has turned the encryption of the mesh off since.
+    chose_trust: bool,
 }
 
 impl Record for RestoreRecord {
@@ -136,6 +150,12 @@ pub enum Subject {
     Quota(String),
     /// A node.
     Node(NodeId),
+    /// The settings of the mesh.
+    Mesh,
+    /// An address pool.
+    Pool(String),
+    /// An address of a pool.
+    Address(String),
 }
 
 impl KeyPart for Subject {}
@@ -151,6 +171,9 @@ impl fmt::Display for Subject {
             Self::Service(project, name) => write!(f, "service/{project}/{name}"),
             Self::Quota(project) => write!(f, "quota/{project}"),
             Self::Node(id) => write!(f, "node/{id}"),
+            Self::Mesh => f.write_str("mesh"),
+            Self::Pool(name) => write!(f, "address-pool/{name}"),
+            Self::Address(address) => write!(f, "address/{address}"),
         }
     }
 }
@@ -165,8 +188,12 @@ enum Note {
     Adopted(String),
     /// It has lost this to another object.
     Yielded(String),
-    /// This has happened to a service.
+    /// This has happened to it because of a conflict.
     Displaced(String),
+    /// The memo of a host with VMs of this service lacks it.
+    Unlisted,
+    /// The memo of the node's host lacks some records.
+    PartialMemo,
     /// Its host no longer has it. It is on no plan.
     Missing,
     /// It was stopped for this reason.
@@ -194,9 +221,11 @@ pub struct HostVm {
     observed: Observed,
     /// The outbound rules of its project.
     outbound: Option<Vec<blixard_api::outbound::Rule>>,
+    /// Absent if the plan has no memo.
+    wide: Option<memo::WidePorts>,
 }
 
-/// A step after a restore. The first three have no effect once the host has been compared.
+/// A step after a restore. All but the last have no effect once the host has been compared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreCommand {
@@ -204,6 +233,8 @@ pub enum RestoreCommand {
     Volumes(NodeId, Vec<(NamedVolumePlan, Option<BlobRef>)>),
     /// Adopts VMs from it.
     Vms(NodeId, Vec<HostVm>),
+    /// Adopts records from its memo, which is from this revision of the lost state.
+    Records(NodeId, u64, Vec<HostRecord>),
     /// Ends the comparison, so that the host gets plans.
     Compared {
         /// The node.
@@ -222,6 +253,11 @@ pub struct NewerPlan {
     /// The networks that have VMs on the host.
     networks: Vec<NetworkSpec>,
     blobs: Vec<BlobRef>,
+    /// The revision of its memo, if it has one.
+    revision: Option<u64>,
+    /// Its memo lacks some records.
+    #[serde(default)]
+    is_partial: bool,
 }
 
 impl RestoreCommand {

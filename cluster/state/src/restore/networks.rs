@@ -8,6 +8,7 @@ use blixard_api::network::full_name;
 use blixard_api::nic::Nic;
 use blixard_netd_api::{NetworkSpec, NicSpec};
 
+use super::records::Age;
 use super::{HostVm, Note, Subject};
 use crate::network::address::{HostRange, nic};
 use crate::network::{FIRST_HOST, access, overlap, short_name};
@@ -43,9 +44,12 @@ impl State {
         Some((network.own_name().to_owned(), nic(&network, HostRange::of(&network)?.number(address)?)?))
     }
 
-    /// Gives a VM new addresses for those that `to` has too. Returns whether there were any.
-    pub(super) fn yield_addresses(&mut self, vm: &mut VmRecord, to: &VmRecord) -> bool {
-        let is_theirs = |nic: &NicRecord| to.nics().any(|theirs| theirs == nic);
+    /// Gives a VM new addresses for those that belong to others. Returns whether there were any.
+    pub(super) fn yield_addresses(
+        &mut self,
+        vm: &mut VmRecord,
+        is_theirs: impl Fn(&NicRecord) -> bool + Copy,
+    ) -> bool {
         if !vm.nics().any(is_theirs) {
             return false;
         }
@@ -60,7 +64,7 @@ impl State {
         true
     }
 
-    fn planned_network(&self, name: &str) -> Option<&Arc<NetworkRecord>> {
+    pub(super) fn planned_network(&self, name: &str) -> Option<&Arc<NetworkRecord>> {
         self.networks().find(|network| network.plan_name() == name)
     }
 
@@ -175,41 +179,56 @@ impl State {
         }
     }
 
-    fn adopt_allowed_ports(&mut self, spec: &NetworkSpec) {
-        let Some(known) = self.planned_network(&spec.name).cloned() else { return };
-        let planned = spec.allowed_ports.iter().filter_map(|access| {
-            Some((self.planned_network(&access.from)?.name.clone(), access::ports(access)))
-        });
-        let network = NetworkRecord { allowed_ports: planned.collect(), ..known.as_ref().clone() };
-        if network != *known {
-            self.note(Subject::Network(known.name.clone()), Note::Adopted("who may reach it".into()));
-            self.touch_plans_with(&known.name);
-            self.networks.put(network);
-        }
-    }
-
-    /// Takes over who may reach these networks. After the end of the restore, users may have changed that.
-    pub(super) fn adopt_access(&mut self, specs: &[NetworkSpec]) {
+    /// Takes over who may reach these networks, from a plan of the revision `at`. After the end of the
+    /// restore, users may have changed that.
+    pub(super) fn adopt_access(&mut self, specs: &[NetworkSpec], at: u64) {
         if !self.is_restored() {
             return;
         }
         for spec in specs {
             let Some(known) = self.planned_network(&spec.name).cloned() else { continue };
-            if known.nat != spec.nat {
-                let (name, internal) = (known.name.clone(), Some(!spec.nat));
-                self.note(Subject::Network(name.clone()), Note::Adopted("whether it is internal".into()));
+            let name_of = |planned: &String| Some(self.planned_network(planned)?.name.clone());
+            let ports =
+                spec.allowed_ports.iter().filter_map(|it| Some((name_of(&it.from)?, access::ports(it))));
+            let mut planned = NetworkRecord {
+                nat: spec.nat,
+                allowed: spec.allowed.iter().filter_map(name_of).collect(),
+                allowed_ports: ports.collect(),
+                ..known.as_ref().clone()
+            };
+            let subject = Subject::Network(known.name.clone());
+            match self.age(&subject, at) {
+                Age::Newest => self.set_known_at(&subject, at),
+                Age::Outdated => continue,
+                // The user has changed the older permissions, so the plan may still narrow others.
+                Age::Overruled => planned = narrowest(&planned, &known),
+            }
+            if (&planned.allowed, &planned.allowed_ports) != (&known.allowed, &known.allowed_ports) {
+                self.note(subject.clone(), Note::Adopted("who may reach it".into()));
+                self.networks.put(NetworkRecord { nat: known.nat, ..planned.clone() });
+                self.touch_plans_with(&known.name);
+                self.note_version(Resource::Network(known.name.clone()));
+            }
+            if planned.nat != known.nat {
+                let (name, internal) = (known.name.clone(), Some(!planned.nat));
+                self.note(subject, Note::Adopted("whether it is internal".into()));
                 self.run_network(&NetworkCommand::Update { name, ipv4_names_only: None, internal }).ok();
             }
-            let planned = spec.allowed.iter().filter_map(|name| self.planned_network(name));
-            let planned: BTreeSet<String> = planned.map(|network| network.name.clone()).collect();
-            for from in planned.symmetric_difference(&known.allowed) {
-                let (name, allowed) = (known.name.clone(), planned.contains(from));
-                self.note(Subject::Network(name.clone()), Note::Adopted("who may reach it".into()));
-                self.run_network(&NetworkCommand::Allow { name, from: from.clone(), allowed }).ok();
-            }
-            self.adopt_allowed_ports(spec);
         }
     }
+}
+
+/// A network that allows only what both versions of it allow.
+fn narrowest(one: &NetworkRecord, other: &NetworkRecord) -> NetworkRecord {
+    let ports = one.callers().filter(|from| other.is_open_to(from)).filter_map(|from| {
+        let ports = match (one.allowed_ports.get(from), other.allowed_ports.get(from)) {
+            (Some(ours), Some(theirs)) => access::common(ours, theirs),
+            (ours, theirs) => ours.or(theirs)?.clone(),
+        };
+        (!ports.is_empty()).then(|| (from.clone(), ports))
+    });
+    let (nat, allowed) = (one.nat && other.nat, &one.allowed & &other.allowed);
+    NetworkRecord { nat, allowed, allowed_ports: ports.collect(), ..one.clone() }
 }
 
 /// The nics of a VM, each with what the user has asked for.

@@ -6,6 +6,7 @@ use blixard_api::vm::Desired;
 use blixard_api::{VmId, VolumeId};
 
 use super::{Note, Order, RestoreRefusal, Subject, UnheardRecord};
+use crate::address::{AddressCommand, Claim};
 use crate::secret::SecretRecord;
 use crate::{
     Answer, Command, JobCommand, MemberCommand, NetworkCommand, NodeChange, NodeId, State, VmChange,
@@ -140,6 +141,10 @@ impl State {
             Command::Network(NetworkCommand::AddSubnet { .. }) => {
                 pause(self.awaited_hosts().next().is_some() && self.is_restored())
             }
+            // A host may have an address that seems free.
+            Command::Address(it) if matches!(**it, AddressCommand::Add(Claim { address: None, .. })) => {
+                pause(self.awaited_hosts().next().is_some() && self.is_restored())
+            }
             Command::Job(JobCommand::Begin { attempt, .. }) => pause(self.is_restored() && *attempt > 1),
             Command::Job(JobCommand::End { id, run, .. }) => {
                 let vm = self.jobs.get(id).and_then(|job| self.vm(job.run(*run)?.vm?));
@@ -171,6 +176,7 @@ impl State {
         if self.restore.one().is_none() {
             return;
         }
+        self.overrule_hosts(command.unconditional(), answer);
         match (command.unconditional(), answer) {
             (Command::StartVm { .. }, Answer::Vm { vm, .. }) => self.order(vm, Order::Start),
             (Command::RestartVm { .. }, Answer::Vm { vm, .. }) => self.order(vm, Order::Restart),

@@ -21,7 +21,7 @@ fn two_nodes() -> Cluster {
     cluster
 }
 
-fn run(cluster: &mut Cluster, commands: impl IntoIterator<Item = Command>) {
+pub(super) fn run(cluster: &mut Cluster, commands: impl IntoIterator<Item = Command>) {
     for command in commands {
         cluster.run(command).unwrap();
     }
@@ -36,7 +36,7 @@ fn comparison(cluster: &Cluster, node: NodeId, lost: &State) -> Vec<Command> {
     compare::commands(&cluster.state, node, &plan_for(lost, node).unwrap(), observed)
 }
 
-fn hear(cluster: &mut Cluster, node: NodeId, lost: &State) -> HostPlan {
+pub(super) fn hear(cluster: &mut Cluster, node: NodeId, lost: &State) -> HostPlan {
     assert_eq!(plan_for(&cluster.state, node), None);
     // A node that restarts repeats commands.
     let commands = comparison(cluster, node, lost);
@@ -45,7 +45,7 @@ fn hear(cluster: &mut Cluster, node: NodeId, lost: &State) -> HostPlan {
 }
 
 /// Runs commands, and goes back to the state before them. Returns the lost state.
-fn lose(cluster: &mut Cluster, commands: impl IntoIterator<Item = Command>) -> State {
+pub(super) fn lose(cluster: &mut Cluster, commands: impl IntoIterator<Item = Command>) -> State {
     let backup = cluster.state.clone();
     run(cluster, commands);
     let lost = cluster.state.clone();
@@ -53,7 +53,7 @@ fn lose(cluster: &mut Cluster, commands: impl IntoIterator<Item = Command>) -> S
     lost
 }
 
-fn finish(cluster: &mut Cluster, options: FinishRestore) -> Outcome {
+pub(super) fn finish(cluster: &mut Cluster, options: FinishRestore) -> Outcome {
     cluster.run(Command::Restore(Box::new(RestoreCommand::Finish(options))))
 }
 

@@ -33,10 +33,12 @@ impl State {
         let mounts = if is_resumed { vm.attachments.mounts.clone() } else { mounts };
         self.adopt_nics(&mut vm, host);
         let order = self.confirm(vm.node, vm.id);
-        self.settle(&subject, |note| matches!(note, Note::Missing | Note::Yielded(_) | Note::Stopped(_)));
+        self.settle(&subject, |note| {
+            matches!(note, Note::Missing | Note::Yielded(_) | Note::Displaced(_) | Note::Stopped(_))
+        });
         adopt_start(&mut vm, node, host);
         self.adopt_image(&vm, plan, now_ms);
-        for note in self.adopt_config(&mut vm, plan, mounts) {
+        for note in self.adopt_config(&mut vm, host, mounts) {
             self.note(subject.clone(), note);
         }
         self.adopt_growing(&mut vm, &plan.growing);
@@ -154,7 +156,7 @@ impl State {
     }
 
     /// Stops a VM until the operator starts it. With another start, the agent does not thaw it for that.
-    fn hold_back(&mut self, vm: &mut VmRecord, why: String) {
+    pub(super) fn hold_back(&mut self, vm: &mut VmRecord, why: String) {
         if vm.desired == Desired::Running {
             *vm = halted(VmRecord { start: self.next_start(vm), ..vm.clone() });
         }
@@ -213,7 +215,7 @@ impl State {
         for what in lost {
             self.note(Subject::Vm(id), Note::Yielded(what));
         }
-        if self.yield_addresses(vm, to) {
+        if self.yield_addresses(vm, |nic| to.nics().any(|theirs| theirs == nic)) {
             self.hold_back(vm, "another VM has its address; it has a new one now".into());
         }
         if share_a_volume(self, vm, to) {

@@ -125,7 +125,8 @@ impl Host<'_> {
             return Some(part);
         }
         let (peer, first) = (self.peer(vm.node)?.index, vm.nic.as_ref()?);
-        if self.state.is_edge(self.node) {
+        // After a restore, only its host knows which of the ports still answer on every node.
+        if self.state.is_edge(self.node) && !self.state.is_unheard(vm.node) {
             part.entries.extend(self.state.remote_ports(vm).into_iter().map(Entry::Port));
         }
         if !part.entries.is_empty() {

@@ -6,6 +6,7 @@ use blixard_api::VmId;
 use blixard_api::service::ServiceConfig;
 
 use super::{ServiceChange, ServiceCommand, ServiceRecord, ServiceRefusal};
+use crate::address::Target;
 use crate::table::Record;
 use crate::{Answer, Outcome, Refusal, State, VmRecord};
 
@@ -103,6 +104,7 @@ impl State {
             self.service_index.set_member(service.id, vm.id, true);
             self.service_index.note_changing(&vm, true);
         }
+        self.touch_memos_of(&service.project, &Target::Service(service.name.clone()));
         service
     }
 
@@ -112,6 +114,7 @@ impl State {
     }
 
     fn unindex_service(&mut self, service: &ServiceRecord) {
+        self.touch_memos_of(&service.project, &Target::Service(service.name.clone()));
         let cold: Vec<_> = self.members_of(service).filter(|vm| vm.is_cold()).cloned().collect();
         self.service_index.remove(service);
         self.ports.remove_owner(service.id, &service.project, &service.spec.ports);

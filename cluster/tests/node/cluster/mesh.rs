@@ -157,3 +157,57 @@ fn a_node_whose_state_is_lost_or_restored_keeps_routes_and_encryption() {
     one.until("the node routes again", || first.netd(|netd| netd.wholes) > wholes);
     assert_eq!(routes(&first), 4);
 }
+
+#[test]
+fn a_restore_after_all_hosts_have_rebooted_keeps_encryption_scopes_services_and_addresses() {
+    let [(mut one, first), (mut two, second)] = pair(&["--trusted-network", "--lease", "300000"]);
+    let path = |rest: &str| format!("/v1/projects/default/{rest}");
+    let publish = |node: &Node, name: &str, host: u16, scope: &str| {
+        let body = json!({
+            "spec": {"labels": {"app": "web"}},
+            "attachments": {"ports": [{"host": host, "vm": 80, "scope": scope}]},
+        });
+        let answer = node.ask("PATCH", &path(&format!("vms/{name}")), &[], body.to_string().as_bytes());
+        assert_eq!(answer.status, 200, "{}", answer.text());
+    };
+    create_patiently(&one, "one", 1, "a");
+    create_patiently(&one, "two", 2, "b");
+    publish(&one, "a", 28_080, "cluster");
+    let [state, backup] = ["state", "backup"].map(|name| one.folder.path().join(name));
+    assert!(one.terminate());
+    assert!(Command::new("cp").arg("-a").args([&state, &backup]).status().unwrap().success());
+    one.start();
+
+    one.until("the mesh is encrypted", || one.post(UPDATE, &json!({"encrypted": true})).status == 200);
+    create_patiently(&one, "one", 3, "c");
+    publish(&one, "a", 28_080, "host");
+    publish(&one, "c", 28_081, "cluster");
+    let spec = json!({"selector": {"app": "web"}, "ports": [{"host": 28_082, "vm": 80}]});
+    assert_eq!(one.post(&path("services"), &json!({"name": "web", "spec": spec})).status, 201);
+    assert!(one.ask("PUT", "/v1/address-pools/lan", &[], br#"{"ranges": ["203.0.113.9"]}"#).status < 300);
+    assert_eq!(one.post(&path("addresses"), &json!({"service": "web"})).status, 200);
+    first.wait_for_plan(|plan| plan.memo.contains("203.0.113.9")).unwrap();
+    let seen = |node: &Node| {
+        let [service, given] = ["services/web", "addresses"].map(|rest| node.get(&path(rest)).json());
+        let (backends, given) = (service["backends"].as_array().map(Vec::len), &given["items"][0]);
+        json!([service["spec"], service["addresses"], backends, given["address"], given["service"]])
+    };
+    let before = seen(&one);
+    assert!(two.terminate() && one.terminate());
+    for agent in [&first, &second] {
+        agent.netd(|netd| *netd = SimNetd::default());
+    }
+
+    std::fs::remove_dir_all(&state).unwrap();
+    std::fs::rename(&backup, &state).unwrap();
+    force_new_cluster(&mut one);
+    one.until("the host routes again", || first.netd(|netd| netd.entries.contains_key(&Key::Mesh)));
+    assert!(first.netd(|netd| matches!(&netd.entries[&Key::Mesh], Entry::Mesh(mesh) if mesh.encrypted)));
+    assert_eq!(seen(&one), before);
+    two.start();
+    let forwarded = |netd: &mut SimNetd| -> Vec<u16> {
+        let port = |it: &Entry| if let Entry::Port(it) = it { Some(it.port.host) } else { None };
+        netd.entries.values().filter_map(port).collect()
+    };
+    one.until("only the newer port answers on the other node", || second.netd(forwarded) == [28_081]);
+}

@@ -1,0 +1,272 @@
+//! Tests that a restore keeps the mesh, the scopes of ports, services and addresses as the hosts have them.
+
+use blixard_api::port_scope::PortScope;
+use blixard_api::restore::FinishRestore;
+use blixard_api::service::UpdateService;
+use blixard_netd_api::routing::Entry;
+
+use super::tests::{finish, hear, lose, run};
+use crate::address::tests::{ADDRESS, for_vm, pool};
+use crate::address::{AddressCommand, Claim, Target};
+use crate::mesh::tests::{meshed, settings};
+use crate::mesh::{MeshCommand, MeshRecord};
+use crate::plan::plan_for;
+use crate::routing::Routing;
+use crate::service::ServiceChange;
+use crate::testing::{Cluster, create, id, network, service};
+use crate::{Command, NetworkCommand, NodeId, State, VmUpdate};
+
+/// Creates a VM with the label `app=web`.
+fn web(number: u128, on: NodeId, ports: &[&str]) -> Command {
+    let mut command = create(number, &format!("web{number}"));
+    let Command::CreateVm { spec, node, attachments, .. } = &mut command else { panic!() };
+    (spec.labels, *node) = ([("app".into(), "web".into())].into(), on);
+    attachments.ports = ports.iter().map(|port| port.parse().unwrap()).collect();
+    attachments.fill_scopes(PortScope::Cluster);
+    command
+}
+
+fn publish(port: &str) -> Command {
+    let ports = Some(vec![port.parse().unwrap()]);
+    ServiceChange::Update(UpdateService { ports, ..UpdateService::default() }).of("default", "web")
+}
+
+fn address(target: Target) -> Command {
+    AddressCommand::Add(Claim { target, ..for_vm("") }).into()
+}
+
+fn configure(from: MeshRecord, to: MeshRecord) -> Command {
+    Command::Mesh(MeshCommand::Configure { from: Some(from), to })
+}
+
+fn found(cluster: &Cluster) -> String {
+    let all = cluster.state.restore_differences().into_iter();
+    all.map(|it| format!("{} {}: {}\n", it.kind, it.name, it.found)).collect()
+}
+
+/// Services and addresses, without what depends on revisions.
+fn records(state: &State) -> String {
+    let services = state.services().map(|it| {
+        let members: Vec<_> = state.members_of(it).map(|vm| &vm.name).collect();
+        format!("{} {} {:?} {:?} {members:?}\n", it.id, it.name, it.spec, it.nic)
+    });
+    let addresses =
+        state.addresses_in("default").map(|it| format!("{} {} {}\n", it.address, it.pool, it.target));
+    services.chain(addresses).chain(state.address_pools().map(|it| format!("{it:?}\n"))).collect()
+}
+
+/// Runs commands on the way to a lost state, and returns it. A host gets a plan only with a new generation.
+fn step(cluster: &mut Cluster, commands: impl IntoIterator<Item = Command>) -> State {
+    for command in commands {
+        let plans = |state: &State| [1, 2].map(|node| plan_for(state, node).unwrap());
+        let before = plans(&cluster.state);
+        cluster.run(command).unwrap();
+        for (old, new) in before.iter().zip(plans(&cluster.state)) {
+            assert!(old.generation < new.generation || *old == new);
+        }
+    }
+    cluster.state.clone()
+}
+
+#[test]
+fn the_mesh_stays_encrypted_in_whichever_order_the_hosts_answer() {
+    let plain = MeshRecord { encrypted: false, ..settings() };
+    let (moved, newest) =
+        (MeshRecord { vxlan_port: 5000, ..plain }, MeshRecord { vxlan_port: 5001, ..settings() });
+    for order in [[1, 2], [2, 1]] {
+        let mut cluster = meshed(2);
+        let backup = step(&mut cluster, [configure(settings(), plain)]);
+        let cut_off = step(&mut cluster, [configure(plain, moved)]);
+        let lost = step(&mut cluster, [configure(moved, newest)]);
+        cluster.restore(&backup);
+        for node in order {
+            hear(&mut cluster, node, if node == 1 { &cut_off } else { &lost });
+        }
+        assert_eq!(**cluster.state.mesh().unwrap(), newest);
+    }
+}
+
+#[test]
+fn a_late_host_encrypts_the_mesh_unless_the_operator_has_turned_that_off() {
+    let plain = MeshRecord { encrypted: false, ..settings() };
+    for turns_off in [false, true] {
+        let mut cluster = meshed(2);
+        run(&mut cluster, [configure(settings(), plain)]);
+        let lost = lose(&mut cluster, [configure(plain, settings())]);
+        let without = vec!["n1".into(), "n2".into()];
+        finish(&mut cluster, FinishRestore { without, ..FinishRestore::default() }).unwrap();
+        if turns_off {
+            run(&mut cluster, [configure(plain, settings()), configure(settings(), plain)]);
+        }
+        hear(&mut cluster, 2, &lost);
+        assert_eq!(cluster.state.mesh().unwrap().encrypted, !turns_off);
+    }
+}
+
+#[test]
+fn ports_have_the_scopes_of_their_host_and_other_nodes_wait_for_it() {
+    let mut cluster = meshed(2);
+    run(&mut cluster, [web(1, 1, &["8080:80", "8443:443"])]);
+    let vm = cluster.state.vm(id(1)).unwrap();
+    let (name, spec, mut attachments) =
+        (vm.name.clone(), vm.spec.as_ref().clone(), vm.attachments.as_ref().clone());
+    attachments.ports[0].scope = None;
+    let update = Box::new(VmUpdate {
+        name,
+        spec,
+        attachments,
+        renew_image: false,
+        renew_kernel: false,
+        restart_grace_ms: None,
+    });
+    let lost = lose(
+        &mut cluster,
+        [Command::UpdateVm { id: id(1), update, if_generation: None }, web(2, 1, &["9000:80"])],
+    );
+    let mut routing = Routing::of(&cluster.state, 2);
+    let open = |routing: &Routing| -> Vec<u16> {
+        routing
+            .entries()
+            .filter_map(|it| if let Entry::Port(it) = it { Some(it.port.host) } else { None })
+            .collect()
+    };
+    assert_eq!(open(&routing), [0; 0]);
+    cluster.state.take_changed();
+    hear(&mut cluster, 1, &lost);
+    let changed = cluster.state.take_changed();
+    routing.update(&cluster.state, Some(changed));
+    assert_eq!(open(&routing), [8443, 9000]);
+}
+
+#[test]
+fn no_host_widens_a_permission_that_another_host_or_a_user_has_narrowed() {
+    let allow = |ports: &str, allowed| {
+        let (name, from, ports) = ("default".into(), "shop/default".into(), vec![ports.parse().unwrap()]);
+        Command::Network(NetworkCommand::AllowPorts { name, from, ports, allowed })
+    };
+    let allowed = |state: &State| state.access_to(state.network("default").unwrap());
+    for by_user in [false, true] {
+        let mut cluster = meshed(2);
+        let backup =
+            step(&mut cluster, [network("shop"), web(1, 1, &[]), web(2, 2, &[]), allow("80-90", true)]);
+        let cut_off = step(&mut cluster, [allow("80", false)]);
+        let lost = step(&mut cluster, [allow("90", false)]);
+        cluster.restore(&backup);
+        if by_user {
+            run(&mut cluster, [allow("90", false)]);
+        } else {
+            hear(&mut cluster, 2, &lost);
+        }
+        hear(&mut cluster, 1, &cut_off);
+        assert_eq!(allowed(&cluster.state), allowed(&lost));
+    }
+}
+
+#[test]
+fn newer_services_and_addresses_are_adopted_in_whichever_order_the_hosts_answer() {
+    for order in [[1, 2], [2, 1]] {
+        let mut cluster = meshed(2);
+        let backup = step(&mut cluster, [web(1, 1, &[])]);
+        let lan = pool("lan", "192.0.2.50-192.0.2.59", &[]);
+        let cut_off = step(&mut cluster, [web(2, 2, &[]), service("default", "web", &["8080:80"]), lan]);
+        let targets = [Target::Service("web".into()), Target::Vm("web2".into())];
+        let lost = step(&mut cluster, targets.map(address).into_iter().chain([publish("8443:443")]));
+        cluster.restore(&backup);
+        assert!(cluster.run(address(Target::Vm("web1".into()))).unwrap_err().to_string().contains("paused"));
+        for node in order {
+            hear(&mut cluster, node, if node == 1 { &cut_off } else { &lost });
+        }
+        assert_eq!(records(&cluster.state), records(&lost));
+        assert!(found(&cluster).contains("service web: it is newer"), "{}", found(&cluster));
+        finish(&mut cluster, FinishRestore::default()).unwrap();
+    }
+}
+
+#[test]
+fn a_newer_service_gets_name_address_and_port_of_a_vm_that_it_has_replaced() {
+    let mut cluster = Cluster::new(29);
+    let mut single = web(1, 1, &["8080:80"]);
+    let Command::CreateVm { name, .. } = &mut single else { panic!() };
+    *name = "web".into();
+    run(&mut cluster, [single, create(3, "c"), create(4, "d"), create(5, "e")]);
+    let remove = [
+        Command::DeleteVm { id: id(1), force: true, if_generation: None },
+        Command::ForgetVm { id: id(1), epoch: 1 },
+    ];
+    let lost = lose(
+        &mut cluster,
+        remove.into_iter().chain([web(2, 1, &[]), service("default", "web", &["8080:80"])]),
+    );
+    assert_eq!(lost.service("default", "web").unwrap().nic.host, 2);
+    hear(&mut cluster, 1, &lost);
+    finish(&mut cluster, FinishRestore { forget_missing: true, ..FinishRestore::default() }).unwrap();
+    assert_eq!(records(&cluster.state), records(&lost));
+}
+
+#[test]
+fn a_released_address_stays_released_and_a_removed_service_is_reported() {
+    let mut cluster = meshed(2);
+    let lan = pool("lan", "192.0.2.50", &[]);
+    let backup = step(
+        &mut cluster,
+        [web(1, 1, &[]), service("default", "web", &[]), lan, address(Target::Vm("web1".into()))],
+    );
+    let release = AddressCommand::Release("default".into(), ADDRESS).into();
+    let lost = step(&mut cluster, [release, ServiceChange::Delete.of("default", "web")]);
+    cluster.restore(&backup);
+    hear(&mut cluster, 1, &lost);
+    assert_eq!(cluster.state.addresses_in("default").count(), 0);
+    assert!(found(&cluster).contains("service web: a host of its VMs no longer"), "{}", found(&cluster));
+}
+
+#[test]
+fn a_host_does_not_undo_what_users_did_to_a_service_and_the_operator_learns_what_was_dropped() {
+    let mut cluster = Cluster::new(16);
+    let lan = pool("lan", "192.0.2.50", &[]);
+    let newer = [
+        web(1, 1, &[]),
+        service("default", "web", &["8080:80"]),
+        lan,
+        address(Target::Service("web".into())),
+    ];
+    let lost = lose(&mut cluster, newer);
+    run(&mut cluster, [service("default", "web", &[]), ServiceChange::Delete.of("default", "web")]);
+    hear(&mut cluster, 1, &lost);
+    assert_eq!((cluster.state.services().count(), cluster.state.addresses_in("default").count()), (0, 0));
+    for text in ["the address 10.88.0.3", "8080", "address 192.0.2.50: it led to the service \"web\""] {
+        assert!(found(&cluster).contains(text), "{}", found(&cluster));
+    }
+}
+
+#[test]
+fn a_plan_has_limited_room_for_services_and_the_operator_learns_of_that() {
+    let mut cluster = Cluster::new(16);
+    let large = |number: u32| {
+        let mut command = service("default", &format!("s{number}"), &[]);
+        let Command::Service(it) = &mut command else { panic!() };
+        let ServiceChange::Create(spec) = &mut it.change else { panic!() };
+        spec.selector = [("app".into(), "web".into())].into();
+        spec.labels = [("text".into(), "x".repeat(800 << 10))].into();
+        command
+    };
+    let lost = lose(&mut cluster, [web(1, 1, &[]), large(1), large(2), large(3)]);
+    hear(&mut cluster, 1, &lost);
+    assert_eq!(cluster.state.services().count(), 2);
+    assert!(found(&cluster).contains("had no room"), "{}", found(&cluster));
+}
+
+#[test]
+fn an_address_that_has_moved_to_another_host_is_adopted_in_whichever_order_the_hosts_answer() {
+    for order in [[1, 2], [2, 1]] {
+        let mut cluster = meshed(2);
+        let (lan, from) = (pool("lan", "192.0.2.50", &[]), Target::Vm("web1".into()));
+        let backup = step(&mut cluster, [web(1, 1, &[]), web(2, 2, &[]), lan, address(from.clone())]);
+        let moved = Claim { address: Some(ADDRESS), from: Some(from), ..for_vm("web2") };
+        let lost = step(&mut cluster, [AddressCommand::Add(moved).into(), web(3, 1, &[])]);
+        cluster.restore(&backup);
+        for node in order {
+            hear(&mut cluster, node, &lost);
+        }
+        assert_eq!(records(&cluster.state), records(&lost));
+    }
+}
