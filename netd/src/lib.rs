@@ -20,6 +20,7 @@
 //! * `link`: interfaces and addresses by rtnetlink; `routes`: what leads to a nic
 //! * [`routing`]: the entries about other hosts and services; [`mesh`]: tunnels and routes to other hosts
 //! * `outbound`: the outbound rules of nics
+//! * `ingress`: filters of tc, which stay when nftables is flushed
 //! * `lan`: pool addresses
 //! * `ports`: published ports, and who has one already
 //! * [`tap`]: TAP devices; `raw` holds the only `unsafe` code
@@ -46,6 +47,7 @@ mod changes;
 mod connections;
 mod damage;
 mod generation;
+mod ingress;
 mod lan;
 mod link;
 mod message;

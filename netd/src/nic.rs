@@ -151,6 +151,8 @@ impl Node {
         } else {
             self.route(&spec.id, &link, &nic, bridge)?;
         }
+        // This comes last, because only now it is certain that no other nic has these addresses.
+        self.back_limits(spec, &link);
         self.nics.borrow_mut().insert(spec.id.clone(), nic);
         Ok(())
     }

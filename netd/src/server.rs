@@ -36,7 +36,8 @@ pub(crate) const SETTLE_PAUSE: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// [`IpcError::Socket`] when no connection can be accepted any more.
-pub fn serve(listener: &Listener, agent_uid: u32, node: Node, marks: Marks) -> Result<(), IpcError> {
+pub fn serve(listener: &Listener, agent_uid: u32, mut node: Node, marks: Marks) -> Result<(), IpcError> {
+    node.marks = marks;
     let node = Arc::new(Mutex::new(node));
     let damage = Arc::new(Damage::default());
     let router = Router::new(Arc::clone(&node), marks);
@@ -91,7 +92,7 @@ fn watch(node: &Arc<Mutex<Node>>, damage: &Arc<Damage>) {
                     continue;
                 }
                 if seen.own_tables {
-                    // Guests have no outbound rules meanwhile. A failure is repeated and logged below.
+                    // Nics with outbound rules are cut off until then. A failure is logged below.
                     ignore_poison(node.lock()).filter.restore_tables().ok();
                 }
                 std::thread::sleep(SETTLE_PAUSE);

@@ -10,8 +10,9 @@ use rtnetlink::{LinkUnspec, LinkVxlan, LinkWireguard};
 use super::items::{Devices, single};
 use super::uplink::{ETHERNET, Uplink};
 use super::wireguard::{Found, Wireguard};
-use super::{VXLAN, WIREGUARD, mac, refused};
+use super::{ADMITTED, PASSED, VXLAN, WIREGUARD, mac, refused};
 use crate::error::ChangeError;
+use crate::ingress::{self, IPV4, IPV6, MARK, PACKET, PROTOCOL, Test};
 use crate::link::{Address, Link, LinkError, Links};
 use crate::sysctl;
 
@@ -86,6 +87,8 @@ impl Wanted<'_> {
         let own = mac(spec.index);
         // With GBP, the header carries the mark by which the packet filter knows clients of published ports.
         let new = LinkVxlan::new(VXLAN, SEGMENT).port(spec.vxlan_port).learning(false).gbp().arp(false);
+        // The packet filter raises this limit. Other hosts refuse what has left without being checked.
+        let new = new.ttl(1);
         // The kernel fragments the outer packet only with IPv4. With IPv6, guests must get an ICMP error.
         let (new, mtu) = match self.source() {
             IpAddr::V4(source) => (new.local(source), ETHERNET),
@@ -100,6 +103,15 @@ impl Wanted<'_> {
         sysctl::accept_any_sender(VXLAN)?;
         // The host itself may call a published port of a remote VM from 127.0.0.1.
         sysctl::route_loopback(VXLAN)?;
+        if !link.is_up
+            && let Err(error) = ingress::admit_only(link.index, &admitted_frames())
+        {
+            tracing::warn!(
+                %error,
+                "cannot filter {VXLAN} with tc, so a flush of nftables opens the tunnels; install the kernel \
+                 modules sch_ingress and cls_bpf"
+            );
+        }
         self.start(&link, mtu, spec.vxlan_port)?;
         self.add_address(&link, spec.address(spec.index).into())?;
         if uplink.has_ipv6 {
@@ -123,7 +135,7 @@ impl Wanted<'_> {
     fn vxlan_alias(&self) -> String {
         let (spec, source) = (self.spec, self.source());
         let (own, own6) = (spec.address(spec.index), spec.address6(spec.index));
-        format!("Blixard {own} {own6} from {source} port {}", spec.vxlan_port)
+        format!("Blixard {own} {own6} from {source} port {} ttl 1", spec.vxlan_port)
     }
 
     fn wireguard_alias(&self) -> String {
@@ -167,6 +179,17 @@ impl Wanted<'_> {
         }
         self.links.add_address(link.index, &link.name, single(address))
     }
+}
+
+/// The frames that may come out of the tunnel. Any sender can give a frame the mark [`PASSED`], so a routing
+/// rule drops it unless the packet filter removes that mark. No rule applies to the loopback addresses.
+fn admitted_frames() -> [Vec<Test>; 3] {
+    let is_passed = Test::is(MARK, PASSED);
+    [
+        vec![Test::has(MARK, ADMITTED, ADMITTED)],
+        vec![is_passed, Test::is(PROTOCOL, IPV4), Test::lacks(PACKET + 16, 0xff << 24, 127 << 24)],
+        vec![is_passed, Test::is(PROTOCOL, IPV6)],
+    ]
 }
 
 /// The message about a port that another program has.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use blixard_netd_api::Subnet;
 use blixard_netd_api::routing::{Entry, MESH_INDEX_MAX, MESH_PREFIX, MeshIndex, MeshKey, MeshSpec, PeerSpec};
 
-use super::marks::Marks;
+use super::marks::{Marks, PASSED};
 use super::uplink::{Uplink, first_address};
 use super::{VXLAN, mac};
 
@@ -19,7 +19,9 @@ const USUAL: u32 = 1;
 const FALLBACK: u32 = 2_000_006_278;
 /// The metric of routes that refuse packets. They need no device, so they stay when the tunnels are lost.
 const BARRIER: u32 = FALLBACK + 1;
-/// The priority of the first rule.
+/// The priority of the rule that drops what the packet filter has not checked.
+const RULE_UNCHECKED: u32 = 619;
+/// The priority of the first rule that chooses a route.
 const RULE_FIRST: u32 = 620;
 const RULE_EDGE: u32 = RULE_FIRST + 2;
 /// The priority of the last rule.
@@ -67,7 +69,7 @@ pub enum Value {
     Present,
 }
 
-/// A rule of policy routing. Zero and empty fields are not set.
+/// A rule of policy routing. Zero and empty fields are not set. Without `table` and `goto` it drops packets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
     pub is_ipv6: bool,
@@ -133,6 +135,10 @@ impl Layout {
             |device, to| (route(REMOTE, to, USUAL), Value::Next { address: None, device: Some(device) });
         items.extend([over(vxlan, half(self.spec.range)), over(vxlan, range6)]);
         items.extend(wireguard.map(|device| over(device, half(self.spec.wireguard_address(0)))));
+
+        // The device's filter must let these packets pass, because their mark replaces that of the outer one.
+        let unchecked = Rule { input: VXLAN.into(), mark: PASSED, mask: u32::MAX, ..Rule::default() };
+        items.extend(both(Rule { priority: RULE_UNCHECKED, ..unchecked }));
 
         // The kernel tries rules one by one, so packets without a mark skip those of the edge hosts. A
         // client's packet has the mark too, but must not return into the tunnel.
@@ -208,6 +214,7 @@ impl Slot {
         match self {
             Self::Route { table: MAIN, metric, .. } => [FALLBACK, BARRIER].contains(metric),
             Self::Route { table, .. } => tables.contains(table),
+            Self::Rule(rule) if rule.priority == RULE_UNCHECKED && rule.input == VXLAN => true,
             Self::Rule(rule) => rule.goto == RULE_REMOTE || tables.contains(&rule.table),
             Self::Peer(_) | Self::Forward(_) | Self::Neighbour(_) => true,
         }

@@ -1,4 +1,4 @@
-//! The marks that lead replies back to the host through which a client came.
+//! The marks of packets. Most lead replies back to the host through which a client came.
 
 use std::str::FromStr;
 
@@ -8,6 +8,14 @@ use blixard_netd_api::routing::MeshIndex;
 const BITS: u32 = 0x3fff;
 /// Operators use small numbers as marks. This bit keeps ours apart from them.
 const FLAG: u32 = 0x2000;
+/// It has no [`FLAG`], so no routing rule matches it.
+const SEEN: u32 = 0x1800;
+
+/// The mark that VXLAN carries with the packets of a client that a host passes on. The packet filter of the
+/// receiver removes it.
+pub const PASSED: u32 = 0x2000;
+/// The mark of a VXLAN packet that the packet filter has admitted. VXLAN cannot carry this bit.
+pub const ADMITTED: u32 = 1 << 31;
 
 /// The bits that netd uses in the marks of packets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -21,9 +29,14 @@ impl Marks {
         BITS << self.shift
     }
 
-    /// The bit that all marks of netd have.
+    /// The bit that all marks of replies have.
     pub fn flag(self) -> u32 {
         FLAG << self.shift
+    }
+
+    /// The mark of packets that the table for outbound rules has seen.
+    pub fn seen(self) -> u32 {
+        SEEN << self.shift
     }
 
     /// The mark of packets that must go to this host.

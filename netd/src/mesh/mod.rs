@@ -7,7 +7,7 @@ mod conflict;
 mod devices;
 mod items;
 mod marks;
-mod netlink;
+pub(crate) mod netlink;
 mod tables;
 mod uplink;
 mod watch;
@@ -23,6 +23,7 @@ use blixard_vmm_api::config::MacAddr;
 
 use self::items::{Devices, Layout, RULE_REMOTE, Slot, Value};
 pub use self::marks::Marks;
+pub(crate) use self::marks::{ADMITTED, PASSED};
 use self::tables::Tables;
 use self::uplink::Uplink;
 pub(crate) use self::uplink::first_address;
@@ -220,6 +221,6 @@ impl Mesh {
     }
 }
 
-fn refused(operation: &str) -> impl Fn(io::Error) -> LinkError {
+pub(crate) fn refused(operation: &str) -> impl Fn(io::Error) -> LinkError {
     move |source| LinkError::Refused { operation: operation.into(), source }
 }

@@ -10,6 +10,10 @@ use crate::message::{self, DATAGRAM_MAX, END, HEADER, Message};
 pub const ROUTE: isize = 0;
 /// NETLINK_GENERIC.
 pub const GENERIC: isize = 16;
+/// NLM_F_CREATE and NLM_F_REPLACE.
+pub const REPLACE: u16 = 0x500;
+/// NLM_F_CREATE and NLM_F_EXCL. The kernel would add a second rule instead of replacing the first.
+pub const CREATE: u16 = 0x600;
 /// NLM_F_REQUEST and NLM_F_ACK. The kernel ignores the second one when it sends a list.
 const REQUEST: u16 = 1 | 4;
 

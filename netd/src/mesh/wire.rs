@@ -10,6 +10,7 @@ use nix::libc::{
 };
 
 use super::items::{Rule, Slot, Value};
+use super::netlink::{CREATE, REPLACE};
 use crate::message::{Message, attribute, encode};
 
 /// Size in bytes of `struct rtmsg`, `struct fib_rule_hdr` and `struct ndmsg`. Each begins with the family.
@@ -17,10 +18,6 @@ const HEAD: usize = 12;
 const AF_INET: u8 = 2;
 const AF_BRIDGE: u8 = 7;
 const AF_INET6: u8 = 10;
-/// NLM_F_CREATE and NLM_F_REPLACE.
-const REPLACE: u16 = 0x500;
-/// NLM_F_CREATE and NLM_F_EXCL. The kernel would add a second rule instead of replacing the first.
-const CREATE: u16 = 0x600;
 const RTNH_F_ONLINK: u32 = 4;
 const RTA_METRICS: u16 = 8;
 const RTAX_LOCK: u16 = 1;
@@ -35,6 +32,7 @@ const FRA_FWMASK: u16 = 16;
 const FRA_PROTOCOL: u16 = 21;
 const FR_ACT_TO_TBL: u8 = 1;
 const FR_ACT_GOTO: u8 = 2;
+const FR_ACT_BLACKHOLE: u8 = 6;
 
 /// Type and content of the requests that list all slots.
 pub const LISTS: [(u16, [u8; HEAD]); 4] = [
@@ -85,7 +83,11 @@ pub fn write(slot: &Slot, value: Option<Value>, vxlan: u32) -> Option<(u16, u16,
             (RTM_NEWROUTE, REPLACE, RTM_DELROUTE, content)
         }
         Slot::Rule(rule) => {
-            let action = if rule.goto == 0 { FR_ACT_TO_TBL } else { FR_ACT_GOTO };
+            let action = match (rule.table, rule.goto) {
+                (0, 0) => FR_ACT_BLACKHOLE,
+                (_, 0) => FR_ACT_TO_TBL,
+                _ => FR_ACT_GOTO,
+            };
             let content = vec![
                 vec![family, 0, 0, 0, 0, 0, 0, action, 0, 0, 0, 0],
                 encode(FRA_PROTOCOL, &[RTPROT_KERNEL]),

@@ -1,6 +1,6 @@
 //! The alias of a TAP shows that its nic has outbound rules, even if the packet filter was flushed.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use blixard_netd_api::NicId;
 use futures::TryStreamExt;
@@ -18,15 +18,18 @@ impl Links {
         self.wait(self.handle.link().change(message).execute(), || format!("set the alias of {}", link.name))
     }
 
-    pub(super) fn limited(&self) -> Result<BTreeSet<NicId>, LinkError> {
+    /// The nics with that alias, and the numbers of their TAPs.
+    pub(super) fn limited(&self) -> Result<BTreeMap<NicId, u32>, LinkError> {
         let found = self.handle.link().get().execute();
         let links: Vec<LinkMessage> = self.wait(found.try_collect(), || "list the interfaces".into())?;
         let alias = LinkAttribute::IfAlias(ALIAS.into());
-        let limited = links.iter().map(|link| &link.attributes).filter(|all| all.contains(&alias));
-        let ids = limited.flatten().filter_map(|attribute| match attribute {
-            LinkAttribute::IfName(name) => name.parse().ok(),
+        let id = |attribute: &LinkAttribute| match attribute {
+            LinkAttribute::IfName(name) => name.parse::<NicId>().ok(),
             _ => None,
-        });
-        Ok(ids.collect())
+        };
+        let limited = links.iter().filter(|link| link.attributes.contains(&alias));
+        Ok(limited
+            .filter_map(|link| Some((link.attributes.iter().find_map(id)?, link.header.index)))
+            .collect())
     }
 }

@@ -4,6 +4,7 @@
 //! tables forbid.
 
 mod alias;
+mod backstop;
 mod limits;
 mod read;
 mod rules;
@@ -20,11 +21,13 @@ use blixard_util::errors::chain;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::outbound::{Admission, Outbound};
 
+use self::backstop::Backstop;
 use self::limits::Limits;
 use crate::error::ChangeError;
 use crate::link::Link;
-use crate::nft;
+use crate::mesh::refused;
 use crate::node::Node;
+use crate::{ingress, nft};
 
 const TABLE: &str = "blixard_outbound";
 /// Time between two looks for addresses that have expired.
@@ -34,6 +37,7 @@ const EXPIRY_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct Limited {
     nics: BTreeMap<NicId, Limits>,
+    backstop: Backstop,
     /// Whether those of an earlier netd are among them.
     is_resumed: bool,
     hasher: RandomState,
@@ -76,10 +80,28 @@ impl Node {
     /// Gives a nic its rules.
     pub(crate) fn limit_nic(&self, spec: &NicSpec, link: &Link) -> Result<(), ChangeError> {
         if !spec.outbound.is_open() || self.resume_outbound()?.nics.contains_key(&spec.id) {
+            if spec.outbound.is_open() {
+                ingress::admit_all(link.index).map_err(refused("remove the tc filter of a nic"))?;
+            }
             self.set_outbound(&spec.id, &spec.outbound)?;
             self.links.set_limited(link, !spec.outbound.is_open())?;
         }
         Ok(())
+    }
+
+    /// Has a nic with rules reach nothing while their table is missing. The rules work without that.
+    pub(crate) fn back_limits(&self, spec: &NicSpec, link: &Link) {
+        let backstop = &mut self.limited.borrow_mut().backstop;
+        if !spec.outbound.is_open()
+            && let Err(error) = backstop.close(&spec.id, link.index, &spec.addresses, self.marks)
+        {
+            tracing::warn!(
+                nic = %spec.id,
+                %error,
+                "a flush of nftables would lift the outbound rules of this nic; install the kernel modules \
+                 xfrm_user, sch_ingress and cls_bpf"
+            );
+        }
     }
 
     /// Replaces the rules of a nic in the table.
@@ -87,6 +109,9 @@ impl Node {
         let mut limited = self.resume_outbound()?;
         if rules.is_open() && !limited.nics.contains_key(id) {
             return Ok(());
+        }
+        if rules.is_open() {
+            limited.backstop.open(id).map_err(refused("remove the IPsec policies of a nic"))?;
         }
         let addresses = limited.nics.entry(id.clone()).or_default().set_rules(rules);
         self.write_outbound(&limited, vec![(id.clone(), addresses)])?;
@@ -107,7 +132,11 @@ impl Node {
         let listing = nft::list(&["table", "inet", TABLE])?;
         let mut found = listing.as_ref().map(read::nics).unwrap_or_default();
         let mut changed = Changed::new();
-        for id in self.links.limited()? {
+        let taps = self.links.limited()?;
+        if let Err(error) = limited.backstop.resume(&taps, self.marks) {
+            tracing::warn!(%error, "cannot take over the IPsec policies of nics with outbound rules");
+        }
+        for id in taps.into_keys() {
             let rules = Outbound { project: Some(Vec::new()), own: None };
             let limits = found.remove(&id).unwrap_or(Limits { rules, learned: BTreeMap::new() });
             changed.push((id.clone(), limits.learned.keys().copied().collect()));
@@ -123,7 +152,7 @@ impl Node {
     fn write_outbound(&self, limited: &Limited, changed: Changed) -> Result<(), ChangeError> {
         let is_needed = limited.nics.values().any(|limits| !limits.rules.is_open());
         Ok(self.filter.edit(TABLE, |table| {
-            table.define(if is_needed { rules::definition() } else { String::new() });
+            table.define(if is_needed { rules::definition(self.marks) } else { String::new() });
             for (id, addresses) in changed {
                 let Some(limits) = limited.nics.get(&id) else { continue };
                 table.put(id.interface(), rules::of_nic(&id, &limits.rules, &limited.hasher));

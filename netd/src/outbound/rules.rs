@@ -12,6 +12,7 @@ use blixard_netd_api::{NAMES_ADDRESS, NAMES_PORT, NicId};
 use blixard_vmm_api::outbound::{Outbound, Ports, Rule, Target};
 
 use super::limits::Limits;
+use crate::mesh::Marks;
 use crate::table::Item;
 
 /// The maps for the rules of the project and of the VM. Names of their sets and chains begin with these.
@@ -47,12 +48,24 @@ const COMMON: &str = r#"
     type filter hook prerouting priority -140; policy accept;
     iifname @limited fib daddr type local goto to_host
   }
+  # The policies of `backstop.rs` block unmarked packets from the addresses of these nics. Such an address is
+  # also the sender of the host's neighbour advertisements, and of a VM that has moved to another host.
+  chain marking {
+    type filter hook prerouting priority 301; policy accept;
+    iifname @limited goto seen
+    iifname "bxm" goto seen
+    icmpv6 type nd-neighbor-advert iifname "bx*" goto seen
+  }
+  chain seen {
+    meta mark & MASK == 0 meta mark set meta mark | SEEN
+  }
   chain input {
     type filter hook input priority -10; policy accept;
     iifname @limited goto to_host
   }
   chain forward {
     type filter hook forward priority -10; policy accept;
+    meta mark & MASK == SEEN iifname "bx*" meta mark set meta mark ^ SEEN
     iifname @limited goto forwarded
   }
 "#;
@@ -77,8 +90,11 @@ const OF_LIST: &str = r"
 ";
 
 /// The sets and chains that do not depend on nics.
-pub fn definition() -> String {
-    let common = COMMON.replace("NAMES_ADDRESS", &NAMES_ADDRESS.to_string());
+pub fn definition(marks: Marks) -> String {
+    let common = COMMON
+        .replace("NAMES_ADDRESS", &NAMES_ADDRESS.to_string())
+        .replace("MASK", &marks.mask().to_string())
+        .replace("SEEN", &marks.seen().to_string());
     LISTS.map(|list| OF_LIST.replace("LIST", list)).concat()
         + &common.replace("NAMES_PORT", &NAMES_PORT.to_string())
 }

@@ -6,7 +6,7 @@ use blixard_netd_api::routing::{MESH_INDEX_MAX, MESH_PREFIX};
 
 use super::frontend::Kind;
 use crate::firewall::APPROVED;
-use crate::mesh::{Tunnels, ports};
+use crate::mesh::{ADMITTED, PASSED, Tunnels, ports};
 
 /// The zones of connections that other hosts pass on are this number plus the index of that host.
 pub const ZONES: u16 = 0x2000;
@@ -117,7 +117,7 @@ const MESH: &str = r#"
   }
   chain wrapped {
     type filter hook output priority raw; policy accept;
-    udp dport $vxlan $to_peer notrack accept
+    udp dport $vxlan $to_peer $hops set 64 notrack accept
   }
   chain tracked {
     type filter hook prerouting priority -151; policy accept;
@@ -150,7 +150,8 @@ const MESH: &str = r#"
   }
   chain input {
     type filter hook input priority -1; policy accept;
-    udp dport $vxlan $from_peer goto approve
+    # With one hop, the sender's filter is missing. Without the mark, the device drops the inner packet.
+    udp dport $vxlan $from_peer $hops != 1 meta mark set $admitted goto approve
     udp dport $vxlan drop
     udp dport $ports iifname "bx*" drop
     udp dport $ports goto approve
@@ -238,10 +239,12 @@ pub fn definition(tunnels: Option<&Tunnels>) -> String {
             .replace("$ports", &format!("{{ {} }}", ports.join(", ")))
             .replace("$approved", APPROVED)
             .replace("$is_passed", &format!("ct original zone & {} == {ZONES}", !(ZONES - 1)))
-            .replace("$passed", "0x2000");
+            .replace("$admitted", &ADMITTED.to_string())
+            .replace("$passed", &PASSED.to_string());
         let addresses = |index| [spec.address(index).to_string(), spec.address6(index).to_string()];
         words.extend([
             ("$range", [format!("{}/{MESH_PREFIX}", spec.range), format!("{}/64", spec.range6)]),
+            ("$hops", ["ip ttl", "ip6 hoplimit"].map(String::from)),
             ("$own", addresses(spec.index)),
             ("$detour", addresses(MESH_INDEX_MAX + 1)),
             ("$mss", [40, 60].map(|headers| mtu.saturating_sub(headers).to_string())),

@@ -205,3 +205,43 @@ fn rules_survive_a_restart_and_a_flush_and_close_the_nic_after_both() {
     node.ensure_nic(&spec, false).unwrap();
     assert_eq!(reached(&node), [false, true, false]);
 }
+
+#[test]
+fn a_nic_with_rules_sends_nothing_while_the_filter_is_flushed() {
+    let Some((node, outside)) = host() else { return };
+    let spec = limited(1, "all", "192.0.2.2 2001:db8::2");
+    let mut guest = Guest::ensure(&node, &spec);
+    let mut other = Guest::ensure(&node, &nic(2, "default", &["10.88.0.12", "fd88::12"]));
+    let own = UdpSocket::bind("[::]:4000").unwrap();
+    own.set_nonblocking(true).unwrap();
+    nft("flush ruleset");
+    for (v4, v6) in [("10.88.0.99", "fd88::99"), ("10.88.0.11", "fd88::11")] {
+        (guest.v4, guest.v6) = (v4.parse().unwrap(), v6.parse().unwrap());
+        for to in [FOUR, SIX, "10.88.0.1:4000", "[fd88::1]:4000"] {
+            guest.send(&frame(&guest, 1, to, EVIL));
+        }
+    }
+    node.ensure_network(&default_network()).unwrap();
+    for to in [FOUR, SIX] {
+        guest.send(&frame(&guest, 2, to, b"allowed"));
+        outside.hears(b"allowed");
+    }
+    own.recv(&mut [0]).unwrap_err();
+
+    // A neighbour without rules still finds it.
+    let router = "fd88::1".parse().unwrap();
+    let solicitation = support::icmp6(other.v6, router, 135, &support::solicited(guest.v6, other.mac));
+    let solicitation = ethernet(gateway("default"), other.mac, IPV6, &solicitation);
+    assert_eq!(other.ask(&solicitation, support::advertised).0, guest.v6);
+
+    let node = Node::open().unwrap();
+    node.ensure_nic(&limited(1, "all", "all"), false).unwrap();
+    assert!(reaches(&mut guest, FOUR) && reaches(&mut guest, SIX));
+    node.ensure_nic(&spec, false).unwrap();
+    node.remove_nic(&spec.id).unwrap();
+    assert_eq!(support::ip("xfrm policy"), "");
+    // The TAP may also vanish while netd is stopped.
+    node.ensure_nic(&spec, false).unwrap();
+    support::ip(&format!("link del {}", spec.id));
+    assert!(reaches(&mut Guest::ensure(&Node::open().unwrap(), &limited(3, "all", "all")), FOUR));
+}

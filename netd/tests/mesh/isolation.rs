@@ -1,13 +1,16 @@
 //! What must not pass between hosts.
 
 use std::io::ErrorKind;
+use std::net::UdpSocket;
 
+use blixard_netd::mesh::mac;
 use blixard_netd_api::routing::{Access, Entry, Key, PortRange, RoutedNetwork};
-use blixard_netd_api::{NetworkSpec, Protocol};
+use blixard_netd_api::{NetworkSpec, NicSpec, Protocol};
+use blixard_vmm_api::outbound::Outbound;
 
 use crate::hosts::{PATIENCE, SILENCE, VXLAN_PORT, eventually, routed};
 use crate::site::{Site, arrives, count, port, remote, service, socket};
-use crate::support::network;
+use crate::support::{IPV4, IPV6, ethernet, ipv4, network, nic, udp, udp6};
 
 fn allow(site: &Site, ports: &[PortRange]) -> RoutedNetwork {
     RoutedNetwork { allowed: vec![Access { from: "blog".into(), ports: ports.into() }], ..routed(&site.shop) }
@@ -164,4 +167,78 @@ fn a_lost_table_opens_nothing_and_is_written_again() {
     }
     // After a reboot the host has none of the interfaces.
     site.outside.sh(&format!("nft -f {saved}"));
+}
+
+/// A VXLAN packet from host 3 to host 1, with a datagram to port 81. `mark` is its group policy.
+fn wrapped(to: &str, mark: u16) -> Vec<u8> {
+    let (kind, packet) = match to.parse() {
+        Ok(to) => (IPV4, ipv4([10, 88, 0, 12].into(), to, 17, &udp(81, 81, b"?"))),
+        Err(_) => (IPV6, udp6("fd88::12".parse().unwrap(), to.parse().unwrap(), (81, 81), b"?")),
+    };
+    let ([high, low], flags) = (mark.to_be_bytes(), if mark == 0 { 0x08 } else { 0x88 });
+    [vec![flags, 0, high, low, 0, 0, 1, 0], ethernet(mac(1), mac(3), kind, &packet)].concat()
+}
+
+#[test]
+fn the_tunnels_are_closed_while_the_filter_is_flushed() {
+    let Some(site) = Site::new() else { return };
+    let [a, b, c] = &site.hosts;
+    let (server, client, stranger) = (site.guest(a, 88, 11), site.guest(b, 88, 12), site.guest(b, 89, 13));
+    let (receiver, own) = (socket(&server, 81), socket(a, 81));
+    let mut call = client.call("10.88.0.11:80");
+    let tunnel = ("192.0.2.1", VXLAN_PORT);
+    let gets = |receiver: &UdpSocket| receiver.recv(&mut [0]).is_ok();
+    for (to, mark) in [("10.88.0.11", 0), ("10.88.0.11", 0x2000), ("fd88::11", 0), ("fd88::11", 0x2000)] {
+        socket(c, 0).send_to(&wrapped(to, mark), tunnel).unwrap();
+        eventually("a peer may send this", || gets(&receiver));
+    }
+
+    // Without the filter, the guest would not find its gateway.
+    let far = socket(&site.outside, 81);
+    eventually("it knows its gateway", || arrives(&socket(&stranger, 0), "[2001:db8::100]:81", &far));
+    let mut arrived = Vec::new();
+    b.kill();
+    b.sh("nft flush ruleset");
+    stranger.sh("ip address add fd88::99 dev eth0 nodad");
+    let disguised = stranger.enter(|| UdpSocket::bind("[fd88::99]:0").unwrap());
+    arrived.extend(arrives(&disguised, "[fd88::11]:81", &receiver).then(|| "a false sender".to_owned()));
+
+    a.kill();
+    a.sh("nft flush ruleset");
+    let sender = socket(&stranger, 0);
+    arrived.extend(arrives(&sender, "10.88.0.11:81", &receiver).then(|| "another network".to_owned()));
+    for mark in [0, 0x2000, 0xffff] {
+        for (to, receiver) in [("10.88.0.11", &receiver), ("fd88::11", &receiver), ("127.0.0.1", &own)] {
+            socket(&site.outside, 0).send_to(&wrapped(to, mark), tunnel).unwrap();
+            arrived.extend(gets(receiver).then(|| format!("{to} with the mark {mark}")));
+        }
+    }
+    assert!(arrived.is_empty(), "{arrived:?}");
+
+    for host in [a, b] {
+        host.start("");
+        host.netd.ensure_network(&site.shop).unwrap();
+        host.send_all();
+    }
+    call.exchange();
+}
+
+#[test]
+fn a_vm_with_outbound_rules_keeps_its_connections_to_other_hosts_with_any_mask() {
+    let Some(site) = Site::new() else { return };
+    let [a, b, _] = &site.hosts;
+    let (server, client) = (site.guest(a, 88, 11), site.guest(b, 88, 12));
+    b.put([remote(port(Protocol::Tcp, 8080))]);
+    let mut call = client.call("10.88.0.11:80");
+    let outbound = Outbound { project: None, own: Some(vec![]) };
+    a.netd.ensure_nic(&NicSpec { outbound, ..nic(11, "shop", &["10.88.0.11", "fd88::11"]) }).unwrap();
+    for options in ["", "--mark-mask 0x3fff0000"] {
+        a.start(options);
+        a.send_all();
+        call.exchange();
+        server.call("[fd88::12]:80").exchange();
+        for to in ["192.0.2.2:8080", "[2001:db8::2]:8080"] {
+            site.outside.call(to).exchange();
+        }
+    }
 }

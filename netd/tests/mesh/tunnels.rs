@@ -126,6 +126,7 @@ fn what_other_programs_damage_is_repaired() {
         "ip -6 route del fd88::12 table 6278000",
         "ip route add 10.88.0.11 dev uplink table 6278000",
         "ip route del unreachable 10.88.0.0/16",
+        "ip rule del priority 619",
         "ip rule del priority 623",
         "ip -6 rule del priority 622",
         "ip neigh del 10.47.192.2 dev bxm",

@@ -101,7 +101,8 @@ fn the_mesh_forms_when_its_range_and_its_port_become_free() {
     b.sh("ip rule add table main suppress_prefixlength 0");
     eventually("the rule is noticed", || !b.status().problems.is_empty());
     assert_problem(&b.status(), &Key::Mesh, "priority above 623");
-    b.sh("ip rule del priority 619; ip rule add priority 700 table main suppress_prefixlength 0");
+    b.sh("ip rule del table main suppress_prefixlength 0
+          ip rule add priority 700 table main suppress_prefixlength 0");
     b.send_all();
 }
 
