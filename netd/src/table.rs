@@ -23,7 +23,7 @@ pub enum Item {
         /// Its type and flags.
         body: String,
     },
-    /// A chain without a hook.
+    /// A chain. Its rules may begin with a hook, which must not change.
     Chain {
         /// Its name.
         name: String,

@@ -4,8 +4,8 @@
 //! the host, so the kernel removes it even if netd hangs.
 
 mod device;
-mod firewalld;
 mod lifetime;
+mod reverse;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,6 +16,7 @@ use blixard_util::errors::chain;
 
 use crate::error::ChangeError;
 use crate::link::{Address, Link, LinkError, Links};
+use crate::mesh::Marks;
 use crate::{check, sysctl};
 
 /// Least time between two renewals. Updates about other entries may be far more frequent.
@@ -35,6 +36,7 @@ const NO_LINK: &str = "the interface of this host in that LAN is down; check its
 /// The pool addresses of this host.
 #[derive(Default)]
 pub struct Lan {
+    marks: Marks,
     /// Its own connection, so that a renewal does not wait for requests about nics.
     links: Option<Links>,
     /// When the kernel was last brought up to date, and with which addresses. Absent after a failure.
@@ -48,6 +50,10 @@ pub struct Lan {
 }
 
 impl Lan {
+    pub fn new(marks: Marks) -> Self {
+        Self { marks, ..Self::default() }
+    }
+
     /// Renews the `wanted` addresses that the kernel has, and removes all others. Returns those that can be
     /// added once the packet filter translates them.
     pub fn prepare(&mut self, wanted: BTreeSet<IpAddr>, lease: AddressLease) -> Vec<IpAddr> {
@@ -69,7 +75,14 @@ impl Lan {
             };
             let missing =
                 wanted.difference(&lan.held.present).copied().filter(is_due).take(BATCH_MAX).collect();
-            lan.find_free(links, &own, missing)
+            let free = lan.find_free(links, &own, missing)?;
+            // The addresses must be renewed even if this fails, because most hosts do not need it.
+            if (same.is_none() || !free.is_empty())
+                && let Err(error) = reverse::ensure(links, &mut lan.devices, lan.marks)
+            {
+                tracing::warn!(error = chain(&error), "a firewall may drop packets to IPv6 pool addresses");
+            }
+            Ok(free)
         });
         free.unwrap_or_default()
     }
@@ -239,9 +252,6 @@ fn ask(links: &Links, own: &[Address], address: IpAddr) -> Result<u32, ChangeErr
 }
 
 fn create(links: &Links, uplink: u32, address: IpAddr) -> Result<Link, ChangeError> {
-    if address.is_ipv6() {
-        firewalld::check_ipv6()?;
-    }
     let device = links.add_macvlan(&device::name(address), uplink)?;
     sysctl::hold_pool_address(&device.name, address.is_ipv6())?;
     links.up(device.index, &device.name)?;

@@ -8,6 +8,8 @@ use blixard_netd_api::routing::MeshIndex;
 const BITS: u32 = 0x3fff;
 /// Operators use small numbers as marks. This bit keeps ours apart from them.
 const FLAG: u32 = 0x2000;
+/// The marks of the devices of pool addresses begin here, and end before [`SEEN`].
+const LAN: u32 = 0x1000;
 /// It has no [`FLAG`], so no routing rule matches it.
 const SEEN: u32 = 0x1800;
 
@@ -37,6 +39,11 @@ impl Marks {
     /// The mark of packets that the table for outbound rules has seen.
     pub fn seen(self) -> u32 {
         SEEN << self.shift
+    }
+
+    /// The mark of packets that arrive on the device of a pool address. `number` must be below 2048.
+    pub fn of_lan(self, number: u32) -> u32 {
+        (LAN | number) << self.shift
     }
 
     /// The mark of packets that must go to this host.

@@ -21,10 +21,11 @@ use blixard_netd_api::routing::{Entry, Key, MeshIndex, MeshKey, MeshSpec};
 use blixard_util::errors::chain;
 use blixard_vmm_api::config::MacAddr;
 
-use self::items::{Devices, Layout, RULE_REMOTE, Slot, Value};
+use self::items::{Devices, Layout, RULE_REMOTE};
+pub(crate) use self::items::{Rule, Slot, Value};
 pub use self::marks::Marks;
 pub(crate) use self::marks::{ADMITTED, PASSED};
-use self::tables::Tables;
+pub(crate) use self::tables::Tables;
 use self::uplink::Uplink;
 pub(crate) use self::uplink::first_address;
 pub(crate) use self::watch::Watch;

@@ -1,12 +1,12 @@
 //! Reads and writes the slots of the kernel's tables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use blixard_netd_api::Subnet;
-use nix::libc::{EEXIST, ENODEV, ENOENT, ESRCH};
+use nix::libc::{EEXIST, ENODEV, ENOENT, ESRCH, RTM_GETRULE};
 
-use super::items::{Devices, Slot, Value};
+use super::items::{Devices, Rule, Slot, Value};
 use super::netlink::{Netlink, ROUTE};
 use super::wire;
 use super::wireguard::Wireguard;
@@ -36,6 +36,17 @@ impl Tables {
             let peers = Wireguard::connect()?.read()?.peers;
             found.extend(peers.into_iter().map(|(key, (value, _))| (Slot::Peer(key), value)));
         }
+        Ok(found)
+    }
+
+    /// The rules of all programs.
+    pub fn rules(&mut self) -> io::Result<BTreeSet<Rule>> {
+        let mut found = BTreeSet::new();
+        self.netlink.ask(RTM_GETRULE, ALL, &[0; wire::HEAD], |message| {
+            if let Some((Slot::Rule(rule), _)) = wire::read(message, 0) {
+                found.insert(*rule);
+            }
+        })?;
         Ok(found)
     }
 

@@ -14,7 +14,7 @@ use super::netlink::{CREATE, REPLACE};
 use crate::message::{Message, attribute, encode};
 
 /// Size in bytes of `struct rtmsg`, `struct fib_rule_hdr` and `struct ndmsg`. Each begins with the family.
-const HEAD: usize = 12;
+pub const HEAD: usize = 12;
 const AF_INET: u8 = 2;
 const AF_BRIDGE: u8 = 7;
 const AF_INET6: u8 = 10;

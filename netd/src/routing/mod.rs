@@ -74,7 +74,7 @@ struct Step {
 impl Router {
     /// A router without entries. It leaves the kernel alone until it gets all of them.
     pub fn new(node: Arc<Mutex<Node>>, marks: Marks) -> Arc<Self> {
-        let state = Mutex::new(State { mesh: Mesh::new(marks), ..State::default() });
+        let state = Mutex::new(State { mesh: Mesh::new(marks), lan: Lan::new(marks), ..State::default() });
         Arc::new(Self { node, state, watching: Once::new() })
     }
 

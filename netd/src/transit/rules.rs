@@ -6,7 +6,8 @@ use blixard_netd_api::routing::{MESH_INDEX_MAX, MESH_PREFIX};
 
 use super::frontend::Kind;
 use crate::firewall::APPROVED;
-use crate::mesh::{ADMITTED, PASSED, Tunnels, ports};
+use crate::mesh::{ADMITTED, Marks, PASSED, Tunnels, ports};
+use crate::table::Item;
 
 /// The zones of connections that other hosts pass on are this number plus the index of that host.
 pub const ZONES: u16 = 0x2000;
@@ -257,4 +258,24 @@ pub fn definition(tunnels: Option<&Tunnels>) -> String {
         if v4 == v6 { v4 } else { v4 + &v6 }
     };
     text.split_inclusive('\n').map(for_families).collect()
+}
+
+/// The chains for the reverse path filters of other programs, on a host with IPv6 pool addresses. The group
+/// of a device is its mark; see `lan/reverse.rs`.
+pub fn for_reverse_paths(marks: Marks) -> Vec<Item> {
+    let chain = |name: &str, priority: i32, rules: &str| Item::Chain {
+        name: name.into(),
+        rules: format!(
+            "type filter hook prerouting priority {priority}; policy accept;
+            iifname != \"pbx*\" accept
+            meta nfproto != ipv6 accept
+            {rules}"
+        ),
+    };
+    // nft cannot assign a group to a mark, so each bit is copied on its own.
+    let bits = (0..u32::BITS).map(|at| 1_u32 << at).filter(|bit| marks.mask() & bit != 0);
+    let copy: Vec<String> =
+        bits.map(|bit| format!("meta iifgroup & {bit} == {bit} meta mark set meta mark | {bit}")).collect();
+    let clear = format!("meta mark set meta mark & {}", !marks.mask());
+    vec![chain("lan_mark", -151, &copy.join("\n")), chain("lan_unmark", 298, &clear)]
 }

@@ -202,6 +202,9 @@ impl Transit {
                 table.put(&format!("{key:?}"), self.claim(key, frontend, target, outcome));
             }
         }
+        let has_ipv6 = sources.values().any(IpAddr::is_ipv6);
+        table
+            .put("reverse paths", if has_ipv6 { rules::for_reverse_paths(change.marks) } else { Vec::new() });
         table.put(
             "sources",
             sources.iter().map(|(vm, held)| element("sources", *vm, format!("{vm} : {held}"))),

@@ -148,10 +148,37 @@ fn a_host_refuses_the_addresses_of_other_computers_and_other_lans() {
         assert_eq!(other.call("[2001:db8::1]:80").server, "host");
         host.remove(problems.into_iter().map(|(key, _)| key));
     }
+}
+
+#[test]
+fn ipv6_addresses_work_beside_the_strict_reverse_path_filter_of_firewalld() {
+    let Some([host]) = hosts() else { return };
+    let (router, vm) = (Computer::on_lan(100), host.guest("vm", &network(&[]), &nic("10.88.0", 2)));
+    router.sh("ip address add 2001:db8:9::9 dev lo nodad");
+    router.serve(80, "router");
     host.sh("nft 'table inet firewalld { chain filter_PREROUTING {
+                 type filter hook prerouting priority filter + 10; policy accept;
+                 icmpv6 type { nd-router-advert, nd-neighbor-solicit } accept
                  meta nfproto ipv6 fib saddr . mark . iif oif missing drop; }; }'");
-    let problems = hold(&host, ["192.0.2.51", "2001:db8::51"], 2, AddressLease::Endless).problems;
-    assert!(problems.len() == 1 && problems[0].1.contains("IPv6_rpfilter"), "{problems:?}");
+    let before = host.sh("ip -6 rule");
+    let addresses = ["2001:db8::50", "2001:db8::51"];
+    let entries = addresses.map(|address| {
+        Entry::Address(PoolAddress { address: address.parse().unwrap(), target: "fd88::2".parse().unwrap() })
+    });
+    for options in ["", "--mark-mask 0x3fff0000"] {
+        host.start(options);
+        let update =
+            RoutingUpdate { put: entries.to_vec(), lease: AddressLease::Endless, ..Default::default() };
+        assert_eq!(host.netd.route(update).unwrap().problems, []);
+        for address in addresses {
+            router.call(&format!("[{address}]:80")).exchange();
+        }
+        assert_eq!(vm.call("[2001:db8:9::9]:80").client, addresses[0]);
+    }
+    let saved = tempfile::NamedTempFile::new().unwrap();
+    host.sh(&format!("(echo flush ruleset; nft list ruleset) >{0}; nft -c -f {0}", saved.path().display()));
+    host.netd.route(RoutingUpdate::default()).unwrap();
+    assert_eq!(host.sh("ip -6 rule"), before);
 }
 
 #[test]
