@@ -6,6 +6,7 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
+use std::time::Instant;
 
 use blixard_netd_api::listening;
 use blixard_netd_api::routing::Key;
@@ -26,8 +27,8 @@ mod rules;
 mod stale;
 mod state;
 
-use state::Outcome;
 pub use state::Transit;
+use state::{Outcome, Sockets};
 
 /// The name of the table.
 pub const TABLE: &str = "blixard_routing";
@@ -37,15 +38,15 @@ impl Node {
     pub(crate) fn filter_routing(&self, change: &Change) -> Result<Problems, ChangeError> {
         let has_other_tunnels = self.transit.borrow().tunnels.as_ref() != change.tunnels;
         let sockets = LazyCell::new(listening::read);
-        let listener = |port: HostPort| match &*sockets {
+        let find = |port: HostPort| match &*sockets {
             Ok(all) => {
                 Ok(all.iter().find(|s| s.takes(port.protocol, Some(port.address), port.port)).copied())
             }
             Err(error) => Err(error.kind().into()),
         };
-        let mut outcome = Outcome::default();
+        let (sockets, mut outcome) = (Sockets { find: &find, now: Instant::now() }, Outcome::default());
         self.filter
-            .edit(TABLE, |table| outcome = self.transit.borrow_mut().update(change, &listener, table))?;
+            .edit(TABLE, |table| outcome = self.transit.borrow_mut().update(change, sockets, table))?;
         if change.is_whole || has_other_tunnels {
             self.guard_tunnels(
                 change.tunnels.into_iter().flat_map(|tunnels| crate::mesh::ports(&tunnels.spec)).collect(),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, Instant};
 
 use blixard_netd_api::listening::Listening;
 use blixard_netd_api::routing::{Entry, Key, PeerSpec, PoolAddress};
@@ -21,11 +22,21 @@ use crate::{mesh, ports};
 /// over the clients of a published port.
 const PEOPLE: std::ops::RangeInclusive<u32> = 1000..=60_000;
 
+/// How long a daemon keeps a port on which it no longer listens. Its clients must not reach a VM while it
+/// restarts.
+const RESTART_TIME: Duration = Duration::from_secs(30);
+
 /// Frontends and where they lead.
 pub type Frontends = BTreeMap<Frontend, Target>;
 
-/// Finds a socket of the host that has the number of a port and takes its packets.
-pub type Listener<'a> = &'a dyn Fn(HostPort) -> io::Result<Option<Listening>>;
+/// The sockets of the host.
+#[derive(Clone, Copy)]
+pub struct Sockets<'a> {
+    /// Finds one that has the number of a port and takes its packets.
+    pub find: &'a dyn Fn(HostPort) -> io::Result<Option<Listening>>,
+    /// The time of this look.
+    pub now: Instant,
+}
 
 /// What the table of the routing has.
 #[derive(Debug, Default)]
@@ -39,6 +50,8 @@ pub struct Transit {
     published: BTreeSet<(IpAddr, Key)>,
     /// The sockets of the host's daemons at the last look.
     daemons: Vec<Listening>,
+    /// The ports that were skipped because of a daemon, and when it last had them.
+    reserved: BTreeMap<HostPort, (Instant, Listening)>,
 }
 
 /// What an update has done.
@@ -78,19 +91,21 @@ impl Transit {
     }
 
     /// Follows a change of the routing.
-    pub(super) fn update(&mut self, change: &Change, listener: Listener, table: &mut Table) -> Outcome {
+    pub(super) fn update(&mut self, change: &Change, sockets: Sockets, table: &mut Table) -> Outcome {
         let mut outcome = Outcome::default();
         let was_empty = self.frontends.is_empty();
         let mut keys: BTreeSet<Key> = change.before.keys().cloned().collect();
         if change.is_whole {
-            outcome.before = std::mem::take(self).frontends;
+            let Self { frontends, reserved, .. } = std::mem::take(self);
+            (outcome.before, self.reserved) = (frontends, reserved);
             table.clear();
             keys.extend(change.entries.keys().cloned());
         }
+        self.reserved.retain(|_, (at, _)| sockets.now.duration_since(*at) < RESTART_TIME);
         // All are released first, because a port or a subnet may pass from one entry to another.
         keys.iter().for_each(|key| self.release(key, &mut outcome));
         for key in keys.iter().filter(|key| !matches!(key, Key::Route(_) | Key::Address(_))) {
-            let items = self.admit(key, change, listener, &mut outcome);
+            let items = self.admit(key, change, sockets, &mut outcome);
             table.put(&format!("{key:?}"), items);
         }
         let names =
@@ -122,7 +137,7 @@ impl Transit {
     }
 
     /// Puts an entry into effect as far as possible, and returns its items.
-    fn admit(&mut self, key: &Key, change: &Change, listener: Listener, outcome: &mut Outcome) -> Vec<Item> {
+    fn admit(&mut self, key: &Key, change: &Change, sockets: Sockets, outcome: &mut Outcome) -> Vec<Item> {
         let mut wanted = Vec::new();
         let ports = match change.entries.get(key) {
             Some(Entry::Peer(peer)) => return peer_items(peer, change),
@@ -147,7 +162,7 @@ impl Transit {
         let number = |frontend: &Frontend| frontend.port().map(|port| (port.protocol, port.port));
         let mut skipped = BTreeSet::new();
         for (frontend, _) in &wanted {
-            if let Some(obstacle) = self.obstacle(*frontend, listener, outcome) {
+            if let Some(obstacle) = self.obstacle(*frontend, sockets, outcome) {
                 problem.get_or_insert(obstacle);
                 skipped.insert(number(frontend));
             }
@@ -158,16 +173,29 @@ impl Transit {
     }
 
     /// Why a frontend cannot be put into effect.
-    fn obstacle(&self, frontend: Frontend, listener: Listener, outcome: &Outcome) -> Option<String> {
+    fn obstacle(&mut self, frontend: Frontend, sockets: Sockets, outcome: &Outcome) -> Option<String> {
         if let Some(other) = self.frontends.get(&frontend) {
             let name = frontend.port().map_or_else(|| "its address".to_owned(), |port| ports::show(&port));
             return Some(format!("{name} already leads to {}; choose another one", other.address));
         }
         let port = frontend.port()?;
         let found =
-            if outcome.before.contains_key(&frontend) { Ok(self.daemon(port)) } else { listener(port) };
+            if outcome.before.contains_key(&frontend) { Ok(self.daemon(port)) } else { (sockets.find)(port) };
         match found {
-            Ok(socket) => socket.map(|socket| ports::taken_by(&port, &socket)),
+            Ok(Some(socket)) => {
+                if !PEOPLE.contains(&socket.uid) {
+                    self.reserved.insert(port, (sockets.now, socket));
+                }
+                Some(ports::taken_by(&port, &socket))
+            }
+            Ok(None) => self.reserved.get(&port).map(|(_, socket)| {
+                format!(
+                    "the port {} of the host was taken by {}, which may restart; wait {} seconds",
+                    ports::show(&port),
+                    ports::owner(socket),
+                    RESTART_TIME.as_secs()
+                )
+            }),
             Err(error) => Some(format!("cannot read which ports of the host are taken: {error}")),
         }
     }

@@ -1,6 +1,8 @@
 //! Ports that lead to a VM on another host.
 
 use std::net::TcpListener;
+use std::os::unix::fs::fchown;
+use std::time::{Duration, Instant};
 
 use blixard_netd_api::routing::{Entry, PeerSpec, RemotePort};
 use blixard_netd_api::{NicSpec, PortSpec, Protocol};
@@ -61,6 +63,7 @@ fn a_port_of_a_process_is_skipped_until_it_is_free() {
     let [a, b, _] = &site.hosts;
     let server = site.guest(a, 88, 11);
     let listener = b.enter(|| TcpListener::bind("0.0.0.0:8081").unwrap());
+    fchown(&listener, Some(1000), None).unwrap();
     let range = remote(PortSpec { count: 2, ..port(Protocol::Tcp, 8080) });
     let problems = b.try_put([range.clone()]).problems;
     assert_eq!(problems[0].0, range.key());
@@ -78,6 +81,33 @@ fn a_port_of_a_process_is_skipped_until_it_is_free() {
     b.serve(8080, "daemon");
     eventually("the daemon gets its port", || site.outside.call("192.0.2.2:8080").server == "daemon");
     assert!(b.status().problems[0].1.contains("8080/tcp of the host is taken"));
+}
+
+#[test]
+fn a_daemon_keeps_its_port_while_it_restarts() {
+    let Some(site) = Site::new() else { return };
+    let [a, b, _] = &site.hosts;
+    let _server = site.guest(a, 88, 11);
+    let listen = || b.enter(|| TcpListener::bind("[::]:8080").unwrap());
+    let (daemon, entry) = (listen(), remote(port(Protocol::Tcp, 8080)));
+    assert_eq!(b.try_put([entry]).problems.len(), 1);
+    drop(daemon);
+    eventually("netd tries the port again", || {
+        b.status().problems.first().is_none_or(|(_, problem)| problem.contains("may restart"))
+    });
+    assert!(site.outside.cannot_call("192.0.2.2:8080") && site.outside.cannot_call("[2001:db8::2]:8080"));
+    let daemon = listen();
+    daemon.set_nonblocking(true).unwrap();
+    assert!(!site.outside.cannot_call("192.0.2.2:8080"));
+    eventually("the daemon has the connection", || daemon.accept().is_ok());
+
+    drop(daemon);
+    let until = Instant::now() + Duration::from_secs(60);
+    while !b.status().problems.is_empty() {
+        assert!(Instant::now() < until, "a daemon that has ended keeps its port");
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    assert_eq!(site.outside.call("192.0.2.2:8080").server, "11");
 }
 
 #[test]
