@@ -39,9 +39,7 @@ const TRANSLATION: &str = r#"
   }
   # The main table takes every translated connection for one to a published port.
   chain services {
-    type filter hook forward priority -2; policy accept;
-    ct status & dnat == 0 accept
-    ct direction reply accept
+    ct direction reply return
     # A VM may have no route, or the address of a computer in this host's LAN.
     oifname != "bx*" $ip daddr . $ip daddr @backends$v drop
     ct original $ip daddr @private$v goto to_service
@@ -84,10 +82,6 @@ const TRANSLATION: &str = r#"
     $ip saddr . $ip daddr @backends$v masquerade
     iifname "bx*" oifname != "bx*" snat $ip to $ip saddr map @sources$v
   }
-  chain held {
-    type filter hook input priority -2; policy accept;
-    $ip daddr @held$v goto to_held
-  }
   chain to_held {
     icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
     ct direction reply accept
@@ -95,17 +89,29 @@ const TRANSLATION: &str = r#"
   }
 "#;
 
+/// What a host without tunnels has instead of [`MESH`].
+const ALONE: &str = r"
+  chain forward {
+    type filter hook forward priority -1; policy accept;
+    ct status dnat jump services
+  }
+";
+
 /// Packets from and to other hosts. Both hosts check a connection between guests.
 ///
 /// A host that passes on a connection to a published port gives its packets the mark `$passed`. VXLAN's group
 /// policy extension carries that mark. The host of the VM tracks such connections in a zone for each sender.
 /// The zone says where replies go. It also keeps two connections apart that a client opens from one port
 /// through two hosts.
+///
+/// Most packets go from guest to guest. Each chain and rule that they pass costs throughput, so their rules
+/// come first.
 const MESH: &str = r#"
   chain senders {
     type filter hook prerouting priority raw; policy accept;
     iifname "bxm" goto unwrapped
-    udp dport $vxlan $from_peer fib daddr type local notrack accept
+    iifname "bxv*" ip saddr != $range4 accept
+    udp dport $vxlan $from_peer notrack accept
     $ip saddr $range iifname != { "bxw", "lo" } drop
   }
   chain unwrapped {
@@ -122,6 +128,8 @@ const MESH: &str = r#"
   }
   chain tracked {
     type filter hook prerouting priority -151; policy accept;
+    ct state established ct original zone 0 accept
+    ct state untracked ip daddr != $range4 accept
     # With the mark, reverse-path filters of other programs find the client behind the tunnel.
     $is_passed iifname "bxm" meta mark set ct original zone map @marks
     ct state established accept
@@ -146,26 +154,23 @@ const MESH: &str = r#"
     fib daddr type local $ip daddr set $detour
   }
 
-  chain approve {
-    meta priority set $approved accept
-  }
   chain input {
     type filter hook input priority -1; policy accept;
     # With one hop, the sender's filter is missing. Without the mark, the device drops the inner packet.
-    udp dport $vxlan $from_peer $hops != 1 meta mark set $admitted goto approve
+    udp dport $vxlan $from_peer $hops != 1 meta mark set $admitted $approve
     udp dport $vxlan drop
     udp dport $ports iifname "bx*" drop
-    udp dport $ports goto approve
+    udp dport $ports $approve
     iifname != "bxm" accept
-    ct direction reply goto approve
-    $ip saddr $range goto approve
+    ct direction reply $approve
+    $ip saddr $range $approve
     drop
   }
   chain forward {
     type filter hook forward priority -1; policy accept;
-    # Most packets of a tunnel go from guest to guest, and take these short ways.
+    ct status dnat jump services
     iifname "bxm" oifname "bxv*" goto to_guest
-    iifname "bxv*" oifname "bxm" ct original zone 0 $ip saddr . $ip daddr @reaches$v goto approve
+    iifname "bxv*" oifname "bxm" ct original zone 0 $ip saddr . $ip daddr @reaches$v $approve
     iifname "bxw" drop
     oifname "bxw" drop
     oifname != "bx*" jump to_outside
@@ -181,26 +186,26 @@ const MESH: &str = r#"
   chain from_mesh {
     oifname "bxm" drop
     tcp flags syn tcp option maxseg size set rt mtu
-    oifname != "bx*" ct status dnat ct direction reply goto approve
+    oifname != "bx*" ct status dnat ct direction reply $approve
     oifname != "bx*" drop
     goto to_guest
   }
   chain to_guest {
-    $ip saddr . $ip daddr @reaches$v goto approve
-    $is_passed goto approve
-    $ip saddr $range goto approve
+    $ip saddr . $ip daddr @reaches$v $approve
+    $is_passed $approve
+    $ip saddr $range $approve
     jump permit
-    goto approve
+    $approve
   }
   chain to_mesh {
     $ip daddr $detour $ip daddr set ct original $ip saddr
-    ct state new,established ct status dnat ct direction original goto approve
-    iifname != "bx*" ct state related ct status dnat ct direction original goto approve
+    ct state new,established ct status dnat ct direction original $approve
+    iifname != "bx*" ct state related ct status dnat ct direction original $approve
     iifname != "bx*" drop
-    ct direction reply $is_passed goto approve
-    ct direction reply $ip daddr $range goto approve
+    ct direction reply $is_passed $approve
+    ct direction reply $ip daddr $range $approve
     jump permit
-    goto approve
+    $approve
   }
 
   chain departing {
@@ -239,6 +244,8 @@ pub fn definition(tunnels: Option<&Tunnels>) -> String {
             .replace("$vxlan", &spec.vxlan_port.to_string())
             .replace("$ports", &format!("{{ {} }}", ports.join(", ")))
             .replace("$approved", APPROVED)
+            .replace("$approve", &format!("meta priority set {APPROVED} accept"))
+            .replace("$range4", &format!("{}/{MESH_PREFIX}", spec.range))
             .replace("$is_passed", &format!("ct original zone & {} == {ZONES}", !(ZONES - 1)))
             .replace("$admitted", &ADMITTED.to_string())
             .replace("$passed", &PASSED.to_string());
@@ -250,6 +257,8 @@ pub fn definition(tunnels: Option<&Tunnels>) -> String {
             ("$detour", addresses(MESH_INDEX_MAX + 1)),
             ("$mss", [40, 60].map(|headers| mtu.saturating_sub(headers).to_string())),
         ]);
+    } else {
+        text += ALONE;
     }
     let for_families = |line: &str| {
         let both = (line.to_owned(), line.to_owned());
@@ -258,6 +267,14 @@ pub fn definition(tunnels: Option<&Tunnels>) -> String {
         if v4 == v6 { v4 } else { v4 + &v6 }
     };
     text.split_inclusive('\n').map(for_families).collect()
+}
+
+/// The chain that keeps the host from answering at a pool address. Only a host that has one needs it.
+pub fn for_held() -> Item {
+    let rules = "type filter hook input priority -2; policy accept;
+        ip daddr @held4 goto to_held
+        ip6 daddr @held6 goto to_held";
+    Item::Chain { name: "held".into(), rules: rules.into() }
 }
 
 /// The chains for the reverse path filters of other programs, on a host with IPv6 pool addresses. The group

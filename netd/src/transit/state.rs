@@ -230,6 +230,7 @@ impl Transit {
                 table.put(&format!("{key:?}"), self.claim(key, frontend, target, outcome));
             }
         }
+        table.put("held", (!sources.is_empty()).then(rules::for_held));
         let has_ipv6 = sources.values().any(IpAddr::is_ipv6);
         table
             .put("reverse paths", if has_ipv6 { rules::for_reverse_paths(change.marks) } else { Vec::new() });
