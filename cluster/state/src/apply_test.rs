@@ -260,6 +260,31 @@ fn a_change_is_refused_if_agents_would_reject_the_plan() {
     assert!(serde_json::to_vec(&plan).unwrap().len() < 16 << 20);
 }
 
+#[test]
+fn the_outbound_rules_of_projects_count_towards_the_size_of_a_plan() {
+    let mut cluster = Cluster::new(16);
+    let label = "x".repeat(53);
+    let rules: Vec<_> = (0..256).map(|n| format!("{label}.{label}.n{n}.test").parse().unwrap()).collect();
+    let limit =
+        |number: u128| Command::SetOutbound { project: format!("p{number}"), rules: Some(rules.clone()) };
+    let vm = |number: u128| {
+        let mut command = create(number, &format!("vm{number}"));
+        let Command::CreateVm { project, spec, .. } = &mut command else { panic!() };
+        (*project, spec.network) = (format!("p{number}"), Some("none".into()));
+        command
+    };
+    cluster.run(vm(1000)).unwrap();
+    let refused = (1..600).find_map(|n| cluster.run(limit(n)).and_then(|_| cluster.run(vm(n))).err());
+    assert_eq!(refused, Some(Refusal::PlanFull));
+    let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
+    assert!(plan.outbound.len() > 400);
+    assert!(serde_json::to_vec(&plan).unwrap().len() < 15 << 20);
+
+    assert_eq!(cluster.run(limit(1000)).err(), Some(Refusal::PlanFull));
+    cluster.run(Command::SetOutbound { project: "p1".into(), rules: None }).unwrap();
+    cluster.run(limit(1000)).unwrap();
+}
+
 /// Random commands about only a few VMs, so that they affect each other.
 fn commands() -> impl Strategy<Value = Vec<(Command, Option<u8>)>> {
     let number = || 1u128..6;

@@ -56,7 +56,7 @@ impl State {
             Command::PutKernel(kernel) => Ok(self.put_kernel(kernel.as_ref().clone())),
             Command::DeleteKernel { name } => self.delete_kernel(name),
             Command::SetQuota { project, quota } => self.set_quota(project, quota),
-            Command::SetOutbound { project, rules } => self.set_outbound(project, rules.as_ref()),
+            Command::SetOutbound { project, rules } => self.change_outbound(project, rules.as_ref()),
             Command::SetDefaults { project, sizes } => self.set_defaults(project.as_deref(), *sizes),
             Command::SetImageQuota { project, mib } => self.set_image_quota(project, *mib),
             Command::KeepRevision { project, application, revision } => {

@@ -162,6 +162,8 @@ table::define_state! {
         answer_ages: BTreeMap<u64, String>,
         /// Upper bound of the size of each node's plan, in bytes.
         plan_bytes: BTreeMap<NodeId, u64>,
+        /// How many VMs each project has on each node.
+        node_projects: BTreeMap<NodeId, BTreeMap<String, usize>>,
         /// The holders of addresses by node.
         held: BTreeSet<(NodeId, IpAddr)>,
         /// VMs by node.

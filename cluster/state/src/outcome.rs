@@ -108,7 +108,7 @@ pub enum Refusal {
     #[error("the limit of {0} VMs is reached")]
     TooMany(usize),
     /// All VMs of a node together must fit one message to its agent.
-    #[error("the commands and environments of this node's VMs are too long together")]
+    #[error("the commands, environments and outbound rules of this node's VMs are too long together")]
     PlanFull,
     /// The VM has changed since the client read it.
     #[error("the VM has changed: its generation is now {now}")]

@@ -10,10 +10,23 @@ use blixard_api::vm::grace_default;
 use super::ProjectRecord;
 use crate::{Answer, Outcome, State, VmRecord};
 
+/// Most bytes that a rule adds to a plan: its text, two quotation marks and a comma.
+const RULE_PLAN_BYTES: usize = 131;
+
 impl State {
     /// Where the VMs of a project may connect. `None`: anywhere.
     pub fn outbound(&self, project: &str) -> Option<&Vec<Rule>> {
         self.projects.get(project)?.outbound.as_ref()
+    }
+
+    /// Sets the rules of a project, if the plans of its nodes have room for them.
+    pub(crate) fn change_outbound(&mut self, project: &str, rules: Option<&Vec<Rule>>) -> Outcome {
+        let before = rules_plan_bytes(project, self.outbound(project));
+        let more = rules_plan_bytes(project, rules).saturating_sub(before);
+        for node in self.nodes.keys().filter(|node| self.has_vms_on(project, **node)) {
+            self.check_plan_room(*node, more)?;
+        }
+        self.set_outbound(project, rules)
     }
 
     pub(crate) fn set_outbound(&mut self, project: &str, rules: Option<&Vec<Rule>>) -> Outcome {
@@ -40,6 +53,12 @@ impl State {
             vms.filter_map(|vm| Some((&vm.project, self.outbound(&vm.project)?))).collect();
         found.into_iter().map(|(project, rules)| (project.clone(), rules.clone())).collect()
     }
+}
+
+/// Upper bound of the bytes that the rules of a project add to a plan with its VMs.
+pub(crate) fn rules_plan_bytes(project: &str, rules: Option<&Vec<Rule>>) -> u64 {
+    let bytes = rules.map_or(0, |rules| project.len() + r#""":[],"#.len() + rules.len() * RULE_PLAN_BYTES);
+    u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
 /// Removes all rules from the plan for an agent that cannot enforce them. Their VMs wait for a newer agent.

@@ -3,8 +3,9 @@
 use blixard_api::VmId;
 use blixard_api::project::Usage;
 
+use crate::project::outbound::rules_plan_bytes;
 use crate::vm::running;
-use crate::{State, VmRecord};
+use crate::{NodeId, PLAN_BYTES_MAX, Refusal, State, VmRecord};
 
 /// Most bytes that a VM adds to a plan, not counting its command lines, environment, health check and
 /// modules.
@@ -28,6 +29,7 @@ impl State {
         let bytes = self.plan_bytes.entry(vm.node).or_default();
         *bytes = bytes.saturating_add(vm_plan_bytes(vm));
         self.node_vms.entry(vm.node).or_default().insert(vm.id);
+        *self.node_projects.entry(vm.node).or_default().entry(vm.project.clone()).or_default() += 1;
     }
 
     pub(crate) fn unindex(&mut self, vm: &VmRecord) {
@@ -47,6 +49,15 @@ impl State {
         if *bytes == 0 {
             self.plan_bytes.remove(&vm.node);
         }
+        if let Some(projects) = self.node_projects.get_mut(&vm.node) {
+            match projects.get_mut(&vm.project) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => drop(projects.remove(&vm.project)),
+            }
+            if projects.is_empty() {
+                self.node_projects.remove(&vm.node);
+            }
+        }
         if let Some(names) = self.names.get_mut(&vm.project) {
             names.remove(&vm.name);
             if names.is_empty() {
@@ -60,6 +71,18 @@ impl State {
                 self.hosts.remove(&nic.network);
             }
         }
+    }
+
+    pub(crate) fn has_vms_on(&self, project: &str, node: NodeId) -> bool {
+        self.node_projects.get(&node).is_some_and(|projects| projects.contains_key(project))
+    }
+
+    /// Checks whether the plan of a node can grow by this many bytes.
+    pub(crate) fn check_plan_room(&self, node: NodeId, more: u64) -> Result<(), Refusal> {
+        let projects = self.node_projects.get(&node).into_iter().flatten();
+        let rules = projects.map(|(project, _)| rules_plan_bytes(project, self.outbound(project)));
+        let bytes = rules.chain(self.plan_bytes.get(&node).copied()).fold(more, u64::saturating_add);
+        if more > 0 && bytes > PLAN_BYTES_MAX { Err(Refusal::PlanFull) } else { Ok(()) }
     }
 }
 

@@ -7,10 +7,12 @@ use blixard_api::VmId;
 use blixard_api::placement::{OnNodeLoss, RestartWhen};
 use blixard_api::vm::{Desired, Phase};
 
+use crate::project::outbound::rules_plan_bytes;
 use crate::vm::disk::Cause;
+use crate::vm::indexes::vm_plan_bytes;
 use crate::{
-    Answer, Departure, Leaving, NODE_VMS_MAX, NodeId, Observed, Outcome, PLAN_BYTES_MAX, Refusal, State,
-    VmChange, VmRecord, scheduler, scheduling,
+    Answer, Departure, Leaving, NODE_VMS_MAX, NodeId, Observed, Outcome, Refusal, State, VmChange, VmRecord,
+    scheduler, scheduling,
 };
 
 /// Maximum number of nodes that a VM avoids. Beyond that, the oldest may be tried again.
@@ -194,11 +196,8 @@ impl State {
         if self.vm_count_on(node) >= NODE_VMS_MAX {
             return Err(Refusal::TooMany(NODE_VMS_MAX));
         }
-        let bytes = self.plan_bytes.get(&node).copied().unwrap_or(0);
-        if bytes.saturating_add(crate::vm::indexes::vm_plan_bytes(vm)) > PLAN_BYTES_MAX {
-            return Err(Refusal::PlanFull);
-        }
-        Ok(())
+        let new_rules = self.outbound(&vm.project).filter(|_| !self.has_vms_on(&vm.project, node));
+        self.check_plan_room(node, vm_plan_bytes(vm).saturating_add(rules_plan_bytes(&vm.project, new_rules)))
     }
 
     /// Checks whether its node has room to start a VM again that has ended.

@@ -15,7 +15,7 @@ use crate::vm::apply::with_attachments;
 use crate::vm::indexes::vm_plan_bytes;
 use crate::vm::running::SpecialStart;
 use crate::vm::workload;
-use crate::{Outcome, PLAN_BYTES_MAX, Pins, Refusal, State, VmRecord, project, scheduling};
+use crate::{Outcome, Pins, Refusal, State, VmRecord, project, scheduling};
 
 /// The wanted configuration of a VM that exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -264,11 +264,7 @@ impl State {
     pub(crate) fn has_room_to_change(&self, before: &VmRecord, vm: &VmRecord) -> Result<(), Refusal> {
         let usage = |vm: &VmRecord| project::usage(&vm.largest());
         self.check_usage(&vm.project, usage(vm).minus(usage(before)))?;
-        let more = vm_plan_bytes(vm).saturating_sub(vm_plan_bytes(before));
-        let bytes = self.plan_bytes.get(&vm.node).copied().unwrap_or(0);
-        if more > 0 && bytes.saturating_add(more) > PLAN_BYTES_MAX {
-            return Err(Refusal::PlanFull);
-        }
+        self.check_plan_room(vm.node, vm_plan_bytes(vm).saturating_sub(vm_plan_bytes(before)))?;
         // A VM that leaves its node gets its new room elsewhere. One that is still planned may stay.
         if vm.upkeep.leaving.is_some() && (vm.unlisted_since > 0 || !self.keeps_own_disks()) {
             return Ok(());

@@ -16,8 +16,8 @@ use crate::scheduler::{Explanation, Reason, Size};
 use crate::volume::kept::KeptRecord;
 use crate::volume::{NODE_VOLUMES_MAX, Original, VOLUME_PLAN_BYTES, VOLUMES_MAX};
 use crate::{
-    Answer, JobRefusal, NewVolume, NodeId, Outcome, PLAN_BYTES_MAX, Refusal, ShareRefusal, State, VmRecord,
-    VolumeCommand, VolumeRecord, VolumeRefusal, scheduling,
+    Answer, JobRefusal, NewVolume, NodeId, Outcome, Refusal, ShareRefusal, State, VmRecord, VolumeCommand,
+    VolumeRecord, VolumeRefusal, scheduling,
 };
 
 /// What a copy is made from.
@@ -442,9 +442,7 @@ impl State {
         if there.saturating_add(more) > NODE_VOLUMES_MAX {
             return Err(VolumeRefusal::TooMany(NODE_VOLUMES_MAX).into());
         }
-        let bytes = self.plan_bytes.get(&node).copied().unwrap_or(0);
-        let more = u64::try_from(more).unwrap_or(u64::MAX).saturating_mul(VOLUME_PLAN_BYTES);
-        if bytes.saturating_add(more) > PLAN_BYTES_MAX { Err(Refusal::PlanFull) } else { Ok(()) }
+        self.check_plan_room(node, u64::try_from(more).unwrap_or(u64::MAX).saturating_mul(VOLUME_PLAN_BYTES))
     }
 
     /// Checks whether a node has room for volumes, beside the `taken` MiB that a new VM needs there.
