@@ -1,10 +1,11 @@
 //! Health checks over HTTP and TCP, which need no program in the image.
 //!
-//! A probe connects to the addresses of the guest's nics, as clients do. So a server that listens only on
-//! loopback is not healthy. A result contains no text of the server, which could contain a secret.
+//! A probe connects to the IPv4 addresses of the guest's nics, as most clients do. So a server that listens
+//! only on loopback or only for IPv6 is not healthy. A result contains no text of the server, which could
+//! contain a secret.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use blixard_vmm_api::health::Probe;
@@ -24,23 +25,21 @@ pub fn run(probe: &Probe, limit: Duration) -> Result<(), String> {
 }
 
 /// They are read for each check, because a fork gets new ones. A guest without a network uses loopback.
-fn own_addresses() -> nix::Result<Vec<IpAddr>> {
-    let all = nix::ifaddrs::getifaddrs()?.filter_map(|nic| {
-        let address = nic.address?;
-        let v6 = address.as_sockaddr_in6().map(|it| it.ip()).filter(|it| !it.is_unicast_link_local());
-        address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip())).or(v6.map(IpAddr::V6))
-    });
-    let own: Vec<IpAddr> = all.filter(|address| !address.is_loopback()).collect();
-    Ok(if own.is_empty() { vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()] } else { own })
+fn own_addresses() -> nix::Result<Vec<Ipv4Addr>> {
+    let all = nix::ifaddrs::getifaddrs()?.filter_map(|nic| Some(nic.address?.as_sockaddr_in()?.ip()));
+    let own: Vec<Ipv4Addr> = all.filter(|address| !address.is_loopback()).collect();
+    Ok(if own.is_empty() { vec![Ipv4Addr::LOCALHOST] } else { own })
 }
 
-fn run_at(addresses: &[IpAddr], Probe { port, path }: &Probe, limit: Duration) -> Result<(), String> {
+fn run_at(addresses: &[Ipv4Addr], Probe { port, path }: &Probe, limit: Duration) -> Result<(), String> {
     let explain = |error: io::Error| match error.kind() {
         ErrorKind::TimedOut | ErrorKind::WouldBlock => {
             format!("port {port}: no answer within {} ms", limit.as_millis())
         }
         ErrorKind::ConnectionRefused => {
-            format!("port {port}: connection refused; the server must listen on 0.0.0.0 or ::")
+            format!(
+                "port {port}: connection refused; the server must listen on 0.0.0.0, or on :: for IPv4 too"
+            )
         }
         _ => format!("port {port}: {error}"),
     };
@@ -60,10 +59,10 @@ struct Connection {
 
 impl Connection {
     /// Connects to the first address that accepts. The error is that of the first address.
-    fn open(addresses: &[IpAddr], port: u16, deadline: Instant) -> io::Result<Self> {
+    fn open(addresses: &[Ipv4Addr], port: u16, deadline: Instant) -> io::Result<Self> {
         let mut first = None;
         for address in addresses {
-            match TcpStream::connect_timeout(&SocketAddr::new(*address, port), left(deadline)?) {
+            match TcpStream::connect_timeout(&SocketAddr::from((*address, port)), left(deadline)?) {
                 Ok(stream) => return Ok(Self { stream, deadline }),
                 Err(error) => first = first.or(Some(error)),
             }
@@ -126,7 +125,7 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(20);
     /// Only the second one has a server.
-    const ADDRESSES: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)), IpAddr::V4(Ipv4Addr::LOCALHOST)];
+    const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::LOCALHOST];
 
     fn ask(limit: Duration, answer: impl FnOnce(TcpStream) + Send + 'static) -> Result<(), String> {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -101,6 +101,10 @@ fn init_checks_a_server_over_http_and_tcp(host: Host) {
         );
     };
     becomes("web", "unhealthy", "connection refused");
+    let only_ipv6 = "touch /up; at=[$(ip -6 -o address show scope global | awk -F'[ /]+' '{print $4}')]:8080
+        setsid httpd -p $at -h / && wget -qO- http://$at/up && sleep 1";
+    host.exec("web", &["sh", "-c", only_ipv6]);
+    assert_eq!(host.inspect("web")["health"]["state"], "unhealthy");
     host.exec(
         "web",
         &["sh", "-c", "touch /up; setsid httpd -p $(hostname -i | grep -o '[0-9]*\\.[0-9.]*'):8080 -h /"],
