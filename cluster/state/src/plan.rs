@@ -316,7 +316,7 @@ pub(crate) fn vm_plan(state: &State, vm: &VmRecord) -> VmPlan {
         module_image: config.pins.module_image,
         cmdline: if is_rescue {
             format!("{cmdline} {RESCUE_WORD}").trim_start().to_owned()
-        } else if !vm.secrets().is_empty() || state.is_incomplete(vm.id) {
+        } else if !config.attachments.secrets.is_empty() || state.is_incomplete(vm.id) {
             format!("{cmdline} {SECRETS_WORD}").trim_start().to_owned()
         } else {
             cmdline
@@ -396,7 +396,7 @@ fn mount_plan(state: &State, vm: &VmRecord, mount: &Mount) -> Option<MountPlan> 
 
 /// Names for the guest's `/etc/hosts`.
 fn hosts(state: &State, vm: &VmRecord) -> BTreeMap<String, IpAddr> {
-    let hosts = vm.config().attachments.hosts.iter();
+    let hosts = vm.planned_config().attachments.hosts.iter();
     hosts.filter_map(|(name, to)| Some((name.clone(), host_address(state, vm, *to)?))).collect()
 }
 
@@ -414,7 +414,7 @@ fn usual_hostname(name: &str) -> String {
 }
 
 fn domains(state: &State, vm: &VmRecord) -> Option<Box<DomainsPlan>> {
-    let attachments = vm.config().attachments;
+    let attachments = vm.planned_config().attachments;
     let addresses = |all: &[HostAddress]| all.iter().filter_map(|to| host_address(state, vm, *to)).collect();
     let more_hosts =
         attachments.more_hosts.iter().map(|(name, all)| (name.clone(), addresses(all))).collect();
@@ -427,7 +427,7 @@ fn domains(state: &State, vm: &VmRecord) -> Option<Box<DomainsPlan>> {
 fn nic_plans(state: &State, vm: &VmRecord) -> Vec<NicPlan> {
     // Many network services, such as those that cloud-init of Debian 12 configures, need a gateway inside the
     // subnet. There the host answers for the neighbours.
-    let has_own_init = vm.config().workload.is_some_and(|workload| needs_process_1(&workload.args));
+    let has_own_init = vm.planned_config().workload.is_some_and(|workload| needs_process_1(&workload.args));
     let nics = state.nics_of(vm);
     let default_route = default_route(nics.iter().map(|(_, network, _)| *network));
     // With several nics, the prefixes tell the guest which one to use.

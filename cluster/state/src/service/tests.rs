@@ -2,16 +2,16 @@
 
 use std::net::IpAddr;
 
-use blixard_agent_api::Run;
+use blixard_agent_api::{Run, VmPlan};
 use blixard_api::health::{Health, HealthSpec};
 use blixard_api::service::UpdateService;
-use blixard_api::vm::Phase;
+use blixard_api::vm::{Phase, VmSpec};
 use serde_json::json;
 
 use super::ServiceChange;
 use crate::plan::plan_for;
 use crate::testing::{Cluster, create, id, network, service, tell};
-use crate::{Command, Departure, NetworkCommand, NodeChange, Observed, RecordKey, State, VmChange};
+use crate::{Command, Departure, NetworkCommand, NodeChange, Observed, RecordKey, State, VmChange, VmUpdate};
 
 /// The command that creates the VM `vNUMBER` for the service `web`.
 fn member(number: u128, has_check: bool) -> Command {
@@ -122,6 +122,32 @@ fn a_vm_leaves_its_service_before_its_plan_changes_and_returns_when_its_next_sta
             report(&mut cluster, 1, 2, Some("healthy"));
             assert_eq!(backends(&cluster), "v1 v2/");
         }
+    }
+}
+
+#[test]
+fn updates_during_a_withdrawal_change_only_the_next_start() {
+    let plan = |cluster: &Cluster| plan_for(&cluster.state, 1).unwrap().vms.remove(0);
+    for restarts in [[true, true], [true, false]] {
+        let mut cluster = serving();
+        let (before, since) = (plan(&cluster), cluster.state.revision() + 1);
+        for (restarts, memory_mib) in restarts.into_iter().zip([512, 768]) {
+            let vm = cluster.state.vm(id(1)).unwrap();
+            let attachments = json!({"hosts": {"db": "192.0.2.1"}, "dns_search": ["example"]});
+            let update = Box::new(VmUpdate {
+                name: vm.name.clone(),
+                spec: VmSpec { memory_mib, ..VmSpec::clone(&vm.spec) },
+                attachments: serde_json::from_value(attachments).unwrap(),
+                renew_image: false,
+                renew_kernel: false,
+                restart_grace_ms: restarts.then_some(9),
+            });
+            cluster.run(Command::UpdateVm { id: id(1), update, if_generation: None }).unwrap();
+            assert_eq!(VmPlan { replace_grace_ms: None, ..plan(&cluster) }, before);
+        }
+        cluster.run(change(1, VmChange::Withdrawn { since })).unwrap();
+        let next = plan(&cluster);
+        assert_eq!((next.start.0, next.memory_mib, next.hosts.len()), (2, 768, 1));
     }
 }
 

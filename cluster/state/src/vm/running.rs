@@ -162,13 +162,14 @@ impl VmRecord {
         self.never_forked() || !(self.halted_since() > 0 || has_next_start || self.has_ended())
     }
 
-    /// Keeps what the newest start of the VM `before` runs with, as far as that differs from this record.
-    /// Changes that take effect at once are applied to the running configuration too.
+    /// Keeps what the planned start of the VM `before` runs with, as far as that differs from this record.
+    /// Changes that take effect at once are applied to the running configuration too. A start that waits for
+    /// the end of a withdrawal is in no plan yet, so it gets all changes.
     pub(crate) fn keep_running(&mut self, before: &Self) {
-        let config = before.config();
+        let config = before.planned_config();
         let earlier = before.running.as_deref();
         let running = Running {
-            start: before.start,
+            start: before.planned_start(),
             spec: taken_over(config.spec, &self.spec),
             attachments: Attachments {
                 ports: self.attachments.ports.clone(),
