@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use cedar_policy::{ActionConstraint, AuthorizationError, Authorizer, Effect, EntityUid, Policy, PolicySet};
 
 use crate::text::{ROLES, ROLES_NAME, parse};
-use crate::{Action, Principal, Resource, entities};
+use crate::{Action, Principal, Resource, entities, worst_case};
 
 /// The answer to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,7 +131,11 @@ pub fn decide(
             Ok(set) => set,
             Err(decision) => return decision,
         };
-        let response = authorizer.is_authorized(&request, set, &entities);
+        let worst = match resource.is_any.then(|| worst_case::of(set, resource)).transpose() {
+            Ok(worst) => worst,
+            Err(decision) => return decision,
+        };
+        let response = authorizer.is_authorized(&request, worst.as_ref().unwrap_or(set), &entities);
         if let Some(AuthorizationError::PolicyEvaluationError(error)) = response.diagnostics().errors().next()
         {
             let (policy, reason) = (error.policy_id().to_string(), error.inner().to_string());

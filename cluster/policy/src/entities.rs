@@ -70,6 +70,8 @@ impl Principal {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resource {
     kind: Kind,
+    /// See [`Self::any`].
+    pub(crate) is_any: bool,
     /// Its project. Empty for the cluster.
     pub project: String,
     /// Its name. Empty for the cluster.
@@ -87,7 +89,19 @@ impl Resource {
             Kind::Project | Kind::Scope => (Kind::Project, project, project),
             kind => (kind, project, name),
         };
-        Self { kind, project: project.to_owned(), name: name.to_owned(), labels: BTreeMap::new() }
+        let (project, name) = (project.to_owned(), name.to_owned());
+        Self { kind, is_any: false, project, name, labels: BTreeMap::new() }
+    }
+
+    /// All objects that have these labels, now or later. An action is permitted only if no name and no
+    /// further label can change that.
+    pub fn any(action: Action, project: &str, labels: &BTreeMap<String, String>) -> Self {
+        Self { is_any: true, labels: labels.clone(), ..Self::of(action, project, "*") }
+    }
+
+    /// Whether this is the entity of an object with the same kind and project.
+    pub(crate) fn is_like(&self, kind: &str, id: &str) -> bool {
+        kind == self.kind.types() && id.split_once('/').is_some_and(|(project, _)| project == self.project)
     }
 
     fn id(&self) -> String {

@@ -12,6 +12,7 @@ mod decision;
 mod entities;
 mod schema;
 mod text;
+mod worst_case;
 
 #[cfg(test)]
 mod tests;

@@ -149,3 +149,44 @@ fn no_nesting_overflows_the_stack() {
     let decision = about_web(&cluster(&deepest), &token("t", Role::Viewer, &[]), Action::VmStop);
     assert_eq!(decision, Decision::Permitted("own".into()));
 }
+
+#[test]
+fn a_right_holds_for_any_vm_with_some_labels_only_if_no_name_and_no_further_label_can_take_it() {
+    let prod = r#"resource.hasTag("env") && resource.getTag("env") == "prod""#;
+    let dev = prod.replace("prod", "dev");
+    let when = |test: &str| format!("resource) when {{ {test} }}");
+    // The rest of a statement, and whether it may apply to a VM with env=dev, and whether it always does.
+    for (rest, may_apply, always_applies) in [
+        (when(prod), false, false),
+        (when(&dev), true, true),
+        (format!("resource) unless {{ {prod} }}"), true, true),
+        (when(r#"resource.hasTag("team")"#), true, false),
+        (when(r#"!resource.hasTag("team")"#), true, false),
+        (r#"resource) unless { resource.hasTag("team") }"#.into(), true, false),
+        (when(&format!(r#"resource.hasTag("team") && {prod}"#)), false, false),
+        (when(&format!(r#"resource.name like "db*" || {dev}"#)), true, true),
+        (when(r#"resource.name != "db""#), true, false),
+        (when("resource.hasTag(principal.name)"), true, false),
+        (when(r#"if principal.name == "ci" then resource.name == "db" else false"#), true, false),
+        (when(r#"if principal.name == "other" then resource.name == "db" else false"#), false, false),
+        (when(r#"if resource.name == "db" then principal.name == "ci" else false"#), true, false),
+        (when(r#"[Vm::"shop/db"].contains(resource)"#), true, false),
+        (when(r#"resource in [Vm::"shop/db"]"#), true, false),
+        (when(r#"Vm::"shop/db".hasTag("env")"#), true, false),
+        (when(r#"resource is Vm in Project::"shop" && resource.project == "shop""#), true, true),
+        (r#"resource == Vm::"shop/db")"#.into(), true, false),
+        (r#"resource == Vm::"other/db")"#.into(), false, false),
+        (r#"resource in Project::"shop")"#.into(), true, true),
+    ] {
+        let any = Resource::any(Action::VmUpdate, "shop", &[("env".into(), "dev".into())].into());
+        let decision = |effect: &str, role| {
+            let policies =
+                cluster(&format!(r#"{effect} (principal, action == Action::"vm:update", {rest};"#));
+            decide(&policies, None, &token("ci", role, &["shop"]), Action::VmUpdate, &any)
+        };
+        let forbidden = decision("forbid", Role::User);
+        assert_eq!(forbidden == Decision::Forbidden("own".into()), may_apply, "{rest}: {forbidden:?}");
+        assert_eq!(forbidden.permits(), !may_apply, "{rest}: {forbidden:?}");
+        assert_eq!(decision("permit", Role::Viewer).permits(), always_applies, "{rest}");
+    }
+}

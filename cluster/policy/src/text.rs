@@ -33,7 +33,7 @@ const PROBLEM_CHARS_MAX: usize = 400;
 pub struct TextError(pub Vec<String>);
 
 impl TextError {
-    fn one(problem: impl Into<String>) -> Self {
+    pub(crate) fn one(problem: impl Into<String>) -> Self {
         Self(vec![problem.into()])
     }
 
@@ -55,7 +55,9 @@ fn describe(text: &str, problem: &impl Diagnostic) -> (usize, String) {
     (line.unwrap_or(0), format!("{place}{problem}{help}").chars().take(PROBLEM_CHARS_MAX).collect())
 }
 
-fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, TextError> + Send) -> Result<T, TextError> {
+pub(crate) fn on_large_stack<T: Send>(
+    work: impl FnOnce() -> Result<T, TextError> + Send,
+) -> Result<T, TextError> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work);
         let thread = thread.map_err(|error| TextError::one(format!("cannot start a thread: {error}")))?;
