@@ -70,10 +70,10 @@ pub struct AddressView {
     pub pool: String,
     /// Its project.
     pub project: String,
-    /// Name of the VM to which it leads.
+    /// Name of the VM to which it leads, if the caller may read that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<String>,
-    /// Name of the service to which it leads.
+    /// Name of the service to which it leads, if the caller may read that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
     /// The only node whose host may have it.

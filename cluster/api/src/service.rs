@@ -58,6 +58,9 @@ pub struct CreateService {
     pub name: String,
     /// Its settings.
     pub spec: ServiceConfig,
+    /// VMs that give ports to it in the same step, by name or id, each with all ports that it has afterwards.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub vm_ports: BTreeMap<String, Vec<Port>>,
 }
 
 /// A change of a service. Each field that is present replaces the setting as a whole.
@@ -83,6 +86,10 @@ pub struct UpdateService {
     /// Time for open requests in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_ms: Option<u64>,
+    /// VMs that give or take ports in the same step, by name or id, each with all ports that it has
+    /// afterwards.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub vm_ports: BTreeMap<String, Vec<Port>>,
 }
 
 impl UpdateService {
@@ -109,6 +116,7 @@ impl From<ServiceConfig> for UpdateService {
             aliases: Some(spec.aliases),
             labels: Some(spec.labels),
             drain_ms: Some(spec.drain_ms),
+            vm_ports: BTreeMap::new(),
         }
     }
 }
@@ -130,7 +138,7 @@ pub struct ServiceView {
     pub addresses: Vec<IpAddr>,
     /// Its names resolve only to its IPv4 address.
     pub ipv4_names_only: bool,
-    /// The VMs of its network that have its labels, in order of name.
+    /// The VMs of its network that have its labels and that the caller may read, in order of name.
     pub backends: Vec<Backend>,
 }
 

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 use self::http::Endpoint;
-use self::notice::{Notice, Subject};
+use self::notice::{Notice, Publication, Subject, Topic};
 use self::settings::{Event, HookSettings, OnError};
 use crate::clock;
 use crate::resilience::Breakers;
@@ -59,6 +59,12 @@ pub enum Stopped {
         hook: String,
         /// What went wrong.
         reason: String,
+    },
+    /// A hook that may restrict ports cannot be asked.
+    #[error("the hook {hook} checks the ports of VMs, and no hook checks services and pool addresses")]
+    Unchecked {
+        /// Name of the hook.
+        hook: String,
     },
     /// Too many requests wait for hooks.
     #[error("this node already runs the hooks of {REQUESTS_AT_ONCE} requests")]
@@ -140,11 +146,29 @@ impl Hooks {
         if !self.any(event, project) {
             return Ok(());
         }
+        self.ask(event, Topic::Vm(&subject())).await
+    }
+
+    /// Runs the hooks of `before-publish`. A hook of `before-create` may restrict ports, but knows only VMs
+    /// and jobs. So if there is one, some hook must agree here.
+    ///
+    /// # Errors
+    /// See [`Stopped`].
+    pub async fn before_publish(&self, publication: &Publication) -> Result<(), Stopped> {
+        let topic = Topic::Publication(publication);
+        let (project, _) = topic.place();
+        if self.any(Event::BeforePublish, project) {
+            return self.ask(Event::BeforePublish, topic).await;
+        }
+        let passed = self.of(Event::BeforeCreate, project).next();
+        passed.map_or(Ok(()), |hook| Err(Stopped::Unchecked { hook: hook.settings.name.clone() }))
+    }
+
+    async fn ask(&self, event: Event, topic: Topic<'_>) -> Result<(), Stopped> {
         let place = tokio::time::timeout(PLACE_TIME_MAX, self.places.acquire()).await;
         let Ok(Ok(_place)) = place else { return Err(Stopped::Busy) };
-        let subject = subject();
-        let notice = self.notice(event, &subject, clock::now_ms());
-        for hook in self.of(event, project) {
+        let notice = self.notice(event, topic, clock::now_ms());
+        for hook in self.of(event, topic.place().0) {
             let name = || hook.settings.name.clone();
             // Boxed, or each request would carry these kilobytes, also without hooks.
             match Box::pin(self.run(hook, &notice)).await {
@@ -159,21 +183,21 @@ impl Hooks {
 
     /// Runs all hooks of something that has happened. Their failures are only logged.
     async fn after(&self, event: Event, subject: &Subject, at_ms: u64) {
-        let notice = self.notice(event, subject, at_ms);
+        let notice = self.notice(event, Topic::Vm(subject), at_ms);
         for hook in self.of(event, &subject.project) {
             self.run(hook, &notice).await.ok();
         }
     }
 
-    fn notice<'a>(&'a self, event: Event, subject: &'a Subject, at_ms: u64) -> Notice<'a> {
+    fn notice<'a>(&'a self, event: Event, topic: Topic<'a>, at_ms: u64) -> Notice<'a> {
         let id = ulid::Ulid::from_parts(at_ms, rand::random()).to_string();
-        Notice { id, event, at_ms, node: &self.node, subject }
+        Notice { id, event, at_ms, node: &self.node, topic }
     }
 
     async fn run(&self, hook: &Hook, notice: &Notice<'_>) -> Result<(), Unsuccessful> {
         let (name, begun) = (hook.settings.name.as_str(), Instant::now());
         let result = self.call(hook, notice).await;
-        let (event, project, vm) = (notice.event, &notice.subject.project, &notice.subject.name);
+        let (event, (project, vm)) = (notice.event, notice.topic.place());
         let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         match &result {
             Ok(()) => tracing::debug!(hook = name, %event, project, vm, ms, "a hook has run"),

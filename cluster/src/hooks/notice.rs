@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use blixard_api::attachments::{Attachments, Mount, Port};
+use blixard_api::service::ServiceConfig;
 use blixard_api::share::ShareMount;
 use blixard_api::vm::VmSpec;
 use blixard_api::{JobId, VmId};
 use serde::Serialize;
 
 use super::settings::Event;
+use crate::state::address::Claim;
 use crate::state::{NicRecord, VmRecord};
 
 /// The JSON document that a hook gets.
@@ -23,7 +25,85 @@ pub(super) struct Notice<'a> {
     /// The node that runs the hook.
     pub node: &'a str,
     #[serde(flatten)]
-    pub subject: &'a Subject,
+    pub topic: Topic<'a>,
+}
+
+/// What a notice is about.
+#[derive(Debug, Clone, Copy, Serialize)]
+#[serde(untagged)]
+pub(super) enum Topic<'a> {
+    Vm(&'a Subject),
+    Publication(&'a Publication),
+}
+
+impl<'a> Topic<'a> {
+    /// Its project and its name.
+    pub fn place(self) -> (&'a str, &'a str) {
+        match self {
+            Self::Vm(Subject { project, name, .. })
+            | Self::Publication(Publication { project, name, .. }) => (project, name),
+        }
+    }
+}
+
+/// A service or a VM, with what clients outside the cluster would reach of it.
+#[derive(Debug, Clone, Serialize)]
+pub struct Publication {
+    kind: &'static str,
+    project: String,
+    name: String,
+    labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    selector: Option<BTreeMap<String, String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    network: Option<String>,
+    ports: Vec<Port>,
+    /// It has or gets an address of a pool.
+    all_ports: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address: Option<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pool: Option<String>,
+}
+
+impl Publication {
+    /// A service with these settings.
+    pub fn service(project: &str, name: &str, spec: &ServiceConfig, has_address: bool) -> Self {
+        Self {
+            kind: "service",
+            project: project.to_owned(),
+            name: name.to_owned(),
+            labels: spec.labels.clone(),
+            selector: Some(spec.selector.clone()),
+            network: Some(spec.network.clone()),
+            ports: spec.ports.clone(),
+            all_ports: has_address,
+            address: None,
+            pool: None,
+        }
+    }
+
+    /// A VM as it is.
+    pub fn vm(vm: &VmRecord) -> Self {
+        Self {
+            kind: "vm",
+            project: vm.project.clone(),
+            name: vm.name.clone(),
+            labels: vm.spec.labels.clone(),
+            selector: None,
+            network: vm.spec.network.clone(),
+            ports: vm.attachments.ports.clone(),
+            all_ports: false,
+            address: None,
+            pool: None,
+        }
+    }
+
+    /// The same with the address that a user asks for.
+    #[must_use]
+    pub fn with_address(self, claim: &Claim) -> Self {
+        Self { all_ports: true, address: claim.address, pool: claim.pool.clone(), ..self }
+    }
 }
 
 /// The VM or job that an event is about.

@@ -24,6 +24,8 @@ const BEFORE_MS_MAX: u64 = 30_000;
 pub enum Event {
     /// A user asks for a new VM, a fork or a job, or for another configuration of one.
     BeforeCreate,
+    /// A user asks for published ports of a service, or for an address of a pool.
+    BeforePublish,
     /// The guest of a VM is ready.
     AfterStart,
     /// A user asks to stop or restart a VM.
@@ -40,6 +42,7 @@ impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::BeforeCreate => "before-create",
+            Self::BeforePublish => "before-publish",
             Self::AfterStart => "after-start",
             Self::BeforeStop => "before-stop",
             Self::AfterStop => "after-stop",
@@ -143,7 +146,8 @@ fn is_own_name(hook: &HookSettings) -> impl FnOnce(&str, &[HookSettings]) -> gar
 }
 
 fn has_event<C>(on: &[Event], _: &C) -> garde::Result {
-    let all = "a list of before-create, after-start, before-stop, after-stop, before-delete, on-failure";
+    let all = "a list of before-create, before-publish, after-start, before-stop, after-stop, \
+               before-delete, on-failure";
     require_table(!on.is_empty(), "names no event", all)
 }
 

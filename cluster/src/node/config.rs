@@ -209,6 +209,7 @@ pub struct Options {
     #[serde(default)]
     #[garde(dive(self.hooks), custom(hooks::are_few), custom(hooks::end_in_time(Event::BeforeCreate)))]
     #[garde(custom(hooks::end_in_time(Event::BeforeStop)), custom(hooks::end_in_time(Event::BeforeDelete)))]
+    #[garde(custom(hooks::end_in_time(Event::BeforePublish)))]
     pub hooks: Vec<HookSettings>,
     /// How images are pulled. Only the file can set it.
     #[arg(skip)]

@@ -1,5 +1,6 @@
 //! The addresses that VMs and services get from pools.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use blixard_api::address::{AddressView, NewAddress};
@@ -8,9 +9,11 @@ use blixard_policy::Action;
 
 use super::authz::Grant;
 use super::options::Listing;
-use super::{Call, Context, Failure, Input, Operation, Replied, Reply, items, vms};
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, exposure, items, vms};
+use crate::hooks::notice::Publication;
 use crate::state::address::{AddressCommand, AddressRefusal, Claim, Target};
-use crate::state::{Answer, Key, Resource, State};
+use crate::state::service::ServiceRefusal;
+use crate::state::{Answer, Command, Resource, State};
 
 impl items::Item for AddressView {
     fn name(&self) -> &str {
@@ -27,7 +30,12 @@ impl Operation for endpoint::ListAddresses {
 
     async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<AddressView>> {
         let next = |listing: &Listing| page(&cx.api.consensus.replica().state(), &cx.project, listing);
-        items::list(cx, listing, Resource::Addresses, next).await
+        let mut reply = items::list(cx, listing, Resource::Addresses, next).await?;
+        for view in &mut reply.value.items {
+            hide_target(cx, view);
+            cx.caller.pace().await;
+        }
+        Ok(reply)
     }
 }
 
@@ -47,13 +55,28 @@ impl Operation for endpoint::AddAddress {
             return answer(cx, kept);
         }
         cx.api.catch_up().await?;
-        let claim = claim(&cx.api.consensus.replica().state(), &cx.project, new)?;
-        claim.from.iter().chain([&claim.target]).try_for_each(|target| permit(cx, target))?;
-        if let Target::Service(name) = &claim.target {
-            permit_members(cx, name).await?;
-        }
-        change(cx, key, AddressCommand::Add(claim)).await
+        let service = new.service.clone().map(|name| Resource::Service(cx.project.clone(), name));
+        let (revision, outcome) =
+            exposure::propose_checked(cx, key, service.as_slice(), || addition(cx, new.clone())).await?;
+        answer(cx, (revision, outcome?))
     }
+}
+
+async fn addition(cx: &Context, new: NewAddress) -> Result<Command, Failure> {
+    let state = || cx.api.consensus.replica().state();
+    let claim = claim(&state(), &cx.project, new)?;
+    claim.from.iter().chain([&claim.target]).try_for_each(|target| permit(cx, target))?;
+    let publication = match &claim.target {
+        Target::Vm(name) => Publication::vm(vms::find(&state(), &cx.project, name)?.as_ref()),
+        Target::Service(name) => {
+            let service = state().service(&cx.project, name).cloned();
+            let service = service.ok_or_else(|| ServiceRefusal::Unknown(name.clone()))?;
+            exposure::permit_selector(cx, &service.spec)?;
+            Publication::service(&cx.project, name, &service.spec, true)
+        }
+    };
+    cx.api.hooks.before_publish(&publication.with_address(&claim)).await?;
+    guarded(cx, AddressCommand::Add(claim))
 }
 
 fn claim(state: &State, project: &str, new: NewAddress) -> Result<Claim, Failure> {
@@ -90,48 +113,54 @@ impl Operation for endpoint::ReleaseAddress {
         cx.api.catch_up().await?;
         let known = cx.api.consensus.replica().state().address_in(&cx.project, address).cloned();
         known.iter().try_for_each(|record| permit(cx, &record.target))?;
-        change(cx, cx.key(&[])?, AddressCommand::Release(cx.project.clone(), address)).await
+        let (key, command) =
+            (cx.key(&[])?, guarded(cx, AddressCommand::Release(cx.project.clone(), address))?);
+        answer(cx, cx.api.propose(key, command).await?)
     }
+}
+
+/// The labels of a target. One that is gone has none.
+fn labels(cx: &Context, target: &Target) -> BTreeMap<String, String> {
+    let state = cx.api.consensus.replica().state();
+    let labels = match target {
+        Target::Vm(name) => state.vm_named(&cx.project, name).map(|vm| vm.spec.labels.clone()),
+        Target::Service(name) => state.service(&cx.project, name).map(|it| it.spec.labels.clone()),
+    };
+    labels.unwrap_or_default()
 }
 
 /// An address opens all ports of its target, so it needs the same right as a published port.
 fn permit(cx: &Context, target: &Target) -> Result<(), Failure> {
-    let state = cx.api.consensus.replica().state();
-    let (action, name, labels) = match target {
-        Target::Vm(name) => {
-            (Action::VmUpdate, name, state.vm_named(&cx.project, name).map(|vm| vm.spec.labels.clone()))
-        }
-        Target::Service(name) => {
-            (Action::ServiceUpdate, name, state.service(&cx.project, name).map(|it| it.spec.labels.clone()))
-        }
+    let (action, name) = match target {
+        Target::Vm(name) => (Action::VmUpdate, name),
+        Target::Service(name) => (Action::ServiceUpdate, name),
     };
-    drop(state);
-    cx.caller.need_for(action, name, &labels.unwrap_or_default())
+    cx.caller.need_for(action, name, &labels(cx, target))
 }
 
-/// Otherwise a service would expose VMs whose own ports the caller cannot change.
-async fn permit_members(cx: &Context, service: &str) -> Result<(), Failure> {
-    let members: Vec<_> = {
-        let state = cx.api.consensus.replica().state();
-        state.service(&cx.project, service).into_iter().flat_map(|it| state.members_of(it)).cloned().collect()
+/// Removes what an address tells about a VM or a service that the caller may not read.
+fn hide_target(cx: &Context, view: &mut AddressView) {
+    let (action, name, target) = match (&view.vm, &view.service) {
+        (Some(name), _) => (Action::VmRead, name, Target::Vm(name.clone())),
+        (None, Some(name)) => (Action::ServiceRead, name, Target::Service(name.clone())),
+        (None, None) => return,
     };
-    for vm in members {
-        cx.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels)?;
-        tokio::task::coop::consume_budget().await;
+    if !cx.caller.reads(action, &cx.project, name, &labels(cx, &target)) {
+        (view.vm, view.service, view.node, view.reason) = (None, None, None, None);
     }
-    Ok(())
 }
 
-async fn change(cx: &Context, key: Option<Key>, command: AddressCommand) -> Replied<AddressView> {
-    let command = cx.guarded(Resource::Addresses(cx.project.clone()), command.into())?;
-    answer(cx, cx.api.propose(key, command).await?)
+fn guarded(cx: &Context, command: AddressCommand) -> Result<Command, Failure> {
+    cx.guarded(Resource::Addresses(cx.project.clone()), command.into())
 }
 
 fn answer(cx: &Context, (revision, done): (u64, Answer)) -> Replied<AddressView> {
     let Answer::Address(record) = done else {
         return Err(Failure::internal("the state returned something other than an address"));
     };
-    Ok(Reply::at(revision, cx.api.consensus.replica().state().address_view(&record)))
+    let mut view = cx.api.consensus.replica().state().address_view(&record);
+    hide_target(cx, &mut view);
+    Ok(Reply::at(revision, view))
 }
 
 impl From<AddressRefusal> for Failure {

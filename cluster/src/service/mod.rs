@@ -24,6 +24,7 @@ mod defaults;
 mod doctor;
 mod error;
 mod events;
+mod exposure;
 mod fan_out;
 pub mod fence;
 pub(crate) mod images;

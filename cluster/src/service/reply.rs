@@ -43,6 +43,12 @@ impl<T> Reply<T> {
         Self { version, ..self }
     }
 
+    /// The value, and the reply without it.
+    pub(super) fn split(self) -> (T, Reply<()>) {
+        let Self { value, status, revision, version, request_id, json: _ } = self;
+        (value, Reply { value: (), status, revision, version, request_id, json: None })
+    }
+
     /// The same reply with another value.
     pub(crate) fn map<U>(self, change: impl FnOnce(T) -> U) -> Reply<U> {
         let Self { value, status, revision, version, request_id, json: _ } = self;

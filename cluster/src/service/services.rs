@@ -1,25 +1,33 @@
 //! The services of projects, which lead connections to one of several VMs.
 
-use blixard_api::attachments::Attachments;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use blixard_api::attachments::{Attachments, Port};
 use blixard_api::nic::NO_NETWORK;
 use blixard_api::port_scope::PortScope;
 use blixard_api::service::{Backend, CreateService, DRAIN_MS_MAX, ServiceConfig, ServiceView, UpdateService};
 use blixard_api::vm::VmSpec;
-use blixard_api::{Detail, Page, endpoint, labels};
+use blixard_api::{Detail, Page, VmId, endpoint, labels};
 use blixard_policy::Action;
 use http::StatusCode;
+use serde_json::json;
 
 use super::authz::Grant;
+use super::compat::Client;
 use super::error::detail;
 use super::options::{Freshness, Labelled, Listing};
 use super::vms::{validate, vm_network};
-use super::{Call, Context, Failure, Input, Operation, Replied, conditions, items};
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, conditions, exposure, items, vms};
+use crate::hooks::notice::Publication;
 use crate::state::address::Target;
-use crate::state::service::{ServiceChange, ServiceRecord, ServiceRefusal};
-use crate::state::{Answer, Command, Key, Resource, State, labels_match};
+use crate::state::service::{ServiceChange, ServiceCommand, ServiceRecord, ServiceRefusal, VmPorts};
+use crate::state::{Answer, Command, Outcome, Resource, State, VmRecord, labels_match};
 
 /// Most labels of a selector.
 const SELECTOR_MAX: usize = 16;
+/// Most VMs whose ports change together with a service.
+const VM_PORTS_MAX: usize = 256;
 
 impl From<ServiceRefusal> for Failure {
     fn from(refusal: ServiceRefusal) -> Self {
@@ -39,14 +47,49 @@ impl From<ServiceRefusal> for Failure {
     }
 }
 
-impl items::Item for ServiceView {
+/// A service with all its VMs. Policies decide which of them a caller sees, once the state is unlocked.
+pub(super) struct Unfiltered {
+    view: ServiceView,
+    backends: Vec<(Backend, Arc<VmRecord>)>,
+}
+
+impl Unfiltered {
+    pub(super) fn of(state: &State, service: &ServiceRecord) -> Self {
+        let backends = state.members_of(service).map(|vm| {
+            let node = state.node(vm.node).filter(|_| vm.has_node()).map(|node| node.name.clone());
+            (Backend { vm: vm.name.clone(), node, state: state.backend_state(vm) }, Arc::clone(vm))
+        });
+        let view = ServiceView { spec: ServiceConfig::clone(&service.spec), ..names_view(state, service) };
+        Self { view, backends: backends.collect() }
+    }
+
+    pub(super) async fn shown_to(self, caller: &Grant) -> ServiceView {
+        let Self { mut view, backends } = self;
+        for (backend, vm) in backends {
+            if caller.reads(Action::VmRead, &vm.project, &vm.name, &vm.spec.labels) {
+                view.backends.push(backend);
+            }
+            caller.pace().await;
+        }
+        view.backends.sort_by(|one, other| one.vm.cmp(&other.vm));
+        view
+    }
+}
+
+impl items::Item for Unfiltered {
     fn name(&self) -> &str {
-        &self.name
+        &self.view.name
     }
 
     fn is_readable(&self, grant: &Grant) -> bool {
-        grant.reads(Action::ServiceRead, &self.project, &self.name, &self.spec.labels)
+        grant.reads(Action::ServiceRead, &self.view.project, &self.view.name, &self.view.spec.labels)
     }
+}
+
+async fn shown(cx: &Context, reply: Reply<Unfiltered>) -> Reply<ServiceView> {
+    let (service, reply) = reply.split();
+    let view = service.shown_to(&cx.caller).await;
+    reply.map(|()| view)
 }
 
 impl Operation for endpoint::ListServices {
@@ -54,76 +97,94 @@ impl Operation for endpoint::ListServices {
 
     async fn run(cx: &Call<Self>, Labelled(listing): Labelled, (): ()) -> Replied<Page<ServiceView>> {
         let next = |listing: &Listing| page(&cx.api.consensus.replica().state(), &cx.project, listing);
-        items::list(cx, listing, Resource::Services, next).await
+        let (page, reply) = items::list(cx, listing, Resource::Services, next).await?.split();
+        let mut items = Vec::with_capacity(page.items.len());
+        for service in page.items {
+            items.push(service.shown_to(&cx.caller).await);
+        }
+        Ok(reply.map(|()| Page { items, cursor: page.cursor, revision: page.revision }))
     }
 }
 
-fn page(state: &State, project: &str, listing: &Listing) -> Page<ServiceView> {
+fn page(state: &State, project: &str, listing: &Listing) -> Page<Unfiltered> {
     let services = state.services_of_project(project, listing.after.as_deref());
-    let views =
-        services.filter(|it| labels_match(&it.spec.labels, &listing.labels)).map(|it| view(state, it));
-    items::page(views, listing.limit, state.revision(), |service| &service.name)
+    let services = services.filter(|it| labels_match(&it.spec.labels, &listing.labels));
+    let services = services.map(|it| Unfiltered::of(state, it));
+    items::page(services, listing.limit, state.revision(), |service| &service.view.name)
 }
 
 impl Operation for endpoint::GetService {
     type Options = Freshness;
 
     async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<ServiceView> {
-        items::read(cx, freshness, find).await
+        Ok(shown(cx, items::read(cx, freshness, find).await?).await)
     }
 }
 
-fn find(state: &State, project: &str, name: &str) -> items::Found<ServiceView> {
+fn find(state: &State, project: &str, name: &str) -> items::Found<Unfiltered> {
     let service = state.service(project, name).ok_or_else(|| ServiceRefusal::Unknown(name.to_owned()))?;
-    Ok((view(state, service), conditions::tag(state, &resource(project, name))))
+    Ok((Unfiltered::of(state, service), conditions::tag(state, &resource(project, name))))
 }
 
 impl Operation for endpoint::CreateService {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<CreateService>) -> Replied<ServiceView> {
-        let mut parsed = body.parse()?;
+        let name = body.parse()?.value.map(|request| request.name).unwrap_or_default();
         let (key, kept) = cx.recall(body.bytes())?;
         if let Some((revision, kept)) = kept {
-            return answer(cx, StatusCode::CREATED, revision, kept);
+            return answer(cx, StatusCode::CREATED, revision, kept).await;
         }
         cx.api.catch_up().await?;
-        if let Some(CreateService { name, spec }) = &mut parsed.value {
-            validate::names(&cx.project, Some(name.as_str()), &mut parsed.details);
-            parsed.details.extend(check(cx, spec, "spec."));
-        }
-        let CreateService { name, spec } = parsed.complete()?;
-        permit_names(cx, &name, &spec)?;
-        prepare(cx, &name, &spec, &ServiceConfig::default(), "spec.").await?;
-        let command = ServiceChange::Create(spec).of(&cx.project, &name);
-        propose(cx, StatusCode::CREATED, key, cx.guarded(Resource::Services(cx.project.clone()), command)?)
-            .await
+        let done = exposure::propose_checked(cx, key, &basis(cx, &name), || creation(cx, &body)).await?;
+        finish(cx, StatusCode::CREATED, done).await
     }
+}
+
+async fn creation(cx: &Context, body: &Input<CreateService>) -> Result<Command, Failure> {
+    let mut parsed = body.parse()?;
+    if let Some(CreateService { name, spec, .. }) = &mut parsed.value {
+        validate::names(&cx.project, Some(name.as_str()), &mut parsed.details);
+        parsed.details.extend(check(cx, spec, "spec."));
+    }
+    let CreateService { name, spec, vm_ports } = parsed.complete()?;
+    permit_names(cx, &name, &spec)?;
+    let vms = check_vm_ports(cx, vm_ports).await?;
+    prepare(cx, &name, &spec, &ServiceConfig::default(), "spec.").await?;
+    let command = ServiceChange::Create(spec).with_vms(&cx.project, &name, vms);
+    cx.guarded(Resource::Services(cx.project.clone()), command)
 }
 
 impl Operation for endpoint::UpdateService {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<UpdateService>) -> Replied<ServiceView> {
-        let mut parsed = body.parse()?;
         let (key, kept) = cx.recall(body.bytes())?;
         if let Some((revision, kept)) = kept {
-            return answer(cx, StatusCode::OK, revision, kept);
+            return answer(cx, StatusCode::OK, revision, kept).await;
         }
         cx.api.catch_up().await?;
-        let before = find(&cx.api.consensus.replica().state(), &cx.project, &cx.name)?.0.spec;
-        let mut spec = parsed.value.clone().unwrap_or_default().applied_to(&before);
-        parsed.details.extend(check(cx, &mut spec, ""));
-        let mut update = parsed.complete()?;
-        if (&spec.aliases, &spec.network) != (&before.aliases, &before.network) {
-            permit_names(cx, &cx.name, &spec)?;
-        }
-        prepare(cx, &cx.name, &spec, &before, "").await?;
-        update.network = update.network.and(Some(spec.network));
-        update.ports = update.ports.and(Some(spec.ports));
-        let command = ServiceChange::Update(update).of(&cx.project, &cx.name);
-        propose(cx, StatusCode::OK, key, cx.guarded(resource(&cx.project, &cx.name), command)?).await
+        let done = exposure::propose_checked(cx, key, &basis(cx, &cx.name), || change(cx, &body)).await?;
+        finish(cx, StatusCode::OK, done).await
     }
+}
+
+async fn change(cx: &Context, body: &Input<UpdateService>) -> Result<Command, Failure> {
+    let mut parsed = body.parse()?;
+    let known = cx.api.consensus.replica().state().service(&cx.project, &cx.name).cloned();
+    let before = &known.ok_or_else(|| ServiceRefusal::Unknown(cx.name.clone()))?.spec;
+    let mut spec = parsed.value.clone().unwrap_or_default().applied_to(before);
+    parsed.details.extend(check(cx, &mut spec, ""));
+    let mut update = parsed.complete()?;
+    if (&spec.aliases, &spec.network) != (&before.aliases, &before.network) {
+        permit_names(cx, &cx.name, &spec)?;
+    }
+    let vms = check_vm_ports(cx, std::mem::take(&mut update.vm_ports)).await?;
+    prepare(cx, &cx.name, &spec, before, "").await?;
+    update.network = update.network.and(Some(spec.network));
+    update.ports = update.ports.and(Some(spec.ports));
+    let command = ServiceChange::Update(update).with_vms(&cx.project, &cx.name, vms);
+    cx.guarded(resource(&cx.project, &cx.name), command)
 }
 
 impl Operation for endpoint::DeleteService {
@@ -131,8 +192,14 @@ impl Operation for endpoint::DeleteService {
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<ServiceView> {
         let command = ServiceChange::Delete.of(&cx.project, &cx.name);
-        propose(cx, StatusCode::OK, cx.key(&[])?, cx.guarded(resource(&cx.project, &cx.name), command)?).await
+        let (key, command) = (cx.key(&[])?, cx.guarded(resource(&cx.project, &cx.name), command)?);
+        finish(cx, StatusCode::OK, cx.api.propose_raw(key, command).await?).await
     }
+}
+
+/// What decides whether a change of a service exposes VMs.
+fn basis(cx: &Context, name: &str) -> [Resource; 2] {
+    [resource(&cx.project, name), Resource::Addresses(cx.project.clone())]
 }
 
 fn resource(project: &str, name: &str) -> Resource {
@@ -205,7 +272,38 @@ fn permit_names(cx: &Context, name: &str, spec: &ServiceConfig) -> Result<(), Fa
     vms.iter().try_for_each(|vm| cx.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels))
 }
 
-/// Checks that the caller may publish the ports, and creates the default network if it is missing.
+/// Other ports of a VM need the same rights and hooks as in an update of that VM.
+async fn check_vm_ports(
+    cx: &Context,
+    wanted: BTreeMap<String, Vec<Port>>,
+) -> Result<BTreeMap<VmId, VmPorts>, Failure> {
+    if wanted.len() > VM_PORTS_MAX {
+        return Err(Failure::field(
+            "vm_ports",
+            "out_of_range",
+            format!("at most {VM_PORTS_MAX} are allowed"),
+        ));
+    }
+    let named = |mut failure: Failure| {
+        failure.body.details.iter_mut().for_each(|detail| "vm_ports".clone_into(&mut detail.field));
+        failure
+    };
+    let mut checked = BTreeMap::new();
+    for (name, ports) in wanted {
+        let vm = vms::find(&cx.api.consensus.replica().state(), &cx.project, &name)?;
+        cx.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels)?;
+        let patch = json!({ "attachments": { "ports": ports } });
+        let update = cx.api.patched(&vm, &patch, Client::Current).map_err(named)?;
+        let (ports, before) = (&update.attachments.ports, &vm.attachments.ports);
+        vm_network::refuse_administration(&cx.caller, &cx.api.consensus.replica().state(), ports, before)
+            .map_err(named)?;
+        cx.api.before_update(&vm, &update, Some(vm.generation)).await?;
+        checked.insert(vm.id, VmPorts { generation: vm.generation, ports: update.attachments.ports });
+    }
+    Ok(checked)
+}
+
+/// Checks that the caller may publish the service, and creates the default network if it is missing.
 async fn prepare(
     cx: &Context,
     name: &str,
@@ -218,35 +316,31 @@ async fn prepare(
     let target = Target::Service(name.to_owned());
     let has_address =
         cx.api.consensus.replica().state().addresses_in(&cx.project).any(|it| it.target == target);
-    if !new.is_empty() || (has_other_vms && (has_address || !spec.ports.is_empty())) {
-        let vms = {
-            let state = cx.api.consensus.replica().state();
-            if let Err(mut failure) =
-                vm_network::refuse_administration(&cx.caller, &state, &spec.ports, &before.ports)
-            {
+    let is_published = has_address || !spec.ports.is_empty();
+    let exposes_more = !new.is_empty() || (is_published && has_other_vms);
+    if exposes_more {
+        let (ports, before) = (&spec.ports, &before.ports);
+        vm_network::refuse_administration(&cx.caller, &cx.api.consensus.replica().state(), ports, before)
+            .map_err(|mut failure| {
                 rename(&mut failure.body.details, prefix);
-                return Err(failure);
-            }
-            state.selected_by(&cx.project, &state.network_name(&cx.project, &spec.network), &spec.selector)
-        };
-        // Otherwise a service would expose VMs whose own ports the caller cannot change.
-        for vm in vms {
-            cx.caller.need_for(Action::VmUpdate, &vm.name, &vm.spec.labels)?;
-            tokio::task::coop::consume_budget().await;
-        }
+                failure
+            })?;
+        exposure::permit_selector(cx, spec)?;
         vm_network::refuse_listening(&cx.api, &new).await?;
+    }
+    // A hook may have agreed because of a label.
+    if exposes_more || (is_published && spec.labels != before.labels) {
+        cx.api.hooks.before_publish(&Publication::service(&cx.project, name, spec, has_address)).await?;
     }
     let (vm, attachments) = as_vm(spec);
     cx.api.ensure_network(&cx.project, &vm, &attachments).await
 }
 
-async fn propose(
+async fn finish(
     cx: &Context,
     status: StatusCode,
-    key: Option<Key>,
-    command: Command,
+    (revision, outcome): (u64, Outcome),
 ) -> Replied<ServiceView> {
-    let (revision, outcome) = cx.api.propose_raw(key, command).await?;
     // A script connects to a new port at once. A removal does not wait, because a VM may be about to get it.
     if let Ok(Answer::Service(service)) = &outcome
         && !service.spec.ports.is_empty()
@@ -254,27 +348,35 @@ async fn propose(
     {
         cx.api.until_routed(revision).await;
     }
-    answer(cx, status, revision, outcome.map_err(|refusal| vm_network::shown_to(&cx.caller, refusal))?)
+    answer(cx, status, revision, outcome.map_err(|refusal| vm_network::shown_to(&cx.caller, refusal))?).await
 }
 
-fn answer(cx: &Context, status: StatusCode, revision: u64, done: Answer) -> Replied<ServiceView> {
+async fn answer(cx: &Context, status: StatusCode, revision: u64, done: Answer) -> Replied<ServiceView> {
     let Answer::Service(service) = done else {
         return Err(Failure::internal("the state returned something other than a service"));
     };
-    let (state, resource) = (cx.api.consensus.replica().state(), resource(&service.project, &service.name));
-    Ok(conditions::change_answer(&state, &resource, status, revision, view(&state, &service)))
+    let reply = {
+        let (state, resource) =
+            (cx.api.consensus.replica().state(), resource(&service.project, &service.name));
+        conditions::change_answer(&state, &resource, status, revision, Unfiltered::of(&state, &service))
+    };
+    Ok(shown(cx, reply).await)
 }
 
 /// What the audit log records of a change: the settings that decide who reaches which VMs.
-pub(super) fn summary(change: &ServiceChange) -> String {
-    let UpdateService { selector, network, ports, .. } = match change.clone() {
+pub(super) fn summary(command: &ServiceCommand) -> String {
+    let UpdateService { selector, network, ports, .. } = match command.change.clone() {
         ServiceChange::Create(spec) => spec.into(),
         ServiceChange::Update(update) => update,
         ServiceChange::Delete => UpdateService::default(),
     };
     let ports = ports.into_iter().flatten().map(|port| format!("port {port}"));
     let selector = selector.into_iter().flatten().map(|(key, value)| format!("selector {key}={value}"));
-    ports.chain(network.map(|name| format!("network {name}"))).chain(selector).collect::<Vec<_>>().join(", ")
+    let vms = command.vms.iter().map(|(id, VmPorts { ports, .. })| {
+        format!("ports of VM {id} [{}]", ports.iter().map(Port::to_string).collect::<Vec<_>>().join(" "))
+    });
+    let network = network.map(|name| format!("network {name}"));
+    ports.chain(network).chain(selector).chain(vms).collect::<Vec<_>>().join(", ")
 }
 
 /// What the name server learns of a service.
@@ -289,15 +391,4 @@ pub(super) fn names_view(state: &State, service: &ServiceRecord) -> ServiceView 
         ipv4_names_only: state.network(&service.nic.network).is_some_and(|it| it.ipv4_names_only),
         backends: Vec::new(),
     }
-}
-
-pub(super) fn view(state: &State, service: &ServiceRecord) -> ServiceView {
-    let backends = state.members_of(service).map(|vm| Backend {
-        vm: vm.name.clone(),
-        node: state.node(vm.node).filter(|_| vm.has_node()).map(|node| node.name.clone()),
-        state: state.backend_state(vm),
-    });
-    let mut backends: Vec<Backend> = backends.collect();
-    backends.sort_by(|one, other| one.vm.cmp(&other.vm));
-    ServiceView { spec: ServiceConfig::clone(&service.spec), backends, ..names_view(state, service) }
 }

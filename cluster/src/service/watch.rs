@@ -96,7 +96,7 @@ impl Watcher {
                 // A client that is interrupted here continues after this revision, and must get the rest.
                 let has_more = self.ready.front().is_some_and(|next| next.revision == revision);
                 let revision = revision.saturating_sub(u64::from(has_more));
-                let change = self.shown(&what)?;
+                let change = self.shown(&what).await?;
                 return self.line(revision, change);
             }
             let known = *self.revisions.borrow_and_update();
@@ -142,7 +142,7 @@ impl Watcher {
         }
     }
 
-    fn shown(&self, what: &Changed) -> Option<watch::Change> {
+    async fn shown(&self, what: &Changed) -> Option<watch::Change> {
         Some(match what {
             Changed::Vm(vm) => {
                 let host = self.api.local.host();
@@ -157,7 +157,7 @@ impl Watcher {
             Changed::Item(Item::Service(service)) if self.caller.is_names() => watch::Change::Service(
                 Box::new(services::names_view(&self.api.consensus.replica().state(), service)),
             ),
-            Changed::Item(item) => item_view(&self.api, item)?,
+            Changed::Item(item) => item_view(&self.api, &self.caller, item).await?,
             Changed::ItemGone(item) => {
                 let (kind, project, name) = item.place();
                 let name = match item {
@@ -195,13 +195,16 @@ fn may_read(caller: &Grant, item: &Item) -> bool {
     }
 }
 
-fn item_view(api: &Api, item: &Item) -> Option<watch::Change> {
+async fn item_view(api: &Api, caller: &Grant, item: &Item) -> Option<watch::Change> {
     let state = || api.consensus.replica().state();
     Some(match item {
         Item::Volume(volume) => watch::Change::Volume(Box::new(volumes::view(&state(), volume))),
         Item::Network(network) => watch::Change::Network(Box::new(networks::view(&state(), network))),
         Item::Job(job) => watch::Change::Job(Box::new(jobs::view(job))),
-        Item::Service(service) => watch::Change::Service(Box::new(services::view(&state(), service))),
+        Item::Service(service) => {
+            let service = services::Unfiltered::of(&state(), service);
+            watch::Change::Service(Box::new(service.shown_to(caller).await))
+        }
         Item::Secret(secret) => {
             let (mut views, _) = secrets::views(&state(), &secret.project, std::slice::from_ref(secret));
             watch::Change::Secret(Box::new(views.pop()?))

@@ -167,7 +167,7 @@ fn of_vm(state: &State, before: Option<&VmRecord>, vm: &VmRecord, command: &Comm
         found.push(("restored", format!("from {name}")));
         return found;
     }
-    if let Command::UpdateVm { .. } = command {
+    if let Command::UpdateVm { .. } | Command::Service(_) = command {
         found.push(if vm.name == before.name {
             ("changed", String::new())
         } else {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::changes::full;
 use crate::common::port::{Port, token};
 use crate::common::three::{founder_with_agent, join_token, joined};
-use crate::common::{Answer, Node, VMS, create};
+use crate::common::{Answer, Node, VMS, create, read_chunk};
 
 const ADDRESSES: &str = "/v1/projects/default/addresses";
 
@@ -100,6 +100,79 @@ fn a_full_network_takes_a_further_subnet_unless_the_user_chose_its_addresses() {
     assert_eq!(run(5, "fixed").json()["addresses"][0], "203.0.113.10");
 }
 
+/// An operator that may not take an action on VMs with the label `app=db`.
+fn operator_without(node: &Node, action: &str) -> (Port, String) {
+    let is_db = r#"resource.hasTag("app") && resource.getTag("app") == "db""#;
+    let text = format!("forbid (principal, action == Action::{action:?}, resource) when {{ {is_db} }};");
+    let policy = json!({ "text": text }).to_string();
+    assert_eq!(node.ask("PUT", &full("P/policies/p"), &[], policy.as_bytes()).status, 200);
+    (Port::of(node), token(node, "ci", &json!({"role": "operator", "projects": ["default"]})))
+}
+
+#[test]
+fn a_service_is_published_only_if_the_caller_may_change_each_vm_that_it_could_select() {
+    let (node, _agent) = founder_with_agent();
+    put_pool(&node, "lan", &json!({"ranges": ["203.0.113.9"]}));
+    let (port, secret) = operator_without(&node, "vm:update");
+    let (open, ports) = (json!({"tier": "back"}), json!([{"host": 18080, "vm": 80}]));
+    for (method, path, body, status) in [
+        (
+            "POST",
+            "P/services",
+            json!({"name": "s", "spec": {"selector": {"app": "db"}, "ports": ports}}),
+            403,
+        ),
+        ("POST", "P/services", json!({"name": "s", "spec": {"selector": open, "ports": ports}}), 403),
+        ("POST", "P/services", json!({"name": "s", "spec": {"selector": open}}), 201),
+        ("POST", "P/addresses", json!({"service": "s"}), 403),
+        ("PATCH", "P/services/s", json!({ "ports": ports }), 403),
+        ("PATCH", "P/services/s", json!({"selector": {"tier": "back", "app": "web"}, "ports": ports}), 200),
+        ("PATCH", "P/services/s", json!({ "selector": open }), 403),
+    ] {
+        let answer = port.ask(&secret, method, &full(path), &body.to_string());
+        assert_eq!(answer.status, status, "{method} {path} {body}: {}", answer.text());
+    }
+    let mut db = create(1, "db");
+    db["spec"]["labels"] = json!({"app": "db"});
+    assert_eq!(node.post(VMS, &db).status, 201);
+    let handover = json!({"ports": [], "vm_ports": {"db": ports}}).to_string();
+    assert_eq!(port.ask(&secret, "PATCH", &full("P/services/s"), &handover).status, 403);
+}
+
+#[test]
+fn services_and_addresses_show_only_the_vms_that_the_caller_may_read() {
+    let (node, _agent) = founder_with_agent();
+    put_pool(&node, "lan", &json!({"ranges": ["203.0.113.8/31"]}));
+    for (number, name, app) in [(1, "hidden", "db"), (2, "visible", "web")] {
+        let mut vm = create(number, name);
+        vm["spec"]["labels"] = json!({"app": app, "tier": "back"});
+        assert_eq!(
+            (node.post(VMS, &vm).status, node.post(ADDRESSES, &json!({"vm": name})).status),
+            (201, 200)
+        );
+    }
+    let (port, secret) = operator_without(&node, "vm:read");
+    let (_, mut watch) = port.stream(&secret, "GET", "/v1/watch?kinds=service");
+    for (method, path, body) in [
+        ("POST", "P/services", r#"{"name": "s", "spec": {"selector": {"tier": "back"}}}"#),
+        ("GET", "P/services", ""),
+        ("GET", "P/services/s", ""),
+        ("PATCH", "P/services/s", r#"{"drain_ms": 1}"#),
+        ("GET", "P/addresses", ""),
+    ] {
+        let text = port.ask(&secret, method, &full(path), body).text();
+        assert!(text.contains("visible") && !text.contains("hidden"), "{method} {path}: {text}");
+    }
+    let change = String::from_utf8(read_chunk(&mut watch).unwrap()).unwrap();
+    assert!(change.contains("visible") && !change.contains("hidden"), "{change}");
+    assert!(node.get(&full("P/services/s")).text().contains("hidden"));
+    let released = port.ask(&secret, "DELETE", &full("P/addresses/203.0.113.8"), "").json();
+    assert!(
+        released["pool"] == "lan" && released["vm"].is_null() && released["node"].is_null(),
+        "{released}"
+    );
+}
+
 #[test]
 fn an_address_exposes_no_vm_that_the_caller_cannot_change() {
     let (node, _agent) = founder_with_agent();
@@ -107,10 +180,7 @@ fn an_address_exposes_no_vm_that_the_caller_cannot_change() {
     db["spec"]["labels"] = json!({"app": "db"});
     assert_eq!(node.post(VMS, &db).status, 201);
     put_pool(&node, "lan", &json!({"ranges": ["203.0.113.9"]}));
-    let policy = json!({"text": r#"forbid (principal, action == Action::"vm:update", resource);"#});
-    assert_eq!(node.ask("PUT", &full("P/policies/p"), &[], policy.to_string().as_bytes()).status, 200);
-    let (port, secret) =
-        (Port::of(&node), token(&node, "ci", &json!({"role": "operator", "projects": ["default"]})));
+    let (port, secret) = operator_without(&node, "vm:update");
     let service = r#"{"name": "s", "spec": {"selector": {"app": "db"}}}"#;
     for (method, path, body, status) in [
         ("POST", "P/addresses", r#"{"vm": "db"}"#, 403),

@@ -409,3 +409,60 @@ fn all_problems_of_hooks_are_listed_at_the_start() {
     }
     assert!(!output.status.success() && !text.contains("hidden-path"), "{text}");
 }
+
+#[test]
+fn a_hook_for_vms_is_neither_passed_nor_asked_by_services_and_pool_addresses() {
+    let folder = Folder::new();
+    let of_vms = hook("ports", "'before-create'", "cat >>DIR/vms", "");
+    let of_shop =
+        hook("outside", "'before-publish'", "! tee -a DIR/asked | grep 18081", "projects = ['shop']");
+    let (node, _agent) = folder.node(&(of_vms + &of_shop));
+    let pool = br#"{"ranges": ["203.0.113.8/31"]}"#;
+    assert_eq!(node.ask("PUT", "/v1/address-pools/lan", &[], pool).status, 200);
+    let ports = |port: u16| json!([{"host": port, "vm": 80}]);
+    for (number, project, agreed) in [(1, "default", 403), (2, "shop", 200)] {
+        let at = |rest: &str| format!("/v1/projects/{project}/{rest}");
+        let patch = |body: Value| node.ask("PATCH", &at("services/s"), &[], body.to_string().as_bytes());
+        assert_eq!(node.post(&at("vms"), &create(number, "web")).status, 201);
+        let mut service = json!({"name": "s", "spec": {"selector": {"app": "web"}, "ports": ports(18081)}});
+        let refusal = if agreed == 200 { "the hook outside refuses" } else { "before-publish" };
+        assert_refused(&node.post(&at("services"), &service), 403, refusal);
+        service["spec"]["ports"] = json!([]);
+        assert_eq!(node.post(&at("services"), &service).status, 201);
+        assert_eq!(patch(json!({"ports": ports(18080)})).status, agreed);
+        assert_eq!(patch(json!({"ports": [], "drain_ms": 1})).status, 200);
+        for target in [json!({"vm": "web"}), json!({"service": "s"})] {
+            assert_eq!(node.post(&at("addresses"), &target).status, agreed);
+        }
+        assert_eq!(patch(json!({"selector": {"app": "db"}})).status, 200);
+    }
+    assert_eq!(folder.read("vms").lines().count(), 2);
+    let seen = |line: &str| {
+        let it: Value = serde_json::from_str(line).unwrap();
+        json!([it["kind"], it["name"], it["selector"]["app"], it["ports"][0]["host"], it["all_ports"]])
+    };
+    let expected = json!([
+        ["service", "s", "web", 18081, false],
+        ["service", "s", "web", 18080, false],
+        ["vm", "web", null, null, true],
+        ["service", "s", "web", null, true],
+        ["service", "s", "db", null, true],
+    ]);
+    assert_eq!(folder.read("asked").lines().map(seen).collect::<Value>(), expected);
+}
+
+#[test]
+fn a_service_that_changes_while_a_hook_runs_is_checked_again() {
+    let folder = Folder::new();
+    let script = "tee -a DIR/asked | grep secret && exit 1; until test -e DIR/go; do sleep 0.05; done";
+    let (node, _agent) = folder.node(&hook("outside", "'before-publish'", script, "timeout-ms = 30000"));
+    let path = "/v1/projects/default/services";
+    assert_eq!(node.post(path, &json!({"name": "s", "spec": {"selector": {"app": "web"}}})).status, 201);
+    let (path, ports) = (format!("{path}/s"), br#"{"ports": [{"host": 18080, "vm": 80}]}"#);
+    let mut waiting = node.open("PATCH", &path, &[("Connection", "close")], ports.len());
+    waiting.write_all(ports).unwrap();
+    node.until("the hook is asked", || !folder.read("asked").is_empty());
+    assert_eq!(node.ask("PATCH", &path, &[], br#"{"selector": {"app": "secret"}}"#).status, 200);
+    folder.write("go", "");
+    assert_refused(&Answer::read(waiting), 403, "the hook outside refuses");
+}

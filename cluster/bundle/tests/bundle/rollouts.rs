@@ -376,3 +376,42 @@ fn a_health_check_counts_even_if_the_agent_reports_it_late() {
     });
     assert_eq!(commands(&host), ["good"]);
 }
+
+/// Applies one replica with this port.
+fn with_port(host: &Host, port: &str) {
+    host.write(
+        "shop.yaml",
+        format!("name: shop\nvms: {{app: {{image: img, replicas: 1, ports: ['{port}']}}}}"),
+    );
+    host.good(APPLY);
+}
+
+#[test]
+fn a_port_passes_to_a_service_and_back_in_one_step_and_keeps_its_scope() {
+    let host = Host::first(&[]);
+    with_port(&host, "127.0.0.1:18080:80");
+    host.fails("blixard scale app=2", "--publish-scope cluster app-1");
+    assert!(host.list("service ls").is_empty());
+    host.good(&format!("blixard update --publish-scope cluster app-1; blixard scale app=2; {APPLY}"));
+    let port = host.vm("app-1")["attachments"]["ports"][0].take();
+    assert_eq!((&port["host"], &port["scope"]), (&json!(18080), &json!("cluster")));
+
+    let events = host.list("events");
+    let revisions = |name: &str, actions: &[&str]| -> Vec<&Value> {
+        let of_it = events.iter().filter(|it| it["name"] == name);
+        of_it.filter(|it| actions.iter().any(|one| it["action"] == *one)).map(|it| &it["revision"]).collect()
+    };
+    assert_eq!(revisions("shop-app", &["created", "changed"]), revisions("app-1", &["changed"])[1..]);
+}
+
+#[test]
+fn scaling_does_not_take_a_port_past_a_hook() {
+    let settings = tempfile::NamedTempFile::new().unwrap();
+    let hook = "[[hooks]]\nname = 'ports'\non = ['before-create']\ncommand = ['/bin/sh', '-c', 'true']";
+    std::fs::write(&settings, hook).unwrap();
+    let host = Host::first(&["--config", settings.path().to_str().unwrap()]);
+    with_port(&host, "18080:80");
+    host.fails("blixard scale app=2", "before-publish");
+    assert!(host.list("service ls").is_empty());
+    assert_eq!(host.vm("app-1")["generation"], 1);
+}

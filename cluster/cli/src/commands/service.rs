@@ -94,6 +94,7 @@ impl ServiceSettings {
             aliases: is_set("aliases", self.alias.len()).then_some(self.alias),
             labels: is_set("labels", self.label.len()).then(|| self.label.into_iter().collect()),
             drain_ms: self.drain.map(units::milliseconds),
+            ..UpdateService::default()
         })
     }
 }
@@ -104,7 +105,8 @@ pub async fn service(context: &Context, command: ServiceCommand) -> Result<u8, C
     match command {
         ServiceCommand::Create { selector, settings, name } => {
             let spec = settings.change(selector, &[])?.applied_to(&ServiceConfig::default());
-            show(context, &client.create_service(project, &CreateService { name, spec }).await?)
+            let request = CreateService { name, spec, vm_ports: BTreeMap::new() };
+            show(context, &client.create_service(project, &request).await?)
         }
         ServiceCommand::Update { selector, settings, clear, name } => {
             let update = settings.change(selector, &clear)?;

@@ -147,9 +147,7 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
             (None, all.collect::<Vec<_>>().join(", "))
         }
         Command::Network(NetworkCommand::Allow { from, .. }) => (None, format!("from {from}")),
-        Command::Service(service) => {
-            (Some(service.name.clone()), crate::service::services::summary(&service.change))
-        }
+        Command::Service(service) => (Some(service.name.clone()), crate::service::services::summary(service)),
         Command::Job(JobCommand::Put(job)) => (Some(job.name.clone()), format!("image {}", job.spec.image)),
         Command::Access(AccessCommand::PutPolicy { text, .. }) => {
             (None, format!("sha256 {}", short(&sha256_hex(text.as_bytes()))))

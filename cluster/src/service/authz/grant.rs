@@ -364,9 +364,24 @@ impl Grant {
         name: &str,
         labels: &BTreeMap<String, String>,
     ) -> Result<(), Failure> {
+        self.need_on(action, |project| {
+            let mut resource = Resource::of(action, project, name);
+            resource.labels.clone_from(labels);
+            resource
+        })
+    }
+
+    /// Like [`Self::need`], for every object that has these labels, now or later.
+    ///
+    /// # Errors
+    /// 403.
+    pub fn need_for_any(&self, action: Action, labels: &BTreeMap<String, String>) -> Result<(), Failure> {
+        self.need_on(action, |project| Resource::any(action, project, labels))
+    }
+
+    fn need_on(&self, action: Action, in_project: impl FnOnce(&str) -> Resource) -> Result<(), Failure> {
         let Rights::Limited(limits, rules) = &self.0 else { return self.need(action) };
-        let mut resource = Resource::of(action, &limits.target.resource.project, name);
-        resource.labels.clone_from(labels);
+        let resource = in_project(&limits.target.resource.project);
         limits.decide(rules, action, &resource).map_err(|refused| refused.failure)?;
         ignore_poison(limits.objects.lock()).push((action, resource));
         Ok(())

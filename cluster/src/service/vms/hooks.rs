@@ -197,6 +197,9 @@ impl From<Stopped> for Failure {
         let text = stopped.to_string();
         match stopped {
             Stopped::Veto { .. } => Self::denied(text).suggest("an operator has set up this hook"),
+            Stopped::Unchecked { .. } => {
+                Self::denied(text).suggest("ask an operator to add a hook for the event before-publish")
+            }
             Stopped::Busy => Self::unavailable(text).suggest("try again"),
             Stopped::Failed { .. } => {
                 let mut failure = Self::unavailable(text).suggest("try again, or ask an operator");

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use blixard_api::VmId;
+use blixard_api::attachments::{Attachments, Port};
 use blixard_api::service::ServiceConfig;
+use blixard_api::vm::VmSpec;
 
-use super::{ServiceChange, ServiceCommand, ServiceRecord, ServiceRefusal};
+use super::{ServiceChange, ServiceCommand, ServiceRecord, ServiceRefusal, VmPorts};
 use crate::address::Target;
 use crate::table::Record;
-use crate::{Answer, Outcome, Refusal, State, VmRecord};
+use crate::{Answer, Outcome, Refusal, State, VmRecord, VmUpdate};
 
 /// Most services of the cluster.
 const SERVICES_MAX: usize = 32_768;
@@ -19,7 +21,7 @@ const PROJECT_BACKENDS_MAX: usize = 100_000;
 
 impl State {
     pub(crate) fn run_service(&mut self, command: &ServiceCommand, now_ms: u64) -> Outcome {
-        let ServiceCommand { project, name, change } = command;
+        let ServiceCommand { project, name, change, .. } = command;
         let service = match (change, self.service(project, name).cloned()) {
             (ServiceChange::Create(_), Some(_)) => return Err(ServiceRefusal::NameTaken(name.clone()).into()),
             (ServiceChange::Create(spec), None) => {
@@ -58,21 +60,71 @@ impl State {
     fn configure_service(
         &mut self,
         id: VmId,
-        ServiceCommand { project, name, .. }: &ServiceCommand,
+        command: &ServiceCommand,
         mut spec: ServiceConfig,
     ) -> Result<Arc<ServiceRecord>, Refusal> {
-        let (known, network) = (self.service_with_id(id), self.network_name(project, &spec.network));
+        let ServiceCommand { project, name, .. } = command;
+        let (known, network) = (self.service_with_id(id).cloned(), self.network_name(project, &spec.network));
+        let known = known.as_deref();
         let had = known.map_or(0, |known| self.members_of(known).count());
         let more = self.selected_by(project, &network, &spec.selector).len().saturating_sub(had);
         self.check_backends(project, more)?;
         let before = known.map(|known| known.spec.ports.as_slice()).unwrap_or_default();
-        spec.ports = self.choose_ports(id, project, spec.ports, before)?;
+        let (ports, vms) = self.divide_ports(id, command, spec.ports, before)?;
+        spec.ports = ports;
         let nic = match known.map(|known| known.nic.clone()).filter(|nic| nic.network == network) {
             Some(nic) => nic,
             None => self.take_address(&network)?,
         };
         let (project, name, touched) = (project.clone(), name.clone(), self.revision);
-        Ok(self.put_service(ServiceRecord { id, project, name, spec: spec.into(), nic, touched }))
+        let service = self.put_service(ServiceRecord { id, project, name, spec: spec.into(), nic, touched });
+        for vm in vms {
+            if let Some(before) = self.vm(vm.id).cloned() {
+                self.unindex(&before);
+            }
+            self.index(&vm);
+            self.touch_plan(vm.node);
+            self.put_vm(vm);
+        }
+        Ok(service)
+    }
+
+    /// The ports of a service after a command, and the new records of the command's VMs. Changes nothing.
+    fn divide_ports(
+        &mut self,
+        id: VmId,
+        command: &ServiceCommand,
+        wanted: Vec<Port>,
+        before: &[Port],
+    ) -> Result<(Vec<Port>, Vec<VmRecord>), Refusal> {
+        let ServiceCommand { project, vms, .. } = command;
+        if vms.is_empty() {
+            return Ok((self.choose_ports(id, project, wanted, before)?, Vec::new()));
+        }
+        // Each owner is checked against the ports that the others will have.
+        let present = self.ports.clone();
+        self.ports.remove_owner(id, project, before);
+        let vms: Result<Vec<_>, _> = vms.iter().map(|(vm, new)| self.try_ports(project, *vm, new)).collect();
+        let divided = vms.and_then(|vms| Ok((self.choose_ports(id, project, wanted, &[])?, vms)));
+        self.ports = present;
+        divided
+    }
+
+    /// The record of a VM with other ports. Only the index of ports gets them.
+    fn try_ports(&mut self, project: &str, id: VmId, new: &VmPorts) -> Result<VmRecord, Refusal> {
+        let before = self.vm(id).filter(|vm| vm.project == project).cloned().ok_or(Refusal::NoVm)?;
+        let update = VmUpdate {
+            name: before.name.clone(),
+            spec: VmSpec::clone(&before.spec),
+            attachments: Attachments { ports: new.ports.clone(), ..Attachments::clone(&before.attachments) },
+            renew_image: false,
+            renew_kernel: false,
+            restart_grace_ms: None,
+        };
+        let vm = self.updated(id, &update, Some(new.generation))?;
+        self.ports.remove(&before);
+        self.ports.add(&vm);
+        Ok(VmRecord { generation: vm.generation.saturating_add(1), ..vm })
     }
 
     fn check_backends(&self, project: &str, more: usize) -> Result<(), ServiceRefusal> {

@@ -5,10 +5,12 @@ mod backends;
 pub(crate) mod index;
 mod withdrawal;
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use blixard_api::VmId;
+use blixard_api::attachments::Port;
 use blixard_api::service::{ServiceConfig, UpdateService};
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +64,18 @@ pub struct ServiceCommand {
     pub name: String,
     /// What happens to it.
     pub change: ServiceChange,
+    /// The VMs that give ports to it or take some from it, unless it is removed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub vms: BTreeMap<VmId, VmPorts>,
+}
+
+/// The ports that a VM has after a change of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmPorts {
+    /// The generation that the VM must have.
+    pub generation: u64,
+    /// All its ports, checked by the proposer.
+    pub ports: Vec<Port>,
 }
 
 /// What happens to a service.
@@ -79,8 +93,13 @@ pub enum ServiceChange {
 impl ServiceChange {
     /// The command that makes this change.
     pub fn of(self, project: &str, name: &str) -> crate::Command {
+        self.with_vms(project, name, BTreeMap::new())
+    }
+
+    /// The command that makes this change, and changes the ports of VMs with it.
+    pub fn with_vms(self, project: &str, name: &str, vms: BTreeMap<VmId, VmPorts>) -> crate::Command {
         let (project, name) = (project.to_owned(), name.to_owned());
-        crate::Command::Service(Box::new(ServiceCommand { project, name, change: self }))
+        crate::Command::Service(Box::new(ServiceCommand { project, name, change: self, vms }))
     }
 }
 

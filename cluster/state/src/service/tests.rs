@@ -8,7 +8,7 @@ use blixard_api::service::UpdateService;
 use blixard_api::vm::{Phase, VmSpec};
 use serde_json::json;
 
-use super::ServiceChange;
+use super::{ServiceChange, VmPorts};
 use crate::plan::plan_for;
 use crate::testing::{Cluster, create, id, network, service, tell};
 use crate::{Command, Departure, NetworkCommand, NodeChange, Observed, RecordKey, State, VmChange, VmUpdate};
@@ -197,4 +197,24 @@ fn a_service_holds_its_name_address_ports_and_network_until_it_is_removed() {
     for (command, _) in refused {
         cluster.run(command).unwrap();
     }
+}
+
+#[test]
+fn a_port_passes_between_a_service_and_a_vm_in_one_step_or_not_at_all() {
+    let mut cluster = serving();
+    let mut divide = |of_service: &[&str], of_vm: &[&str], generation| {
+        let ports = |all: &[&str]| all.iter().map(|it| it.parse().unwrap()).collect();
+        let update = UpdateService { ports: Some(ports(of_service)), ..UpdateService::default() };
+        let vms = [(id(1), VmPorts { generation, ports: ports(of_vm) })].into();
+        let is_done = cluster.run(ServiceChange::Update(update).with_vms("default", "web", vms)).is_ok();
+        assert_eq!(backends(&cluster), "v1 v2/");
+        let Cluster { state, .. } = &cluster;
+        let (service, vm) = (state.service("default", "web").unwrap(), state.vm(id(1)).unwrap());
+        (is_done, service.spec.ports.len(), vm.attachments.ports.len())
+    };
+    assert_eq!(divide(&["8080:80"], &["8080:80"], 1), (false, 1, 0));
+    assert_eq!(divide(&[], &["8080:80"], 1), (true, 0, 1));
+    assert_eq!(divide(&["8080:80"], &[], 1), (false, 0, 1), "the VM has changed since");
+    assert_eq!(divide(&["8080:80", "8080:81"], &[], 2), (false, 0, 1));
+    assert_eq!(divide(&["8080:80"], &[], 2), (true, 1, 0));
 }

@@ -5,16 +5,17 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use blixard_api::application::APP_LABEL;
 use blixard_api::application_spec::{ApplicationSpec, SERVICE, ServiceSpec};
-use blixard_api::attachments::Port;
+use blixard_api::attachments::{Attachments, Port};
 use blixard_api::docker_names;
 use blixard_api::port_scope::PortScope;
 use blixard_api::rollout::Goal;
 use blixard_api::rollout::progress::Order;
 use blixard_api::service::{Balancer, CreateService, DRAIN_MS_DEFAULT, ServiceConfig};
-use blixard_api::vm::VmView;
+use blixard_api::vm::{Desired, VmView};
 use sha2::{Digest, Sha256};
 
 use super::present::Present;
+use crate::error::{Error, Kind};
 
 /// What remains of a name that is too long. A digest fits behind it.
 const KEPT_LETTERS: usize = 54;
@@ -87,7 +88,7 @@ pub(crate) fn wanted(application: &ApplicationSpec, service: &ServiceSpec) -> Ve
             labels: labels.clone(),
             drain_ms: settings.drain_ms.unwrap_or(DRAIN_MS_DEFAULT),
         };
-        CreateService { name, spec }
+        CreateService { name, spec, vm_ports: BTreeMap::new() }
     });
     balancers.collect()
 }
@@ -100,15 +101,41 @@ fn shortened(name: String) -> String {
     format!("{name:.KEPT_LETTERS$}-{digest:.8}")
 }
 
+/// A balancer answers on every node, so it must not get a port that has the scope `host` and keeps it.
+fn check_scopes(service: &ServiceSpec, present: &Present) -> Result<(), Error> {
+    let (ports, _) = split_ports(service);
+    let is_replica = |vm: &&VmView| vm.spec.labels.get(SERVICE) == Some(&service.name);
+    for vm in present.vms.iter().filter(is_replica).filter(|vm| vm.desired != Desired::Gone) {
+        let mut kept = Attachments { ports: ports.clone(), ..Attachments::default() };
+        kept.keep_scopes(&vm.attachments.ports);
+        if let Some(port) = kept.ports.iter().find(|port| port.scope == Some(PortScope::Host)) {
+            let name = &vm.name;
+            return Err(Error::State {
+                message: format!(
+                    "the port {port} of {name:?} answers only on the node of that VM, and a service would \
+                     open it on every node"
+                ),
+                suggestion: format!(
+                    "to allow that, give it `mode: cluster` in the file, or: blixard update --publish-scope \
+                     cluster {name}"
+                ),
+                kind: Kind::Conflict,
+            });
+        }
+    }
+    Ok(())
+}
+
 /// The changes of balancers for an order that removes these VMs.
-pub(super) fn compare(order: &Order, present: &Present, removed: &[&VmView]) -> BalancerPlan {
+pub(super) fn compare(order: &Order, present: &Present, removed: &[&VmView]) -> Result<BalancerPlan, Error> {
     let Order { goal, application, options } = order;
     let takes_part = |name: &String| matches!(goal, Goal::Apply | Goal::Rollback) || options.selects(name);
     let mut known: HashMap<&String, &ServiceConfig> =
         present.balancers.iter().map(|it| (&it.name, &it.spec)).collect();
     let mut plan = BalancerPlan::default();
     for service in application.services.iter().filter(|it| *goal != Goal::Remove && takes_part(&it.name)) {
-        for CreateService { name, mut spec } in wanted(application, service) {
+        check_scopes(service, present)?;
+        for CreateService { name, mut spec, .. } in wanted(application, service) {
             let Some(has) = known.remove(&name) else {
                 plan.created.push(name);
                 continue;
@@ -139,5 +166,5 @@ pub(super) fn compare(order: &Order, present: &Present, removed: &[&VmView]) -> 
         }
     }
     plan.removed.sort();
-    plan
+    Ok(plan)
 }

@@ -88,7 +88,7 @@ pub enum Action<'a> {
 /// Returns the changes that lead from the present state to the wanted one.
 ///
 /// # Errors
-/// A job with a name from the file belongs to another application.
+/// A job with a name from the file belongs to another application, or a port would lose its scope.
 pub fn plan<'a>(order: &'a Order, present: &'a Present) -> Result<Plan<'a>, Error> {
     let plan = match order.goal {
         Goal::Apply | Goal::Rollback => {
@@ -101,7 +101,7 @@ pub fn plan<'a>(order: &'a Order, present: &'a Present) -> Result<Plan<'a>, Erro
         Goal::Remove => removal(order, present),
         Goal::Unknown(_) => return Ok(Plan::default()),
     };
-    let balancers = balancers::compare(order, present, &plan.removed);
+    let balancers = balancers::compare(order, present, &plan.removed)?;
     Ok(Plan { balancers, released_volumes: anonymous::released(order, present, &plan.removed), ..plan })
 }
 
