@@ -162,6 +162,6 @@ fn ports_keep_their_scope_and_new_health_checks_need_an_upgrade(c: &Cluster) {
     c.back_up();
     c.good("blixard update one --now -p 9090:90 -p 9092:90 --kernel default --health-http /up");
     c.restore_backup(|| ());
-    until("the VM is adopted", || of("one") == "cluster host");
+    until("the VM is adopted", || of("one") == "cluster cluster");
     assert_eq!(c.vm("one")["spec"]["health"]["http"], json!({"port": 80, "path": "/up"}));
 }
