@@ -4,7 +4,7 @@
 
 use std::io;
 
-use nix::libc::{EEXIST, EINVAL, ENOENT, RTM_DELTFILTER, RTM_NEWQDISC, RTM_NEWTFILTER};
+use nix::libc::{EEXIST, EINVAL, ENOENT, RTM_DELTFILTER, RTM_GETTFILTER, RTM_NEWQDISC, RTM_NEWTFILTER};
 
 use crate::mesh::netlink::{CREATE, Netlink, REPLACE, ROUTE};
 use crate::message::{NESTED, encode};
@@ -75,6 +75,11 @@ pub fn admit_only(index: u32, cases: &[Vec<Test>]) -> io::Result<()> {
     ];
     let request = [filter(index), encode(TCA_OPTIONS | NESTED, &options.concat())];
     netlink.ask(RTM_NEWTFILTER, REPLACE, &request.concat(), |_| {})
+}
+
+/// Whether an interface has the filter.
+pub fn is_filtered(index: u32) -> bool {
+    Netlink::connect(ROUTE).and_then(|mut it| it.ask(RTM_GETTFILTER, 0, &filter(index), |_| {})).is_ok()
 }
 
 /// Removes the filter, if there is one.

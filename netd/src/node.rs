@@ -16,7 +16,6 @@ use crate::damage;
 use crate::error::ChangeError;
 use crate::firewall::Firewall;
 use crate::link::{Link, LinkKind, Links};
-use crate::mesh::Marks;
 use crate::network::bridge_mac;
 use crate::nft::Filter;
 use crate::nic::Nic;
@@ -32,7 +31,6 @@ const OUTSIDE: [IpAddr; 2] =
 pub struct Node {
     pub(crate) links: Links,
     pub(crate) filter: Filter,
-    pub(crate) marks: Marks,
     pub(crate) limited: RefCell<crate::outbound::Limited>,
     /// The nics that netd has ensured since it started. All others are reported as damaged, so that the agent
     /// has them ensured.
@@ -53,7 +51,6 @@ impl Node {
         Ok(Self {
             links,
             filter,
-            marks: Marks::default(),
             limited: RefCell::default(),
             nics: RefCell::default(),
             subnets: RefCell::default(),

@@ -36,8 +36,7 @@ pub(crate) const SETTLE_PAUSE: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// [`IpcError::Socket`] when no connection can be accepted any more.
-pub fn serve(listener: &Listener, agent_uid: u32, mut node: Node, marks: Marks) -> Result<(), IpcError> {
-    node.marks = marks;
+pub fn serve(listener: &Listener, agent_uid: u32, node: Node, marks: Marks) -> Result<(), IpcError> {
     let node = Arc::new(Mutex::new(node));
     let damage = Arc::new(Damage::default());
     let router = Router::new(Arc::clone(&node), marks);

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Once;
 
 use blixard_netd_api::routing::MeshSpec;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
@@ -103,15 +104,7 @@ impl Wanted<'_> {
         sysctl::accept_any_sender(VXLAN)?;
         // The host itself may call a published port of a remote VM from 127.0.0.1.
         sysctl::route_loopback(VXLAN)?;
-        if !link.is_up
-            && let Err(error) = ingress::admit_only(link.index, &admitted_frames())
-        {
-            tracing::warn!(
-                %error,
-                "cannot filter {VXLAN} with tc, so a flush of nftables opens the tunnels; install the kernel \
-                 modules sch_ingress and cls_bpf"
-            );
-        }
+        ensure_filter(link.index);
         self.start(&link, mtu, spec.vxlan_port)?;
         self.add_address(&link, spec.address(spec.index).into())?;
         if uplink.has_ipv6 {
@@ -135,7 +128,7 @@ impl Wanted<'_> {
     fn vxlan_alias(&self) -> String {
         let (spec, source) = (self.spec, self.source());
         let (own, own6) = (spec.address(spec.index), spec.address6(spec.index));
-        format!("Blixard {own} {own6} from {source} port {} ttl 1", spec.vxlan_port)
+        format!("Blixard {own} {own6} from {source} port {}", spec.vxlan_port)
     }
 
     fn wireguard_alias(&self) -> String {
@@ -178,6 +171,22 @@ impl Wanted<'_> {
             return Ok(());
         }
         self.links.add_address(link.index, &link.name, single(address))
+    }
+}
+
+/// The tunnels work without the filter, so a failure is logged once.
+fn ensure_filter(vxlan: u32) {
+    static WARNING: Once = Once::new();
+    if !ingress::is_filtered(vxlan)
+        && let Err(error) = ingress::admit_only(vxlan, &admitted_frames())
+    {
+        WARNING.call_once(|| {
+            tracing::warn!(
+                %error,
+                "cannot filter {VXLAN} with tc, so a flush of nftables opens the tunnels; install the kernel \
+                 modules sch_ingress and cls_bpf"
+            );
+        });
     }
 }
 

@@ -10,9 +10,10 @@ const BITS: u32 = 0x3fff;
 const FLAG: u32 = 0x2000;
 /// The marks of the devices of pool addresses begin here, and end before [`SEEN`].
 const LAN: u32 = 0x1000;
-/// It has no [`FLAG`], so no routing rule matches it.
-const SEEN: u32 = 0x1800;
 
+/// The mark of packets that the table for outbound rules has seen. No routing rule of netd matches it,
+/// whatever the mask is.
+pub const SEEN: u32 = 0x1800;
 /// The mark that VXLAN carries with the packets of a client that a host passes on. The packet filter of the
 /// receiver removes it.
 pub const PASSED: u32 = 0x2000;
@@ -34,11 +35,6 @@ impl Marks {
     /// The bit that all marks of replies have.
     pub fn flag(self) -> u32 {
         FLAG << self.shift
-    }
-
-    /// The mark of packets that the table for outbound rules has seen.
-    pub fn seen(self) -> u32 {
-        SEEN << self.shift
     }
 
     /// The mark of packets that arrive on the device of a pool address. `number` must be below 2048.

@@ -24,7 +24,7 @@ use blixard_vmm_api::config::MacAddr;
 use self::items::{Devices, Layout, RULE_REMOTE};
 pub(crate) use self::items::{Rule, Slot, Value};
 pub use self::marks::Marks;
-pub(crate) use self::marks::{ADMITTED, PASSED};
+pub(crate) use self::marks::{ADMITTED, PASSED, SEEN};
 pub(crate) use self::tables::Tables;
 use self::uplink::Uplink;
 pub(crate) use self::uplink::first_address;

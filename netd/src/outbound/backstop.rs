@@ -11,7 +11,6 @@ use std::net::IpAddr;
 use blixard_netd_api::NicId;
 
 use crate::ingress::{self, ARP, IPV4, IPV6, PACKET, PROTOCOL, Test};
-use crate::mesh::Marks;
 use crate::mesh::netlink::Netlink;
 use crate::message::{ALL, attribute, encode};
 use crate::routes::bits;
@@ -39,28 +38,32 @@ pub struct Backstop(BTreeMap<NicId, BTreeSet<Policy>>);
 
 impl Backstop {
     /// Takes over the policies of these nics, and removes those of others. The values are their TAPs.
-    pub fn resume(&mut self, nics: &BTreeMap<NicId, u32>, marks: Marks) -> io::Result<()> {
-        let (mut netlink, mut found) = (Netlink::connect(NETLINK_XFRM)?, Vec::new());
-        netlink.ask(XFRM_MSG_GETPOLICY, ALL, &[], |message| found.extend(Policy::read(message.content)))?;
+    pub fn resume(&mut self, nics: &BTreeMap<NicId, u32>) -> io::Result<()> {
+        let mut netlink = Netlink::connect(NETLINK_XFRM)?;
         let owners: BTreeMap<u32, &NicId> = nics.iter().map(|(id, tap)| (*tap, id)).collect();
-        for old in found {
-            let new = owners.get(&old.tap).map(|id| (*id, Policy { mask: marks.mask(), ..old }));
-            if let Some((id, new)) = new {
-                if new != old {
-                    new.add(&mut netlink)?;
-                }
-                self.0.entry(id.clone()).or_default().insert(new);
-            }
-            if new.is_none_or(|(_, new)| new != old) {
-                old.remove(&mut netlink)?;
+        for policy in Policy::list(&mut netlink)? {
+            match owners.get(&policy.tap) {
+                Some(&id) => drop(self.0.entry(id.clone()).or_default().insert(policy)),
+                None => policy.remove(&mut netlink)?,
             }
         }
         Ok(())
     }
 
+    /// Adds the policies that another program has removed. Libreswan flushes all of them when it stops.
+    pub fn repair(&self) -> io::Result<()> {
+        if self.0.values().all(BTreeSet::is_empty) {
+            return Ok(());
+        }
+        let mut netlink = Netlink::connect(NETLINK_XFRM)?;
+        let found = Policy::list(&mut netlink)?;
+        let mut missing = self.0.values().flatten().filter(|policy| !found.contains(policy));
+        missing.try_for_each(|policy| policy.add(&mut netlink))
+    }
+
     /// Gives a nic its policies and its filter, or repairs them.
-    pub fn close(&mut self, id: &NicId, tap: u32, addresses: &[IpAddr], marks: Marks) -> io::Result<()> {
-        let policies = |&address| DIRECTIONS.map(|way| Policy { tap, address, way, mask: marks.mask() });
+    pub fn close(&mut self, id: &NicId, tap: u32, addresses: &[IpAddr]) -> io::Result<()> {
+        let policies = |&address| DIRECTIONS.map(|way| Policy { tap, address, way });
         let wanted: BTreeSet<Policy> = addresses.iter().flat_map(policies).collect();
         let (mut netlink, known) = (Netlink::connect(NETLINK_XFRM)?, self.0.entry(id.clone()).or_default());
         for policy in &wanted {
@@ -105,7 +108,7 @@ fn own_frames(addresses: &[IpAddr]) -> Vec<Vec<Test>> {
     addresses.iter().map(from).chain([discovery, vec![Test::is(PROTOCOL, ARP)]]).collect()
 }
 
-/// Blocks the packets from an address whose mark has no bit of `mask`.
+/// Blocks the packets from an address that have no mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Policy {
     /// The kernel stores this in the selector's field `user`, which it never compares with packets.
@@ -113,19 +116,18 @@ struct Policy {
     address: IpAddr,
     /// One of [`DIRECTIONS`].
     way: u8,
-    mask: u32,
 }
 
 impl Policy {
     fn add(self, netlink: &mut Netlink) -> io::Result<()> {
         // Lifetimes and counters follow the selector.
         let end = [0, 0, 0, 0, self.way, XFRM_POLICY_BLOCK, 0, 0, 0, 0, 0, 0];
-        let content = [&self.selector()[..], &[0; 96], &PRIORITY.to_ne_bytes(), &end, &self.mark()];
+        let content = [&self.selector()[..], &[0; 96], &PRIORITY.to_ne_bytes(), &end, &unmarked()];
         netlink.ask(XFRM_MSG_UPDPOLICY, 0, &content.concat(), |_| {})
     }
 
     fn remove(self, netlink: &mut Netlink) -> io::Result<()> {
-        let content = [&self.selector()[..], &[0, 0, 0, 0, self.way, 0, 0, 0], &self.mark()];
+        let content = [&self.selector()[..], &[0, 0, 0, 0, self.way, 0, 0, 0], &unmarked()];
         match netlink.ask(XFRM_MSG_DELPOLICY, 0, &content.concat(), |_| {}) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
@@ -142,8 +144,10 @@ impl Policy {
         [&[0; 16][..], &source, &[0; 8], &family, &prefixes, &[0; 8], &self.tap.to_ne_bytes()].concat()
     }
 
-    fn mark(self) -> Vec<u8> {
-        encode(XFRMA_MARK, &[0, self.mask].map(u32::to_ne_bytes).concat())
+    fn list(netlink: &mut Netlink) -> io::Result<BTreeSet<Self>> {
+        let mut found = BTreeSet::new();
+        netlink.ask(XFRM_MSG_GETPOLICY, ALL, &[], |message| found.extend(Self::read(message.content)))?;
+        Ok(found)
     }
 
     /// Reads what [`Self::add`] writes. `None` for a policy of another program.
@@ -156,8 +160,14 @@ impl Policy {
             _ => IpAddr::from(*source.first_chunk::<16>()?),
         };
         let [way, action] = *head.get(160..)?.first_chunk()?;
-        let mask = word(attribute(attributes, XFRMA_MARK)?, 4)?;
-        let policy = Self { tap: word(head, 52)?, address, way, mask };
-        (word(head, 152)? == PRIORITY && action == XFRM_POLICY_BLOCK).then_some(policy)
+        let is_own = word(head, 152)? == PRIORITY
+            && action == XFRM_POLICY_BLOCK
+            && word(attribute(attributes, XFRMA_MARK)?, 4)? == u32::MAX;
+        is_own.then_some(Self { tap: word(head, 52)?, address, way })
     }
+}
+
+/// The attribute that limits a policy to packets with the mark 0.
+fn unmarked() -> Vec<u8> {
+    encode(XFRMA_MARK, &[0, u32::MAX].map(u32::to_ne_bytes).concat())
 }

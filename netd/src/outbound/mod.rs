@@ -77,6 +77,14 @@ impl Node {
         if changed.is_empty() { Ok(()) } else { self.write_outbound(&limited, changed) }
     }
 
+    /// Restores the IPsec policies of nics with rules, if another program has removed them.
+    ///
+    /// # Errors
+    /// The kernel's refusal.
+    pub fn repair_policies(&self) -> Result<(), ChangeError> {
+        Ok(self.limited.borrow().backstop.repair().map_err(refused("restore the IPsec policies of nics"))?)
+    }
+
     /// Gives a nic its rules.
     pub(crate) fn limit_nic(&self, spec: &NicSpec, link: &Link) -> Result<(), ChangeError> {
         if !spec.outbound.is_open() || self.resume_outbound()?.nics.contains_key(&spec.id) {
@@ -93,7 +101,7 @@ impl Node {
     pub(crate) fn back_limits(&self, spec: &NicSpec, link: &Link) {
         let backstop = &mut self.limited.borrow_mut().backstop;
         if !spec.outbound.is_open()
-            && let Err(error) = backstop.close(&spec.id, link.index, &spec.addresses, self.marks)
+            && let Err(error) = backstop.close(&spec.id, link.index, &spec.addresses)
         {
             tracing::warn!(
                 nic = %spec.id,
@@ -133,7 +141,7 @@ impl Node {
         let mut found = listing.as_ref().map(read::nics).unwrap_or_default();
         let mut changed = Changed::new();
         let taps = self.links.limited()?;
-        if let Err(error) = limited.backstop.resume(&taps, self.marks) {
+        if let Err(error) = limited.backstop.resume(&taps) {
             tracing::warn!(%error, "cannot take over the IPsec policies of nics with outbound rules");
         }
         for id in taps.into_keys() {
@@ -152,7 +160,7 @@ impl Node {
     fn write_outbound(&self, limited: &Limited, changed: Changed) -> Result<(), ChangeError> {
         let is_needed = limited.nics.values().any(|limits| !limits.rules.is_open());
         Ok(self.filter.edit(TABLE, |table| {
-            table.define(if is_needed { rules::definition(self.marks) } else { String::new() });
+            table.define(if is_needed { rules::definition() } else { String::new() });
             for (id, addresses) in changed {
                 let Some(limits) = limited.nics.get(&id) else { continue };
                 table.put(id.interface(), rules::of_nic(&id, &limits.rules, &limited.hasher));
@@ -164,13 +172,15 @@ impl Node {
     }
 }
 
-/// Starts a thread that takes over the table at once, and then lets addresses expire. Timeouts of nftables
-/// would begin again whenever the table is repaired.
+/// Starts a thread that takes over the table at once, and then lets addresses expire and repairs the IPsec
+/// policies. Timeouts of nftables would begin again whenever the table is repaired.
 pub fn keep(node: &Arc<Mutex<Node>>) {
     let node = Arc::clone(node);
     let started = std::thread::Builder::new().name("outbound".into()).spawn(move || {
         loop {
-            if let Err(error) = ignore_poison(node.lock()).expire_admissions(SystemTime::now()) {
+            let expired = ignore_poison(node.lock()).expire_admissions(SystemTime::now());
+            let repaired = ignore_poison(node.lock()).repair_policies();
+            if let Err(error) = expired.and(repaired) {
                 tracing::warn!(error = chain(&error), "cannot update the outbound rules");
             }
             std::thread::sleep(EXPIRY_PAUSE);

@@ -12,7 +12,7 @@ use blixard_netd_api::{NAMES_ADDRESS, NAMES_PORT, NicId};
 use blixard_vmm_api::outbound::{Outbound, Ports, Rule, Target};
 
 use super::limits::Limits;
-use crate::mesh::Marks;
+use crate::mesh::SEEN;
 use crate::table::Item;
 
 /// The maps for the rules of the project and of the VM. Names of their sets and chains begin with these.
@@ -56,8 +56,9 @@ const COMMON: &str = r#"
     iifname "bxm" goto seen
     icmpv6 type nd-neighbor-advert iifname "bx*" goto seen
   }
+  # Any mark passes the policies. That of another program must stay as it is, for that program's routing rules.
   chain seen {
-    meta mark & MASK == 0 meta mark set meta mark | SEEN
+    meta mark 0 meta mark set SEEN
   }
   chain input {
     type filter hook input priority -10; policy accept;
@@ -65,7 +66,7 @@ const COMMON: &str = r#"
   }
   chain forward {
     type filter hook forward priority -10; policy accept;
-    meta mark & MASK == SEEN iifname "bx*" meta mark set meta mark ^ SEEN
+    meta mark SEEN iifname "bx*" meta mark set 0
     iifname @limited goto forwarded
   }
 "#;
@@ -90,11 +91,9 @@ const OF_LIST: &str = r"
 ";
 
 /// The sets and chains that do not depend on nics.
-pub fn definition(marks: Marks) -> String {
-    let common = COMMON
-        .replace("NAMES_ADDRESS", &NAMES_ADDRESS.to_string())
-        .replace("MASK", &marks.mask().to_string())
-        .replace("SEEN", &marks.seen().to_string());
+pub fn definition() -> String {
+    let common =
+        COMMON.replace("NAMES_ADDRESS", &NAMES_ADDRESS.to_string()).replace("SEEN", &SEEN.to_string());
     LISTS.map(|list| OF_LIST.replace("LIST", list)).concat()
         + &common.replace("NAMES_PORT", &NAMES_PORT.to_string())
 }

@@ -214,6 +214,8 @@ fn a_nic_with_rules_sends_nothing_while_the_filter_is_flushed() {
     let mut other = Guest::ensure(&node, &nic(2, "default", &["10.88.0.12", "fd88::12"]));
     let own = UdpSocket::bind("[::]:4000").unwrap();
     own.set_nonblocking(true).unwrap();
+    support::ip("xfrm policy flush");
+    node.repair_policies().unwrap();
     nft("flush ruleset");
     for (v4, v6) in [("10.88.0.99", "fd88::99"), ("10.88.0.11", "fd88::11")] {
         (guest.v4, guest.v6) = (v4.parse().unwrap(), v6.parse().unwrap());
@@ -244,4 +246,16 @@ fn a_nic_with_rules_sends_nothing_while_the_filter_is_flushed() {
     node.ensure_nic(&spec, false).unwrap();
     support::ip(&format!("link del {}", spec.id));
     assert!(reaches(&mut Guest::ensure(&Node::open().unwrap(), &limited(3, "all", "all")), FOUR));
+}
+
+#[test]
+fn routing_rules_of_the_operator_apply_to_a_nic_with_rules() {
+    let Some((node, _outside)) = host() else { return };
+    let mut guest = Guest::ensure(&node, &limited(1, "all", "192.0.2.2"));
+    nft("add table inet own");
+    nft("add chain inet own marks { type filter hook prerouting priority -150 ; }");
+    nft("add rule inet own marks iifname bxv* meta mark set 0x10000");
+    assert!(reaches(&mut guest, FOUR));
+    support::ip("rule add priority 700 fwmark 0x10000 to 192.0.2.2 prohibit");
+    assert!(!reaches(&mut guest, FOUR));
 }

@@ -133,6 +133,8 @@ fn what_other_programs_damage_is_repaired() {
         "bridge fdb replace 02:62:78:6d:00:02 dev bxm dst 192.0.2.9",
     ];
     assert_repairs(&a, &first, &damages);
+    a.sh("tc qdisc del dev bxm clsact");
+    eventually("the tc filter is back", || a.sh("tc filter show dev bxm ingress").contains("bpf"));
 }
 
 #[test]
