@@ -152,7 +152,7 @@ impl Node {
             self.route(&spec.id, &link, &nic, bridge)?;
         }
         // This comes last, because only now it is certain that no other nic has these addresses.
-        self.back_limits(spec, &link);
+        self.ensure_backstop(spec, &link);
         self.nics.borrow_mut().insert(spec.id.clone(), nic);
         Ok(())
     }

@@ -160,8 +160,8 @@ impl Hooks {
         if self.any(Event::BeforePublish, project) {
             return self.ask(Event::BeforePublish, topic).await;
         }
-        let passed = self.of(Event::BeforeCreate, project).next();
-        passed.map_or(Ok(()), |hook| Err(Stopped::Unchecked { hook: hook.settings.name.clone() }))
+        let bypassed = self.of(Event::BeforeCreate, project).next();
+        bypassed.map_or(Ok(()), |hook| Err(Stopped::Unchecked { hook: hook.settings.name.clone() }))
     }
 
     async fn ask(&self, event: Event, topic: Topic<'_>) -> Result<(), Stopped> {

@@ -98,7 +98,7 @@ impl Node {
     }
 
     /// Has a nic with rules reach nothing while their table is missing. The rules work without that.
-    pub(crate) fn back_limits(&self, spec: &NicSpec, link: &Link) {
+    pub(crate) fn ensure_backstop(&self, spec: &NicSpec, link: &Link) {
         let backstop = &mut self.limited.borrow_mut().backstop;
         if !spec.outbound.is_open()
             && let Err(error) = backstop.close(&spec.id, link.index, &spec.addresses)

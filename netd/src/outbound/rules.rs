@@ -56,7 +56,7 @@ const COMMON: &str = r#"
     iifname "bxm" goto seen
     icmpv6 type nd-neighbor-advert iifname "bx*" goto seen
   }
-  # Any mark passes the policies. That of another program must stay as it is, for that program's routing rules.
+  # Any mark passes the policies. Another program's mark must stay, for that program's routing rules.
   chain seen {
     meta mark 0 meta mark set SEEN
   }

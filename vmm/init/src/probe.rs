@@ -38,7 +38,7 @@ fn run_at(addresses: &[Ipv4Addr], Probe { port, path }: &Probe, limit: Duration)
         }
         ErrorKind::ConnectionRefused => {
             format!(
-                "port {port}: connection refused; the server must listen on 0.0.0.0, or on :: for IPv4 too"
+                "port {port}: connection refused; the server must listen on 0.0.0.0, or on :: without IPV6_V6ONLY"
             )
         }
         _ => format!("port {port}: {error}"),

@@ -54,8 +54,8 @@ impl State {
             (Age::Newest, _) if is_same => return self.set_known_at(&subject, at),
             (Age::Overruled, _) => "it may have been changed since the restore",
             (_, None) => "no pool has it",
-            _ if !self.leads_to(node, project, target) => "that was not adopted from the same host",
-            _ if other.as_deref().is_some_and(|it| !is_other_older(it)) => "that has a newer address",
+            _ if !self.leads_to(node, project, target) => "its target was not adopted from the same host",
+            _ if other.as_deref().is_some_and(|it| !is_other_older(it)) => "its target has a newer address",
             (_, Some(pool)) => {
                 if let Some(other) = other {
                     self.drop_address(&other);

@@ -292,6 +292,11 @@ pub enum RestoreRefusal {
     /// The cluster does not do this by itself now.
     #[error("this is paused until the restore is finished")]
     Paused,
+    /// The cluster cannot choose a free address of a pool.
+    #[error(
+        "a host has not answered since the restore, and may have an address that seems free; name the address"
+    )]
+    UnsureAddress,
     /// The operator has named a host for which the cluster does not wait.
     #[error("the cluster does not wait for a host {0:?}")]
     NoHost(String),

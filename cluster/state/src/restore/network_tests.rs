@@ -172,7 +172,13 @@ fn newer_services_and_addresses_are_adopted_in_whichever_order_the_hosts_answer(
         let targets = [Target::Service("web".into()), Target::Vm("web2".into())];
         let lost = step(&mut cluster, targets.map(address).into_iter().chain([publish("8443:443")]));
         cluster.restore(&backup);
-        assert!(cluster.run(address(Target::Vm("web1".into()))).unwrap_err().to_string().contains("paused"));
+        assert!(
+            cluster
+                .run(address(Target::Vm("web1".into())))
+                .unwrap_err()
+                .to_string()
+                .contains("name the address")
+        );
         for node in order {
             hear(&mut cluster, node, if node == 1 { &cut_off } else { &lost });
         }

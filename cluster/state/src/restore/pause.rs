@@ -141,9 +141,9 @@ impl State {
             Command::Network(NetworkCommand::AddSubnet { .. }) => {
                 pause(self.awaited_hosts().next().is_some() && self.is_restored())
             }
-            // A host may have an address that seems free.
             Command::Address(it) if matches!(**it, AddressCommand::Add(Claim { address: None, .. })) => {
-                pause(self.awaited_hosts().next().is_some() && self.is_restored())
+                let is_unsure = self.awaited_hosts().next().is_some() && self.is_restored();
+                if is_unsure { Err(RestoreRefusal::UnsureAddress) } else { Ok(()) }
             }
             Command::Job(JobCommand::Begin { attempt, .. }) => pause(self.is_restored() && *attempt > 1),
             Command::Job(JobCommand::End { id, run, .. }) => {
