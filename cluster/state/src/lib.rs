@@ -164,6 +164,8 @@ table::define_state! {
         plan_bytes: BTreeMap<NodeId, u64>,
         /// How many VMs each project has on each node.
         node_projects: BTreeMap<NodeId, BTreeMap<String, usize>>,
+        /// The addresses of pools by project, target, and whether they are IPv6.
+        address_targets: BTreeMap<(String, address::Target, bool), IpAddr>,
         /// The holders of addresses by node.
         held: BTreeSet<(NodeId, IpAddr)>,
         /// VMs by node.

@@ -8,6 +8,7 @@ use blixard_netd_api::Subnet;
 
 use super::{AddressCommand, AddressPoolRecord, AddressRange, AddressRecord, AddressRefusal, Claim, Target};
 use crate::network::show;
+use crate::table::Record;
 use crate::{Answer, Outcome, State};
 
 /// Maximum number of pools.
@@ -22,6 +23,11 @@ impl AddressPoolRecord {
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.ranges.iter().any(|range| range.contains(address))
+    }
+
+    /// Whether an address that was given from this pool can stay with its project.
+    pub(crate) fn keeps(&self, given: &AddressRecord) -> bool {
+        self.contains(given.address) && self.admits(&given.project)
     }
 }
 
@@ -67,7 +73,7 @@ impl State {
                 return Err(AddressRefusal::Overlap(range, other));
             }
         }
-        self.check_given(&pool.name, |given| pool.contains(given.address) && pool.admits(&given.project))?;
+        self.check_given(&pool.name, |given| pool.keeps(given))?;
         for given in self.addresses.values().filter(|it| it.pool == pool.name).cloned().collect::<Vec<_>>() {
             self.touch_memos_of(&given.project, &given.target);
         }
@@ -151,18 +157,21 @@ impl State {
         self.release_address(address);
         self.touch_memos_of(project, target);
         let (project, target, revision) = (project.to_owned(), target.clone(), self.revision);
-        self.addresses.put(AddressRecord {
+        let given = self.addresses.put(AddressRecord {
             address,
             pool,
             project,
             target,
             revision,
             failed_on: BTreeSet::new(),
-        })
+        });
+        given.index(self);
+        given
     }
 
     pub(crate) fn release_address(&mut self, address: IpAddr) {
         if let Some(given) = self.addresses.remove(&address) {
+            self.address_targets.remove(&given.index_key());
             self.touch_memos_of(&given.project, &given.target);
         }
         self.withdraw_address(address);
@@ -174,9 +183,7 @@ impl State {
         target: &Target,
         ipv6: bool,
     ) -> Option<&Arc<AddressRecord>> {
-        self.addresses
-            .values()
-            .find(|it| it.project == project && it.target == *target && it.address.is_ipv6() == ipv6)
+        self.addresses.get(self.address_targets.get(&(project.to_owned(), target.clone(), ipv6))?)
     }
 
     /// The possible pools. Those that name the project come first.
@@ -231,7 +238,9 @@ impl State {
                 && let Some(address) = self.address_to(project, &old, ipv6).map(|record| record.address)
                 && let Some(record) = self.addresses.edit(address)
             {
+                self.address_targets.remove(&record.index_key());
                 (record.target, record.revision) = (new.clone(), self.revision);
+                self.address_targets.insert(record.index_key(), address);
             }
         }
     }

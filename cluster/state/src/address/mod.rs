@@ -70,6 +70,12 @@ pub struct AddressRecord {
     failed_on: BTreeSet<NodeId>,
 }
 
+impl AddressRecord {
+    fn index_key(&self) -> (String, Target, bool) {
+        (self.project.clone(), self.target.clone(), self.address.is_ipv6())
+    }
+}
+
 impl Record for AddressRecord {
     type Key = IpAddr;
 
@@ -80,10 +86,14 @@ impl Record for AddressRecord {
     fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
         Vec::new()
     }
+
+    fn index(self: &Arc<Self>, state: &mut State) {
+        state.address_targets.insert(self.index_key(), self.address);
+    }
 }
 
 /// Where an address leads. It is a name, so the address outlives the replacement of a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
     /// A VM.

@@ -18,6 +18,12 @@ impl State {
             Some(_) => Note::Adopted("its ranges and projects".into()),
             None => Note::New,
         };
+        // The backup may have addresses that were released before the pool lost them.
+        let lost = self.addresses.values().filter(|given| given.pool == pool.name && !pool.keeps(given));
+        let lost = lost.filter(|given| self.is_older(&Subject::Address(given.address.to_string()), at));
+        for given in lost.cloned().collect::<Vec<_>>() {
+            self.drop_address(&given);
+        }
         match self.put_pool(pool) {
             Ok(_) => {
                 self.note_version(Resource::AddressPool(pool.name.clone()));

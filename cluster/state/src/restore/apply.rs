@@ -98,9 +98,11 @@ impl State {
     }
 
     fn end_comparison(&mut self, node: NodeId, newer: Option<&NewerPlan>) {
-        match newer.filter(|_| self.is_unheard(node)).map(|newer| (newer.revision, newer.is_partial)) {
-            Some((Some(at), false)) => self.follow_omissions(node, at),
-            Some((_, true)) => self.note(Subject::Node(node), Note::PartialMemo),
+        match newer.filter(|_| self.is_unheard(node)) {
+            Some(NewerPlan { is_partial: true, .. }) => self.note(Subject::Node(node), Note::PartialMemo),
+            Some(NewerPlan { revision: Some(at), selected, .. }) => {
+                self.follow_omissions(node, *at, selected)
+            }
             _ => {}
         }
         let Some(host) = self.unheard.remove(&node) else { return };
@@ -178,6 +180,7 @@ impl State {
             restore.content.clear();
             restore.guests.clear();
             restore.known_at.clear();
+            restore.pending_access.clear();
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_agent_api::{HostPlan, NamedVolumePlan, VmPlan};
 
-use super::memo::Memo;
+use super::memo::{HostRecord, Memo};
 use super::{HostVm, NewerPlan, RestoreCommand};
 use crate::{Command, NodeId, Observed, State};
 
@@ -57,7 +57,12 @@ pub fn commands(
         |part: &[NamedVolumePlan]| RestoreCommand::Volumes(node, part.iter().map(&with_image).collect());
     let vms = |part: &[VmPlan]| RestoreCommand::Vms(node, part.iter().map(&host_vm).collect());
     let used: BTreeSet<_> = stored.vms.iter().flat_map(VmPlan::nics).map(|nic| &nic.spec.network).collect();
+    let selected = memo.iter().flat_map(|memo| &memo.records).filter_map(|record| match record {
+        HostRecord::Labels(id, _) => Some(*id),
+        _ => None,
+    });
     let newer = NewerPlan {
+        selected: selected.collect(),
         generation: stored.generation.0,
         networks: stored.networks.iter().filter(|network| used.contains(&network.name)).cloned().collect(),
         blobs: stored.blobs.clone(),

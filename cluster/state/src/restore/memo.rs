@@ -158,12 +158,15 @@ impl State {
             }))
         }));
         let mut pools = BTreeSet::new();
-        for given in self.addresses.values().filter(|given| match &given.target {
-            Target::Vm(name) => {
-                self.vm_named(&given.project, name).is_some_and(|vm| vms.contains_key(&vm.id))
-            }
-            Target::Service(name) => services.contains_key(&(given.project.as_str(), name.as_str())),
-        }) {
+        if self.addresses.is_empty() {
+            return records;
+        }
+        let targets = vms.values().map(|vm| (&vm.project, Target::Vm(vm.name.clone())));
+        let targets =
+            targets.chain(services.values().map(|it| (&it.project, Target::Service(it.name.clone()))));
+        let found =
+            targets.flat_map(|(project, to)| [false, true].map(|ipv6| self.address_to(project, &to, ipv6)));
+        for given in found.flatten() {
             let pool = self.address_pools.get(&given.pool).filter(|_| pools.insert(&given.pool));
             records.extend(pool.map(|pool| HostRecord::Pool(AddressPoolRecord::clone(pool))));
             let (address, project, target) = (given.address, given.project.clone(), given.target.clone());

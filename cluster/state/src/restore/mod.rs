@@ -59,6 +59,9 @@ pub struct RestoreRecord {
     older_revision: u64,
     /// By [`Subject`], the revision of the lost state from which a record was adopted.
     known_at: BTreeMap<String, u64>,
+    /// By their names in plans, the networks that allow others which no host has reported yet. Each has the
+    /// revision of its plan.
+    pending_access: BTreeMap<String, (u64, NetworkSpec)>,
     /// The operator has turned the encryption of the mesh off since.
     chose_trust: bool,
 }
@@ -258,6 +261,9 @@ pub struct NewerPlan {
     /// Its memo lacks some records.
     #[serde(default)]
     is_partial: bool,
+    /// The VMs that a service selects, according to its memo.
+    #[serde(default)]
+    selected: BTreeSet<VmId>,
 }
 
 impl RestoreCommand {

@@ -3,6 +3,7 @@
 use blixard_api::port_scope::PortScope;
 use blixard_api::restore::FinishRestore;
 use blixard_api::service::UpdateService;
+use blixard_api::vm::VmSpec;
 use blixard_netd_api::routing::Entry;
 
 use super::tests::{finish, hear, lose, run};
@@ -12,7 +13,7 @@ use crate::mesh::tests::{meshed, settings};
 use crate::mesh::{MeshCommand, MeshRecord};
 use crate::plan::plan_for;
 use crate::routing::Routing;
-use crate::service::ServiceChange;
+use crate::service::{ServiceChange, VmPorts};
 use crate::testing::{Cluster, create, id, network, service};
 use crate::{Command, NetworkCommand, NodeId, State, VmUpdate};
 
@@ -275,4 +276,73 @@ fn an_address_that_has_moved_to_another_host_is_adopted_in_whichever_order_the_h
         }
         assert_eq!(records(&cluster.state), records(&lost));
     }
+}
+
+#[test]
+fn a_permission_for_a_newer_network_is_adopted_in_whichever_order_the_hosts_answer() {
+    for order in [[1, 2], [2, 1]] {
+        let mut cluster = meshed(2);
+        let backup = step(&mut cluster, [web(1, 1, &[])]);
+        let mut caller = web(2, 2, &[]);
+        let Command::CreateVm { project, .. } = &mut caller else { panic!() };
+        *project = "shop".into();
+        let allow =
+            NetworkCommand::Allow { name: "default".into(), from: "shop/default".into(), allowed: true };
+        let lost = step(&mut cluster, [network("shop"), caller, Command::Network(allow), web(3, 1, &[])]);
+        cluster.restore(&backup);
+        for node in order {
+            hear(&mut cluster, node, &lost);
+        }
+        assert!(cluster.state.network("default").unwrap().is_open_to("shop/default"), "{order:?}");
+    }
+}
+
+#[test]
+fn a_pool_with_other_ranges_is_adopted_with_its_addresses() {
+    let mut cluster = meshed(2);
+    let add = || address(Target::Vm("web1".into()));
+    let backup = step(&mut cluster, [web(1, 1, &[]), pool("lan", "192.0.2.50", &[]), add()]);
+    let release = AddressCommand::Release("default".into(), ADDRESS).into();
+    let lost = step(&mut cluster, [release, pool("lan", "192.0.2.100", &[]), add()]);
+    cluster.restore(&backup);
+    hear(&mut cluster, 1, &lost);
+    assert_eq!(records(&cluster.state), records(&lost));
+}
+
+#[test]
+fn a_service_takes_the_port_of_a_vm_only_after_its_host_has_answered() {
+    let mut cluster = meshed(2);
+    let backup = step(&mut cluster, [web(1, 1, &["8080:80"])]);
+    let lost = step(&mut cluster, [web(2, 1, &[])]);
+    cluster.restore(&backup);
+    let take = |state: &State| {
+        let mut command = service("default", "web", &["8080:80"]);
+        let Command::Service(it) = &mut command else { panic!() };
+        it.vms.insert(id(1), VmPorts { generation: state.vm(id(1)).unwrap().generation, ports: Vec::new() });
+        command
+    };
+    assert!(matches!(cluster.run(take(&cluster.state)), Err(crate::Refusal::Restore(_))));
+    hear(&mut cluster, 1, &lost);
+    cluster.run(take(&cluster.state)).unwrap();
+}
+
+#[test]
+fn the_operator_learns_of_a_vm_that_is_back_in_a_service() {
+    let mut cluster = meshed(2);
+    let backup = step(&mut cluster, [web(1, 1, &[]), web(2, 1, &[]), service("default", "web", &[])]);
+    let vm = backup.vm(id(2)).unwrap();
+    let update = VmUpdate {
+        name: vm.name.clone(),
+        spec: VmSpec { labels: [].into(), ..VmSpec::clone(&vm.spec) },
+        attachments: vm.attachments.as_ref().clone(),
+        renew_image: false,
+        renew_kernel: false,
+        restart_grace_ms: None,
+    };
+    let lost =
+        step(&mut cluster, [Command::UpdateVm { id: id(2), update: Box::new(update), if_generation: None }]);
+    cluster.restore(&backup);
+    hear(&mut cluster, 1, &lost);
+    let found = found(&cluster);
+    assert!(found.contains("web2: no service selected it") && !found.contains("web1"), "{found}");
 }

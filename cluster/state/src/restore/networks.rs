@@ -185,7 +185,9 @@ impl State {
         if !self.is_restored() {
             return;
         }
-        for spec in specs {
+        let pending = self.restore.edit(()).map(|restore| std::mem::take(&mut restore.pending_access));
+        let pending = pending.iter().flatten().map(|(_, (at, spec))| (*at, spec));
+        for (at, spec) in specs.iter().map(|spec| (at, spec)).chain(pending) {
             let Some(known) = self.planned_network(&spec.name).cloned() else { continue };
             let name_of = |planned: &String| Some(self.planned_network(planned)?.name.clone());
             let ports =
@@ -198,7 +200,15 @@ impl State {
             };
             let subject = Subject::Network(known.name.clone());
             match self.age(&subject, at) {
-                Age::Newest => self.set_known_at(&subject, at),
+                Age::Newest => {
+                    self.set_known_at(&subject, at);
+                    // A host that answers later may bring a network that this one allows.
+                    if planned.callers().count() < spec.allowed.len() + spec.allowed_ports.len()
+                        && let Some(restore) = self.restore.edit(())
+                    {
+                        restore.pending_access.insert(spec.name.clone(), (at, spec.clone()));
+                    }
+                }
                 Age::Outdated => continue,
                 // The user has changed the older permissions, so the plan may still narrow others.
                 Age::Overruled => planned = narrowest(&planned, &known),

@@ -124,6 +124,7 @@ impl State {
                 }
                 self.check_confirmed(*id)
             }
+            Command::Service(it) => it.vms.keys().try_for_each(|id| self.check_confirmed(*id)),
             Command::RescueVm { id, .. } | Command::RestoreVm { id, .. } | Command::ForkVm { of: id, .. } => {
                 self.check_confirmed(*id)
             }

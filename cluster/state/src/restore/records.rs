@@ -39,14 +39,21 @@ impl State {
     }
 
     /// Handles the services and addresses of a host's VMs that its complete memo lacks.
-    pub(super) fn follow_omissions(&mut self, node: NodeId, at: u64) {
-        let vms = self.vms_on(node).filter(|vm| self.is_adopted_from(node, vm));
-        let services = vms.flat_map(|vm| self.services_of(vm));
-        let subjects = services.map(|it| Subject::Service(it.project.clone(), it.name.clone()));
-        // Its VMs may have lost their labels instead, so the operator decides.
-        for subject in subjects.filter(|it| self.is_older(it, at)).collect::<BTreeSet<_>>() {
-            self.note(subject, Note::Unlisted);
+    pub(super) fn follow_omissions(&mut self, node: NodeId, at: u64, selected: &BTreeSet<VmId>) {
+        let mut notes = BTreeSet::new();
+        for vm in self.vms_on(node).filter(|vm| self.is_adopted_from(node, vm)) {
+            for service in self.services_of(vm) {
+                let subject = Subject::Service(service.project.clone(), service.name.clone());
+                if self.is_older(&subject, at) {
+                    // Its VMs may have lost their labels instead, so the operator decides.
+                    notes.insert((subject, Note::Unlisted));
+                } else if !selected.contains(&vm.id) {
+                    let text = "no service selected it, but one does now; check its labels";
+                    notes.insert((Subject::Vm(vm.id), Note::Displaced(text.into())));
+                }
+            }
         }
+        notes.into_iter().for_each(|(subject, note)| self.note(subject, note));
         for given in self.addresses.values().cloned().collect::<Vec<_>>() {
             let is_listed = match &given.target {
                 Target::Vm(_) => self.leads_to(node, &given.project, &given.target),
