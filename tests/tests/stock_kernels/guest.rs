@@ -3,9 +3,8 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 
-use blixard_util::locks::ignore_poison;
 use sha2::{Digest, Sha256};
 
 use crate::host::{HOST, PORTS, content, run, sh};
@@ -214,10 +213,6 @@ pub fn works(vm: &Vm) {
     ));
 }
 
-/// Lets one guest at a time test its network: the test takes only a second, which is short for an emulated
-/// network.
-static NETWORK: Mutex<()> = Mutex::new(());
-
 /// Ends the load of a guest and checks all data that it could have lost.
 pub fn is_whole(vm: &Vm) {
     let load = vm.exec(&format!(
@@ -235,10 +230,13 @@ pub fn is_whole(vm: &Vm) {
     let found: Vec<&str> = sums.lines().map(|line| line.split(' ').next().unwrap()).collect();
     let [image, written] = &*SUMS;
     assert_eq!(found, [written, written, written, image, image], "{sums}");
-    let alone = ignore_poison(NETWORK.lock());
-    let ends = vm.exec(&format!("iperf3 -c {HOST} -p {} -t 1 --bidir | grep receiver", PORTS[1]));
-    assert!(ends.lines().count() == 2 && !ends.contains(" 0.00 bits/sec"), "{ends}");
-    drop(alone);
+    // A number of bytes does not depend on the speed of an emulated network. With `--bidir`, iperf3 would end
+    // when one direction has carried them.
+    for direction in ["", "--reverse"] {
+        let end =
+            vm.exec(&format!("sleep 1; iperf3 -c {HOST} -p {} -n 2M {direction} | grep receiver", PORTS[1]));
+        assert!(!end.contains(" 0.00 bits/sec"), "{end}");
+    }
     assert_eq!(vm.exec("dd if=/dev/hwrng bs=64 count=1 iflag=fullblock 2>/dev/null | wc -c").trim(), "64");
     assert_eq!(trouble(vm), "");
 }

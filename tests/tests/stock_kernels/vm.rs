@@ -121,7 +121,7 @@ impl Vm {
     }
 
     /// Starts a shell script in the guest.
-    pub fn begin(&self, script: &str) -> Exec {
+    pub fn begin(&self, script: &str) -> Exec<'_> {
         let connected = UnixStream::connect(&self.vsock);
         let mut stream = connected.unwrap_or_else(|e| panic!("{script}: {e}\n{}", self.said()));
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -138,7 +138,8 @@ impl Vm {
         assert!(line.starts_with(b"OK "), "{}", String::from_utf8_lossy(&line));
         let args = ["sh", "-ec", script].map(str::to_owned).to_vec();
         let command = guest::Command { args, ..guest::Command::default() };
-        let mut exec = Exec { script: script.into(), stream, out: vec![], err: vec![], ended: None };
+        let mut exec =
+            Exec { vm: self, script: script.into(), stream, out: vec![], err: vec![], ended: None };
         exec.send(&Frame::Start(ExecRequest { command, terminal: None, stdin: true }));
         exec
     }
@@ -195,7 +196,8 @@ impl Drop for Vm {
 }
 
 /// A command that runs in a guest.
-pub struct Exec {
+pub struct Exec<'a> {
+    vm: &'a Vm,
     script: String,
     stream: UnixStream,
     out: Vec<u8>,
@@ -203,7 +205,7 @@ pub struct Exec {
     ended: Option<WorkloadExit>,
 }
 
-impl Exec {
+impl Exec<'_> {
     fn send(&mut self, frame: &Frame) {
         self.stream.write_all(&frame.encode(|request| serde_json::to_vec(request).ok()).unwrap()).unwrap();
     }
@@ -215,8 +217,8 @@ impl Exec {
 
     fn receive(&mut self) {
         let mut header = [0; frame::HEADER];
-        let script = self.script.clone();
-        let fail = |error: std::io::Error| panic!("{script}: {error}");
+        let (script, vm) = (self.script.clone(), self.vm);
+        let fail = |error: std::io::Error| panic!("{script}: {error}\n{}", vm.said());
         self.stream.read_exact(&mut header).unwrap_or_else(fail);
         let (kind, length) = frame::decode_header(header).unwrap();
         let mut payload = vec![0; length];
