@@ -274,15 +274,20 @@ fn the_outbound_rules_of_projects_count_towards_the_size_of_a_plan() {
         command
     };
     cluster.run(vm(1000)).unwrap();
+    cluster.run(vm(1001)).unwrap();
     let refused = (1..600).find_map(|n| cluster.run(limit(n)).and_then(|_| cluster.run(vm(n))).err());
     assert_eq!(refused, Some(Refusal::PlanFull));
     let plan = crate::plan::plan_for(&cluster.state, 1).unwrap();
     assert!(plan.outbound.len() > 400);
     assert!(serde_json::to_vec(&plan).unwrap().len() < 15 << 20);
 
-    assert_eq!(cluster.run(limit(1000)).err(), Some(Refusal::PlanFull));
-    cluster.run(Command::SetOutbound { project: "p1".into(), rules: None }).unwrap();
-    cluster.run(limit(1000)).unwrap();
+    // The room that was too small for a VM with a list may be enough for one list alone.
+    let both = |cluster: &mut Cluster| cluster.run(limit(1000)).and_then(|_| cluster.run(limit(1001))).err();
+    assert_eq!(both(&mut cluster), Some(Refusal::PlanFull));
+    for project in ["p1", "p2", "p3"] {
+        cluster.run(Command::SetOutbound { project: project.into(), rules: None }).unwrap();
+    }
+    assert_eq!(both(&mut cluster), None);
 }
 
 /// Random commands about only a few VMs, so that they affect each other.
