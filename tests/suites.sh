@@ -159,7 +159,8 @@ suite_mesh() {
     package deb 1.1
     . tests/debian-packages.sh
     for host in rig0=docker.io rig1=firewalld rig2=ufw; do
-        download_packages "$programs/blixard-rig" "$work/${host%=*}" "${host#*=}"
+        # firewalld needs /etc/protocols, but its package in Debian 12 does not depend on netbase.
+        download_packages "$programs/blixard-rig" "$work/${host%=*}" "${host#*=}" netbase
     done
     in_rig --hosts 3 -- sh tests/mesh/firewalls.sh $deb /opt/work
 }
