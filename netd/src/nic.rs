@@ -216,7 +216,9 @@ impl Node {
         let guests: BTreeSet<IpAddr> = nics.values().flat_map(|nic| nic.addresses.iter().copied()).collect();
         let ports: Ports = firewall.published.values().flatten().map(|(port, to)| (*port, *to)).collect();
         let is_own = |address: IpAddr| address.is_loopback() || own.contains(&address);
-        if let Err(error) = connections::forget_lost(&ports, |address| guests.contains(&address), is_own) {
+        // Connections to services and to the guests of other hosts also keep the address of their sender.
+        let is_guest = |address| guests.contains(&address) || self.transit.borrow().is_routed(address);
+        if let Err(error) = connections::forget_lost(&ports, is_guest, is_own) {
             tracing::warn!(%error, "connections that guests have just begun may not get an answer");
         }
         self.renew_transit()

@@ -105,6 +105,27 @@ fn datagrams_stay_with_a_draining_vm_and_leave_one_that_is_gone() {
 }
 
 #[test]
+fn a_repair_of_the_filter_keeps_the_connections_between_guests_that_await_their_first_reply() {
+    let Some(site) = Site::new() else { return };
+    let [a, b, _] = &site.hosts;
+    let (server, client) = (site.guest(a, 88, 11), site.guest(b, 89, 13));
+    site.put(&Entry::Service(service(&[11], &[])));
+    let allowed = vec![Access { from: "blog".into(), ports: vec![] }];
+    site.put(&Entry::Network(RoutedNetwork { allowed, ..routed(&site.shop) }));
+    let receiver = socket(&server, 81);
+    // The server may only reply, so its datagram needs the entry that the client's one has created.
+    for (port, to) in [(81, "10.88.0.200:81"), (82, "10.88.0.11:81")] {
+        let sender = socket(&client, port);
+        eventually(to, || arrives(&sender, to, &receiver));
+        b.sh("nft delete table arp blixard");
+        eventually("the table is back", || b.sh("nft list tables").contains("arp blixard"));
+        // netd answers after it has finished the repair.
+        b.netd.list().unwrap();
+        eventually(to, || arrives(&receiver, &format!("10.89.0.13:{port}"), &sender));
+    }
+}
+
+#[test]
 fn a_host_without_a_mesh_has_many_services_and_writes_only_differences() {
     let Some([host]) = hosts() else { return };
     let shop = network("shop", &["10.88.0.1/16"], true);
