@@ -96,12 +96,12 @@ impl Flow {
     fn is_lost(
         self,
         ports: &Ports,
-        is_guest: impl Fn(IpAddr) -> bool,
+        leaves_cluster: impl Fn(IpAddr, IpAddr) -> bool,
         is_own: impl Fn(IpAddr) -> bool,
     ) -> bool {
-        let is_outbound = is_guest(self.from.ip()) && !is_guest(self.to.ip()) && !is_own(self.to.ip());
+        let is_translated = (self.from, self.to) != (self.back, self.answers);
         !self.is_answered
-            && ((is_outbound && self.from == self.back)
+            && ((!is_translated && leaves_cluster(self.from.ip(), self.to.ip()))
                 || (self.protocol == Some(Protocol::Udp) && self.is_old(&Ports::new(), ports, is_own)))
     }
 
@@ -143,16 +143,17 @@ pub fn forget(before: &Ports, now: &Ports, is_own: impl Fn(IpAddr) -> bool) -> i
 }
 
 /// Removes the entries of connections that wait in vain for an answer, because they began while the packet
-/// filter was missing. `ports` are all published ports. `is_guest` and `is_own` tell whose an address is.
+/// filter was missing. `ports` are all published ports. `leaves_cluster` tells whether a sender and a receiver
+/// are a guest and a computer outside. `is_own` tells whether an address belongs to the host.
 ///
 /// # Errors
 /// The system's error.
 pub fn forget_lost(
     ports: &Ports,
-    is_guest: impl Fn(IpAddr) -> bool,
+    leaves_cluster: impl Fn(IpAddr, IpAddr) -> bool,
     is_own: impl Fn(IpAddr) -> bool,
 ) -> io::Result<()> {
-    forget_where(Selection::Unanswered, |flow| flow.is_lost(ports, &is_guest, &is_own))
+    forget_where(Selection::Unanswered, |flow| flow.is_lost(ports, &leaves_cluster, &is_own))
 }
 
 /// Which entries the kernel lists.

@@ -15,7 +15,7 @@ use crate::link::{Link, LinkKind};
 use crate::network::{bridge_mac, is_link_local};
 use crate::node::Node;
 use crate::tap::{self, TapError};
-use crate::{check, connections, ports, sysctl};
+use crate::{check, connections, mesh, ports, sysctl};
 
 /// A nic that netd has ensured since it started.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -216,9 +216,14 @@ impl Node {
         let guests: BTreeSet<IpAddr> = nics.values().flat_map(|nic| nic.addresses.iter().copied()).collect();
         let ports: Ports = firewall.published.values().flatten().map(|(port, to)| (*port, *to)).collect();
         let is_own = |address: IpAddr| address.is_loopback() || own.contains(&address);
-        // Connections to services and to the guests of other hosts also keep the address of their sender.
-        let is_guest = |address| guests.contains(&address) || self.transit.borrow().is_routed(address);
-        if let Err(error) = connections::forget_lost(&ports, is_guest, is_own) {
+        // The kernel is asked, because a restarted netd may not have the routing yet.
+        let tunnel = self.links.find(mesh::VXLAN)?.map(|link| link.index);
+        let is_remote = |address| {
+            tunnel.is_some() && self.links.route(address).ok().flatten().and_then(|it| it.index) == tunnel
+        };
+        let leaves_cluster =
+            |from, to| guests.contains(&from) && !guests.contains(&to) && !is_own(to) && !is_remote(to);
+        if let Err(error) = connections::forget_lost(&ports, leaves_cluster, is_own) {
             tracing::warn!(%error, "connections that guests have just begun may not get an answer");
         }
         self.renew_transit()

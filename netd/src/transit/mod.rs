@@ -110,7 +110,7 @@ impl Node {
             }
             let is_orphan = is_whole
                 && flow.to != flow.answers
-                && transit.is_routed(flow.answers.ip())
+                && transit.networks.contains(flow.answers.ip())
                 && !local.contains(&flow.answers);
             is_orphan
                 || stale::target(&outcome.before, flow, is_own).is_some_and(|old| old.keeps(flow.answers))

@@ -42,7 +42,7 @@ pub struct Sockets<'a> {
 #[derive(Debug, Default)]
 pub struct Transit {
     pub(super) tunnels: Option<Tunnels>,
-    networks: Networks,
+    pub(super) networks: Networks,
     pub(super) frontends: Frontends,
     /// The frontends of each entry that has some.
     owned: BTreeMap<Key, Vec<Frontend>>,
@@ -66,11 +66,6 @@ pub struct Outcome {
 }
 
 impl Transit {
-    /// Whether this address belongs to a network of the cluster.
-    pub fn is_routed(&self, address: IpAddr) -> bool {
-        self.networks.contains(address)
-    }
-
     /// Whether published ports of a service lead to this address.
     pub fn is_published(&self, vm: IpAddr) -> bool {
         self.published.range((vm, Key::Mesh)..).next().is_some_and(|(found, _)| *found == vm)

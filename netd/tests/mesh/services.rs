@@ -114,7 +114,12 @@ fn a_repair_of_the_filter_keeps_the_connections_between_guests_that_await_their_
     site.put(&Entry::Network(RoutedNetwork { allowed, ..routed(&site.shop) }));
     let receiver = socket(&server, 81);
     // The server may only reply, so its datagram needs the entry that the client's one has created.
-    for (port, to) in [(81, "10.88.0.200:81"), (82, "10.88.0.11:81")] {
+    for (port, to) in (81..85).zip(["10.88.0.200:81", "10.88.0.11:81"].into_iter().cycle()) {
+        if port == 83 {
+            b.start("");
+            b.netd.ensure_network(&site.blog).unwrap();
+            b.netd.ensure_nic(&nic(13, "blog", &["10.89.0.13", "fd89::13"])).unwrap();
+        }
         let sender = socket(&client, port);
         eventually(to, || arrives(&sender, to, &receiver));
         b.sh("nft delete table arp blixard");
