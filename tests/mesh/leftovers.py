@@ -8,7 +8,8 @@ from hosts import HOSTS, sh, soon, step
 
 def kernel_state(host: str) -> set[str]:
     lines = sh("""ip -br link; ip -br address; bridge fdb show dev bxm; ip neighbour show nud permanent
-        for family in -4 -6; do ip $family route show table all; ip $family rule; done""", host).splitlines()
+        for family in -4 -6; do ip $family route show table all; ip $family rule; done
+        ip -oneline xfrm policy""", host).splitlines()
     for item in json.loads(sh("nft --json --stateless list ruleset", host))["nftables"]:
         (fields,) = item.values()
         fields.pop("handle", None)

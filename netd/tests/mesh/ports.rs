@@ -98,7 +98,7 @@ fn a_daemon_keeps_its_port_while_it_restarts() {
     assert!(site.outside.cannot_call("192.0.2.2:8080") && site.outside.cannot_call("[2001:db8::2]:8080"));
     let daemon = listen();
     daemon.set_nonblocking(true).unwrap();
-    assert!(!site.outside.cannot_call("192.0.2.2:8080"));
+    eventually("the port is open", || !site.outside.cannot_call("192.0.2.2:8080"));
     eventually("the daemon has the connection", || daemon.accept().is_ok());
 
     drop(daemon);

@@ -1,6 +1,7 @@
 //! The hosts and guests with which the tests of the packet filter begin.
 
 use std::net::UdpSocket;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use blixard_netd_api::routing::{Entry, RemotePort, ServiceSpec};
 use blixard_netd_api::{NetworkSpec, PortSpec, Protocol};
@@ -70,8 +71,16 @@ pub fn socket(computer: &Computer, port: u16) -> UdpSocket {
 
 /// Whether a datagram arrives. No reply is needed for that.
 pub fn arrives(sender: &UdpSocket, to: &str, receiver: &UdpSocket) -> bool {
-    sender.send_to(b"?", to).unwrap();
-    receiver.recv(&mut [0]).is_ok()
+    // Earlier datagrams may arrive late, so each has a number.
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let (sent, mut received) = (NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes(), [0; 8]);
+    sender.send_to(&sent, to).unwrap();
+    while let Ok(length) = receiver.recv(&mut received) {
+        if received[..length] == sent {
+            return true;
+        }
+    }
+    false
 }
 
 /// Counts packets at a hook, after the filter of netd. Returns the function that reads the counter.

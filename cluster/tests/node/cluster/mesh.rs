@@ -1,6 +1,7 @@
 //! The mesh forms, follows its nodes, and outlasts a node whose state is old or lost.
 
 use std::net::UdpSocket;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -121,16 +122,22 @@ fn a_change_that_cannot_work_is_refused_and_nothing_falls_back_to_plain_text() {
     one.until("the key is known", || second_peer(&first).unwrap().key.is_some());
 }
 
+/// Copies the state while the node is stopped. Returns the folders of the state and of its copy.
+fn back_up(node: &mut Node) -> [PathBuf; 2] {
+    let folders = ["state", "backup"].map(|name| node.folder.path().join(name));
+    assert!(node.terminate());
+    assert!(Command::new("cp").arg("-a").args(&folders).status().unwrap().success());
+    node.start();
+    folders
+}
+
 #[test]
 fn a_node_whose_state_is_lost_or_restored_keeps_routes_and_encryption() {
     let [(mut one, first), (mut two, _second)] = pair(&["--trusted-network", "--lease", "300000"]);
     assert_eq!(mesh(&one)["settings"]["encrypted"], false);
     create_patiently(&one, "one", 1, "a");
     create_patiently(&one, "two", 2, "b");
-    let [state, backup] = ["state", "backup"].map(|name| one.folder.path().join(name));
-    assert!(one.terminate());
-    assert!(Command::new("cp").arg("-a").args([&state, &backup]).status().unwrap().success());
-    one.start();
+    let [state, backup] = back_up(&mut one);
     one.until("the mesh is encrypted", || one.post(UPDATE, &json!({"encrypted": true})).status == 200);
     create_patiently(&one, "one", 3, "c");
     create_patiently(&one, "two", 4, "d");
@@ -173,10 +180,7 @@ fn a_restore_after_all_hosts_have_rebooted_keeps_encryption_scopes_services_and_
     create_patiently(&one, "one", 1, "a");
     create_patiently(&one, "two", 2, "b");
     publish(&one, "a", 28_080, "cluster");
-    let [state, backup] = ["state", "backup"].map(|name| one.folder.path().join(name));
-    assert!(one.terminate());
-    assert!(Command::new("cp").arg("-a").args([&state, &backup]).status().unwrap().success());
-    one.start();
+    let [state, backup] = back_up(&mut one);
 
     one.until("the mesh is encrypted", || one.post(UPDATE, &json!({"encrypted": true})).status == 200);
     create_patiently(&one, "one", 3, "c");
