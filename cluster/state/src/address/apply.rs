@@ -17,12 +17,16 @@ const POOLS_MAX: usize = 256;
 const ADDRESSES_MAX: usize = 10_000;
 
 impl AddressPoolRecord {
-    fn admits(&self, project: &str) -> bool {
+    pub(crate) fn admits(&self, project: &str) -> bool {
         self.projects.is_empty() || self.projects.contains(project)
     }
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.ranges.iter().any(|range| range.contains(address))
+    }
+
+    pub(crate) fn overlaps(&self, range: AddressRange) -> bool {
+        self.ranges.iter().any(|own| own.overlaps(range))
     }
 
     /// Whether an address that was given from this pool can stay with its project.
@@ -62,7 +66,7 @@ impl State {
         &mut self,
         pool: &AddressPoolRecord,
     ) -> Result<Arc<AddressPoolRecord>, AddressRefusal> {
-        if self.address_pools.len() >= POOLS_MAX && !self.address_pools.contains_key(&pool.name) {
+        if !self.has_room_for_pool(&pool.name) {
             return Err(AddressRefusal::TooMany(format!("{POOLS_MAX} address pools")));
         }
         for (at, &range) in pool.ranges.iter().enumerate() {
@@ -80,6 +84,10 @@ impl State {
         Ok(self.address_pools.put(pool.clone()))
     }
 
+    pub(crate) fn has_room_for_pool(&self, name: &str) -> bool {
+        self.address_pools.len() < POOLS_MAX || self.address_pools.contains_key(name)
+    }
+
     /// Checks that no pool has an address of a subnet.
     ///
     /// # Errors
@@ -92,12 +100,12 @@ impl State {
     /// Names a pool other than `own` that has an address of this range.
     pub(crate) fn other_pool(&self, range: AddressRange, own: &str) -> Option<String> {
         let mut others = self.address_pools().filter(|pool| pool.name != own);
-        let other = others.find(|pool| pool.ranges.iter().any(|its| its.overlaps(range)))?;
+        let other = others.find(|pool| pool.overlaps(range))?;
         Some(format!("the address pool {:?}", other.name))
     }
 
     /// Names the network, the mesh or the node that has an address of this range.
-    fn other_use(&self, range: AddressRange) -> Option<String> {
+    pub(crate) fn other_use(&self, range: AddressRange) -> Option<String> {
         let meets = |subnet: &Subnet| AddressRange::of(*subnet).overlaps(range);
         let network = self.networks().find_map(|network| {
             Some(format!("{} of the network {:?}", show(network.subnets().find(meets)?), network.name))

@@ -48,6 +48,19 @@ impl AddressRange {
         self.first <= other.last && other.first <= self.last
     }
 
+    /// Its parts below and above another range.
+    pub(crate) fn without(self, gone: Self) -> [Option<Self>; 2] {
+        if !self.overlaps(gone) {
+            return [Some(self), None];
+        }
+        let last = address(gone.first, number(gone.first).saturating_sub(1));
+        let first = address(gone.last, number(gone.last).saturating_add(1));
+        [
+            (self.first < gone.first).then_some(Self { last, ..self }),
+            (gone.last < self.last).then_some(Self { first, ..self }),
+        ]
+    }
+
     /// The number of its addresses.
     pub fn size(self) -> u128 {
         number(self.last).saturating_sub(number(self.first)).saturating_add(1)

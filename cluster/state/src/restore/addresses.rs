@@ -18,12 +18,7 @@ impl State {
             Some(_) => Note::Adopted("its ranges and projects".into()),
             None => Note::New,
         };
-        // The backup may have addresses that were released before the pool lost them.
-        let lost = self.addresses.values().filter(|given| given.pool == pool.name && !pool.keeps(given));
-        let lost = lost.filter(|given| self.is_older(&Subject::Address(given.address.to_string()), at));
-        for given in lost.cloned().collect::<Vec<_>>() {
-            self.drop_address(&given);
-        }
+        self.make_room_for_pool(at, pool);
         match self.put_pool(pool) {
             Ok(_) => {
                 self.note_version(Resource::AddressPool(pool.name.clone()));
@@ -36,6 +31,43 @@ impl State {
                     Note::Displaced(format!("its ranges {ranges} were not adopted: {refusal}")),
                 );
             }
+        }
+    }
+
+    /// Takes the ranges of a pool out of older pools, and releases the older addresses that it cannot keep.
+    /// Changes nothing if the pool would be refused nevertheless.
+    fn make_room_for_pool(&mut self, at: u64, pool: &AddressPoolRecord) {
+        let meets = |other: &AddressPoolRecord| pool.ranges.iter().any(|range| other.overlaps(*range));
+        let rivals = self.address_pools.values().filter(|other| other.name != pool.name && meets(other));
+        let rivals: Vec<_> = rivals.cloned().collect();
+        let inside = self.addresses.values().filter(|it| it.pool == pool.name || pool.contains(it.address));
+        let lost: Vec<_> = inside.filter(|given| !pool.keeps(given)).cloned().collect();
+        if !self.has_room_for_pool(&pool.name)
+            || pool.ranges.iter().any(|range| self.other_use(*range).is_some())
+            || rivals.iter().any(|it| !self.is_older(&Subject::Pool(it.name.clone()), at))
+            || lost.iter().any(|it| !self.is_older(&Subject::Address(it.address.to_string()), at))
+        {
+            return;
+        }
+        for given in &lost {
+            self.drop_address(given);
+        }
+        for given in self.addresses.edit_where(|given| given.pool != pool.name && pool.keeps(given)) {
+            given.pool.clone_from(&pool.name);
+        }
+        for rival in rivals {
+            let mut rest = AddressPoolRecord::clone(&rival);
+            for gone in &pool.ranges {
+                rest.ranges = rest.ranges.iter().flat_map(|range| range.without(*gone)).flatten().collect();
+            }
+            if rest.ranges.is_empty() {
+                self.address_pools.remove(&rest.name);
+            } else {
+                self.address_pools.put(rest);
+            }
+            self.note_version(Resource::AddressPool(rival.name.clone()));
+            let text = format!("the newer pool {:?} has taken addresses of its ranges", pool.name);
+            self.note(Subject::Pool(rival.name.clone()), Note::Displaced(text));
         }
     }
 
@@ -53,13 +85,14 @@ impl State {
         let other = self.address_to(project, target, address.is_ipv6()).cloned();
         let is_other_older =
             |it: &AddressRecord| self.is_older(&Subject::Address(it.address.to_string()), at);
-        let pool = self.address_pools().find(|pool| pool.contains(*address)).map(|pool| pool.name.clone());
+        let pool = self.address_pools().find(|pool| pool.contains(*address) && pool.admits(project));
+        let pool = pool.map(|pool| pool.name.clone());
         let why = match (self.age(&subject, at), pool) {
             (Age::Outdated, _) => return,
             (Age::Overruled, _) if is_same => return,
             (Age::Newest, _) if is_same => return self.set_known_at(&subject, at),
             (Age::Overruled, _) => "it may have been changed since the restore",
-            (_, None) => "no pool has it",
+            (_, None) => "no pool has it for that project",
             _ if !self.leads_to(node, project, target) => "its target was not adopted from the same host",
             _ if other.as_deref().is_some_and(|it| !is_other_older(it)) => "its target has a newer address",
             (_, Some(pool)) => {

@@ -278,17 +278,76 @@ fn an_address_that_has_moved_to_another_host_is_adopted_in_whichever_order_the_h
     }
 }
 
+/// Creates a VM of the project `shop` on the second node.
+fn in_shop(number: u128) -> Command {
+    let mut command = web(number, 2, &[]);
+    let Command::CreateVm { project, .. } = &mut command else { panic!() };
+    *project = "shop".into();
+    command
+}
+
+fn open_to(from: &str) -> Command {
+    Command::Network(NetworkCommand::Allow { name: "default".into(), from: from.into(), allowed: true })
+}
+
+#[test]
+fn a_host_without_vms_in_a_network_does_not_undo_a_permission_of_a_user() {
+    let mut cluster = meshed(2);
+    let backup = step(&mut cluster, [web(1, 1, &[]), network("blog")]);
+    let lost = step(&mut cluster, [network("shop"), in_shop(2), open_to("shop/default"), web(3, 1, &[])]);
+    cluster.restore(&backup);
+    hear(&mut cluster, 1, &lost);
+    run(&mut cluster, [open_to("blog/default")]);
+    hear(&mut cluster, 2, &lost);
+    assert!(cluster.state.network("default").unwrap().is_open_to("blog/default"));
+    assert!(found(&cluster).contains("check who may reach it"), "{}", found(&cluster));
+}
+
+#[test]
+fn pools_that_were_divided_or_renamed_are_adopted_in_whichever_order_the_hosts_answer() {
+    let add = |vm: &str, pool: &str| -> Command {
+        AddressCommand::Add(Claim { pool: Some(pool.into()), ..for_vm(vm) }).into()
+    };
+    for (order, rest) in [([1, 2], "lan"), ([2, 1], "lan"), ([1, 2], "renamed"), ([2, 1], "renamed")] {
+        let mut cluster = meshed(2);
+        let whole = pool("lan", "192.0.2.50-192.0.2.52", &[]);
+        let backup = step(&mut cluster, [web(1, 1, &[]), web(2, 2, &[]), whole]);
+        let parts = [
+            AddressCommand::DeletePool("lan".into()).into(),
+            pool(rest, "192.0.2.50 192.0.2.52", &[]),
+            pool("other", "192.0.2.51", &[]),
+        ];
+        step(&mut cluster, parts);
+        let lost = step(&mut cluster, [add("web2", "other"), add("web1", rest)]);
+        cluster.restore(&backup);
+        for node in order {
+            hear(&mut cluster, node, &lost);
+        }
+        assert_eq!(records(&cluster.state), records(&lost), "{order:?}");
+    }
+}
+
+#[test]
+fn a_host_that_was_cut_off_does_not_bring_back_an_address_whose_pool_excludes_its_project() {
+    let mut cluster = meshed(2);
+    let lan = |projects| pool("lan", "192.0.2.50-192.0.2.51", projects);
+    let backup = step(&mut cluster, [web(1, 1, &[]), network("shop"), in_shop(2), lan(&[])]);
+    let cut_off = step(&mut cluster, [address(Target::Vm("web1".into()))]);
+    let claim = Claim { project: "shop".into(), address: "192.0.2.51".parse().ok(), ..for_vm("web2") };
+    let release = AddressCommand::Release("default".into(), ADDRESS).into();
+    let lost = step(&mut cluster, [release, lan(&["shop"]), AddressCommand::Add(claim).into()]);
+    cluster.restore(&backup);
+    hear(&mut cluster, 2, &lost);
+    hear(&mut cluster, 1, &cut_off);
+    assert_eq!(records(&cluster.state), records(&lost));
+}
+
 #[test]
 fn a_permission_for_a_newer_network_is_adopted_in_whichever_order_the_hosts_answer() {
     for order in [[1, 2], [2, 1]] {
         let mut cluster = meshed(2);
         let backup = step(&mut cluster, [web(1, 1, &[])]);
-        let mut caller = web(2, 2, &[]);
-        let Command::CreateVm { project, .. } = &mut caller else { panic!() };
-        *project = "shop".into();
-        let allow =
-            NetworkCommand::Allow { name: "default".into(), from: "shop/default".into(), allowed: true };
-        let lost = step(&mut cluster, [network("shop"), caller, Command::Network(allow), web(3, 1, &[])]);
+        let lost = step(&mut cluster, [network("shop"), in_shop(2), open_to("shop/default"), web(3, 1, &[])]);
         cluster.restore(&backup);
         for node in order {
             hear(&mut cluster, node, &lost);

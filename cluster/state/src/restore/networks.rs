@@ -186,8 +186,8 @@ impl State {
             return;
         }
         let pending = self.restore.edit(()).map(|restore| std::mem::take(&mut restore.pending_access));
-        let pending = pending.iter().flatten().map(|(_, (at, spec))| (*at, spec));
-        for (at, spec) in specs.iter().map(|spec| (at, spec)).chain(pending) {
+        let pending = pending.iter().flatten().map(|(_, (at, spec))| (*at, spec, true));
+        for (at, spec, is_repeated) in specs.iter().map(|spec| (at, spec, false)).chain(pending) {
             let Some(known) = self.planned_network(&spec.name).cloned() else { continue };
             let name_of = |planned: &String| Some(self.planned_network(planned)?.name.clone());
             let ports =
@@ -210,6 +210,12 @@ impl State {
                     }
                 }
                 Age::Outdated => continue,
+                // The user has seen the permissions of this plan, and has changed them.
+                Age::Overruled if is_repeated => {
+                    let text = "it may have allowed a network that was adopted later; check who may reach it";
+                    self.note(subject, Note::Displaced(text.into()));
+                    continue;
+                }
                 // The user has changed the older permissions, so the plan may still narrow others.
                 Age::Overruled => planned = narrowest(&planned, &known),
             }
