@@ -1,5 +1,7 @@
 //! Removals of VMs: automatic ones, kept disks, and a check of the steps that follow a removal.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -57,7 +59,7 @@ impl std::str::FromStr for KeepDisk {
 }
 
 /// Asks whether the cluster would accept a sequence of changes. Nothing is changed or reserved.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CheckSteps {
@@ -69,6 +71,9 @@ pub struct CheckSteps {
     /// Services whose names and ports count as free.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub without_services: Vec<String>,
+    /// Services that are created or replaced afterwards, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub services: BTreeMap<String, crate::service::ServiceConfig>,
 }
 
 /// One change of a VM.

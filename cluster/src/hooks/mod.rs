@@ -149,8 +149,7 @@ impl Hooks {
         self.ask(event, Topic::Vm(&subject())).await
     }
 
-    /// Runs the hooks of `before-publish`. A hook of `before-create` may restrict ports, but knows only VMs
-    /// and jobs. So if there is one, some hook must agree here.
+    /// Runs the hooks of `before-publish`.
     ///
     /// # Errors
     /// See [`Stopped`].
@@ -160,7 +159,17 @@ impl Hooks {
         if self.any(Event::BeforePublish, project) {
             return self.ask(Event::BeforePublish, topic).await;
         }
-        let bypassed = self.of(Event::BeforeCreate, project).next();
+        self.permit_publishing(project)
+    }
+
+    /// Checks that a project can publish at all. A hook of `before-create` may restrict ports, but knows only
+    /// VMs and jobs. So if there is one, there must also be one of `before-publish`.
+    ///
+    /// # Errors
+    /// [`Stopped::Unchecked`].
+    pub fn permit_publishing(&self, project: &str) -> Result<(), Stopped> {
+        let is_checked = self.any(Event::BeforePublish, project);
+        let bypassed = self.of(Event::BeforeCreate, project).next().filter(|_| !is_checked);
         bypassed.map_or(Ok(()), |hook| Err(Stopped::Unchecked { hook: hook.settings.name.clone() }))
     }
 

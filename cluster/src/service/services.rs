@@ -303,6 +303,28 @@ async fn check_vm_ports(
     Ok(checked)
 }
 
+/// Checks the settings of a new or present service as its request would, but asks no hook.
+pub(super) async fn rehearse(cx: &Context, name: &str, spec: &mut ServiceConfig) -> Result<(), Failure> {
+    let mut details = check(cx, spec, "");
+    validate::names(&cx.project, Some(name), &mut details);
+    if !details.is_empty() {
+        return Err(Failure::invalid(details));
+    }
+    let known = cx.api.consensus.replica().state().service(&cx.project, name).cloned();
+    let before = known.as_ref().map(|known| ServiceConfig::clone(&known.spec)).unwrap_or_default();
+    match known {
+        Some(_) => cx.caller.need_for(Action::ServiceUpdate, name, &before.labels)?,
+        None => cx.caller.need_for(Action::ServiceCreate, name, &spec.labels)?,
+    }
+    if (&spec.aliases, &spec.network) != (&before.aliases, &before.network) {
+        permit_names(cx, name, spec)?;
+    }
+    if permit_exposure(cx, name, spec, &before, "").await?.is_some() {
+        cx.api.hooks.permit_publishing(&cx.project)?;
+    }
+    Ok(())
+}
+
 /// Checks that the caller may publish the service, and creates the default network if it is missing.
 async fn prepare(
     cx: &Context,
@@ -311,6 +333,21 @@ async fn prepare(
     before: &ServiceConfig,
     prefix: &str,
 ) -> Result<(), Failure> {
+    if let Some(publication) = permit_exposure(cx, name, spec, before, prefix).await? {
+        cx.api.hooks.before_publish(&publication).await?;
+    }
+    let (vm, attachments) = as_vm(spec);
+    cx.api.ensure_network(&cx.project, &vm, &attachments).await
+}
+
+/// Checks the rights for what a change exposes. Returns what the hooks must agree to, if anything.
+async fn permit_exposure(
+    cx: &Context,
+    name: &str,
+    spec: &ServiceConfig,
+    before: &ServiceConfig,
+    prefix: &str,
+) -> Result<Option<Publication>, Failure> {
     let new: Vec<_> = spec.ports.iter().filter(|port| !before.ports.contains(port)).cloned().collect();
     let has_other_vms = (&spec.selector, &spec.network) != (&before.selector, &before.network);
     let target = Target::Service(name.to_owned());
@@ -329,11 +366,8 @@ async fn prepare(
         vm_network::refuse_listening(&cx.api, &new).await?;
     }
     // A hook may have agreed because of a label.
-    if exposes_more || (is_published && spec.labels != before.labels) {
-        cx.api.hooks.before_publish(&Publication::service(&cx.project, name, spec, has_address)).await?;
-    }
-    let (vm, attachments) = as_vm(spec);
-    cx.api.ensure_network(&cx.project, &vm, &attachments).await
+    let needs_consent = exposes_more || (is_published && spec.labels != before.labels);
+    Ok(needs_consent.then(|| Publication::service(&cx.project, name, spec, has_address)))
 }
 
 async fn finish(

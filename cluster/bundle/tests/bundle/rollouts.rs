@@ -415,3 +415,24 @@ fn scaling_does_not_take_a_port_past_a_hook() {
     assert!(host.list("service ls").is_empty());
     assert_eq!(host.vm("app-1")["generation"], 1);
 }
+
+#[test]
+fn a_file_whose_service_would_be_refused_changes_nothing() {
+    let host = Host::first(&[]);
+    let write = |entry: &str, port: &str| {
+        let vms = format!("{entry}: {{image: img, replicas: 2, ports: ['{port}'], env: {{PORT: '{port}'}}}}");
+        host.write("shop.yaml", format!("name: shop\nvms: {{{vms}}}"));
+    };
+    let seen = || json!([host.list("service ls")[1]["spec"], host.vm("app-1")["generation"]]);
+    write("app", "18080:80");
+    host.good(&format!("{APPLY}; blixard service create other --selector app=other -p 18081:80"));
+    let before = seen();
+    for entry in ["app", "renamed"] {
+        write(entry, "18081:81");
+        host.fails(&format!("{APPLY} --prune"), "18081");
+        assert_eq!(seen(), before, "{entry}");
+    }
+    write("renamed", "18080:81");
+    host.good(&format!("{APPLY} --prune"));
+    assert_eq!(host.list("service ls")[1]["name"], "shop-renamed");
+}

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use blixard_api::endpoint::body::Empty;
 use blixard_api::job::CreateJob;
 use blixard_api::removal::{CheckSteps, VmAction, VmStep};
+use blixard_api::service::ServiceConfig;
 use blixard_api::vm::{Desired, Phase};
 use blixard_api::{VmId, endpoint};
 use blixard_policy::Action;
@@ -15,7 +16,9 @@ use tokio::sync::Semaphore;
 use super::{placement, privileges, vm_network};
 use crate::service::authz::Grant;
 use crate::service::compat::Client;
-use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply, input, shares, vms};
+use crate::service::{
+    Api, Call, Context, Failure, Input, Operation, Replied, Reply, input, services, shares, vms,
+};
 use crate::state::service::ServiceChange;
 use crate::state::{
     Command, JobCommand, KeptRecord, Observed, Proposal, Refusal, State as ClusterState, VmRecord,
@@ -32,7 +35,7 @@ impl Operation for endpoint::CheckVmSteps {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<CheckSteps>) -> Replied<Empty> {
         let api = &cx.api;
-        let CheckSteps { steps, jobs, without_services } = body.value()?;
+        let CheckSteps { steps, jobs, without_services, services } = body.value()?;
         api.catch_up().await?;
         let _copy = COPIES.acquire().await;
         let state = ClusterState::clone(&api.consensus.replica().state());
@@ -51,6 +54,10 @@ impl Operation for endpoint::CheckVmSteps {
         for job in jobs {
             let name = job.name.clone().unwrap_or_default();
             trial.job(&name, &job).map_err(|failure| about("job", &name, failure))?;
+            tokio::task::yield_now().await;
+        }
+        for (name, spec) in services {
+            trial.service(cx, &name, spec).await.map_err(|failure| about("service", &name, failure))?;
             tokio::task::yield_now().await;
         }
         Ok(Reply::at(revision, Empty {}))
@@ -114,6 +121,15 @@ impl Trial<'_> {
         privileges::confine(self.caller, self.state.feature_level(), &mut new.spec, before)?;
         shares::permit(self.caller, &new.attachments, None)?;
         self.apply(Command::Job(JobCommand::Put(Box::new(new))))
+    }
+
+    async fn service(&mut self, cx: &Context, name: &str, mut spec: ServiceConfig) -> Result<(), Failure> {
+        services::rehearse(cx, name, &mut spec).await?;
+        let change = match self.state.service(self.project, name) {
+            Some(_) => ServiceChange::Update(spec.into()),
+            None => ServiceChange::Create(spec),
+        };
+        self.apply(change.of(self.project, name))
     }
 
     fn creation(&mut self, id: VmId, config: Map<String, Value>) -> Result<Command, Failure> {

@@ -62,12 +62,14 @@ pub fn steps(
         list.remove_resources(plan);
     } else {
         list.create_resources(plan);
-        let has_changes = !plan.services.is_empty() || !plan.jobs.put.is_empty();
+        let has_changes =
+            !plan.services.is_empty() || !plan.jobs.put.is_empty() || !plan.balancers.created.is_empty();
         let removes = !leaving.is_empty() || !plan.balancers.removed.is_empty();
         let may_lose = removes && has_changes && facts.level >= KEEP_DISK_LEVEL;
         // A refusal of a later VM would leave a part of a compose file running.
         let may_halt = order.application.together && present.runs_rollouts() && plan.services.len() > 1;
-        if may_lose || may_halt || facts.kept_disks_count {
+        // A balancer changes after its VMs, so its refusal would leave it leading to their old ports.
+        if may_lose || may_halt || !plan.balancers.changed.is_empty() || facts.kept_disks_count {
             list.add(&order.application.name, Task::CheckSteps);
         }
         list.balancers(plan);

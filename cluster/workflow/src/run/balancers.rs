@@ -12,7 +12,7 @@ use crate::error::{Error, unless};
 use crate::plan::balancers::{is_common, meets, split_ports, wanted};
 
 impl Runner<'_> {
-    fn balancer(&self, name: &str) -> Option<CreateService> {
+    pub(super) fn balancer(&self, name: &str) -> Option<CreateService> {
         let application = &self.order.application;
         application.services.iter().flat_map(|it| wanted(application, it)).find(|it| it.name == name)
     }
@@ -22,11 +22,8 @@ impl Runner<'_> {
         let Self { client, project, .. } = *self;
         let Some(mut request) = self.balancer(name) else { return Ok(()) };
         for vm in self.vms().await? {
-            let mut kept = vm.attachments.ports.clone();
-            kept.retain(|port| !(meets(port, &request.spec.ports) && self.gives_up(&vm, port)));
-            if kept != vm.attachments.ports {
-                request.vm_ports.insert(vm.id.to_string(), kept);
-            }
+            let kept = self.ports_beside(&vm, &request.spec.ports);
+            request.vm_ports.extend(kept.map(|kept| (vm.id.to_string(), kept)));
         }
         let known = unless(404, client.service(project, name).await)?;
         let labels = &request.spec.labels;
@@ -37,6 +34,13 @@ impl Runner<'_> {
             client.create_service(project, &request).await?;
         }
         Ok(())
+    }
+
+    /// The ports that a VM keeps when balancers get these. `None` if it loses none.
+    pub(super) fn ports_beside(&self, vm: &VmView, taken: &[Port]) -> Option<Vec<Port>> {
+        let mut kept = vm.attachments.ports.clone();
+        kept.retain(|port| !(meets(port, taken) && self.gives_up(vm, port)));
+        (kept != vm.attachments.ports).then_some(kept)
     }
 
     /// Whether the order takes a port from a VM of the application.

@@ -1,6 +1,6 @@
-//! Checks the rest of a rollout before its first removal, so that a refusal does not cost a VM.
+//! Checks the rest of a rollout before its first removal, so that a refusal costs no VM and no port.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use blixard_api::VmId;
 use blixard_api::application_spec::Until;
@@ -27,8 +27,16 @@ impl Runner<'_> {
     pub(super) async fn check(&self, steps: &[Step]) -> Result<(), Error> {
         let present = survey::present(self.client, self.project, self.order).await?;
         let vms: HashMap<_, _> = present.vms.iter().map(|vm| (vm.id, vm)).collect();
-        let (mut all, mut removed, mut last_created) = (vec![], vec![], None);
-        let mut jobs = vec![];
+        let put = steps.iter().filter(|it| matches!(it.task, Task::CreateBalancer | Task::ChangeBalancer));
+        let services: BTreeMap<_, _> =
+            put.filter_map(|step| self.balancer(&step.name)).map(|it| (it.name, it.spec)).collect();
+        let taken: Vec<_> = services.values().flat_map(|spec| spec.ports.clone()).collect();
+        let handovers = present.vms.iter().filter_map(|vm| {
+            let patch = json!({ "attachments": { "ports": self.ports_beside(vm, &taken)? } });
+            Some(with(VmAction::Update, vm.id, &patch))
+        });
+        let mut all: Vec<_> = handovers.collect();
+        let (mut jobs, mut removed, mut last_created) = (vec![], vec![], None);
         for Step { name, task, .. } in steps {
             if matches!(task, Task::CreateJob | Task::ChangeJob) {
                 jobs.push(self.job(name).await?);
@@ -79,11 +87,11 @@ impl Runner<'_> {
         }
         let yielding = steps.iter().filter(|it| matches!(it.task, Task::FreePorts | Task::RemoveBalancer(_)));
         let without_services = yielding.map(|step| step.name.clone()).collect();
-        match self.client.check_steps(self.project, &CheckSteps { steps: all, jobs, without_services }).await
-        {
+        let request = CheckSteps { steps: all, jobs, without_services, services };
+        match self.client.check_steps(self.project, &request).await {
             // The check needs the right to create VMs, and these steps do not.
             Err(error) if error.status() == Some(403) && last_created.is_none() => {
-                let nothing = CheckSteps { steps: vec![], jobs: vec![], without_services: vec![] };
+                let nothing = CheckSteps::default();
                 let may_check = unless(403, self.client.check_steps(self.project, &nothing).await)?.is_some();
                 if may_check { Err(error.into()) } else { Ok(()) }
             }
