@@ -1,7 +1,5 @@
 //! Removals of VMs: automatic ones, kept disks, and a check of the steps that follow a removal.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -71,9 +69,24 @@ pub struct CheckSteps {
     /// Services whose names and ports count as free.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub without_services: Vec<String>,
-    /// Services that are created or replaced afterwards, by name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub services: BTreeMap<String, crate::service::ServiceConfig>,
+    /// Changes of services, in their order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<ServiceStep>,
+}
+
+/// One change of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ServiceStep {
+    /// How many of the `steps` come before it.
+    pub after: usize,
+    /// Name of the service.
+    pub name: String,
+    /// The service is created. Otherwise it must exist.
+    pub is_new: bool,
+    /// All its settings afterwards.
+    pub spec: crate::service::ServiceConfig,
 }
 
 /// One change of a VM.

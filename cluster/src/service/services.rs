@@ -6,6 +6,7 @@ use std::sync::Arc;
 use blixard_api::attachments::{Attachments, Port};
 use blixard_api::nic::NO_NETWORK;
 use blixard_api::port_scope::PortScope;
+use blixard_api::removal::ServiceStep;
 use blixard_api::service::{Backend, CreateService, DRAIN_MS_MAX, ServiceConfig, ServiceView, UpdateService};
 use blixard_api::vm::VmSpec;
 use blixard_api::{Detail, Page, VmId, endpoint, labels};
@@ -303,26 +304,28 @@ async fn check_vm_ports(
     Ok(checked)
 }
 
-/// Checks the settings of a new or present service as its request would, but asks no hook.
-pub(super) async fn rehearse(cx: &Context, name: &str, spec: &mut ServiceConfig) -> Result<(), Failure> {
+/// Checks the settings of a step and the caller's rights, but asks no hook. Returns the ports that are new.
+pub(super) fn rehearse(cx: &Context, step: &mut ServiceStep) -> Result<Vec<Port>, Failure> {
+    let ServiceStep { name, is_new, spec, .. } = step;
     let mut details = check(cx, spec, "");
     validate::names(&cx.project, Some(name), &mut details);
     if !details.is_empty() {
         return Err(Failure::invalid(details));
     }
-    let known = cx.api.consensus.replica().state().service(&cx.project, name).cloned();
-    let before = known.as_ref().map(|known| ServiceConfig::clone(&known.spec)).unwrap_or_default();
-    match known {
-        Some(_) => cx.caller.need_for(Action::ServiceUpdate, name, &before.labels)?,
-        None => cx.caller.need_for(Action::ServiceCreate, name, &spec.labels)?,
+    let known = cx.api.consensus.replica().state().service(&cx.project, name).filter(|_| !*is_new).cloned();
+    let before = known.map(|known| known.spec.clone()).unwrap_or_default();
+    match is_new {
+        true => cx.caller.need_for(Action::ServiceCreate, name, &spec.labels)?,
+        false => cx.caller.need_for(Action::ServiceUpdate, name, &before.labels)?,
     }
-    if (&spec.aliases, &spec.network) != (&before.aliases, &before.network) {
-        permit_names(cx, name, spec)?;
-    }
-    if permit_exposure(cx, name, spec, &before, "").await?.is_some() {
+    if permit_exposure(cx, name, spec, &before, "")?.is_some() {
         cx.api.hooks.permit_publishing(&cx.project)?;
     }
-    Ok(())
+    Ok(new_ports(spec, &before))
+}
+
+fn new_ports(spec: &ServiceConfig, before: &ServiceConfig) -> Vec<Port> {
+    spec.ports.iter().filter(|port| !before.ports.contains(port)).cloned().collect()
 }
 
 /// Checks that the caller may publish the service, and creates the default network if it is missing.
@@ -333,7 +336,8 @@ async fn prepare(
     before: &ServiceConfig,
     prefix: &str,
 ) -> Result<(), Failure> {
-    if let Some(publication) = permit_exposure(cx, name, spec, before, prefix).await? {
+    if let Some(publication) = permit_exposure(cx, name, spec, before, prefix)? {
+        vm_network::refuse_listening(&cx.api, &new_ports(spec, before)).await?;
         cx.api.hooks.before_publish(&publication).await?;
     }
     let (vm, attachments) = as_vm(spec);
@@ -341,20 +345,19 @@ async fn prepare(
 }
 
 /// Checks the rights for what a change exposes. Returns what the hooks must agree to, if anything.
-async fn permit_exposure(
+fn permit_exposure(
     cx: &Context,
     name: &str,
     spec: &ServiceConfig,
     before: &ServiceConfig,
     prefix: &str,
 ) -> Result<Option<Publication>, Failure> {
-    let new: Vec<_> = spec.ports.iter().filter(|port| !before.ports.contains(port)).cloned().collect();
     let has_other_vms = (&spec.selector, &spec.network) != (&before.selector, &before.network);
     let target = Target::Service(name.to_owned());
     let has_address =
         cx.api.consensus.replica().state().addresses_in(&cx.project).any(|it| it.target == target);
     let is_published = has_address || !spec.ports.is_empty();
-    let exposes_more = !new.is_empty() || (is_published && has_other_vms);
+    let exposes_more = !new_ports(spec, before).is_empty() || (is_published && has_other_vms);
     if exposes_more {
         let (ports, before) = (&spec.ports, &before.ports);
         vm_network::refuse_administration(&cx.caller, &cx.api.consensus.replica().state(), ports, before)
@@ -363,7 +366,6 @@ async fn permit_exposure(
                 failure
             })?;
         exposure::permit_selector(cx, spec)?;
-        vm_network::refuse_listening(&cx.api, &new).await?;
     }
     // A hook may have agreed because of a label.
     let needs_consent = exposes_more || (is_published && spec.labels != before.labels);

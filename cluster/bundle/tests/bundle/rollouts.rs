@@ -433,6 +433,33 @@ fn a_file_whose_service_would_be_refused_changes_nothing() {
         assert_eq!(seen(), before, "{entry}");
     }
     write("renamed", "18080:81");
+    host.good("blixard service create shop-renamed --selector app=other");
+    host.fails(&format!("{APPLY} --prune"), "shop-renamed");
+    assert_eq!(seen(), before);
+    host.good("blixard service rm shop-renamed");
     host.good(&format!("{APPLY} --prune"));
     assert_eq!(host.list("service ls")[1]["name"], "shop-renamed");
+}
+
+#[test]
+fn ports_pass_between_the_entries_of_a_file() {
+    let host = Host::first(&[]);
+    let apply = |entries: &[(&str, u32, &str)]| {
+        let entry = |(name, replicas, port): &(&str, u32, &str)| {
+            format!("  {name}: {{image: img, replicas: {replicas}, ports: ['{port}']}}\n")
+        };
+        host.write(
+            "shop.yaml",
+            format!("name: shop\nvms:\n{}", entries.iter().map(entry).collect::<String>()),
+        );
+        host.good(&format!("{APPLY} --prune"));
+        let services = host.list("service ls");
+        services.iter().map(|it| it["spec"]["ports"][0]["host"].as_u64().unwrap()).collect::<Vec<_>>()
+    };
+    apply(&[("a", 2, "18090-18091:80-81")]);
+    assert_eq!(apply(&[("a", 2, "18090:80"), ("b", 1, "18091:80")]), [18090]);
+    assert_eq!(apply(&[("a", 2, "18091:80"), ("b", 2, "18090:80")]), [18091, 18090]);
+    assert_eq!(apply(&[("a", 2, "18090:80"), ("b", 2, "18091:80")]), [18090, 18091]);
+    // The service comes first, so the VM chooses the next port.
+    assert_eq!(apply(&[("c", 1, "18092-18099:80"), ("d", 2, "18092:80")]), [18092]);
 }

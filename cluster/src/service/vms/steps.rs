@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
+use blixard_api::attachments::Port;
 use blixard_api::endpoint::body::Empty;
 use blixard_api::job::CreateJob;
-use blixard_api::removal::{CheckSteps, VmAction, VmStep};
-use blixard_api::service::ServiceConfig;
+use blixard_api::removal::{CheckSteps, ServiceStep, VmAction, VmStep};
 use blixard_api::vm::{Desired, Phase};
 use blixard_api::{VmId, endpoint};
 use blixard_policy::Action;
@@ -29,6 +29,8 @@ use crate::state::{
 static COPIES: Semaphore = Semaphore::const_new(2);
 /// Largest size of all new and changed VMs of a request in bytes. Steps can repeat a large configuration.
 const CONFIG_BYTES_MAX: usize = 64 << 20;
+/// Most changes of services in a request. Each one looks at all VMs of the project.
+const SERVICE_STEPS_MAX: usize = 2000;
 
 impl Operation for endpoint::CheckVmSteps {
     type Options = ();
@@ -36,6 +38,10 @@ impl Operation for endpoint::CheckVmSteps {
     async fn run(cx: &Call<Self>, (): (), body: Input<CheckSteps>) -> Replied<Empty> {
         let api = &cx.api;
         let CheckSteps { steps, jobs, without_services, services } = body.value()?;
+        if services.len() > SERVICE_STEPS_MAX {
+            let text = format!("at most {SERVICE_STEPS_MAX} are allowed");
+            return Err(Failure::field("services", "out_of_range", text));
+        }
         api.catch_up().await?;
         let _copy = COPIES.acquire().await;
         let state = ClusterState::clone(&api.consensus.replica().state());
@@ -47,17 +53,24 @@ impl Operation for endpoint::CheckVmSteps {
                 trial.apply(ServiceChange::Delete.of(&cx.project, &name))?;
             }
         }
-        for step in steps {
+        let (mut steps, mut new_ports) = (steps.into_iter().enumerate().peekable(), Vec::new());
+        for service in services {
+            while let Some((_, step)) = steps.next_if(|(at, _)| *at < service.after) {
+                trial.step(step)?;
+                tokio::task::yield_now().await;
+            }
+            let name = service.name.clone();
+            new_ports.extend(trial.service(cx, service).map_err(|failure| about("service", &name, failure))?);
+            tokio::task::yield_now().await;
+        }
+        vm_network::refuse_listening(api, &new_ports).await?;
+        for (_, step) in steps {
             trial.step(step)?;
             tokio::task::yield_now().await;
         }
         for job in jobs {
             let name = job.name.clone().unwrap_or_default();
             trial.job(&name, &job).map_err(|failure| about("job", &name, failure))?;
-            tokio::task::yield_now().await;
-        }
-        for (name, spec) in services {
-            trial.service(cx, &name, spec).await.map_err(|failure| about("service", &name, failure))?;
             tokio::task::yield_now().await;
         }
         Ok(Reply::at(revision, Empty {}))
@@ -123,13 +136,13 @@ impl Trial<'_> {
         self.apply(Command::Job(JobCommand::Put(Box::new(new))))
     }
 
-    async fn service(&mut self, cx: &Context, name: &str, mut spec: ServiceConfig) -> Result<(), Failure> {
-        services::rehearse(cx, name, &mut spec).await?;
-        let change = match self.state.service(self.project, name) {
-            Some(_) => ServiceChange::Update(spec.into()),
-            None => ServiceChange::Create(spec),
-        };
-        self.apply(change.of(self.project, name))
+    /// Returns the ports that are new.
+    fn service(&mut self, cx: &Context, mut step: ServiceStep) -> Result<Vec<Port>, Failure> {
+        let new_ports = services::rehearse(cx, &mut step)?;
+        let ServiceStep { name, is_new, spec, .. } = step;
+        let change = if is_new { ServiceChange::Create(spec) } else { ServiceChange::Update(spec.into()) };
+        self.apply(change.of(self.project, &name))?;
+        Ok(new_ports)
     }
 
     fn creation(&mut self, id: VmId, config: Map<String, Value>) -> Result<Command, Failure> {

@@ -36,7 +36,7 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// The ports that a VM keeps when balancers get these. `None` if it loses none.
+    /// The ports that a VM keeps when a balancer gets these. `None` if it loses none.
     pub(super) fn ports_beside(&self, vm: &VmView, taken: &[Port]) -> Option<Vec<Port>> {
         let mut kept = vm.attachments.ports.clone();
         kept.retain(|port| !(meets(port, taken) && self.gives_up(vm, port)));

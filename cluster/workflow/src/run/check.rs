@@ -4,14 +4,17 @@ use std::collections::{BTreeMap, HashMap};
 
 use blixard_api::VmId;
 use blixard_api::application_spec::Until;
-use blixard_api::removal::{CheckSteps, KeepDisk, VmAction, VmStep};
+use blixard_api::removal::{CheckSteps, KeepDisk, ServiceStep, VmAction, VmStep};
 use blixard_api::rollout::progress::{Disposal, Step, Task, VmTask};
+use blixard_api::service::ServiceConfig;
 use serde_json::{Value, json};
 
 use super::Runner;
 use crate::error::{Error, unless};
+use crate::plan::balancers::meets;
 use crate::plan::inherit;
 use crate::plan::patch::must_stop;
+use crate::plan::present::Present;
 use crate::survey;
 
 fn with(action: VmAction, id: VmId, config: &Value) -> VmStep {
@@ -27,21 +30,27 @@ impl Runner<'_> {
     pub(super) async fn check(&self, steps: &[Step]) -> Result<(), Error> {
         let present = survey::present(self.client, self.project, self.order).await?;
         let vms: HashMap<_, _> = present.vms.iter().map(|vm| (vm.id, vm)).collect();
-        let put = steps.iter().filter(|it| matches!(it.task, Task::CreateBalancer | Task::ChangeBalancer));
-        let services: BTreeMap<_, _> =
-            put.filter_map(|step| self.balancer(&step.name)).map(|it| (it.name, it.spec)).collect();
-        let taken: Vec<_> = services.values().flat_map(|spec| spec.ports.clone()).collect();
-        let handovers = present.vms.iter().filter_map(|vm| {
-            let patch = json!({ "attachments": { "ports": self.ports_beside(vm, &taken)? } });
-            Some(with(VmAction::Update, vm.id, &patch))
-        });
-        let mut all: Vec<_> = handovers.collect();
-        let (mut jobs, mut removed, mut last_created) = (vec![], vec![], None);
+        let (mut all, mut removed, mut last_created) = (vec![], vec![], None);
+        let (mut jobs, mut services) = (vec![], vec![]);
+        // The VMs that no step has changed or removed yet. They can still give ports to a balancer.
+        let mut unchanged: BTreeMap<_, _> = present.vms.iter().map(|vm| (vm.id, vm.clone())).collect();
         for Step { name, task, .. } in steps {
             if matches!(task, Task::CreateJob | Task::ChangeJob) {
                 jobs.push(self.job(name).await?);
             }
+            if let Some(spec) = self.balancer_after(name, task, &present) {
+                for vm in unchanged.values_mut() {
+                    let Some(ports) = self.ports_beside(vm, &spec.ports) else { continue };
+                    all.push(with(VmAction::Update, vm.id, &json!({ "attachments": { "ports": ports } })));
+                    vm.attachments.ports = ports;
+                }
+                let is_new = matches!(task, Task::CreateBalancer);
+                services.push(ServiceStep { after: all.len(), name: name.clone(), is_new, spec });
+            }
             let &Task::Vm(id, ref task) = task else { continue };
+            if matches!(task, VmTask::Remove(_) | VmTask::AwaitRemoval | VmTask::Change(_)) {
+                unchanged.remove(&id);
+            }
             match task {
                 VmTask::Remove(_) | VmTask::AwaitRemoval => {
                     let stays = matches!(task, VmTask::Remove(Disposal::Keep(KeepDisk::Stays)));
@@ -85,8 +94,8 @@ impl Runner<'_> {
                 all.push(plain(VmAction::Stop, id));
             }
         }
-        let yielding = steps.iter().filter(|it| matches!(it.task, Task::FreePorts | Task::RemoveBalancer(_)));
-        let without_services = yielding.map(|step| step.name.clone()).collect();
+        let removals = steps.iter().filter(|step| matches!(step.task, Task::RemoveBalancer(_)));
+        let without_services = removals.map(|step| step.name.clone()).collect();
         let request = CheckSteps { steps: all, jobs, without_services, services };
         match self.client.check_steps(self.project, &request).await {
             // The check needs the right to create VMs, and these steps do not.
@@ -96,6 +105,20 @@ impl Runner<'_> {
                 if may_check { Err(error.into()) } else { Ok(()) }
             }
             other => Ok(other?),
+        }
+    }
+
+    /// The settings of a balancer after a step that creates or changes it.
+    fn balancer_after(&self, name: &str, task: &Task, present: &Present) -> Option<ServiceConfig> {
+        match task {
+            Task::CreateBalancer | Task::ChangeBalancer => Some(self.balancer(name)?.spec),
+            Task::FreePorts => {
+                let wanted = self.balancer(name)?.spec.ports;
+                let mut spec = present.balancers.iter().find(|it| it.name == name)?.spec.clone();
+                spec.ports.retain(|port| meets(port, &wanted));
+                Some(spec)
+            }
+            _ => None,
         }
     }
 
