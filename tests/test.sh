@@ -18,7 +18,8 @@ sh tests/nextest.sh --workspace --tests -E "$selected" || code=1
 # CI cannot install KVM or its features. The suite `small-guests` runs these tests in the rig.
 BLIXARD_TESTS_STRICT=0 sh tests/nextest.sh --workspace --test guests --test-threads 2 || code=1
 if [ "${BLIXARD_TESTS_STRICT:-}" = 1 ] || { has_namespaces && command -v apt-get >/dev/null; }; then
-    sh tests/versions.sh || code=1
+    # The tests above have used the programs of this machine's suite.
+    TESTED_SUITE=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release) sh tests/versions.sh || code=1
 else
     printf 'needs apt, and root with namespaces\ttests/versions.sh\n' >>"$BLIXARD_LEFT_OUT"
 fi

@@ -3,7 +3,8 @@
 #   versions.sh [SUITE]...      suites of Debian, the oldest first; the default is bookworm trixie
 #
 # Needs root, apt, and the test programs of `tests/build.sh --tests`. It builds and installs nothing. The
-# packages stay in target/versions; remove that folder to get their updates.
+# packages stay in target/versions; remove that folder to get their updates. For the suite that
+# TESTED_SUITE names, it only checks saved rulesets.
 set -eu
 cd "$(dirname "$0")/.."
 PATH=/usr/sbin:/sbin:$PATH
@@ -98,6 +99,7 @@ if [ "${1:-}" = --inside ]; then
     replace_programs "$suite"
     echo "$suite: $(nft --version), $(iptables-nft --version), $(mkfs.ext4 -V 2>&1 | head -n 1)"
     load_saved_rulesets
+    [ "$suite" != "${TESTED_SUITE:-}" ] || exit 0
     # That test is slow, and its nics need no call of nft.
     run_tests netd test --skip two_thousand_nics
     run_tests agent lib volume::file::
