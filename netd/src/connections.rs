@@ -143,8 +143,8 @@ pub fn forget(before: &Ports, now: &Ports, is_own: impl Fn(IpAddr) -> bool) -> i
 }
 
 /// Removes the entries of connections that wait in vain for an answer, because they began while the packet
-/// filter was missing. `ports` are all published ports. `leaves_cluster` tells whether a sender and a receiver
-/// are a guest and a computer outside. `is_own` tells whether an address belongs to the host.
+/// filter was missing. `ports` are all published ports. `leaves_cluster` tells whether a sender is a guest
+/// and its receiver is outside. `is_own` tells whether an address belongs to the host.
 ///
 /// # Errors
 /// The system's error.
