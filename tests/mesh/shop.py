@@ -1,6 +1,7 @@
 """A proxy, three replicas and a database on three hosts, as a client sees them. Runs on the first host."""
 
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -20,9 +21,30 @@ def apply(version: str) -> None:
     soon(all_replicas_serve)
 
 
+def backends() -> list[dict[str, str]]:
+    return list(api("projects/default/services/shop-app")["backends"])
+
+
 def all_replicas_serve() -> None:
-    backends = api("projects/default/services/shop-app")["backends"]
-    assert {it["node"] for it in backends if it["state"] == "serving"} == set(HOSTS), backends
+    found = backends()
+    assert {it["vm"] for it in found if it["state"] == "serving"} == REPLICAS, found
+
+
+def spread(create: Callable[[], None], tries: int = 5) -> None:
+    """Checks that each host gets a replica. On a busy machine, a node may be suspected and get none."""
+    before = sh("blixard events").count("suspected")
+    soon(all_nodes_are_up)
+    create()
+    one_per_node = {it["node"]: it["vm"] for it in backends()}
+    if surplus := REPLICAS - set(one_per_node.values()):
+        assert tries > 1 and sh("blixard events").count("suspected") > before, backends()
+        spread(partial(replace, surplus), tries - 1)
+
+
+def replace(replicas: set[str]) -> None:
+    step(f"a node was suspected, so these are placed again: {replicas}")
+    sh(f"blixard rm -f {' '.join(replicas)}")
+    soon(all_replicas_serve)
 
 
 def all_nodes_are_up() -> None:
@@ -38,8 +60,7 @@ def order(host: str, *versions: str) -> None:
 
 
 def each_node_leads_to_all_vms() -> None:
-    soon(all_nodes_are_up)
-    apply("first")
+    spread(partial(apply, "first"))
     sh("blixard wait --for healthy proxy db")
     for host in HOSTS:
         order(host, "first")
