@@ -320,6 +320,11 @@ fn a_cluster_of_both_versions_works_at_each_step_of_an_upgrade(cluster: &Cluster
     assert_eq!(level, RELEASED_LEVEL);
     first.enter(&format!("{RELEASE}/blixard cluster raise-level"));
     eventually("the level is raised", || hosts.map(levels), |all| *all == [[newest; 2]; 3]);
+    // VMs that the release has started join the mesh as they are. This kernel may lack WireGuard.
+    first.until("blixard cluster mesh --trusted-network");
+    for version in ["-4", "-6"] {
+        first.until(&format!("blixard exec early ping {version} -c 1 -W 2 late"));
+    }
     works_under(first);
 
     // The disk, the image and the kernel with its init are those of the release.
