@@ -51,7 +51,7 @@ names() {
 
 # has_routes HOST COUNT: whether the host has this many routes to remote VMs.
 has_routes() {
-    found=$(ssh "$1" 'ip -4 route show dev bxm; ip -6 route show dev bxm' | grep -c ' via ') || :
+    found=$(ssh "$1" 'ip route show table all dev bxm' | grep -c '^[0-9a-f.:]* via ') || :
     [ "$found" = "$2" ] || { echo "$1 has $found routes"; return 1; }
 }
 
@@ -81,7 +81,7 @@ cluster() {
     try ssh "$1" blixard node cordon "$2"
     soon 60 ssh "$1" ip link show bxm
     ssh "$1" 'systemctl mask --runtime --now blixard-agent; rm -f /run/blixard/agent.sock
-        systemd-run -q sh -c "sleep infinity | /opt/blixard/agent /run/blixard/agent.sock"'
+        systemd-run -q sh -c "sleep infinity | /opt/source/target/programs/agent /run/blixard/agent.sock"'
     soon 60 ssh "$1" chown blixard /run/blixard/agent.sock
     soon 60 ssh "$1" "blixard node ls -o json | grep -q $((1 << 20))"
     echo '{"cpu_percent": 100000, "memory_percent": 1000, "disk_percent": 100000}' | ssh "$1" \
