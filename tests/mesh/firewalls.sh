@@ -12,7 +12,9 @@ folder=/tmp second=rig2
 prepare_host() {
     mkdir -p /etc/systemd/system/service.d /etc/blixard
     printf '[Service]\nTimeoutStartSec=900\n' >/etc/systemd/system/service.d/slow.conf
-    printf 'BLIXARD_NODE_%s\n' ELECTION_TIMEOUT=1000 LEASE=40000 SMALL_DEFAULTS=true >/etc/blixard/node.env
+    # Under load, three emulated hosts on two processors need more than a second to answer a vote.
+    printf 'BLIXARD_NODE_%s\n' ELECTION_TIMEOUT=2000 TIMEOUTS_LEADER_MS=10000 LEASE=40000 SMALL_DEFAULTS=true \
+        >/etc/blixard/node.env
     systemctl set-environment BLIXARD_AGENT_TEMPLATES=0
     install_downloaded "$2/$(hostname)"
     case $(hostname) in
