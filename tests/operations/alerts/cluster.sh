@@ -128,6 +128,9 @@ failed_renewal() {
 }
 
 blocked_tunnel() {
+    # The lab uses this machine's kernel, which may lack WireGuard.
+    if blixard cluster mesh | grep -q 'has no WireGuard'; then try blixard cluster mesh --trusted-network; fi
+    awaited 120 "count(blixard_mesh_paths{state='working'} == 2) == 3"
     unblock='nft "add table inet blocked; delete table inet blocked"'
     try on rig2 "$unblock"
     quiet MeshPathBroken
