@@ -30,6 +30,11 @@ def all_replicas_serve() -> None:
     assert {it["vm"] for it in found if it["state"] == "serving"} == REPLICAS, found
 
 
+def each_host_serves() -> None:
+    found = backends()
+    assert {it["node"] for it in found if it["state"] == "serving"} == set(HOSTS), found
+
+
 def spread(create: Callable[[], None], tries: int = 5) -> None:
     """Checks that each host gets a replica. On a busy machine, a node may be suspected and get none."""
     before = sh("blixard events").count("suspected")
@@ -91,6 +96,7 @@ def only_a_trusted_uplink_shows_data() -> None:
 def a_rolling_update_loses_no_request() -> None:
     with load([partial(order, host, "first", "second") for host in HOSTS], LEASE / 4):
         apply("second")
+        soon(each_host_serves)
     for host in HOSTS:
         order(host, "second")
 
@@ -129,7 +135,7 @@ def the_service_survives_a_host() -> None:
             return True
         return False
 
-    soon(all_replicas_serve)
+    soon(each_host_serves)
     # To the others, a host that passes only the test's ssh has lost its power.
     sh("""nft 'table inet cut {
         chain only_ssh { tcp dport 22 accept; tcp sport 22 accept; drop; }
