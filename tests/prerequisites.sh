@@ -78,6 +78,7 @@ for group in "$@"; do
         program curl curl
         program docker-registry docker-registry
         program haproxy haproxy
+        program restic restic
         program skopeo skopeo
         program systemd-analyze systemd
         program prometheus prometheus

@@ -38,8 +38,12 @@ fn dependencies_have_permitted_licences_and_come_from_the_registry() {
     for package in packages {
         let name = package["name"].as_str().unwrap();
         let licence = package["license"].as_str().unwrap_or_default();
+        let exceptions = rules["licenses"]["exceptions"].as_array().unwrap().iter();
+        let own = exceptions.filter(|exception| exception["name"].as_str() == Some(name));
+        let own: Vec<_> = own.flat_map(|exception| exception["allow"].as_array().unwrap()).collect();
+        let is_allowed = |one: String| licences.contains(&one) || own.contains(&&one.into());
         let permitted = Expression::parse_mode(licence, ParseMode::LAX)
-            .is_ok_and(|licence| licence.evaluate(|one| licences.contains(&one.to_string())));
+            .is_ok_and(|licence| licence.evaluate(|one| is_allowed(one.to_string())));
         if !permitted {
             wrong.push(format!("{name}: licence {licence:?}"));
         }

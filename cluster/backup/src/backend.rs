@@ -1,0 +1,137 @@
+//! Gives rustic_core access to a [`Store`].
+//!
+//! rustic_core only logs many errors, and then saves a snapshot that lacks files. So this backend remembers
+//! the first failure, changes nothing after it, and holds snapshots back until the caller has checked them.
+
+use std::sync::{Mutex, OnceLock};
+
+use blixard_util::locks::ignore_poison;
+use bytes::Bytes;
+use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
+
+use crate::lock::Validity;
+use crate::{Error, Store};
+
+/// The folder of a kind of file. For the configuration it is the name of the file.
+pub fn folder(kind: FileType) -> &'static str {
+    match kind {
+        FileType::Config => "config",
+        FileType::Index => "index",
+        FileType::Key => "keys",
+        FileType::Snapshot => "snapshots",
+        FileType::Pack => "data",
+    }
+}
+
+pub fn path(kind: FileType, id: &Id) -> String {
+    let (folder, id) = (folder(kind), id.to_hex());
+    match kind {
+        FileType::Config => folder.to_owned(),
+        FileType::Pack => format!("{folder}/{}/{}", id.get(..2).unwrap_or_default(), id.as_str()),
+        _ => format!("{folder}/{}", id.as_str()),
+    }
+}
+
+/// The files of a kind with their sizes. Files of other programs are left out.
+pub fn list(store: &Store, kind: FileType) -> Result<Vec<(Id, u32)>, Error> {
+    let size = |bytes: u64| u32::try_from(bytes).unwrap_or(u32::MAX);
+    if kind == FileType::Config {
+        let config = store.read(folder(kind))?;
+        return Ok(config.map(|config| (Id::default(), size(config.len() as u64))).into_iter().collect());
+    }
+    let files = store.list(folder(kind))?.into_iter();
+    Ok(files.filter_map(|(name, bytes)| Some((name.parse().ok()?, size(bytes)))).collect())
+}
+
+pub struct Backend {
+    store: Store,
+    lock: Option<Validity>,
+    failure: OnceLock<Error>,
+    snapshot: Mutex<Option<(Id, Vec<Bytes>)>>,
+}
+
+impl Backend {
+    pub fn new(store: Store, lock: Option<Validity>) -> Self {
+        Self { store, lock, failure: OnceLock::new(), snapshot: Mutex::default() }
+    }
+
+    /// Records a failure, unless there is an earlier one.
+    pub fn fail(&self, error: Error) {
+        self.failure.get_or_init(|| error);
+    }
+
+    /// Returns the first failure.
+    pub fn check(&self) -> Result<(), Error> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Checks that the repository may be changed.
+    pub fn check_writable(&self) -> Result<(), Error> {
+        self.check().and_then(|()| self.lock.as_ref().map_or(Ok(()), Validity::check))
+    }
+
+    /// Writes the snapshot that was held back.
+    pub fn commit(&self) -> Result<(), Error> {
+        self.check_writable()?;
+        let held = ignore_poison(self.snapshot.lock()).take();
+        let (id, parts) = held.ok_or_else(|| Error::Invalid("the backup has no snapshot".into()))?;
+        self.store.write(&path(FileType::Snapshot, &id), parts)
+    }
+
+    fn noted<T>(&self, result: Result<T, Error>) -> RusticResult<T> {
+        result.map_err(|error| {
+            self.fail(error.clone());
+            RusticError::from(ErrorKind::Backend, error)
+        })
+    }
+}
+
+fn missing(name: &str) -> Box<RusticError> {
+    RusticError::new(ErrorKind::Backend, format!("{name} is missing or cut off"))
+}
+
+impl ReadBackend for Backend {
+    fn location(&self) -> String {
+        self.store.address()
+    }
+
+    fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
+        self.noted(list(&self.store, kind))
+    }
+
+    fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
+        let name = path(kind, id);
+        self.noted(self.store.read(&name))?.ok_or_else(|| missing(&name))
+    }
+
+    fn read_partial(
+        &self,
+        kind: FileType,
+        id: &Id,
+        _: bool,
+        offset: u32,
+        length: u32,
+    ) -> RusticResult<Bytes> {
+        let (name, start) = (path(kind, id), u64::from(offset));
+        let part = self.noted(self.store.read_part(&name, start..start + u64::from(length)))?;
+        if part.len() == length as usize { Ok(part) } else { Err(missing(&name)) }
+    }
+
+    fn warmup_path(&self, kind: FileType, id: &Id) -> String {
+        path(kind, id)
+    }
+}
+
+impl WriteBackend for Backend {
+    fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
+        if kind == FileType::Snapshot {
+            *ignore_poison(self.snapshot.lock()) = Some((*id, content.into_vec()));
+            return Ok(());
+        }
+        self.noted(self.check_writable().and_then(|()| self.store.write(&path(kind, id), content.into_vec())))
+    }
+
+    fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
+        self.noted(self.check_writable().and_then(|()| self.store.delete(&path(kind, id))))
+    }
+}

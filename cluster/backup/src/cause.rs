@@ -1,0 +1,77 @@
+//! Explains the errors of `object_store` in one line. Pure.
+
+use std::error::Error;
+use std::io;
+
+use object_store::client::HttpError;
+
+/// Longest part of a server's text that is passed on, in characters.
+const TEXT_MAX: usize = 300;
+
+fn sources<'a>(error: &'a object_store::Error) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error as &(dyn Error + 'static)), |error| (*error).source())
+}
+
+/// An element of the XML with which S3 refuses a request. `object_store` exposes only the text.
+fn element(error: &object_store::Error, name: &str) -> Option<String> {
+    let text = error.to_string();
+    let (_, rest) = text.split_once(&format!("<{name}>"))?;
+    Some(rest.split_once('<')?.0.to_owned())
+}
+
+/// Whether the file does not exist. A missing bucket has the same status.
+pub fn is_absent(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::NotFound { .. })
+        && element(error, "Code").is_none_or(|code| code == "NoSuchKey")
+}
+
+/// Whether the server has not answered.
+pub fn is_unanswered(error: &object_store::Error) -> bool {
+    sources(error).any(|source| source.is::<HttpError>())
+}
+
+/// The cause of an error, and the next step if one is known.
+pub fn explain(error: &object_store::Error) -> String {
+    let (cause, advice) = match element(error, "Code") {
+        Some(code) => {
+            let message = element(error, "Message").unwrap_or_default();
+            (format!("the server answered {code}: {}", message.trim_end_matches('.')), advice_for(&code))
+        }
+        None if is_unanswered(error) => {
+            let transport = sources(error).skip_while(|source| !source.is::<HttpError>()).nth(1);
+            (transport.map(ToString::to_string).unwrap_or_default(), Some("check the server and the network"))
+        }
+        None => {
+            let kind = sources(error).find_map(|source| source.downcast_ref()).map(io::Error::kind);
+            (
+                sources(error).last().map(ToString::to_string).unwrap_or_default(),
+                kind.and_then(advice_for_folder),
+            )
+        }
+    };
+    let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
+    let cause: String = cause.chars().map(printable).take(TEXT_MAX).collect();
+    advice.map_or_else(|| cause.clone(), |advice| format!("{cause}; {advice}"))
+}
+
+fn advice_for(code: &str) -> Option<&'static str> {
+    Some(match code {
+        "InvalidAccessKeyId" | "SignatureDoesNotMatch" => "check the access key and its secret",
+        "AccessDenied" => "let the access key list, read, write and delete objects of the bucket",
+        "NoSuchBucket" => "create the bucket, or check its name",
+        "AuthorizationHeaderMalformed" | "PermanentRedirect" => "check the region",
+        "RequestTimeTooSkewed" => "set the clock of this host",
+        "QuotaExceeded" | "XMinioStorageFull" => "make room in the bucket",
+        _ => return None,
+    })
+}
+
+fn advice_for_folder(kind: io::ErrorKind) -> Option<&'static str> {
+    match kind {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Some("make room in the folder"),
+        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
+            Some("check the owner of the folder, and how it is mounted")
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,76 @@
+//! Why an operation on a repository has failed.
+
+use crate::BackupId;
+
+/// Why an operation on a repository has failed. Causes are text, because several threads report one failure.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The folder or the bucket has refused a request, or cannot be reached.
+    #[error("cannot {operation} {place}: {cause}")]
+    Target {
+        /// What was tried.
+        operation: &'static str,
+        /// The file or the folder.
+        place: String,
+        /// The reason, and what the operator can do.
+        cause: String,
+    },
+    /// The place has no file `config`.
+    #[error("{0} has no repository; check the address, and that a folder is mounted")]
+    NoRepository(String),
+    /// No key of the repository fits.
+    #[error("the key does not open the repository in {0}; use the key with which it was created")]
+    WrongKey(String),
+    /// Another program has a lock that excludes this operation.
+    #[error("the repository is locked by {0}; try again when that has ended")]
+    Locked(String),
+    /// Another program may have pruned the repository meanwhile.
+    #[error("the lock of the repository was removed, or could not be renewed in time; try again")]
+    LockLost,
+    /// The repository has no such backup.
+    #[error("the repository has no backup {0}")]
+    NoBackup(BackupId),
+    /// The backup has no such disk.
+    #[error("the backup has no disk {0:?}")]
+    NoDisk(String),
+    /// The caller must repeat the backup with whole disks.
+    #[error("the earlier backup is missing or damaged, so the whole disk must be read")]
+    NoBase,
+    /// Something in the repository is missing or has changed.
+    #[error("the repository is damaged: {0}")]
+    Damaged(String),
+    /// A disk cannot be read or written.
+    #[error("cannot {operation} the disk {name:?}: {cause}")]
+    Disk {
+        /// What was tried.
+        operation: &'static str,
+        /// Its name in the backup.
+        name: String,
+        /// The system's error.
+        cause: String,
+    },
+    /// The caller has passed something that cannot be stored.
+    #[error("{0}")]
+    Invalid(String),
+    /// The host has no room for another thread.
+    #[error("cannot start a thread: {0}")]
+    Thread(String),
+}
+
+impl Error {
+    pub(crate) fn disk(operation: &'static str, name: &str, cause: &std::io::Error) -> Self {
+        Self::Disk { operation, name: name.to_owned(), cause: cause.to_string() }
+    }
+
+    pub(crate) fn thread(cause: impl ToString) -> Self {
+        Self::Thread(cause.to_string())
+    }
+}
+
+/// Turns damage into `None`. A target that is away must never count as damage.
+pub(crate) fn unless_damaged<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(Error::Damaged(_)) => Ok(None),
+        other => other.map(Some),
+    }
+}

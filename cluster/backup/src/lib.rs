@@ -1,0 +1,30 @@
+//! Stores disks in restic's format, in a folder or an S3 bucket. `README.md` describes the layout.
+//!
+//! All calls block. rustic_core can panic and keeps the index in memory, so the node must not link this.
+#![forbid(unsafe_code)]
+
+mod backend;
+mod bucket;
+mod cause;
+mod cipher;
+mod error;
+mod layout;
+mod lock;
+mod repair;
+mod repository;
+mod restore;
+mod save;
+mod scrub;
+mod segments;
+mod session;
+mod store;
+
+pub use bucket::{Bucket, Patience};
+pub use error::Error;
+pub use layout::SEGMENT_BYTES;
+pub use repository::{Backup, BackupId, Repository};
+pub use restore::Damage;
+pub use save::{NewBackup, Saved};
+pub use scrub::StoredFile;
+pub use segments::{Disk, Progress};
+pub use store::Store;

@@ -1,0 +1,149 @@
+//! Creates and opens a repository, and lists and removes its backups.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+use std::time::SystemTime;
+
+use rayon::prelude::*;
+use rustic_core::repofile::{Chunker, ConfigFile, MasterKey, SnapshotFile};
+use rustic_core::{Credentials, FileType, Id, KeyOptions, LimitOption, PruneOptions};
+
+use crate::cipher::{Cipher, derive_master_key};
+use crate::session::{Access, Session};
+use crate::{Error, Store, backend, layout};
+
+/// Several packs are in memory at once. By default they would grow with the repository.
+const PACK_BYTES: u32 = 16 << 20;
+/// restic needs an irreducible polynomial of degree 53, although only its own backups use it.
+const POLYNOMIAL: u64 = 0x3D_A335_8B4D_C173;
+/// How many requests are under way at once.
+const REQUESTS: usize = 8;
+
+/// The id of a backup, which is that of its snapshot in restic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackupId(pub(crate) Id);
+
+impl fmt::Display for BackupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0.to_hex().as_str())
+    }
+}
+
+impl FromStr for BackupId {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        text.parse().map(Self).map_err(|_| Error::Invalid(format!("{text:?} is not the id of a backup")))
+    }
+}
+
+/// A backup in a list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backup {
+    /// Its id.
+    pub id: BackupId,
+    /// The time of its data. `None` if its snapshot is damaged.
+    pub time: Option<SystemTime>,
+    /// The tags that it was saved with.
+    pub tags: BTreeSet<String>,
+}
+
+/// A restic repository.
+pub struct Repository {
+    pub(crate) store: Store,
+    pub(crate) master: MasterKey,
+    pub(crate) cipher: Cipher,
+}
+
+impl Repository {
+    /// Opens the repository in `store`. Its password for restic is `key`.
+    pub fn open(store: &Store, key: &str) -> Result<Self, Error> {
+        let config = store.read(backend::folder(FileType::Config))?;
+        let config = config.ok_or_else(|| Error::NoRepository(store.address()))?;
+        // restic's way takes half a second and 128 MiB. It is needed if the repository was moved.
+        let mut master = derive_master_key(key, store.prefix());
+        if Cipher::new(&master)?.open(&config).is_none() {
+            let session = Session::new(store, None);
+            master = match session.unopened().and_then(|it| it.open(&Credentials::password(key))) {
+                Err(error) if error.is_incorrect_password() => return Err(Error::WrongKey(store.address())),
+                other => session.step("read its configuration", other)?.key(),
+            };
+        }
+        Ok(Self { store: store.clone(), cipher: Cipher::new(&master)?, master })
+    }
+
+    /// Opens the repository, and first creates it if there is none. `key` must be random, with at least 128
+    /// bits, because the master key is derived from it without a slow function.
+    pub fn create(store: &Store, key: &str) -> Result<Self, Error> {
+        let repository = match Self::open(store, key) {
+            Err(Error::NoRepository(_)) => write_config(store, key).and_then(|()| Self::open(store, key)),
+            other => other,
+        }?;
+        // An earlier call may have been interrupted here.
+        if backend::list(store, FileType::Key)?.is_empty() {
+            let (session, engine) = repository.begin(Access::Snapshots)?;
+            session.step("add a password", engine.add_key(key, &KeyOptions::default()))?;
+        }
+        Ok(repository)
+    }
+
+    /// Lists the backups, the oldest first. Snapshots of other programs are left out.
+    pub fn list(&self) -> Result<Vec<Backup>, Error> {
+        let (session, engine) = self.begin(Access::Snapshots)?;
+        let read = |(id, _): (Id, u32)| match session.snapshot(&engine, BackupId(id)) {
+            Ok(snapshot) => Ok(listed(BackupId(id), &snapshot)),
+            Err(Error::NoBackup(_)) => Ok(None),
+            Err(Error::Damaged(_)) => {
+                Ok(Some(Backup { id: BackupId(id), time: None, tags: BTreeSet::new() }))
+            }
+            Err(other) => Err(other),
+        };
+        let ids = backend::list(&self.store, FileType::Snapshot)?;
+        let found: Result<Vec<_>, _> = workers()?.install(|| ids.into_par_iter().map(read).collect());
+        let mut found: Vec<Backup> = found?.into_iter().flatten().collect();
+        found.sort_by_key(|backup| (backup.time, backup.id));
+        Ok(found)
+    }
+
+    /// Removes a backup, if it exists. Its data takes room until [`Self::prune`].
+    pub fn remove(&self, id: BackupId) -> Result<(), Error> {
+        self.store.delete(&backend::path(FileType::Snapshot, &id.0))
+    }
+
+    /// Deletes data that no backup needs. It refuses while a backup is damaged.
+    pub fn prune(&self) -> Result<(), Error> {
+        let (session, engine) = self.begin(Access::Delete)?;
+        // Without a lock, rustic_core would only mark packs, in a way that restic does not know.
+        let options = PruneOptions::default().instant_delete(true).max_repack(LimitOption::Unlimited);
+        let plan = session.step("find the unused data", engine.prune_plan(&options))?;
+        session.confirm()?;
+        session.step("delete the unused data", engine.prune(&options, plan))
+    }
+}
+
+fn write_config(store: &Store, key: &str) -> Result<(), Error> {
+    // A new configuration with another key would hide the loss of the old one.
+    if !backend::list(store, FileType::Snapshot)?.is_empty() && store.read("config")?.is_none() {
+        return Err(Error::Damaged(format!("{} has snapshots, but no file config", store.address())));
+    }
+    let mut config = ConfigFile::new(2, Id::random().into(), POLYNOMIAL);
+    (config.chunker, config.chunk_size) = (Some(Chunker::FixedSize), Some(layout::CHUNK_BYTES as usize));
+    (config.datapack_size, config.datapack_growfactor) = (Some(PACK_BYTES), Some(0));
+    let master = Credentials::Masterkey(derive_master_key(key, store.prefix()));
+    let session = Session::new(store, None);
+    let created =
+        session.unopened().and_then(|it| it.init_with_config(&master, &KeyOptions::default(), config));
+    session.step("create it", created).map(drop)
+}
+
+fn listed(id: BackupId, snapshot: &SnapshotFile) -> Option<Backup> {
+    let tags = snapshot.tags.iter().filter(|tag| *tag != layout::TAG).cloned().collect();
+    let time = Some(snapshot.time.timestamp().into());
+    snapshot.tags.contains(layout::TAG).then_some(Backup { id, time, tags })
+}
+
+/// Threads for work that mostly waits for the target.
+pub(crate) fn workers() -> Result<rayon::ThreadPool, Error> {
+    rayon::ThreadPoolBuilder::new().num_threads(REQUESTS).build().map_err(Error::thread)
+}

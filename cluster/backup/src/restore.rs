@@ -1,0 +1,198 @@
+//! Reads the disks of a backup. rustic_core would restore only to folders, or send a request for each blob.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use rayon::prelude::*;
+use rustic_core::FileType;
+
+use crate::error::unless_damaged;
+use crate::layout::{self, Piece, Reader};
+use crate::repository::workers;
+use crate::segments::is_zero;
+use crate::session::Access;
+use crate::{BackupId, Error, Progress, Repository, StoredFile, backend};
+
+/// Most bytes of a pack that one request reads.
+const REQUEST_BYTES_MAX: u64 = 8 << 20;
+/// Most unneeded bytes between two blobs of a request.
+const GAP_MAX: u64 = 256 << 10;
+
+/// What cannot be read of a disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Damage {
+    /// The bytes of the disk that are lost, in order.
+    pub lost: Vec<Range<u64>>,
+    /// The files to pass to [`Repository::repair`].
+    pub files: BTreeSet<StoredFile>,
+}
+
+impl Damage {
+    fn with(mut self, other: Self) -> Self {
+        self.lost.extend(other.lost);
+        self.files.extend(other.files);
+        self
+    }
+
+    fn join_ranges(&mut self) {
+        self.lost.sort_by_key(|range| range.start);
+        self.lost.dedup_by(|next, last| {
+            let touches = next.start <= last.end;
+            if touches {
+                last.end = last.end.max(next.end);
+            }
+            touches
+        });
+    }
+}
+
+/// Where a disk is written, and whether damage ends that.
+#[derive(Clone, Copy)]
+struct Output<'a> {
+    name: &'a str,
+    file: Option<&'a File>,
+    is_strict: bool,
+    progress: &'a Progress,
+}
+
+impl Repository {
+    /// The description of a backup, and the names of its disks.
+    pub fn describe(&self, id: BackupId) -> Result<(Vec<u8>, Vec<String>), Error> {
+        self.with_backup(id, |backup| Ok((backup.content(backup.description()?)?, backup.disk_names()?)))
+    }
+
+    /// Replaces the content of a regular file with a disk. Zeros become holes. The file is not flushed.
+    pub fn restore(&self, id: BackupId, name: &str, to: &File, progress: &Progress) -> Result<(), Error> {
+        self.read(id, Output { name, file: Some(to), is_strict: true, progress }).map(drop)
+    }
+
+    /// Like [`Self::restore`], but leaves holes where data is lost.
+    pub fn salvage(&self, id: BackupId, name: &str, to: &File, progress: &Progress) -> Result<Damage, Error> {
+        self.read(id, Output { name, file: Some(to), is_strict: false, progress })
+    }
+
+    /// Reads and checks all data of a disk.
+    pub fn verify(&self, id: BackupId, name: &str, progress: &Progress) -> Result<Damage, Error> {
+        self.read(id, Output { name, file: None, is_strict: false, progress })
+    }
+
+    fn with_backup<T>(
+        &self,
+        id: BackupId,
+        work: impl FnOnce(&Reader) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let (session, engine) = self.begin(Access::Read)?;
+        let snapshot = session.snapshot(&engine, id)?;
+        let engine = session.index(engine)?;
+        work(&Reader::new(&session, &engine, &snapshot)?)
+    }
+
+    fn read(&self, id: BackupId, output: Output) -> Result<Damage, Error> {
+        let workers = workers()?;
+        self.with_backup(id, |backup| {
+            let disk = backup.disk(output.name)?;
+            if let Some(file) = output.file {
+                let emptied = file.set_len(0).and_then(|()| file.set_len(disk.bytes));
+                emptied.map_err(|error| Error::disk("write", output.name, &error))?;
+            }
+            output.progress.expect(disk.count.saturating_mul(layout::SEGMENT_BYTES));
+            let (mut damage, mut count) = (Damage::default(), Some(0));
+            for group in &disk.groups {
+                let segments = unless_damaged(backup.segments(group))?;
+                if segments.is_none() {
+                    damage.lost.push(layout::extent(group.segments.clone(), disk.bytes));
+                }
+                count = count.zip(segments.as_ref()).map(|(count, more)| count + more.len() as u64);
+                let mut pieces = Vec::new();
+                for (number, node) in segments.unwrap_or_default() {
+                    let extent = layout::extent(number..number + 1, disk.bytes);
+                    output.progress.advance(layout::SEGMENT_BYTES - (extent.end - extent.start));
+                    let found = backup.locate(&node, extent);
+                    pieces.extend(found.pieces);
+                    damage.lost.extend(found.lost);
+                }
+                let read = |request: &Vec<Piece>| self.read_pieces(request, output);
+                let all = || {
+                    requests(pieces).par_iter().map(read).try_reduce(Damage::default, |a, b| Ok(a.with(b)))
+                };
+                damage = damage.with(workers.install(all)?);
+                damage.join_ranges();
+                if let Some(first) = damage.lost.first().filter(|_| output.is_strict) {
+                    let (name, Range { start, end }) = (output.name, first);
+                    return Err(Error::Damaged(format!(
+                        "the disk {name:?} has lost the bytes {start} to {end}"
+                    )));
+                }
+            }
+            count.map_or(Ok(()), |count| disk.check_count(output.name, count))?;
+            Ok(damage)
+        })
+    }
+
+    /// Reads pieces that are close together in one pack.
+    fn read_pieces(&self, pieces: &[Piece], output: Output) -> Result<Damage, Error> {
+        let mut damage = Damage::default();
+        let Some((first, last)) = pieces.first().zip(pieces.last()) else { return Ok(damage) };
+        let start = first.in_pack.start;
+        let part =
+            self.store.read_part(&backend::path(FileType::Pack, &first.pack), start..last.in_pack.end)?;
+        let open = |piece: &Piece| {
+            let position = |offset: u64| usize::try_from(offset - start).ok();
+            let sealed = part.get(position(piece.in_pack.start)?..position(piece.in_pack.end)?)?;
+            self.cipher.open_blob(sealed, &piece.blob, piece.uncompressed_bytes)
+        };
+        for copies in pieces.chunk_by(|a, b| a.in_pack == b.in_pack) {
+            let content = copies.first().and_then(open);
+            for Piece { in_disk, .. } in copies {
+                match (&content, output.file) {
+                    (None, _) => {
+                        damage.lost.push(in_disk.clone());
+                        damage.files.insert(StoredFile::pack(first.pack));
+                    }
+                    (Some(content), Some(file)) => write_sparsely(file, content, in_disk.start)
+                        .map_err(|error| Error::disk("write", output.name, &error))?,
+                    (Some(_), None) => {}
+                }
+                output.progress.advance(in_disk.end - in_disk.start);
+            }
+        }
+        Ok(damage)
+    }
+}
+
+/// Divides pieces into those that one request can read.
+fn requests(mut pieces: Vec<Piece>) -> Vec<Vec<Piece>> {
+    pieces.sort_by_key(|piece| (piece.pack, piece.in_pack.start));
+    let mut all: Vec<Vec<Piece>> = Vec::new();
+    for piece in pieces {
+        let fits = |request: &&mut Vec<Piece>| {
+            request.first().zip(request.last()).is_some_and(|(first, last)| {
+                first.pack == piece.pack
+                    && piece.in_pack.start <= last.in_pack.end + GAP_MAX
+                    && piece.in_pack.end - first.in_pack.start <= REQUEST_BYTES_MAX
+            })
+        };
+        match all.last_mut().filter(fits) {
+            Some(request) => request.push(piece),
+            None => all.push(vec![piece]),
+        }
+    }
+    all
+}
+
+/// Leaves out the blocks that contain only zeros.
+fn write_sparsely(file: &File, content: &[u8], offset: u64) -> std::io::Result<()> {
+    const BLOCK: usize = 4096;
+    let zero: Vec<bool> = content.chunks(BLOCK).map(is_zero).collect();
+    let (mut rest, mut offset) = (content, offset);
+    for run in zero.chunk_by(|a, b| a == b) {
+        let (bytes, after) = rest.split_at(rest.len().min(run.len() * BLOCK));
+        if run.first() == Some(&false) {
+            file.write_all_at(bytes, offset)?;
+        }
+        (rest, offset) = (after, offset + bytes.len() as u64);
+    }
+    Ok(())
+}

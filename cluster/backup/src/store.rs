@@ -1,0 +1,134 @@
+//! Files in a folder or a bucket, with blocking calls.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use blixard_http_client::Client;
+use bytes::Bytes;
+use futures::TryStreamExt;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
+use tokio::runtime::Runtime;
+
+use crate::{Bucket, Error, Patience, cause};
+
+/// A folder, or a part of a bucket. Cheap to clone.
+#[derive(Clone)]
+pub struct Store {
+    objects: Arc<dyn ObjectStore>,
+    runtime: Arc<Runtime>,
+    root: String,
+    prefix: Path,
+}
+
+impl Store {
+    /// Opens a folder, which must exist.
+    pub fn folder(path: &std::path::Path) -> Result<Self, Error> {
+        let objects = LocalFileSystem::new_with_prefix(path).map(|folder| folder.with_fsync(true));
+        Self::new(objects, path.display().to_string())
+    }
+
+    /// Opens a bucket. It sends no request yet.
+    pub fn bucket(bucket: &Bucket, client: Client, patience: Patience) -> Result<Self, Error> {
+        let root = format!("s3:{}/{}", bucket.endpoint.trim_end_matches('/'), bucket.name);
+        Self::new(bucket.connect(client, patience), root)
+    }
+
+    fn new(objects: object_store::Result<impl ObjectStore>, root: String) -> Result<Self, Error> {
+        let refused =
+            |error| Error::Target { operation: "open", place: root.clone(), cause: cause::explain(&error) };
+        let objects = Arc::new(objects.map_err(refused)?);
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+        Ok(Self {
+            objects,
+            runtime: Arc::new(runtime.map_err(Error::thread)?),
+            root,
+            prefix: Path::default(),
+        })
+    }
+
+    /// The part below a relative path, which need not exist yet.
+    pub fn below(&self, path: &str) -> Result<Self, Error> {
+        let parsed =
+            Path::parse(path).map_err(|_| Error::Invalid(format!("{path:?} is not a plain path")))?;
+        Ok(Self { prefix: self.prefix.parts().chain(parsed.parts()).collect(), ..self.clone() })
+    }
+
+    /// Its address, as restic's option `--repo` takes it.
+    pub fn address(&self) -> String {
+        format!("{}/{}", self.root, self.prefix).trim_end_matches('/').to_owned()
+    }
+
+    pub(crate) fn prefix(&self) -> &str {
+        self.prefix.as_ref()
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.prefix.parts().chain(Path::from(name).parts()).collect()
+    }
+
+    fn run<T>(
+        &self,
+        operation: &'static str,
+        name: &str,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, Error> {
+        self.runtime.block_on(request).map_err(|error| Error::Target {
+            operation,
+            place: format!("{}/{name}", self.address()),
+            cause: cause::explain(&error),
+        })
+    }
+
+    /// The names and sizes of the files in a folder and below it.
+    pub(crate) fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Error> {
+        let found = self.objects.list(Some(&self.path(folder)));
+        let found = found.map_ok(|file| (file.location.filename().unwrap_or_default().to_owned(), file.size));
+        self.run("list", folder, found.try_collect())
+    }
+
+    /// The content of a file, if it exists.
+    pub(crate) fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
+        let request = async { self.objects.get(&self.path(name)).await?.bytes().await };
+        self.run("read", name, async { present(request.await) })
+    }
+
+    /// As much of a range as the file has.
+    pub(crate) fn read_part(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
+        let path = self.path(name);
+        let request = async {
+            match present(self.objects.get_range(&path, range.clone()).await) {
+                Err(error) if !cause::is_unanswered(&error) => match self.objects.head(&path).await {
+                    Ok(file) if file.size <= range.start => Ok(None),
+                    _ => Err(error),
+                },
+                other => other,
+            }
+        };
+        Ok(self.run("read", name, request)?.unwrap_or_default())
+    }
+
+    /// Creates or replaces a file in one step. It is durable when this returns.
+    pub(crate) fn write(&self, name: &str, parts: Vec<Bytes>) -> Result<(), Error> {
+        self.run("write", name, self.objects.put(&self.path(name), PutPayload::from_iter(parts))).map(drop)
+    }
+
+    /// Deletes a file, if it exists.
+    pub(crate) fn delete(&self, name: &str) -> Result<(), Error> {
+        self.run("delete", name, async { present(self.objects.delete(&self.path(name)).await) }).map(drop)
+    }
+
+    /// Renames a file, if it exists.
+    pub(crate) fn rename(&self, name: &str, new: &str) -> Result<(), Error> {
+        let request = async { present(self.objects.rename(&self.path(name), &self.path(new)).await) };
+        self.run("rename", name, request).map(drop)
+    }
+}
+
+fn present<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {
+    match result {
+        Err(error) if cause::is_absent(&error) => Ok(None),
+        other => other.map(Some),
+    }
+}

@@ -1,0 +1,57 @@
+//! Backups that read only the changed segments.
+
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use blixard_backup::{Error, NewBackup, Progress, SEGMENT_BYTES};
+
+use crate::support::*;
+
+#[test]
+fn a_chain_of_backups_reads_only_changes_although_the_clock_stands_still() {
+    let (folder, data) = (Folder::new(), disk(24 * MIB, &[(0, 16 * MIB)]));
+    let repository = &folder.repository;
+    let mut chain = vec![(save(repository, backup_of(&data)).unwrap(), content(&data))];
+    // Segment 1 changes in each backup, 2 is discarded, 5 was a hole, and 7 comes with growth.
+    for (changed, bytes) in
+        [(&[1, 2][..], 24 * MIB), (&[1, 5], 24 * MIB), (&[], 24 * MIB), (&[1, 7], 32 * MIB)]
+    {
+        data.set_len(bytes).unwrap();
+        // The copy has wrong data in all other segments.
+        let copy = disk(bytes, &[(0, bytes)]);
+        for offset in changed.iter().map(|segment| segment * SEGMENT_BYTES) {
+            let new = if offset == 8 * MIB { vec![0; 4 << 20] } else { random(5000) };
+            data.write_all_at(&new, offset).unwrap();
+            copy.write_all_at(&part(&data, offset, SEGMENT_BYTES), offset).unwrap();
+        }
+        let progress = Arc::<Progress>::default();
+        let saved = repository.save(changes_of(&copy, chain.last().unwrap().0, changed), &progress).unwrap();
+        assert_eq!(progress.get().0, changed.len() as u64 * SEGMENT_BYTES);
+        assert!(saved.added_bytes < 2 * MIB, "{saved:?}");
+        chain.push((saved.id, content(&data)));
+    }
+    while !chain.is_empty() {
+        let (id, expected) = chain.remove(0);
+        assert_restores(repository, id, &expected);
+        repository.remove(id).unwrap();
+        repository.prune().unwrap();
+    }
+}
+
+#[test]
+fn changes_are_refused_if_their_base_lacks_the_rest() {
+    let (folder, data) = (Folder::new(), disk(10 * MIB, &[(0, 10 * MIB)]));
+    let repository = &folder.repository;
+    let base = save(repository, backup_of(&data)).unwrap();
+    let refused = |backup| assert_eq!(save(repository, backup), Err(Error::NoBase));
+
+    refused(NewBackup { base: None, ..changes_of(&data, base, &[0]) });
+    let mut renamed = changes_of(&data, base, &[0]);
+    renamed.disks[0].name = "other".into();
+    refused(renamed);
+    // The last segment is longer now.
+    refused(changes_of(&disk(12 * MIB, &[]), base, &[0]));
+    assert_eq!(ids(repository), [base].into());
+    repository.remove(base).unwrap();
+    refused(changes_of(&data, base, &[0]));
+}

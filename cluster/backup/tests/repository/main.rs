@@ -1,0 +1,9 @@
+//! Backups in real folders and in a real S3 server. Stock restic judges the repositories.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
+
+mod bucket;
+mod changes;
+mod damage;
+mod disks;
+mod server;
+mod support;

@@ -1,0 +1,136 @@
+//! SeaweedFS in a network namespace of the test, and a relay that can stall its clients.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use blixard_backup::{Bucket, Patience, Store};
+use blixard_http_client::{Client, Options};
+use nix::sched::{CloneFlags, unshare};
+
+use crate::support::run;
+
+pub const ACCESS: &str = "tester";
+pub const SECRET: &str = "secret/of+the=tester";
+const ADDRESS: &str = "127.0.0.1:8333";
+
+pub struct Server {
+    process: Child,
+    _folder: tempfile::TempDir,
+}
+
+impl Server {
+    /// Moves this thread to a new network namespace, and starts a server with the bucket `backups` there.
+    pub fn start() -> Option<Self> {
+        let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/seaweedfs/bin/weed");
+        let is_installed = blixard_needs::check(program.exists(), "SeaweedFS (sh tests/seaweedfs.sh)");
+        if !(is_installed && blixard_needs::root() && blixard_needs::program("restic")) {
+            return None;
+        }
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        run(Command::new("ip").args(["link", "set", "lo", "up"])).unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let identity = serde_json::json!({
+            "name": ACCESS, "actions": ["Admin"], "credentials": [{ "accessKey": ACCESS, "secretKey": SECRET }],
+        });
+        fs::write(folder.path().join("s3.json"), format!(r#"{{"identities": [{identity}]}}"#)).unwrap();
+        // Its parts talk through sockets with fixed names in /tmp, so it gets its own.
+        let script = r#"exec 3<"$0"; mount --bind . /tmp; cd /tmp; exec /proc/self/fd/3 server -ip=127.0.0.1 \
+            -dir=. -s3 -s3.config=s3.json -s3.port.iceberg=0 -volume.max=50 \
+            -master.volumeSizeLimitMB=64 -master.electionTimeout=200ms"#;
+        let mut command = Command::new("unshare");
+        command
+            .args(["--mount", "setpriv", "--pdeathsig=KILL", "sh", "-ec", script])
+            .arg(program)
+            .current_dir(&folder);
+        let log = fs::File::create(folder.path().join("log")).unwrap();
+        let process = command.stdout(Stdio::null()).stderr(log).spawn().unwrap();
+        let (log, server) = (folder.path().join("log"), Self { process, _folder: folder });
+        let end = Instant::now() + Duration::from_secs(120);
+        while let Err(text) = curl("PUT", "") {
+            assert!(Instant::now() < end, "{text}\n{}", fs::read_to_string(&log).unwrap());
+            thread::sleep(Duration::from_millis(200));
+        }
+        Some(server)
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+    }
+}
+
+fn curl(method: &str, path: &str) -> Result<String, String> {
+    let mut command = Command::new("curl");
+    command.args(["-fsS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "-X", method]);
+    command.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-u", &format!("{ACCESS}:{SECRET}")]);
+    run(command.arg(format!("http://{ADDRESS}/backups{path}")))
+}
+
+pub fn bucket() -> Bucket {
+    Bucket {
+        endpoint: format!("http://{ADDRESS}"),
+        name: "backups".into(),
+        region: "us-east-1".into(),
+        access_key: ACCESS.into(),
+        secret_key: SECRET.into(),
+    }
+}
+
+/// Waits this many seconds for an answer, and repeats requests for as long.
+pub fn store(bucket: &Bucket, seconds: u64) -> Store {
+    let patience = Patience { silence: Duration::from_secs(seconds), retries: Duration::from_secs(seconds) };
+    Store::bucket(bucket, Client::new(Options::default()), patience).unwrap().below("cluster 1/shop").unwrap()
+}
+
+/// What the relay does with a request.
+pub enum Fate {
+    Pass,
+    /// Closes the connection after the first bytes of its first response.
+    Cut,
+    /// Closes the connection without passing it on.
+    Drop,
+    /// Never answers.
+    Stall,
+}
+
+/// The bucket behind a relay, which asks `decide` about the first line of each request.
+pub fn relayed(decide: impl Fn(&str) -> Fate + Send + Sync + 'static) -> Bucket {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let decide = Arc::new(decide);
+    thread::spawn(move || {
+        for client in listener.incoming() {
+            let decide = Arc::clone(&decide);
+            thread::spawn(move || relay(client?, &*decide));
+        }
+    });
+    Bucket { endpoint, ..bucket() }
+}
+
+fn relay(mut client: TcpStream, decide: &dyn Fn(&str) -> Fate) -> io::Result<()> {
+    let (mut server, mut part) = (None, vec![0; 1 << 16]);
+    while let length @ 1.. = client.read(&mut part)? {
+        let line = String::from_utf8_lossy(&part[..length.min(512)]);
+        let line = line.lines().next().filter(|line| line.ends_with(" HTTP/1.1"));
+        let limit = match line.map_or(Fate::Pass, decide) {
+            Fate::Pass => u64::MAX,
+            Fate::Cut => 1000,
+            Fate::Drop => break,
+            Fate::Stall => return io::copy(&mut client, &mut io::sink()).map(drop),
+        };
+        if server.is_none() {
+            let from = server.insert(TcpStream::connect(ADDRESS)?).try_clone()?;
+            let mut to = client.try_clone()?;
+            thread::spawn(move || io::copy(&mut from.take(limit), &mut to).and(to.shutdown(Shutdown::Both)));
+        }
+        server.as_ref().unwrap().write_all(&part[..length])?;
+    }
+    server.map_or(Ok(()), |server| server.shutdown(Shutdown::Both))
+}
