@@ -25,6 +25,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             let disks = vec![Disk { name: "data".into(), file: File::open(file)?, changed: None }];
             let new = NewBackup {
                 time: SystemTime::now(),
+                subject: file.clone(),
                 tags: [].into(),
                 description: vec![],
                 disks,

@@ -3,13 +3,14 @@
 //! rustic_core only logs many errors, and then saves a snapshot that lacks files. So this backend remembers
 //! the first failure, changes nothing after it, and holds snapshots back until the caller has checked them.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, OnceLock};
 
 use blixard_util::locks::ignore_poison;
 use bytes::Bytes;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
 
-use crate::lock::Validity;
+use crate::lock::Watch;
 use crate::{Error, Store};
 
 /// The folder of a kind of file. For the configuration it is the name of the file.
@@ -45,14 +46,29 @@ pub fn list(store: &Store, kind: FileType) -> Result<Vec<(Id, u32)>, Error> {
 
 pub struct Backend {
     store: Store,
-    lock: Option<Validity>,
+    lock: Option<Watch>,
+    /// Takes the place of a configuration that is missing or damaged.
+    config: Option<Bytes>,
+    /// Damaged files, which are left out of lists.
+    hidden: OnceLock<BTreeSet<Id>>,
     failure: OnceLock<Error>,
     snapshot: Mutex<Option<(Id, Vec<Bytes>)>>,
 }
 
 impl Backend {
-    pub fn new(store: Store, lock: Option<Validity>) -> Self {
-        Self { store, lock, failure: OnceLock::new(), snapshot: Mutex::default() }
+    pub fn new(store: Store, lock: Option<Watch>, config: Option<Bytes>) -> Self {
+        Self {
+            store,
+            lock,
+            config,
+            hidden: OnceLock::new(),
+            failure: OnceLock::new(),
+            snapshot: Mutex::default(),
+        }
+    }
+
+    pub fn hide(&self, files: BTreeSet<Id>) {
+        self.hidden.get_or_init(|| files);
     }
 
     /// Records a failure, unless there is an earlier one.
@@ -65,17 +81,20 @@ impl Backend {
         self.failure.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Checks that the repository may be changed.
-    pub fn check_writable(&self) -> Result<(), Error> {
-        self.check().and_then(|()| self.lock.as_ref().map_or(Ok(()), Validity::check))
+    /// Checks that nothing has failed, and that the lock has been held without a gap.
+    pub fn confirm(&self) -> Result<(), Error> {
+        self.check().and_then(|()| self.lock.as_ref().map_or(Ok(()), Watch::confirm))
     }
 
     /// Writes the snapshot that was held back.
     pub fn commit(&self) -> Result<(), Error> {
-        self.check_writable()?;
+        self.confirm()?;
         let held = ignore_poison(self.snapshot.lock()).take();
         let (id, parts) = held.ok_or_else(|| Error::Invalid("the backup has no snapshot".into()))?;
-        self.store.write(&path(FileType::Snapshot, &id), parts)
+        let name = path(FileType::Snapshot, &id);
+        // The lock can be lost while a slow write is under way.
+        let written = self.store.write(&name, parts).and_then(|()| self.confirm());
+        written.inspect_err(|_| drop(self.store.delete(&name)))
     }
 
     fn noted<T>(&self, result: Result<T, Error>) -> RusticResult<T> {
@@ -96,10 +115,18 @@ impl ReadBackend for Backend {
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        self.noted(list(&self.store, kind))
+        if kind == FileType::Config && self.config.is_some() {
+            return Ok(vec![(Id::default(), 0)]);
+        }
+        let mut files = self.noted(list(&self.store, kind))?;
+        files.retain(|(id, _)| self.hidden.get().is_none_or(|hidden| !hidden.contains(id)));
+        Ok(files)
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
+        if let Some(config) = self.config.as_ref().filter(|_| kind == FileType::Config) {
+            return Ok(config.clone());
+        }
         let name = path(kind, id);
         self.noted(self.store.read(&name))?.ok_or_else(|| missing(&name))
     }
@@ -128,10 +155,10 @@ impl WriteBackend for Backend {
             *ignore_poison(self.snapshot.lock()) = Some((*id, content.into_vec()));
             return Ok(());
         }
-        self.noted(self.check_writable().and_then(|()| self.store.write(&path(kind, id), content.into_vec())))
+        self.noted(self.confirm().and_then(|()| self.store.write(&path(kind, id), content.into_vec())))
     }
 
     fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        self.noted(self.check_writable().and_then(|()| self.store.delete(&path(kind, id))))
+        self.noted(self.confirm().and_then(|()| self.store.delete(&path(kind, id))))
     }
 }

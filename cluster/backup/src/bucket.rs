@@ -6,6 +6,8 @@ use std::{fmt, io};
 use blixard_http_client::{Client, Url};
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
+use hyper::Method;
+use hyper::header::CONTENT_LENGTH;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
@@ -56,7 +58,6 @@ impl Bucket {
             // Without a key, `object_store` would ask the metadata service of a cloud for the host's.
             .with_access_key_id(&self.access_key)
             .with_secret_access_key(&self.secret_key)
-            .with_allow_http(true)
             // Some servers, such as Google's, cannot delete several objects with one request.
             .with_disable_bulk_delete(true)
             .with_retry(retries)
@@ -87,13 +88,20 @@ impl HttpConnector for Transport {
 impl HttpService for Transport {
     /// Receives the whole response, so that `object_store` also repeats a request whose response breaks off.
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
         let url = Url::parse(&head.uri.to_string()).ok_or_else(|| permanent("its address is not valid"))?;
         let body = body.collect().await?.to_bytes();
+        // Some servers refuse an empty request for a copy without it.
+        if head.method == Method::PUT {
+            head.headers.insert(CONTENT_LENGTH, body.len().into());
+        }
         let time = self.silence + Duration::from_secs(body.len() as u64 / UPLOAD_RATE_MIN);
         let sent = timeout(time, self.client.send(&url, hyper::Request::from_parts(head, body)));
         let response = sent.await.map_err(|_| late(time))?.map_err(temporary)?;
         let (head, body) = response.into_parts();
+        if head.status.is_redirection() {
+            return Err(permanent("it redirects requests, so the bucket has another endpoint or region"));
+        }
         Ok(HttpResponse::from_parts(head, self.receive(body).await?.into()))
     }
 }

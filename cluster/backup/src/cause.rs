@@ -12,17 +12,18 @@ fn sources<'a>(error: &'a object_store::Error) -> impl Iterator<Item = &'a (dyn 
     std::iter::successors(Some(error as &(dyn Error + 'static)), |error| (*error).source())
 }
 
-/// An element of the XML with which S3 refuses a request. `object_store` exposes only the text.
+/// An element of the XML with which S3 refuses a request.
 fn element(error: &object_store::Error, name: &str) -> Option<String> {
     let text = error.to_string();
     let (_, rest) = text.split_once(&format!("<{name}>"))?;
     Some(rest.split_once('<')?.0.to_owned())
 }
 
-/// Whether the file does not exist. A missing bucket has the same status.
+/// Whether the file does not exist. A missing bucket, and a proxy without its server, have the same status.
 pub fn is_absent(error: &object_store::Error) -> bool {
+    let is_local = || sources(error).any(|source| source.is::<io::Error>()) && !is_unanswered(error);
     matches!(error, object_store::Error::NotFound { .. })
-        && element(error, "Code").is_none_or(|code| code == "NoSuchKey")
+        && element(error, "Code").map_or_else(is_local, |code| code == "NoSuchKey")
 }
 
 /// Whether the server has not answered.
@@ -59,7 +60,7 @@ fn advice_for(code: &str) -> Option<&'static str> {
         "InvalidAccessKeyId" | "SignatureDoesNotMatch" => "check the access key and its secret",
         "AccessDenied" => "let the access key list, read, write and delete objects of the bucket",
         "NoSuchBucket" => "create the bucket, or check its name",
-        "AuthorizationHeaderMalformed" | "PermanentRedirect" => "check the region",
+        "AuthorizationHeaderMalformed" => "check the region",
         "RequestTimeTooSkewed" => "set the clock of this host",
         "QuotaExceeded" | "XMinioStorageFull" => "make room in the bucket",
         _ => return None,

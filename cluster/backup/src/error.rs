@@ -16,13 +16,13 @@ pub enum Error {
         cause: String,
     },
     /// The place has no file `config`.
-    #[error("{0} has no repository; check the address, and that a folder is mounted")]
+    #[error("{0} has no repository; check the address, and whether the folder is mounted")]
     NoRepository(String),
-    /// No key of the repository fits.
+    /// The key is not a password of the repository.
     #[error("the key does not open the repository in {0}; use the key with which it was created")]
     WrongKey(String),
     /// Another program has a lock that excludes this operation.
-    #[error("the repository is locked by {0}; try again when that has ended")]
+    #[error("the repository is locked by {0}; try again later, or run `restic unlock` if that has ended")]
     Locked(String),
     /// Another program may have pruned the repository meanwhile.
     #[error("the lock of the repository was removed, or could not be renewed in time; try again")]
@@ -67,7 +67,7 @@ impl Error {
     }
 }
 
-/// Turns damage into `None`. A target that is away must never count as damage.
+/// Turns damage into `None`. An unreachable target must never count as damage.
 pub(crate) fn unless_damaged<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Err(Error::Damaged(_)) => Ok(None),

@@ -48,7 +48,7 @@ pub struct StoredDisk {
 
 pub struct Group {
     pub segments: Range<u64>,
-    tree: TreeId,
+    pub tree: TreeId,
 }
 
 /// Reads the files of one backup.

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
@@ -15,11 +15,15 @@ use crate::cipher::{Cipher, digest};
 use crate::{Error, Store};
 
 const FOLDER: &str = "locks";
-/// The age at which restic takes a lock for abandoned.
+/// The age at which restic considers a lock stale.
 const STALE: Duration = Duration::from_mins(30);
 /// How long the holder relies on a lock. The rest is for differing clocks, and for a slow request.
 const VALID: Duration = Duration::from_mins(15);
 const RENEWAL: Duration = Duration::from_mins(4);
+/// Like restic, wait this long for a new file to show in the list.
+const SETTLE: Duration = Duration::from_millis(200);
+/// How often the locks are listed if one vanishes before it is read.
+const LOOKS_MAX: usize = 4;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct LockFile {
@@ -31,7 +35,7 @@ struct LockFile {
     username: String,
     #[serde(default)]
     pid: u32,
-    /// The boot and the namespace in which `pid` counts. Hosts can have the same name. restic ignores it.
+    /// The boot and the namespace in which `pid` is valid. Only our locks have this field.
     #[serde(default)]
     pid_scope: Option<String>,
 }
@@ -52,6 +56,10 @@ impl LockFile {
     }
 
     fn is_abandoned(&self, own: &Self) -> bool {
+        // A `restic prune` that was suspended may continue to delete without looking at its lock.
+        if self.exclusive && self.pid_scope.is_none() {
+            return false;
+        }
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         let has_ended = || pid.is_some_and(|pid| test_kill_process(pid) == Err(rustix::io::Errno::SRCH));
         Duration::try_from(own.time.duration_since(self.time)).is_ok_and(|age| age > STALE)
@@ -59,30 +67,18 @@ impl LockFile {
     }
 }
 
-/// Tells whether a lock can still be relied on. It uses the real-time clock, which runs during a suspend.
-#[derive(Debug, Clone, Default)]
-pub struct Validity(Arc<Mutex<Option<SystemTime>>>);
-
-impl Validity {
-    pub fn check(&self) -> Result<(), Error> {
-        ignore_poison(self.0.lock()).filter(|end| SystemTime::now() < *end).map(drop).ok_or(Error::LockLost)
-    }
-
-    fn set(&self, end: Option<SystemTime>) {
-        *ignore_poison(self.0.lock()) = end;
-    }
-}
-
 struct Holder {
     store: Store,
     cipher: Cipher,
     exclusive: bool,
-    validity: Validity,
-    /// The files that may exist, the newest last. A failed renewal leaves more than one.
+    /// When the lock expires. The real-time clock also runs during a suspend.
+    end: Option<SystemTime>,
+    /// The files that may exist. The last one is the lock, and failed renewals leave others.
     files: Vec<String>,
 }
 
 impl Holder {
+    /// Writes a further file, which becomes the first of `files`. Returns when it expires.
     fn write(&mut self) -> Result<SystemTime, Error> {
         let began = SystemTime::now();
         let json = serde_json::to_vec(&LockFile::new(self.exclusive));
@@ -90,11 +86,21 @@ impl Holder {
         let name = format!("{FOLDER}/{}", digest(&sealed).to_hex().as_str());
         self.files.insert(0, name.clone());
         self.store.write(&name, vec![sealed.into()])?;
-        self.files.rotate_left(1);
         Ok(began + VALID)
     }
 
     fn check_others(&self) -> Result<(), Error> {
+        for _ in 0..LOOKS_MAX {
+            if self.look()? {
+                return Ok(());
+            }
+            thread::sleep(SETTLE);
+        }
+        Err(Error::Locked("a program whose lock is listed but cannot be read".into()))
+    }
+
+    /// Returns false if a lock has vanished. Its holder may have renewed it under another name.
+    fn look(&self) -> Result<bool, Error> {
         let own = LockFile::new(self.exclusive);
         // An interrupted upload can leave an empty file, which restic ignores too.
         for (id, _) in self.store.list(FOLDER)?.into_iter().filter(|(_, bytes)| *bytes > 0) {
@@ -102,8 +108,7 @@ impl Holder {
             if self.files.contains(&name) || id.parse::<rustic_core::Id>().is_err() {
                 continue;
             }
-            // Its holder may have renewed it under another name.
-            let Some(sealed) = self.store.read(&name)? else { return self.check_others() };
+            let Some(sealed) = self.store.read(&name)? else { return Ok(false) };
             let other = self.cipher.open_lock(&sealed).and_then(|json| serde_json::from_slice(&json).ok());
             let other: LockFile = other.ok_or_else(|| {
                 Error::Damaged(format!("{name} cannot be read; delete it if no program uses the repository"))
@@ -115,24 +120,21 @@ impl Holder {
                 return Err(Error::Locked(format!("process {pid} of {username:?} on {hostname:?}")));
             }
         }
-        Ok(())
+        Ok(true)
     }
 
-    fn confirm(&self) -> Result<(), Error> {
-        let newest = self.files.last().ok_or(Error::LockLost)?;
-        if self.store.read(newest)?.is_none() {
-            self.validity.set(None);
-        }
-        self.validity.check()
+    fn confirm(&mut self) -> Result<(), Error> {
+        // If the file is gone, another program may have had the repository to itself.
+        let exists = self.store.read(self.files.last().ok_or(Error::LockLost)?)?.is_some();
+        self.end = self.end.filter(|end| exists && SystemTime::now() < *end);
+        self.end.map(drop).ok_or(Error::LockLost)
     }
 
     fn renew(&mut self) -> Result<(), Error> {
-        let old = self.files.last().cloned().ok_or(Error::LockLost)?;
         let end = self.write()?;
-        // If the old file is gone, another program may have had the repository to itself.
-        let was_held =
-            self.store.read(&old).is_ok_and(|file| file.is_some()) && self.validity.check().is_ok();
-        self.validity.set(was_held.then_some(end));
+        self.confirm()?;
+        self.end = Some(end);
+        self.files.rotate_left(1);
         self.delete_all_but(1);
         Ok(())
     }
@@ -146,7 +148,6 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        self.validity.set(None);
         self.delete_all_but(0);
     }
 }
@@ -161,12 +162,11 @@ impl Lock {
     /// Of two programs that do this at the same time, at least one sees the other's file.
     pub fn take(store: &Store, cipher: &Cipher, exclusive: bool) -> Result<Self, Error> {
         let (store, cipher) = (store.clone(), cipher.clone());
-        let mut holder =
-            Holder { store, cipher, exclusive, validity: Validity::default(), files: Vec::new() };
+        let mut holder = Holder { store, cipher, exclusive, end: None, files: Vec::new() };
         holder.check_others()?;
-        let end = holder.write()?;
+        holder.end = Some(holder.write()?);
+        thread::sleep(SETTLE);
         holder.check_others()?;
-        holder.validity.set(Some(end));
         let holder = Arc::new(Mutex::new(holder));
         let (stop, stopped) = mpsc::channel();
         let renewed = Arc::clone(&holder);
@@ -179,13 +179,18 @@ impl Lock {
         Ok(Self { holder, renewer: Some((stop, renewer.map_err(Error::thread)?)) })
     }
 
-    pub fn validity(&self) -> Validity {
-        ignore_poison(self.holder.lock()).validity.clone()
+    pub fn watch(&self) -> Watch {
+        Watch(Arc::downgrade(&self.holder))
     }
+}
 
+/// Checks a lock without keeping it. Threads of rustic_core can outlive an operation.
+pub struct Watch(Weak<Mutex<Holder>>);
+
+impl Watch {
     /// Checks that the lock has been held without a gap.
     pub fn confirm(&self) -> Result<(), Error> {
-        ignore_poison(self.holder.lock()).confirm()
+        ignore_poison(self.0.upgrade().ok_or(Error::LockLost)?.lock()).confirm()
     }
 }
 
@@ -217,11 +222,11 @@ mod tests {
         lock.holder.lock().unwrap().renew().unwrap();
         let second = store.list(FOLDER).unwrap();
         assert!(second.len() == 1 && second != first);
-        assert_eq!(lock.confirm(), Ok(()));
+        assert_eq!(lock.watch().confirm(), Ok(()));
 
         fs::remove_dir_all(folder.path().join(FOLDER)).unwrap();
-        lock.holder.lock().unwrap().renew().unwrap();
-        assert_eq!(lock.confirm(), Err(Error::LockLost));
+        assert_eq!(lock.holder.lock().unwrap().renew(), Err(Error::LockLost));
+        assert_eq!(lock.watch().confirm(), Err(Error::LockLost));
     }
 
     #[test]
@@ -232,6 +237,7 @@ mod tests {
         let of_restic = LockFile { pid_scope: None, ..ended.clone() };
         let aged = |minutes| LockFile { time: own.time - Duration::from_mins(minutes), ..elsewhere.clone() };
         assert!(ended.is_abandoned(&own) && aged(31).is_abandoned(&own));
-        assert!([own.clone(), of_restic, aged(29)].iter().all(|other| !other.is_abandoned(&own)));
+        let pruning = LockFile { exclusive: true, pid_scope: None, ..aged(31) };
+        assert!([own.clone(), of_restic, aged(29), pruning].iter().all(|other| !other.is_abandoned(&own)));
     }
 }

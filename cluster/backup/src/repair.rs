@@ -3,64 +3,53 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use rustic_core::repofile::{BlobType, IndexBlob, IndexFile, SnapshotFile};
-use rustic_core::{FileType, Id, RepairIndexOptions};
+use rustic_core::repofile::{BlobType, IndexBlob, IndexFile};
+use rustic_core::{Id, RepairIndexOptions};
 
 use crate::cipher::{Cipher, digest};
-use crate::error::unless_damaged;
-use crate::layout::{self, Reader};
-use crate::scrub::survey;
-use crate::session::{Access, Engine, Indexed, Session};
-use crate::{BackupId, Error, Repository, StoredFile, backend};
+use crate::session::{Access, Engine, Session};
+use crate::survey::survey;
+use crate::{BackupId, Error, Repository, StoredFile};
 
 /// Damaged files are moved to this folder. An expert may still recover something from them.
 const DAMAGED: &str = "damaged";
 
 impl Repository {
-    /// Saves what is intact in these files, and sets them aside. Returns all backups that lack data. A later
-    /// backup of the same data makes them whole again. After an interruption it can be repeated.
+    /// Saves what is intact in these files, and sets them aside. Returns all backups that lack data. After an
+    /// interruption it must be repeated.
     pub fn repair(&self, files: &BTreeSet<StoredFile>) -> Result<Vec<BackupId>, Error> {
         let (session, engine) = self.begin(Access::Delete)?;
+        if let Some(config) = &self.spare_config {
+            self.store.write(&StoredFile::Config.to_string(), vec![config.clone()])?;
+        }
         // rustic_core can panic on a pack that was cut off, so none of these may remain.
         let mut files = files.clone();
         files.extend(survey(&session, &engine)?.damaged);
-        for file in files.iter().filter(|file| !file.is_pack) {
+        for file in files.iter().filter(|file| matches!(file, StoredFile::Index(_))) {
             if self.read_if_damaged(file)?.is_some() {
                 self.set_aside(&session, file)?;
             }
         }
         for (id, blobs) in blobs_of(&session, &engine, &files)? {
-            let Some(content) = self.read_if_damaged(&StoredFile::pack(id))? else { continue };
+            let Some(content) = self.read_if_damaged(&StoredFile::Pack(id))? else { continue };
             if let Some(pack) = repack(&self.cipher, &content, &blobs)? {
-                self.store.write(&backend::path(FileType::Pack, &digest(&pack)), vec![pack.into()])?;
+                self.store.write(&StoredFile::Pack(digest(&pack)).to_string(), vec![pack.into()])?;
             }
-            self.set_aside(&session, &StoredFile::pack(id))?;
+            self.set_aside(&session, &StoredFile::Pack(id))?;
         }
         // This adds the packs that the index lacks, and removes those that do not exist.
         session.step("rebuild the index", engine.repair_index(&RepairIndexOptions::default(), false))?;
-
-        let engine = session.index(engine)?;
-        let mut incomplete = Vec::new();
-        for backup in self.list()? {
-            let checked =
-                session.snapshot(&engine, backup.id).and_then(|it| is_whole(&session, &engine, &it));
-            match unless_damaged(checked) {
-                Ok(Some(true)) | Err(Error::NoBackup(_)) => {}
-                Ok(_) => incomplete.push(backup.id),
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(incomplete)
+        self.incomplete(&session, &session.index(engine)?)
     }
 
     /// The first read may have been wrong, or the operator may have put back a copy since.
     fn read_if_damaged(&self, file: &StoredFile) -> Result<Option<Bytes>, Error> {
-        Ok(self.store.read(&file.to_string())?.filter(|content| digest(content) != file.id))
+        Ok(self.store.read(&file.to_string())?.filter(|content| Some(digest(content)) != file.id()))
     }
 
     fn set_aside(&self, session: &Session, file: &StoredFile) -> Result<(), Error> {
-        session.confirm()?;
-        self.store.rename(&file.to_string(), &format!("{DAMAGED}/{}", file.id.to_hex().as_str()))
+        session.backend.confirm()?;
+        self.store.rename(&file.to_string(), &format!("{DAMAGED}/{file}"))
     }
 }
 
@@ -70,8 +59,8 @@ fn blobs_of(
     engine: &Engine,
     files: &BTreeSet<StoredFile>,
 ) -> Result<BTreeMap<Id, Vec<IndexBlob>>, Error> {
-    let mut found: BTreeMap<_, _> =
-        files.iter().filter(|it| it.is_pack).map(|it| (it.id, Vec::new())).collect();
+    let packs = files.iter().filter(|file| matches!(file, StoredFile::Pack(_))).filter_map(StoredFile::id);
+    let mut found: BTreeMap<_, _> = packs.map(|id| (id, Vec::new())).collect();
     for index in session.step("read the index", engine.stream_files::<IndexFile>())? {
         for pack in session.step("read the index", index)?.1.packs {
             found.entry(pack.id.into_inner()).and_modify(|blobs| *blobs = pack.blobs);
@@ -103,23 +92,4 @@ fn repack(cipher: &Cipher, damaged: &[u8], blobs: &[IndexBlob]) -> Result<Option
         u32::try_from(header.len()).map_err(|_| Error::Damaged("a pack has too many blobs".into()))?;
     pack.extend(header.into_iter().chain(length.to_le_bytes()));
     Ok(Some(pack))
-}
-
-/// Whether the index has all data of a backup.
-fn is_whole(session: &Session, engine: &Indexed, snapshot: &SnapshotFile) -> Result<bool, Error> {
-    let backup = Reader::new(session, engine, snapshot)?;
-    backup.content(backup.description()?)?;
-    for name in backup.disk_names()? {
-        let (disk, mut count) = (backup.disk(&name)?, 0);
-        for group in &disk.groups {
-            for (number, node) in backup.segments(group)? {
-                let extent = layout::extent(number..number + 1, disk.bytes);
-                count += u64::from(backup.locate(&node, extent).lost.is_empty());
-            }
-        }
-        if count != disk.count {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }

@@ -5,9 +5,10 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use rayon::prelude::*;
 use rustic_core::repofile::{Chunker, ConfigFile, MasterKey, SnapshotFile};
-use rustic_core::{Credentials, FileType, Id, KeyOptions, LimitOption, PruneOptions};
+use rustic_core::{Credentials, FileType, Id, KeyOptions};
 
 use crate::cipher::{Cipher, derive_master_key};
 use crate::session::{Access, Session};
@@ -17,6 +18,8 @@ use crate::{Error, Store, backend, layout};
 const PACK_BYTES: u32 = 16 << 20;
 /// restic needs an irreducible polynomial of degree 53, although only its own backups use it.
 const POLYNOMIAL: u64 = 0x3D_A335_8B4D_C173;
+/// How many snapshots are tried to find out whether the key fits, if the configuration does not tell.
+const PROBES_MAX: usize = 3;
 /// How many requests are under way at once.
 const REQUESTS: usize = 8;
 
@@ -45,6 +48,8 @@ pub struct Backup {
     pub id: BackupId,
     /// The time of its data. `None` if its snapshot is damaged.
     pub time: Option<SystemTime>,
+    /// What it is a backup of.
+    pub subject: String,
     /// The tags that it was saved with.
     pub tags: BTreeSet<String>,
 }
@@ -54,32 +59,56 @@ pub struct Repository {
     pub(crate) store: Store,
     pub(crate) master: MasterKey,
     pub(crate) cipher: Cipher,
+    /// A configuration for the time until the stored one is repaired.
+    pub(crate) spare_config: Option<Bytes>,
 }
 
 impl Repository {
     /// Opens the repository in `store`. Its password for restic is `key`.
     pub fn open(store: &Store, key: &str) -> Result<Self, Error> {
+        let derived = Self::with_key(store, derive_master_key(key, store.prefix()))?;
         let config = store.read(backend::folder(FileType::Config))?;
-        let config = config.ok_or_else(|| Error::NoRepository(store.address()))?;
-        // restic's way takes half a second and 128 MiB. It is needed if the repository was moved.
-        let mut master = derive_master_key(key, store.prefix());
-        if Cipher::new(&master)?.open(&config).is_none() {
-            let session = Session::new(store, None);
-            master = match session.unopened().and_then(|it| it.open(&Credentials::password(key))) {
-                Err(error) if error.is_incorrect_password() => return Err(Error::WrongKey(store.address())),
-                other => session.step("read its configuration", other)?.key(),
-            };
+        if config.as_ref().is_some_and(|config| derived.cipher.open(config).is_some()) {
+            return Ok(derived);
         }
-        Ok(Self { store: store.clone(), cipher: Cipher::new(&master)?, master })
+        let snapshots = backend::list(store, FileType::Snapshot)?;
+        for (id, _) in snapshots.iter().take(PROBES_MAX) {
+            let sealed = store.read(&backend::path(FileType::Snapshot, id))?.unwrap_or_default();
+            if derived.cipher.open(&sealed).is_some() {
+                return Ok(Self { spare_config: Some(new_config(&derived.cipher)?), ..derived });
+            }
+        }
+        match config {
+            None if snapshots.is_empty() => Err(Error::NoRepository(store.address())),
+            None => Err(Error::Damaged(format!("{} has snapshots, but no config file", store.address()))),
+            Some(_) => Self::open_with_password(store, key),
+        }
+    }
+
+    /// This takes half a second and 128 MiB. It is needed if the repository was moved.
+    fn open_with_password(store: &Store, key: &str) -> Result<Self, Error> {
+        let session = Session::new(store, None, None);
+        match session.unopened().and_then(|it| it.open(&Credentials::password(key))) {
+            Err(error) if error.is_incorrect_password() => Err(Error::WrongKey(store.address())),
+            other => Self::with_key(store, session.step("read its configuration", other)?.key()),
+        }
+    }
+
+    fn with_key(store: &Store, master: MasterKey) -> Result<Self, Error> {
+        Ok(Self { store: store.clone(), cipher: Cipher::new(&master)?, master, spare_config: None })
     }
 
     /// Opens the repository, and first creates it if there is none. `key` must be random, with at least 128
     /// bits, because the master key is derived from it without a slow function.
     pub fn create(store: &Store, key: &str) -> Result<Self, Error> {
         let repository = match Self::open(store, key) {
-            Err(Error::NoRepository(_)) => write_config(store, key).and_then(|()| Self::open(store, key)),
-            other => other,
-        }?;
+            Err(Error::NoRepository(_)) => {
+                let new = Self::with_key(store, derive_master_key(key, store.prefix()))?;
+                store.write(backend::folder(FileType::Config), vec![new_config(&new.cipher)?])?;
+                new
+            }
+            other => other?,
+        };
         // An earlier call may have been interrupted here.
         if backend::list(store, FileType::Key)?.is_empty() {
             let (session, engine) = repository.begin(Access::Snapshots)?;
@@ -94,9 +123,12 @@ impl Repository {
         let read = |(id, _): (Id, u32)| match session.snapshot(&engine, BackupId(id)) {
             Ok(snapshot) => Ok(listed(BackupId(id), &snapshot)),
             Err(Error::NoBackup(_)) => Ok(None),
-            Err(Error::Damaged(_)) => {
-                Ok(Some(Backup { id: BackupId(id), time: None, tags: BTreeSet::new() }))
-            }
+            Err(Error::Damaged(_)) => Ok(Some(Backup {
+                id: BackupId(id),
+                time: None,
+                subject: String::new(),
+                tags: BTreeSet::new(),
+            })),
             Err(other) => Err(other),
         };
         let ids = backend::list(&self.store, FileType::Snapshot)?;
@@ -110,37 +142,25 @@ impl Repository {
     pub fn remove(&self, id: BackupId) -> Result<(), Error> {
         self.store.delete(&backend::path(FileType::Snapshot, &id.0))
     }
-
-    /// Deletes data that no backup needs. It refuses while a backup is damaged.
-    pub fn prune(&self) -> Result<(), Error> {
-        let (session, engine) = self.begin(Access::Delete)?;
-        // Without a lock, rustic_core would only mark packs, in a way that restic does not know.
-        let options = PruneOptions::default().instant_delete(true).max_repack(LimitOption::Unlimited);
-        let plan = session.step("find the unused data", engine.prune_plan(&options))?;
-        session.confirm()?;
-        session.step("delete the unused data", engine.prune(&options, plan))
-    }
 }
 
-fn write_config(store: &Store, key: &str) -> Result<(), Error> {
-    // A new configuration with another key would hide the loss of the old one.
-    if !backend::list(store, FileType::Snapshot)?.is_empty() && store.read("config")?.is_none() {
-        return Err(Error::Damaged(format!("{} has snapshots, but no file config", store.address())));
-    }
+fn new_config(cipher: &Cipher) -> Result<Bytes, Error> {
     let mut config = ConfigFile::new(2, Id::random().into(), POLYNOMIAL);
     (config.chunker, config.chunk_size) = (Some(Chunker::FixedSize), Some(layout::CHUNK_BYTES as usize));
     (config.datapack_size, config.datapack_growfactor) = (Some(PACK_BYTES), Some(0));
-    let master = Credentials::Masterkey(derive_master_key(key, store.prefix()));
-    let session = Session::new(store, None);
-    let created =
-        session.unopened().and_then(|it| it.init_with_config(&master, &KeyOptions::default(), config));
-    session.step("create it", created).map(drop)
+    let json = serde_json::to_vec(&config).map_err(|error| Error::Invalid(error.to_string()))?;
+    Ok(cipher.seal(&json)?.into())
 }
 
 fn listed(id: BackupId, snapshot: &SnapshotFile) -> Option<Backup> {
     let tags = snapshot.tags.iter().filter(|tag| *tag != layout::TAG).cloned().collect();
     let time = Some(snapshot.time.timestamp().into());
-    snapshot.tags.contains(layout::TAG).then_some(Backup { id, time, tags })
+    snapshot.tags.contains(layout::TAG).then_some(Backup {
+        id,
+        time,
+        subject: snapshot.hostname.clone(),
+        tags,
+    })
 }
 
 /// Threads for work that mostly waits for the target.

@@ -7,12 +7,13 @@ use std::os::unix::fs::FileExt;
 
 use rayon::prelude::*;
 use rustic_core::FileType;
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 use crate::error::unless_damaged;
 use crate::layout::{self, Piece, Reader};
 use crate::repository::workers;
 use crate::segments::is_zero;
-use crate::session::Access;
+use crate::session::{Access, Session};
 use crate::{BackupId, Error, Progress, Repository, StoredFile, backend};
 
 /// Most bytes of a pack that one request reads.
@@ -48,7 +49,7 @@ impl Damage {
     }
 }
 
-/// Where a disk is written, and whether damage ends that.
+/// Where a disk is written, and whether damage stops the restore.
 #[derive(Clone, Copy)]
 struct Output<'a> {
     name: &'a str,
@@ -60,7 +61,7 @@ struct Output<'a> {
 impl Repository {
     /// The description of a backup, and the names of its disks.
     pub fn describe(&self, id: BackupId) -> Result<(Vec<u8>, Vec<String>), Error> {
-        self.with_backup(id, |backup| Ok((backup.content(backup.description()?)?, backup.disk_names()?)))
+        self.with_backup(id, |_, backup| Ok((backup.content(backup.description()?)?, backup.disk_names()?)))
     }
 
     /// Replaces the content of a regular file with a disk. Zeros become holes. The file is not flushed.
@@ -81,21 +82,20 @@ impl Repository {
     fn with_backup<T>(
         &self,
         id: BackupId,
-        work: impl FnOnce(&Reader) -> Result<T, Error>,
+        work: impl FnOnce(&Session, &Reader) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let (session, engine) = self.begin(Access::Read)?;
         let snapshot = session.snapshot(&engine, id)?;
         let engine = session.index(engine)?;
-        work(&Reader::new(&session, &engine, &snapshot)?)
+        work(&session, &Reader::new(&session, &engine, &snapshot)?)
     }
 
     fn read(&self, id: BackupId, output: Output) -> Result<Damage, Error> {
         let workers = workers()?;
-        self.with_backup(id, |backup| {
+        self.with_backup(id, |session, backup| {
             let disk = backup.disk(output.name)?;
             if let Some(file) = output.file {
-                let emptied = file.set_len(0).and_then(|()| file.set_len(disk.bytes));
-                emptied.map_err(|error| Error::disk("write", output.name, &error))?;
+                empty(file, disk.bytes).map_err(|error| Error::disk("write", output.name, &error))?;
             }
             output.progress.expect(disk.count.saturating_mul(layout::SEGMENT_BYTES));
             let (mut damage, mut count) = (Damage::default(), Some(0));
@@ -119,10 +119,14 @@ impl Repository {
                 };
                 damage = damage.with(workers.install(all)?);
                 damage.join_ranges();
+                if !damage.lost.is_empty() {
+                    // Files also vanish if the folder is unmounted.
+                    session.backend.confirm()?;
+                }
                 if let Some(first) = damage.lost.first().filter(|_| output.is_strict) {
                     let (name, Range { start, end }) = (output.name, first);
                     return Err(Error::Damaged(format!(
-                        "the disk {name:?} has lost the bytes {start} to {end}"
+                        "bytes {start} to {end} of the disk {name:?} are lost"
                     )));
                 }
             }
@@ -149,7 +153,7 @@ impl Repository {
                 match (&content, output.file) {
                     (None, _) => {
                         damage.lost.push(in_disk.clone());
-                        damage.files.insert(StoredFile::pack(first.pack));
+                        damage.files.insert(StoredFile::Pack(first.pack));
                     }
                     (Some(content), Some(file)) => write_sparsely(file, content, in_disk.start)
                         .map_err(|error| Error::disk("write", output.name, &error))?,
@@ -180,6 +184,12 @@ fn requests(mut pieces: Vec<Piece>) -> Vec<Vec<Piece>> {
         }
     }
     all
+}
+
+fn empty(file: &File, bytes: u64) -> std::io::Result<()> {
+    // Linux would ignore the offset of each write.
+    fcntl_setfl(file, fcntl_getfl(file)? - OFlags::APPEND)?;
+    file.set_len(0).and_then(|()| file.set_len(bytes))
 }
 
 /// Leaves out the blocks that contain only zeros.

@@ -23,6 +23,8 @@ const NAME_MAX: usize = 255;
 pub struct NewBackup {
     /// The time of its data.
     pub time: SystemTime,
+    /// What it is a backup of. restic shows this as the host, and `restic forget` keeps backups of each.
+    pub subject: String,
     /// Words by which it is found in a list.
     pub tags: BTreeSet<String>,
     /// What the caller needs to use the disks again.
@@ -45,7 +47,7 @@ pub struct Saved {
 impl Repository {
     /// Saves a backup. It is listed only once all of its data is stored.
     pub fn save(&self, new: NewBackup, progress: &Arc<Progress>) -> Result<Saved, Error> {
-        let NewBackup { time, tags, description, mut disks, base } = new;
+        let NewBackup { time, subject, tags, description, mut disks, base } = new;
         disks.sort_by(|a, b| a.name.cmp(&b.name));
         check_names(&disks)?;
         let time = Timestamp::try_from(time).map_err(|error| Error::Invalid(error.to_string()))?;
@@ -76,14 +78,13 @@ impl Repository {
         let parent = ParentOptions::default().force(parents.is_empty()).parents(parents);
         let options = BackupOptions::default().no_scan(true).parent_opts(parent);
         let source = context.source(description, plans);
-        let saved = engine.archive(&options, &source, snapshot(time, tags), &["/".into()]);
+        let saved = engine.archive(&options, &source, snapshot(time, subject, tags), &["/".into()]);
         let saved = session.step("save the backup", saved)?;
         let summary = saved.summary.unwrap_or_default();
         let (stored, given) = (summary.total_files_processed, context.files.load(Ordering::Relaxed));
         if stored != given {
             return Err(Error::Damaged(format!("only {stored} of {given} files were stored")));
         }
-        session.confirm()?;
         session.backend.commit()?;
         Ok(Saved { id: BackupId(saved.id.into_inner()), added_bytes: summary.data_added_packed })
     }
@@ -103,11 +104,11 @@ fn check_names(disks: &[Disk]) -> Result<(), Error> {
     Ok(())
 }
 
-fn snapshot(time: Timestamp, tags: BTreeSet<String>) -> SnapshotFile {
+fn snapshot(time: Timestamp, subject: String, tags: BTreeSet<String>) -> SnapshotFile {
     let mut snapshot = SnapshotFile {
         time: time.to_zoned(TimeZone::UTC),
         program_version: concat!("blixard ", env!("CARGO_PKG_VERSION")).into(),
-        hostname: "blixard".into(),
+        hostname: subject,
         ..SnapshotFile::default()
     };
     tags.into_iter().chain([layout::TAG.to_owned()]).for_each(|tag| snapshot.tags.add(tag));

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
 use rustic_core::{
     Credentials, FileType, IndexedFullStatus, OpenStatus, RepositoryBackends, RepositoryOptions, RusticResult,
@@ -9,6 +10,7 @@ use rustic_core::{
 
 use crate::backend::{self, Backend};
 use crate::lock::Lock;
+use crate::survey::{StoredFile, survey};
 use crate::{BackupId, Error, Repository, Store};
 
 pub type Engine<S = OpenStatus> = rustic_core::Repository<S>;
@@ -30,13 +32,13 @@ pub enum Access {
 pub struct Session {
     pub store: Store,
     pub backend: Arc<Backend>,
-    lock: Option<Lock>,
+    _lock: Option<Lock>,
 }
 
 impl Session {
-    pub fn new(store: &Store, lock: Option<Lock>) -> Self {
-        let backend = Arc::new(Backend::new(store.clone(), lock.as_ref().map(Lock::validity)));
-        Self { store: store.clone(), backend, lock }
+    pub fn new(store: &Store, lock: Option<Lock>, config: Option<Bytes>) -> Self {
+        let backend = Arc::new(Backend::new(store.clone(), lock.as_ref().map(Lock::watch), config));
+        Self { store: store.clone(), backend, _lock: lock }
     }
 
     /// Runs a step of rustic_core. If it fails although the target works, the repository is damaged.
@@ -54,8 +56,15 @@ impl Session {
         Engine::new(&RepositoryOptions::default().no_cache(true), &backends)
     }
 
+    /// Reads the index. It leaves out packs that are missing or cut off, so a backup stores their data again.
+    /// Instead of a damaged file of the index, it reads the headers of the packs.
     pub fn index(&self, engine: Engine) -> Result<Indexed, Error> {
-        self.step("read the index", engine.to_indexed())
+        let damaged = survey(self, &engine)?.damaged;
+        if damaged.is_empty() {
+            return self.step("read the index", engine.to_indexed());
+        }
+        self.backend.hide(damaged.iter().filter_map(StoredFile::id).collect());
+        self.step("read the index", engine.to_indexed_checked())
     }
 
     pub fn snapshot<S: rustic_core::Open>(
@@ -71,11 +80,6 @@ impl Session {
         }
         read
     }
-
-    /// Checks that nothing has failed, and that the lock has been held without a gap.
-    pub fn confirm(&self) -> Result<(), Error> {
-        self.backend.check().and_then(|()| self.lock.as_ref().map_or(Ok(()), Lock::confirm))
-    }
 }
 
 impl Repository {
@@ -84,12 +88,12 @@ impl Repository {
         let lock = match access {
             Access::Snapshots => None,
             Access::Read => match take() {
-                Err(Error::Target { operation: "write" | "delete", .. }) => None,
+                Err(Error::Target { operation: "write" | "delete", .. } | Error::Damaged(_)) => None,
                 other => Some(other?),
             },
             Access::Append | Access::Delete => Some(take()?),
         };
-        let session = Session::new(&self.store, lock);
+        let session = Session::new(&self.store, lock, self.spare_config.clone());
         let opened = session.unopened().and_then(|it| it.open(&Credentials::Masterkey(self.master.clone())));
         let engine = session.step("read its configuration", opened)?;
         Ok((session, engine))

@@ -1,7 +1,9 @@
 //! Files in a folder or a bucket, with blocking calls.
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::{fs, io};
 
 use blixard_http_client::Client;
 use bytes::Bytes;
@@ -19,6 +21,8 @@ pub struct Store {
     objects: Arc<dyn ObjectStore>,
     runtime: Arc<Runtime>,
     root: String,
+    /// The root, if it is a folder.
+    folder: Option<PathBuf>,
     prefix: Path,
 }
 
@@ -26,7 +30,7 @@ impl Store {
     /// Opens a folder, which must exist.
     pub fn folder(path: &std::path::Path) -> Result<Self, Error> {
         let objects = LocalFileSystem::new_with_prefix(path).map(|folder| folder.with_fsync(true));
-        Self::new(objects, path.display().to_string())
+        Ok(Self { folder: Some(path.to_owned()), ..Self::new(objects, path.display().to_string())? })
     }
 
     /// Opens a bucket. It sends no request yet.
@@ -44,6 +48,7 @@ impl Store {
             objects,
             runtime: Arc::new(runtime.map_err(Error::thread)?),
             root,
+            folder: None,
             prefix: Path::default(),
         })
     }
@@ -83,6 +88,12 @@ impl Store {
 
     /// The names and sizes of the files in a folder and below it.
     pub(crate) fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Error> {
+        if let Some(root) = &self.folder {
+            let found = list_folder(&root.join(self.path(folder).as_ref()));
+            let failed =
+                |error: io::Error| object_store::Error::Generic { store: "folder", source: error.into() };
+            return self.run("list", folder, async { found.map_err(failed) });
+        }
         let found = self.objects.list(Some(&self.path(folder)));
         let found = found.map_ok(|file| (file.location.filename().unwrap_or_default().to_owned(), file.size));
         self.run("list", folder, found.try_collect())
@@ -111,7 +122,15 @@ impl Store {
 
     /// Creates or replaces a file in one step. It is durable when this returns.
     pub(crate) fn write(&self, name: &str, parts: Vec<Bytes>) -> Result<(), Error> {
-        self.run("write", name, self.objects.put(&self.path(name), PutPayload::from_iter(parts))).map(drop)
+        let (path, content) = (self.path(name), PutPayload::from_iter(parts));
+        let request = async {
+            match self.objects.put(&path, content.clone()).await {
+                // An upload that stalls uses up the time in which `object_store` would repeat it.
+                Err(error) if cause::is_unanswered(&error) => self.objects.put(&path, content).await,
+                other => other,
+            }
+        };
+        self.run("write", name, request).map(drop)
     }
 
     /// Deletes a file, if it exists.
@@ -131,4 +150,23 @@ fn present<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>
         Err(error) if cause::is_absent(&error) => Ok(None),
         other => other.map(Some),
     }
+}
+
+/// `object_store` leaves out a file whose status cannot be read. A prune would then delete needed data.
+fn list_folder(path: &std::path::Path) -> io::Result<Vec<(String, u64)>> {
+    let mut found = Vec::new();
+    let entries = match fs::read_dir(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
+        other => other?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        match fs::metadata(entry.path()) {
+            Ok(status) if status.is_dir() => found.extend(list_folder(&entry.path())?),
+            Ok(status) => found.push((entry.file_name().to_string_lossy().into_owned(), status.len())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !entry.path().is_symlink() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(found)
 }

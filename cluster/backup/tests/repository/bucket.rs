@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use blixard_backup::{Bucket, Error, Progress, Repository};
 
-use crate::server::{Fate, Server, bucket, relayed, store};
+use crate::server::{Fate, Server, bucket, curl, relayed, store};
 use crate::support::*;
 
 /// A time limit in seconds that a busy machine does not reach.
@@ -33,6 +33,8 @@ fn a_bucket_keeps_backups_and_each_of_its_failures_is_explained() {
     let away = Bucket { endpoint: "http://127.0.0.1:1".into(), ..bucket() };
     assert_fails(open(away, 1), &["127.0.0.1:1/backups", "refused", "check the server"]);
     assert_fails(open(relayed(|_| Fate::Stall), 1), &["did not answer within 1 seconds"]);
+    assert_fails(open(relayed(|_| Fate::Answer(404)), LONG), &["cannot read", "404"]);
+    assert_fails(open(relayed(|_| Fate::Answer(301)), LONG), &["another endpoint or region"]);
 
     let packs =
         |method, fate: fn() -> Fate| relayed(move |it| if is_pack(it, method) { fate() } else { Fate::Pass });
@@ -57,6 +59,9 @@ fn a_bucket_keeps_backups_and_each_of_its_failures_is_explained() {
     let second = save(&flaky, backup_of(&other)).unwrap();
     assert_restores(&flaky, second, &content(&other));
     repository.remove(first).unwrap();
+    curl("PUT", &format!("/cluster%201/shop/data/00/{}", "0".repeat(64)), "cut off").unwrap();
+    assert_fails(repository.prune(), &["repair it first"]);
+    assert_eq!(repository.repair(&BTreeSet::new()), Ok(vec![]));
     repository.prune().unwrap();
     assert_eq!(repository.scrub(0, NonZeroU32::MIN, &Progress::default()), Ok(BTreeSet::new()));
     assert_restic_accepts(&direct);

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::num::NonZeroU32;
 use std::path::Path;
+use std::time::SystemTime;
 
-use blixard_backup::{Error, Progress, Repository, StoredFile};
+use blixard_backup::{Error, NewBackup, Progress, Repository, StoredFile};
 
 use crate::support::*;
 
@@ -35,11 +36,11 @@ fn damage_is_found_and_the_next_backup_heals_it(damage: fn(&Path)) {
     if !blixard_needs::program("restic") {
         return;
     }
-    for pack in 0..2 {
+    for has_lists in [false, true] {
         let (folder, data) = (Folder::new(), disk(12 * MIB, &[(0, 10 * MIB)]));
         let repository = &folder.repository;
         let first = save(repository, backup_of(&data)).unwrap();
-        let pack = folder.files("data").remove(pack);
+        let pack = folder.files("data").remove(has_lists.into());
         assert_eq!(scrub(repository), BTreeSet::new());
         damage(&pack);
         assert_fails(restore(repository, first), &["damaged"]);
@@ -51,8 +52,13 @@ fn damage_is_found_and_the_next_backup_heals_it(damage: fn(&Path)) {
         assert_fails(repository.prune(), &["damaged"]);
         assert_eq!(save(repository, changes_of(&data, first, &[])), Err(Error::NoBase));
 
-        let second = save(repository, backup_of(&data)).unwrap();
-        [first, second].iter().for_each(|id| assert_restores(repository, *id, &content(&data)));
+        let second = save(repository, NewBackup { time: SystemTime::now(), ..backup_of(&data) }).unwrap();
+        assert_restores(repository, second, &content(&data));
+        if has_lists {
+            repository.remove(first).unwrap();
+        } else {
+            assert_restores(repository, first, &content(&data));
+        }
         assert_eq!(repository.repair(&scrub(repository)), Ok(vec![]));
         assert_restic_accepts(&folder.store);
     }
@@ -114,16 +120,75 @@ fn a_file_that_is_intact_again_is_left_alone() {
 }
 
 #[test]
-fn a_damaged_or_missing_index_is_rebuilt() {
-    for damage in [change_a_byte, remove] {
+fn a_damaged_index_configuration_or_lock_stops_no_restore() {
+    for name in ["index", "config", "locks"] {
         let (folder, data) = (Folder::new(), disk(MIB, &[(0, MIB)]));
         let id = save(&folder.repository, backup_of(&data)).unwrap();
-        damage(&folder.files("index")[0]);
-        assert_fails(restore(&folder.repository, id), &["damaged"]);
-        assert_fails(folder.repository.prune(), &["damaged"]);
-        assert_eq!(folder.repository.repair(&scrub(&folder.repository)), Ok(vec![]));
-        assert_restores(&folder.repository, id, &content(&data));
+        let lock = folder.path().join(format!("locks/{id}"));
+        match folder.files(name).first() {
+            Some(file) => change_a_byte(file),
+            None => fs::write(&lock, "torn").unwrap(),
+        }
+        let repository = Repository::open(&folder.store, KEY).unwrap();
+        assert_restores(&repository, id, &content(&data));
+        if lock.exists() {
+            assert_fails(repository.prune(), &["delete it if no program"]);
+            continue;
+        }
+        let found = scrub(&repository);
+        assert_eq!((found.len(), repository.repair(&found)), (1, Ok(vec![])));
+        assert_eq!(scrub(&Repository::open(&folder.store, KEY).unwrap()), BTreeSet::new());
     }
+}
+
+#[test]
+fn a_missing_index_is_rebuilt() {
+    let (folder, data) = (Folder::new(), disk(MIB, &[(0, MIB)]));
+    let id = save(&folder.repository, backup_of(&data)).unwrap();
+    remove(&folder.files("index")[0]);
+    assert_fails(restore(&folder.repository, id), &["damaged"]);
+    assert_fails(folder.repository.prune(), &["lacks data"]);
+    assert_eq!(folder.repository.repair(&BTreeSet::new()), Ok(vec![]));
+    assert_restores(&folder.repository, id, &content(&data));
+}
+
+#[test]
+fn a_backup_does_not_rely_on_a_pack_that_is_missing_or_cut_off() {
+    for damage in [remove, cut_off] {
+        let (folder, data) = (Folder::new(), disk(MIB, &[(0, MIB)]));
+        let first = save(&folder.repository, backup_of(&data)).unwrap();
+        damage(&folder.files("data")[0]);
+        assert_eq!(save(&folder.repository, changes_of(&data, first, &[])), Err(Error::NoBase));
+        let second = save(&folder.repository, backup_of(&data)).unwrap();
+        assert_restores(&folder.repository, second, &content(&data));
+    }
+}
+
+#[test]
+fn pruning_does_not_choose_between_an_intact_and_a_changed_copy() {
+    let (folder, data) = (Folder::new(), disk(MIB, &[(0, MIB)]));
+    save(&folder.repository, backup_of(&data)).unwrap();
+    // The second backup does not see the index of the first, as if both ran at once.
+    let (index, away) = (folder.files("index").remove(0), folder.path().join("away"));
+    fs::rename(&index, &away).unwrap();
+    let id = save(&folder.repository, backup_of(&data)).unwrap();
+    fs::rename(&away, &index).unwrap();
+    change_a_byte(&folder.files("data")[0]);
+    assert_fails(folder.repository.prune(), &["repair it first"]);
+    assert_eq!(folder.repository.repair(&scrub(&folder.repository)), Ok(vec![]));
+    folder.repository.prune().unwrap();
+    assert_restores(&folder.repository, id, &content(&data));
+}
+
+#[test]
+fn pruning_stops_at_a_snapshot_whose_status_cannot_be_read() {
+    let folder = Folder::new();
+    save(&folder.repository, backup_of(&disk(MIB, &[(0, MIB)]))).unwrap();
+    let (snapshot, packs) = (folder.files("snapshots").remove(0), folder.files("data"));
+    remove(&snapshot);
+    std::os::unix::fs::symlink("on-another-disk", &snapshot).unwrap();
+    assert_fails(folder.repository.prune(), &["cannot list", "snapshots"]);
+    assert_eq!(folder.files("data"), packs);
 }
 
 #[test]

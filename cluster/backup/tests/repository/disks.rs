@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Command;
 use std::sync::Arc;
 
-use blixard_backup::{Disk, Error, Progress, Repository, Store};
+use blixard_backup::{Disk, Error, NewBackup, Progress, Repository, Store};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
@@ -40,7 +40,10 @@ fn disks_return_exactly_through_us_and_through_restic() {
     let scratch = tempfile::tempdir().unwrap();
     run(shell(&folder.store, "echo text | restic backup --stdin").current_dir(&scratch)).unwrap();
     let listed = repository.list().unwrap();
-    assert_eq!(listed, [blixard_backup::Backup { id: saved.id, time: Some(time), tags }]);
+    assert_eq!(
+        listed,
+        [blixard_backup::Backup { id: saved.id, time: Some(time), subject: "vm/db".into(), tags }]
+    );
     let (description, names) = repository.describe(saved.id).unwrap();
     assert_eq!(
         (description.as_slice(), names.join(" ").as_str()),
@@ -89,7 +92,7 @@ fn only_the_key_opens_a_repository_also_after_it_was_moved() {
     let moved = Repository::open(&Store::folder(&folder.path()).unwrap(), KEY).unwrap();
     assert_restores(&moved, id, &content(&data));
     fs::remove_file(folder.path().join("config")).unwrap();
-    assert_fails(Repository::create(&folder.store, KEY), &["no file config"]);
+    assert_fails(Repository::create(&folder.store, "other"), &["no config file"]);
 }
 
 #[test]
@@ -135,6 +138,21 @@ fn pruning_frees_only_the_data_of_removed_backups() {
     run(&mut shell(&folder.store, &format!("restic forget --prune {}", saved[1]))).unwrap();
     assert_eq!((ids(repository), stored()), ([saved[2]].into(), 16));
     assert_restores(repository, saved[2], &content(&data));
+}
+
+#[test]
+fn restic_keeps_the_last_backup_of_each_subject() {
+    if !blixard_needs::program("restic") {
+        return;
+    }
+    let (folder, data) = (Folder::new(), disk(MIB, &[]));
+    for subject in ["vm/db", "vm/web", "vm/web"] {
+        save(&folder.repository, NewBackup { subject: subject.into(), ..backup_of(&data) }).unwrap();
+    }
+    run(&mut shell(&folder.store, "restic forget --keep-last 1")).unwrap();
+    let mut left: Vec<_> = folder.repository.list().unwrap().into_iter().map(|it| it.subject).collect();
+    left.sort();
+    assert_eq!(left, ["vm/db", "vm/web"]);
 }
 
 #[test]

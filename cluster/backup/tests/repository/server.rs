@@ -51,7 +51,7 @@ impl Server {
         let process = command.stdout(Stdio::null()).stderr(log).spawn().unwrap();
         let (log, server) = (folder.path().join("log"), Self { process, _folder: folder });
         let end = Instant::now() + Duration::from_secs(120);
-        while let Err(text) = curl("PUT", "") {
+        while let Err(text) = curl("PUT", "", "") {
             assert!(Instant::now() < end, "{text}\n{}", fs::read_to_string(&log).unwrap());
             thread::sleep(Duration::from_millis(200));
         }
@@ -66,11 +66,11 @@ impl Drop for Server {
     }
 }
 
-fn curl(method: &str, path: &str) -> Result<String, String> {
+pub fn curl(method: &str, path: &str, data: &str) -> Result<String, String> {
     let mut command = Command::new("curl");
     command.args(["-fsS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "-X", method]);
     command.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-u", &format!("{ACCESS}:{SECRET}")]);
-    run(command.arg(format!("http://{ADDRESS}/backups{path}")))
+    run(command.args(["--data-binary", data]).arg(format!("http://{ADDRESS}/backups{path}")))
 }
 
 pub fn bucket() -> Bucket {
@@ -96,6 +96,8 @@ pub enum Fate {
     Cut,
     /// Closes the connection without passing it on.
     Drop,
+    /// Answers with this status itself, like a proxy.
+    Answer(u16),
     /// Never answers.
     Stall,
 }
@@ -123,6 +125,9 @@ fn relay(mut client: TcpStream, decide: &dyn Fn(&str) -> Fate) -> io::Result<()>
             Fate::Pass => u64::MAX,
             Fate::Cut => 1000,
             Fate::Drop => break,
+            Fate::Answer(status) => {
+                return write!(client, "HTTP/1.1 {status} No\r\nContent-Length: 0\r\n\r\n");
+            }
             Fate::Stall => return io::copy(&mut client, &mut io::sink()).map(drop),
         };
         if server.is_none() {

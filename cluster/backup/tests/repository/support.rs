@@ -43,6 +43,7 @@ pub fn content(file: &File) -> Vec<u8> {
 pub fn backup_of(file: &File) -> NewBackup {
     NewBackup {
         time: SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000),
+        subject: "vm/db".into(),
         tags: BTreeSet::new(),
         description: b"{}".to_vec(),
         disks: vec![Disk { name: "data".into(), file: file.try_clone().unwrap(), changed: None }],
@@ -63,6 +64,7 @@ pub fn save(repository: &Repository, backup: NewBackup) -> Result<BackupId, Erro
 pub fn restore(repository: &Repository, id: BackupId) -> Result<File, Error> {
     // Old content must not show through the holes.
     let file = disk(9 * MIB, &[(0, 9 * MIB)]);
+    rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::APPEND).unwrap();
     repository.restore(id, "data", &file, &Progress::default()).map(|()| file)
 }
 
