@@ -12,7 +12,6 @@ provide() {
     sh tests/prerequisites.sh unit || :
     [ "$(id -u)" != 0 ] || sh tests/virtiofsd.sh || :
     sh tests/docker-compose.sh || :
-    sh tests/seaweedfs.sh || :
     # This installs nextest. Later, CI would do that while the linters use the cache of micromamba.
     sh tests/nextest.sh --help >/dev/null || :
     if [ "$1" != unit ] && has_namespaces && sh tests/prerequisites.sh rig; then

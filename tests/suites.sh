@@ -12,7 +12,7 @@ installed=$(realpath -m "${INSTALLED:-$programs}")
 
 # Each of these suites uses one processor, so two run at a time. The longest ones come first.
 paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 reboot thin-pool"
-paired+=" selinux rpm api compose-files registry"
+paired+=" selinux rpm api backups compose-files registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
 alone+=" php-application cargo docker mesh-13 mesh-12 operations"
@@ -87,6 +87,12 @@ suite_compose_files() {
 suite_api() {
     sh tests/prerequisites.sh api
     NODE=$programs/blixard-node AGENT=$programs/agent FUZZ_SEED=1 FUZZ_SECONDS=${FUZZ_SECONDS:-45} sh tests/api.sh
+}
+
+suite_backups() {
+    sh tests/prerequisites.sh unit
+    sh tests/seaweedfs.sh
+    sh tests/nextest.sh --workspace --test repository --run-ignored only
 }
 
 suite_registry() {

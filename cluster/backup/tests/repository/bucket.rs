@@ -18,6 +18,7 @@ fn is_pack(request: &str, method: &str) -> bool {
 }
 
 #[test]
+#[ignore = "takes minutes; the suite `backups` runs it"]
 fn a_bucket_keeps_backups_and_each_of_its_failures_is_explained() {
     let Some(_server) = Server::start() else { return };
     let direct = store(&bucket(), LONG);
@@ -38,7 +39,7 @@ fn a_bucket_keeps_backups_and_each_of_its_failures_is_explained() {
 
     let packs =
         |method, fate: fn() -> Fate| relayed(move |it| if is_pack(it, method) { fate() } else { Fate::Pass });
-    let other = disk(40 * MIB, &[(0, 40 * MIB)]);
+    let other = disk(20 * MIB, &[(0, 20 * MIB)]);
     assert_fails(save(&open(packs("PUT", || Fate::Drop), 5).unwrap(), backup_of(&other)), &["cannot write"]);
     assert_eq!(ids(&repository), [first].into());
     // Data that cannot be fetched is not damaged.
@@ -84,6 +85,7 @@ fn meanwhile<T: Send + Sync + 'static>(
 }
 
 #[test]
+#[ignore = "takes minutes; the suite `backups` runs it"]
 fn backups_and_restic_respect_each_others_locks() {
     let Some(_server) = Server::start() else { return };
     let direct = || store(&bucket(), LONG);
