@@ -4,10 +4,10 @@ use std::num::NonZeroU32;
 
 use aes256ctr_poly1305aes::aead::Aead;
 use aes256ctr_poly1305aes::{Aes256CtrPoly1305Aes, Key};
+use ring::digest::SHA256;
 use ring::hmac;
 use rustic_core::Id;
 use rustic_core::repofile::MasterKey;
-use sha2::{Digest, Sha256};
 
 use crate::Error;
 
@@ -19,7 +19,14 @@ const LOCK_BYTES_MAX: usize = 1 << 20;
 
 /// The name of a file or a blob with this content.
 pub fn digest(content: &[u8]) -> Id {
-    Id::new(Sha256::digest(content).into())
+    Id::new(sha256(content))
+}
+
+/// On processors without SHA instructions, ring is much faster than the crate `sha2`.
+pub fn sha256(content: &[u8]) -> [u8; 32] {
+    let mut bytes = [0; 32];
+    bytes.iter_mut().zip(ring::digest::digest(&SHA256, content).as_ref()).for_each(|(to, from)| *to = *from);
+    bytes
 }
 
 /// The master key for a new repository. Two nodes that create it at the same time choose the same one.

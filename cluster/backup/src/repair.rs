@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rustic_core::repofile::{BlobType, IndexBlob, IndexFile};
 use rustic_core::{Id, RepairIndexOptions};
 
-use crate::cipher::{Cipher, digest};
+use crate::cipher::{Cipher, digest, sha256};
 use crate::session::{Access, Engine, Session};
 use crate::survey::survey;
 use crate::{BackupId, Error, Repository, StoredFile};
@@ -82,7 +82,7 @@ fn repack(cipher: &Cipher, damaged: &[u8], blobs: &[IndexBlob]) -> Result<Option
         header.push(u8::from(*tpe == BlobType::Tree) + 2 * u8::from(location.uncompressed_length.is_some()));
         header.extend(location.length.to_le_bytes());
         header.extend(location.uncompressed_length.iter().flat_map(|bytes| bytes.get().to_le_bytes()));
-        header.extend(<sha2::Sha256 as sha2::Digest>::digest(&plain));
+        header.extend(sha256(&plain));
     }
     if pack.is_empty() {
         return Ok(None);
