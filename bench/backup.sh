@@ -1,7 +1,7 @@
 #!/bin/sh
 # Backs up a disk to a folder and restores it, in turns with restic. RUNS=N sets the number of samples, and
 # MIB=N the size of the disk.
-#   backup.sh PROGRAM      PROGRAM is the example `disk` of blixard-backup
+#   backup.sh PROGRAM      PROGRAM is the example `one_disk` of blixard-backup
 set -eu
 program=$1 runs=${RUNS:-3} mib=${MIB:-2048}
 . "$(dirname "$0")/samples.sh"

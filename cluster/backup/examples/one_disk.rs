@@ -1,6 +1,6 @@
 //! Backs up and restores one file, for `bench/backup.sh`. The key is `RESTIC_PASSWORD`.
 //!
-//! `disk save FOLDER FILE` saves it, and `disk restore FOLDER FILE` restores the newest backup.
+//! `one_disk save FOLDER FILE` saves it, and `one_disk restore FOLDER FILE` restores the newest backup.
 
 use std::error::Error;
 use std::fs::File;
@@ -16,7 +16,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().collect();
     let [_, action, folder, file] = arguments.as_slice() else {
-        return Err("usage: disk save|restore FOLDER FILE".into());
+        return Err("usage: one_disk save|restore FOLDER FILE".into());
     };
     let (store, key) = (Store::folder(Path::new(folder))?, std::env::var("RESTIC_PASSWORD")?);
     let repository = Repository::create(&store, &key)?;
