@@ -86,6 +86,20 @@ pub fn part(from: &File, to: &File, begin: u64, end: u64) -> io::Result<()> {
     }
 }
 
+/// How many bytes from `begin` to before `end` are not in holes.
+///
+/// # Errors
+/// An I/O error.
+pub fn data_bytes(file: &File, begin: u64, end: u64) -> io::Result<u64> {
+    let number = |at: u64| i64::try_from(at).map_err(|_| io::ErrorKind::FileTooLarge);
+    let mut bytes = 0;
+    parts(file, file, number(begin)?, number(end)?, |_, _, begin, end| {
+        bytes += to_u64(end - begin)?;
+        Ok(())
+    })?;
+    Ok(bytes)
+}
+
 fn to_u64(number: impl TryInto<u64>) -> io::Result<u64> {
     number.try_into().map_err(|_| io::ErrorKind::FileTooLarge.into())
 }

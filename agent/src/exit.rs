@@ -12,7 +12,7 @@ use crate::record::{Record, Recorded, StartOutcome, UNSEEN_PROCESS};
 use crate::steps::Desired;
 use crate::system::unix_ms;
 use crate::vm::VmmState;
-use crate::{launch, oversized, shutdown, template};
+use crate::{launch, oversized, shutdown, template, tracking};
 
 /// The newest events of a VMM's flight recorder, oldest first, each with the milliseconds between it and the
 /// last one.
@@ -42,6 +42,7 @@ pub fn record_exit(host: &Host, vm: VmId) -> Result<(), Failure> {
     {
         return Ok(());
     }
+    tracking::after_exit(host, vm);
     let out_of_memory = matches!(&host.cgroups, Ok(Some(tree)) if tree.ended_by_memory(vm));
     let mut end = {
         let core = host.core();
@@ -107,6 +108,7 @@ fn missed_handover(host: &Host, vm: VmId) -> Option<ExitRecord> {
         events: vec![],
         unassigned: true,
         out_of_memory: false,
+        changes: std::collections::BTreeMap::new(),
     })
 }
 
@@ -240,6 +242,7 @@ mod tests {
             events,
             unassigned: false,
             out_of_memory: false,
+            changes: std::collections::BTreeMap::new(),
         };
         let files = host.config.files_of(vm);
         fs::create_dir_all(&files).unwrap();
@@ -322,6 +325,7 @@ mod tests {
                 events: vec![],
                 unassigned: false,
                 out_of_memory: false,
+                changes: std::collections::BTreeMap::new(),
             };
             start_outcome(&Recorded::default(), None, vmm, Some(record), false).guest_ready
         };

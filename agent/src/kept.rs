@@ -60,6 +60,9 @@ pub enum KeptError {
     /// The volume itself cannot be renamed or deleted.
     #[error("cannot rename the volume")]
     Volume(#[source] VolumeError),
+    /// A file cannot be copied to a new volume.
+    #[error("cannot import the disk")]
+    Import(#[source] VolumeError),
 }
 
 fn failed(operation: &'static str) -> impl Fn(io::Error) -> KeptError {
@@ -130,12 +133,18 @@ pub fn load(host: &Host, sizes: &BTreeMap<VmId, u64>) -> io::Result<()> {
 pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(), KeptError> {
     // The copy may be older than the VM's present image. If its own is unknown, the next plan names one.
     let image = host.core().plan.as_ref().and_then(|plan| plan.disk_images.get(&of).copied());
-    put_in_state(
-        host,
-        KeptVolume { image, shared: false, ..describe(host, id, vm, false) },
-        saved,
-        State::Leaving,
-    )
+    let volume = KeptVolume { image, shared: false, ..describe(host, id, vm, false) };
+    put_in_state(host, volume, State::Leaving, || host.volumes.adopt(saved, id).map_err(KeptError::Volume))
+}
+
+/// Like [`put`], with a volume of this size that begins with the content of a file.
+///
+/// # Errors
+/// See [`KeptError`].
+pub fn put_file(host: &Host, id: VmId, vm: VmId, file: &fs::File, size_bytes: u64) -> Result<(), KeptError> {
+    let volume = KeptVolume { image: None, shared: false, ..describe(host, id, vm, false) };
+    let fill = || host.volumes.import(id, size_bytes, file).map(|()| size_bytes).map_err(KeptError::Import);
+    put_in_state(host, volume, State::Leaving, fill)
 }
 
 /// Turns a saved copy into the kept volume with this description.
@@ -143,18 +152,25 @@ pub fn put(host: &Host, id: VmId, of: VmId, vm: VmId, saved: &Saved) -> Result<(
 /// # Errors
 /// See [`KeptError`].
 pub fn put_as(host: &Host, volume: KeptVolume, saved: &Saved) -> Result<(), KeptError> {
-    put_in_state(host, volume, saved, State::Here)
+    let id = volume.id;
+    put_in_state(host, volume, State::Here, || host.volumes.adopt(saved, id).map_err(KeptError::Volume))
 }
 
-fn put_in_state(host: &Host, volume: KeptVolume, saved: &Saved, state: State) -> Result<(), KeptError> {
+/// Adds a kept volume. `create` creates its data, and returns the size in bytes.
+fn put_in_state(
+    host: &Host,
+    volume: KeptVolume,
+    state: State,
+    create: impl FnOnce() -> Result<u64, KeptError>,
+) -> Result<(), KeptError> {
     let id = volume.id;
     write_description(host, &volume)?;
-    let adopted = host.volumes.adopt(saved, id);
+    let adopted = create();
     // Each attempt has a new identity, so descriptions would pile up while the failure lasts.
     if adopted.is_err() && host.volumes.list().is_ok_and(|volumes| !volumes.contains_key(&id)) {
         durable::remove_file(&description(host, id)).map_err(failed("remove"))?;
     }
-    let size_bytes = adopted.map_err(KeptError::Volume)?;
+    let size_bytes = adopted?;
     host.kept.volumes().insert(id, (KeptVolume { size_bytes, ..volume }, state));
     host.kept_changed();
     Ok(())
@@ -186,8 +202,10 @@ pub fn keep(host: &Host, vm: VmId) -> Result<(), KeptError> {
     Ok(())
 }
 
-fn keep_as(host: &Host, vm: VmId, stays: bool) -> Result<(), KeptError> {
+/// Returns the identity of the kept volume; `None` if the VM had no volume.
+fn keep_as(host: &Host, vm: VmId, stays: bool) -> Result<Option<VmId>, KeptError> {
     let volume = KeptVolume { stays, ..begin(host, vm)? };
+    let id = volume.id;
     write_description(host, &volume)?;
     let renamed = host.volumes.rename(vm, volume.id).map_err(KeptError::Volume)?;
     if let Some(size_bytes) = renamed {
@@ -198,10 +216,10 @@ fn keep_as(host: &Host, vm: VmId, stays: bool) -> Result<(), KeptError> {
         }
         host.kept.volumes().insert(volume.id, (KeptVolume { size_bytes, ..volume }, State::Here));
         host.kept_changed();
-        return Ok(());
+        return Ok(Some(id));
     }
-    host.kept.volumes().remove(&volume.id);
-    durable::remove_file(&description(host, volume.id)).map_err(failed("remove"))
+    host.kept.volumes().remove(&id);
+    durable::remove_file(&description(host, id)).map(|()| None).map_err(failed("remove"))
 }
 
 /// Why a VM or named volume has left although no user removed it, and how to get its data back.
@@ -423,7 +441,7 @@ pub fn clean(host: &Host) -> bool {
 /// Attaches a kept volume to a VM that does not run. The VM's current volume becomes a kept one instead.
 ///
 /// # Errors
-/// The volume or the VM is missing or in use. If the host fails halfway, the VM has no volume and does not
+/// The volume or the VM is missing or in use. If the agent dies halfway, the VM has no volume and does not
 /// start until this is called again.
 pub fn attach(host: &Host, id: VmId, vm: VmId) -> Result<(), Problem> {
     let attached = attach_reserved(host, &host.kept.reserve(id)?, vm);
@@ -502,10 +520,30 @@ fn claim(host: &Host, vm: VmId) -> Result<bool, Problem> {
 }
 
 fn exchange(host: &Host, volume: &KeptVolume, vm: VmId) -> Result<(), Failure> {
-    let wrong = |error: KeptError| Failure::new(sentence(&error), false);
-    keep_as(host, vm, false).map_err(wrong)?;
+    let previous = keep_as(host, vm, false).map_err(|error| Failure::temporary(&error))?;
     host.change(vm, Vm::lost_volume);
     let recorded = host.core().vms.get(&vm).and_then(|entry| entry.recorded.clone()).unwrap_or_default();
+    let given = give(host, volume, vm, recorded.clone());
+    if let (Err(_), Some(id)) = (&given, previous)
+        && let Err(failure) = undo(host, id, vm, &recorded)
+    {
+        tracing::warn!(%vm, reason = failure.reason, "cannot give the VM its previous disk back");
+    }
+    given
+}
+
+/// Returns the kept volume `id` to its VM after a failed exchange.
+fn undo(host: &Host, id: VmId, vm: VmId, before: &Recorded) -> Result<(), Failure> {
+    if let Some(size_bytes) = give_back(host, id, vm).map_err(|error| Failure::temporary(&error))? {
+        host.change(vm, |entry| entry.got_volume(size_bytes));
+        host.record(before.admission(vm))?;
+    }
+    Ok(())
+}
+
+/// Gives a kept volume to a VM that has none.
+fn give(host: &Host, volume: &KeptVolume, vm: VmId, recorded: Recorded) -> Result<(), Failure> {
+    let wrong = |error: KeptError| Failure::temporary(&error);
     // From now on the volume holds a user's data, even if no VMM of this VM has ever run.
     host.record(Recorded { ran: true, image: volume.image, ..recorded }.admission(vm))?;
     let given = rename(host, volume.id, vm).map_err(wrong)?;

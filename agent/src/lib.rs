@@ -39,6 +39,7 @@
 //! * `oversized`: ends VMMs whose logs or exit records are too large
 //! * `store`, [`volume`], `copy`: images and other content; volumes
 //! * `named`: named volumes, which outlive their VMs; `disks`: which volumes are the disks of a VM
+//! * `tracking`: which segments of a volume have changed since a backup
 //! * [`share`]: serves folders of the host and shared volumes with virtiofsd
 //! * [`content_check`]: finds content that the disk has damaged
 //! * `kept`: kept volumes, whose VMs have left this host
@@ -96,6 +97,7 @@ mod shutdown;
 mod snapshot;
 mod store;
 mod template_files;
+mod tracking;
 mod uid_range;
 mod vmm_call;
 mod vmm_stats;

@@ -23,7 +23,7 @@ use crate::host::Host;
 use crate::host::moments::Contact;
 use crate::launch;
 use crate::lease;
-use crate::named::{copying, work};
+use crate::named::{capture, copying, work};
 use crate::permits::{Permit, Permits};
 use crate::plan_file::{self, NewerFields};
 use crate::store::StoreError;
@@ -82,7 +82,7 @@ impl Drop for Counted<'_> {
     }
 }
 
-type Answer = Result<(Reply, Option<OwnedFd>), Problem>;
+type Answer = Result<(Reply, Vec<OwnedFd>), Problem>;
 
 impl Server {
     /// A server for this host.
@@ -177,7 +177,7 @@ impl Server {
                 *bytes = bytes.saturating_add(core.spare_bytes(vm.vm));
             }
         }
-        Ok((Reply::Usage(usage), None))
+        Ok((Reply::Usage(usage), vec![]))
     }
 
     fn serve_connection(&self, connection: &Connection) -> Result<(), IpcError> {
@@ -185,7 +185,7 @@ impl Server {
             let node = connection.peer()?.pid;
             let (reply, passed) = match self.handle(message, node) {
                 Ok(answer) => answer,
-                Err(problem) => (Reply::Refused(problem), None),
+                Err(problem) => (Reply::Refused(problem), vec![]),
             };
             let passed: Vec<BorrowedFd> = passed.iter().map(AsFd::as_fd).collect();
             connection.send(&reply, &passed, Instant::now() + REPLY_TIME_MAX)?;
@@ -201,16 +201,16 @@ impl Server {
         match request {
             Request::Apply(plan) => {
                 self.apply(plan, node)?;
-                Ok((Reply::Report(Box::new(host.report_after(0, 0, Instant::now()))), None))
+                Ok((Reply::Report(Box::new(host.report_after(0, 0, Instant::now()))), vec![]))
             }
             Request::StoredPlan => {
                 let plan = host.core().plan.clone();
-                Ok((Reply::Plan(Box::new(plan.as_deref().cloned().unwrap_or_default())), None))
+                Ok((Reply::Plan(Box::new(plan.as_deref().cloned().unwrap_or_default())), vec![]))
             }
             Request::Observe { agent_instance, revision, wait_ms } => {
                 let wait = Duration::from_millis(wait_ms.min(OBSERVE_WAIT_MS_MAX));
                 let report = host.report_after(agent_instance, revision, Instant::now() + wait);
-                Ok((Reply::Report(Box::new(report)), None))
+                Ok((Reply::Report(Box::new(report)), vec![]))
             }
             Request::Renew { until_ms, generation } => {
                 if !host.freezer.accepts_renewals_from(node) {
@@ -218,7 +218,7 @@ impl Server {
                 }
                 lease::renew(host, until_ms, generation)?;
                 ignore_poison(self.contact.lock()).renew(boottime_ms());
-                Ok((Reply::Done, None))
+                Ok((Reply::Done, vec![]))
             }
             Request::Route(update) => {
                 // The node of another cluster would remove the tunnels of the VMs that run here.
@@ -228,24 +228,24 @@ impl Server {
                 let _one = Counted::take(&self.routings, ROUTINGS_MAX)
                     .ok_or_else(|| refused(ProblemKind::Host, "netd is still changing the routing"))?;
                 let status = host.netd.route(update).map_err(|e| refused(ProblemKind::Host, sentence(&e)))?;
-                Ok((Reply::Routing(status), None))
+                Ok((Reply::Routing(status), vec![]))
             }
             Request::Admit(admission) => {
                 host.netd.admit(admission).map_err(|error| refused(ProblemKind::Host, sentence(&error)))?;
-                Ok((Reply::Done, None))
+                Ok((Reply::Done, vec![]))
             }
             Request::PutBlob(blob) => {
                 let (Some(file), None) = (passed.next(), passed.next()) else {
                     return Err(refused(ProblemKind::Invalid, "exactly one descriptor is needed"));
                 };
-                self.put(&blob, file).map(|()| (Reply::Done, None))
+                self.put(&blob, file).map(|()| (Reply::Done, vec![]))
             }
             Request::OpenBlob { digest } => {
                 let known = host.store.list().into_iter().find(|blob| blob.digest == digest);
                 let blob =
                     known.ok_or_else(|| refused(ProblemKind::NotFound, format!("no {digest} here")))?;
                 let file = host.store.open_blob(&blob);
-                file.map(|file| (Reply::Stream, Some(file)))
+                file.map(|file| (Reply::Stream, vec![file]))
                     .map_err(|error| refused(ProblemKind::Host, sentence(&error)))
             }
             Request::OpenExec { vm } => {
@@ -284,32 +284,44 @@ impl Server {
                         vmm_stats::set_traffic(&mut samples, index, &traffic);
                     }
                 }
-                Ok((Reply::Metrics(samples), None))
+                Ok((Reply::Metrics(samples), vec![]))
             }
             Request::Usage => self.usage(Scope::All),
             Request::CpuUsage => self.usage(Scope::Cpu),
-            Request::StopAll { within_ms } => self.stop_all(within_ms).map(|()| (Reply::Done, None)),
-            Request::DropVolume { id } => kept::delete(host, id).map(|()| (Reply::Done, None)),
-            Request::AttachVolume { id, vm } => kept::attach(host, id, vm).map(|()| (Reply::Done, None)),
+            Request::StopAll { within_ms } => self.stop_all(within_ms).map(|()| (Reply::Done, vec![])),
+            Request::DropVolume { id } => kept::delete(host, id).map(|()| (Reply::Done, vec![])),
+            Request::AttachVolume { id, vm } => kept::attach(host, id, vm).map(|()| (Reply::Done, vec![])),
             Request::AssignVolume { id, project } => {
                 check_project(&project).map_err(|message| refused(ProblemKind::Invalid, message))?;
-                kept::assign(host, id, project).map(|()| (Reply::Done, None))
+                kept::assign(host, id, project).map(|()| (Reply::Done, vec![]))
             }
-            Request::ExpireVolume { id } => kept::expire(host, id).map(|()| (Reply::Done, None)),
+            Request::ExpireVolume { id } => kept::expire(host, id).map(|()| (Reply::Done, vec![])),
             Request::ExportVolume { id } => {
                 let _one = self.copy_permit()?;
-                copying::export(host, id).map(|file| (Reply::Stream, Some(file)))
+                copying::export(host, id).map(|file| (Reply::Stream, vec![file]))
             }
             Request::ImportVolume { id } => {
                 let (Some(file), None) = (passed.next(), passed.next()) else {
                     return Err(refused(ProblemKind::Invalid, "exactly one descriptor is needed"));
                 };
                 let _one = self.copy_permit()?;
-                work::import(host, id, file).map(|()| (Reply::Done, None))
+                work::import(host, id, file).map(|()| (Reply::Done, vec![]))
             }
             Request::RestoreVolume { id, vm } => {
                 let _one = self.copy_permit()?;
-                copying::restore(host, id, vm).map(|()| (Reply::Done, None))
+                copying::restore(host, id, vm).map(|()| (Reply::Done, vec![]))
+            }
+            Request::Capture { disks } => {
+                let _one = self.copy_permit()?;
+                let (reply, files) = capture::capture(host, &disks)?.into_reply();
+                Ok((Reply::Captured(reply), files))
+            }
+            Request::ImportDisk { vm } => {
+                let (Some(file), None) = (passed.next(), passed.next()) else {
+                    return Err(refused(ProblemKind::Invalid, "exactly one descriptor is needed"));
+                };
+                let _one = self.copy_permit()?;
+                copying::import_disk(host, vm, &file.into()).map(|()| (Reply::Done, vec![]))
             }
             Request::Doctor => {
                 let _one = Counted::take(&self.examinations, EXAMINATIONS_MAX)
@@ -318,7 +330,7 @@ impl Server {
                 findings.push(doctor::volumes(host.volumes.as_ref()));
                 findings.push(doctor::templates(host.templates.status(Instant::now())));
                 findings.extend(doctor::staying(host.kept.count_staying()));
-                Ok((Reply::Findings(findings), None))
+                Ok((Reply::Findings(findings), vec![]))
             }
         }
     }
@@ -448,7 +460,7 @@ impl Server {
 
 fn stream(opened: Result<OwnedFd, guest_stream::StreamError>) -> Answer {
     match opened {
-        Ok(fd) => Ok((Reply::Stream, Some(fd))),
+        Ok(fd) => Ok((Reply::Stream, vec![fd])),
         Err(error) => Err(refused(ProblemKind::Host, sentence(&error))),
     }
 }

@@ -276,6 +276,7 @@ fn a_start_that_ran_and_ended_while_there_was_no_agent_is_not_repeated() {
         events: vec![],
         unassigned: false,
         out_of_memory: false,
+        changes: std::collections::BTreeMap::new(),
     };
     let ended = serde_json::to_vec(&ended).unwrap();
     assert_eq!(next_action(&ended), NextAction::Step(Step::RecordExit));

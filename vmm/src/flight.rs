@@ -104,6 +104,7 @@ pub fn note_request(request: &Request) {
         Request::Snapshot(_) => "snapshot",
         Request::PreCopy => "pre-copy",
         Request::TakeWritten { .. } => "written pieces",
+        Request::TakeChanges { .. } => "changed segments",
         Request::Fork => "fork",
         Request::WorkingSet => "working set",
         Request::ResizeDisk { .. } => "resize disk",

@@ -2,12 +2,14 @@
 //! code. `blixard-vmm` and the developer front end share it.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::ffi::{CStr, c_char, c_int};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, RawFd};
 use std::sync::Arc;
 
+use blixard_vmm_api::changes::Changes;
 use blixard_vmm_api::config::CONFIG_BYTES_MAX;
 use blixard_vmm_api::exit::ExitRecord;
 use blixard_vmm_api::guest::WorkloadExit;
@@ -105,6 +107,7 @@ pub struct End {
     events: Vec<FlightEvent>,
     unassigned: bool,
     out_of_memory: bool,
+    changes: BTreeMap<String, Changes>,
 }
 
 impl End {
@@ -118,6 +121,7 @@ impl End {
             events: vec![],
             unassigned: false,
             out_of_memory: false,
+            changes: BTreeMap::new(),
         }
     }
 }
@@ -234,6 +238,7 @@ pub(crate) fn run_machine<P: Processor>(
     }
     let started = start(&config, given);
     let mut out_of_memory = false;
+    let mut changes = BTreeMap::new();
     let (reason, (workload, guest_problem), events, unassigned) = match started {
         Ok(mut running) => {
             give_back_stack();
@@ -241,6 +246,9 @@ pub(crate) fn run_machine<P: Processor>(
             let events = if reason.is_abnormal() { running.flight_events() } else { vec![] };
             let (outcome, unassigned) = (running.guest().outcome(), running.guest().is_unassigned());
             out_of_memory = running.guest().is_out_of_memory();
+            if !reason.is_abnormal() {
+                changes = running.last_changes();
+            }
             // The process ends now, and the kernel releases everything at once instead of piece by piece.
             std::mem::forget(running);
             (reason, outcome, events, unassigned)
@@ -255,6 +263,7 @@ pub(crate) fn run_machine<P: Processor>(
         events,
         unassigned,
         out_of_memory,
+        changes,
     }
 }
 
@@ -307,6 +316,7 @@ fn record_panics(record: RawFd, vm: VmId) {
             events,
             unassigned: false,
             out_of_memory: false,
+            changes: BTreeMap::new(),
         };
         if let Ok(text) = serde_json::to_vec(&record_of_end) {
             // SAFETY: pointer and length are those of a slice; the descriptor is open until the process ends.
@@ -319,7 +329,7 @@ fn record_panics(record: RawFd, vm: VmId) {
 
 /// Writes the exit record, prints the reason of an abnormal end, and returns the exit code.
 pub fn finish(end: End) -> u8 {
-    let End { record, reason, workload, guest_problem, events, unassigned, out_of_memory } = end;
+    let End { record, reason, workload, guest_problem, events, unassigned, out_of_memory, changes } = end;
     if let Some((mut file, config)) = record {
         let record = ExitRecord {
             vm: config.vm,
@@ -329,6 +339,7 @@ pub fn finish(end: End) -> u8 {
             events,
             unassigned,
             out_of_memory,
+            changes,
         };
         let written =
             serde_json::to_vec(&record).map_err(io::Error::other).and_then(|text| file.write_all(&text));

@@ -13,6 +13,7 @@ use blixard_vmm_api::outbound::Admission;
 use blixard_vmm_api::stats::Sample;
 
 use crate::blob::{BlobRef, Digest};
+use crate::capture::{Capture, WantedDisk};
 use crate::plan::{Generation, HostPlan};
 use crate::report::HostReport;
 use crate::request::{Finding, OBSERVE_WAIT_MS_MAX, Problem, Reply, Request};
@@ -295,6 +296,32 @@ impl AgentClient {
     /// See [`AgentError`].
     pub fn restore_volume(&self, id: VmId, vm: VmId) -> Result<(), AgentError> {
         match self.call(&Request::RestoreVolume { id, vm }, None, COPY_TIME_MAX)? {
+            (Reply::Done, _) => Ok(()),
+            _ => Err(AgentError::Confused),
+        }
+    }
+
+    /// See [`Request::Capture`].
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn capture(&self, disks: &[WantedDisk]) -> Result<Capture, AgentError> {
+        match self.call(&Request::Capture { disks: disks.to_vec() }, None, COPY_TIME_MAX)? {
+            (Reply::Captured(reply), files) => {
+                reply.with_files(files, disks.len()).ok_or(AgentError::Confused)
+            }
+            _ => Err(AgentError::Confused),
+        }
+    }
+
+    /// Copies a regular file with an ext4 file system (sparse; not inspected) and makes it the own disk of a
+    /// planned VM that does not run, also one that has never been started. The previous disk, if any, becomes
+    /// a kept disk, as with [`Request::RestoreVolume`]. A failure leaves the previous disk in place.
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn import_disk(&self, vm: VmId, file: &impl AsFd) -> Result<(), AgentError> {
+        match self.call(&Request::ImportDisk { vm }, Some(file.as_fd()), COPY_TIME_MAX)? {
             (Reply::Done, _) => Ok(()),
             _ => Err(AgentError::Confused),
         }

@@ -9,12 +9,14 @@
 //! * [`plan`]: the desired state of a host
 //! * [`report`]: the observed state of a host
 //! * [`request`]: requests and replies
+//! * [`capture`]: copies of disks for backups
 //! * [`held`]: the node's own record of its lease, in a file
 //! * [`reserve`]: reserved disk space, with which both can write their records on a full disk
 //! * [`client`]: typed calls for the node
 #![forbid(unsafe_code)]
 
 mod blob;
+pub mod capture;
 pub mod client;
 pub mod held;
 pub mod plan;
@@ -25,6 +27,7 @@ pub mod usage;
 
 pub use blixard_netd_api::routing;
 pub use blob::{BlobRef, Digest};
+pub use capture::{Capture, CapturedDisk, Mark, SEGMENT_BYTES, WantedDisk};
 pub use client::{AgentClient, AgentError};
 pub use held::HeldLease;
 pub use plan::{

@@ -70,6 +70,9 @@ pub struct HostReport {
     /// The agent understands [`VmPlan::ipv4_names_only`](crate::VmPlan::ipv4_names_only).
     #[serde(default)]
     pub has_ipv4_names: bool,
+    /// A copy of a disk takes neither time nor space, because the host has a thin pool or reflinks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_free_copies: bool,
     /// Named volumes that are planned on this host or still being removed, ordered by id. A volume that a
     /// plan no longer lists stays here until it is deleted or kept.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -7,6 +7,7 @@ use blixard_vmm_api::stats::Sample;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::{BlobRef, Digest};
+use crate::capture::{CaptureReply, WantedDisk};
 use crate::plan::{Generation, HostPlan};
 use crate::report::HostReport;
 use crate::usage::HostUsage;
@@ -153,6 +154,20 @@ pub enum Request {
         /// The VM, which must be planned on this host.
         vm: VmId,
     },
+    /// Copy disks for a backup, and open the copies. Returns [`Reply::Captured`]. The disks to which a
+    /// running VM writes are from one instant; disks of two running VMs are refused. Without a thin pool and
+    /// without reflinks this takes as long as copying the changed segments. Older agents refuse this request
+    /// and the next one.
+    Capture {
+        /// At most [`CAPTURED_DISKS_MAX`](crate::capture::CAPTURED_DISKS_MAX) different disks.
+        disks: Vec<WantedDisk>,
+    },
+    /// Like [`Request::RestoreVolume`], with a copy of the passed descriptor: a readable regular file with an
+    /// ext4 file system, which the agent does not look at. Returns [`Reply::Done`].
+    ImportDisk {
+        /// The VM, which must be planned on this host. It need not have run before.
+        vm: VmId,
+    },
 }
 
 /// The reply to a request.
@@ -167,6 +182,8 @@ pub enum Reply {
     Plan(Box<HostPlan>),
     /// The message carries a descriptor.
     Stream,
+    /// The message carries one descriptor for each disk.
+    Captured(CaptureReply),
     /// The metrics of a VM.
     Metrics(Vec<Sample>),
     /// The use of all VMs of the host.

@@ -19,7 +19,7 @@ use crate::record::{ProcessId, Record};
 use crate::system::{monotonic_us, unix_ms};
 use crate::template::spare;
 use crate::vmm_watch::VmmProcess;
-use crate::{disks, exit, process, snapshot, template, vmm_link};
+use crate::{disks, exit, process, snapshot, template, tracking, vmm_link};
 
 /// In the report of a warm start: the part of the launch that opens the template.
 const TEMPLATE_STEP: &str = "template";
@@ -91,6 +91,8 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     if host.core().vms.get(&vm).is_some_and(|entry| entry.comes_from_queue(start)) {
         host.record(Record::Begin { vm, start, at_ms: unix_ms() })?;
     }
+    tracking::before_launch(host, &plan)
+        .map_err(|e| format!("cannot track the changes of its disks: {e}"))?;
     // If the agent dies before it records the process, the next one finds out here whether the VMM has run.
     launch::clear_exit_record(&host.config.files_of(vm))?;
     let outdated = host.core().recorded(vm).filter(|recorded| recorded.image != Some(plan.image)).cloned();

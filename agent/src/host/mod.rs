@@ -21,6 +21,7 @@ use crate::record::{Record, Recorded};
 use crate::share::declared;
 use crate::store::Store;
 use crate::system;
+use crate::tracking::{TrackedVolumes, Tracking};
 use crate::vm::{Change, Vm};
 use crate::vmm_watch::Watch;
 use crate::volume::{self, Space, VolumeDriver};
@@ -61,6 +62,8 @@ pub struct Host {
     pub store: Store,
     /// The storage for volumes.
     pub volumes: Box<dyn VolumeDriver>,
+    /// The changes of volumes that are backed up.
+    pub(crate) tracking: Arc<Tracking>,
     /// Kept volumes, whose VMs have left this host.
     pub kept: Kept,
     /// Templates, from which VMs start warm.
@@ -105,11 +108,16 @@ impl Host {
     ) -> Result<(Self, BTreeMap<VmId, Recorded>), String> {
         let (ledger, recorded) = Ledger::open(&config.state.join("ledger")).map_err(|e| sentence(&e))?;
         let freezer = Arc::new(Freezer::new(cgroups.clone().ok().flatten()));
+        let tracking = Arc::new(Tracking::new(&config.state));
         let host = Self {
             ledger,
             program: Program::load(&config.vmm).map_err(|e| sentence(&e)),
             store: Store::open(&config.state.join("blobs")).map_err(|e| sentence(&e))?,
-            volumes: volume::open(&config)?,
+            volumes: Box::new(TrackedVolumes {
+                inner: volume::open(&config)?,
+                tracking: Arc::clone(&tracking),
+            }),
+            tracking,
             kept: Kept::default(),
             templates: Templates::new(TemplateLimits::of(&config)),
             cgroups,
@@ -360,6 +368,7 @@ impl Host {
             has_removed_projects: true,
             has_keep: true,
             has_ipv4_names: true,
+            has_free_copies: self.volumes.has_free_copies(),
             volumes: core.named.report(),
             kept: self.kept.list(),
             sharing: ignore_poison(self.sharing.lock()).clone(),

@@ -4,10 +4,12 @@
 //! Originals are locked while they are copied, so that no VM starts to write to them.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use blixard_agent_api::plan::VOLUME_BYTES_MAX;
 use blixard_agent_api::{Problem, ProblemKind, VmPlan};
 use blixard_vmm_api::VmId;
 
@@ -29,12 +31,12 @@ const BUSY_TIME_MAX: Duration = Duration::from_secs(60);
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Volumes to copy, which no other thread copies or changes until this is dropped.
-struct Reserved<'a> {
+pub(super) struct Reserved<'a> {
     host: &'a Host,
-    /// Identity of each copy, and its original as a disk.
-    copies: Vec<(VmId, Disk)>,
+    /// Identity of each copy, and its original as a disk. That has an id only if a running VM writes to it.
+    pub copies: Vec<(VmId, Disk)>,
     /// The running VM that writes to the originals.
-    writer: Option<VmId>,
+    pub writer: Option<VmId>,
 }
 
 /// If a VM ends within this time after a copy of its volumes has failed, its end was the reason.
@@ -134,8 +136,9 @@ impl<'a> Reserved<'a> {
         let starts = |volume| {
             is_busy(&volume) || core.planned.iter().any(|(vm, plan)| is_busy(vm) && writes(plan, volume))
         };
-        let blocked = |volume| core.named.is_locked(volume) || writer.is_none() && starts(volume);
-        if copies.iter().any(|(_, disk)| blocked(disk.volume)) {
+        let blocked =
+            |disk: &Disk| core.named.is_locked(disk.volume) || disk.id.is_empty() && starts(disk.volume);
+        if copies.iter().any(|(_, disk)| blocked(disk)) {
             return Ok(None);
         }
         let ids: Vec<VmId> = copies.iter().map(|(id, _)| *id).collect();
@@ -147,7 +150,7 @@ impl<'a> Reserved<'a> {
     }
 
     /// Like [`Self::take`], but waits for a while.
-    fn wait(host: &'a Host, wanted: &[(VmId, VmId)]) -> Result<Self, Problem> {
+    pub fn wait(host: &'a Host, wanted: &[(VmId, VmId)]) -> Result<Self, Problem> {
         let deadline = Instant::now() + BUSY_TIME_MAX;
         loop {
             let taken = Self::take(host, wanted);
@@ -164,13 +167,22 @@ impl<'a> Reserved<'a> {
 
     /// Copies all, and passes each copy to `take` before it is removed.
     fn copy<T>(&self, mut take: impl FnMut(VmId, &Saved) -> Result<T, String>) -> Result<Vec<T>, String> {
+        self.in_folders(|all| {
+            self.fill(all)?;
+            all.iter().map(|saved| take(saved.snapshot, saved)).collect()
+        })
+    }
+
+    /// Calls `work` with a folder for each copy, and removes the folders afterwards.
+    pub fn in_folders<T>(&self, work: impl FnOnce(&[Saved]) -> Result<T, String>) -> Result<T, String> {
         let saved = |(id, _): &(VmId, Disk)| {
             let folder = snapshot::unfinished(self.host, *id, self.writer.unwrap_or(*id));
             Saved { snapshot: *id, folder }
         };
         let all: Vec<Saved> = self.copies.iter().map(saved).collect();
-        let taken =
-            self.fill(&all).and_then(|()| all.iter().map(|saved| take(saved.snapshot, saved)).collect());
+        let created = all.iter().try_for_each(|saved| durable::folder(&saved.folder));
+        let created = created.map_err(|e| format!("cannot create a folder for the copy: {e}"));
+        let taken = created.and_then(|()| work(&all));
         for Saved { snapshot: id, folder } in &all {
             if let Err(error) = snapshot::discard(self.host, *id, folder) {
                 tracing::warn!(%error, path = %folder.display(), "cannot remove the folder of a copy");
@@ -180,9 +192,6 @@ impl<'a> Reserved<'a> {
     }
 
     fn fill(&self, all: &[Saved]) -> Result<(), String> {
-        for Saved { folder, .. } in all {
-            durable::folder(folder).map_err(|e| format!("cannot create a folder for the copy: {e}"))?;
-        }
         let copies = self.copies.iter().zip(all);
         if let Some(vm) = self.writer {
             let copies: Vec<DiskCopy<'_>> = copies.map(|((_, disk), to)| DiskCopy { disk, to }).collect();
@@ -246,13 +255,20 @@ pub fn create(host: &Host, wanted: &[(VmId, VmId)]) -> Result<Vec<Created>, Stri
     let reserved = reserve()?;
     let (created, writer) = (create(&reserved), reserved.writer);
     drop(reserved);
-    let (Err(reason), Some(vm)) = (&created, writer) else { return created };
-    let has_ended = |core: &Core| core.vms.get(&vm).is_none_or(|entry| !entry.vmm.is_running());
-    if !host.wait_for(Instant::now() + END_TIME_MAX, has_ended) {
-        return created;
+    match (created, writer) {
+        (Err(reason), Some(vm)) if has_ended_soon(host, vm, &reason) => create(&reserve()?),
+        (created, _) => created,
     }
-    tracing::info!(%vm, reason, "the VM has ended while its disk was copied, so the stopped disk is copied");
-    create(&reserve()?)
+}
+
+/// Whether a VM ends soon after a copy of its volumes has failed. The copy is then worth another attempt.
+pub(super) fn has_ended_soon(host: &Host, vm: VmId, reason: &str) -> bool {
+    let has_ended = |core: &Core| core.vms.get(&vm).is_none_or(|entry| !entry.vmm.is_running());
+    let ended = host.wait_for(Instant::now() + END_TIME_MAX, has_ended);
+    if ended {
+        tracing::info!(%vm, reason, "the VM has ended while its disk was copied, so the stopped disk is copied");
+    }
+    ended
 }
 
 /// Records whether a copy that is planned as shared may be that. Its original must be reserved.
@@ -285,21 +301,7 @@ pub fn export(host: &Host, of: VmId) -> Result<OwnedFd, Problem> {
 /// copy is among the kept volumes.
 pub fn restore(host: &Host, of: VmId, vm: VmId) -> Result<(), Problem> {
     let failed = |error: String| refused(ProblemKind::Host, error);
-    {
-        let core = host.core();
-        let (Some(plan), Some(entry)) = (core.planned.get(&vm), core.vms.get(&vm)) else {
-            return Err(refused(ProblemKind::NotFound, format!("no VM {vm} here")));
-        };
-        // This only saves a needless copy. `attach_copy` checks the phase, and waits for that of a new VM.
-        if entry.vmm.is_running() {
-            let text = format!("the VM {} runs: stop it first", plan.name);
-            return Err(refused(ProblemKind::NotNow, text));
-        }
-        if disks::planned(plan).first().is_some_and(|disk| disk.volume != vm) {
-            let text = format!("the root of the VM {} is on a named volume: mount a copy instead", plan.name);
-            return Err(refused(ProblemKind::Invalid, text));
-        }
-    }
+    check_restorable(host, vm)?;
     let id = kept::new_id().map_err(|e| failed(e.to_string()))?;
     let reserved = Reserved::wait(host, &[(id, of)])?;
     reserved
@@ -309,5 +311,43 @@ pub fn restore(host: &Host, of: VmId, vm: VmId) -> Result<(), Problem> {
     drop(reserved);
     kept::attach_copy(host, id, vm)?;
     kept::drop_outdated(host, vm);
+    Ok(())
+}
+
+/// Like [`restore`], with a copy of a file. The disk grows to its planned size when the VM starts.
+///
+/// # Errors
+/// There is no such VM, it runs, or the file is unsuitable or cannot be copied.
+pub fn import_disk(host: &Host, vm: VmId, file: &File) -> Result<(), Problem> {
+    let failed = |error: String| refused(ProblemKind::Host, error);
+    let data = file.metadata().map_err(|e| failed(format!("cannot read the file: {e}")))?;
+    if !data.is_file() || !(1..=VOLUME_BYTES_MAX).contains(&data.len()) {
+        let text = format!("a regular file with 1 to {VOLUME_BYTES_MAX} bytes is needed");
+        return Err(refused(ProblemKind::Invalid, text));
+    }
+    check_restorable(host, vm)?;
+    let id = kept::new_id().map_err(|e| failed(e.to_string()))?;
+    let size_bytes = data.len().next_multiple_of(1 << 20);
+    kept::put_file(host, id, vm, file, size_bytes).map_err(|e| failed(sentence(&e)))?;
+    kept::attach_copy(host, id, vm)?;
+    kept::drop_outdated(host, vm);
+    Ok(())
+}
+
+/// Refuses a VM that cannot get another disk of its own.
+fn check_restorable(host: &Host, vm: VmId) -> Result<(), Problem> {
+    let core = host.core();
+    let (Some(plan), Some(entry)) = (core.planned.get(&vm), core.vms.get(&vm)) else {
+        return Err(refused(ProblemKind::NotFound, format!("no VM {vm} here")));
+    };
+    // This only saves a needless copy. `attach_copy` checks the phase, and waits for that of a new VM.
+    if entry.vmm.is_running() {
+        let text = format!("the VM {} runs: stop it first", plan.name);
+        return Err(refused(ProblemKind::NotNow, text));
+    }
+    if disks::planned(plan).first().is_some_and(|disk| disk.volume != vm) {
+        let text = format!("the root of the VM {} is on a named volume: mount a copy instead", plan.name);
+        return Err(refused(ProblemKind::Invalid, text));
+    }
     Ok(())
 }

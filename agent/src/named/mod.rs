@@ -11,6 +11,7 @@
 //! * [`work`]: carries out the steps that [`volume_steps`](crate::volume_steps) derives, each volume in a
 //!   thread of its own while it has steps
 //! * [`copying`]: copies volumes as they are at one moment, also while a VM writes to them
+//! * [`capture`]: copies volumes for backups; `segments`: the copy of one, with only what has changed
 //! * [`attach`]: opens volumes for VMs, and keeps others from writing to them
 //! * [`shared`]: mounts shared volumes; `record`: writes the records
 
@@ -22,8 +23,10 @@ use crate::host::{Core, Host};
 use crate::volume_steps::{Known, Next, next};
 
 pub mod attach;
+pub mod capture;
 pub mod copying;
 mod record;
+mod segments;
 pub mod shared;
 pub mod work;
 

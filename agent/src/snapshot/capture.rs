@@ -238,7 +238,11 @@ fn connect(host: &Host, of: VmId) -> Result<VmmCall, SnapshotError> {
     VmmCall::connect(&host.config.sockets_of(of)).map_err(wrong("reach the VM"))
 }
 
-fn take_written(vmm: &VmmCall, disk: &Disk) -> Result<Vec<(u32, u32)>, SnapshotError> {
+/// The pieces of a disk that were written since the last call. The first call starts the recording.
+///
+/// # Errors
+/// [`SnapshotError::Vmm`].
+pub fn take_written(vmm: &VmmCall, disk: &Disk) -> Result<Vec<(u32, u32)>, SnapshotError> {
     let request = Request::TakeWritten { id: disk.id.clone() };
     let asked = vmm.ask(&request, &[], Instant::now() + REST_TIME_MAX).and_then(|reply| match reply {
         Reply::Written { runs } => Ok(runs),
@@ -262,7 +266,10 @@ fn wrong(operation: &'static str) -> impl Fn(CallError) -> SnapshotError {
 }
 
 /// Pauses all processors and devices of a VM while `work` runs.
-fn while_paused<T>(
+///
+/// # Errors
+/// Those of `work`, and [`SnapshotError::Vmm`].
+pub fn while_paused<T>(
     host: &Host,
     of: VmId,
     work: impl FnOnce(&VmmCall) -> Result<T, SnapshotError>,

@@ -51,7 +51,7 @@ mod pool_copies;
 #[cfg(test)]
 mod tests;
 
-pub use capture::{DiskCopy, copy_disks};
+pub use capture::{DiskCopy, copy_disks, take_written, while_paused};
 pub use pool_copies::discard;
 
 /// Largest size in bytes of the file that says since when a VM has not been planned.

@@ -75,6 +75,7 @@ impl VolumeDriver for Pool {
     as_with_files! {
         create(vm: VmId, size_bytes: u64) -> Result<(), VolumeError>;
         save_ahead(vm: VmId, to: &Saved) -> Result<Option<u64>, VolumeError>;
+        begin_parts(vm: VmId, to: &Saved) -> Result<bool, VolumeError>;
         save_part(vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError>;
         save(vm: VmId, to: &Saved) -> Result<(), VolumeError>;
         keep_saved(saved: &Saved) -> Result<(), VolumeError>;
@@ -88,6 +89,7 @@ impl VolumeDriver for Pool {
         rename(from: VmId, to: VmId) -> Result<Option<u64>, VolumeError>;
         list() -> Result<BTreeMap<VmId, u64>, VolumeError>;
         used_bytes(vm: VmId) -> Option<u64>;
+        has_free_copies() -> bool;
         space() -> Space;
         is_crowded(volume: VmId) -> bool;
         problem() -> Option<String>;

@@ -26,6 +26,9 @@ pub const MKFS: [&str; 4] =
     ["/usr/sbin/mkfs.ext4", "/sbin/mkfs.ext4", "/usr/bin/mkfs.ext4", "/run/current-system/sw/bin/mkfs.ext4"];
 /// Name of a copy in the folder of its snapshot.
 const SAVED: &str = "volume";
+/// Name of an empty file among the volumes. Agents that do not track changes take it for an unfinished
+/// volume, and remove it when they start.
+pub(crate) const WITNESS: &str = "tracking.new";
 /// Maximum number of templates. They are cheap to create again.
 pub(super) const TEMPLATES_MAX: usize = 64;
 
@@ -37,6 +40,7 @@ pub struct FileVolumes {
     /// Locked while templates are looked up, created or removed.
     making: Mutex<()>,
     spares: Spares,
+    has_reflinks: bool,
 }
 
 pub(super) fn failed(operation: &'static str) -> impl Fn(io::Error) -> VolumeError {
@@ -53,7 +57,18 @@ impl FileVolumes {
         durable::folder(&volumes).map_err(failed("create the folder for"))?;
         durable::folder(&templates).map_err(failed("create the folder for"))?;
         let spares = Spares::open(state.join("spares")).map_err(failed("create the folder for"))?;
-        Ok(Self { volumes, templates, making: Mutex::new(()), spares })
+        let unnamed = |folder: &Path| {
+            OpenOptions::new()
+                .read(true)
+                .write(true)
+                .custom_flags(libc::O_TMPFILE)
+                .mode(0o600)
+                .open(folder)
+                .ok()
+        };
+        let has_reflinks =
+            unnamed(&volumes).zip(unnamed(state)).is_some_and(|(from, to)| copy::reflink(&from, &to));
+        Ok(Self { volumes, templates, making: Mutex::new(()), spares, has_reflinks })
     }
 
     /// Whether a VM has a volume that is a file.
@@ -223,6 +238,15 @@ impl VolumeDriver for FileVolumes {
         self.copy_to(vm, to).map(|(size_bytes, shared)| (!shared).then_some(size_bytes))
     }
 
+    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, VolumeError> {
+        let (volume, size_bytes) = self.open_whole(vm)?;
+        let begin = |to: File| {
+            if copy::reflink(&volume, &to) { Ok(false) } else { to.set_len(size_bytes).map(|()| true) }
+        };
+        let begun = new_file(&to.folder.join(SAVED)).and_then(begin);
+        begun.map_err(|error| self.no_space(size_bytes, failed("create the copy of")(error)))
+    }
+
     fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError> {
         let (volume, size_bytes) = self.open_whole(vm)?;
         let to =
@@ -304,7 +328,7 @@ impl VolumeDriver for FileVolumes {
     fn drop_unfinished(&self) -> Result<(), VolumeError> {
         for entry in fs::read_dir(&self.volumes).map_err(failed("list"))? {
             let path = entry.map_err(failed("list"))?.path();
-            if path.extension().is_some_and(|extension| extension == "new") {
+            if path.extension().is_some_and(|extension| extension == "new") && !path.ends_with(WITNESS) {
                 durable::remove_file(&path).map_err(failed("remove the unfinished file of"))?;
             }
         }
@@ -346,6 +370,10 @@ impl VolumeDriver for FileVolumes {
     fn used_bytes(&self, vm: VmId) -> Option<u64> {
         // The kernel counts in units of 512 bytes, whatever the block size.
         fs::metadata(self.path(vm)).ok().map(|file| file.blocks().saturating_mul(512))
+    }
+
+    fn has_free_copies(&self) -> bool {
+        self.has_reflinks
     }
 
     fn space(&self) -> Space {

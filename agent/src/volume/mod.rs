@@ -126,9 +126,14 @@ impl Space {
         Self { free_bytes: self.free_bytes.saturating_sub(bytes), ..self }
     }
 
+    /// How many bytes of a file system with this space should stay free.
+    pub fn reserve_bytes(self) -> u64 {
+        Self::RESERVE.min(self.bytes / 10)
+    }
+
     /// Whether a file system with this space is short of it.
     pub fn is_crowded(self) -> bool {
-        self.free_bytes < Self::RESERVE.min(self.bytes / 10)
+        self.free_bytes < self.reserve_bytes()
     }
 }
 
@@ -151,6 +156,13 @@ pub trait VolumeDriver: Send + Sync + std::fmt::Debug {
     /// # Errors
     /// See [`VolumeError`].
     fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, VolumeError>;
+
+    /// Creates an empty copy of a volume's size for [`Self::save_part`]. Returns false if that is not needed,
+    /// because [`Self::save`] takes no time and no space.
+    ///
+    /// # Errors
+    /// See [`VolumeError`].
+    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, VolumeError>;
 
     /// Copies a range of a volume to such a copy again, up to the end of the volume. The copy gets the
     /// volume's current size.
@@ -250,6 +262,9 @@ pub trait VolumeDriver: Send + Sync + std::fmt::Debug {
 
     /// Space that a volume takes in bytes, if that is known. Returns at once.
     fn used_bytes(&self, vm: VmId) -> Option<u64>;
+
+    /// Whether the copy of a new volume takes neither time nor space. Returns at once.
+    fn has_free_copies(&self) -> bool;
 
     /// The total and the free space; zero if unknown. Returns at once.
     fn space(&self) -> Space;

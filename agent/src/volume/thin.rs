@@ -393,6 +393,13 @@ impl VolumeDriver for ThinVolumes {
         self.flush(vm).map(|_| None)
     }
 
+    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, VolumeError> {
+        if self.files.has(vm) {
+            return self.files.begin_parts(vm, to);
+        }
+        self.flush(vm).map(|_| false)
+    }
+
     fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError> {
         self.files.save_part(vm, to, bytes)
     }
@@ -563,6 +570,10 @@ impl VolumeDriver for ThinVolumes {
         // The status of a thin volume begins with the number of its mapped sectors.
         let status = self.mapper.status(&self.name(number)).ok()?;
         status.split(' ').next()?.parse::<u64>().ok().map(|sectors| sectors.saturating_mul(512))
+    }
+
+    fn has_free_copies(&self) -> bool {
+        true
     }
 
     fn space(&self) -> Space {

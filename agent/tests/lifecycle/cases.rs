@@ -16,8 +16,8 @@ use nix::sys::stat::Mode;
 
 use super::agent::{Agent, blob, files, of, plan, removed, vm, with_content};
 use super::{
-    forks, kept, lost, network, obstacles, orphans, projects, removals, replies, reports, sharing, shutdown,
-    spares, start_queue, templates, volumes,
+    captures, doubts, forks, kept, lost, network, obstacles, orphans, projects, removals, replies, reports,
+    sharing, shutdown, spares, start_queue, templates, volumes,
 };
 
 pub const ALL: &[(&str, fn())] = &[
@@ -76,6 +76,18 @@ pub const ALL: &[(&str, fn())] = &[
     ("a_lost_named_volume_is_reported_and_never_replaced", volumes::lost),
     ("the_disk_of_a_vm_that_leaves_this_host_is_copied_too", volumes::copied_late),
     ("a_volume_that_was_being_created_for_no_plan_leaves_nothing", volumes::unfinished),
+    ("a_capture_names_only_changed_segments_after_restarts_and_growth", captures::incremental),
+    ("a_capture_has_all_disks_of_a_writing_vm_from_one_instant", captures::one_instant),
+    ("a_capture_of_a_large_volume_reads_only_what_has_changed", captures::large),
+    ("a_capture_that_fails_says_why_and_loses_no_changes", captures::failures),
+    ("a_capture_of_wrong_disks_is_refused_and_tracks_nothing", captures::wrong_requests),
+    ("a_capture_is_whole_after_a_crash_of_the_vmm_the_host_or_a_capturing_agent", doubts::crashes),
+    ("a_capture_is_whole_if_the_vmm_is_old_or_reports_nonsense", doubts::vmms),
+    ("a_capture_is_whole_after_others_have_changed_the_history_or_the_disk", doubts::files),
+    ("a_capture_is_whole_after_an_older_agent_or_a_restore_of_the_state_folder", doubts::older_agent),
+    ("a_capture_is_whole_after_its_id_has_got_another_disk", doubts::other_disks),
+    ("a_capture_of_a_shared_volume_is_whole_and_has_its_newest_files", sharing::captured),
+    ("an_imported_disk_replaces_that_of_a_stopped_vm_unless_it_fails", captures::imports),
     ("a_disk_is_copied_whole_although_its_vmm_misbehaves_or_ends", super::copy_faults::disks),
     ("a_snapshot_whose_state_is_too_large_is_refused_and_leaves_nothing", super::copy_faults::large_state),
     ("impossible_requests_for_volumes_are_refused_with_the_reason", super::copy_faults::requests),

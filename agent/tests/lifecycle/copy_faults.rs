@@ -12,7 +12,8 @@ use super::agent::{Agent, of, plan, read, vm, volume, with_content, write};
 use super::vmm::LAST;
 use super::volumes::{last, mounted, named, until_size, with};
 
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, AgentError>, kind: ProblemKind, text: &str) {
+#[track_caller]
+pub fn assert_refused<T: std::fmt::Debug>(result: Result<T, AgentError>, kind: ProblemKind, text: &str) {
     let Err(AgentError::Refused(problem)) = &result else { panic!("{result:?}") };
     assert!(problem.kind == kind && problem.message.contains(text), "{problem:?}");
 }

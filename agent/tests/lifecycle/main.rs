@@ -15,9 +15,12 @@
 )]
 
 mod agent;
+mod backed_up;
+mod captures;
 mod cases;
 mod copy_faults;
 mod devices;
+mod doubts;
 mod forks;
 mod kept;
 mod lost;
@@ -36,6 +39,7 @@ mod start_queue;
 mod templates;
 mod vmm;
 mod volumes;
+mod writer;
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use blixard_agent_api::plan::SharePlan;
-use blixard_agent_api::{HostPlan, NamedVolumePlan, Phase, VmPlan};
+use blixard_agent_api::{HostPlan, NamedVolumePlan, Phase, VmPlan, WantedDisk};
 use blixard_vmm_api::share::Share;
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::{setfsgid, setfsuid};
@@ -112,6 +112,26 @@ pub fn one_file_system() {
     let later = [sharing(&data, false, vm(4, "d"))];
     agent.client.apply(with(&[&data], plan(5, &later))).unwrap();
     assert_eq!(fs::read_to_string(served(&agent, &later[0]).join("file")).unwrap(), "three");
+}
+
+pub fn captured() {
+    let Some(agent) = agent() else { return };
+    if !blixard_needs::program("debugfs") {
+        return;
+    }
+    let data = shared(31, "data");
+    let a = sharing(&data, false, vm(1, "a"));
+    agent.client.apply(with(&[&data], plan(1, std::slice::from_ref(&a)))).unwrap();
+    let folder = served(&agent, &a);
+    for text in ["one", "two"] {
+        write_as_guest(&folder, "file", text);
+        let wanted = [data.id, a.vm].map(|id| WantedDisk { id, since: None });
+        let disk = agent.client.capture(&wanted).unwrap().disks.remove(0);
+        assert_eq!((disk.mark, disk.changed), (None, None));
+        let mut read = Command::new("debugfs");
+        let output = read.args(["-R", "cat file", "/proc/self/fd/0"]).stdin(disk.file).output().unwrap();
+        assert_eq!(output.stdout, text.as_bytes());
+    }
 }
 
 pub fn foreign_blocks() {

@@ -17,6 +17,7 @@
 //! * `liar` ends at once, and says that it has not run
 //! * `counted` lacks io_uring and has metrics; the others do not understand that request
 //! * `limited` writes to its console log how its devices are limited
+//! * `writer` writes what a test tells it, and reports its changes ([`writer`])
 //! * `prefetching` writes its working set there, or `none`
 //!
 //! The guest of a template is called `template`. With [`HANGS_MIB`] of memory it never becomes ready. That
@@ -46,6 +47,8 @@ use blixard_vmm_api::stats::{Sample, Samples, Value};
 use blixard_vmm_api::{ExitReason, VmConfig, spare};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockFlag, accept4, recvmsg, send};
+
+use super::writer::{self, WRITER};
 
 /// The limits of the disks, and those of the nic for receiving and for sending.
 pub type SeenLimits = (Vec<RateLimit>, Option<RateLimit>, Option<RateLimit>);
@@ -85,7 +88,7 @@ fn name(config: &VmConfig) -> &str {
     config.guest.as_ref().map_or("template", |guest| &guest.hostname)
 }
 
-fn end(config: &VmConfig, reason: ExitReason) -> ! {
+pub fn end(config: &VmConfig, reason: ExitReason) -> ! {
     let record = ExitRecord {
         vm: config.vm,
         reason: reason.clone(),
@@ -94,6 +97,7 @@ fn end(config: &VmConfig, reason: ExitReason) -> ! {
         events: vec![],
         unassigned: ["spoiled", "unfit", "choosy", "liar"].contains(&name(config)),
         out_of_memory: false,
+        changes: if name(config) == WRITER { writer::last_changes(config) } else { BTreeMap::new() },
     };
     let number = config.descriptors[config.exit_record.as_ref().unwrap()];
     let mut file = File::from(own(number));
@@ -131,7 +135,7 @@ fn look_around() -> String {
     seen.iter().map(|(name, value)| format!("{name}={value}\n")).collect()
 }
 
-fn own_ref(number: RawFd) -> std::os::fd::BorrowedFd<'static> {
+pub fn own_ref(number: RawFd) -> std::os::fd::BorrowedFd<'static> {
     // SAFETY: only asked whether it is open.
     unsafe { std::os::fd::BorrowedFd::borrow_raw(number) }
 }
@@ -225,6 +229,10 @@ pub fn run(number: RawFd) -> ! {
             let mut request = [0; 13];
             stream.read_exact(&mut request).unwrap();
             assert_eq!(&request, b"CONNECT 1025\n");
+            if name == WRITER {
+                writer::serve(stream, &guest);
+                continue;
+            }
             if name == "caching" || name == "stuck" {
                 flush(stream, &guest);
                 continue;
@@ -293,6 +301,13 @@ fn converse(connection: &OwnedFd, config: &VmConfig) {
             Request::Stop if name == "stubborn" => Reply::Done,
             Request::Stop => end(config, ExitReason::PowerOff),
             Request::Kill => end(config, ExitReason::Killed),
+            Request::TakeWritten { id } if name == WRITER => writer::take_written(&id),
+            Request::TakeChanges { id, token } if name == WRITER => writer::take_changes(&id, token),
+            Request::Pause if name == WRITER => {
+                let reply = writer::pause(config);
+                PAUSED.store(true, Ordering::SeqCst);
+                reply
+            }
             Request::TakeWritten { .. } if name == "untracked" => Reply::Done,
             Request::TakeWritten { .. } if name == "boastful" => Reply::Written { runs: vec![(0, u32::MAX)] },
             Request::TakeWritten { .. } if name == "tireless" && !PAUSED.load(Ordering::SeqCst) => {

@@ -6,11 +6,13 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use blixard_agent_api::request::FindingState;
 use blixard_agent_api::usage::Scope;
-use blixard_agent_api::{Finding, Problem, ProblemKind, Reply, Request, VmPlan};
+use blixard_agent_api::{
+    Capture, CapturedDisk, Finding, Problem, ProblemKind, Reply, Request, VmPlan, WantedDisk,
+};
 use blixard_ipc::{Connection, IpcError, MESSAGE_BYTES_MAX};
 use blixard_util::locks::ignore_poison;
 
@@ -169,7 +171,7 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
             Some(Err(error)) => refused(ProblemKind::Host, &error.to_string()),
             Some(Ok(file)) => (Reply::Stream, vec![file.into()]),
         },
-        Request::ImportVolume { id } => {
+        Request::ImportVolume { id } | Request::ImportDisk { vm: id } => {
             let mut content = Vec::new();
             let read = passed.into_iter().next().map(|disk| File::from(disk).read_to_end(&mut content));
             if !matches!(read, Some(Ok(_))) {
@@ -181,6 +183,19 @@ fn reply(shared: &Shared, request: Request, passed: Vec<OwnedFd>) -> (Reply, Vec
         Request::RestoreVolume { id, vm } => {
             shared.change(|world| world.restored.push((id, vm)));
             plain(Reply::Done)
+        }
+        Request::Capture { disks } => {
+            let whole = |wanted: &WantedDisk| {
+                let file = file_of(shared.world().volumes.get(&wanted.id)?).ok()?;
+                Some(CapturedDisk { file: file.into(), mark: None, changed: None })
+            };
+            let Some(disks) = disks.iter().map(whole).collect() else {
+                return refused(ProblemKind::NotFound, "there is no such volume here");
+            };
+            let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            let at_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+            let (reply, files) = Capture { at_ms, disks }.into_reply();
+            (Reply::Captured(reply), files)
         }
         Request::Usage | Request::CpuUsage => {
             let scope = if matches!(request, Request::Usage) { Scope::All } else { Scope::Cpu };

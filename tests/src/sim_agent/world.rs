@@ -75,6 +75,7 @@ impl World {
             has_removed_projects: self.knows_new_fields,
             has_keep: self.knows_new_fields,
             has_ipv4_names: self.knows_new_fields,
+            has_free_copies: false,
             volumes: self.plan.volumes.iter().map(|planned| self.volume_report(planned)).collect(),
             kept: self.kept.clone(),
             sharing: Default::default(),

@@ -11,6 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::changes::Changes;
 use crate::exit::ExitReason;
 use crate::guest::WorkloadExit;
 use crate::health::Health;
@@ -62,6 +63,15 @@ pub enum Request {
     TakeWritten {
         /// The disk.
         id: String,
+    },
+    /// Returns which segments of a disk were changed since the previous call or the start of the VMM
+    /// ([`Reply::Changes`]). Repeat it while the reply has [`RUNS_MAX`](crate::changes::RUNS_MAX) runs. A
+    /// write in flight is also in the next reply. No other request affects this record.
+    TakeChanges {
+        /// The disk.
+        id: String,
+        /// A number other than 0, which the next reply or the exit record repeats.
+        token: u64,
     },
     /// Freezes the current memory for any number of children, which share it with this VM until one of them
     /// writes. Returns [`Reply::Forked`], with descriptors of the state and memory of the fork, then those of
@@ -129,6 +139,8 @@ pub enum Reply {
         /// The first piece and the number of pieces of each run, in ascending order.
         runs: Vec<(u32, u32)>,
     },
+    /// The segments of a disk that were changed.
+    Changes(Changes),
     /// Memory is frozen. The message carries the descriptors of the fork.
     Forked(SnapshotMade),
     /// One page of all counters and histograms, by device and queue.

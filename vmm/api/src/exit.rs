@@ -1,7 +1,10 @@
 //! Why a VM ended: as a value, and as the exit code of its VMM process.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use crate::changes::Changes;
 use crate::guest::WorkloadExit;
 use crate::id::VmId;
 use crate::stats::FlightEvent;
@@ -105,4 +108,7 @@ pub struct ExitRecord {
     /// The workload ended for lack of memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub out_of_memory: bool,
+    /// The changes that no client has taken, by the id of each writable disk. Empty after an abnormal end.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub changes: BTreeMap<String, Changes>,
 }

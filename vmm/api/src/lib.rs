@@ -5,6 +5,7 @@
 //! * [`config`]: the configuration of one VMM process; [`cmdline`]: the words of a kernel's command line
 //! * [`cpu`]: the CPU features that guests may use; [`snapshot`]: snapshots, forks and restored VMs
 //! * [`control`]: requests to a running VMM, its replies, and the events it sends
+//! * [`changes`]: the segments of a disk that a guest has changed
 //! * [`exit`]: why a VM ended, as a value and as a process exit code
 //! * [`guest`]: the configuration of a guest, and the messages between host and guest over vsock
 //! * [`identity`]: the identity that a restored or forked guest takes on
@@ -18,6 +19,7 @@
 //! * [`stats`]: counters of a VMM, and the events of its flight recorder
 #![forbid(unsafe_code)]
 
+pub mod changes;
 pub mod cloud_init;
 pub mod cmdline;
 pub mod config;

@@ -306,6 +306,11 @@ impl<P: Processor> Running<P> {
         self.0.machine.flight_events()
     }
 
+    /// The changes of the disks that no client has taken.
+    pub fn last_changes(&mut self) -> std::collections::BTreeMap<String, blixard_vmm_api::changes::Changes> {
+        self.0.machine.last_changes()
+    }
+
     /// What the guest's init reported.
     pub fn guest(&self) -> &Guest {
         &self.0.machine.guest

@@ -32,6 +32,11 @@ impl Pages {
         Self(vec![0; usize::try_from(count.div_ceil(64)).unwrap_or(0)])
     }
 
+    /// Makes room for pages with numbers below `count`.
+    pub fn grow(&mut self, count: u64) {
+        self.0.resize(usize::try_from(count.div_ceil(64)).unwrap_or(0).max(self.0.len()), 0);
+    }
+
     /// The words of the pages from `first` on, a multiple of 64.
     pub fn words_from(&mut self, first: u64) -> &mut [u64] {
         usize::try_from(first / 64).ok().and_then(|at| self.0.get_mut(at..)).unwrap_or_default()
@@ -124,6 +129,12 @@ impl Pages {
     /// The set as at most [`EXTENTS_MAX`] extents. If there are more, the nearest ones are merged together
     /// with the pages between them.
     pub fn extents(&self) -> Vec<Extent> {
+        self.merged(EXTENTS_MAX)
+    }
+
+    /// Like [`Self::extents`], with at most `most` extents, and at least one.
+    pub fn merged(&self, most: usize) -> Vec<Extent> {
+        let most = most.max(1);
         let mut gap = 0;
         loop {
             let mut extents: Vec<Extent> = vec![];
@@ -135,11 +146,11 @@ impl Pages {
                     continue;
                 }
                 extents.push((first, count));
-                if extents.len() > EXTENTS_MAX {
+                if extents.len() > most {
                     break;
                 }
             }
-            if extents.len() <= EXTENTS_MAX {
+            if extents.len() <= most {
                 return extents;
             }
             gap = gap * 2 + 1;

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use blixard_vmm_api::changes::{Changes, RUNS_MAX};
 use blixard_vmm_api::control::{Phase, Reply, Request, Status};
 use blixard_vmm_api::snapshot::{SnapshotKind, SnapshotMade};
 use blixard_vmm_api::stats::FlightEvent;
@@ -195,6 +196,28 @@ impl<P: Processor> Machine<P> {
         }
     }
 
+    fn take_changes(&mut self, id: &str, token: u64) -> Reply {
+        let id = DeviceId::Disk(id.to_owned());
+        match self.disk(&id).and_then(|(disk, _)| disk.take_changes(token)) {
+            Some(changes) => Reply::Changes(changes),
+            None => Reply::Refused { reason: format!("the changes of {:?} are not known", id.to_string()) },
+        }
+    }
+
+    /// The changes of all disks that no client has taken, for the exit record.
+    pub(crate) fn last_changes(&mut self) -> BTreeMap<String, Changes> {
+        let mut disks = vec![];
+        for Slot { id, device, .. } in &mut self.slots {
+            if let (DeviceId::Disk(id), Some(disk)) = (&*id, device.as_disk())
+                && disk.knows_changes()
+            {
+                disks.push((id, &*disk));
+            }
+        }
+        let most = RUNS_MAX / disks.len().max(1);
+        disks.into_iter().filter_map(|(id, disk)| Some((id.clone(), disk.last_changes(most)?))).collect()
+    }
+
     fn samples(&self) -> Samples {
         let mut samples = Samples::default();
         for slot in &self.slots {
@@ -250,6 +273,7 @@ impl<P: Processor> RequestHandler for Machine<P> {
             Request::Snapshot(kind) => return self.snapshot(*kind, given, poll),
             Request::PreCopy => return self.ask_kvm(|machine| machine.pre_copy(given, poll)),
             Request::TakeWritten { id } => self.take_written(id),
+            Request::TakeChanges { id, token } => self.take_changes(id, *token),
             Request::Fork => return self.ask_kvm(|machine| machine.fork(poll)),
             Request::WorkingSet => return self.working_set(given),
             Request::ResizeDisk { id } => self.ask_disk(id, |disk, _| disk.resize()),

@@ -27,6 +27,7 @@ impl Host {
             has_removed_projects: true,
             has_keep: true,
             has_ipv4_names: true,
+            has_free_copies: false,
             volumes: table.volumes.reports(),
             kept: Vec::new(),
             sharing: Default::default(),

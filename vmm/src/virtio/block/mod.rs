@@ -13,6 +13,7 @@
 //! Instead the write and all later requests wait until [`Device::try_again`] finds room.
 
 mod bounce;
+mod changed;
 mod counts;
 pub mod engine;
 #[cfg(test)]
@@ -28,6 +29,7 @@ mod written;
 use std::io;
 use std::os::fd::{OwnedFd, RawFd};
 
+use blixard_vmm_api::changes::Changes;
 use blixard_vmm_api::rate::RateLimit;
 use vmm_sys_util::epoll::EventSet;
 
@@ -41,6 +43,7 @@ use super::turn::Turn;
 use crate::memory::pages::Extent;
 use crate::snapshot::codec::{Invalid, Reader as StateReader, Writer as StateWriter};
 use crate::stats::Samples;
+use changed::Changed;
 use counts::Counts;
 use engine::Engine;
 use request::{
@@ -114,6 +117,7 @@ pub struct Block {
     failure: Failure,
     counts: Counts,
     written: Written,
+    changed: Changed,
 }
 
 impl Block {
@@ -164,6 +168,7 @@ impl Block {
             failure: Failure::default(),
             counts: Counts::default(),
             written: Written::default(),
+            changed: Changed::new(if read_only { 0 } else { limits.sectors.saturating_mul(512) }),
         })
     }
 
@@ -204,8 +209,10 @@ impl Block {
     }
 
     /// Updates the configuration after a change of the size or the backing, and notifies the driver.
-    fn changed(&mut self) {
+    fn reconfigure(&mut self) {
+        let old_size = self.size();
         self.limits.sectors = self.engine.backing().sectors();
+        self.changed.resize(old_size, self.size());
         self.limits.discard = self.engine.backing().can_discard();
         self.config.set(config_bytes(self.limits, self.block_size, self.zero_sectors));
         self.written.add_all(self.size());
@@ -231,7 +238,7 @@ impl Block {
     /// The reason for the client. The last usable size stays in effect.
     pub fn resize(&mut self) -> Result<(), String> {
         self.engine.refresh().map_err(|error| crate::chain(&error))?;
-        self.changed();
+        self.reconfigure();
         Ok(())
     }
 
@@ -248,7 +255,8 @@ impl Block {
         }
         self.act(Active::drain, watch);
         self.engine.swap(backing).map_err(|e| problem(&e))?;
-        self.changed();
+        self.reconfigure();
+        self.changed.add(0, self.size());
         self.try_again(watch);
         Ok(())
     }
@@ -265,6 +273,29 @@ impl Block {
     /// Stops recording what is written.
     pub fn forget_written(&mut self) {
         self.written = Written::default();
+    }
+
+    /// Takes the changed segments ([`Request::TakeChanges`]). `None` if they are not known.
+    ///
+    /// [`Request::TakeChanges`]: blixard_vmm_api::control::Request::TakeChanges
+    pub fn take_changes(&mut self, token: u64) -> Option<Changes> {
+        let taken = self.knows_changes().then(|| self.changed.take(token));
+        // The client may read these segments before the writes arrive.
+        for (offset, length) in self.active.iter().flat_map(Active::writes_in_flight) {
+            self.changed.add(offset, length);
+        }
+        taken
+    }
+
+    /// The changed segments that no client has taken, in at most `most` runs. `None` if they are not known.
+    pub fn last_changes(&self, most: usize) -> Option<Changes> {
+        self.knows_changes().then(|| self.changed.rest(most))
+    }
+
+    /// Whether the disk is writable and its changes are known. A backing that has lost writes may return to
+    /// older data at any place.
+    pub fn knows_changes(&self) -> bool {
+        !self.limits.read_only && !self.engine.has_lost()
     }
 
     fn run(&mut self, watch: &mut dyn Watch) {
@@ -286,6 +317,7 @@ impl Block {
             limiter: self.limiter.as_mut(),
             counts: &mut self.counts,
             written: &mut self.written,
+            changed: &mut self.changed,
         };
         match act(active, &mut work) {
             Ok(true) => self.turn.ask(),

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::BlockFailure;
+use super::changed::Changed;
 use super::counts::{Begun, Counts, Kind};
 use super::engine::{Engine, Finished, Operation};
 use super::request::{ID_LENGTH, Limits, Range, Request, Status, parse};
@@ -70,6 +71,7 @@ pub(super) struct Work<'a> {
     pub limiter: Option<&'a mut Limiter>,
     pub counts: &'a mut Counts,
     pub written: &'a mut Written,
+    pub changed: &'a mut Changed,
 }
 
 impl Active {
@@ -96,6 +98,11 @@ impl Active {
         self.held = None;
         self.full = false;
         self.waiting.clear();
+    }
+
+    /// Offset and length of each write that has begun and is not complete, also if it waits for room.
+    pub fn writes_in_flight(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.in_flight.iter().flatten().map(|request| request.writes)
     }
 
     /// Begins requests and completes finished ones. Returns true if work is left for another turn.
@@ -233,6 +240,7 @@ impl Active {
                 self.has_blocked = true;
                 let begun = counts.begin(Kind::Discard);
                 let discard = |r: &Range| work.engine.backing().discard(r.offset, r.length);
+                ranges.iter().for_each(|r| work.changed.add(r.offset, r.length));
                 let status = each(&ranges, discard);
                 ranges.iter().for_each(|r| work.written.add(r.offset, r.length));
                 counts.read_clock();
@@ -248,6 +256,7 @@ impl Active {
                     let result = work.engine.backing().write_zeroes(r.offset, r.length, r.unmap);
                     result.inspect_err(|error| full.set(work.engine.backing().write_must_wait(error)))
                 };
+                ranges.iter().for_each(|r| work.changed.add(r.offset, r.length));
                 let mut status = each(&ranges, zero);
                 ranges.iter().for_each(|r| work.written.add(r.offset, r.length));
                 if self.durable && status == Status::Ok && work.engine.flush().is_err() {
@@ -272,6 +281,7 @@ impl Active {
             Request::Write(offset, length) => {
                 counts.write_bytes += length as u64;
                 writes = (offset, length as u64);
+                work.changed.add(offset, length as u64);
                 let mut reader = chain.reader(&self.memory);
                 reader.split(reader.left() - length)?;
                 buffers.add_readable(reader)?;

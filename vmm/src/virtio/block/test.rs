@@ -2,6 +2,7 @@
 //! like a plain file.
 
 mod backing;
+mod changes;
 mod in_flight;
 
 use std::fs::File;

@@ -15,7 +15,7 @@ use super::{Vm, files, own};
 
 #[derive(Default)]
 pub struct State {
-    is_paused: bool,
+    pub is_paused: bool,
     subscribers: Vec<OwnedFd>,
 }
 
@@ -39,9 +39,11 @@ pub fn serve(vm: &Vm, connection: &OwnedFd) {
                 state.is_paused = request == Request::Pause;
                 Reply::Done
             }
-            // The guest writes only to the first piece.
             Request::TakeWritten { id } => {
-                Reply::Written { runs: Vec::from_iter(vm.written.lock().unwrap().take(&id).map(|_| (0, 1))) }
+                Reply::Written { runs: vm.written.lock().unwrap().entry(id).or_default().take_pieces() }
+            }
+            Request::TakeChanges { id, token } => {
+                Reply::Changes(vm.written.lock().unwrap().entry(id).or_default().take_changes(token))
             }
             Request::Snapshot(_) => snapshot(vm, &passed[1]),
             Request::ResizeDisk { .. } => Reply::Done,

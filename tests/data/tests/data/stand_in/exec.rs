@@ -35,6 +35,15 @@ fn execute(vm: &Vm, stream: &UnixStream, command: &[&str]) -> io::Result<()> {
                     return send(stream, &Frame::Refused(reason.into()));
                 }
             }
+            ["fill", path, offset, length, seed] => {
+                if let Err(reason) = vm.fill([path, offset, length], seed) {
+                    return send(stream, &Frame::Refused(reason.into()));
+                }
+            }
+            ["digest", path, offset, length] => match vm.digest([path, offset, length]) {
+                Ok(digest) => print(Some(digest))?,
+                Err(reason) => return send(stream, &Frame::Refused(reason.into())),
+            },
             ["get", paths @ ..] => paths.iter().try_for_each(|path| print(vm.get(path)))?,
             ["env", name] => print(vm.guest().workload.as_ref().and_then(|it| it.env.get(*name).cloned()))?,
             ["sync"] => vm.flush(),

@@ -58,7 +58,7 @@ impl Vm {
     }
 
     /// The disk that has this path, and the path on it.
-    fn locate(&self, path: &str) -> (&DiskConfig, String) {
+    pub(super) fn locate(&self, path: &str) -> (&DiskConfig, String) {
         let mut parts = self.parts();
         parts.sort_by_key(|(_, part)| part.path.len());
         let mounted =
@@ -72,8 +72,14 @@ impl Vm {
             let Some(from) = &part.fill_from else { continue };
             let (old, file) = (load(&self.file(&self.own_disk().backing)), self.file(&disk.backing));
             let old = old.into_iter().filter_map(|(path, word)| Some((name_in(&part, from, &path)?, word)));
-            store(&file, &old.chain(load(&file)).collect());
+            self.store_on(disk, &old.chain(load(&file)).collect());
         }
+    }
+
+    fn store_on(&self, disk: &DiskConfig, words: &Words) {
+        let mut disks = self.written.lock().unwrap();
+        store(&self.file(&disk.backing), words);
+        disks.entry(disk.id.clone()).or_default().add(0, ROOM as u64);
     }
 
     fn version(&self) -> Option<String> {
@@ -108,11 +114,9 @@ impl Vm {
         let mut cache = self.cache.lock().unwrap();
         while let Some((path, word)) = cache.pop_first() {
             let (disk, name) = self.locate(&path);
-            let file = self.file(&disk.backing);
-            let mut words = load(&file);
+            let mut words = load(&self.file(&disk.backing));
             words.insert(name, word);
-            store(&file, &words);
-            self.written.lock().unwrap().insert(disk.id.clone());
+            self.store_on(disk, &words);
         }
     }
 }

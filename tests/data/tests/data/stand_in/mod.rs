@@ -1,10 +1,10 @@
 //! A stand-in for the VMM and its guest, which the README describes. The agent runs it in the real jail.
 
+mod blocks;
 mod control;
 mod exec;
 mod files;
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufReader, Write};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -22,8 +22,8 @@ pub use files::VERSION_MARK;
 struct Vm {
     config: VmConfig,
     cache: Mutex<files::Words>,
-    /// The disks that were written since the agent last asked.
-    written: Mutex<BTreeSet<String>>,
+    /// Locked during each write to a disk.
+    written: Mutex<blocks::Disks>,
     control: Mutex<control::State>,
 }
 
@@ -83,6 +83,7 @@ impl Vm {
     fn end(&self, reason: ExitReason, workload: Option<WorkloadExit>) -> ! {
         // Only one thread may write the record.
         let _cache = self.cache.lock().unwrap();
+        let mut disks = self.written.lock().unwrap();
         let record = ExitRecord {
             vm: self.config.vm,
             reason,
@@ -91,6 +92,7 @@ impl Vm {
             events: vec![],
             unassigned: false,
             out_of_memory: false,
+            changes: self.last_changes(&mut disks),
         };
         self.file(self.config.exit_record.as_ref().unwrap())
             .write_all(&serde_json::to_vec(&record).unwrap())

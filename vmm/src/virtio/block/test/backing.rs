@@ -128,6 +128,7 @@ fn after_a_failed_flush_all_later_ones_fail() {
         disk.machine.activate();
         assert_eq!(disk.status(FLUSH, 0, &[], 0), IOERR, "the next driver uses the same disk");
         assert_eq!(disk.machine.device.storage_problem(), Some(StorageProblem::Lost));
+        assert_eq!((disk.machine.device.take_changes(1), disk.machine.device.last_changes(1)), (None, None));
     }
 }
 

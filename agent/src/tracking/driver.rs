@@ -1,0 +1,114 @@
+//! Wraps the storage for volumes, so that each operation that gives an id other data ends its period first.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_vmm_api::VmId;
+
+use super::files::{Stamp, Tracking, Writer};
+use crate::volume::{Saved, Space, VolumeDriver, VolumeError};
+
+/// A driver whose volumes may be tracked.
+#[derive(Debug)]
+pub struct TrackedVolumes {
+    /// The storage.
+    pub inner: Box<dyn VolumeDriver>,
+    /// The histories.
+    pub tracking: Arc<Tracking>,
+}
+
+impl TrackedVolumes {
+    fn forget(&self, volume: VmId) -> Result<(), VolumeError> {
+        let failed = |source| VolumeError::Io { operation: "end the change tracking of", source };
+        self.tracking.forget(volume).map_err(failed)
+    }
+
+    /// Who writes to the volume if its history is complete.
+    fn at_rest(&self, volume: VmId) -> Option<Writer> {
+        let data = File::from(self.inner.open_to_read(volume).ok()?).metadata().ok()?;
+        Some(Writer::Nobody(Stamp::of(&data)))
+    }
+}
+
+macro_rules! unchanged {
+    ($($name:ident($($argument:ident: $kind:ty),*) -> $answer:ty;)*) => {
+        $(fn $name(&self, $($argument: $kind),*) -> $answer { self.inner.$name($($argument),*) })*
+    };
+}
+
+impl VolumeDriver for TrackedVolumes {
+    fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+        self.forget(vm)?;
+        self.inner.create(vm, size_bytes)
+    }
+
+    fn create_from(&self, vm: VmId, from: &Saved) -> Result<u64, VolumeError> {
+        self.forget(vm)?;
+        self.inner.create_from(vm, from)
+    }
+
+    fn adopt(&self, saved: &Saved, volume: VmId) -> Result<u64, VolumeError> {
+        self.forget(volume)?;
+        self.inner.adopt(saved, volume)
+    }
+
+    fn import(&self, volume: VmId, size_bytes: u64, from: &File) -> Result<(), VolumeError> {
+        self.forget(volume)?;
+        self.inner.import(volume, size_bytes, from)
+    }
+
+    fn remove(&self, vm: VmId) -> Result<(), VolumeError> {
+        self.forget(vm)?;
+        self.inner.remove(vm)
+    }
+
+    fn rename(&self, from: VmId, to: VmId) -> Result<Option<u64>, VolumeError> {
+        self.forget(from)?;
+        self.forget(to)?;
+        self.inner.rename(from, to)
+    }
+
+    /// Growth changes the stamp of a file. If the new one is not stored, the period ends.
+    fn grow(&self, volume: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+        let held = self.tracking.hold(volume, Duration::ZERO);
+        let stored = held.as_ref().and_then(|held| held.load());
+        let complete = stored.filter(|(writer, _)| self.at_rest(volume).as_ref() == Some(writer));
+        self.inner.grow(volume, size_bytes)?;
+        if let (Some(held), Some((_, history))) = (held, complete)
+            && let Some(Err(error)) = self.at_rest(volume).map(|writer| held.store(&writer, &history))
+        {
+            tracing::warn!(%volume, %error, "cannot store the history of a volume that has grown");
+        }
+        Ok(())
+    }
+
+    fn drop_unfinished(&self) -> Result<(), VolumeError> {
+        self.inner.drop_unfinished()?;
+        let volumes = self.inner.list()?;
+        self.tracking.clean(|volume| volumes.contains_key(&volume));
+        Ok(())
+    }
+
+    unchanged! {
+        prepare() -> ();
+        save_ahead(vm: VmId, to: &Saved) -> Result<Option<u64>, VolumeError>;
+        begin_parts(vm: VmId, to: &Saved) -> Result<bool, VolumeError>;
+        save_part(vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError>;
+        save(vm: VmId, to: &Saved) -> Result<(), VolumeError>;
+        keep_saved(saved: &Saved) -> Result<(), VolumeError>;
+        drop_saved(is_needed: &dyn Fn(VmId) -> bool) -> Result<(), VolumeError>;
+        open_saved(saved: &Saved) -> Result<OwnedFd, VolumeError>;
+        open(vm: VmId) -> Result<OwnedFd, VolumeError>;
+        open_to_read(volume: VmId) -> Result<OwnedFd, VolumeError>;
+        list() -> Result<BTreeMap<VmId, u64>, VolumeError>;
+        used_bytes(vm: VmId) -> Option<u64>;
+        has_free_copies() -> bool;
+        space() -> Space;
+        is_crowded(volume: VmId) -> bool;
+        problem() -> Option<String>;
+    }
+}
