@@ -53,6 +53,7 @@ pub struct Backend {
     hidden: OnceLock<BTreeSet<Id>>,
     failure: OnceLock<Error>,
     snapshot: Mutex<Option<(Id, Vec<Bytes>)>>,
+    packs_read: Mutex<BTreeSet<Id>>,
 }
 
 impl Backend {
@@ -64,11 +65,17 @@ impl Backend {
             hidden: OnceLock::new(),
             failure: OnceLock::new(),
             snapshot: Mutex::default(),
+            packs_read: Mutex::default(),
         }
     }
 
     pub fn hide(&self, files: BTreeSet<Id>) {
         self.hidden.get_or_init(|| files);
+    }
+
+    /// The packs from which rustic_core has read since the last call. Its errors do not name a damaged one.
+    pub fn take_packs_read(&self) -> BTreeSet<Id> {
+        std::mem::take(&mut *ignore_poison(self.packs_read.lock()))
     }
 
     /// Records a failure, unless there is an earlier one.
@@ -139,6 +146,7 @@ impl ReadBackend for Backend {
         offset: u32,
         length: u32,
     ) -> RusticResult<Bytes> {
+        ignore_poison(self.packs_read.lock()).extend((kind == FileType::Pack).then_some(*id));
         let (name, start) = (path(kind, id), u64::from(offset));
         let part = self.noted(self.store.read_part(&name, start..start + u64::from(length)))?;
         if part.len() == length as usize { Ok(part) } else { Err(missing(&name)) }

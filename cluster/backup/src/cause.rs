@@ -70,9 +70,11 @@ fn advice_for(code: &str) -> Option<&'static str> {
 fn advice_for_folder(kind: io::ErrorKind) -> Option<&'static str> {
     match kind {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Some("make room in the folder"),
-        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
-            Some("check the owner of the folder, and how it is mounted")
-        }
+        io::ErrorKind::PermissionDenied => Some("make the user `blixard` the owner of the folder"),
+        io::ErrorKind::ReadOnlyFilesystem => Some(
+            "mount the folder for writing, and use one below /mnt, /media, /srv or /var/backups, or add it to \
+             ReadWritePaths of blixard-node.service",
+        ),
         _ => None,
     }
 }

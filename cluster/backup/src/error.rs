@@ -15,11 +15,14 @@ pub enum Error {
         /// The reason, and what the operator can do.
         cause: String,
     },
+    /// The target has no marker.
+    #[error("{0} has no file blixard-target; is the folder mounted on this host?")]
+    NotPrepared(String),
     /// The place has no file `config`.
     #[error("{0} has no repository; check the address, and whether the folder is mounted")]
     NoRepository(String),
     /// The key is not a password of the repository.
-    #[error("the key does not open the repository in {0}; use the key with which it was created")]
+    #[error("the key does not open the backups in {0}; use the key with which they were made")]
     WrongKey(String),
     /// Another program has a lock that excludes this operation.
     #[error("the repository is locked by {0}; try again later, or run `restic unlock` if that has ended")]

@@ -38,6 +38,9 @@ struct LockFile {
     /// The boot and the namespace in which `pid` is valid. Only our locks have this field.
     #[serde(default)]
     pid_scope: Option<String>,
+    /// The id of the host, which stays the same across boots. Only our locks have this field.
+    #[serde(default)]
+    machine: Option<String>,
 }
 
 impl LockFile {
@@ -52,19 +55,38 @@ impl LockFile {
             username: "blixard".into(),
             pid: std::process::id(),
             pid_scope: scope.map(|(boot, namespace)| format!("{} {}", boot.trim(), namespace.display())),
+            machine: fs::read_to_string("/etc/machine-id").ok().filter(|id| !id.trim().is_empty()),
         }
     }
 
-    fn is_abandoned(&self, own: &Self) -> bool {
+    fn is_of_same_process(&self, own: &Self) -> bool {
+        self.pid_scope.is_some() && (&self.pid_scope, self.pid) == (&own.pid_scope, own.pid)
+    }
+
+    /// A clone of a host can have its name and its id. So the caller also checks the age of the lock.
+    fn is_of_earlier_boot(&self, own: &Self) -> bool {
+        let boot = |lock: &Self| lock.pid_scope.as_deref()?.split(' ').next().map(str::to_owned);
+        self.machine.is_some()
+            && (&self.machine, &self.hostname) == (&own.machine, &own.hostname)
+            && boot(self).zip(boot(own)).is_some_and(|(theirs, ours)| theirs != ours)
+    }
+
+    fn is_abandoned(&self, own: &Self, uptime: Duration) -> bool {
         // A `restic prune` that was suspended may continue to delete without looking at its lock.
         if self.exclusive && self.pid_scope.is_none() {
             return false;
         }
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         let has_ended = || pid.is_some_and(|pid| test_kill_process(pid) == Err(rustix::io::Errno::SRCH));
-        Duration::try_from(own.time.duration_since(self.time)).is_ok_and(|age| age > STALE)
+        let age = Duration::try_from(own.time.duration_since(self.time)).unwrap_or_default();
+        age > STALE
+            || (self.is_of_earlier_boot(own) && age > uptime)
             || (self.pid_scope.is_some() && self.pid_scope == own.pid_scope && has_ended())
     }
+}
+
+fn uptime() -> Duration {
+    Duration::from_secs(rustix::system::sysinfo().uptime.unsigned_abs())
 }
 
 struct Holder {
@@ -102,18 +124,13 @@ impl Holder {
     /// Returns false if a lock has vanished. Its holder may have renewed it under another name.
     fn look(&self) -> Result<bool, Error> {
         let own = LockFile::new(self.exclusive);
-        // An interrupted upload can leave an empty file, which restic ignores too.
-        for (id, _) in self.store.list(FOLDER)?.into_iter().filter(|(_, bytes)| *bytes > 0) {
-            let name = format!("{FOLDER}/{id}");
-            if self.files.contains(&name) || id.parse::<rustic_core::Id>().is_err() {
-                continue;
-            }
+        for name in names(&self.store)?.filter(|name| !self.files.contains(name)) {
             let Some(sealed) = self.store.read(&name)? else { return Ok(false) };
             let other = self.cipher.open_lock(&sealed).and_then(|json| serde_json::from_slice(&json).ok());
             let other: LockFile = other.ok_or_else(|| {
                 Error::Damaged(format!("{name} cannot be read; delete it if no program uses the repository"))
             })?;
-            if other.is_abandoned(&own) {
+            if other.is_abandoned(&own, uptime()) {
                 self.store.delete(&name)?;
             } else if other.exclusive || self.exclusive {
                 let LockFile { pid, username, hostname, .. } = other;
@@ -150,6 +167,26 @@ impl Drop for Holder {
     fn drop(&mut self) {
         self.delete_all_but(0);
     }
+}
+
+/// Deletes the abandoned locks, and those of this process.
+pub fn clear(store: &Store, cipher: &Cipher) -> Result<(), Error> {
+    let own = LockFile::new(false);
+    for name in names(store)? {
+        let json = store.read(&name)?.and_then(|sealed| cipher.open_lock(&sealed));
+        let other = json.and_then(|json| serde_json::from_slice::<LockFile>(&json).ok());
+        if other.is_some_and(|other| other.is_abandoned(&own, uptime()) || other.is_of_same_process(&own)) {
+            store.delete(&name)?;
+        }
+    }
+    Ok(())
+}
+
+/// The names of the locks. An interrupted upload can leave an empty file, which restic ignores too.
+fn names(store: &Store) -> Result<impl Iterator<Item = String>, Error> {
+    let files = store.list(FOLDER)?.into_iter();
+    let locks = files.filter(|(id, bytes)| *bytes > 0 && id.parse::<rustic_core::Id>().is_ok());
+    Ok(locks.map(|(id, _)| format!("{FOLDER}/{id}")))
 }
 
 /// A lock that is renewed until it is dropped.
@@ -236,8 +273,24 @@ mod tests {
         let elsewhere = LockFile { pid_scope: Some("another boot".into()), ..ended.clone() };
         let of_restic = LockFile { pid_scope: None, ..ended.clone() };
         let aged = |minutes| LockFile { time: own.time - Duration::from_mins(minutes), ..elsewhere.clone() };
-        assert!(ended.is_abandoned(&own) && aged(31).is_abandoned(&own));
+        assert!(ended.is_abandoned(&own, STALE) && aged(31).is_abandoned(&own, STALE));
         let pruning = LockFile { exclusive: true, pid_scope: None, ..aged(31) };
-        assert!([own.clone(), of_restic, aged(29), pruning].iter().all(|other| !other.is_abandoned(&own)));
+        assert!(
+            [own.clone(), of_restic, aged(29), pruning].iter().all(|other| !other.is_abandoned(&own, STALE))
+        );
+    }
+
+    #[test]
+    fn a_lock_of_this_host_is_abandoned_if_it_is_older_than_this_boot() {
+        let own = LockFile { machine: Some("a".into()), ..LockFile::new(true) };
+        let time = own.time - Duration::from_mins(2);
+        let earlier = LockFile { time, pid_scope: Some("another boot".into()), ..own.clone() };
+        assert!(earlier.is_abandoned(&own, Duration::from_mins(1)));
+        assert!(!earlier.is_abandoned(&own, Duration::from_mins(3)), "a clone of this host has it");
+        let elsewhere = LockFile { machine: Some("b".into()), ..earlier };
+        let before_a_step_of_the_clock = LockFile { time, ..own.clone() };
+        for other in [elsewhere, before_a_step_of_the_clock] {
+            assert!(!other.is_abandoned(&own, Duration::from_mins(1)));
+        }
     }
 }

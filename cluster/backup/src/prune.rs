@@ -3,15 +3,23 @@
 use std::collections::BTreeSet;
 
 use rustic_core::repofile::IndexFile;
-use rustic_core::{Id, LimitOption, PruneOptions};
+use rustic_core::{FileType, Id, LimitOption, PruneOptions};
 
 use crate::session::{Access, Engine, Session};
 use crate::survey::{Survey, survey};
-use crate::{Error, Progress, Repository};
+use crate::{Error, Progress, Repository, StoredFile, backend};
 
 impl Repository {
     /// Deletes data that no backup needs. It refuses while a file or a backup is known to be damaged.
     pub fn prune(&self) -> Result<(), Error> {
+        match self.prune_unless_damaged()?.first() {
+            Some(file) => Err(Error::Damaged(format!("{file} is missing or has changed; repair it first"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the files that must be repaired first.
+    pub(crate) fn prune_unless_damaged(&self) -> Result<BTreeSet<StoredFile>, Error> {
         let (session, engine) = self.begin(Access::Delete)?;
         let Survey { mut packs, mut damaged } = survey(&session, &engine)?;
         if damaged.is_empty() {
@@ -20,8 +28,8 @@ impl Repository {
             packs.retain(|(id, _)| doubled.contains(id));
             damaged.extend(self.changed_packs(packs, &Progress::default())?);
         }
-        if let Some(file) = damaged.first() {
-            return Err(Error::Damaged(format!("{file} is missing or has changed; repair it first")));
+        if !damaged.is_empty() {
+            return Ok(damaged);
         }
         // rustic_core can panic if it cannot read a tree.
         let engine = session.index(engine)?;
@@ -32,7 +40,10 @@ impl Repository {
         // By default rustic_core would only mark packs, in a way that restic does not know.
         let options = PruneOptions::default().instant_delete(true).max_repack(LimitOption::Unlimited);
         let plan = session.step("find the unused data", engine.prune_plan(&options))?;
-        session.step("delete the unused data", engine.prune(&options, plan))
+        session.step("delete the unused data", engine.prune(&options, plan))?;
+        session.backend.confirm()?;
+        self.store.delete_partial_files(backend::folder(FileType::Pack))?;
+        Ok(BTreeSet::new())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use rayon::prelude::*;
@@ -12,7 +12,7 @@ use rustic_core::{Credentials, FileType, Id, KeyOptions};
 
 use crate::cipher::{Cipher, derive_master_key};
 use crate::session::{Access, Session};
-use crate::{Error, Store, backend, layout};
+use crate::{Error, Store, backend, layout, lock};
 
 /// Several packs are in memory at once. By default they would grow with the repository.
 const PACK_BYTES: u32 = 16 << 20;
@@ -61,6 +61,7 @@ pub struct Repository {
     pub(crate) cipher: Cipher,
     /// A configuration for the time until the stored one is repaired.
     pub(crate) spare_config: Option<Bytes>,
+    pub(crate) lock_wait: Duration,
 }
 
 impl Repository {
@@ -95,7 +96,20 @@ impl Repository {
     }
 
     fn with_key(store: &Store, master: MasterKey) -> Result<Self, Error> {
-        Ok(Self { store: store.clone(), cipher: Cipher::new(&master)?, master, spare_config: None })
+        let cipher = Cipher::new(&master)?;
+        Ok(Self { store: store.clone(), cipher, master, spare_config: None, lock_wait: Duration::ZERO })
+    }
+
+    /// Lets operations wait this long for the lock of another program.
+    #[must_use]
+    pub fn waiting_for_locks(self, lock_wait: Duration) -> Self {
+        Self { lock_wait, ..self }
+    }
+
+    /// Deletes the locks of processes that have ended. It also deletes those of this process, which must have
+    /// no operation under way.
+    pub fn unlock(&self) -> Result<(), Error> {
+        lock::clear(&self.store, &self.cipher)
     }
 
     /// Opens the repository, and first creates it if there is none. `key` must be random, with at least 128

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::sync::Mutex;
 
+use blixard_util::locks::ignore_poison;
 use rayon::prelude::*;
-use rustic_core::FileType;
+use rustic_core::{FileType, Id};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 use crate::error::unless_damaged;
@@ -51,11 +53,13 @@ impl Damage {
 
 /// Where a disk is written, and whether damage stops the restore.
 #[derive(Clone, Copy)]
-struct Output<'a> {
-    name: &'a str,
-    file: Option<&'a File>,
-    is_strict: bool,
-    progress: &'a Progress,
+pub struct Output<'a> {
+    pub name: &'a str,
+    pub file: Option<&'a File>,
+    pub is_strict: bool,
+    pub progress: &'a Progress,
+    /// The blobs that a check has found intact. They are not read again.
+    pub intact: Option<&'a Mutex<BTreeSet<Id>>>,
 }
 
 impl Repository {
@@ -64,19 +68,34 @@ impl Repository {
         self.with_backup(id, |_, backup| Ok((backup.content(backup.description()?)?, backup.disk_names()?)))
     }
 
+    /// Passes the same for each of several backups to `each`. It reads the index once.
+    pub fn describe_each<E: From<Error>>(
+        &self,
+        ids: &[BackupId],
+        mut each: impl FnMut(Vec<u8>, Vec<String>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (session, engine) = self.begin(Access::Read)?;
+        let engine = session.index(engine)?;
+        for id in ids {
+            let backup = Reader::new(&session, &engine, &session.snapshot(&engine, *id)?)?;
+            each(backup.content(backup.description()?)?, backup.disk_names()?)?;
+        }
+        Ok(())
+    }
+
     /// Replaces the content of a regular file with a disk. Zeros become holes. The file is not flushed.
     pub fn restore(&self, id: BackupId, name: &str, to: &File, progress: &Progress) -> Result<(), Error> {
-        self.read(id, Output { name, file: Some(to), is_strict: true, progress }).map(drop)
+        self.read(id, Output { name, file: Some(to), is_strict: true, progress, intact: None }).map(drop)
     }
 
     /// Like [`Self::restore`], but leaves holes where data is lost.
     pub fn salvage(&self, id: BackupId, name: &str, to: &File, progress: &Progress) -> Result<Damage, Error> {
-        self.read(id, Output { name, file: Some(to), is_strict: false, progress })
+        self.read(id, Output { name, file: Some(to), is_strict: false, progress, intact: None })
     }
 
     /// Reads and checks all data of a disk.
     pub fn verify(&self, id: BackupId, name: &str, progress: &Progress) -> Result<Damage, Error> {
-        self.read(id, Output { name, file: None, is_strict: false, progress })
+        self.read(id, Output { name, file: None, is_strict: false, progress, intact: None })
     }
 
     fn with_backup<T>(
@@ -91,48 +110,56 @@ impl Repository {
     }
 
     fn read(&self, id: BackupId, output: Output) -> Result<Damage, Error> {
+        self.with_backup(id, |session, backup| self.read_disk(session, backup, output))
+    }
+
+    pub(crate) fn read_disk(
+        &self,
+        session: &Session,
+        backup: &Reader,
+        output: Output,
+    ) -> Result<Damage, Error> {
         let workers = workers()?;
-        self.with_backup(id, |session, backup| {
-            let disk = backup.disk(output.name)?;
-            if let Some(file) = output.file {
-                empty(file, disk.bytes).map_err(|error| Error::disk("write", output.name, &error))?;
+        let disk = backup.disk(output.name)?;
+        if let Some(file) = output.file {
+            empty(file, disk.bytes).map_err(|error| Error::disk("write", output.name, &error))?;
+        }
+        output.progress.expect(disk.count.saturating_mul(layout::SEGMENT_BYTES));
+        let (mut damage, mut count) = (Damage::default(), Some(0));
+        for group in &disk.groups {
+            let segments = unless_damaged(backup.segments(group))?;
+            if segments.is_none() {
+                damage.lost.push(layout::extent(group.segments.clone(), disk.bytes));
             }
-            output.progress.expect(disk.count.saturating_mul(layout::SEGMENT_BYTES));
-            let (mut damage, mut count) = (Damage::default(), Some(0));
-            for group in &disk.groups {
-                let segments = unless_damaged(backup.segments(group))?;
-                if segments.is_none() {
-                    damage.lost.push(layout::extent(group.segments.clone(), disk.bytes));
-                }
-                count = count.zip(segments.as_ref()).map(|(count, more)| count + more.len() as u64);
-                let mut pieces = Vec::new();
-                for (number, node) in segments.unwrap_or_default() {
-                    let extent = layout::extent(number..number + 1, disk.bytes);
-                    output.progress.advance(layout::SEGMENT_BYTES - (extent.end - extent.start));
-                    let found = backup.locate(&node, extent);
-                    pieces.extend(found.pieces);
-                    damage.lost.extend(found.lost);
-                }
-                let read = |request: &Vec<Piece>| self.read_pieces(request, output);
-                let all = || {
-                    requests(pieces).par_iter().map(read).try_reduce(Damage::default, |a, b| Ok(a.with(b)))
-                };
-                damage = damage.with(workers.install(all)?);
-                damage.join_ranges();
-                if !damage.lost.is_empty() {
-                    // Files also vanish if the folder is unmounted.
-                    session.backend.confirm()?;
-                }
-                if let Some(first) = damage.lost.first().filter(|_| output.is_strict) {
-                    let (name, Range { start, end }) = (output.name, first);
-                    return Err(Error::Damaged(format!(
-                        "bytes {start} to {end} of the disk {name:?} are lost"
-                    )));
-                }
+            count = count.zip(segments.as_ref()).map(|(count, more)| count + more.len() as u64);
+            let mut pieces = Vec::new();
+            for (number, node) in segments.unwrap_or_default() {
+                let extent = layout::extent(number..number + 1, disk.bytes);
+                output.progress.advance(layout::SEGMENT_BYTES - (extent.end - extent.start));
+                let found = backup.locate(&node, extent);
+                pieces.extend(found.pieces);
+                damage.lost.extend(found.lost);
             }
-            count.map_or(Ok(()), |count| disk.check_count(output.name, count))?;
-            Ok(damage)
-        })
+            if let Some(intact) = output.intact.map(|intact| ignore_poison(intact.lock())) {
+                let known = pieces.extract_if(.., |piece| intact.contains(&piece.blob));
+                output.progress.advance(known.map(|piece| piece.in_disk.end - piece.in_disk.start).sum());
+            }
+            let read = |request: &Vec<Piece>| self.read_pieces(request, output);
+            let all =
+                || requests(pieces).par_iter().map(read).try_reduce(Damage::default, |a, b| Ok(a.with(b)));
+            damage = damage.with(workers.install(all)?);
+            damage.join_ranges();
+            if !damage.lost.is_empty() {
+                // Files also vanish if the folder is unmounted.
+                session.backend.confirm()?;
+            }
+            if let Some(first) = damage.lost.first().filter(|_| output.is_strict) {
+                let (name, Range { start, end }) = (output.name, first);
+                return Err(Error::Damaged(format!("bytes {start} to {end} of the disk {name:?} are lost")));
+            }
+        }
+        count.map_or(Ok(()), |count| disk.check_count(output.name, count))?;
+        Ok(damage)
     }
 
     /// Reads pieces that are close together in one pack.
@@ -149,6 +176,9 @@ impl Repository {
         };
         for copies in pieces.chunk_by(|a, b| a.in_pack == b.in_pack) {
             let content = copies.first().and_then(open);
+            if let Some(intact) = output.intact.filter(|_| content.is_some()) {
+                ignore_poison(intact.lock()).extend(copies.first().map(|piece| piece.blob));
+            }
             for Piece { in_disk, .. } in copies {
                 match (&content, output.file) {
                     (None, _) => {

@@ -21,9 +21,17 @@ impl Repository {
         parts: NonZeroU32,
         progress: &Progress,
     ) -> Result<BTreeSet<StoredFile>, Error> {
+        self.scrub_where(|id| id.as_u32() % parts == turn % parts, progress)
+    }
+
+    pub(crate) fn scrub_where(
+        &self,
+        is_read: impl Fn(&Id) -> bool,
+        progress: &Progress,
+    ) -> Result<BTreeSet<StoredFile>, Error> {
         let (session, engine) = self.begin(Access::Read)?;
         let Survey { mut packs, mut damaged } = survey(&session, &engine)?;
-        packs.retain(|(id, _)| id.as_u32() % parts == turn % parts);
+        packs.retain(|(id, _)| is_read(id));
         progress.expect(packs.iter().map(|(_, bytes)| u64::from(*bytes)).sum());
         damaged.extend(self.changed_packs(packs, progress)?);
         damaged.extend(self.spare_config.as_ref().map(|_| StoredFile::Config));

@@ -1,6 +1,8 @@
 //! One operation on a repository, with its lock and its first failure.
 
 use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
@@ -83,8 +85,21 @@ impl Session {
 }
 
 impl Repository {
+    fn lock(&self, exclusive: bool) -> Result<Lock, Error> {
+        let began = Instant::now();
+        loop {
+            match Lock::take(&self.store, &self.cipher, exclusive) {
+                // Two programs that have seen each other's lock must not try again at the same time.
+                Err(Error::Locked(_)) if began.elapsed() < self.lock_wait => {
+                    thread::sleep(Duration::from_millis(rand::random_range(100..600)));
+                }
+                other => return other,
+            }
+        }
+    }
+
     pub(crate) fn begin(&self, access: Access) -> Result<(Session, Engine), Error> {
-        let take = || Lock::take(&self.store, &self.cipher, access == Access::Delete);
+        let take = || self.lock(access == Access::Delete);
         let lock = match access {
             Access::Snapshots => None,
             Access::Read => match take() {

@@ -2,10 +2,12 @@
 
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use blixard_http_client::Client;
+use blixard_util::locks::ignore_poison;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use object_store::local::LocalFileSystem;
@@ -24,6 +26,8 @@ pub struct Store {
     /// The root, if it is a folder.
     folder: Option<PathBuf>,
     prefix: Path,
+    /// How many requests are under way, and since when none has ended.
+    waiting: Arc<Mutex<(usize, Instant)>>,
 }
 
 impl Store {
@@ -50,6 +54,7 @@ impl Store {
             root,
             folder: None,
             prefix: Path::default(),
+            waiting: Arc::new(Mutex::new((0, Instant::now()))),
         })
     }
 
@@ -63,6 +68,12 @@ impl Store {
     /// Its address, as restic's option `--repo` takes it.
     pub fn address(&self) -> String {
         format!("{}/{}", self.root, self.prefix).trim_end_matches('/').to_owned()
+    }
+
+    /// How long a folder has left all requests unanswered. Unlike those to a bucket, they have no time limit.
+    pub fn hanging_for(&self) -> Duration {
+        let (count, since) = *ignore_poison(self.waiting.lock());
+        if self.folder.is_some() && count > 0 { since.elapsed() } else { Duration::ZERO }
     }
 
     pub(crate) fn prefix(&self) -> &str {
@@ -79,7 +90,13 @@ impl Store {
         name: &str,
         request: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, Error> {
-        self.runtime.block_on(request).map_err(|error| Error::Target {
+        let mut waiting = ignore_poison(self.waiting.lock());
+        *waiting = (waiting.0 + 1, if waiting.0 == 0 { Instant::now() } else { waiting.1 });
+        drop(waiting);
+        let result = self.runtime.block_on(request);
+        let mut waiting = ignore_poison(self.waiting.lock());
+        *waiting = (waiting.0 - 1, Instant::now());
+        result.map_err(|error| Error::Target {
             operation,
             place: format!("{}/{name}", self.address()),
             cause: cause::explain(&error),
@@ -89,14 +106,42 @@ impl Store {
     /// The names and sizes of the files in a folder and below it.
     pub(crate) fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Error> {
         if let Some(root) = &self.folder {
-            let found = list_folder(&root.join(self.path(folder).as_ref()));
-            let failed =
-                |error: io::Error| object_store::Error::Generic { store: "folder", source: error.into() };
-            return self.run("list", folder, async { found.map_err(failed) });
+            let found = async { list_folder(&root.join(self.path(folder).as_ref())).map_err(of_folder) };
+            let name = |path: PathBuf| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            return Ok(self
+                .run("list", folder, found)?
+                .into_iter()
+                .map(|(it, size)| (name(it), size))
+                .collect());
         }
         let found = self.objects.list(Some(&self.path(folder)));
         let found = found.map_ok(|file| (file.location.filename().unwrap_or_default().to_owned(), file.size));
         self.run("list", folder, found.try_collect())
+    }
+
+    /// The names of the folders in a folder.
+    pub(crate) fn folders(&self, folder: &str) -> Result<Vec<String>, Error> {
+        let found = self.run("list", folder, self.objects.list_with_delimiter(Some(&self.path(folder))))?;
+        Ok(found.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
+    }
+
+    /// Deletes what killed processes were writing in a folder. `object_store` ends such names with `#1`.
+    pub(crate) fn delete_partial_files(&self, folder: &str) -> Result<(), Error> {
+        let Some(root) = &self.folder else { return Ok(()) };
+        let is_partial = |path: &PathBuf| {
+            let parts = path.file_name().and_then(|name| name.to_str()?.split_once('#'));
+            parts.is_some_and(|(id, n)| id.parse::<rustic_core::Id>().is_ok() && n.parse::<u32>().is_ok())
+        };
+        let request = async {
+            let files = list_folder(&root.join(self.path(folder).as_ref())).map_err(of_folder)?;
+            files
+                .into_iter()
+                .map(|(path, _)| path)
+                .filter(is_partial)
+                .try_for_each(fs::remove_file)
+                .map_err(of_folder)
+        };
+        self.run("delete partial files in", folder, request)
     }
 
     /// The content of a file, if it exists.
@@ -152,8 +197,12 @@ fn present<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>
     }
 }
 
+fn of_folder(error: io::Error) -> object_store::Error {
+    object_store::Error::Generic { store: "folder", source: error.into() }
+}
+
 /// `object_store` leaves out a file whose status cannot be read. A prune would then delete needed data.
-fn list_folder(path: &std::path::Path) -> io::Result<Vec<(String, u64)>> {
+fn list_folder(path: &std::path::Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let mut found = Vec::new();
     let entries = match fs::read_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
@@ -163,7 +212,7 @@ fn list_folder(path: &std::path::Path) -> io::Result<Vec<(String, u64)>> {
         let entry = entry?;
         match fs::metadata(entry.path()) {
             Ok(status) if status.is_dir() => found.extend(list_folder(&entry.path())?),
-            Ok(status) => found.push((entry.file_name().to_string_lossy().into_owned(), status.len())),
+            Ok(status) => found.push((entry.path(), status.len())),
             Err(error) if error.kind() == io::ErrorKind::NotFound && !entry.path().is_symlink() => {}
             Err(error) => return Err(error),
         }

@@ -15,7 +15,7 @@ const PROGRAM: &str = "blixard-backup";
 /// Runs the program once for each call. Dropping the future of a call ends its process.
 ///
 /// All calls except [`Self::prepare`] fail with [`ErrorKind::NotPrepared`] if the target has no marker, and
-/// with [`ErrorKind::WrongKey`] if the marker was made with another key. A repository is named `NAME` or
+/// with [`ErrorKind::WrongKey`] if the marker was made with another key. A repository is named `cluster` or
 /// `projects/NAME`.
 #[derive(Debug, Clone)]
 pub struct Worker {

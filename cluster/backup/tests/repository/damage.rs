@@ -10,7 +10,7 @@ use blixard_backup::{Error, NewBackup, Progress, Repository, StoredFile};
 
 use crate::support::*;
 
-fn change_a_byte(file: &Path) {
+pub fn change_a_byte(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;

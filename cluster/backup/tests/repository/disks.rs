@@ -59,9 +59,10 @@ fn disks_return_exactly_through_us_and_through_restic() {
     assert_eq!(unknown, Err(Error::NoDisk("other".into())));
 
     assert_restic_accepts(&folder.store);
-    let readme = include_str!("../../README.md");
-    let recipe = readme.split("```sh\n").find(|block| block.starts_with("restic restore")).unwrap();
-    let recipe = recipe.split("```").next().unwrap().replace("BACKUP", &saved.id.to_string());
+    let page = include_str!("../../../../docs/how-to/back-up-data.md");
+    let recipe = page.split("```sh\n").find(|block| block.starts_with("restic restore")).unwrap();
+    let recipe = recipe.split("```").next().unwrap().replace("SNAPSHOT", &saved.id.to_string());
+    let recipe = recipe.replace("volume-data", "data");
     run(shell(&folder.store, &recipe).current_dir(&scratch)).unwrap();
     assert!(fs::read(scratch.path().join("data.img")).unwrap() == content(&data));
 }
@@ -191,7 +192,7 @@ fn a_full_or_read_only_folder_takes_no_backup_but_serves_restores() {
     assert_eq!(ids(&repository), [first].into());
     assert_restores(&repository, first, &content(&small));
     mount(none, folder.path(), none, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, none).unwrap();
-    assert_fails(save(&repository, backup_of(&small)), &["Read-only file system", "how it is mounted"]);
+    assert_fails(save(&repository, backup_of(&small)), &["Read-only file system", "ReadWritePaths"]);
     assert_restores(&repository, first, &content(&small));
     nix::mount::umount(folder.path()).unwrap();
 }

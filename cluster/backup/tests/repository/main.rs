@@ -5,5 +5,8 @@ mod bucket;
 mod changes;
 mod damage;
 mod disks;
+mod process;
+mod remote;
 mod server;
 mod support;
+mod worker;

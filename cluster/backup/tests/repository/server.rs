@@ -16,7 +16,7 @@ use crate::support::run;
 
 pub const ACCESS: &str = "tester";
 pub const SECRET: &str = "secret/of+the=tester";
-const ADDRESS: &str = "127.0.0.1:8333";
+pub const ADDRESS: &str = "127.0.0.1:8333";
 
 pub struct Server {
     process: Child,

@@ -103,7 +103,7 @@ impl Folder {
     }
 }
 
-fn files_below(path: &Path) -> Vec<PathBuf> {
+pub fn files_below(path: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(path) else { return Vec::from_iter(path.is_file().then(|| path.into())) };
     entries.flat_map(|entry| files_below(&entry.unwrap().path())).collect()
 }

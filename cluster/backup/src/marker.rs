@@ -1,0 +1,97 @@
+//! The root of a target: its marker and its repositories.
+//!
+//! The marker tells a target from the empty folder on which it should be mounted.
+
+use blixard_util::hex;
+use bytes::Bytes;
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+
+use crate::{Error, Repository, Store};
+
+const MARKER: &str = "blixard-target";
+const CLUSTER: &str = "cluster";
+const PROJECTS: &str = "projects";
+
+#[derive(Serialize, Deserialize)]
+struct Marker {
+    salt: String,
+    /// The key is random, so this value does not help to guess it.
+    check: String,
+}
+
+impl Marker {
+    fn new(key: &str, salt: String) -> Self {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes());
+        Self { check: hex::of(hmac::sign(&key, format!("blixard target {salt}").as_bytes()).as_ref()), salt }
+    }
+}
+
+fn random_text() -> String {
+    hex::of(&rand::random::<[u8; 16]>())
+}
+
+impl Store {
+    /// Checks that this is the root of a target that was prepared with this key.
+    pub fn check_marker(&self, key: &str) -> Result<(), Error> {
+        let content = self.read(MARKER)?.ok_or_else(|| Error::NotPrepared(self.address()))?;
+        let Marker { salt, check } = serde_json::from_slice(&content).map_err(|_| {
+            Error::Damaged(format!("{}/{MARKER} has changed; add the target again", self.address()))
+        })?;
+        if Marker::new(key, salt).check == check { Ok(()) } else { Err(Error::WrongKey(self.address())) }
+    }
+
+    /// Proves that files can be written, read, listed and deleted, and writes the marker if it is missing.
+    pub fn prepare(&self, key: &str) -> Result<(), Error> {
+        let is_marked = match self.check_marker(key) {
+            Ok(()) => true,
+            Err(error @ (Error::NotPrepared(_) | Error::Damaged(_) | Error::WrongKey(_))) => {
+                // The repositories decide, because a marker with another key would shut out the right one.
+                if !self.has_repository_with(key)? && matches!(error, Error::WrongKey(_)) {
+                    return Err(error);
+                }
+                false
+            }
+            Err(other) => return Err(other),
+        };
+        self.probe()?;
+        if !is_marked {
+            let json = serde_json::to_vec(&Marker::new(key, random_text()));
+            self.write(MARKER, vec![json.map_err(|error| Error::Invalid(error.to_string()))?.into()])?;
+        }
+        self.check_marker(key)
+    }
+
+    /// The repositories `cluster` and `projects/NAME` that exist, in order.
+    pub fn repositories(&self) -> Result<Vec<String>, Error> {
+        let projects = self.folders(PROJECTS)?.into_iter().map(|name| format!("{PROJECTS}/{name}"));
+        let has_cluster = !self.folders(CLUSTER)?.is_empty();
+        let mut found: Vec<_> = projects.chain(has_cluster.then(|| CLUSTER.to_owned())).collect();
+        found.sort();
+        Ok(found)
+    }
+
+    /// Fails if the first repository has another key.
+    fn has_repository_with(&self, key: &str) -> Result<bool, Error> {
+        for name in self.repositories()? {
+            match Repository::open(&self.below(&name)?, key) {
+                Err(Error::NoRepository(_)) => {}
+                Err(Error::WrongKey(_)) => return Err(Error::WrongKey(self.address())),
+                other => return other.map(|_| true),
+            }
+        }
+        Ok(false)
+    }
+
+    fn probe(&self) -> Result<(), Error> {
+        let (name, content) = (format!("blixard-probe-{}", random_text()), Bytes::from(random_text()));
+        self.write(&name, vec![content.clone()])?;
+        let read = self.read(&name);
+        self.delete(&name)?;
+        if read? != Some(content) {
+            let (place, cause) = (format!("{}/{name}", self.address()), "it is not as it was written".into());
+            return Err(Error::Target { operation: "read", place, cause });
+        }
+        self.folders(PROJECTS).map(drop)
+    }
+}

@@ -1,0 +1,128 @@
+//! Opens the folder or the bucket of a target.
+
+use std::os::fd::IntoRawFd;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{env, fs, io};
+
+use blixard_backup::{Bucket, Error, Patience, Store};
+use blixard_backup_api::{ErrorKind, Place, protocol};
+use blixard_http_client::proxy::{Proxies, is_proxy};
+use blixard_http_client::trust::{Trust, TrustError};
+use blixard_http_client::{Client, Options, Url};
+
+use crate::failure::Failure;
+
+/// For the first requests. A user may be waiting, and no work is lost if they fail.
+const AT_FIRST: Patience = Patience { silence: Duration::from_secs(10), retries: Duration::from_secs(2) };
+const AT_WORK: Patience = Patience { silence: Duration::from_secs(60), retries: Duration::from_secs(60) };
+/// Longest wait for one address of a server that has several.
+const ADDRESS_TIME: Duration = Duration::from_secs(8);
+
+/// The root of a target, with little and with much patience.
+pub struct Root {
+    pub at_first: Store,
+    pub at_work: Store,
+}
+
+pub fn address(place: &Place) -> String {
+    match place {
+        Place::Folder { path } => path.display().to_string(),
+        Place::Bucket { endpoint, name, .. } => format!("s3:{}/{name}", endpoint.trim_end_matches('/')),
+    }
+}
+
+/// A missing folder is an error of the kind `if_missing`.
+pub fn open(place: &Place, if_missing: ErrorKind) -> Result<Root, Failure> {
+    match place.clone() {
+        Place::Folder { path } => {
+            check_folder(&path, if_missing)?;
+            let store = Store::folder(&path)?;
+            Ok(Root { at_first: store.clone(), at_work: store })
+        }
+        Place::Bucket { endpoint, name, prefix, region, access_key, secret_key, ca_pem } => {
+            let bucket = Bucket { endpoint, name, region, access_key, secret_key };
+            check_bucket(&bucket)?;
+            let client = Client::new(Options {
+                trust: Some(trust(ca_pem)?),
+                proxies: proxies(),
+                address_time: Some(ADDRESS_TIME),
+                ..Options::default()
+            });
+            let store = |patience| -> Result<Store, Error> {
+                Store::bucket(&bucket, client.clone(), patience)?.below(&prefix)
+            };
+            Ok(Root { at_first: store(AT_FIRST)?, at_work: store(AT_WORK)? })
+        }
+    }
+}
+
+fn invalid(message: String) -> Failure {
+    Failure::new(ErrorKind::Invalid, message)
+}
+
+fn check_folder(path: &Path, if_missing: ErrorKind) -> Result<(), Failure> {
+    let shown = path.display();
+    if !path.is_absolute() {
+        return Err(invalid(format!("the folder {shown} is not an absolute path")));
+    }
+    let Err(error) = fs::read_dir(path) else { return Ok(()) };
+    // The node's unit hides these folders.
+    let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|hidden| path.starts_with(hidden));
+    let hint = if is_hidden { " (the node's service cannot see /home, /root and /tmp)" } else { "" };
+    let (kind, advice) = match error.kind() {
+        io::ErrorKind::NotFound if if_missing == ErrorKind::NotPrepared => {
+            (if_missing, "is the folder mounted on this host?")
+        }
+        io::ErrorKind::NotFound => (if_missing, "create it, with the user `blixard` as its owner"),
+        io::ErrorKind::PermissionDenied => {
+            (ErrorKind::Target, "make the user `blixard` the owner of the folder")
+        }
+        _ => (ErrorKind::Target, "check the folder"),
+    };
+    Err(Failure::new(kind, format!("cannot open {shown}: {error}{hint}; {advice}")))
+}
+
+/// `object_store` panics if it cannot put these into a URL or a header.
+fn check_bucket(bucket: &Bucket) -> Result<(), Failure> {
+    if Url::configured(&bucket.endpoint).is_err() || bucket.endpoint.contains(['?', '#']) {
+        // It may contain a password.
+        return Err(invalid("the endpoint of the bucket is not a URL such as https://s3.example.com".into()));
+    }
+    let is_name =
+        |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte));
+    let fields = [
+        ("name", !bucket.name.is_empty() && is_name(&bucket.name)),
+        ("region", is_name(&bucket.region)),
+        ("access key", bucket.access_key.bytes().all(|byte| byte.is_ascii_graphic())),
+    ];
+    match fields.iter().find(|(_, is_valid)| !is_valid) {
+        Some((field, _)) => {
+            Err(invalid(format!("the {field} of the bucket has characters that S3 does not allow")))
+        }
+        None => Ok(()),
+    }
+}
+
+fn trust(ca_pem: Option<String>) -> Result<Trust, Failure> {
+    let refused = |cause: &dyn std::fmt::Display| {
+        invalid(format!("cannot use the certificate authorities of the target: {cause}"))
+    };
+    let file = ca_pem.map(|pem| protocol::attach(pem.as_bytes())).transpose().map_err(|it| refused(&it))?;
+    // The file stays open, because it is read again after a refusal.
+    let path = file.map(|file| PathBuf::from(format!("/proc/self/fd/{}", file.into_raw_fd())));
+    Trust::like_docker(path.as_slice()).map_err(|error| match error {
+        TrustError::File(_, cause) | TrustError::Tls(cause) => refused(&cause),
+    })
+}
+
+/// The proxies in the environment of the node, which logs the variables that are wrong.
+fn proxies() -> Proxies {
+    let variable = |name: &str| {
+        let mut values = [name, &name.to_ascii_lowercase()].map(env::var).into_iter().flatten();
+        values.find(|value| !value.is_empty()).unwrap_or_default()
+    };
+    let proxy = |name| Some(variable(name)).filter(|url| is_proxy(url)).unwrap_or_default();
+    let direct = variable("NO_PROXY").split([',', ' ']).filter(|it| !it.is_empty()).map(Into::into).collect();
+    Proxies { http: proxy("HTTP_PROXY"), https: proxy("HTTPS_PROXY"), direct }
+}
