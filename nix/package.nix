@@ -10,6 +10,7 @@ let
     "cli"
     "node"
     "agent"
+    "backup"
     "names"
     "netd"
   ];

@@ -9,7 +9,7 @@ libexec=/usr/libexec/blixard
 make_tree() {
     mkdir -p "$2/usr/bin" "$2$libexec" "$2/usr/share/blixard/settings"
     cp "$1/blixard" "$2/usr/bin/"
-    for program in blixard-node blixard-agent blixard-names blixard-netd blixard-vmm blixard-init; do
+    for program in blixard-node blixard-agent blixard-backup blixard-names blixard-netd blixard-vmm blixard-init; do
         # `make release` builds several programs as one file.
         if [ "$1/$program" -ef "$1/blixard" ]; then
             ln "$2/usr/bin/blixard" "$2$libexec/$program"

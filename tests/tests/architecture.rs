@@ -280,6 +280,15 @@ fn the_state_links_no_runtime_and_programs_do_not_link_its_test_builders() {
 }
 
 #[test]
+fn only_the_backup_program_links_the_libraries_for_backups() {
+    let (backup, programs) = (linked_by("blixard-backup"), linked_by("blixard-bundle"));
+    for package in ["object_store", "option-ext", "rustic_core", "zstd-sys"] {
+        let links = |tree: &str| tree.lines().any(|line| line.split(' ').next() == Some(package));
+        assert!(links(&backup) && !links(&programs), "{package}");
+    }
+}
+
+#[test]
 fn the_state_uses_no_clock_and_no_io() {
     let pure =
         ["borrow", "cmp", "collections", "fmt", "hint", "iter", "mem", "net", "ops", "slice", "str", "sync"];
