@@ -111,6 +111,7 @@ actions! {
     ImageRead = "image:read", Public, Cluster;
     KernelRead = "kernel:read", Public, Cluster;
     AddressPoolRead = "address-pool:read", Public, Cluster;
+    BackupTargetList = "backup-target:list", Public, Cluster;
     CaRead = "ca:read", Public, Cluster;
     EventList = "event:list", Public, Cluster;
     StatsList = "stats:list", Public, Cluster;
@@ -125,6 +126,8 @@ actions! {
     SecretList = "secret:list", Read, Project;
     AddressList = "address:list", Read, Project;
     ShareList = "share:list", Read, Project;
+    BackupRead = "backup:read", Read, Project;
+    ScheduleRead = "schedule:read", Read, Project;
     QuotaRead = "quota:read", Read, Project;
     ProjectImageRead = "project-image:read", Read, Project;
     ProjectImageSave = "project-image:save", Read, Project;
@@ -150,6 +153,12 @@ actions! {
     KeptDiskAttach = "kept-disk:attach", Write, Project;
     KeptDiskAdopt = "kept-disk:adopt", Write, Project;
     KeptDiskDelete = "kept-disk:delete", Write, Project;
+    BackupCreate = "backup:create", Write, Project;
+    BackupVerify = "backup:verify", Write, Project;
+    BackupRestore = "backup:restore", Write, Project;
+    BackupDelete = "backup:delete", Write, Project;
+    SchedulePut = "schedule:put", Write, Project;
+    ScheduleDelete = "schedule:delete", Write, Project;
     NetworkCreate = "network:create", Write, Project;
     JobCreate = "job:create", Write, Project;
     ServiceCreate = "service:create", Write, Project;
@@ -229,6 +238,13 @@ actions! {
     ClusterSetDefaults = "cluster:set-defaults", Administer, Cluster;
     ClusterReadRestore = "cluster:read-restore", Administer, Cluster;
     ClusterFinishRestore = "cluster:finish-restore", Administer, Cluster;
+    ClusterReadBackups = "cluster:read-backups", Administer, Cluster;
+    ClusterBackUp = "cluster:back-up", Administer, Cluster;
+    ClusterRestore = "cluster:restore", Administer, Cluster;
+    ClusterReadRecoveryKey = "cluster:read-recovery-key", Administer, Cluster;
+    BackupTargetPut = "backup-target:put", Administer, Cluster;
+    BackupTargetSync = "backup-target:sync", Administer, Cluster;
+    BackupTargetDelete = "backup-target:delete", Administer, Cluster;
     TokenList = "token:list", Administer, Cluster;
     TokenCreate = "token:create", Administer, Cluster;
     TokenDelete = "token:delete", Administer, Cluster;

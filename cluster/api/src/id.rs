@@ -1,4 +1,4 @@
-//! The ids of named volumes and jobs. They have the same text as those of VMs.
+//! The ids of named volumes, jobs and backups. They have the same text as those of VMs.
 //!
 //! Released clients know all ids by the schema `VmId`, so the OpenAPI document keeps that name.
 
@@ -88,6 +88,11 @@ id_type! {
 id_type! {
     /// Identity of a job.
     JobId, "job"
+}
+
+id_type! {
+    /// Identity of a backup.
+    BackupId, "backup"
 }
 
 #[cfg(test)]

@@ -58,6 +58,8 @@ pub mod application;
 pub mod application_spec;
 pub mod attachments;
 pub mod audit;
+pub mod backup;
+pub mod backup_restore;
 #[cfg(feature = "client")]
 pub mod client;
 pub mod cluster;
@@ -94,11 +96,13 @@ pub mod restore;
 pub mod retry;
 pub mod rights;
 pub mod rollout;
+pub mod schedule;
 pub mod secret;
 pub mod server;
 pub mod service;
 pub mod share;
 pub mod sizes;
+pub mod state_backup;
 pub mod stats;
 pub mod token;
 pub mod tolerant;
@@ -115,7 +119,7 @@ pub use blixard_vmm_api::names::{NAMES_ADDRESS, NAMES_DOMAIN, NAMES_PORT};
 #[cfg(feature = "client")]
 pub use client::{Client, ClientError};
 pub use error::{ApiError, Detail};
-pub use id::{JobId, NotAnId, VolumeId};
+pub use id::{BackupId, JobId, NotAnId, VolumeId};
 
 use std::net::IpAddr;
 

@@ -146,6 +146,9 @@ pub struct NamedVolume {
     /// It was created without a size, and grows when it gets full.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub grows: bool,
+    /// The instant of its newest usable backup, in milliseconds of Unix time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backed_up_at_ms: Option<u64>,
 }
 
 /// What a volume is copied from.

@@ -59,8 +59,8 @@ impl SecretKey {
         Ok(Self::numbered(newest.and_then(number).unwrap_or(0).saturating_add(1), random()?))
     }
 
-    /// Creates a key for a certificate authority or for a node's files. It has the number 0, which no key of
-    /// secrets has, so that an operator who deletes old keys of secrets can tell it from them.
+    /// Creates a key for a certificate authority, a node's files or backups. It has the number 0, which no
+    /// key of secrets has, so that an operator who deletes old keys of secrets can tell it from them.
     ///
     /// # Errors
     /// [`AuthError::Random`].
@@ -78,6 +78,11 @@ impl SecretKey {
     pub fn from_text(name: &str, text: &str) -> Option<Self> {
         let bytes = BASE64.decode(text.trim()).ok()?.try_into().ok()?;
         Some(Self::numbered(number(name)?, bytes)).filter(|key| key.name == name)
+    }
+
+    /// Reads the text of a key from [`Self::permanent`], whose name follows from it.
+    pub fn permanent_from_text(text: &str) -> Option<Self> {
+        Some(Self::numbered(0, BASE64.decode(text.trim()).ok()?.try_into().ok()?))
     }
 
     /// The key as text, for its file and for other members.

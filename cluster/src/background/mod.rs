@@ -4,6 +4,9 @@
 //! * [`upkeep`]: the leader places VMs without a node, drains nodes, and restarts VMs
 //! * `jobs`: the leader starts jobs when they are due
 //! * `rollouts`, `replicas`: the leader advances the rollouts of applications, and replaces lost replicas
+//! * `backups`, `backup_restores`: save, check, delete and restore backups
+//! * `schedules`: the leader creates the backups and snapshots that are due, and removes expired ones
+//! * `state_backups`: backs up the state and its log
 //! * [`membership`]: the leader decides who is a member and who votes
 //! * `mesh`: the leader gives the mesh its first settings
 //! * `auto_remove`: the leader removes VMs of `run --rm` that have ended
@@ -36,6 +39,8 @@ pub(crate) mod audit;
 pub(crate) mod audit_notes;
 pub(crate) mod auto_remove;
 pub(crate) mod backends;
+pub(crate) mod backup_restores;
+pub(crate) mod backups;
 pub(crate) mod driver;
 pub(crate) mod events;
 pub mod heartbeats;
@@ -53,9 +58,11 @@ pub(crate) mod replicas;
 pub(crate) mod reserve;
 pub(crate) mod resolvers;
 pub(crate) mod rollouts;
+pub(crate) mod schedules;
 pub(crate) mod secret_delivery;
 pub(crate) mod secret_keys;
 mod starts;
+pub(crate) mod state_backups;
 pub(crate) mod stored_values;
 pub(crate) mod subnets;
 pub(crate) mod sweep;

@@ -1,4 +1,4 @@
-//! Fetches the keys of secrets and of authorities that the state names from other nodes.
+//! Fetches the keys of secrets, authorities and backups that the state names from other nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,6 +27,7 @@ pub async fn run(api: Shared, stop: CancellationToken) {
             let wanted: Vec<String> = {
                 let state = api.consensus.replica().state();
                 let mut names = state.secret_keys();
+                names.extend(state.recovery_key());
                 names.retain(|name| !held.contains(*name));
                 // These are checked each time, because the renewal of certificates only reads the folder.
                 names.extend(state.trust().into_iter().flat_map(|trust| trust.sealing_keys()));

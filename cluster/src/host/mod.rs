@@ -33,7 +33,7 @@ use std::os::fd::OwnedFd;
 
 use blixard_agent_api::usage::{HostUsage, Scope};
 use blixard_agent_api::{
-    AgentClient, AgentError, BlobRef, Digest, Finding, Generation, HostPlan, HostReport,
+    AgentClient, AgentError, BlobRef, Capture, Digest, Finding, Generation, HostPlan, HostReport, WantedDisk,
 };
 use blixard_api::outbound::Admission;
 use blixard_api::{VmId, VolumeId};
@@ -157,6 +157,20 @@ pub trait Agent: Send + Sync + 'static {
     fn restore_volume(&self, _id: VolumeId, _vm: VmId) -> Result<(), AgentError> {
         Err(AgentError::Confused)
     }
+    /// Copy disks at one instant, or only their changes.
+    ///
+    /// # Errors
+    /// See [`AgentError`]. Older agents refuse.
+    fn capture(&self, _disks: &[WantedDisk]) -> Result<Capture, AgentError> {
+        Err(AgentError::Confused)
+    }
+    /// Put this content in the place of the disk of a VM that does not run.
+    ///
+    /// # Errors
+    /// See [`AgentError`]. Older agents refuse.
+    fn import_disk(&self, _vm: VmId, _disk: &File) -> Result<(), AgentError> {
+        Err(AgentError::Confused)
+    }
     /// Check the host.
     ///
     /// # Errors
@@ -263,6 +277,14 @@ impl Agent for AgentClient {
 
     fn restore_volume(&self, id: VolumeId, vm: VmId) -> Result<(), AgentError> {
         self.restore_volume(id.untyped(), vm)
+    }
+
+    fn capture(&self, disks: &[WantedDisk]) -> Result<Capture, AgentError> {
+        self.capture(disks)
+    }
+
+    fn import_disk(&self, vm: VmId, disk: &File) -> Result<(), AgentError> {
+        self.import_disk(vm, disk)
     }
 
     fn doctor(&self) -> Result<Vec<Finding>, AgentError> {

@@ -32,7 +32,7 @@ use crate::service::images::pull;
 use crate::service::options::ReadLog;
 use crate::service::vms::{logs, streams};
 use crate::service::volumes::transfer;
-use crate::service::{Api, Failure, Input, Reply, Shared, audit, secrets};
+use crate::service::{Api, Failure, Input, Reply, Shared, audit, backups, secrets};
 use crate::subnet;
 
 /// Maximum number of connections from other members that wait to be accepted.
@@ -92,6 +92,7 @@ fn for_nodes() -> Router<Shared> {
         .route("/v1/routing/{revision}", get(routed))
         .route("/v1/starts/{vm}/{start}", post(traced_start))
         .route("/v1/held-keys/{digest}", get(held_key))
+        .route(backups::targets::CHECK_PATH, post(check_backup_target))
 }
 
 async fn check_caller(State(api): State<Shared>, mut request: Request, next: Next) -> Response {
@@ -274,6 +275,13 @@ async fn take_key(
     let key = str::from_utf8(&bytes).ok().and_then(|text| SecretKey::from_text(&name, text));
     api.store_key(key.ok_or_else(|| Failure::malformed("the body is not the key of this name"))?).await?;
     Ok(json(StatusCode::OK, &Empty {}))
+}
+
+async fn check_backup_target(request: Request) -> Result<Response, Failure> {
+    let (parts, content) = request.into_parts();
+    let target = serde_json::from_slice(&body::read(&parts.headers, content).await?);
+    let target = target.map_err(|_| Failure::malformed("the body is not a backup target"))?;
+    Ok(json(StatusCode::OK, &backups::targets::problem_here(&target).await))
 }
 
 async fn host_facts(State(api): State<Shared>) -> Response {

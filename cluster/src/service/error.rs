@@ -336,6 +336,10 @@ impl From<Refusal> for Failure {
             },
             Refusal::Secret(refusal) => refusal.into(),
             Refusal::Job(refusal) => refusal.into(),
+            Refusal::Backup(refusal) => refusal.into(),
+            Refusal::BackupRestore(refusal) => refusal.into(),
+            Refusal::Schedule(refusal) => refusal.into(),
+            Refusal::StateBackup(refusal) => refusal.into(),
             Refusal::Restore(refusal) => refusal.into(),
             Refusal::KeyReused => Self::conflict(text).suggest("use a new key for a new request"),
         }

@@ -31,6 +31,7 @@ pub(super) enum Step {
     ConvertImage,
     FetchImage,
     CopyDisk,
+    UseTarget,
 }
 
 impl Step {
@@ -40,6 +41,7 @@ impl Step {
             Self::ConvertImage => "converting the image to ext4",
             Self::FetchImage => "fetching the image from another node",
             Self::CopyDisk => "copying the disk",
+            Self::UseTarget => "reading the backup target",
         }
     }
 }
@@ -132,6 +134,8 @@ impl Progress {
         let idle = match step {
             // The agent does not report how far a copy is. The node's call to it has a time limit.
             Step::CopyDisk => Duration::ZERO,
+            // Each request to a target has a time limit.
+            Step::UseTarget => Duration::ZERO,
             _ => ignore_poison(self.advanced_at.lock()).map_or(begun, |at| at.max(begun)).elapsed(),
         };
         let idle_ms = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX);

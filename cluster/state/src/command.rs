@@ -354,6 +354,14 @@ pub enum Command {
     Rollout(Box<RolloutCommand>),
     /// Adopts what a host runs after a restore, or ends the restored state.
     Restore(Box<RestoreCommand>),
+    /// Changes backups and their targets.
+    Backup(Box<crate::backup::BackupCommand>),
+    /// Changes the restore of a backup.
+    BackupRestore(Box<crate::backup_restore::BackupRestoreCommand>),
+    /// Changes a schedule of backups or snapshots.
+    Schedule(Box<crate::schedule::ScheduleCommand>),
+    /// Changes how the state itself is backed up.
+    StateBackup(Box<crate::state_backup::StateBackupCommand>),
     /// Applies another command if a resource is as the client expects it.
     If {
         /// The resource.
@@ -415,6 +423,10 @@ impl Command {
             Self::Job(command) => command.kind(),
             Self::Rollout(command) => command.kind(),
             Self::Restore(command) => command.kind(),
+            Self::Backup(command) => command.kind(),
+            Self::BackupRestore(command) => command.kind(),
+            Self::Schedule(command) => command.kind(),
+            Self::StateBackup(command) => command.kind(),
             Self::If { command, .. } => command.kind(),
             Self::KeepResponse(_) => "keep_response",
         }
@@ -439,6 +451,10 @@ impl Command {
             Self::Volume(command) => command.may_be_repeated(),
             Self::Network(command) => command.may_be_repeated(),
             Self::Job(command) => command.may_be_repeated(),
+            Self::Backup(command) => command.may_be_repeated(),
+            Self::BackupRestore(command) => command.may_be_repeated(),
+            Self::Schedule(command) => command.may_be_repeated(),
+            Self::StateBackup(command) => command.may_be_repeated(),
             _ => false,
         }
     }
@@ -513,6 +529,9 @@ impl Command {
             Self::Job(command) => command.level(),
             Self::Rollout(_) => ROLLOUT_LEVEL,
             Self::Restore(_) => RESTORE_LEVEL,
+            Self::Backup(_) | Self::BackupRestore(_) | Self::Schedule(_) | Self::StateBackup(_) => {
+                crate::level::BACKUP_LEVEL
+            }
             Self::Network(command) => command.level(),
             Self::Volume(command) => command.level(),
             Self::KeepRevision { .. } => ATTACHMENT_LEVEL,
@@ -582,6 +601,10 @@ impl Command {
             | Self::Volume(_)
             | Self::Secret(_)
             | Self::Rollout(_)
+            | Self::Backup(_)
+            | Self::BackupRestore(_)
+            | Self::Schedule(_)
+            | Self::StateBackup(_)
             | Self::KeepResponse(_) => None,
         }
     }

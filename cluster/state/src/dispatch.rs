@@ -77,6 +77,10 @@ impl State {
             Command::Network(command) => self.run_network(command),
             Command::Service(command) => self.run_service(command, now_ms),
             Command::Job(command) => self.run_job_command(command, now_ms),
+            Command::Backup(command) => self.run_backup(command, now_ms),
+            Command::BackupRestore(command) => self.run_backup_restore(command, now_ms),
+            Command::Schedule(command) => self.run_schedule(command, now_ms),
+            Command::StateBackup(command) => self.run_state_backup(command, now_ms),
             Command::If { resource, expected, command } => {
                 self.check_version(resource, *expected)?;
                 self.run(command, now_ms)

@@ -117,6 +117,9 @@ pub const RELABEL_LEVEL: u32 = 18;
 /// First feature level with one network across hosts, services, address pools and rules for traffic.
 pub const MESH: u32 = 18;
 
+/// First feature level with backups, their restores, and schedules.
+pub const BACKUP_LEVEL: u32 = blixard_api::backup::BACKUP_LEVEL;
+
 /// The highest feature level of this version.
 const NEWEST_LEVEL: u32 = 18;
 

@@ -13,6 +13,8 @@ pub mod access;
 pub mod address;
 pub mod application;
 mod apply;
+pub mod backup;
+pub mod backup_restore;
 pub mod changes;
 mod command;
 pub mod content;
@@ -32,11 +34,13 @@ pub mod plan;
 mod project;
 pub mod restore;
 pub mod routing;
+pub mod schedule;
 pub mod scheduler;
 pub mod scheduling;
 pub mod secret;
 pub mod service;
 mod share;
+pub mod state_backup;
 mod table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -49,7 +53,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use blixard_api::project::Usage;
-use blixard_api::{JobId, VmId, VolumeId};
+use blixard_api::{BackupId, JobId, VmId, VolumeId};
 
 pub use access::audit::Line;
 pub use apply::{ANSWERS_MAX, KeptAnswer};
@@ -142,6 +146,18 @@ table::define_state! {
         Mesh(()) = "mesh" in mesh: mesh::MeshRecord,
         /// A node's place in the mesh.
         Peer(NodeId) = "peer" in peers: mesh::PeerRecord,
+        /// The name of the recovery key.
+        RecoveryKey(()) = "recovery-key" in recovery_key: backup::RecoveryKeyRecord,
+        /// A target for backups by name.
+        BackupTarget(String) = "backup-target" in backup_targets: backup::TargetRecord,
+        /// A backup.
+        Backup(BackupId) = "backup" in backups: backup::BackupRecord,
+        /// A restore of a backup by project and id.
+        BackupRestore((String, String)) = "backup-restore" in backup_restores: backup_restore::BackupRestoreRecord,
+        /// A schedule of backups or snapshots by project and name.
+        Schedule((String, String)) = "schedule" in schedules: schedule::ScheduleRecord,
+        /// How the state itself is backed up.
+        StateBackup(()) = "state-backup" in state_backup: state_backup::StateBackupRecord,
     }
     compared {
         /// Index of the newest applied log entry.
@@ -174,6 +190,7 @@ table::define_state! {
         kept_mib: BTreeMap<String, u64>,
         edges: mesh::edges::Edges,
         volume_index: volume::VolumeIndex,
+        backup_index: backup::BackupIndex,
         job_index: job::JobIndex,
         service_index: service::index::ServiceIndex,
         /// The records of `policies` in a map that requests can keep after they have unlocked the state.

@@ -296,6 +296,18 @@ pub enum Refusal {
     /// It is not possible for this job.
     #[error("{0}")]
     Job(JobRefusal),
+    /// It is not possible for this backup or target.
+    #[error("{0}")]
+    Backup(crate::backup::BackupRefusal),
+    /// It is not possible for this restore of a backup.
+    #[error("{0}")]
+    BackupRestore(crate::backup_restore::BackupRestoreRefusal),
+    /// It is not possible for this schedule.
+    #[error("{0}")]
+    Schedule(crate::schedule::ScheduleRefusal),
+    /// It is not possible for the backups of the state.
+    #[error("{0}")]
+    StateBackup(crate::state_backup::StateBackupRefusal),
     /// The cluster was restored, and this must wait.
     #[error("{0}")]
     Restore(RestoreRefusal),

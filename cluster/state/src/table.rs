@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use blixard_api::{JobId, VmId, VolumeId};
+use blixard_api::{BackupId, JobId, VmId, VolumeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -45,6 +45,7 @@ impl KeyPart for u64 {}
 impl KeyPart for VmId {}
 impl KeyPart for VolumeId {}
 impl KeyPart for JobId {}
+impl KeyPart for BackupId {}
 
 impl StoredKey for () {
     fn write(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -65,6 +65,18 @@ fn filled() -> State {
     for command in [pool("lan", "192.0.2.50", &[])].into_iter().chain(of_address) {
         cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
     }
+    let of_backups = [
+        crate::backup::tests::filling(),
+        crate::backup_restore::tests::filling(),
+        crate::schedule::tests::filling(),
+        crate::state_backup::tests::filling(),
+    ];
+    // A backup needs a volume with data.
+    let id = cluster.state.volume_named("default", "data").unwrap().id;
+    let report = Command::Volume(crate::VolumeCommand::Report { id, node: 1, exists: true, problem: None });
+    for command in std::iter::once(report).chain(of_backups.concat()) {
+        cluster.state.apply(101, &Proposal { now_ms: 1, key: None, by: None, command }).unwrap();
+    }
     cluster.state.begin_restore(102, 1);
     cluster.state
 }

@@ -35,6 +35,27 @@ const NOT_HERE: &[&str] = &[
     "POST /v1/node:join",
 ];
 
+/// Changes of objects without a version.
+const UNVERSIONED: &[&str] = &[
+    "PUT /v1/backup-targets/nas",
+    "POST /v1/backup-targets/nas:sync",
+    "DELETE /v1/backup-targets/nas",
+    "POST /v1/cluster:recovery-key",
+    "POST /v1/cluster:back-up",
+    "POST /v1/cluster:restore",
+    "POST P/backups",
+    "POST P/backups/last:verify",
+    "DELETE P/backups/last",
+    "POST P/backup-restores",
+    "POST P/backup-restores/last:cancel",
+    "POST P/schedules",
+    "PUT P/schedules/nightly",
+    "POST P/schedules/nightly:run",
+    "POST P/schedules/nightly:pause",
+    "POST P/schedules/nightly:resume",
+    "DELETE P/schedules/nightly",
+];
+
 const KEPT: &str = "kept disk";
 const LISTS: [&str; 9] = [
     "P/addresses",
@@ -276,7 +297,14 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("POST /v1/cluster:rotate-authority", none(), cluster),
     ]);
 
-    let requests = || changes.done.iter().map(String::as_str).chain(NOT_HERE.iter().copied());
+    for request in UNVERSIONED {
+        let (method, path) = request.split_once(' ').unwrap();
+        let refused = node.ask(method, &full(path), &[("If-Match", "\"1\"")], b"{}");
+        assert_eq!(refused.json()["details"][0]["field"], "if-match", "{request}: {}", refused.text());
+    }
+
+    let others = [NOT_HERE, UNVERSIONED].concat();
+    let requests = || changes.done.iter().map(String::as_str).chain(others.iter().copied());
     let is_missing =
         |route: &String| !route.starts_with("GET") && !requests().any(|request| fits(route, request));
     assert_eq!(declared().into_iter().filter(is_missing).collect::<Vec<_>>(), [""; 0]);

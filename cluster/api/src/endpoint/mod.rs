@@ -44,6 +44,8 @@ pub mod body;
 mod declaration;
 
 mod addresses;
+mod backup_restores;
+mod backups;
 mod cluster;
 mod history;
 mod images;
@@ -55,10 +57,12 @@ mod nodes;
 mod policies;
 mod probes;
 mod projects;
+mod schedules;
 mod secrets;
 mod server;
 mod services;
 mod shares;
+mod state_backups;
 mod streams;
 mod tokens;
 mod vms;
@@ -73,6 +77,8 @@ mod prelude {
 }
 
 pub use self::addresses::*;
+pub use self::backup_restores::*;
+pub use self::backups::*;
 pub use self::cluster::*;
 pub use self::declaration::{Declaration, Form, Group, Property};
 pub use self::history::*;
@@ -85,10 +91,12 @@ pub use self::nodes::*;
 pub use self::policies::*;
 pub use self::probes::*;
 pub use self::projects::*;
+pub use self::schedules::*;
 pub use self::secrets::*;
 pub use self::server::*;
 pub use self::services::*;
 pub use self::shares::*;
+pub use self::state_backups::*;
 pub use self::streams::*;
 pub use self::tokens::*;
 pub use self::vms::*;
@@ -104,6 +112,7 @@ pub type Guarded = list!(
     jobs::List,
     volumes::List,
     kept_disks::List,
+    list!(backups::List, backup_restores::List, schedules::List, state_backups::List),
     shares::List,
     images::List,
     kernels::List,

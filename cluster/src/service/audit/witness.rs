@@ -16,6 +16,7 @@ use crate::auth::sha256_hex;
 use crate::service::Api;
 use crate::state::access::AccessCommand;
 use crate::state::address::AddressCommand;
+use crate::state::backup::BackupCommand;
 use crate::state::{
     Command, JobCommand, MemberCommand, NetworkCommand, State, VolumeCommand, split_image_key,
 };
@@ -162,6 +163,12 @@ fn add_particulars(state: &State, command: &Command, activity: &mut Activity) {
             AddressCommand::Release(_, address) => (Some(address.to_string()), String::new()),
             _ => return,
         },
+        Command::Backup(command) => match command.as_ref() {
+            BackupCommand::PutTarget { place, .. } => (None, place.to_string()),
+            BackupCommand::Create(new) => (Some(new.id.to_string()), new.subject.to_string()),
+            BackupCommand::Change { id, .. } => (Some(id.to_string()), String::new()),
+            _ => return,
+        },
         Command::Secret(secret) => {
             activity.project.clone_from(&secret.project);
             (Some(secret.name.clone()), String::new())
@@ -210,6 +217,9 @@ impl<'a> Witness<'a> {
                 | Action::ProjectImageSave
                 | Action::ClusterInit
                 | Action::ClusterTransferLeader
+                | Action::ClusterReadRecoveryKey
+                | Action::ClusterBackUp
+                | Action::ClusterRestore
                 | Action::ConfigReload
                 | Action::Other
         );

@@ -1,6 +1,8 @@
 //! Tests that commands keep the data of VMs, and that projects cannot hurt each other: see the README.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic, clippy::print_stdout)]
 
+mod backup_restores;
+mod backups;
 mod compose_commands;
 mod compose_data;
 mod compose_guards;
@@ -16,11 +18,13 @@ mod networks;
 mod projects;
 mod refs;
 mod restore;
+mod schedules;
 mod scripts;
 mod sealed;
 mod services;
 mod spread;
 mod stand_in;
+mod state_backups;
 
 use std::process::ExitCode;
 
@@ -29,6 +33,8 @@ use libtest_mimic::Arguments;
 use harness::{Case, enclosure};
 
 const ALL: &[&[Case]] = &[
+    backup_restores::ALL,
+    backups::ALL,
     compose_commands::ALL,
     compose_data::ALL,
     compose_guards::ALL,
@@ -43,9 +49,11 @@ const ALL: &[&[Case]] = &[
     projects::ALL,
     refs::ALL,
     restore::ALL,
+    schedules::ALL,
     scripts::ALL,
     sealed::ALL,
     spread::ALL,
+    state_backups::ALL,
 ];
 
 fn main() -> ExitCode {

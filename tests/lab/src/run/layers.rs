@@ -12,8 +12,15 @@ use crate::enclosure::{FOLDER, lock};
 use crate::options::{Options, Stage};
 use crate::{mounts, output};
 
-const UNDER_TEST: [&str; 6] =
-    ["blixard", "blixard-agent", "blixard-init", "blixard-names", "blixard-netd", "blixard-node"];
+const UNDER_TEST: [&str; 7] = [
+    "blixard",
+    "blixard-agent",
+    "blixard-backup",
+    "blixard-init",
+    "blixard-names",
+    "blixard-netd",
+    "blixard-node",
+];
 
 pub struct Layers {
     /// The files of the rig's host image.

@@ -1,0 +1,155 @@
+//! Backups: create, list, read, verify, delete. `background/backups/` does the work.
+
+pub(crate) mod catalog;
+mod key;
+pub(crate) mod manifest;
+mod place;
+mod refusals;
+pub(crate) mod targets;
+
+use std::sync::Arc;
+
+use blixard_api::backup::{BackupPartView, BackupView, BytesDone, CreateBackup};
+use blixard_api::endpoint::body::Empty;
+use blixard_api::{BackupId, Page, endpoint};
+use blixard_backup_api::Worker;
+use http::StatusCode;
+
+use super::options::{Freshness, Listing};
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, items};
+use crate::state::State;
+use crate::state::backup::{
+    BackupChange, BackupCommand, BackupRecord, BackupRefusal, NewBackup, Part, PartDisk,
+};
+
+/// Shortest end of an id that names a backup.
+const SUFFIX_MIN: usize = 4;
+
+/// The client of the program that reads and writes targets.
+pub(crate) fn worker() -> Worker {
+    Worker::beside_this_program()
+}
+
+/// Refuses `If-Match` for an object without a version, because the client relies on its condition.
+pub(crate) fn refuse_condition(cx: &Context) -> Result<(), Failure> {
+    let refusal = || Failure::field("if-match", "bad_format", "this object has no version");
+    cx.expected()?.map_or(Ok(()), |_| Err(refusal()))
+}
+
+/// The backup whose id ends so. Ids begin with their time, so their ends differ most.
+pub(crate) fn find(state: &State, project: &str, id: &str) -> Result<Arc<BackupRecord>, Failure> {
+    let (wanted, unknown) = (id.to_ascii_uppercase(), || BackupRefusal::Unknown(id.to_owned()).into());
+    if let Ok(whole) = wanted.parse() {
+        return state.backup(whole).filter(|backup| backup.project == project).cloned().ok_or_else(unknown);
+    }
+    let fits =
+        |backup: &&Arc<BackupRecord>| wanted.len() >= SUFFIX_MIN && backup.id.to_string().ends_with(&wanted);
+    let mut found = state.backups_of(project, None).filter(fits);
+    match (found.next(), found.next()) {
+        (Some(backup), None) => Ok(Arc::clone(backup)),
+        (None, _) => Err(unknown()),
+        _ => Err(Failure::conflict(format!("the ids of several backups end with {id:?}"))
+            .suggest("use the whole id: blixard backup ls")),
+    }
+}
+
+/// What lists show of a backup.
+fn summary(backup: &BackupRecord) -> BackupView {
+    let sum = |of: fn(&Part) -> u64| backup.parts.iter().map(of).fold(0, u64::saturating_add);
+    BackupView {
+        id: backup.id,
+        project: backup.project.clone(),
+        subject: backup.subject.clone(),
+        target: backup.target.clone(),
+        schedule: backup.schedule.as_ref().map(|schedule| schedule.name.clone()),
+        phase: backup.phase,
+        created_at_ms: backup.created_at_ms,
+        ended_at_ms: backup.ended_at_ms,
+        progress: BytesDone { done: sum(|part| part.progress.done), total: sum(|part| part.progress.total) },
+        added_bytes: sum(|part| part.saved.as_ref().map_or(0, |saved| saved.added_bytes)),
+        problem: backup.problem.clone(),
+        damage: backup.damage.clone(),
+        check: backup.check.clone(),
+        parts: Vec::new(),
+    }
+}
+
+fn find_view(state: &State, project: &str, id: &str) -> items::Found<BackupView> {
+    let backup = find(state, project, id)?;
+    let parts = backup.parts.iter().map(|part| BackupPartView {
+        subject: part.subject.clone(),
+        disks: part.disks.iter().map(PartDisk::name).collect(),
+        at_ms: part.saved.as_ref().map(|saved| saved.at_ms),
+        snapshot: part.saved.as_ref().map(|saved| saved.snapshot.clone()),
+        problem: part.problem.clone(),
+    });
+    Ok((BackupView { parts: parts.collect(), ..summary(&backup) }, None))
+}
+
+impl Operation for endpoint::ListBackups {
+    type Options = Listing;
+
+    async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<BackupView>> {
+        let after = listing.after.as_deref().map(str::parse::<BackupId>).transpose();
+        let after = after.map_err(|error| Failure::field("cursor", "bad_format", error.to_string()))?;
+        cx.api.at_least(listing.freshness).await?;
+        let state = cx.api.consensus.replica().state();
+        let named = state.backups_of(&cx.project, after).map(|it| (it.id.to_string(), summary(it)));
+        let Page { items, cursor, revision } =
+            items::page(named, listing.limit, state.revision(), |it| &it.0);
+        let items = items.into_iter().map(|(_, view)| view).collect();
+        Ok(Reply::at(revision, Page { items, cursor, revision }))
+    }
+}
+
+impl Operation for endpoint::GetBackup {
+    type Options = Freshness;
+
+    async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<BackupView> {
+        items::read(cx, freshness, find_view).await
+    }
+}
+
+impl Operation for endpoint::CreateBackup {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<CreateBackup>) -> Replied<BackupView> {
+        refuse_condition(cx)?;
+        let CreateBackup { id, mut subject, target } = body.value()?;
+        if subject.kind == blixard_api::backup::SubjectKind::Project {
+            subject.name.clear();
+        }
+        let new = NewBackup { id, project: cx.project.clone(), subject, target, schedule: None };
+        let (revision, _) = cx.api.propose(cx.key(body.bytes())?, BackupCommand::Create(new).into()).await?;
+        let (view, _) = find_view(&cx.api.consensus.replica().state(), &cx.project, &id.to_string())?;
+        Ok(Reply::at(revision, view).with_status(StatusCode::CREATED))
+    }
+}
+
+impl Operation for endpoint::VerifyBackup {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<BackupView> {
+        let revision = change(cx, BackupChange::Check).await?;
+        let (view, _) = find_view(&cx.api.consensus.replica().state(), &cx.project, &cx.name)?;
+        Ok(Reply::at(revision, view))
+    }
+}
+
+impl Operation for endpoint::DeleteBackup {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Empty> {
+        Ok(Reply::at(change(cx, BackupChange::Purge).await?, Empty {}))
+    }
+}
+
+/// Changes the backup that a request names. Returns the revision.
+async fn change(cx: &Context, change: BackupChange) -> Result<u64, Failure> {
+    refuse_condition(cx)?;
+    let done = cx.once(async |key, _| {
+        let id = cx.api.find_newest_in(|state| find(state, &cx.project, &cx.name)).await?.id;
+        cx.api.propose(key, change.of(id)).await
+    });
+    Ok(done.await?.0)
+}

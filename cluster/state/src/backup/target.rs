@@ -1,0 +1,155 @@
+//! The targets for backups, and the key that opens them.
+
+use std::sync::Arc;
+
+use blixard_api::backup::TargetPlace;
+use serde::{Deserialize, Serialize};
+
+use super::BackupRefusal;
+use crate::State;
+use crate::changes::Item;
+use crate::secret::Sealed;
+use crate::table::Record;
+
+/// Maximum number of targets.
+const TARGETS_MAX: usize = 100;
+
+/// A folder or a bucket with a repository for each project, and one for the cluster's state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetRecord {
+    /// Name.
+    pub name: String,
+    /// Where it stores backups.
+    pub place: TargetPlace,
+    /// The password of its repositories and the secret of its access key, encrypted with the recovery key.
+    pub sealed: Sealed,
+    /// It is used when a request names no target.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub default: bool,
+    /// When it was added, in milliseconds of Unix time.
+    pub created_at_ms: u64,
+    /// When the leader last checked and pruned it, in milliseconds of Unix time; 0 if a user asks for that.
+    pub tended_at_ms: u64,
+    /// What went wrong then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+impl Record for TargetRecord {
+    type Key = String;
+
+    fn key(&self) -> String {
+        self.name.clone()
+    }
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        Vec::new()
+    }
+}
+
+/// Names the recovery key. Nodes store and fetch it like a key of secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryKeyRecord {
+    /// Name of its file.
+    pub name: String,
+}
+
+impl Record for RecoveryKeyRecord {
+    type Key = ();
+
+    fn key(&self) {}
+
+    fn items(self: &Arc<Self>, _: &State) -> Vec<Item> {
+        Vec::new()
+    }
+}
+
+/// Credentials, region and authorities may change, but they must lead to the same backups.
+fn is_same(one: &TargetPlace, other: &TargetPlace) -> bool {
+    one.to_string() == other.to_string()
+}
+
+impl State {
+    /// The name of the recovery key, once the cluster has one.
+    pub fn recovery_key(&self) -> Option<&str> {
+        self.recovery_key.one().map(|record| record.name.as_str())
+    }
+
+    /// The targets in order of name.
+    pub fn backup_targets(&self) -> impl Iterator<Item = &Arc<TargetRecord>> {
+        self.backup_targets.values()
+    }
+
+    /// The target with this name, or else the default one.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn backup_target(&self, name: Option<&str>) -> Result<&Arc<TargetRecord>, BackupRefusal> {
+        match name {
+            Some(name) => self.backup_targets.get(name).ok_or_else(|| BackupRefusal::NoTarget(name.into())),
+            None => self.backup_targets().find(|target| target.default).ok_or(BackupRefusal::NoDefault),
+        }
+    }
+
+    /// Checks whether a target with this name can have this place.
+    ///
+    /// # Errors
+    /// What the command would be refused with.
+    pub fn check_target(&self, name: &str, place: &TargetPlace) -> Result<(), BackupRefusal> {
+        match self.backup_targets.get(name) {
+            Some(known) if is_same(&known.place, place) => Ok(()),
+            Some(known) => Err(BackupRefusal::Moved { name: name.into(), place: known.place.to_string() }),
+            None if self.backup_targets.len() >= TARGETS_MAX => {
+                Err(BackupRefusal::TooMany { limit: TARGETS_MAX, what: "targets".into() })
+            }
+            None => match self.backup_targets().find(|other| is_same(&other.place, place)) {
+                Some(other) => Err(BackupRefusal::PlaceTaken(other.name.clone())),
+                None => Ok(()),
+            },
+        }
+    }
+
+    pub(super) fn put_target(
+        &mut self,
+        name: &str,
+        (place, sealed): (&TargetPlace, &Sealed),
+        default: bool,
+        now_ms: u64,
+    ) -> Result<(), BackupRefusal> {
+        self.check_target(name, place)?;
+        let known = self.backup_targets.get(name);
+        let target = TargetRecord {
+            name: name.to_owned(),
+            place: place.clone(),
+            sealed: sealed.clone(),
+            default: default || self.backup_targets.is_empty() || known.is_some_and(|known| known.default),
+            created_at_ms: known.map_or(now_ms, |known| known.created_at_ms),
+            tended_at_ms: known.map_or(now_ms, |known| known.tended_at_ms),
+            problem: known.and_then(|known| known.problem.clone()),
+        };
+        if target.default {
+            self.backup_targets.edit_where(|other| other.default).for_each(|other| other.default = false);
+        }
+        self.backup_targets.put(target);
+        Ok(())
+    }
+
+    pub(super) fn delete_target(&mut self, name: &str) -> Result<(), BackupRefusal> {
+        let target = self.backup_target(Some(name))?;
+        let backups: Vec<_> = self.backups().filter(|backup| backup.target == name).cloned().collect();
+        // A deletion does not count, because a target that is gone for good could then never be removed.
+        let is_used = |backup: &&Arc<super::BackupRecord>| {
+            backup.phase == blixard_api::backup::BackupPhase::Running || self.is_being_restored(backup.id)
+        };
+        let backup = backups.iter().find(is_used);
+        let backup = backup.map(|it| format!("the backup {} of the project {:?}", it.id, it.project));
+        if let Some(user) = backup.or_else(|| self.schedule_with_target(target)) {
+            return Err(BackupRefusal::TargetInUse(user));
+        }
+        for backup in backups {
+            self.forget_backup(backup.id);
+        }
+        self.backup_targets.remove(name);
+        Ok(())
+    }
+}
