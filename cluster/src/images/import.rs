@@ -341,7 +341,7 @@ impl Import {
     }
 
     /// Moves a finished temporary file into the store.
-    pub(super) fn keep(&mut self, digest: Digest, file: NamedTempFile) -> Result<BlobRef, ImportFailure> {
+    pub(crate) fn keep(&mut self, digest: Digest, file: NamedTempFile) -> Result<BlobRef, ImportFailure> {
         *self.importer.unnamed().entry(digest).or_default() += 1;
         self.kept.push(digest);
         let blob = self.blobs().keep(digest, file.path()).map_err(ImportFailure::Keep)?;

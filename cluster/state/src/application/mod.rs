@@ -44,6 +44,12 @@ impl State {
         all.filter(move |known| known.application == application).map(|known| &known.revision)
     }
 
+    /// The names of the applications of a project that have revisions.
+    pub fn applications_of(&self, project: &str) -> BTreeSet<String> {
+        let all = self.projects.get(project).into_iter().flat_map(|record| &record.applied);
+        all.map(|known| known.application.clone()).collect()
+    }
+
     /// Adds a revision to an application, or removes all of them.
     pub(crate) fn keep_revision(
         &mut self,

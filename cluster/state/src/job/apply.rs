@@ -23,7 +23,7 @@ const REFUSED_MS_MAX: u64 = 60_000;
 impl State {
     pub(crate) fn run_job_command(&mut self, command: &JobCommand, now_ms: u64) -> Outcome {
         match command {
-            JobCommand::Put(new) => self.put_new_job(new, now_ms),
+            JobCommand::Put(new) => self.put_new_job(new, true, now_ms),
             JobCommand::Delete { id } => self.delete_job(*id),
             JobCommand::Pause { id, paused, next_ms } => {
                 let mut job = self.known_job(*id)?;
@@ -76,7 +76,8 @@ impl State {
         Ok(job.as_ref().clone())
     }
 
-    fn put_new_job(&mut self, new: &NewJob, now_ms: u64) -> Outcome {
+    /// With `runs`, a new job without a schedule gets its run.
+    pub(crate) fn put_new_job(&mut self, new: &NewJob, runs: bool, now_ms: u64) -> Outcome {
         self.nodes_to_serve(&new.project, &new.attachments, None)?;
         self.check_secrets_of_job(new)?;
         self.check_init_of_job(&new.project, &new.spec, &new.attachments)?;
@@ -124,7 +125,7 @@ impl State {
             skipped: 0,
             runs: Vec::new(),
         };
-        if job.settings.schedule.is_none() {
+        if runs && job.settings.schedule.is_none() {
             self.add_run(&mut job, now_ms, now_ms);
         }
         Ok(self.put_job(job))

@@ -21,8 +21,9 @@ impl State {
         self.changed_vm(vm)
     }
 
-    /// Checks that the image below the disk of a VM is known.
+    /// Checks that a VM has its disk, and that the image below that is known.
     pub(crate) fn check_no_exchange(&self, vm: &VmRecord) -> Result<(), Refusal> {
+        self.check_not_staged(&vm.project, vm.id, &vm.name)?;
         let Some(image) = vm.awaited_image() else { return Ok(()) };
         let image = self.image_to_return_to(vm, image).unwrap_or_else(|| image.blob.digest.to_string());
         Err(UpdateRefusal::Exchanging { name: vm.name.clone(), image }.into())

@@ -204,7 +204,7 @@ impl State {
     }
 
     /// Checks whether another volume can take the place of this one.
-    fn replaceable(&self, old: &Arc<VolumeRecord>) -> Result<Arc<VolumeRecord>, VolumeRefusal> {
+    pub(crate) fn replaceable(&self, old: &Arc<VolumeRecord>) -> Result<Arc<VolumeRecord>, VolumeRefusal> {
         if let Some(vm) = self.users_of(&old.project, &old.name).find(|vm| vm.holds_volumes()) {
             return Err(VolumeRefusal::InUse { volume: old.name.clone(), vm: vm.name.clone() });
         }
@@ -267,6 +267,7 @@ impl State {
             .volume(VolumeId::from_untyped(id))
             .filter(|volume| volume.project == project && volume.removed_since == 0);
         let volume = volume.ok_or_else(|| VolumeRefusal::Unknown(id.to_string()))?;
+        self.check_not_staged(project, id, &volume.name)?;
         if let Some(vm) = self.owner_of_snapshot(volume) {
             return Err(JobRefusal::Temporary { snapshot: volume.name.clone(), vm: vm.name.clone() }.into());
         }

@@ -71,6 +71,7 @@ impl State {
             if volume.snapshot {
                 return Err(VolumeRefusal::IsSnapshot(volume.name.clone()).into());
             }
+            self.check_not_staged(project, volume.id.untyped(), &volume.name)?;
             if volume.import && !volume.exists {
                 return Err(VolumeRefusal::Importing(volume.name.clone()).into());
             }

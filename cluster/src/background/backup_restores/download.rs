@@ -1,0 +1,180 @@
+//! Fills the staged VMs and volumes of this node. Each disk passes through a file in the node's folder, so
+//! the agent gets only data that is complete and checked.
+
+use std::fs::File;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_agent_api::{AgentError, ProblemKind};
+use blixard_api::VolumeId;
+use blixard_api::backup::BytesDone;
+use blixard_backup_api::{Damage, Progress, Target};
+use tokio::time::{Instant, sleep};
+
+use crate::background::backups::patiently;
+use crate::images::FREE_BYTES_MIN;
+use crate::service::backup_restores::failure;
+use crate::service::backups::worker;
+use crate::service::{Api, Failure};
+use crate::state::backup::repository;
+use crate::state::backup_restore::{
+    BackupRestoreRecord, BackupRestoreRefusal, RestoreChange, RestoreItem, StoredDisk,
+};
+use crate::state::{Command, State, VmChange};
+
+/// How long the agent may take to start, to get its plan, or to end an import of an earlier run of the node.
+const AGENT_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
+/// Longest wait for the report about an imported volume.
+const REPORT_MAX: Duration = Duration::from_secs(60);
+/// Time between two looks at the free space, and between two requests to the agent.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Most ranges of lost bytes that a restore names for one disk.
+const RANGES_NAMED: usize = 5;
+
+pub(super) async fn all(api: &Api, record: &BackupRestoreRecord, progress: &Progress) -> Result<(), Failure> {
+    let name = api.consensus.replica().state().backup(record.backup).map(|backup| backup.target.clone());
+    let target = api.open_backup_target(&name.ok_or(BackupRestoreRefusal::NoData)?).await?;
+    let here = api.consensus.node();
+    let is_due = |item: &&RestoreItem| item.node == here && lacks_data(api, record, item);
+    let items: Vec<&RestoreItem> = record.items.iter().filter(is_due).collect();
+    for (position, item) in items.iter().enumerate() {
+        let Some(disk) = &item.disk else { continue };
+        let _place = loop {
+            if let Some(place) = api.importer.begin_disk().await {
+                break place;
+            }
+        };
+        let (file, damage) =
+            fetch(api, record, &target, disk, progress).await.map_err(|it| about(item, it))?;
+        if damage.lost_bytes > 0 {
+            api.propose(None, RestoreChange::Damaged(item.id, loss(item, &damage)).of(record)).await?;
+        }
+        if position + 1 == items.len() {
+            let (done, total) = progress.get();
+            api.propose(None, RestoreChange::Progress(here, BytesDone { done, total }).of(record)).await.ok();
+        }
+        import(api, record, item, Arc::new(file)).await.map_err(|it| about(item, it))?;
+    }
+    Ok(())
+}
+
+fn about(item: &RestoreItem, mut failure: Failure) -> Failure {
+    failure.body.message = format!("cannot restore {}: {}", item.subject, failure.body.message);
+    failure
+}
+
+fn lacks_data(api: &Api, record: &BackupRestoreRecord, item: &RestoreItem) -> bool {
+    api.consensus.replica().state().is_filled(&record.project, item) == Some(false)
+}
+
+fn loss(item: &RestoreItem, damage: &Damage) -> String {
+    let ranges: Vec<_> =
+        damage.lost.iter().take(RANGES_NAMED).map(|it| format!("{}..{}", it.start, it.end)).collect();
+    let more = if damage.lost.len() > RANGES_NAMED { " and elsewhere" } else { "" };
+    let (subject, bytes) = (item.restored_as(), damage.lost_bytes);
+    format!("{subject} has zeros instead of {bytes} lost bytes, at {}{more}", ranges.join(", "))
+}
+
+/// Downloads a disk into a file without a name, which disappears with its last descriptor.
+async fn fetch(
+    api: &Api,
+    record: &BackupRestoreRecord,
+    target: &Target,
+    disk: &StoredDisk,
+    progress: &Progress,
+) -> Result<(File, Damage), Failure> {
+    let file = tempfile::tempfile_in(&api.folder)
+        .map_err(|error| Failure::internal(format!("cannot create a file in the node's folder: {error}")))?;
+    let (repository, StoredDisk { snapshot, name }) = (&repository(&record.project), disk);
+    let (to, salvage) = (&file, record.request.salvage);
+    let download = patiently(move || async move {
+        if salvage {
+            worker().salvage(target, repository, snapshot, name, to, progress).await
+        } else {
+            worker()
+                .restore(target, repository, snapshot, name, to, progress)
+                .await
+                .map(|()| Damage::default())
+        }
+    });
+    let damage = tokio::select! {
+        biased;
+        full = until_full(api) => return Err(full),
+        damage = download => damage.map_err(failure)?,
+    };
+    Ok((file, damage))
+}
+
+/// The log of the cluster is on the same file system, so some of that must stay free.
+async fn until_full(api: &Api) -> Failure {
+    while api.importer.check_space(0).await.is_ok() {
+        sleep(PAUSE).await;
+    }
+    let (node, mib) = (&api.node_name, FREE_BYTES_MIN >> 20);
+    Failure::no_capacity(format!(
+        "node {node} has no room for the download and {mib} MiB that must stay free"
+    ))
+    .suggest(format!("make room in {}", api.folder.display()))
+}
+
+async fn import(
+    api: &Api,
+    record: &BackupRestoreRecord,
+    item: &RestoreItem,
+    file: Arc<File>,
+) -> Result<(), Failure> {
+    let (id, is_vm, begun) = (item.id, item.is_vm(), Instant::now());
+    loop {
+        if !lacks_data(api, record, item) {
+            return Ok(());
+        }
+        let file = Arc::clone(&file);
+        let imported = api.ask_agent(move |agent| {
+            Ok(if is_vm {
+                agent.import_disk(id, &file)
+            } else {
+                agent.import_volume(VolumeId::from_untyped(id), &file)
+            })
+        });
+        let Err(error) = imported.await? else { break };
+        let may_pass = match &error {
+            AgentError::Refused(problem) => match problem.kind {
+                ProblemKind::NotFound | ProblemKind::NotNow => true,
+                // The agent limits the number of copies, and has no kind of its own for that refusal.
+                ProblemKind::Host => problem.message.ends_with("try again later"),
+                ProblemKind::Invalid | ProblemKind::Stale => false,
+            },
+            AgentError::Unreachable(_) => true,
+            AgentError::Confused => false,
+        };
+        if !may_pass || begun.elapsed() > AGENT_WAIT_MAX {
+            // Another attempt would download the disk again.
+            return Err(Failure::conflict(format!(
+                "node {}: {}",
+                api.node_name,
+                Failure::from(error).body.message
+            )));
+        }
+        sleep((begun.elapsed() / 4).clamp(PAUSE / 10, PAUSE * 10)).await;
+    }
+    drop(file);
+    if is_vm {
+        drop_earlier_copies(api, item).await;
+        return api.propose(None, Command::Vm { id, epoch: 1, change: VmChange::GivenDisk }).await.map(drop);
+    }
+    let missing = |state: &State| {
+        (state.is_filled(&record.project, item) == Some(false))
+            .then(|| "its import is not reported".to_owned())
+    };
+    api.wait_until(REPORT_MAX, missing).await.map_err(Failure::retryable)
+}
+
+/// An import that is repeated after a restart makes a kept disk of the first copy.
+async fn drop_earlier_copies(api: &Api, item: &RestoreItem) {
+    let Ok(report) = api.agent.observe(0, 0, 0).await else { return };
+    let copies: Vec<_> = report.kept.iter().filter(|kept| kept.vm == item.id).map(|kept| kept.id).collect();
+    for id in copies {
+        // Otherwise it expires.
+        api.ask_agent(move |agent| agent.drop_volume(id)).await.ok();
+    }
+}

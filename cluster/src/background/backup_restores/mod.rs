@@ -1,0 +1,147 @@
+//! Carries out restores. Each node downloads the disks that it gets, and the leader takes the other steps.
+
+mod download;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::VmId;
+use blixard_api::backup_restore::RestorePhase;
+use blixard_backup_api::Progress;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::backups::reporting;
+use super::{LOOK_AGAIN, wake};
+use crate::service::backup_restores::steps;
+use crate::service::{Failure, Shared};
+use crate::state::backup_restore::{BackupRestoreRecord, BackupRestoreRefusal, RestoreChange};
+use crate::state::{NodeId, NodeStatus, State};
+
+/// Least time between two searches for work. A client waits for this after each phase.
+const SEARCH_PAUSE: Duration = Duration::from_millis(20);
+/// For how long a step is repeated after errors that may pass, and the pause between two attempts.
+const RETRY_TIME: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// What a node does for a restore.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Work {
+    Prepare,
+    Download,
+    Swap,
+    Finish,
+    /// End it for this reason.
+    GiveUp(String),
+}
+
+/// Has one task for each piece of work of this node, until `stop`.
+pub async fn run(api: Shared, _clients: super::rollouts::Clients, stop: CancellationToken) {
+    let mut revisions = api.consensus.replica().revisions();
+    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<(String, VmId, Work), AbortHandle>::new());
+    loop {
+        revisions.mark_unchanged();
+        while tasks.try_join_next().is_some() {}
+        let mut obsolete = std::mem::take(&mut running);
+        {
+            let (leads, state) = (api.consensus.leads(), api.consensus.replica().state());
+            for record in state.active_backup_restores() {
+                let Some(work) = work_for(&state, record, api.consensus.node(), leads) else { continue };
+                let key = (record.project.clone(), record.request.id, work);
+                let task = obsolete.remove(&key).filter(|task| !task.is_finished());
+                let task = task.unwrap_or_else(|| tasks.spawn(carry_out(Arc::clone(&api), key.clone())));
+                running.insert(key, task);
+            }
+        }
+        obsolete.values().for_each(AbortHandle::abort);
+        stop.run_until_cancelled(sleep(SEARCH_PAUSE)).await;
+        if !wake(&mut revisions, api.consensus.clock().beat(LOOK_AGAIN), &stop).await {
+            return tasks.shutdown().await;
+        }
+    }
+}
+
+fn work_for(state: &State, record: &BackupRestoreRecord, here: NodeId, leads: bool) -> Option<Work> {
+    if state.is_before_restore(record.revision) {
+        let reason = "the cluster was restored to a time at which this restore ran; look at the VMs and volumes \
+                      named restore-… before you remove them";
+        return leads.then(|| Work::GiveUp(reason.to_owned()));
+    }
+    match record.phase {
+        RestorePhase::Preparing => return leads.then_some(Work::Prepare),
+        RestorePhase::Downloading => {}
+        _ => return leads.then_some(Work::Finish),
+    }
+    let (mut is_complete, mut has_own) = (true, false);
+    for item in record.items.iter() {
+        let Some(is_filled) = state.is_filled(&record.project, item) else {
+            return leads
+                .then(|| Work::GiveUp(BackupRestoreRefusal::Disturbed(item.staged_name()).to_string()));
+        };
+        let down = state.node(item.node).filter(|node| !is_filled && node.offer.status == NodeStatus::Down);
+        if let Some(node) = down.filter(|_| leads) {
+            return Some(Work::GiveUp(format!("node {} is down (restore the backup again)", node.name)));
+        }
+        is_complete &= is_filled;
+        has_own |= !is_filled && item.node == here;
+    }
+    if is_complete { leads.then_some(Work::Swap) } else { has_own.then_some(Work::Download) }
+}
+
+async fn carry_out(api: Shared, (project, id, work): (String, VmId, Work)) {
+    let mut failing_since = None;
+    loop {
+        // A node that has just started may not know yet that the work is done.
+        if api.catch_up().await.is_err() {
+            return sleep(RETRY_PAUSE).await;
+        }
+        let record = {
+            let (leads, state) = (api.consensus.leads(), api.consensus.replica().state());
+            let record = state.backup_restore(&project, id).filter(|record| record.is_active());
+            record
+                .filter(|it| work_for(&state, it, api.consensus.node(), leads).as_ref() == Some(&work))
+                .cloned()
+        };
+        let Some(record) = record else { return };
+        let Err(failure) = Box::pin(attempt(&api, &record, &work)).await else { return };
+        // A locked repository and a rate limit pass by themselves.
+        let may_pass = failure.retry_after_s.is_some()
+            || (failure.body.retryable
+                && failing_since.get_or_insert_with(Instant::now).elapsed() < RETRY_TIME);
+        if !may_pass {
+            let reason = match failure.body.suggestion {
+                Some(suggestion) => format!("{} ({suggestion})", failure.body.message),
+                None => failure.body.message,
+            };
+            tracing::warn!(project, restore = %id, reason, "a restore has failed");
+            api.propose(None, ending(&record, reason).of(&record)).await.ok();
+        }
+        sleep(failure.retry_after_s.map_or(RETRY_PAUSE, |seconds| RETRY_PAUSE * seconds)).await;
+    }
+}
+
+fn ending(record: &BackupRestoreRecord, reason: String) -> RestoreChange {
+    match record.phase {
+        RestorePhase::Finishing => RestoreChange::Finish(vec![reason]),
+        phase => RestoreChange::Fail(phase, reason),
+    }
+}
+
+async fn attempt(api: &Shared, record: &Arc<BackupRestoreRecord>, work: &Work) -> Result<(), Failure> {
+    let progress = Progress::default();
+    let report = |bytes| RestoreChange::Progress(api.consensus.node(), bytes).of(record);
+    let change = match work {
+        Work::Prepare => {
+            return reporting(&progress, report, api, steps::prepare(api, record, &progress)).await;
+        }
+        Work::Download => {
+            return reporting(&progress, report, api, download::all(api, record, &progress)).await;
+        }
+        Work::Swap => return steps::swap(api, record).await,
+        Work::Finish => RestoreChange::Finish(steps::finish(api, record).await?),
+        Work::GiveUp(reason) => ending(record, reason.clone()),
+    };
+    api.propose(None, change.of(record)).await.map(drop)
+}

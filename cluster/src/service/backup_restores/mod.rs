@@ -1,0 +1,168 @@
+//! Begins, shows and cancels restores of backups. `background/backup_restores/` carries them out.
+//!
+//! * `format`, `describe`: what a backup stores beside its disks; `contents` reads that again
+//! * `select`, `place`: the VMs and volumes of a restore, and their nodes
+//! * `draft`, `images`, `networks`: its commands, and the rights that they need
+//! * `begin`, `steps`: the request, and what the leader does later
+
+mod begin;
+mod contents;
+pub(crate) mod describe;
+mod draft;
+mod format;
+mod images;
+mod networks;
+mod place;
+mod select;
+pub(crate) mod steps;
+
+use std::sync::Arc;
+
+use blixard_api::backup::BytesDone;
+use blixard_api::backup_restore::{BackupRestoreView, RestoreBackup};
+use blixard_api::{Page, endpoint};
+use http::StatusCode;
+
+pub(crate) use self::contents::failure;
+use super::backups::refuse_condition;
+use super::options::{Freshness, Listing};
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, items};
+use crate::raft::ProposeError;
+use crate::state::State;
+use crate::state::backup_restore::{BackupRestoreRecord, BackupRestoreRefusal, RestoreChange};
+use crate::state::level::BACKUP_LEVEL;
+
+/// Shortest end of an id that names a restore.
+const SUFFIX_MIN: usize = 4;
+
+/// What lists show of a restore.
+fn summary(record: &BackupRestoreRecord) -> BackupRestoreView {
+    let sum = |of: fn(&BytesDone) -> u64| record.progress.values().map(of).fold(0, u64::saturating_add);
+    BackupRestoreView {
+        id: record.request.id,
+        project: record.project.clone(),
+        backup: record.backup,
+        subject: record.subject.clone(),
+        backup_at_ms: record.backup_at_ms,
+        phase: record.phase,
+        created_at_ms: record.created_at_ms,
+        ended_at_ms: record.ended_at_ms,
+        progress: BytesDone { done: sum(|it| it.done), total: sum(|it| it.total) },
+        restored: Vec::new(),
+        problem: (!record.problems.is_empty()).then(|| record.problems.join("; ")),
+        notes: Vec::new(),
+    }
+}
+
+fn find(state: &State, project: &str, id: &str) -> Result<Arc<BackupRestoreRecord>, Failure> {
+    let wanted = id.to_ascii_uppercase();
+    let all = state.backup_restores_of(project).filter(|_| wanted.len() >= SUFFIX_MIN);
+    let mut found = all.filter(|record| record.request.id.to_string().ends_with(&wanted));
+    match (found.next(), found.next()) {
+        (Some(record), None) => Ok(Arc::clone(record)),
+        (None, _) => Err(BackupRestoreRefusal::Unknown(id.to_owned()).into()),
+        _ => Err(Failure::conflict(format!("the ids of several restores end with {id:?}"))
+            .suggest("use the whole id: blixard backup restores")),
+    }
+}
+
+fn find_view(state: &State, project: &str, id: &str) -> items::Found<BackupRestoreView> {
+    let record = find(state, project, id)?;
+    let (restored, notes) = (record.restored.clone(), record.notes.clone());
+    Ok((BackupRestoreView { restored, notes, ..summary(&record) }, None))
+}
+
+fn answer(cx: &Context, id: &str) -> Replied<BackupRestoreView> {
+    let state = cx.api.consensus.replica().state();
+    Ok(Reply::at(state.revision(), find_view(&state, &cx.project, id)?.0))
+}
+
+impl Operation for endpoint::ListBackupRestores {
+    type Options = Listing;
+
+    async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<BackupRestoreView>> {
+        cx.api.at_least(listing.freshness).await?;
+        let state = cx.api.consensus.replica().state();
+        let named = state.backup_restores_of(&cx.project).map(|it| (it.request.id.to_string(), summary(it)));
+        let later = named.filter(|(id, _)| listing.after.as_ref().is_none_or(|after| id > after));
+        let Page { items, cursor, revision } =
+            items::page(later, listing.limit, state.revision(), |it| &it.0);
+        let items = items.into_iter().map(|(_, view)| view).collect();
+        Ok(Reply::at(revision, Page { items, cursor, revision }))
+    }
+}
+
+impl Operation for endpoint::GetBackupRestore {
+    type Options = Freshness;
+
+    async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<BackupRestoreView> {
+        items::read(cx, freshness, find_view).await
+    }
+}
+
+impl Operation for endpoint::CreateBackupRestore {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<RestoreBackup>) -> Replied<BackupRestoreView> {
+        refuse_condition(cx)?;
+        let (api, request) = (&cx.api, body.value()?);
+        let id = request.id;
+        api.catch_up().await?;
+        let has = api.feature_level();
+        if has < BACKUP_LEVEL {
+            return Err(ProposeError::Level { needs: BACKUP_LEVEL, has }.into());
+        }
+        let (key, kept) = cx.recall(body.bytes())?;
+        let known = api.consensus.replica().state().backup_restore(&cx.project, id).cloned();
+        if known.as_ref().is_some_and(|known| known.request != request) {
+            return Err(BackupRestoreRefusal::IdTaken(id).into());
+        }
+        if known.is_none() && kept.is_none() {
+            let record = Box::pin(begin::record(cx, request)).await?;
+            api.propose(key, RestoreChange::Begin(Box::new(record.clone())).of(&record)).await?;
+        }
+        Ok(answer(cx, &id.to_string())?.with_status(StatusCode::CREATED))
+    }
+}
+
+impl Operation for endpoint::CancelBackupRestore {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<BackupRestoreView> {
+        refuse_condition(cx)?;
+        let record = cx.api.find_newest_in(|state| find(state, &cx.project, &cx.name)).await?;
+        cx.api.propose(cx.key(&[])?, RestoreChange::Cancel.of(&record)).await?;
+        answer(cx, &record.request.id.to_string())
+    }
+}
+
+impl From<BackupRestoreRefusal> for Failure {
+    fn from(refusal: BackupRestoreRefusal) -> Self {
+        use BackupRestoreRefusal as Refused;
+        let text = refusal.to_string();
+        let next = match refusal {
+            Refused::Unknown(_) => {
+                return Self::not_found(text).suggest("blixard backup restores lists them");
+            }
+            Refused::TooMany(_) => {
+                return Self::no_capacity(text).suggest("restore less at a time, with --only");
+            }
+            Refused::IdTaken(_) => "choose a new id".to_owned(),
+            Refused::NoData => "blixard backup ls lists the other backups".to_owned(),
+            Refused::Phase(_) => "blixard backup restores shows its state".to_owned(),
+            Refused::Exists(_) => "restore in place with --replace, or a copy with --as NAME".to_owned(),
+            Refused::Busy { restore, .. } => {
+                format!("wait for it, or: blixard backup cancel-restore {restore}")
+            }
+            Refused::NotStopped(vm) => format!("blixard stop {vm}"),
+            Refused::MayRun { node, .. } => format!("if its host is off: blixard node down --force {node}"),
+            Refused::Elsewhere { vm, .. } => {
+                format!("restore or remove {vm} too, or restore a copy with --as NAME")
+            }
+            Refused::Rollout(name) => format!("wait until it has ended: blixard rollout status {name}"),
+            Refused::Staged(_) => "wait until the restore has ended: blixard backup restores".to_owned(),
+            Refused::Disturbed(_) => "restore the backup again".to_owned(),
+        };
+        Self::conflict(text).suggest(next)
+    }
+}
