@@ -39,7 +39,7 @@
 //! * `oversized`: ends VMMs whose logs or exit records are too large
 //! * `store`, [`volume`], `copy`: images and other content; volumes
 //! * `named`: named volumes, which outlive their VMs; `disks`: which volumes are the disks of a VM
-//! * `tracking`: which segments of a volume have changed since a backup
+//! * `tracking`: which segments of a volume have changed since a backup; `histories`: stores that
 //! * [`share`]: serves folders of the host and shared volumes with virtiofsd
 //! * [`content_check`]: finds content that the disk has damaged
 //! * `kept`: kept volumes, whose VMs have left this host
@@ -87,6 +87,7 @@ mod disks;
 mod exit;
 mod guest_stream;
 mod guest_text;
+mod histories;
 mod kept;
 mod ledger;
 mod named;

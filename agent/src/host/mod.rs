@@ -15,13 +15,13 @@ use crate::cgroup::CgroupTree;
 use crate::config::Config;
 use crate::error::sentence;
 use crate::freezer::Freezer;
+use crate::histories::{Histories, TrackedVolumes};
 use crate::jail::Program;
 use crate::ledger::{Ledger, LedgerError, Position};
 use crate::record::{Record, Recorded};
 use crate::share::declared;
 use crate::store::Store;
 use crate::system;
-use crate::tracking::{TrackedVolumes, Tracking};
 use crate::vm::{Change, Vm};
 use crate::vmm_watch::Watch;
 use crate::volume::{self, Space, VolumeDriver};
@@ -63,7 +63,7 @@ pub struct Host {
     /// The storage for volumes.
     pub volumes: Box<dyn VolumeDriver>,
     /// The changes of volumes that are backed up.
-    pub(crate) tracking: Arc<Tracking>,
+    pub(crate) histories: Arc<Histories>,
     /// Kept volumes, whose VMs have left this host.
     pub kept: Kept,
     /// Templates, from which VMs start warm.
@@ -108,16 +108,16 @@ impl Host {
     ) -> Result<(Self, BTreeMap<VmId, Recorded>), String> {
         let (ledger, recorded) = Ledger::open(&config.state.join("ledger")).map_err(|e| sentence(&e))?;
         let freezer = Arc::new(Freezer::new(cgroups.clone().ok().flatten()));
-        let tracking = Arc::new(Tracking::new(&config.state));
+        let histories = Arc::new(Histories::new(&config.state));
         let host = Self {
             ledger,
             program: Program::load(&config.vmm).map_err(|e| sentence(&e)),
             store: Store::open(&config.state.join("blobs")).map_err(|e| sentence(&e))?,
             volumes: Box::new(TrackedVolumes {
                 inner: volume::open(&config)?,
-                tracking: Arc::clone(&tracking),
+                histories: Arc::clone(&histories),
             }),
-            tracking,
+            histories,
             kept: Kept::default(),
             templates: Templates::new(TemplateLimits::of(&config)),
             cgroups,

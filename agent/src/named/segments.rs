@@ -10,14 +10,14 @@ use blixard_vmm_api::VmId;
 use blixard_vmm_api::snapshot::DISK_PIECE;
 
 use super::{attach, shared};
-use crate::copy;
 use crate::disks::Disk;
 use crate::error::sentence;
 use crate::host::Host;
 use crate::snapshot::{self, SnapshotError};
-use crate::tracking::{self, Tracked};
+use crate::tracking::Tracked;
 use crate::vmm_call::{CallError, VmmCall};
 use crate::volume::{Saved, Space, VolumeError};
+use crate::{copy, histories};
 
 /// Most segments that are copied between two checks of the free space, which guests and other copies use too.
 const BATCH: usize = 64;
@@ -100,7 +100,7 @@ impl<'a> SegmentCopy<'a> {
             None => Some(Tracked::at_rest(host, volume).map_err(not_tracked)?),
         };
         let since = since.filter(|mark| tracked.as_ref().is_some_and(|it| it.history().knows(*mark)));
-        let copied = needs_parts.then(|| vec![false; tracking::segments(size_bytes)]);
+        let copied = needs_parts.then(|| vec![false; histories::segments(size_bytes)]);
         let reports_pieces = needs_parts && writer.is_some();
         Ok(Self { host, disk, to, original, size_bytes, must_freeze, copied, reports_pieces, tracked, since })
     }
@@ -189,7 +189,7 @@ impl<'a> SegmentCopy<'a> {
 
     /// Gets the newest changes from the VMM.
     pub fn update(&mut self, vmm: &VmmCall, is_paused: bool) -> Result<(), String> {
-        let segments = tracking::segments(self.size_bytes);
+        let segments = histories::segments(self.size_bytes);
         let Some(tracked) = &mut self.tracked else { return Ok(()) };
         if !tracked.update(vmm, segments, is_paused).map_err(not_tracked)? {
             self.tracked = None;
@@ -239,7 +239,7 @@ impl<'a> SegmentCopy<'a> {
     /// Opens the complete copy, and marks its position in the history.
     pub fn finish(mut self) -> Result<CapturedDisk, String> {
         let file = self.host.volumes.open_saved(self.to).map_err(not_copied)?;
-        let all = (0..tracking::segments(self.size_bytes)).zip(0_u64..);
+        let all = (0..histories::segments(self.size_bytes)).zip(0_u64..);
         let wanted = all.filter(|(segment, _)| self.is_wanted(*segment)).map(|(_, number)| number);
         let changed: Option<BTreeSet<u64>> = self.since.map(|_| wanted.collect());
         let mark = self.tracked.take().map(Tracked::mark).transpose().map_err(not_tracked)?;

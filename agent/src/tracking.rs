@@ -12,13 +12,6 @@
 //! * A volume without a writer must have the same stamp.
 //! * A VMM must be the recorded one, from this boot of the host. Its reply or its exit record must repeat the
 //!   token of the last reply that is in the history.
-//!
-//! `history` has the changes of one volume, `files` stores them, and `driver` ends the period of a volume
-//! that is replaced.
-
-mod driver;
-mod files;
-mod history;
 
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
@@ -31,14 +24,11 @@ use blixard_vmm_api::control::{Reply, Request};
 
 use crate::disks::{self, Disk};
 use crate::error::sentence;
+use crate::histories::{Held, History, Stamp, Writer};
 use crate::host::Host;
-use crate::launch::EXIT_RECORD;
+use crate::launch::{EXIT_RECORD, read_exit_record};
 use crate::vmm_call::{CallError, VmmCall};
-use crate::{durable, exit, system};
-pub use driver::TrackedVolumes;
-pub use files::Tracking;
-use files::{Held, Stamp, Writer};
-pub use history::{History, segments};
+use crate::{durable, system};
 
 /// Name of the file in a VM's folder that identifies its VMM.
 const RUN: &str = "run";
@@ -90,8 +80,9 @@ impl Opened {
         let Writer::Vmm { vm, run, disk, token } = writer else {
             return (writer == Writer::Nobody(self.stamp)).then_some(history);
         };
-        let record = exit::read(host, vm).filter(|_| run_of(host, vm) == Some(run))?;
-        let ended = Stamp::of(&fs::metadata(host.config.files_of(vm).join(EXIT_RECORD)).ok()?)?;
+        let files = host.config.files_of(vm);
+        let record = read_exit_record(&files).filter(|_| run_of(host, vm) == Some(run))?;
+        let ended = Stamp::of(&fs::metadata(files.join(EXIT_RECORD)).ok()?)?;
         // Another program may have written to the volume since the VMM ended.
         if self.stamp.is_some_and(|stamp| stamp.changed_at > ended.changed_at) {
             return None;
@@ -108,13 +99,13 @@ impl Opened {
 /// A history can be neither stored nor removed. The VMM must not be launched.
 pub fn before_launch(host: &Host, plan: &VmPlan) -> io::Result<()> {
     let resume = |disk: Disk| {
-        let resumed = host.tracking.hold(disk.volume, HOLD_TIME_MAX).and_then(|held| {
+        let resumed = host.histories.hold(disk.volume, HOLD_TIME_MAX).and_then(|held| {
             let history = Opened::new(host, disk.volume).ok()?.complete(host, held.load()?)?;
             Some((held, history))
         });
         (disk, resumed)
     };
-    let is_tracked = |disk: &Disk| !disk.read_only && host.tracking.has(disk.volume);
+    let is_tracked = |disk: &Disk| !disk.read_only && host.histories.has(disk.volume);
     let tracked: Vec<_> = disks::planned(plan).into_iter().filter(is_tracked).map(resume).collect();
     durable::remove_file(&host.config.files_of(plan.vm).join(RUN))?;
     for (Disk { id: disk, volume, .. }, resumed) in tracked {
@@ -134,7 +125,7 @@ pub fn after_exit(host: &Host, vm: VmId) {
     let writes = host.core().recorded(vm).and_then(|recorded| Some(recorded.launch.as_ref()?.writes.clone()));
     for Disk { volume, .. } in disks::written(vm, &writes.unwrap_or_default()) {
         // A capture or a launch that holds the history reads the exit record itself.
-        let Some(held) = host.tracking.hold(volume, Duration::ZERO) else { continue };
+        let Some(held) = host.histories.hold(volume, Duration::ZERO) else { continue };
         // Another VM may write to the volume by now.
         let is_own = |writer: &Writer| matches!(writer, Writer::Vmm { vm: of, .. } if *of == vm);
         let Some(stored) = held.load().filter(|(writer, _)| is_own(writer)) else { continue };
@@ -153,7 +144,7 @@ pub fn after_exit(host: &Host, vm: VmId) {
 
 fn end_period(host: &Host, volume: VmId) -> io::Result<()> {
     tracing::info!(%volume, "changes of a volume may be missing, so its next backup reads all of it");
-    host.tracking.forget(volume)
+    host.histories.forget(volume)
 }
 
 /// The history of a volume during a capture.
@@ -166,7 +157,7 @@ pub struct Tracked<'a> {
 
 impl<'a> Tracked<'a> {
     fn hold(host: &'a Host, volume: VmId) -> io::Result<(Held<'a>, Opened)> {
-        let held = host.tracking.hold(volume, HOLD_TIME_MAX).ok_or(io::ErrorKind::ResourceBusy)?;
+        let held = host.histories.hold(volume, HOLD_TIME_MAX).ok_or(io::ErrorKind::ResourceBusy)?;
         Ok((held, Opened::new(host, volume)?))
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use blixard_vmm_api::VmId;
 
-use super::files::{Stamp, Tracking, Writer};
+use super::files::{Histories, Stamp, Writer};
 use crate::volume::{Saved, Space, VolumeDriver, VolumeError};
 
 /// A driver whose volumes may be tracked.
@@ -18,13 +18,13 @@ pub struct TrackedVolumes {
     /// The storage.
     pub inner: Box<dyn VolumeDriver>,
     /// The histories.
-    pub tracking: Arc<Tracking>,
+    pub histories: Arc<Histories>,
 }
 
 impl TrackedVolumes {
     fn forget(&self, volume: VmId) -> Result<(), VolumeError> {
         let failed = |source| VolumeError::Io { operation: "end the change tracking of", source };
-        self.tracking.forget(volume).map_err(failed)
+        self.histories.forget(volume).map_err(failed)
     }
 
     /// Who writes to the volume if its history is complete.
@@ -74,7 +74,7 @@ impl VolumeDriver for TrackedVolumes {
 
     /// Growth changes the stamp of a file. If the new one is not stored, the period ends.
     fn grow(&self, volume: VmId, size_bytes: u64) -> Result<(), VolumeError> {
-        let held = self.tracking.hold(volume, Duration::ZERO);
+        let held = self.histories.hold(volume, Duration::ZERO);
         let stored = held.as_ref().and_then(|held| held.load());
         let complete = stored.filter(|(writer, _)| self.at_rest(volume).as_ref() == Some(writer));
         self.inner.grow(volume, size_bytes)?;
@@ -89,7 +89,7 @@ impl VolumeDriver for TrackedVolumes {
     fn drop_unfinished(&self) -> Result<(), VolumeError> {
         self.inner.drop_unfinished()?;
         let volumes = self.inner.list()?;
-        self.tracking.clean(|volume| volumes.contains_key(&volume));
+        self.histories.clean(|volume| volumes.contains_key(&volume));
         Ok(())
     }
 

@@ -56,7 +56,7 @@ pub enum Writer {
 
 /// The histories of all tracked volumes.
 #[derive(Debug)]
-pub struct Tracking {
+pub struct Histories {
     folder: PathBuf,
     witness: PathBuf,
     /// The volumes that threads hold, each with whether it was forgotten meanwhile.
@@ -64,7 +64,7 @@ pub struct Tracking {
     released: Condvar,
 }
 
-impl Tracking {
+impl Histories {
     /// The histories in a state folder.
     pub fn new(state: &Path) -> Self {
         let (folder, witness) = (state.join("changes"), state.join("volumes").join(WITNESS));
@@ -76,12 +76,12 @@ impl Tracking {
     }
 
     /// Whether a volume may have a history.
-    pub(super) fn has(&self, volume: VmId) -> bool {
+    pub fn has(&self, volume: VmId) -> bool {
         self.path(volume).try_exists().unwrap_or(true)
     }
 
     /// Gets exclusive use of a volume's history. `None` if another thread keeps it for longer than `wait`.
-    pub(super) fn hold(&self, volume: VmId, wait: Duration) -> Option<Held<'_>> {
+    pub fn hold(&self, volume: VmId, wait: Duration) -> Option<Held<'_>> {
         let held = ignore_poison(self.held.lock());
         let waited = self.released.wait_timeout_while(held, wait, |held| held.contains_key(&volume));
         let mut held = ignore_poison(waited).0;
@@ -89,11 +89,11 @@ impl Tracking {
             return None;
         }
         let forgotten = Arc::clone(held.entry(volume).or_default());
-        Some(Held { tracking: self, volume, forgotten })
+        Some(Held { histories: self, volume, forgotten })
     }
 
     /// Ends the period of a volume durably. A thread that holds its history cannot store it afterwards.
-    pub(super) fn forget(&self, volume: VmId) -> io::Result<()> {
+    pub fn forget(&self, volume: VmId) -> io::Result<()> {
         let path = self.path(volume);
         let held = ignore_poison(self.held.lock());
         if let Some(forgotten) = held.get(&volume) {
@@ -110,7 +110,7 @@ impl Tracking {
     }
 
     /// Removes unfinished files, and those of volumes that an older agent has removed.
-    pub(super) fn clean(&self, exists: impl Fn(VmId) -> bool) {
+    pub fn clean(&self, exists: impl Fn(VmId) -> bool) {
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
             let volume = entry.file_name().to_str().and_then(|name| name.parse().ok());
             if !volume.is_some_and(&exists)
@@ -132,7 +132,7 @@ impl Tracking {
 /// Exclusive use of the history of one volume.
 #[derive(Debug)]
 pub struct Held<'a> {
-    tracking: &'a Tracking,
+    histories: &'a Histories,
     volume: VmId,
     forgotten: Arc<Mutex<bool>>,
 }
@@ -140,15 +140,15 @@ pub struct Held<'a> {
 impl Held<'_> {
     /// `None` if the file is missing or invalid.
     pub fn load(&self) -> Option<(Writer, History)> {
-        let bytes = durable::read_bounded(&self.tracking.path(self.volume), FILE_BYTES_MAX).ok()??;
+        let bytes = durable::read_bounded(&self.histories.path(self.volume), FILE_BYTES_MAX).ok()??;
         let (text, checksum) = bytes.split_last_chunk()?;
-        let is_valid = self.tracking.checksum(self.volume, text).ok()? == *checksum;
+        let is_valid = self.histories.checksum(self.volume, text).ok()? == *checksum;
         is_valid.then(|| serde_json::from_slice(text).ok())?
     }
 
     /// Replaces the file durably.
     pub fn store(&self, writer: &Writer, history: &History) -> io::Result<()> {
-        let Tracking { folder, witness, .. } = self.tracking;
+        let Histories { folder, witness, .. } = self.histories;
         let forgotten = ignore_poison(self.forgotten.lock());
         if *forgotten {
             return Err(io::Error::other("the volume was changed meanwhile"));
@@ -159,15 +159,15 @@ impl Held<'_> {
             created => created.and_then(|_| durable::sync_folder_of(witness))?,
         }
         let mut bytes = serde_json::to_vec(&(writer, history))?;
-        bytes.extend(self.tracking.checksum(self.volume, &bytes)?);
-        durable::replace(&self.tracking.path(self.volume), &bytes)
+        bytes.extend(self.histories.checksum(self.volume, &bytes)?);
+        durable::replace(&self.histories.path(self.volume), &bytes)
     }
 }
 
 impl Drop for Held<'_> {
     fn drop(&mut self) {
-        ignore_poison(self.tracking.held.lock()).remove(&self.volume);
-        self.tracking.released.notify_all();
+        ignore_poison(self.histories.held.lock()).remove(&self.volume);
+        self.histories.released.notify_all();
     }
 }
 
@@ -179,15 +179,15 @@ mod tests {
     fn one_thread_holds_a_history_and_cannot_store_it_after_it_was_forgotten() {
         let state = tempfile::tempdir().unwrap();
         fs::create_dir(state.path().join("volumes")).unwrap();
-        let (tracking, volume) = (Tracking::new(state.path()), VmId::from_u128(1));
+        let (histories, volume) = (Histories::new(state.path()), VmId::from_u128(1));
         let (writer, history) = (Writer::Nobody(None), History::new(1, 1));
-        let held = tracking.hold(volume, Duration::ZERO).unwrap();
-        assert!(tracking.hold(volume, Duration::ZERO).is_none());
+        let held = histories.hold(volume, Duration::ZERO).unwrap();
+        assert!(histories.hold(volume, Duration::ZERO).is_none());
         held.store(&writer, &history).unwrap();
         assert_eq!(held.load(), Some((writer.clone(), history.clone())));
-        tracking.forget(volume).unwrap();
-        assert!(held.store(&writer, &history).is_err() && !tracking.has(volume));
+        histories.forget(volume).unwrap();
+        assert!(held.store(&writer, &history).is_err() && !histories.has(volume));
         drop(held);
-        tracking.hold(volume, Duration::ZERO).unwrap().store(&writer, &history).unwrap();
+        histories.hold(volume, Duration::ZERO).unwrap().store(&writer, &history).unwrap();
     }
 }

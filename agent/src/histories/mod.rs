@@ -1,0 +1,12 @@
+//! The stored changes of volumes that are backed up. `tracking` keeps them up to date.
+//!
+//! `history` has the changes of one volume, `files` stores them, and `driver` ends the period of a volume
+//! that is replaced.
+
+mod driver;
+mod files;
+mod history;
+
+pub use driver::TrackedVolumes;
+pub use files::{Held, Histories, Stamp, Writer};
+pub use history::{History, segments};
