@@ -50,7 +50,7 @@ fn main() -> ExitCode {
         change_for_ever(Path::new(state), &disk.unwrap(), seed.parse().unwrap());
     }
     let state = tempfile::tempdir().unwrap();
-    let cases: [(&str, Case); 14] = [
+    let cases: [(&str, Case); 15] = [
         // This comes first, because the kernel cannot unload the module while there is a pool.
         ("a_disk_stays_empty_until_the_kernel_can_load_the_module_for_thin_pools", missing_module),
         ("a_new_volume_is_an_empty_file_system_without_a_trace_of_older_ones", empty),
@@ -65,6 +65,7 @@ fn main() -> ExitCode {
         ("the_copies_of_snapshots_are_kept_when_the_state_folder_is_missing", restarts::missing),
         ("an_older_state_folder_deletes_only_the_copies_that_it_shows_to_be_unneeded", restarts::older),
         ("an_export_that_outlives_its_agent_becomes_no_kept_volume", restarts::exported),
+        ("a_capture_is_incremental_until_its_volume_is_replaced", restarts::captured),
         ("a_disk_that_has_something_on_it_stays_as_it_is", foreign),
     ];
     let trials = cases.map(|(name, case)| {

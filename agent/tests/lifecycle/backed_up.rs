@@ -1,6 +1,7 @@
 //! A host whose disks are backed up, and the judge of its captures: an earlier copy with the changed segments
 //! must equal the disk.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
@@ -11,6 +12,7 @@ use blixard_agent_api::{
 };
 use blixard_vmm_api::VmId;
 use nix::mount::{MsFlags, mount};
+use nix::unistd::{Whence, lseek};
 
 use super::agent::{Agent, of, plan, vm, volume, with_content};
 use super::volumes::{mounted, named, until_size};
@@ -23,16 +25,36 @@ pub fn only(segments: &[u64]) -> Changed {
     Some(segments.into())
 }
 
+/// The length of a segment, and its blocks that are not zero by their offsets.
+type Segment = (u64, Vec<(u64, Vec<u8>)>);
+
+/// Skips holes, because reading them would take most of the time of these tests.
+fn segment(file: &File, number: u64) -> Segment {
+    const BLOCK: usize = 64 << 10;
+    let (begin, mut blocks) = (number * SEGMENT_BYTES, vec![]);
+    let (mut at, end) = (begin, file.metadata().unwrap().len().min(begin + SEGMENT_BYTES));
+    while let Ok(data) = lseek(file, at.cast_signed(), Whence::SeekData)
+        && data.cast_unsigned() < end
+    {
+        at = data.cast_unsigned() / BLOCK as u64 * BLOCK as u64;
+        let mut block = vec![0; BLOCK];
+        file.read_exact_at(&mut block, at).unwrap();
+        blocks.extend((block != [0; BLOCK]).then_some((at, block)));
+        at += BLOCK as u64;
+    }
+    (end - begin, blocks)
+}
+
 /// What a backup target has of one disk.
 pub struct Target {
     pub id: VmId,
     pub mark: Option<Mark>,
-    data: Vec<u8>,
+    segments: BTreeMap<u64, Segment>,
 }
 
 impl Target {
     pub fn new(id: VmId) -> Self {
-        Self { id, mark: None, data: vec![] }
+        Self { id, mark: None, segments: BTreeMap::new() }
     }
 
     pub fn wanted(&self) -> WantedDisk {
@@ -41,20 +63,16 @@ impl Target {
 
     #[track_caller]
     fn take(&mut self, agent: &Agent, captured: CapturedDisk) -> Changed {
-        const SEGMENT: usize = 4 << 20;
         let (file, disk) = (File::from(captured.file), File::open(volume(agent, self.id)).unwrap());
         let size = disk.metadata().unwrap().len();
         assert_eq!(file.metadata().unwrap().len(), size);
         assert!(file.write_all_at(b"x", 0).is_err(), "the copy can be changed");
-        // Zeros would hide a new segment that is not named.
-        self.data.resize(size.try_into().unwrap(), 0xee);
-        let mut real = vec![0; SEGMENT];
-        for (number, segment) in (0..).zip(self.data.chunks_mut(SEGMENT)) {
+        for number in 0..size.div_ceil(SEGMENT_BYTES) {
             if captured.changed.as_ref().is_none_or(|changed| changed.contains(&number)) {
-                file.read_exact_at(segment, number * SEGMENT_BYTES).unwrap();
+                self.segments.insert(number, segment(&file, number));
             }
-            disk.read_exact_at(&mut real[..segment.len()], number * SEGMENT_BYTES).unwrap();
-            assert!(*segment == real[..segment.len()], "segment {number} differs: {:?}", captured.changed);
+            let is_same = self.segments.get(&number) == Some(&segment(&disk, number));
+            assert!(is_same, "segment {number} differs: {:?}", captured.changed);
         }
         self.mark = captured.mark;
         captured.changed.map(Vec::from_iter)

@@ -101,7 +101,9 @@ pub fn large() {
     let (read_mib, copy) = ((read_bytes() - before) / MIB, File::from(second.file).metadata().unwrap());
     println!("the second capture read {read_mib} MiB, and its copy takes {} MiB", copy.blocks() >> 11);
     assert_eq!((second.changed.unwrap().len(), copy.len()), (26, 10 << 30));
-    assert!(read_mib <= 105 && copy.blocks() >> 11 <= 105);
+    // A file counts the blocks that it shares, too.
+    let is_free = host.agent.client.observe(0, 0, 0).unwrap().has_free_copies;
+    assert!(if is_free { read_mib == 0 } else { read_mib <= 105 && copy.blocks() >> 11 <= 105 });
 }
 
 pub fn failures() {
@@ -181,6 +183,10 @@ pub fn imports() {
     let kept = client.observe(0, 0, 0).unwrap().kept;
     assert_eq!((kept.len(), kept[0].vm, read(&host.agent, kept[0].id)), (1, a, *b"old"));
     assert!(fs::metadata(volume(&host.agent, a)).unwrap().blocks() < 100, "holes stay holes");
+    // An exchange that fails halfway is undone.
+    fs::remove_file(volume(&host.agent, kept[0].id)).unwrap();
+    assert_refused(client.attach_volume(kept[0].id, a), ProblemKind::Host, "is gone");
+    assert_eq!(client.observe(0, 0, 0).unwrap().kept, []);
     host.start();
     assert_eq!(read(&host.agent, a), *b"new");
 

@@ -85,7 +85,12 @@ pub fn vmms() {
     // Another client takes changes during the capture.
     host.tell("late volume 0 1 5");
     host.tell("fault forgets");
-    assert_refused(host.agent.client.capture(&[own.wanted()]), ProblemKind::Host, "has lost track");
+    let captured = host.agent.client.capture(&[own.wanted()]);
+    if host.agent.client.observe(0, 0, 0).unwrap().has_free_copies {
+        assert!(captured.unwrap().disks.iter().all(|disk| disk.mark.is_none() && disk.changed.is_none()));
+    } else {
+        assert_refused(captured, ProblemKind::Host, "has lost track");
+    }
     host.tell("fault none");
     assert_new_period(&host, &mut own);
 }

@@ -1,6 +1,8 @@
 //! What an agent does at its start with the copies that it finds in the pool.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,7 +11,7 @@ use blixard_agent::host::Host;
 use blixard_agent::observe::observe_host;
 use blixard_agent::server::Server;
 use blixard_agent::volume::Saved;
-use blixard_agent_api::AgentClient;
+use blixard_agent_api::{AgentClient, WantedDisk};
 use blixard_ipc::Listener;
 
 use super::{Loop, MIB, vm};
@@ -89,4 +91,33 @@ pub(super) fn exported(_: &Path, _: &Path) {
     assert_eq!(kept(&start(folder.path(), &disk)), [64]);
     drop(export);
     assert_eq!(kept(&start(folder.path(), &disk)), [64]);
+}
+
+pub(super) fn captured(_: &Path, _: &Path) {
+    let (folder, disk) = (tempfile::tempdir().unwrap(), Loop::new(300 * MIB));
+    start(folder.path(), &disk).volumes.create(vm(1), 64 * MIB).unwrap();
+    let host = Arc::new(start(folder.path(), &disk));
+    let socket = folder.path().join("agent.sock");
+    let (listener, server) = (Listener::bind(&socket, 0o600).unwrap(), Server::new(Arc::clone(&host)));
+    // Ends with the test's process.
+    std::thread::spawn(move || server.serve(&listener));
+    let client = AgentClient::new(&socket);
+    assert!(client.observe(0, 0, 0).unwrap().has_free_copies);
+    let capture = |since| client.capture(&[WantedDisk { id: vm(1), since }]).unwrap().disks.remove(0);
+    let first = capture(None);
+    host.volumes.grow(vm(1), 72 * MIB).unwrap();
+    let second = capture(first.mark);
+    assert_eq!((first.changed, second.changed), (None, Some([16, 17].into())));
+
+    let file = tempfile::tempfile().unwrap();
+    file.write_all_at(b"new", 0).unwrap();
+    host.volumes.import(vm(1), 72 * MIB, &file).unwrap();
+    let third = capture(second.mark);
+    assert_eq!(third.changed, None);
+    let read = |copy| {
+        let (mut copy, mut text) = (File::from(copy), [0; 3]);
+        copy.read_exact_at(&mut text, 0).unwrap();
+        (copy.seek(SeekFrom::End(0)).unwrap() / MIB, text)
+    };
+    assert_eq!([first.file, second.file, third.file].map(read), [(64, [0; 3]), (72, [0; 3]), (72, *b"new")]);
 }

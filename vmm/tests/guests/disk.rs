@@ -5,7 +5,9 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 
 use blixard_vmm::DeviceKind;
+use blixard_vmm_api::changes::{Changes, SEGMENT_BYTES};
 use blixard_vmm_api::control::{Phase, Reply, Request};
+use blixard_vmm_api::exit::ExitRecord;
 
 use crate::driver::{Buffer, Device, INDIRECT, Queue, chain, descriptor};
 use crate::puppet::{Parts, Puppet};
@@ -89,6 +91,35 @@ fn many_requests_at_once_are_each_answered_with_their_own_data() {
         let firsts: Vec<u8> = content.chunks(SECTOR).map(|sector| sector[SECTOR - 1]).collect();
         assert_eq!((firsts, file.metadata().unwrap().len()), (vec![0, 31, 0, 3], 32 * SECTOR as u64));
         guest.power_off();
+    }
+}
+
+#[test]
+fn changed_segments_are_in_a_reply_or_else_in_the_exit_record() {
+    if possible() {
+        let (file, record) = (tempfile::tempfile().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        file.set_len(8 * SEGMENT_BYTES).unwrap();
+        let mut parts = Parts::new();
+        parts.add_disk(&file);
+        parts.config.exit_record = Some(parts.give("record", record.reopen().unwrap()));
+        let guest = parts.start();
+        let device = Device::find(&guest, DeviceKind::Block);
+        let [mut queue] = device.start(&guest);
+        let mut write = |segment: u32| {
+            let data = Some(Buffer::Readable(device.page(3), SECTOR as u32));
+            assert_eq!(
+                ask(&guest, &mut queue, &[(WRITE, segment * (SEGMENT_BYTES / 512) as u32, data)]),
+                [0]
+            );
+        };
+        let take = |id: &str| guest.0.control().ask(&Request::TakeChanges { id: id.into(), token: 7 });
+        write(2);
+        assert_eq!(take("disk0"), Reply::Changes(Changes { after: 0, runs: vec![(2, 1)] }));
+        assert!(matches!(take("other"), Reply::Refused { .. }));
+        write(5);
+        guest.power_off();
+        let record: ExitRecord = serde_json::from_reader(record).unwrap();
+        assert_eq!(record.changes, [("disk0".into(), Changes { after: 7, runs: vec![(5, 1)] })].into());
     }
 }
 
