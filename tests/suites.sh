@@ -15,7 +15,7 @@ paired="servers-13 servers-12 neighbours-13 neighbours-12 package-13 package-12 
 paired+=" selinux rpm api backups compose-files registry"
 # A host with several emulated processors slows down badly if they must wait for real ones.
 alone="simulation lab data first-hour release web-application images small-guests system-calls rig kernels"
-alone+=" php-application cargo docker mesh-13 mesh-12 operations"
+alone+=" php-application disaster cargo docker mesh-13 mesh-12 operations"
 
 # expand NAME...: prints the suites that these names stand for.
 expand() {
@@ -193,7 +193,7 @@ suite_cargo() {
             is hello blixard run --rm busybox echo hello"'
 }
 
-# Two suites use these images, and neither runs beside the other.
+# Several suites use these images, and none of them runs beside another.
 build_images() {
     work=$logs/images
     sh tests/prerequisites.sh images
@@ -214,6 +214,15 @@ suite_web_application() {
 suite_php_application() {
     build_images
     in_lab --stage bare -- 'sh nix/systemd/install.sh /opt/blixard && sh tests/php-application.sh /opt/work'
+}
+
+suite_disaster() {
+    sh tests/prerequisites.sh unit
+    build_images
+    sh tests/seaweedfs.sh
+    local tools=$logs/disaster
+    cp target/seaweedfs/bin/weed "$(command -v restic)" "$tools"
+    in_lab --hosts 3 --share "$tools:/opt/tools:ro" -- sh tests/disaster.sh /opt/work /opt/tools
 }
 
 # Debian 12 has only the first version of Docker Compose.
