@@ -65,8 +65,8 @@ pub async fn run(api: Shared, _clients: super::rollouts::Clients, stop: Cancella
 
 fn work_for(state: &State, record: &BackupRestoreRecord, here: NodeId, leads: bool) -> Option<Work> {
     if state.is_before_restore(record.revision) {
-        let reason = "the cluster was restored to a time at which this restore ran; look at the VMs and volumes \
-                      named restore-… before you remove them";
+        let reason = "the cluster was restored to a time at which this restore ran (check the VMs and \
+                      volumes whose names begin with restore- before you remove them)";
         return leads.then(|| Work::GiveUp(reason.to_owned()));
     }
     match record.phase {

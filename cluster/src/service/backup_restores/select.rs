@@ -118,8 +118,11 @@ fn leave_out_lost(
         return Err(Failure::conflict(format!("{subject} cannot be restored: {reason}"))
             .suggest("restore another backup, or the rest with --salvage or --only"));
     }
-    let mut problems: Vec<_> =
-        lost.iter().map(|(it, reason)| format!("{it} is not restored: {reason}")).collect();
+    let text = |(subject, reason): (&&BackupSubject, &&String)| match subject.kind {
+        SubjectKind::Vm | SubjectKind::Volume => format!("{subject} is not restored: {reason}"),
+        _ => format!("{subject}: {reason}"),
+    };
+    let mut problems: Vec<_> = lost.iter().map(text).collect();
     wanted.retain(|subject| {
         let lacks = vm_in(&contents.description, subject)
             .and_then(|vm| volumes_of(vm).find(|it| lost.contains_key(it)));

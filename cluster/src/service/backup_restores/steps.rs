@@ -5,7 +5,7 @@ use std::sync::Arc;
 use blixard_agent_api::BlobRef;
 use blixard_api::endpoint::{self, Endpoint};
 use blixard_api::vm::{Desired, StartVm};
-use blixard_backup_api::Progress;
+use blixard_backup_api::{ErrorKind, Progress, Target};
 use futures::future::BoxFuture;
 use tempfile::NamedTempFile;
 
@@ -113,22 +113,31 @@ async fn download(
     api: &Api,
     contents: &Contents,
     blob: BlobRef,
+    import: Import,
+    progress: &Progress,
+) -> Result<Import, Failure> {
+    let lacks = || Failure::conflict(format!("the backup lacks the image or kernel {}", blob.digest));
+    let snapshot = contents.blobs.get(&blob_name(blob)).ok_or_else(lacks)?;
+    download_blob(api, (&contents.target, &contents.repository, snapshot), blob, import, progress).await
+}
+
+/// Stores an image or a kernel of a snapshot on this node. `import` keeps it from being swept.
+pub(crate) async fn download_blob(
+    api: &Api,
+    (target, repository, snapshot): (&Target, &str, &str),
+    blob: BlobRef,
     mut import: Import,
     progress: &Progress,
 ) -> Result<Import, Failure> {
     let (name, digest) = (blob_name(blob), blob.digest);
-    let lacks = || Failure::conflict(format!("the backup lacks the image or kernel {digest}"));
-    let snapshot = contents.blobs.get(&name).ok_or_else(lacks)?;
     let not_stored =
         move |reason: String| Failure::no_capacity(format!("cannot store the content {digest}: {reason}"));
     api.importer.check_space(blob.size_bytes).await.map_err(|error| not_stored(chain(&error)))?;
     let file =
         NamedTempFile::new_in(api.importer.blobs().spool()).map_err(|error| not_stored(chain(&error)))?;
-    let restored = worker()
-        .restore(&contents.target, &contents.repository, snapshot, &name, file.as_file(), progress)
-        .await;
+    let restored = worker().restore(target, repository, snapshot, &name, file.as_file(), progress).await;
     restored.map_err(|error| {
-        let is_damaged = error.kind == blixard_backup_api::ErrorKind::Damaged;
+        let is_damaged = error.kind == ErrorKind::Damaged;
         let advice = "pull or import that image or kernel, or restore only volumes with --only";
         if is_damaged { failure(error).suggest(advice) } else { failure(error) }
     })?;

@@ -133,10 +133,10 @@ fn a_project_comes_back_on_a_cluster_that_has_only_the_target(c: &Cluster) {
     c.image("tool", "tool");
     c.good(
         "printf hunter2-value | blixard secret set password; blixard volume create --size 32M unused
-        blixard network create --subnet 10.77.0.0/24 back; blixard network create front
+        blixard network create --subnet 10.123.0.0/24 back; blixard network create front
         blixard network allow back front",
     );
-    c.run("--name api --network back --ip 10.77.0.9 -l app=api --secret password=PASSWORD img serve");
+    c.run("--name api --network back --ip 10.123.0.9 -l app=api --secret password=PASSWORD img serve");
     c.run("--name idle --network front img serve");
     c.good("blixard exec idle put /own resting; blixard stop idle");
     let post = |list: &str, body: Value| {
@@ -177,7 +177,15 @@ fn a_project_comes_back_on_a_cluster_that_has_only_the_target(c: &Cluster) {
     assert_eq!(facts().to_string(), before.to_string());
     sees(c, DB, "root rows cache");
     c.until_phase("api", "running");
-    assert_eq!(c.good("blixard exec api env PASSWORD"), "hunter2-value");
+    // The guest of these tests discards its secrets, so another backup shows the value.
+    let again = c.get(format!("backups/{}", back_up(c, "vm:api")));
+    let restic = "RESTIC_PASSWORD=$(cat key) restic --no-cache -r nas/projects/default dump";
+    let stored =
+        c.good(format!("{restic} {} /description.json", again["parts"][0]["snapshot"].as_str().unwrap()));
+    assert_eq!(
+        serde_json::from_str::<Value>(&stored).unwrap()["secrets"]["password"],
+        "aHVudGVyMi12YWx1ZQ=="
+    );
     assert!(
         !c.shell("grep -rq -e hunter2 -e aHVudGVy nas 1/node 1/node.log").is_good,
         "the secret is readable"
@@ -202,29 +210,37 @@ fn a_vm_and_a_root_volume_get_the_images_below_their_disks(c: &Cluster) {
     c.image("base", "first");
     c.run("--name db base serve");
     c.run("--name gone -v root:/ base serve");
-    c.good("blixard exec db put /own one + sync; blixard exec gone put /own kept; blixard stop gone; blixard rm gone");
+    c.good(
+        "blixard exec db put /own one + sync; blixard exec gone put /own kept
+        blixard stop gone; blixard rm gone",
+    );
     c.image("next", "second");
     c.good("blixard update --image next db");
     back_up(c, "project");
     wipe(c);
     c.image("base", "other");
 
-    c.good("blixard backup restore volume:root; blixard backup restore vm:db");
+    c.good("blixard backup restore volume:root");
+    assert_eq!(c.get("/v1/projects/default/images")["items"].as_array().unwrap().len(), 2);
+    c.good("blixard backup restore vm:db");
     c.has("db", "/version /own", "first\none");
-    c.says("blixard image prune -f", "");
+    c.run("--name new base serve");
+    c.has("new", "/version", "other");
     let digest = c.vm("db")["image_digest"].as_str().unwrap().to_owned();
     c.run(format!("--name back -v root:/ {digest} serve"));
     c.has("back", "/version /own", "first\nkept");
-    c.run("--name new base serve");
-    c.has("new", "/version", "other");
 }
 
 fn a_damaged_backup_changes_nothing_and_can_be_salvaged(c: &Cluster) {
     add_target(c);
     c.run("--name db -v data:/data:size=64M img serve");
     c.run("--name web img serve");
-    c.good("blixard exec db put /data/row first + fill /data 8 16 1 + sync; blixard exec web put /own one + sync");
+    c.good("blixard exec db put /data/row first + fill /data 8 16 1 + sync");
+    c.good("blixard exec web put /own one + sync");
     let backup = back_up(c, "project");
+    c.good("mv nas away; mkdir nas");
+    c.fails("blixard backup restore vm:db --as copy", "mounted");
+    c.good("rmdir nas; mv away nas");
     c.good(
         "blixard exec db put /data/row second; blixard exec web put /own two; blixard stop db web
         pack=$(ls -S nas/projects/default/data/*/* | head -n 1); chmod u+w $pack
@@ -310,19 +326,23 @@ fn a_restore_needs_the_rights_and_the_quota_for_what_it_creates(c: &Cluster) {
     until("the restore has failed", || phase_of(&admin, &restore) == "failed");
     until("nothing is left", || names(&admin, "vms") == "db" && names(&admin, "volumes") == "data");
 
+    c.good("echo newer >>kernel; tar -cf kernel.tar kernel release");
     let kernel = fs::read("kernel.tar").unwrap();
     wipe(c);
     let operator = c.member("shop", "operator");
     operator.fails("blixard backup restore vm:db", "kernel:import");
     assert_eq!(c.request("POST", "/v1/kernels?name=default", &kernel)["name"], "default");
-    operator.good("blixard backup restore vm:db");
+    operator.says("blixard backup restore vm:db", "the present kernel");
     operator.has("db", "/data/row /version", "first\nimg");
     assert_eq!((names(c, "/v1/images"), names(&admin, "images")), (String::new(), "img".into()));
 }
 
 fn a_shared_volume_comes_back_only_as_an_ordinary_one(c: &Cluster) {
     add_target(c);
-    c.good("blixard volume create --shared --size 32M --node n1 files");
+    // No VM mounts the volume, so the agent never runs that program.
+    c.stop("agent", 1);
+    c.start_with("agent", 1, "--virtiofsd /bin/false");
+    c.until("blixard volume create --shared --size 32M --node n1 files");
     until("the volume exists", || c.get("volumes/files")["exists"] == true);
     back_up(c, "volume:files");
     c.fails("blixard backup restore volume:files --as copy", "--unshare");
@@ -346,12 +366,22 @@ fn the_vm_of_a_lost_host_comes_back_on_another_one(c: &Cluster) {
 
     c.power_off(&[3]);
     until("the node is down", || c.get("/v1/nodes/n3")["status"] == "down");
+    c.fails("blixard backup create project", "n3");
+    let partial = c.list("backup ls").pop().unwrap()["id"].as_str().unwrap().to_owned();
+    c.good("blixard exec web put /own later; blixard stop web");
+    c.fails(format!("blixard backup restore {partial} --replace"), "vm:db cannot be restored");
+    c.fails(format!("blixard backup restore {partial} --replace --salvage"), "vm:db is not restored");
+    c.has("web", "/own", "web");
+
     c.fails("blixard backup restore vm:db --replace", "blixard node down --force n3");
     c.good("blixard node down --force n3; blixard backup restore vm:db --replace");
     c.has("db", "/own /data/row", "one\nfirst");
     assert!(host_in(&c.get("volumes/data")) != 3 && c.vm("db")["addresses"] == address);
     c.boot(&[3]);
     until("the old host keeps its disks", || {
-        c.list("volume ls --kept").iter().filter(|it| it["node"] == "n3").count() == 4
+        let kept = c.list("volume ls --kept --node n3");
+        let mut names: Vec<_> = kept.iter().map(|disk| disk["vm_name"].as_str().unwrap()).collect();
+        names.sort_unstable();
+        names == ["data", "data", "db", "db"]
     });
 }

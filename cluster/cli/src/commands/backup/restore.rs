@@ -99,15 +99,14 @@ pub async fn run(context: &Context, command: RestoreCommand) -> Result<u8, CliEr
 }
 
 async fn restore(context: &Context, args: RestoreArgs) -> Result<u8, CliError> {
-    let RestoreArgs { backup, at, only, replace, skip_existing, copy_as, no_start, salvage, unshare, detach } =
-        args;
+    let RestoreArgs { backup, at, only, copy_as, no_start, salvage, unshare, .. } = args;
     if at.is_some() && backup.parse::<BackupSubject>().is_err() {
         return Err(CliError::Usage {
             message: "--at chooses a backup, so it needs a subject instead of an id".into(),
             suggestion: "blixard backup restore vm:NAME --at TIME".into(),
         });
     }
-    let existing = match (replace, skip_existing) {
+    let existing = match (args.replace, args.skip_existing) {
         (true, _) => OnExisting::Replace,
         (_, true) => OnExisting::Keep,
         _ => OnExisting::Refuse,
@@ -121,7 +120,7 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<u8, CliError> {
         begun.backup,
         moment::show(begun.backup_at_ms)
     ));
-    if detach {
+    if args.detach {
         return results::created(context.output, &begun, &id.to_string());
     }
     let ended = follow(context, begun).await?;
