@@ -1,55 +1,104 @@
 #!/bin/sh
-# Backs up a disk to a folder and restores it, in turns with restic. RUNS=N sets the number of samples, and
-# MIB=N the size of the disk.
-#   backup.sh PROGRAM      PROGRAM is the example `one_disk` of blixard-backup
+# Backs up a volume to a folder and restores it with `blixard backup`, in turns with restic. It runs a node and
+# an agent in namespaces, and needs root. RUNS=N sets the number of samples, and MIB=N the data on the volume.
+#   backup.sh FOLDER-OF-PROGRAMS
 set -eu
-program=$1 runs=${RUNS:-3} mib=${MIB:-2048}
+programs=$(cd "$1" && pwd) runs=${RUNS:-3} mib=${MIB:-2048}
+if [ "${2:-}" != --inside ]; then
+    folder=$(mktemp -d)
+    trap 'rm -rf "$folder"' EXIT
+    trap 'exit 130' INT TERM
+    unshare --net --mount --pid --fork --mount-proc --kill-child sh "$0" "$programs" --inside "$folder"
+    exit
+fi
 . "$(dirname "$0")/samples.sh"
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-export RESTIC_PASSWORD=benchmark RESTIC_REPOSITORY="$folder/repository" RESTIC_CACHE_DIR="$folder/cache"
+folder=$3
+cd "$folder"
+export PATH="$programs:$PATH" BLIXARD_HOST="$folder/node.sock"
+export RESTIC_PASSWORD=benchmark RESTIC_REPOSITORY="$folder/restic" RESTIC_CACHE_DIR="$folder/cache"
 
-# One half is random, and the other is text that can be compressed to about a half.
-fill() {
-    head -c "$(($2 / 2))M" /dev/urandom >"$1"
-    od -An -v -tx8 -w64 /dev/urandom | head -c "$(($2 / 2))M" >>"$1"
+start_services() {
+    ip link set lo up
+    printf '#!/bin/sh\nexec /usr/bin/time -f %%M -a -o "%s/memory" "%s/blixard-backup"\n' "$folder" "$programs" >timed
+    chmod +x timed
+    blixard-agent --state "$folder/agent" --run "$folder/run" --no-cgroup --templates 0 >agent.log 2>&1 &
+    BLIXARD_BACKUP_PROGRAM=$folder/timed blixard-node --state "$folder/node" --agent "$folder/run/agent.sock" \
+        --socket "$BLIXARD_HOST" --name bench >node.log 2>&1 &
+    for _ in $(seq 60); do
+        sleep 1
+        ! blixard volume create --node bench --size 16M empty >create.log 2>&1 || return 0
+    done
+    tail create.log agent.log node.log >&2
+    return 1
 }
 
-# measure COMMAND...: sets `seconds` and `memory`, in MiB.
+# make_volume NAME MIB: one half of its data is random, and the other is text that can be compressed to about a
+# half. The file NAME has the same disk.
+make_volume() {
+    mkdir files
+    head -c "$(($2 / 2))M" /dev/urandom >files/data
+    od -An -v -tx8 -w64 /dev/urandom | head -c "$(($2 / 2))M" >>files/data
+    mkfs.ext4 -q -m 0 -T largefile -d files "$1" "$(($2 * 21 / 20 + 32))M" >/dev/null
+    rm -r files
+    blixard -q volume import "$1" "$1" >/dev/null
+}
+
+# measure COMMAND...: sets `seconds`, and `memory` to the most that one blixard-backup has used, in MiB.
 measure() {
     sync
-    /usr/bin/time -f '%e %M' -o "$folder/time" "$@" >/dev/null
-    read -r seconds memory <"$folder/time"
-    memory=$((memory / 1024))
+    echo 0 >memory
+    /usr/bin/time -f %e -o seconds "$@" >/dev/null
+    # The last process ends after it has sent its result.
+    sleep 1
+    seconds=$(cat seconds) memory=$(($(sort -n memory | tail -n 1) / 1024))
 }
 
 # Neither side's time includes creating the repository.
-begin() {
-    rm -rf "$RESTIC_REPOSITORY" "$RESTIC_CACHE_DIR" "$folder/restored"
-    mkdir "$RESTIC_REPOSITORY"
-    "$@" >/dev/null
+with_new_target() {
+    target=$(mktemp -d "$folder/target-XXXXXX")
+    blixard -q backup target add folder "$target" >/dev/null
+    blixard -q backup create volume:empty >/dev/null
+    # The node creates the repository for the cluster's state meanwhile.
+    sleep 3
+    "$@"
+    blixard -q backup target rm folder >/dev/null
+    rm -r "$target"
 }
 
-fill "$folder/disk" "$mib"
-fill "$folder/small" $((mib / 10))
-for _ in $(seq "$runs"); do
-    begin "$program" save "$RESTIC_REPOSITORY" /dev/null
-    measure "$program" save "$RESTIC_REPOSITORY" "$folder/small"
-    add "memory of a backup, MiB; peer: a tenth of the disk" 2 1 "$memory"
+small_volume() {
+    measure blixard -q backup create volume:small
+    add "memory of a backup, MiB; peer: a tenth of the data" 2 1 "$memory"
+}
 
-    begin "$program" save "$RESTIC_REPOSITORY" /dev/null
-    measure "$program" save "$RESTIC_REPOSITORY" "$folder/disk"
+large_volume() {
+    measure blixard -q backup create volume:large
     add "first backup of $mib MiB, s" 1.1 0 "$seconds"
-    add "memory of a backup, MiB; peer: a tenth of the disk" 2 0 "$memory"
-    measure "$program" restore "$RESTIC_REPOSITORY" "$folder/restored"
+    add "memory of a backup, MiB; peer: a tenth of the data" 2 0 "$memory"
+    measure blixard -q backup restore volume:large --as copy
     add "restore, s" 1.1 0 "$seconds"
-    cmp "$folder/disk" "$folder/restored"
+    blixard -q volume export copy | cmp - large
+    blixard -q volume rm copy >/dev/null
+}
 
-    begin restic init
-    measure restic backup "$folder/disk"
+peer() {
+    restic init >/dev/null
+    measure restic backup large
     add "first backup of $mib MiB, s" 1.1 1 "$seconds"
-    measure restic restore latest --target "$folder/restored"
+    # Blixard flushes the restored disk too.
+    measure sh -c 'restic restore latest --target restored && sync restored/large'
     add "restore, s" 1.1 1 "$seconds"
+    rm -rf "$RESTIC_REPOSITORY" "$RESTIC_CACHE_DIR" restored
+}
+
+start_services
+make_volume large "$mib"
+make_volume small $((mib / 10))
+# An import may change the file system, and both sides must get the same bytes.
+blixard -q volume export large | dd of=large bs=4k conv=sparse status=none
+for _ in $(seq "$runs"); do
+    with_new_target small_volume
+    with_new_target large_volume
+    peer
 done
 restic version
 show
