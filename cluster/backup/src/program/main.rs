@@ -129,8 +129,8 @@ impl Job {
         }
     }
 
-    /// Ends the process. Other hosts would have to wait for its lock, so it first replaces itself by a program
-    /// that deletes the lock. That stops all threads, which must not continue without the lock.
+    /// Ends the process. Other hosts would have to wait for its lock, so it first replaces itself by a
+    /// program that deletes the lock. That stops all threads, which must not continue without the lock.
     fn abandon(&self, failure: Failure) {
         self.caller.finish(Err(failure));
         if !self.is_unlock()

@@ -69,7 +69,11 @@ fn check_folder(path: &Path, if_missing: ErrorKind) -> Result<(), Failure> {
     let Err(error) = fs::read_dir(path) else { return Ok(()) };
     // The node's unit hides these folders.
     let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|hidden| path.starts_with(hidden));
-    let hint = if is_hidden { " (the node's service cannot see /home, /root and /tmp)" } else { "" };
+    let hint = if is_hidden {
+        " (as a service, the node cannot see /home, /root and /tmp; use /mnt or /srv)"
+    } else {
+        ""
+    };
     let (kind, advice) = match error.kind() {
         io::ErrorKind::NotFound if if_missing == ErrorKind::NotPrepared => {
             (if_missing, "is the folder mounted on this host?")
@@ -80,7 +84,7 @@ fn check_folder(path: &Path, if_missing: ErrorKind) -> Result<(), Failure> {
         }
         _ => (ErrorKind::Target, "check the folder"),
     };
-    Err(Failure::new(kind, format!("cannot open {shown}: {error}{hint}; {advice}")))
+    Err(Failure::new(kind, format!("cannot open {shown}: {error}; {advice}{hint}")))
 }
 
 /// `object_store` panics if it cannot put these into a URL or a header.

@@ -41,8 +41,13 @@ async fn blocking_site() -> (Site, String) {
     (site, id)
 }
 
+/// A file whose name ends with `#1` is still being written, and is no lock yet.
+fn is_locked(site: &Site) -> bool {
+    site.files("locks").iter().any(|file| !file.to_string_lossy().ends_with("#1"))
+}
+
 async fn locking_process(site: &Site) -> Pid {
-    until("it takes a lock", || !site.files("locks").is_empty()).await;
+    until("it takes a lock", || is_locked(site)).await;
     let pid = fs::read_to_string(site.folder.path().join("pid")).unwrap();
     Pid::from_raw(pid.trim().parse().unwrap()).unwrap()
 }
@@ -80,10 +85,7 @@ async fn a_program_that_is_dropped_or_killed_leaves_no_lock() {
             }
             None => drop(call),
         }
-        until("it ends, and its lock goes", || {
-            test_kill_process(pid).is_err() && site.files("locks").is_empty()
-        })
-        .await;
+        until("it ends, and its lock goes", || test_kill_process(pid).is_err() && !is_locked(&site)).await;
     }
 }
 
@@ -91,7 +93,7 @@ async fn a_program_that_is_dropped_or_killed_leaves_no_lock() {
 async fn a_running_call_postpones_a_prune() {
     let (site, id) = blocking_site().await;
     let upkeep = async {
-        until("it takes a lock", || !site.files("locks").is_empty()).await;
+        until("it takes a lock", || is_locked(&site)).await;
         site.worker.upkeep(&site.target, SHOP, true, (0, 1)).await
     };
     tokio::select! {

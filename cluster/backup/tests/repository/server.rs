@@ -51,9 +51,12 @@ impl Server {
         let process = command.stdout(Stdio::null()).stderr(log).spawn().unwrap();
         let (log, server) = (folder.path().join("log"), Self { process, _folder: folder });
         let end = Instant::now() + Duration::from_secs(120);
-        while let Err(text) = curl("PUT", "", "") {
-            assert!(Instant::now() < end, "{text}\n{}", fs::read_to_string(&log).unwrap());
-            thread::sleep(Duration::from_millis(200));
+        // After the first object, it delays writes until about 15 seconds after its start.
+        for (path, data) in [("", ""), ("/first", "data"), ("/second", "data"), ("/third", "data")] {
+            while let Err(text) = curl("PUT", path, data) {
+                assert!(Instant::now() < end, "{text}\n{}", fs::read_to_string(&log).unwrap());
+                thread::sleep(Duration::from_millis(200));
+            }
         }
         Some(server)
     }
