@@ -6,6 +6,7 @@ mod error;
 mod first_start;
 mod locked;
 pub mod reference;
+mod restore;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,9 +31,9 @@ use crate::background::lease::Renewer;
 use crate::background::lease_file::LeaseFile;
 use crate::background::resolvers::Looks;
 use crate::background::{
-    addresses, audit, audit_notes, auto_remove, backends, events, heartbeats, job_images, job_results, jobs,
-    keep, membership, mesh, paths, replicas, reserve, resolvers, rollouts, secret_delivery, secret_keys,
-    stored_values, subnets, sweep, telemetry, upkeep,
+    addresses, audit, audit_notes, auto_remove, backends, backup_restores, backups, events, heartbeats,
+    job_images, job_results, jobs, keep, membership, mesh, paths, replicas, reserve, resolvers, rollouts,
+    schedules, secret_delivery, secret_keys, state_backups, stored_values, subnets, sweep, telemetry, upkeep,
 };
 use crate::clock::Clock;
 use crate::hooks::{self, Hooks};
@@ -53,17 +54,14 @@ use crate::raft::peer::Connect;
 use crate::raft::peer::server::PeerServer;
 use crate::raft::rebuild::MemberAddresses;
 use crate::raft::storage::{Folder, Storage};
-use crate::raft::{Consensus, ConsensusError, Opening, recover};
+use crate::raft::{Consensus, ConsensusError, FIRST_NODE, Opening, recover};
 use crate::service::Api;
 use crate::service::authz::Guard;
 use crate::service::controls::{Controls, Reload};
 use crate::service::metrics::Metrics;
-use crate::state::NodeId;
 use crate::telemetry::process;
 use crate::watch;
 
-/// Number of the node that creates a cluster.
-const FIRST_NODE: NodeId = 1;
 /// How long a member waits at its start for a leader to confirm its state.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 
@@ -83,6 +81,11 @@ enum RestartReason {
 /// # Errors
 /// See [`NodeError`].
 pub async fn run(config: Config, stop: CancellationToken, ready: impl FnOnce()) -> Result<(), NodeError> {
+    if config.restore.restore || config.restore.list_backups {
+        return Box::pin(restore::run(&config))
+            .await
+            .map_err(|error| NodeError::Restore(format!("{error:#}")));
+    }
     if config.force_new_cluster {
         let node = Keys::load(&config.state)?.map_or(FIRST_NODE, |keys| keys.identity.node);
         let (raft, discards) = (config.state.join("raft"), config.discard_encrypted_values);
@@ -134,6 +137,7 @@ async fn start<S: Storage>(
 ) -> Result<Option<RestartReason>, NodeError> {
     let registries = LiveRegistries::new(config.tuning.clone())?;
     let blobs = BlobStore::open_at(&config.state)?;
+    let _held = restore::hold(&config.state)?;
     // The sockets come first, so that a second node on the same folder fails here, before it
     // changes anything.
     let unix = serve::unix(&config.socket, config.socket_mode, config.socket_group.as_deref())?;
@@ -314,6 +318,10 @@ async fn start<S: Storage>(
     driver.start("sweep", |stop| sweep::run(Arc::clone(&api), stop));
     let clients = http::in_process::clients(Arc::clone(&api));
     driver.start("rollouts", |stop| rollouts::run(Arc::clone(&api), Arc::clone(&clients), stop));
+    driver.start("backups", |stop| backups::run(Arc::clone(&api), stop));
+    driver.start("restores", |stop| backup_restores::run(Arc::clone(&api), Arc::clone(&clients), stop));
+    driver.start("schedules", |stop| schedules::run(Arc::clone(&api), stop));
+    driver.start("state backups", |stop| state_backups::run(Arc::clone(&api), stop));
     driver.start("replicas", |stop| replicas::run(Arc::clone(&api), clients, stop));
     driver.start("backends", |stop| backends::run(Arc::clone(&api), stop));
     driver.start("addresses", |stop| addresses::run(consensus.clone(), Arc::clone(&api.local), stop));

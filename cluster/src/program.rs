@@ -53,7 +53,8 @@ fn run(config: Config) -> anyhow::Result<()> {
                 drop(tokio::task::spawn_blocking(move || running.reload()).await);
             }
         });
-        node::run(config, stop, notify_ready).await.context("blixard-node cannot run")
+        let what = if config.restore.restore { "nothing was restored" } else { "blixard-node cannot run" };
+        node::run(config, stop, notify_ready).await.context(what)
     });
     runtime.shutdown_timeout(END_TIME_MAX);
     result

@@ -18,6 +18,7 @@ use garde::Validate;
 use serde::Deserialize;
 
 use self::checks::parses;
+use super::restore::RestoreOptions;
 use crate::auth::local::Entry;
 use crate::hooks::settings::{self as hooks, Event, HookSettings};
 use crate::raft::ELECTION_TIMEOUT_MS;
@@ -127,6 +128,10 @@ pub struct Options {
     #[arg(long, requires = "force_new_cluster")]
     #[serde(skip)]
     pub discard_encrypted_values: bool,
+    /// The restore of the state.
+    #[command(flatten)]
+    #[serde(skip)]
+    pub restore: RestoreOptions,
     /// Name of this node [default: the host's name]
     #[arg(long, value_name = "NAME")]
     #[garde(inner(custom(is_name)))]
@@ -269,6 +274,8 @@ pub struct Config {
     pub keep_level_and_revert_vms: bool,
     /// Give up the values that cannot be decrypted when doing that.
     pub discard_encrypted_values: bool,
+    /// Restore the state or list its backups, and exit.
+    pub restore: RestoreOptions,
     /// Name of this node.
     pub name: String,
     /// Program that becomes PID 1 of guests.
@@ -378,6 +385,7 @@ impl Options {
             force_new_cluster: self.force_new_cluster,
             keep_level_and_revert_vms: self.keep_level_and_revert_vms,
             discard_encrypted_values: self.discard_encrypted_values,
+            restore: self.restore,
             name,
             init: self.init.unwrap_or_else(beside_us),
             tuning: Live::new(tuning),
@@ -439,6 +447,7 @@ impl Options {
             force_new_cluster: self.force_new_cluster,
             keep_level_and_revert_vms: self.keep_level_and_revert_vms,
             discard_encrypted_values: self.discard_encrypted_values,
+            restore: self.restore,
             name: self.name.or(file.name),
             init: self.init.or(file.init),
             resolvers: if self.resolvers.is_empty() { file.resolvers } else { self.resolvers },

@@ -67,10 +67,16 @@ pub enum NodeError {
     Network(String),
     /// The stored state is damaged, and no other member is known that has a copy.
     #[error(
-        "what this node has stored is damaged, and no other member of its cluster is known: restore the folder `raft` from a backup, \
-         then start the node once with --force-new-cluster"
+        "what this node has stored is damaged, and no other member of its cluster is known: run the node once with --restore, \
+         or put back the folder `raft` from a backup and run it once with --force-new-cluster"
     )]
     Lost(#[source] ConsensusError),
+    /// `--restore` or `--list-backups` has failed.
+    #[error("{0}")]
+    Restore(String),
+    /// Another process is restoring the state.
+    #[error("its state is being restored: start it when `blixard-node --restore` has ended")]
+    Restoring,
     /// The damaged files cannot be moved away.
     #[error("cannot move the damaged files away")]
     Aside(#[source] std::io::Error),

@@ -8,6 +8,7 @@
 //! After a write that failed nothing more is written: entries that were queued behind it would be in the log
 //! without those before them.
 
+mod reader;
 mod sealing;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use tokio::sync::{mpsc, oneshot};
 
+pub(super) use self::reader::WeakLog;
 use self::sealing::decode;
 use super::codec::{self, Reader};
 use super::db::{self, Closed, Db};

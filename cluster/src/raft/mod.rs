@@ -23,9 +23,11 @@
 //! * `outdated`, `catching_up`: keep a member with an old backup from leading
 //! * [`rebuild`]: rebuilds a member whose files are damaged from what the others have
 //! * `recover`: creates a new cluster from what one member has, when the others are lost
+//! * `archive`: backups of the state with the entries since, in the node's folder
 //!
 //! [`Consensus`] is the handle: it proposes commands and returns their results once they are applied.
 
+pub(crate) mod archive;
 #[cfg(test)]
 pub(crate) mod bad_disk;
 mod catching_up;
@@ -69,6 +71,7 @@ use futures::future::BoxFuture;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
 
+use self::archive::Archive;
 use self::catching_up::{CatchingUp, Target};
 use self::db::Closed;
 use self::log_store::{LogError, LogStore};
@@ -88,6 +91,8 @@ use crate::state::NodeId;
 use crate::tuning::Live;
 use crate::watch;
 
+/// Number of the node that creates a cluster.
+pub(crate) const FIRST_NODE: NodeId = 1;
 /// Default time after which a voter stands for election when it does not hear the leader, in milliseconds.
 pub const ELECTION_TIMEOUT_MS: u64 = 250;
 /// Longest wait for leadership and recovery after a start.
@@ -253,6 +258,7 @@ pub struct Consensus {
     catching_up: CatchingUp,
     vault: Arc<Vault>,
     migration: Arc<Migration>,
+    archive: Arc<Archive>,
     tuning: Live,
     /// Only copies of content use the breakers.
     breakers: Breakers,
@@ -387,7 +393,7 @@ impl Consensus {
             open_both(storage, node, others.is_some(), &clock).await?;
         let (replica, writes) = (state.replica(), [log.writes(), state.writes()]);
         let (sizes, target, catching_up) = (log.sizes(), Target::read(&log)?, CatchingUp::new(&log));
-        let migration = Migration::new(&log, &state);
+        let (migration, archive) = (Migration::new(&log, &state), Archive::new(&log, &state));
         let peers = Peers::new(node, Arc::clone(&replica), connector);
         let failed = |what| move |error: String| ConsensusError::Raft { what, reason: error };
         let mut config = settings(snapshot_after, election_timeout_ms);
@@ -436,6 +442,7 @@ impl Consensus {
             catching_up,
             vault: storage.vault(),
             migration,
+            archive,
             tuning: Live::default(),
             breakers: Breakers::default(),
         })

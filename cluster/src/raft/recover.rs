@@ -21,10 +21,12 @@ use openraft::vote::{RaftLeaderId, RaftVote};
 use openraft::{BasicNode, LogId as RaftLogId, Membership};
 
 use super::ConsensusError;
+use super::archive::Replayed;
 use super::log_store::LogStore;
+use super::snapshot_data::{SnapshotData, Spool, put_record};
 use super::state_store::StateStore;
 use super::storage::{Folder, Storage};
-use super::types::{LeaderId, Vote};
+use super::types::{LeaderId, SnapshotMeta, Vote};
 use super::vault::Vault;
 use crate::clock::{self, Clock};
 use crate::schedule::Schedule;
@@ -32,7 +34,9 @@ use crate::state::level::RESTORE_LEVEL;
 use crate::state::{Command, JobCommand, MemberCommand, NodeId, Proposal, State};
 
 /// No other member is ahead of the remaining one by this many entries or terms.
-const AHEAD_MAX: u64 = 1 << 32;
+pub(super) const AHEAD_MAX: u64 = 1 << 32;
+/// Records of a backup that are encoded at a time.
+const RECORDS_AT_ONCE: usize = 256;
 
 /// What the recovery did.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,6 +73,45 @@ pub async fn force_new_cluster(
     state_closed.wait().await;
     let result = result.and_then(|done| storage.vault().end_discarding(folder).map(|()| done));
     result.map_err(|error| ConsensusError::Raft { what: "rewrite the log", reason: error.to_string() })
+}
+
+/// Stores a state from a backup in an empty folder, as [`force_new_cluster`] would leave it.
+///
+/// # Errors
+/// See [`ConsensusError`].
+pub(crate) async fn create_from(
+    folder: &Path,
+    node: NodeId,
+    backup: Replayed,
+) -> Result<Recovered, ConsensusError> {
+    let storage = Folder::of_node(folder)?;
+    let (mut log, log_closed) = LogStore::open(&storage)?;
+    let (mut state, state_closed) = StateStore::open(&storage, Clock::default())?;
+    let create = async {
+        let meta = SnapshotMeta { last_log_id: Some(backup.last), last_membership: Default::default() };
+        let records = spool(&backup, folder)?;
+        drop(backup);
+        state.install_snapshot(&meta, records).await?;
+        rewrite(&mut log, &mut state, node, false).await
+    };
+    let result = create.await;
+    drop((log, state));
+    log_closed.wait().await;
+    state_closed.wait().await;
+    result.map_err(|error| ConsensusError::Raft { what: "store the backup", reason: error.to_string() })
+}
+
+fn spool(backup: &Replayed, folder: &Path) -> io::Result<SnapshotData> {
+    let mut spool = Spool::new(tempfile::tempfile_in(folder)?)?;
+    for keys in backup.state.keys().chunks(RECORDS_AT_ONCE) {
+        let mut part = Vec::new();
+        for key in keys {
+            let value = backup.state.record(key).map_err(io::Error::other)?;
+            put_record(&mut part, &key.to_string(), &value.unwrap_or_default())?;
+        }
+        spool.add(part)?;
+    }
+    Ok(SnapshotData::Spool(spool))
 }
 
 async fn rewrite(

@@ -1,5 +1,6 @@
 //! The records of a snapshot, and the form in which they are sent to another member.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::ops::Bound;
@@ -50,13 +51,7 @@ impl Spool {
             let mut sealed = vec![0; *length];
             file.read_exact(&mut sealed)?;
             let part = self.cipher.open(&[], sealed).ok_or(io::ErrorKind::InvalidData)?;
-            let mut reader = part.as_slice();
-            while let Some(key) = next_part(&mut reader)? {
-                let key =
-                    String::from_utf8(key).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-                let value = next_part(&mut reader)?.ok_or(io::ErrorKind::UnexpectedEof)?;
-                each(&key, &value)?;
-            }
+            each_record(&part, &mut each)?;
         }
         Ok(())
     }
@@ -76,6 +71,19 @@ pub fn put_record(out: &mut Vec<u8>, key: &str, value: &[u8]) -> io::Result<()> 
             length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a record is too long"))?;
         out.extend_from_slice(&length.to_le_bytes());
         out.extend_from_slice(bytes);
+    }
+    Ok(())
+}
+
+/// Calls `each` with the records that [`put_record`] has written.
+pub(super) fn each_record(
+    mut part: &[u8],
+    mut each: impl FnMut(&str, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    while let Some(key) = next_part(&mut part)? {
+        let key = String::from_utf8(key).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+        let value = next_part(&mut part)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        each(&key, &value)?;
     }
     Ok(())
 }
@@ -106,13 +114,31 @@ impl SnapshotData {
     /// # Errors
     /// The records cannot be read, or came from another node: those are not sent on.
     pub fn part(&self, after: Option<&str>, bytes: usize) -> io::Result<Option<(Vec<u8>, String)>> {
+        self.converted_part(after, bytes, |vault, value| vault.unseal(value))
+    }
+
+    /// Like [`Self::part`], with the values encrypted as in this node's files.
+    pub(super) fn sealed_part(
+        &self,
+        after: Option<&str>,
+        bytes: usize,
+    ) -> io::Result<Option<(Vec<u8>, String)>> {
+        self.converted_part(after, bytes, |vault, value| vault.seal(value))
+    }
+
+    fn converted_part(
+        &self,
+        after: Option<&str>,
+        bytes: usize,
+        convert: impl for<'a> Fn(&Vault, &'a [u8]) -> io::Result<Cow<'a, [u8]>>,
+    ) -> io::Result<Option<(Vec<u8>, String)>> {
         let Self::View(transaction, vault) = self else { return Err(io::ErrorKind::Unsupported.into()) };
         let table = transaction.open_table(RECORDS).map_err(io_error)?;
         let begin = after.map_or(Bound::Unbounded, Bound::Excluded);
         let (mut part, mut last) = (Vec::with_capacity(bytes), None);
         for item in table.range::<&str>((begin, Bound::Unbounded)).map_err(io_error)? {
             let (key, value) = item.map_err(io_error)?;
-            put_record(&mut part, key.value(), &vault.unseal(value.value())?)?;
+            put_record(&mut part, key.value(), &convert(vault, value.value())?)?;
             last = Some(key.value().to_owned());
             if part.len() >= bytes {
                 break;

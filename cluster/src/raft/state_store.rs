@@ -459,6 +459,16 @@ fn view(db: &Database, vault: &Arc<Vault>) -> io::Result<openraft::alias::Snapsh
     Ok(openraft::Snapshot { meta, snapshot: SnapshotData::View(Box::new(transaction), Arc::clone(vault)) })
 }
 
+impl WeakStore {
+    /// A view of the records in the database, and the newest entry that they contain.
+    pub fn stored_records(&self) -> io::Result<(LogId, SnapshotData)> {
+        let shared = self.0.upgrade().ok_or_else(|| io::Error::other("the state is closed"))?;
+        let view = shared.db.with(|db| view(db, &shared.vault))?;
+        let last = view.meta.last_log_id.ok_or_else(|| io::Error::other("the state is empty"))?;
+        Ok((last, view.snapshot))
+    }
+}
+
 /// Makes snapshots while the state continues to change.
 pub struct SnapshotBuilder {
     shared: Arc<Shared>,

@@ -67,6 +67,7 @@ impl State {
         let outcome = allowed.and_then(|()| self.run(&proposal.command, proposal.now_ms));
         if let Ok(answer) = &outcome {
             self.follow_restore(&proposal.command, answer);
+            self.follow_for_uploads(&proposal.command);
         }
         if let (Some(resource), Ok(_)) = (configured, &outcome) {
             self.note_version(resource);

@@ -10,7 +10,7 @@ use crate::raft::storage::{self, blocking};
 use crate::raft::vault::migration;
 
 /// A handle that does not keep the database open.
-pub(in crate::raft) struct WeakStore(Weak<Shared>);
+pub(in crate::raft) struct WeakStore(pub(super) Weak<Shared>);
 
 impl StateStore {
     pub(in crate::raft) fn weak(&self) -> WeakStore {

@@ -28,7 +28,7 @@ pub(super) struct Stored {
     /// See [`Keyring::is_complete`].
     pub is_complete: bool,
     /// The names of the data keys.
-    keys: Vec<String>,
+    pub keys: Vec<String>,
     /// The data keys, one on each line.
     copies: Vec<Sealed>,
 }
@@ -69,7 +69,7 @@ pub(super) struct DataKey {
 }
 
 impl DataKey {
-    fn new(key: SecretKey) -> Option<Arc<Self>> {
+    pub fn new(key: SecretKey) -> Option<Arc<Self>> {
         Some(Arc::new(Self { cipher: key.cipher()?, key }))
     }
 }

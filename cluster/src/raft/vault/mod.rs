@@ -4,8 +4,10 @@
 //! * `values`: which parts of the JSON are encrypted
 //! * `format`: their stored form
 //! * `keyring`: the keys
+//! * `copies`: the keys in backups of the state
 //! * `migration`: removes the plain text of a lower feature level from the files
 
+mod copies;
 mod format;
 mod keyring;
 pub(super) mod migration;

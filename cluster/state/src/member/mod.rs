@@ -327,6 +327,15 @@ impl State {
         self.trust.one()
     }
 
+    /// Outside the log: gives a restored state the authorities of a later state of its cluster.
+    pub fn take_trust_from(&mut self, later: &Self) {
+        if let Some(trust) =
+            later.trust().filter(|new| self.trust().is_none_or(|old| old.version < new.version))
+        {
+            self.trust.put(TrustRecord::clone(trust));
+        }
+    }
+
     /// Unused join tokens.
     pub fn join_tokens(&self) -> impl Iterator<Item = &Arc<JoinTokenRecord>> {
         self.join_tokens.values()

@@ -19,6 +19,7 @@ impl State {
         if self.feature_level() >= RESTORE_LEVEL {
             let older_revision = self.revision;
             self.restore.put(RestoreRecord { revision, older_revision, ..RestoreRecord::default() });
+            self.forget_import();
             self.await_hosts();
             self.withdraw_all_addresses(revision);
         } else {
@@ -42,6 +43,13 @@ impl State {
             let last = HostRange::of(network).map_or(1, |range| range.last());
             network.next_host = network.next_host.saturating_add(last / 2).checked_rem(last).unwrap_or(0);
         }
+    }
+
+    /// Begins the restored state in a cluster that imports a backup. Its hosts have nothing to adopt.
+    pub(crate) fn begin_restore_on_empty_hosts(&mut self) {
+        let (revision, older_revision) = (self.revision, self.revision);
+        self.restore.put(RestoreRecord { revision, older_revision, ..RestoreRecord::default() });
+        self.touch_all_plans();
     }
 
     /// Withholds the plans of all nodes until their hosts are compared with the plans that they have now.
@@ -175,6 +183,7 @@ impl State {
             self.differences.remove(&subject);
         }
         self.unheard.edit_where(|host| !host.is_given_up).for_each(|host| host.is_given_up = true);
+        self.forget_import();
         if let Some(restore) = self.restore.edit(()) {
             restore.finished_at_ms.get_or_insert(now_ms);
             restore.content.clear();

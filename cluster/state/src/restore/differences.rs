@@ -13,7 +13,7 @@ use crate::State;
 
 /// The fields of [`FinishRestore`].
 const WITHOUT: &str = "without";
-const FORGET_MISSING: &str = "forget_missing";
+pub(crate) const FORGET_MISSING: &str = "forget_missing";
 const ACCEPT_VMS: &str = "accept_vms";
 const OLD_SECRETS: &str = "old_secrets";
 const DELETE_IMAGES: &str = "delete_images";
@@ -66,7 +66,7 @@ impl State {
     /// All differences, those that need a decision first.
     pub fn restore_differences(&self) -> Vec<Difference> {
         let Some(restore) = self.restore.one() else { return Vec::new() };
-        let mut all = Vec::new();
+        let mut all = self.import_differences();
         for record in self.differences.values() {
             let Some(named) = self.named(&record.subject) else { continue };
             let is_missing = match record.subject {
@@ -97,6 +97,9 @@ impl State {
 
     /// Checks that the options cover each difference that needs a decision.
     pub(super) fn check_decided(&self, options: &FinishRestore) -> Result<(), RestoreRefusal> {
+        if self.running_import().is_some() {
+            return Err(RestoreRefusal::Importing);
+        }
         let hosts: BTreeSet<&String> = self.unheard.values().map(|host| &host.name).collect();
         if let Some(name) = options.without.iter().find(|name| !hosts.contains(name)) {
             return Err(RestoreRefusal::NoHost(name.clone()));
@@ -146,7 +149,12 @@ impl State {
     }
 }
 
-fn difference((kind, project, name): Named<'_>, found: &str, step: &str, needs: Option<&str>) -> Difference {
+pub(crate) fn difference(
+    (kind, project, name): Named<'_>,
+    found: &str,
+    step: &str,
+    needs: Option<&str>,
+) -> Difference {
     Difference {
         kind: kind.to_owned(),
         project: project.map(str::to_owned),
@@ -158,7 +166,7 @@ fn difference((kind, project, name): Named<'_>, found: &str, step: &str, needs: 
 }
 
 /// The beginning of a command in this project.
-fn program(project: Option<&str>) -> String {
+pub(crate) fn program(project: Option<&str>) -> String {
     let other = project.filter(|project| *project != DEFAULT_PROJECT);
     other.map_or_else(|| "blixard".to_owned(), |project| format!("blixard -p {project}"))
 }

@@ -38,6 +38,7 @@ use blixard_api::{JobId, VmId, VolumeId};
 use blixard_netd_api::NetworkSpec;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::differences::{FORGET_MISSING, difference, program};
 pub use self::memo::{HostAddress, HostRecord, HostService};
 use crate::changes::Item;
 use crate::table::{KeyPart, Record};
@@ -298,6 +299,9 @@ pub enum RestoreRefusal {
     /// The cluster does not do this by itself now.
     #[error("this is paused until the restore is finished")]
     Paused,
+    /// The import of a backup has yet to add what the command needs or could disturb.
+    #[error("the cluster is still being restored from a backup")]
+    Importing,
     /// The cluster cannot choose a free address of a pool.
     #[error(
         "a host has not answered since the restore, and may have an address that seems free; name the address"

@@ -113,6 +113,9 @@ impl State {
         if self.restore.one().is_none() {
             return Ok(());
         }
+        if self.disturbs_import(command.unconditional()) {
+            return Err(RestoreRefusal::Importing);
+        }
         let pause = |is_paused: bool| if is_paused { Err(RestoreRefusal::Paused) } else { Ok(()) };
         match command.unconditional() {
             Command::StartVm { id, .. } | Command::RestartVm { id, .. } => self.check_start(*id),

@@ -1,13 +1,17 @@
 //! `cluster`: commands for the cluster as a whole.
 
+mod backup;
+mod difference;
 mod mesh;
 mod restore;
+mod restore_from;
 
 use std::time::Duration;
 
 use blixard_api::cluster::{Authorities, DownLimit, InitCluster, RaiseLevel, TransferLeader};
 use clap::Subcommand;
 
+use self::backup::StateBackupCommand;
 use self::mesh::MeshOptions;
 use self::restore::RestoreCommand;
 use crate::commands::token::{self, JoinTokenCommand};
@@ -71,7 +75,10 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "TIME", default_value = "1m", value_parser = units::parse_duration)]
         within: Duration,
     },
-    /// After --force-new-cluster: list what differs, and let automatic work continue
+    /// Backups of the cluster's state: list, create
+    #[command(subcommand)]
+    Backup(StateBackupCommand),
+    /// Restore a cluster onto empty hosts, list what differs after a restore, and finish it
     #[command(subcommand)]
     Restore(RestoreCommand),
     /// Join tokens: create, list, revoke
@@ -122,6 +129,7 @@ pub async fn cluster(context: &Context, command: ClusterCommand) -> Result<u8, C
         ClusterCommand::LimitDown { percent, within } => {
             client.limit_down(&DownLimit { percent, within_ms: milliseconds(within) }).await?
         }
+        ClusterCommand::Backup(command) => return backup::backup(context, command).await,
         ClusterCommand::Restore(command) => return restore::restore(context, command).await,
         ClusterCommand::Token(command) => return token::join_token(context, command).await,
     };

@@ -1,8 +1,10 @@
 //! `cluster restore`: shows and ends the state of a cluster that was restored.
 
-use blixard_api::restore::{Difference, FinishRestore, RestoreStatus};
+use blixard_api::restore::{FinishRestore, RestoreStatus};
 use clap::{Args, Subcommand};
 
+use super::difference::describe;
+use super::restore_from::{FromOptions, restore_from};
 use crate::error::CliError;
 use crate::output::printable;
 use crate::remote::context::Context;
@@ -10,6 +12,11 @@ use crate::remote::context::Context;
 /// `cluster restore …`
 #[derive(Debug, Subcommand)]
 pub enum RestoreCommand {
+    /// Restore a cluster with its VMs and volumes from a target into this empty one
+    ///
+    /// Let all hosts join first. Each VM and volume returns from its newest backup, and those without one are
+    /// listed. After Ctrl-C the restore continues. Repeat the command to try again what has failed.
+    From(Box<FromOptions>),
     /// List how the hosts differ from the restored state, and what to do
     Status,
     /// End the restored state, so that schedules, failover and other automatic work continue
@@ -41,6 +48,7 @@ pub struct FinishOptions {
 /// `cluster restore`.
 pub async fn restore(context: &Context, command: RestoreCommand) -> Result<u8, CliError> {
     let status = match command {
+        RestoreCommand::From(options) => return restore_from(context, *options).await,
         RestoreCommand::Status => context.client.restore_status().await?,
         RestoreCommand::Finish(options) => {
             let FinishOptions { without, forget_missing, accept_vms, old_secrets, delete_images } = options;
@@ -85,16 +93,5 @@ fn lines(status: &RestoreStatus) -> Vec<String> {
             lines.extend([String::new(), title.to_owned()].into_iter().chain(part));
         }
     }
-    lines
-}
-
-fn describe(difference: &Difference) -> Vec<String> {
-    let Difference { kind, project, name, found, next_step, needs } = difference;
-    let project = project.as_ref().map(|project| format!("{project}/")).unwrap_or_default();
-    let mut lines = vec![format!("  {kind} {project}{name}: {found}"), format!("      {next_step}")];
-    lines.extend(needs.as_deref().map(|field| match field {
-        "without" => format!("      or finish with --without {name}"),
-        _ => format!("      or finish with --{}", field.replace('_', "-")),
-    }));
     lines
 }

@@ -1,0 +1,235 @@
+//! The leader restores another cluster into this one: its records, then its VMs and volumes, then what
+//! creates VMs. Each step adds only what is missing, so a new leader begins again at the first one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_api::backup_restore::{OnExisting, RestoreBackup};
+use blixard_api::state_backup::{RestoreCounts, RunningRestore};
+use blixard_api::{BackupId, VmId, endpoint};
+use http::StatusCode;
+use tokio::time::{Instant, sleep};
+
+use super::LOOK_PAUSE;
+use crate::service::authz::Sender;
+use crate::service::state_backups::reason;
+use crate::service::{Conditions, Failure, Input, Shared};
+use crate::state::State;
+use crate::state::application::rollout::Author;
+use crate::state::state_backup::{Import, ImportChange, Imported, Plan};
+
+/// Time between two looks at an import or a restore that is under way.
+const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
+/// For how long a failure that may pass is repeated while no VM or volume returns.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Most VMs and volumes in one restore. A failure wastes the downloads of all of them.
+const SUBJECTS_AT_ONCE: usize = 100;
+
+/// Advances the import while this node leads. It never returns.
+pub(super) async fn run(api: &Shared) {
+    let running =
+        || api.consensus.replica().state().running_import().cloned().filter(|_| api.consensus.leads());
+    let mut failing_since = None;
+    loop {
+        api.consensus.clock().beat(LOOK_PAUSE).await;
+        let Some(import) = running() else {
+            failing_since = None;
+            continue;
+        };
+        let replaced = async {
+            while running().is_some_and(|now| now.attempt == import.attempt) {
+                sleep(FOLLOW_PAUSE).await;
+            }
+        };
+        let work = Work { api, import: Arc::clone(&import) };
+        let result = tokio::select! {
+            result = Box::pin(work.restore()) => result,
+            () = replaced => continue,
+        };
+        let Err(failure) = result else { continue };
+        tracing::warn!("cannot restore the cluster: {}", failure.body.message);
+        let done = running().map_or(0, |now| now.progress.done);
+        let (since, _) = *failing_since.insert(
+            failing_since.filter(|(_, before)| *before == done).unwrap_or_else(|| (Instant::now(), done)),
+        );
+        if !is_transient(&failure) || since.elapsed() > PATIENCE {
+            work.change(ImportChange::End(Err(reason(&failure)))).await.ok();
+        }
+    }
+}
+
+/// Whether it comes from an election, a rate limit or a lock, and not from the backup.
+fn is_transient(failure: &Failure) -> bool {
+    [StatusCode::SERVICE_UNAVAILABLE, StatusCode::TOO_MANY_REQUESTS].contains(&failure.status)
+        || failure.is_outcome_unknown()
+}
+
+/// The reason for a failure that concerns only one VM or volume.
+fn own_problem<T>(result: Result<T, Failure>) -> Result<Option<String>, Failure> {
+    match result {
+        Ok(_) => Ok(None),
+        Err(failure) if is_transient(&failure) => Err(failure),
+        Err(failure) => Ok(Some(reason(&failure))),
+    }
+}
+
+struct Work<'a> {
+    api: &'a Shared,
+    import: Arc<Import>,
+}
+
+impl Work<'_> {
+    fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        read(&self.api.consensus.replica().state())
+    }
+
+    async fn change(&self, change: ImportChange) -> Result<(), Failure> {
+        self.api.propose(None, change.of(self.import.attempt)).await.map(drop)
+    }
+
+    async fn add(&self, records: Vec<Imported>) -> Result<(), Failure> {
+        for batch in Imported::batches(records) {
+            self.change(ImportChange::Add(batch)).await?;
+        }
+        Ok(())
+    }
+
+    fn sender(&self) -> Result<Sender, Failure> {
+        let request_id = format!("restore-{}", self.import.attempt);
+        Sender::of(self.api, &Author { request_id, ..Author::default() })
+    }
+
+    async fn restore(&self) -> Result<(), Failure> {
+        self.api.catch_up().await?;
+        let old = self.api.imported_state(&self.import.source).await?;
+        if !self.import.has_records {
+            self.add(old.records_before_vms()).await?;
+            self.change(ImportChange::Advance(RestoreCounts::default())).await?;
+        }
+        if let Some(running) = &self.import.progress.running {
+            self.until_ended(running).await;
+        }
+        let unreadable = self.list_targets().await?;
+        self.api.import_content(&old, self.import.attempt).await;
+        let mut plan = self.read(|new| Plan::new(&old, new, self.import.source.at_ms, unreadable));
+        self.add(self.read(|new| plan.unused_volumes(&old, new))).await?;
+        let mut counts = self.count(&plan);
+        let steps = plan.steps.clone();
+        for (backup, positions) in &steps {
+            for some in positions.chunks(SUBJECTS_AT_ONCE) {
+                self.restore_some(&mut plan, &mut counts, *backup, some).await?;
+            }
+        }
+        // One VM can fail the restore of many, and a VM may need a volume from an older backup.
+        for (backup, positions) in steps.iter().rev() {
+            for one in positions.chunks(1) {
+                self.restore_some(&mut plan, &mut counts, *backup, one).await?;
+            }
+        }
+        self.add(old.records_after_vms()).await?;
+        self.change(ImportChange::Advance(self.count(&plan))).await?;
+        let report = self.read(|new| plan.report(&old, new));
+        for it in &report {
+            tracing::warn!(
+                kind = it.kind,
+                project = it.project,
+                name = it.name,
+                "after the restore: {}",
+                it.found
+            );
+        }
+        self.change(ImportChange::End(Ok(Plan::bounded(report)))).await
+    }
+
+    /// Lists the backups in all targets. Returns those that cannot be read, and why.
+    async fn list_targets(&self) -> Result<BTreeMap<String, String>, Failure> {
+        let names: Vec<String> = self.read(|new| new.backup_targets().map(|it| it.name.clone()).collect());
+        let mut unreadable = BTreeMap::new();
+        for name in names {
+            let listed = self.api.sync_backup_target(&name).await;
+            if name == self.import.source.target {
+                listed?;
+            } else if let Some(problem) = own_problem(listed)? {
+                unreadable.insert(name, problem);
+            }
+        }
+        Ok(unreadable)
+    }
+
+    fn count(&self, plan: &Plan) -> RestoreCounts {
+        let done = self.read(|new| plan.wanted.iter().filter(|wanted| wanted.is_in(new)).count());
+        RestoreCounts { done: done as u64, total: plan.wanted.len() as u64, running: None }
+    }
+
+    /// Restores those of these VMs and volumes that are missing, and starts the VMs that ran.
+    async fn restore_some(
+        &self,
+        plan: &mut Plan,
+        counts: &mut RestoreCounts,
+        backup: BackupId,
+        positions: &[usize],
+    ) -> Result<(), Failure> {
+        let missing = |plan: &Plan| -> Vec<_> {
+            let wanted = positions.iter().filter_map(|position| plan.wanted.get(*position));
+            self.read(|new| wanted.filter(|it| !it.is_in(new)).cloned().collect())
+        };
+        let (before, mut problem) = (missing(plan), None);
+        if let Some(first) = before.first() {
+            let id = VmId::from_parts(self.api.consensus.clock().now_ms(), rand::random());
+            let running = RunningRestore { project: first.project.clone(), id };
+            self.change(ImportChange::Advance(RestoreCounts {
+                running: Some(running.clone()),
+                ..counts.clone()
+            }))
+            .await?;
+            let request = RestoreBackup {
+                existing: OnExisting::Keep,
+                only: before.iter().map(|wanted| wanted.subject.clone()).collect(),
+                no_start: true,
+                ..RestoreBackup::new(id, backup.to_string())
+            };
+            let (path, body) = ([running.project.as_str()], Input::of(&request)?);
+            let begun = self.api.call(
+                self.sender()?,
+                endpoint::CreateBackupRestore,
+                path,
+                (),
+                body,
+                Conditions::default(),
+            );
+            problem = match own_problem(begun.await)? {
+                None => self.until_ended(&running).await,
+                refused => refused,
+            };
+            counts.done += before.len().saturating_sub(missing(plan).len()) as u64;
+        }
+        for position in positions {
+            let Some(wanted) = plan.wanted.get_mut(*position) else { continue };
+            let is_new = |new: &State| {
+                new.vm_named(&wanted.project, &wanted.subject.name).is_some_and(|vm| vm.start == 0)
+            };
+            if !self.read(|new| wanted.is_in(new)) {
+                wanted.problem.clone_from(&problem);
+            } else if wanted.runs && self.read(is_new) {
+                let (path, body) =
+                    ([wanted.project.as_str(), &wanted.subject.name], Input::from_json(Vec::new()));
+                let started =
+                    self.api.call(self.sender()?, endpoint::StartVm, path, (), body, Conditions::default());
+                wanted.problem = own_problem(started.await)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the end of a restore, and returns its problems.
+    async fn until_ended(&self, running: &RunningRestore) -> Option<String> {
+        loop {
+            let record = self.read(|new| new.backup_restore(&running.project, running.id).cloned())?;
+            if !record.is_active() {
+                return Some(record.problems.join("; ")).filter(|text| !text.is_empty());
+            }
+            sleep(FOLLOW_PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Begins the restore of another cluster into this one. `background/state_backups/` does the work.
+
+use blixard_api::backup::PutBackupTarget;
+use blixard_api::endpoint;
+use blixard_api::state_backup::{RestoreState, StateRestoreView};
+use blixard_backup_api::Target;
+
+use super::snapshots::{Content, Listed, Listing};
+use super::{blocking, refused};
+use crate::auth::secret_keys::SecretKey;
+use crate::raft::archive::{Replayed, Until, moment};
+use crate::service::backups::{refuse_condition, targets, worker};
+use crate::service::options::Freshness;
+use crate::service::progress::Step;
+use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply};
+use crate::state::backup::TargetRecord;
+use crate::state::state_backup::{
+    ImportChange, ImportSource, Imported, NewImport, StateBackupCommand, StateBackupRefusal,
+};
+use crate::state::{Command, Proposal, State};
+
+impl Operation for endpoint::GetStateRestore {
+    type Options = Freshness;
+
+    async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<StateRestoreView> {
+        cx.api.at_least(freshness).await?;
+        view(&cx.api.consensus.replica().state())
+    }
+}
+
+fn view(state: &State) -> Replied<StateRestoreView> {
+    let import = state.import().ok_or_else(|| {
+        Failure::not_found("no restore from a target is under way").suggest("blixard cluster restore status")
+    })?;
+    let has_report = import.outcome.as_ref().is_some_and(Result::is_ok);
+    let view = StateRestoreView {
+        phase: import.phase(),
+        cluster: import.source.cluster.clone(),
+        state_at_ms: import.source.state_at_ms,
+        progress: import.progress.clone(),
+        problem: import.outcome.as_ref().and_then(|outcome| outcome.as_ref().err().cloned()),
+        differences: if has_report { state.import_differences() } else { Vec::new() },
+    };
+    Ok(Reply::at(state.revision(), view))
+}
+
+impl Operation for endpoint::RestoreState {
+    type Options = ();
+
+    async fn run(cx: &Call<Self>, (): (), body: Input<RestoreState>) -> Replied<StateRestoreView> {
+        let api = &cx.api;
+        refuse_condition(cx)?;
+        let RestoreState { place, secret_key, recovery_key, at_ms, cluster } = body.value()?;
+        if SecretKey::permanent_from_text(&recovery_key).is_none() {
+            return Err(Failure::field(
+                "recovery_key",
+                "bad_format",
+                "is not what `blixard backup key` prints",
+            ));
+        }
+        let access = PutBackupTarget { place, secret_key, ..PutBackupTarget::default() };
+        let target = targets::access(&access, recovery_key.trim().to_owned())?;
+        let _step = api.controls.progress.enter(Step::UseTarget);
+        api.catch_up().await?;
+        api.check_backup_level()?;
+        let (begun, own) = {
+            let state = api.consensus.replica().state();
+            if state.import().is_none() {
+                state.check_empty(&access.place)?;
+            }
+            (
+                state.import().map(|it| it.source.clone()),
+                state.state_backup().and_then(|it| it.cluster.clone()),
+            )
+        };
+        let mut listing = Listing::read(&target).await?;
+        // This cluster has its own snapshots there if the place was added as a target before.
+        listing.snapshots.retain(|snapshot| Some(&snapshot.cluster) != own.as_ref());
+        let (snapshot, until) = match &begun {
+            Some(source)
+                if source.at_ms != at_ms || cluster.as_ref().is_some_and(|id| *id != source.cluster) =>
+            {
+                let at = source.at_ms.map_or("no --at".into(), |at_ms| format!("--at {}", moment(at_ms)));
+                let step = format!("to continue that one, use --cluster {} and {at}", source.cluster);
+                return Err(Failure::from(StateBackupRefusal::OtherImport).suggest(step));
+            }
+            Some(source) => (same_snapshot(listing, source)?, Until::Revision(source.revision)),
+            None => {
+                let listing = listing.of_cluster(cluster.as_deref()).map_err(refused)?;
+                (listing.choose(at_ms).map_err(refused)?.clone(), Until::Time(at_ms))
+            }
+        };
+        let Content { source, origin, keys } =
+            Content::download(&target, &snapshot, &api.folder).await.map_err(refused)?;
+        let Replayed { state: old, at_ms: state_at_ms, .. } = blocking(move || source.replay(until)).await?;
+        worker().prepare(&target).await?;
+        api.check_other_hosts(&target).await?;
+
+        let lacks_key = || Failure::conflict("the backup lacks the recovery key of its cluster");
+        let key = keys.iter().find(|key| key.name() == origin.recovery_key).ok_or_else(lacks_key)?;
+        let source = begun.clone().unwrap_or_else(|| ImportSource {
+            target: origin.target,
+            cluster: snapshot.cluster,
+            snapshot: snapshot.id,
+            series: snapshot.series,
+            revision: old.revision(),
+            state_at_ms,
+            at_ms,
+        });
+        let target = TargetRecord {
+            sealed: targets::seal_secrets(key, &source.target, target.key, access.secret_key)?,
+            default: old.backup_target(None).ok().is_none_or(|it| it.name == source.target),
+            name: source.target.clone(),
+            place: access.place,
+            created_at_ms: 0,
+            tended_at_ms: 0,
+            problem: None,
+        };
+        let settings = old.cluster().ok_or_else(|| Failure::conflict("the backup has no cluster"))?;
+        let (defaults, automatic_sizes, down_limit) =
+            (settings.defaults, settings.automatic_sizes, settings.down_limit);
+        let new = NewImport { source, target, defaults, automatic_sizes, down_limit };
+        let command = Command::from(StateBackupCommand::BeginImport(Box::new(new)));
+        if begun.is_none() {
+            api.rehearse(command.clone(), old).await?;
+        }
+        for key in &keys {
+            api.spread_key(key).await?;
+        }
+        api.propose(None, command).await?;
+        view(&api.consensus.replica().state())
+    }
+}
+
+/// The snapshot of an import. Its cluster may still run, and may have replaced it by a longer one.
+fn same_snapshot(listing: Listing, source: &ImportSource) -> Result<Listed, Failure> {
+    let longer = listing
+        .snapshots
+        .into_iter()
+        .filter(|it| it.series == source.series && it.revision >= source.revision);
+    longer.max_by_key(|it| it.id == source.snapshot).ok_or_else(|| {
+        Failure::conflict(
+            "the place does not have the backup of the state that this cluster has begun to restore",
+        )
+    })
+}
+
+impl Api {
+    /// Imports the records into a copy of the state, so that a conflict is refused before anything changes.
+    async fn rehearse(&self, begin: Command, old: State) -> Result<(), Failure> {
+        let mut copy = self.consensus.replica().state().clone();
+        let rehearsal = tokio::task::spawn_blocking(move || {
+            let attempt = copy.revision().saturating_add(1);
+            let batches = Imported::batches(old.records_before_vms()).into_iter();
+            let steps = batches.map(|records| ImportChange::Add(records).of(attempt));
+            for (revision, command) in (attempt..).zip([begin].into_iter().chain(steps)) {
+                copy.apply(revision, &Proposal { now_ms: 0, key: None, by: None, command })?;
+            }
+            Ok(())
+        });
+        rehearsal.await.map_err(|error| Failure::internal(error.to_string()))?
+    }
+
+    /// Reads the state that is being imported from its target.
+    pub(crate) async fn imported_state(&self, source: &ImportSource) -> Result<State, Failure> {
+        let target: Target = self.open_backup_target(&source.target).await?;
+        let snapshot = same_snapshot(Listing::read(&target).await?, source)?;
+        let content = Content::download(&target, &snapshot, &self.folder).await.map_err(refused)?;
+        let until = Until::Revision(source.revision);
+        Ok(blocking(move || content.source.replay(until)).await?.state)
+    }
+}

@@ -1,0 +1,279 @@
+//! Which records an import copies, and how they are added.
+//!
+//! Revisions of the other cluster mean nothing here, so each record gets the present one.
+
+use std::sync::Arc;
+
+use blixard_api::application::APP_LABEL;
+use blixard_api::job::RunPhase;
+use serde::{Deserialize, Serialize};
+
+use super::StateBackupRefusal;
+use crate::access::PoliciesRecord;
+use crate::address::{AddressPoolRecord, AddressRecord};
+use crate::application::rollout::RolloutRecord;
+use crate::backup::TargetRecord;
+use crate::job::OutputRecord;
+use crate::network::{NetworkRefusal, overlap, short_name, show};
+use crate::schedule::ScheduleRecord;
+use crate::secret::SecretRecord;
+use crate::service::ServiceRecord;
+use crate::table::Record;
+use crate::{
+    ApiTokenRecord, DEFAULT_NETWORK, ImageRecord, JobRecord, KernelRecord, NetworkRecord, NewVolume,
+    ProjectRecord, Refusal, Resource, State, VolumeCommand,
+};
+
+/// The records in one command have about this many bytes.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// A record of another cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "the records describe them")]
+pub enum Imported {
+    Network(Arc<NetworkRecord>),
+    Project(Arc<ProjectRecord>),
+    Secret(Arc<SecretRecord>),
+    Token(Arc<ApiTokenRecord>),
+    Policies(Arc<PoliciesRecord>),
+    Service(Arc<ServiceRecord>),
+    Pool(Arc<AddressPoolRecord>),
+    Address(Arc<AddressRecord>),
+    Target(Arc<TargetRecord>),
+    /// A volume that no VM has used yet.
+    Volume(Box<NewVolume>),
+    /// An image whose content a node has stored.
+    Image(Arc<ImageRecord>),
+    /// The same for a kernel.
+    Kernel(Arc<KernelRecord>),
+    Job(Arc<JobRecord>),
+    Output(Arc<OutputRecord>),
+    Schedule(Arc<ScheduleRecord>),
+    Rollout(Arc<RolloutRecord>),
+}
+
+impl Imported {
+    /// Divides records into commands. Those that take their identity from the revision, or can be refused
+    /// while they are added, are alone in one.
+    pub fn batches(records: Vec<Self>) -> Vec<Vec<Self>> {
+        let (mut batches, mut bytes) = (Vec::<Vec<Self>>::new(), usize::MAX);
+        for record in records {
+            let is_alone = matches!(record, Self::Network(_) | Self::Pool(_) | Self::Rollout(_));
+            let more =
+                if is_alone { BATCH_BYTES } else { serde_json::to_vec(&record).map_or(0, |it| it.len()) };
+            bytes = bytes.saturating_add(more);
+            match batches.last_mut().filter(|_| bytes <= BATCH_BYTES) {
+                Some(batch) => batch.push(record),
+                None => {
+                    batches.push(vec![record]);
+                    bytes = more;
+                }
+            }
+        }
+        batches
+    }
+}
+
+fn conflict(what: String) -> impl FnOnce(Refusal) -> StateBackupRefusal {
+    |refusal| StateBackupRefusal::Conflict { what, reason: refusal.to_string() }
+}
+
+impl State {
+    /// The records of this state that an import adds before any VM, in their order.
+    pub fn records_before_vms(&self) -> Vec<Imported> {
+        // The default network comes first, because the one that it replaces may overlap with the others.
+        let (default, others): (Vec<_>, Vec<_>) = self.networks().partition(|it| it.name == DEFAULT_NETWORK);
+        let mut all: Vec<Imported> =
+            default.into_iter().chain(others).cloned().map(Imported::Network).collect();
+        all.extend(self.projects.values().cloned().map(Imported::Project));
+        all.extend(self.secrets().cloned().map(Imported::Secret));
+        all.extend(self.api_tokens().cloned().map(Imported::Token));
+        all.extend(self.policies.values().cloned().map(Imported::Policies));
+        all.extend(self.services().cloned().map(Imported::Service));
+        all.extend(self.address_pools.values().cloned().map(Imported::Pool));
+        all.extend(self.addresses.values().cloned().map(Imported::Address));
+        all.extend(self.backup_targets().cloned().map(Imported::Target));
+        all
+    }
+
+    /// The records of this state that refer to VMs and volumes, or create them.
+    pub fn records_after_vms(&self) -> Vec<Imported> {
+        let mut all: Vec<Imported> = self.jobs().cloned().map(Imported::Job).collect();
+        all.extend(self.job_outputs.values().cloned().map(Imported::Output));
+        all.extend(self.schedules.values().cloned().map(Imported::Schedule));
+        all.extend(self.rollouts().cloned().map(Imported::Rollout));
+        all
+    }
+
+    /// The image of this cluster that has the owner and the name of an imported one.
+    pub fn namesake_of(&self, image: &ImageRecord) -> Option<&Arc<ImageRecord>> {
+        self.images.get(&image.key())
+    }
+
+    /// Adds the records of one command.
+    pub(super) fn add_imported(
+        &mut self,
+        records: &[Imported],
+        now_ms: u64,
+    ) -> Result<(), StateBackupRefusal> {
+        for record in records {
+            if let Imported::Service(it) = record {
+                let free = it.spec.ports.iter().try_for_each(|port| self.check_mesh_ports(port));
+                free.map_err(conflict(format!("the service {:?}", it.name)))?;
+            }
+        }
+        records.iter().try_for_each(|record| self.add_record(record, now_ms))
+    }
+
+    /// Adds a record unless the cluster has its key.
+    fn add_record(&mut self, record: &Imported, now_ms: u64) -> Result<(), StateBackupRefusal> {
+        let revision = self.revision;
+        match record {
+            Imported::Network(it) => {
+                self.add_network(it).map_err(conflict(format!("the network {:?}", it.name)))?
+            }
+            Imported::Project(it) if !self.projects.contains_key(&it.name) => {
+                let excess = it.quota.passed_by(&self.usage(&it.name));
+                if excess.is_none() {
+                    self.projects.put(ProjectRecord::clone(it));
+                }
+            }
+            Imported::Secret(it) if !self.secrets.contains_key(&it.key()) => {
+                self.secrets.put(SecretRecord { revision, ..SecretRecord::clone(it) });
+            }
+            Imported::Token(it) if !self.api_tokens.contains_key(&it.name) => {
+                self.api_tokens.put(ApiTokenRecord::clone(it));
+            }
+            Imported::Policies(it) if !self.policies.contains_key(&it.project) => {
+                self.policies.put(PoliciesRecord::clone(it)).index(self);
+                // Nodes find by these versions whether their policies are outdated.
+                it.policies
+                    .keys()
+                    .for_each(|name| self.note_version(Resource::Policy(it.project.clone(), name.clone())));
+            }
+            Imported::Service(it) if !self.services.contains_key(&it.key()) => {
+                self.put_service(ServiceRecord { touched: revision, ..ServiceRecord::clone(it) });
+            }
+            Imported::Pool(it) if !self.address_pools.contains_key(&it.name) => {
+                self.put_pool(it)
+                    .map_err(Refusal::from)
+                    .map_err(conflict(format!("the address pool {:?}", it.name)))?;
+            }
+            Imported::Address(it) if !self.addresses.contains_key(&it.address) => {
+                self.give_address(it.address, it.pool.clone(), &it.project, &it.target);
+            }
+            Imported::Target(it) if !self.backup_targets.contains_key(&it.name) => {
+                self.add_target(it, now_ms)
+            }
+            // The report names a volume or an image that was refused.
+            Imported::Volume(it) => drop(self.run_volume(&VolumeCommand::Create(it.clone()), now_ms)),
+            Imported::Image(it) if self.namesake_of(it).is_none() => {
+                drop(self.put_image(ImageRecord::clone(it)))
+            }
+            Imported::Kernel(it) if self.kernel(&it.name).is_none() => {
+                drop(self.put_kernel(KernelRecord::clone(it)))
+            }
+            Imported::Job(it) if !self.jobs.contains_key(&it.id) => self.add_job(it, now_ms),
+            Imported::Output(it)
+                if !self.job_outputs.contains_key(&it.key())
+                    && self.jobs.get(&it.job).is_some_and(|job| job.run(it.run).is_some()) =>
+            {
+                self.job_outputs.put(OutputRecord { revision, ..OutputRecord::clone(it) }).index(self);
+            }
+            Imported::Schedule(it) if !self.schedules.contains_key(&it.key()) => {
+                // Its snapshots and an unfinished run were lost with the hosts.
+                let mut schedule = ScheduleRecord { snapshots: Vec::new(), ..ScheduleRecord::clone(it) };
+                schedule.history.last_run.take_if(|run| run.ended_at_ms.is_none());
+                schedule.history.expiry = None;
+                self.schedules.put(schedule).index(self);
+            }
+            Imported::Rollout(it) if !self.rollouts.contains_key(&it.key()) => self.add_rollout(it),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn add_network(&mut self, network: &NetworkRecord) -> Result<(), Refusal> {
+        let name = &network.name;
+        let is_unused = self.vms_in(name) == 0 && self.services_in(name).next().is_none();
+        if self.networks.contains_key(name) && !(name == DEFAULT_NETWORK && is_unused) {
+            return Ok(());
+        }
+        for subnet in network.subnets() {
+            self.check_outside_pools(subnet)?;
+            self.check_outside_mesh(subnet)?;
+            let mut others = self.networks().filter(|other| other.name != *name);
+            if let Some((other, it)) =
+                others.find_map(|it| Some((it.subnets().find(|own| overlap(*own, subnet))?, it)))
+            {
+                let (subnet, other, network) = (show(subnet), show(other), it.name.clone());
+                return Err(NetworkRefusal::Overlap { subnet, other, network }.into());
+            }
+        }
+        // A later network of this cluster could get the same short name as one of the other cluster.
+        let short_name =
+            if network.short_name.is_empty() { String::new() } else { short_name(name, self.revision) };
+        self.networks.put(NetworkRecord { short_name, ..network.clone() });
+        self.note_version(Resource::Network(name.clone()));
+        Ok(())
+    }
+
+    fn add_target(&mut self, target: &TargetRecord, now_ms: u64) {
+        if self.check_target(&target.name, &target.place).is_ok() {
+            let default = target.default && self.backup_target(None).is_err();
+            let times = TargetRecord { created_at_ms: now_ms, tended_at_ms: now_ms, ..target.clone() };
+            self.backup_targets.put(TargetRecord { default, problem: None, ..times });
+        }
+    }
+
+    fn add_job(&mut self, job: &JobRecord, now_ms: u64) {
+        if self.job_named(&job.project, &job.name).is_some() {
+            return;
+        }
+        let mut job = job.clone();
+        for record in job.runs.iter_mut().filter(|record| !record.run.phase.has_ended()) {
+            let reason = "the cluster was restored, and does not know whether it has run";
+            (record.run.phase, record.run.reason) = (RunPhase::Failed, Some(reason.into()));
+            (record.run.ended_at_ms, record.vm) = (Some(now_ms), None);
+            job.failed = job.failed.saturating_add(1);
+        }
+        // Its next run would create a missing volume without data.
+        if job.settings.schedule.is_some() && self.lacks_volume(&job.project, &job.attachments).is_some() {
+            (job.paused, job.next_ms) = (true, None);
+        }
+        self.jobs.put(job).index(self);
+    }
+
+    /// The leader would replace the missing VMs of an application with empty ones, so all must be back.
+    fn add_rollout(&mut self, record: &RolloutRecord) {
+        let is_back = |name: &String| {
+            let vm = self.vm_named(&record.project, name);
+            vm.is_some_and(|vm| vm.spec.labels.get(APP_LABEL).is_some_and(|app| app == record.name()))
+        };
+        let is_whole = record.baseline.iter().all(|baseline| {
+            let mut services = baseline.application.services.iter();
+            baseline.application.vms().all(is_back)
+                && services.all(|it| {
+                    it.vms.is_empty() || self.lacks_volume(&record.project, &it.attachments).is_none()
+                })
+        });
+        if is_whole && record.ended_at_ms.is_some() {
+            let mut record = record.clone();
+            (record.id, record.version, record.fence) = (self.revision, self.revision, self.revision);
+            // They name VMs by their ids in the other cluster.
+            record.progress.trials.clear();
+            self.rollouts.put(record);
+        }
+    }
+
+    /// A volume of these mounts that the cluster does not have.
+    pub(super) fn lacks_volume<'a>(
+        &self,
+        project: &str,
+        attachments: &'a blixard_api::attachments::Attachments,
+    ) -> Option<&'a str> {
+        let mut names = attachments.mounts.iter().map(|mount| mount.volume.as_str());
+        names.find(|name| self.volume_named(project, name).is_none())
+    }
+}
