@@ -1,4 +1,4 @@
-//! When jobs run: schedules as in cron, in a time zone.
+//! When jobs, backups and snapshots are due: schedules as in cron, in a time zone.
 //!
 //! Daylight saving is handled as in Vixie cron. A time that the clocks skip comes when they have been set
 //! forward, and one that comes twice counts once. Schedules with `*` or a step for minutes or hours follow
@@ -15,6 +15,8 @@ use crate::time_zone;
 const TEXT_MAX: usize = 200;
 /// How far new rules of a time zone can move a planned time, in milliseconds.
 const SHIFT_MS_MAX: u64 = 3 * 3_600_000;
+/// The length of a day in milliseconds.
+const DAY_MS: u64 = 24 * 3_600_000;
 /// What is possible, for messages.
 const FORMS: &str = "five fields are needed, for example \"0 3 * * *\" (minute, hour, day of the month, month, day of the week), \
     or @hourly, @daily, @weekly, @monthly or @yearly";
@@ -65,6 +67,20 @@ impl Schedule {
         let after = Timestamp::from_millisecond(i64::try_from(after_ms).ok()?).ok()?;
         let next = self.cron.find_next_occurrence(&after.to_zoned_datetime(self.zone.clone()), false).ok()?;
         u64::try_from(next.timestamp().as_millisecond()).ok().filter(|next| *next > after_ms)
+    }
+
+    /// Its time zone.
+    pub fn zone(&self) -> &TimeZone {
+        &self.zone
+    }
+
+    /// Whether it has more than 24 times within a day. All days with times have the same ones, so the first
+    /// 50 times after any moment show that.
+    pub fn is_frequent(&self, after_ms: u64) -> bool {
+        let times: Vec<u64> =
+            std::iter::successors(self.next(after_ms), |last| self.next(*last)).take(50).collect();
+        // A day is an hour shorter when the clocks are set forward.
+        times.iter().zip(times.iter().skip(24)).any(|(first, last)| last - first < DAY_MS - 3_600_000)
     }
 
     /// The time that replaces one which was planned with other rules of the time zone; `None` if the planned
@@ -181,6 +197,20 @@ mod tests {
         assert!(Schedule::new(&"1,".repeat(200), None).is_err());
         assert!(matches!(Schedule::new("@daily", Some("Berlin")), Err(ScheduleError::Zone(_))));
         assert!(Schedule::new("@daily", Some("europe/berlin")).is_ok());
+    }
+
+    #[test]
+    fn only_a_schedule_with_more_than_24_times_a_day_is_frequent() {
+        let (rare, frequent) = (
+            ["@hourly", "0 0-23 * * *", "*/30 9-17 * * *", "@yearly"],
+            ["* * * * *", "0,30 * * * *", "*/2 3 * * sun"],
+        );
+        for after in ["2026-03-28T12:00:00Z", "2026-10-24T12:00:00Z", "2026-12-27T02:50:00Z"].map(ms) {
+            for text in rare.into_iter().chain(frequent) {
+                let found = Schedule::new(text, BERLIN).unwrap().is_frequent(after);
+                assert_eq!(found, frequent.contains(&text), "{text} {after}");
+            }
+        }
     }
 
     #[test]

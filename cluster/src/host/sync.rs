@@ -315,6 +315,7 @@ fn news(state: &State, node: u64, report: &HostReport) -> Vec<Command> {
     commands.extend(node_news(state, node, report));
     commands.extend(lack_news(state, node, report));
     commands.extend(state.sharing_news(node, report));
+    commands.extend(state.copies_news(node, report));
     commands.extend(volume_news(state, node, report));
     let there: BTreeMap<VmId, AgentPhase> = report.vms.iter().map(|vm| (vm.vm, vm.phase)).collect();
     // After a boot of the host, VMs are started again in the order of their last starts.

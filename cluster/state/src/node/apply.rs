@@ -50,6 +50,7 @@ impl State {
             NodeChange::Lacks(images) => offer.lacks = images.iter().take(LACKS_MAX).copied().collect(),
             NodeChange::Agent(trouble) => offer.agent.clone_from(trouble),
             NodeChange::Sharing(sharing) => offer.sharing.clone_from(sharing),
+            NodeChange::Copies(copies) => offer.copies = *copies,
         }
         if self.nodes.get(&id).is_none_or(|before| **before != node) {
             self.put_node(node);

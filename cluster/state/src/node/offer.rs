@@ -5,7 +5,8 @@ use blixard_api::placement::{Arch, NodePolicy};
 use blixard_vmm_api::share::Sharing;
 use serde::{Deserialize, Serialize};
 
-use crate::level::{AGENT_LEVEL, FIRST_LEVEL, REBOOT_LEVEL, SHARE_LEVEL, STOP_GRACE_LEVEL};
+use crate::level::{AGENT_LEVEL, BACKUP_LEVEL, FIRST_LEVEL, REBOOT_LEVEL, SHARE_LEVEL, STOP_GRACE_LEVEL};
+use crate::schedule::Copies;
 use crate::table::is_zero;
 use crate::{NodeId, Resource};
 
@@ -23,6 +24,9 @@ pub struct NodeOffer {
     /// What its host can share. Recorded from feature level 18 on.
     #[serde(skip_serializing_if = "Sharing::is_empty")]
     pub sharing: Sharing,
+    /// What a snapshot costs on its host. Recorded from feature level 18 on.
+    #[serde(skip_serializing_if = "Copies::is_full")]
+    pub copies: Copies,
     /// Set while its VMs are being moved away: the time that each has for a clean shutdown, in milliseconds.
     pub drain_grace_ms: Option<u64>,
     /// That time applies only to VMs without `stop_grace_ms`.
@@ -150,6 +154,8 @@ pub enum NodeChange {
     Agent(Option<AgentTrouble>),
     /// The node reports what its host can share.
     Sharing(Sharing),
+    /// The node reports what a snapshot costs on its host.
+    Copies(Copies),
 }
 
 impl NodeChange {
@@ -158,6 +164,7 @@ impl NodeChange {
         match self {
             Self::Agent(_) => AGENT_LEVEL,
             Self::Sharing(_) => SHARE_LEVEL,
+            Self::Copies(_) => BACKUP_LEVEL,
             Self::Reboot { .. } => REBOOT_LEVEL,
             Self::DrainWithDefault { .. } => STOP_GRACE_LEVEL,
             _ => FIRST_LEVEL,

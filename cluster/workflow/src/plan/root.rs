@@ -43,7 +43,7 @@ pub fn data_volumes(attachments: &Attachments) -> BTreeSet<&String> {
 pub const PARTS_LABEL: &str = "blixard.parts";
 
 /// Like [`PARTS_LABEL`], with those that were not copied because other VMs use them.
-pub const LEFT_OUT_LABEL: &str = "blixard.left-out";
+pub const LEFT_OUT_LABEL: &str = blixard_api::schedule::LEFT_OUT_LABEL;
 
 /// Whether a VM has all its data on volumes. A restored cluster may know its mounts, and not its labels.
 pub fn has_data_apart(view: &VmView) -> bool {
