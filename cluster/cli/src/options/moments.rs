@@ -10,9 +10,27 @@ const FORMS: &str = "expected a time ago such as 10m or 1h30m, a date and time s
 /// Dates and times without a zone, which are in that of this machine.
 const LOCAL: [&str; 4] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%d %H:%M"];
 
+/// How far the clocks of this machine and of a host may differ, in milliseconds.
+const SKEW_MS: u64 = 60_000;
+/// A date without hyphens reads as seconds of Unix time below this moment in 2001.
+const EARLIEST_MS: u64 = 1_000_000_000_000;
+
 /// Parses a moment. Returns milliseconds of Unix time.
 pub fn parse_moment(text: &str) -> Result<u64, String> {
     moment(text.trim(), now_ms()).ok_or_else(|| FORMS.into())
+}
+
+/// Parses the moment of a restore. A mistyped one in the future would silently select the newest data.
+pub fn parse_past_moment(text: &str) -> Result<u64, String> {
+    let at_ms = parse_moment(text)?;
+    let shown = blixard_api::moment::show(at_ms);
+    if at_ms > now_ms().saturating_add(SKEW_MS) {
+        return Err(format!("this means {shown}, which is in the future; {FORMS}"));
+    }
+    if at_ms < EARLIEST_MS && seconds(text.trim()).is_some() {
+        return Err(format!("as Unix time this means {shown}; {FORMS}"));
+    }
+    Ok(at_ms)
 }
 
 fn moment(text: &str, now_ms: u64) -> Option<u64> {
@@ -71,6 +89,17 @@ mod tests {
         assert_eq!(local("2026-11-18T11:06:40"), local("2026-11-18 11:06:40.0"));
         assert_eq!(local("2026-11-18T00:00"), local("2026-11-18"));
         assert!(local("2026-11-18").abs_diff(NOW) < 3 * 86_400_000);
+    }
+
+    #[test]
+    fn the_time_of_a_restore_is_neither_in_the_future_nor_a_date_without_hyphens() {
+        let ahead = |ms: u64| blixard_api::moment::show(now_ms() + ms);
+        for good in ["now", "2h", "2020-01-01", "1700000000", &ahead(30_000)] {
+            assert!(parse_past_moment(good).is_ok(), "{good}");
+        }
+        for wrong in ["2999-01-01", "1700000000000", "20270102", &ahead(3_600_000)] {
+            assert!(parse_past_moment(wrong).is_err_and(|text| text.contains("this means")), "{wrong}");
+        }
     }
 
     #[test]

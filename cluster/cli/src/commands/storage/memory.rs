@@ -40,6 +40,7 @@ impl MemorySnapshots {
             let own_mib = vm.spec.disk_mib.saturating_add(vm.spec.memory_mib.into());
             let volumes_mib = vm.saved_volumes.iter().filter_map(|mount| mount.size_mib);
             NamedVolume {
+                backed_up_at_ms: None,
                 id: VolumeId::from_untyped(vm.id),
                 project: vm.project.clone(),
                 name: vm.name.clone(),

@@ -1,5 +1,6 @@
 //! `volume`, `share`, `snapshot` and `restore`.
 
+mod at;
 mod disk;
 mod memory;
 mod new_volume;
@@ -7,3 +8,4 @@ mod parts;
 pub mod share;
 pub mod snapshot;
 pub mod volume;
+mod volume_list;

@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 
 use blixard_api::application_spec::ONE_OFF;
+use blixard_api::moment;
 use blixard_api::mounts::ANONYMOUS_SUFFIX;
+use blixard_api::schedule::RUN_LABEL;
 use blixard_api::vm::VmView;
 use blixard_api::volume::{CreateVolume, NamedVolume, VolumeSource};
 use blixard_workflow::error::unless;
@@ -127,22 +129,33 @@ pub async fn plan(
                 "nothing was changed: {vm} has its data on {}, which the snapshot {snapshot} lacks",
                 owned.join(", ")
             ),
-            suggestion: format!(
-                "--disk-only keeps that data; for older files: blixard volume clone --disk-only {snapshot} NAME"
-            ),
+            suggestion: if disk.labels.contains_key(RUN_LABEL) {
+                format!(
+                    "for all disks of that run: blixard restore {vm} --at {}",
+                    moment::show(disk.created_at_ms)
+                )
+            } else {
+                format!(
+                    "--disk-only keeps that data; for older files: blixard volume clone --disk-only {snapshot} NAME"
+                )
+            },
             code: code::CONFLICT,
         });
     }
     parts.into_iter().map(target).collect()
 }
 
-/// Carries out a [`plan`]. The present volumes become kept disks.
+/// Carries out a [`plan`]. The present volumes become kept disks. All copies begin before the first is
+/// awaited, because a schedule keeps an expired snapshot only while it is being copied.
 pub async fn restore(context: &Context, plan: &[(String, String)]) -> Result<(), CliError> {
+    let mut copies = vec![];
     for (volume, part) in plan {
         let copy_of = Some(VolumeSource::Volume(part.clone()));
         let wanted = CreateVolume { copy_of, replace: true, ..CreateVolume::new(new_id()?, volume.clone()) };
-        let new = context.client.create_volume(&context.project, &wanted).await?;
-        until_there(context, &new.id.to_string()).await?;
+        copies.push(context.client.create_volume(&context.project, &wanted).await?.id);
+    }
+    for id in copies {
+        until_there(context, &id.to_string()).await?;
     }
     Ok(())
 }

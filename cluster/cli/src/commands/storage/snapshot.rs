@@ -3,16 +3,18 @@
 use std::collections::HashSet;
 
 use blixard_api::attachments::Mount;
+use blixard_api::moment;
 use blixard_api::vm::{StopVm, VmView};
 use blixard_api::volume::{CreateVolume, NamedVolume, RestoreSnapshot, VolumeSource};
 use blixard_workflow::plan::root::data_volumes;
 use clap::{Args, Subcommand};
 
 use super::memory::{self, MemorySnapshots};
-use super::parts;
-use super::volume::snapshots;
+use super::volume_list::snapshots;
+use super::{at, parts};
 use crate::error::{CliError, code};
 use crate::exit::ended;
+use crate::options::moments::parse_past_moment;
 use crate::output::progress::Progress;
 use crate::output::results::{change_each, created};
 use crate::remote::context::{Context, new_id};
@@ -75,14 +77,19 @@ pub struct RestoreOptions {
     /// Stop the VM first, and start it again afterwards
     #[arg(long)]
     stop: bool,
-    /// Leave the folders and anonymous volumes of a compose service as they are
+    /// Leave the folders and anonymous volumes of a compose service as they are; with --at, all volumes
     #[arg(long)]
     disk_only: bool,
+    /// Use the newest snapshot that is not after this time: 2026-01-31T14:00:00Z, or 2h
+    ///
+    /// This also restores the volumes to which the VM writes. All disks come from one run of a schedule.
+    #[arg(long, value_name = "TIME", value_parser = parse_past_moment, conflicts_with = "snapshot")]
+    at: Option<u64>,
     /// Name, id or unambiguous prefix of an id
     vm: String,
     /// Name of the snapshot
-    #[arg(value_name = "NAME")]
-    snapshot: String,
+    #[arg(value_name = "NAME", required_unless_present = "at")]
+    snapshot: Option<String>,
 }
 
 /// `snapshot`.
@@ -177,16 +184,37 @@ fn find<'a>(all: &'a [NamedVolume], vm: &VmView, name: &str) -> Option<&'a Named
     snapshots().find(whole).or_else(|| snapshots().find(of_vm))
 }
 
-/// `restore`.
-pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, CliError> {
-    let vm = context.vm(&options.vm);
-    let view = vm.client.vm(vm.project, vm.name).await?;
-    let (name, all) = (&view.name, named(context, &[]).await?);
-    let memories = MemorySnapshots::load(context).await?;
-    let found = (find(&all, &view, &options.snapshot), memories.of(&view, &options.snapshot));
+/// The snapshot of a VM's disk or the one with its memory, and the volumes to restore with their snapshots.
+type Selected<'a> = ((Option<&'a NamedVolume>, Option<&'a VmView>), Vec<(String, String)>);
+
+fn select_by_time<'a>(
+    context: &Context,
+    view: &'a VmView,
+    all: &'a [NamedVolume],
+    at_ms: u64,
+    disk_only: bool,
+) -> Result<Selected<'a>, CliError> {
+    let disks = at::of_vm(all, view, at_ms, disk_only)?;
+    at::check_unused(all, view, &disks)?;
+    for snapshot in disks.own.into_iter().chain(disks.volumes.iter().map(|(_, snapshot)| *snapshot)) {
+        at::note(context, snapshot);
+    }
+    let volumes = disks.volumes.iter().map(|(name, snapshot)| ((*name).to_owned(), snapshot.name.clone()));
+    Ok(((disks.own, None), volumes.collect()))
+}
+
+async fn select_by_name<'a>(
+    context: &Context,
+    view: &VmView,
+    (all, memories): (&'a [NamedVolume], &'a MemorySnapshots),
+    snapshot: &str,
+    disk_only: bool,
+) -> Result<Selected<'a>, CliError> {
+    let name = &view.name;
+    let found = (find(all, view, snapshot), memories.of(view, snapshot));
     if let (Some(disk), Some(memory)) = found {
         return Err(CliError::Usage {
-            message: format!("{name} has two snapshots {:?}, one of them with memory", options.snapshot),
+            message: format!("{name} has two snapshots {snapshot:?}, one of them with memory"),
             suggestion: format!(
                 "blixard restore {name} {0}; blixard restore {name} {1}",
                 disk.name, memory.name
@@ -195,20 +223,34 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     }
     if found == (None, None) {
         return Err(CliError::Vm {
-            message: format!("there is no snapshot {:?} of the VM {name:?}", options.snapshot),
+            message: format!("there is no snapshot {snapshot:?} of the VM {name:?}"),
             suggestion: format!("blixard snapshot ls {name}"),
             code: code::NOT_FOUND,
         });
     }
     let included = match found.0 {
-        Some(disk) if !options.disk_only => parts::plan(context, &view, disk, &all).await?,
-        None if options.disk_only => {
+        Some(disk) if !disk_only => parts::plan(context, view, disk, all).await?,
+        None if disk_only => {
             return Err(CliError::Usage {
-                message: format!("the snapshot {:?} has memory, which needs its volumes", options.snapshot),
+                message: format!("the snapshot {snapshot:?} has memory, which needs its volumes"),
                 suggestion: "leave out --disk-only".into(),
             });
         }
         _ => vec![],
+    };
+    Ok((found, included))
+}
+
+/// `restore`.
+pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, CliError> {
+    let vm = context.vm(&options.vm);
+    let view = vm.client.vm(vm.project, vm.name).await?;
+    let (name, all) = (&view.name, named(context, &[]).await?);
+    let memories = MemorySnapshots::load(context).await?;
+    let snapshot = options.snapshot.as_deref().unwrap_or_default();
+    let (found, included) = match options.at {
+        Some(at_ms) => select_by_time(context, &view, &all, at_ms, options.disk_only)?,
+        None => select_by_name(context, &view, (&all, &memories), snapshot, options.disk_only).await?,
     };
     let progress = Progress::start(context.output, &format!("restoring {name}"));
     let runs = !ended(&view);
@@ -220,9 +262,12 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
         });
     }
     if runs && !options.stop {
+        let flag = if options.disk_only { " --disk-only" } else { "" };
+        let which =
+            options.at.map_or_else(|| snapshot.to_owned(), |ms| format!("--at {}{flag}", moment::show(ms)));
         return Err(CliError::Vm {
             message: format!("the VM {name:?} is not stopped"),
-            suggestion: format!("blixard restore --stop {name} {}", options.snapshot),
+            suggestion: format!("blixard restore --stop {name} {which}"),
             code: code::CONFLICT,
         });
     }
@@ -252,7 +297,7 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
         parts::restore(context, &included).await.inspect_err(|_| context.output.note(&note))?;
     }
     // With its memory it already runs again. After an error it continues as it was.
-    let continues = found.0.is_none() && restored.is_ok();
+    let continues = found.1.is_some() && restored.is_ok();
     let started =
         if runs && !continues { vm.client.start_vm(vm.project, vm.name).await.map(drop) } else { Ok(()) };
     restored.and(started)?;
@@ -263,9 +308,14 @@ pub async fn restore(context: &Context, options: &RestoreOptions) -> Result<u8, 
     };
     drop(progress);
     note_other_image(context, Some(&view), now.as_ref());
-    context.output.note(&format!(
+    if found != (None, None) {
+        context.output.note(&format!(
         "the previous disk of {name} is kept for up to 7 days: blixard volume ls shows it, and blixard volume attach ID {name} brings it back"
     ));
+    }
+    if options.at.is_some() && !included.is_empty() {
+        context.output.note("its previous volumes are kept for up to 7 days: blixard volume ls --kept");
+    }
     let volumes = match found.1 {
         Some(snapshot) => names(snapshot.saved_volumes.iter()).map(|names| {
             format!(
