@@ -247,6 +247,83 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{alertname="BlixardJobRunsSkipped"}', value: 1}]
+  - name: BlixardScheduleFailed
+    interval: 1m
+    input_series:
+      - {series: 'blixard_schedule_failed{job="blixard",instance="a",kind="backup",name="nightly",project="p"}', values: _x20 1+0x19}
+      - {series: 'blixard_schedule_failed{job="blixard",instance="b",kind="backup",name="nightly",project="p"}', values: _x20 1+0x19}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardScheduleFailed"}', value: 1}]
+  - name: BlixardScheduleLate
+    interval: 1m
+    input_series:
+      - {series: 'blixard_schedule_overdue_seconds{job="blixard",instance="a",kind="backup",name="slow",project="p"}', values: 7200+60x40}
+      - {series: 'blixard_schedule_overdue_seconds{job="blixard",instance="a",kind="backup",name="late",project="p"}', values: 21000+60x40}
+      - {series: 'blixard_schedule_overdue_seconds{job="blixard",instance="a",kind="snapshot",name="missed-once",project="p"}', values: 1920+60x31}
+      - {series: 'blixard_schedule_overdue_seconds{job="blixard",instance="a",kind="snapshot",name="hourly",project="p"}', values: 3000+60x40}
+      - {series: 'blixard_schedule_overdue_seconds{job="blixard",instance="b",kind="snapshot",name="hourly",project="p"}', values: 3000+60x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardScheduleLate"}', value: 2}]
+  - name: BlixardBackupFailed
+    interval: 1m
+    input_series:
+      - {series: 'blixard_backups_failed{job="blixard",instance="a",project="p"}', values: 0+0x20 1+0x19}
+      - {series: 'blixard_backups_failed{job="blixard",instance="a",project="q"}', values: 0+0x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardBackupFailed"}', value: 1}]
+  - name: BlixardBackupDamaged
+    interval: 1m
+    input_series:
+      - {series: 'blixard_backups_damaged{job="blixard",instance="a",project="p"}', values: _x20 2+0x19}
+      - {series: 'blixard_backups_damaged{job="blixard",instance="b",project="p"}', values: _x20 2+0x19}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardBackupDamaged"}', value: 1}]
+  - name: BlixardBackupTargetProblem
+    interval: 1m
+    input_series:
+      - {series: 'blixard_backup_target_problem{job="blixard",instance="a",target="nas"}', values: 0+0x20 1+0x19}
+      - {series: 'blixard_backup_target_problem{job="blixard",instance="a",target="s3"}', values: 0+0x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardBackupTargetProblem"}', value: 1}]
+  - name: BlixardStateBackupLate
+    interval: 1m
+    input_series:
+      - {series: 'blixard_state_backup_age_seconds{job="blixard",instance="a",place="local"}', values: 0+60x80}
+      - {series: 'blixard_state_backup_age_seconds{job="blixard",instance="b",place="local"}', values: 0+0x66 86400+60x4 0+0x10}
+      - {series: 'blixard_state_backup_age_seconds{job="blixard",instance="a",place="target"}', values: 0+60x80}
+      - {series: 'blixard_state_backup_age_seconds{job="blixard",instance="b",place="target"}', values: 0+60x80}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{labels: '{alertname="BlixardStateBackupLate"}', value: 2}]
   - name: BlixardImagesMissing
     interval: 1m
     input_series:

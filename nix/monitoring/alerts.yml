@@ -153,6 +153,48 @@ groups:
         annotations:
           summary: 'Runs of the job {{ $labels.project }}/{{ $labels.name }} are skipped'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardjobrunsskipped
+      - alert: BlixardScheduleFailed
+        expr: max by (job, project, name, kind) (blixard_schedule_failed) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The last run of the {{ $labels.kind }} schedule {{ $labels.project }}/{{ $labels.name }} has failed'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardschedulefailed
+      - alert: BlixardScheduleLate
+        expr: |
+          min by (job, project, name, kind) (blixard_schedule_overdue_seconds{kind="backup"}) > 6 * 3600
+          or min by (job, project, name, kind) (blixard_schedule_overdue_seconds{kind="snapshot"}) > 3600
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The {{ $labels.kind }} schedule {{ $labels.project }}/{{ $labels.name }} is late'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardschedulelate
+      - alert: BlixardBackupFailed
+        expr: max by (job, project) (blixard_backups_failed) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'Backups of the project {{ $labels.project }} have failed or are incomplete'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardbackupfailed
+      - alert: BlixardBackupDamaged
+        expr: max by (job, project) (blixard_backups_damaged) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $value }} backups of the project {{ $labels.project }} are damaged'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardbackupdamaged
+      - alert: BlixardBackupTargetProblem
+        expr: max by (job, target) (blixard_backup_target_problem) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'The check or cleanup of the backup target {{ $labels.target }} has failed'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardbackuptargetproblem
+      - alert: BlixardStateBackupLate
+        expr: |
+          blixard_state_backup_age_seconds{place="local"} > 1800
+          or min by (job, place) (blixard_state_backup_age_seconds{place="target"}) > 1800
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The backup of the state is late ({{ $labels.place }} {{ $labels.instance }})'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardstatebackuplate
       - alert: BlixardImagesMissing
         expr: blixard_image_missing_blobs > 0
         for: 15m

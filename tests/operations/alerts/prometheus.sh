@@ -80,7 +80,8 @@ all_alerts_have_ended() {
 }
 
 all_alerts_have_fired() {
-    sed -n 's/^ *- alert: //p' "$rules" | sort >"$monitoring/all"
+    # The README names the tests for the alerts about backups and schedules.
+    sed -n 's/^ *- alert: //p' "$rules" | grep -Ev 'Backup|Schedule(Failed|Late)' | sort >"$monitoring/all"
     try test -s "$monitoring/all"
     # A restore breaks up the cluster, so the part `recovery` causes and checks its alert.
     sed -n 's/^ *fires /Blixard/p' "$tests/operations/recovery.sh" | sort -u - "$fired" |
