@@ -171,6 +171,28 @@ fn a_vmm_that_says_something_else_a_thousand_times_changes_the_report_a_few_time
 }
 
 #[test]
+fn an_import_beyond_the_limit_of_copies_is_refused_as_too_early() {
+    let folder = tempfile::tempdir().unwrap();
+    let host = host(folder.path());
+    let socket = folder.path().join("agent.sock");
+    let listener = Listener::bind(&socket, 0o600).unwrap();
+    let serving = Arc::clone(&host);
+    thread::spawn(move || Server::new(serving).serve(&listener));
+    // Four imports wait for this lock.
+    let state = host.core();
+    let (done, answers) = std::sync::mpsc::channel();
+    for number in 0..5 {
+        let (node, done, file) = (AgentClient::new(&socket), done.clone(), tempfile::tempfile().unwrap());
+        thread::spawn(move || done.send(node.import_volume(VmId::from_parts(1, number), &file)).ok());
+    }
+    let Ok(Err(AgentError::Refused(problem))) = answers.recv_timeout(Duration::from_secs(30)) else {
+        panic!("the fifth import is not refused");
+    };
+    assert_eq!(problem.kind, blixard_agent_api::ProblemKind::NotNow, "{}", problem.message);
+    drop(state);
+}
+
+#[test]
 fn leases_are_renewed_while_the_state_is_locked_and_after_a_plan_that_cannot_be_carried_out() {
     let folder = tempfile::tempdir().unwrap();
     let host = host(folder.path());

@@ -138,12 +138,7 @@ async fn import(
         });
         let Err(error) = imported.await? else { break };
         let may_pass = match &error {
-            AgentError::Refused(problem) => match problem.kind {
-                ProblemKind::NotFound | ProblemKind::NotNow => true,
-                // The agent limits the number of copies, and has no kind of its own for that refusal.
-                ProblemKind::Host => problem.message.ends_with("try again later"),
-                ProblemKind::Invalid | ProblemKind::Stale => false,
-            },
+            AgentError::Refused(it) => matches!(it.kind, ProblemKind::NotFound | ProblemKind::NotNow),
             AgentError::Unreachable(_) => true,
             AgentError::Confused => false,
         };

@@ -111,10 +111,7 @@ async fn carry_out(api: Shared, (project, id, work): (String, VmId, Work)) {
             || (failure.body.retryable
                 && failing_since.get_or_insert_with(Instant::now).elapsed() < RETRY_TIME);
         if !may_pass {
-            let reason = match failure.body.suggestion {
-                Some(suggestion) => format!("{} ({suggestion})", failure.body.message),
-                None => failure.body.message,
-            };
+            let reason = failure.clone().reason();
             tracing::warn!(project, restore = %id, reason, "a restore has failed");
             api.propose(None, ending(&record, reason).of(&record)).await.ok();
         }

@@ -7,6 +7,7 @@ use blixard_api::backup::{BackupSubject, SubjectKind};
 use blixard_api::backup_restore::RestoreBackup;
 use blixard_api::moment;
 use blixard_backup_api::{Described, Error, ErrorKind, Target};
+use http::StatusCode;
 
 use super::format::Description;
 use crate::service::backups::manifest::Manifest;
@@ -46,7 +47,12 @@ pub(super) fn find(
                 "needs a subject such as vm:db instead of an id",
             ));
         }
-        return backups::find(state, project, &request.backup);
+        return backups::find(state, project, &request.backup).map_err(|failure| {
+            let name = &request.backup;
+            let next =
+                format!("give an id from blixard backup ls, or write vm:{name}, volume:{name} or app:{name}");
+            if failure.status == StatusCode::NOT_FOUND { failure.suggest(next) } else { failure }
+        });
     };
     let usable = state.backups_of(project, None).filter(|it| it.has_data());
     let usable = usable.filter(|backup| request.salvage || backup.damage.is_none());

@@ -24,16 +24,11 @@ use blixard_api::{Page, endpoint};
 use http::StatusCode;
 
 pub(crate) use self::contents::failure;
-use super::backups::refuse_condition;
+use super::backups::{by_suffix, refuse_condition};
 use super::options::{Freshness, Listing};
 use super::{Call, Context, Failure, Input, Operation, Replied, Reply, items};
-use crate::raft::ProposeError;
 use crate::state::State;
 use crate::state::backup_restore::{BackupRestoreRecord, BackupRestoreRefusal, RestoreChange};
-use crate::state::level::BACKUP_LEVEL;
-
-/// Shortest end of an id that names a restore.
-const SUFFIX_MIN: usize = 4;
 
 /// What lists show of a restore.
 fn summary(record: &BackupRestoreRecord) -> BackupRestoreView {
@@ -55,15 +50,8 @@ fn summary(record: &BackupRestoreRecord) -> BackupRestoreView {
 }
 
 fn find(state: &State, project: &str, id: &str) -> Result<Arc<BackupRestoreRecord>, Failure> {
-    let wanted = id.to_ascii_uppercase();
-    let all = state.backup_restores_of(project).filter(|_| wanted.len() >= SUFFIX_MIN);
-    let mut found = all.filter(|record| record.request.id.to_string().ends_with(&wanted));
-    match (found.next(), found.next()) {
-        (Some(record), None) => Ok(Arc::clone(record)),
-        (None, _) => Err(BackupRestoreRefusal::Unknown(id.to_owned()).into()),
-        _ => Err(Failure::conflict(format!("the ids of several restores end with {id:?}"))
-            .suggest("use the whole id: blixard backup restores")),
-    }
+    let found = by_suffix(id, state.backup_restores_of(project).map(|it| (it.request.id, it)))?;
+    Ok(found.cloned().ok_or_else(|| BackupRestoreRefusal::Unknown(id.to_owned()))?)
 }
 
 fn find_view(state: &State, project: &str, id: &str) -> items::Found<BackupRestoreView> {
@@ -108,10 +96,7 @@ impl Operation for endpoint::CreateBackupRestore {
         let (api, request) = (&cx.api, body.value()?);
         let id = request.id;
         api.catch_up().await?;
-        let has = api.feature_level();
-        if has < BACKUP_LEVEL {
-            return Err(ProposeError::Level { needs: BACKUP_LEVEL, has }.into());
-        }
+        api.check_backup_level()?;
         let (key, kept) = cx.recall(body.bytes())?;
         let known = api.consensus.replica().state().backup_restore(&cx.project, id).cloned();
         if known.as_ref().is_some_and(|known| known.request != request) {

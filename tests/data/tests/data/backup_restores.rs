@@ -101,6 +101,8 @@ fn volumes_come_from_the_backup_of_the_chosen_time(c: &Cluster) {
     );
 
     c.fails("blixard backup restore volume:data --at 1h", "no usable backup of volume:data from");
+    c.fails("blixard backup restore volume:data --at 2100-01-01", "in the future");
+    c.fails("blixard backup restore data", "write vm:data, volume:data");
     c.fails(format!("blixard backup restore {first} --at 1h"), "needs a subject");
     c.fails(format!("blixard backup restore {first} --only vm:db"), "the backup has no vm:db");
     c.fails(format!("blixard backup restore {project} --as copy"), "one VM or one volume");

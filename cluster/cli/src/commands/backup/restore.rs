@@ -8,7 +8,7 @@ use blixard_api::moment;
 use clap::{Args, Subcommand};
 
 use crate::error::{CliError, code};
-use crate::options::moments::parse_moment;
+use crate::options::moments::parse_past_moment;
 use crate::output::progress::Progress;
 use crate::output::{Table, results};
 use crate::remote::context::{Context, new_id};
@@ -47,7 +47,7 @@ pub struct RestoreArgs {
     #[arg(value_name = "BACKUP")]
     backup: String,
     /// Take the newest backup that is not newer than this: 2h (ago), or 2026-01-31T14:00
-    #[arg(long, value_name = "TIME", value_parser = parse_moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_moment)]
     at: Option<u64>,
     /// Restore only vm:NAME with its volumes, volume:NAME or app:NAME. Can be repeated
     #[arg(long, value_name = "SUBJECT")]
