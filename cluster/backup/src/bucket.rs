@@ -15,6 +15,8 @@ use object_store::client::{
 use object_store::{ClientOptions, RetryConfig};
 use tokio::time::timeout;
 
+use crate::cause::UNUSABLE;
+
 /// Largest response. It is twice the largest pack that restic writes.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Slowest upload that does not count as stalled, in bytes per second.
@@ -100,7 +102,11 @@ impl HttpService for Transport {
         let response = sent.await.map_err(|_| late(time))?.map_err(temporary)?;
         let (head, body) = response.into_parts();
         if head.status.is_redirection() {
-            return Err(permanent("it redirects requests, so the bucket has another endpoint or region"));
+            let region = head.headers.get("x-amz-bucket-region").and_then(|value| value.to_str().ok());
+            return Err(permanent(&match region {
+                Some(region) => format!("the bucket is in another region; use --region {region}"),
+                None => "it redirects requests, so the bucket has another endpoint or region".into(),
+            }));
         }
         Ok(HttpResponse::from_parts(head, self.receive(body).await?.into()))
     }
@@ -129,5 +135,5 @@ fn late(time: Duration) -> HttpError {
 }
 
 fn permanent(text: &str) -> HttpError {
-    HttpError::new(HttpErrorKind::InvalidRequest, io::Error::other(format!("cannot use the server: {text}")))
+    HttpError::new(HttpErrorKind::InvalidRequest, io::Error::other(format!("{UNUSABLE}: {text}")))
 }

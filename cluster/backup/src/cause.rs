@@ -7,6 +7,8 @@ use object_store::client::HttpError;
 
 /// Longest part of a server's text that is passed on, in characters.
 const TEXT_MAX: usize = 300;
+/// Begins the causes that name the next step themselves.
+pub const UNUSABLE: &str = "cannot use the server";
 
 fn sources<'a>(error: &'a object_store::Error) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error as &(dyn Error + 'static)), |error| (*error).source())
@@ -40,7 +42,9 @@ pub fn explain(error: &object_store::Error) -> String {
         }
         None if is_unanswered(error) => {
             let transport = sources(error).skip_while(|source| !source.is::<HttpError>()).nth(1);
-            (transport.map(ToString::to_string).unwrap_or_default(), Some("check the server and the network"))
+            let cause = transport.map(ToString::to_string).unwrap_or_default();
+            let advice = advice_for_transport(&cause);
+            (cause, advice)
         }
         None => {
             let kind = sources(error).find_map(|source| source.downcast_ref()).map(io::Error::kind);
@@ -60,10 +64,24 @@ fn advice_for(code: &str) -> Option<&'static str> {
         "InvalidAccessKeyId" | "SignatureDoesNotMatch" => "check the access key and its secret",
         "AccessDenied" => "let the access key list, read, write and delete objects of the bucket",
         "NoSuchBucket" => "create the bucket, or check its name",
-        "AuthorizationHeaderMalformed" => "check the region",
+        "AuthorizationHeaderMalformed" | "InvalidRegion" | "InvalidRegionName" => {
+            "name the bucket's region with --region"
+        }
         "RequestTimeTooSkewed" => "set the clock of this host",
         "QuotaExceeded" | "XMinioStorageFull" => "make room in the bucket",
         _ => return None,
+    })
+}
+
+/// The errors of TLS arrive here as text.
+fn advice_for_transport(cause: &str) -> Option<&'static str> {
+    Some(match cause {
+        _ if cause.starts_with(UNUSABLE) => return None,
+        _ if cause.contains("InvalidContentType") => {
+            "the server has no TLS, so its place begins with s3:http://"
+        }
+        _ if cause.contains("certificate") => "check the server's name, or give its authority with --ca-file",
+        _ => "check the server and the network",
     })
 }
 

@@ -16,8 +16,13 @@ pub enum Error {
         cause: String,
     },
     /// The target has no marker.
-    #[error("{0} has no file blixard-target; is the folder mounted on this host?")]
-    NotPrepared(String),
+    #[error("{place} has no file blixard-target; {advice}")]
+    NotPrepared {
+        /// The folder or the bucket.
+        place: String,
+        /// What the operator can check.
+        advice: &'static str,
+    },
     /// The place has no file `config`.
     #[error("{0} has no repository; check the address, and whether the folder is mounted")]
     NoRepository(String),

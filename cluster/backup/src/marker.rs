@@ -5,9 +5,10 @@
 use blixard_util::hex;
 use bytes::Bytes;
 use ring::hmac;
+use rustic_core::FileType;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Repository, Store};
+use crate::{Error, Repository, Store, backend};
 
 const MARKER: &str = "blixard-target";
 const CLUSTER: &str = "cluster";
@@ -34,7 +35,13 @@ fn random_text() -> String {
 impl Store {
     /// Checks that this is the root of a target that was prepared with this key.
     pub fn check_marker(&self, key: &str) -> Result<(), Error> {
-        let content = self.read(MARKER)?.ok_or_else(|| Error::NotPrepared(self.address()))?;
+        let advice = if self.is_folder() {
+            "is the folder mounted on this host?"
+        } else {
+            "check the bucket and the prefix"
+        };
+        let content =
+            self.read(MARKER)?.ok_or_else(|| Error::NotPrepared { place: self.address(), advice })?;
         let Marker { salt, check } = serde_json::from_slice(&content).map_err(|_| {
             Error::Damaged(format!("{}/{MARKER} has changed; add the target again", self.address()))
         })?;
@@ -45,7 +52,8 @@ impl Store {
     pub fn prepare(&self, key: &str) -> Result<(), Error> {
         let is_marked = match self.check_marker(key) {
             Ok(()) => true,
-            Err(error @ (Error::NotPrepared(_) | Error::Damaged(_) | Error::WrongKey(_))) => {
+            Err(error @ (Error::NotPrepared { .. } | Error::Damaged(_) | Error::WrongKey(_))) => {
+                self.refuse_repository()?;
                 // The repositories decide, because a marker with another key would shut out the right one.
                 if !self.has_repository_with(key)? && matches!(error, Error::WrongKey(_)) {
                     return Err(error);
@@ -69,6 +77,24 @@ impl Store {
         let mut found: Vec<_> = projects.chain(has_cluster.then(|| CLUSTER.to_owned())).collect();
         found.sort();
         Ok(found)
+    }
+
+    /// restic's users are used to naming a repository, but a target is the place above the repositories.
+    fn refuse_repository(&self) -> Result<(), Error> {
+        let config = self.read(backend::folder(FileType::Config))?;
+        if config.is_none() || backend::list(self, FileType::Key)?.is_empty() {
+            return Ok(());
+        }
+        let place = self.address();
+        let above = place.rsplit_once('/').and_then(|(above, name)| {
+            above
+                .strip_suffix(PROJECTS)
+                .and_then(|it| it.strip_suffix('/'))
+                .or((name == CLUSTER).then_some(above))
+        });
+        let advice =
+            above.map_or("choose a place beside it".into(), |above| format!("its target is {above}"));
+        Err(Error::Invalid(format!("{place} is a restic repository, not a target; {advice}")))
     }
 
     /// Fails if the first repository has another key.

@@ -66,12 +66,14 @@ impl Plan {
         let failed = |error: Errno| Error::disk("read", &disk.name, &error.into());
         // This also tells the size of a block device.
         let bytes = seek(&disk.file, SeekFrom::End(0)).map_err(failed)?;
-        let read = match &disk.changed {
-            Some(changed) => changed.iter().copied().collect(),
-            None => allocated(&disk.file, bytes).map_err(failed)?,
-        };
-        let kept = in_base.into_iter().map(|(number, time)| (number, Some(time)));
-        let mut segments: BTreeMap<_, _> = kept.collect();
+        let mut read = allocated(&disk.file, bytes).map_err(failed)?;
+        let mut segments: BTreeMap<_, _> =
+            in_base.into_iter().map(|(number, time)| (number, Some(time))).collect();
+        if let Some(changed) = &disk.changed {
+            // A changed segment that is a hole has only zeros, so it gets no file.
+            segments.retain(|number, _| !changed.contains(number));
+            read.retain(|number| changed.contains(number));
+        }
         segments.extend(read.into_iter().map(|number| (number, None)));
         segments.split_off(&bytes.div_ceil(SEGMENT_BYTES));
         Ok(Self { disk, bytes, segments })

@@ -1,6 +1,7 @@
 //! Files in a folder or a bucket, with blocking calls.
 
 use std::ops::Range;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use futures::TryStreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
+use rustix::fs::{Mode, OFlags, open};
 use tokio::runtime::Runtime;
 
 use crate::{Bucket, Error, Patience, cause};
@@ -24,17 +26,25 @@ pub struct Store {
     runtime: Arc<Runtime>,
     root: String,
     /// The root, if it is a folder.
-    folder: Option<PathBuf>,
+    folder: Option<Arc<OwnedFd>>,
     prefix: Path,
     /// How many requests are under way, and since when none has ended.
     waiting: Arc<Mutex<(usize, Instant)>>,
 }
 
 impl Store {
-    /// Opens a folder, which must exist.
+    /// Opens a folder, which must exist. It stays open, and all paths lead through its descriptor. So nothing
+    /// is written to the mount point if the folder is unmounted meanwhile.
     pub fn folder(path: &std::path::Path) -> Result<Self, Error> {
-        let objects = LocalFileSystem::new_with_prefix(path).map(|folder| folder.with_fsync(true));
-        Ok(Self { folder: Some(path.to_owned()), ..Self::new(objects, path.display().to_string())? })
+        let root = path.display().to_string();
+        let folder = open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+        let folder = folder.map_err(|error| Error::Target {
+            operation: "open",
+            place: root.clone(),
+            cause: cause::explain(&of_folder(error.into())),
+        })?;
+        let objects = LocalFileSystem::new().with_fsync(true);
+        Ok(Self { folder: Some(Arc::new(folder)), ..Self::new(Ok(objects), root)? })
     }
 
     /// Opens a bucket. It sends no request yet.
@@ -73,7 +83,7 @@ impl Store {
     /// How long a folder has left all requests unanswered. Unlike those to a bucket, they have no time limit.
     pub fn hanging_for(&self) -> Duration {
         let (count, since) = *ignore_poison(self.waiting.lock());
-        if self.folder.is_some() && count > 0 { since.elapsed() } else { Duration::ZERO }
+        if self.is_folder() && count > 0 { since.elapsed() } else { Duration::ZERO }
     }
 
     pub(crate) fn prefix(&self) -> &str {
@@ -81,7 +91,18 @@ impl Store {
     }
 
     fn path(&self, name: &str) -> Path {
-        self.prefix.parts().chain(Path::from(name).parts()).collect()
+        let root =
+            self.folder.as_ref().map(|folder| Path::from(format!("proc/self/fd/{}", folder.as_raw_fd())));
+        root.unwrap_or_default().parts().chain(self.prefix.parts()).chain(Path::from(name).parts()).collect()
+    }
+
+    pub(crate) fn is_folder(&self) -> bool {
+        self.folder.is_some()
+    }
+
+    /// The files below a folder, if the root is one.
+    fn local_files(&self, folder: &str) -> object_store::Result<Vec<(PathBuf, u64)>> {
+        list_folder(format!("/{}", self.path(folder)).as_ref()).map_err(of_folder)
     }
 
     fn run<T>(
@@ -105,8 +126,8 @@ impl Store {
 
     /// The names and sizes of the files in a folder and below it.
     pub(crate) fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, Error> {
-        if let Some(root) = &self.folder {
-            let found = async { list_folder(&root.join(self.path(folder).as_ref())).map_err(of_folder) };
+        if self.is_folder() {
+            let found = async { self.local_files(folder) };
             let name = |path: PathBuf| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             return Ok(self
                 .run("list", folder, found)?
@@ -127,13 +148,15 @@ impl Store {
 
     /// Deletes what killed processes were writing in a folder. `object_store` ends such names with `#1`.
     pub(crate) fn delete_partial_files(&self, folder: &str) -> Result<(), Error> {
-        let Some(root) = &self.folder else { return Ok(()) };
+        if !self.is_folder() {
+            return Ok(());
+        }
         let is_partial = |path: &PathBuf| {
             let parts = path.file_name().and_then(|name| name.to_str()?.split_once('#'));
             parts.is_some_and(|(id, n)| id.parse::<rustic_core::Id>().is_ok() && n.parse::<u32>().is_ok())
         };
         let request = async {
-            let files = list_folder(&root.join(self.path(folder).as_ref())).map_err(of_folder)?;
+            let files = self.local_files(folder)?;
             files
                 .into_iter()
                 .map(|(path, _)| path)

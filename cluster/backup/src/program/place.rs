@@ -41,8 +41,11 @@ pub fn open(place: &Place, if_missing: ErrorKind) -> Result<Root, Failure> {
             Ok(Root { at_first: store.clone(), at_work: store })
         }
         Place::Bucket { endpoint, name, prefix, region, access_key, secret_key, ca_pem } => {
+            // The node checks only the characters of these fields, and `object_store` panics at a wrong URL.
+            if let Err(error) = Url::configured(&endpoint) {
+                return Err(invalid(format!("the endpoint of the bucket {error}")));
+            }
             let bucket = Bucket { endpoint, name, region, access_key, secret_key };
-            check_bucket(&bucket)?;
             let client = Client::new(Options {
                 trust: Some(trust(ca_pem)?),
                 proxies: proxies(),
@@ -85,27 +88,6 @@ fn check_folder(path: &Path, if_missing: ErrorKind) -> Result<(), Failure> {
         _ => (ErrorKind::Target, "check the folder"),
     };
     Err(Failure::new(kind, format!("cannot open {shown}: {error}; {advice}{hint}")))
-}
-
-/// `object_store` panics if it cannot put these into a URL or a header.
-fn check_bucket(bucket: &Bucket) -> Result<(), Failure> {
-    if Url::configured(&bucket.endpoint).is_err() || bucket.endpoint.contains(['?', '#']) {
-        // It may contain a password.
-        return Err(invalid("the endpoint of the bucket is not a URL such as https://s3.example.com".into()));
-    }
-    let is_name =
-        |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte));
-    let fields = [
-        ("name", !bucket.name.is_empty() && is_name(&bucket.name)),
-        ("region", is_name(&bucket.region)),
-        ("access key", bucket.access_key.bytes().all(|byte| byte.is_ascii_graphic())),
-    ];
-    match fields.iter().find(|(_, is_valid)| !is_valid) {
-        Some((field, _)) => {
-            Err(invalid(format!("the {field} of the bucket has characters that S3 does not allow")))
-        }
-        None => Ok(()),
-    }
 }
 
 fn trust(ca_pem: Option<String>) -> Result<Trust, Failure> {

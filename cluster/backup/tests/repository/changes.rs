@@ -55,3 +55,15 @@ fn changes_are_refused_if_their_base_lacks_the_rest() {
     repository.remove(base).unwrap();
     refused(changes_of(&data, base, &[0]));
 }
+
+#[test]
+fn a_changed_segment_that_is_a_hole_becomes_zeros_without_being_read() {
+    let (folder, data) = (Folder::new(), disk(8 * MIB, &[(0, 9), (4 * MIB, 9)]));
+    let base = save(&folder.repository, backup_of(&data)).unwrap();
+    data.set_len(4 * MIB).and_then(|()| data.set_len(16 * MIB)).unwrap();
+    data.write_all_at(b"new", 12 * MIB).unwrap();
+    let progress = Arc::<Progress>::default();
+    let id = folder.repository.save(changes_of(&data, base, &[1, 2, 3]), &progress).unwrap().id;
+    assert_eq!(progress.get(), (4 * MIB, 4 * MIB));
+    assert_restores(&folder.repository, id, &content(&data));
+}

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use blixard_backup::{Disk, Error, NewBackup, Progress, Repository, Store};
-use nix::mount::{MsFlags, mount};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::support::*;
@@ -194,5 +194,22 @@ fn a_full_or_read_only_folder_takes_no_backup_but_serves_restores() {
     mount(none, folder.path(), none, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, none).unwrap();
     assert_fails(save(&repository, backup_of(&small)), &["Read-only file system", "ReadWritePaths"]);
     assert_restores(&repository, first, &content(&small));
-    nix::mount::umount(folder.path()).unwrap();
+    umount2(folder.path(), MntFlags::MNT_DETACH).unwrap();
+}
+
+#[test]
+fn a_folder_that_is_unmounted_meanwhile_gets_no_files() {
+    if !blixard_needs::root() {
+        return;
+    }
+    let (point, data) = (tempfile::tempdir().unwrap(), disk(9, &[(0, 9)]));
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
+    mount(Some("none"), point.path(), Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+    let store = Store::folder(point.path()).unwrap().below("cluster").unwrap();
+    assert_eq!(umount2(point.path(), MntFlags::empty()), Err(nix::Error::EBUSY));
+    umount2(point.path(), MntFlags::MNT_DETACH).unwrap();
+    let repository = Repository::create(&store, KEY).unwrap();
+    assert_restores(&repository, save(&repository, backup_of(&data)).unwrap(), &content(&data));
+    assert_eq!(fs::read_dir(point.path()).unwrap().count(), 0);
 }

@@ -1,12 +1,13 @@
 //! The program with a bucket: its errors, proxies and certificate authorities.
 
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use blixard_backup::Bucket;
-use blixard_backup_api::{ErrorKind, Place, Target, Upkeep};
+use blixard_backup_api::{ErrorKind, Place, Target, Upkeep, Worker};
 use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
@@ -15,7 +16,7 @@ use tokio_rustls::rustls::ServerConfig;
 use crate::process::scripted;
 use crate::server::{ADDRESS, Fate, Server, bucket, relayed, store};
 use crate::support::{KEY, MIB, assert_restic_accepts, content, disk};
-use crate::worker::{SHOP, Site, assert_refused, snapshot_of};
+use crate::worker::{PROGRAM, SHOP, Site, assert_refused, snapshot_of};
 
 fn target(bucket: Bucket, ca_pem: Option<String>) -> Target {
     let Bucket { endpoint, name, region, access_key, secret_key } = bucket;
@@ -33,14 +34,40 @@ async fn a_bucket_that_cannot_be_addressed_is_refused_without_a_request() {
     let valid = Bucket { endpoint: format!("http://{server}"), ..bucket() };
     for (bucket, ca_pem, word) in [
         (Bucket { endpoint: format!("http://me:{KEY}@{server}"), ..valid.clone() }, None, "endpoint"),
-        (Bucket { name: "a b".into(), ..valid.clone() }, None, "name"),
-        (Bucket { access_key: "a\nb".into(), ..valid.clone() }, None, "access key"),
+        (Bucket { endpoint: "http://127.0.0.1:port".into(), ..valid.clone() }, None, "no valid port"),
         (valid.clone(), Some("text".into()), "no certificate"),
     ] {
         assert_refused(site.worker.prepare(&target(bucket, ca_pem)).await, ErrorKind::Invalid, &[word]);
     }
     listener.set_nonblocking(true).unwrap();
     assert!(listener.accept().is_err());
+}
+
+/// A server that gives this answer to anything.
+fn answering(scheme: &str, status: &'static str, body: &'static str) -> Target {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("{scheme}://{}", listener.local_addr().unwrap());
+    thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let answer = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            client.read(&mut [0; 8192]).and_then(|_| client.write_all(answer.as_bytes())).ok();
+        }
+    });
+    target(Bucket { endpoint, ..bucket() }, None)
+}
+
+#[tokio::test]
+async fn a_wrong_region_prefix_or_scheme_names_the_next_step() {
+    let worker = Worker::new(PROGRAM.into());
+    for (target, kind, end) in [
+        (answering("http", "301 Moved\r\nx-amz-bucket-region: r2", ""), ErrorKind::Target, "use --region r2"),
+        (answering("http", "400 No", "<Code>InvalidRegionName</Code>"), ErrorKind::Target, "with --region"),
+        (answering("http", "404 No", "<Code>NoSuchKey</Code>"), ErrorKind::NotPrepared, "and the prefix"),
+        (answering("https", "400 No", ""), ErrorKind::Target, "s3:http://"),
+    ] {
+        let error = worker.repositories(&target).await.unwrap_err();
+        assert!(error.kind == kind && error.message.ends_with(end), "{error:?}");
+    }
 }
 
 #[tokio::test]
@@ -87,7 +114,11 @@ async fn the_program_uses_a_bucket_and_explains_its_failures_in_time() {
 
     let (secure, ca_pem) = behind_tls().await;
     assert_eq!(worker.list(&target(secure.clone(), Some(ca_pem)), SHOP).await.unwrap().len(), 1);
-    assert_refused(worker.prepare(&target(secure, None)).await, ErrorKind::Target, &["certificate"]);
+    assert_refused(
+        worker.prepare(&target(secure, None)).await,
+        ErrorKind::Target,
+        &["certificate", "--ca-file"],
+    );
 }
 
 /// The bucket behind a server with TLS, and that server's certificate.

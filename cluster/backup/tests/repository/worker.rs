@@ -176,6 +176,12 @@ async fn a_target_needs_its_marker_and_its_key() {
     );
     saved.0.and(saved.1).unwrap();
     assert_eq!(worker.repositories(target).await.unwrap(), ["cluster", SHOP]);
+    for name in ["cluster", SHOP] {
+        let inner = Target { place: Place::Folder { path: site.path(name) }, ..target.clone() };
+        let above = format!("its target is {}/target", site.folder.path().display());
+        assert!(worker.prepare(&inner).await.unwrap_err().message.ends_with(&above));
+        assert!(!site.path(name).join("blixard-target").exists());
+    }
     for name in ["", "../x"] {
         assert_refused(worker.list(target, name).await, ErrorKind::Invalid, &[]);
     }
