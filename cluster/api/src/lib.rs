@@ -59,6 +59,7 @@ pub mod application_spec;
 pub mod attachments;
 pub mod audit;
 pub mod backup;
+pub mod backup_place;
 pub mod backup_restore;
 #[cfg(feature = "client")]
 pub mod client;

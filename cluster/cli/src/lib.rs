@@ -134,6 +134,8 @@ async fn dispatch(cli: Cli, output: Output) -> Result<u8, CliError> {
         Command::Quota(command) => quota::quota(&context, command).await,
         Command::Share(options) => share::share(&context, options).await,
         Command::Volume(command) => volume::volume(&context, command).await,
+        Command::Backup(command) => commands::backup::backup(&context, command).await,
+        Command::Schedule(command) => commands::schedule::schedule(&context, command).await,
         Command::Address(command) => address::address(&context, command).await,
         Command::AddressPool(command) => address_pool::address_pool(&context, command).await,
         Command::Network(command) => network::network(&context, command).await,

@@ -7,6 +7,8 @@ mod access;
 mod apply;
 #[path = "program/auto_remove.rs"]
 mod auto_remove;
+#[path = "program/backups.rs"]
+mod backups;
 #[path = "program/compose_reading/mod.rs"]
 mod compose_reading;
 #[path = "program/config.rs"]

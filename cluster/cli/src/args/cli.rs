@@ -11,6 +11,7 @@ use crate::commands::application::compose::ComposeOptions;
 use crate::commands::application::rollout::RolloutCommand;
 use crate::commands::application::scale::ScaleOptions;
 use crate::commands::audit::AuditOptions;
+use crate::commands::backup::BackupCommand;
 use crate::commands::cluster::ClusterCommand;
 use crate::commands::config::ConfigCommand;
 use crate::commands::cp::CopyOptions;
@@ -37,6 +38,7 @@ use crate::commands::ps::PsOptions;
 use crate::commands::quota::QuotaCommand;
 use crate::commands::run::create::CreateOptions;
 use crate::commands::run::options::RunOptions;
+use crate::commands::schedule::ScheduleCommand;
 use crate::commands::secret::SecretCommand;
 use crate::commands::service::ServiceCommand;
 use crate::commands::stats::StatsOptions;
@@ -172,6 +174,12 @@ pub enum Command {
     /// Volumes, which outlive their VMs: create, list, grow, copy, export, import, delete
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Backups in a folder or an S3 bucket: add targets, create, list, restore, verify, remove
+    #[command(subcommand)]
+    Backup(BackupCommand),
+    /// Schedules that create backups or snapshots, and remove old ones
+    #[command(subcommand)]
+    Schedule(ScheduleCommand),
     /// Folders of a host that VMs can mount: offer, list, withdraw
     Share(ShareOptions),
     /// Take a snapshot of a VM, or list and delete snapshots

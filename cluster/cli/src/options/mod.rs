@@ -1,6 +1,7 @@
 //! Options that several commands share, and the parsers of their values.
 
 pub mod addresses;
+pub mod backup_place;
 pub mod cloud_init;
 pub mod container;
 pub mod filter;
