@@ -91,6 +91,7 @@ fn every_change_takes_if_match() {
         "execVmRaw",
         "openVmConsoleRaw",
         "exportVolume",
+        "readRecoveryKey",
         "testClusterPolicies",
         "testProjectPolicies",
     ];

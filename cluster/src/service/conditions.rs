@@ -5,7 +5,7 @@ use http::StatusCode;
 
 use super::{Api, Context, Failure, Reply};
 use crate::raft::ProposeError;
-use crate::state::{Answer, Command, Expected, Key, Resource, State};
+use crate::state::{Answer, Command, Expected, Key, Refusal, Resource, State};
 
 /// Reads a condition: `*`, or a version.
 ///
@@ -77,6 +77,17 @@ pub fn check(state: &State, expected: Option<Expected>, resource: &Resource) -> 
         return Err(ProposeError::Level { needs, has }.into());
     }
     Ok(state.check_version(resource, expected)?)
+}
+
+/// The version of an object whose configuration never changes, such as a kept disk or a backup.
+pub const CONSTANT: u64 = 1;
+
+/// Checks a condition for such an object, which exists.
+pub(super) fn check_constant(expected: Option<Expected>) -> Result<(), Refusal> {
+    match expected {
+        Some(Expected::Version(version)) if version != CONSTANT => Err(Refusal::Version { now: CONSTANT }),
+        _ => Ok(()),
+    }
 }
 
 /// The version of a resource without a generation, if it has one at the feature level of the cluster.

@@ -55,6 +55,14 @@ impl Failure {
         self
     }
 
+    /// The message and the suggestion as one text, for a record.
+    pub fn reason(self) -> String {
+        match self.body.suggestion {
+            Some(suggestion) => format!("{} ({suggestion})", self.body.message),
+            None => self.body.message,
+        }
+    }
+
     /// Marks the failure as one where repeating the request may help.
     #[must_use]
     pub fn retryable(mut self) -> Self {

@@ -28,6 +28,7 @@ use crate::level::{
 };
 use crate::mesh::MeshCommand;
 use crate::restore::RestoreCommand;
+use crate::schedule::{ScheduleChange, ScheduleCommand};
 use crate::secret::SecretCommand;
 use crate::table::Record;
 use crate::{
@@ -579,6 +580,18 @@ impl Command {
             Self::Service(command) => Some(Resource::Service(command.project.clone(), command.name.clone())),
             Self::Restore(command) => command.configures(),
             Self::Job(command) => command.configures(state),
+            Self::Backup(command) => command.configures(),
+            Self::Schedule(command) => match command.as_ref() {
+                ScheduleCommand::Put(new) => Some(Resource::Schedule(new.project.clone(), new.name.clone())),
+                ScheduleCommand::Change { project, name, change, .. } => matches!(
+                    change,
+                    ScheduleChange::Delete
+                        | ScheduleChange::Run
+                        | ScheduleChange::Pause
+                        | ScheduleChange::Resume { .. }
+                )
+                .then(|| Resource::Schedule(project.clone(), name.clone())),
+            },
             Self::If { command, .. } => command.configures(state),
             Self::InitCluster { .. }
             | Self::RenameNode { .. }
@@ -601,9 +614,7 @@ impl Command {
             | Self::Volume(_)
             | Self::Secret(_)
             | Self::Rollout(_)
-            | Self::Backup(_)
             | Self::BackupRestore(_)
-            | Self::Schedule(_)
             | Self::StateBackup(_)
             | Self::KeepResponse(_) => None,
         }

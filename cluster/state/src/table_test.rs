@@ -90,16 +90,17 @@ fn loaded<'a>(state: &State, keys: impl Iterator<Item = &'a RecordKey>) -> State
 fn stored_keys_and_their_order_are_those_of_the_releases() {
     let state = filled();
     let (vm, job, volume) = (id(1), job_id(100), state.volume_named("default", "data").unwrap().id);
-    let kept = id(101);
+    let (kept, backup, restore) = (id(101), crate::backup::tests::FIRST, id(600));
     let expected = format!(
         "cluster node/1 network/default image/img kernel/default vm/{vm} answer/a/b trust join-token/ab \
          api-token/ci policies/ audit project/shop volume/{volume} secret/shop/db job/{job} \
          job-output/{job}/1 version/cluster version/job/default/backup version/quota/shop version/policy//p \
          version/image/img version/kernel/default version/api-token/ci version/address-pool/lan \
-         version/service/default/web \
+         version/service/default/web version/backup-target/nas version/schedule/default/nightly \
          rollout/shop/web restore unheard/1 \
          difference/job/{job} kept/1/{kept} service/default/web address-pool/lan address/{ADDRESS} \
-         holder/{ADDRESS} mesh peer/1"
+         holder/{ADDRESS} mesh peer/1 recovery-key backup-target/nas backup/{backup} \
+         backup-restore/default/{restore} schedule/default/nightly state-backup"
     );
     let keys: Vec<String> = state.keys().iter().map(ToString::to_string).collect();
     assert_eq!(keys.join(" "), expected);

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::changes::Item;
 use crate::level::{CONTROL_LEVEL, FIRST_LEVEL, LIST_LEVEL, PROJECT_IMAGE_LEVEL, ROLLOUT_LEVEL};
+use crate::list_version::{hash, id_key};
 use crate::table::{KeyPart, Record};
 use crate::{NodeId, Refusal, State};
 
@@ -73,6 +74,16 @@ pub enum Resource {
     Service(String, String),
     /// The list of the services of a project.
     Services(String),
+    /// A target for backups by name.
+    BackupTarget(String),
+    /// A schedule by project and name.
+    Schedule(String, String),
+    /// The list of the backups of a project.
+    Backups(String),
+    /// The list of the restores of a project.
+    BackupRestores(String),
+    /// The list of the schedules of a project.
+    Schedules(String),
 }
 
 impl Resource {
@@ -93,6 +104,11 @@ impl Resource {
             | Self::Images
             | Self::JoinTokens => LIST_LEVEL,
             Self::Rollout(..) => ROLLOUT_LEVEL,
+            Self::BackupTarget(_)
+            | Self::Schedule(..)
+            | Self::Backups(_)
+            | Self::BackupRestores(_)
+            | Self::Schedules(_) => crate::level::BACKUP_LEVEL,
             Self::Service(..) | Self::Services(_) => crate::level::MESH,
             Self::ProjectImages(_) => PROJECT_IMAGE_LEVEL,
             Self::Cluster
@@ -136,6 +152,11 @@ impl fmt::Display for Resource {
             Self::Jobs(project) => write!(f, "jobs/{project}"),
             Self::Service(project, name) => write!(f, "service/{project}/{name}"),
             Self::Services(project) => write!(f, "services/{project}"),
+            Self::BackupTarget(name) => write!(f, "backup-target/{name}"),
+            Self::Schedule(project, name) => write!(f, "schedule/{project}/{name}"),
+            Self::Backups(project) => write!(f, "backups/{project}"),
+            Self::BackupRestores(project) => write!(f, "backup-restores/{project}"),
+            Self::Schedules(project) => write!(f, "schedules/{project}"),
             Self::Images => f.write_str("images"),
             Self::ProjectImages(project) => write!(f, "images/{project}"),
             Self::JoinTokens => f.write_str("join-tokens"),
@@ -203,6 +224,19 @@ impl State {
             Resource::ProjectImages(project) => return self.images_version(project),
             Resource::JoinTokens => return self.join_tokens_version(),
             Resource::Addresses(project) => return self.addresses_version(project),
+            Resource::Backups(project) => {
+                return hash(self.backups_of(project, None).map(|it| (id_key(it.id.untyped()), 1)));
+            }
+            Resource::BackupRestores(project) => {
+                return hash(self.backup_restores_of(project).map(|it| (id_key(it.request.id), 1)));
+            }
+            Resource::Schedules(project) => {
+                let version =
+                    |name: &str| self.configured_at(&Resource::Schedule(project.clone(), name.into()));
+                return hash(self.schedules_of(project, None).map(|it| (&it.name, version(&it.name))));
+            }
+            Resource::BackupTarget(name) => self.backup_targets.contains_key(name),
+            Resource::Schedule(project, name) => self.schedule(project, name).is_some(),
             Resource::AddressPool(name) => self.address_pools.contains_key(name),
             Resource::Cluster => self.cluster.one().is_some(),
             Resource::Node(id) => self.nodes.contains_key(id),

@@ -35,8 +35,8 @@ const NOT_HERE: &[&str] = &[
     "POST /v1/node:join",
 ];
 
-/// Changes of objects without a version.
-const UNVERSIONED: &[&str] = &[
+/// These need a target and data, so `tests/data` tests their conditions.
+const OF_BACKUPS: &[&str] = &[
     "PUT /v1/backup-targets/nas",
     "POST /v1/backup-targets/nas:sync",
     "DELETE /v1/backup-targets/nas",
@@ -48,16 +48,11 @@ const UNVERSIONED: &[&str] = &[
     "DELETE P/backups/last",
     "POST P/backup-restores",
     "POST P/backup-restores/last:cancel",
-    "POST P/schedules",
-    "PUT P/schedules/nightly",
-    "POST P/schedules/nightly:run",
-    "POST P/schedules/nightly:pause",
-    "POST P/schedules/nightly:resume",
-    "DELETE P/schedules/nightly",
 ];
 
 const KEPT: &str = "kept disk";
-const LISTS: [&str; 9] = [
+const LISTS: [&str; 10] = [
+    "P/schedules",
     "P/addresses",
     "P/images",
     "P/vms",
@@ -159,6 +154,17 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("POST P/images:prune", json!({}), "P/images"),
         ("PUT P/quota/images", json!({"limit_mib": 9}), "P/quota"),
         ("PUT P/quota/images", json!({}), "P/quota"),
+    ]);
+
+    let hourly = "P/schedules/hourly";
+    let spec = |cron: &str| json!({"kind": "snapshot", "subject": {"kind": "project"}, "cron": cron});
+    changes.all(&[
+        ("POST P/schedules", json!({"name": "hourly", "spec": spec("0 0 1 1 *")}), "P/schedules"),
+        ("PUT P/schedules/hourly", spec("0 0 2 1 *"), hourly),
+        ("POST P/schedules/hourly:pause", none(), hourly),
+        ("POST P/schedules/hourly:resume", none(), hourly),
+        ("POST P/schedules/hourly:run", none(), hourly),
+        ("DELETE P/schedules/hourly", none(), hourly),
     ]);
 
     let web = "P/vms/web";
@@ -297,13 +303,7 @@ fn every_change_is_made_once_for_a_key_and_only_if_its_resource_has_the_expected
         ("POST /v1/cluster:rotate-authority", none(), cluster),
     ]);
 
-    for request in UNVERSIONED {
-        let (method, path) = request.split_once(' ').unwrap();
-        let refused = node.ask(method, &full(path), &[("If-Match", "\"1\"")], b"{}");
-        assert_eq!(refused.json()["details"][0]["field"], "if-match", "{request}: {}", refused.text());
-    }
-
-    let others = [NOT_HERE, UNVERSIONED].concat();
+    let others = [NOT_HERE, OF_BACKUPS].concat();
     let requests = || changes.done.iter().map(String::as_str).chain(others.iter().copied());
     let is_missing =
         |route: &String| !route.starts_with("GET") && !requests().any(|request| fits(route, request));

@@ -3,7 +3,7 @@
 use blixard_api::BackupId;
 use blixard_backup_api::{Damage, Progress};
 
-use super::{patiently, reason, report, reporting};
+use super::{patiently, report, reporting};
 use crate::service::backups::worker;
 use crate::service::{Api, Failure};
 use crate::state::backup::{BackupChange, BackupRecord};
@@ -17,8 +17,27 @@ pub(super) async fn check(api: &Api, id: BackupId) {
     let damage = reporting(&progress, checking, api, find_damage(api, &backup, &progress)).await;
     if let Ok(Some(damage)) = &damage {
         tracing::warn!(backup = %id, project = backup.project, "a backup is damaged: {damage}");
+        // Backups share data. If others are being checked, all of them have been asked for already.
+        let is_alone = {
+            let state = api.consensus.replica().state();
+            let mut others = state.busy_backups().filter(|it| it.id != id && it.is_being_checked());
+            !others.any(|it| it.target == backup.target && it.project == backup.project)
+        };
+        if is_alone && backup.damage.is_none() {
+            check_all(api, &backup.target, &backup.project).await;
+        }
     }
-    report(api, BackupChange::Checked { damage: damage.map_err(reason) }.of(id)).await;
+    report(api, BackupChange::Checked { damage: damage.map_err(Failure::reason) }.of(id)).await;
+}
+
+/// Asks for a check of each backup of a repository that has no known damage.
+pub(super) async fn check_all(api: &Api, target: &str, project: &str) {
+    let checks = {
+        let state = api.consensus.replica().state();
+        let all = state.backups_of(project, None).filter(|it| it.target == target && it.has_data());
+        all.filter(|it| it.damage.is_none()).map(|it| BackupChange::Check.of(it.id)).collect()
+    };
+    crate::background::propose(&api.consensus, checks).await;
 }
 
 async fn find_damage(

@@ -8,8 +8,8 @@ use blixard_api::BackupId;
 use blixard_api::backup::BackupPhase;
 use tokio::time::sleep;
 
-use super::reason;
 use crate::background::propose;
+use crate::service::backups::catalog::missing_part;
 use crate::service::backups::{manifest, worker};
 use crate::service::{Api, Failure};
 use crate::state::backup::{BackupChange, BackupRecord, Part, repository};
@@ -29,7 +29,7 @@ fn deleted(api: &Api, target: &str, project: &str) -> Vec<Arc<BackupRecord>> {
 /// Deletes the backups of a repository that wait for it, and reports the result.
 pub(super) async fn delete(api: &Api, target: &str, project: &str) {
     let backups = deleted(api, target, project);
-    let result = remove(api, target, project, &backups).await.map_err(reason);
+    let result = remove(api, target, project, &backups).await.map_err(Failure::reason);
     let change = result.clone().map_or_else(BackupChange::NotDeleted, |()| BackupChange::Deleted);
     let is_news =
         |backup: &&Arc<BackupRecord>| result.is_ok() || backup.problem.as_ref() != result.as_ref().err();
@@ -55,10 +55,17 @@ async fn remove(api: &Api, name: &str, project: &str, backups: &[Arc<BackupRecor
     let mut manifests: BTreeSet<String> = backups.iter().filter_map(|it| it.manifest.clone()).collect();
     let saved = backups.iter().flat_map(|backup| &backup.parts).filter_map(|part| part.saved.as_ref());
     let mut parts: BTreeSet<String> = saved.map(|saved| saved.snapshot.clone()).collect();
+    let others: Vec<_> = {
+        let state = api.consensus.replica().state();
+        state.backups_of(project, None).filter(|it| it.target == name && it.has_data()).cloned().collect()
+    };
     let snapshots = worker().list(&target, &repository).await?;
     if snapshots.is_empty() {
         return Ok(());
     }
+    // A prune would delete the data of a snapshot that an operator may still put back.
+    let listed = snapshots.iter().map(|snapshot| snapshot.id.as_str()).collect();
+    let are_whole = others.iter().all(|backup| missing_part(backup, &listed).is_none());
     for snapshot in
         snapshots.into_iter().filter(|it| manifest::backup_of(it).is_some_and(|id| ids.contains(&id)))
     {
@@ -68,7 +75,8 @@ async fn remove(api: &Api, name: &str, project: &str, backups: &[Arc<BackupRecor
     for some in [manifests, parts].into_iter().filter(|some| !some.is_empty()) {
         worker().remove(&target, &repository, &Vec::from_iter(some)).await?;
     }
-    if backups.iter().any(|backup| backup.purges)
+    if are_whole
+        && backups.iter().any(|backup| backup.purges)
         && let Err(error) = worker().upkeep(&target, &repository, true, (0, 0)).await
     {
         tracing::info!(target = name, project, "the room of a deleted backup is freed later: {error}");

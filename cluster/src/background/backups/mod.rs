@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::work::{Task, Work};
 use super::{LOOK_AGAIN, LOOK_PAUSE, wake};
-use crate::service::{Api, Failure, Shared};
+use crate::service::{Api, Shared};
 use crate::state::Command;
 
 /// Shortest and longest time between two reports of progress. Each is an entry in the log.
@@ -82,14 +82,6 @@ async fn report(api: &Api, command: Command) {
     while let Err(failure) = api.propose_raw(None, command.clone()).await {
         tracing::debug!("cannot propose {}: {}", command.kind(), failure.body.message);
         sleep(RETRY_PAUSE).await;
-    }
-}
-
-/// A failure as one text for a record.
-fn reason(failure: Failure) -> String {
-    match failure.body.suggestion {
-        Some(suggestion) => format!("{} ({suggestion})", failure.body.message),
-        None => failure.body.message,
     }
 }
 

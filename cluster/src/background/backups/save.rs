@@ -11,7 +11,7 @@ use blixard_api::{BackupId, VmId, VolumeId};
 use blixard_backup_api::{Error, ErrorKind, NewDisk, NewSnapshot, Progress, Target};
 use tokio::time::{Instant, sleep};
 
-use super::{RETRY_PAUSE, patiently, reason, report, reporting, work};
+use super::{RETRY_PAUSE, patiently, report, reporting, work};
 use crate::errors::chain;
 use crate::service::backup_restores::describe::{self, PartContent};
 use crate::service::backups::manifest::{self, Manifest};
@@ -22,6 +22,8 @@ use crate::state::{NodeId, State};
 
 /// For how long a capture is repeated after a failure that may pass, such as a restart of the agent.
 const CAPTURE_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The same while the agent is busy with other copies, which can take hours.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// The backup, if it still runs.
 fn running(api: &Api, id: BackupId) -> Option<Arc<BackupRecord>> {
@@ -71,7 +73,7 @@ pub(super) async fn part(api: &Api, id: BackupId, position: usize) {
             let advanced = |progress| of(PartOutcome::Advanced(progress));
             match reporting(&progress, advanced, api, saver.save(&target)).await {
                 Ok(saved) => PartOutcome::Saved(saved),
-                Err(failure) => obstacle().unwrap_or_else(|| PartOutcome::Failed(reason(failure))),
+                Err(failure) => obstacle().unwrap_or_else(|| PartOutcome::Failed(failure.reason())),
             }
         }
     };
@@ -156,13 +158,14 @@ impl Saver<'_> {
 
     /// The disks at one instant, with the description that fits them.
     async fn capture(&self, wanted: &[WantedDisk]) -> Result<(PartContent, Capture), Failure> {
-        let mut deadline = None;
+        let mut first_failure = None;
         loop {
             let failure = match self.capture_once(wanted.to_vec()).await {
                 Err(failure) if failure.body.retryable => failure,
                 other => return other,
             };
-            if Instant::now() > *deadline.get_or_insert_with(|| Instant::now() + CAPTURE_WAIT_MAX) {
+            let patience = if failure.retry_after_s.is_some() { BUSY_WAIT_MAX } else { CAPTURE_WAIT_MAX };
+            if first_failure.get_or_insert_with(Instant::now).elapsed() > patience {
                 return Err(failure);
             }
             sleep(RETRY_PAUSE).await;
@@ -206,7 +209,7 @@ fn not_captured(error: blixard_agent_api::AgentError) -> Failure {
     use blixard_agent_api::{AgentError, ProblemKind};
     match error {
         AgentError::Refused(problem) if problem.kind == ProblemKind::NotNow => {
-            Failure::unavailable(problem.message)
+            Failure::unavailable(problem.message).retry_after(1)
         }
         AgentError::Refused(problem) => Failure::conflict(problem.message),
         other => other.into(),
@@ -222,6 +225,10 @@ fn duplicate(disk: &NewDisk) -> Result<NewDisk, Error> {
 
 /// Fails the parts whose nodes are down, so that the backup can end with the others.
 pub(super) async fn give_up(api: &Api, id: BackupId) {
+    let older = running(api, id).filter(|it| api.consensus.replica().state().is_from_before_restore(it));
+    if let Some(backup) = older {
+        return settle(api, &backup).await;
+    }
     let failures: Vec<_> = {
         let state = api.consensus.replica().state();
         let parts = state.backup(id).into_iter().flat_map(|backup| backup.parts.iter().enumerate());
@@ -235,11 +242,23 @@ pub(super) async fn give_up(api: &Api, id: BackupId) {
     crate::background::propose(&api.consensus, failures).await;
 }
 
+/// Ends a backup that a restored state has as running. Continuing would store newer data under its old date.
+async fn settle(api: &Api, backup: &BackupRecord) {
+    // If this fails, a later listing finds its manifest.
+    api.list_backup_target(&backup.target).await.ok();
+    let reason = "the cluster was restored while it ran";
+    let open = backup.parts.iter().enumerate().filter(|(_, part)| part.is_open());
+    let failed = open
+        .map(|(position, _)| BackupChange::Part { position, outcome: PartOutcome::Failed(reason.into()) });
+    let changes = failed.chain([BackupChange::End { manifest: Err(reason.into()) }]);
+    crate::background::propose(&api.consensus, changes.map(|change| change.of(backup.id)).collect()).await;
+}
+
 /// Saves the manifest of a backup without open parts, and ends the backup.
 pub(super) async fn end(api: &Api, id: BackupId) {
     let Some(backup) = running(api, id) else { return };
     let manifest = if backup.parts.iter().any(|part| part.saved.is_some()) {
-        save_manifest(api, &backup).await.map_err(reason)
+        save_manifest(api, &backup).await.map_err(Failure::reason)
     } else {
         Err("nothing was saved".to_owned())
     };

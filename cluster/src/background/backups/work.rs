@@ -20,7 +20,7 @@ const TEND_AGAIN_MS: u64 = 60 * 60 * 1000;
 pub(super) enum Work {
     /// Save the part at this position.
     Save(BackupId, usize),
-    /// Fail the parts of lost nodes.
+    /// Fail the parts of lost nodes, or a backup of a restored state.
     GiveUp(BackupId),
     /// Save the manifest.
     End(BackupId),
@@ -64,6 +64,7 @@ fn is_due(target: &TargetRecord, now_ms: u64) -> bool {
 
 fn of_leader(state: &State, backup: &BackupRecord) -> Option<Work> {
     match backup.phase {
+        BackupPhase::Running if state.is_from_before_restore(backup) => Some(Work::GiveUp(backup.id)),
         BackupPhase::Running if backup.parts.iter().any(|part| is_lost(state, part)) => {
             Some(Work::GiveUp(backup.id))
         }
@@ -77,8 +78,8 @@ fn of_leader(state: &State, backup: &BackupRecord) -> Option<Work> {
 pub(super) fn wanted(state: &State, node: NodeId, leads: bool, now_ms: u64) -> Vec<Task> {
     let mut tasks = Vec::new();
     for backup in state.busy_backups() {
-        let is_own =
-            |part: &Part| part.node == node && part.is_open() && backup.phase == BackupPhase::Running;
+        let continues = backup.phase == BackupPhase::Running && !state.is_from_before_restore(backup);
+        let is_own = |part: &Part| continues && part.node == node && part.is_open();
         let save = backup.parts.iter().position(is_own).map(|position| Work::Save(backup.id, position));
         let all = save.into_iter().chain(of_leader(state, backup).filter(|_| leads));
         let task = |work| Task { work, target: backup.target.clone(), project: backup.project.clone() };

@@ -1,6 +1,7 @@
 //! Makes the lists of backups in the state match the manifests in a target.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use blixard_api::{BackupId, check_name};
 use blixard_backup_api::{ErrorKind, Snapshot, Target};
@@ -8,18 +9,20 @@ use blixard_backup_api::{ErrorKind, Snapshot, Target};
 use super::manifest::{self, Manifest};
 use super::worker;
 use crate::service::{Api, Failure};
-use crate::state::backup::{BackupCommand, BackupRecord, repository};
+use crate::state::backup::{BackupChange, BackupCommand, BackupRecord, repository};
 
-/// How many manifests are read and proposed at once.
+/// How many manifests are read at once.
 const MANIFESTS_AT_ONCE: usize = 32;
+/// A log entry gets no further backup once it has so many parts.
+const PARTS_AT_ONCE: usize = 1_000;
 
 /// What is wrong with the backups in a target.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
-    /// Backups that the state had and the target does not.
-    pub gone: usize,
-    /// Snapshots that cannot be read.
-    pub unreadable: usize,
+    /// The problems, for users.
+    pub problems: Vec<String>,
+    /// The projects with a snapshot that is missing or cannot be read. A prune would delete its data.
+    pub doubtful: BTreeSet<String>,
 }
 
 /// The project of a repository, if it has one.
@@ -27,8 +30,16 @@ pub(crate) fn project_of(path: &str) -> Option<&str> {
     path.strip_prefix(&repository("")).filter(|project| check_name(project, false).is_ok())
 }
 
+/// Says which part of a backup has none of these snapshots.
+pub(crate) fn missing_part(backup: &BackupRecord, snapshots: &BTreeSet<&str>) -> Option<String> {
+    let mut saved = backup.parts.iter().filter_map(|part| Some((part, part.saved.as_ref()?)));
+    let lost = saved.find(|(_, saved)| !snapshots.contains(saved.snapshot.as_str()));
+    lost.map(|(part, _)| format!("the snapshot of {} is missing", part.subject))
+}
+
 impl Api {
-    /// Adds the backups that a target has to the state, and removes those that it no longer has.
+    /// Adds the backups that a target has to the state, and removes those that it no longer has. A repository
+    /// that cannot be read is left out.
     pub(crate) async fn sync_backup_target(&self, name: &str) -> Result<(), Failure> {
         self.list_backup_target(name).await.map(drop)
     }
@@ -38,19 +49,48 @@ impl Api {
         self.catch_up().await?;
         let target = self.open_backup_target(name).await?;
         // These are noted first, because a backup that ends during the listing may be missing from it.
-        let mut known = BTreeMap::<String, Vec<(BackupId, String)>>::new();
-        for backup in self.consensus.replica().state().backups().filter(|it| it.target == name) {
-            let manifest = backup.manifest.clone().filter(|_| backup.has_data());
-            known.entry(backup.project.clone()).or_default().extend(manifest.map(|it| (backup.id, it)));
+        let mut known = BTreeMap::<String, Vec<Arc<BackupRecord>>>::new();
+        for backup in
+            self.consensus.replica().state().backups().filter(|it| it.target == name && it.has_data())
+        {
+            known.entry(backup.project.clone()).or_default().push(Arc::clone(backup));
         }
         for project in worker().repositories(&target).await?.iter().filter_map(|path| project_of(path)) {
             known.entry(project.to_owned()).or_default();
         }
         let mut findings = Findings::default();
         for (project, known) in known {
-            Listing { api: self, name, target: &target, project: &project }.run(known, &mut findings).await?;
+            let listed = Listing { api: self, name, target: &target, project: &project }.run(known).await;
+            let (problems, is_doubtful) = match listed {
+                Err(failure) if failure.body.retryable => return Err(failure),
+                Err(failure) => (vec![failure.body.message], true),
+                Ok(counts) => (counts.problems(), counts.unreadable + counts.lacking > 0),
+            };
+            findings.problems.extend(problems.iter().map(|text| format!("{}: {text}", repository(&project))));
+            findings.doubtful.extend(is_doubtful.then_some(project));
         }
         Ok(findings)
+    }
+}
+
+/// What is wrong in one repository.
+#[derive(Default)]
+struct Counts {
+    gone: usize,
+    lacking: usize,
+    unreadable: usize,
+    elsewhere: usize,
+}
+
+impl Counts {
+    fn problems(&self) -> Vec<String> {
+        let all = [
+            (self.gone, "backups were removed by another program"),
+            (self.lacking, "backups lack a snapshot; put it back, or remove those backups"),
+            (self.unreadable, "snapshots cannot be read"),
+            (self.elsewhere, "backups are listed with another target; remove that one, then sync this one"),
+        ];
+        all.iter().filter(|(count, _)| *count > 0).map(|(count, text)| format!("{count} {text}")).collect()
     }
 }
 
@@ -63,39 +103,65 @@ struct Listing<'a> {
 }
 
 impl Listing<'_> {
-    async fn run(&self, known: Vec<(BackupId, String)>, findings: &mut Findings) -> Result<(), Failure> {
+    async fn run(&self, mut known: Vec<Arc<BackupRecord>>) -> Result<Counts, Failure> {
         let snapshots = worker().list(self.target, &repository(self.project)).await?;
-        findings.unreadable += snapshots.iter().filter(|snapshot| snapshot.time_ms.is_none()).count();
         let ids: BTreeSet<&str> = snapshots.iter().map(|snapshot| snapshot.id.as_str()).collect();
-        let mut gone: Vec<BackupId> =
-            known.into_iter().filter(|(_, it)| !ids.contains(it.as_str())).map(|(id, _)| id).collect();
-        gone.retain(|id| self.api.consensus.replica().state().backup(*id).is_some_and(|it| it.has_data()));
-        findings.gone += gone.len();
-        self.record(Vec::new(), gone).await?;
-        for some in self.unlisted(&snapshots).chunks(MANIFESTS_AT_ONCE) {
-            let mut found = match self.read(some).await? {
+        let (unlisted, elsewhere) = self.unlisted(&snapshots);
+        let unreadable = snapshots.iter().filter(|snapshot| snapshot.time_ms.is_none()).count();
+        let mut counts = Counts { unreadable, elsewhere, ..Counts::default() };
+
+        known.retain(|old| {
+            self.api.consensus.replica().state().backup(old.id).is_some_and(|it| it.has_data())
+        });
+        let has_manifest = |it: &Arc<BackupRecord>| it.manifest.as_deref().is_some_and(|id| ids.contains(id));
+        let (there, gone): (Vec<_>, Vec<_>) = known.into_iter().partition(has_manifest);
+        counts.gone = gone.len();
+        self.record(Vec::new(), gone.iter().map(|backup| backup.id).collect()).await?;
+        for backup in there.iter().filter(|backup| missing_part(backup, &ids).is_some()) {
+            counts.lacking += 1;
+            if backup.damage.is_none() {
+                self.api.propose_raw(None, BackupChange::Check.of(backup.id)).await?.1.ok();
+            }
+        }
+
+        for some in unlisted.chunks(MANIFESTS_AT_ONCE) {
+            let found = match self.read(some).await? {
                 Some(all) => all,
                 None => self.read_each(some).await?,
             };
-            findings.unreadable += some.len().saturating_sub(found.len());
-            for backup in &mut found {
-                let mut saved = backup.parts.iter().filter_map(|part| Some((part, part.saved.as_ref()?)));
-                let lost = saved.find(|(_, saved)| !ids.contains(saved.snapshot.as_str()));
-                backup.damage = lost.map(|(part, _)| format!("the snapshot of {} is missing", part.subject));
+            counts.unreadable += some.len().saturating_sub(found.len());
+            let (mut batch, mut parts) = (Vec::new(), 0);
+            for backup in found {
+                let damage = missing_part(&backup, &ids);
+                counts.lacking += usize::from(damage.is_some());
+                parts += backup.parts.len();
+                batch.push(BackupRecord { damage, ..backup });
+                if parts >= PARTS_AT_ONCE {
+                    parts = 0;
+                    self.record(std::mem::take(&mut batch), Vec::new()).await?;
+                }
             }
-            self.record(found, Vec::new()).await?;
+            self.record(batch, Vec::new()).await?;
         }
-        Ok(())
+        Ok(counts)
     }
 
-    /// The manifests of backups that the state lacks.
-    fn unlisted(&self, snapshots: &[Snapshot]) -> Vec<String> {
+    /// The manifests of backups that the state lacks, and the number of those that it has in another target.
+    fn unlisted(&self, snapshots: &[Snapshot]) -> (Vec<String>, usize) {
         let state = self.api.consensus.replica().state();
-        let is_unlisted = |snapshot: &&Snapshot| {
-            let id = manifest::backup_of(snapshot).filter(|_| snapshot.tags.contains(manifest::TAG));
-            id.is_some_and(|id| state.is_unlisted(self.name, self.project, id))
-        };
-        snapshots.iter().filter(is_unlisted).map(|snapshot| snapshot.id.clone()).collect()
+        let (mut unlisted, mut elsewhere) = (Vec::new(), 0);
+        for snapshot in snapshots.iter().filter(|snapshot| snapshot.tags.contains(manifest::TAG)) {
+            match manifest::backup_of(snapshot) {
+                Some(id) if state.is_unlisted(self.name, self.project, id) => {
+                    unlisted.push(snapshot.id.clone())
+                }
+                Some(id) if state.backup(id).is_some_and(|backup| backup.target != self.name) => {
+                    elsewhere += 1
+                }
+                _ => {}
+            }
+        }
+        (unlisted, elsewhere)
     }
 
     /// The backups of these manifests; `None` if one of them is damaged or was removed meanwhile.

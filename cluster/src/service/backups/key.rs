@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use blixard_api::backup::RecoveryKey;
 use blixard_api::endpoint;
 
-use super::refuse_condition;
 use crate::auth::secret_keys::{FOLDER, SecretKey};
 use crate::errors::chain;
 use crate::raft::ProposeError;
@@ -67,7 +66,6 @@ impl Operation for endpoint::ReadRecoveryKey {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<RecoveryKey> {
-        refuse_condition(cx)?;
         cx.api.catch_up().await.ok();
         let key = password(&cx.api.recovery_key().await?);
         let names: Vec<String> =

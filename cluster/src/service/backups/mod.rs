@@ -11,16 +11,16 @@ use std::sync::Arc;
 
 use blixard_api::backup::{BackupPartView, BackupView, BytesDone, CreateBackup};
 use blixard_api::endpoint::body::Empty;
-use blixard_api::{BackupId, Page, endpoint};
+use blixard_api::{BackupId, Page, VmId, endpoint};
 use blixard_backup_api::Worker;
 use http::StatusCode;
 
 use super::options::{Freshness, Listing};
-use super::{Call, Context, Failure, Input, Operation, Replied, Reply, items};
-use crate::state::State;
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, conditions, items};
 use crate::state::backup::{
     BackupChange, BackupCommand, BackupRecord, BackupRefusal, NewBackup, Part, PartDisk,
 };
+use crate::state::{Resource, State};
 
 /// Shortest end of an id that names a backup.
 const SUFFIX_MIN: usize = 4;
@@ -30,27 +30,25 @@ pub(crate) fn worker() -> Worker {
     Worker::beside_this_program()
 }
 
-/// Refuses `If-Match` for an object without a version, because the client relies on its condition.
-pub(crate) fn refuse_condition(cx: &Context) -> Result<(), Failure> {
-    let refusal = || Failure::field("if-match", "bad_format", "this object has no version");
-    cx.expected()?.map_or(Ok(()), |_| Err(refusal()))
+/// The one of `all` whose id ends with `text`. Ids begin with their time, so their ends differ most.
+pub(crate) fn by_suffix<T>(text: &str, all: impl Iterator<Item = (VmId, T)>) -> Result<Option<T>, Failure> {
+    let wanted = text.to_ascii_uppercase();
+    let mut found = all.filter(|(id, _)| id.to_string().ends_with(&wanted));
+    match (found.next(), found.next()) {
+        (None, _) => Ok(None),
+        (Some((_, only)), None) if wanted.len() >= SUFFIX_MIN => Ok(Some(only)),
+        _ => Err(Failure::conflict(format!("{text:?} is too short to identify one id"))
+            .suggest(format!("use the whole id, or {SUFFIX_MIN} or more characters of its end"))),
+    }
 }
 
-/// The backup whose id ends so. Ids begin with their time, so their ends differ most.
+/// The backup with this id, or with an id that ends so.
 pub(crate) fn find(state: &State, project: &str, id: &str) -> Result<Arc<BackupRecord>, Failure> {
-    let (wanted, unknown) = (id.to_ascii_uppercase(), || BackupRefusal::Unknown(id.to_owned()).into());
-    if let Ok(whole) = wanted.parse() {
-        return state.backup(whole).filter(|backup| backup.project == project).cloned().ok_or_else(unknown);
-    }
-    let fits =
-        |backup: &&Arc<BackupRecord>| wanted.len() >= SUFFIX_MIN && backup.id.to_string().ends_with(&wanted);
-    let mut found = state.backups_of(project, None).filter(fits);
-    match (found.next(), found.next()) {
-        (Some(backup), None) => Ok(Arc::clone(backup)),
-        (None, _) => Err(unknown()),
-        _ => Err(Failure::conflict(format!("the ids of several backups end with {id:?}"))
-            .suggest("use the whole id: blixard backup ls")),
-    }
+    let found = match id.to_ascii_uppercase().parse() {
+        Ok(whole) => state.backup(whole).filter(|backup| backup.project == project),
+        Err(_) => by_suffix(id, state.backups_of(project, None).map(|it| (it.id.untyped(), it)))?,
+    };
+    Ok(found.cloned().ok_or_else(|| BackupRefusal::Unknown(id.to_owned()))?)
 }
 
 /// What lists show of a backup.
@@ -83,7 +81,7 @@ fn find_view(state: &State, project: &str, id: &str) -> items::Found<BackupView>
         snapshot: part.saved.as_ref().map(|saved| saved.snapshot.clone()),
         problem: part.problem.clone(),
     });
-    Ok((BackupView { parts: parts.collect(), ..summary(&backup) }, None))
+    Ok((BackupView { parts: parts.collect(), ..summary(&backup) }, Some(conditions::CONSTANT)))
 }
 
 impl Operation for endpoint::ListBackups {
@@ -98,7 +96,9 @@ impl Operation for endpoint::ListBackups {
         let Page { items, cursor, revision } =
             items::page(named, listing.limit, state.revision(), |it| &it.0);
         let items = items.into_iter().map(|(_, view)| view).collect();
-        Ok(Reply::at(revision, Page { items, cursor, revision }))
+        let version =
+            conditions::list_tag(&state, &Resource::Backups(cx.project.clone()), listing.after.as_deref());
+        Ok(Reply::at(revision, Page { items, cursor, revision }).tagged(version))
     }
 }
 
@@ -114,13 +114,13 @@ impl Operation for endpoint::CreateBackup {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<CreateBackup>) -> Replied<BackupView> {
-        refuse_condition(cx)?;
         let CreateBackup { id, mut subject, target } = body.value()?;
         if subject.kind == blixard_api::backup::SubjectKind::Project {
             subject.name.clear();
         }
         let new = NewBackup { id, project: cx.project.clone(), subject, target, schedule: None };
-        let (revision, _) = cx.api.propose(cx.key(body.bytes())?, BackupCommand::Create(new).into()).await?;
+        let command = cx.guarded(Resource::Backups(cx.project.clone()), BackupCommand::Create(new).into())?;
+        let (revision, _) = cx.api.propose(cx.key(body.bytes())?, command).await?;
         let (view, _) = find_view(&cx.api.consensus.replica().state(), &cx.project, &id.to_string())?;
         Ok(Reply::at(revision, view).with_status(StatusCode::CREATED))
     }
@@ -146,9 +146,9 @@ impl Operation for endpoint::DeleteBackup {
 
 /// Changes the backup that a request names. Returns the revision.
 async fn change(cx: &Context, change: BackupChange) -> Result<u64, Failure> {
-    refuse_condition(cx)?;
     let done = cx.once(async |key, _| {
         let id = cx.api.find_newest_in(|state| find(state, &cx.project, &cx.name)).await?.id;
+        conditions::check_constant(cx.expected()?)?;
         cx.api.propose(key, change.of(id)).await
     });
     Ok(done.await?.0)

@@ -23,7 +23,7 @@ fn is_plain(path: &str) -> bool {
 
 fn check_bucket(bucket: &TargetBucket, secret_key: Option<&str>) -> Vec<Detail> {
     let is_word =
-        |text: &str| is_line(text) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
+        |text: &str| is_line(text) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-:".contains(&b));
     let is_token = |text: &str| is_line(text) && text.bytes().all(|byte| byte.is_ascii_graphic());
     let server = bucket.endpoint.strip_prefix("https://").or_else(|| bucket.endpoint.strip_prefix("http://"));
     let is_server = server.is_some_and(|it| is_token(it) && !it.contains(['@', '?', '#']));
@@ -31,11 +31,7 @@ fn check_bucket(bucket: &TargetBucket, secret_key: Option<&str>) -> Vec<Detail> 
     let has_pem = bucket.ca_pem.as_ref().is_none_or(|pem| pem.len() <= PEM_MAX);
     let rules = [
         ("place.bucket.endpoint", is_server, "must be a URL such as https://s3.example.org, without a user"),
-        (
-            "place.bucket.name",
-            is_word(&bucket.name),
-            "must be letters, digits, dots, hyphens and underscores",
-        ),
+        ("place.bucket.name", is_word(&bucket.name), "must be letters, digits and `._-:`"),
         ("place.bucket.prefix", has_prefix, "must be a path without empty parts, `.` and `..`"),
         ("place.bucket.region", is_word(&bucket.region), "must be a name such as us-east-1"),
         ("place.bucket.access_key", is_token(&bucket.access_key), "must be one word"),

@@ -11,18 +11,19 @@ use futures::{StreamExt, stream};
 use http::Method;
 use serde::{Deserialize, Serialize};
 
+use super::catalog::Findings;
 use super::key::password;
-use super::{place, refuse_condition, worker};
+use super::{place, worker};
 use crate::auth::secret_keys::SecretKey;
 use crate::byte_stream::ByteStream;
 use crate::errors::chain;
 use crate::member_client::Question;
-use crate::service::options::Listing;
+use crate::service::options::{Freshness, Listing};
 use crate::service::progress::Step;
-use crate::service::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, items};
+use crate::service::{Api, Call, Context, Failure, Input, Operation, Replied, Reply, conditions, items};
 use crate::state::backup::{BackupCommand, TargetRecord};
 use crate::state::secret::Sealed;
-use crate::state::{NodeStatus, State};
+use crate::state::{NodeStatus, Resource, State};
 
 /// Where a member checks that its host can use a target.
 pub(crate) const CHECK_PATH: &str = "/v1/backup-target-check";
@@ -139,9 +140,30 @@ fn view(state: &State, target: &TargetRecord, is_whole: bool) -> BackupTargetVie
     }
 }
 
-fn reply(cx: &Context) -> Replied<BackupTargetView> {
+fn resource(cx: &Context) -> Resource {
+    Resource::BackupTarget(cx.name.clone())
+}
+
+/// The target of a request, with the problems of the listing that it has just made.
+fn reply(cx: &Context, findings: &Findings) -> Replied<BackupTargetView> {
     let state = cx.api.consensus.replica().state();
-    Ok(Reply::at(state.revision(), view(&state, state.backup_target(Some(&cx.name))?, true)))
+    let problem = (!findings.problems.is_empty()).then(|| findings.problems.join("; "));
+    let target = BackupTargetView { problem, ..view(&state, state.backup_target(Some(&cx.name))?, true) };
+    Ok(conditions::read_answer(&state, &resource(cx), target))
+}
+
+impl Operation for endpoint::GetBackupTarget {
+    type Options = Freshness;
+
+    async fn run(cx: &Call<Self>, freshness: Freshness, (): ()) -> Replied<BackupTargetView> {
+        cx.api.at_least(freshness).await?;
+        let is_whole = cx.caller.may(Action::BackupTargetPut, "", "");
+        let read = |state: &State| {
+            let target = view(state, state.backup_target(Some(&cx.name))?, is_whole);
+            Ok(conditions::read_answer(state, &resource(cx), target))
+        };
+        cx.api.find_newest_in(read).await
+    }
 }
 
 impl Operation for endpoint::ListBackupTargets {
@@ -163,7 +185,6 @@ impl Operation for endpoint::PutBackupTarget {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<PutBackupTarget>) -> Replied<BackupTargetView> {
         let (api, name) = (&cx.api, &cx.name);
-        refuse_condition(cx)?;
         check_name(name, false).map_err(|form| Failure::field("name", "bad_format", form))?;
         let wanted = body.value()?;
         let form = || Failure::field("recovery_key", "bad_format", "is not what `blixard backup key` prints");
@@ -173,24 +194,33 @@ impl Operation for endpoint::PutBackupTarget {
         let _step = api.controls.progress.enter(Step::UseTarget);
         api.catch_up().await?;
         api.check_backup_level()?;
+        conditions::check(&api.consensus.replica().state(), cx.expected()?, &resource(cx))?;
         api.consensus.replica().state().check_target(name, &wanted.place)?;
         target.key = match &given {
             Some(key) => password(key),
             None => api.password_for(name, &wanted).await?,
         };
+        if api.consensus.replica().state().backup_target(Some(name)).is_ok() {
+            // `prepare` would write a new marker into a folder that is not mounted.
+            worker().repositories(&target).await.map_err(|error| match error.kind {
+                ErrorKind::NotPrepared => Failure::from(error)
+                    .suggest(format!("if its backups are lost, first: blixard backup target rm {name}")),
+                _ => error.into(),
+            })?;
+        }
         worker().prepare(&target).await?;
         api.check_other_hosts(&target).await?;
 
         let recovery_key = api.recovery_key_or(given.as_ref()).await?;
         let sealed = seal_secrets(&recovery_key, name, target.key, wanted.secret_key)?;
         let (place, default) = (wanted.place, wanted.default);
-        api.propose(None, BackupCommand::PutTarget { name: name.clone(), place, sealed, default }.into())
-            .await?;
-        api.sync_backup_target(name).await.map_err(|failure| {
+        let command = BackupCommand::PutTarget { name: name.clone(), place, sealed, default };
+        api.propose(None, cx.guarded(resource(cx), command.into())?).await?;
+        let findings = api.list_backup_target(name).await.map_err(|failure| {
             failure
                 .suggest(format!("the target was added; list its backups: blixard backup target sync {name}"))
         })?;
-        reply(cx)
+        reply(cx, &findings)
     }
 }
 
@@ -198,11 +228,11 @@ impl Operation for endpoint::SyncBackupTarget {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<BackupTargetView> {
-        refuse_condition(cx)?;
         let _step = cx.api.controls.progress.enter(Step::UseTarget);
-        cx.api.sync_backup_target(&cx.name).await?;
+        cx.api.check_now(cx.expected()?, resource(cx)).await?;
+        let findings = cx.api.list_backup_target(&cx.name).await?;
         cx.api.propose(None, BackupCommand::Tend { name: cx.name.clone() }.into()).await?;
-        reply(cx)
+        reply(cx, &findings)
     }
 }
 
@@ -210,9 +240,8 @@ impl Operation for endpoint::DeleteBackupTarget {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Empty> {
-        refuse_condition(cx)?;
         let command = BackupCommand::DeleteTarget { name: cx.name.clone() };
-        let (revision, _) = cx.api.propose(cx.key(&[])?, command.into()).await?;
+        let (revision, _) = cx.api.propose(cx.key(&[])?, cx.guarded(resource(cx), command.into())?).await?;
         Ok(Reply::at(revision, Empty {}))
     }
 }

@@ -12,7 +12,7 @@ use crate::{Answer, Outcome, State};
 /// Longest stored reason in characters.
 const REASON_MAX: usize = 1_000;
 
-fn shortened(reason: &str) -> String {
+pub(crate) fn shortened(reason: &str) -> String {
     reason.chars().take(REASON_MAX).collect()
 }
 

@@ -5,8 +5,8 @@ use blixard_api::backup::{BackupSubject, BytesDone, TargetPlace};
 use serde::{Deserialize, Serialize};
 
 use super::{BackupRecord, OfSchedule, SavedPart};
-use crate::Refusal;
 use crate::secret::Sealed;
+use crate::{Refusal, Resource};
 
 /// A backup to begin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ pub enum BackupCommand {
     Listed {
         /// Name of the target.
         target: String,
-        /// Backups of one project to add, unless they are known to have ended well. Their manifests have these records.
+        /// Backups of one project to add, as their manifests have them. See [`crate::State::is_unlisted`].
         found: Vec<BackupRecord>,
         /// Backups whose manifests are gone.
         gone: Vec<BackupId>,
@@ -159,6 +159,15 @@ impl BackupCommand {
             Self::Change { change: BackupChange::Check, .. } => "verify_backup",
             Self::Change { change: BackupChange::Delete | BackupChange::Purge, .. } => "delete_backup",
             Self::Change { .. } => "report_backup",
+        }
+    }
+
+    pub(crate) fn configures(&self) -> Option<Resource> {
+        match self {
+            Self::PutTarget { name, .. } | Self::DeleteTarget { name } => {
+                Some(Resource::BackupTarget(name.clone()))
+            }
+            _ => None,
         }
     }
 

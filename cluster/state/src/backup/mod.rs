@@ -17,6 +17,7 @@ use blixard_api::backup::{BackupCheck, BackupPhase, BackupSubject, BytesDone};
 use blixard_api::{BackupId, VmId};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::apply::shortened;
 pub use self::command::{BackupChange, BackupCommand, BackupRefusal, NewBackup, PartOutcome};
 pub(crate) use self::index::BackupIndex;
 pub use self::parts::Members;
@@ -194,6 +195,11 @@ impl State {
     /// A backup.
     pub fn backup(&self, id: BackupId) -> Option<&Arc<BackupRecord>> {
         self.backups.get(&id)
+    }
+
+    /// Whether a backup began before the cluster was restored. Its target may have its end.
+    pub fn is_from_before_restore(&self, backup: &BackupRecord) -> bool {
+        self.restored_at_ms().is_some_and(|at_ms| backup.created_at_ms < at_ms)
     }
 
     /// The backups of all projects in order of id.

@@ -109,12 +109,19 @@ impl State {
             parts.push(new_part(SubjectKind::Vm, &vm.name, vm.id, vm.node, disks));
         }
         for volume in volumes {
-            let Some(node) = volume.node.filter(|_| volume.exists) else { continue };
-            let disk = PartDisk { id: volume.id.untyped(), volume: Some(volume.name.clone()) };
-            let position = self.writer_of(volume).and_then(|vm| positions.get(&vm.id));
-            match position.and_then(|position| parts.get_mut(*position)) {
-                Some(part) => part.disks.push(disk),
-                None => parts.push(new_part(SubjectKind::Volume, &volume.name, disk.id, node, vec![disk])),
+            // Any other volume that does not exist yet is empty.
+            let has_data = volume.exists || volume.import || volume.copy_of.is_some();
+            let Some(node) = volume.node.filter(|_| has_data) else { continue };
+            let position = self.writer_of(volume).and_then(|vm| positions.get(&vm.id).copied());
+            let position = position.unwrap_or_else(|| {
+                parts.push(new_part(SubjectKind::Volume, &volume.name, volume.id.untyped(), node, vec![]));
+                parts.len() - 1
+            });
+            if let Some(part) = parts.get_mut(position) {
+                part.disks.push(PartDisk { id: volume.id.untyped(), volume: Some(volume.name.clone()) });
+                if !volume.exists {
+                    part.problem = Some(format!("the copy or import of {:?} is not complete", volume.name));
+                }
             }
         }
         if parts.is_empty() {

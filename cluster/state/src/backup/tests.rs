@@ -91,6 +91,24 @@ fn a_volume_is_saved_with_the_vm_that_writes_to_it() {
 }
 
 #[test]
+fn a_volume_that_is_being_restored_fails_the_part_of_its_vm() {
+    let (mut cluster, _) = cluster();
+    let vm = cluster.state.vms.edit(id(1)).unwrap();
+    (vm.desired, vm.observed.phase) = (blixard_api::vm::Desired::Stopped, blixard_api::vm::Phase::Stopped);
+    cluster.state.loaded();
+    let new = serde_json::json!({
+        "id": volume_id(32), "project": "default", "name": "data", "copy_of": volume_id(30), "replace": true,
+    });
+    cluster.run(Command::Volume(VolumeCommand::Create(serde_json::from_value(new).unwrap()))).unwrap();
+    for command in [begin(FIRST, "project"), saved(FIRST, 1, 7), saved(FIRST, 2, 7), end(FIRST)] {
+        cluster.run(command).unwrap();
+    }
+    let backup = cluster.state.backup(FIRST).unwrap();
+    assert_eq!(backup.phase, BackupPhase::Incomplete);
+    assert!(backup.problem.as_ref().unwrap().starts_with("vm:a has failed: the copy or import"));
+}
+
+#[test]
 fn a_backup_is_complete_only_with_all_parts_and_a_manifest() {
     let failed = || PartOutcome::Failed("a read error".into());
     for (outcome, manifest, phase) in [

@@ -1,8 +1,9 @@
 //! Backups are complete or say that they are not, read only what has changed, and are found again.
 
-use serde_json::Value;
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
 
-use crate::harness::{Case, Cluster, case};
+use crate::harness::{Case, Cluster, case, until};
 
 pub const ALL: &[Case] = &[
     case!(1, restic_restores_each_backup_and_the_second_reads_only_the_changes),
@@ -10,6 +11,9 @@ pub const ALL: &[Case] = &[
     case!(1, a_changed_byte_is_found_and_the_next_backup_is_sound).long(),
     case!(1, backups_are_found_again_only_with_their_key).long(),
     case!(1, projects_and_targets_have_backups_of_their_own).long(),
+    case!(1, a_missing_snapshot_or_a_broken_repository_is_reported_and_hurts_no_other).long(),
+    case!(1, a_restored_state_does_not_repeat_a_backup_with_newer_data).long(),
+    case!(1, changes_of_backups_and_targets_depend_on_their_condition).long(),
     case!(3, a_backup_outlives_its_client_and_its_node_and_reports_a_lost_host).long(),
 ];
 
@@ -70,8 +74,11 @@ fn a_target_that_is_away_or_full_fails_the_backup_and_keeps_earlier_ones(c: &Clu
     c.good("mkdir nas disk; mount -t tmpfs -o size=12M none disk; mount --bind disk nas");
     add_target(c);
     let first = back_up(c, "volume:data");
-    c.good("umount nas; blixard exec db fill /data 8 16 1");
+    // The folder is busy while the cluster saves its state there.
+    c.until("umount nas");
+    c.good("blixard exec db fill /data 8 16 1");
     c.fails("blixard backup create volume:data", "mounted");
+    c.fails("blixard backup target add nas $PWD/nas", "backup target rm nas");
     assert_eq!(c.good("ls -A nas"), "", "an unmounted folder gets no repository");
     c.good("mount --bind disk nas");
     c.fails("blixard backup create volume:data", "space");
@@ -88,12 +95,13 @@ fn a_changed_byte_is_found_and_the_next_backup_is_sound(c: &Cluster) {
     c.good("blixard exec db fill /data 8 8 1");
     let first = back_up(c, "volume:data");
     let id = first["id"].as_str().unwrap();
+    back_up(c, "volume:data");
     c.good(
         "pack=$(ls -S nas/projects/default/data/*/* | head -n 1); chmod u+w $pack
         dd if=/dev/urandom of=$pack bs=1 seek=1000000 count=8 conv=notrunc status=none",
     );
     c.fails(format!("blixard backup verify {id}"), "are lost");
-    assert!(c.get("volumes/data")["backed_up_at_ms"].is_null());
+    until("both backups are damaged", || c.get("volumes/data")["backed_up_at_ms"].is_null());
     let second = back_up(c, "volume:data");
     restore_with_restic(c, &second, "volume-data");
     c.good(format!("cmp out.img {}", c.file_of("volumes/data")));
@@ -149,11 +157,85 @@ fn projects_and_targets_have_backups_of_their_own(c: &Cluster) {
     c.good(format!("blixard backup verify {}; {} check --read-data", ids[2], restic("nas")));
     c.good(format!("blixard backup rm {}", ids[2]));
     c.good("[ $(du -sm nas/projects/default | cut -f 1) -le 2 ]; blixard backup target sync far");
-    crate::harness::until("the target is checked", || {
-        c.get("/v1/backup-targets")["items"][0]["checked_at_ms"].is_u64()
-    });
+    until("the target is checked", || c.get("/v1/backup-targets")["items"][0]["checked_at_ms"].is_u64());
     assert!(c.get("/v1/backup-targets")["items"][0]["problem"].is_null());
     assert_eq!(phases(c), ["complete", "complete"]);
+}
+
+fn a_missing_snapshot_or_a_broken_repository_is_reported_and_hurts_no_other(c: &Cluster) {
+    add_target(c);
+    c.in_project("a").run("--name db img serve");
+    c.in_project("a").good("blixard backup create vm:db");
+    c.run("--name db -v data:/data:size=128M img serve");
+    c.good("blixard exec db fill /data 8 8 1");
+    let backup = back_up(c, "volume:data");
+    let (id, snapshot) = (backup["id"].as_str().unwrap(), backup["parts"][0]["snapshot"].as_str().unwrap());
+    c.good(format!("mv nas/projects/default/snapshots/{snapshot} ."));
+    c.says("blixard backup target sync nas", "lack a snapshot");
+    until("it is checked", || c.get("/v1/backup-targets/nas")["checked_at_ms"].is_u64());
+    until("it is damaged", || c.get(format!("backups/{id}"))["damage"].is_string());
+    c.good(format!("mv {snapshot} nas/projects/default/snapshots; blixard backup verify {id}"));
+
+    c.good("mkdir copy; cp -a nas/blixard-target nas/projects copy");
+    c.says("blixard backup target add copy $PWD/copy", "listed with another target");
+    c.good(
+        "rm -r copy/projects/a/snapshots; rm -f copy/projects/a/config; echo junk >copy/projects/a/config",
+    );
+    c.good("blixard backup target rm nas");
+    c.says("blixard backup target sync copy", "projects/a");
+    assert_eq!(c.get(format!("backups/{id}"))["target"], "copy");
+}
+
+fn a_restored_state_does_not_repeat_a_backup_with_newer_data(c: &Cluster) {
+    add_target(c);
+    c.run("--name db img serve");
+    c.good("blixard exec db put /file good");
+    c.signal("agent", 1, Signal::SIGSTOP);
+    let id = c.good("blixard -q backup create -d vm:db");
+    c.kill("node", 1);
+    c.good("tar -C 1 -cf node.tar node/raft");
+    c.signal("agent", 1, Signal::SIGCONT);
+    c.start("node", 1);
+    let path = format!("backups/{id}");
+    until("it is complete", || c.get(&path)["phase"] == "complete");
+    let parts = c.get(&path)["parts"].clone();
+    c.good("blixard exec db put /file ruined");
+    c.restore_backup(|| {});
+    until("it has ended", || c.get(&path)["phase"] == "complete");
+    assert_eq!(c.get(&path)["parts"], parts);
+    c.good(format!("blixard backup restore {id} --as old"));
+    c.has("old", "/file", "good");
+}
+
+fn changes_of_backups_and_targets_depend_on_their_condition(c: &Cluster) {
+    add_target(c);
+    c.run("--name db img serve");
+    let backup = c.good("blixard -q backup create vm:db");
+    let place = c.get("/v1/backup-targets/nas")["place"].clone();
+    let (id, subject) = ("01M7Q5CQG00000000000000001", json!({ "kind": "project" }));
+    let key = c.good("blixard -q backup key");
+    let restore = json!({ "id": id, "backup": backup, "copy_as": "copy" });
+    for (request, body) in [
+        ("PUT /v1/backup-targets/nas".to_owned(), json!({ "place": place })),
+        ("POST /v1/backup-targets/nas:sync".into(), json!({})),
+        ("POST /v1/cluster:back-up".into(), json!({})),
+        ("POST /v1/cluster:restore".into(), json!({ "place": place, "recovery_key": key })),
+        ("POST P/backups".into(), json!({ "id": id, "subject": subject })),
+        (format!("POST P/backups/{backup}:verify"), json!({})),
+        (format!("DELETE P/backups/{id}"), json!({})),
+        ("POST P/backup-restores".into(), restore),
+        (format!("POST P/backup-restores/{id}:cancel"), json!({})),
+        ("DELETE /v1/backup-targets/nas".into(), json!({})),
+    ] {
+        let (method, path) = request.split_once(' ').unwrap();
+        let (path, body) = (path.replace("P/", "/v1/projects/default/"), body.to_string());
+        let with =
+            |tag: &str| c.request_with(&format!("If-Match: {tag}\r\n"), method, &path, body.as_bytes());
+        assert_eq!(with("999999")["error"], "generation_mismatch", "{request}");
+        // The restore may have ended, and the cluster and its target are in use.
+        let answer = with("*");
+        assert!(answer["error"].is_null() || answer["error"] == "conflict", "{request}: {answer}");
+    }
 }
 
 fn a_backup_outlives_its_client_and_its_node_and_reports_a_lost_host(c: &Cluster) {
@@ -165,10 +247,10 @@ fn a_backup_outlives_its_client_and_its_node_and_reports_a_lost_host(c: &Cluster
     c.good("blixard exec db2 fill /data 8 64 1");
     let id = c.good("blixard -q backup create -d project");
     let path = format!("backups/{id}");
-    crate::harness::until("a part is under way", || c.quietly("ls nas/projects/default/locks/*").is_good);
+    until("a part is under way", || c.quietly("ls nas/projects/default/locks/*").is_good);
     c.kill("node", 2);
     c.start("node", 2);
-    crate::harness::until("it has ended", || c.get(&path)["phase"] != "running");
+    until("it has ended", || c.get(&path)["phase"] != "running");
     assert_eq!(c.get(&path)["phase"], "complete");
     c.good(format!("blixard backup verify {id}"));
     c.until_formed(3);
