@@ -77,15 +77,16 @@ impl State {
         (copies != known).then_some(Command::Node { node, change: NodeChange::Copies(copies) })
     }
 
-    /// The disks of a subject that have data. Those of a VM are the ones to which it writes.
+    /// The disks of a subject that have data. Those of a VM are the ones to which it writes. A disk that
+    /// cannot be copied now counts too, for example during its restore. A run without it would otherwise be
+    /// complete, and displace one that has it.
     fn disks_to_snapshot(&self, project: &str, subject: &BackupSubject) -> Result<Vec<Disk>, BackupRefusal> {
         let Members { vms, mut volumes } = self.backup_members(project, subject)?;
         if subject.kind == SubjectKind::Vm {
             let written = || vms.iter().flat_map(|vm| &vm.attachments.mounts).filter(|mount| mount.writes());
             volumes.retain(|volume| written().any(|mount| mount.volume == volume.name));
         }
-        let has_disk =
-            |vm: &&&Arc<VmRecord>| vm.has_volume && vm.unlisted_since == 0 && vm.root_volume().is_none();
+        let has_disk = |vm: &&&Arc<VmRecord>| vm.has_volume && vm.root_volume().is_none();
         let of_vms = vms.iter().filter(has_disk).map(|vm| {
             let data = vm.attachments.mounts.iter().filter(|mount| mount.create_subpath && !mount.read_only);
             let data: BTreeSet<String> = data.map(|mount| mount.volume.clone()).collect();
@@ -97,7 +98,8 @@ impl State {
                 data_volumes: data.into_iter().collect(),
             }
         });
-        let of_volumes = volumes.iter().filter(|volume| volume.exists).filter_map(|volume| {
+        let has_data = |it: &&&Arc<VolumeRecord>| it.exists || it.copy_of.is_some() || it.import;
+        let of_volumes = volumes.iter().filter(has_data).filter_map(|volume| {
             Some(Disk {
                 of: BackupSubject { kind: SubjectKind::Volume, name: volume.name.clone() },
                 id: volume.id.untyped(),

@@ -233,6 +233,26 @@ fn a_failed_snapshot_or_a_lost_host_makes_a_run_incomplete() {
 }
 
 #[test]
+fn a_run_is_incomplete_while_a_volume_is_restored_or_imported() {
+    for (name, mut new_volume) in
+        [("far", json!({ "replace": true })), ("new", json!({ "import": true, "node": 1 }))]
+    {
+        let mut cluster = cluster();
+        cluster.run(put(new("s", Snapshot, "project"))).unwrap();
+        assert_eq!(complete_run(&mut cluster, "s"), None);
+        (new_volume["id"], new_volume["name"]) = (json!(id(40)), name.into());
+        if name == "far" {
+            new_volume["copy_of"] = json!(get(&cluster, "s").snapshots[0].volumes[2]);
+        }
+        add_volume(&mut cluster, new_volume);
+        assert_eq!(complete_run(&mut cluster, "s"), Some(format!("{name:?} has no data yet")));
+        let all = runs(&cluster, "s");
+        expire(&mut cluster, "s", &all);
+        assert_eq!(runs(&cluster, "s"), [all[0]]);
+    }
+}
+
+#[test]
 fn a_run_that_cannot_begin_creates_nothing_and_has_failed() {
     let mut cluster = cluster();
     assert!(cluster.run(put(new("s", Snapshot, "vm:b"))).is_err());
