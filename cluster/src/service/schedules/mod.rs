@@ -11,15 +11,15 @@ use blixard_api::{Detail, Page, check_name, endpoint};
 use blixard_policy::Action;
 use http::StatusCode;
 
-use super::backups::refuse_condition;
+use super::authz::Grant;
 use super::error::detail;
 use super::input::Parsed;
 use super::options::{Freshness, Listing};
 use super::vms::validate;
-use super::{Call, Context, Failure, Input, Operation, Replied, Reply, items};
+use super::{Call, Context, Failure, Input, Operation, Replied, conditions, items};
 use crate::schedule::{Schedule, ScheduleError};
-use crate::state::State;
 use crate::state::schedule::{NewSchedule, ScheduleChange, ScheduleCommand, ScheduleRecord, ScheduleRefusal};
+use crate::state::{Resource, State};
 
 impl From<ScheduleRefusal> for Failure {
     fn from(refusal: ScheduleRefusal) -> Self {
@@ -47,7 +47,8 @@ fn find(state: &State, project: &str, name: &str) -> Result<Arc<ScheduleRecord>,
 }
 
 fn find_view(state: &State, project: &str, name: &str) -> items::Found<ScheduleView> {
-    find(state, project, name).map(|schedule| (view(&schedule), None))
+    find(state, project, name)
+        .map(|schedule| (view(&schedule), conditions::tag(state, &resource(project, name))))
 }
 
 fn view(schedule: &ScheduleRecord) -> ScheduleView {
@@ -68,20 +69,37 @@ fn view(schedule: &ScheduleRecord) -> ScheduleView {
     }
 }
 
+fn resource(project: &str, name: &str) -> Resource {
+    Resource::Schedule(project.to_owned(), name.to_owned())
+}
+
 fn answer(cx: &Context, name: &str, revision: u64) -> Replied<ScheduleView> {
-    let (view, _) = find_view(&cx.api.consensus.replica().state(), &cx.project, name)?;
-    Ok(Reply::at(revision, view))
+    let state = cx.api.consensus.replica().state();
+    let view = view(find(&state, &cx.project, name)?.as_ref());
+    Ok(conditions::change_answer(&state, &resource(&cx.project, name), StatusCode::OK, revision, view))
+}
+
+impl items::Item for ScheduleView {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The right to read schedules is that of the whole project.
+    fn is_readable(&self, _: &Grant) -> bool {
+        true
+    }
 }
 
 impl Operation for endpoint::ListSchedules {
     type Options = Listing;
 
     async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<ScheduleView>> {
-        cx.api.at_least(listing.freshness).await?;
-        let state = cx.api.consensus.replica().state();
-        let views = state.schedules_of(&cx.project, listing.after.as_deref()).map(|schedule| view(schedule));
-        let page = items::page(views, listing.limit, state.revision(), |view| &view.name);
-        Ok(Reply::at(page.revision, page))
+        let next = |listing: &Listing| {
+            let state = cx.api.consensus.replica().state();
+            let views = state.schedules_of(&cx.project, listing.after.as_deref()).map(|it| view(it));
+            items::page(views, listing.limit, state.revision(), |view| &view.name)
+        };
+        items::list(cx, listing, Resource::Schedules, next).await
     }
 }
 
@@ -97,7 +115,6 @@ impl Operation for endpoint::CreateSchedule {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<CreateSchedule>) -> Replied<ScheduleView> {
-        refuse_condition(cx)?;
         let Parsed { value, details } = body.parse()?;
         let Some(CreateSchedule { name, spec }) = value else { return Err(Failure::invalid(details)) };
         let new = check(cx, name, spec, "spec.", details)?;
@@ -109,7 +126,6 @@ impl Operation for endpoint::PutSchedule {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<ScheduleSpec>) -> Replied<ScheduleView> {
-        refuse_condition(cx)?;
         let Parsed { value, details } = body.parse()?;
         let Some(spec) = value else { return Err(Failure::invalid(details)) };
         let new = check(cx, cx.name.clone(), spec, "", details)?;
@@ -152,7 +168,12 @@ fn check(
 async fn put(cx: &Context, body: &[u8], new: NewSchedule) -> Replied<ScheduleView> {
     permit(cx, &new.name, &new.spec)?;
     let name = new.name.clone();
-    let (revision, _) = cx.api.propose(cx.key(body)?, ScheduleCommand::Put(Box::new(new)).into()).await?;
+    let of = if new.replace { resource(&cx.project, &name) } else { Resource::Schedules(cx.project.clone()) };
+    let command = cx.guarded(of, ScheduleCommand::Put(Box::new(new)).into())?;
+    let (revision, _) = match cx.recall(body)? {
+        (_, Some(kept)) => kept,
+        (key, None) => cx.api.propose(key, command).await?,
+    };
     answer(cx, &name, revision)
 }
 
@@ -175,10 +196,10 @@ async fn change(
     cx: &Context,
     change: fn(&Context, &ScheduleRecord) -> Result<ScheduleChange, Failure>,
 ) -> Result<u64, Failure> {
-    refuse_condition(cx)?;
     let done = cx.once(async |key, _| {
         let schedule = cx.api.find_newest_in(|state| find(state, &cx.project, &cx.name)).await?;
-        cx.api.propose(key, change(cx, &schedule)?.of(&schedule)).await
+        let command = change(cx, &schedule)?.of(&schedule);
+        cx.api.propose(key, cx.guarded(resource(&cx.project, &cx.name), command)?).await
     });
     Ok(done.await?.0)
 }
@@ -219,6 +240,8 @@ impl Operation for endpoint::DeleteSchedule {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<Empty> {
-        Ok(Reply::at(change(cx, |_, _| Ok(ScheduleChange::Delete)).await?, Empty {}))
+        let revision = change(cx, |_, _| Ok(ScheduleChange::Delete)).await?;
+        let (state, of) = (cx.api.consensus.replica().state(), resource(&cx.project, &cx.name));
+        Ok(conditions::change_answer(&state, &of, StatusCode::OK, revision, Empty {}))
     }
 }
