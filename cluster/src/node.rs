@@ -319,7 +319,7 @@ async fn start<S: Storage>(
     let clients = http::in_process::clients(Arc::clone(&api));
     driver.start("rollouts", |stop| rollouts::run(Arc::clone(&api), Arc::clone(&clients), stop));
     driver.start("backups", |stop| backups::run(Arc::clone(&api), stop));
-    driver.start("restores", |stop| backup_restores::run(Arc::clone(&api), Arc::clone(&clients), stop));
+    driver.start("restores", |stop| backup_restores::run(Arc::clone(&api), stop));
     driver.start("schedules", |stop| schedules::run(Arc::clone(&api), stop));
     driver.start("state backups", |stop| state_backups::run(Arc::clone(&api), stop));
     driver.start("replicas", |stop| replicas::run(Arc::clone(&api), clients, stop));

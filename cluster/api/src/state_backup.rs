@@ -67,6 +67,9 @@ pub struct RestoreState {
     /// The id of the cluster. Required if the place has backups of several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
+    /// Restore shared volumes as ordinary ones. Without this they and their VMs are left out.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unshare: bool,
 }
 
 impl fmt::Debug for RestoreState {

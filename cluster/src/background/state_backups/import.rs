@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_api::backup::SubjectKind;
 use blixard_api::backup_restore::{OnExisting, RestoreBackup};
 use blixard_api::state_backup::{RestoreCounts, RunningRestore};
 use blixard_api::{BackupId, VmId, endpoint};
@@ -13,7 +14,6 @@ use tokio::time::{Instant, sleep};
 
 use super::LOOK_PAUSE;
 use crate::service::authz::Sender;
-use crate::service::state_backups::reason;
 use crate::service::{Conditions, Failure, Input, Shared};
 use crate::state::State;
 use crate::state::application::rollout::Author;
@@ -54,7 +54,7 @@ pub(super) async fn run(api: &Shared) {
             failing_since.filter(|(_, before)| *before == done).unwrap_or_else(|| (Instant::now(), done)),
         );
         if !is_transient(&failure) || since.elapsed() > PATIENCE {
-            work.change(ImportChange::End(Err(reason(&failure)))).await.ok();
+            work.change(ImportChange::End(Err(failure.reason()))).await.ok();
         }
     }
 }
@@ -70,7 +70,7 @@ fn own_problem<T>(result: Result<T, Failure>) -> Result<Option<String>, Failure>
     match result {
         Ok(_) => Ok(None),
         Err(failure) if is_transient(&failure) => Err(failure),
-        Err(failure) => Ok(Some(reason(&failure))),
+        Err(failure) => Ok(Some(failure.reason())),
     }
 }
 
@@ -121,10 +121,14 @@ impl Work<'_> {
                 self.restore_some(&mut plan, &mut counts, *backup, some).await?;
             }
         }
-        // One VM can fail the restore of many, and a VM may need a volume from an older backup.
-        for (backup, positions) in steps.iter().rev() {
-            for one in positions.chunks(1) {
-                self.restore_some(&mut plan, &mut counts, *backup, one).await?;
+        // One VM can fail the restore of many, and a VM may have waited for a volume.
+        for kind in [SubjectKind::Volume, SubjectKind::Vm] {
+            for (backup, position) in
+                steps.iter().flat_map(|(id, all)| all.iter().map(move |it| (*id, *it))).collect::<Vec<_>>()
+            {
+                if plan.wanted.get(position).is_some_and(|wanted| wanted.subject.kind == kind) {
+                    self.restore_some(&mut plan, &mut counts, backup, &[position]).await?;
+                }
             }
         }
         self.add(old.records_after_vms()).await?;
@@ -147,11 +151,17 @@ impl Work<'_> {
         let names: Vec<String> = self.read(|new| new.backup_targets().map(|it| it.name.clone()).collect());
         let mut unreadable = BTreeMap::new();
         for name in names {
-            let listed = self.api.sync_backup_target(&name).await;
-            if name == self.import.source.target {
-                listed?;
-            } else if let Some(problem) = own_problem(listed)? {
-                unreadable.insert(name, problem);
+            match self.api.list_backup_target(&name).await {
+                Ok(found) => {
+                    let problems = found.problems.join("; ");
+                    unreadable.extend(
+                        found.doubtful.iter().map(|project| (format!("{name}/{project}"), problems.clone())),
+                    );
+                }
+                Err(failure) if name == self.import.source.target || is_transient(&failure) => {
+                    return Err(failure);
+                }
+                Err(failure) => drop(unreadable.insert(name, failure.reason())),
             }
         }
         Ok(unreadable)
@@ -172,7 +182,9 @@ impl Work<'_> {
     ) -> Result<(), Failure> {
         let missing = |plan: &Plan| -> Vec<_> {
             let wanted = positions.iter().filter_map(|position| plan.wanted.get(*position));
-            self.read(|new| wanted.filter(|it| !it.is_in(new)).cloned().collect())
+            self.read(|new| {
+                wanted.filter(|it| !it.is_in(new) && it.awaited_volume(new).is_none()).cloned().collect()
+            })
         };
         let (before, mut problem) = (missing(plan), None);
         if let Some(first) = before.first() {
@@ -187,6 +199,7 @@ impl Work<'_> {
                 existing: OnExisting::Keep,
                 only: before.iter().map(|wanted| wanted.subject.clone()).collect(),
                 no_start: true,
+                unshare: self.import.unshare,
                 ..RestoreBackup::new(id, backup.to_string())
             };
             let (path, body) = ([running.project.as_str()], Input::of(&request)?);
@@ -202,7 +215,7 @@ impl Work<'_> {
                 None => self.until_ended(&running).await,
                 refused => refused,
             };
-            counts.done += before.len().saturating_sub(missing(plan).len()) as u64;
+            counts.done += self.read(|new| before.iter().filter(|it| it.is_in(new)).count()) as u64;
         }
         for position in positions {
             let Some(wanted) = plan.wanted.get_mut(*position) else { continue };
@@ -210,7 +223,12 @@ impl Work<'_> {
                 new.vm_named(&wanted.project, &wanted.subject.name).is_some_and(|vm| vm.start == 0)
             };
             if !self.read(|new| wanted.is_in(new)) {
-                wanted.problem.clone_from(&problem);
+                let awaited = self.read(|new| wanted.awaited_volume(new).map(str::to_owned));
+                let waits = awaited.map(|name| format!("it needs the volume {name}, which is not back"));
+                wanted.problem = waits.or_else(|| problem.clone());
+            } else if wanted.subject.kind == SubjectKind::Volume {
+                // It keeps its problem if the backup of a VM has brought it instead.
+                wanted.problem.take_if(|_| before.iter().any(|it| it.id == wanted.id));
             } else if wanted.runs && self.read(is_new) {
                 let (path, body) =
                     ([wanted.project.as_str(), &wanted.subject.name], Input::from_json(Vec::new()));

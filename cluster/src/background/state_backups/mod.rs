@@ -96,7 +96,7 @@ async fn upload(api: &Api) {
 }
 
 fn is_upload_due(state: &State, now_ms: u64) -> bool {
-    if state.backup_target(None).is_err() || state.running_import().is_some() {
+    if state.backup_target(None).is_err() || state.import().is_some() {
         return false;
     }
     let (Some(record), Some(stored)) = (state.state_backup(), state.stored_state()) else { return true };

@@ -1,5 +1,6 @@
 //! The backups that `blixard-node --restore` reads: those in the node's folder, or those in a target.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{bail, ensure};
@@ -12,6 +13,7 @@ use crate::auth::secret_keys::SecretKey;
 use crate::raft::FIRST_NODE;
 use crate::raft::archive::{self, Head, Series, Source, moment};
 use crate::service::state_backups::snapshots::{Content, Listing};
+use crate::state::{NodeId, State};
 
 pub(super) enum Backups {
     /// The newest is last. The text says why a still newer one cannot be read.
@@ -54,6 +56,31 @@ impl Backups {
             Self::Local(all, _) => archive::merged(all.iter().map(|(_, period)| *period)),
             Self::Remote(_, listing) => archive::merged(listing.snapshots.iter().map(|it| it.period)),
         }
+    }
+
+    /// The newest state that can be read, its voters, and whether no later backup is damaged.
+    pub async fn latest(&self, state: &Path) -> Option<(State, BTreeSet<NodeId>, bool)> {
+        let (count, mut is_newest) = match self {
+            Self::Local(all, damage) => (all.len(), damage.is_none()),
+            Self::Remote(_, listing) => (listing.snapshots.len(), listing.unreadable == 0),
+        };
+        for position in (0..count).rev() {
+            let source = match self {
+                Self::Local(all, _) => all.get(position)?.0.open(state),
+                Self::Remote(target, listing) => {
+                    Content::download(target, listing.snapshots.get(position)?, state)
+                        .await
+                        .map(|it| it.source)
+                }
+            };
+            if let Ok(source) = source
+                && let Some((state, is_whole)) = source.replay_intact()
+            {
+                return Some((state, source.head.voters, is_newest && is_whole));
+            }
+            is_newest = false;
+        }
+        None
     }
 
     /// The backup for a time, and the keys of secrets that it brings.

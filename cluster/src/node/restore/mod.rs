@@ -23,9 +23,9 @@ use super::damaged::{member_addresses, remove_folder};
 use crate::auth::identity::Keys;
 use crate::auth::tls::{CONNECT_MAX, Tls};
 use crate::clock;
-use crate::raft::archive::{Replayed, Until, moment};
+use crate::raft::archive::{Until, moment};
 use crate::raft::{FIRST_NODE, recover};
-use crate::state::{NodeId, State};
+use crate::state::{NodeId, State, invariants};
 
 /// Nodes that are called at once.
 const NODES_AT_ONCE: usize = 64;
@@ -56,16 +56,28 @@ pub(super) async fn run(config: &Config) -> anyhow::Result<()> {
     let (source, keys) = backups.open(folder, options.at).await?;
     let mut backup = source.replay(Until::Time(options.at))?;
     let (mut voters, mut others) = (source.head.voters.clone(), addresses(&backup.state));
-    // An earlier time is still of use if the newest backup is damaged.
+    // The node would refuse to start on such a state.
+    let broken = invariants::broken(&backup.state);
+    ensure!(
+        broken.is_empty(),
+        "these invariants do not hold for the backup: {}; choose an earlier time, or use `blixard cluster \
+         restore from` on empty hosts",
+        broken.join("; ")
+    );
     if options.at.is_some()
-        && let Ok((newest, _)) = backups.open(folder, None).await
-        && let Ok(Replayed { state, .. }) = newest.replay(Until::Time(None))
+        && let Some((state, newest_voters, is_newest)) = backups.latest(folder).await
         && state.trust().is_some_and(|new| backup.state.trust().is_none_or(|old| old.cluster == new.cluster))
     {
-        voters = newest.head.voters;
+        voters = newest_voters;
         others.extend(addresses(&state));
         // The nodes' certificates are from the present authority, and a replaced one may have been exposed.
         backup.state.take_trust_from(&state);
+        if !is_newest {
+            tracing::warn!(
+                "the newest backup is damaged, so a replaced authority may return; if you have replaced it \
+                 lately, run blixard cluster rotate-authority again"
+            );
+        }
     }
     let node = own_number(config, &backup.state, tls.as_ref())?;
     others.extend(member_addresses(config, tls.as_ref()).into_iter().flat_map(|known| known.others));

@@ -15,7 +15,7 @@ use crate::raft::codec::Reader;
 use crate::raft::snapshot_data::each_record;
 use crate::raft::types::{Entry, LogId};
 use crate::raft::vault::{Vault, VaultError};
-use crate::state::{State, feature_level, invariants};
+use crate::state::{State, feature_level};
 
 const NEWER: &str = "a newer version has written it; install that version";
 
@@ -92,9 +92,16 @@ impl Source {
             return Err(anyhow!("{error:#}; try --at {}", moment(intact)).context(refused()));
         }
         ensure!(replayed.state.feature_level() <= feature_level(), "{}: {NEWER}", refused());
-        let broken = invariants::broken(&replayed.state);
-        ensure!(broken.is_empty(), "{}: these invariants do not hold: {}", refused(), broken.join("; "));
         Ok(replayed)
+    }
+
+    /// Builds the newest state that the intact part of the files gives. Returns whether that is all of it.
+    pub fn replay_intact(&self) -> Option<(State, bool)> {
+        let vault = Vault::for_reading(&self.data_keys);
+        let state = self.load_base(&vault).ok()?;
+        let mut replayed = Replayed { state, at_ms: self.head.period.from_ms, last: self.head.base };
+        let is_whole = self.apply_log(&vault, Until::Time(None), &mut replayed).is_ok();
+        Some((replayed.state, is_whole))
     }
 
     fn load_base(&self, vault: &Vault) -> anyhow::Result<State> {

@@ -20,7 +20,7 @@ pub(crate) const FOLDER: &str = "state-backups";
 pub(super) const BASE: &str = "base";
 pub(super) const LOG: &str = "log";
 const HEAD: &str = "head";
-/// For how long a series is kept after its end, in milliseconds.
+/// For how long a series is kept after the next one has begun, in milliseconds.
 pub(super) const KEPT_MS: u64 = 7 * 86_400_000;
 /// Most bytes of all series. The newest one is kept in any case.
 const BYTES_MAX: u64 = 2 << 30;
@@ -125,12 +125,14 @@ pub(super) fn damaged(path: &Path) -> String {
 
 /// The oldest series of this list that must be removed.
 pub(super) fn expired(all: &[Series], now_ms: u64) -> &[Series] {
-    let mut bytes = 0_u64;
+    let (mut bytes, mut next_from_ms) = (0_u64, None::<u64>);
     let mut from_newest = all.iter().enumerate().rev().zip(1..);
     let first_expired = from_newest.find(|((_, series), count)| {
         let head = series.head.as_ref().ok();
         bytes = bytes.saturating_add(head.map_or(0, |head| head.base_bytes.saturating_add(head.log_bytes)));
-        let is_old = head.is_some_and(|head| now_ms.saturating_sub(head.period.until_ms) > KEPT_MS);
+        // An idle cluster adds no entry, so a series is current until the next one begins.
+        let is_old = next_from_ms.is_some_and(|next_ms| now_ms.saturating_sub(next_ms) > KEPT_MS);
+        next_from_ms = head.map(|head| head.period.from_ms).or(next_from_ms);
         *count > 1 && (is_old || bytes > BYTES_MAX || *count > SERIES_MAX)
     });
     first_expired.and_then(|((position, _), _)| all.get(..=position)).unwrap_or_default()

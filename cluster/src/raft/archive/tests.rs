@@ -222,6 +222,8 @@ async fn a_changed_byte_and_a_cut_in_each_file_are_reported_and_a_torn_write_is_
     let now_ms = clock::now_ms();
     assert_eq!(expired(&all, now_ms).len(), 0);
     assert_eq!(expired(&all, now_ms + 2 * KEPT_MS).len(), 3);
+    all[0].head.as_mut().unwrap().period = Period { from_ms: 1, until_ms: 1 };
+    assert_eq!(expired(&all, now_ms).len(), 0, "the oldest was idle until now");
     all[1].head.as_mut().unwrap().log_bytes = 3 << 30;
     assert_eq!(expired(&all, now_ms).len(), 2);
 }

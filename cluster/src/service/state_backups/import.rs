@@ -9,7 +9,7 @@ use super::snapshots::{Content, Listed, Listing};
 use super::{blocking, refused};
 use crate::auth::secret_keys::SecretKey;
 use crate::raft::archive::{Replayed, Until, moment};
-use crate::service::backups::{refuse_condition, targets, worker};
+use crate::service::backups::{targets, worker};
 use crate::service::options::Freshness;
 use crate::service::progress::Step;
 use crate::service::{Api, Call, Failure, Input, Operation, Replied, Reply};
@@ -17,7 +17,7 @@ use crate::state::backup::TargetRecord;
 use crate::state::state_backup::{
     ImportChange, ImportSource, Imported, NewImport, StateBackupCommand, StateBackupRefusal,
 };
-use crate::state::{Command, Proposal, State};
+use crate::state::{Command, Proposal, Resource, State, invariants};
 
 impl Operation for endpoint::GetStateRestore {
     type Options = Freshness;
@@ -49,8 +49,8 @@ impl Operation for endpoint::RestoreState {
 
     async fn run(cx: &Call<Self>, (): (), body: Input<RestoreState>) -> Replied<StateRestoreView> {
         let api = &cx.api;
-        refuse_condition(cx)?;
-        let RestoreState { place, secret_key, recovery_key, at_ms, cluster } = body.value()?;
+        api.check_now(cx.expected()?, Resource::Cluster).await?;
+        let RestoreState { place, secret_key, recovery_key, at_ms, cluster, unshare } = body.value()?;
         if SecretKey::permanent_from_text(&recovery_key).is_none() {
             return Err(Failure::field(
                 "recovery_key",
@@ -119,7 +119,7 @@ impl Operation for endpoint::RestoreState {
         let settings = old.cluster().ok_or_else(|| Failure::conflict("the backup has no cluster"))?;
         let (defaults, automatic_sizes, down_limit) =
             (settings.defaults, settings.automatic_sizes, settings.down_limit);
-        let new = NewImport { source, target, defaults, automatic_sizes, down_limit };
+        let new = NewImport { source, target, defaults, automatic_sizes, down_limit, unshare };
         let command = Command::from(StateBackupCommand::BeginImport(Box::new(new)));
         if begun.is_none() {
             api.rehearse(command.clone(), old).await?;
@@ -156,7 +156,10 @@ impl Api {
             for (revision, command) in (attempt..).zip([begin].into_iter().chain(steps)) {
                 copy.apply(revision, &Proposal { now_ms: 0, key: None, by: None, command })?;
             }
-            Ok(())
+            // A node does not start on such a state. Most invariants are about VMs, which are not imported.
+            let Some(broken) = invariants::broken(&copy).pop() else { return Ok(()) };
+            Err(Failure::conflict(format!("this invariant does not hold for the backup: {broken}"))
+                .suggest("choose an earlier time with --at"))
         });
         rehearsal.await.map_err(|error| Failure::internal(error.to_string()))?
     }

@@ -13,12 +13,12 @@ mod upload;
 use blixard_api::endpoint;
 use blixard_api::state_backup::{StateBackups, StateCopies};
 
-use super::backups::refuse_condition;
 use super::options::Freshness;
 use super::progress::Step;
 use super::{Api, Call, Failure, Operation, Replied, Reply};
 use crate::raft::FIRST_NODE;
 use crate::raft::archive::{self, Bases};
+use crate::state::Resource;
 use crate::state::level::BACKUP_LEVEL;
 use crate::state::state_backup::StateBackupRefusal;
 
@@ -53,12 +53,6 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 pub(crate) fn refused(error: anyhow::Error) -> Failure {
     Failure::conflict(format!("{error:#}"))
-}
-
-/// A failure with its next step, as the state stores it.
-pub(crate) fn reason(failure: &Failure) -> String {
-    let message = &failure.body.message;
-    failure.body.suggestion.as_ref().map_or_else(|| message.clone(), |step| format!("{message} ({step})"))
 }
 
 impl Api {
@@ -114,7 +108,7 @@ impl Operation for endpoint::BackUpState {
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<StateBackups> {
         let api = &cx.api;
-        refuse_condition(cx)?;
+        api.check_now(cx.expected()?, Resource::Cluster).await?;
         let _step = api.controls.progress.enter(Step::UseTarget);
         api.catch_up().await?;
         api.check_backup_level()?;

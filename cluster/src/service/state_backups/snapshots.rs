@@ -32,6 +32,7 @@ pub(crate) struct Listed {
     /// Name of the node that has stored it.
     pub node: String,
     pub period: Period,
+    pub incarnation: u64,
     pub revision: u64,
 }
 
@@ -44,6 +45,7 @@ impl Listed {
             series: tag("series-")?.to_owned(),
             node: tag("node-")?.to_owned(),
             period: Period { from_ms: tag("from-")?.parse().ok()?, until_ms: snapshot.time_ms? },
+            incarnation: tag("incarnation-")?.parse().ok()?,
             revision: tag("revision-")?.parse().ok()?,
         })
     }
@@ -60,10 +62,14 @@ pub(crate) struct Listing {
 
 impl Listing {
     pub async fn read(target: &Target) -> Result<Self, blixard_backup_api::Error> {
-        let all = worker().list(target, REPOSITORY).await?;
+        Ok(Self::of(&worker().list(target, REPOSITORY).await?))
+    }
+
+    fn of(all: &[Snapshot]) -> Self {
         let mut snapshots: Vec<Listed> = all.iter().filter_map(Listed::of).collect();
-        snapshots.sort_by_key(|it| (it.period.until_ms, it.revision));
-        Ok(Self { snapshots, unreadable: all.iter().filter(|it| it.time_ms.is_none()).count() })
+        // A clock may have been wrong, so times do not decide.
+        snapshots.sort_by_key(|it| (it.incarnation, it.revision, it.period.until_ms));
+        Self { snapshots, unreadable: all.iter().filter(|it| it.time_ms.is_none()).count() }
     }
 
     /// Keeps the snapshots of the cluster with this id. Without one, the target must have only one cluster.
@@ -151,10 +157,12 @@ impl Content {
     pub(super) async fn save(self, target: &Target, cluster: &str, node: &str) -> anyhow::Result<Listed> {
         let Source { head, base, log, data_keys, .. } = self.source;
         let (series, period, revision) = (head.id.clone(), head.period, head.revision());
+        let incarnation = head.incarnation;
         let tags = [
             format!("series-{series}"),
             format!("node-{node}"),
             format!("from-{}", period.from_ms),
+            format!("incarnation-{incarnation}"),
             format!("revision-{revision}"),
         ];
         let (secret_keys, data_keys) = (texts(&self.keys), texts(&data_keys));
@@ -174,7 +182,15 @@ impl Content {
             base: None,
         };
         let id = worker().save(target, REPOSITORY, new, &Progress::default()).await?.id;
-        Ok(Listed { id, cluster: cluster.to_owned(), series, node: node.to_owned(), period, revision })
+        Ok(Listed {
+            id,
+            cluster: cluster.to_owned(),
+            series,
+            node: node.to_owned(),
+            period,
+            incarnation,
+            revision,
+        })
     }
 
     /// Downloads a snapshot to files without a name in this folder.
@@ -208,7 +224,15 @@ mod tests {
 
     fn listed(cluster: &str, series: &str, from_ms: u64, until_ms: u64) -> Listed {
         let (id, period) = (format!("{series}{until_ms}"), Period { from_ms, until_ms });
-        Listed { id, cluster: cluster.into(), series: series.into(), node: "n1".into(), period, revision: 1 }
+        Listed {
+            id,
+            cluster: cluster.into(),
+            series: series.into(),
+            node: "n1".into(),
+            period,
+            incarnation: 1,
+            revision: 1,
+        }
     }
 
     #[test]
@@ -218,6 +242,17 @@ mod tests {
         assert_eq!(expired(&own, 9), ["c5", "b3", "a1"]);
         assert_eq!(expired(&own, KEPT_MS + 3), ["c5", "b3", "a2", "a1"]);
         assert_eq!(expired(&own, u64::MAX), ["c5", "b4", "b3", "a2", "a1"]);
+    }
+
+    #[test]
+    fn the_newest_state_is_not_that_of_a_clock_that_was_ahead() {
+        let snapshot = |(id, time_ms, incarnation, revision): (&str, u64, u64, u64)| {
+            let tags = format!("series-{id} node-n1 from-0 incarnation-{incarnation} revision-{revision}");
+            let tags = tags.split(' ').map(str::to_owned).collect();
+            Snapshot { id: id.into(), time_ms: Some(time_ms), subject: "x".into(), tags }
+        };
+        let all = [("new", 5, 2, 8), ("restored", 6, 2, 7), ("ahead", 99, 1, 9)].map(snapshot);
+        assert_eq!(Listing::of(&all).choose(None).unwrap().id, "new");
     }
 
     #[test]

@@ -6,12 +6,11 @@ use blixard_api::VmId;
 use blixard_backup_api::ErrorKind;
 
 use super::snapshots::{self, Content, Listed, Listing, Origin, REPOSITORY};
-use super::{blocking, reason, refused};
+use super::{blocking, refused};
 use crate::auth::secret_keys::{self, SecretKey};
 use crate::raft::archive::{self, Bases, Series, Source};
 use crate::service::backups::worker;
 use crate::service::{Api, Failure};
-use crate::state::restore::RestoreRefusal;
 use crate::state::state_backup::{StateBackupCommand, Stored};
 
 /// Most periods that the state records.
@@ -40,12 +39,15 @@ impl Api {
 
     /// Stores the state in the default target, and records the result.
     pub(crate) async fn upload_state(&self) -> Result<(), Failure> {
-        // A half restored state must not look like a backup of the cluster.
-        if self.consensus.replica().state().running_import().is_some() {
-            return Err(RestoreRefusal::Importing.into());
+        // A half restored state, or that of a trial, must not look like the backup of a further cluster.
+        if self.consensus.replica().state().import().is_some() {
+            return Err(Failure::conflict(
+                "the state is not stored in its target until the restore is finished",
+            )
+            .suggest("blixard cluster restore status"));
         }
         let Err(failure) = self.try_upload().await else { return Ok(()) };
-        let problem = reason(&failure);
+        let problem = failure.clone().reason();
         let known = self.consensus.replica().state().state_backup().and_then(|it| it.problem.clone());
         if known.as_ref() != Some(&problem) {
             tracing::warn!("cannot store the cluster's state in its target: {problem}");
@@ -55,7 +57,8 @@ impl Api {
     }
 
     async fn try_upload(&self) -> Result<(), Failure> {
-        let name = self.consensus.replica().state().backup_target(None)?.name.clone();
+        let record = self.consensus.replica().state().backup_target(None)?.clone();
+        let (name, target_created_at_ms) = (record.name.clone(), record.created_at_ms);
         let (cluster, target) = (self.cluster_in_targets().await?, self.open_backup_target(&name).await?);
         let origin =
             Origin { target: name.clone(), recovery_key: self.recovery_key().await?.name().to_owned() };
@@ -74,7 +77,13 @@ impl Api {
         periods.drain(..periods.len().saturating_sub(PERIODS_MAX));
         let removal =
             if expired.is_empty() { Ok(()) } else { worker().remove(&target, REPOSITORY, &expired).await };
-        let stored = Stored { target: name, at_ms: self.consensus.clock().now_ms(), revision, periods };
+        let stored = Stored {
+            target: name,
+            target_created_at_ms,
+            at_ms: self.consensus.clock().now_ms(),
+            revision,
+            periods,
+        };
         self.propose(None, StateBackupCommand::Stored(stored).into()).await?;
         if let Some(name) = lacking {
             let text =

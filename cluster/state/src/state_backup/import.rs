@@ -46,6 +46,8 @@ pub struct NewImport {
     pub automatic_sizes: bool,
     /// Its limit for nodes that are declared down.
     pub down_limit: Option<DownLimit>,
+    /// See [`Import::unshare`].
+    pub unshare: bool,
 }
 
 /// The import of another cluster's backup.
@@ -57,6 +59,8 @@ pub struct Import {
     pub attempt: u64,
     /// The records that VMs need were added. They are not added again, because users may have removed some.
     pub has_records: bool,
+    /// Shared volumes return as ordinary ones.
+    pub unshare: bool,
     /// How many VMs and volumes are back.
     pub progress: RestoreCounts,
     /// Set at its end: what differs, or why it has failed.
@@ -133,7 +137,9 @@ impl State {
     pub(super) fn begin_import(&mut self, new: &NewImport, now_ms: u64) -> Result<(), Refusal> {
         let import = match self.import() {
             Some(known) if known.source != new.source => return Err(StateBackupRefusal::OtherImport.into()),
-            Some(known) => Import { attempt: self.revision, outcome: None, ..Import::clone(known) },
+            Some(known) => {
+                Import { attempt: self.revision, outcome: None, unshare: new.unshare, ..Import::clone(known) }
+            }
             None => self.make_room_for_import(new, now_ms)?,
         };
         // The upkeep of a target locks its repositories, so it waits for a day.
@@ -160,6 +166,7 @@ impl State {
             source: new.source.clone(),
             attempt: self.revision,
             has_records: false,
+            unshare: new.unshare,
             progress: RestoreCounts::default(),
             outcome: None,
         })

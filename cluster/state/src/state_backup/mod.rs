@@ -19,17 +19,10 @@ pub use self::import::{Import, ImportChange, ImportSource, NewImport};
 pub use self::plan::{Plan, Wanted};
 pub use self::records::Imported;
 use crate::access::AccessCommand;
-use crate::backup::{BackupChange, BackupCommand};
+use crate::backup::{BackupChange, BackupCommand, shortened};
 use crate::changes::Item;
 use crate::table::Record;
 use crate::{Answer, Command, Outcome, Refusal, State};
-
-/// Longest stored reason in characters.
-const REASON_MAX: usize = 1_000;
-
-fn shortened(reason: &str) -> String {
-    reason.chars().take(REASON_MAX).collect()
-}
 
 /// What the cluster knows about the backups of its state in targets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +57,8 @@ impl Record for StateBackupRecord {
 pub struct Stored {
     /// Name of the target.
     pub target: String,
+    /// When that target was added. A later one with its name may have another place.
+    pub target_created_at_ms: u64,
     /// When it ended, in milliseconds of Unix time.
     pub at_ms: u64,
     /// The newest revision in it.
@@ -148,7 +143,9 @@ impl State {
     pub fn stored_state(&self) -> Option<&Stored> {
         let target = self.backup_target(None).ok()?;
         let stored = self.state_backup()?.stored.as_ref();
-        stored.filter(|stored| stored.target == target.name && stored.at_ms >= target.created_at_ms)
+        stored.filter(|stored| {
+            stored.target == target.name && stored.target_created_at_ms == target.created_at_ms
+        })
     }
 
     pub(crate) fn run_state_backup(&mut self, command: &StateBackupCommand, now_ms: u64) -> Outcome {

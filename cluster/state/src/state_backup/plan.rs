@@ -27,9 +27,18 @@ pub struct Wanted {
     pub backup: Option<BackupId>,
     /// Why that backup is not restored, or why the VM is not started.
     pub problem: Option<String>,
+    /// It or a volume of it has no backup of its own, and gets that of an earlier one with its name.
+    pub has_earlier_data: bool,
+    /// The volumes that must be back before this VM. Its own backup would bring other data under their names.
+    needs: Vec<String>,
 }
 
 impl Wanted {
+    /// A volume for which this VM has to wait.
+    pub fn awaited_volume(&self, state: &State) -> Option<&str> {
+        self.needs.iter().map(String::as_str).find(|name| state.volume_named(&self.project, name).is_none())
+    }
+
     /// Whether this cluster has a VM or volume with its name.
     pub fn is_in(&self, state: &State) -> bool {
         match self.subject.kind {
@@ -46,7 +55,7 @@ pub struct Plan {
     pub wanted: Vec<Wanted>,
     /// The backups in the order of their restores, each with its positions in `wanted`.
     pub steps: Vec<(BackupId, Vec<usize>)>,
-    /// The targets that cannot be read, and why.
+    /// The targets that cannot be read, and why. `TARGET/PROJECT` is a repository that cannot be read whole.
     pub unreadable: BTreeMap<String, String>,
 }
 
@@ -56,39 +65,49 @@ fn ran(vm: &VmRecord) -> bool {
     vm.desired == Desired::Running && (!vm.has_ended() || returns)
 }
 
+type Found<'a> = (&'a BackupRecord, &'a Part);
+
+fn instant(part: &Part) -> Option<u64> {
+    part.saved.as_ref().map(|saved| saved.at_ms)
+}
+
+fn is_usable(old: &State, backup: &BackupRecord, part: &Part, at_ms: Option<u64>) -> bool {
+    // A manifest does not tell what a check has found.
+    let is_damaged = old.backup(backup.id).is_some_and(|it| it.damage.is_some());
+    !is_damaged && instant(part).is_some_and(|instant| at_ms.is_none_or(|at_ms| instant <= at_ms))
+}
+
+/// By their names, the newest backups of VMs and volumes that the imported state no longer has.
+fn namesakes<'a>(
+    old: &State,
+    new: &'a State,
+    project: &str,
+    at_ms: Option<u64>,
+) -> BTreeMap<BackupSubject, Found<'a>> {
+    let mut newest = BTreeMap::<_, Found<'a>>::new();
+    for backup in new.backups_of(project, None).filter(|it| it.has_data() && it.damage.is_none()) {
+        for part in backup.parts.iter().filter(|part| !part.removed && is_usable(old, backup, part, at_ms)) {
+            let volumes = part.disks.iter().filter_map(|disk| {
+                Some((disk.id, BackupSubject { kind: SubjectKind::Volume, name: disk.volume.clone()? }))
+            });
+            for (id, subject) in volumes.chain([(part.id, part.subject.clone())]) {
+                let exists = old.vm(id).is_some() || old.volume(VolumeId::from_untyped(id)).is_some();
+                if !exists && newest.get(&subject).is_none_or(|(_, known)| instant(known) < instant(part)) {
+                    newest.insert(subject, (backup.as_ref(), part));
+                }
+            }
+        }
+    }
+    newest
+}
+
 impl Plan {
     /// `old` is the imported state. `new` lists the backups of all targets except the unreadable ones.
     pub fn new(old: &State, new: &State, at_ms: Option<u64>, unreadable: BTreeMap<String, String>) -> Self {
         let mut plan = Self { unreadable, ..Self::default() };
-        let all = BackupSubject { kind: SubjectKind::Project, name: String::new() };
         for project in old.projects() {
-            let members = old.backup_members(project, &all).unwrap_or_default();
-            let volumes =
-                members.volumes.iter().map(|it| (SubjectKind::Volume, &it.name, it.id.untyped(), false));
-            let vms = members.vms.iter().map(|vm| (SubjectKind::Vm, &vm.name, vm.id, ran(vm)));
-            let own: Vec<_> = volumes.chain(vms).collect();
-            let mut names: BTreeSet<_> =
-                own.iter().map(|(kind, name, ..)| (*kind, (*name).clone())).collect();
-            for (kind, name, id, runs) in own {
-                let subject = BackupSubject { kind, name: name.clone() };
-                let mut wanted =
-                    Wanted { project: project.into(), id, subject, runs, backup: None, problem: None };
-                if let Some((backup, part)) = plan.newest(old, new, (project, id), at_ms) {
-                    let disk =
-                        part.disks.iter().find(|disk| disk.id == id).and_then(|disk| disk.volume.as_ref());
-                    let earlier = disk.unwrap_or(&part.subject.name);
-                    wanted.backup = Some(backup.id);
-                    if plan.unreadable.contains_key(&backup.target) {
-                        wanted.problem = Some(format!("the target {:?} cannot be read", backup.target));
-                    } else if earlier == name || names.insert((kind, earlier.clone())) {
-                        wanted.subject.name.clone_from(earlier);
-                    } else {
-                        wanted.problem =
-                            Some(format!("its backup calls it {earlier}, and that name is taken"));
-                    }
-                }
-                plan.wanted.push(wanted);
-            }
+            let wanted = plan.of_project(old, new, project, at_ms);
+            plan.wanted.extend(wanted);
         }
         // A VM brings the volumes that are missing, so a newer backup of one of them must come first.
         let mut steps = BTreeMap::<_, Vec<usize>>::new();
@@ -101,7 +120,72 @@ impl Plan {
         plan
     }
 
-    /// The newest backup of a VM or volume. One in an unreadable target counts, so that no older one silently
+    fn of_project(&self, old: &State, new: &State, project: &str, at_ms: Option<u64>) -> Vec<Wanted> {
+        let whole = BackupSubject { kind: SubjectKind::Project, name: String::new() };
+        let members = old.backup_members(project, &whole).unwrap_or_default();
+        let volumes = members.volumes.iter().map(|it| (SubjectKind::Volume, &it.name, it.id.untyped(), None));
+        let vms = members.vms.iter().map(|vm| (SubjectKind::Vm, &vm.name, vm.id, Some(*vm)));
+        let own: Vec<_> = volumes.chain(vms).collect();
+        let mut names: BTreeSet<_> = own.iter().map(|(kind, name, ..)| (*kind, (*name).clone())).collect();
+        let namesakes = namesakes(old, new, project, at_ms);
+        let (mut all, mut volumes) = (Vec::<Wanted>::new(), BTreeMap::<&String, usize>::new());
+        for (kind, name, id, vm) in own {
+            let subject = BackupSubject { kind, name: name.clone() };
+            let of_id = self.newest(old, new, (project, id), at_ms);
+            let found = of_id.or_else(|| namesakes.get(&subject).copied());
+            // A restore gives new ids, so a backup that was restored under this name is its own.
+            let was_restored = |backup: &BackupRecord| {
+                old.backup_restores_of(project)
+                    .any(|it| it.backup == backup.id && it.restored.contains(&subject))
+            };
+            let mut wanted = Wanted {
+                project: project.into(),
+                id,
+                runs: vm.is_some_and(|vm| ran(vm)),
+                backup: found.map(|(backup, _)| backup.id),
+                problem: None,
+                has_earlier_data: of_id.is_none() && found.is_some_and(|(backup, _)| !was_restored(backup)),
+                needs: Vec::new(),
+                subject,
+            };
+            if let Some((backup, part)) = of_id {
+                let disk = part.disks.iter().find(|disk| disk.id == id).and_then(|disk| disk.volume.as_ref());
+                let earlier = disk.unwrap_or(&part.subject.name);
+                if self.is_unreadable(backup, new) {
+                    wanted.problem = Some(format!("its newest backup in {:?} cannot be read", backup.target));
+                } else if earlier == name || names.insert((kind, earlier.clone())) {
+                    wanted.subject.name.clone_from(earlier);
+                } else {
+                    wanted.problem = Some(format!("its backup calls it {earlier}, and that name is taken"));
+                }
+            }
+            if let Some((vm, (_, part))) = vm.zip(found) {
+                let mounted = vm.attachments.mounts.iter().map(|mount| &mount.volume);
+                let used = mounted.chain(part.disks.iter().filter_map(|disk| disk.volume.as_ref()));
+                for volume in used.filter_map(|name| all.get(*volumes.get(name)?)) {
+                    wanted.has_earlier_data |= volume.has_earlier_data;
+                    if volume.backup != wanted.backup || volume.problem.is_some() {
+                        wanted.needs.push(volume.subject.name.clone());
+                    }
+                }
+            }
+            if vm.is_none() {
+                volumes.insert(name, all.len());
+            }
+            wanted.runs &= !wanted.has_earlier_data;
+            all.push(wanted);
+        }
+        all
+    }
+
+    /// Whether a backup that the imported state lists may be intact, and cannot be used now.
+    fn is_unreadable(&self, backup: &BackupRecord, new: &State) -> bool {
+        let is_doubtful = self.unreadable.contains_key(&format!("{}/{}", backup.target, backup.project));
+        self.unreadable.contains_key(&backup.target)
+            || (is_doubtful && new.backup(backup.id).is_none_or(|it| it.damage.is_some()))
+    }
+
+    /// The newest backup of a VM or volume. One that cannot be read counts, so that no older one silently
     /// takes its place.
     fn newest<'a>(
         &self,
@@ -109,15 +193,11 @@ impl Plan {
         new: &'a State,
         (project, id): (&'a str, VmId),
         at_ms: Option<u64>,
-    ) -> Option<(&'a BackupRecord, &'a Part)> {
-        let time = |part: &Part| part.saved.as_ref().map_or(u64::MAX, |saved| saved.at_ms);
-        let is_in_time = |part: &Part| at_ms.is_none_or(|at_ms| time(part) <= at_ms);
-        // A manifest does not tell what a check has found.
-        let is_damaged = |backup: &BackupRecord| old.backup(backup.id).is_some_and(|it| it.damage.is_some());
-        let listed = new.saved_parts(project, id).find(|(it, part)| is_in_time(part) && !is_damaged(it));
+    ) -> Option<Found<'a>> {
+        let listed = new.saved_parts(project, id).find(|(backup, part)| is_usable(old, backup, part, at_ms));
         let mut known = old.saved_parts(project, id);
-        let known = known.find(|(it, part)| is_in_time(part) && self.unreadable.contains_key(&it.target));
-        let newest = known.into_iter().chain(listed).max_by_key(|(_, part)| time(part));
+        let known = known.find(|(it, part)| is_usable(old, it, part, at_ms) && self.is_unreadable(it, new));
+        let newest = known.into_iter().chain(listed).max_by_key(|(_, part)| instant(part));
         newest.map(|(backup, part)| (backup.as_ref(), part))
     }
 

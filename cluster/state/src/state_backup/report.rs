@@ -1,6 +1,6 @@
 //! What an import has not brought back as it was, with the next step for each.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::VolumeId;
 use blixard_api::backup::SubjectKind;
@@ -18,12 +18,10 @@ const NO_BACKUP: &str = "no usable backup has it";
 impl Plan {
     /// Compares the imported state with this cluster, once everything was tried. What is missing comes first.
     pub fn report(&self, old: &State, new: &State) -> Vec<Difference> {
-        let names = names_in_backups(new);
-        let mut all: Vec<Difference> =
-            self.wanted.iter().filter_map(|it| it.difference(old, new, &names)).collect();
+        let mut all: Vec<Difference> = self.wanted.iter().filter_map(|it| it.difference(old, new)).collect();
         for (name, reason) in &self.unreadable {
-            let found = format!("it may have newer backups, and cannot be read: {}", shortened(reason));
-            let step = format!("blixard backup target add {name} PLACE");
+            let found = format!("it may have newer backups that cannot be read: {}", shortened(reason));
+            let step = "repair it, and repeat the restore of the cluster".to_owned();
             all.push(difference(("backup-target", None, name), &found, &step, None));
         }
         all.extend(self.unknown(old, new));
@@ -73,7 +71,7 @@ fn restore_command(project: &str, backup: impl std::fmt::Display, subject: impl 
 }
 
 impl Wanted {
-    fn difference(&self, old: &State, new: &State, names: &Names<'_>) -> Option<Difference> {
+    fn difference(&self, old: &State, new: &State) -> Option<Difference> {
         let (project, name) = (self.project.as_str(), self.subject.name.as_str());
         let (named, blixard) = ((kind(self.subject.kind), Some(project), name), program(Some(project)));
         let note = |found: &str, step: String| Some(difference(named, found, &step, None));
@@ -88,14 +86,27 @@ impl Wanted {
                     restore_command(project, backup, &self.subject)
                 ),
             ),
-            (false, None) if names.contains(&(project, self.subject.kind, name)) => missing(
-                "it has no backup, but another one with its name has",
-                format!("create it again, or: {blixard} backup restore {}", self.subject),
-            ),
             (false, None) => missing("it has no backup", "create it again".into()),
             (true, None) if old_volume.is_some_and(|volume| volume.exists) => note(
                 "it has no backup, and the volume that has its name now has other data",
                 format!("check it: {blixard} volume inspect {name}"),
+            ),
+            (true, Some(backup)) if self.has_earlier_data => {
+                let what = if old_volume.is_some() {
+                    "it has"
+                } else {
+                    "it was not started, because it or one of its volumes has"
+                };
+                let found =
+                    format!("{what} no backup of its own, and got the data of an earlier one with that name");
+                note(&found, format!("check what it has: {blixard} backup inspect {backup}"))
+            }
+            (true, Some(backup)) if old_volume.is_some() => note(
+                &format!(
+                    "it has older data from the backup of a VM, because its own has failed: {}",
+                    problem?
+                ),
+                format!("{} --replace", restore_command(project, backup, &self.subject)),
             ),
             (true, _) => {
                 let (before, now) = (old.vm(self.id)?, new.vm_named(project, name)?);
@@ -113,21 +124,6 @@ impl Wanted {
             }
         }
     }
-}
-
-/// The project, kind and name of all VMs and volumes in backups.
-type Names<'a> = BTreeSet<(&'a str, SubjectKind, &'a str)>;
-
-fn names_in_backups(state: &State) -> Names<'_> {
-    let mut names = Names::new();
-    for backup in state.backups().filter(|backup| backup.has_data()) {
-        for part in backup.parts.iter().filter(|part| part.saved.is_some()) {
-            names.insert((&backup.project, part.subject.kind, &part.subject.name));
-            let volumes = part.disks.iter().filter_map(|disk| disk.volume.as_deref());
-            names.extend(volumes.map(|name| (backup.project.as_str(), SubjectKind::Volume, name)));
-        }
-    }
-    names
 }
 
 /// What the restored VM has from its backup, and had no longer in the imported state.
@@ -204,11 +200,17 @@ fn left_out(old: &State, new: &State) -> Vec<Difference> {
         let found = "this cluster had a token with its name, which stays";
         all.push(difference(("token", None, &token.name), found, "create another one for its holder", None));
     }
-    let of_volumes = old.volumes.values().filter(|it| it.snapshot && it.removed_since == 0).count();
-    let of_memory = old.vms().filter(|vm| vm.fork.is_some() && vm.start == 0).count();
-    for (count, what) in [(of_volumes + of_memory, "snapshots"), (old.kept.len(), "kept disks")] {
-        let found = format!("there were {count}, and backups leave them out");
-        all.extend((count > 0).then(|| difference(("all", None, what), &found, "nothing can be done", None)));
+    let of_volumes =
+        old.volumes.values().filter(|it| it.snapshot && it.removed_since == 0).map(|it| &it.project);
+    let of_memory = old.vms().filter(|vm| vm.fork.is_some() && vm.start == 0).map(|vm| &vm.project);
+    let snapshots = of_volumes.chain(of_memory).map(|project| (project, "snapshots"));
+    let mut counts = BTreeMap::<_, usize>::new();
+    for key in snapshots.chain(old.kept.values().map(|kept| (&kept.project, "kept disks"))) {
+        *counts.entry(key).or_default() += 1;
+    }
+    for ((project, what), count) in counts {
+        let found = format!("its {what} ({count}) did not return, because backups do not contain them");
+        all.push(difference(("project", None, project), &found, "tell its users", None));
     }
     all
 }

@@ -78,8 +78,14 @@ fn begin(old: &State, revision: u64) -> Command {
         at_ms: None,
     };
     let target = old.backup_target(None).unwrap().as_ref().clone();
-    let new =
-        NewImport { source, target, defaults: Default::default(), automatic_sizes: true, down_limit: None };
+    let new = NewImport {
+        source,
+        target,
+        defaults: Default::default(),
+        automatic_sizes: true,
+        down_limit: None,
+        unshare: false,
+    };
     StateBackupCommand::BeginImport(Box::new(new)).into()
 }
 
@@ -161,6 +167,24 @@ fn each_vm_and_volume_gets_its_newest_backup_that_is_not_after_the_time() {
 }
 
 #[test]
+fn a_vm_waits_for_a_volume_with_another_backup_and_an_earlier_namesake_is_not_started() {
+    let mut old = old();
+    back_up(&mut old, "project", "nas", 10);
+    back_up(&mut old, "volume:data", "far", 20);
+    old.run(Command::DeleteVm { id: id(2), force: true, if_generation: None }).unwrap();
+    old.run(Command::ForgetVm { id: id(2), epoch: 1 }).unwrap();
+    old.run(create(3, "b")).unwrap();
+    let new = imported(&old.state, &["nas"]);
+    for unreadable in ["far", "far/default"] {
+        let plan = Plan::new(&old.state, &new.state, None, [(unreadable.into(), "away".into())].into());
+        let [data, a, b] = plan.wanted.as_slice() else { panic!("{plan:?}") };
+        assert!(data.problem.as_ref().unwrap().contains("cannot be read"));
+        assert_eq!(a.awaited_volume(&new.state), Some("data"));
+        assert_eq!((b.backup, b.has_earlier_data, b.runs), (Some(BackupId::from_u128(10)), true, false));
+    }
+}
+
+#[test]
 fn what_has_no_backup_is_listed_and_pauses_its_jobs_and_needs_a_decision() {
     let mut old = old();
     back_up(&mut old, "vm:b", "nas", 10);
@@ -193,10 +217,13 @@ fn what_has_no_backup_is_listed_and_pauses_its_jobs_and_needs_a_decision() {
 #[test]
 fn notes_and_the_report_of_an_upload_cause_no_further_upload() {
     let mut old = old();
+    let target_created_at_ms = old.state.backup_target(None).unwrap().created_at_ms;
+    // The clock has gone back since the target was added.
     let stored = |revision| {
         StateBackupCommand::Stored(Stored {
             target: "nas".into(),
-            at_ms: u64::MAX,
+            target_created_at_ms,
+            at_ms: 1,
             revision,
             periods: vec![],
         })

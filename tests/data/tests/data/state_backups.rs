@@ -13,6 +13,8 @@ pub const ALL: &[Case] = &[
     case!(1, a_cluster_returns_onto_an_empty_host_with_one_command).long(),
     case!(1, an_earlier_time_has_earlier_data_and_what_has_no_backup_is_listed).long(),
     case!(1, a_wrong_key_and_damage_are_refused_before_anything_changes).long(),
+    case!(1, no_older_volume_replaces_a_damaged_one_and_a_second_disaster_finds_the_data).long(),
+    case!(1, a_damaged_end_of_the_log_does_not_bring_back_a_replaced_authority).long(),
     case!(1, two_clusters_share_a_target_and_its_failures_are_shown).long(),
     case!(1, a_node_that_has_lost_its_folder_gets_state_and_secrets_from_the_target).long(),
     case!(2, a_node_that_has_joined_another_cluster_does_not_mix_their_backups).long(),
@@ -242,6 +244,47 @@ fn a_wrong_key_and_damage_are_refused_before_anything_changes(c: &Cluster) {
     until("each VM has started once in each cluster", || c.started_ids().len() == 4);
 }
 
+fn no_older_volume_replaces_a_damaged_one_and_a_second_disaster_finds_the_data(c: &Cluster) {
+    add_target(c);
+    c.run("--name db -v data:/data:size=128M img serve");
+    c.good(
+        "blixard exec db put /data/file one + sync; blixard backup create vm:db; blixard -q backup key >key",
+    );
+    c.good("blixard exec db put /data/file two + fill /data 8 8 1 + sync; blixard backup create volume:data");
+    c.good("blixard cluster backup create");
+    wipe(c, 1);
+    c.good(format!("cp -a nas whole; file=$(ls -S nas/projects/default/data/*/* | head -n 1); {DAMAGE}"));
+    c.fails(FROM, "vm default/db: it was not restored: it needs the volume data");
+    assert_eq!([names(c, "ps -a"), names(c, "volume ls")], ["", ""]);
+    // An unfinished restore must not become a second cluster in the place.
+    c.fails("blixard cluster backup create", "until the restore is finished");
+    stays(3, "it stores nothing", || {
+        c.quietly("diff -r nas/cluster/snapshots whole/cluster/snapshots").is_good
+    });
+    c.good(format!(
+        "rm -r nas; mv whole nas; {FROM}; blixard cluster restore finish; blixard cluster backup create"
+    ));
+    c.has("db", "/data/file", "two");
+
+    let id = c.json("cluster backup ls")["cluster"].as_str().unwrap().to_owned();
+    wipe(c, 1);
+    c.says(format!("{FROM} --cluster {id} --unshare"), "with 2 of 2");
+    c.has("db", "/data/file", "two");
+}
+
+fn a_damaged_end_of_the_log_does_not_bring_back_a_replaced_authority(c: &Cluster) {
+    c.good("blixard cluster backup create");
+    let before = now(c);
+    c.good("blixard cluster rotate-authority; blixard cluster backup create; blixard network create last");
+    let authority = c.good("blixard cluster ca");
+    c.stop("node", 1);
+    c.good("truncate -s -1 $(ls 1/node/state-backups/*/log | tail -n 1)");
+    c.fails(RESTORE, "was cut off");
+    c.says(format!("{RESTORE} --at {before}"), "the newest backup is damaged");
+    start(c);
+    assert_eq!(c.good("blixard cluster ca"), authority);
+}
+
 fn two_clusters_share_a_target_and_its_failures_are_shown(c: &Cluster) {
     add_target(c);
     c.good("blixard -q backup key >key; blixard network create first; blixard cluster backup create");
@@ -289,7 +332,8 @@ fn a_node_that_has_lost_its_folder_gets_state_and_secrets_from_the_target(c: &Cl
     c.fails(format!("{RESTORE} --from $PWD/nas --key-file wrong"), "key");
     assert_eq!(c.good("ls 1/node"), "");
     c.says("blixard-node --state $PWD/1/node --list-backups --from $PWD/nas --key-file key", "Z to ");
-    c.good(format!("{RESTORE} --from $PWD/nas --key-file - --at {before} <key"));
+    c.write("windows", format!("\u{feff}{}\r\n", c.good("cat key")));
+    c.good(format!("{RESTORE} --from $PWD/nas --key-file - --at {before} <windows"));
     start(c);
     assert_eq!(names(c, "secret ls"), "password");
     assert_secrets(c);

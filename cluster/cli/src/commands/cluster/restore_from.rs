@@ -11,7 +11,7 @@ use super::difference::describe;
 use crate::error::{CliError, code};
 use crate::local::signals::interrupted;
 use crate::options::backup_place::PlaceOptions;
-use crate::options::moments::parse_moment;
+use crate::options::moments::parse_past_moment;
 use crate::output::progress::Progress;
 use crate::remote::context::Context;
 
@@ -27,11 +27,14 @@ pub struct FromOptions {
     #[command(flatten)]
     place: PlaceOptions,
     /// Time to restore, such as 2h or 2026-01-31T14:00:00Z [default: the newest]
-    #[arg(long, value_name = "TIME", value_parser = parse_moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_moment)]
     at: Option<u64>,
     /// Id of the cluster, if the place has backups of several
     #[arg(long, value_name = "ID")]
     cluster: Option<String>,
+    /// Restore shared volumes as ordinary ones; without this they and their VMs are left out
+    #[arg(long)]
+    unshare: bool,
     /// Return as soon as the cluster has accepted the request
     #[arg(short, long, alias = "no-wait")]
     detach: bool,
@@ -44,8 +47,14 @@ pub async fn restore_from(context: &Context, options: FromOptions) -> Result<u8,
         message: "a restore needs the recovery key, which `blixard backup key` has printed".into(),
         suggestion: "--key-file FILE, or a pipe and --key-file -".into(),
     })?;
-    let wanted =
-        RestoreState { place, secret_key, recovery_key, at_ms: options.at, cluster: options.cluster };
+    let wanted = RestoreState {
+        place,
+        secret_key,
+        recovery_key,
+        at_ms: options.at,
+        cluster: options.cluster,
+        unshare: options.unshare,
+    };
     let reading = Progress::start(context.output, "reading the backup of the cluster's state");
     let mut view = context.client.restore_state(&wanted).await?;
     drop(reading);
