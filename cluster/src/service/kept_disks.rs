@@ -26,16 +26,12 @@ use super::input::Parsed;
 use super::options::ListKept;
 use super::vms::{disk_image, validate};
 use super::volumes::refusals::volume_failure;
-use super::{Api, Call, Failure, Input, Operation, Replied, Reply};
+use super::{Api, Call, Failure, Input, Operation, Replied, Reply, conditions};
 use crate::member_client::Question;
-use crate::state::{
-    Command, Expected, NewVolume, NodeId, Refusal, State as ClusterState, VmRecord, VolumeCommand,
-};
+use crate::state::{Command, Expected, NewVolume, NodeId, State as ClusterState, VmRecord, VolumeCommand};
 
 /// Shortest prefix of an id that names a volume.
 const PREFIX_MIN: usize = 4;
-/// The version of a kept volume, which never changes.
-const KEPT_VERSION: u64 = 1;
 /// Time between two questions to the nodes while a request waits for a change of the list.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
 /// Longest wait until the state has recorded a change of the kept disks.
@@ -107,17 +103,9 @@ impl Operation for endpoint::DeleteKeptDisk {
     }
 }
 
-/// Checks the condition of a request about a kept volume that was found.
-fn check_version(expected: Option<Expected>) -> Result<(), Refusal> {
-    match expected {
-        None | Some(Expected::Exists | Expected::Version(KEPT_VERSION)) => Ok(()),
-        Some(Expected::Version(_)) => Err(Refusal::Version { now: KEPT_VERSION }),
-    }
-}
-
 async fn remove_kept(api: &Api, scope: Scope<'_>, id: &str, expected: Option<Expected>) -> Replied<Empty> {
     let (node, volume) = api.find_kept(scope, id).await?;
-    check_version(expected)?;
+    conditions::check_constant(expected)?;
     if node == api.consensus.node() {
         return api.drop_here(volume.id).await;
     }
@@ -163,7 +151,7 @@ async fn adopt_kept(
         return api.volume_answer(StatusCode::CREATED, revision, kept);
     }
     let (node, volume) = api.find_kept(scope, &cx.name).await?;
-    check_version(cx.expected()?)?;
+    conditions::check_constant(cx.expected()?)?;
     if !volume.named {
         return Err(Failure::conflict(format!(
             "the kept disk {} belonged to the VM {:?}",
@@ -257,7 +245,7 @@ async fn attach_kept(
 ) -> Replied<Empty> {
     let api = &cx.api;
     let (node, volume) = api.find_kept(scope, &cx.name).await?;
-    check_version(expected)?;
+    conditions::check_constant(expected)?;
     let vm = api.find_newest(&wanted.project, &wanted.vm).await?;
     if scope.is_some() {
         cx.caller.need_for(Action::VmRestore, &vm.name, &vm.spec.labels)?;
@@ -381,14 +369,15 @@ impl Api {
         VolumeList { items, unanswered }
     }
 
-    /// Checks the quota before a VM gets another disk of this size, and its own is kept. `kept` is the id of
-    /// the other disk if that is a kept one.
+    /// Checks whether a VM may get another disk of this size, and whether the quota has room to keep its own.
+    /// `kept` is the id of the other disk if that is a kept one.
     pub(super) async fn check_exchange(
         &self,
         vm: &VmRecord,
         size_mib: u64,
         kept: Option<VmId>,
     ) -> Result<(), Failure> {
+        self.consensus.replica().state().check_not_staged(&vm.project, vm.id, &vm.name)?;
         if self.consensus.replica().state().kept_limit(&vm.project).is_none() {
             return Ok(());
         }

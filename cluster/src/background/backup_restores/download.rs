@@ -1,6 +1,7 @@
 //! Fills the staged VMs and volumes of this node. Each disk passes through a file in the node's folder, so
 //! the agent gets only data that is complete and checked.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use blixard_agent_api::{AgentError, ProblemKind};
 use blixard_api::VolumeId;
 use blixard_api::backup::BytesDone;
 use blixard_backup_api::{Damage, Progress, Target};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep};
 
 use crate::background::backups::patiently;
@@ -31,7 +33,26 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Most ranges of lost bytes that a restore names for one disk.
 const RANGES_NAMED: usize = 5;
 
-pub(super) async fn all(api: &Api, record: &BackupRestoreRecord, progress: &Progress) -> Result<(), Failure> {
+/// Lets the disks of one project take turns, so that it leaves places for the imports of others.
+#[derive(Default)]
+pub(super) struct Turns(Mutex<BTreeMap<String, Arc<Mutex<()>>>>);
+
+impl Turns {
+    pub(super) async fn take(&self, project: &str) -> OwnedMutexGuard<()> {
+        let mut locks = self.0.lock().await;
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        let lock = Arc::clone(locks.entry(project.to_owned()).or_default());
+        drop(locks);
+        lock.lock_owned().await
+    }
+}
+
+pub(super) async fn all(
+    api: &Api,
+    turns: &Turns,
+    record: &BackupRestoreRecord,
+    progress: &Progress,
+) -> Result<(), Failure> {
     let name = api.consensus.replica().state().backup(record.backup).map(|backup| backup.target.clone());
     let target = api.open_backup_target(&name.ok_or(BackupRestoreRefusal::NoData)?).await?;
     let here = api.consensus.node();
@@ -39,6 +60,7 @@ pub(super) async fn all(api: &Api, record: &BackupRestoreRecord, progress: &Prog
     let items: Vec<&RestoreItem> = record.items.iter().filter(is_due).collect();
     for (position, item) in items.iter().enumerate() {
         let Some(disk) = &item.disk else { continue };
+        let _turn = turns.take(&record.project).await;
         let _place = loop {
             if let Some(place) = api.importer.begin_disk().await {
                 break place;

@@ -13,6 +13,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use self::download::Turns;
 use super::backups::reporting;
 use super::{LOOK_AGAIN, wake};
 use crate::service::backup_restores::steps;
@@ -38,9 +39,10 @@ enum Work {
 }
 
 /// Has one task for each piece of work of this node, until `stop`.
-pub async fn run(api: Shared, _clients: super::rollouts::Clients, stop: CancellationToken) {
+pub async fn run(api: Shared, stop: CancellationToken) {
     let mut revisions = api.consensus.replica().revisions();
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<(String, VmId, Work), AbortHandle>::new());
+    let turns = Arc::new(Turns::default());
     loop {
         revisions.mark_unchanged();
         while tasks.try_join_next().is_some() {}
@@ -51,7 +53,9 @@ pub async fn run(api: Shared, _clients: super::rollouts::Clients, stop: Cancella
                 let Some(work) = work_for(&state, record, api.consensus.node(), leads) else { continue };
                 let key = (record.project.clone(), record.request.id, work);
                 let task = obsolete.remove(&key).filter(|task| !task.is_finished());
-                let task = task.unwrap_or_else(|| tasks.spawn(carry_out(Arc::clone(&api), key.clone())));
+                let task = task.unwrap_or_else(|| {
+                    tasks.spawn(carry_out(Arc::clone(&api), Arc::clone(&turns), key.clone()))
+                });
                 running.insert(key, task);
             }
         }
@@ -90,8 +94,23 @@ fn work_for(state: &State, record: &BackupRestoreRecord, here: NodeId, leads: bo
     if is_complete { leads.then_some(Work::Swap) } else { has_own.then_some(Work::Download) }
 }
 
-async fn carry_out(api: Shared, (project, id, work): (String, VmId, Work)) {
-    let mut failing_since = None;
+/// Since when the attempts of a task have failed in a row.
+#[derive(Default)]
+struct Failures(Option<Instant>);
+
+impl Failures {
+    /// Whether the attempt that has `begun` then is worth repeating.
+    fn may_pass(&mut self, failure: &Failure, begun: Instant) -> bool {
+        // A locked repository and a rate limit pass by themselves, and a long attempt has made progress.
+        if failure.retry_after_s.is_some() || begun.elapsed() > RETRY_TIME {
+            self.0 = None;
+        }
+        failure.body.retryable && self.0.get_or_insert_with(Instant::now).elapsed() < RETRY_TIME
+    }
+}
+
+async fn carry_out(api: Shared, turns: Arc<Turns>, (project, id, work): (String, VmId, Work)) {
+    let mut failures = Failures::default();
     loop {
         // A node that has just started may not know yet that the work is done.
         if api.catch_up().await.is_err() {
@@ -105,12 +124,9 @@ async fn carry_out(api: Shared, (project, id, work): (String, VmId, Work)) {
                 .cloned()
         };
         let Some(record) = record else { return };
-        let Err(failure) = Box::pin(attempt(&api, &record, &work)).await else { return };
-        // A locked repository and a rate limit pass by themselves.
-        let may_pass = failure.retry_after_s.is_some()
-            || (failure.body.retryable
-                && failing_since.get_or_insert_with(Instant::now).elapsed() < RETRY_TIME);
-        if !may_pass {
+        let begun = Instant::now();
+        let Err(failure) = Box::pin(attempt(&api, &turns, &record, &work)).await else { return };
+        if !failures.may_pass(&failure, begun) {
             let reason = failure.clone().reason();
             tracing::warn!(project, restore = %id, reason, "a restore has failed");
             api.propose(None, ending(&record, reason).of(&record)).await.ok();
@@ -126,7 +142,12 @@ fn ending(record: &BackupRestoreRecord, reason: String) -> RestoreChange {
     }
 }
 
-async fn attempt(api: &Shared, record: &Arc<BackupRestoreRecord>, work: &Work) -> Result<(), Failure> {
+async fn attempt(
+    api: &Shared,
+    turns: &Turns,
+    record: &Arc<BackupRestoreRecord>,
+    work: &Work,
+) -> Result<(), Failure> {
     let progress = Progress::default();
     let report = |bytes| RestoreChange::Progress(api.consensus.node(), bytes).of(record);
     let change = match work {
@@ -134,11 +155,39 @@ async fn attempt(api: &Shared, record: &Arc<BackupRestoreRecord>, work: &Work) -
             return reporting(&progress, report, api, steps::prepare(api, record, &progress)).await;
         }
         Work::Download => {
-            return reporting(&progress, report, api, download::all(api, record, &progress)).await;
+            return reporting(&progress, report, api, download::all(api, turns, record, &progress)).await;
         }
         Work::Swap => return steps::swap(api, record).await,
         Work::Finish => RestoreChange::Finish(steps::finish(api, record).await?),
         Work::GiveUp(reason) => ending(record, reason.clone()),
     };
     api.propose(None, change.of(record)).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_failures_in_a_row_end_a_restore() {
+        let (mut failures, passing) = (Failures::default(), Failure::unavailable("no leader"));
+        assert!(!failures.may_pass(&Failure::conflict("damaged"), Instant::now()));
+        for _ in 0..2 {
+            let begun = Instant::now();
+            sleep(RETRY_TIME * 100).await;
+            assert!(failures.may_pass(&passing, begun));
+        }
+        sleep(RETRY_TIME).await;
+        assert!(!failures.may_pass(&passing, Instant::now()));
+    }
+
+    #[tokio::test]
+    async fn a_project_downloads_one_disk_at_a_time() {
+        use futures::FutureExt;
+        let turns = Turns::default();
+        let held = turns.take("a").await;
+        assert!(turns.take("a").now_or_never().is_none() && turns.take("b").now_or_never().is_some());
+        drop(held);
+        assert!(turns.take("a").now_or_never().is_some());
+    }
 }

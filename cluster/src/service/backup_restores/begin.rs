@@ -33,7 +33,7 @@ fn check(request: &RestoreBackup) -> Result<(), Failure> {
 pub(super) async fn record(cx: &Context, request: RestoreBackup) -> Result<BackupRestoreRecord, Failure> {
     let (api, project) = (&cx.api, cx.project.as_str());
     check(&request)?;
-    let backup = contents::find(&api.consensus.replica().state(), project, &request)?;
+    let backup = contents::find(api, project, &request).await?;
     if !backup.has_data() {
         return Err(BackupRefusal::NoData(backup.phase.to_string()).into());
     }
@@ -112,7 +112,7 @@ async fn rehearse(draft: &Draft<'_>, swap: &mut Swap, now_ms: u64) -> Result<(),
     Ok(())
 }
 
-async fn ask_hooks(draft: &Draft<'_>, swap: &Swap) -> Result<(), Failure> {
+pub(super) async fn ask_hooks(draft: &Draft<'_>, swap: &Swap) -> Result<(), Failure> {
     let (hooks, project) = (&draft.cx.api.hooks, draft.record.project.as_str());
     for item in draft.record.items.iter() {
         let Some(vm) = swap.vms.get(&item.id) else { continue };

@@ -34,8 +34,8 @@ fn subjects(part: &Part) -> impl Iterator<Item = BackupSubject> {
 }
 
 /// The backup with the id in a request, or the newest usable one of its subject.
-pub(super) fn find(
-    state: &State,
+pub(super) async fn find(
+    api: &Api,
     project: &str,
     request: &RestoreBackup,
 ) -> Result<Arc<BackupRecord>, Failure> {
@@ -47,28 +47,58 @@ pub(super) fn find(
                 "needs a subject such as vm:db instead of an id",
             ));
         }
-        return backups::find(state, project, &request.backup).map_err(|failure| {
-            let name = &request.backup;
-            let next =
-                format!("give an id from blixard backup ls, or write vm:{name}, volume:{name} or app:{name}");
-            if failure.status == StatusCode::NOT_FOUND { failure.suggest(next) } else { failure }
-        });
+        return backups::find(&api.consensus.replica().state(), project, &request.backup).map_err(
+            |failure| {
+                let name = &request.backup;
+                let next = format!(
+                    "give an id from blixard backup ls, or write vm:{name}, volume:{name} or app:{name}"
+                );
+                if failure.status == StatusCode::NOT_FOUND { failure.suggest(next) } else { failure }
+            },
+        );
     };
-    let usable = state.backups_of(project, None).filter(|it| it.has_data());
-    let usable = usable.filter(|backup| request.salvage || backup.damage.is_none());
-    let dated = usable.filter_map(|backup| Some((instant(backup, &subject, request.salvage)?, backup)));
-    let newest = dated.filter(|(at_ms, _)| request.at_ms.is_none_or(|limit| *at_ms <= limit));
-    newest.max_by_key(|(at_ms, _)| *at_ms).map(|(_, backup)| Arc::clone(backup)).ok_or_else(|| {
-        let limit =
-            request.at_ms.map(|ms| format!(" from {} or earlier", moment::show(ms))).unwrap_or_default();
-        Failure::not_found(format!("there is no usable backup of {subject}{limit}"))
-            .suggest("blixard backup ls lists the backups")
-    })
+    let candidates = candidates(&api.consensus.replica().state(), project, &subject, request);
+    for backup in candidates {
+        let is_certain = subject.kind != SubjectKind::Application || backup.subject == subject;
+        if is_certain || has_application(api, &backup, &subject.name).await? {
+            return Ok(backup);
+        }
+    }
+    let limit = request.at_ms.map(|ms| format!(" from {} or earlier", moment::show(ms))).unwrap_or_default();
+    Err(Failure::not_found(format!("there is no usable backup of {subject}{limit}"))
+        .suggest("blixard backup ls lists the backups"))
 }
 
-/// The time of the newest data that a backup has of a subject.
+/// The usable backups that may have a subject, the newest first.
+fn candidates(
+    state: &State,
+    project: &str,
+    subject: &BackupSubject,
+    request: &RestoreBackup,
+) -> Vec<Arc<BackupRecord>> {
+    let usable = state.backups_of(project, None).filter(|it| it.has_data());
+    let usable = usable.filter(|backup| request.salvage || backup.damage.is_none());
+    let dated = usable.filter_map(|backup| Some((instant(backup, subject, request.salvage)?, backup)));
+    let mut all: Vec<_> =
+        dated.filter(|(at_ms, _)| request.at_ms.is_none_or(|limit| *at_ms <= limit)).collect();
+    all.sort_by_key(|(at_ms, _)| *at_ms);
+    all.into_iter().rev().map(|(_, backup)| Arc::clone(backup)).collect()
+}
+
+/// Only the manifest of a project's backup shows which applications it has.
+async fn has_application(api: &Api, backup: &BackupRecord, name: &str) -> Result<bool, Failure> {
+    let (target, ids) = (api.open_backup_target(&backup.target).await?, backup.manifest.as_slice());
+    let described = worker().describe(&target, &backup.repository(), ids).await.map_err(failure)?;
+    let Some(manifest) = described.first() else { return Ok(false) };
+    Ok(Description::read(Ok(Manifest::parse(&manifest.description)?.content))?
+        .applications
+        .contains_key(name))
+}
+
+/// The time of the newest data that a backup may have of a subject.
 fn instant(backup: &BackupRecord, subject: &BackupSubject, salvage: bool) -> Option<u64> {
-    let is_whole = backup.subject == *subject;
+    let is_whole = backup.subject == *subject
+        || (backup.subject.kind, subject.kind) == (SubjectKind::Project, SubjectKind::Application);
     if is_whole && !backup.is_sound() && !salvage {
         return None;
     }

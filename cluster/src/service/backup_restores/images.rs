@@ -12,7 +12,7 @@ use super::draft::Draft;
 use super::format::Vm;
 use crate::service::Failure;
 use crate::state::backup_restore::{Stage, StagedVm};
-use crate::state::{Command, ImageRecord, KernelRecord, Pins};
+use crate::state::{Command, DEFAULT_KERNEL, ImageRecord, KernelRecord, Pins};
 
 /// The first step of a restore.
 #[derive(Default)]
@@ -60,6 +60,11 @@ impl Draft<'_> {
                 all.blobs.extend(kernel.blobs());
                 all.kernels.entry(kernel.name.clone()).or_insert_with(|| kernel.clone());
             }
+        }
+        if all.kernels.contains_key(DEFAULT_KERNEL) {
+            let note = "new VMs get the kernel of the backup, because the cluster had no default kernel; \
+                        blixard kernel import replaces it";
+            all.stage.notes.push(note.to_owned());
         }
         Ok(all)
     }

@@ -24,11 +24,11 @@ use blixard_api::{Page, endpoint};
 use http::StatusCode;
 
 pub(crate) use self::contents::failure;
-use super::backups::{by_suffix, refuse_condition};
+use super::backups::by_suffix;
 use super::options::{Freshness, Listing};
-use super::{Call, Context, Failure, Input, Operation, Replied, Reply, items};
-use crate::state::State;
+use super::{Call, Context, Failure, Input, Operation, Replied, Reply, conditions, items};
 use crate::state::backup_restore::{BackupRestoreRecord, BackupRestoreRefusal, RestoreChange};
+use crate::state::{Resource, State};
 
 /// What lists show of a restore.
 fn summary(record: &BackupRestoreRecord) -> BackupRestoreView {
@@ -57,7 +57,7 @@ fn find(state: &State, project: &str, id: &str) -> Result<Arc<BackupRestoreRecor
 fn find_view(state: &State, project: &str, id: &str) -> items::Found<BackupRestoreView> {
     let record = find(state, project, id)?;
     let (restored, notes) = (record.restored.clone(), record.notes.clone());
-    Ok((BackupRestoreView { restored, notes, ..summary(&record) }, None))
+    Ok((BackupRestoreView { restored, notes, ..summary(&record) }, Some(conditions::CONSTANT)))
 }
 
 fn answer(cx: &Context, id: &str) -> Replied<BackupRestoreView> {
@@ -71,12 +71,14 @@ impl Operation for endpoint::ListBackupRestores {
     async fn run(cx: &Call<Self>, listing: Listing, (): ()) -> Replied<Page<BackupRestoreView>> {
         cx.api.at_least(listing.freshness).await?;
         let state = cx.api.consensus.replica().state();
+        let list = Resource::BackupRestores(cx.project.clone());
+        let version = conditions::list_tag(&state, &list, listing.after.as_deref());
         let named = state.backup_restores_of(&cx.project).map(|it| (it.request.id.to_string(), summary(it)));
         let later = named.filter(|(id, _)| listing.after.as_ref().is_none_or(|after| id > after));
         let Page { items, cursor, revision } =
             items::page(later, listing.limit, state.revision(), |it| &it.0);
         let items = items.into_iter().map(|(_, view)| view).collect();
-        Ok(Reply::at(revision, Page { items, cursor, revision }))
+        Ok(Reply::at(revision, Page { items, cursor, revision }).tagged(version))
     }
 }
 
@@ -92,7 +94,7 @@ impl Operation for endpoint::CreateBackupRestore {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), body: Input<RestoreBackup>) -> Replied<BackupRestoreView> {
-        refuse_condition(cx)?;
+        let (expected, list) = (cx.expected()?, Resource::BackupRestores(cx.project.clone()));
         let (api, request) = (&cx.api, body.value()?);
         let id = request.id;
         api.catch_up().await?;
@@ -103,8 +105,10 @@ impl Operation for endpoint::CreateBackupRestore {
             return Err(BackupRestoreRefusal::IdTaken(id).into());
         }
         if known.is_none() && kept.is_none() {
+            conditions::check(&api.consensus.replica().state(), expected, &list)?;
             let record = Box::pin(begin::record(cx, request)).await?;
-            api.propose(key, RestoreChange::Begin(Box::new(record.clone())).of(&record)).await?;
+            let command = RestoreChange::Begin(Box::new(record.clone())).of(&record);
+            api.propose(key, conditions::only_if(expected, list, command)).await?;
         }
         Ok(answer(cx, &id.to_string())?.with_status(StatusCode::CREATED))
     }
@@ -114,8 +118,9 @@ impl Operation for endpoint::CancelBackupRestore {
     type Options = ();
 
     async fn run(cx: &Call<Self>, (): (), (): ()) -> Replied<BackupRestoreView> {
-        refuse_condition(cx)?;
+        let expected = cx.expected()?;
         let record = cx.api.find_newest_in(|state| find(state, &cx.project, &cx.name)).await?;
+        conditions::check_constant(expected)?;
         cx.api.propose(cx.key(&[])?, RestoreChange::Cancel.of(&record)).await?;
         answer(cx, &record.request.id.to_string())
     }

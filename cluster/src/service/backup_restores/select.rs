@@ -43,7 +43,7 @@ fn vm_in<'a>(description: &'a Description, subject: &BackupSubject) -> Option<&'
     description.vms.get(&subject.name).filter(|_| subject.kind == SubjectKind::Vm)
 }
 
-/// The VMs and volumes in the scope, also lost ones.
+/// The VMs and volumes that the scope names or contains, also lost ones.
 fn wanted(contents: &Contents) -> Result<BTreeSet<BackupSubject>, Failure> {
     let description = &contents.description;
     let vms = description.vms.iter().map(|(name, vm)| (named(SubjectKind::Vm, name), &vm.spec.labels));
@@ -68,10 +68,22 @@ fn wanted(contents: &Contents) -> Result<BTreeSet<BackupSubject>, Failure> {
         }
         wanted.extend(found.into_iter().cloned());
     }
-    let mounted: Vec<_> =
-        wanted.iter().filter_map(|it| vm_in(description, it)).flat_map(volumes_of).collect();
-    wanted.extend(mounted);
     Ok(wanted)
+}
+
+/// Adds the volumes of the wanted VMs. One that they only read has the data of another writer, so it stays
+/// if it `exists`. Returns notes about those.
+fn add_volumes(
+    wanted: &mut BTreeSet<BackupSubject>,
+    description: &Description,
+    exists: impl Fn(&str) -> bool,
+) -> Vec<String> {
+    let mounts = wanted.iter().filter_map(|it| vm_in(description, it)).flat_map(|vm| &vm.attachments.mounts);
+    let (needed, read): (Vec<_>, Vec<_>) = mounts.partition(|mount| mount.writes() || !exists(&mount.volume));
+    wanted.extend(needed.iter().map(|mount| named(SubjectKind::Volume, &mount.volume)));
+    let left = read.iter().filter(|mount| !wanted.contains(&named(SubjectKind::Volume, &mount.volume)));
+    let note = |name| format!("the volume {name} stays as it is, because the restored VMs only read it");
+    left.map(|mount| note(&mount.volume)).collect()
 }
 
 fn holder(state: &State, project: &str, kind: SubjectKind, name: &str) -> Option<VmId> {
@@ -142,6 +154,8 @@ pub(super) fn select(
     mut new_id: impl FnMut() -> VmId,
 ) -> Result<Selection, Failure> {
     let (mut wanted, mut selection) = (wanted(contents)?, Selection::default());
+    let exists = |volume: &str| request.copy_as.is_none() && state.volume_named(project, volume).is_some();
+    selection.notes = add_volumes(&mut wanted, &contents.description, exists);
     if request.existing == OnExisting::Keep {
         wanted.retain(|subject| holder(state, project, subject.kind, &subject.name).is_none());
     }

@@ -166,6 +166,8 @@ async fn put_in_place(cx: &Context, record: &BackupRestoreRecord) -> Result<(), 
     let state = newest_state(api).await?;
     let draft = Draft { cx, state: &state, record, contents: &contents };
     let mut swap = draft.swap()?;
+    // A job that existed at the time of the request may have been removed since.
+    super::begin::ask_hooks(&draft, &swap).await?;
     for restored in &swap.jobs {
         let spec = &restored.job.spec;
         api.ensure_kernel(&record.project, spec).await?;

@@ -123,6 +123,7 @@ async fn located(
     expected: Option<Expected>,
 ) -> Result<(Arc<VolumeRecord>, NodeId), Failure> {
     let volume = api.find_volume(project, name).await?;
+    api.consensus.replica().state().check_not_staged(project, volume.id.untyped(), &volume.name)?;
     api.check_now(expected, Resource::Volume(volume.id)).await?;
     let node = volume.node.ok_or_else(|| VolumeRefusal::Empty(volume.name.clone()))?;
     Ok((volume, node))

@@ -167,8 +167,11 @@ impl State {
         !self.backup_restores.is_empty() && self.backup_restores_of(project).any(has_it)
     }
 
-    /// Refuses the use of a staged VM or volume.
-    pub(crate) fn check_not_staged(&self, project: &str, id: VmId, name: &str) -> Result<(), crate::Refusal> {
+    /// Refuses the use of a staged VM or volume. The end of its restore may delete it.
+    ///
+    /// # Errors
+    /// [`BackupRestoreRefusal::Staged`].
+    pub fn check_not_staged(&self, project: &str, id: VmId, name: &str) -> Result<(), crate::Refusal> {
         if self.is_staged(project, id) {
             return Err(BackupRestoreRefusal::Staged(name.to_owned()).into());
         }

@@ -13,10 +13,11 @@ use super::{
 };
 use crate::application::Applied;
 use crate::network::address::{HostRange, nic};
+use crate::scheduler::{Explanation, Reason};
 use crate::vm::apply::with_attachments;
 use crate::{
     JobCommand, KeptRecord, NewVolume, NicRecord, NodeStatus, Refusal, Resource, State, VmRecord,
-    VolumeCommand, VolumeRecord,
+    VolumeCommand, VolumeRecord, scheduling,
 };
 
 fn disturbed(item: &RestoreItem) -> Refusal {
@@ -202,7 +203,7 @@ impl State {
         self.check_init(checked, &vm)?;
         self.give_ports(&mut vm, &[])?;
         let needs = self.check_mounts(&vm, vm.node, false)?;
-        self.has_room(&vm, vm.node)?;
+        self.may_stay(&vm)?;
         vm.set_nics(self.former_nics(project, restored));
         self.add_vm(vm)?;
         let vm = self.vm(item.id).cloned().ok_or(Refusal::NoVm)?;
@@ -212,6 +213,16 @@ impl State {
             Some(format!("the VM {} has the address {}, because {former} is not available", vm.name, nic.v4))
         });
         Ok(changed.collect())
+    }
+
+    /// A stopped VM needs no memory, and a cordon does not concern it. Its start checks the room.
+    fn may_stay(&self, vm: &VmRecord) -> Result<(), Refusal> {
+        let node = self.view.node(vm.node).ok_or(Refusal::NoNode(vm.node))?;
+        if self.view.neighbours(&scheduling::request(vm)).forbid(node.domains) {
+            let why = Explanation::words(Reason::AntiAffinity, &vm.spec.placement);
+            return Err(Refusal::NoRoom { node: self.node_name(vm.node), why });
+        }
+        self.fits_plan(vm, vm.node)
     }
 
     fn put_restored_job(&mut self, restored: &RestoredJob, now_ms: u64) -> Result<(), Refusal> {

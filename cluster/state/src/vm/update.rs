@@ -165,6 +165,7 @@ impl State {
         if before.desired == Desired::Gone {
             return Err(Refusal::Leaving(before.name));
         }
+        self.check_not_staged(&before.project, id, &before.name)?;
         if let Some(other) = self.vm_named(&before.project, &update.name).filter(|other| other.id != id) {
             return Err(Refusal::NameTaken { name: update.name.clone(), id: other.id });
         }

@@ -291,6 +291,7 @@ impl State {
 
     fn grow_volume(&mut self, id: VolumeId, size_mib: u64, if_generation: Option<u64>) -> Outcome {
         let mut volume = self.changeable_volume(id, if_generation)?;
+        self.check_not_staged(&volume.project, id.untyped(), &volume.name)?;
         if volume.snapshot {
             return Err(VolumeRefusal::IsSnapshot(volume.name).into());
         }

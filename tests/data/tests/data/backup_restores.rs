@@ -1,10 +1,16 @@
 //! A restore brings back all that a VM needs, and changes no original until it has all data.
 
+mod guards;
+
 use std::fs;
 
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
+use self::guards::{
+    a_hook_sees_a_job_that_is_missing_only_at_the_end, a_volume_that_a_vm_only_reads_is_not_replaced,
+    what_is_staged_takes_no_data_of_users_and_outlasts_a_cordon,
+};
 use crate::backups::add_target;
 use crate::compose_data::{self, DB, UP, WRITE, sees};
 use crate::harness::{Case, Cluster, User, case, host_in, until};
@@ -18,6 +24,9 @@ pub const ALL: &[Case] = &[
     case!(1, a_restore_outlives_its_node_and_can_be_cancelled).long(),
     case!(1, a_restore_needs_the_rights_and_the_quota_for_what_it_creates).long(),
     case!(1, a_shared_volume_comes_back_only_as_an_ordinary_one).long(),
+    case!(1, what_is_staged_takes_no_data_of_users_and_outlasts_a_cordon).long(),
+    case!(1, a_volume_that_a_vm_only_reads_is_not_replaced).long(),
+    case!(1, a_hook_sees_a_job_that_is_missing_only_at_the_end).long(),
     case!(3, the_vm_of_a_lost_host_comes_back_on_another_one).long(),
 ];
 
@@ -175,7 +184,7 @@ fn a_project_comes_back_on_a_cluster_that_has_only_the_target(c: &Cluster) {
     back_up(c, "project");
     wipe(c);
 
-    c.good("blixard backup restore project");
+    c.says("blixard backup restore project", "new VMs get the kernel of the backup");
     assert_eq!(facts().to_string(), before.to_string());
     sees(c, DB, "root rows cache");
     c.until_phase("api", "running");
@@ -205,6 +214,13 @@ fn a_project_comes_back_on_a_cluster_that_has_only_the_target(c: &Cluster) {
     c.good("blixard backup restore app:shop --replace");
     c.says(UP, "up to date");
     sees(c, DB, "root rows cache");
+
+    c.good(format!("blixard exec {DB} put /rows/a nightly + sync"));
+    let nightly = back_up(c, "project");
+    c.good("blixard compose down");
+    back_up(c, "project");
+    c.says("blixard backup restore app:shop --replace", &nightly);
+    sees(c, DB, "root nightly cache");
 }
 
 fn a_vm_and_a_root_volume_get_the_images_below_their_disks(c: &Cluster) {
