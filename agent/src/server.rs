@@ -297,22 +297,22 @@ impl Server {
             }
             Request::ExpireVolume { id } => kept::expire(host, id).map(|()| (Reply::Done, vec![])),
             Request::ExportVolume { id } => {
-                let _one = self.copy_permit(ProblemKind::Host)?;
+                let _one = self.copy_permit()?;
                 copying::export(host, id).map(|file| (Reply::Stream, vec![file]))
             }
             Request::ImportVolume { id } => {
                 let (Some(file), None) = (passed.next(), passed.next()) else {
                     return Err(refused(ProblemKind::Invalid, "exactly one descriptor is needed"));
                 };
-                let _one = self.copy_permit(ProblemKind::NotNow)?;
+                let _one = self.copy_permit()?;
                 work::import(host, id, file).map(|()| (Reply::Done, vec![]))
             }
             Request::RestoreVolume { id, vm } => {
-                let _one = self.copy_permit(ProblemKind::Host)?;
+                let _one = self.copy_permit()?;
                 copying::restore(host, id, vm).map(|()| (Reply::Done, vec![]))
             }
             Request::Capture { disks } => {
-                let _one = self.copy_permit(ProblemKind::NotNow)?;
+                let _one = self.copy_permit()?;
                 let (reply, files) = capture::capture(host, &disks)?.into_reply();
                 Ok((Reply::Captured(reply), files))
             }
@@ -320,7 +320,7 @@ impl Server {
                 let (Some(file), None) = (passed.next(), passed.next()) else {
                     return Err(refused(ProblemKind::Invalid, "exactly one descriptor is needed"));
                 };
-                let _one = self.copy_permit(ProblemKind::NotNow)?;
+                let _one = self.copy_permit()?;
                 copying::import_disk(host, vm, &file.into()).map(|()| (Reply::Done, vec![]))
             }
             Request::Doctor => {
@@ -349,11 +349,10 @@ impl Server {
         Ok(())
     }
 
-    /// Limits how many volumes are copied at a time for requests. The node turns the `kind` of a refusal into
-    /// a status, which released requests must keep.
-    fn copy_permit(&self, kind: ProblemKind) -> Result<Counted<'_>, Problem> {
+    /// Limits how many volumes are copied at a time for requests.
+    fn copy_permit(&self) -> Result<Counted<'_>, Problem> {
         Counted::take(&self.volume_copies, COPIES_MAX)
-            .ok_or_else(|| refused(kind, "too many volumes are being copied; try again later"))
+            .ok_or_else(|| refused(ProblemKind::Busy, "too many volumes are being copied; try again later"))
     }
 
     fn permit(&self, vm: VmId) -> Result<Permit<'_>, Problem> {

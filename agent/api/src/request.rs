@@ -220,6 +220,8 @@ pub enum ProblemKind {
     NotNow,
     /// The host has a problem. Repeating the request may help.
     Host,
+    /// The agent makes as many copies as it can.
+    Busy,
 }
 
 /// The result of one check of a host.

@@ -373,7 +373,7 @@ impl From<AgentError> for Failure {
                     Self::conflict(problem.message.clone()).suggest("wait until the VM is ready")
                 }
                 ProblemKind::Invalid | ProblemKind::Stale => Self::internal(chain(&error)),
-                ProblemKind::Host => Self::unavailable(problem.message.clone()),
+                ProblemKind::Host | ProblemKind::Busy => Self::unavailable(problem.message.clone()),
             },
             AgentError::Unreachable(_) => Self::unavailable(chain(&error))
                 .suggest("is blixard-agent running? systemctl status blixard-agent"),

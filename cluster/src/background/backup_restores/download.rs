@@ -160,7 +160,9 @@ async fn import(
         });
         let Err(error) = imported.await? else { break };
         let may_pass = match &error {
-            AgentError::Refused(it) => matches!(it.kind, ProblemKind::NotFound | ProblemKind::NotNow),
+            AgentError::Refused(it) => {
+                matches!(it.kind, ProblemKind::NotFound | ProblemKind::NotNow | ProblemKind::Busy)
+            }
             AgentError::Unreachable(_) => true,
             AgentError::Confused => false,
         };

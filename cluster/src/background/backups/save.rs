@@ -208,7 +208,7 @@ async fn blob_disk(api: &Api, blob: BlobRef, is_in_base: bool) -> Result<NewDisk
 fn not_captured(error: blixard_agent_api::AgentError) -> Failure {
     use blixard_agent_api::{AgentError, ProblemKind};
     match error {
-        AgentError::Refused(problem) if problem.kind == ProblemKind::NotNow => {
+        AgentError::Refused(problem) if matches!(problem.kind, ProblemKind::NotNow | ProblemKind::Busy) => {
             Failure::unavailable(problem.message).retry_after(1)
         }
         AgentError::Refused(problem) => Failure::conflict(problem.message),

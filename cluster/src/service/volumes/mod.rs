@@ -226,6 +226,7 @@ pub(super) fn view(state: &ClusterState, volume: &VolumeRecord) -> NamedVolume {
             }
         }),
         used_by: uses.collect(),
+        backed_up_at_ms: state.backed_up_at_ms(&volume.project, volume.id.untyped()),
     }
 }
 

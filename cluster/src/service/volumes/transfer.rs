@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_agent_api::{AgentError, ProblemKind};
 use blixard_api::VmId;
 use blixard_api::endpoint::body::Empty;
 use blixard_api::endpoint::{self, Endpoint};
@@ -239,12 +238,7 @@ pub(crate) async fn import_here(
         _ => Failure::internal(format!("cannot store the disk: {}", chain(&error))),
     })?;
     let id = volume.id;
-    let imported = api.ask_agent(move |agent| Ok(agent.import_volume(id, &disk))).await?;
-    imported.map_err(|error| match error {
-        // The agent is busy with other copies, or with another import of this volume.
-        AgentError::Refused(it) if it.kind == ProblemKind::NotNow => Failure::unavailable(it.message),
-        other => other.into(),
-    })?;
+    api.ask_agent(move |agent| agent.import_volume(id, &disk)).await?;
     // The volume is on disk. The state learns it from the next report, and VMs can use it from then on. If
     // that takes long, the import has succeeded anyway.
     let reported = api.wait_until(REPORT_MAX, |state| {
