@@ -58,10 +58,7 @@ pub(super) fn verb(route: &Route, method: &Method, word: &str, verb: Option<&str
         }
         "/v1/nodes/{name}" => none(format!("{verb:?} for nodes")).suggest(verbs(method)),
         "/v1/node:{verb}" => none(format!("{verb:?} for this node")).suggest(verbs(method)),
-        "/v1/cluster:{verb}" => none(format!("{verb:?} for the cluster")).suggest(
-            ":init :join :transfer-leader :rotate-authority :rotate-secret-key :raise-level :limit-down \
-             :finish-restore :update-mesh",
-        ),
+        "/v1/cluster:{verb}" => none(format!("{verb:?} for the cluster")).suggest(verbs(&Method::POST)),
         _ => {
             let group = route.entries.first().map_or("this path", |entry| entry.declaration.group.name);
             none(format!("{verb:?} for {group}")).suggest(possible)

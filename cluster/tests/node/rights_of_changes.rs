@@ -15,8 +15,17 @@ use crate::images::image_with_kernel;
 use crate::named_volumes::disk;
 use crate::volumes::kept_disk;
 
+const NEEDS_TARGET: &str = "it needs the program for targets; tests/data has it, and rights.rs the refusals";
 /// The actions that have no request here, each with the reason.
-const WITHOUT_REQUEST: [(Action, &str); 6] = [
+const WITHOUT_REQUEST: [(Action, &str); 14] = [
+    (Action::BackupTargetPut, NEEDS_TARGET),
+    (Action::BackupTargetSync, NEEDS_TARGET),
+    (Action::BackupTargetDelete, NEEDS_TARGET),
+    (Action::BackupCreate, NEEDS_TARGET),
+    (Action::BackupVerify, NEEDS_TARGET),
+    (Action::BackupRestore, NEEDS_TARGET),
+    (Action::BackupDelete, NEEDS_TARGET),
+    (Action::ClusterRestore, NEEDS_TARGET),
     (Action::ClusterInit, "no token permits it, only the node's socket"),
     (Action::NodeJoin, "no API token permits it, only the node's socket or a join token"),
     (Action::VmPublishSsh, "the node refuses the port 22 if the machine of the test runs an SSH server"),
@@ -217,6 +226,7 @@ fn rest_of_project(roles: &mut Roles<'_>) {
         job["settings"] = json!({ "schedule": schedule });
         job
     };
+    let spec = json!({"kind": "snapshot", "subject": {"kind": "project"}, "cron": "0 0 1 1 *"});
     let chosen = json!({"name": "chosen", "subnet": "/19"});
     roles.all(&[
         (Action::NetworkCreate, "POST P/networks", json!({"name": "db"})),
@@ -231,6 +241,8 @@ fn rest_of_project(roles: &mut Roles<'_>) {
         (Action::JobResume, "POST P/jobs/nightly:resume", NONE),
         (Action::JobRun, "POST P/jobs/nightly:run", NONE),
         (Action::JobDelete, "DELETE P/jobs/nightly", NONE),
+        (Action::SchedulePut, "PUT P/schedules/yearly", spec),
+        (Action::ScheduleDelete, "DELETE P/schedules/yearly", NONE),
         (Action::ServiceCreate, "POST P/services", json!({"name": "lb", "spec": {"selector": {"a": "b"}}})),
         (Action::ServiceUpdate, "PATCH P/services/lb", json!({"drain_ms": 1})),
         (Action::ServiceDelete, "DELETE P/services/lb", NONE),
@@ -284,6 +296,9 @@ fn nodes_and_cluster(roles: &mut Roles<'_>) {
         (Action::ClusterLimitDown, "POST /v1/cluster:limit-down", json!({"percent": 50, "within_ms": 1000})),
         (Action::ClusterReadMesh, "GET /v1/cluster/mesh", NONE),
         (Action::ClusterUpdateMesh, "POST /v1/cluster:update-mesh", json!({"encrypted": false})),
+        (Action::ClusterBackUp, "POST /v1/cluster:back-up", NONE),
+        (Action::ClusterReadBackups, "GET /v1/cluster/backups", NONE),
+        (Action::ClusterReadRecoveryKey, "POST /v1/cluster:recovery-key", NONE),
         (Action::ClusterReadRestore, "GET /v1/cluster/restore", NONE),
         (Action::ClusterFinishRestore, "POST /v1/cluster:finish-restore", json!({})),
         (Action::ClusterRaiseLevel, "POST /v1/cluster:raise-level", json!({})),
