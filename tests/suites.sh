@@ -93,6 +93,10 @@ suite_backups() {
     sh tests/prerequisites.sh unit
     sh tests/seaweedfs.sh
     sh tests/nextest.sh --workspace --test repository --run-ignored only
+    # Debian 12's restic has older rules for retention.
+    [ -x target/restic/bin/restic ] || micromamba create -q -y -p "$PWD/target/restic" -c conda-forge restic=0.18
+    PATH=$PWD/target/restic/bin:$PATH \
+        sh tests/nextest.sh --workspace --lib --run-ignored only -E 'test(give_the_result_of_restic)'
 }
 
 suite_registry() {
