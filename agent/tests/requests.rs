@@ -171,7 +171,7 @@ fn a_vmm_that_says_something_else_a_thousand_times_changes_the_report_a_few_time
 }
 
 #[test]
-fn an_import_beyond_the_limit_of_copies_is_refused_as_too_early() {
+fn an_import_beyond_the_limit_of_copies_is_refused_as_busy() {
     let folder = tempfile::tempdir().unwrap();
     let host = host(folder.path());
     let socket = folder.path().join("agent.sock");
@@ -188,7 +188,7 @@ fn an_import_beyond_the_limit_of_copies_is_refused_as_too_early() {
     let Ok(Err(AgentError::Refused(problem))) = answers.recv_timeout(Duration::from_secs(30)) else {
         panic!("the fifth import is not refused");
     };
-    assert_eq!(problem.kind, blixard_agent_api::ProblemKind::NotNow, "{}", problem.message);
+    assert_eq!(problem.kind, blixard_agent_api::ProblemKind::Busy, "{}", problem.message);
     drop(state);
 }
 

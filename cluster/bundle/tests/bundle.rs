@@ -34,7 +34,7 @@ fn a_package_has_the_three_programs_as_one_file() {
     let folder = tempfile::tempdir().unwrap();
     let script = r#"strip -o blixard-bundle "$1"
         sh "$nix/link-bundle.sh" .
-        touch blixard-agent blixard-netd blixard-vmm blixard-init
+        touch blixard-agent blixard-backup blixard-netd blixard-vmm blixard-init
         units=$nix/systemd
         . "$units/files.sh"
         make_tree . tree"#;
