@@ -40,11 +40,6 @@ pub(crate) fn missing_part(backup: &BackupRecord, snapshots: &BTreeSet<&str>) ->
 impl Api {
     /// Adds the backups that a target has to the state, and removes those that it no longer has. A repository
     /// that cannot be read is left out.
-    pub(crate) async fn sync_backup_target(&self, name: &str) -> Result<(), Failure> {
-        self.list_backup_target(name).await.map(drop)
-    }
-
-    /// The same, with what it has found.
     pub(crate) async fn list_backup_target(&self, name: &str) -> Result<Findings, Failure> {
         self.catch_up().await?;
         let target = self.open_backup_target(name).await?;
