@@ -9,7 +9,7 @@ libexec=/usr/libexec/blixard
 make_tree() {
     mkdir -p "$2/usr/bin" "$2$libexec" "$2/usr/share/blixard/settings"
     cp "$1/blixard" "$2/usr/bin/"
-    for program in blixard-node blixard-agent blixard-backup blixard-names blixard-netd blixard-vmm blixard-init; do
+    for program in blixard-node blixard-agent blixard-names blixard-netd blixard-vmm blixard-init; do
         # `make release` builds several programs as one file.
         if [ "$1/$program" -ef "$1/blixard" ]; then
             ln "$2/usr/bin/blixard" "$2$libexec/$program"
@@ -17,6 +17,12 @@ make_tree() {
             cp "$1/$program" "$2$libexec/"
         fi
     done
+    # Only backups to a target need this program, and build scripts for version 0.1.0 do not build it.
+    if [ -e "$1/blixard-backup" ]; then
+        cp "$1/blixard-backup" "$2$libexec/"
+    else
+        echo "warning: $1 has no blixard-backup, which backup targets need; make release builds it" >&2
+    fi
     chmod 755 "$2/usr/bin/"* "$2$libexec/"*
     for folder in systemd/system sysusers.d tmpfiles.d sysctl.d; do mkdir -p "$2/usr/lib/$folder"; done
     cp "$units"/*.service "$units"/*.socket "$2/usr/lib/systemd/system/"

@@ -7,8 +7,7 @@ mkdir /root/release /etc/systemd/system/blixard-agent.service.d
 for name in blixard blixard-agent blixard-init blixard-names blixard-netd blixard-node; do
     ln -s /opt/release/$name /root/release
 done
-# The release has no blixard-backup, but install.sh needs one.
-ln -s /opt/blixard/blixard-vmm /opt/blixard/blixard-backup /root/release
+ln -s /opt/blixard/blixard-vmm /root/release
 install /root/release/blixard /usr/bin
 install /root/release/blixard-* /usr/libexec/blixard
 
