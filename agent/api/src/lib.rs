@@ -10,6 +10,7 @@
 //! * [`report`]: the observed state of a host
 //! * [`request`]: requests and replies
 //! * [`capture`]: copies of disks for backups
+//! * [`storage`]: volumes on Ceph
 //! * [`held`]: the node's own record of its lease, in a file
 //! * [`reserve`]: reserved disk space, with which both can write their records on a full disk
 //! * [`client`]: typed calls for the node
@@ -23,6 +24,7 @@ pub mod plan;
 pub mod report;
 pub mod request;
 pub mod reserve;
+pub mod storage;
 pub mod usage;
 
 pub use blixard_netd_api::routing;

@@ -14,6 +14,7 @@ use blixard_vmm_api::outbound::{Outbound, Rule};
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
+use crate::storage::StoragePlan;
 
 /// Maximum number of VMs in a plan.
 pub const VMS_MAX: usize = 10_000;
@@ -116,6 +117,9 @@ pub struct HostPlan {
     /// the text for [`Request::StoredPlan`](crate::Request::StoredPlan). Only for agents with `has_keep`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub memo: String,
+    /// Storages, and the volumes on them. Only for agents with `has_keep`.
+    #[serde(default, skip_serializing_if = "StoragePlan::is_empty")]
+    pub storage: StoragePlan,
 }
 
 /// How to keep the volume of a removed VM.

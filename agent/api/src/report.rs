@@ -1,5 +1,7 @@
 //! The observed state of a host.
 
+use std::collections::BTreeMap;
+
 use blixard_vmm_api::control::BootTimes;
 use blixard_vmm_api::guest::WorkloadExit;
 use blixard_vmm_api::health::Health;
@@ -9,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
 use crate::plan::{Epoch, Generation, Start};
+use crate::storage::StorageState;
 
 /// The observed state of one host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +86,9 @@ pub struct HostReport {
     /// What the host can share.
     #[serde(default, skip_serializing_if = "Sharing::is_empty")]
     pub sharing: Sharing,
+    /// The newest result for each planned storage. One is absent until this agent has checked its pool.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub storages: BTreeMap<String, StorageState>,
 }
 
 /// The observed state of a named volume.

@@ -372,6 +372,7 @@ impl Host {
             volumes: core.named.report(),
             kept: self.kept.list(),
             sharing: ignore_poison(self.sharing.lock()).clone(),
+            storages: BTreeMap::new(),
         }
     }
 

@@ -88,6 +88,7 @@ pub fn plan_for(state: &State, node: NodeId) -> Option<HostPlan> {
         copy_by: copy_by(state, node),
         outbound: state.planned_outbound(listed()),
         memo: state.memo_for(node, listed()),
+        storage: Default::default(),
     })
 }
 
