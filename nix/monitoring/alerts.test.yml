@@ -184,6 +184,20 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{alertname="BlixardVolumesFull"}', value: 1}]
+  - name: BlixardStorageUnreachable
+    interval: 1m
+    input_series:
+      - {series: 'blixard_storage_state{job="blixard",instance="a",storage="fast",state="away"}', values: 0+0x4 1 0+0x21 1 0 1}
+      - {series: 'blixard_storage_state{job="blixard",instance="a",storage="fast",state="unusable"}', values: 0+0x28 1 0}
+      - {series: 'blixard_storage_state{job="blixard",instance="b",storage="fast",state="ready"}', values: 1+0x30}
+      - {series: 'blixard_storage_state{job="blixard",instance="b",storage="fast",state="away"}', values: 0+0x30}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="BlixardStorageUnreachable"}', value: 1}]
   - name: BlixardHostMemoryLow
     interval: 1m
     input_series:

@@ -105,6 +105,14 @@ groups:
         annotations:
           summary: 'The space for disks of VMs on {{ $labels.instance }} is almost used up'
           runbook: /usr/share/doc/blixard/runbooks.md#blixardvolumesfull
+      - alert: BlixardStorageUnreachable
+        # Without the label `state`, a change between the two states does not restart the wait.
+        expr: max by (job, instance, storage) (blixard_storage_state{state=~"away|unusable"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.instance }} cannot use the storage {{ $labels.storage }}'
+          runbook: /usr/share/doc/blixard/runbooks.md#blixardstorageunreachable
       - alert: BlixardHostMemoryLow
         expr: blixard_host_memory_used_bytes / blixard_host_memory_bytes > 0.95
         for: 5m

@@ -58,7 +58,7 @@ monitor_hosts() {
 
     # Only durations change. The ranges of a minute must hold several elections, or the restart of a node.
     sed -E -e 's/for: [0-9]+[ms]$/for: 3s/' -e 's/\[5m\]/[20s]/g' -e '/dropped_lines/s/\[15m\]/[20s]/' \
-        -e 's/\[(15|30)m\]/[1m]/g' "$rules" >"$monitoring/alerts.yml"
+        -e 's/\[(15|30)m\]/[1m]/g' -e 's/> 3600$/> 5/' "$rules" >"$monitoring/alerts.yml"
     echo 'global: {evaluation_interval: 2s}' >"$monitoring/prometheus.yml"
     block how-to/monitor.md rule_files "/usr/share/blixard/monitoring=$monitoring" 30s=3s 192.0.2.=10.77.0. \
         >>"$monitoring/prometheus.yml"
@@ -80,8 +80,8 @@ all_alerts_have_ended() {
 }
 
 all_alerts_have_fired() {
-    # The README names the tests for the alerts about backups and schedules.
-    sed -n 's/^ *- alert: //p' "$rules" | grep -Ev 'Backup|Schedule(Failed|Late)' | sort >"$monitoring/all"
+    # The README names the tests for the alerts about backups and Ceph.
+    sed -n 's/^ *- alert: //p' "$rules" | grep -Ev 'Backup|StorageUnreachable' | sort >"$monitoring/all"
     try test -s "$monitoring/all"
     # A restore breaks up the cluster, so the part `recovery` causes and checks its alert.
     sed -n 's/^ *fires /Blixard/p' "$tests/operations/recovery.sh" | sort -u - "$fired" |

@@ -61,3 +61,30 @@ remove_job() {
     ! blixard job inspect alerts-job >/dev/null 2>&1 || try blixard job rm alerts-job
     ! blixard volume inspect alerts-job >/dev/null 2>&1 || try blixard volume rm alerts-job
 }
+
+# The VM of the schedule is gone when its run is due, in 15 to 75 s.
+failed_and_late_schedule() {
+    remove_schedule
+    quiet ScheduleFailed ScheduleLate
+    run_vm alerts-saved rig1 --wait ready busybox sleep 100000
+    try blixard schedule create alerts-schedule --snapshot vm:alerts-saved \
+        --cron "$(date -u -d '+75 sec' +%-M) * * * *"
+    remove_vms
+
+    fires ScheduleFailed
+    fires ScheduleLate
+    shows 'there is no vm' rig0 'blixard schedule ls'
+    run_vm alerts-saved rig1 --wait ready busybox sleep 100000
+    runbook rig0 'blixard schedule run SCHEDULE' SCHEDULE=alerts-schedule
+    quiet ScheduleFailed ScheduleLate
+    runbook rig0 'blixard schedule rm SCHEDULE' SCHEDULE=alerts-schedule
+    remove_schedule
+}
+
+remove_schedule() {
+    ! blixard schedule inspect alerts-schedule >/dev/null 2>&1 || try blixard schedule rm alerts-schedule
+    for saved in $(blixard -o json snapshot ls | jq -r '.[].name | select(startswith("alerts-saved@"))'); do
+        try blixard snapshot rm "$saved"
+    done
+    remove_vms
+}
