@@ -9,6 +9,7 @@
 #   tests/prerequisites.sh package     the programs that build packages, also for `make test-install`
 #   tests/prerequisites.sh images      the programs with which people build and serve images
 #   tests/prerequisites.sh registry    a registry server, and the programs that set it up
+#   tests/prerequisites.sh ceph        the servers and clients of Ceph, for suites
 #   tests/prerequisites.sh rig         the rig and the lab
 #   tests/prerequisites.sh build rig   both
 #
@@ -42,7 +43,7 @@ rust_target() {
     rustup target add $target >&2
 }
 
-[ $# -gt 0 ] || { echo "usage: $0 build|check|demo|unit|api|package|images|registry|rig..." >&2; exit 2; }
+[ $# -gt 0 ] || { echo "usage: $0 build|check|demo|unit|api|package|images|registry|ceph|rig..." >&2; exit 2; }
 for group in "$@"; do
     case $group in
     build)
@@ -112,6 +113,12 @@ for group in "$@"; do
         program jq jq
         program perl perl-base
         ;;
+    ceph)
+        for name in mon mgr osd; do program ceph-$name ceph-$name; done
+        program rbd ceph-common
+        /usr/bin/python3 -c 'import rbd' 2>/dev/null || missing="$missing python3-rbd"
+        program ip iproute2
+        ;;
     rig)
         program qemu-system-x86_64 qemu-system-x86
         program mmdebstrap mmdebstrap
@@ -125,7 +132,7 @@ for group in "$@"; do
         [ "$(id -u)" = 0 ] || program newuidmap uidmap
         ;;
     *)
-        echo "$0: unknown group '$group'; there are: build check demo unit api package images registry rig" >&2
+        echo "$0: unknown group '$group'; there are: build check demo unit api package images registry ceph rig" >&2
         exit 2
         ;;
     esac
@@ -138,10 +145,16 @@ if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
     # than most installations.
     # shellcheck disable=SC2086 # a list of words
     install() { DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends -o DPkg::Lock::Timeout=300 $missing >&2; }
+    # A machine that had Ceph before may need its services.
+    [ -e /usr/bin/ceph-crash ] && had_ceph=yes || had_ceph=
     install || { apt-get update -qq >&2 && install; }
     # These packages start servers for everybody in the network. Tests start their own.
     case $missing in *docker-registry*) systemctl disable --now docker-registry >/dev/null 2>&1 || : ;; esac
     case $missing in *prometheus*) systemctl disable --now prometheus >/dev/null 2>&1 || : ;; esac
+    case $had_ceph$missing in
+    yes*) ;;
+    *ceph-*) systemctl disable --now ceph.target ceph-crash ceph-mon.target ceph-mgr.target ceph-osd.target >/dev/null 2>&1 || : ;;
+    esac
     exit 0
 fi
 echo "missing packages (Debian and Ubuntu names):$missing" >&2
