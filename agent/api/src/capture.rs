@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
+use std::time::SystemTime;
 
 use blixard_vmm_api::VmId;
 use serde::{Deserialize, Serialize};
@@ -30,6 +31,9 @@ pub struct WantedDisk {
     pub id: VmId,
     /// The mark of an earlier capture whose data the caller has. An unknown mark gives the whole disk.
     pub since: Option<Mark>,
+    /// The caller checks [`CapturedDisk::modified`], so a disk that no VM uses need not be copied.
+    #[serde(default)]
+    pub in_place: bool,
 }
 
 /// The copy of one disk.
@@ -43,6 +47,9 @@ pub struct CapturedDisk {
     /// Numbers of the segments that may differ from [`WantedDisk::since`]; then only these are valid in
     /// `file`. They include all segments by which the disk has grown. `None`: the whole file is valid.
     pub changed: Option<BTreeSet<u64>>,
+    /// Set if `file` is the disk itself, with which a VM may start at any time. What the caller has read is
+    /// valid only if the file still has this modification time afterwards.
+    pub modified: Option<SystemTime>,
 }
 
 /// Copies of disks from one instant.
@@ -66,13 +73,15 @@ struct DiskReply {
     mark: Option<Mark>,
     /// One hexadecimal digit for four segments. A list of numbers would not fit into a message.
     changed: Option<String>,
+    #[serde(default)]
+    modified: Option<SystemTime>,
 }
 
 impl Capture {
     /// The reply and its descriptors.
     pub fn into_reply(self) -> (CaptureReply, Vec<OwnedFd>) {
-        let split = |CapturedDisk { file, mark, changed }| {
-            (DiskReply { mark, changed: changed.as_ref().map(encode) }, file)
+        let split = |CapturedDisk { file, mark, changed, modified }| {
+            (DiskReply { mark, changed: changed.as_ref().map(encode), modified }, file)
         };
         let (disks, files) = self.disks.into_iter().map(split).unzip();
         (CaptureReply { at_ms: self.at_ms, disks }, files)
@@ -85,12 +94,12 @@ impl CaptureReply {
         if self.disks.len() != count || files.len() != count {
             return None;
         }
-        let join = |(DiskReply { mark, changed }, file)| {
+        let join = |(DiskReply { mark, changed, modified }, file)| {
             let changed = match changed {
                 Some(digits) => Some(decode(&digits)?),
                 None => None,
             };
-            Some(CapturedDisk { file, mark, changed })
+            Some(CapturedDisk { file, mark, changed, modified })
         };
         let disks = self.disks.into_iter().zip(files).map(join).collect::<Option<_>>()?;
         Some(Capture { at_ms: self.at_ms, disks })

@@ -279,6 +279,17 @@ impl AgentClient {
         stream(self.call(&Request::ExportVolume { id }, None, COPY_TIME_MAX)?)
     }
 
+    /// See [`Request::OpenImport`].
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub fn open_import(&self) -> Result<[OwnedFd; 2], AgentError> {
+        match self.call(&Request::OpenImport, None, CALL_TIME_MAX)? {
+            (Reply::Stream, files) => files.try_into().map_err(|_| AgentError::Confused),
+            _ => Err(AgentError::Confused),
+        }
+    }
+
     /// See [`Request::ImportVolume`].
     ///
     /// # Errors

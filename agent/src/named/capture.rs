@@ -76,7 +76,7 @@ fn fill(
     let mut copies = vec![];
     for (((_, disk), to), wanted) in reserved.copies.iter().zip(all).zip(wanted) {
         let writer = writer.as_ref().filter(|_| !disk.id.is_empty()).map(|(vm, vmm)| (*vm, vmm));
-        let mut copy = SegmentCopy::begin(host, (disk, to), writer, wanted.since)?;
+        let mut copy = SegmentCopy::begin(host, (disk, to), writer, *wanted)?;
         if let Some((_, vmm)) = writer {
             copy.update(vmm, false)?;
         }

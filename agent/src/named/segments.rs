@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::ops::Range;
+use std::time::{Duration, SystemTime};
 
-use blixard_agent_api::{CapturedDisk, Mark, SEGMENT_BYTES};
+use blixard_agent_api::{CapturedDisk, Mark, SEGMENT_BYTES, WantedDisk};
 use blixard_vmm_api::VmId;
 use blixard_vmm_api::snapshot::DISK_PIECE;
 
@@ -21,6 +22,8 @@ use crate::{copy, histories};
 
 /// Most segments that are copied between two checks of the free space, which guests and other copies use too.
 const BATCH: usize = 64;
+/// A write changes a modification time that is older than this, even if the file system stores only seconds.
+const SETTLED: Duration = Duration::from_secs(2);
 
 /// A copy that is being made.
 pub struct SegmentCopy<'a> {
@@ -39,6 +42,14 @@ pub struct SegmentCopy<'a> {
     tracked: Option<Tracked<'a>>,
     /// A mark that the history knows.
     since: Option<Mark>,
+    /// See [`CapturedDisk::modified`].
+    modified: Option<SystemTime>,
+}
+
+/// The modification time of a volume, if the next write changes it.
+fn settled_time(volume: &File) -> Option<SystemTime> {
+    let time = volume.metadata().ok().filter(|data| data.is_file())?.modified().ok()?;
+    (time.elapsed().ok()? > SETTLED).then_some(time)
 }
 
 fn not_tracked(error: io::Error) -> String {
@@ -79,7 +90,7 @@ impl<'a> SegmentCopy<'a> {
         host: &'a Host,
         (disk, to): (&'a Disk, &'a Saved),
         writer: Option<(VmId, &VmmCall)>,
-        since: Option<Mark>,
+        WantedDisk { since, in_place, .. }: WantedDisk,
     ) -> Result<Self, String> {
         let (volume, is_shared) = (disk.volume, host.core().named.is_shared(disk.volume));
         let open = || host.volumes.open_to_read(volume).map(File::from).map_err(not_copied);
@@ -100,9 +111,23 @@ impl<'a> SegmentCopy<'a> {
             None => Some(Tracked::at_rest(host, volume).map_err(not_tracked)?),
         };
         let since = since.filter(|mark| tracked.as_ref().is_some_and(|it| it.history().knows(*mark)));
-        let copied = needs_parts.then(|| vec![false; histories::segments(size_bytes)]);
+        let is_unused = writer.is_none() && !is_shared;
+        let modified = settled_time(&original).filter(|_| in_place && needs_parts && is_unused);
+        let copied = needs_parts.then(|| vec![modified.is_some(); histories::segments(size_bytes)]);
         let reports_pieces = needs_parts && writer.is_some();
-        Ok(Self { host, disk, to, original, size_bytes, must_freeze, copied, reports_pieces, tracked, since })
+        Ok(Self {
+            host,
+            disk,
+            to,
+            original,
+            size_bytes,
+            must_freeze,
+            copied,
+            reports_pieces,
+            tracked,
+            since,
+            modified,
+        })
     }
 
     /// Whether a running VM writes to the volume.
@@ -238,12 +263,17 @@ impl<'a> SegmentCopy<'a> {
 
     /// Opens the complete copy, and marks its position in the history.
     pub fn finish(mut self) -> Result<CapturedDisk, String> {
-        let file = self.host.volumes.open_saved(self.to).map_err(not_copied)?;
+        let file = match self.modified {
+            // `original` has a lock, which would keep VMs from starting.
+            Some(_) => self.host.volumes.open_to_read(self.disk.volume),
+            None => self.host.volumes.open_saved(self.to),
+        };
+        let file = file.map_err(not_copied)?;
         let all = (0..histories::segments(self.size_bytes)).zip(0_u64..);
         let wanted = all.filter(|(segment, _)| self.is_wanted(*segment)).map(|(_, number)| number);
         let changed: Option<BTreeSet<u64>> = self.since.map(|_| wanted.collect());
         let mark = self.tracked.take().map(Tracked::mark).transpose().map_err(not_tracked)?;
-        Ok(CapturedDisk { file, mark, changed })
+        Ok(CapturedDisk { file, mark, changed, modified: self.modified })
     }
 }
 

@@ -58,7 +58,7 @@ impl Target {
     }
 
     pub fn wanted(&self) -> WantedDisk {
-        WantedDisk { id: self.id, since: self.mark }
+        WantedDisk { id: self.id, since: self.mark, in_place: false }
     }
 
     #[track_caller]

@@ -84,7 +84,9 @@ pub fn one_instant() {
 pub fn large() {
     let host = Host::with(NamedVolumePlan { size_bytes: 10 << 30, ..named(1, "data") });
     let (disk, id) = (host.data_disk(), host.data.id);
-    let capture = |since| host.agent.client.capture(&[WantedDisk { id, since }]).unwrap().disks.remove(0);
+    let capture = |since| {
+        host.agent.client.capture(&[WantedDisk { id, since, in_place: false }]).unwrap().disks.remove(0)
+    };
     let read_bytes = || {
         let text = fs::read_to_string(format!("/proc/{}/io", host.agent.pid())).unwrap();
         text.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
@@ -142,9 +144,9 @@ pub fn wrong_requests() {
     host.agent.until_phase(b, Phase::Running);
     host.agent.until_phase(c, Phase::Stopped);
     let capture = |ids: &[VmId]| {
-        host.agent
-            .client
-            .capture(&ids.iter().map(|id| WantedDisk { id: *id, since: None }).collect::<Vec<_>>())
+        host.agent.client.capture(
+            &ids.iter().map(|id| WantedDisk { id: *id, since: None, in_place: false }).collect::<Vec<_>>(),
+        )
     };
     assert_refused(capture(&[]), ProblemKind::Invalid, "1 to 14 disks");
     assert_refused(capture(&[a; 15]), ProblemKind::Invalid, "1 to 14 disks");

@@ -125,7 +125,7 @@ pub fn captured() {
     let folder = served(&agent, &a);
     for text in ["one", "two"] {
         write_as_guest(&folder, "file", text);
-        let wanted = [data.id, a.vm].map(|id| WantedDisk { id, since: None });
+        let wanted = [data.id, a.vm].map(|id| WantedDisk { id, since: None, in_place: false });
         let disk = agent.client.capture(&wanted).unwrap().disks.remove(0);
         assert_eq!((disk.mark, disk.changed), (None, None));
         let mut read = Command::new("debugfs");

@@ -103,7 +103,8 @@ pub(super) fn captured(_: &Path, _: &Path) {
     std::thread::spawn(move || server.serve(&listener));
     let client = AgentClient::new(&socket);
     assert!(client.observe(0, 0, 0).unwrap().has_free_copies);
-    let capture = |since| client.capture(&[WantedDisk { id: vm(1), since }]).unwrap().disks.remove(0);
+    let capture =
+        |since| client.capture(&[WantedDisk { id: vm(1), since, in_place: false }]).unwrap().disks.remove(0);
     let first = capture(None);
     host.volumes.grow(vm(1), 72 * MIB).unwrap();
     let second = capture(first.mark);
