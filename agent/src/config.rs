@@ -51,6 +51,9 @@ pub struct Settings {
     /// Socket of netd [default: RUN/netd.sock]
     #[arg(long, value_name = "SOCKET")]
     pub netd: Option<PathBuf>,
+    /// Socket of blixard-rbd, for volumes on Ceph [default: RUN/rbd.sock]
+    #[arg(long, value_name = "SOCKET")]
+    pub rbd: Option<PathBuf>,
     /// File in which the node records its lease [default: /run/blixard-node/lease.json]
     #[arg(long, value_name = "FILE")]
     pub node_lease: Option<PathBuf>,
@@ -117,6 +120,8 @@ pub struct Config {
     pub node_uid: u32,
     /// Socket of netd.
     pub netd: PathBuf,
+    /// Socket of `blixard-rbd`.
+    pub rbd: PathBuf,
     /// File in which the node records its lease.
     pub node_lease: PathBuf,
     /// Program of the VMM.
@@ -201,6 +206,7 @@ impl Config {
             pool: settings.pool.or(from_file.pool),
             node_uid,
             netd: settings.netd.or(from_file.netd).unwrap_or_else(|| run.join("netd.sock")),
+            rbd: settings.rbd.or(from_file.rbd).unwrap_or_else(|| run.join("rbd.sock")),
             node_lease: settings
                 .node_lease
                 .or(from_file.node_lease)

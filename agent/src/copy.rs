@@ -24,6 +24,14 @@ pub fn reflink(from: &impl AsFd, to: &impl AsFd) -> bool {
     answer == 0
 }
 
+/// The size of a file or device in bytes.
+///
+/// # Errors
+/// An I/O error.
+pub fn length(mut file: &File) -> io::Result<u64> {
+    file.seek(SeekFrom::End(0))
+}
+
 /// Copies `length` bytes of `from` to the empty file `to`. Holes stay holes. Returns whether the files share
 /// their extents.
 ///
@@ -32,7 +40,8 @@ pub fn reflink(from: &impl AsFd, to: &impl AsFd) -> bool {
 pub fn sparse(from: &File, to: &File, length: u64) -> io::Result<bool> {
     let shared = reflink(from, to);
     if !shared {
-        data(from, to, length, copy_range)?;
+        to.set_len(length)?;
+        content(from, to, length)?;
     }
     Ok(shared)
 }
@@ -42,7 +51,14 @@ pub fn sparse(from: &File, to: &File, length: u64) -> io::Result<bool> {
 /// # Errors
 /// As [`sparse`].
 pub fn to_device(from: &File, to: &File, most: u64) -> io::Result<()> {
-    let length = from.metadata()?.len().min(most);
+    content(from, to, length(from)?.min(most))
+}
+
+/// Copies the first `length` bytes of a file or device to one that reads as zeros.
+fn content(from: &File, to: &File, length: u64) -> io::Result<()> {
+    if !from.metadata()?.is_file() {
+        return without_zeros(from, to, length);
+    }
     parts(from, to, 0, i64::try_from(length).map_err(|_| io::ErrorKind::FileTooLarge)?, copy_range)
 }
 
@@ -137,6 +153,24 @@ fn parts(
         let hole = lseek64(from, data, Whence::SeekHole)?;
         at = hole.min(end);
         copy(from, to, data, at)?;
+    }
+    Ok(())
+}
+
+/// Copies the blocks before `end` that are not all zeros. A device does not tell where its holes are.
+fn without_zeros(from: &File, to: &File, end: u64) -> io::Result<()> {
+    static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+    let (mut buffer, mut at) = (vec![0; CHUNK], 0);
+    while at < end {
+        let left = usize::try_from(end - at).unwrap_or(usize::MAX).min(CHUNK);
+        let chunk = buffer.get_mut(..left).ok_or(io::ErrorKind::InvalidInput)?;
+        from.read_exact_at(chunk, at)?;
+        for block in chunk.chunks(ZEROS.len()) {
+            if !ZEROS.starts_with(block) {
+                to.write_all_at(block, at)?;
+            }
+            at += to_u64(block.len())?;
+        }
     }
     Ok(())
 }

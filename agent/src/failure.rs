@@ -118,9 +118,11 @@ fn of_volume(error: &VolumeError) -> Option<Cause> {
         VolumeError::Mkfs { output_text } if TEMPORARY_MKFS.iter().any(|text| output_text.contains(text)) => {
             Some(Cause::Temporary)
         }
-        VolumeError::Mkfs { .. } | VolumeError::NoMkfs | VolumeError::NoThinPools { .. } => {
-            Some(Cause::Permanent)
-        }
+        VolumeError::Stored(_) => Some(Cause::Temporary),
+        VolumeError::Mkfs { .. }
+        | VolumeError::NoMkfs
+        | VolumeError::NoThinPools { .. }
+        | VolumeError::OnlyLocal => Some(Cause::Permanent),
         VolumeError::Disk { .. } | VolumeError::Pool { .. } | VolumeError::Io { .. } => None,
     }
 }

@@ -15,7 +15,8 @@
 //! * [`config`]: the settings; `uid_range`: the user ids that the host has reserved for VMs
 //! * [`server`]: checks the caller, stores the plan, returns the report
 //! * `permits`: limits how many requests may wait for VMs
-//! * [`plan_file`]: the plan on disk
+//! * [`plan_check`]: whether a plan can be accepted; [`plan_file`]: the plan on disk
+//! * `storage_check`: whether the host can use the storages of its plan
 //! * [`host`]: the state that all threads share, with the lists of snapshots, named and kept volumes
 //! * [`vm`]: its part for one VM, with the report about it
 //! * [`reconcile`]: the loop that hands VMs with work to worker threads, and its timers
@@ -65,6 +66,7 @@ pub mod launch;
 pub mod lease;
 pub mod lease_file;
 pub mod observe;
+pub mod plan_check;
 pub mod plan_file;
 pub mod privileges;
 pub mod process;
@@ -96,6 +98,7 @@ mod permits;
 mod shape;
 mod shutdown;
 mod snapshot;
+mod storage_check;
 mod store;
 mod template_files;
 mod tracking;

@@ -13,6 +13,7 @@ use std::path::Path;
 
 use blixard_agent_api::plan::SharePlan;
 use blixard_agent_api::plan::{DomainsPlan, NicPlan};
+use blixard_agent_api::storage::StoragePlan;
 use blixard_agent_api::{
     BlobRef, Epoch, Generation, HostPlan, LimitsPlan, MountPlan, NamedVolumePlan, Run, SavedPlan, VmPlan,
 };
@@ -49,6 +50,12 @@ pub struct NewerFields {
     /// See [`HostPlan::memo`].
     #[serde(skip_serializing_if = "String::is_empty")]
     memo: String,
+    /// See [`HostPlan::storage`].
+    #[serde(skip_serializing_if = "StoragePlan::is_empty")]
+    storage: StoragePlan,
+    /// Volumes on storages that users removed, with their projects.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    removed_stored: BTreeMap<VmId, String>,
     /// VMs that users removed and that are still here.
     removed: Vec<VmId>,
     /// Placements that have a volume according to the cluster, but no record in the ledger.
@@ -154,6 +161,8 @@ impl NewerFields {
             keeps_all: plan.keeps_all,
             disk_images: plan.disk_images.clone(),
             memo: plan.memo.clone(),
+            storage: plan.storage.clone(),
+            removed_stored: plan.removed_projects.clone(),
             removed: plan.removed.iter().copied().filter(|vm| is_here(*vm)).collect(),
             has_volume: unknown.map(|vm| (vm.vm, vm.epoch)).collect(),
             names,
@@ -259,6 +268,7 @@ pub fn load(state: &Path) -> Result<Option<StoredPlan>, String> {
     (plan.restored_at_ms, plan.keeps_all) = (newer.restored_at_ms, newer.keeps_all);
     plan.disk_images = newer.disk_images;
     plan.memo = newer.memo;
+    (plan.storage, plan.removed_projects) = (newer.storage, newer.removed_stored);
     plan.removed = newer.removed;
     plan.name_options = newer.name_options;
     plan.volumes = newer.volumes;

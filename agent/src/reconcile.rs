@@ -100,6 +100,7 @@ fn dispatch(host: &Arc<Host>, queue: &Queue) -> ! {
         }
         // Before the VMs, because some may wait for a volume.
         named::work::dispatch(host, &mut core);
+        core.storages.dispatch(host);
         for vm in in_order(&mut core) {
             let lost_link = core.vms.get(&vm).is_some_and(|entry| entry.must_connect(now));
             let next = core.next_action(vm, host);
@@ -113,7 +114,8 @@ fn dispatch(host: &Arc<Host>, queue: &Queue) -> ! {
         }
         let timer = core.timers.first().map(|(at, _)| *at);
         let networks = core.host_check_due.filter(|_| !core.host_check_runs);
-        let deadline = timer.into_iter().chain(networks).chain(core.named.deadline()).min();
+        let deadline =
+            [timer, networks, core.named.deadline(), core.storages.deadline()].into_iter().flatten().min();
         core = host.wait_for_work(core, deadline);
     }
 }

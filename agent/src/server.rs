@@ -1,18 +1,15 @@
 //! Serves the node: checks the caller and the request, stores the plan, returns reports.
 
-use std::collections::BTreeSet;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use blixard_agent_api::plan::{VMS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX};
 use blixard_agent_api::request::OBSERVE_WAIT_MS_MAX;
 use blixard_agent_api::usage::Scope;
-use blixard_agent_api::{BlobRef, HostPlan, Problem, ProblemKind, Reply, Request, VmPlan};
+use blixard_agent_api::{BlobRef, HostPlan, Problem, ProblemKind, Reply, Request};
 use blixard_ipc::{Connection, IpcError, Listener, MESSAGE_BYTES_MAX, Message};
-use blixard_netd_api::NicId;
 use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
@@ -25,10 +22,12 @@ use crate::launch;
 use crate::lease;
 use crate::named::{capture, copying, work};
 use crate::permits::{Permit, Permits};
+use crate::plan_check::{Objection, check, check_project, objection};
 use crate::plan_file::{self, NewerFields};
 use crate::store::StoreError;
 use crate::system::boottime_ms;
-use crate::{disks, doctor, kept, shutdown, usage, vmm_stats};
+use crate::volume::handover;
+use crate::{doctor, kept, shutdown, usage, vmm_stats};
 
 /// Maximum number of connections at a time: twice as many as a node has threads for requests, so that no
 /// request is refused because of others. Requests that take long have limits of their own ([`Permits`] and
@@ -40,14 +39,8 @@ const COPIES_MAX: usize = 4;
 const EXAMINATIONS_MAX: usize = 2;
 /// Maximum number of requests about the routing at a time. Each takes one of netd's few connections.
 const ROUTINGS_MAX: usize = 3;
-/// Longest name of a project in bytes. Records and descriptions with it must fit their files.
-const PROJECT_BYTES_MAX: usize = 255;
 /// How long the node may take to read a reply.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(30);
-/// Maximum number of networks in a plan.
-const NETWORKS_MAX: usize = 1024;
-/// Maximum number of blobs that a plan names in addition to those of its VMs.
-const BLOBS_MAX: usize = 100_000;
 
 /// The server.
 #[derive(Debug)]
@@ -300,6 +293,7 @@ impl Server {
                 let _one = self.copy_permit()?;
                 copying::export(host, id).map(|file| (Reply::Stream, vec![file]))
             }
+            Request::OpenImport => handover::open(&host.config).map(|files| (Reply::Stream, files)),
             Request::ImportVolume { id } => {
                 let (Some(file), None) = (passed.next(), passed.next()) else {
                     return Err(refused(ProblemKind::Invalid, "exactly one descriptor is needed"));
@@ -389,8 +383,9 @@ impl Server {
         // Only now: a plan that cannot be carried out must not keep the node from renewing leases.
         check(&plan).map_err(|message| refused(ProblemKind::Invalid, message))?;
         plan.removed = self.host.core().removed_by_owners(&plan);
-        // The stored plan has only the result.
-        plan.removed_projects.clear();
+        // The stored plan has only the result. The name of an image has its project.
+        plan.removed_projects.retain(|id, _| plan.storage.volumes.contains_key(id));
+        plan.removed.retain(|id| !plan.storage.volumes.contains_key(id));
         if let Some(stored) = stored {
             match objection {
                 Some(Objection::Foreign) => {
@@ -463,97 +458,6 @@ fn stream(opened: Result<OwnedFd, guest_stream::StreamError>) -> Answer {
         Ok(fd) => Ok((Reply::Stream, vec![fd])),
         Err(error) => Err(refused(ProblemKind::Host, sentence(&error))),
     }
-}
-
-/// Why a plan cannot replace the stored one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Objection {
-    /// The VMs on this host belong to another cluster.
-    Foreign,
-    /// It is older than the stored plan.
-    Stale,
-}
-
-/// Why a plan cannot replace the stored one, if so. Generations of different clusters cannot be compared.
-/// Pure.
-pub fn objection(stored: &HostPlan, plan: &HostPlan, has_vms: bool) -> Option<Objection> {
-    if plan.cluster != 0 && stored.cluster != 0 && plan.cluster != stored.cluster {
-        return has_vms.then_some(Objection::Foreign);
-    }
-    (plan.generation < stored.generation).then_some(Objection::Stale)
-}
-
-/// Checks everything that does not depend on the host.
-///
-/// # Errors
-/// What is wrong, as a sentence that names the VM or network and the field.
-pub fn check(plan: &HostPlan) -> Result<(), String> {
-    let mut networks = BTreeSet::new();
-    if plan.vms.len() > VMS_MAX || plan.networks.len() > NETWORKS_MAX || plan.blobs.len() > BLOBS_MAX {
-        return Err(format!("at most {VMS_MAX} VMs and {NETWORKS_MAX} networks are allowed"));
-    }
-    for network in &plan.networks {
-        network.validate().map_err(|problem| format!("network {:?}: {problem}", network.name))?;
-        if !networks.insert(network.name.as_str()) {
-            return Err(format!("network {:?}: listed twice", network.name));
-        }
-    }
-    plan.name_options.validate("name_options").map_err(|problem| problem.to_string())?;
-    if plan.volumes.len() > VOLUMES_MAX {
-        return Err(format!("at most {VOLUMES_MAX} volumes are allowed"));
-    }
-    let mut volumes = BTreeSet::new();
-    for volume in &plan.volumes {
-        let checked = check_size(volume.size_bytes).and_then(|()| check_project(&volume.project));
-        checked.map_err(|problem| format!("volume {}: {problem}", volume.id))?;
-        if !volumes.insert(volume.id) {
-            return Err(format!("volume {}: listed twice", volume.id));
-        }
-    }
-    let mut vms = BTreeSet::new();
-    for vm in &plan.vms {
-        let checked = check_vm(vm, &networks).and_then(|()| disks::check(vm, &volumes));
-        checked.map_err(|problem| format!("VM {}: {problem}", vm.vm))?;
-        if volumes.contains(&vm.vm) {
-            return Err(format!("VM {}: a volume has the same identity", vm.vm));
-        }
-        if !vms.insert(vm.vm) {
-            return Err(format!("VM {}: planned twice", vm.vm));
-        }
-    }
-    Ok(())
-}
-
-fn check_size(size: u64) -> Result<(), String> {
-    if (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size) && size.is_multiple_of(1 << 20) {
-        return Ok(());
-    }
-    let (least, most) = (VOLUME_BYTES_MIN, VOLUME_BYTES_MAX);
-    Err(format!("size_bytes: {size} bytes; must be {least} to {most} in steps of 1 MiB"))
-}
-
-fn check_project(project: &str) -> Result<(), String> {
-    if project.len() <= PROJECT_BYTES_MAX {
-        return Ok(());
-    }
-    Err(format!("project: at most {PROJECT_BYTES_MAX} bytes are allowed"))
-}
-
-fn check_vm(vm: &VmPlan, networks: &BTreeSet<&str>) -> Result<(), String> {
-    check_project(&vm.project)?;
-    check_size(vm.volume.size_bytes).map_err(|problem| format!("volume.{problem}"))?;
-    if vm.nic.is_none() && !vm.more_nics.is_empty() {
-        return Err("more_nics: the VM has no first nic".into());
-    }
-    for (index, nic) in (0..=u8::MAX).zip(vm.nics()) {
-        if !networks.contains(nic.spec.network.as_str()) {
-            return Err(format!("nic.spec.network: the plan has no network {:?}", nic.spec.network));
-        }
-        if nic.spec.id != NicId::new(vm.vm, index) {
-            return Err("nic.spec.id: not the id of this VM's nic".into());
-        }
-    }
-    launch::config(vm, 0, 1500, false, false).map(|_| ()).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

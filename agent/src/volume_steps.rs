@@ -17,6 +17,21 @@ pub struct Known<'a> {
     pub kept: bool,
     /// A user removed it.
     pub removed: bool,
+    /// What is known about its image.
+    pub storage: OnStorage,
+}
+
+/// What is known about the image of a volume on a storage. The default is that of a local volume.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct OnStorage {
+    /// The plan has an image for it.
+    pub planned: bool,
+    /// Set if the agent has looked for an image: whether that is the planned one, with the same claim.
+    pub found: Option<bool>,
+    /// A user removed it, and the image is not deleted yet.
+    pub to_delete: bool,
+    /// A VM waits for the image to be mapped.
+    pub to_map: bool,
 }
 
 /// What to do next for a named volume.
@@ -53,10 +68,36 @@ pub enum Step {
     Keep,
     /// Remove the record of a volume that is no longer there.
     Forget,
+    /// Look for its image on a storage.
+    Look,
+    /// Lock other hosts out of its image, and map it.
+    Map,
+    /// Stop using its image, which stays as it is.
+    Release,
+    /// Delete its image.
+    Delete,
 }
 
 /// The next step for a named volume.
 pub fn next(known: Known<'_>) -> Next {
+    let (storage, is_here) = (known.storage, known.recorded || known.size_bytes.is_some());
+    match (storage.found, known.plan) {
+        (None, _) if !storage.planned => usual(known),
+        // A local volume has this id. It is not the one that the plan means.
+        (None, _) if is_here => usual(Known { plan: None, removed: false, ..known }),
+        (None, Some(_)) => Next::Step(Step::Look),
+        (None, None) if storage.to_delete => Next::Step(Step::Delete),
+        (None, None) => Next::Nothing,
+        (Some(false), _) | (Some(true), None) => Next::Step(Step::Release),
+        (Some(true), Some(_)) if storage.to_map && known.size_bytes.is_some() && known.recorded => {
+            Next::Step(Step::Map)
+        }
+        (Some(true), Some(_)) => usual(Known { kept: false, ..known }),
+    }
+}
+
+/// The next step for a local volume, or for a planned one whose image was looked for.
+fn usual(known: Known<'_>) -> Next {
     let Some(plan) = known.plan else {
         return match (known.size_bytes, known.recorded) {
             (Some(_), _) if !known.removed => Next::Step(Step::Keep),
@@ -103,6 +144,7 @@ mod tests {
                 size_bytes: self.volume.map(|(size_bytes, _)| size_bytes),
                 kept: self.kept.is_some(),
                 removed: self.removed,
+                ..Known::default()
             })
         }
 
@@ -127,6 +169,9 @@ mod tests {
                     self.recorded &= !whole;
                 }
                 Step::Forget => self.recorded = false,
+                Step::Look | Step::Map | Step::Release | Step::Delete => {
+                    panic!("{step:?} for a local volume")
+                }
             }
         }
 
@@ -184,6 +229,29 @@ mod tests {
                 // A lost volume is never replaced.
                 host.volume = None;
                 prop_assert_eq!(host.finish(Some(&back)), Next::Lost);
+            }
+        }
+    }
+
+    #[test]
+    fn an_image_is_never_kept_and_is_deleted_only_after_a_user_has_removed_it() {
+        let listed = plan(2, true);
+        for bits in 0..1_u32 << 9 {
+            let bit = |number: u32| bits & (1 << number) != 0;
+            let found = [None, Some(false), Some(true), Some(true)][usize::try_from(bits & 3).unwrap()];
+            let storage = OnStorage { planned: true, found, to_delete: bit(2), to_map: bit(3) };
+            let (plan, size_bytes) = (bit(4).then_some(&listed), bit(5).then_some(1));
+            let known = Known { plan, size_bytes, recorded: bit(6), kept: bit(7), removed: bit(8), storage };
+            match next(known) {
+                Next::Step(Step::Keep | Step::Forget) => {
+                    assert_eq!(found, None, "only a local one: {known:?}")
+                }
+                Next::Step(Step::Delete) => assert!(storage.to_delete && plan.is_none(), "{known:?}"),
+                Next::Step(Step::Map | Step::Grow) => {
+                    assert!(found == Some(true) && plan.is_some(), "{known:?}")
+                }
+                Next::Step(Step::Remove | Step::Return | Step::Create) => panic!("{known:?}"),
+                _ => {}
             }
         }
     }

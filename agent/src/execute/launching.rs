@@ -170,6 +170,7 @@ pub(super) fn launch_vmm(host: &Host, vm: VmId) -> Result<(), Failure> {
     let started = process::started(pid).unwrap_or(0);
     host.record(Record::Launched { vm, start, process: ProcessId { pid, started } })?;
     tracing::info!(%vm, pid, start = start.0, "VMM started");
+    host.core().named.unwant_images(&plan);
     host.core().wants_spare_disks = true;
     host.spare_wanted.notify_one();
     if plan.fork.is_some()

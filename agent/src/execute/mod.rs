@@ -367,6 +367,9 @@ pub fn fail(host: &Host, vm: VmId, reason: String, refused: bool) -> Result<(), 
         ..StartOutcome::default()
     };
     host.record(Record::Ended { vm, end: Box::new(end) })?;
+    if let Ok(plan) = plan(host, vm) {
+        host.core().named.unwant_images(&plan);
+    }
     host.change(vm, |entry| entry.failing = None);
     Ok(())
 }

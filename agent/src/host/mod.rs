@@ -24,6 +24,7 @@ use crate::store::Store;
 use crate::system;
 use crate::vm::{Change, Vm};
 use crate::vmm_watch::Watch;
+use crate::volume::stored::{Storages, StoredVolumes};
 use crate::volume::{self, Space, VolumeDriver};
 
 pub(crate) mod kept;
@@ -35,6 +36,7 @@ pub(crate) mod snapshots;
 pub(crate) mod spares;
 mod start_queue;
 mod state;
+pub(crate) mod stored;
 pub(crate) mod templates;
 
 use kept::Kept;
@@ -62,6 +64,8 @@ pub struct Host {
     pub store: Store,
     /// The storage for volumes.
     pub volumes: Box<dyn VolumeDriver>,
+    /// Which of the volumes are on storages.
+    pub storages: Arc<Storages>,
     /// The changes of volumes that are backed up.
     pub(crate) histories: Arc<Histories>,
     /// Kept volumes, whose VMs have left this host.
@@ -109,14 +113,19 @@ impl Host {
         let (ledger, recorded) = Ledger::open(&config.state.join("ledger")).map_err(|e| sentence(&e))?;
         let freezer = Arc::new(Freezer::new(cgroups.clone().ok().flatten()));
         let histories = Arc::new(Histories::new(&config.state));
+        let storages = Arc::new(Storages::new(&config));
         let host = Self {
             ledger,
             program: Program::load(&config.vmm).map_err(|e| sentence(&e)),
             store: Store::open(&config.state.join("blobs")).map_err(|e| sentence(&e))?,
             volumes: Box::new(TrackedVolumes {
-                inner: volume::open(&config)?,
+                inner: Box::new(StoredVolumes {
+                    local: volume::open(&config)?,
+                    storages: Arc::clone(&storages),
+                }),
                 histories: Arc::clone(&histories),
             }),
+            storages,
             histories,
             kept: Kept::default(),
             templates: Templates::new(TemplateLimits::of(&config)),
@@ -372,7 +381,7 @@ impl Host {
             volumes: core.named.report(),
             kept: self.kept.list(),
             sharing: ignore_poison(self.sharing.lock()).clone(),
-            storages: BTreeMap::new(),
+            storages: core.storages.report(),
         }
     }
 

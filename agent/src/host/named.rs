@@ -8,6 +8,7 @@ use blixard_agent_api::{Epoch, HostPlan, NamedVolumePlan, VmPlan, VolumeReport};
 use blixard_vmm_api::VmId;
 
 use super::moments::Moments;
+use super::stored::Stored;
 use crate::disks;
 use crate::failure::Cause;
 use crate::record::projects_differ;
@@ -17,8 +18,9 @@ use crate::volume_steps::{Known, Next, next};
 
 /// The placement under which named volumes are kept. Those of VMs begin at 1.
 pub const NAMED_EPOCH: Epoch = Epoch(0);
-/// Maximum number of threads that carry out steps.
-pub const WORKERS_MAX: usize = 16;
+/// Maximum number of threads that carry out steps, for local volumes and again for those on storages. So a
+/// storage that does not answer holds up no local volume.
+const WORKERS_MAX: usize = 16;
 
 /// The named volumes of this host.
 #[derive(Debug, Default)]
@@ -29,8 +31,10 @@ pub struct Named {
     pub locked: BTreeSet<VmId>,
     /// Volumes that may have steps.
     pub pending: BTreeSet<VmId>,
-    /// Number of threads that carry out steps.
-    pub workers: usize,
+    /// Number of threads that carry out steps for local volumes.
+    local_workers: usize,
+    /// The same for volumes on storages, and copies of them.
+    stored_workers: usize,
     /// Copies that must be made at their moment, also those of suspended forks.
     pub moments: Moments,
 }
@@ -58,6 +62,8 @@ pub struct Volume {
     pub replaced: bool,
     /// See [`VolumeReport::copied_at_ms`].
     pub copied_at_ms: Option<u64>,
+    /// Its image, if it is on a storage.
+    pub stored: Stored,
 }
 
 impl Volume {
@@ -65,11 +71,14 @@ impl Volume {
     pub fn known(&self) -> Known<'_> {
         let plan = self.plan.as_ref().filter(|_| !self.is_displaced());
         // A record without a project is written again as soon as a plan names the project.
-        let lacks_project = self.project.is_empty() && plan.is_some_and(|plan| !plan.project.is_empty());
+        let lacks_project = self.project.is_empty()
+            && !self.stored.is_used()
+            && plan.is_some_and(|plan| !plan.project.is_empty());
         Known {
             plan,
             recorded: self.recorded && !(lacks_project && self.size_bytes.is_some()),
             size_bytes: self.size_bytes,
+            storage: self.stored.known(),
             ..Known::default()
         }
     }
@@ -82,7 +91,7 @@ impl Volume {
 
     /// Its size, if VMs can use it.
     pub fn usable_bytes(&self) -> Option<u64> {
-        self.size_bytes.filter(|_| self.recorded && !self.is_displaced())
+        self.size_bytes.filter(|_| self.recorded && !self.is_displaced() && self.stored.is_current())
     }
 
     /// Why it cannot be created until someone repairs the host, or not at all.
@@ -92,7 +101,9 @@ impl Volume {
 
     fn report(&self, id: VmId) -> VolumeReport {
         let size_bytes = self.usable_bytes().unwrap_or(0);
-        let problem = if self.lost {
+        let problem = if let Some(image) = self.stored.found.as_ref().filter(|_| self.lost) {
+            Some(format!("its image {} is missing in the Ceph pool {}", image.name(), image.pool.name))
+        } else if self.lost {
             Some("it was on this host and is missing (is the agent's state folder mounted?)".into())
         } else if next(self.known()) == Next::Import {
             Some("it waits for its content".into())
@@ -139,6 +150,7 @@ impl Named {
                 volume.name.clone_from(&plan.name);
             }
         }
+        self.set_images(plan);
     }
 
     /// Takes over what earlier agents left: recorded volumes with their names and projects, and the sizes of
@@ -159,7 +171,8 @@ impl Named {
 
     /// Its part of the report.
     pub fn report(&self) -> Vec<VolumeReport> {
-        self.volumes.iter().map(|(id, volume)| volume.report(*id)).collect()
+        let left = self.volumes.iter().filter(|(_, volume)| !volume.stored.deleted);
+        left.map(|(id, volume)| volume.report(*id)).collect()
     }
 
     /// Whether this is the identity of a named volume.
@@ -201,6 +214,10 @@ impl Named {
                 && self.moments.missed(mount.volume).is_none()
             {
                 volume.failing.take_if(|failing| failing.cause == Cause::Permanent);
+                if volume.lost && volume.stored.found.is_some() {
+                    (volume.lost, volume.stored.outdated) = (false, true);
+                    self.pending.insert(mount.volume);
+                }
             }
         }
     }
@@ -209,7 +226,10 @@ impl Named {
     pub fn wait_of(&self, plan: &VmPlan) -> Option<String> {
         let shared = plan.mounts.iter().filter(|mount| mount.shared).map(|mount| mount.volume);
         disks::planned(plan).iter().map(|it| it.volume).chain(shared).find_map(|id| {
-            if self.is_locked(id) {
+            // Each attempt to reach a storage locks the volume, and must not hide why the last one failed.
+            let is_away =
+                self.volumes.get(&id).is_some_and(|it| it.stored.is_used() && it.stored.device.is_none());
+            if self.is_locked(id) && !is_away {
                 let own = id == plan.vm;
                 let what = if own { "its disk".into() } else { format!("the volume {}", self.label(id)) };
                 return Some(format!("{what} is being copied or changed"));
@@ -217,7 +237,9 @@ impl Named {
             let volume = self.volumes.get(&id).filter(|_| id != plan.vm)?;
             let name = self.label(id);
             // If it is lost or cannot be created, the start itself fails with this reason.
-            let is_ready = volume.lost || volume.refusal().is_some() || volume.usable_bytes().is_some();
+            let is_mapped = !volume.stored.is_used() || volume.stored.device.is_some();
+            let is_usable = volume.usable_bytes().is_some() && is_mapped;
+            let is_ready = volume.lost || volume.refusal().is_some() || is_usable;
             (!is_ready).then(|| {
                 let why = volume.report(id).problem.map(|why| format!(": {why}"));
                 format!("it waits for the volume {name}{}", why.unwrap_or_default())
@@ -225,13 +247,27 @@ impl Named {
         })
     }
 
-    /// When a failed step must be tried again. `None` while all threads are busy: the next one that ends
-    /// wakes the reconcile loop.
+    /// Whether the steps for a volume may have to wait for a storage.
+    pub fn needs_storage(&self, id: VmId) -> bool {
+        let is_stored = |id: VmId| self.volumes.get(&id).is_some_and(|volume| volume.stored.is_used());
+        let original = self.volumes.get(&id).and_then(|volume| volume.plan.as_ref()?.copy_of);
+        is_stored(id) || original.is_some_and(is_stored)
+    }
+
+    /// The number of threads that carry out steps that need a storage, or that do not.
+    pub fn workers(&mut self, needs_storage: bool) -> &mut usize {
+        if needs_storage { &mut self.stored_workers } else { &mut self.local_workers }
+    }
+
+    /// Whether another thread can carry out the steps for a volume.
+    pub fn has_worker_for(&self, id: VmId) -> bool {
+        (if self.needs_storage(id) { self.stored_workers } else { self.local_workers }) < WORKERS_MAX
+    }
+
+    /// When a failed step must be tried again. A step for which all threads are busy does not count: the next
+    /// one that ends wakes the reconcile loop.
     pub fn deadline(&self) -> Option<Instant> {
-        if self.workers >= WORKERS_MAX {
-            return None;
-        }
-        let waiting = self.pending.iter().filter(|id| !self.is_locked(**id));
+        let waiting = self.pending.iter().filter(|id| !self.is_locked(**id) && self.has_worker_for(**id));
         waiting.filter_map(|id| Some(self.volumes.get(id)?.failing.as_ref()?.retry_at)).min()
     }
 }

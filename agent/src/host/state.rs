@@ -18,6 +18,7 @@ use crate::freezer::Freezer;
 use crate::process::run_delay;
 use crate::record::Slot;
 use crate::steps::{Desired, Observed, Step, steps};
+use crate::storage_check::Checks;
 use crate::system::monotonic_us;
 use crate::vm::{Vm, VmmState};
 
@@ -54,6 +55,8 @@ pub struct Core {
     pub(crate) spares: Spares,
     /// Named volumes, which belong to no VM.
     pub named: Named,
+    /// Whether this host can use the storages.
+    pub(crate) storages: Checks,
     /// Networks that exist as specified.
     pub networks: BTreeMap<String, NetworkSpec>,
     /// Networks that netd has not created: when the last attempt began, and why it failed.
@@ -232,7 +235,14 @@ impl Core {
         let leased = self.planned.get(&vm).is_none_or(|plan| self.freezer.allows(plan));
         let first = steps.into_iter().next();
         entry.start.volume_wait = match (&first, self.planned.get(&vm)) {
-            (Some(Step::Launch), Some(plan)) => self.named.wait_of(plan),
+            (Some(Step::Launch), Some(plan)) => {
+                if leased && self.named.want_images(plan) {
+                    // The reconcile loop may be the caller, and has looked at the volumes already.
+                    self.timers.insert((Instant::now(), vm));
+                    host.wake.notify_one();
+                }
+                self.named.wait_of(plan)
+            }
             (Some(step), _) if step.uses_volume() && self.named.is_locked(vm) => {
                 Some("its disk is being copied or changed".into())
             }
@@ -300,6 +310,7 @@ impl Core {
         self.names = self.leaving(&plan);
         self.removed = plan.removed.iter().copied().collect();
         self.named.set_plan(&plan, &mut self.strays);
+        self.storages.set_plan(&plan.storage.pools);
         let before = std::mem::take(&mut self.planned);
         self.planned = plan.vms.iter().map(|vm| (vm.vm, Arc::new(vm.with_outbound(&plan)))).collect();
         let ports =

@@ -68,6 +68,9 @@ pub fn usable(host: &Host, id: VmId) -> Result<String, Failure> {
     let name = host.core().named.label(id);
     match host.core().named.volumes.get(&id) {
         Some(volume) if volume.usable_bytes().is_some() => {}
+        Some(volume) if volume.stored.is_used() && volume.lost => {
+            return Err(Failure::permanent(format!("the volume {name} is missing on its storage")));
+        }
         Some(volume) if !volume.lost => {
             return Err(match volume.refusal() {
                 Some(reason) => Failure::permanent(format!("cannot create the volume {name}: {reason}")),

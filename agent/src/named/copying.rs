@@ -54,6 +54,9 @@ fn original(host: &Host, core: &Core, copy: VmId, of: VmId) -> Result<VmId, Stri
     {
         return Ok(of);
     }
+    if let Some(volume) = core.named.volumes.get(&of).filter(|volume| !volume.stored.is_current()) {
+        return volume.failing.as_ref().map_or(Ok(of), |failing| Err(failing.reason.clone()));
+    }
     // The disk of a VM that has left this host meanwhile.
     let left = || host.kept.last_of(of, project).filter(|_| !core.named.contains(of));
     let Some(entry) = core.vms.get(&of).filter(|_| !core.named.contains(of)) else {
@@ -77,7 +80,11 @@ fn original(host: &Host, core: &Core, copy: VmId, of: VmId) -> Result<VmId, Stri
 
 /// Whether a thread copies or changes the volume that `of` stands for as the original of `copy`.
 pub fn is_locked(host: &Host, core: &Core, copy: VmId, of: VmId) -> bool {
-    original(host, core, copy, of).is_ok_and(|volume| core.named.is_locked(volume))
+    original(host, core, copy, of).is_ok_and(|volume| is_busy_with(core, volume))
+}
+
+fn is_busy_with(core: &Core, volume: VmId) -> bool {
+    core.named.is_locked(volume) || core.named.volumes.get(&volume).is_some_and(|it| !it.stored.is_current())
 }
 
 /// The VM to which a volume belongs now: the one that writes to it, or would when it starts.
@@ -137,7 +144,7 @@ impl<'a> Reserved<'a> {
             is_busy(&volume) || core.planned.iter().any(|(vm, plan)| is_busy(vm) && writes(plan, volume))
         };
         let blocked =
-            |disk: &Disk| core.named.is_locked(disk.volume) || disk.id.is_empty() && starts(disk.volume);
+            |disk: &Disk| is_busy_with(&core, disk.volume) || disk.id.is_empty() && starts(disk.volume);
         if copies.iter().any(|(_, disk)| blocked(disk)) {
             return Ok(None);
         }
@@ -183,7 +190,8 @@ impl<'a> Reserved<'a> {
         let created = all.iter().try_for_each(|saved| durable::folder(&saved.folder));
         let created = created.map_err(|e| format!("cannot create a folder for the copy: {e}"));
         let taken = created.and_then(|()| work(&all));
-        for Saved { snapshot: id, folder } in &all {
+        for saved @ Saved { snapshot: id, folder } in &all {
+            self.host.storages.discard(saved);
             if let Err(error) = snapshot::discard(self.host, *id, folder) {
                 tracing::warn!(%error, path = %folder.display(), "cannot remove the folder of a copy");
             }

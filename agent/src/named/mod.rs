@@ -13,6 +13,7 @@
 //! * [`copying`]: copies volumes as they are at one moment, also while a VM writes to them
 //! * [`capture`]: copies volumes for backups; `segments`: the copy of one, with only what has changed
 //! * [`attach`]: opens volumes for VMs, and keeps others from writing to them
+//! * [`stored`]: the steps for volumes on storages
 //! * [`shared`]: mounts shared volumes; `record`: writes the records
 
 use blixard_agent_api::VmPlan;
@@ -28,6 +29,7 @@ pub mod copying;
 mod record;
 mod segments;
 pub mod shared;
+pub mod stored;
 pub mod work;
 
 impl Core {

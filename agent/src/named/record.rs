@@ -33,6 +33,10 @@ pub fn record(host: &Host, id: VmId) -> PathBuf {
 }
 
 pub fn write_record(host: &Host, id: VmId, unfinished: bool, shared: bool) -> Result<(), String> {
+    // The host owns nothing on a storage, and an image gets its name only when it is complete.
+    if host.storages.image(id).is_some() {
+        return Ok(());
+    }
     let written = {
         let core = host.core();
         let name = core.named.name_of(id).cloned().unwrap_or_default();

@@ -6,16 +6,16 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use blixard_agent_api::{NamedVolumePlan, Problem, ProblemKind};
 use blixard_vmm_api::VmId;
 
 use super::record::{Record, folder, record, write_record};
-use super::{attach, copying, shared};
+use super::{attach, copying, shared, stored};
 use crate::error::{refused, sentence};
 use crate::failure::Failure;
-use crate::host::named::{NAMED_EPOCH, Volume, WORKERS_MAX};
+use crate::host::named::{NAMED_EPOCH, Volume};
 use crate::host::{Core, Host};
 use crate::vm::Failing;
 use crate::volume::VolumeError;
@@ -24,6 +24,8 @@ use crate::{durable, kept, snapshot};
 
 /// Largest record in bytes.
 const FILE_BYTES_MAX: usize = 4096;
+/// How long an import waits until the agent knows whether its image exists.
+const LOOK_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Finds the volumes that earlier agents recorded. `sizes` has the sizes of all volumes. Removes those that
 /// an agent was creating when it died, if the plan no longer lists them. It ignores each disk for which
@@ -83,8 +85,9 @@ pub fn dispatch(host: &Arc<Host>, core: &mut Core) {
     }
     let now = Instant::now();
     let pending: Vec<VmId> = core.named.pending.iter().copied().collect();
+    stored::expect_copies(host, core, &pending);
     for id in pending {
-        if core.named.is_locked(id) || core.named.workers >= WORKERS_MAX || core.waits_for_vm(id) {
+        if core.named.is_locked(id) || !core.named.has_worker_for(id) || core.waits_for_vm(id) {
             continue;
         }
         let Next::Step(step) = core.next_for_volume(host, id) else {
@@ -111,11 +114,13 @@ pub fn dispatch(host: &Arc<Host>, core: &mut Core) {
             _ => vec![id],
         };
         core.named.locked.extend(&ids);
-        core.named.workers += 1;
+        let needs_storage = core.named.needs_storage(id);
+        *core.named.workers(needs_storage) += 1;
         let (shared, theirs) = (Arc::clone(host), ids.clone());
-        let spawned = thread::Builder::new().name("volume".into()).spawn(move || work(&shared, &theirs));
+        let spawned =
+            thread::Builder::new().name("volume".into()).spawn(move || work(&shared, &theirs, needs_storage));
         if let Err(error) = spawned {
-            core.named.workers -= 1;
+            *core.named.workers(needs_storage) -= 1;
             for id in &ids {
                 core.named.locked.remove(id);
                 core.note_failure(*id, format!("cannot start a thread: {error}").into());
@@ -138,7 +143,8 @@ fn settle(host: &Host, core: &mut Core, id: VmId) {
     let Some(volume) = core.named.volumes.get_mut(&id) else { return };
     let changed = volume.lost != lost || volume.plan.is_none();
     (volume.lost, volume.failing) = (lost, None);
-    if volume.plan.is_none() {
+    // A deleted image stays known, so that the next plan does not have it deleted again.
+    if volume.plan.is_none() && !volume.stored.is_used() {
         core.named.volumes.remove(&id);
     }
     if lost {
@@ -151,12 +157,12 @@ fn settle(host: &Host, core: &mut Core, id: VmId) {
     }
 }
 
-fn work(host: &Host, ids: &[VmId]) {
+fn work(host: &Host, ids: &[VmId], needs_storage: bool) {
     copy(host, ids);
     for id in ids {
         finish(host, *id);
     }
-    host.core().named.workers -= 1;
+    *host.core().named.workers(needs_storage) -= 1;
     host.unlock_volumes(ids);
 }
 
@@ -281,6 +287,10 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
             forget(host, id)?;
         }
         Step::Forget => forget(host, id)?,
+        Step::Look => stored::look(host, id)?,
+        Step::Map => stored::map(host, id)?,
+        Step::Release => stored::release(host, id)?,
+        Step::Delete => stored::delete(host, id)?,
     }
     Ok(())
 }
@@ -301,6 +311,10 @@ pub fn import(host: &Host, id: VmId, file: OwnedFd) -> Result<(), Problem> {
     let file = File::from(file);
     let data =
         file.metadata().map_err(|e| refused(ProblemKind::Host, format!("cannot read the file: {e}")))?;
+    let is_known = |core: &Core| !core.named.is_looking_for(id) && !core.named.is_locked(id);
+    if host.core().named.needs_storage(id) {
+        host.wait_for(Instant::now() + LOOK_TIME_MAX, is_known);
+    }
     let size_bytes = {
         let mut core = host.core();
         let Some(volume) = core.named.volumes.get(&id) else {
@@ -308,7 +322,9 @@ pub fn import(host: &Host, id: VmId, file: OwnedFd) -> Result<(), Problem> {
         };
         let size_bytes = volume.plan.as_ref().map_or(0, |plan| plan.size_bytes);
         if core.named.is_locked(id) || core.next_for_volume(host, id) != Next::Import {
-            let text = format!("the volume {} does not wait for content", core.named.label(id));
+            let why =
+                volume.failing.as_ref().map(|failing| format!(": {}", failing.reason)).unwrap_or_default();
+            let text = format!("the volume {} does not wait for content{why}", core.named.label(id));
             return Err(refused(ProblemKind::NotNow, text));
         }
         if !data.is_file() || data.len() == 0 || data.len() > size_bytes {
@@ -342,7 +358,7 @@ pub fn import(host: &Host, id: VmId, file: OwnedFd) -> Result<(), Problem> {
 
 impl Core {
     /// Changes what is known about a named volume after a step.
-    fn change_volume(&mut self, id: VmId, change: impl FnOnce(&mut Volume)) {
+    pub(super) fn change_volume(&mut self, id: VmId, change: impl FnOnce(&mut Volume)) {
         if let Some(volume) = self.named.volumes.get_mut(&id) {
             change(volume);
             volume.failing = None;

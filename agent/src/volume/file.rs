@@ -18,7 +18,7 @@ use blixard_util::locks::ignore_poison;
 use blixard_vmm_api::VmId;
 
 use super::spares::Spares;
-use super::{Saved, Space, VolumeDriver, VolumeError, new_file};
+use super::{Saved, Space, VolumeDriver, VolumeError, handover, new_file};
 use crate::{copy, durable};
 
 /// Possible paths of `mkfs.ext4`. The agent runs as root, so it uses no search path.
@@ -163,17 +163,27 @@ impl FileVolumes {
     }
 
     fn fill(&self, vm: VmId, from: &File, size_bytes: u64) -> Result<(), VolumeError> {
-        self.fill_part(vm, from, size_bytes, size_bytes)
+        let file = self.copy_unfinished(vm, from, size_bytes)?;
+        self.complete(vm, &file)
     }
 
-    /// Creates a volume whose first `length` bytes come from a file.
-    fn fill_part(&self, vm: VmId, from: &File, length: u64, size_bytes: u64) -> Result<(), VolumeError> {
-        let unfinished = self.unfinished(vm);
-        let file = new_file(&unfinished).map_err(failed("create"))?;
+    /// Creates a volume that begins with the content of a file.
+    fn take_or_copy(&self, vm: VmId, from: &File, size_bytes: u64) -> Result<(), VolumeError> {
+        let length = copy::length(from).map_err(failed("get the size of"))?.min(size_bytes);
+        let taken = handover::take(from, &self.unfinished(vm)).map_err(failed("fill"))?;
+        let file = taken.map_or_else(|| self.copy_unfinished(vm, from, length), Ok)?;
+        file.set_len(size_bytes).map_err(failed("fill"))?;
+        self.complete(vm, &file)
+    }
+
+    fn copy_unfinished(&self, vm: VmId, from: &File, length: u64) -> Result<File, VolumeError> {
+        let file = new_file(&self.unfinished(vm)).map_err(failed("create"))?;
         copy::sparse(from, &file, length).map_err(failed("fill"))?;
-        if length != size_bytes {
-            file.set_len(size_bytes).map_err(failed("fill"))?;
-        }
+        Ok(file)
+    }
+
+    fn complete(&self, vm: VmId, file: &File) -> Result<(), VolumeError> {
+        let unfinished = self.unfinished(vm);
         file.sync_all().map_err(failed("flush"))?;
         fs::rename(&unfinished, self.path(vm)).map_err(failed("rename"))?;
         durable::sync_folder_of(&unfinished).map_err(failed("rename"))
@@ -303,9 +313,7 @@ impl VolumeDriver for FileVolumes {
     }
 
     fn import(&self, volume: VmId, size_bytes: u64, from: &File) -> Result<(), VolumeError> {
-        let length = from.metadata().map_err(failed("get the size of"))?.len().min(size_bytes);
-        let filled = self.fill_part(volume, from, length, size_bytes);
-        filled.map_err(|error| self.not_made(volume, size_bytes, error))
+        self.take_or_copy(volume, from, size_bytes).map_err(|error| self.not_made(volume, size_bytes, error))
     }
 
     fn grow(&self, volume: VmId, size_bytes: u64) -> Result<(), VolumeError> {

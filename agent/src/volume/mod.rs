@@ -3,6 +3,7 @@
 //! * [`mod@file`]: volumes as sparse files
 //! * [`thin`]: volumes in a thin pool on a disk of its own, through `device_mapper`; [`index`] lists what
 //!   is in the pool, `layout` where it is on the disk, `pool_status` how full it is
+//! * [`stored`]: volumes on Ceph, beside either of these
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -20,10 +21,12 @@ use crate::system;
 
 mod device_mapper;
 pub mod file;
+pub mod handover;
 pub mod index;
 mod layout;
 mod pool_status;
 mod spares;
+pub mod stored;
 pub mod thin;
 
 use file::FileVolumes;
@@ -79,6 +82,12 @@ pub enum VolumeError {
         #[source]
         source: io::Error,
     },
+    /// An operation on a storage failed.
+    #[error(transparent)]
+    Stored(blixard_rbd_api::Problem),
+    /// The operation is not possible on a storage.
+    #[error("a volume on a storage cannot be part of a snapshot with memory")]
+    OnlyLocal,
     /// An I/O operation failed.
     #[error("cannot {operation} a volume")]
     Io {

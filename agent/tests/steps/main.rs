@@ -14,8 +14,8 @@ mod host;
 
 use std::collections::BTreeSet;
 
+use blixard_agent::plan_check::{Objection, objection};
 use blixard_agent::record::Recorded;
-use blixard_agent::server::{Objection, objection};
 use blixard_agent::steps::Desired;
 use blixard_agent_api::{Epoch, Generation, HostPlan, Start};
 use proptest::prelude::*;

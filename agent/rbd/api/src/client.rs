@@ -11,6 +11,8 @@ use crate::{Image, Pool, Problem, ProblemKind, Reply, Request, Space};
 
 /// Longest time of a call. The service gives up earlier when Ceph does not answer.
 const CALL_TIME_MAX: Duration = Duration::from_secs(180);
+/// How long the end of a VM waits for its image to be unmapped.
+const CLOSE_TIME_MAX: Duration = Duration::from_secs(2);
 /// Longest time of a call that copies or deletes a whole image.
 const COPY_TIME_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -75,6 +77,14 @@ impl RbdClient {
         device(call(&self.connect()?, &Request::Open { image: image.clone(), read_only }, &[])?)
     }
 
+    /// See [`Request::Close`]. The service continues if this gives up waiting.
+    ///
+    /// # Errors
+    /// See [`ProblemKind`].
+    pub fn close(&self, image: &Image) -> Result<(), Problem> {
+        call(&self.connect()?, &Request::Close(image.clone()), &[]).map(drop)
+    }
+
     /// See [`Request::Remove`].
     ///
     /// # Errors
@@ -125,9 +135,12 @@ impl Snapshot {
 }
 
 fn call(connection: &Connection, request: &Request, passed: &[BorrowedFd]) -> Result<Answer, Problem> {
-    let copies = matches!(request, Request::Import { .. } | Request::CloneSnapshot(_) | Request::Remove(_));
-    let deadline = Instant::now() + if copies { COPY_TIME_MAX } else { CALL_TIME_MAX };
-    match connection.call(request, passed, deadline) {
+    let time = match request {
+        Request::Import { .. } | Request::CloneSnapshot(_) | Request::Remove(_) => COPY_TIME_MAX,
+        Request::Close(_) => CLOSE_TIME_MAX,
+        _ => CALL_TIME_MAX,
+    };
+    match connection.call(request, passed, Instant::now() + time) {
         Ok((Reply::Refused(problem), _)) => Err(problem),
         Ok(answer) => Ok(answer),
         Err(error) => Err(Problem::failed(format!("the call to blixard-rbd failed: {error}"))),

@@ -35,6 +35,9 @@ pub enum Request {
         /// Open it for reading only.
         read_only: bool,
     },
+    /// Unmap an image now, unless it is open. The next host then need not blocklist this one. Returns
+    /// [`Reply::Done`].
+    Close(Image),
     /// Delete an image. A missing one is not an error. Returns [`Reply::Done`].
     Remove(Image),
     /// Take a snapshot for the two requests below. It is removed when this connection and the descriptors of

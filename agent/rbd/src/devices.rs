@@ -1,0 +1,259 @@
+//! The mapped images of this host. A file in the run folder records each, so they outlive this process.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use blixard_rbd_api::{Image, Problem};
+use blixard_util::locks::ignore_poison;
+
+use crate::ceph::Ceph;
+use crate::claims::client_key;
+use crate::fence::{self, Fence};
+use crate::images;
+use crate::mapping::{self, Access, Mapping};
+
+/// An image is unmapped when it has not been open for this long. The agent often opens it several times in a
+/// row.
+const IDLE_TIME: Duration = Duration::from_secs(3);
+/// How long the kernel may take to close the files of a VMM that has ended, and how often that is checked.
+const CLOSE_TIME: Duration = Duration::from_millis(300);
+const CLOSE_PAUSE: Duration = Duration::from_millis(10);
+
+#[derive(Debug)]
+struct Entry {
+    mapping: Mapping,
+    /// When it was last known to be open.
+    used_at: Instant,
+    /// A thread unmaps it.
+    leaving: bool,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    entries: Vec<Entry>,
+    /// Images that a thread maps or unmaps.
+    busy: BTreeSet<String>,
+}
+
+/// The mapped images.
+#[derive(Debug)]
+pub struct Devices {
+    folder: PathBuf,
+    timeout: Duration,
+    table: Mutex<Table>,
+    changed: Condvar,
+}
+
+/// The right to map and unmap one image, until this is dropped.
+struct Turn<'a>(&'a Devices, String);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.0.table().busy.remove(&self.1);
+        self.0.changed.notify_all();
+    }
+}
+
+impl Devices {
+    /// Finds the images that earlier processes have mapped. `timeout` is [`Ceph::timeout`].
+    ///
+    /// # Errors
+    /// The folder cannot be created or read.
+    pub fn load(folder: &Path, timeout: Duration) -> io::Result<Self> {
+        fs::create_dir_all(folder)?;
+        let mut entries = vec![];
+        for file in fs::read_dir(folder)? {
+            let path = file?.path();
+            // A file is complete before its device is opened for anybody.
+            match serde_json::from_slice(&fs::read(&path)?) {
+                Ok(mapping) => entries.push(Entry { mapping, used_at: Instant::now(), leaving: false }),
+                Err(_) => fs::remove_file(&path)?,
+            }
+        }
+        let table = Mutex::new(Table { entries, busy: BTreeSet::new() });
+        Ok(Self { folder: folder.into(), timeout, table, changed: Condvar::new() })
+    }
+
+    /// The commands for the pool of a volume.
+    pub(crate) fn ceph<'a>(&self, volume: &'a Image) -> Ceph<'a> {
+        Ceph { pool: &volume.pool, timeout: self.timeout }
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        ignore_poison(self.table.lock())
+    }
+
+    fn turn(&self, name: &str) -> Turn<'_> {
+        let mut table =
+            ignore_poison(self.changed.wait_while(self.table(), |table| table.busy.contains(name)));
+        table.busy.insert(name.into());
+        Turn(self, name.into())
+    }
+
+    fn record(&self, mapping: &Mapping) -> PathBuf {
+        self.folder.join(mapping.address.replace('/', "-"))
+    }
+
+    /// The mappings for which `is_wanted` holds.
+    pub(crate) fn find(&self, is_wanted: impl Fn(&Mapping) -> bool) -> Vec<Mapping> {
+        self.table().entries.iter().map(|entry| &entry.mapping).filter(|it| is_wanted(it)).cloned().collect()
+    }
+
+    /// Opens an image that is mapped with this very claim. An older mapping may be blocklisted.
+    fn reopen(&self, volume: &Image, name: &str, access: Access) -> Option<File> {
+        let mut table = self.table();
+        let fits = |entry: &&mut Entry| entry.mapping.volume == *volume && entry.mapping.name == name;
+        table.entries.iter_mut().filter(fits).filter(|entry| !entry.leaving).find_map(|entry| {
+            let file = entry.mapping.open(access).ok()?;
+            entry.used_at = Instant::now();
+            Some(file)
+        })
+    }
+
+    /// Opens the image `name`, which belongs to a volume. Unless it is mapped, earlier clients are locked out.
+    pub(crate) fn open(&self, volume: &Image, name: &str, access: Access) -> Result<File, Problem> {
+        if let Some(file) = self.reopen(volume, name, access) {
+            return Ok(file);
+        }
+        let _turn = self.turn(name);
+        if let Some(file) = self.reopen(volume, name, access) {
+            return Ok(file);
+        }
+        // An old mapping that is unmapped in good order needs no entry in the blocklist.
+        if self.unmap_closed(name).is_err() {
+            tracing::debug!(image = name, "an earlier mapping stays");
+        }
+        // A second mapping would have this one blocklisted, and with it a guest that may use it.
+        if self.find(|it| it.volume == *volume && it.name == name).iter().any(Mapping::is_open) {
+            return Err(Problem::failed("cannot open the device of the image again"));
+        }
+        let ceph = self.ceph(volume);
+        let fence = Fence { ceph, image: name, claim: volume.claim };
+        let outdated = fence.take()?;
+        let mapping = Mapping::new(ceph, volume, name)?;
+        let opened = fence.admit(&mapping.address).and_then(|()| self.hand_out(&mapping, access));
+        match &opened {
+            Ok(_) => tracing::info!(image = name, device = %mapping.device.display(), "mapped"),
+            Err(_) => drop(self.unmap(&mapping)),
+        }
+        if opened.is_ok() && !outdated.is_empty() {
+            let (pool, timeout, name) = (volume.pool.clone(), self.timeout, name.to_owned());
+            in_background(move || fence::remove(Ceph { pool: &pool, timeout }, &name, &outdated));
+        }
+        opened
+    }
+
+    fn hand_out(&self, mapping: &Mapping, access: Access) -> Result<File, Problem> {
+        let opened = mapping.open(access).and_then(|file| {
+            fs::write(self.record(mapping), serde_json::to_vec(mapping)?)?;
+            Ok(file)
+        });
+        let device = mapping.device.display();
+        let file = opened.map_err(|error| Problem::failed(format!("cannot open {device}: {error}")))?;
+        self.table().entries.push(Entry {
+            mapping: mapping.clone(),
+            used_at: Instant::now(),
+            leaving: false,
+        });
+        Ok(file)
+    }
+
+    /// Unmaps the image of a volume as soon as it is closed. Returns false if it stays open.
+    pub(crate) fn close(&self, volume: &Image) -> Result<bool, Problem> {
+        let (name, deadline) = (volume.name(), Instant::now() + CLOSE_TIME);
+        while self.find(|it| it.name == name).iter().any(Mapping::is_open) && Instant::now() < deadline {
+            thread::sleep(CLOSE_PAUSE);
+        }
+        let _turn = self.turn(&name);
+        self.unmap_closed(&name)?;
+        Ok(self.find(|it| it.name == name).is_empty())
+    }
+
+    /// Unmaps those devices of an image that are not open. The caller has the turn.
+    fn unmap_closed(&self, name: &str) -> Result<(), Problem> {
+        for mapping in self.find(|it| it.name == name) {
+            {
+                // Under the lock, so that nobody opens it in between.
+                let mut table = self.table();
+                let entry = table.entries.iter_mut().find(|entry| entry.mapping == mapping);
+                let Some(entry) = entry.filter(|_| !mapping.is_open()) else { continue };
+                entry.leaving = true;
+            }
+            self.unmap(&mapping)?;
+            fs::remove_file(self.record(&mapping)).ok();
+            self.table().entries.retain(|entry| entry.mapping != mapping);
+            tracing::info!(image = name, "unmapped");
+        }
+        Ok(())
+    }
+
+    fn unmap(&self, mapping: &Mapping) -> Result<(), Problem> {
+        let ceph = self.ceph(&mapping.volume);
+        if !mapping.exists() {
+            // Somebody else has removed the client, which may have had writes under way. Its key stays.
+            return Ok(());
+        }
+        mapping::unmap(ceph, &mapping.device)?;
+        fence::remove(
+            ceph,
+            &mapping.name,
+            &[client_key(&mapping.name, mapping.volume.claim, &mapping.address)],
+        );
+        Ok(())
+    }
+
+    /// Begins to unmap the images that have not been open for a while. Each has a thread, because unmapping
+    /// hangs while Ceph is away.
+    pub fn sweep(self: &Arc<Self>) {
+        self.sweep_after(IDLE_TIME);
+    }
+
+    fn sweep_after(self: &Arc<Self>, idle_time: Duration) {
+        for mapping in self.find(|_| true) {
+            let is_open = mapping.is_open();
+            let mut table = self.table();
+            let Some(entry) = table.entries.iter_mut().find(|entry| entry.mapping == mapping) else {
+                continue;
+            };
+            let is_idle = !is_open && entry.used_at.elapsed() >= idle_time;
+            if is_open || is_idle {
+                entry.used_at = Instant::now();
+            }
+            if is_idle && !table.busy.contains(&mapping.name) {
+                let devices = Arc::clone(self);
+                in_background(move || devices.retire(&mapping));
+            }
+        }
+    }
+
+    fn retire(&self, mapping: &Mapping) {
+        let turn = self.turn(&mapping.name);
+        let unmapped = self.unmap_closed(&mapping.name);
+        drop(turn);
+        match unmapped {
+            Ok(()) if mapping.is_temporary() => images::tidy(self, &mapping.volume),
+            Ok(()) => {}
+            Err(problem) => tracing::warn!(image = mapping.name, %problem, "an image stays mapped"),
+        }
+    }
+
+    /// Unmaps all images that are not open, and waits for that until `deadline`.
+    pub fn finish(self: &Arc<Self>, deadline: Instant) {
+        self.sweep_after(Duration::ZERO);
+        while self.find(|_| true).iter().any(|it| !it.is_open()) && Instant::now() < deadline {
+            thread::sleep(CLOSE_PAUSE);
+        }
+    }
+}
+
+/// Runs work that is done later if no thread can be started now.
+fn in_background(work: impl FnOnce() + Send + 'static) {
+    if let Err(error) = thread::Builder::new().name("tidy".into()).spawn(work) {
+        tracing::warn!(%error, "cannot start a thread");
+    }
+}

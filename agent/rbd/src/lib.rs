@@ -1,0 +1,19 @@
+//! `blixard-rbd` keeps volumes as images in Ceph pools, for the agent of its host. See `README.md`.
+//!
+//! * [`server`]: serves the agent
+//! * `images`: creates, copies, enlarges and deletes images; `diff`: sends content to one
+//! * `claims`: what the metadata of an image says about its users; `fence`: locks out earlier users
+//! * [`devices`]: the mapped images of this host; `mapping`: one of them
+//! * [`ceph`]: runs Ceph's programs; `failures`: interprets their errors; `check`: checks a pool
+#![forbid(unsafe_code)]
+
+pub mod ceph;
+mod check;
+mod claims;
+pub mod devices;
+mod diff;
+mod failures;
+mod fence;
+mod images;
+mod mapping;
+pub mod server;

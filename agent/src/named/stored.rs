@@ -1,0 +1,97 @@
+//! Carries out the steps that only volumes on storages have.
+
+use blixard_rbd_api::{Image, ProblemKind};
+use blixard_vmm_api::VmId;
+
+use crate::host::stored::Stored;
+use crate::host::{Core, Host};
+use crate::volume_steps::{Next, Step};
+
+fn planned(host: &Host, id: VmId) -> Option<Image> {
+    host.core().named.volumes.get(&id)?.stored.planned.clone()
+}
+
+/// Finds out whether the image exists, and how large it is.
+pub fn look(host: &Host, id: VmId) -> Result<(), String> {
+    let Some(image) = planned(host, id) else { return Ok(()) };
+    let size_bytes = match host.storages.rbd.size(&image) {
+        Err(problem) if problem.kind == ProblemKind::Missing => None,
+        size => Some(size.map_err(|problem| problem.message)?),
+    };
+    // Another host may have written to it.
+    host.histories.forget(id).map_err(|error| format!("cannot end the change tracking: {error}"))?;
+    host.storages.add(&image);
+    host.core()
+        .change_volume(id, |volume| (volume.size_bytes, volume.stored.found) = (size_bytes, Some(image)));
+    Ok(())
+}
+
+/// Spares new copies the step [`Step::Look`]. Those of one moment must be ready together, and the service
+/// leaves an image that exists as it is.
+pub fn expect_copies(host: &Host, core: &mut Core, ids: &[VmId]) {
+    for id in ids {
+        let plan = core.named.volumes.get(id).and_then(|volume| volume.plan.as_ref());
+        if plan.is_some_and(|plan| plan.copy_of.is_some() && !plan.exists)
+            && !core.named.is_locked(*id)
+            && core.named.moments.missed(*id).is_none()
+            && core.next_for_volume(host, *id) == Next::Step(Step::Look)
+            && let Some(stored) = core.named.volumes.get_mut(id).map(|volume| &mut volume.stored)
+        {
+            stored.found.clone_from(&stored.planned);
+            stored.found.iter().for_each(|image| host.storages.add(image));
+        }
+    }
+}
+
+/// Maps the image for a VM that is about to be launched. The launch then needs no answer from Ceph.
+pub fn map(host: &Host, id: VmId) -> Result<(), String> {
+    let Some(image) = host.storages.image(id) else { return Ok(()) };
+    let device = host.storages.rbd.open(&image, true).map_err(|problem| problem.message)?;
+    host.core().change_volume(id, |volume| volume.stored.device = volume.stored.wanted.then_some(device));
+    Ok(())
+}
+
+/// Forgets the image, which another host may be using by now.
+pub fn release(host: &Host, id: VmId) -> Result<(), String> {
+    host.histories.forget(id).map_err(|error| format!("cannot end the change tracking: {error}"))?;
+    host.storages.release(id);
+    host.core().change_volume(id, |volume| {
+        volume.stored =
+            Stored { found: None, outdated: false, device: None, ..std::mem::take(&mut volume.stored) };
+        (volume.size_bytes, volume.recorded, volume.copied_at_ms) = (None, false, None);
+    });
+    Ok(())
+}
+
+/// Deletes the image of a volume that a user removed.
+pub fn delete(host: &Host, id: VmId) -> Result<(), String> {
+    let removed = host
+        .core()
+        .named
+        .volumes
+        .get(&id)
+        .map(|it| &it.stored)
+        .filter(|it| it.removed)
+        .and_then(|it| it.planned.clone());
+    let Some(image) = removed else { return Ok(()) };
+    host.storages.rbd.remove(&image).map_err(|problem| problem.message)?;
+    tracing::info!(volume = %id, "deleted a named volume");
+    host.core().change_volume(id, |volume| {
+        volume.stored.deleted = volume.stored.removed && volume.stored.planned == Some(image);
+    });
+    Ok(())
+}
+
+/// Has the images of a VM unmapped before its end is reported. The next host then blocklists nobody.
+pub fn after_exit(host: &Host, vm: VmId) {
+    let images: Vec<Image> = {
+        let core = host.core();
+        let planned = core.planned.get(&vm).into_iter().flat_map(|plan| &plan.mounts).map(|it| it.volume);
+        let images = planned.filter_map(|volume| host.storages.image(volume));
+        // Waiting for such a pool would take a worker from other VMs.
+        images.filter(|image| !core.storages.has_problem(&image.pool)).collect()
+    };
+    if let Err(problem) = images.iter().try_for_each(|image| host.storages.rbd.close(image)) {
+        tracing::info!(%vm, %problem, "its images are unmapped later");
+    }
+}

@@ -1,0 +1,128 @@
+//! Decides whether a plan can replace the stored one. Pure.
+
+use std::collections::BTreeSet;
+
+use blixard_agent_api::plan::{VMS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX};
+use blixard_agent_api::storage::{STORAGES_MAX, StoragePlan};
+use blixard_agent_api::{HostPlan, VmPlan};
+use blixard_netd_api::NicId;
+
+use crate::{disks, launch};
+
+/// Maximum number of networks in a plan.
+const NETWORKS_MAX: usize = 1024;
+/// Maximum number of blobs that a plan names in addition to those of its VMs.
+const BLOBS_MAX: usize = 100_000;
+/// Longest name of a project in bytes. Records and descriptions with it must fit their files.
+const PROJECT_BYTES_MAX: usize = 255;
+
+/// Why a plan cannot replace the stored one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Objection {
+    /// The VMs on this host belong to another cluster.
+    Foreign,
+    /// It is older than the stored plan.
+    Stale,
+}
+
+/// Why a plan cannot replace the stored one, if so. Generations of different clusters cannot be compared.
+/// Pure.
+pub fn objection(stored: &HostPlan, plan: &HostPlan, has_vms: bool) -> Option<Objection> {
+    if plan.cluster != 0 && stored.cluster != 0 && plan.cluster != stored.cluster {
+        return has_vms.then_some(Objection::Foreign);
+    }
+    (plan.generation < stored.generation).then_some(Objection::Stale)
+}
+
+/// Checks everything that does not depend on the host.
+///
+/// # Errors
+/// What is wrong, as a sentence that names the VM or network and the field.
+pub fn check(plan: &HostPlan) -> Result<(), String> {
+    let mut networks = BTreeSet::new();
+    if plan.vms.len() > VMS_MAX || plan.networks.len() > NETWORKS_MAX || plan.blobs.len() > BLOBS_MAX {
+        return Err(format!("at most {VMS_MAX} VMs and {NETWORKS_MAX} networks are allowed"));
+    }
+    for network in &plan.networks {
+        network.validate().map_err(|problem| format!("network {:?}: {problem}", network.name))?;
+        if !networks.insert(network.name.as_str()) {
+            return Err(format!("network {:?}: listed twice", network.name));
+        }
+    }
+    plan.name_options.validate("name_options").map_err(|problem| problem.to_string())?;
+    if plan.volumes.len() > VOLUMES_MAX {
+        return Err(format!("at most {VOLUMES_MAX} volumes are allowed"));
+    }
+    let mut volumes = BTreeSet::new();
+    for volume in &plan.volumes {
+        let checked = check_size(volume.size_bytes).and_then(|()| check_project(&volume.project));
+        checked.map_err(|problem| format!("volume {}: {problem}", volume.id))?;
+        if !volumes.insert(volume.id) {
+            return Err(format!("volume {}: listed twice", volume.id));
+        }
+    }
+    check_storage(plan)?;
+    let mut vms = BTreeSet::new();
+    for vm in &plan.vms {
+        let checked = check_vm(vm, &networks).and_then(|()| disks::check(vm, &volumes));
+        checked.map_err(|problem| format!("VM {}: {problem}", vm.vm))?;
+        if volumes.contains(&vm.vm) {
+            return Err(format!("VM {}: a volume has the same identity", vm.vm));
+        }
+        if !vms.insert(vm.vm) {
+            return Err(format!("VM {}: planned twice", vm.vm));
+        }
+    }
+    Ok(())
+}
+
+/// A volume with an unknown storage would be created on this host instead.
+fn check_storage(plan: &HostPlan) -> Result<(), String> {
+    let StoragePlan { pools, volumes } = &plan.storage;
+    if pools.len() > STORAGES_MAX {
+        return Err(format!("at most {STORAGES_MAX} storages are allowed"));
+    }
+    if let Some((id, claim)) = volumes.iter().find(|(_, claim)| !pools.contains_key(&claim.storage)) {
+        return Err(format!("volume {id}: the plan has no storage {:?}", claim.storage));
+    }
+    match plan.volumes.iter().find(|volume| volume.shared && volumes.contains_key(&volume.id)) {
+        Some(volume) => Err(format!("volume {}: a shared volume cannot be on a storage", volume.id)),
+        None => Ok(()),
+    }
+}
+
+fn check_size(size: u64) -> Result<(), String> {
+    if (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&size) && size.is_multiple_of(1 << 20) {
+        return Ok(());
+    }
+    let (least, most) = (VOLUME_BYTES_MIN, VOLUME_BYTES_MAX);
+    Err(format!("size_bytes: {size} bytes; must be {least} to {most} in steps of 1 MiB"))
+}
+
+/// Checks the name of a project.
+///
+/// # Errors
+/// It is too long.
+pub fn check_project(project: &str) -> Result<(), String> {
+    if project.len() <= PROJECT_BYTES_MAX {
+        return Ok(());
+    }
+    Err(format!("project: at most {PROJECT_BYTES_MAX} bytes are allowed"))
+}
+
+fn check_vm(vm: &VmPlan, networks: &BTreeSet<&str>) -> Result<(), String> {
+    check_project(&vm.project)?;
+    check_size(vm.volume.size_bytes).map_err(|problem| format!("volume.{problem}"))?;
+    if vm.nic.is_none() && !vm.more_nics.is_empty() {
+        return Err("more_nics: the VM has no first nic".into());
+    }
+    for (index, nic) in (0..=u8::MAX).zip(vm.nics()) {
+        if !networks.contains(nic.spec.network.as_str()) {
+            return Err(format!("nic.spec.network: the plan has no network {:?}", nic.spec.network));
+        }
+        if nic.spec.id != NicId::new(vm.vm, index) {
+            return Err("nic.spec.id: not the id of this VM's nic".into());
+        }
+    }
+    launch::config(vm, 0, 1500, false, false).map(|_| ()).map_err(|error| error.to_string())
+}

@@ -1,0 +1,227 @@
+//! Volumes on storages, through `blixard-rbd`. This driver passes all other volumes on to the local one.
+//!
+//! The host owns nothing on a storage. So it lists no such volume, never renames one, and knows an image only
+//! while [`Storages`] has it.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use blixard_rbd_api::{Image, Pool, RbdClient, Snapshot};
+use blixard_util::locks::ignore_poison;
+use blixard_vmm_api::VmId;
+
+use super::file::{failed, make_file_system};
+use super::{Saved, Space, VolumeDriver, VolumeError, new_file};
+use crate::config::Config;
+use crate::{copy, durable};
+
+/// The volumes on storages that this host uses now.
+#[derive(Debug)]
+pub struct Storages {
+    /// The service.
+    pub rbd: RbdClient,
+    images: Mutex<BTreeMap<VmId, Image>>,
+    /// The copies that are being made, by [`Saved::snapshot`].
+    copies: Mutex<BTreeMap<VmId, (Pool, Arc<Snapshot>)>>,
+    /// The folder for new file systems.
+    templates: PathBuf,
+}
+
+impl Storages {
+    /// No volume is on a storage yet.
+    pub fn new(config: &Config) -> Self {
+        let (rbd, templates) = (RbdClient::new(&config.rbd), config.state.join("templates"));
+        Self { rbd, images: Mutex::default(), copies: Mutex::default(), templates }
+    }
+
+    /// The image of a volume; `None` for a local one.
+    pub fn image(&self, volume: VmId) -> Option<Image> {
+        ignore_poison(self.images.lock()).get(&volume).cloned()
+    }
+
+    /// Has the driver use an image for its volume.
+    pub fn add(&self, image: &Image) {
+        ignore_poison(self.images.lock()).insert(image.volume, image.clone());
+    }
+
+    /// Stops using the image of a volume, and leaves it as it is.
+    pub fn release(&self, volume: VmId) {
+        ignore_poison(self.images.lock()).remove(&volume);
+    }
+
+    /// Gives up a copy. The service removes it when its descriptors are closed.
+    pub fn discard(&self, saved: &Saved) {
+        ignore_poison(self.copies.lock()).remove(&saved.snapshot);
+    }
+
+    fn copy(&self, saved: &Saved) -> Option<(Pool, Arc<Snapshot>)> {
+        ignore_poison(self.copies.lock()).get(&saved.snapshot).cloned()
+    }
+
+    fn import(&self, image: &Image, size_bytes: u64, from: &File) -> Result<(), VolumeError> {
+        self.rbd.import(image, size_bytes, from.as_fd()).map(drop).map_err(VolumeError::Stored)
+    }
+
+    /// Creates an image with an empty file system, of which only the metadata is sent.
+    fn create(&self, image: &Image, size_bytes: u64) -> Result<(), VolumeError> {
+        let path = self.templates.join(format!("{}.new", image.volume));
+        let file = new_file(&path).and_then(|file| file.set_len(size_bytes).map(|()| file));
+        let made = file.map_err(failed("create the template of"));
+        let made = made.and_then(|file| make_file_system(&path, size_bytes).map(|()| file));
+        durable::remove_file(&path).map_err(failed("remove the template of"))?;
+        self.import(image, size_bytes, &made?)
+    }
+}
+
+/// The driver.
+#[derive(Debug)]
+pub struct StoredVolumes {
+    /// The driver for all other volumes.
+    pub local: Box<dyn VolumeDriver>,
+    /// The volumes on storages.
+    pub storages: Arc<Storages>,
+}
+
+impl StoredVolumes {
+    /// Refuses an operation that exists only for local volumes and their copies.
+    fn only_local(&self, volume: VmId, saved: Option<&Saved>) -> Result<&dyn VolumeDriver, VolumeError> {
+        if self.storages.image(volume).is_some() || saved.is_some_and(|it| self.storages.copy(it).is_some()) {
+            return Err(VolumeError::OnlyLocal);
+        }
+        Ok(self.local.as_ref())
+    }
+}
+
+impl VolumeDriver for StoredVolumes {
+    fn create(&self, vm: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+        match self.storages.image(vm) {
+            Some(image) => self.storages.create(&image, size_bytes),
+            None => self.local.create(vm, size_bytes),
+        }
+    }
+
+    fn save_ahead(&self, vm: VmId, to: &Saved) -> Result<Option<u64>, VolumeError> {
+        if self.storages.image(vm).is_some() { Ok(None) } else { self.local.save_ahead(vm, to) }
+    }
+
+    fn begin_parts(&self, vm: VmId, to: &Saved) -> Result<bool, VolumeError> {
+        if self.storages.image(vm).is_some() { Ok(false) } else { self.local.begin_parts(vm, to) }
+    }
+
+    fn save_part(&self, vm: VmId, to: &Saved, bytes: Range<u64>) -> Result<(), VolumeError> {
+        self.only_local(vm, None)?.save_part(vm, to, bytes)
+    }
+
+    fn save(&self, vm: VmId, to: &Saved) -> Result<(), VolumeError> {
+        let Some(image) = self.storages.image(vm) else { return self.local.save(vm, to) };
+        let snapshot = self.storages.rbd.snapshot(&image).map_err(VolumeError::Stored)?;
+        ignore_poison(self.storages.copies.lock()).insert(to.snapshot, (image.pool, Arc::new(snapshot)));
+        Ok(())
+    }
+
+    fn keep_saved(&self, saved: &Saved) -> Result<(), VolumeError> {
+        self.only_local(saved.snapshot, Some(saved))?.keep_saved(saved)
+    }
+
+    fn create_from(&self, vm: VmId, from: &Saved) -> Result<u64, VolumeError> {
+        self.only_local(vm, Some(from))?.create_from(vm, from)
+    }
+
+    fn adopt(&self, saved: &Saved, volume: VmId) -> Result<u64, VolumeError> {
+        match (self.storages.copy(saved), self.storages.image(volume)) {
+            (None, None) => self.local.adopt(saved, volume),
+            (Some((pool, snapshot)), Some(image)) if pool == image.pool => {
+                snapshot.clone_to(&image).map_err(VolumeError::Stored)
+            }
+            _ => {
+                let from = File::from(self.open_saved(saved)?);
+                let size_bytes = copy::length(&from).map_err(failed("get the size of"))?;
+                self.import(volume, size_bytes, &from).map(|()| size_bytes)
+            }
+        }
+    }
+
+    fn open_saved(&self, saved: &Saved) -> Result<OwnedFd, VolumeError> {
+        match self.storages.copy(saved) {
+            Some((_, snapshot)) => snapshot.open().map_err(VolumeError::Stored),
+            None => self.local.open_saved(saved),
+        }
+    }
+
+    fn import(&self, volume: VmId, size_bytes: u64, from: &File) -> Result<(), VolumeError> {
+        match self.storages.image(volume) {
+            Some(image) => self.storages.import(&image, size_bytes, from),
+            None => self.local.import(volume, size_bytes, from),
+        }
+    }
+
+    fn grow(&self, volume: VmId, size_bytes: u64) -> Result<(), VolumeError> {
+        match self.storages.image(volume) {
+            Some(image) => self.storages.rbd.grow(&image, size_bytes).map(drop).map_err(VolumeError::Stored),
+            None => self.local.grow(volume, size_bytes),
+        }
+    }
+
+    fn open(&self, vm: VmId) -> Result<OwnedFd, VolumeError> {
+        match self.storages.image(vm) {
+            Some(image) => self.storages.rbd.open(&image, false).map_err(VolumeError::Stored),
+            None => self.local.open(vm),
+        }
+    }
+
+    fn open_to_read(&self, volume: VmId) -> Result<OwnedFd, VolumeError> {
+        match self.storages.image(volume) {
+            Some(image) => self.storages.rbd.open(&image, true).map_err(VolumeError::Stored),
+            None => self.local.open_to_read(volume),
+        }
+    }
+
+    /// Only [`Step::Delete`](crate::volume_steps::Step::Delete) deletes an image.
+    fn remove(&self, vm: VmId) -> Result<(), VolumeError> {
+        self.local.remove(vm)
+    }
+
+    fn rename(&self, from: VmId, to: VmId) -> Result<Option<u64>, VolumeError> {
+        self.local.rename(from, to)
+    }
+
+    fn list(&self) -> Result<BTreeMap<VmId, u64>, VolumeError> {
+        self.local.list()
+    }
+
+    fn prepare(&self) {
+        self.local.prepare();
+    }
+
+    fn drop_saved(&self, is_needed: &dyn Fn(VmId) -> bool) -> Result<(), VolumeError> {
+        self.local.drop_saved(is_needed)
+    }
+
+    fn drop_unfinished(&self) -> Result<(), VolumeError> {
+        self.local.drop_unfinished()
+    }
+
+    fn used_bytes(&self, vm: VmId) -> Option<u64> {
+        self.local.used_bytes(vm)
+    }
+
+    fn has_free_copies(&self) -> bool {
+        self.local.has_free_copies()
+    }
+
+    fn space(&self) -> Space {
+        self.local.space()
+    }
+
+    fn is_crowded(&self, volume: VmId) -> bool {
+        self.local.is_crowded(volume)
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.local.problem()
+    }
+}
