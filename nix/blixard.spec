@@ -12,6 +12,7 @@ Requires(post): coreutils, gawk, grep, sed, shadow-utils, systemd >= 252
 Requires(preun): coreutils, findutils, grep, nftables, systemd >= 252
 Requires(postun): coreutils, systemd >= 252
 Recommends: ca-certificates, tzdata, virtiofsd
+Suggests: ceph-common
 # The programs are static.
 AutoReqProv: no
 %global debug_package %{nil}

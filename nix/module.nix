@@ -43,6 +43,13 @@ in
       description = "The package with the programs and units.";
     };
 
+    ceph = lib.mkOption {
+      type = lib.types.nullOr lib.types.package;
+      default = null;
+      example = lib.literalExpression "pkgs.ceph-client";
+      description = "The package with the programs `rbd` and `ceph`. Only volumes on Ceph need it.";
+    };
+
     settings = {
       node = lib.mkOption {
         inherit (toml) type;
@@ -84,6 +91,7 @@ in
     ];
 
     systemd.packages = [ cfg.package ];
+    services.udev.packages = [ cfg.package ];
     systemd.tmpfiles.packages = [ cfg.package ];
     systemd.sockets = started ".socket";
     systemd.services = lib.mkMerge [
@@ -97,6 +105,7 @@ in
         blixard-netd.restartTriggers = [ (settingsOf "netd.env") ];
         blixard-names.restartTriggers = [ (settingsOf "names.toml") ];
         blixard-netd.path = [ pkgs.nftables ];
+        blixard-rbd.path = lib.optional (cfg.ceph != null) cfg.ceph;
         systemd-sysctl.restartTriggers = [ ./systemd/blixard.sysctl ];
       }
     ];

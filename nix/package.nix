@@ -13,6 +13,7 @@ let
     "backup"
     "names"
     "netd"
+    "rbd"
   ];
 in
 pkgsStatic.rustPlatform.buildRustPackage {

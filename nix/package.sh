@@ -55,6 +55,7 @@ Maintainer: Blixard <blixard@localhost>
 Installed-Size: $size
 Depends: nftables (>= 1.0.6), e2fsprogs, passwd, systemd (>= 252), init-system-helpers (>= 1.54), util-linux
 Recommends: ca-certificates, dmsetup, tzdata, virtiofsd
+Suggests: ceph-common
 Section: admin
 Priority: optional
 Description: private microVM cloud
@@ -87,7 +88,7 @@ rpm() {
     # The programs that read these folders may be missing. rpm removes only folders that a package owns.
     printf '%%dir /usr/%s\n' lib/NetworkManager lib/NetworkManager/conf.d lib/firewalld lib/firewalld/zones \
         share/bash-completion share/bash-completion/completions share/fish share/fish/vendor_completions.d \
-        share/zsh share/zsh/site-functions lib/firewalld/policies >>"$work/files"
+        share/zsh share/zsh/site-functions lib/firewalld/policies lib/udev lib/udev/rules.d >>"$work/files"
     build_rpm "blixard-$version.x86_64.rpm" -D "_sharedstatedir /var/lib" \
         -D "blixard_version $version" -D "blixard_tree $root" -D "blixard_files $work/files" \
         "$work/blixard.spec"

@@ -44,10 +44,11 @@ sha256sum /etc/blixard/*.toml >/tmp/settings
 install_package "$1"
 sha256sum --quiet -c /tmp/settings || fail "the installation changed settings"
 [ -e /etc/blixard/netd.env ] || fail "the installation did not create missing settings"
-for unit in netd.socket names.service guard.service agent.service node.service; do
+for unit in netd.socket rbd.socket names.service guard.service agent.service node.service; do
     systemctl is-active -q "blixard-$unit" || fail "blixard-$unit does not run after the installation"
     systemctl is-enabled -q "blixard-$unit" || fail "blixard-$unit will not start at the next boot"
 done
+! systemctl is-active -q blixard-rbd.service || fail "blixard-rbd runs on a host without Ceph"
 range=$(sed -n 's/^blixard-vms:\([0-9]*\):.*/\1/p' /etc/subuid)
 [ "$range" = 720896 ] || fail "the user ids of VMs begin at ${range:-nothing}, not behind those of anna"
 cmp /etc/subuid /etc/subgid || fail "user and group ids differ"

@@ -23,6 +23,7 @@ make_tree() {
     else
         echo "warning: $1 has no blixard-backup, which backup targets need; make release builds it" >&2
     fi
+    [ ! -e "$1/blixard-rbd" ] || cp "$1/blixard-rbd" "$2$libexec/"
     chmod 755 "$2/usr/bin/"* "$2$libexec/"*
     for folder in systemd/system sysusers.d tmpfiles.d sysctl.d; do mkdir -p "$2/usr/lib/$folder"; done
     cp "$units"/*.service "$units"/*.socket "$2/usr/lib/systemd/system/"
@@ -30,6 +31,14 @@ make_tree() {
     cp "$units/blixard.tmpfiles" "$2/usr/lib/tmpfiles.d/blixard.conf"
     cp "$units/blixard.sysctl" "$2/usr/lib/sysctl.d/60-blixard.conf"
     cp "$units"/*.toml "$units/netd.env" "$2/usr/share/blixard/settings/"
+    if [ -e "$1/blixard-rbd" ]; then
+        # The rules that probe disks begin at number 60.
+        mkdir -p "$2/usr/lib/udev/rules.d"
+        cp "$units/blixard.rules" "$2/usr/lib/udev/rules.d/58-blixard.rules"
+    else
+        rm "$2/usr/lib/systemd/system/"blixard-rbd.* "$2/usr/share/blixard/settings/rbd.toml"
+        echo "warning: $1 has no blixard-rbd, which volumes on Ceph need; make release builds it" >&2
+    fi
     # Tests install from this folder alone, without the one beside it.
     if [ -d "$units/../network" ]; then
         mkdir -p "$2/usr/lib/NetworkManager/conf.d" "$2/usr/lib/systemd/network" "$2/usr/lib/firewalld/zones" \
@@ -81,7 +90,7 @@ remove_files() {
     [ ! -L /usr/lib/blixard ] || rm /usr/lib/blixard
     (cd /usr/lib && rm -f systemd/system/blixard-* sysusers.d/blixard.conf tmpfiles.d/blixard.conf sysctl.d/60-blixard.conf \
         NetworkManager/conf.d/60-blixard.conf systemd/network/10-blixard.network systemd/network/10-blixard.link \
-        firewalld/zones/blixard.xml firewalld/policies/blixard-mesh.xml)
+        firewalld/zones/blixard.xml firewalld/policies/blixard-mesh.xml udev/rules.d/58-blixard.rules)
     (cd /usr/share && rm -f bash-completion/completions/blixard zsh/site-functions/_blixard \
         fish/vendor_completions.d/blixard.fish man/man1/blixard.1* man/man1/blixard-*.1*)
     rm -f /usr/bin/blixard

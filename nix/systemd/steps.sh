@@ -121,6 +121,8 @@ restart_services() {
     announce_absence 600 || echo "blixard: cannot announce the restart; VMs may move if it outlasts the lease" >&2
     # Restart one after the other. The guard and the agent stand in for each other.
     $invoke restart blixard-netd.socket blixard-guard.service
+    # This restarts the service too, if it runs.
+    [ ! -e $libexec/blixard-rbd ] || $invoke restart blixard-rbd.socket
     $invoke restart blixard-netd.service blixard-agent.service
     # The node looks at its start whether the name server runs.
     $invoke restart blixard-names.service
@@ -136,6 +138,7 @@ stop_everything() {
     booted || return 0
     ! systemctl -q is-active blixard-agent.service ||
         $libexec/blixard-agent --config /etc/blixard/agent.toml shutdown --within 60 || :
+    # blixard-rbd stops with its socket, and unmaps the images of the VMs.
     # shellcheck disable=SC2046 # a list of words
     $invoke stop $(enabled_units) blixard-netd.service || :
     # systemd lists a unit that has failed even when its file is gone.

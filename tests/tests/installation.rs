@@ -28,11 +28,35 @@ fn user_ids_of_vms_do_not_overlap_with_those_of_others() {
     assert_eq!(free_range("carl:705000:1\nnoise\ndora:700000:0\n"), "705001");
 }
 
+/// Lays out a folder with these programs, and returns the files that belong to Ceph.
+fn files_for_ceph(programs: &str) -> Vec<String> {
+    let script = r#"units=$PWD/../nix/systemd; . "$units/files.sh"; cd "$(mktemp -d)"; trap 'rm -r "$PWD"' EXIT
+        for name in '' -node -agent -names -netd -vmm -init $1; do echo : >blixard$name; done
+        chmod +x blixard; make_tree . tree; find tree -name '*rbd*' -o -name '*.rules' | LC_ALL=C sort"#;
+    let output = Command::new("sh").args(["-euc", script, "sh", programs]).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().lines().map(|path| path.replace("tree/usr/", "")).collect()
+}
+
+#[test]
+fn the_units_for_ceph_are_installed_only_with_their_program() {
+    let expected = [
+        "lib/systemd/system/blixard-rbd.service",
+        "lib/systemd/system/blixard-rbd.socket",
+        "lib/udev/rules.d/58-blixard.rules",
+        "libexec/blixard/blixard-rbd",
+        "share/blixard/settings/rbd.toml",
+    ];
+    assert_eq!(files_for_ceph("-rbd"), expected);
+    assert_eq!(files_for_ceph("-backup"), [""; 0]);
+}
+
 #[test]
 fn services_have_few_rights_that_they_do_not_need() {
     // The highest exposure that `systemd-analyze security` may find, of 100. The agent needs capabilities,
     // devices and mounts.
-    for (service, most) in [("node", 30), ("netd", 35), ("names", 30), ("guard", 32), ("agent", 56)] {
+    let limits = [("node", 30), ("netd", 35), ("names", 30), ("guard", 32), ("rbd", 30), ("agent", 56)];
+    for (service, most) in limits {
         let output = Command::new("systemd-analyze")
             .args(["security", "--no-pager", "--offline=yes", &format!("--threshold={most}")])
             .arg(format!("./blixard-{service}.service"))

@@ -34,7 +34,7 @@ const WITHHELD: [Capability; 11] = [
     Capability::CAP_WAKE_ALARM,
 ];
 const LOOP_DEVICES: u64 = 128;
-const DEVICES: [(&str, u64, u64); 7] = [
+const DEVICES: [(&str, u64, u64); 8] = [
     ("null", 1, 3),
     ("zero", 1, 5),
     ("full", 1, 7),
@@ -42,6 +42,7 @@ const DEVICES: [(&str, u64, u64); 7] = [
     ("urandom", 1, 9),
     ("tty", 5, 0),
     ("net/tun", 10, 200),
+    ("fuse", 10, 229),
 ];
 /// The units that a host starts. Debian's other units set up hardware, or redo setup that the image has.
 /// Without `tmp.mount`, a later service could start that unit and hide the files of a test.

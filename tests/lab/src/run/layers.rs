@@ -12,7 +12,7 @@ use crate::enclosure::{FOLDER, lock};
 use crate::options::{Options, Stage};
 use crate::{mounts, output};
 
-const UNDER_TEST: [&str; 7] = [
+const UNDER_TEST: [&str; 8] = [
     "blixard",
     "blixard-agent",
     "blixard-backup",
@@ -20,6 +20,7 @@ const UNDER_TEST: [&str; 7] = [
     "blixard-names",
     "blixard-netd",
     "blixard-node",
+    "blixard-rbd",
 ];
 
 pub struct Layers {
