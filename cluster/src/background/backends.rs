@@ -1,7 +1,7 @@
 //! Each node decides when its VMs have left their services, and when those without a health check join them.
 //! After a restart of the node, the waits begin again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use blixard_api::attachments::Protocol;
 use blixard_netd_api::NicId;
 use tokio::net::TcpSocket;
 use tokio::sync::Mutex;
-use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{LOOK_AGAIN, LOOK_PAUSE, propose, wake};
+use super::tasks::{Pace, keep_running};
+use super::{LOOK_AGAIN, LOOK_PAUSE, propose};
 use crate::service::Shared;
 use crate::service::wait::Condition;
 use crate::state::{Command, State, VmChange, VmRecord};
@@ -34,30 +34,19 @@ const PORTS_MAX: usize = 8;
 /// A VM with its placement and start, and the revision of its withdrawal.
 type Work = (VmId, u64, u64, Option<u64>);
 
+fn work_of(vm: &VmRecord) -> Work {
+    (vm.id, vm.epoch, vm.start, vm.upkeep.withdrawal.map(|withdrawal| withdrawal.since))
+}
+
 /// Does this work until `stop`.
 pub async fn run(api: Shared, stop: CancellationToken) {
-    let mut revisions = api.consensus.replica().revisions();
-    let (mut tasks, mut begun) = (JoinSet::new(), BTreeMap::<Work, AbortHandle>::new());
     let routed = Arc::new(Mutex::new(0));
-    loop {
-        revisions.mark_unchanged();
-        while tasks.try_join_next().is_some() {}
-        let mut before = std::mem::take(&mut begun);
-        let vms: Vec<_> =
-            api.consensus.replica().state().changing_backends(api.consensus.node()).cloned().collect();
-        for vm in vms {
-            let work = (vm.id, vm.epoch, vm.start, vm.upkeep.withdrawal.map(|withdrawal| withdrawal.since));
-            let task = before
-                .remove(&work)
-                .unwrap_or_else(|| tasks.spawn(complete(Arc::clone(&api), vm, Arc::clone(&routed))));
-            begun.insert(work, task);
-        }
-        before.values().for_each(AbortHandle::abort);
-        stop.run_until_cancelled(sleep(LOOK_PAUSE)).await;
-        if !wake(&mut revisions, std::future::pending(), &stop).await {
-            return tasks.shutdown().await;
-        }
-    }
+    let wanted = |_: &_| {
+        let state = api.consensus.replica().state();
+        state.changing_backends(api.consensus.node()).map(|vm| (work_of(vm), Arc::clone(vm))).collect()
+    };
+    let start = |_: &_, vm| complete(Arc::clone(&api), vm, Arc::clone(&routed));
+    keep_running(&api.consensus, Pace { pause: LOOK_PAUSE, again: None }, wanted, start, &stop).await;
 }
 
 /// Waits, and then proposes the change until the task is aborted.

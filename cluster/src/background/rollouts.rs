@@ -1,6 +1,5 @@
 //! The leader advances each rollout that has not ended. `cluster/workflow/README.md` describes the steps.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,10 +9,10 @@ use blixard_api::rollout::progress::Advance;
 use blixard_api::rollout::{CLIENT_WAIT_MS, RolloutError};
 use blixard_workflow::run::Runner;
 use http::StatusCode;
-use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::{LOOK_AGAIN, wake};
+use super::LOOK_AGAIN;
+use super::tasks::{Pace, keep_running};
 use crate::service::authz::Sender;
 use crate::service::fence::Fence;
 use crate::service::{Api, Failure, Shared};
@@ -30,31 +29,19 @@ pub type Clients = Arc<dyn Fn(Author, Fence) -> Client + Send + Sync>;
 
 /// Has one task for each rollout while this node leads, until `stop`.
 pub async fn run(api: Shared, clients: Clients, stop: CancellationToken) {
-    let mut revisions = api.consensus.replica().revisions();
-    let (mut tasks, mut by_id) = (JoinSet::new(), BTreeMap::<(u64, bool), AbortHandle>::new());
-    loop {
-        revisions.mark_unchanged();
-        while tasks.try_join_next().is_some() {}
-        let mut obsolete = std::mem::take(&mut by_id);
-        if api.consensus.leads() {
-            let state = api.consensus.replica().state();
-            let is_paused = |id| state.is_restored() && state.is_before_restore(id);
-            for record in
-                state.rollouts().filter(|record| record.ended_at_ms.is_none() && !is_paused(record.id))
-            {
-                // A failure may come from outside, while the task waits for a VM.
-                let id = (record.id, record.progress.error.is_some());
-                let task = obsolete.remove(&id).filter(|task| !task.is_finished());
-                let start = || tasks.spawn(lead(Arc::clone(&api), Arc::clone(&clients), Arc::clone(record)));
-                by_id.insert(id, task.unwrap_or_else(start));
-            }
+    let wanted = |_: &_| {
+        if !api.consensus.leads() {
+            return Vec::new();
         }
-        obsolete.values().for_each(AbortHandle::abort);
-        stop.run_until_cancelled(tokio::time::sleep(SEARCH_PAUSE)).await;
-        if !wake(&mut revisions, api.consensus.clock().beat(LOOK_AGAIN), &stop).await {
-            return tasks.shutdown().await;
-        }
-    }
+        let state = api.consensus.replica().state();
+        let is_paused = |id| state.is_restored() && state.is_before_restore(id);
+        let active = state.rollouts().filter(|record| record.ended_at_ms.is_none() && !is_paused(record.id));
+        // A failure may come from outside, while the task waits for a VM.
+        active.map(|record| ((record.id, record.progress.error.is_some()), Arc::clone(record))).collect()
+    };
+    let start = |_: &_, record| lead(Arc::clone(&api), Arc::clone(&clients), record);
+    keep_running(&api.consensus, Pace { pause: SEARCH_PAUSE, again: Some(LOOK_AGAIN) }, wanted, start, &stop)
+        .await;
 }
 
 /// Advances a rollout until it ends or an advance is not stored. [`run`] then starts it again if necessary.

@@ -10,19 +10,18 @@ mod save;
 mod tend;
 mod work;
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::backup::BytesDone;
 use blixard_backup_api::{Error, ErrorKind, Progress};
-use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::work::{Task, Work};
-use super::{LOOK_AGAIN, LOOK_PAUSE, wake};
+use super::tasks::{Pace, Running, keep_running};
+use super::{LOOK_AGAIN, LOOK_PAUSE};
 use crate::service::{Api, Shared};
 use crate::state::Command;
 
@@ -36,30 +35,14 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Has a task for each piece of work, until `stop`. A task that is no longer wanted is aborted, which ends
 /// its process.
 pub async fn run(api: Shared, stop: CancellationToken) {
-    let mut revisions = api.consensus.replica().revisions();
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<Task, AbortHandle>::new());
-    loop {
-        revisions.mark_unchanged();
-        while tasks.try_join_next().is_some() {}
-        running.retain(|_, handle| !handle.is_finished());
-        let chosen = {
-            let consensus = &api.consensus;
-            let (node, leads, now_ms) = (consensus.node(), consensus.leads(), consensus.clock().now_ms());
-            let wanted = work::wanted(&consensus.replica().state(), node, leads, now_ms);
-            work::choose(wanted, |task| running.contains_key(task))
-        };
-        let mut obsolete = std::mem::take(&mut running);
-        for task in chosen {
-            let start = || tasks.spawn(carry_out(Arc::clone(&api), task.clone()));
-            let handle = obsolete.remove(&task).unwrap_or_else(start);
-            running.insert(task, handle);
-        }
-        obsolete.values().for_each(AbortHandle::abort);
-        stop.run_until_cancelled(sleep(LOOK_PAUSE)).await;
-        if !wake(&mut revisions, api.consensus.clock().beat(LOOK_AGAIN), &stop).await {
-            return tasks.shutdown().await;
-        }
-    }
+    let consensus = &api.consensus;
+    let wanted = |running: &Running<Task>| {
+        let (node, leads, now_ms) = (consensus.node(), consensus.leads(), consensus.clock().now_ms());
+        let all = work::wanted(&consensus.replica().state(), node, leads, now_ms);
+        work::choose(all, |task| running.contains_key(task)).into_iter().map(|task| (task, ())).collect()
+    };
+    let start = |task: &Task, ()| carry_out(Arc::clone(&api), task.clone());
+    keep_running(consensus, Pace { pause: LOOK_PAUSE, again: Some(LOOK_AGAIN) }, wanted, start, &stop).await;
 }
 
 async fn carry_out(api: Shared, task: Task) {
