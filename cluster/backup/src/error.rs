@@ -57,6 +57,9 @@ pub enum Error {
         /// The system's error.
         cause: String,
     },
+    /// A disk no longer has [`Disk::modified`](crate::Disk::modified).
+    #[error("the disk {0:?} was changed while it was read")]
+    Modified(String),
     /// The caller has passed something that cannot be stored.
     #[error("{0}")]
     Invalid(String),

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 use blixard_util::locks::ignore_poison;
 use rustic_core::jiff::Timestamp;
@@ -19,7 +20,7 @@ use crate::Error;
 use crate::backend::Backend;
 use crate::layout::{self, SEGMENT_BYTES};
 
-/// A disk or another file to back up. Its content must not change meanwhile.
+/// A disk or another file to back up. Its content must not change meanwhile, unless it has `modified`.
 #[derive(Debug)]
 pub struct Disk {
     /// Its name in the backup: letters, digits and `_.@-`.
@@ -28,6 +29,21 @@ pub struct Disk {
     pub file: File,
     /// The numbers of the segments that may differ from the base. Then no other segment is read.
     pub changed: Option<BTreeSet<u64>>,
+    /// The modification time that the file must have after each read.
+    pub modified: Option<SystemTime>,
+}
+
+impl Disk {
+    /// Checks the result of a read. Linux changes the modification time before it changes the data.
+    fn checked<T>(&self, read: io::Result<T>) -> Result<T, Error> {
+        let failed = |error| Error::disk("read", &self.name, &error);
+        if let Some(time) = self.modified
+            && self.file.metadata().and_then(|data| data.modified()).map_err(failed)? != time
+        {
+            return Err(Error::Modified(self.name.clone()));
+        }
+        read.map_err(failed)
+    }
 }
 
 /// How far an operation has come, in bytes of disks. Another thread reads it.
@@ -63,10 +79,9 @@ pub struct Plan {
 impl Plan {
     /// `in_base` has the segments of the base with their times.
     pub fn new(disk: Disk, in_base: Vec<(u64, Timestamp)>) -> Result<Self, Error> {
-        let failed = |error: Errno| Error::disk("read", &disk.name, &error.into());
         // This also tells the size of a block device.
-        let bytes = seek(&disk.file, SeekFrom::End(0)).map_err(failed)?;
-        let mut read = allocated(&disk.file, bytes).map_err(failed)?;
+        let bytes = disk.checked(seek(&disk.file, SeekFrom::End(0)).map_err(Into::into))?;
+        let mut read = disk.checked(allocated(&disk.file, bytes).map_err(Into::into))?;
         let mut segments: BTreeMap<_, _> =
             in_base.into_iter().map(|(number, time)| (number, Some(time))).collect();
         if let Some(changed) = &disk.changed {
@@ -163,15 +178,15 @@ impl Context {
         bytes: u64,
         number: u64,
         kept: Option<Timestamp>,
-    ) -> io::Result<Option<Entry>> {
+    ) -> Result<Option<Entry>, Error> {
         let (path, extent) =
             (layout::segment_path(&disk.name, number), layout::extent(number..number + 1, bytes));
         let size = extent.end - extent.start;
         if let Some(time) = kept {
             return Ok(Some(self.entry(path, size, time, Content::InBase(Arc::clone(&self.backend)))));
         }
-        let mut content = vec![0; usize::try_from(size).map_err(io::Error::other)?];
-        disk.file.read_exact_at(&mut content, extent.start)?;
+        let mut content = vec![0; usize::try_from(size).map_err(|error| Error::Invalid(error.to_string()))?];
+        disk.checked(disk.file.read_exact_at(&mut content, extent.start))?;
         self.progress.advance(size);
         Ok((!is_zero(&content)).then(|| self.file(path, content)))
     }
@@ -189,7 +204,7 @@ impl Context {
                         count += 1;
                         return entry;
                     }
-                    Err(error) => self.backend.fail(Error::disk("read", &disk.name, &error)),
+                    Err(error) => self.backend.fail(error),
                 }
             }
             let name = last.next()?;

@@ -34,6 +34,8 @@ pub enum ErrorKind {
     Damaged,
     /// A disk cannot be read or written.
     Disk,
+    /// A disk has another modification time than the caller has given. Nothing was saved.
+    Modified,
     /// An argument is not valid.
     Invalid,
     /// The program is missing, has crashed or is silent. A kind that this version lacks also becomes this.

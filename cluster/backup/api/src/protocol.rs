@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::fd::OwnedFd;
+use std::time::SystemTime;
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
@@ -42,7 +43,7 @@ pub enum Operation {
         time_ms: u64,
         subject: String,
         tags: BTreeSet<String>,
-        disks: Vec<(String, Option<BTreeSet<u64>>)>,
+        disks: Vec<(String, Option<BTreeSet<u64>>, Option<SystemTime>)>,
         base: Option<String>,
     },
     List,

@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +63,7 @@ impl fmt::Debug for Place {
     }
 }
 
-/// A disk or another file to back up. Its content must not change meanwhile.
+/// A disk or another file to back up. Its content must not change meanwhile, unless it has `modified`.
 #[derive(Debug)]
 pub struct NewDisk {
     /// Its name in the snapshot: letters, digits and `_.@-`, with a letter or a digit first.
@@ -71,6 +72,8 @@ pub struct NewDisk {
     pub file: OwnedFd,
     /// The numbers of the segments of 4 MiB that may differ from the base. Then no other segment is read.
     pub changed: Option<BTreeSet<u64>>,
+    /// The modification time that the file must have after each read.
+    pub modified: Option<SystemTime>,
 }
 
 /// What to back up.

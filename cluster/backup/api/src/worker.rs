@@ -65,7 +65,7 @@ impl Worker {
         let mut files =
             vec![attached.map_err(|error| failed(format!("cannot pass a description: {error}")))?];
         let (disks, more): (Vec<_>, Vec<_>) =
-            disks.into_iter().map(|disk| ((disk.name, disk.changed), disk.file)).unzip();
+            disks.into_iter().map(|disk| ((disk.name, disk.changed, disk.modified), disk.file)).unzip();
         files.extend(more);
         let operation = Operation::Save { time_ms, subject, tags, disks, base };
         single(bare(self.call(target, repository, operation, files, progress).await?))

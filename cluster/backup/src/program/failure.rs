@@ -35,6 +35,7 @@ impl From<Error> for Failure {
             Error::NoBase => ErrorKind::NoBase,
             Error::Damaged(_) => ErrorKind::Damaged,
             Error::Disk { .. } => ErrorKind::Disk,
+            Error::Modified(_) => ErrorKind::Modified,
             Error::NoDisk(_) | Error::Invalid(_) => ErrorKind::Invalid,
             Error::Thread(_) => ErrorKind::Program,
         };

@@ -103,7 +103,8 @@ fn new_backup(operation: &Operation, files: Vec<OwnedFd>) -> Result<NewBackup, F
     if files.len() != disks.len() {
         return Err(Failure::other_version());
     }
-    let disk = |((name, changed), file): (_, OwnedFd)| Disk { name, file: file.into(), changed };
+    let disk =
+        |((name, changed, modified), file): (_, OwnedFd)| Disk { name, file: file.into(), changed, modified };
     Ok(NewBackup {
         time: SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms),
         subject,

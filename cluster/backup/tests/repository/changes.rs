@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::thread;
+use std::time::SystemTime;
 
 use blixard_backup::{Error, NewBackup, Progress, SEGMENT_BYTES};
 
@@ -66,4 +68,35 @@ fn a_changed_segment_that_is_a_hole_becomes_zeros_without_being_read() {
     let id = folder.repository.save(changes_of(&data, base, &[1, 2, 3]), &progress).unwrap().id;
     assert_eq!(progress.get(), (4 * MIB, 4 * MIB));
     assert_restores(&folder.repository, id, &content(&data));
+}
+
+#[test]
+fn a_disk_that_is_written_before_or_while_it_is_read_gives_no_backup() {
+    let (folder, data) = (Folder::new(), disk(64 * MIB, &[(0, 9)]));
+    let watched = || {
+        let mut backup = backup_of(&data);
+        data.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        backup.disks[0].modified = Some(SystemTime::UNIX_EPOCH);
+        backup
+    };
+    let refused = Err(Error::Modified("data".into()));
+    let id = save(&folder.repository, watched()).unwrap();
+    assert_restores(&folder.repository, id, &content(&data));
+
+    // Only holes are left, so nothing is read.
+    let backup = watched();
+    data.set_len(0).and_then(|()| data.set_len(64 * MIB)).unwrap();
+    assert_eq!(save(&folder.repository, backup), refused);
+
+    data.write_all_at(&random(64 * MIB), 0).unwrap();
+    let (backup, progress) = (watched(), Arc::<Progress>::default());
+    thread::scope(|scope| {
+        let saving = scope.spawn(|| folder.repository.save(backup, &progress).map(|saved| saved.id));
+        while progress.get().0 == 0 && !saving.is_finished() {
+            thread::yield_now();
+        }
+        data.write_all_at(b"new", 0).unwrap();
+        assert_eq!(saving.join().unwrap(), refused);
+    });
+    assert_eq!(ids(&folder.repository), [id].into());
 }

@@ -29,6 +29,7 @@ fn disks_return_exactly_through_us_and_through_restic() {
         name: (*name).into(),
         file: file.try_clone().unwrap(),
         changed: None,
+        modified: None,
     }));
     let (time, tags) = (backup.time, backup.tags.clone());
     let saved = repository.save(backup, &Arc::default()).unwrap();
@@ -164,7 +165,7 @@ fn a_disk_that_cannot_be_read_leaves_no_backup() {
     let with = |name: &str| {
         let mut backup = backup_of(&data);
         let file = File::options().write(true).open(&unreadable).unwrap();
-        backup.disks.push(Disk { name: name.into(), file, changed: None });
+        backup.disks.push(Disk { name: name.into(), file, changed: None, modified: None });
         save(&folder.repository, backup)
     };
     assert_fails(with("logs"), &["cannot read the disk \"logs\"", "Bad file descriptor"]);

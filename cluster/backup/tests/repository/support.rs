@@ -46,7 +46,12 @@ pub fn backup_of(file: &File) -> NewBackup {
         subject: "vm/db".into(),
         tags: BTreeSet::new(),
         description: b"{}".to_vec(),
-        disks: vec![Disk { name: "data".into(), file: file.try_clone().unwrap(), changed: None }],
+        disks: vec![Disk {
+            name: "data".into(),
+            file: file.try_clone().unwrap(),
+            changed: None,
+            modified: None,
+        }],
         base: None,
     }
 }

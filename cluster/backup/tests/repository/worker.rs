@@ -73,7 +73,7 @@ impl Site {
 }
 
 fn new_disk(name: &str, file: &File) -> NewDisk {
-    NewDisk { name: name.into(), file: file.try_clone().unwrap().into(), changed: None }
+    NewDisk { name: name.into(), file: file.try_clone().unwrap().into(), changed: None, modified: None }
 }
 
 pub fn snapshot_of(file: &File) -> NewSnapshot {

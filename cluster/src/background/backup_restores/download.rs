@@ -1,5 +1,5 @@
-//! Fills the staged VMs and volumes of this node. Each disk passes through a file in the node's folder, so
-//! the agent gets only data that is complete and checked.
+//! Fills the staged VMs and volumes of this node. Each disk is downloaded to a file without a name, so the
+//! agent gets only data that is complete and checked.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,8 +13,8 @@ use blixard_backup_api::{Damage, Progress, Target};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep};
 
+use super::spool::Spool;
 use crate::background::backups::patiently;
-use crate::images::FREE_BYTES_MIN;
 use crate::service::backup_restores::failure;
 use crate::service::backups::worker;
 use crate::service::{Api, Failure};
@@ -28,7 +28,7 @@ use crate::state::{Command, State, VmChange};
 const AGENT_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
 /// Longest wait for the report about an imported volume.
 const REPORT_MAX: Duration = Duration::from_secs(60);
-/// Time between two looks at the free space, and between two requests to the agent.
+/// Time between two requests to the agent.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Most ranges of lost bytes that a restore names for one disk.
 const RANGES_NAMED: usize = 5;
@@ -66,8 +66,9 @@ pub(super) async fn all(
                 break place;
             }
         };
-        let (file, damage) =
-            fetch(api, record, &target, disk, progress).await.map_err(|it| about(item, it))?;
+        let spool = Spool::open(api).await?;
+        let fetched = fetch(api, record, &target, disk, &spool, progress).await;
+        let (damage, file) = (fetched.map_err(|it| about(item, it))?, spool.close());
         if damage.lost_bytes > 0 {
             api.propose(None, RestoreChange::Damaged(item.id, loss(item, &damage)).of(record)).await?;
         }
@@ -97,18 +98,16 @@ fn loss(item: &RestoreItem, damage: &Damage) -> String {
     format!("{subject} has zeros instead of {bytes} lost bytes, at {}{more}", ranges.join(", "))
 }
 
-/// Downloads a disk into a file without a name, which disappears with its last descriptor.
 async fn fetch(
     api: &Api,
     record: &BackupRestoreRecord,
     target: &Target,
     disk: &StoredDisk,
+    spool: &Spool,
     progress: &Progress,
-) -> Result<(File, Damage), Failure> {
-    let file = tempfile::tempfile_in(&api.folder)
-        .map_err(|error| Failure::internal(format!("cannot create a file in the node's folder: {error}")))?;
+) -> Result<Damage, Failure> {
     let (repository, StoredDisk { snapshot, name }) = (&repository(&record.project), disk);
-    let (to, salvage) = (&file, record.request.salvage);
+    let (to, salvage) = (&spool.writer, record.request.salvage);
     let download = patiently(move || async move {
         if salvage {
             worker().salvage(target, repository, snapshot, name, to, progress).await
@@ -119,24 +118,11 @@ async fn fetch(
                 .map(|()| Damage::default())
         }
     });
-    let damage = tokio::select! {
+    tokio::select! {
         biased;
-        full = until_full(api) => return Err(full),
-        damage = download => damage.map_err(failure)?,
-    };
-    Ok((file, damage))
-}
-
-/// The log of the cluster is on the same file system, so some of that must stay free.
-async fn until_full(api: &Api) -> Failure {
-    while api.importer.check_space(0).await.is_ok() {
-        sleep(PAUSE).await;
+        full = spool.until_full(api) => Err(full),
+        damage = download => damage.map_err(failure),
     }
-    let (node, mib) = (&api.node_name, FREE_BYTES_MIN >> 20);
-    Failure::no_capacity(format!(
-        "node {node} has no room for the download and {mib} MiB that must stay free"
-    ))
-    .suggest(format!("make room in {}", api.folder.display()))
 }
 
 async fn import(

@@ -1,21 +1,21 @@
 //! Carries out restores. Each node downloads the disks that it gets, and the leader takes the other steps.
 
 mod download;
+mod spool;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_api::VmId;
 use blixard_api::backup_restore::RestorePhase;
 use blixard_backup_api::Progress;
-use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::download::Turns;
+use super::LOOK_AGAIN;
 use super::backups::reporting;
-use super::{LOOK_AGAIN, wake};
+use super::tasks::{Pace, keep_running};
 use crate::service::backup_restores::steps;
 use crate::service::{Failure, Shared};
 use crate::state::backup_restore::{BackupRestoreRecord, BackupRestoreRefusal, RestoreChange};
@@ -40,31 +40,18 @@ enum Work {
 
 /// Has one task for each piece of work of this node, until `stop`.
 pub async fn run(api: Shared, stop: CancellationToken) {
-    let mut revisions = api.consensus.replica().revisions();
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<(String, VmId, Work), AbortHandle>::new());
     let turns = Arc::new(Turns::default());
-    loop {
-        revisions.mark_unchanged();
-        while tasks.try_join_next().is_some() {}
-        let mut obsolete = std::mem::take(&mut running);
-        {
-            let (leads, state) = (api.consensus.leads(), api.consensus.replica().state());
-            for record in state.active_backup_restores() {
-                let Some(work) = work_for(&state, record, api.consensus.node(), leads) else { continue };
-                let key = (record.project.clone(), record.request.id, work);
-                let task = obsolete.remove(&key).filter(|task| !task.is_finished());
-                let task = task.unwrap_or_else(|| {
-                    tasks.spawn(carry_out(Arc::clone(&api), Arc::clone(&turns), key.clone()))
-                });
-                running.insert(key, task);
-            }
-        }
-        obsolete.values().for_each(AbortHandle::abort);
-        stop.run_until_cancelled(sleep(SEARCH_PAUSE)).await;
-        if !wake(&mut revisions, api.consensus.clock().beat(LOOK_AGAIN), &stop).await {
-            return tasks.shutdown().await;
-        }
-    }
+    let wanted = |_: &_| {
+        let (leads, state) = (api.consensus.leads(), api.consensus.replica().state());
+        let keys = state.active_backup_restores().filter_map(|record| {
+            let work = work_for(&state, record, api.consensus.node(), leads)?;
+            Some((record.project.clone(), record.request.id, work))
+        });
+        keys.map(|key| (key, ())).collect()
+    };
+    let start = |key: &(String, VmId, Work), ()| carry_out(Arc::clone(&api), Arc::clone(&turns), key.clone());
+    keep_running(&api.consensus, Pace { pause: SEARCH_PAUSE, again: Some(LOOK_AGAIN) }, wanted, start, &stop)
+        .await;
 }
 
 fn work_for(state: &State, record: &BackupRestoreRecord, here: NodeId, leads: bool) -> Option<Work> {

@@ -102,9 +102,14 @@ impl Saver<'_> {
             let mut earlier = state.saved_parts(self.project, self.part.id);
             earlier.find(|(backup, _)| backup.target == name).map(|(_, part)| part.clone())
         };
-        match self.save_after(&target, base.as_ref()).await? {
-            Err(error) if error.kind == ErrorKind::NoBase => Ok(self.save_after(&target, None).await??),
-            other => Ok(other?),
+        let (mut base, mut in_place) = (base.as_ref(), true);
+        loop {
+            match self.save_after(&target, base, in_place).await? {
+                Err(error) if error.kind == ErrorKind::NoBase && base.is_some() => base = None,
+                // A VM has started with a disk that was not copied.
+                Err(error) if error.kind == ErrorKind::Modified && in_place => in_place = false,
+                other => return Ok(other?),
+            }
         }
     }
 
@@ -113,6 +118,7 @@ impl Saver<'_> {
         &self,
         target: &Target,
         base: Option<&Part>,
+        in_place: bool,
     ) -> Result<Result<SavedPart, Error>, Failure> {
         let in_base = base.and_then(|base| base.saved.as_ref());
         let wanted = self.part.disks.iter().map(|disk| {
@@ -120,6 +126,7 @@ impl Saver<'_> {
                 base.zip(in_base).into_iter().flat_map(|(it, saved)| it.disks.iter().zip(&saved.marks));
             WantedDisk {
                 id: disk.id,
+                in_place,
                 since: marks.find(|(other, _)| *other == disk).and_then(|(_, mark)| *mark),
             }
         });
@@ -128,7 +135,12 @@ impl Saver<'_> {
         let marks = disks.iter().map(|disk| disk.mark).collect();
         let named = self.part.disks.iter().zip(disks);
         let mut files: Vec<NewDisk> = named
-            .map(|(of, disk)| NewDisk { name: of.name(), file: disk.file, changed: disk.changed })
+            .map(|(of, disk)| NewDisk {
+                name: of.name(),
+                file: disk.file,
+                changed: disk.changed,
+                modified: disk.modified,
+            })
             .collect();
         for blob in &content.blobs {
             let is_in_base = in_base.is_some_and(|base| base.blobs.contains(&blob.digest));
@@ -201,6 +213,7 @@ async fn blob_disk(api: &Api, blob: BlobRef, is_in_base: bool) -> Result<NewDisk
         name: describe::blob_name(blob),
         file: file.into(),
         changed: is_in_base.then(BTreeSet::new),
+        modified: None,
     })
 }
 
@@ -220,7 +233,7 @@ fn duplicate(disk: &NewDisk) -> Result<NewDisk, Error> {
     let cannot =
         |error| Error::new(ErrorKind::Disk, format!("cannot pass the disk {:?}: {error}", disk.name));
     let file = disk.file.try_clone().map_err(cannot)?;
-    Ok(NewDisk { name: disk.name.clone(), file, changed: disk.changed.clone() })
+    Ok(NewDisk { name: disk.name.clone(), file, changed: disk.changed.clone(), modified: disk.modified })
 }
 
 /// Fails the parts whose nodes are down, so that the backup can end with the others.

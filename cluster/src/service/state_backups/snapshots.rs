@@ -166,8 +166,12 @@ impl Content {
             format!("revision-{revision}"),
         ];
         let (secret_keys, data_keys) = (texts(&self.keys), texts(&data_keys));
-        let disk =
-            |name: &str, file: std::fs::File| NewDisk { name: name.into(), file: file.into(), changed: None };
+        let disk = |name: &str, file: std::fs::File| NewDisk {
+            name: name.into(),
+            file: file.into(),
+            changed: None,
+            modified: None,
+        };
         let new = NewSnapshot {
             time_ms: period.until_ms,
             subject: cluster.to_owned(),

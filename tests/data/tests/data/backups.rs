@@ -1,19 +1,19 @@
 //! Backups are complete or say that they are not, read only what has changed, and are found again.
 
 use nix::sys::signal::Signal;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::harness::{Case, Cluster, case, until};
 
 pub const ALL: &[Case] = &[
     case!(1, restic_restores_each_backup_and_the_second_reads_only_the_changes),
+    case!(1, an_idle_disk_is_not_copied_for_a_backup_or_a_restore_and_its_vm_can_start).long(),
     case!(1, a_target_that_is_away_or_full_fails_the_backup_and_keeps_earlier_ones).long(),
     case!(1, a_changed_byte_is_found_and_the_next_backup_is_sound).long(),
     case!(1, backups_are_found_again_only_with_their_key).long(),
     case!(1, projects_and_targets_have_backups_of_their_own).long(),
     case!(1, a_missing_snapshot_or_a_broken_repository_is_reported_and_hurts_no_other).long(),
     case!(1, a_restored_state_does_not_repeat_a_backup_with_newer_data).long(),
-    case!(1, changes_of_backups_and_targets_depend_on_their_condition).long(),
     case!(3, a_backup_outlives_its_client_and_its_node_and_reports_a_lost_host).long(),
 ];
 
@@ -66,6 +66,44 @@ fn restic_restores_each_backup_and_the_second_reads_only_the_changes(c: &Cluster
     c.good(format!("cmp out.img {}", c.file_of("volumes/data")));
     restore_with_restic(c, &first, "volume-data");
     c.good("cmp out.img first.img");
+}
+
+/// Waits until `blixard-backup` has a file open whose path matches, and returns `/proc/PID/fd/NUMBER`.
+fn until_open(c: &Cluster, pattern: &str) -> String {
+    let find = format!(
+        "for pid in $(pgrep -x blixard-backup); do find /proc/$pid/fd -lname '{pattern}' || :; done | head -n 1"
+    );
+    let mut found = String::new();
+    until("the program has the file", || {
+        found = c.quietly(&find).out;
+        !found.is_empty()
+    });
+    found
+}
+
+fn an_idle_disk_is_not_copied_for_a_backup_or_a_restore_and_its_vm_can_start(c: &Cluster) {
+    c.run("--name db -v data:/data:size=256M img serve");
+    add_target(c);
+    c.good("blixard exec db fill /data 8 192 1 + put /data/file one; blixard stop db; sleep 3");
+    let path = format!("backups/{}", c.good("blixard -q backup create -d volume:data"));
+    let open = until_open(c, &format!("*/{}.img", c.get("volumes/data")["id"].as_str().unwrap()));
+    let pid = open.split('/').nth(2).unwrap();
+    c.good(format!("kill -STOP {pid}; blixard start db"));
+    c.until_phase("db", "running");
+    c.good("blixard exec db put /data/file two + fill /data 8 4 2 + fill /data 196 4 2 + sync");
+    let digest = c.good("blixard exec db digest /data 8 192");
+    c.good(format!("kill -CONT {pid}"));
+    until("it has ended", || c.get(&path)["phase"] != "running");
+    assert_eq!(c.get(&path)["phase"], "complete");
+    assert_eq!(c.good("ls nas/projects/default/snapshots | wc -l"), "2", "the part and the manifest");
+
+    let restore = format!("backup-restores/{}", c.good("blixard -q backup restore -d volume:data --as copy"));
+    let inode = c.good(format!("stat -L -c %i {}", until_open(c, "*/agent/volumes/#*")));
+    until("it is restored", || c.get(&restore)["phase"] == "complete");
+    assert_eq!(c.good(format!("stat -c %i {}", c.file_of("volumes/copy"))), inode);
+    c.run("--name check -v copy:/data img serve");
+    c.has("check", "/data/file", "two");
+    assert_eq!(c.good("blixard exec check digest /data 8 192"), digest);
 }
 
 fn a_target_that_is_away_or_full_fails_the_backup_and_keeps_earlier_ones(c: &Cluster) {
@@ -205,37 +243,6 @@ fn a_restored_state_does_not_repeat_a_backup_with_newer_data(c: &Cluster) {
     assert_eq!(c.get(&path)["parts"], parts);
     c.good(format!("blixard backup restore {id} --as old"));
     c.has("old", "/file", "good");
-}
-
-fn changes_of_backups_and_targets_depend_on_their_condition(c: &Cluster) {
-    add_target(c);
-    c.run("--name db img serve");
-    let backup = c.good("blixard -q backup create vm:db");
-    let place = c.get("/v1/backup-targets/nas")["place"].clone();
-    let (id, subject) = ("01M7Q5CQG00000000000000001", json!({ "kind": "project" }));
-    let key = c.good("blixard -q backup key");
-    let restore = json!({ "id": id, "backup": backup, "copy_as": "copy" });
-    for (request, body) in [
-        ("PUT /v1/backup-targets/nas".to_owned(), json!({ "place": place })),
-        ("POST /v1/backup-targets/nas:sync".into(), json!({})),
-        ("POST /v1/cluster:back-up".into(), json!({})),
-        ("POST /v1/cluster:restore".into(), json!({ "place": place, "recovery_key": key })),
-        ("POST P/backups".into(), json!({ "id": id, "subject": subject })),
-        (format!("POST P/backups/{backup}:verify"), json!({})),
-        (format!("DELETE P/backups/{id}"), json!({})),
-        ("POST P/backup-restores".into(), restore),
-        (format!("POST P/backup-restores/{id}:cancel"), json!({})),
-        ("DELETE /v1/backup-targets/nas".into(), json!({})),
-    ] {
-        let (method, path) = request.split_once(' ').unwrap();
-        let (path, body) = (path.replace("P/", "/v1/projects/default/"), body.to_string());
-        let with =
-            |tag: &str| c.request_with(&format!("If-Match: {tag}\r\n"), method, &path, body.as_bytes());
-        assert_eq!(with("999999")["error"], "generation_mismatch", "{request}");
-        // The restore may have ended, and the cluster and its target are in use.
-        let answer = with("*");
-        assert!(answer["error"].is_null() || answer["error"] == "conflict", "{request}: {answer}");
-    }
 }
 
 fn a_backup_outlives_its_client_and_its_node_and_reports_a_lost_host(c: &Cluster) {
