@@ -25,6 +25,7 @@ mod services;
 mod spread;
 mod stand_in;
 mod state_backups;
+mod storages;
 
 use std::process::ExitCode;
 
@@ -57,7 +58,7 @@ const ALL: &[&[Case]] = &[
 ];
 
 fn main() -> ExitCode {
-    let mut cases = ALL.iter().copied().flatten();
+    let mut cases = ALL.iter().chain(&storages::ALL).copied().flatten();
     let words: Vec<String> = std::env::args().skip(1).collect();
     match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         // The agent calls its VMM in these two ways.

@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::ops::Deref;
 use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, thread};
 
@@ -20,6 +21,8 @@ use super::user::Process;
 use super::{User, until};
 
 const SERVICES: [&str; 3] = ["netd", "agent", "node"];
+/// The folder of the scripts that run Ceph, and of the stand-in for the kernel's client.
+pub const CEPH_SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../ceph");
 /// The number of user ids for the VMs of a host.
 const UIDS: u32 = 10_000;
 
@@ -116,7 +119,7 @@ impl Cluster {
         });
     }
 
-    /// Starts `node`, `agent` or `netd`, and does not wait for it.
+    /// Starts `node`, `agent`, `netd` or `rbd`, and does not wait for it.
     pub fn start(&self, service: &'static str, host: u32) {
         self.start_with(service, host, "");
     }
@@ -137,6 +140,11 @@ impl Cluster {
                 --name n{host} --address 127.0.0.1:744{host} --resolver 192.0.2.53 {}",
                 self.node_options
             ),
+            "krbd" => format!("sh {CEPH_SCRIPTS}/host.sh boot"),
+            "rbd" => format!(
+                "sh {CEPH_SCRIPTS}/host.sh run {} blixard-rbd --socket {at}/run/rbd.sock --run {at}/run/rbd",
+                self.pid("krbd", host).unwrap()
+            ),
             _ => panic!("there is no service {service}"),
         };
         let script = format!(
@@ -150,10 +158,14 @@ impl Cluster {
         );
     }
 
+    /// The process of a service, unless that is stopped.
+    pub fn pid(&self, service: &'static str, host: u32) -> Option<Pid> {
+        Some(Pid::from_raw(self.services.borrow().get(&(service, host))?.0.id().cast_signed()))
+    }
+
     pub fn signal(&self, service: &'static str, host: u32, signal: Signal) {
         println!("[{service} {host} gets {signal}]");
-        let pid = self.services.borrow()[&(service, host)].0.id();
-        kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
+        kill(self.pid(service, host).unwrap(), signal).unwrap();
     }
 
     fn end(&self, service: &'static str, host: u32, signal: Signal) {
@@ -179,9 +191,15 @@ impl Cluster {
     /// Ends all processes of these hosts at once. Guests lose their caches; the hosts' files stay complete.
     pub fn power_off(&self, hosts: &[u32]) {
         println!("[hosts {hosts:?} are switched off]");
+        // The programs that `blixard-rbd` runs share the mounts of the kernel's stand-in.
+        let clients = hosts.iter().filter_map(|host| mounts_of(self.pid("krbd", *host)?));
+        let clients: Vec<_> = clients.collect();
         let mut services = self.services.borrow_mut();
         let mut ended: Vec<_> = services.extract_if(.., |(_, host), _| hosts.contains(host)).collect();
         ended.iter_mut().for_each(|(_, process)| process.0.kill().unwrap());
+        for pid in processes().filter(|pid| mounts_of(*pid).is_some_and(|it| clients.contains(&it))) {
+            kill(pid, Signal::SIGKILL).ok();
+        }
         drop(ended);
         for host in hosts {
             until("the VMMs have ended", || {
@@ -214,6 +232,13 @@ impl Cluster {
             if [ -e net ]; then umount net; else : >net; fi; unshare --net=net ip link set lo up"
         ));
         assert!(answer.is_good, "{}", answer.all);
+        if Path::new("ceph").exists() {
+            self.start("krbd", host);
+            let control = format!("/proc/{}/root/sys/bus/rbd/control", self.pid("krbd", host).unwrap());
+            until("the host has a client for Ceph", || Path::new(&control).exists());
+            self.start("rbd", host);
+            until("blixard-rbd listens", || Path::new(&format!("{host}/run/rbd.sock")).exists());
+        }
     }
 
     /// Writes `node.tar` on host 1, as `docs/how-to/back-up.md` describes.
@@ -294,10 +319,19 @@ fn first_uid(host: u32) -> u32 {
     900_000 + host * UIDS
 }
 
-/// The VMMs of a host. `/proc` shows only the processes of this test.
+/// `/proc` shows only the processes of this test.
+fn processes() -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir("/proc").unwrap().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw)
+}
+
+fn mounts_of(pid: Pid) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{pid}/ns/mnt")).ok()
+}
+
+/// The VMMs of a host.
 fn vmms(host: u32) -> impl Iterator<Item = Pid> {
-    fs::read_dir("/proc").unwrap().flatten().filter_map(move |entry| {
-        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?);
-        (first_uid(host)..first_uid(host + 1)).contains(&entry.metadata().ok()?.uid()).then_some(pid)
-    })
+    let uids = first_uid(host)..first_uid(host + 1);
+    processes()
+        .filter(move |pid| fs::metadata(format!("/proc/{pid}")).is_ok_and(|it| uids.contains(&it.uid())))
 }
