@@ -118,6 +118,8 @@ fn of_volume(error: &VolumeError) -> Option<Cause> {
         VolumeError::Mkfs { output_text } if TEMPORARY_MKFS.iter().any(|text| output_text.contains(text)) => {
             Some(Cause::Temporary)
         }
+        // The cluster gives a VM that has failed a new claim when a user starts it.
+        VolumeError::Stored(it) if it.kind == blixard_rbd_api::ProblemKind::Claimed => Some(Cause::Permanent),
         VolumeError::Stored(_) => Some(Cause::Temporary),
         VolumeError::Mkfs { .. }
         | VolumeError::NoMkfs

@@ -115,7 +115,7 @@ fn dispatch(host: &Arc<Host>, queue: &Queue) -> ! {
         let timer = core.timers.first().map(|(at, _)| *at);
         let networks = core.host_check_due.filter(|_| !core.host_check_runs);
         let deadline =
-            [timer, networks, core.named.deadline(), core.storages.deadline()].into_iter().flatten().min();
+            [timer, networks, core.named.deadline(now), core.storages.deadline()].into_iter().flatten().min();
         core = host.wait_for_work(core, deadline);
     }
 }

@@ -31,11 +31,12 @@ impl Checks {
         self.0.iter().filter_map(|((name, _), check)| Some((name.clone(), check.state.clone()?))).collect()
     }
 
-    /// Whether the last check of a pool has found a problem.
-    pub fn has_problem(&self, pool: &Pool) -> bool {
-        let mut states =
-            self.0.iter().filter(|((_, of), _)| of == pool).filter_map(|(_, it)| it.state.as_ref());
-        states.any(|state| !matches!(state, StorageState::Ready(_)))
+    /// The problem that the last check of a pool has found.
+    pub fn problem(&self, pool: &Pool) -> Option<&str> {
+        self.0.iter().filter(|((_, of), _)| of == pool).find_map(|(_, check)| match check.state.as_ref()? {
+            StorageState::Ready(_) => None,
+            StorageState::Away(problem) | StorageState::Unusable(problem) => Some(problem.as_str()),
+        })
     }
 
     /// Takes over the pools of a new plan.

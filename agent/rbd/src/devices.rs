@@ -16,6 +16,7 @@ use crate::claims::client_key;
 use crate::fence::{self, Fence};
 use crate::images;
 use crate::mapping::{self, Access, Mapping};
+use crate::strays::Strays;
 
 /// An image is unmapped when it has not been open for this long. The agent often opens it several times in a
 /// row.
@@ -44,6 +45,7 @@ struct Table {
 #[derive(Debug)]
 pub struct Devices {
     folder: PathBuf,
+    strays: Strays,
     timeout: Duration,
     table: Mutex<Table>,
     changed: Condvar,
@@ -65,9 +67,10 @@ impl Devices {
     /// # Errors
     /// The folder cannot be created or read.
     pub fn load(folder: &Path, timeout: Duration) -> io::Result<Self> {
-        fs::create_dir_all(folder)?;
+        let (strays, folder) = (Strays::open(&folder.join("mapping"))?, folder.join("mapped"));
+        fs::create_dir_all(&folder)?;
         let mut entries = vec![];
-        for file in fs::read_dir(folder)? {
+        for file in fs::read_dir(&folder)? {
             let path = file?.path();
             // A file is complete before its device is opened for anybody.
             match serde_json::from_slice(&fs::read(&path)?) {
@@ -76,7 +79,7 @@ impl Devices {
             }
         }
         let table = Mutex::new(Table { entries, busy: BTreeSet::new() });
-        Ok(Self { folder: folder.into(), timeout, table, changed: Condvar::new() })
+        Ok(Self { folder, strays, timeout, table, changed: Condvar::new() })
     }
 
     /// The commands for the pool of a volume.
@@ -125,7 +128,7 @@ impl Devices {
             return Ok(file);
         }
         // An old mapping that is unmapped in good order needs no entry in the blocklist.
-        if self.unmap_closed(name).is_err() {
+        if self.unmap_closed(volume, name).is_err() {
             tracing::debug!(image = name, "an earlier mapping stays");
         }
         // A second mapping would have this one blocklisted, and with it a guest that may use it.
@@ -135,17 +138,17 @@ impl Devices {
         let ceph = self.ceph(volume);
         let fence = Fence { ceph, image: name, claim: volume.claim };
         let outdated = fence.take()?;
+        self.strays.expect(volume, name)?;
         let mapping = Mapping::new(ceph, volume, name)?;
         let opened = fence.admit(&mapping.address).and_then(|()| self.hand_out(&mapping, access));
-        match &opened {
-            Ok(_) => tracing::info!(image = name, device = %mapping.device.display(), "mapped"),
-            Err(_) => drop(self.unmap(&mapping)),
-        }
-        if opened.is_ok() && !outdated.is_empty() {
+        let file = opened.inspect_err(|_| drop(self.unmap(&mapping)))?;
+        self.strays.forget(name);
+        tracing::info!(image = name, device = %mapping.device.display(), "mapped");
+        if !outdated.is_empty() {
             let (pool, timeout, name) = (volume.pool.clone(), self.timeout, name.to_owned());
             in_background(move || fence::remove(Ceph { pool: &pool, timeout }, &name, &outdated));
         }
-        opened
+        Ok(file)
     }
 
     fn hand_out(&self, mapping: &Mapping, access: Access) -> Result<File, Problem> {
@@ -170,12 +173,13 @@ impl Devices {
             thread::sleep(CLOSE_PAUSE);
         }
         let _turn = self.turn(&name);
-        self.unmap_closed(&name)?;
+        self.unmap_closed(volume, &name)?;
         Ok(self.find(|it| it.name == name).is_empty())
     }
 
     /// Unmaps those devices of an image that are not open. The caller has the turn.
-    fn unmap_closed(&self, name: &str) -> Result<(), Problem> {
+    fn unmap_closed(&self, volume: &Image, name: &str) -> Result<(), Problem> {
+        self.strays.unmap(self.ceph(volume), name, &self.find(|it| it.name == name))?;
         for mapping in self.find(|it| it.name == name) {
             {
                 // Under the lock, so that nobody opens it in between.
@@ -224,22 +228,30 @@ impl Devices {
             if is_open || is_idle {
                 entry.used_at = Instant::now();
             }
-            if is_idle && !table.busy.contains(&mapping.name) {
-                let devices = Arc::clone(self);
-                in_background(move || devices.retire(&mapping));
+            drop(table);
+            if is_idle {
+                self.retire(mapping.volume, mapping.name);
             }
         }
+        self.strays.list().into_iter().for_each(|(volume, name)| self.retire(volume, name));
     }
 
-    fn retire(&self, mapping: &Mapping) {
-        let turn = self.turn(&mapping.name);
-        let unmapped = self.unmap_closed(&mapping.name);
-        drop(turn);
-        match unmapped {
-            Ok(()) if mapping.is_temporary() => images::tidy(self, &mapping.volume),
-            Ok(()) => {}
-            Err(problem) => tracing::warn!(image = mapping.name, %problem, "an image stays mapped"),
+    /// Begins to unmap an image, unless another thread is busy with it.
+    fn retire(self: &Arc<Self>, volume: Image, name: String) {
+        if self.table().busy.contains(&name) {
+            return;
         }
+        let devices = Arc::clone(self);
+        in_background(move || {
+            let turn = devices.turn(&name);
+            let unmapped = devices.unmap_closed(&volume, &name);
+            drop(turn);
+            match unmapped {
+                Ok(()) if name != volume.name() => images::tidy(&devices, &volume),
+                Ok(()) => {}
+                Err(problem) => tracing::warn!(image = name, %problem, "an image stays mapped"),
+            }
+        });
     }
 
     /// Unmaps all images that are not open, and waits for that until `deadline`.

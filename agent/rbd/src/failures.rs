@@ -5,6 +5,8 @@ use nix::errno::Errno;
 
 /// Most characters of a program's output in a message.
 const QUOTED_MAX: usize = 300;
+/// How `rbd` and our message say that no monitor speaks the protocol that the kernel was to use.
+pub const MS_MODE: &str = "ms_mode mismatch";
 
 /// The problem that a program has reported. `what` is the operation, such as `enlarge the image`.
 pub fn interpret(pool: &Pool, what: &str, code: Option<i32>, output: &str) -> Problem {
@@ -18,6 +20,8 @@ pub fn interpret(pool: &Pool, what: &str, code: Option<i32>, output: &str) -> Pr
             ProblemKind::Failed,
             "Ceph's monitors do not answer; they have no quorum or cannot be reached".into(),
         )
+    } else if has(MS_MODE) {
+        (ProblemKind::Failed, format!("no monitor speaks the kernel's protocol ({MS_MODE})"))
     } else if has("no keyring found") {
         (ProblemKind::Unusable, format!("/etc/ceph/{cluster}.client.{user}.keyring is missing"))
     } else if has("handle_auth_bad_method") {

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -57,6 +56,7 @@ impl Drop for Temporary {
 
 #[derive(Debug, Default, Deserialize)]
 struct Info {
+    id: String,
     size: u64,
     snapshot_count: u64,
 }
@@ -64,13 +64,6 @@ struct Info {
 #[derive(Debug, Deserialize)]
 struct Named {
     name: String,
-}
-
-#[derive(Debug, Deserialize)]
-struct Mapped {
-    pool: String,
-    name: String,
-    device: PathBuf,
 }
 
 fn info(ceph: Ceph<'_>, name: &str) -> Result<Info, Problem> {
@@ -99,7 +92,7 @@ fn create(
     if let Some(size_bytes) = if_there(size(devices, volume))? {
         return Ok(size_bytes);
     }
-    tidy_images(devices, volume)?;
+    tidy_images(devices, volume, true)?;
     let (ceph, name, new) = (devices.ceph(volume), volume.name(), Temporary::new(volume));
     let created = fill(&new.0).and_then(|size_bytes| {
         fence::set(ceph, &new.0, &claim_key(&name, volume.claim))?;
@@ -108,7 +101,8 @@ fn create(
         Ok(size_bytes)
     });
     if created.is_err() {
-        delete(ceph, &new.0).ok();
+        drop(new);
+        tidy(devices, volume);
     }
     created
 }
@@ -144,18 +138,18 @@ fn refresh(devices: &Devices, volume: &Image) -> Result<(), Problem> {
 /// Deletes an image. Ceph keeps its data for as long as clones need it.
 pub fn remove(devices: &Devices, volume: &Image) -> Result<(), Problem> {
     let (ceph, name) = (devices.ceph(volume), volume.name());
+    // The agent that asked for a copy or an import may have been restarted.
+    if ignore_poison(IN_USE.lock()).iter().any(|it| it.starts_with(&name)) {
+        return Err(Problem::failed("it is still being created or copied"));
+    }
     if !devices.close(volume)? {
         return Err(Problem::failed("it is still in use on this host"));
     }
-    // A process that died right after mapping has left a device without a record.
-    let mapped: Vec<Mapped> = ceph.json("list the mapped images", &["device", "list"])?;
-    let mut left = mapped.iter().filter(|it| it.pool == volume.pool.name && it.name == name);
-    left.try_for_each(|it| mapping::unmap(ceph, &it.device))?;
     // A client that outlived the image would create its objects again.
     if if_there(Fence { ceph, image: &name, claim: volume.claim }.take())?.is_some() {
         tidy_snapshots(devices, volume)?;
     }
-    let has_readers = tidy_images(devices, volume)?;
+    let has_readers = tidy_images(devices, volume, false)?;
     // Also if it is missing, because this finishes a deletion that was interrupted.
     delete(ceph, &name)?;
     if has_readers {
@@ -228,7 +222,8 @@ impl Snapshot {
 /// Removes the temporary snapshots and images of a volume that are no longer needed. The next call tries again
 /// what fails.
 pub fn tidy(devices: &Devices, volume: &Image) {
-    if let Err(problem) = tidy_images(devices, volume).and_then(|_| if_there(tidy_snapshots(devices, volume)))
+    if let Err(problem) =
+        tidy_images(devices, volume, true).and_then(|_| if_there(tidy_snapshots(devices, volume)))
     {
         tracing::warn!(image = volume.name(), %problem, "temporary copies stay");
     }
@@ -256,11 +251,16 @@ struct Status {
     watchers: Vec<serde::de::IgnoredAny>,
 }
 
-/// Returns whether some stay because they are being read.
-fn tidy_images(devices: &Devices, volume: &Image) -> Result<bool, Problem> {
+/// Returns whether some stay because they are being read. `is_kept` says whether the volume itself stays.
+fn tidy_images(devices: &Devices, volume: &Image, is_kept: bool) -> Result<bool, Problem> {
     let (ceph, mut has_readers) = (devices.ceph(volume), false);
     let names: Vec<String> = ceph.json("list the images", &["ls", &volume.pool.name])?;
     for name in names.iter().filter(|name| is_left_over(volume, name)) {
+        // Ceph renames in several steps. After an interruption, both names lead to the volume's data.
+        let id_of = |name: &str| if_there(info(ceph, name).map(|info| info.id));
+        if is_kept && id_of(name)? == id_of(&volume.name())? {
+            continue;
+        }
         // The host that had the volume before may still read its copy.
         let status: Option<Status> = if_there(ceph.json("find a copy", &["status", &ceph.spec(name)]))?;
         if status.is_some_and(|it| !it.watchers.is_empty()) || !devices.find(|it| it.name == *name).is_empty()
@@ -272,5 +272,8 @@ fn tidy_images(devices: &Devices, volume: &Image) -> Result<bool, Problem> {
         if_there(Fence { ceph, image: name, claim: volume.claim }.take())?;
         delete(ceph, name)?;
     }
+    // An image is in the trash while it is being deleted, and stays there if that is interrupted.
+    let trash: Vec<Named> = ceph.json("list the trash", &["trash", "ls", "--all", &volume.pool.name])?;
+    trash.iter().filter(|it| is_left_over(volume, &it.name)).try_for_each(|it| delete(ceph, &it.name))?;
     Ok(has_readers)
 }

@@ -3,7 +3,7 @@
 //! * [`server`]: serves the agent
 //! * `images`: creates, copies, enlarges and deletes images; `diff`: sends content to one
 //! * `claims`: what the metadata of an image says about its users; `fence`: locks out earlier users
-//! * [`devices`]: the mapped images of this host; `mapping`: one of them
+//! * [`devices`]: the mapped images of this host; `mapping`: one of them; `strays`: unrecorded ones
 //! * [`ceph`]: runs Ceph's programs; `failures`: interprets their errors; `check`: checks a pool
 #![forbid(unsafe_code)]
 
@@ -17,3 +17,4 @@ mod fence;
 mod images;
 mod mapping;
 pub mod server;
+mod strays;

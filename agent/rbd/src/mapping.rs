@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ceph::Ceph;
 use crate::claims::is_address;
+use crate::failures::MS_MODE;
 
 /// The folder of the kernel's client in sysfs.
 pub const BUS: &str = "/sys/bus/rbd";
@@ -43,16 +44,17 @@ pub enum Access {
 impl Mapping {
     /// Maps an image with a client of its own, so that it can be blocklisted alone.
     pub fn new(ceph: Ceph<'_>, volume: &Image, name: &str) -> Result<Self, Problem> {
-        let mapped =
-            ceph.rbd("map the image", &["device", "map", &ceph.spec(name), "-o", "noudev,noshare"])?;
-        let device = PathBuf::from(mapped.trim());
-        match address_of(&device) {
-            Ok(address) => Ok(Self { volume: volume.clone(), name: name.into(), device, address }),
-            Err(error) => {
-                unmap(ceph, &device)?;
-                Err(Problem::failed(format!("cannot read the address of {}: {error}", device.display())))
-            }
-        }
+        let map = |options| ceph.rbd("map the image", &["device", "map", &ceph.spec(name), "-o", options]);
+        let mapped = match map("noudev,noshare") {
+            // The monitors speak only version 2 of the protocol, which needs this option and Linux 5.11.
+            Err(problem) if problem.message.contains(MS_MODE) => map("noudev,noshare,ms_mode=prefer-crc"),
+            mapped => mapped,
+        };
+        let device = PathBuf::from(mapped?.trim());
+        let failed =
+            |error| Problem::failed(format!("cannot read the address of {}: {error}", device.display()));
+        let address = address_of(&device).map_err(failed)?;
+        Ok(Self { volume: volume.clone(), name: name.into(), device, address })
     }
 
     /// Whether this is a copy that is deleted when it is unmapped.

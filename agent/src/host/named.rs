@@ -264,10 +264,11 @@ impl Named {
         (if self.needs_storage(id) { self.stored_workers } else { self.local_workers }) < WORKERS_MAX
     }
 
-    /// When a failed step must be tried again. A step for which all threads are busy does not count: the next
-    /// one that ends wakes the reconcile loop.
-    pub fn deadline(&self) -> Option<Instant> {
-        let waiting = self.pending.iter().filter(|id| !self.is_locked(**id) && self.has_worker_for(**id));
-        waiting.filter_map(|id| Some(self.volumes.get(id)?.failing.as_ref()?.retry_at)).min()
+    /// When a failed step must be tried again. One that was due at the last `dispatch` waits for another
+    /// thread, which wakes the reconcile loop when it ends.
+    pub fn deadline(&self, dispatch: Instant) -> Option<Instant> {
+        let retries =
+            self.pending.iter().filter_map(|id| Some(self.volumes.get(id)?.failing.as_ref()?.retry_at));
+        retries.filter(|at| *at > dispatch).min()
     }
 }

@@ -24,7 +24,10 @@ impl Core {
 
     /// The project of the disk of a VM or named volume; empty if it is not known.
     pub fn recorded_project(&self, id: VmId) -> &str {
-        let of_volume = || self.named.volumes.get(&id).map(|volume| volume.project.as_str());
+        let of_volume = || {
+            let volume = self.named.volumes.get(&id)?;
+            Some(volume.stored.found.as_ref().map_or(volume.project.as_str(), |image| &image.project))
+        };
         self.recorded(id).map(|recorded| recorded.project.as_str()).or_else(of_volume).unwrap_or_default()
     }
 

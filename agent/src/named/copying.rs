@@ -50,6 +50,10 @@ fn original(host: &Host, core: &Core, copy: VmId, of: VmId) -> Result<VmId, Stri
     if projects_differ(core.recorded_project(of), project) {
         return Err(format!("its original {of} belongs to another project"));
     }
+    // The guest would stay paused until the request has timed out.
+    if let Some(problem) = host.storages.image(of).and_then(|image| core.storages.problem(&image.pool)) {
+        return Err(problem.to_owned());
+    }
     if core.named.volumes.get(&of).is_some_and(|volume| volume.size_bytes.is_some()) || host.kept.contains(of)
     {
         return Ok(of);

@@ -3,8 +3,11 @@
 use blixard_rbd_api::{Image, ProblemKind};
 use blixard_vmm_api::VmId;
 
+use crate::failure::Failure;
 use crate::host::stored::Stored;
 use crate::host::{Core, Host};
+use crate::system::boottime_ms;
+use crate::volume::VolumeError;
 use crate::volume_steps::{Next, Step};
 
 fn planned(host: &Host, id: VmId) -> Option<Image> {
@@ -43,10 +46,16 @@ pub fn expect_copies(host: &Host, core: &mut Core, ids: &[VmId]) {
     }
 }
 
+/// Refuses to create an image without a lease. The plan may be outdated, and the volume deleted by now.
+pub fn check_lease(host: &Host, id: VmId) -> Result<(), String> {
+    let has_ended = host.freezer.lease().is_some_and(|lease| lease.until_ms <= boottime_ms());
+    if has_ended && host.storages.image(id).is_some() { Err("its host has no lease".into()) } else { Ok(()) }
+}
+
 /// Maps the image for a VM that is about to be launched. The launch then needs no answer from Ceph.
-pub fn map(host: &Host, id: VmId) -> Result<(), String> {
+pub fn map(host: &Host, id: VmId) -> Result<(), Failure> {
     let Some(image) = host.storages.image(id) else { return Ok(()) };
-    let device = host.storages.rbd.open(&image, true).map_err(|problem| problem.message)?;
+    let device = host.storages.rbd.open(&image, true).map_err(|it| Failure::of(&VolumeError::Stored(it)))?;
     host.core().change_volume(id, |volume| volume.stored.device = volume.stored.wanted.then_some(device));
     Ok(())
 }
@@ -89,7 +98,7 @@ pub fn after_exit(host: &Host, vm: VmId) {
         let planned = core.planned.get(&vm).into_iter().flat_map(|plan| &plan.mounts).map(|it| it.volume);
         let images = planned.filter_map(|volume| host.storages.image(volume));
         // Waiting for such a pool would take a worker from other VMs.
-        images.filter(|image| !core.storages.has_problem(&image.pool)).collect()
+        images.filter(|image| core.storages.problem(&image.pool).is_none()).collect()
     };
     if let Err(problem) = images.iter().try_for_each(|image| host.storages.rbd.close(image)) {
         tracing::info!(%vm, %problem, "its images are unmapped later");

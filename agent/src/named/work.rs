@@ -179,7 +179,9 @@ fn copy(host: &Host, ids: &[VmId]) {
     if wanted.is_empty() {
         return;
     }
-    let begun = wanted.iter().try_for_each(|(id, _)| write_record(host, *id, true, false));
+    let begun = wanted.iter().try_for_each(|(id, _)| {
+        stored::check_lease(host, *id).and_then(|()| write_record(host, *id, true, false))
+    });
     let copied = begun.and_then(|()| copying::create(host, &wanted));
     let mut core = host.core();
     match copied {
@@ -235,6 +237,7 @@ fn carry_out(host: &Host, id: VmId, step: Step, plan: Option<&NamedVolumePlan>) 
     };
     match step {
         Step::Create => {
+            stored::check_lease(host, id)?;
             // A failed import or copy may have left its blocks, which `create` would keep.
             let is_clean = || is_marked() || host.volumes.open_to_read(id).is_err();
             write_record(host, id, true, wants_shared && is_clean())?;

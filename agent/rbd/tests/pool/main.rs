@@ -77,6 +77,20 @@ fn copies_are_independent_of_their_originals_and_nothing_is_left() {
     drop(backup);
     eventually("the original is deleted", || second.rbd.remove(&image(1, 2)).is_ok());
 
+    // This is what a host leaves that dies after the first step of `rbd rename`.
+    let (whole, temporary) = (image(30, 5), format!("{}.temporary-5-0-0", image(30, 5).name()));
+    ceph.sh(&format!(
+        "rbd create blixard/{temporary} --size 16 --image-feature layering; cd $DIR
+        rados -p blixard get rbd_id.{temporary} id; rados -p blixard put rbd_id.{} id",
+        whole.name()
+    ));
+    write(&first.open(&whole), 30).unwrap();
+    first.rbd.close(&whole).unwrap();
+    drop(first.rbd.snapshot(&whole).unwrap());
+    eventually("the snapshot is removed", || ceph.sh(&format!("rbd snap ls blixard/{temporary}")).is_empty());
+    assert_eq!(read(&first.open(&whole)), 30);
+    first.rbd.remove(&whole).unwrap();
+
     // The kernel's client follows at most 16 parents.
     for generation in 2..22 {
         second.rbd.snapshot(&image(generation, 5)).unwrap().clone_to(&image(generation + 1, 5)).unwrap();
